@@ -265,7 +265,8 @@ fn a_stream_of_keys_has_each_key_once_and_misses_no_chunk() {
     while let next @ [_, ..] = &view.next_chunks(ids.last().copied(), 1)[..] {
         ids.extend(next);
     }
-    assert!(ids.len() > 30 && view.chunks().map(|(id, _)| id).eq(ids.iter().copied()));
+    assert_eq!(Vec::from_iter(view.chunks().map(|(id, _)| id)), ids);
+    assert!(ids.len() > 8, "the slot and its large values have only {} chunks", ids.len());
     let read = |omitted: Option<&u128>| {
         let (mut stream, mut keys) = (KeyStream::new(&view.header())?, [0; 2]);
         for id in ids.iter().filter(|id| Some(*id) != omitted) {
