@@ -1,6 +1,7 @@
 //! Imports and RESTORE of what newer servers write, and of append-only files with scripts and functions.
 
 use std::fs;
+use std::io::{Read, Write};
 
 use quorate_keyspace::rdb::crc64_after;
 use quorate_testkit::resp::encode;
@@ -159,4 +160,24 @@ fn the_scripts_of_a_file_may_call_a_disabled_command() {
     import(&cluster, &[&[encode(&["SET", "a", "1"]), encode(&flush), encode(&["SET", "b", "1"])].concat()], "")
         .unwrap();
     assert_eq!(conn.cmd("KEYS *").unwrap().items(), [Value::bulk("b")]);
+}
+
+#[test]
+fn a_repeated_step_with_a_command_across_shards_runs_once() {
+    let cluster = alone();
+    let member = &cluster.members[0];
+    crate::shards::reshard(member, "default 2");
+    let commands = [encode(&["RPUSH", "a", "1", "2"]), encode(&["RPOPLPUSH", "a", "b"])].concat();
+    let commands = str::from_utf8(&commands).unwrap();
+    for (version, step, body) in
+        [(0, "begin", ""), (1, "commands", commands), (1, "commands", commands), (2, "commit", "")]
+    {
+        let (mut stream, mut answer) = (std::net::TcpStream::connect(member.admin).unwrap(), String::new());
+        let head = format!("POST /v1/import?id=7&version={version}&step={step} HTTP/1.1\r\nhost: {}", member.admin);
+        let fields = "connection: close\r\ncontent-type: application/octet-stream";
+        write!(stream, "{head}\r\n{fields}\r\ncontent-length: {}\r\n\r\n{body}", body.len()).unwrap();
+        stream.read_to_string(&mut answer).unwrap();
+        assert!(answer.starts_with("HTTP/1.1 200"), "{step}: {answer}");
+    }
+    assert_eq!(member.conn().cmd("LRANGE b 0 -1").unwrap().items(), [Value::bulk("2")]);
 }

@@ -82,6 +82,10 @@ impl Router {
             _ => Ok(LinkState::default()),
         };
         let LinkState { link, progress, has_partial } = state.map_err(ExecError::invalid)?;
+        if link.id == id && link.version > version && link.error.is_empty() {
+            // Shards would refuse a command across them before they look at the version.
+            return ended(format!(":-{}\r\n", link.version).into());
+        }
         let is_next = (link.id, link.version) == (id, version) && shard < link.positions.len();
         if !is_next || has_partial || progress > bytes.len() {
             // The shards join the pieces of a command, and report why a unit has no effect.
