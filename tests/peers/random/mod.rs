@@ -143,7 +143,7 @@ fn two_real_servers_agree_on_random_commands() {
 }
 
 #[test]
-fn a_replica_of_four_shards_stays_equal_under_random_commands() {
+fn redis_follows_four_shards_under_random_commands() {
     let ((seed, commands), source, mut ports) = (extent(), group(1, "--change-log yes"), PortBlock::take());
     quorate(&source, "tenant set default --shards 4").expect("success");
     let redis = RedisServer::start(&mut ports, &[]);
