@@ -130,7 +130,7 @@ impl ChangeCollector {
 
 /// An element that has its own memory, in a trie that is cut into chunks.
 pub(crate) trait Element: Keyed<Summary: Send + Sync> + Send + Sync + 'static {
-    /// The kind of these elements in a chunk; `docs/formats.md` lists all kinds.
+    /// The kind of these elements in a chunk; `docs/internals/formats.md` lists all kinds.
     const KIND: u8;
     /// Writes the element.
     fn put(&self, tag: u32, out: &mut Vec<u8>);

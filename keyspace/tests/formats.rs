@@ -1,4 +1,4 @@
-//! Compares the keyspace's formats with the golden files of each version (`docs/formats.md` describes them): log
+//! Compares the keyspace's formats with the golden files of each version (`docs/internals/formats.md` describes them): log
 //! entries, and the header and chunks of a view.
 
 #[path = "../../tests/formats/mod.rs"]

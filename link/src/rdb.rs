@@ -1,7 +1,7 @@
 //! Turns an RDB file into the commands with which a link loads it.
 //!
 //! This module knows only where values end, and where a large one can be cut. The keyspace decodes them. So memory does not
-//! grow with the file or with a collection, only with the longest element and with the templates of hashes. `docs/formats.md` lists the versions.
+//! grow with the file or with a collection, only with the longest element and with the templates of hashes. `docs/internals/formats.md` lists the versions.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,6 +1,6 @@
 //! The numbers of all services between members, and the types with which a crate defines one.
 //!
-//! Invariant: a number never changes and is never reused. `docs/formats.md` describes the messages.
+//! Invariant: a number never changes and is never reused. `docs/internals/formats.md` describes the messages.
 
 use std::sync::Arc;
 

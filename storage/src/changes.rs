@@ -1,7 +1,7 @@
 //! The files of the change log: a directory of numbered segments, each with consecutive records.
 //!
 //! The log may have gaps, and segments may end with a torn record. Each record names the one before it, so a reader gets an
-//! unbroken series or nothing. `docs/formats.md` specifies the bytes.
+//! unbroken series or nothing. `docs/internals/formats.md` specifies the bytes.
 
 use std::io;
 use std::path::PathBuf;

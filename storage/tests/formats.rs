@@ -1,4 +1,4 @@
-//! Compares the formats on disk with the golden files of each format version (`docs/formats.md` describes them). Old
+//! Compares the formats on disk with the golden files of each format version (`docs/internals/formats.md` describes them). Old
 //! files must decode correctly, and today's encoder must produce identical bytes.
 
 #[path = "../../tests/formats/mod.rs"]

@@ -1,4 +1,4 @@
-//! The messages about masters. `docs/formats.md` describes them.
+//! The messages about masters. `docs/internals/formats.md` describes them.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quorate_common::wire::Malformed;

@@ -1,4 +1,4 @@
-//! The requests and responses of this service (`docs/formats.md`).
+//! The requests and responses of this service (`docs/internals/formats.md`).
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quorate_common::hub::{Kind, Message};

@@ -2,7 +2,7 @@
 //!
 //! Members must hold the same pages under the same labels, or their chunks differ. So these rules depend on labels and on
 //! the weights of pages and elements alone, never on what a view shares, on capacities of buffers, or on the nodes of the
-//! trie. They are frozen: a group that runs with them must not see others. `docs/formats.md` describes them.
+//! trie. They are frozen: a group that runs with them must not see others. `docs/internals/formats.md` describes them.
 //!
 //! To change a rule, add a version. A sequence then needs a field for the version that it began with, and new sequences
 //! get the new one from the feature level on that knows it.

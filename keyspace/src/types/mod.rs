@@ -6,7 +6,7 @@
 //! 1. `value`: the data structure. It does not depend on keys. Store elements that may become many in a
 //!    [`Chunked`](crate::chunking::Chunked) collection, so that a change rewrites one chunk.
 //! 2. `encoding`: `impl ValueType` and `impl Collection` (`traits.rs`). They hold everything that the rest of the crate asks
-//!    of a type: chunks, DUMP and RESTORE, OBJECT ENCODING, MEMORY USAGE. `docs/formats.md` lists the codes in chunks.
+//!    of a type: chunks, DUMP and RESTORE, OBJECT ENCODING, MEMORY USAGE. `docs/internals/formats.md` lists the codes in chunks.
 //! 3. `commands`: the handlers and their `COMMANDS` table (see [`crate::commands`]). They form a layer of their own above
 //!    `cx`, so the other two modules must not import them.
 //!

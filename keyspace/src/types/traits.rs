@@ -53,7 +53,7 @@ pub(crate) trait ValueType {
     /// Writes the value as DUMP returns it, beginning with the RDB type.
     fn dump(&self, out: &mut Dump<'_>);
 
-    /// The form of the value in the chunk of its key. Each form belongs to one type: `docs/formats.md` lists them.
+    /// The form of the value in the chunk of its key. Each form belongs to one type: `docs/internals/formats.md` lists them.
     fn form(&self) -> u8;
 
     /// Writes what the chunk of the key holds: everything, or only the head of a split value.

@@ -13,7 +13,7 @@
 //! | `file` | writes, reads and loads backup files |
 //! | `scan` | verifies them, and reads them key by key |
 //!
-//! `quorate_storage::backup` defines the format; see also `docs/formats.md`.
+//! `quorate_storage::backup` defines the format; see also `docs/internals/formats.md`.
 
 #[cfg(not(madsim))]
 mod archive;
