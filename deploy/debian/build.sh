@@ -19,7 +19,8 @@ put 644 "$source/deploy/systemd/quorate.service" usr/lib/systemd/system/quorate.
 put 644 "$source/deploy/systemd/quorate.sysusers" usr/lib/sysusers.d/quorate.conf
 put 600 "$source/deploy/systemd/quorate.conf" etc/quorate/quorate.conf
 install -D -m 755 -t "$root/DEBIAN" "$source/deploy/debian/postinst" "$source/deploy/debian/prerm"
-install -D -m 644 -t "$root/usr/share/doc/quorate" "$source"/docs/*
+install -D -m 644 -t "$root/usr/share/doc/quorate" "$source"/docs/*.*
+install -D -m 644 -t "$root/usr/share/doc/quorate/internals" "$source"/docs/internals/*
 install -D -m 644 -t "$root/usr/share/quorate" "$source"/deploy/monitoring/*
 
 for shell in bash:bash-completion/completions/quorate zsh:zsh/vendor-completions/_quorate \
