@@ -66,7 +66,7 @@ fn writes(sides: &[Dev; 3], options: &Options) -> anyhow::Result<String> {
     for dev in sides {
         checked(load::fill(dev.leader(0), SET.first, options.keys)?)?;
     }
-    // Each row has the index of its figure, a name and a goal.
+    // Each row has the index of its figure, a name and a goal. The latency's goal is not to depend on the delay.
     let workloads = [
         ("1 client", 1, 1, [(0, "median latency in ms", "–"), (1, "p99 in ms", "–")]),
         ("50 clients", 50, 1, [(2, "CPU µs of the writing site", "1.5"), (3, "bytes sent", "–")]),

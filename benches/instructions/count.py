@@ -49,6 +49,16 @@ class Workload(NamedTuple):
     command: str
 
 
+# Budgets for the leader and a follower, in instructions per request. `--check` enforces only the recorded counts.
+#   GET            4,500
+#   GET-P16        2,500
+#   SET-1        130,000  60,000
+#   SET           16,000   6,000
+#   SET-P16        6,000   3,000
+#   LPUSH-P16      8,000   4,500
+#   HSET-P16       8,000   4,500
+#   ZADD-P16      11,000   8,000
+#   EVALSHA-P16   26,000  22,000
 WORKLOADS = {
     "GET": Workload(50, 1, 100, "GET key:{key}"),
     "GET-P16": Workload(20, 16, 40, "GET key:{key}"),
