@@ -32,6 +32,7 @@ mod table;
 mod tenant;
 mod tenant_restore;
 mod variables;
+mod version;
 
 use std::io::Write;
 use std::process::ExitCode;
@@ -72,6 +73,7 @@ enum Command {
     Log(log::LogCommand),
     Completions(reference::Completions),
     Manual(reference::Manual),
+    Version(version::Version),
 }
 
 /// How to reach a member, and the output format.
@@ -163,6 +165,7 @@ pub fn main() -> ExitCode {
         Command::Log(log) => log.run(),
         Command::Completions(completions) => report(completions.run(Cli::command())),
         Command::Manual(manual) => report(manual.run(Cli::command())),
+        Command::Version(version) => version.run(),
     }
 }
 

@@ -184,3 +184,20 @@ fn the_command_line_shows_members_and_moves_the_leader() {
     }
     dev.interrupt();
 }
+
+#[test]
+fn the_version_command_describes_the_binary() {
+    let run = |args: &[&str]| {
+        let output = Command::new(BINARY).args(args).output().expect("it runs");
+        assert!(output.status.success(), "{args:?}: {output:?}");
+        String::from_utf8(output.stdout).expect("text")
+    };
+    let (level, os, arch) = (quorate_keyspace::LEVEL, std::env::consts::OS, std::env::consts::ARCH);
+
+    let first_line = run(&["--version"]);
+    assert_eq!(run(&["version"]), format!("{first_line}highest feature level: {level}\nplatform: {os} {arch}\n"));
+
+    let json: serde_json::Value = serde_json::from_str(&run(&["version", "--json"])).unwrap();
+    let version = env!("CARGO_PKG_VERSION");
+    assert_eq!(json, serde_json::json!({ "version": version, "level": level, "os": os, "arch": arch }));
+}
