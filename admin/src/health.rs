@@ -192,7 +192,7 @@ impl AdminService {
             "this member needs a snapshot, because the leader has purged entries that it lacks".to_owned()
         } else {
             let applied = status.applied.unwrap_or(0);
-            format!("this member is catching up: the group has committed entry {index}, and it has applied {applied}")
+            format!("this member is catching up: the cluster has committed entry {index}, and it has applied {applied}")
         })
     }
 
@@ -222,7 +222,7 @@ impl AdminService {
 /// Why this member knows no leader.
 fn no_leader(status: &GroupStatus) -> Option<String> {
     match status.leader {
-        _ if status.removed => Some("this member was removed from its group".to_owned()),
+        _ if status.removed => Some("this member was removed from its cluster".to_owned()),
         _ if status.cut_off.is_some() => status.cut_off.as_ref().map(|why| format!("no majority is reachable: {why}")),
         None => Some("no leader is known".to_owned()),
         Some(_) => None,
@@ -286,7 +286,7 @@ mod tests {
         status.leader = Some(2);
         assert_eq!(no_leader(&status), None);
         status.removed = true;
-        assert_eq!(no_leader(&status).as_deref(), Some("this member was removed from its group"));
+        assert_eq!(no_leader(&status).as_deref(), Some("this member was removed from its cluster"));
     }
 
     #[test]

@@ -31,6 +31,6 @@ pub(crate) async fn answer(links: &Arc<Links>, request: LinkRequest) -> Result<V
 pub(crate) fn api_error(error: Error) -> ApiError {
     match error {
         Error::Temporary(message) => ApiError::new(503, "unavailable", message, "remove the cause, and try again"),
-        error => ApiError::new(409, "refused", error.to_string(), "the group's data was not changed"),
+        error => ApiError::new(409, "refused", error.to_string(), "the tenant's data was not changed"),
     }
 }

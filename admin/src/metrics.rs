@@ -77,7 +77,11 @@ fn common_metrics(page: &mut Page, tenant: &Tenant, rows: &[Row]) {
     page.gauges("quorate_db_keys_expiring", "Number of keys in a database that have a TTL.", expiring);
     let link = totals.link().filter(|link| link.follows);
     let stopped = f64::from(link.is_some_and(|link| !link.error.is_empty()));
-    page.gauge("quorate_link_stopped", "1 if the group follows a source, and its link waits for an operator.", stopped);
+    page.gauge(
+        "quorate_link_stopped",
+        "1 if the tenant follows a source, and its link waits for an operator.",
+        stopped,
+    );
     let age = link.map_or(0, |link| now.saturating_sub(link.changed_ms)) as f64 / 1e3;
     page.gauge(
         "quorate_link_age_seconds",
@@ -175,15 +179,15 @@ pub(crate) fn group_metrics(page: &mut Page, status: &GroupStatus) {
         "Index of the last entry at which all members had identical data.",
         index(status.check.last_good),
     );
-    page.gauge("quorate_raft_members", "Number of members in the group.", status.members.len() as f64);
+    page.gauge("quorate_raft_members", "Number of members in the cluster.", status.members.len() as f64);
     page.gauge(
         "quorate_raft_voters",
-        "Number of voters in the group.",
+        "Number of voters in the cluster.",
         status.members.iter().filter(|m| m.voter).count() as f64,
     );
     page.gauge(
         "quorate_time_ahead_seconds",
-        "Difference between the group's time, which expires keys, and the time of a majority of the clocks.",
+        "Difference between the cluster's time, which expires keys, and the time of a majority of the clocks.",
         status.time_ahead.as_secs_f64(),
     );
     let skews = status.members.iter().filter_map(|m| {

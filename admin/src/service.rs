@@ -212,7 +212,7 @@ impl AdminService {
         Err(ApiError::new(
             409,
             "wrong_secret",
-            "the new member has another 'secret' than the group",
+            "the new member has another 'secret' than the cluster",
             "nothing was changed: set the same 'secret' on all members",
         ))
     }
@@ -498,12 +498,12 @@ impl AdminService {
                 409,
                 "too_old",
                 format!(
-                    "the group uses feature level {level}, which needs quorate {}, but the new member supports only levels \
-                     up to {}",
+                    "the cluster uses feature level {level}, which needs quorate {}, but the new member supports only \
+                     levels up to {}",
                     required_version(level),
                     add.level
                 ),
-                "nothing was changed: start the new member with the version of quorate that the group runs; a manual \
+                "nothing was changed: start the new member with the version of quorate that the cluster runs; a manual \
                  request must contain the 'level' of the new member",
             ));
         }
@@ -661,7 +661,7 @@ fn removal_keeps_quorum(status: &GroupStatus, id: MemberId) -> Result<(), ApiErr
             409,
             "would_lose_quorum",
             format!("member {id} is the only voter"),
-            "add another voter first, or stop the process to end the group",
+            "add another voter first, or stop the process to end the cluster",
         ));
     }
     let alive = rest.iter().filter(|m| m.id == status.id || m.healthy != Some(false)).count();

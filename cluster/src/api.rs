@@ -56,7 +56,7 @@ impl ApiError {
         Self::new(
             503,
             Self::NO_LEADER,
-            "the group has no known leader",
+            "there is no known leader",
             "an election may be in progress: try again; if this continues, check that a majority of the voters runs",
         )
     }
@@ -290,7 +290,8 @@ impl MembersView {
             let there = voters().filter(|member| member.zone.as_ref() == Some(zone)).count();
             (all - there <= all / 2).then(|| {
                 format!(
-                    "zone {zone} has {there} of {all} voters, so the group stops if it fails: use at least three zones"
+                    "zone {zone} has {there} of {all} voters, so the cluster stops if it fails: use at least three \
+                     zones"
                 )
             })
         })

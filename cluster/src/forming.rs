@@ -84,7 +84,7 @@ pub async fn form(waiting: &Waiting, access: &Access, wish: &AddMember) -> Resul
         match rounds.decide(&join_all(targets.iter().map(|target| look(target, access))).await) {
             Step::Create | Step::LookAgain | Step::Wait(_) if let Some(group) = &access.group => {
                 waiting.explain(&format!(
-                    "no listed member belongs to group {group}, which 'expected-group' names: start one of its \
+                    "no listed member belongs to cluster {group}, which 'expected-group' names: start one of its \
                      members, or add the admin address of a running one to --initial-members"
                 ));
             }
@@ -114,7 +114,7 @@ async fn join_through(
 ) -> Result<Option<Identity>, JoinError> {
     let problem = match ask(target, access, wish).await {
         Ok(added) => {
-            tracing::info!(member = added.id, group = added.group, "joined the group");
+            tracing::info!(member = added.id, group = added.group, "joined the cluster");
             return Ok(Some(added));
         }
         Err(Failure::Refused(error)) if error.code == ApiError::ADDRESS_IN_USE => {
@@ -195,7 +195,7 @@ impl Rounds {
         for (url, report) in members.iter().zip(reports) {
             let why = match report {
                 Report::Unknown(why) => why.as_str(),
-                Report::Candidate(other) if other.joining => "it is joining a group",
+                Report::Candidate(other) if other.joining => "it is joining a cluster",
                 Report::Candidate(other) if other.initial_members != *members => {
                     "it was started without --initial-members, or with a different list"
                 }
@@ -213,7 +213,7 @@ impl Rounds {
         }
         if runs.first() != Some(&self.own.run) {
             return Step::Wait(format!(
-                "waiting for {} to create the group",
+                "waiting for {} to create the cluster",
                 members.first().map_or("", String::as_str)
             ));
         }
@@ -334,7 +334,7 @@ mod tests {
                 Step::Create => {
                     for other in &self.machines {
                         let added = other.process.as_ref().and_then(|process| process.added_by);
-                        assert_eq!((other.disk, added), (None, None), "another group exists");
+                        assert_eq!((other.disk, added), (None, None), "another cluster exists");
                     }
                     self.groups += 1;
                     self.machines[at].disk = Some(self.groups);
@@ -401,9 +401,9 @@ mod tests {
         let other = Report::Candidate(Candidate { initial_members: vec!["a:1".to_owned()], ..candidate(2) });
         let joining = Report::Candidate(Candidate { joining: true, ..candidate(3) });
         let reason = wait([empty(1), other, joining]);
-        assert!(reason.contains("b:1 (it was started") && reason.contains("c:1 (it is joining a group)"), "{reason}");
+        assert!(reason.contains("b:1 (it was started") && reason.contains("c:1 (it is joining a cluster)"), "{reason}");
         assert!(wait([empty(1), empty(2), empty(2)]).contains("c:1 (another address leads to the same process)"));
-        assert_eq!(wait([empty(2), empty(1), empty(3)]), "waiting for a:1 to create the group");
+        assert_eq!(wait([empty(2), empty(1), empty(3)]), "waiting for a:1 to create the cluster");
     }
 
     #[test]

@@ -53,7 +53,7 @@ pub enum JoinError {
         error: ApiError,
     },
     /// No group added the member in time.
-    #[error("could not join a group within {} s; the last error was: {last}", timeout.as_secs())]
+    #[error("could not join a cluster within {} s; the last error was: {last}", timeout.as_secs())]
     TimedOut {
         /// The timeout.
         timeout: Duration,
@@ -85,7 +85,7 @@ impl Access {
     pub(crate) fn check_group(&self, found: &str) -> Result<(), String> {
         match &self.group {
             Some(expected) if **expected != *found => {
-                Err(format!("it belongs to group {found}, but 'expected-group' is {expected}"))
+                Err(format!("it belongs to cluster {found}, but 'expected-group' is {expected}"))
             }
             _ => Ok(()),
         }
@@ -115,12 +115,12 @@ pub async fn join(
     let begun = Instant::now();
     let mut pause = FIRST_PAUSE;
     let mut last = String::new();
-    tracing::info!(urls = urls.join(" "), "joining a group");
+    tracing::info!(urls = urls.join(" "), "joining a cluster");
     loop {
         for target in &targets {
             match ask(target, access, wish).await {
                 Ok(added) => {
-                    tracing::info!(member = added.id, group = added.group, "joined the group");
+                    tracing::info!(member = added.id, group = added.group, "joined the cluster");
                     return Ok(added);
                 }
                 Err(Failure::Refused(error)) => {
@@ -128,7 +128,7 @@ pub async fn join(
                 }
                 Err(Failure::Later(problem)) => {
                     if problem != last {
-                        tracing::warn!(url = target.url, "cannot join the group yet, retrying: {problem}");
+                        tracing::warn!(url = target.url, "cannot join the cluster yet, retrying: {problem}");
                     }
                     last = problem;
                 }

@@ -48,8 +48,8 @@ pub enum LeaveError {
     },
     /// The data directory belongs to another group, in which the same ids are other members.
     #[error(
-        "the data directory belongs to group {own}, but {url} to group {group}: use an address of the same group, or join \
-         this one with an empty directory"
+        "the data directory belongs to cluster {own}, but {url} to cluster {group}: use an address of the same \
+         cluster, or join this one with an empty directory"
     )]
     OtherGroup {
         /// The address that answered.
@@ -163,7 +163,7 @@ async fn attempt(target: &Target, access: &Access, former: &FormerSelf) -> Resul
     if !has_id(old) && !leads_to(&target.url_of(&old.admin), former.run, access).await {
         return Ok(Attempt::No(LeaveError::NotProven { id, peer, admin: old.admin.clone() }));
     }
-    tracing::warn!(member = id, url = target.url, "removing the old member from the group");
+    tracing::warn!(member = id, url = target.url, "removing the old member from the cluster");
     match ask(target, "DELETE", &format!("/v1/members/{id}"), access).await {
         // Check again: one member may have the id and another one the address.
         Ok(_) => Ok(Attempt::Again),
@@ -196,7 +196,8 @@ fn no_majority_without(members: &[MemberView], is_old: impl Fn(&MemberView) -> b
     let needed = all / 2 + 1;
     (reached < needed).then(|| {
         let message = format!(
-            "the group has no leader: without this member, {reached} voters are reachable, and a majority needs {needed}"
+            "the cluster has no leader: without this member, {reached} voters are reachable, and a majority needs \
+             {needed}"
         );
         (old.id, ApiError::new(409, "no_quorum", message, "restart the other voters first"))
     })

@@ -24,7 +24,7 @@ const REQUEST_BYTES: usize = 64 << 10;
 /// Pause after a failed accept, probably for lack of file descriptors.
 const PAUSE: Duration = Duration::from_millis(100);
 
-const WORDS: &str = "this member has not joined a group yet";
+const WORDS: &str = "this member has not joined a cluster yet";
 
 /// The state of a process that belongs to no group yet.
 pub struct Waiting {
@@ -60,7 +60,7 @@ impl Waiting {
         let mut state = self.state.lock();
         if state.reason != reason {
             reason.clone_into(&mut state.reason);
-            tracing::info!("this member has not joined a group yet: {reason}");
+            tracing::info!("this member has not joined a cluster yet: {reason}");
         }
     }
 
@@ -108,7 +108,7 @@ async fn one(stream: TcpStream, tls: Option<Arc<dyn Tls>>, waiting: &Waiting) ->
     } else if path.starts_with("/readyz") {
         ("503 Service Unavailable", "text/plain", format!("[-]joined failed: {words}\nreadyz check failed\n"))
     } else {
-        let error = ApiError::new(503, "joining", words, "use a member of the group");
+        let error = ApiError::new(503, "joining", words, "use a member of the cluster");
         let answer = NotJoined { error, candidate: waiting.candidate() };
         ("503 Service Unavailable", "application/json", serde_json::to_string(&answer).unwrap_or_default())
     };

@@ -91,7 +91,7 @@ groups:
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "The loss of one zone would stop the group of {{ $labels.instance }}"
+          summary: "The loss of one zone would stop the cluster of {{ $labels.instance }}"
       - alert: QuorateClockOffset
         expr: max by (group, member) (abs(quorate_clock_skew_seconds)) > 1
         for: 5m
@@ -103,7 +103,7 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "The group of {{ $labels.instance }} receives nothing from its source"
+          summary: "The cluster of {{ $labels.instance }} receives nothing from its source"
       - alert: QuorateSiteUnreachable
         expr: max by (group, tenant, peer) (quorate_site_peer_connected) == 0
         for: 5m

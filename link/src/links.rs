@@ -188,7 +188,7 @@ impl Links {
     /// The link that follows a source, with all committed changes.
     pub(crate) async fn following(&self) -> Result<Link> {
         self.executor.latest_revision().await?;
-        self.link().filter(|link| link.follows).ok_or_else(|| Error::Fatal("the group follows no source".into()))
+        self.link().filter(|link| link.follows).ok_or_else(|| Error::Fatal("the tenant follows no source".into()))
     }
 
     pub(crate) async fn credentials_of(&self, link: &Link) -> Result<Credentials> {
@@ -284,7 +284,7 @@ impl Links {
         } else if info.is_quorate()
             && info.get("change_log_id").starts_with(&self.tenant.facts().group.replace('-', "")[..24])
         {
-            return Err(Error::Fatal("a group cannot follow itself".into()));
+            return Err(Error::Fatal("a tenant cannot follow itself".into()));
         } else if !info.is_quorate()
             && number("repl_backlog_size") < (60e3 * number("instantaneous_input_kbps")).max(16e6)
         {
@@ -339,7 +339,7 @@ impl Links {
             self.credentials.set(None).await?;
         }
         created?;
-        tracing::info!(sources = ?description.sources, "the group now follows a source");
+        tracing::info!(sources = ?description.sources, "the tenant now follows a source");
         let mut view = self.view().unwrap_or_default();
         view.warnings.extend(warnings);
         Ok(view)
@@ -393,7 +393,7 @@ impl Links {
     /// # Errors
     /// If there is no link.
     pub async fn cancel(&self) -> Result<LinkView> {
-        let (link, view) = self.link().zip(self.view()).ok_or_else(|| Error::Fatal("the group has no link".into()))?;
+        let (link, view) = self.link().zip(self.view()).ok_or_else(|| Error::Fatal("the tenant has no link".into()))?;
         Writer::of(&self.router, &link).attempt(&LinkStep::End).await?;
         tracing::info!(sources = ?view.sources, "removed the link");
         Ok(view)
@@ -434,14 +434,14 @@ impl Links {
     pub fn warning(&self) -> Option<String> {
         if self.sites().is_some_and(|sites| sites.is_removed() || sites.is_paused()) {
             return Some(
-                "the group rejects writes, because its site is leaving or was removed: see 'quorate site status'"
+                "the tenant rejects writes, because its site is leaving or was removed: see 'quorate site status'"
                     .into(),
             );
         }
         let stopped =
             if self.link().filter(|link| link.follows)?.error.is_empty() { "" } else { ", and its link has stopped" };
         Some(format!(
-            "the group rejects writes, because it follows another server{stopped}: see 'quorate follow status'"
+            "the tenant rejects writes, because it follows another server{stopped}: see 'quorate follow status'"
         ))
     }
 
@@ -459,7 +459,7 @@ impl Links {
         };
         let nodes: Vec<_> = description.shards.iter().filter_map(|shard| shard.nodes.first().cloned()).collect();
         let scan = description.scan_rate.map(|_| progress.scan.unwrap_or_default());
-        let inconsistent = "the link copies key by key, so the group has no consistent view of its source until 'quorate follow promote'";
+        let inconsistent = "the link copies key by key, so the tenant has no consistent view of its source until 'quorate follow promote'";
         Some(LinkView {
             state: state.to_owned(),
             sources: if nodes.is_empty() { description.sources } else { nodes },
@@ -477,5 +477,5 @@ impl Links {
 }
 
 fn has_link() -> Error {
-    Error::Fatal("the group already imports or follows: wait, or run 'quorate follow cancel'".into())
+    Error::Fatal("the tenant already imports or follows: wait, or run 'quorate follow cancel'".into())
 }

@@ -96,7 +96,7 @@ pub async fn promote(links: &Links, how: Promote) -> Result<Promoted> {
                 }
             }
             let state =
-                if links.link().is_some() { "the group still follows the source" } else { "the link was cancelled" };
+                if links.link().is_some() { "the tenant still follows the source" } else { "the link was cancelled" };
             return Err(Error::Fatal(format!("{error}; {state}{stuck}")));
         }
     }

@@ -348,7 +348,7 @@ fn no_peer() -> Error {
 }
 
 fn not_leading(error: impl std::fmt::Display) -> Error {
-    Error::Temporary(format!("this site's own group does not confirm its changes: {error}"))
+    Error::Temporary(format!("this site's own shard does not confirm its changes: {error}"))
 }
 
 /// The pages that have no reply yet.

@@ -98,7 +98,7 @@ pub fn entry(bytes: Bytes) -> Result<(LogPlace, EntryKind), String> {
         Payload::Normal(Data::App(bytes)) => EntryKind::App(bytes),
         Payload::Normal(Data::System(bytes)) => {
             EntryKind::System(match SystemCommand::decode(bytes).map_err(text)? {
-                SystemCommand::Create { cluster, first } => format!("group {cluster} begins with member {first}"),
+                SystemCommand::Create { cluster, first } => format!("cluster {cluster} begins with member {first}"),
                 SystemCommand::AllocateMember => "allocate an id for a new member".to_owned(),
                 SystemCommand::Removed(id) => format!("member {id} was removed"),
                 SystemCommand::Check { .. } => "the members compare their data at this position".to_owned(),

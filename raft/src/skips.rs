@@ -311,8 +311,8 @@ impl Skips {
         if let Some((UnitId { index, unit, .. }, count)) = stuck {
             tracing::error!(
                 "this member has crashed or hung {count} times in unit {unit} of log entry {index}, and tries again in \
-                 {pause:?}. If no member can apply this entry, run 'quorate skip {index}{flags}': the group then treats this \
-                 unit as failed, and keeps all other writes. Please report this bug"
+                 {pause:?}. If no member can apply this entry, run 'quorate skip {index}{flags}': the shard then \
+                 treats this unit as failed, and keeps all other writes. Please report this bug"
             );
             tokio::time::sleep(pause).await;
         }

@@ -100,7 +100,7 @@ impl ResetDefaultUser {
 /// Compare the data of all members
 ///
 /// Every member computes a digest of its data at the same log position. A member that differs from the majority of the
-/// voters stops. The group also runs this check periodically (see check-interval).
+/// voters stops. The cluster also runs this check periodically (see check-interval).
 #[derive(Debug, Args)]
 pub(super) struct Check {
     #[command(flatten)]
@@ -136,8 +136,8 @@ impl Check {
             0,
             "not_the_same",
             "some members have different data, or did not report a digest",
-            "a member that differs stops: remove it from the group, empty its data directory and let it join again; if \
-             a result is unknown, run the check again",
+            "a member that differs stops: remove it from the cluster, empty its data directory and let it join again; \
+             if a result is unknown, run the check again",
         )))
     }
 

@@ -14,12 +14,12 @@ use super::http::{self, Client, Problem, refused};
 use super::progress::Line;
 use super::table::bytes;
 
-/// Back up a running group to a file, or verify a backup
+/// Back up a running cluster to a file, or verify a backup
 ///
 /// The backup holds all tenants at one instant, or with --tenant only one, and every write that was acknowledged before
 /// the command started. It comes from a follower if one is healthy. The command verifies the backup by decoding it, and
 /// only then gives the file its final name. An interrupted command leaves FILE.*.part, which you can delete. Protect
-/// backups like the data itself: they also contain the secret hash seed of the group.
+/// backups like the data itself: they also contain the secret hash seed of the cluster.
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
 pub(super) struct Backup {
@@ -82,7 +82,9 @@ impl Backup {
         line.show("verifying the backup");
         let facts = saved.commit(Existing::Kept)?;
         line.end("");
-        show(&facts, self.target.json, &format!("Backed up the group to {} and verified the backup.", file.display()));
+        let scope = if self.target.access.tenant.is_some() { "tenant" } else { "cluster" };
+        let words = format!("Backed up the {scope} to {} and verified the backup.", file.display());
+        show(&facts, self.target.json, &words);
         Ok(())
     }
 
@@ -185,7 +187,7 @@ fn show(facts: &Facts, json: bool, words: &str) {
     let Facts { group, member, program, index, term, databases, .. } = facts;
     let filled = databases.iter().filter(|keys| **keys > 0).count();
     println!("{words}\n");
-    println!("  group     {group}, from member {member}, {program}");
+    println!("  cluster   {group}, from member {member}, {program}");
     println!("  position  log entry {index}, term {term}");
     println!("  taken     {}", backup::utc(facts.taken_ms));
     println!("  data      {} keys in {filled} of {} databases", facts.keys, databases.len());

@@ -14,7 +14,7 @@ use super::http::{self, Client, Problem, refused};
 use super::progress::Line;
 use super::table::bytes;
 
-/// Write the group's keys and functions to an RDB file that Redis and Valkey load
+/// Write the tenant's keys and functions to an RDB file that Redis and Valkey load
 ///
 /// The file holds every write that was acknowledged before the command started. Users and settings are not part of it.
 #[derive(Debug, Args)]

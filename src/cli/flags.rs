@@ -83,7 +83,7 @@ fn flag(spec: &'static Spec) -> Arg {
         help += &format!(" [default: {}]", spec.default);
     }
     if spec.has(REPLICATED) {
-        help += " [group setting]";
+        help += " [tenant setting]";
     }
     arg.help(help)
 }

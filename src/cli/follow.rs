@@ -20,7 +20,7 @@ const BUNDLES: [&str; 3] =
 
 /// Follow a live Redis, Valkey, Redis Cluster or Quorate as its replica, and cut over
 ///
-/// The group rejects writes while it follows. docs/migrate.md describes a migration.
+/// The tenant rejects writes while it follows. docs/migrate.md describes a migration.
 #[derive(Debug, Args)]
 pub(super) struct Follow {
     #[command(flatten)]
@@ -36,7 +36,7 @@ enum Action {
     Start {
         #[command(flatten)]
         source: Source,
-        /// Discard the group's keys once the copy is complete. Otherwise the group must be empty
+        /// Discard the tenant's keys once the copy is complete. Otherwise the tenant must be empty
         #[arg(long)]
         replace: bool,
     },
@@ -44,7 +44,7 @@ enum Action {
     Status,
     /// Compare all keys with the source. Fails if any differ
     Verify,
-    /// Make the source reject writes, wait for its last ones, and let the group accept writes
+    /// Make the source reject writes, wait for its last ones, and let the tenant accept writes
     Promote {
         /// You have stopped all writers, so leave the source's settings alone
         #[arg(long)]
@@ -57,7 +57,7 @@ enum Action {
     Resume(Source),
     /// Let a stopped link go on without the command that has failed
     Skip,
-    /// Stop following, or end an import. The group keeps its last complete copy, and accepts writes
+    /// Stop following, or end an import. The tenant keeps its last complete copy, and accepts writes
     Cancel,
 }
 
@@ -169,9 +169,9 @@ impl Follow {
         let status = serde_json::from_value::<LinkView>(answer.clone()).ok().filter(|_| is_checked).unwrap_or_default();
         match self.action {
             _ if self.target.json => http::print_json(&answer),
-            Action::Status if answer == Value::Null => println!("The group follows no source."),
+            Action::Status if answer == Value::Null => println!("The tenant follows no source."),
             Action::Promote { force, .. } => show_promoted(&http::view(&client, answer)?, force),
-            Action::Cancel => println!("Removed the link. The group accepts writes."),
+            Action::Cancel => println!("Removed the link. The tenant accepts writes."),
             _ => show(&http::view(&client, answer)?),
         }
         if status.state == "stopped" {
@@ -212,7 +212,7 @@ impl Follow {
         if all.different == 0 {
             Ok(())
         } else {
-            Err(refused("not_the_same", "the group differs from its source".into(), hint))
+            Err(refused("not_the_same", "the tenant differs from its source".into(), hint))
         }
     }
 }
@@ -244,10 +244,10 @@ fn show(link: &LinkView) {
 fn show_promoted(promoted: &Promoted, is_forced: bool) {
     match is_forced {
         true => println!(
-            "The group accepts writes. It last heard from its source {:.1} s ago; later changes are lost.",
+            "The tenant accepts writes. It last heard from its source {:.1} s ago; later changes are lost.",
             promoted.link.age_ms as f64 / 1e3
         ),
-        false => println!("The group has all changes of its source, and accepts writes."),
+        false => println!("The tenant has all changes of its source, and accepts writes."),
     }
     promoted.repaired_keys.inspect(|count| println!("  Compared all keys with the source, and repaired {count}."));
     for (node, commands) in &promoted.fenced {

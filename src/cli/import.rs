@@ -34,9 +34,10 @@ const PATIENCE: Duration = Duration::from_secs(45);
 /// The group discards an import that is idle for a minute.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
 
-/// Load RDB files or append-only files of Redis or Valkey, or a backup, into a running group
+/// Load RDB files or append-only files of Redis or Valkey, or a backup, into a running tenant
 ///
-/// All data becomes visible at once, at the end. An import that fails has changed nothing. Clients can use the group meanwhile.
+/// All data becomes visible at once, at the end. An import that fails has changed nothing. Clients can use the
+/// tenant meanwhile.
 #[derive(Debug, Args)]
 pub(super) struct Import {
     #[command(flatten)]

@@ -134,7 +134,7 @@ impl MemberCommand {
             Action::Remove { id } => {
                 let answer = client.delete(&format!("/v1/members/{id}"))?;
                 let text = format!(
-                    "Removed member {id} from the group. Stop its process and delete its data directory. To use the \
+                    "Removed member {id} from the cluster. Stop its process and delete its data directory. To use the \
                      machine again, start a new member with --join."
                 );
                 done(json, &answer, &text);
@@ -182,7 +182,7 @@ impl Add {
         })?;
         let added: AddedView = http::view(client, answer.clone())?;
         if !json {
-            println!("Added member {} to the group. If it is not running yet, start it:\n", added.id);
+            println!("Added member {} to the cluster. If it is not running yet, start it:\n", added.id);
             println!("  {}\n", start_command(&wish, client.base()));
         }
         self.wait.follow(client, added.id, !self.learner, false)?;

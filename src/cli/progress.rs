@@ -50,7 +50,7 @@ pub(super) fn follow(client: &Client, id: u64, votes: bool, runs: bool, timeout:
                 0,
                 "not_yet",
                 format!("member {id} has not caught up within {} s: {text}", timeout.as_secs()),
-                "it stays in the group and continues to catch up; 'quorate member list' shows its progress",
+                "it stays in the cluster and continues to catch up; 'quorate member list' shows its progress",
             )));
         }
         line.show(&format!("member {id}: {text}"));
@@ -63,7 +63,7 @@ fn is_silent(member: &MemberView) -> bool {
 }
 
 pub(super) fn removed(id: u64) -> Problem {
-    let message = format!("member {id} is no longer in the group");
+    let message = format!("member {id} is no longer in the cluster");
     http::refused("no_such_member", message, "it was removed while this command waited")
 }
 
@@ -74,7 +74,7 @@ fn silent(id: u64) -> Problem {
         format!("the leader has not reached member {id} for {} s", SILENCE.as_secs()),
         format!(
             "start the member, or check its peer address and its log, then promote it again; to remove it from the \
-             group, run 'quorate member remove {id}'"
+             cluster, run 'quorate member remove {id}'"
         ),
     ))
 }

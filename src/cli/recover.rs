@@ -15,9 +15,9 @@ use serde_json::json;
 use super::http;
 use crate::node::offline::{self, CreatedGroup, Dropped, Report};
 
-/// Create a new group from a backup
+/// Create a new cluster from a backup
 ///
-/// The new group has one member, its own UUID and all data of the backup. Start the member with 'quorate serve --dir
+/// The new cluster has one member, its own UUID and all data of the backup. Start the member with 'quorate serve --dir
 /// DIR', then add others with --join.
 #[derive(Debug, Args)]
 pub(super) struct Restore {
@@ -54,7 +54,7 @@ impl Restore {
             && matches!(&start, b"REDIS" | b"VALKE")
         {
             bail!(
-                "{0} is an RDB file; nothing was changed. Start a group, and run 'quorate import {0}'",
+                "{0} is an RDB file; nothing was changed. Start a cluster, and run 'quorate import {0}'",
                 self.file.display()
             );
         }
@@ -71,7 +71,7 @@ impl Restore {
             http::print_json(&json!({ "made": made, "backup": facts }));
             return Ok(());
         }
-        println!("Created a new group in {} with {} keys.\n", self.dir.display(), facts.keys);
+        println!("Created a new cluster in {} with {} keys.\n", self.dir.display(), facts.keys);
         let age = if self.changes.is_some() { ", without later changes" } else { "" };
         for (name, keys) in &facts.tenants {
             println!("  tenant  {}: {keys} keys{age}", name.escape_debug());
@@ -81,7 +81,7 @@ impl Restore {
     }
 }
 
-/// Rebuild a single-member group from one surviving member after permanent loss of the majority
+/// Rebuild a single-member cluster from one surviving member after permanent loss of the majority
 ///
 /// Without --accept-data-loss the command changes nothing: it reports what the directory holds and which writes may be
 /// lost.
@@ -90,7 +90,7 @@ pub(super) struct Recover {
     /// Data directory of a stopped member
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// Rebuild the group, although acknowledged writes may be lost
+    /// Rebuild the cluster, although acknowledged writes may be lost
     #[arg(long)]
     accept_data_loss: bool,
     /// Keep all entries of these tenants, even if a cross-shard write is then in some shards only; without names, of those that cannot be recovered otherwise
@@ -133,7 +133,7 @@ impl Recover {
             return Ok(());
         }
         print!("{}", words(&report, &self.dir));
-        println!("\nCreated a new single-member group in {dir}.\n");
+        println!("\nCreated a new single-member cluster in {dir}.\n");
         print!("{}", next_steps(&made, &self.dir));
         Ok(())
     }
@@ -142,7 +142,7 @@ impl Recover {
 /// Describes the data in the directory, and what it cannot show.
 fn words(report: &Report, dir: &Path) -> String {
     let (last, term) = (report.last_index, report.last_term);
-    let mut out = format!("{} belongs to member {} of group {}.\n\n", dir.display(), report.member, report.group);
+    let mut out = format!("{} belongs to member {} of cluster {}.\n\n", dir.display(), report.member, report.group);
     match &report.lost_log {
         None => drop(writeln!(out, "  log         up to entry {last}, term {term}")),
         Some(words) => drop(writeln!(out, "  log         DAMAGED, ignored: {words}")),
@@ -189,7 +189,7 @@ fn words(report: &Report, dir: &Path) -> String {
         );
     }
     out.push_str("\nWhat this directory cannot show:\n");
-    let _ = writeln!(out, "  - Whether the group acknowledged writes after entry {last}. Such writes are lost.");
+    let _ = writeln!(out, "  - Whether the cluster acknowledged writes after entry {last}. Such writes are lost.");
     let committed = report.committed.unwrap_or(0);
     if committed < last {
         let _ = writeln!(
@@ -209,7 +209,7 @@ fn words(report: &Report, dir: &Path) -> String {
         out.push_str("  - The same for each tenant, whose log is its own: another directory may have more of it.\n");
     }
     out.push_str(
-        "  - Whether a majority of the old group is still running. If it is, do not recover: both groups would\n    \
+        "  - Whether a majority of the old cluster is still running. If it is, do not recover: both clusters would\n    \
          accept writes, and their data would diverge.\n",
     );
     out
@@ -217,7 +217,7 @@ fn words(report: &Report, dir: &Path) -> String {
 
 fn next_steps(made: &CreatedGroup, dir: &Path) -> String {
     let dir = dir.display();
-    let mut out = format!("  group   {}, member {}, up to entry {}\n", made.group, made.member, made.index);
+    let mut out = format!("  cluster {}, member {}, up to entry {}\n", made.group, made.member, made.index);
     if let Some(kept) = &made.kept {
         let _ = writeln!(
             out,
@@ -228,7 +228,7 @@ fn next_steps(made: &CreatedGroup, dir: &Path) -> String {
     let _ = writeln!(out, "  start   quorate serve --dir {dir}, with the settings of this member");
     let _ = writeln!(
         out,
-        "  others  quorate serve --dir EMPTY-DIR --join http://HOST:ADMIN-PORT, also for members of the old group"
+        "  others  quorate serve --dir EMPTY-DIR --join http://HOST:ADMIN-PORT, also for members of the old cluster"
     );
     out
 }

@@ -21,23 +21,24 @@ use crate::node::{Start, check};
 const MARKER: &str = "ignores-empty-secret";
 
 /// Not a `long_about`: with one, clap uses three lines for each setting.
-const AFTER_HELP: &str = "Start all members of a new group with the same --initial-members. Add a member to an \
-                          existing group with --join and the admin address of a running member. These flags and \
+const AFTER_HELP: &str = "Start all members of a new cluster with the same --initial-members. Add a member to an \
+                          existing cluster with --join and the admin address of a running member. These flags and \
                           --rebuild can stay on the command line: they have no effect on a member that belongs to a \
-                          group and whose data is intact.
+                          cluster and whose data is intact.
 
-With --bootstrap, a member creates a group of its own. \
+With --bootstrap, a member creates a cluster of its own. \
                           Remove this flag after the first start: if the data directory is ever empty again, the \
-                          member creates a second, empty group.
+                          member creates a second, empty cluster.
 
 The configuration file accepts every setting under \
                           the same name, as TOML (port = 7001) or in the format of redis.conf (port 7001). Flags override the file. Sizes accept units (64mb, \
                           1gb), and so do times (500ms, 15m, 24h).
 
-Group settings apply to all members. The file and \
-                          the flags only set their initial values in a new group; to change them later, use CONFIG SET.";
+Tenant settings apply to a whole tenant, on all members. The file and \
+                          the flags only set their initial values in a new cluster; to change them later, use \
+                          CONFIG SET.";
 
-/// Run one member of a group
+/// Run one member of a cluster
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
 pub(super) struct Serve {
@@ -50,11 +51,11 @@ pub(super) struct Serve {
     /// Check that a member could start with this command line, and exit
     #[arg(long)]
     check_config: bool,
-    /// Create a new group with this member as its only member, if the data directory is empty
+    /// Create a new cluster with this member as its only member, if the data directory is empty
     #[arg(long, conflicts_with_all = ["initial-members", "join", "rebuild"])]
     bootstrap: bool,
-    /// If the log or the checkpoint is damaged, remove this member from the group, set its data aside and join as a new
-    /// member; needs 'initial-members' or 'join'
+    /// If the log or the checkpoint is damaged, remove this member from the cluster, set its data aside and join as a
+    /// new member; needs 'initial-members' or 'join'
     #[arg(long)]
     rebuild: bool,
     /// Shut down cleanly at the end of standard input
@@ -153,7 +154,7 @@ impl Serve {
             (true, false) if self.rebuild => Start::Rebuild(join),
             (true, false) => Start::Join(join),
             (true, true) if self.rebuild && !self.has_flag("join") && !self.has_flag("initial-members") => {
-                bail!("--rebuild needs the group's addresses: set --initial-members or --join")
+                bail!("--rebuild needs the cluster's addresses: set --initial-members or --join")
             }
             (true, true) => Start::Resume,
         })

@@ -23,9 +23,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Treat a unit of the log as failed, if it crashes or hangs every member
 ///
-/// Use this command only if the log of a member suggests it. The group drops the commands that one client sent together,
-/// and keeps all other writes. Every member must be running, and restarts itself. The command refuses if a member has
-/// applied the entry.
+/// Use this command only if the log of a member suggests it. The shard drops the commands that one client sent
+/// together, and keeps all other writes. Every member must be running, and restarts itself. The command refuses if a
+/// member has applied the entry.
 #[derive(Debug, Args)]
 pub(super) struct Skip {
     #[command(flatten)]

@@ -46,7 +46,7 @@ impl Status {
             println!("FAILED: {}\n  hint: {}\n", error.message, error.hint);
         }
         let leader = status.leader.map_or("unknown".to_owned(), |id| format!("member {id}"));
-        println!("Group {}, term {}, leader: {leader}\n", status.group, status.term);
+        println!("Cluster {}, term {}, leader: {leader}\n", status.group, status.term);
         let totals = of_cluster.map(Summary::totals).unwrap_or_default();
         let lines = totals + &summary.as_ref().map(Summary::troubles).unwrap_or_default();
         if !lines.is_empty() {
@@ -132,7 +132,7 @@ pub(super) fn members_table(view: &MembersView) -> String {
     }
     if view.removed {
         text.push_str(
-            "  This member was removed from the group and shows the group as it was then. Ask another member \
+            "  This member was removed from the cluster and shows the cluster as it was then. Ask another member \
              (--admin).\n",
         );
     }

@@ -46,8 +46,8 @@ pub(crate) fn overridden_password(settings: &Settings) -> Option<String> {
     };
     let place = settings.aclfile().map_or_else(|| "the configuration".to_owned(), |file| file.to_string());
     Some(format!(
-        "the line 'user default' in {place} overrides 'requirepass' in a new group and after ACL LOAD, and it {result}: \
-         delete that line, or give it the password as '>PASSWORD'"
+        "the line 'user default' in {place} overrides 'requirepass' in a new cluster and after ACL LOAD, and it \
+         {result}: delete that line, or give it the password as '>PASSWORD'"
     ))
 }
 

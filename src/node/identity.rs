@@ -134,7 +134,7 @@ fn founder(env: &dyn Env) -> MemberIdentity {
 /// The identity that a group has assigned.
 fn added(view: &AddedView) -> anyhow::Result<MemberIdentity> {
     Ok(MemberIdentity {
-        cluster: view.group.parse().context("the response contains an invalid group UUID")?,
+        cluster: view.group.parse().context("the response contains an invalid cluster UUID")?,
         member: view.id,
         incarnation: view.incarnation.parse().context("the response contains an invalid incarnation")?,
         flags: 0,
@@ -152,8 +152,8 @@ pub(super) fn find(disk: &dyn Disk, settings: &Settings) -> anyhow::Result<Optio
     let found = MemberIdentity::from_stored(&stored)?;
     if let Some(expected) = settings.expected_group().filter(|expected| **expected != found.cluster.to_string()) {
         bail!(
-            "{} belongs to group {}, but 'expected-group' is {expected}; nothing was changed. Check 'dir'. If 'quorate restore' \
-             or 'quorate recover' has created this group, set 'expected-group' to its UUID",
+            "{} belongs to cluster {}, but 'expected-group' is {expected}; nothing was changed. Check 'dir'. If \
+             'quorate restore' or 'quorate recover' has created this cluster, set 'expected-group' to its UUID",
             path.display(),
             found.cluster,
         );
@@ -169,14 +169,14 @@ pub(super) fn check_new(settings: &Settings, start: &Start) -> anyhow::Result<()
             Ok(join::check_urls(urls)?)
         }
         (_, Some(expected)) => bail!(
-            "{} belongs to no member, and with 'expected-group' this process creates no group: join group {expected} with \
-             --join http://HOST:ADMIN-PORT or --initial-members",
+            "{} belongs to no member, and with 'expected-group' this process creates no cluster: join cluster \
+             {expected} with --join http://HOST:ADMIN-PORT or --initial-members",
             dir.display()
         ),
         (Start::Bootstrap, None) => Ok(()),
         (Start::Resume, None) => bail!(
-            "{} belongs to no member yet: create a new group with --initial-members or --bootstrap, or join an existing group \
-             with --join http://HOST:ADMIN-PORT",
+            "{} belongs to no member yet: create a new cluster with --initial-members or --bootstrap, or join an \
+             existing cluster with --join http://HOST:ADMIN-PORT",
             dir.display()
         ),
     }
@@ -269,7 +269,7 @@ pub(super) fn check_log(dir: &DataDir, found: &MemberIdentity) -> anyhow::Result
     if found.flags & SETTLED != 0 && !has_log(dir) {
         return Err(damaged(format!(
             "the log of member {0} is gone from {1}: the member must not run under this id again. Remove it from the \
-             group (quorate member remove {0}), empty the data directory, and let it join again with --join",
+             cluster (quorate member remove {0}), empty the data directory, and let it join again with --join",
             found.member,
             log.display(),
         )));

@@ -266,7 +266,7 @@ impl Bound {
             .filter(|name| disk.list(&self.dir.path().join(name)).is_ok_and(|files| !files.is_empty()));
         if let Some(path) = directory.into_iter().chain(files).next().map(|name| self.dir.path().join(name)) {
             tracing::warn!(
-                "the group is empty, and members do not load {0}: to load it, run 'quorate import {0}'",
+                "the cluster is empty, and members do not load {0}: to load it, run 'quorate import {0}'",
                 path.display()
             );
         }

@@ -492,7 +492,7 @@ fn look(dir: &DataDir, member: &MemberIdentity, allow_partial: Option<&[String]>
         fs::remove_dir_all(&part).with_context(|| format!("cannot delete {}", part.display()))?;
         found.map(|found| (found, history))
     };
-    let empty = || format!("{} belongs to a member that never received data from its group", path.display());
+    let empty = || format!("{} belongs to a member that never received data from its cluster", path.display());
     let (main, history) = survey(META_GROUP, u64::MAX, None)?;
     let (main, mut histories) = (main.with_context(empty)?, BTreeMap::from([(META_GROUP, history)]));
     let (records, default) = (TenantRecord::all(main.catalog()), TenantRecord::of_default(main.catalog()));
@@ -595,7 +595,8 @@ fn begin(dir: &Path, write: impl FnOnce(&NewNode, &Path) -> anyhow::Result<()>) 
         // Probably the disk is full: remove the useless part.
         let _ = fs::remove_dir_all(&part);
     }
-    begun.with_context(|| format!("cannot write the new group to {}; its partial data was deleted", part.display()))?;
+    begun
+        .with_context(|| format!("cannot write the new cluster to {}; its partial data was deleted", part.display()))?;
     Ok(part)
 }
 
@@ -605,7 +606,7 @@ fn finish(dir: &Path, part: &Path, found: MemberIdentity) -> anyhow::Result<Opti
     let salt = Inspection::salt(&OsDisk, &part.join(LOG_DIR))?;
     inner.save(&found.with_log(salt).stored())?;
     drop(inner);
-    fs::rename(part, dir.join(NEW_GROUP)).context("cannot rename the new group")?;
+    fs::rename(part, dir.join(NEW_GROUP)).context("cannot rename the new cluster")?;
     sync_dir(dir)?;
     move_in(dir)
 }

@@ -44,8 +44,8 @@ impl Reach {
             }
         } else if forms && !listed.iter().any(|address| port_of(address) == port_of(&settings.advertise_admin())) {
             found.warnings.push(format!(
-                "'initial-members' has no address with the port of this member's admin address {}, so this member can only \
-                 join a group that exists: to form one, set 'admin' to the port in the list",
+                "'initial-members' has no address with the port of this member's admin address {}, so this member can \
+                 only join a cluster that exists: to form one, set 'admin' to the port in the list",
                 settings.advertise_admin()
             ));
         }

@@ -143,12 +143,12 @@ fn members_that_expect_a_group_never_create_another() {
         fs::remove_dir_all(&member.dir).expect("the disk is lost");
         member.start();
     }
-    let [second, third] = [1, 2].map(|at| format!("{} (it is joining a group)", cluster.members[at].admin));
+    let [second, third] = [1, 2].map(|at| format!("{} (it is joining a cluster)", cluster.members[at].admin));
     wait_reported(&cluster, 0, &format!("waiting for {second}, {third}"));
     cluster.members[0].kill();
     cluster.members[0].command_mut().extend(["--expected-group".to_owned(), group.clone()]);
     cluster.members[0].start();
-    (0..3).for_each(|at| wait_reported(&cluster, at, &format!("no listed member belongs to group {group}")));
+    (0..3).for_each(|at| wait_reported(&cluster, at, &format!("no listed member belongs to cluster {group}")));
     assert!(cluster.members.iter().all(|member| !member.dir.join("IDENTITY").exists()));
 }
 
@@ -164,7 +164,7 @@ fn a_member_that_expects_a_group_stays_out_of_others() {
     let at = cluster.add_member();
     expect(&mut cluster.members[at]);
     // First it tries to join. With a damaged directory, it first tries to remove its former self.
-    for (is_damaged, attempt) in [(false, "cannot join the group yet"), (true, "cannot remove the old member yet")] {
+    for (is_damaged, attempt) in [(false, "cannot join the cluster yet"), (true, "cannot remove the old member yet")] {
         let member = &mut cluster.members[at];
         if is_damaged {
             fs::write(member.dir.join("IDENTITY"), "damaged").unwrap();
@@ -183,5 +183,5 @@ fn a_member_that_expects_a_group_stays_out_of_others() {
     expect(founder);
     refuses(founder, &format!("but 'expected-group' is {EXPECTED}; nothing was changed"));
     fs::remove_dir_all(&founder.dir).expect("the disk is lost");
-    refuses(founder, "this process creates no group");
+    refuses(founder, "this process creates no cluster");
 }

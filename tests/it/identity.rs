@@ -123,8 +123,8 @@ fn a_member_of_another_group_is_refused() {
     assert_eq!(ours.members[leader].conn().cmd("GET of").unwrap(), Value::Null, "nothing of theirs came in");
     // One of the two sides reports the reason, and the foreign member received no data.
     let said = || [stranger.output(), ours.members[leader].output()].concat();
-    wait_until("it is told why", || said().contains("belongs to group").then_some(()));
-    let advice = "start the latter with a data directory of the right group, or with an empty one and --join";
+    wait_until("it is told why", || said().contains("belongs to cluster").then_some(()));
+    let advice = "start the latter with a data directory of the right cluster, or with an empty one and --join";
     assert!(said().contains(advice), "it says what to do: {}", said());
     stranger.kill();
     theirs.members[0].start();

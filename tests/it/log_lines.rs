@@ -40,7 +40,7 @@ fn each_event_is_logged_once_and_each_member_rejects_a_removed_one_once() {
     assert!(answer.is_ok(), "{} {}", answer.status, answer.body);
     // The removed member keeps running, and keeps contacting the others.
     let rest: Vec<&Member> = (0..3).filter(|at| *at != old).map(|at| &cluster.members[at]).collect();
-    let refusal = ["the peer port was refused", "was removed from the group"];
+    let refusal = ["the peer port was refused", "was removed from the cluster"];
     for member in &rest {
         wait_until("they reject it", || (lines(member, &refusal) > 0).then_some(()));
     }

@@ -160,7 +160,7 @@ fn clients_of_a_removed_member_get_an_error() {
     assert_eq!(conn.cmd("SET k v").unwrap(), Value::ok());
     let mut blocked = crate::blocking::block(&cluster, removed, "BLPOP queue 0");
     assert!(remove(&cluster, leader, member.id()).is_ok());
-    let gone = "CLUSTERDOWN This member was removed from its group; connect to another member";
+    let gone = "CLUSTERDOWN This member was removed from its cluster; connect to another member";
     wait_until("it has heard of it", || (conn.cmd("GET k").ok()?.error()? == gone).then_some(()));
     assert_eq!(blocked.read().unwrap().error(), Some(gone));
     for line in ["SET k w", "BLPOP k 0", "MEMORY USAGE k", "WATCH k", "CONFIG SET hash-max-listpack-value 70"] {
@@ -170,7 +170,7 @@ fn clients_of_a_removed_member_get_an_error() {
     assert_eq!(conn.cmd("GET k").unwrap().error(), Some(gone), "what it has is old, and older every day");
     assert_eq!(conn.cmd("PING").unwrap(), Value::Simple("PONG".into()));
     let ready = http::get(member.admin, "/readyz?verbose").unwrap();
-    assert!(ready.body.contains("[-]leader failed: this member was removed from its group"), "{}", ready.body);
+    assert!(ready.body.contains("[-]leader failed: this member was removed from its cluster"), "{}", ready.body);
 }
 
 #[test]

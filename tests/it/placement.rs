@@ -361,5 +361,5 @@ fn a_command_that_waits_for_a_drain_fails_if_the_member_is_removed() {
         (removed.is_ok() || asked.members()?.len() == 3).then_some(())
     });
     let status = waiting.wait_end(TIMEOUT).expect("the command ends");
-    assert!(!status.success() && waiting.output().contains("no longer in the group"), "{}", waiting.output());
+    assert!(!status.success() && waiting.output().contains("no longer in the cluster"), "{}", waiting.output());
 }

@@ -105,7 +105,7 @@ pub(super) async fn export(
         let export = Export::of(router, target, true).await.map_err(|error| api_error(error.into()))?;
         let losses = if query.lossy || target != Target::Redis6 { Vec::new() } else { export.losses().await };
         if !losses.is_empty() {
-            let message = format!("Redis 6 cannot hold the group's {}", losses.join(" and "));
+            let message = format!("Redis 6 cannot hold the tenant's {}", losses.join(" and "));
             return Err(ApiError::new(409, "lossy", message, "nothing was written: pass --lossy to leave them out"));
         }
         let mut response = Response::builder().header(header::CONTENT_TYPE, "application/octet-stream");

@@ -74,7 +74,7 @@ impl Settings {
         let plain = |url: &String| url.rsplit("://").next().unwrap_or(url).trim_end_matches('/').to_owned();
         let listed: Vec<String> = self.addresses(Id::InitialMembers).iter().map(plain).collect();
         if let Some((_, twice)) = listed.iter().enumerate().find(|(at, address)| listed[..*at].contains(address)) {
-            return Some(format!("{twice} is listed twice and counts once, so the group would have too few members"));
+            return Some(format!("{twice} is listed twice and counts once, so the cluster would have too few members"));
         }
         let port = |address: &str| split_address(address).map(|(_, port)| port);
         let all_use = |wanted: Option<u16>| !listed.is_empty() && listed.iter().all(|address| port(address) == wanted);

@@ -43,7 +43,7 @@ pub(super) fn uuid(_: &str, wished: &str) -> Result<String, String> {
     match uuid::Uuid::parse_str(wished) {
         Ok(uuid) => Ok(uuid.to_string()),
         Err(_) if wished.is_empty() => Ok(String::new()),
-        Err(_) => Err("argument must be the UUID of a group, as 'quorate status' shows it".into()),
+        Err(_) => Err("argument must be the UUID of a cluster, as 'quorate status' shows it".into()),
     }
 }
 
@@ -223,7 +223,7 @@ pub(super) fn replica_of(_: &str, wished: &str) -> Result<String, String> {
     if wished.is_empty() || wished.eq_ignore_ascii_case("no one") {
         Ok(String::new())
     } else {
-        Err("the members of a group replicate with Raft: remove this line, and copy the data with 'quorate follow start'".into())
+        Err("the members of a cluster replicate with Raft: remove this line, and copy the data with 'quorate follow start'".into())
     }
 }
 

@@ -61,7 +61,7 @@ fn replicaof(_cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Res
         return Ok(());
     }
     Err(CmdError::fixed(
-        "ERR the members of a group elect their leader. To add a member, run 'quorate member add'; to transfer \
+        "ERR the members of a cluster elect their leader. To add a member, run 'quorate member add'; to transfer \
          leadership, use FAILOVER",
     ))
 }

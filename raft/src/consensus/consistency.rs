@@ -9,7 +9,7 @@ pub fn of_another_group(of: Uuid, mine: Uuid) -> Option<String> {
     let foreign = !of.is_nil() && of != mine;
     foreign.then(|| {
         format!(
-            "the checkpoint belongs to group {of}, but this member to group {mine}: restore the original checkpoint"
+            "the checkpoint belongs to cluster {of}, but this member to cluster {mine}: restore the original checkpoint"
         )
     })
 }
@@ -36,7 +36,7 @@ pub fn gap(purged: Option<u64>, held: Option<u64>) -> Option<String> {
 pub fn lost(empty: bool, begun: bool, held: Option<u64>) -> Option<String> {
     let why = match held {
         Some(held) => format!("the checkpoint ends at {held}"),
-        None => "this member has belonged to a group".to_owned(),
+        None => "this member has belonged to a cluster".to_owned(),
     };
     (empty && (begun || held.is_some())).then(|| format!("the log is empty, but {why}: its votes and entries are lost"))
 }

@@ -322,13 +322,13 @@ fn check_directory(
     }
     if let Some(reason) = damaged.read() {
         return Err(NodeError::Damaged(format!(
-            "{reason}. Remove member {member} from the group, empty {dir} and join again"
+            "{reason}. Remove member {member} from the cluster, empty {dir} and join again"
         )));
     }
     if let Some(reason) = lost(log_is_empty, begun.exists(), held) {
         return Err(NodeError::Damaged(format!(
-            "{dir}: {reason}. Member {member} must not continue under this id: remove it from the group, empty the directory \
-             and join again"
+            "{dir}: {reason}. Member {member} must not continue under this id: remove it from the cluster, empty the \
+             directory and join again"
         )));
     }
     Ok(())

@@ -75,8 +75,8 @@ impl Replica {
             tracing::warn!(
                 group = self.id,
                 ahead_ms,
-                "a wrong clock has set the group's time ahead: keys with an absolute expiry time expire early until real time \
-                 has caught up"
+                "a wrong clock has set the cluster's time ahead: keys with an absolute expiry time expire early until \
+                 real time has caught up"
             );
         }
     }

@@ -71,8 +71,8 @@ impl Directory {
             return Err((
                 Refusal::Cluster,
                 format!(
-                    "member {} belongs to group {}, but member {} to group {}; start the latter with a data directory \
-                     of the right group, or with an empty one and --join",
+                    "member {} belongs to cluster {}, but member {} to cluster {}; start the latter with a data \
+                     directory of the right cluster, or with an empty one and --join",
                     me.member, me.cluster, hello.from, hello.cluster
                 ),
             ));
@@ -105,7 +105,8 @@ impl Directory {
             return Err((
                 Refusal::Removed,
                 format!(
-                    "member {from} was removed from the group; to use the machine again, empty its data directory and join"
+                    "member {from} was removed from the cluster; to use the machine again, empty its data directory \
+                     and join"
                 ),
             ));
         }

@@ -69,7 +69,7 @@ async fn the_wrong_secret_group_id_and_disk_are_refused_with_clear_words() {
     assert_eq!(refused(&cluster, |h| h.secret = "other".into()).await, "secret");
     assert_eq!(refused(&cluster, |h| h.secret = String::new()).await, "secret");
     let words = refused(&cluster, |h| h.identity.cluster = Uuid::from_u128(0xDEAD)).await;
-    assert!(words.contains("belongs to group"), "{words}");
+    assert!(words.contains("belongs to cluster"), "{words}");
     let words = refused(&cluster, |h| h.identity.member = 1).await;
     assert!(words.contains("two processes use the same identity"), "{words}");
     let words = refused(&cluster, |h| h.identity.member = 2).await;

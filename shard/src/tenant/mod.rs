@@ -250,14 +250,14 @@ impl Tenant {
         let evicts = self.configured.iter().find(|(name, text)| *name == "maxmemory-policy" && text != "noeviction");
         if let Some((_, policy)) = evicts.filter(|_| view.settings().policy().is_none()) {
             warnings.push(format!(
-                "the group evicts no keys, although this member's configuration has maxmemory-policy {policy}: to start \
-                 evicting, run CONFIG SET maxmemory-policy {policy}"
+                "the tenant evicts no keys, although this member's configuration has maxmemory-policy {policy}: to \
+                 start evicting, run CONFIG SET maxmemory-policy {policy}"
             ));
         }
         if !view.users().were_loaded && (self.settings.aclfile().is_some() || self.settings.user_lines().is_some()) {
             warnings.push(
-                "the users in this member's configuration were never loaded, so their passwords and rules do not apply: to \
-                 replace the group's users with them, run ACL LOAD on this member"
+                "the users in this member's configuration were never loaded, so their passwords and rules do not \
+                 apply: to replace the tenant's users with them, run ACL LOAD on this member"
                     .to_owned(),
             );
         }
@@ -273,8 +273,8 @@ impl Tenant {
         }
         if self.controls_member && self.settings.requirepass().is_some() && self.users.initial().is_some() {
             warnings.push(
-                "clients need no password, although 'requirepass' is set, because the group's user 'default' has 'nopass': \
-                 to require the password on all members, run CONFIG SET requirepass PASSWORD"
+                "clients need no password, although 'requirepass' is set, because the tenant's user 'default' has \
+                 'nopass': to require the password on all members, run CONFIG SET requirepass PASSWORD"
                     .to_owned(),
             );
         }

@@ -63,7 +63,7 @@ impl DevDir {
         if let (Some(kept), Some(wished)) = (kept.base_port, wished.base_port)
             && kept != wished
         {
-            bail!("the group in {shown} uses ports from {kept} on: omit --base-port, or delete the group with --fresh");
+            bail!("the cluster in {shown} uses ports from {kept} on: omit --base-port, or delete it with --fresh");
         }
         let dir = DevDir {
             members: wished.members.or(kept.members).unwrap_or(DEFAULT_MEMBERS),
@@ -94,7 +94,7 @@ impl DevDir {
         let kept = (0..MAX_SITES).rfind(|index| has_members(&site_path(&self.path, *index)).unwrap_or(false));
         match (kept.map(|last| (last + 1).max(2)), wished) {
             (None, Some(_)) if has_members(&self.path)? => {
-                bail!("{shown} holds a group without sites: delete it with --fresh, or choose another --dir")
+                bail!("{shown} holds a cluster without sites: delete it with --fresh, or choose another --dir")
             }
             (Some(kept), Some(wished)) if wished < kept => {
                 bail!("{shown} holds {kept} sites: omit --sites, or delete them with --fresh")

@@ -42,19 +42,19 @@ const STOP: Duration = Duration::from_secs(15);
 const SHORT_LIFE: Duration = Duration::from_secs(3);
 const SHORT_LIVES: u32 = 3;
 
-/// Run a local group to try Quorate out
+/// Run a local cluster to try Quorate out
 ///
-/// Every member is a separate process: kill one and watch the group recover. Ctrl-C stops all members. The next start
+/// Every member is a separate process: kill one and watch the cluster recover. Ctrl-C stops all members. The next start
 /// continues with the same data.
 #[derive(Clone, Debug, Args)]
 pub(super) struct Dev {
-    /// Number of members [default: 3, or that of the existing group]
+    /// Number of members [default: 3, or that of the existing cluster]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=99))]
     members: Option<u16>,
-    /// Number of shards of the tenant 'default' [default: 1, or that of the existing group]
+    /// Number of shards of the tenant 'default' [default: 1, or that of the existing cluster]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=128))]
     shards: Option<u8>,
-    /// Run this many groups as sites, which all accept writes. The ports of each are 10 above those of the one before
+    /// Run this many clusters as sites, which all accept writes. The ports of each are 10 above those of the one before
     /// [default: as before]
     #[arg(long, value_name = "N")]
     #[arg(value_parser = clap::value_parser!(u16).range(2..=i64::from(MAX_SITES)))]
@@ -84,7 +84,7 @@ pub(super) struct Dev {
     /// Use TLS on all ports, with a certificate that is created at each start
     #[arg(long)]
     tls: bool,
-    /// Delete the existing group first
+    /// Delete the existing cluster first
     #[arg(long)]
     fresh: bool,
     /// Flags for every member; see 'quorate serve --help'
@@ -203,7 +203,7 @@ impl Group {
         say(format_args!(
             "{}{} {} members in {}; connect with {}",
             self.label,
-            if is_new { "Starting a new group of" } else { "Restarting the group of" },
+            if is_new { "Starting a new cluster of" } else { "Restarting the cluster of" },
             slots.len(),
             self.options.dir.display(),
             slots[0].redis_cli()
@@ -255,7 +255,7 @@ impl Group {
             Wait::Stopped => return Ok(false),
             Wait::TooLong => {
                 let logs: Vec<String> = slots.iter().map(dir::Slot::log_path).collect();
-                bail!("the group did not start within {} s; see {}", FIRST_START.as_secs(), logs.join(", "));
+                bail!("the cluster did not start within {} s; see {}", FIRST_START.as_secs(), logs.join(", "));
             }
         }
         self.wait_for_votes(slots.len())

@@ -180,7 +180,7 @@ impl Report {
         if !self.damage.is_empty() {
             self.cost.push(
                 "this member must not run under its id again, because it may have lost a vote or acknowledged entries. \
-                 If a majority of the other members is intact, the group still has all data: start this member with \
+                 If a majority of the other members is intact, the cluster still has all data: start this member with \
                  --rebuild and --join to replace it"
                     .to_owned(),
             );

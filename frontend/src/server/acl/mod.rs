@@ -188,7 +188,7 @@ fn acl_help(_cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Res
             "LIST",
             "    List the rules of all users in the format of an ACL file.",
             "LOAD",
-            "    Replace the users of the group with those in this member's ACL file.",
+            "    Replace the users of the tenant with those in this member's ACL file.",
             "LOG [<count> | RESET]",
             "    Return or clear the commands and authentications that this member has denied.",
             "SAVE",
@@ -321,7 +321,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
             2,
             ServerHandler::ClientLater(|cx, _| Box::pin(changes::load(cx))),
             Meta {
-                summary: "Replaces the users of the group with those in this member's ACL file.",
+                summary: "Replaces the users of the tenant with those in this member's ACL file.",
                 complexity: ALL_USERS,
                 ..FILE
             },

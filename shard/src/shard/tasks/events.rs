@@ -21,7 +21,7 @@ pub(super) async fn warn_if_not_contacted(group: Group, peer: String) {
             member = group.member_id(),
             peer,
             "the leader has not contacted this member yet: check that other members can reach it at this address \
-             (advertise-peer). If it was removed from the group, stop it, empty its data directory and join again"
+             (advertise-peer). If it was removed from the cluster, stop it, empty its data directory and join again"
         );
     }
 }
@@ -75,7 +75,7 @@ async fn log_each(mut events: Events, is_dependent: bool, metrics: Arc<Metrics>,
             // The shard was deleted, or the meta group reports the removal.
             Event::Removed if is_dependent => {}
             Event::Removed => tracing::warn!(
-                "this member was removed from its group and receives no more data: stop it. To join again, start it \
+                "this member was removed from its cluster and receives no more data: stop it. To join again, start it \
                  with an empty data directory and --join"
             ),
             Event::Refused { by, reason } => tracing::error!(by, "rejected by another member: {reason}"),
