@@ -2,7 +2,7 @@
 
 use crate::cx::ReadCx;
 use crate::item::Item;
-use crate::state::locks::ShardLock;
+use crate::state::shards::locks::ShardLock;
 use crate::trie::Keyed;
 
 /// A [`ShardLock`] with only the fields of version 0.3.0.

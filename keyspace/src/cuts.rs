@@ -7,9 +7,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::base::buckets::ALL_BUCKETS;
-use crate::state::layout::Move;
-use crate::state::ledger::{Ledger, Partner, Tally};
-use crate::state::locks::TransactionId;
+use crate::state::shards::layout::Move;
+use crate::state::shards::ledger::{Ledger, Partner, Tally};
+use crate::state::shards::locks::TransactionId;
 use crate::state::view::View;
 
 impl View {

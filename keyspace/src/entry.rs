@@ -17,10 +17,10 @@ use crate::base::reply::Proto;
 use crate::base::wire;
 use crate::effects::Outcome;
 use crate::sites::SITE;
+use crate::state::blocking::waiters::{Call, CallId};
 use crate::state::link::LinkStep;
 use crate::state::subscribers::SubscriberReport;
 use crate::state::users::UserChange;
-use crate::state::waiters::{Call, CallId};
 use crate::steps::STEP;
 
 /// The version at feature level 0.

@@ -8,7 +8,7 @@ use crate::base::level;
 use crate::compat::Lock;
 use crate::entry::{Commands, Entry, KeyList, NO_COMMAND, Stamp, Unit};
 use crate::state::link::LinkStep;
-use crate::state::locks::ShardLock;
+use crate::state::shards::locks::ShardLock;
 use crate::steps::Step;
 
 /// A command and its database.

@@ -3,38 +3,26 @@
 //! All changes go through `apply`. It depends only on the entry's bytes: time and randomness are part of the entry, and
 //! time never goes back. Reads hide expired keys at once; only entries remove them.
 
-mod batches;
-mod claims;
-mod colocation;
+mod blocking;
 mod eviction;
+mod flash;
 mod idempotency;
 pub mod link;
-mod list_ends;
-mod load_ahead;
-mod merge;
-mod moves;
-mod obstacles;
-mod outbox;
-mod promises;
 mod scripts;
-mod shadow_copies;
-mod show;
+mod shards;
 mod sites;
-mod sweep;
-mod transactions;
 mod units;
 mod users;
-mod waiting;
 
 use std::cell::RefCell;
 use std::ops::Deref;
 
 use bytes::{Bytes, BytesMut};
 
-pub use self::claims::Claim;
 pub use self::eviction::{EvictionSample, Evictor};
-pub use self::moves::Parcel;
-pub use self::sweep::{FlashUsage, MIN_FLASH_BUDGET, SweepBatch, SweepGoal, SweepPlan, Sweeper};
+pub use self::flash::sweep::{FlashUsage, MIN_FLASH_BUDGET, SweepBatch, SweepGoal, SweepPlan, Sweeper};
+pub use self::shards::claims::Claim;
+pub use self::shards::moves::Parcel;
 use self::units::Sender;
 use crate::base::admission::{Admission, USERS_CHANGED};
 use crate::base::args::Args;
@@ -52,13 +40,13 @@ use crate::flash::misses;
 use crate::item::Item;
 use crate::panics;
 use crate::spec::{Command, Handler, flag, keys_of};
+use crate::state::blocking::waiters::CallOwner;
 use crate::state::db::{Expiries, Place, Slots};
 use crate::state::garbage::Garbage;
 use crate::state::hidden::{SHADOWS, is_shadow};
 use crate::state::keyspace_state::KeyspaceState;
 use crate::state::records::RECORDS;
 use crate::state::view::{ShowView, View};
-use crate::state::waiters::CallOwner;
 use crate::trie::Keyed;
 use crate::work::EntryWork;
 

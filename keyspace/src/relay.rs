@@ -23,8 +23,8 @@ use crate::base::reply::ReplyBuf;
 use crate::base::resp::{put_command, read_command};
 use crate::base::wire::{self, Reader};
 use crate::commands::lookup_full;
-use crate::state::layout::Layout;
-use crate::state::outbox::{Outbox, Record};
+use crate::state::shards::layout::Layout;
+use crate::state::shards::outbox::{Outbox, Record};
 
 /// No revision is this high, unless its tenant has had outboxes.
 pub const CLOCK_START: u64 = 1 << 48;

@@ -28,8 +28,8 @@ use crate::base::reply::{Proto, ReplyBuf};
 use crate::commands;
 use crate::effects::ScriptCalls;
 use crate::spec::{Command, Group, Handler, Keywords, Meta, Script, ScriptCode, flag, keys_of, resolve};
-use crate::state::programs;
-use crate::state::script_account::Loads;
+use crate::state::scripts::account::Loads;
+use crate::state::scripts::programs;
 use crate::state::users::StoredUser;
 use crate::state::view::View;
 

@@ -9,8 +9,8 @@ use crate::base::level::Level;
 use crate::base::wire::{self, Reader};
 use crate::compat::Lock;
 use crate::relay::Append;
-use crate::state::layout::Move;
-use crate::state::locks::{Decision, ShardLock, TransactionId};
+use crate::state::shards::layout::Move;
+use crate::state::shards::locks::{Decision, ShardLock, TransactionId};
 
 /// The kind of these units.
 pub(crate) const STEP: u8 = 21;

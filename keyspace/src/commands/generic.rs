@@ -12,7 +12,7 @@ use crate::chunking::Elements;
 use crate::cx::{ReadCx, Ttl, WriteCx};
 use crate::effects::Event;
 use crate::spec::{Arg, Command, Handler, Join, KeySpec, Meta, Sharding, Wakes, Work, acl, flag, key};
-use crate::state::scan::key_of;
+use crate::state::flash::scan::key_of;
 use crate::state::view::View;
 use crate::trie::Keyed;
 use crate::types::value::ValueRef;

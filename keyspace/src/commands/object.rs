@@ -15,7 +15,7 @@ use crate::effects::Event;
 use crate::item::Item;
 use crate::rdb::{self, Encodings, Payload};
 use crate::spec::{Arg, Command, Handler, KeySpec, Meta, ReadFn, Wakes, Work, acl, flag, key};
-use crate::state::shadow::{ELEMENT_BYTES, has_large_element};
+use crate::state::sites::shadow::{ELEMENT_BYTES, has_large_element};
 use crate::types::string::{self, Str};
 use crate::types::traits::GroupState;
 use crate::types::value::Value;

@@ -10,7 +10,7 @@ use crate::base::reply::ReplyBuf;
 use crate::commands::generic::generic;
 use crate::cx::ReadCx;
 use crate::spec::{Arg, Command, Handler, Meta, Sharding, Work, flag};
-use crate::state::scan::key_of;
+use crate::state::flash::scan::key_of;
 use crate::state::view::View;
 use crate::trie::Keyed;
 

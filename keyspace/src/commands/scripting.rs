@@ -13,7 +13,7 @@ use crate::rdb::{Dump, Payload};
 use crate::spec::{
     Arg, Command, Group, Handler, KeySpec, Meta, Record, Script, ScriptCode, Wakes, Work, acl, flag, key,
 };
-use crate::state::programs;
+use crate::state::scripts::programs;
 use crate::state::view::View;
 
 /// Redis' type of a library in an RDB file.

@@ -3,7 +3,7 @@
 use crate::base::number;
 use crate::commands::table::lookup;
 use crate::spec::Pop;
-use crate::state::waiters::Call;
+use crate::state::blocking::waiters::Call;
 
 /// Approximate size of a command, because one command may have popped more than an entry can hold.
 const COMMAND_BYTES: usize = 1 << 20;

@@ -19,7 +19,7 @@ use crate::base::level;
 use crate::base::meter::Meter;
 use crate::base::settings::Setting;
 use crate::state::keyspace_state::KeyspaceState;
-use crate::state::shadow::ELEMENT_BYTES;
+use crate::state::sites::shadow::ELEMENT_BYTES;
 use crate::types::string::{LONG, PAGE};
 
 /// Budget of a unit in a group with earlier builds, which have no limit. No member could apply more than this.

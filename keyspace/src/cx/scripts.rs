@@ -6,9 +6,9 @@ use quorate_lua::{Library, Program};
 
 use super::{Moment, ReadCx, WriteCx};
 use crate::base::error::CmdError;
-use crate::state::programs;
-use crate::state::script_account::NO_WORK_LEFT;
-use crate::state::scripts::{ITEM_HEAD, Kept};
+use crate::state::scripts::account::NO_WORK_LEFT;
+use crate::state::scripts::cache::{ITEM_HEAD, Kept};
+use crate::state::scripts::programs;
 
 impl WriteCx<'_> {
     /// Compiles a script and adds it to the cache, which keeps it until it is flushed.

@@ -1,10 +1,10 @@
-//! How handlers report which parts of a key they write, in a tenant with sites ([`crate::state::touches`]).
+//! How handlers report which parts of a key they write, in a tenant with sites ([`crate::state::sites::touches`]).
 
 use super::WriteCx;
 use crate::base::error::CmdError;
-use crate::state::touches::{Touch, Touched};
+use crate::state::sites::touches::{Touch, Touched};
 
-/// The error for a write that would exceed [`ELEMENT_BYTES`](crate::state::shadow::ELEMENT_BYTES).
+/// The error for a write that would exceed [`ELEMENT_BYTES`](crate::state::sites::shadow::ELEMENT_BYTES).
 pub(crate) const TOO_LARGE_FOR_SITES: CmdError = CmdError::fixed(
     "ERR a tenant with sites limits each key, string and element to 16 MB; nothing was changed. Split the value",
 );

@@ -14,10 +14,10 @@ use crate::base::level::{self, Level};
 use crate::base::reply::Proto;
 use crate::base::wire::Reader;
 use crate::sites::{self, SITE};
+use crate::state::blocking::waiters::{Call, CallId};
 use crate::state::link::LinkStep;
 use crate::state::subscribers::{SubscriberReport, TopicKind};
 use crate::state::users::UserChange;
-use crate::state::waiters::{Call, CallId};
 use crate::steps::{Adoption, STEP, Step};
 
 /// The error for a blocking call without its command.

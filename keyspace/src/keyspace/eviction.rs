@@ -14,11 +14,11 @@ use crate::effects::Event;
 use crate::entry::{KeyList, encode_evict_unit};
 use crate::item::Item;
 use crate::keyspace::Keyspace;
-use crate::state::block::OwnedStub;
 use crate::state::db::Slots;
+use crate::state::flash::block::OwnedStub;
+use crate::state::flash::scan::scan;
 use crate::state::keys::Key;
 use crate::state::keyspace_state::KeyspaceState;
-use crate::state::scan::scan;
 use crate::trie::Keyed;
 
 /// Maximum number of keys in a unit, and of the bytes of all but the last.

@@ -31,7 +31,7 @@ use crate::spec::{Command, Handler, Sharding};
 use crate::state::db::{Expiries, Slots};
 use crate::state::keyspace_state::KeyspaceState;
 use crate::state::link::{Link, LinkPosition, LinkStep};
-use crate::state::scripts::{Kept, ScriptUse};
+use crate::state::scripts::cache::{Kept, ScriptUse};
 use crate::state::view::View;
 use crate::trie::Keyed;
 

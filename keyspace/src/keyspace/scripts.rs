@@ -17,8 +17,8 @@ use crate::scripts::{End, Invocation, Runner};
 use crate::spec::{Command, Handler, Script};
 use crate::state::db::Place;
 use crate::state::keyspace_state::KeyspaceState;
-use crate::state::programs;
-use crate::state::scripts::Kept;
+use crate::state::scripts::cache::Kept;
+use crate::state::scripts::programs;
 use crate::state::users::StoredUser;
 use crate::state::view::View;
 

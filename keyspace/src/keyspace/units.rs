@@ -17,8 +17,8 @@ use crate::keyspace::scripts::NEEDS_VIEW;
 use crate::scripts::End;
 use crate::spec::Handler;
 use crate::state::keyspace_state::KeyspaceState;
-use crate::state::script_account::NO_WORK_LEFT;
-use crate::state::scripts::ScriptUse;
+use crate::state::scripts::account::NO_WORK_LEFT;
+use crate::state::scripts::cache::ScriptUse;
 use crate::steps::TOO_MUCH_TO_GATHER;
 use crate::work::SHORT_UNIT;
 

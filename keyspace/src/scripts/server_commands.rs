@@ -11,7 +11,7 @@ use crate::base::reply::ReplyBuf;
 use crate::commands;
 use crate::cx::ReadCx;
 use crate::spec::{Command, Group, Handler, KeyAt, KeySpec, Meta, ReadFn, acl, flag, key, keys_of};
-use crate::state::scan::key_of;
+use crate::state::flash::scan::key_of;
 
 /// The command of a call, if scripts may call it. For a container, that depends on the subcommand.
 pub(super) fn lookup(args: &[&[u8]]) -> Option<&'static Command<Handler>> {

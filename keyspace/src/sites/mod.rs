@@ -30,7 +30,7 @@ pub use self::progress::Progress;
 pub use self::round::{Page, Round};
 pub(crate) use self::step::SITE;
 pub use self::step::{MAX_SITES, Reply, Step};
-pub use crate::state::sites::{Cursor, Site, Sites};
+pub use crate::state::sites::peers::{Cursor, Site, Sites};
 pub use crate::types::cells::Kind;
 
 use crate::state::db::Slots;

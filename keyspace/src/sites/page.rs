@@ -9,7 +9,7 @@ use crate::base::colocation::put_rules;
 use crate::base::error::{CmdError, Corrupt};
 use crate::base::mutant;
 use crate::base::wire::{self, Reader};
-use crate::state::sites::{BUCKETS, Sites, indexes, put_runs, read_runs};
+use crate::state::sites::peers::{BUCKETS, Sites, indexes, put_runs, read_runs};
 use crate::state::view::View;
 use crate::types::cells::{Content, Kind, position, read_shares};
 

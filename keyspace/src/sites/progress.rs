@@ -3,7 +3,7 @@
 use crate::base::buckets::Buckets;
 use crate::base::error::Corrupt;
 use crate::base::wire::Reader;
-use crate::state::sites::{BUCKETS, indexes, put_runs, read_runs};
+use crate::state::sites::peers::{BUCKETS, indexes, put_runs, read_runs};
 
 /// Some shards of a peer, and for each of their buckets the revision of the sender up to which the peer has all changes.
 #[derive(Clone, Debug, PartialEq, Eq)]

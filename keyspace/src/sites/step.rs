@@ -8,7 +8,7 @@ use crate::base::error::{CmdError, Corrupt};
 use crate::base::number::parse_int;
 use crate::base::reply::{Proto, ReplyBuf};
 use crate::base::wire::{self, Reader};
-use crate::state::sites::{Site, read_text};
+use crate::state::sites::peers::{Site, read_text};
 
 /// Maximum number of sites that are not removed.
 pub const MAX_SITES: usize = 8;

@@ -10,5 +10,5 @@ pub use self::chunks::digest_of;
 pub use self::restore::stream::{KeyStream, StreamedKey};
 pub use self::restore::{Decoded, Decoder, Restore};
 pub use crate::chunking::Change;
-pub use crate::state::call_report::CallReport;
+pub use crate::state::blocking::call_report::CallReport;
 pub use crate::state::view::View;

@@ -12,11 +12,11 @@ use crate::base::wire::{self, Reader};
 use crate::effects::ChangePosition;
 use crate::state::db::Slots;
 use crate::state::hidden::{OUTGOING_SHADOWS, SHADOWS};
-use crate::state::layout::{LAYOUT, Layout, RELEASED};
-use crate::state::ledger::Ledger;
 use crate::state::link::{Link, STAGED};
-use crate::state::outbox::Outbox;
-use crate::state::sites::{ShadowState, Sites};
+use crate::state::shards::layout::{LAYOUT, Layout, RELEASED};
+use crate::state::shards::ledger::Ledger;
+use crate::state::shards::outbox::Outbox;
+use crate::state::sites::peers::{ShadowState, Sites};
 use crate::state::view::View;
 
 const SITES: u8 = 0x7e;

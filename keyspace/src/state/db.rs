@@ -19,8 +19,8 @@ use crate::base::wire::{self, Reader};
 use crate::flash::account::Account;
 use crate::item::{Item, NEVER};
 pub(crate) use crate::state::expiries::Expiries;
-use crate::state::former_keys::FormerKeys;
 use crate::state::keys::{Key, Keys};
+use crate::state::rollback::former_keys::FormerKeys;
 use crate::trie::{FreeInSteps, Keyed, Trie, make_mut};
 
 const WIDTH: usize = 128;

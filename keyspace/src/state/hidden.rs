@@ -3,9 +3,9 @@
 //! Each has a number, which names it in the ids of chunks, in expire units and in rollback points.
 
 use crate::state::db::Slots;
-use crate::state::layout::RELEASED;
 use crate::state::link::STAGED;
 use crate::state::records::RECORDS;
+use crate::state::shards::layout::RELEASED;
 use crate::state::view::View;
 
 /// The number of the shadow of database 0.

@@ -5,7 +5,7 @@ use std::mem::take;
 use triomphe::Arc;
 
 use crate::item::Item;
-use crate::state::block::{Block, Stub};
+use crate::state::flash::block::{Block, Stub};
 use crate::trie::{self, FreeInSteps, Items, Keyed, Trie};
 
 /// The keys of a slot. The trie knows the revision of its last change.

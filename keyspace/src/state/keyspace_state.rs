@@ -8,16 +8,16 @@ use crate::base::hasher::Rng;
 use crate::base::level;
 use crate::effects::{Effects, Event};
 use crate::item::{Head, Item, NEVER};
+use crate::state::blocking::waiters::{Wait, Waiters};
 use crate::state::db::{Database, Expiries, Place, Slot, Slots};
 use crate::state::garbage::Garbage;
-use crate::state::outbox::{self, OutboxIndex};
 use crate::state::records::RecordIndex;
-use crate::state::rollback_point::RollbackPoint;
-use crate::state::script_account::{ScriptAccount, TRANSACTION_SCRIPTS};
-use crate::state::scripts::ScriptUse;
-use crate::state::touches::{Touch, Touched, Touches};
+use crate::state::rollback::point::RollbackPoint;
+use crate::state::scripts::account::{ScriptAccount, TRANSACTION_SCRIPTS};
+use crate::state::scripts::cache::ScriptUse;
+use crate::state::shards::outbox::{self, OutboxIndex};
+use crate::state::sites::touches::{Touch, Touched, Touches};
 use crate::state::view::{ShowView, View};
-use crate::state::waiters::{Wait, Waiters};
 use crate::types::value::ValueRef;
 
 /// The replicated state, and what is derived from it.

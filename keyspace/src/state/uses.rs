@@ -5,8 +5,8 @@ use crate::base::hasher::Rng;
 use crate::base::settings::Setting;
 use crate::flash::misses;
 use crate::item::Item;
-use crate::state::block::Stub;
 use crate::state::db::Place;
+use crate::state::flash::block::Stub;
 use crate::state::keys::Key;
 use crate::state::view::View;
 

@@ -13,12 +13,12 @@ use crate::base::settings::{Setting, Settings};
 use crate::effects::ChangePosition;
 use crate::item::Item;
 use crate::state::db::{Place, Slot, Slots};
-use crate::state::layout::Layout;
-use crate::state::ledger::Ledger;
 use crate::state::link::Link;
-use crate::state::locks::Locks;
-use crate::state::outbox::Outbox;
-use crate::state::sites::{ShadowState, Sites};
+use crate::state::shards::layout::Layout;
+use crate::state::shards::ledger::Ledger;
+use crate::state::shards::locks::Locks;
+use crate::state::shards::outbox::Outbox;
+use crate::state::sites::peers::{ShadowState, Sites};
 use crate::state::users::StoredUsers;
 use crate::types::value::ValueRef;
 
@@ -27,9 +27,9 @@ use crate::types::value::ValueRef;
 #[derive(Clone)]
 pub struct View {
     pub(crate) dbs: Vec<Slots>,
-    /// Blocking calls that wait, and the members that hold their clients ([`crate::state::waiters`]).
+    /// Blocking calls that wait, and the members that hold their clients ([`crate::state::blocking::waiters`]).
     pub(crate) waiting: Slot,
-    /// Cached scripts and function libraries ([`crate::state::scripts`]).
+    /// Cached scripts and function libraries ([`crate::state::scripts::cache`]).
     pub(crate) scripts: Slot,
     /// The subscribers of channels, and of patterns ([`crate::state::subscribers`]).
     pub(crate) channels: Slot,
@@ -43,22 +43,22 @@ pub struct View {
     pub(crate) link: Option<Arc<Link>>,
     pub(crate) link_items: Slot,
     pub(crate) staged: Vec<Slots>,
-    /// The state of a site, and the cells of its keys ([`crate::state::sites`], [`crate::state::shadows`]).
+    /// The state of a site, and the cells of its keys ([`crate::state::sites::peers`], [`crate::state::sites::shadows`]).
     pub(crate) sites: Option<Arc<Sites>>,
     pub(crate) shadows: Vec<Slots>,
     pub(crate) shadow_state: ShadowState,
-    /// What this shard owns, and the keys and then the records that it has released ([`crate::state::layout`]).
+    /// What this shard owns, and the keys and then the records that it has released ([`crate::state::shards::layout`]).
     pub(crate) layout: Layout,
     pub(crate) released: Vec<Slots>,
     /// Shadows on their way to another shard: those of the released keys, or those of copies. They do not depend on `sites`.
     pub(crate) outgoing_shadows: Vec<Slots>,
-    /// Locks and decisions ([`crate::state::locks`]): their items, and the index of those.
+    /// Locks and decisions ([`crate::state::shards::locks`]): their items, and the index of those.
     pub(crate) lock_items: Slot,
     pub(crate) locks: Arc<Locks>,
     /// The revision at which this process has loaded the state. It cannot tell when an empty slot has changed before.
     pub(crate) loaded_at: u64,
     pub(crate) change_position: ChangePosition,
-    /// Changes on their way to the change log ([`crate::state::outbox`]).
+    /// Changes on their way to the change log ([`crate::state::shards::outbox`]).
     pub(crate) outbox: Option<Outbox>,
     pub(crate) outbox_items: Slot,
     pub(crate) hasher: Hasher,

@@ -20,8 +20,8 @@ use crate::effects::Recorder;
 use crate::item::Item;
 use crate::spec::{Group, Sharding, key, keys_of};
 use crate::state::keyspace_state::KeyspaceState;
-use crate::state::layout::Layout;
 use crate::state::link::LinkPosition;
+use crate::state::shards::layout::Layout;
 use crate::state::view::View;
 use crate::trie::Keyed;
 

@@ -6,7 +6,7 @@ use crate::base::error::Corrupt;
 use crate::base::hasher::SLOTS;
 use crate::base::wire::{self, Reader};
 use crate::item::{Head, Item, NEVER};
-use crate::keyspace::list_ends::excerpt;
+use crate::keyspace::shards::list_ends::excerpt;
 use crate::state::link::Link;
 use crate::state::view::View;
 use crate::trie::Keyed;

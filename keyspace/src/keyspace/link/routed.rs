@@ -8,7 +8,7 @@ use crate::base::buckets::Buckets;
 use crate::base::error::{CmdError, Corrupt};
 use crate::state::keyspace_state::KeyspaceState;
 use crate::state::link::{Link, LinkRoute, LinkStep};
-use crate::state::scripts::ScriptUse;
+use crate::state::scripts::cache::ScriptUse;
 
 /// The refusal of a lock whose trial has failed.
 pub(super) struct FailedTrial<'a> {

@@ -11,7 +11,7 @@ use crate::base::hasher::Rng;
 use crate::base::mutants::{self, Mutant};
 use crate::flash::{Flash, MemoryStore};
 use crate::sites::{PAGE_BYTES, Progress, Reply, Step};
-use crate::state::shadows::cells_of;
+use crate::state::sites::shadows::cells_of;
 use crate::{ALL_BUCKETS, SweepGoal, Sweeper};
 
 /// The conflict rules by example.

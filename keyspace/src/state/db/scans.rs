@@ -10,8 +10,8 @@ use crate::base::hasher::SLOTS;
 use crate::flash::misses;
 use crate::item::{Item, NEVER};
 use crate::state::expiries::Due;
+use crate::state::flash::scan::scan;
 use crate::state::keys::Key;
-use crate::state::scan::scan;
 
 impl Slots {
     /// All keys with their slots and hashes, ordered by slot, hash and key.

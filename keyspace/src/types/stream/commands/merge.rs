@@ -10,7 +10,7 @@ use crate::base::hasher::Hasher;
 use crate::base::mutant;
 use crate::cx::WriteCx;
 use crate::effects::Event;
-use crate::state::shadow::Difference;
+use crate::state::sites::shadow::Difference;
 use crate::types::cells::{Cell, Cells, Kind, read_shares};
 use crate::types::stream::Stream;
 use crate::types::stream::groups::{GROUPS, Group};

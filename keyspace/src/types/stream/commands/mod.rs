@@ -19,7 +19,7 @@ use crate::base::settings::Settings;
 use crate::cx::{ReadCx, TOO_LARGE_FOR_SITES, Touch, WriteCx};
 use crate::effects::Event;
 use crate::item::Item;
-use crate::state::shadow::ELEMENT_BYTES;
+use crate::state::sites::shadow::ELEMENT_BYTES;
 use crate::state::view::View;
 use crate::types::stream::Stream;
 use crate::types::stream::id::Id;

@@ -1,0 +1,6 @@
+//! Moves keys to flash, and finds those that an entry needs back. Neither changes the replicated state.
+//!
+//! [`crate::flash`] explains the tier. Start at [`sweep`].
+
+mod load_ahead;
+pub(super) mod sweep;

@@ -1,0 +1,44 @@
+//! The keys of a database that a script has changed, as they were before.
+
+use std::collections::BTreeMap;
+
+use crate::item::Item;
+use crate::trie::Keyed;
+
+/// This many existing keys are kept without an allocation. Most scripts change no more.
+const FEW: usize = 4;
+
+/// See the module's documentation.
+pub(crate) struct FormerKeys {
+    /// The revision before the script.
+    since: u64,
+    /// The first keys that existed.
+    few: [Option<Item>; FEW],
+    /// The other keys. `None` if the key did not exist.
+    items: BTreeMap<Box<[u8]>, Option<Item>>,
+}
+
+impl FormerKeys {
+    pub(super) fn new(since: u64) -> Self {
+        Self { since, few: [const { None }; FEW], items: BTreeMap::new() }
+    }
+
+    /// Call it before a key changes. An item that is in here is shared, so the change copies it.
+    pub(in crate::state) fn keep(&mut self, key: &[u8], item: Option<&Item>) {
+        // Invariant: the script has changed every later item, so the former one is here.
+        let is_new = item.is_some_and(|item| item.revision() > self.since);
+        if is_new || self.few.iter().flatten().any(|kept| kept.key() == key) || self.items.contains_key(key) {
+            return;
+        }
+        match self.few.iter_mut().find(|kept| kept.is_none()).filter(|_| item.is_some()) {
+            Some(free) => *free = item.cloned(),
+            None => _ = self.items.insert(key.into(), item.cloned()),
+        }
+    }
+
+    /// In the order of the keys.
+    pub(super) fn into_items(mut self) -> impl Iterator<Item = (Box<[u8]>, Option<Item>)> {
+        self.items.extend(self.few.into_iter().flatten().map(|item| (item.key().into(), Some(item))));
+        self.items.into_iter()
+    }
+}

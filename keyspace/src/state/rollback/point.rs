@@ -1,0 +1,51 @@
+//! The state before a script, for [`undo`](super::undo).
+
+use crate::effects::EffectsMark;
+use crate::state::db::{Expiries, Slots};
+use crate::state::rollback::former_keys::FormerKeys;
+use crate::state::sites::peers::ShadowState;
+
+/// The state before a script, as far as the script has changed it.
+pub(crate) struct RollbackPoint {
+    pub(super) dbs: Vec<FormerDatabase>,
+    pub(super) revision: u64,
+    pub(super) writes: u64,
+    pub(super) effects: EffectsMark,
+    pub(super) ready: usize,
+    pub(super) memory_left: u64,
+    /// The size of all keys, if there is a ceiling.
+    pub(in crate::state) key_bytes: u64,
+    pub(super) expired: [u64; 2],
+    pub(super) shadow_state: ShadowState,
+}
+
+/// A database that a script has changed. It can be a shadow.
+pub(super) struct FormerDatabase {
+    /// Its number before the script.
+    pub(super) number: u16,
+    /// Its present number.
+    pub(super) now: u16,
+    /// See [`Slots::floor`].
+    pub(super) floor: u64,
+    pub(super) keys: FormerKeys,
+    /// Everything that was in it when the script flushed it for the first time. Later changes need not be kept.
+    pub(super) flushed: Option<(Slots, Expiries)>,
+}
+
+impl RollbackPoint {
+    /// `slots` are those of the database.
+    pub(super) fn database(&mut self, now: u16, slots: &Slots) -> &mut FormerDatabase {
+        let at = self.dbs.iter().position(|former| former.now == now).unwrap_or_else(|| {
+            let (keys, floor) = (FormerKeys::new(self.revision), slots.floor());
+            self.dbs.push(FormerDatabase { number: now, now, floor, keys, flushed: None });
+            self.dbs.len() - 1
+        });
+        &mut self.dbs[at]
+    }
+
+    /// Where to keep the keys of a database before they change.
+    pub(in crate::state) fn keys(&mut self, db: u16, slots: &Slots) -> Option<&mut FormerKeys> {
+        let former = self.database(db, slots);
+        former.flushed.is_none().then_some(&mut former.keys)
+    }
+}

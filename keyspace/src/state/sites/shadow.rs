@@ -1,0 +1,338 @@
+//! The shadow of one key: turns local writes into cells, and collects tombstones.
+//!
+//! Invariant: between commands, the visible key has the value that its cells define.
+
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use crate::base::hasher::Hasher;
+use crate::base::longdouble::LongDouble;
+use crate::base::mutant;
+use crate::item::{Item, NEVER};
+use crate::state::sites::touches::{Touch, Touched};
+use crate::trie::Keyed;
+use crate::types::cells::{Author, Cell, Cells, Content, Kind, expiry_bytes, number_of, position, score_bytes};
+use crate::types::stream::sites::Part;
+use crate::types::value::ValueRef;
+
+/// The kind of a value's cells.
+pub(crate) fn kind_of(value: ValueRef<'_>) -> Option<Kind> {
+    match value {
+        ValueRef::List(_) => Some(Kind::List),
+        ValueRef::ZSet(_) => Some(Kind::ZSet),
+        ValueRef::Set(_) => Some(Kind::Set),
+        ValueRef::Hash(_) => Some(Kind::Hash),
+        ValueRef::String(_) => Some(Kind::String),
+        ValueRef::Stream(_) => Some(Kind::Stream),
+        ValueRef::Cells(_) => None,
+    }
+}
+
+/// Maximum size of a key, a string, a field, a member or an element. A page must fit into a unit of 64 MB, and cannot split a
+/// share, which has up to three of them. Part of the replicated rules.
+pub(crate) const ELEMENT_BYTES: usize = 16 << 20;
+
+/// Whether a string or an element of a collection exceeds [`ELEMENT_BYTES`].
+pub(crate) fn has_large_element(value: ValueRef<'_>) -> bool {
+    if matches!(value, ValueRef::String(_)) {
+        return value.len() > ELEMENT_BYTES;
+    }
+    let is_large_group = |part| matches!(part, Part::Group(name) if name.len() > ELEMENT_BYTES);
+    let mut found = matches!(value, ValueRef::Stream(stream) if stream.parts().any(is_large_group));
+    value.for_each_element(&mut |parts| found |= parts.iter().any(|part| part.len() > ELEMENT_BYTES));
+    found
+}
+
+/// Why a site cannot have this key, as the predicate of a sentence.
+pub(crate) fn why_unsupported(item: &Item) -> Option<&'static str> {
+    let is_large = item.key().len() > ELEMENT_BYTES || has_large_element(item.value());
+    is_large.then_some("has a name, a string or an element of more than 16 MB")
+}
+
+/// The bytes of a visible element as its cell has them, and its own expiry. A list needs the index, other types the name.
+pub(crate) fn element<'a>(value: ValueRef<'a>, name: &[u8], index: usize) -> Option<(Cow<'a, [u8]>, u64)> {
+    let bytes = match value {
+        ValueRef::Hash(hash) => return hash.find(name).map(|field| (field.value.into(), field.end.max(1))),
+        ValueRef::List(list) => list.get(index)?.to_vec().into(),
+        ValueRef::ZSet(set) => score_bytes(set.get(name)?).into(),
+        ValueRef::Set(set) => set.contains(name).then(Cow::default)?,
+        ValueRef::String(string) => string.whole(),
+        ValueRef::Stream(stream) => match Part::of(name)? {
+            Part::Entry(id) => stream.entry_value(id)?.into(),
+            Part::LastId | Part::Group(_) => return None,
+        },
+        ValueRef::Cells(_) => return None,
+    };
+    Some((bytes, NEVER))
+}
+
+/// The cell of a path with the bytes that it omits, and the index that it has or would have in a list.
+pub(crate) fn complete_cell(cells: &Cells, visible: Option<&Item>, kind: Kind, name: &[u8]) -> (Cell, usize) {
+    let mut cell = cells.find(kind, name).map(|(_, record)| record.cell()).unwrap_or_default();
+    let index = if kind == Kind::List { cells.rank(kind, name) } else { 0 };
+    cell.complete(|| {
+        let found = visible.and_then(|item| element(item.value(), name, index));
+        found.expect("invariant: a cell omits only visible bytes").0.into_owned()
+    });
+    (cell, index)
+}
+
+/// A change that the visible key needs to match its cells.
+pub(crate) struct Difference {
+    pub(crate) name: Vec<u8>,
+    /// `None` removes the element.
+    pub(crate) value: Option<Vec<u8>>,
+    /// The expiry of a field.
+    pub(crate) end: u64,
+    /// The index in a list before any change, and whether an element with this name is there.
+    pub(crate) index: usize,
+    pub(crate) exists: bool,
+}
+
+/// Write access to the cells of a key.
+pub(crate) struct Shadow<'a> {
+    pub(super) cells: &'a mut Cells,
+    pub(super) author: Author,
+    pub(super) hasher: Hasher,
+    /// Whether the key has all writes of a site up to one of its revisions.
+    pub(super) has_all_before: &'a dyn Fn(u16, u64) -> bool,
+    /// No cell can be collected before this revision is stable. The shadow's item keeps it as its expiry.
+    pub(super) due: u64,
+    /// The number of changed cells, and the change in the number of tombstones.
+    pub(super) work: usize,
+    pub(super) tombstones: i64,
+    /// Whether the changes come from a merge or from collection, so that WAITSITES ignores them.
+    pub(crate) is_upkeep: bool,
+}
+
+impl Shadow<'_> {
+    /// Changes the cell of a path. `change` gets a cell without shares if there is none.
+    pub(crate) fn update(&mut self, kind: Kind, name: &[u8], change: impl FnOnce(&mut Cell)) {
+        let found = self.cells.find(kind, name);
+        let old = found.map(|(position, record)| (position, record.is_live()));
+        let mut cell = found.map(|(_, record)| record.cell()).unwrap_or_default();
+        change(&mut cell);
+        self.cells.put(kind, name, &cell, old);
+        self.work += 1;
+        self.tombstones += i64::from(!cell.is_live()) - i64::from(old.is_some_and(|(_, was_live)| !was_live));
+        if !cell.is_live() {
+            self.due = self.due.min(cell.changed);
+        }
+    }
+
+    /// Gives a field an empty tombstone if it has no cell. Collection finds the TTL of a field only through its tombstone.
+    pub(crate) fn anchor_field(&mut self, name: &[u8]) {
+        let revision = self.author.revision;
+        if self.cells.find(Kind::Hash, name).is_none() {
+            self.update(Kind::Hash, name, |cell| cell.cancel(revision));
+        }
+    }
+
+    pub(super) fn write(&mut self, kind: Kind, name: &[u8], content: Content) {
+        let author = self.author;
+        self.update(kind, name, |cell| cell.write(kind, author, content));
+    }
+
+    fn write_expiry(&mut self, kind: Kind, name: &[u8], at_ms: u64) {
+        self.write(kind, name, Content::Bytes(expiry_bytes(at_ms)));
+    }
+
+    /// Cancels the live cells at these positions.
+    fn cancel(&mut self, positions: Range<usize>) {
+        if !positions.is_empty() {
+            self.work += positions.len();
+            self.tombstones += positions.len() as i64;
+            self.due = self.due.min(self.author.revision);
+            self.cells.cancel(positions, self.author.revision);
+        }
+    }
+
+    pub(super) fn remove(&mut self, kind: Kind, name: &[u8]) {
+        if self.cells.find_live(kind, name).is_some() {
+            let position = self.cells.rank(kind, name);
+            self.cancel(position..position + 1);
+        }
+    }
+
+    /// Records a command. `item` is the key after it. `may_be_unrecorded`: the key may have existed without cells.
+    /// Returns the value of an incremented cell if that differs from the command's result.
+    pub(super) fn record(
+        &mut self,
+        item: Option<&Item>,
+        touched: &Touched,
+        may_be_unrecorded: bool,
+    ) -> Option<Difference> {
+        let is_new = self.cells.visible_kind().is_none();
+        let is_whole = touched.is_whole() || is_new && may_be_unrecorded;
+        let data = self.cells.rank(Kind::Expiry, &[]);
+        let Some((item, kind)) = item.and_then(|item| Some((item, kind_of(item.value())?))) else {
+            // TTLs stay, for the writes that survive the removal.
+            self.cancel(0..data);
+            if mutant!(DeleteCancelsTtl) {
+                self.remove(Kind::Expiry, &[]);
+            }
+            return None;
+        };
+        let value = item.value();
+        // A string overwrites its only cell below.
+        let kept = if is_whole && kind != Kind::String { 0..0 } else { self.cells.positions(kind) };
+        if is_whole || !mutant!(OtherTypesKept) {
+            self.cancel(kept.end..data);
+            self.cancel(0..kept.start);
+        }
+        if is_new || touched.has_expiry {
+            self.write_expiry(Kind::Expiry, &[], item.head().expire_at);
+        }
+        if is_whole {
+            self.write_all(value);
+            return None;
+        }
+        if let ValueRef::Stream(stream) = value {
+            self.record_stream(stream, &touched.touches);
+            return None;
+        }
+        let mut difference = None;
+        for touch in &touched.touches {
+            match touch {
+                Touch::Element(name) => self.write_element(kind, name, element(value, name, 0)),
+                Touch::FieldExpiry(name) => match element(value, name, 0) {
+                    Some((_, end)) => self.write_expiry(Kind::FieldExpiry, name, end),
+                    None => self.remove(kind, name),
+                },
+                Touch::Increment(name, amount) => difference = self.increment(kind, name, *amount, value),
+                Touch::Splice { index, removed, inserted } => {
+                    self.cancel(*index..index + removed);
+                    self.insert(*index, *inserted);
+                }
+                Touch::Replace(index) => {
+                    let name = self.position_at(*index).expect("invariant: each element has a cell");
+                    self.write(kind, &name, Content::Visible);
+                }
+                Touch::LastId | Touch::Entry(_) | Touch::Group(..) | Touch::Acks(..) => {}
+            }
+        }
+        difference
+    }
+
+    fn write_all(&mut self, value: ValueRef<'_>) {
+        match value {
+            ValueRef::String(string) => {
+                let content = string.flat().map_or(Content::Visible, |bytes| Content::of_visible(Kind::String, bytes));
+                self.write(Kind::String, &[], content);
+            }
+            ValueRef::Hash(hash) => {
+                for field in hash.iter() {
+                    self.write_element(Kind::Hash, field.name, Some((field.value.into(), field.end)));
+                }
+            }
+            ValueRef::Set(set) => {
+                set.iter().for_each(|member| self.write(Kind::Set, &member, Content::Bytes(Vec::new())))
+            }
+            ValueRef::ZSet(set) => {
+                set.iter()
+                    .for_each(|(member, score)| self.write(Kind::ZSet, member, Content::Bytes(score_bytes(score))));
+            }
+            ValueRef::List(list) => self.insert(0, list.len()),
+            ValueRef::Stream(stream) => self.write_stream(stream),
+            ValueRef::Cells(_) => {}
+        }
+    }
+
+    fn write_element(&mut self, kind: Kind, name: &[u8], element: Option<(Cow<'_, [u8]>, u64)>) {
+        let Some((bytes, end)) = element else { return self.remove(kind, name) };
+        self.write(kind, name, Content::of_visible(kind, &bytes));
+        if kind == Kind::Hash {
+            self.set_field_expiry(name, end);
+        }
+    }
+
+    /// Most fields have no TTL, and need no cell for that.
+    fn set_field_expiry(&mut self, name: &[u8], end: u64) {
+        match end {
+            NEVER => self.remove(Kind::FieldExpiry, name),
+            _ => self.write_expiry(Kind::FieldExpiry, name, end),
+        }
+    }
+
+    fn increment(&mut self, kind: Kind, name: &[u8], amount: Option<i64>, value: ValueRef<'_>) -> Option<Difference> {
+        let ((new, end), author) = (element(value, name, 0)?, self.author);
+        let (mut was_live, mut sum) = (false, None);
+        self.update(kind, name, |cell| {
+            was_live = cell.is_live();
+            let amount = match amount {
+                Some(int) => Some((int, LongDouble::ZERO)),
+                None => number_of(kind, &new).and_then(|new| Some((0, new.plus(-cell.number(kind)?)?))),
+            };
+            if !amount.is_some_and(|(int, float)| cell.add(author, int, float)) {
+                cell.write(kind, author, Content::of_visible(kind, &new));
+            }
+            sum = cell.sum(kind);
+        });
+        if kind == Kind::Hash && !was_live {
+            self.set_field_expiry(name, end);
+        }
+        let sum = sum.filter(|sum| sum[..] != new[..])?;
+        Some(Difference { name: name.to_vec(), value: Some(sum), end, index: 0, exists: true })
+    }
+
+    /// The name of the list element at an index.
+    fn position_at(&self, index: usize) -> Option<Vec<u8>> {
+        let record = self.cells.records().get(index)?;
+        (record.is_live() && record.kind() == Kind::List).then(|| record.name.to_vec())
+    }
+
+    /// Creates the cells of `count` list elements from an index on.
+    fn insert(&mut self, index: usize, count: usize) {
+        let mut before = index.checked_sub(1).and_then(|index| self.position_at(index));
+        let after = self.position_at(index);
+        for _ in 0..count {
+            let name = position::between(before.as_deref(), after.as_deref(), self.author);
+            self.write(Kind::List, &name, Content::Visible);
+            before = Some(name);
+        }
+    }
+
+    /// The revision of the key's TTL cell, if that is live and the only cell.
+    pub(super) fn lone_expiry(&self) -> Option<u64> {
+        let records = self.cells.records();
+        let only = records.get(0).filter(|first| records.len() == 1 && first.is_live())?;
+        (only.kind() == Kind::Expiry).then(|| only.changed())
+    }
+
+    /// Drops the tombstones that all peers have, and cancels stable TTLs whose data has no cell left.
+    pub(super) fn collect(&mut self, stable: u64) {
+        let (tombstones, mut orphans, mut anchors) = (self.cells.tombstones(), Vec::new(), BTreeSet::new());
+        let has_field_ttls = !self.cells.positions(Kind::FieldExpiry).is_empty();
+        (self.due, self.is_upkeep) = (NEVER, true);
+        for record in self.cells.records().range(tombstones.clone()) {
+            let mut due = record.changed();
+            if has_field_ttls
+                && record.kind() == Kind::Hash
+                && let Some(expiry) = self.cells.find_live(Kind::FieldExpiry, record.name)
+            {
+                due = due.max(expiry.changed());
+                if due <= stable {
+                    orphans.push(record.name.to_vec())
+                } else {
+                    _ = anchors.insert(record.name.to_vec())
+                }
+            }
+            if due > stable {
+                self.due = self.due.min(due);
+            }
+        }
+        let dropped = self.cells.remove_where(tombstones, |record| {
+            record.changed() <= stable && !(record.kind() == Kind::Hash && anchors.contains(record.name))
+        });
+        self.tombstones -= dropped as i64;
+        // These are ordinary removals, because a peer may have combined the TTL with a write that is on its way.
+        orphans.iter().for_each(|name| self.remove(Kind::FieldExpiry, name));
+        if self.lone_expiry().is_some_and(|changed| changed <= stable || mutant!(UnstableTtlCancelled)) {
+            self.cancel(0..1);
+            if mutant!(LiveTtlDropped) {
+                self.tombstones -= self.cells.remove_where(0..1, |_| true) as i64;
+            }
+        }
+    }
+}
