@@ -1,37 +1,27 @@
 //! Limits the log lines that clients cause, so that they cannot fill a member's disk.
 
-use std::time::Duration;
-
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use quorate_raft::Throttle;
 
-/// Maximum number of lines in a [`PERIOD`].
+/// Maximum number of lines in a minute.
 const LINES: u32 = 100;
-const PERIOD: Duration = Duration::from_secs(60);
 /// Maximum length of a client's text in a line.
 const TEXT_BYTES: usize = 1024;
 
 /// Limits the rate of one kind of lines.
 #[derive(Debug, Default)]
-pub struct LogLimit(Mutex<Option<(Instant, u32)>>);
+pub struct LogLimit(Mutex<Throttle<()>>);
 
 impl LogLimit {
-    /// Returns whether to log another line now. Logs a warning in place of the first one that it drops in a period.
+    /// Returns whether to log another line now. Logs a warning in place of the first one that it drops in a minute.
     pub fn admits(&self) -> bool {
-        let line = self.count(Instant::now());
+        let line = self.0.lock().count(());
         if line == LINES + 1 {
             tracing::warn!(
                 "clients have caused {LINES} log lines within a minute: dropping more such lines until it ends"
             );
         }
         line <= LINES
-    }
-
-    /// Returns the number of this line in its period.
-    fn count(&self, now: Instant) -> u32 {
-        let mut period = self.0.lock();
-        let (began, lines) = period.filter(|(began, _)| now < *began + PERIOD).unwrap_or((now, 0));
-        period.insert((began, lines.saturating_add(1))).1
     }
 }
 
@@ -45,9 +35,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_are_counted_per_period_and_cut_between_characters() {
-        let (limit, start) = (LogLimit::default(), Instant::now());
-        assert_eq!([0, 1, 59, 60, 119].map(|second| limit.count(start + Duration::from_secs(second))), [1, 2, 3, 1, 2]);
+    fn lines_are_limited_and_cut_between_characters() {
+        let limit = LogLimit::default();
+        assert_eq!((0..1000).filter(|_| limit.admits()).count(), 100);
         assert_eq!(shortened(&"€".repeat(1000)).len(), 1023);
     }
 }

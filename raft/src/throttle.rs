@@ -1,16 +1,24 @@
-//! Limits how often the same problem is logged.
+//! Limits how often the same problem is logged. [`Throttle`] counts its occurrences per minute; other limits build on that count.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::runtime::Instant;
 
-/// Minimum time between two log lines about the same problem.
-const REPEAT_EVERY: Duration = Duration::from_secs(60);
+/// The length of a [`Period`].
+const PERIOD: Duration = Duration::from_secs(60);
 
-/// Remembers the last logged problem.
+/// Counts how often the latest problem has occurred.
 #[derive(Debug)]
-pub struct Throttle<K>(Option<(K, Instant)>);
+pub struct Throttle<K>(Option<Period<K>>);
+
+/// Begins with a problem's first occurrence, and ends early if another kind occurs.
+#[derive(Debug)]
+struct Period<K> {
+    kind: K,
+    began: Instant,
+    occurrences: u32,
+}
 
 impl<K> Default for Throttle<K> {
     fn default() -> Self {
@@ -21,17 +29,24 @@ impl<K> Default for Throttle<K> {
 impl<K: PartialEq> Throttle<K> {
     /// Returns whether to log this problem now. A problem of another kind than the last one is logged at once.
     pub fn is_due(&mut self, kind: K) -> bool {
-        let now = Instant::now();
-        let due = self.0.as_ref().is_none_or(|(last, at)| *last != kind || now - *at >= REPEAT_EVERY);
-        if due {
-            self.0 = Some((kind, now));
-        }
-        due
+        self.count(kind) == 1
+    }
+
+    /// Counts an occurrence, and returns its number in the current minute, from 1.
+    pub fn count(&mut self, kind: K) -> u32 {
+        self.count_at(kind, Instant::now())
+    }
+
+    fn count_at(&mut self, kind: K, now: Instant) -> u32 {
+        self.0.take_if(|period| period.kind != kind || now - period.began >= PERIOD);
+        let period = self.0.get_or_insert(Period { kind, began: now, occurrences: 0 });
+        period.occurrences = period.occurrences.saturating_add(1);
+        period.occurrences
     }
 
     /// Returns whether any problem would be logged now.
     fn is_over(&self) -> bool {
-        self.0.as_ref().is_none_or(|(_, at)| at.elapsed() >= REPEAT_EVERY)
+        self.0.as_ref().is_none_or(|period| period.began.elapsed() >= PERIOD)
     }
 }
 
@@ -59,6 +74,15 @@ impl RejectionThrottle {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn occurrences_are_counted_per_minute_and_kind() {
+        let mut throttle = Throttle::default();
+        let start = Instant::now();
+        let occurrences = [('a', 0), ('a', 1), ('a', 59), ('a', 60), ('a', 119), ('b', 119)];
+        let counts = occurrences.map(|(kind, second)| throttle.count_at(kind, start + Duration::from_secs(second)));
+        assert_eq!(counts, [1, 2, 3, 1, 2, 1]);
+    }
 
     #[test]
     fn a_rejection_is_logged_once_a_minute_for_each_address_and_reason() {
