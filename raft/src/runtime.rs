@@ -164,13 +164,23 @@ where
     done.await.map_err(io::Error::other)
 }
 
-/// Runs work that copies about `bytes`: on another thread if it would delay heartbeats on this one.
-pub(crate) async fn copying<T: Send + 'static>(
+/// Runs work that copies about `bytes`: on another thread, with a clone of `state`, if it would delay heartbeats on this one.
+pub(crate) async fn copying<S: Clone + Send + 'static, T: Send + 'static>(
     bytes: usize,
-    work: impl FnOnce() -> T + Send + 'static,
+    state: &S,
+    work: impl FnOnce(&S) -> T + Send + 'static,
 ) -> io::Result<T> {
     const LARGE_BYTES: usize = 4 << 20;
-    if bytes < LARGE_BYTES { Ok(work()) } else { blocking(work).await }
+    if bytes < LARGE_BYTES {
+        return Ok(work(state));
+    }
+
+    // Boxed, because openraft moves the caller's future for each entry.
+    Box::pin(async move {
+        let state = state.clone();
+        blocking(move || work(&state)).await
+    })
+    .await
 }
 
 /// The simulator has one thread, but blocking work takes time there too: usually a little, sometimes a lot. It runs as

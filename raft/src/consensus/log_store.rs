@@ -27,7 +27,7 @@ use crate::chain::SHARED_BYTES;
 use crate::codec::entry::{HEADER_BYTES, decode_entry, decode_log_id, encode_entry, payload_bytes, split_entry};
 use crate::codec::wire::{Malformed, Reader, put_log_id, put_maybe_log_id, put_vote};
 use crate::consensus::own_flush::OwnFlush;
-use crate::runtime::blocking;
+use crate::runtime::{blocking, copying};
 use crate::skips::Skips;
 use crate::types::{Data, Entry, LeaderId, LogId, Membership, Payload, TypeConfig, Vote};
 
@@ -190,12 +190,7 @@ impl LogStore {
                 return Ok(vec![self.amend(entry)]);
             }
         }
-        if bytes < SHARED_BYTES {
-            return self.entries(from, to, READ_BYTES);
-        }
-        let log = self.clone();
-        // Boxed, because openraft moves this future for each entry.
-        Box::pin(blocking(move || log.entries(from, to, READ_BYTES))).await?
+        copying(bytes, self, move |log| log.entries(from, to, READ_BYTES)).await?
     }
 
     /// Counts an entry that waits to be applied, or drops its data if the others hold [`WAITING_BYTES`].

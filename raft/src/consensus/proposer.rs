@@ -237,9 +237,9 @@ impl Worker {
 
     /// Takes the units out of the batch, so that they are freed before the entry is applied.
     async fn encode(&self, batch: &mut [Proposal]) -> Option<Bytes> {
-        let (machine, bytes) = (self.machine.clone(), batch.iter().map(|one| one.unit.size()).sum());
+        let bytes = batch.iter().map(|one| one.unit.size()).sum();
         let units: Vec<Chain> = batch.iter_mut().map(|one| std::mem::take(&mut one.unit)).collect();
-        let encode = move || {
+        let encode = move |machine: &Arc<dyn StateMachine>| {
             let mut entry = BytesMut::new();
             if units.len() == 1 && !units[0].rest.is_empty() {
                 machine.encode_chain(&units[0], &mut entry);
@@ -249,7 +249,7 @@ impl Worker {
             }
             entry.freeze()
         };
-        let entry = copying(bytes, encode).await.ok()?;
+        let entry = copying(bytes, &self.machine, encode).await.ok()?;
         self.counters.batch_bytes.record(entry.len() as u64);
         write_ahead(&self.log, &entry).await;
         Some(entry)
