@@ -30,7 +30,7 @@ use crate::state::view::View;
 use crate::types::stream::Stream;
 use crate::types::string::Str;
 use crate::types::value::Variant;
-use crate::work::steps_of_arguments;
+use crate::work::{Decoded, next_decoded, steps_of_arguments};
 
 /// A prefetch looks at commands before the budget does, so it is only for units up to this size.
 const PREFETCHED_BYTES: usize = 64 << 10;
@@ -166,17 +166,19 @@ impl View {
             }
             out.array(all);
         }
+
         let mut args = Vec::with_capacity(16);
+        let mut batch = Vec::new().into_iter();
         let mut run = ReadRun::begin(budget, out);
         run.whole = commands.transaction;
-        let is_prefetched = all > 1 && unit.len() <= PREFETCHED_BYTES;
         while run.allows(commands.next_arguments()?) {
-            if is_prefetched && (run.answered as usize).is_multiple_of(prefetch::BATCH) {
-                self.prefetch(commands.clone(), &mut args);
+            if batch.len() == 0 && commands.len() > 1 && unit.len() <= PREFETCHED_BYTES {
+                batch = self.prefetch(commands.clone(), &mut args).into_iter();
             }
-            let Some(db) = commands.next_command(&mut args)? else { break };
-            let done = match commands::lookup_full(&args) {
-                Ok((command, at)) => run.read(self, moment, db, command, Args::new(&args, at), out),
+            let Some(Decoded { db, args, place }) = next_decoded(&mut commands, &mut batch, &mut args)? else { break };
+
+            let done = match commands::lookup_full(args) {
+                Ok((command, at)) => run.read_knowing(self, moment, (db, place), command, Args::new(args, at), out),
                 Err(error) => {
                     out.fail(&error);
                     run.answered += 1;
@@ -187,6 +189,7 @@ impl View {
                 break;
             }
         }
+
         let answered = run.end(out);
         if !commands.transaction {
             return Ok(answered);

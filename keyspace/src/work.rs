@@ -105,13 +105,35 @@ impl EntryWork {
 
 /// A command that [`View::prefetch`] has decoded.
 pub(crate) struct Prefetched<'e> {
-    pub(crate) db: u16,
+    db: u16,
     /// The position of its arguments.
-    pub(crate) args: Range<usize>,
+    args: Range<usize>,
     /// The place of its first key.
-    pub(crate) place: Option<Place<'e>>,
+    place: Option<Place<'e>>,
     /// See [`Commands::pass_command`].
-    pub(crate) bytes_left: usize,
+    bytes_left: usize,
+}
+
+/// A command of a unit that is ready to run.
+pub(crate) struct Decoded<'a, 'e> {
+    pub(crate) db: u16,
+    pub(crate) args: &'a [&'e [u8]],
+    /// The place of its first key, if that was prefetched.
+    pub(crate) place: Option<Place<'e>>,
+}
+
+/// Takes the next command from what [`View::prefetch`] has returned and left in `args`. Decodes it if that batch is used up.
+#[inline]
+pub(crate) fn next_decoded<'a, 'e>(
+    commands: &mut Commands<'e>,
+    batch: &mut impl Iterator<Item = Prefetched<'e>>,
+    args: &'a mut Vec<&'e [u8]>,
+) -> Result<Option<Decoded<'a, 'e>>, Corrupt> {
+    if let Some(next) = batch.next() {
+        commands.pass_command(next.bytes_left)?;
+        return Ok(Some(Decoded { db: next.db, args: &args[next.args], place: next.place }));
+    }
+    Ok(commands.next_command(args)?.map(|db| Decoded { db, args, place: None }))
 }
 
 impl View {

@@ -165,8 +165,11 @@ impl KeyspaceState {
 
     /// The error for the first command of a unit whose keys are in this shard and in another.
     fn command_across_shards(&self, bytes: &[u8]) -> Option<CmdError> {
-        let start = self.link_items.get(self.hasher.hash(PARTIAL), PARTIAL).and_then(Item::as_str);
-        let joined = start.map(|start| [&start.whole(), bytes].concat());
+        let mut joined = self.link_item(PARTIAL);
+        if let Some(start) = &mut joined {
+            start.extend_from_slice(bytes);
+        }
+
         let (mut rest, mut args) = (joined.as_deref().unwrap_or(bytes), Vec::new());
         loop {
             rest = &rest[read_command(rest, &mut args).ok()?..];

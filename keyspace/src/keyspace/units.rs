@@ -20,7 +20,7 @@ use crate::state::keyspace_state::KeyspaceState;
 use crate::state::scripts::account::NO_WORK_LEFT;
 use crate::state::scripts::cache::ScriptUse;
 use crate::steps::TOO_MUCH_TO_GATHER;
-use crate::work::SHORT_UNIT;
+use crate::work::{Decoded, SHORT_UNIT, next_decoded};
 
 /// The member and the client that have sent a unit, if the log names them.
 pub(super) type Sender = Option<(u128, u64)>;
@@ -146,16 +146,11 @@ impl KeyspaceState {
             if batch.len() == 0 && commands.len() > SHORT_UNIT {
                 batch = self.prefetch(commands.clone(), args).into_iter();
             }
-            let (db, args, known) = if let Some(next) = batch.next() {
-                commands.pass_command(next.bytes_left)?;
-                (next.db, &args[next.args], next.place)
-            } else {
-                let Some(db) = commands.next_command(args)? else { break };
-                (db, &args[..], None)
-            };
+            let Some(Decoded { db, args, place }) = next_decoded(commands, &mut batch, args)? else { break };
+
             // Waiting calls that this command serves are not its client's.
             self.effects.set_sender(sender);
-            let failed = self.answer(db, args, known, out, false);
+            let failed = self.answer(db, args, place, out, false);
             self.effects.set_sender(None);
             let failed = failed?;
             if self.account.is_atomic {
