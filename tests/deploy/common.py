@@ -82,8 +82,8 @@ class Case(unittest.TestCase):
         joining = body | {"name": "us", "addresses": [f"{us}:7001"], "via": body["addresses"]}
         self.wait("us has joined", lambda: get(f"http://{us}:8001/v1/site/join", "POST", joining))
 
-    def wait(self, what, probe):
-        deadline, last = time.monotonic() + TIMEOUT, None
+    def wait(self, what, probe, timeout=TIMEOUT):
+        deadline, last = time.monotonic() + timeout, None
         while time.monotonic() < deadline:
             try:
                 if last := probe():

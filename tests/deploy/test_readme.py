@@ -1,11 +1,11 @@
-"""Runs the commands under "Run a group" in the README on three network namespaces. Needs root and iproute2."""
+"""Runs the README's commands for three machines."""
 
-import os
 import re
 import shutil
-import subprocess
 
-from common import BINARY, ROOT, TIMEOUT, Case, run
+from pages import Page, blocks
+
+from common import ROOT, run
 
 MACHINES = {"db1": "10.0.0.1", "db2": "10.0.0.2", "db3": "10.0.0.3"}
 REDIS_CONF = """\
@@ -19,21 +19,18 @@ appendonly no
 """
 
 
-class Readme(Case):
+class Readme(Page):
     def setUp(self):
         super().setUp()
-        section = (ROOT / "README.md").read_text().split("\n## Run a group\n")[1].split("\n## ")[0]
-        self.create_secrets, self.start, self.use = re.findall(r"```sh\n(.*?)```", section, re.S)
-        (self.dir / "bin").mkdir()
-        (self.dir / "bin/quorate").symlink_to(BINARY)
-        self.environment = {"PATH": f"{self.dir / 'bin'}:{os.environ['PATH']}"}
+        sections = (ROOT / "README.md").read_text().split("\n## ")
+        (section,) = (section for section in sections if "--initial-members" in section)
+        self.create_secrets, self.start, self.use = blocks(section, "sh")
         (self.dir / "hosts").write_text("".join(f"{address} {name}\n" for name, address in MACHINES.items()))
         (files := self.dir / "files").mkdir()
         (files / "redis.conf").write_text(REDIS_CONF)
         run("sh", "-ec", self.create_secrets, cwd=files)
 
         # The bridge has a namespace of its own, so the network of this machine does not change.
-        self.holders = {}
         self.create_namespace("switch")
         run(*self.on("switch", "ip link add br0 type bridge; ip link set br0 up"))
         for name, address in MACHINES.items():
@@ -42,24 +39,6 @@ class Readme(Case):
             cable = f"ip link add {name} type veth peer name eth0 netns {pid}; ip link set {name} master br0 up"
             run(*self.on("switch", cable))
             run(*self.on(name, f"ip address add {address}/24 dev eth0; ip link set eth0 up; ip link set lo up"))
-
-    def create_namespace(self, name):
-        """The namespace has no name, and ends with its processes."""
-        (self.dir / name).mkdir(exist_ok=True)
-        script = f"mount --bind {self.dir / 'hosts'} /etc/hosts; echo created; exec cat"
-        command = ["unshare", "--net", "--mount", "sh", "-ec", script]
-        holder = self.enterContext(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
-        self.assertEqual(holder.stdout.readline(), b"created\n", "this test needs root")
-        self.holders[name] = holder.pid
-        return holder.pid
-
-    def on(self, name, script):
-        enter = ["nsenter", f"--target={self.holders[name]}", "--net", "--mount"]
-        return [*enter, "sh", "-ec", f"cd {self.dir / name}; {script}"]
-
-    def shell(self, name, script):
-        environment = os.environ | self.environment
-        return subprocess.run(self.on(name, script), capture_output=True, text=True, env=environment, timeout=TIMEOUT)
 
     def test_three_machines_form_a_group(self):
         for name in MACHINES:
