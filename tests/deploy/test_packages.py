@@ -61,6 +61,14 @@ class Packages(Case):
             self.spawn(host, BINARY, *line.split(), **secrets)
         self.assert_group_works(password=TOKEN)
 
+    def test_archive(self):
+        archive = run(DEPLOY / "archive.sh", BINARY, cwd=self.dir).splitlines()[0]
+        run("tar", "--extract", "--file", archive, cwd=self.dir)
+        root = self.dir / archive.removesuffix(".tar.gz")
+        self.assertEqual(run(root / "quorate", "--version"), run(BINARY, "--version"))
+        for name in "LICENSE", "docs/tutorial.md", "deploy/systemd/quorate.service", "man/quorate-serve.1":
+            self.assertTrue((root / name).is_file(), name)
+
     def test_debian_package_with_the_file_of_debians_redis(self):
         package = run(DEPLOY / "debian/build.sh", BINARY, cwd=self.dir).splitlines()[0]
         # Only root may read the installed file.
