@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use quorate_common::config::Settings;
 use quorate_common::tls::Tls;
-use quorate_raft::Stream;
+use quorate_raft::{Backoff, Stream};
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -27,9 +27,8 @@ pub(crate) const HEADERS: usize = 100;
 /// Timeout of one attempt: a membership change may have to wait for an election.
 pub(crate) const ATTEMPT: Duration = Duration::from_secs(30);
 const CONNECT: Duration = Duration::from_secs(3);
-/// Pauses between two rounds over all addresses, from the first to the longest.
-pub(crate) const FIRST_PAUSE: Duration = Duration::from_millis(300);
-pub(crate) const LAST_PAUSE: Duration = Duration::from_secs(5);
+/// The pauses between two rounds over all addresses.
+pub(crate) const PAUSES: Backoff = Backoff::new(Duration::from_millis(300), Duration::from_secs(5));
 
 const NOT_HTTP: &str = "the response is not HTTP: is this the port for clients or peers, and not the admin port?";
 
@@ -113,7 +112,7 @@ pub async fn join(
         return Err(JoinError::Url { url: String::new(), why: "at least one address is required" });
     }
     let begun = Instant::now();
-    let mut pause = FIRST_PAUSE;
+    let mut pauses = PAUSES;
     let mut last = String::new();
     tracing::info!(urls = urls.join(" "), "joining a cluster");
     loop {
@@ -134,11 +133,12 @@ pub async fn join(
                 }
             }
         }
+
+        let pause = pauses.next_pause();
         if let Some(timeout) = timeout.filter(|timeout| begun.elapsed() + pause >= *timeout) {
             return Err(JoinError::TimedOut { timeout, last });
         }
         sleep(pause).await;
-        pause = (pause * 2).min(LAST_PAUSE);
     }
 }
 

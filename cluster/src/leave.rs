@@ -11,7 +11,7 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::api::{ApiError, MemberView, MembersView, NotJoined};
-use crate::join::{ATTEMPT, Access, FIRST_PAUSE, JoinError, LAST_PAUSE, Target, parse};
+use crate::join::{ATTEMPT, Access, JoinError, PAUSES, Target, parse};
 
 /// Timeout for an answer from this process.
 const OWN_ANSWER: Duration = Duration::from_secs(3);
@@ -107,7 +107,7 @@ fn tell(target: &Target, last: &mut String, problem: String) {
 pub async fn remove_former_self(urls: &[String], access: &Access, former: &FormerSelf) -> Result<(), LeaveError> {
     let targets = Target::all(urls, access)?;
     let begun = Instant::now();
-    let mut pause = FIRST_PAUSE;
+    let mut pauses = PAUSES;
     let mut last = String::new();
     loop {
         for target in &targets {
@@ -119,8 +119,7 @@ pub async fn remove_former_self(urls: &[String], access: &Access, former: &Forme
                 Attempt::Later(problem) => tell(target, &mut last, problem),
             }
         }
-        sleep(pause).await;
-        pause = (pause * 2).min(LAST_PAUSE);
+        sleep(pauses.next_pause()).await;
     }
 }
 

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use quorate_raft::Group;
+use quorate_raft::{Backoff, Group};
 use tokio::time::timeout;
 
 use crate::api::StatusView;
@@ -14,8 +14,8 @@ use crate::join::{Access, Target, request};
 
 /// The timeout of an answer.
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// The time between the first two rounds of questions. It doubles up to [`TIMEOUT`].
-const FIRST_RETRY: Duration = Duration::from_millis(125);
+/// The pauses between two rounds of questions.
+const PAUSES: Backoff = Backoff::new(Duration::from_millis(125), TIMEOUT);
 
 /// Asks the admin ports at `urls` for their members' peer addresses, until this member is connected to the leader and a
 /// majority, and the group knows its address `peer`. `uuid` is that of its group.
@@ -32,12 +32,11 @@ pub async fn find_members(group: Group, uuid: String, peer: String, urls: Vec<St
             group.suggest_address(found.id, &found.peer);
         }
     };
-    let mut retry = FIRST_RETRY;
+    let mut pauses = PAUSES;
     while !is_done() {
         join_all(targets.iter().map(ask).collect::<Vec<_>>()).await;
         // Nothing signals that another member has started, so the questions are repeated.
-        let _ = timeout(retry, group.leadership().until(is_done)).await;
-        retry = TIMEOUT.min(retry * 2);
+        let _ = timeout(pauses.next_pause(), group.leadership().until(is_done)).await;
     }
 }
 

@@ -14,6 +14,7 @@
 //! them together.
 
 mod api;
+mod backoff;
 mod chain;
 mod clock;
 mod codec;
@@ -43,6 +44,7 @@ mod unauthenticated;
 pub use api::{
     ApplyError, BoxFuture, Change, Pieces, READ_AHEAD_CHUNKS, Restore, Service, ServiceId, StateMachine, View,
 };
+pub use backoff::Backoff;
 pub use chain::Chain;
 pub use clock::GroupClock;
 pub use codec::catalog::{Catalog, CatalogChange};

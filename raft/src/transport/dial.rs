@@ -100,7 +100,7 @@ fn failed(peer: &Peer, shared: &Shared, address: &str, error: HandshakeError) {
     let pause = match error {
         HandshakeError::Refused(Refusal::Crossed, _) => FIRST_PAUSE,
         HandshakeError::Refused(..) => REFUSED_PAUSE,
-        _ => peer.backoff.lock().next_pause(),
+        _ => peer.backoff.lock().pauses.next_pause(),
     };
     peer.backoff.lock().until = Instant::now() + pause;
     if matches!(error, HandshakeError::Refused(Refusal::Crossed, _)) || peer.is_connected() {

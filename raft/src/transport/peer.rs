@@ -28,6 +28,7 @@ use super::frame::Kind;
 use super::handshake::{Hello, Refusal};
 use super::lanes::Lane;
 use crate::api::Pieces;
+use crate::backoff::Backoff;
 use crate::runtime::Instant;
 use crate::types::{GroupId, MemberId};
 
@@ -41,10 +42,10 @@ const LASTING: Duration = Duration::from_secs(2);
 /// How long a request waits for a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// When to dial next, and the current pause.
+/// When to dial next, and the pauses after that.
 pub(super) struct DialBackoff {
     pub(super) until: Instant,
-    pause: Duration,
+    pub(super) pauses: Backoff,
 }
 
 /// A member, or another peer that is connected.
@@ -82,7 +83,10 @@ impl Peer {
             connection: Mutex::new(None),
             dialling: AtomicBool::new(false),
             dials_plain: AtomicBool::new(false),
-            backoff: Mutex::new(DialBackoff { until: Instant::now(), pause: FIRST_PAUSE }),
+            backoff: Mutex::new(DialBackoff {
+                until: Instant::now(),
+                pauses: Backoff::new(FIRST_PAUSE, LONGEST_PAUSE),
+            }),
             disconnected_since: Mutex::new(Instant::now()),
             stopped: AtomicBool::new(false),
             changed: Notify::new(),
@@ -224,9 +228,9 @@ impl Peer {
             *self.disconnected_since.lock() = Instant::now();
             let mut backoff = self.backoff.lock();
             if ended.since.elapsed() >= LASTING {
-                backoff.pause = FIRST_PAUSE;
+                backoff.pauses.reset();
             }
-            let pause = backoff.next_pause();
+            let pause = backoff.pauses.next_pause();
             backoff.until = Instant::now() + if self.me < self.id { pause } else { pause * GREATER_ID_FACTOR };
         }
         self.changed.notify_waiters();
@@ -282,13 +286,5 @@ impl Peer {
     /// Records why there is no connection. Returns whether the reason is new.
     pub(super) fn is_news(&self, reason: &str) -> bool {
         self.last_error.lock().replace(reason.to_owned()).as_deref() != Some(reason)
-    }
-}
-
-impl DialBackoff {
-    pub(super) fn next_pause(&mut self) -> Duration {
-        let pause = self.pause;
-        self.pause = (pause * 2).min(LONGEST_PAUSE);
-        pause
     }
 }

@@ -19,7 +19,7 @@ use quorate_common::config::Settings;
 use quorate_common::env::Env;
 use quorate_common::errors::with_causes;
 use quorate_common::metrics::Metrics;
-use quorate_raft::{Group, blocking, spawn};
+use quorate_raft::{Backoff, Group, blocking, spawn};
 use quorate_storage::backup::Reader;
 
 use super::archives::{self, CHANGES, Kept, Starts, folder_of, has_change_log};
@@ -73,7 +73,8 @@ fn run(group: Group, member: Option<Arc<Member>>, settings: Settings, env: Arc<d
             let BackupFiles { dir, prefix } = names.clone();
             spawn(archives::run(member, kept.clone(), move |folder| dir.join(format!("{prefix}{folder}"))));
         }
-        let (mut next_extra, mut extra_pause) = (Instant::now(), EXTRA_PAUSE);
+        let mut next_extra = Instant::now();
+        let mut extra_pauses = Backoff::new(EXTRA_PAUSE, RETRY);
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             // Read the setting each time, because it can change meanwhile.
@@ -84,7 +85,7 @@ fn run(group: Group, member: Option<Arc<Member>>, settings: Settings, env: Arc<d
                 continue;
             }
             if begun > next_extra + RETRY {
-                extra_pause = EXTRA_PAUSE;
+                extra_pauses.reset();
             }
             let is_extra = !is_due && rhythm.last.is_some();
             if !is_extra {
@@ -93,10 +94,12 @@ fn run(group: Group, member: Option<Arc<Member>>, settings: Settings, env: Arc<d
             metrics.backups.begun();
             let taken = take(&group, member.as_deref(), (&names, is_extra), &settings, &*env).await;
             list(names.clone(), kept.clone()).await;
-            (next_extra, extra_pause) = match is_extra || taken.is_err() {
-                true => (Instant::now() + extra_pause, RETRY.min(extra_pause * 2)),
-                false => (begun, EXTRA_PAUSE),
-            };
+            if is_extra || taken.is_err() {
+                next_extra = Instant::now() + extra_pauses.next_pause();
+            } else {
+                next_extra = begun;
+                extra_pauses.reset();
+            }
             match taken {
                 Ok((path, facts)) => {
                     let took_ms = begun.elapsed().as_millis() as u64;
