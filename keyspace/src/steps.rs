@@ -77,6 +77,9 @@ pub struct Adoption<'a> {
 }
 
 impl<'a> Step<'a> {
+    /// Changes nothing, but forces a sync: members sync an entry with a step, and all before it, whatever their `appendfsync`.
+    pub const SYNC: Self = Self::Forget(Vec::new());
+
     /// Encodes the unit.
     pub fn encode(&self) -> Bytes {
         let mut out = vec![STEP];

@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures_util::future::{join, join_all};
 use quorate_keyspace::sites::{PAGE_BYTES, Page, Progress, Reply, Round, Site, Sites, Step};
 use quorate_keyspace::{Layout, View, steps};
-use quorate_raft::blocking;
+use quorate_raft::{Backoff, blocking};
 use quorate_shard::shard::executor::Executor;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -39,8 +39,11 @@ const WINDOW_PAGES: usize = 128;
 const SMALLEST_PAGE: usize = 64 << 10;
 /// A network that carries fewer bytes per millisecond counts as down.
 const SLOWEST_BYTES_PER_MS: usize = 64;
-/// The first pause before another attempt, the longest, and the longest if an operator has to act.
-const PAUSES: [Duration; 3] = [Duration::from_millis(50), Duration::from_secs(1), Duration::from_secs(5)];
+/// The first pause before another attempt, and the longest.
+const FIRST_PAUSE: Duration = Duration::from_millis(50);
+const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+/// The longest pause if an operator has to act.
+const FATAL_PAUSE: Duration = Duration::from_secs(5);
 /// Minimum time between two checks of the list of sites.
 const LIST_PACE: Duration = Duration::from_millis(50);
 /// Interval of the requests that keep the group awake.
@@ -77,7 +80,7 @@ async fn record(links: &Links) {
             Ok(false) => sleep(PACE).await,
             Err(error) => {
                 tracing::warn!(%error, "the site cannot record its keys");
-                sleep(PAUSES[1]).await;
+                sleep(LONGEST_PAUSE).await;
             }
         }
     }
@@ -138,32 +141,39 @@ struct Sender<'a> {
 impl Sender<'_> {
     /// Tries the peer's addresses in turn. Never returns.
     async fn run(self) {
-        let (mut pause, mut logged, mut window) = (PAUSES[0], Vec::new(), Window::new(Instant::now()));
+        let mut pauses = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE);
+        let mut logged = Vec::new();
+        let mut window = Window::new(Instant::now());
         for attempt in 0_usize.. {
             let began = Instant::now();
             let address = self.peer.addresses.get(attempt % self.peer.addresses.len().max(1));
             let Err(error) = self.connect(address.map_or("", String::as_str), &mut window).await;
+
             // A server closes the connection without a reply if a request exceeds that limit.
             let hint = ". One element is very large: check client-query-buffer-limit at the peer";
             let is_too_large =
                 matches!(error, Error::Temporary(_)) && window.largest() > 2 * window.page_bytes.max(1 << 19);
             let text = format!("{error}{}", if is_too_large { hint } else { "" });
+
             window.restart();
             let was_connected = self.update(|status| {
                 status.error = Some(text.clone());
                 std::mem::take(&mut status.is_connected)
             });
-            if was_connected && began.elapsed() > PAUSES[2] {
-                (pause, logged) = (PAUSES[0], Vec::new());
+            if was_connected && began.elapsed() > FATAL_PAUSE {
+                pauses.reset();
+                logged.clear();
             }
+
             // A peer is listed a moment before it becomes a site, and rejects the token until then.
             let is_joining = attempt < 4 && self.sites.cursor(self.peer.id).is_some_and(|cursor| cursor.revision == 0);
             if !is_joining && !logged.contains(&text) && logged.len() < 32 {
                 tracing::warn!(peer = %self.peer.name, error = %text, "cannot send changes to another site; retrying");
                 logged.push(text);
             }
-            sleep(pause).await;
-            pause = (2 * pause).min(if matches!(error, Error::Fatal(_)) { PAUSES[2] } else { PAUSES[1] });
+
+            let longest = if matches!(error, Error::Fatal(_)) { FATAL_PAUSE } else { LONGEST_PAUSE };
+            sleep(pauses.next_pause_up_to(longest)).await;
         }
     }
 
@@ -176,7 +186,7 @@ impl Sender<'_> {
         let is_current = || self.links.site_credentials_id().unwrap_or(0) == self.sites.credentials();
         let primary = &self.links.executor;
         if !is_current() {
-            primary.until_applied(primary.latest_revision().await?).await;
+            primary.catch_up().await?;
         }
         let (was_current, credentials) = (is_current(), self.links.site_credentials().await?);
         if was_current && is_current() {
@@ -321,9 +331,8 @@ impl Sender<'_> {
     /// A view with a recent time, whose entries a majority has synced.
     async fn synced_view(&self) -> Result<View> {
         let (engine, group) = (self.shard.engine(), self.shard.group());
-        // Members sync an entry with a step, and all before it, whatever their `appendfsync`. This one does nothing else. It
-        // must not be forwarded: another leader may lack the entries of the view.
-        let commit_step = || group.propose_upkeep(steps::Step::Forget(Vec::new()).encode());
+        // The step must not be forwarded: another leader may lack the entries of the view.
+        let commit_step = || group.propose_upkeep(steps::Step::SYNC.encode());
         if engine.now_ms() > engine.with(View::now_ms) + STALE_MS {
             commit_step().await.map_err(not_leading)?;
         }

@@ -194,8 +194,7 @@ impl Links {
     /// The shards with buckets, once this member knows their committed changes.
     async fn latest_shards(&self) -> Result<Vec<Arc<Executor>>> {
         async fn catch_up(shard: Arc<Executor>) -> Result<Arc<Executor>> {
-            let latest = shard.latest_revision().await?;
-            shard.until_applied(latest).await;
+            let latest = shard.catch_up().await?;
             if shard.engine().known(View::revision) < latest {
                 return Err(Error::Temporary(format!(
                     "this member lags behind shard {}: try again",
@@ -209,7 +208,7 @@ impl Links {
 
     /// The sites with all committed changes.
     async fn latest_sites(&self) -> Result<Option<Sites>> {
-        self.executor.until_applied(self.executor.latest_revision().await?).await;
+        self.executor.catch_up().await?;
         Ok(self.sites())
     }
 

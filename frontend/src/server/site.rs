@@ -34,8 +34,7 @@ async fn latest_outline(executor: &Executor) -> Result<View, CmdError> {
     const BEHIND: CmdError = CmdError::fixed(
         "TRYAGAIN this member lags behind its leader; nothing was changed. Retry, or use another member",
     );
-    let latest = executor.latest_revision().await?;
-    executor.until_applied(latest).await;
+    let latest = executor.catch_up().await?;
     Some(executor.engine().known(View::outline)).filter(|outline| outline.revision() >= latest).ok_or(BEHIND)
 }
 
@@ -66,9 +65,9 @@ fn join<'a>(cx: &'a ServerCx<'_>, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) -
         if !matches!(Reply::decode(&reply), Some(Reply::List(_))) {
             return Err(CmdError::KEYS_MOVING);
         }
-        // Members sync an entry with a step, whatever their `appendfsync`. So this site never forgets the new one.
+        // This site must never forget the new one.
         const UNSYNCED: CmdError = CmdError::fixed("UNKNOWN The site was added, but not synced to disk yet. Retry");
-        executor.step(&steps::Step::Forget(Vec::new())).await.map_err(|_| UNSYNCED)?;
+        executor.step(&steps::Step::SYNC).await.map_err(|_| UNSYNCED)?;
         let rules = outline.colocation().rules();
         out.array(1 + rules.len());
         out.raw(&reply);

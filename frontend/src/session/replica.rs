@@ -41,7 +41,7 @@ impl Session {
             executor.check_replica()?;
         }
         let log = executor.engine().changes();
-        executor.until_applied(executor.latest_revision().await?).await;
+        executor.catch_up().await?;
         let series = log.end().id;
         // Tools such as `redis-cli --rdb` before 6.2 send SYNC, and disconnect after the file.
         if series == 0 && !wants.only_file && !args.is_empty() {

@@ -85,7 +85,6 @@ impl Member {
 
 /// Waits until this member has applied the acknowledged changes of a shard. Returns false if that fails.
 async fn is_current(shard: &Executor) -> bool {
-    let Ok(revision) = shard.latest_revision().await else { return false };
-    shard.until_applied(revision).await;
+    let Ok(revision) = shard.catch_up().await else { return false };
     shard.engine().applied() >= revision
 }

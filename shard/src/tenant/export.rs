@@ -101,8 +101,7 @@ async fn copy_here(shard: &Executor, state: State) -> Result<State, ExecError> {
 /// The state of a tenant with one shard.
 async fn only_state(executor: &Executor) -> Result<State, ExecError> {
     executor.check_replica()?;
-    let revision = executor.latest_revision().await?;
-    executor.until_applied(revision).await;
+    let revision = executor.catch_up().await?;
     let state =
         State::Here(executor.group().capture(None, executor.write_timeout()).await.map_err(ExecError::unavailable)?);
     if state.revision() < revision || state.is_sharded() {
@@ -239,8 +238,7 @@ impl OutgoingKey {
     /// locked or moved, or parts of it have expired.
     async fn of_replica(executor: &Executor, db: u16, key: &[u8]) -> Result<Option<Self>, ExecError> {
         let turn = executor.export_turn().await?;
-        let revision = executor.latest_revision().await?;
-        executor.until_applied(revision).await;
+        let revision = executor.catch_up().await?;
         let look = |view: &View, moment: &Moment| (view.portable(moment, db, key), view.revision());
         let ((found, seen), moment) = executor.engine().look_at(executor.engine().moment(), look).await;
         let is_current = seen >= revision && moment.hidden() == 0 && moment.obstacle().is_none();

@@ -6,12 +6,20 @@ use std::time::Duration;
 use quorate_raft::Signal;
 use tokio::time::timeout;
 
-use super::Executor;
+use super::{ExecError, Executor};
 
 /// Maximum time that a client waits until this member has applied its writes.
 const MAX_WAIT: Duration = Duration::from_secs(1);
 
 impl Executor {
+    /// Asks the leader for the latest revision, waits for it like [`Executor::until_applied`], and returns it. That wait can
+    /// give up, so compare the result with a view's revision if the view must be current.
+    pub async fn catch_up(&self) -> Result<u64, ExecError> {
+        let latest = self.latest_revision().await?;
+        self.until_applied(latest).await;
+        Ok(latest)
+    }
+
     /// Waits until this member has applied all entries up to a revision. Gives up after a second, or if no leader is
     /// reachable. Later calls then return at once until the member has caught up.
     pub async fn until_applied(&self, revision: u64) {
