@@ -5,6 +5,16 @@ use quorate_keyspace::spec::{Arg, Command, Deprecated, Group, KeySpec, Meta, acl
 use crate::dispatch::{ServerHandler, SessionOp};
 use crate::server::secrets;
 
+/// The flags of AUTH and HELLO, which a client can send in any state of the server.
+const LOGIN_FLAGS: u32 = flag::NOSCRIPT
+    | flag::LOADING
+    | flag::STALE
+    | flag::FAST
+    | flag::NO_AUTH
+    | flag::ALLOW_BUSY
+    | flag::IGNORES_PAUSE
+    | flag::SENTINEL;
+
 pub(super) static TABLE: &[Command<ServerHandler>] = &[
     Command {
         meta: Meta {
@@ -27,14 +37,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[
             group: Group::Connection,
             complexity: "O(N) with N the number of passwords of the user",
             arity: -2,
-            flags: flag::NOSCRIPT
-                | flag::LOADING
-                | flag::STALE
-                | flag::FAST
-                | flag::NO_AUTH
-                | flag::ALLOW_BUSY
-                | flag::IGNORES_PAUSE
-                | flag::SENTINEL,
+            flags: LOGIN_FLAGS,
             acl: acl::CONNECTION,
             args: &[Arg::string("username").optional().since("6.0.0"), Arg::string("password")],
             history: &[("6.0.0", "Accepts a user name before the password.")],
@@ -95,14 +98,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[
             since: "6.0.0",
             group: Group::Connection,
             arity: -1,
-            flags: flag::NOSCRIPT
-                | flag::LOADING
-                | flag::STALE
-                | flag::FAST
-                | flag::NO_AUTH
-                | flag::ALLOW_BUSY
-                | flag::IGNORES_PAUSE
-                | flag::SENTINEL,
+            flags: LOGIN_FLAGS,
             acl: acl::CONNECTION,
             args: &[Arg::block(
                 "arguments",
