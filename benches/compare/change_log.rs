@@ -12,7 +12,7 @@ use quorate_testkit::{Cluster, ClusterOptions, Conn, RedisServer, Value, wait_fo
 
 use crate::load::{self, Keys, Plan, Wait};
 use crate::options::Options;
-use crate::rounds::quartiles;
+use crate::rounds::{Medians, in_turns};
 use crate::shards::run;
 
 const CLIENTS: usize = 50;
@@ -40,10 +40,7 @@ pub fn measure(options: &Options) -> anyhow::Result<String> {
             ensure!(outcome.errors == 0, "{:?}", outcome.first_error);
             Ok(outcome.per_second())
         };
-        let rounds: Vec<[f64; 2]> =
-            (0..options.rounds).map(|_| Ok([rate(without)?, rate(with)?])).collect::<anyhow::Result<_>>()?;
-        let [off, on, ratio] = [|[a, _]: &[f64; 2]| *a, |[_, b]: &[f64; 2]| *b, |[a, b]: &[f64; 2]| b / a]
-            .map(|figure| quartiles(rounds.iter().map(figure))[1]);
+        let Medians { first: off, second: on, ratio } = in_turns(options, [without, with], rate)?;
         writeln!(out, "| {pipeline} | {off:.0}/s | {on:.0}/s | {ratio:.2} |")?;
         full_rate = on;
     }

@@ -11,7 +11,7 @@ use quorate_testkit::{Cluster, ClusterOptions, Conn};
 use crate::failover::{Gaps, Route, Writers};
 use crate::load::{self, GET, Keys, Mix, Plan, SET, Wait};
 use crate::options::Options;
-use crate::rounds::quartiles;
+use crate::rounds::{Medians, in_turns};
 
 const CLIENTS: usize = 50;
 const WARM: Duration = Duration::from_millis(300);
@@ -42,10 +42,7 @@ pub fn measure(options: &Options) -> anyhow::Result<String> {
             ensure!(outcome.errors == 0, "{name}: {:?}", outcome.first_error);
             Ok(outcome.per_second())
         };
-        let rounds = (0..options.rounds).map(|_| Ok([rate(follower)?, rate(proxy)?]));
-        let rounds: Vec<[f64; 2]> = rounds.collect::<anyhow::Result<_>>()?;
-        let median = |figure: fn(&[f64; 2]) -> f64| quartiles(rounds.iter().map(figure))[1];
-        let (with, without, ratio) = (median(|rates| rates[0]), median(|rates| rates[1]), median(|[a, b]| b / a));
+        let Medians { first: with, second: without, ratio } = in_turns(options, [follower, proxy], rate)?;
         println!("  {name}: {ratio:.2}");
         writeln!(out, "| {name} | {with:.0}/s | {without:.0}/s | {ratio:.2} |")?;
     }

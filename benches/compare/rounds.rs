@@ -173,6 +173,28 @@ pub fn quartiles(values: impl Iterator<Item = f64>) -> [f64; 3] {
     [values[last / 4], f64::midpoint(values[last / 2], values[last.div_ceil(2)]), values[last - last / 4]]
 }
 
+/// The medians of a figure on two sides, and the median of its ratio, second to first.
+pub struct Medians {
+    pub first: f64,
+    pub second: f64,
+    pub ratio: f64,
+}
+
+/// Measures two sides in turns, once each in every round.
+pub fn in_turns<S: Copy>(
+    options: &Options,
+    [first, second]: [S; 2],
+    measure: impl Fn(S) -> anyhow::Result<f64>,
+) -> anyhow::Result<Medians> {
+    let mut rounds = Vec::new();
+    for _ in 0..options.rounds {
+        rounds.push((measure(first)?, measure(second)?));
+    }
+
+    let median = |figure: fn(&(f64, f64)) -> f64| quartiles(rounds.iter().map(figure))[1];
+    Ok(Medians { first: median(|round| round.0), second: median(|round| round.1), ratio: median(|(a, b)| b / a) })
+}
+
 /// Measures the workloads that the options select.
 pub fn run(options: &Options) -> anyhow::Result<Vec<Row>> {
     let is_wanted = |name: &str| options.workload.is_empty() || options.workload.iter().any(|wanted| wanted == name);

@@ -12,7 +12,7 @@ use quorate_testkit::{Cluster, ClusterOptions, Conn, Member, RedisServer, wait_f
 use crate::failover::{Gaps, Route, Writers};
 use crate::load::{self, Keys, Mix, Plan, Wait};
 use crate::options::Options;
-use crate::rounds::quartiles;
+use crate::rounds::{Medians, in_turns};
 
 const WRITERS: usize = 16;
 const WARM: Duration = Duration::from_millis(200);
@@ -100,10 +100,7 @@ pub fn four_shards_and_one(options: &Options) -> anyhow::Result<String> {
                 ensure!(outcome.errors == 0, "{name}: {:?}", outcome.first_error);
                 Ok(outcome.per_second())
             };
-            let rounds: Vec<[f64; 2]> =
-                (0..options.rounds).map(|_| Ok([rate(one)?, rate(four)?])).collect::<anyhow::Result<_>>()?;
-            let [one, four, ratio] = [|[a, _]: &[f64; 2]| *a, |[_, b]: &[f64; 2]| *b, |[a, b]: &[f64; 2]| b / a]
-                .map(|figure| quartiles(rounds.iter().map(figure))[1]);
+            let Medians { first: one, second: four, ratio } = in_turns(options, [one, four], rate)?;
             println!("  {clients} clients, pipelines of {pipeline}, {order}, {name}: {ratio:.2}");
             writeln!(out, "| {clients} | {pipeline} | {order} | {name} | {one:.0}/s | {four:.0}/s | {ratio:.2} |")?;
         }
@@ -141,7 +138,6 @@ pub fn measure(options: &Options) -> anyhow::Result<String> {
     wait_for(Duration::from_secs(60), || reshard(3).ok()).context("the tenant gets no shards")?;
     let mut nodes = start_redis(&mut block)?;
     let theirs: Vec<SocketAddr> = nodes.iter().map(|node| node.addr).collect();
-    let median = |figures: &[[f64; 2]], figure: fn(&[f64; 2]) -> f64| quartiles(figures.iter().map(figure))[1];
 
     out += "\n| one plain client, median latency | one key | two shards | ratio |\n|---|---:|---:|---:|\n";
     for (name, templates) in ACROSS {
@@ -152,10 +148,7 @@ pub fn measure(options: &Options) -> anyhow::Result<String> {
             ensure!(outcome.errors == 0, "{name}: {:?}", outcome.first_error);
             Ok(outcome.percentile_ms(50.0))
         };
-        let rounds = (0..options.rounds).map(|_| Ok([latency(templates[0])?, latency(templates[1])?]));
-        let rounds: Vec<[f64; 2]> = rounds.collect::<anyhow::Result<_>>()?;
-        let [one, two, ratio] = [|[a, _]: &[f64; 2]| *a, |[_, b]: &[f64; 2]| *b, |[a, b]: &[f64; 2]| b / a]
-            .map(|figure| median(&rounds, figure));
+        let Medians { first: one, second: two, ratio } = in_turns(options, templates, latency)?;
         println!("  {name}: {ratio:.1}");
         writeln!(out, "| {name} | {one:.2} ms | {two:.2} ms | {ratio:.1} |")?;
     }
@@ -163,9 +156,7 @@ pub fn measure(options: &Options) -> anyhow::Result<String> {
     out += "\n| Cluster clients | Redis Cluster | Quorate |\n|---|---|---|\n";
     for command in ["set", "get"] {
         let rate = |addr| throughput(addr, command, options);
-        let rounds: Vec<[f64; 2]> =
-            (0..options.rounds).map(|_| Ok([rate(theirs[0])?, rate(ours[0])?])).collect::<anyhow::Result<_>>()?;
-        let (redis, quorate) = (median(&rounds, |rates| rates[0]), median(&rounds, |rates| rates[1]));
+        let Medians { first: redis, second: quorate, .. } = in_turns(options, [theirs[0], ours[0]], rate)?;
         println!("  {command}: {redis:.0}/s and {quorate:.0}/s");
         writeln!(out, "| {} | {redis:.0}/s | {quorate:.0}/s |", command.to_uppercase())?;
     }
