@@ -8,18 +8,8 @@ use quorate_testkit::resp::encode;
 use quorate_testkit::{Cluster, ClusterOptions, Conn, Member, Value, wait_until};
 
 use crate::backup::{quorate, said};
+use crate::tenants::{group, run};
 use crate::{BINARY, fails, ok};
-
-fn group(members: usize, args: &str) -> Cluster {
-    Cluster::start(ClusterOptions::new(BINARY).members(members).args(args))
-}
-
-#[track_caller]
-fn run(member: &Member, line: &str) -> String {
-    let output = quorate(&format!("{line} --admin {}", member.admin_url()).split(' ').collect::<Vec<_>>());
-    assert!(output.status.success(), "{line}: {}", said(&output));
-    said(&output)
-}
 
 /// The commands after an index, and the index of the last one.
 pub fn changes(conn: &mut Conn, id: &str, mut index: i64) -> (Vec<String>, i64) {

@@ -3,23 +3,13 @@
 use std::fs;
 use std::net::TcpListener;
 
-use quorate_testkit::{Cluster, ClusterOptions, Conn, Member, Value, wait_until};
+use quorate_testkit::{Conn, Member, Value, wait_until};
 
 use crate::backup::{quorate, said};
-use crate::{BINARY, fails, ok};
+use crate::tenants::{group, run};
+use crate::{fails, ok};
 
 const LENGTH: i64 = 512 << 20;
-
-fn group(members: usize, args: &str) -> Cluster {
-    Cluster::start(ClusterOptions::new(BINARY).members(members).args(args))
-}
-
-#[track_caller]
-fn run(member: &Member, line: &str) -> String {
-    let output = quorate(&format!("{line} --admin {}", member.admin_url()).split(' ').collect::<Vec<_>>());
-    assert!(output.status.success(), "{line}: {}", said(&output));
-    said(&output)
-}
 
 /// The most memory that the member has used so far.
 fn peak_bytes(member: &mut Member) -> i64 {

@@ -12,8 +12,12 @@ use serde_json::{Value as Json, json};
 use crate::backup::{quorate, said};
 use crate::{BINARY, fails, ok, three_members};
 
+pub fn group(members: usize, args: &str) -> Cluster {
+    Cluster::start(ClusterOptions::new(BINARY).members(members).args(args))
+}
+
 fn one_member(args: &str) -> Cluster {
-    Cluster::start(ClusterOptions::new(BINARY).members(1).args(args))
+    group(1, args)
 }
 
 /// Runs the command line against a member. `Err` if it fails.

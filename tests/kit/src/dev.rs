@@ -24,24 +24,25 @@ pub struct Dev {
 }
 
 impl Dev {
-    /// Starts it with more arguments, and waits until it has printed how to connect. It has ports for two sites.
+    /// Starts it with more arguments, and waits until it has printed how to connect. With `--sites`, it has ports for two.
     ///
     /// # Panics
     /// If it ends instead, or takes too long.
     #[must_use]
     pub fn start(binary: &Path, args: &str) -> Dev {
-        let (ports, dir) = (PortBlock::take_sites_base(), tempfile::tempdir().expect("a temporary folder"));
+        let ports = if args.contains("--sites") { PortBlock::take_sites_base() } else { PortBlock::take_base() };
+        let dir = tempfile::tempdir().expect("a temporary folder");
         // It runs in its own directory.
         let binary = std::path::absolute(binary).expect("a path");
-        let mut command = Command::new(&binary);
-        command.args(["dev", "--base-port", &ports.first().to_string()]).args(args.split_whitespace());
-        command.current_dir(dir.path());
-        let mut process = Process::spawn_group(command, &dir.path().join("output")).expect("it starts");
-        wait_until("`dev` has started", || {
-            assert_eq!(process.ended(), None, "the supervisor has ended");
-            process.output().contains("Stop:").then_some(())
-        });
-        Dev { process, binary, ports, dir }
+        Dev { process: launch(&binary, &ports, dir.path(), args), binary, ports, dir }
+    }
+
+    /// Starts it again after it has ended, with the same ports and directory.
+    ///
+    /// # Panics
+    /// As [`Dev::start`].
+    pub fn restart(&mut self, args: &str) {
+        self.process = launch(&self.binary, &self.ports, self.dir.path(), args);
     }
 
     /// The client address of a member. Sites and members count from 0.
@@ -78,4 +79,18 @@ impl Dev {
         let output = command.args(args.split_whitespace()).current_dir(self.dir.path()).output().expect("it runs");
         assert!(output.status.success(), "{args}: {}", String::from_utf8_lossy(&output.stderr));
     }
+}
+
+fn launch(binary: &Path, ports: &PortBlock, dir: &Path, args: &str) -> Process {
+    let mut command = Command::new(binary);
+    command.args(["dev", "--base-port", &ports.first().to_string()]).args(args.split_whitespace()).current_dir(dir);
+    let output = (1..).map(|start| dir.join(format!("output-{start}"))).find(|path| !path.exists()).expect("a name");
+    let mut process = Process::spawn_group(command, &output).expect("it starts");
+
+    // Until then, the death of a member counts as a failed start, which stops the others.
+    wait_until("`dev` has started", || {
+        assert_eq!(process.ended(), None, "the supervisor has ended");
+        process.output().contains("Stop:").then_some(())
+    });
+    process
 }
