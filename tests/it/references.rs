@@ -33,7 +33,7 @@ fn row(spec: &Spec) -> String {
     };
     let changes = match () {
         () if spec.has(FIXED | PINNED | PROTECTED | FACT) => "at start",
-        () if spec.has(REPLICATED) => "group",
+        () if spec.has(REPLICATED) => "tenant",
         () => "member",
     };
     let default = if spec.default.is_empty() { String::new() } else { format!("`{}`", spec.default) };
@@ -47,7 +47,7 @@ fn the_page_of_settings_is_current() {
         so can a time (`5s`; otherwise it is in milliseconds). The column *changes* says how to change a setting:\n\n\
         * **at start**: restart the member.\n\
         * **member**: `CONFIG SET` changes it on the member that gets the command.\n\
-        * **group**: `CONFIG SET` changes it on all members. File and flag count only when the group is created.\n"
+        * **tenant**: `CONFIG SET` changes it for a whole tenant. File and flag count only when the cluster is created.\n"
         .to_owned();
     let mut topic = "";
     for spec in specs().filter(|spec| !spec.has(INERT) && !spec.topic.is_empty()) {

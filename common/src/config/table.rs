@@ -68,9 +68,10 @@ settings! {
     ["Security"]
     Requirepass "requirepass", Kind::Text, "", SENSITIVE, "Password of the user 'default', until an ACL command sets its passwords";
     RequirepassFile "requirepass-file", Kind::Text, "", PINNED | PATH, "File with the value of requirepass, which it overrides";
-    Aclfile "aclfile", Kind::Text, "", FIXED | PATH, "File with the users of a new group, and for ACL LOAD and ACL SAVE";
+    Aclfile "aclfile", Kind::Text, "", FIXED | PATH,
+        "File with the users of a new cluster, and for ACL LOAD and ACL SAVE";
     User "user", Kind::Text, "", PINNED | REPEATED | SENSITIVE | NEVER_SHOWN,
-        "Name and ACL rules of a user of a new group; can be repeated";
+        "Name and ACL rules of a user of a new cluster; can be repeated";
     RenameCommand "rename-command", Kind::Shaped(shapes::disabled_commands), "", PINNED | REPEATED | SENSITIVE,
         "Name of a command and an empty string, which disables the command; can be repeated";
     AclPubsubDefault "acl-pubsub-default", Kind::Enum(&["allchannels", "resetchannels"]), "resetchannels", NONE,
@@ -144,7 +145,7 @@ settings! {
         "Disconnect the clients with the largest buffers while all together take more than this, or than this percentage \
          of maxmemory; 0: no limit";
     IdempotencyTtl "idempotency-ttl", Kind::Int(1, INT_MAX), "600", REPLICATED | SECONDS,
-        "Seconds for which the group remembers an idempotency key";
+        "Seconds for which the tenant remembers an idempotency key";
     IdempotencyMemoryLimit "idempotency-memory-limit", Kind::Memory(0, ANY), "64mb", REPLICATED,
         "Maximum memory for the idempotency keys of each user; new keys beyond it are refused";
     IdempotencyReplyLimit "idempotency-reply-limit", Kind::Memory(0, 1 << 20), "64kb", REPLICATED,
@@ -163,7 +164,8 @@ settings! {
         "With higher values, the access count of a key grows more slowly";
     LfuDecayTime "lfu-decay-time", Kind::Int(0, INT_MAX), "1", REPLICATED,
         "Minutes after which the access count of an unused key falls by one; 0: never";
-    ReadOnly "read-only", Kind::Bool, "no", REPLICATED, "Whether the group rejects all writes of clients with -READONLY";
+    ReadOnly "read-only", Kind::Bool, "no", REPLICATED,
+        "Whether the tenant rejects all writes of clients with -READONLY";
     WriteMemoryLimit "write-memory-limit", Kind::Memory(1 << 20, 4 << 30), "512mb", REPLICATED,
         "Maximum memory that one command or transaction may allocate, and maximum length of a string";
     ScriptWorkLimit "script-work-limit", Kind::Int(1, 600_000), "2000", REPLICATED,
@@ -184,12 +186,12 @@ settings! {
 
     ["Replication"]
     InitialMembers "initial-members", Kind::Shaped(shapes::addresses), "", PINNED | WORDS,
-        "Admin addresses of all members of a new group, this one included. If the data directory is empty, the member forms \
-         the group with the others, or joins theirs";
+        "Admin addresses of all members of a new cluster, this one included. If the data directory is empty, the \
+         member forms the cluster with the others, or joins theirs";
     Join "join", Kind::Shaped(shapes::addresses), "", PINNED | WORDS,
-        "Admin addresses of members of the group to join, if the data directory is empty";
+        "Admin addresses of members of the cluster to join, if the data directory is empty";
     ExpectedGroup "expected-group", Kind::Shaped(shapes::uuid), "", PINNED,
-        "UUID of the only group that this member may join or run in; with it, the member never creates a group";
+        "UUID of the only cluster that this member may join or run in; with it, the member never creates a cluster";
     JoinAs "join-as", Kind::Enum(&["voter", "learner"]), "voter", PINNED,
         "Role to request with --join; a learner replicates the data but does not vote";
     Zone "zone" or "availability-zone", Kind::Shaped(shapes::optional_name), "", NONE,
@@ -213,7 +215,7 @@ settings! {
         "Maximum time that a command waits for a leader and a quorum";
     HeartbeatMs "heartbeat-ms", Kind::Int(1, 60_000), "50", PINNED | MILLISECONDS, "Milliseconds between heartbeats of the leader";
     ElectionTimeoutMs "election-timeout-ms", Kind::Int(10, 600_000), "250", PINNED | MILLISECONDS,
-        "Milliseconds without a leader before a member starts an election; each member adds up to half at random";
+        "Base time of elections in milliseconds: a member starts one after 2.5 to 3 times this time without a leader";
     SnapshotRate "snapshot-rate", Kind::Memory(0, ANY), "128mb", PINNED,
         "Maximum bytes per second of a snapshot for a lagging member; 0: no limit";
     ReplaceAfter "replace-after", Kind::Millis(0, INT_MAX), "10m", NONE,
@@ -223,7 +225,7 @@ settings! {
 
     ["Storage"]
     Dir "dir", Kind::Text, "./quorate-data", PROTECTED | PATH, "Data directory";
-    Databases "databases", Kind::Int(1, 4096), "16", FIXED, "Number of databases of a new group";
+    Databases "databases", Kind::Int(1, 4096), "16", FIXED, "Number of databases of a new cluster";
     Appendonly "appendonly", Kind::Bool, "yes", PINNED | FACT, "The log holds every write, so this is always yes";
     Appendfsync "appendfsync", Kind::Enum(&["everysec", "always", "no"]), "always", NONE,
         "When to sync this member's log: before it acknowledges a write (always), every second (a power failure can \
