@@ -47,12 +47,8 @@ impl Cluster {
         {
             let hint = if error == Colocation::HAS_SHARDS {
                 format!("merge the shards first, with 'quorate tenant set {name} --shards 1'")
-            } else if error.reason().contains("flash-ram") {
-                format!(
-                    "keys that change their slot are in memory meanwhile, so run 'quorate tenant set {name} --ram 0' first"
-                )
             } else {
-                "try again when the copy is complete".to_owned()
+                "try again when that has changed".to_owned()
             };
             return Err(not_changed(409, "refused", error.reason(), &hint));
         }

@@ -12,7 +12,7 @@ use quorate_keyspace::colocation::check_rules;
 use quorate_keyspace::eviction::POLICIES;
 use quorate_keyspace::{View, encode_setting_unit, level};
 use quorate_raft::{Catalog, CatalogChange, ChangeError, GroupId, MemberId};
-use quorate_shard::catalog::{DEFAULT_TENANT, MAX_SHARDS, MAX_TENANTS, Sharding, TenantRecord, check_name};
+use quorate_shard::catalog::{DEFAULT_TENANT, Importing, MAX_SHARDS, MAX_TENANTS, Sharding, TenantRecord, check_name};
 use quorate_shard::member::Member;
 use quorate_shard::shard::executor::ExecError;
 use quorate_shard::tenant::Router;
@@ -139,6 +139,28 @@ fn check_replicas(options: &TenantOptions, catalog: &Catalog, voters: &[MemberId
     Err(ApiError::new(409, "too_few_members", why, "nothing was changed: add members first"))
 }
 
+/// The change of the catalog that sets these options of a tenant.
+fn change_of(
+    catalog: &Catalog,
+    voters: &[MemberId],
+    meta: GroupId,
+    name: &str,
+    options: &TenantOptions,
+) -> Result<CatalogChange, ApiError> {
+    check_replicas(options, catalog, voters)?;
+    let (id, tenant) = find_for(catalog, meta, name, options)?;
+
+    let mut tenant = amend(tenant, options)?;
+    if options.rebalance == Some(false) && !tenant.plan.is_empty() {
+        // The buckets stay where they are.
+        tenant.plan = tenant.sharding.as_plan(id).unwrap_or(tenant.plan);
+    }
+
+    check_groups(catalog, &tenant)?;
+    check_unique_port(catalog, &tenant)?;
+    Ok(CatalogChange::Update(id, tenant.encode()))
+}
+
 /// Checks that this member could open a tenant's port. `is_new`: the tenant does not have that port yet.
 async fn probe(settings: &Settings, tenant: &TenantRecord, is_new: bool) -> Result<(), String> {
     if tenant.tls && settings.tls_cert_file().is_none() {
@@ -252,123 +274,143 @@ impl Cluster {
 
     /// Answers a request on this member.
     pub async fn answer_tenants(&self, request: TenantRequest) -> Result<Value, ApiError> {
-        let (member, meta) = (&self.member, self.meta()?);
+        self.meta()?;
         self.supports_options_in(&request)?;
+
         match request {
+            // What operators ask for.
             TenantRequest::List => Ok(json!({ "tenants": self.tenants() })),
-            TenantRequest::Probe { tenant, is_new } => {
-                let failed = |why| format!("member {} cannot open the tenant's port: {why}", meta.group().member_id());
-                let hint = "nothing was changed: choose another port; members on one machine need different values of \
-                            'tenant-port-offset'";
-                let probed = probe(&member.settings, &tenant, is_new).await;
-                probed.map(|()| Value::Null).map_err(|why| ApiError::new(409, "bad_port", failed(why), hint))
+            TenantRequest::Create { name, options } => self.create_tenant(&name, options).await,
+            TenantRequest::Set { name, options } => self.set_tenant(&name, &options).await,
+            TenantRequest::Delete { name, group } => self.delete_tenant(&name, group).await,
+
+            // The steps of a restore.
+            TenantRequest::Reserve { name, options, member } => {
+                Ok(json!({ "group": self.add_tenant(&name, &options, Some(member)).await? }))
             }
+            TenantRequest::Import { name, group, importing } => self.begin_import(&name, group, importing).await,
+            TenantRequest::Activate { group, name } => self.activate_tenant(&name, group).await,
+
+            // What the leader asks each member.
+            TenantRequest::Probe { tenant, is_new } => self.probe_port(&tenant, is_new).await,
+            TenantRequest::CrossSlot { name } => Ok(self.recent_cross_slot_requests(&name)),
+            TenantRequest::CheckRam { name, ram } => self.judge_ram(&name, ram),
             TenantRequest::Follow { version, name } => {
-                let _ = timeout(FOLLOW_TIMEOUT, member.tenants.until_followed(version, &name)).await;
+                let _ = timeout(FOLLOW_TIMEOUT, self.member.tenants.until_followed(version, &name)).await;
                 Ok(Value::Null)
             }
-            TenantRequest::CrossSlot { name } => {
-                let Some(tenant) = member.tenants.get(&name) else { return Ok(Value::Null) };
-                let mut counts = tenant.metrics.cross_slot.recent(member.env.wall_ms());
-                // The member may have counted these during an upgrade.
-                if tenant.ready().is_some_and(|router| router.level() >= level::CROSS_SLOT_CALLS) {
-                    counts.remove(BLOCKING_COMMAND);
-                }
-                Ok(json!(counts))
-            }
-            TenantRequest::CheckRam { name, ram } => self.judge_ram(&name, ram),
             // The admin service answers this.
             TenantRequest::Activity { name } => Err(no_such_tenant(&name)),
-            TenantRequest::Create { name, options } => {
-                self.add_tenant(&name, &options, None).await?;
-                let generated = options.password.is_none().then(|| generate_password(member));
-                let options = TenantOptions { password: options.password.or(generated.clone()), ..options };
-                self.configure(&name, &options).await?;
-                if let Some(colocate) = options.colocate.clone() {
-                    let options =
-                        TenantOptions { colocate: Some(colocate), shards: options.shards, ..TenantOptions::default() };
-                    let hint =
-                        format!("the tenant exists: run 'quorate tenant set {name}' with these options, or delete it");
-                    let set = self.answer_tenants_here(TenantRequest::Set { name: name.clone(), options }).await;
-                    set.map_err(|error| ApiError { hint, ..error })?;
-                }
-                self.set_ram(&name, &options).await?;
-                self.report(&name, generated).await
-            }
-            TenantRequest::Reserve { name, options, member: id } => {
-                Ok(json!({ "group": self.add_tenant(&name, &options, Some(id)).await? }))
-            }
-            TenantRequest::Import { name, group, importing } => {
-                self.change_catalog(|catalog, _| match find(catalog, &name)? {
-                    (id, tenant) if id == group && tenant.restoring_on.is_some() => {
-                        let importing = Some(importing.clone());
-                        Ok(CatalogChange::Update(id, TenantRecord { importing, ..tenant }.encode()))
-                    }
-                    _ => Err(no_such_tenant(&name)),
-                })
-                .await?;
-                self.until_members_follow("").await?;
-                Ok(json!({ "tenant": view(member, group, find(&meta.group().catalog(), &name)?.1) }))
-            }
-            TenantRequest::Activate { group, name } => {
-                self.end_import(&name, group).await?;
-                self.change_catalog(|catalog, _| match find(catalog, &name)? {
-                    (id, tenant) if id == group => Ok(CatalogChange::Update(
-                        id,
-                        TenantRecord { restoring_on: None, importing: None, ..tenant }.encode(),
-                    )),
-                    _ => Err(no_such_tenant(&name)),
-                })
-                .await?;
-                self.report(&name, None).await
-            }
-            TenantRequest::Set { name, options } => {
-                meta.group().read_index().await?;
-                let (primary, before) = find_for(&meta.group().catalog(), meta.group().id(), &name, &options)?;
-                let wanted = amend(before.clone(), &options)?;
-                self.check_ram(&name, &options, wanted.sharding.wanted).await?;
-                if wanted.sharding.wanted > 1 && before.sharding.wanted == 1 {
-                    self.check_split(primary, &name, &options).await?;
-                }
-                if (wanted.port, wanted.tls) != (before.port, before.tls) {
-                    self.check_port(&wanted, wanted.port != before.port).await?;
-                }
-                // Before the catalog, because the rules cannot change once buckets move.
-                self.colocate(&name, &options).await?;
-                self.change_catalog(|catalog, voters| {
-                    check_replicas(&options, catalog, &voters)?;
-                    let (id, tenant) = find_for(catalog, meta.group().id(), &name, &options)?;
-                    let mut tenant = amend(tenant, &options)?;
-                    if options.rebalance == Some(false) && !tenant.plan.is_empty() {
-                        // The buckets stay where they are.
-                        tenant.plan = tenant.sharding.as_plan(id).unwrap_or(tenant.plan);
-                    }
-                    check_groups(catalog, &tenant)?;
-                    check_unique_port(catalog, &tenant).map(|()| CatalogChange::Update(id, tenant.encode()))
-                })
-                .await
-                .map_err(|error| match options.colocate {
-                    Some(_) => ApiError {
-                        hint: error.hint.replace("nothing was changed", "only the colocation rules were set"),
-                        ..error
-                    },
-                    None => error,
-                })?;
-                self.configure(&name, &options).await?;
-                self.set_ram(&name, &options).await?;
-                self.report(&name, None).await
-            }
-            TenantRequest::Delete { name, group } => {
-                self.change_catalog(|catalog, _| match find(catalog, &name)? {
-                    (id, _) if group.is_none_or(|group| group == id) => Ok(CatalogChange::Delete(id)),
-                    _ => Err(no_such_tenant(&name)),
-                })
-                .await?;
-                tracing::warn!(tenant = name, "tenant deleted on request");
-                self.until_members_follow(&name).await?;
-                Ok(json!({ "deleted": name }))
-            }
         }
+    }
+
+    async fn create_tenant(&self, name: &str, options: TenantOptions) -> Result<Value, ApiError> {
+        self.add_tenant(name, &options, None).await?;
+
+        let generated = options.password.is_none().then(|| generate_password(&self.member));
+        let options = TenantOptions { password: options.password.or(generated.clone()), ..options };
+        self.configure(name, &options).await?;
+
+        // A tenant with rules begins with one shard, and gets the others after its rules.
+        if let Some(colocate) = options.colocate.clone() {
+            let later = TenantOptions { colocate: Some(colocate), shards: options.shards, ..TenantOptions::default() };
+            let hint = format!("the tenant exists: run 'quorate tenant set {name}' with these options, or delete it");
+            self.set_tenant(name, &later).await.map_err(|error| ApiError { hint, ..error })?;
+        }
+
+        self.set_ram(name, &options).await?;
+        self.report(name, generated).await
+    }
+
+    async fn set_tenant(&self, name: &str, options: &TenantOptions) -> Result<Value, ApiError> {
+        let meta = self.meta()?.group();
+        meta.read_index().await?;
+
+        // Check all options first, so that a refusal changes nothing.
+        let (primary, before) = find_for(&meta.catalog(), meta.id(), name, options)?;
+        let wanted = amend(before.clone(), options)?;
+        self.check_ram(name, options, wanted.sharding.wanted).await?;
+        if wanted.sharding.wanted > 1 && before.sharding.wanted == 1 {
+            self.check_split(primary, name, options).await?;
+        }
+        if (wanted.port, wanted.tls) != (before.port, before.tls) {
+            self.check_port(&wanted, wanted.port != before.port).await?;
+        }
+        let change = |catalog: &Catalog, voters: Vec<MemberId>| change_of(catalog, &voters, meta.id(), name, options);
+        change(&meta.catalog(), meta.voters())?;
+
+        // The rules come before the catalog, because they cannot change once buckets move.
+        self.colocate(name, options).await?;
+        if let Err(error) = self.change_catalog(change).await {
+            let hint = "the colocation rules were set, but the other options may not be: repeat the request".to_owned();
+            return Err(if options.colocate.is_some() { ApiError { hint, ..error } } else { error });
+        }
+
+        self.configure(name, options).await?;
+        self.set_ram(name, options).await?;
+        self.report(name, None).await
+    }
+
+    /// With `group`, deletes the tenant only if it still has that primary group.
+    async fn delete_tenant(&self, name: &str, group: Option<GroupId>) -> Result<Value, ApiError> {
+        self.change_catalog(|catalog, _| match find(catalog, name)? {
+            (id, _) if group.is_none_or(|group| group == id) => Ok(CatalogChange::Delete(id)),
+            _ => Err(no_such_tenant(name)),
+        })
+        .await?;
+        tracing::warn!(tenant = name, "tenant deleted on request");
+
+        self.until_members_follow(name).await?;
+        Ok(json!({ "deleted": name }))
+    }
+
+    async fn begin_import(&self, name: &str, group: GroupId, importing: Importing) -> Result<Value, ApiError> {
+        self.change_catalog(|catalog, _| match find(catalog, name)? {
+            (id, tenant) if id == group && tenant.restoring_on.is_some() => {
+                Ok(CatalogChange::Update(id, TenantRecord { importing: Some(importing), ..tenant }.encode()))
+            }
+            _ => Err(no_such_tenant(name)),
+        })
+        .await?;
+
+        self.until_members_follow("").await?;
+        let (_, tenant) = find(&self.meta()?.group().catalog(), name)?;
+        Ok(json!({ "tenant": view(&self.member, group, tenant) }))
+    }
+
+    /// Opens a restored tenant to clients.
+    async fn activate_tenant(&self, name: &str, group: GroupId) -> Result<Value, ApiError> {
+        self.end_import(name, group).await?;
+
+        self.change_catalog(|catalog, _| match find(catalog, name)? {
+            (id, tenant) if id == group => {
+                Ok(CatalogChange::Update(id, TenantRecord { restoring_on: None, importing: None, ..tenant }.encode()))
+            }
+            _ => Err(no_such_tenant(name)),
+        })
+        .await?;
+        self.report(name, None).await
+    }
+
+    async fn probe_port(&self, tenant: &TenantRecord, is_new: bool) -> Result<Value, ApiError> {
+        let Err(why) = probe(&self.member.settings, tenant, is_new).await else { return Ok(Value::Null) };
+
+        let message = format!("member {} cannot open the tenant's port: {why}", self.meta()?.group().member_id());
+        let hint = "nothing was changed: choose another port; members on one machine need different values of \
+                    'tenant-port-offset'";
+        Err(ApiError::new(409, "bad_port", message, hint))
+    }
+
+    /// The number of this member's recent requests to a tenant that would fail with several shards, by kind.
+    fn recent_cross_slot_requests(&self, name: &str) -> Value {
+        let Some(tenant) = self.member.tenants.get(name) else { return Value::Null };
+        let mut counts = tenant.metrics.cross_slot.recent(self.member.env.wall_ms());
+
+        // The member may have counted these during an upgrade.
+        if tenant.ready().is_some_and(|router| router.level() >= level::CROSS_SLOT_CALLS) {
+            counts.remove(BLOCKING_COMMAND);
+        }
+        json!(counts)
     }
 
     /// Gives a restored tenant the settings that it could not have during its import.

@@ -57,6 +57,9 @@ fn the_check_before_a_split_prints_the_command_that_scripts_need() {
 
     let refusal = try_run(member, "tenant set default --colocate other --shards 4").unwrap_err();
     assert_eq!(rules_of(member, "default"), json!([]), "{refusal}");
+    let too_many = try_run(member, "tenant set default --colocate other --replicas 3").unwrap_err();
+    assert!(too_many.contains("nothing was changed"), "{too_many}");
+    assert_eq!(rules_of(member, "default"), json!([]));
     let command = refusal.split("run: quorate ").nth(1).unwrap().lines().next().unwrap();
     assert_eq!(
         command,
