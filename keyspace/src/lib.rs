@@ -59,6 +59,7 @@ pub use base::colocation::Colocation;
 pub use base::error::{CmdError, Corrupt};
 pub use base::hasher::slot_of;
 pub use base::level::{LEVEL, Level};
+pub use base::rejection::Rejection;
 pub use base::reply::{Proto, ReplyBuf};
 pub use base::settings::{Setting, Settings};
 pub use base::{args, colocation, error, eviction, glob, level, number, reply, settings};

@@ -5,8 +5,8 @@ use std::io;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use quorate_common::resp::{self, Awaited, ReplyScanner, parse_reply};
 use quorate_keyspace::base::resp::put_command;
-use quorate_keyspace::number::parse_int;
 use quorate_raft::Stream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -14,16 +14,15 @@ use tokio::time::timeout;
 
 use crate::address::Credentials;
 use crate::error::{Error, Result, shown};
-use crate::input::{Input, Source};
+use crate::input::{Input, LONGEST_LINE, Source};
 use crate::stream::LARGEST;
 
 /// How long a node may take to accept a connection, and to answer the first command.
 pub(crate) const GREETING: Duration = Duration::from_secs(5);
 /// How long a node may send nothing. Redis' default for replicas.
 pub(crate) const SILENCE: Duration = Duration::from_secs(60);
-/// Maximum nesting of a reply, and number of elements of an array.
-const DEPTH: usize = 4;
-const ELEMENTS: i64 = 1 << 20;
+/// Maximum number of values that a reply may announce.
+const MOST_VALUES: u64 = 1 << 20;
 
 impl Source for Stream {
     async fn fill(&mut self, buffer: &mut BytesMut) -> io::Result<()> {
@@ -35,6 +34,7 @@ impl Source for Stream {
     }
 }
 
+/// A reply of RESP2, with the text of errors made safe for logs.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Reply {
     Null,
@@ -45,6 +45,17 @@ pub(crate) enum Reply {
 }
 
 impl Reply {
+    fn of(reply: resp::Reply) -> Option<Self> {
+        Some(match reply {
+            resp::Reply::Null => Self::Null,
+            resp::Reply::Simple(text) | resp::Reply::Bulk(text) => Self::Text(text),
+            resp::Reply::Int(number) => Self::Text(number.to_string().into()),
+            resp::Reply::Array(items) => Self::Array(items.into_iter().map(Self::of).collect::<Option<_>>()?),
+            resp::Reply::Error(text) => Self::Error(shown(&text)),
+            _ => return None,
+        })
+    }
+
     pub(crate) fn bytes(&self) -> &[u8] {
         if let Self::Text(bytes) = self { bytes } else { &[] }
     }
@@ -220,7 +231,7 @@ impl Connection {
     }
 
     pub(crate) async fn reply(&mut self) -> Result<Reply> {
-        read_reply(&mut self.input, DEPTH).await
+        read_reply(&mut self.input).await
     }
 }
 
@@ -238,24 +249,29 @@ pub(crate) async fn send(stream: &mut Stream, bytes: &[u8]) -> io::Result<()> {
     timeout(SILENCE, sent).await.map_err(|_| io::ErrorKind::TimedOut)?
 }
 
-async fn read_reply(input: &mut Input<Stream>, depth: usize) -> Result<Reply> {
-    let line = input.line().await?;
-    match (line[0], parse_int(&line[1..])) {
-        (b'+' | b':', _) => Ok(Reply::Text(line.slice(1..))),
-        (b'-', _) => Ok(Reply::Error(shown(&line[1..]))),
-        (b'$' | b'*', Some(-1)) => Ok(Reply::Null),
-        (b'$', Some(size @ 0..)) if size as usize <= LARGEST => {
-            Ok(Reply::Text(input.take(size as usize + 2).await?.slice(..size as usize)))
-        }
-        (b'*', Some(count @ 0..=ELEMENTS)) if depth > 0 => {
-            let mut items = Vec::new();
-            for _ in 0..count {
-                items.push(Box::pin(read_reply(input, depth - 1)).await?);
-            }
-            Ok(Reply::Array(items))
-        }
-        _ => Err(Error::Temporary("the server does not speak RESP: check the port, and whether it needs TLS".into())),
+async fn read_reply(input: &mut Input<impl Source>) -> Result<Reply> {
+    let not_resp =
+        || Error::Temporary("the server does not speak RESP: check the port, and whether it needs TLS".into());
+
+    // A master sends empty lines while it prepares its reply to PSYNC.
+    while input.peek(1).await?[0].is_ascii_whitespace() {
+        input.advance(1);
     }
+
+    let mut scanner = ReplyScanner::default();
+    let length = loop {
+        if let Some(length) = scanner.next(&input.buffer).map_err(|_| not_resp())? {
+            break length;
+        }
+        let Awaited { values, line_bytes, string_bytes } = scanner.awaited(&input.buffer);
+        if values > MOST_VALUES || line_bytes > LONGEST_LINE || string_bytes > LARGEST {
+            return Err(not_resp());
+        }
+        input.peek(input.buffer.len() + 1).await?;
+    };
+
+    let decoded = parse_reply(&input.take(length).await?).ok().flatten();
+    decoded.and_then(|(reply, _)| Reply::of(reply)).ok_or_else(not_resp)
 }
 
 async fn secured(address: &str, stream: TcpStream, credentials: &Credentials) -> io::Result<Stream> {
@@ -268,4 +284,34 @@ async fn secured(address: &str, stream: TcpStream, credentials: &Credentials) ->
     }
     let _ = (address, credentials);
     Ok(Stream::Plain(stream))
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    fn read(bytes: &[u8], piece_bytes: usize) -> Result<Reply> {
+        read_reply(&mut Input::new((bytes, piece_bytes))).now_or_never().unwrap()
+    }
+
+    #[test]
+    fn a_reply_may_arrive_in_pieces_after_empty_lines() {
+        let bytes = b"\n\n*4\r\n:-7\r\n$-1\r\n*1\r\n$2\r\n\r\n\r\n-ERR \x1b\r\n";
+        let inner = Reply::Array(vec![Reply::Text("\r\n".into())]);
+        let expected = [Reply::Text("-7".into()), Reply::Null, inner, Reply::Error("ERR \\x1b".into())];
+        for piece_bytes in 1..bytes.len() {
+            assert_eq!(read(bytes, piece_bytes).unwrap().items(), expected);
+        }
+    }
+
+    #[test]
+    fn a_reply_beyond_the_limits_is_refused_before_it_has_arrived() {
+        let long_line = "+".repeat(LONGEST_LINE + 1);
+        for start in ["HTTP/1.1", "$1073741825\r\n", "*1048577\r\n", "#t\r\n", &long_line] {
+            let error = read(start.as_bytes(), 100).unwrap_err().to_string();
+            assert!(error.contains("does not speak RESP"), "{start:.20}: {error}");
+        }
+    }
 }

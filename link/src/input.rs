@@ -6,6 +6,9 @@ use bytes::{Buf, Bytes, BytesMut};
 
 use crate::error::{Error, Result};
 
+/// Maximum length of a line from a server.
+pub(crate) const LONGEST_LINE: usize = 4096;
+
 /// Where bytes come from.
 pub trait Source: Send {
     /// Appends some bytes, or none at the end.
@@ -81,11 +84,10 @@ impl<S: Source> Input<S> {
 
     /// The next line that is not empty, without its end.
     pub(crate) async fn line(&mut self) -> Result<Bytes> {
-        const LONGEST: usize = 4096;
         let mut searched = 0;
         loop {
             self.peek(searched + 1).await?;
-            match self.buffer.iter().take(LONGEST).position(|byte| *byte == b'\n') {
+            match self.buffer.iter().take(LONGEST_LINE).position(|byte| *byte == b'\n') {
                 Some(end) => {
                     let line = self.take(end + 1).await?;
                     if !line.trim_ascii().is_empty() {
@@ -93,7 +95,7 @@ impl<S: Source> Input<S> {
                     }
                     searched = 0;
                 }
-                None if self.buffer.len() < LONGEST => searched = self.buffer.len(),
+                None if self.buffer.len() < LONGEST_LINE => searched = self.buffer.len(),
                 None => return Err(Error::Temporary("the server does not speak RESP".into())),
             }
         }

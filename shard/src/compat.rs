@@ -19,7 +19,7 @@ use quorate_common::stop::Stop;
 use quorate_common::tls::Tls;
 use quorate_keyspace::acl::Digest;
 use quorate_keyspace::entry::is_definition;
-use quorate_keyspace::{Admission, View};
+use quorate_keyspace::{Admission, Rejection, View};
 use quorate_raft::{ChangeError, GroupId, MemberId, Node, NodeError, Pieces, ReplicaId};
 
 use crate::backup::{ClusterCut, Cut};
@@ -460,5 +460,23 @@ impl crate::shard::executor::LongReads {
     #[must_use]
     pub fn for_tenant(&self) -> Self {
         self.with_own_threads()
+    }
+}
+
+impl ExecError {
+    /// [`Rejection::of_pieces`] replaces this.
+    pub fn unless_outdated(replies: Pieces) -> Result<Pieces, Self> {
+        if Rejection::of_pieces(&replies) == Some(Rejection::UsersChanged) {
+            Err(Self::USERS_CHANGED)
+        } else {
+            Ok(replies)
+        }
+    }
+}
+
+impl Executor {
+    /// [`Rejection::of_pieces`] replaces this.
+    pub fn was_moved(&self, reply: &[bytes::Bytes]) -> bool {
+        matches!(Rejection::of_pieces(reply), Some(Rejection::Moved(_) | Rejection::Locked))
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! * [`Parser`] turns the bytes of a connection into [`Command`]s without copying arguments.
 //! * [`skip_reply`] and [`ReplyScanner`] find the end of each reply in a sequence.
-//! * [`parse_reply`] decodes a reply and [`encode_command`] encodes a request, for tools.
+//! * [`parse_reply`] decodes a reply and [`encode_command`] encodes a request, for links and tools.
 //!
 //! This module knows no command, session or socket. Invariants: it never recurses on input, no input makes it panic,
 //! and the work per received byte is constant. The keyspace's `ReplyBuf` encodes replies.
@@ -15,7 +15,7 @@ mod reply;
 pub use error::{BadReply, ProtocolError};
 pub use inline::split_args;
 pub use parser::{Command, Limits, Parser};
-pub use reply::{Reply, ReplyScanner, parse_reply, skip_reply};
+pub use reply::{Awaited, Reply, ReplyScanner, parse_reply, skip_reply, split_array, split_replies};
 
 use bytes::{BufMut, BytesMut};
 

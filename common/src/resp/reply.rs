@@ -1,7 +1,7 @@
 //! Replies in RESP2 and RESP3: finds their end, and decodes them.
 //!
-//! The server only splits a sequence of replies ([`ReplyScanner`], [`skip_reply`]). Tools and tests decode them with
-//! [`parse_reply`]. Neither recurses.
+//! Sessions only split a sequence of replies ([`split_replies`]). Links, tools and tests find the end of each with a [`ReplyScanner`],
+//! and decode it with [`parse_reply`]. None of these recurses.
 
 use bytes::Bytes;
 
@@ -15,6 +15,18 @@ const MAX_ELEMENTS: i64 = 1 << 40;
 /// The length of the first reply in `buf`, including line ends. `None` if it is incomplete or invalid.
 pub fn skip_reply(buf: &[u8]) -> Option<usize> {
     ReplyScanner::default().next(buf).ok().flatten()
+}
+
+/// Splits a sequence of replies.
+pub fn split_replies(mut replies: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || replies.split_off(..skip_reply(replies)?))
+}
+
+/// The elements of a reply, if it is an array.
+pub fn split_array(reply: &[u8]) -> Option<impl Iterator<Item = &[u8]>> {
+    let header = header_at(reply, 0, &mut 0).ok()??;
+    let is_array = header.kind == b'*' && matches!(header.shape, Shape::Elements(_));
+    is_array.then(|| split_replies(&reply[header.end..]))
 }
 
 /// Finds the end of a reply that arrives in pieces. Looks at each byte once.
@@ -68,6 +80,28 @@ impl ReplyScanner {
         *self = Self::default();
         Ok(Some(length))
     }
+
+    /// What `buf` is still waiting for, after [`ReplyScanner::next`] has found it incomplete. A reader of untrusted replies
+    /// limits this.
+    pub fn awaited(&self, buf: &[u8]) -> Awaited {
+        let mut searched = self.searched;
+        let (line_bytes, string_bytes) = match header_at(buf, self.at, &mut searched) {
+            Ok(Some(Header { shape: Shape::Bulk(len), .. })) => (0, len),
+            _ => (buf.len() - self.at, 0),
+        };
+        Awaited { values: self.pending, line_bytes, string_bytes }
+    }
+}
+
+/// The rest of an incomplete reply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Awaited {
+    /// The number of values that were announced and are not complete.
+    pub values: u64,
+    /// The length of an unfinished line so far.
+    pub line_bytes: usize,
+    /// The announced length of an unfinished string.
+    pub string_bytes: usize,
 }
 
 /// A decoded reply.

@@ -8,11 +8,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use memchr::memmem::Finder;
+use quorate_common::resp::split_replies;
+use quorate_keyspace::error::CmdError;
 use quorate_keyspace::spec::flag;
 use tokio::time::Instant;
 
+use super::Session;
 use super::routing::may_block;
-use super::{Session, split_replies};
 use crate::connection::registry::Client;
 use crate::context::Shared;
 use crate::dispatch::{Admitted, Call, Permit};
@@ -58,7 +60,7 @@ impl Caller<'_> {
         }
         metrics.commands.called(index, same, nanos * same);
         // Split the replies only if there may be an error.
-        if replies.first() == Some(&b'-') || run.len() > 1 && LATER_ERROR.find(replies).is_some() {
+        if CmdError::is_in(replies) || run.len() > 1 && LATER_ERROR.find(replies).is_some() {
             for (reply, permit) in split_replies(replies).zip(run.iter()) {
                 if let Some(line) = reply.strip_prefix(b"-") {
                     metrics.commands.failed(permit.entry.index);

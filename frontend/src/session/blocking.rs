@@ -13,7 +13,7 @@ use quorate_common::hub::Take;
 use quorate_keyspace::commands::{DividedCommand, Reach};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::reply::ReplyBuf;
-use quorate_keyspace::{Admission, CallId};
+use quorate_keyspace::{Admission, CallId, Rejection};
 use quorate_raft::Pieces;
 use quorate_shard::shard::calls::{CallOutcome, CallStart, Ticket};
 use quorate_shard::shard::executor::{ExecError, Executor, Unit};
@@ -40,7 +40,20 @@ pub(super) enum End {
     Split(Bytes),
     /// The member stops, and the call has taken nothing.
     Dismissed,
+    /// A move has removed the call from its shard.
+    Moved,
     Failed(ExecError),
+}
+
+impl End {
+    /// Decodes the result of a call.
+    fn of(reply: Pieces) -> Self {
+        match Rejection::of_pieces(&reply) {
+            None => Self::Reply(reply),
+            Some(Rejection::Moved(_) | Rejection::Locked) => Self::Moved,
+            Some(Rejection::UsersChanged) => Self::Failed(ExecError::USERS_CHANGED),
+        }
+    }
 }
 
 impl Session {
@@ -74,10 +87,6 @@ impl Session {
             return Box::pin(self.divided_call(permit, DividedCommand::of_waiting(waited), Some(began))).await;
         }
         self.state.written = group.acknowledged();
-        let end = end.map(|end| match end {
-            End::Reply(reply) => ExecError::unless_outdated(reply).map_or_else(End::Failed, End::Reply),
-            end => end,
-        });
         let seen = matches!(end, Some(End::Reply(_))).then_some(None);
         self.end_blocking(end).await;
         self.end_read(cached, seen);
@@ -90,7 +99,7 @@ impl Session {
             Some(End::Reply(reply)) => self.answer(reply).await,
             Some(End::Timeout) => self.out.null_array(),
             Some(End::Error(error)) => self.out.fail(&error),
-            Some(End::Split(_)) => self.fail(ExecError::MOVED, 1).await,
+            Some(End::Split(_) | End::Moved) => self.fail(ExecError::MOVED, 1).await,
             Some(End::Failed(error)) => self.fail(error, 1).await,
         }
     }
@@ -190,7 +199,7 @@ async fn follow_moves(
         let ticket = group.engine().calls().enter(reads);
         waited.iter().for_each(|call| ticket.resume(call.clone()));
         match run(&group, &ticket, began, client, reads, &unit).await {
-            End::Reply(reply) if group.was_moved(&reply) => retries = Retries::default(),
+            End::Moved => retries = Retries::default(),
             End::Failed(error) if error == ExecError::MOVED => {}
             end => return end,
         }
@@ -213,7 +222,7 @@ async fn run(
     unit: impl Fn(CallId) -> Unit,
 ) -> End {
     let limit = match group.begin_call(ticket, &unit).await {
-        Ok(CallStart::Done(reply)) => return End::Reply(reply),
+        Ok(CallStart::Done(reply)) => return End::of(reply),
         Ok(CallStart::Waiting(limit)) => limit,
         Err(error) => return End::Failed(error),
     };
@@ -221,7 +230,7 @@ async fn run(
     let request = tokio::select! {
         biased;
         ended = group.end_call(ticket, &unit) => return match ended {
-            Ok(reply) => reply.map_or(End::Timeout, End::Reply),
+            Ok(reply) => reply.map_or(End::Timeout, End::of),
             Err(error) => End::Failed(error),
         },
         request = blocked.requested() => Some(request),
@@ -229,17 +238,19 @@ async fn run(
         () = sleep_until(group.timeout_of_call(began, limit.unwrap_or(LONGEST).min(LONGEST))) => None,
     };
     ticket.cancel();
-    let (reply, was_moved) = match group.within_timeout(ticket.settled()).await {
-        Some(CallOutcome::Done(reply)) if group.was_moved(std::slice::from_ref(&reply)) => (None, true),
-        Some(CallOutcome::Done(reply)) => (Some(reply), false),
+    let (answer, was_moved) = match group.within_timeout(ticket.settled()).await {
+        Some(CallOutcome::Done(reply)) => match End::of(vec![reply]) {
+            End::Moved => (None, true),
+            end => (Some(end), false),
+        },
         _ => (None, false),
     };
     let with_error = request.as_ref().is_some_and(|request| request.with_error);
     if let Some(request) = request {
-        let _ = request.done.send(reply.is_none());
+        let _ = request.done.send(answer.is_none());
     }
-    match reply {
-        Some(reply) => End::Reply(vec![reply]),
+    match answer {
+        Some(end) => end,
         // The group may have served the call, and this member does not know it yet. So do not reply as after a timeout,
         // which would mean that the call took nothing.
         None if !reads && !was_moved && !ticket.has_not_run() => End::Failed(ExecError::unsettled()),

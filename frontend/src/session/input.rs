@@ -36,7 +36,7 @@ impl Session {
     pub(super) async fn read(&mut self, mut pause: Pause<'_>) -> std::io::Result<bool> {
         let (room, mut has_ticked) = (if matches!(pause, Pause::Idle) { IDLE_READ_BYTES } else { READ_BYTES }, false);
         loop {
-            if self.socket.stream.input.len() > self.unread[1] {
+            if self.socket.stream.input.len() > self.unread.after_batch {
                 // They came while replies or notices were sent.
                 return Ok(true);
             }

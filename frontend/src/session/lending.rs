@@ -132,7 +132,7 @@ impl Session {
     async fn take_back(&mut self, Returned { stream, input, output, history }: Returned) -> Result<bool> {
         self.socket.stream.inner = stream;
         self.socket.stream.input.extend_from_slice(&input);
-        self.unread = [0; 2];
+        self.unread = super::Unread::default();
         drop(input);
         if !history.has_run {
             self.lending.backoff = BACKOFF_BATCHES;

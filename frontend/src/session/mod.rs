@@ -49,13 +49,12 @@ use futures_util::future::join_all;
 use quorate_common::config::ReadMode;
 use quorate_common::hub::Take;
 use quorate_common::offload::LONG_STEPS;
-use quorate_common::resp::{Command, Limits, Parser, skip_reply};
-use quorate_keyspace::base::deferred;
+use quorate_common::resp::{Command, Limits, Parser};
 use quorate_keyspace::error::{CmdError, ErrorCode};
 use quorate_keyspace::reply::{LARGEST, ReplyBuf};
 use quorate_keyspace::spec::flag;
 use quorate_raft::Stream;
-use quorate_shard::shard::executor::{ANSWER_BYTES, ExecError};
+use quorate_shard::shard::executor::{ANSWER_BYTES, ExecError, WriteReplies};
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
@@ -119,9 +118,8 @@ struct Session {
     state: State,
     route: Route,
     out: ReplyBuf,
-    /// Unparsed bytes in the input buffer: before the current batch was removed, and after it.
-    unread: [usize; 2],
-    /// That of the current batch.
+    unread: Unread,
+    /// The size of the current batch.
     batch_size: Size,
     /// The steps of the server commands in the open transaction.
     queued_steps: u64,
@@ -160,7 +158,7 @@ impl Session {
             state,
             route: Route::default(),
             out,
-            unread: [0; 2],
+            unread: Unread::default(),
             batch_size: Size::default(),
             queued_steps: 0,
             unanswered: 0,
@@ -210,16 +208,16 @@ impl Session {
         let mut tick = std::pin::pin!(tokio::time::sleep(IDLE_AFTER));
         loop {
             loop {
-                self.unread[0] = self.socket.stream.input.len();
+                self.unread.with_batch = self.socket.stream.input.len();
                 let broken = self.parse(&mut parser, &mut batch);
-                self.unread[1] = self.socket.stream.input.len();
+                self.unread.after_batch = self.socket.stream.input.len();
                 let mut refusal = None;
                 if batch.is_empty()
                     && broken.is_none()
                     && let Some((beginning, error)) = self.check_size(&mut parser)
                 {
                     batch.push(beginning);
-                    (refusal, self.unread[1]) = (Some(error), self.socket.stream.input.len());
+                    (refusal, self.unread.after_batch) = (Some(error), self.socket.stream.input.len());
                 }
                 let none = batch.is_empty();
                 self.run_batch(&batch, refusal).await?;
@@ -309,17 +307,15 @@ impl Session {
         broken
     }
 
-    /// `refusal` is the reply to a batch that consists of the beginning of a discarded request.
+    /// Runs the commands of a batch in order. `refusal` is the reply to a batch that consists of the beginning of a discarded
+    /// request.
     async fn run_batch(&mut self, batch: &[Command], refusal: Option<CmdError>) -> std::io::Result<()> {
         if batch.is_empty() {
-            self.client.update(|view| view.input_bytes = self.unread[1] as u64);
-            if let Some(groups) = self.shared.ready().filter(|_| self.shared.metrics.is_eviction_behind()) {
-                // The incomplete request takes memory, too.
-                groups.primary().want_room();
-            }
+            self.note_incomplete_request();
             return Ok(());
         }
-        if self.unread[0] >= self.unread[1] + CHARGED_BATCH_BYTES {
+
+        if self.unread.with_batch >= self.unread.after_batch + CHARGED_BATCH_BYTES {
             self.client.charge(Part::Batch, batch.iter().map(running_bytes).sum());
         }
         if self.client.mailbox.in_use() {
@@ -327,98 +323,141 @@ impl Session {
             // A message that was published before a request was sent arrives before its reply.
             self.socket.send_waiting_notices(self.state.proto).await?;
         }
-        let (level, catalog) = (self.shared.level(), catalog_of(&self.shared));
-        let mut calls: SmallVec<[Resolved<'_>; 16]> = batch
-            .iter()
-            .map(|request| match self.shared.disables(&request[0]) {
-                true => Err(CmdError::unknown_command(&slices(request))),
-                false => catalog.call(request, level),
-            })
-            .collect();
+
+        let mut calls = SmallVec::<[Resolved<'_>; 16]>::new();
+        calls.extend(self.resolve(batch));
         if let Some(error) = refusal {
             calls[0] = Err(error);
         }
-        let (mut at, mut uncharged) = (0, self.batch_size.steps());
+
+        let mut at = 0;
+        let mut uncharged_steps = self.batch_size.steps();
         while at < calls.len() && !self.state.closing && !self.client.must_leave() {
             if self.is_turn_over() {
                 self.next_turn().await;
                 continue;
             }
-            self.shared.long_reads.workers().charge(std::mem::take(&mut uncharged));
-            if self.is_long(&calls[at]) {
-                self.offload().await;
-            }
-            if self.shared.clients.has_pause()
-                || calls[at].as_ref().is_ok_and(|call| may_block(call) || ends_subscriptions(call))
-            {
-                // The client must not wait for earlier replies until this command has an answer. The last messages of a
-                // subscription come before its end.
-                self.flush().await?;
-            }
-            self.find_route(&calls[at]);
-            if self.memory().is_eviction_behind() {
-                // Boxed, to keep the future of every session small.
-                Box::pin(self.await_eviction(&calls[at])).await;
-            }
-            if self.memory_is_used_up() {
-                Box::pin(self.see_deletions(&calls[at])).await;
-            }
+            self.shared.long_reads.workers().charge(std::mem::take(&mut uncharged_steps));
+            self.prepare_for(&calls[at]).await?;
             if !self.follow_users() {
                 break;
             }
-            let caching = self.state.caching;
-            let taken = match self.next_run(&calls[at..]) {
-                Some(run) if run.first().entry.class == Class::Server => {
-                    // Boxed, to keep the future of every session small.
-                    Box::pin(self.merges(run)).await;
-                    run.len()
-                }
-                Some(run) => {
-                    self.keyspace_run(run).await;
-                    run.len()
-                }
-                None => {
-                    self.one(&batch[at], &calls[at]).await;
-                    1
-                }
-            };
-            let answered = taken - std::mem::take(&mut self.unanswered);
+
+            // Commands whose routes or users were out of date are not answered, and come up again.
+            let was_caching = self.state.caching;
+            let answered = self.run_next(&batch[at], &calls[at..]).await;
             if answered == 0 {
                 continue;
             }
             at += answered;
             self.route.shard_by_shard = self.route.shard_by_shard.saturating_sub(answered);
-            // The time of a blocking command includes its wait for data.
-            if let Some(pause) = self.route.retries.end()
-                && !calls[at - 1].as_ref().is_ok_and(routing::may_block)
-            {
-                self.shared.metrics.move_pause.record(pause.as_micros() as u64);
-            }
-            if caching && self.state.multi.is_none() && !batch[at - 1][0].eq_ignore_ascii_case(b"client") {
-                self.state.caching = false;
-            }
-            if self.state.idempotency_key.is_some() {
-                self.spend_key(&batch[at - 1], &calls[at - 1]);
-            }
+            self.end_command(&batch[at - 1], &calls[at - 1], was_caching);
+
             // Notices may be sent while the next command waits, and must not overtake replies.
             let listens = self.client.mailbox.in_use() && self.state.reply == ReplyMode::On;
             if self.out.bytes().len() >= FLUSH_BYTES || listens || self.shared.is_on_sentinel_port() {
                 self.flush().await?;
             }
         }
-        let last = calls.iter().rev().find_map(|call| call.as_ref().ok()).map(|call| call.entry.full_name.as_str());
-        let buffer_bytes = self.socket.stream.input_memory;
-        let queued = self.state.multi.as_mut().map_or(0, |multi| self.queue_memory.update(multi, buffer_bytes));
-        let names = self.show_state(last, self.unread[1]);
-        self.client.charge(Part::State, queued + self.state.watches.bytes() + names);
-        self.consider_lending(&calls);
-        if calls[0].as_ref().is_ok_and(|call| call.entry.class == Class::Read)
-            || self.socket.stream.placement.has_moved()
-        {
+
+        self.end_batch(&calls);
+        let began_with_read = calls[0].as_ref().is_ok_and(|call| call.entry.class == Class::Read);
+        if began_with_read || self.socket.stream.placement.has_moved() {
             // Replies then leave in a burst, as those to writes do. That wakes the clients' threads less often. A worker becomes free.
             let_others_run().await;
         }
         Ok(())
+    }
+
+    /// A request that has not arrived completely takes memory, too.
+    fn note_incomplete_request(&self) {
+        self.client.update(|view| view.input_bytes = self.unread.after_batch as u64);
+        if let Some(groups) = self.shared.ready().filter(|_| self.shared.metrics.is_eviction_behind()) {
+            groups.primary().want_room();
+        }
+    }
+
+    /// Finds the command of each request.
+    fn resolve<'a>(&self, batch: &'a [Command]) -> impl Iterator<Item = Resolved<'a>> {
+        let level = self.shared.level();
+        let catalog = catalog_of(&self.shared);
+        batch.iter().map(move |request| match self.shared.disables(&request[0]) {
+            true => Err(CmdError::unknown_command(&slices(request))),
+            false => catalog.call(request, level),
+        })
+    }
+
+    /// Finds the thread, the shard and the memory for the next command.
+    async fn prepare_for(&mut self, call: &Resolved<'_>) -> std::io::Result<()> {
+        if self.is_long(call) {
+            self.offload().await;
+        }
+
+        // The client must not wait for earlier replies until this command has an answer. The last messages of a subscription
+        // come before its end.
+        if self.shared.clients.has_pause()
+            || call.as_ref().is_ok_and(|call| may_block(call) || ends_subscriptions(call))
+        {
+            self.flush().await?;
+        }
+
+        // Boxed, to keep the future of every session small.
+        self.find_route(call);
+        if self.memory().is_eviction_behind() {
+            Box::pin(self.await_eviction(call)).await;
+        }
+        if self.memory_is_used_up() {
+            Box::pin(self.see_deletions(call)).await;
+        }
+        Ok(())
+    }
+
+    /// Runs the first of `calls`, which is that of `request`, and those that can join it. Returns how many were answered.
+    async fn run_next(&mut self, request: &Command, calls: &[Resolved<'_>]) -> usize {
+        let taken = match self.next_run(calls) {
+            Some(run) if run.first().entry.class == Class::Server => {
+                // Boxed, to keep the future of every session small.
+                Box::pin(self.merges(run)).await;
+                run.len()
+            }
+            Some(run) => {
+                self.keyspace_run(run).await;
+                run.len()
+            }
+            None => {
+                self.one(request, &calls[0]).await;
+                1
+            }
+        };
+        taken - std::mem::take(&mut self.unanswered)
+    }
+
+    /// Ends what lasts for one command. `was_caching`: CLIENT CACHING came before it.
+    fn end_command(&mut self, request: &Command, call: &Resolved<'_>, was_caching: bool) {
+        // The time of a blocking command includes its wait for data.
+        if let Some(pause) = self.route.retries.end()
+            && !call.as_ref().is_ok_and(may_block)
+        {
+            self.shared.metrics.move_pause.record(pause.as_micros() as u64);
+        }
+
+        if was_caching && self.state.multi.is_none() && !request[0].eq_ignore_ascii_case(b"client") {
+            self.state.caching = false;
+        }
+        if self.state.idempotency_key.is_some() {
+            self.spend_key(request, call);
+        }
+    }
+
+    /// Publishes the state that a batch has left, and charges its memory.
+    fn end_batch(&mut self, calls: &[Resolved<'_>]) {
+        let last = calls.iter().rev().find_map(|call| call.as_ref().ok()).map(|call| call.entry.full_name.as_str());
+        let buffer_bytes = self.socket.stream.input_memory;
+        let queued = self.state.multi.as_mut().map_or(0, |multi| self.queue_memory.update(multi, buffer_bytes));
+        let names = self.show_state(last, self.unread.after_batch);
+        self.client.charge(Part::State, queued + self.state.watches.bytes() + names);
+
+        self.consider_lending(calls);
     }
 
     /// Updates what CLIENT LIST shows. Returns the size of the client's names.
@@ -621,17 +660,22 @@ impl Session {
             .sent_by(self.sender(run.iter()));
         // Messages that a script publishes come after its reply.
         let notices = self.may_notify(if publishes { Take::Nothing } else { Take::BeforeInvalidation });
-        let mut replies = self.socket.meanwhile(notices, group.commit(unit)).await;
-        let left = replies.as_deref_mut().map_or(0, deferred::take);
+        let written = self.socket.meanwhile(notices, group.commit_pipeline(unit)).await;
+
         self.state.written = group.acknowledged();
         if run.iter().any(|permit| scripts::manages_scripts(&permit)) {
             self.state.see_writes(group).await;
         }
-        match replies {
-            Ok(replies) => self.answer(replies).await,
-            Err(error) => self.fail(error, run.len()).await,
+        match written {
+            Ok(WriteReplies { replies, deferred }) => {
+                self.answer(replies).await;
+                deferred
+            }
+            Err(error) => {
+                self.fail(error, run.len()).await;
+                0
+            }
         }
-        left
     }
 
     /// Runs the reads of a run in steps with a limited number of commands and reply bytes, so that a client cannot make
@@ -649,7 +693,7 @@ impl Session {
                     at += done;
                     cut_short = at < end;
                 }
-                Err(error) if [ExecError::USERS_CHANGED, ExecError::MOVED].contains(&error) => {
+                Err(error) if error.is_outdated() => {
                     return self.fail(error, run.len() - at).await;
                 }
                 Err(error) => {
@@ -727,7 +771,7 @@ impl Session {
         let done = match permit.entry.session_op() {
             Some(op) => self.session_op(op, permit).await,
             None if permit.entry.concerns_client() => {
-                self.show_state(Some(&permit.entry.full_name), self.unread[0]);
+                self.show_state(Some(&permit.entry.full_name), self.unread.with_batch);
                 let limit = self.bound_reply(permit.entry);
                 let (shared, client) = (&*self.shared, &*self.client);
                 let done = permit
@@ -820,6 +864,14 @@ impl Session {
     }
 }
 
+/// The unparsed bytes in the input buffer.
+#[derive(Default)]
+struct Unread {
+    /// Before the current batch was removed.
+    with_batch: usize,
+    after_batch: usize,
+}
+
 /// Moves the task to the end of its thread's queue. Unlike `yield_now`, it costs no system call.
 async fn let_others_run() {
     let mut has_moved = false;
@@ -831,14 +883,4 @@ async fn let_others_run() {
         std::task::Poll::Pending
     })
     .await;
-}
-
-/// Splits a sequence of replies.
-fn split_replies(mut replies: &[u8]) -> impl Iterator<Item = &[u8]> {
-    std::iter::from_fn(move || {
-        let end = skip_reply(replies)?;
-        let (reply, rest) = replies.split_at(end);
-        replies = rest;
-        Some(reply)
-    })
 }

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_common::config::ReadMode;
 use quorate_common::hub::Take;
+use quorate_common::resp::split_replies;
 use quorate_keyspace::base::buckets::BUCKET_SLOTS;
-use quorate_keyspace::base::deferred;
 use quorate_keyspace::base::hasher::SLOTS;
 #[cfg(madsim)]
 use quorate_keyspace::base::mutants::{self, Mutant};
@@ -21,13 +21,13 @@ use quorate_keyspace::level::SHARED_TRANSACTIONS;
 use quorate_keyspace::spec::{Sharding, flag};
 use quorate_keyspace::{ALL_BUCKETS, Setting};
 use quorate_raft::GroupId;
-use quorate_shard::shard::executor::{ANSWER_BYTES, ExecError, Executor, Unit};
+use quorate_shard::shard::executor::{ANSWER_BYTES, ExecError, Executor, Unit, WriteReplies};
 use quorate_shard::tenant::{CrossShardRequest, Routes};
 use smallvec::SmallVec;
 
 use super::routing::{AHEAD, Order, reach_of};
 use super::runs::{returns_value, value_bytes};
-use super::{READ_COMMANDS, Session, split_replies};
+use super::{READ_COMMANDS, Session};
 use crate::dispatch::{Admitted, Class, Permit, Resolved, admit_in};
 
 /// The commits of a transaction. Under `strict`, writes with no more changes of shard are cheaper shard by shard.
@@ -45,10 +45,6 @@ fn is_ready(shard: &Executor, class: Class) -> bool {
     let (engine, group) = (shard.engine(), shard.group());
     let has_room = || engine.has_memory() && !engine.memory().is_eviction_behind();
     (group.is_leader() || group.leader().is_some()) && (class == Class::Read || has_room())
-}
-
-fn error_reply(error: &CmdError) -> Bytes {
-    format!("-{}\r\n", error.text()).into()
 }
 
 impl Session {
@@ -153,7 +149,7 @@ impl Session {
                 self.answer(vec![joined.reply]).await;
                 answered
             }
-            Err(error) if is_outdated(&error) || matches!(error, ExecError::Unknown(_)) => {
+            Err(error) if error.is_outdated() || matches!(error, ExecError::Unknown(_)) => {
                 return self.fail(error, run.len()).await;
             }
             // The refusal may concern only one of the shards.
@@ -178,25 +174,25 @@ impl Session {
                 Some(routes) => divide(&routes, std::mem::take(&mut left)),
                 None => vec![(self.shared.groups().primary().clone(), std::mem::take(&mut left))],
             };
-            let commits: Vec<_> = parts.iter().map(|(shard, calls)| shard.commit(self.unit_of(calls))).collect();
+            let commits: Vec<_> =
+                parts.iter().map(|(shard, calls)| shard.commit_pipeline(self.unit_of(calls))).collect();
             let (notices, mut refusal) = (self.may_notify(Take::Nothing), None);
             let outcomes = self.socket.meanwhile(notices, join_all(commits)).await;
             for ((_, mut calls), outcome) in parts.into_iter().zip(outcomes) {
                 match outcome {
-                    Ok(mut pieces) => {
-                        let deferred = deferred::take(&mut pieces).min(calls.len());
-                        left.extend(calls.drain(calls.len() - deferred..));
+                    Ok(WriteReplies { replies: mut pieces, deferred }) => {
+                        left.extend(calls.drain(calls.len().saturating_sub(deferred)..));
                         let whole = if pieces.len() == 1 { pieces.swap_remove(0) } else { pieces.concat().into() };
                         for ((at, _), reply) in calls.iter().zip(split_replies(&whole)) {
                             replies[*at] = whole.slice_ref(reply);
                         }
                     }
-                    Err(error) if is_outdated(&error) => {
+                    Err(error) if error.is_outdated() => {
                         refusal = Some(error);
                         left.extend(calls);
                     }
                     Err(error) => {
-                        let reply = error_reply(&error.into());
+                        let reply = CmdError::from(error).to_reply();
                         calls.iter().for_each(|(at, _)| replies[*at] = reply.clone());
                     }
                 }
@@ -228,15 +224,10 @@ impl Session {
                 return true;
             };
             self.log_denial(db, permit, &permit.entry.full_name);
-            replies[*at] = error_reply(&error);
+            replies[*at] = error.to_reply();
             false
         });
     }
-}
-
-/// Whether commands were refused because this member's routes or users were out of date.
-fn is_outdated(error: &ExecError) -> bool {
-    [ExecError::MOVED, ExecError::USERS_CHANGED].contains(error)
 }
 
 /// Divides commands with one slot each among their shards.

@@ -15,14 +15,13 @@ use std::time::Duration;
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_common::config::ReadMode;
 use quorate_common::offload::LARGE_BYTES;
-use quorate_common::resp::{Command, Limits};
-use quorate_keyspace::base::deferred;
+use quorate_common::resp::{Command, Limits, split_replies};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::level::EXACT_SCRIPT_REPLIES;
 use quorate_keyspace::reply::ReplyBuf;
 use quorate_keyspace::spec::{Group, Sharding, flag};
 use quorate_raft::Pieces;
-use quorate_shard::shard::executor::{ExecError, Executor, QuickReads};
+use quorate_shard::shard::executor::{Executor, QuickReads, WriteReplies};
 use tokio::time::Instant;
 
 use super::account::Caller;
@@ -30,7 +29,7 @@ use super::effort::Size;
 use super::memory::running_bytes;
 use super::runs::{read_all, returns_value, unit_of};
 use super::socket::READ_BYTES;
-use super::{CHARGED_BATCH_BYTES, FLUSH_BYTES, KEEP_OUTPUT_BYTES, READ_COMMANDS, let_others_run, split_replies};
+use super::{CHARGED_BATCH_BYTES, FLUSH_BYTES, KEEP_OUTPUT_BYTES, READ_COMMANDS, let_others_run};
 use crate::connection::memory::Part;
 use crate::connection::pool::{Connection, Pool, Ready, Slot, Terms};
 use crate::connection::state::State;
@@ -352,17 +351,19 @@ impl Server {
         }
         let began = Instant::now();
         let unit = unit_of(self.state.proto, self.state.db, &self.state.admission(), run);
-        let replies = self.shard().commit(unit).await.map_err(CmdError::from);
+        let written = self.shard().commit_pipeline(unit).await;
         requests.iter().for_each(|request| request.connection.client.charge(Part::Batch, 0));
-        let mut replies = match replies {
-            Ok(replies) => replies,
-            Err(error) if error == CmdError::KEYS_MOVING || error == ExecError::USERS_CHANGED.into() => {
-                return requests.into_iter().for_each(Request::give_back);
+        let WriteReplies { replies, deferred } = match written {
+            Ok(written) => written,
+            Err(error) if error.is_outdated() => return requests.into_iter().for_each(Request::give_back),
+            Err(error) => {
+                let errors = CmdError::from(error).to_reply().repeat(run.len());
+                WriteReplies { replies: vec![errors.into()], deferred: 0 }
             }
-            Err(error) => vec![format!("-{}\r\n", error.text()).repeat(run.len()).into()],
         };
-        // After long scripts, the last commands have not run. Their sessions send them again.
-        let run = run.range(0..run.len() - deferred::take(&mut replies));
+
+        // The sessions of deferred commands send them again.
+        let run = run.range(0..run.len() - deferred);
         requests.drain(run.len().min(requests.len())..).for_each(Request::give_back);
         if requests.len() > 1 {
             return self.reply_to_each(requests, run, replies, began).await;
@@ -386,7 +387,7 @@ impl Server {
         }
         let now = Instant::now();
         for (at, (request, reply)) in requests.into_iter().zip(replies).enumerate() {
-            let is_over_limit = reply[0] == b'-' && CmdError::of_reply(&reply) == Some(CmdError::TOO_MUCH_MEMORY);
+            let is_over_limit = CmdError::of_reply(&reply) == Some(CmdError::TOO_MUCH_MEMORY);
             // It has changed nothing, and other clients may have used up the limit. A script has its own, and may have written.
             if is_over_limit && !run.first().entry.runs_script {
                 request.give_back();

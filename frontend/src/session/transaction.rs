@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_common::config::ReadMode;
 use quorate_common::hub::{Kind, Take};
+use quorate_common::resp::split_array;
 use quorate_keyspace::acl::Denial;
 use quorate_keyspace::args::Args;
 use quorate_keyspace::entry::{UnitHead, UnitKind, Watch};
@@ -21,10 +22,10 @@ use quorate_shard::shard::executor::{ExecError, Unit};
 use quorate_shard::tenant::Router;
 use tokio::time::Instant;
 
+use super::Session;
 use super::effort::steps_of_handler;
 use super::idempotency::sets_key;
 use super::routing::Target;
-use super::{Session, split_replies};
 use crate::connection::state::{IdempotencyKey, Multi, Queued, ReplyMode, Watches};
 use crate::dispatch::{Admitted, Class, Permit, Resolved, SessionOp, admit_in, slices};
 use crate::server::{catalog, idempotency_key};
@@ -293,12 +294,10 @@ impl Session {
             replies.array(0);
         }
         let replies = replies.take();
-        let Some(head) = replies.strip_prefix(b"*").filter(|rest| !rest.starts_with(b"-")) else {
+        let Some(mut answered) = split_array(&replies) else {
             self.out.raw(&replies);
             return Ok(());
         };
-        let body = memchr::memchr(b'\n', head).map_or(&b""[..], |end| &head[end + 1..]);
-        let mut answered = split_replies(body);
         self.out.array(plan.steps.len());
         self.state.in_exec = true;
         for step in plan.steps {

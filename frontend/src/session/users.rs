@@ -10,7 +10,7 @@ use quorate_keyspace::args::is;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::level;
 use quorate_keyspace::spec::flag;
-use quorate_shard::shard::executor::ExecError;
+use quorate_shard::shard::executor::Refusal;
 use tokio::time::{Instant, timeout};
 
 use super::Session;
@@ -133,18 +133,16 @@ impl Session {
     /// # Errors
     /// The reply to each command.
     pub(super) async fn readmit(&mut self, error: CmdError) -> Result<(), CmdError> {
-        if error == CmdError::KEYS_MOVING {
-            return if Box::pin(self.route.retries.pause(self.shared.settings.write_timeout())).await {
-                Ok(())
-            } else {
-                Err(error)
-            };
-        }
-        if error != ExecError::USERS_CHANGED.into() {
-            return Err(error);
-        }
-        Box::pin(self.catch_up()).await?;
-        if self.shared.users.version() == self.state.users_version { Err(error) } else { Ok(()) }
+        // The handlers of server commands return any error as a `CmdError`.
+        let may_retry = match Refusal::of(&error) {
+            Refusal::Moved => Box::pin(self.route.retries.pause(self.shared.settings.write_timeout())).await,
+            Refusal::UsersChanged => {
+                Box::pin(self.catch_up()).await?;
+                self.shared.users.version() != self.state.users_version
+            }
+            _ => false,
+        };
+        if may_retry { Ok(()) } else { Err(error) }
     }
 
     /// Replies with an error to the last `count` commands of a run, or leaves them unanswered if they must be checked again.
@@ -165,7 +163,7 @@ impl Session {
     }
 
     fn log(&self, shared: &Shared, reason: &'static str, object: &[u8], user: &[u8], running: &'static str) {
-        self.show_state(Some(running), self.unread[0]);
+        self.show_state(Some(running), self.unread.with_batch);
         let in_multi = self.state.multi.is_some() || self.state.in_exec || running == "exec";
         let denied = Denied { reason, context: if in_multi { "multi" } else { "toplevel" }, object, user };
         // The name and the state of a connection belong to its present tenant.

@@ -31,7 +31,7 @@ pub fn slot_ranges(mut buckets: Buckets) -> impl Iterator<Item = RangeInclusive<
     })
 }
 
-/// Why a shard has not run a unit. It is the unit's whole reply, and no client sees it.
+/// Why a shard has not run a unit. It is the unit's whole reply, which [`Rejection`](crate::Rejection) decodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Obstacle {
     /// The shard does not own all that the unit needs. Holds the number of the last move that it has taken part in.

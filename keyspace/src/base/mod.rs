@@ -19,6 +19,7 @@ pub(crate) mod meter;
 #[cfg(any(madsim, test))]
 pub mod mutants;
 pub mod number;
+pub(crate) mod rejection;
 pub mod reply;
 pub mod resp;
 pub mod settings;

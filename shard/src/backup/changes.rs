@@ -3,9 +3,10 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use bytes::{Bytes, BytesMut};
 use quorate_keyspace::entry::{encode_level_unit, encode_link_unit};
+use quorate_keyspace::error::CmdError;
 use quorate_keyspace::{
     ChangePosition, Keyspace, Link, LinkPosition, LinkStep, Setting, Stamp, View, encode_entry_at, encode_setting_unit,
     level,
@@ -211,10 +212,7 @@ fn apply_unit(keyspace: &mut Keyspace, time_ms: u64, unit: Bytes) -> anyhow::Res
     let mut entry = BytesMut::new();
     encode_entry_at(keyspace.level(), Stamp { time_ms, seed: 1 }, &[unit], &mut entry);
     let reply = keyspace.apply(&entry, true)?.concat();
-    if let Some(error) = reply.strip_prefix(b"-") {
-        bail!("{}", String::from_utf8_lossy(error.trim_ascii_end()));
-    }
-    Ok(())
+    CmdError::of_reply(&reply).map_or(Ok(()), |error| Err(error.into()))
 }
 
 /// The state of a backup with another `flash-ram`.

@@ -8,15 +8,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use quorate_keyspace::View;
 use quorate_keyspace::relay::CLOCK_START;
+use quorate_keyspace::{CmdError, View};
 
 use super::remote::{APPLY_TIMEOUT, HeldState};
 use super::state::State;
 use crate::catalog::TenantRecord;
 use crate::shard::executor::{ExecError, Executor, Refusal};
 use crate::tenant::cross_shard::Locked;
-use crate::tenant::router::{Retries, Router};
+use crate::tenant::router::Router;
 
 /// Maximum number of transactions for the views of one tenant.
 const ATTEMPTS: u32 = 3;
@@ -27,13 +27,7 @@ pub(super) struct Frozen(Locked);
 impl Frozen {
     /// `None` if the tenant has one shard. The locks last longer after `failures` of the same backup.
     pub(super) async fn take(router: &Router, failures: u32) -> Result<Option<Self>, ExecError> {
-        let mut retries = Retries::default();
-        loop {
-            match Self::attempt(router, failures).await {
-                Err(error) if error == ExecError::MOVED && retries.pause(router.primary().write_timeout()).await => {}
-                frozen => return frozen,
-            }
-        }
+        router.through_moves(|| Self::attempt(router, failures)).await
     }
 
     async fn attempt(router: &Router, failures: u32) -> Result<Option<Self>, ExecError> {
@@ -59,8 +53,7 @@ impl Frozen {
     /// Ends the locks. Returns whether they have lasted until now, and the change log has nothing new.
     pub(super) async fn thaw(self) -> bool {
         let is_logged = self.0.shards[0].1 >= CLOCK_START;
-        let is_unchanged =
-            |reply: &Result<Bytes, ExecError>| reply.as_ref().is_ok_and(|reply| !reply.starts_with(b"-"));
+        let is_unchanged = |reply: &Result<Bytes, ExecError>| reply.as_ref().is_ok_and(|reply| !CmdError::is_in(reply));
         matches!(self.0.commit().await, Ok(Some(replies)) if !is_logged || replies.iter().all(is_unchanged))
     }
 }

@@ -19,16 +19,16 @@ use bytes::Bytes;
 use quorate_common::config::ReadMode;
 use quorate_keyspace::entry::{UnitHead, encode_ping_unit};
 use quorate_keyspace::error::CmdError;
-use quorate_keyspace::{Admission, Buckets};
+use quorate_keyspace::{Admission, Buckets, Rejection};
 use quorate_raft::{GroupId, Pieces};
 
 use self::batches::Request;
 pub use self::blocking::{Caller, CrossSlotCall};
 pub(crate) use self::commit::Locked;
-use self::commit::{Attempt, Ended, Transaction};
+use self::commit::{Attempt, Ended, Locking, Transaction};
 pub use self::link::{LinkCommands, LinkOutcome};
 use self::plan::Plan;
-use super::router::{Retries, Router, Routes};
+use super::router::{Router, Routes};
 use crate::shard::executor::{ExecError, Permitted, Refusal, Unit};
 
 /// Commands of a client that need several shards. They form one transaction, whatever the kind in `head`.
@@ -104,8 +104,10 @@ impl Routes {
     pub(crate) async fn freeze(&self, failures: u32) -> Result<Locked, ExecError> {
         let parts = plan::everywhere(self, &encode_ping_unit());
         let mut attempt = Attempt { doublings: 1 + failures, ..Attempt::default() };
-        let locked = Transaction::new(self, &parts).lock(&mut attempt, self.primary().deadline()).await?;
-        locked.map_err(|_| ExecError::unavailable("A shard has refused its lock"))
+        match Transaction::new(self, &parts).lock(&mut attempt, self.primary().deadline()).await? {
+            Locking::Held(locked) => Ok(locked),
+            Locking::Refused(_) => Err(ExecError::unavailable("A shard has refused its lock")),
+        }
     }
 }
 
@@ -115,17 +117,14 @@ impl Router {
     /// # Errors
     /// Like [`Executor::commit`](crate::shard::executor::Executor::commit).
     pub async fn change_metadata(&self, unit: Bytes) -> Result<Pieces, ExecError> {
-        let mut retries = Retries::default();
-        loop {
-            let done = match self.routes() {
+        self.through_moves(|| async {
+            match self.routes() {
                 None => self.primary().commit(Unit::of_member(unit.clone())).await,
                 // Boxed, to keep the future of every session small.
                 Some(routes) => Box::pin(commit_everywhere(&routes, &unit)).await,
-            };
-            if done != Err(ExecError::MOVED) || !retries.pause(self.primary().write_timeout()).await {
-                return done;
             }
-        }
+        })
+        .await
     }
 }
 
@@ -139,11 +138,12 @@ fn reply_of(ended: Ended) -> Result<Pieces, ExecError> {
     match ended {
         Ended::Committed(replies) => {
             let replies = replies.into_iter().collect::<Result<Vec<_>, _>>()?;
-            ExecError::unless_outdated(vec![plan::first_error_or_reply(&replies).clone()])
+            let reply = plan::first_error_or_reply(&replies);
+            Rejection::of(reply).map_or_else(|| Ok(vec![reply.clone()]), |rejection| Err(rejection.into()))
         }
         Ended::Refused(reply) => {
-            let line = String::from_utf8_lossy(reply.trim_ascii_end());
-            Err(ExecError::NotDone(Refusal::decode(line.trim_start_matches('-').to_owned())))
+            let other = || CmdError::new(String::from_utf8_lossy(reply.trim_ascii_end()));
+            Err(ExecError::NotDone(Refusal::of(&CmdError::of_reply(&reply).unwrap_or_else(other))))
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Reads, checks and changes a tenant's `flash-ram`.
 
 use quorate_common::metrics::process::{format_size, machine_bytes};
-use quorate_keyspace::{MIN_FLASH_BUDGET, Setting, View, encode_setting_unit, level};
+use quorate_keyspace::{CmdError, MIN_FLASH_BUDGET, Setting, View, encode_setting_unit, level};
 
 use super::Tenant;
 use crate::shard::executor::ExecError;
@@ -97,9 +97,6 @@ impl Tenant {
         // Below that level, the value is 0 and stays so.
         let Some(router) = self.router().filter(|router| router.level() >= level::FLASH) else { return Ok(()) };
         let reply = router.change_metadata(encode_setting_unit("flash-ram", value)).await?.concat();
-        match reply.strip_prefix(b"-") {
-            Some(error) => Err(ExecError::invalid(String::from_utf8_lossy(error.trim_ascii_end()))),
-            None => Ok(()),
-        }
+        CmdError::of_reply(&reply).map_or(Ok(()), |error| Err(ExecError::invalid(error.reason())))
     }
 }

@@ -8,13 +8,13 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use quorate_keyspace::steps::Step;
-use quorate_keyspace::{Parcel, View};
+use quorate_keyspace::{Parcel, Rejection, View};
 use quorate_raft::{GroupId, Spawner, blocking};
 use tokio::time::sleep;
 
 use super::router::{Router, WeakRouter};
 use crate::backup::HeldState;
-use crate::shard::executor::{self, ExecError, Executor, conflict_in};
+use crate::shard::executor::{self, ExecError, Executor};
 use crate::task::Task;
 
 /// How long a replica waits for the source's replica on its member before it also begins to copy.
@@ -46,7 +46,7 @@ pub(super) async fn hand_over_buckets(router: Router, shard: Arc<Executor>) {
             _ => Err(ExecError::MOVED),
         };
         match done {
-            Ok(reply) if conflict_in(&reply).is_none() => adopted = outgoing.number,
+            Ok(reply) if Rejection::of_pieces(&reply).is_none() => adopted = outgoing.number,
             _ => sleep(executor::RETRY_PAUSE).await,
         }
     }

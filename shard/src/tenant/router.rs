@@ -14,9 +14,7 @@ use quorate_raft::{GroupId, spawn};
 use tokio::time::{Instant, sleep};
 
 use crate::catalog::{MAX_SHARDS, Sharding};
-#[cfg(doc)]
-use crate::shard::executor::ExecError;
-use crate::shard::executor::Executor;
+use crate::shard::executor::{ExecError, Executor};
 
 /// Finds the shards of a tenant. Sessions, Pub/Sub, links, backups and the admin service all use it. A clone is the same router.
 #[derive(Clone)]
@@ -77,6 +75,20 @@ impl Router {
     #[inline]
     pub fn primary(&self) -> &Arc<Executor> {
         &self.0.primary
+    }
+
+    /// Repeats an attempt while it fails with [`ExecError::MOVED`], until `write-timeout`.
+    pub(crate) async fn through_moves<T, F: Future<Output = Result<T, ExecError>>>(
+        &self,
+        attempt: impl Fn() -> F,
+    ) -> Result<T, ExecError> {
+        let mut retries = Retries::default();
+        loop {
+            let done = attempt().await;
+            if done.as_ref().err() != Some(&ExecError::MOVED) || !retries.pause(self.primary().write_timeout()).await {
+                return done;
+            }
+        }
     }
 
     /// The routes, unless the primary shard owns all buckets.

@@ -2,13 +2,13 @@
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use quorate_keyspace::Buckets;
 use quorate_keyspace::sites::{Destination, Progress, Reply, Step};
+use quorate_keyspace::{Buckets, CmdError};
 use quorate_raft::spawn;
 use tokio::time::timeout;
 
-use super::router::{Retries, Router};
-use crate::shard::executor::{ExecError, Executor, Refusal, Unit};
+use super::router::Router;
+use crate::shard::executor::{ExecError, Executor, Unit};
 
 /// Held while this member changes the list. The senders of all shards bring the same news at once, and only the first needs the log.
 #[derive(Default)]
@@ -21,8 +21,7 @@ impl Router {
     /// Like [`Executor::commit`].
     pub async fn change_site(&self, step: &Step<'_>) -> Result<Bytes, ExecError> {
         let (primary, turn) = (self.primary(), self.primary().attachments.get_or_default::<ListChange>());
-        let latest = primary.latest_revision().await?;
-        primary.until_applied(latest).await;
+        let latest = primary.catch_up().await?;
         let _turn = timeout(primary.write_timeout(), turn.0.lock()).await.map_err(|_| ExecError::silent_shard())?;
         // The primary shard coordinates these steps, so it has all that are committed.
         if let Some(reply) =
@@ -37,7 +36,7 @@ impl Router {
         match done.map_err(|_| ExecError::unknown("this member is shutting down"))? {
             Ok(reply) => Ok(reply.concat().into()),
             // A shard has checked the step with its lock.
-            Err(ExecError::NotDone(why @ Refusal::Invalid(_))) => Ok(format!("-{why}\r\n").into()),
+            Err(error) if error.is_final() => Ok(CmdError::from(error).to_reply()),
             Err(error) => Err(error),
         }
     }
@@ -47,16 +46,14 @@ impl Router {
     /// # Errors
     /// Like [`Executor::commit`].
     pub async fn merge_page(&self, page: &[u8]) -> Result<Bytes, ExecError> {
-        let (destination, mut retries) = (Destination::of(page), Retries::default());
-        loop {
-            let done = match destination.ok_or_else(|| ExecError::invalid("the page is damaged"))? {
+        let destination = Destination::of(page).ok_or_else(|| ExecError::invalid("the page is damaged"))?;
+        self.through_moves(|| async {
+            match destination {
                 Destination::Slot(slot) => merge(&self.of_slot(slot), page).await,
                 Destination::Owners(buckets) => self.probe(buckets, page).await,
-            };
-            if done != Err(ExecError::MOVED) || !retries.pause(self.primary().write_timeout()).await {
-                return done;
             }
-        }
+        })
+        .await
     }
 
     /// Joins the cursors of the shards with these buckets.

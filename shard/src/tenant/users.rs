@@ -74,7 +74,7 @@ impl Router {
         }
         let unit = encode_users_unit(admission, &UserChange { follows, replaces, users });
         if let Some(error) = CmdError::of_reply(&self.change_metadata(unit).await?.concat()) {
-            return Err(ExecError::NotDone(Refusal::decode(error.text().to_owned())));
+            return Err(ExecError::NotDone(Refusal::of(&error)));
         }
         // The client must see its change here.
         primary.until_applied(primary.acknowledged()).await;

@@ -2,6 +2,8 @@
 //!
 //! Invariant: the texts in this file never change, because members of older versions send and expect them.
 
+use bytes::Bytes;
+
 use super::CmdError;
 
 /// The first word of an error, with the text after it.
@@ -25,7 +27,19 @@ impl CmdError {
     /// FUNCTION DELETE names no library.
     pub const NO_LIBRARY: Self = Self::fixed("ERR Library not found");
 
+    /// Whether a reply is an error.
+    #[inline]
+    pub fn is_in(reply: &[u8]) -> bool {
+        reply.first() == Some(&b'-')
+    }
+
+    /// This error as a reply.
+    pub fn to_reply(&self) -> Bytes {
+        format!("-{}\r\n", self.text()).into()
+    }
+
     /// The error in a single reply, if it is one.
+    #[inline]
     pub fn of_reply(reply: &[u8]) -> Option<Self> {
         Some(Self::new(String::from_utf8_lossy(reply.strip_prefix(b"-")?.trim_ascii_end())))
     }

@@ -98,13 +98,7 @@ impl Executor {
                 match self.begin_call(ticket, &unit).await {
                     Ok(CallStart::Done(reply)) => return Ok(Some(reply)),
                     Ok(CallStart::Waiting(_)) => break,
-                    Err(error)
-                        if ticket.is_missed()
-                            || error.is_final()
-                            || [ExecError::USERS_CHANGED, ExecError::MOVED].contains(&error) =>
-                    {
-                        return Err(error);
-                    }
+                    Err(error) if ticket.is_missed() || error.is_final() || error.is_outdated() => return Err(error),
                     Err(_) => sleep(PAUSE).await,
                 }
             }

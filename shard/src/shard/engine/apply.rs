@@ -6,10 +6,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use parking_lot::RwLockWriteGuard;
 use quorate_keyspace::entry::{Stamp, encode_limited_entry, extend_last_unit, has_steps, without_unit};
 use quorate_keyspace::snapshot as keyspace_view;
 use quorate_keyspace::work::EntryWork;
-use quorate_keyspace::{ApplyOptions, Effect, Interests, Keyspace, LocalFailure};
+use quorate_keyspace::{
+    Applied, ApplyOptions, ChangePosition, Corrupt, Effect, Interests, Keyspace, LocalFailure, Settings,
+};
 use quorate_raft::{ApplyError, BoxFuture, Chain, Restore, StateMachine, View};
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
@@ -43,6 +46,67 @@ struct Estimate {
     long_command: bool,
 }
 
+/// The thread that applies an entry.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Thread {
+    /// It also sends heartbeats, so it takes no long entry and does not wait for the lock.
+    Consensus,
+    /// It may take long.
+    Blocking,
+    /// The same, and the entry needs keys that are still on flash.
+    WaitsForFlash,
+}
+
+/// What the keyspace was before an entry, as far as the engine follows its changes.
+struct Before {
+    recorded: ChangePosition,
+    expired_keys: u64,
+    expired_fields: u64,
+    evicted_keys: u64,
+    is_created: bool,
+    settings: Settings,
+    users: u64,
+    rules: u64,
+    moves: u64,
+    unlocks: u64,
+    had_released: bool,
+}
+
+impl Before {
+    fn of(keyspace: &Keyspace) -> Self {
+        Self {
+            recorded: keyspace.change_position(),
+            expired_keys: keyspace.expired_keys(),
+            expired_fields: keyspace.expired_fields(),
+            evicted_keys: keyspace.evicted_keys(),
+            is_created: keyspace.is_created(),
+            settings: keyspace.settings().clone(),
+            users: keyspace.users().version,
+            rules: keyspace.colocation().version(),
+            moves: keyspace.layout().moves,
+            unlocks: keyspace.unlocks(),
+            had_released: keyspace.layout().released().is_some(),
+        }
+    }
+
+    fn has_same_settings(&self, keyspace: &Keyspace) -> bool {
+        self.is_created == keyspace.is_created()
+            && self.settings == *keyspace.settings()
+            && self.users == keyspace.users().version
+            && self.rules == keyspace.colocation().version()
+    }
+}
+
+/// What an entry has changed, for the steps after the lock is released.
+struct Changed {
+    position: Position,
+    /// The number of the shard's last move, if that is new.
+    moves: Option<u64>,
+    has_new_settings: bool,
+    has_new_link: bool,
+    has_unlocked: bool,
+}
+
 impl Engine {
     fn estimate(&self, entry: &[u8], work: EntryWork) -> Estimate {
         let arguments = |count: u64| Duration::from_nanos(count.saturating_mul(ARGUMENT_NS));
@@ -55,51 +119,85 @@ impl Engine {
         }
     }
 
-    /// Applies an entry. With `timeout`, returns `None` and changes nothing if the entry is long, or if the lock is not
-    /// available in time. `may_wait`: it needs keys that are still on flash.
+    /// Applies an entry. Of `asked`, only `replies` and `guard` count. Returns `None` and changes nothing if the entry would
+    /// delay the consensus thread.
     fn apply_within(
         &self,
+        thread: Thread,
         entry: &Bytes,
-        replies: bool,
-        timeout: Option<Duration>,
-        guard: bool,
-        may_wait: bool,
+        asked: ApplyOptions<'_>,
     ) -> Option<Result<Vec<Bytes>, ApplyError>> {
         let began = Instant::now();
-        let mut keyspace = match timeout {
+        let mut keyspace = match thread {
             // The estimate hashes keys, too.
-            Some(_) if time_of_bytes(entry) > LONG_ENTRY || self.uses_flash() => return None,
-            Some(timeout) => self.keyspace.try_write_for(timeout).filter(|_| !self.uses_flash())?,
-            None => self.keyspace.write(),
+            Thread::Consensus if time_of_bytes(entry) > LONG_ENTRY || self.uses_flash() => return None,
+            Thread::Consensus => self.keyspace.try_write_for(LOCK_TIMEOUT).filter(|_| !self.uses_flash())?,
+            Thread::Blocking | Thread::WaitsForFlash => self.keyspace.write(),
         };
-        let (wanted, collected) = (self.interests(), self.collected());
-        let effects = wanted.and(collected);
+
+        let wanted = self.interests();
         let awaits = |number| self.calls.awaits(number);
-        let (owner, show) = (self.calls.owner(), Some(&self.show));
-        let (index, recorded) = (self.applying.index(), keyspace.change_position());
-        let options =
-            ApplyOptions { replies, effects, guard, owner, awaits: Some(&awaits), show, index, ..Default::default() };
-        if may_wait {
-            (self.show)(keyspace.for_readers());
+        let mut options = ApplyOptions {
+            effects: wanted.and(self.collected()),
+            owner: self.calls.owner(),
+            awaits: Some(&awaits),
+            show: Some(&self.show),
+            index: self.applying.index(),
+            ..asked
+        };
+
+        // While a long entry holds the lock, reads see the state before it. Even the estimate may wait for flash.
+        if thread == Thread::WaitsForFlash {
+            Self::show_readers(&mut keyspace, &mut options);
         }
         // Damaged bytes are reported when they are applied.
         let work = keyspace.work_of_entry(entry, options).unwrap_or_default();
         let estimate = self.estimate(entry, work);
-        if timeout.is_some() && estimate.whole > LONG_ENTRY {
+        if thread == Thread::Consensus && estimate.whole > LONG_ENTRY {
             return None;
         }
-        let is_long = estimate.long_command || work.runs_script && self.uses_flash();
-        if is_long && !may_wait {
-            (self.show)(keyspace.for_readers());
+        if estimate.long_command || work.runs_script && self.uses_flash() {
+            Self::show_readers(&mut keyspace, &mut options);
         }
-        let options = if is_long || may_wait { ApplyOptions { show: None, ..options } } else { options };
-        let (expired_keys, expired_fields) = (keyspace.expired_keys(), keyspace.expired_fields());
-        let (evicted_keys, users) = (keyspace.evicted_keys(), keyspace.users().version);
-        let settings = (keyspace.is_created(), keyspace.settings().clone());
-        let (moves, unlocks) = (keyspace.layout().moves, keyspace.unlocks());
-        let rules = keyspace.colocation().version();
-        let had_released = keyspace.layout().released().is_some();
-        let writing = work.runs_script.then(|| self.scripts.write());
+
+        let before = Before::of(&keyspace);
+        let applied = match self.run_entry(&mut keyspace, entry, options, work) {
+            Ok(applied) => applied,
+            Err(stopped) => {
+                // Never release the lock of a half-applied state: the process is about to end.
+                std::mem::forget(keyspace);
+                return Some(Err(stopped));
+            }
+        };
+
+        let changed = self.note_changes(&keyspace, &before, applied.as_ref().ok(), options.index);
+        self.release(keyspace, &changed);
+        if thread == Thread::Consensus {
+            self.worked(work.steps);
+        }
+        self.metrics.apply.record(began.elapsed().as_nanos() as u64);
+
+        Some(applied.map_err(failed).map(|applied| {
+            self.announce(&applied, &changed, wanted, options);
+            applied.replies
+        }))
+    }
+
+    /// Lets reads see the present state until the entry is applied, unless they do already.
+    fn show_readers(keyspace: &mut Keyspace, options: &mut ApplyOptions<'_>) {
+        if let Some(show) = options.show.take() {
+            show(keyspace.for_readers());
+        }
+    }
+
+    /// Runs the units of an entry. The outer error means that they have panicked, and the member must stop.
+    fn run_entry(
+        &self,
+        keyspace: &mut Keyspace,
+        entry: &Bytes,
+        options: ApplyOptions<'_>,
+        work: EntryWork,
+    ) -> Result<Result<Applied, Corrupt>, ApplyError> {
         let before_unit = |unit| {
             self.applying.begin_unit(unit);
             #[cfg(madsim)]
@@ -108,87 +206,101 @@ impl Engine {
             }
         };
         let options = ApplyOptions { before_unit: Some(&before_unit), ..options };
+
+        let _writing = work.runs_script.then(|| self.scripts.write());
         let scope = self.metrics.code_cache().map(|cache| cache.enter());
         let applied = catch_unwind(AssertUnwindSafe(|| keyspace.apply_with(entry, options)));
         drop(scope);
         self.applying.end_entry(matches!(applied, Ok(Ok(_))));
-        let applied = match applied {
-            Ok(applied) => applied,
-            Err(panic) => {
-                // Never release the lock of a half-applied state: the process is about to end.
-                std::mem::forget(keyspace);
-                if let Some(LocalFailure(reason)) = panic.downcast_ref() {
-                    self.env.stop(reason);
-                    return Some(Err(ApplyError::new(reason)));
-                }
-                return Some(Err(ApplyError::panicked()));
+
+        applied.map_err(|panic| match panic.downcast_ref() {
+            Some(LocalFailure(reason)) => {
+                self.env.stop(reason);
+                ApplyError::new(reason)
             }
+            None => ApplyError::panicked(),
+        })
+    }
+
+    /// Updates what the engine knows about the keyspace. Invariant: this happens under the lock, before reads see the entry.
+    fn note_changes(&self, keyspace: &Keyspace, before: &Before, applied: Option<&Applied>, index: u64) -> Changed {
+        let changed = Changed {
+            position: Position { index, revision: keyspace.revision() },
+            moves: Some(keyspace.layout().moves).filter(|moves| *moves != before.moves),
+            has_new_settings: !before.has_same_settings(keyspace),
+            has_new_link: self.note_link(keyspace),
+            has_unlocked: keyspace.unlocks() != before.unlocks,
         };
-        drop(writing);
-        let has_new_link = self.note_link(&keyspace);
-        if let Some(applied) = applied.as_ref().ok().filter(|_| keyspace.change_position() != recorded) {
+
+        if let Some(applied) = applied.filter(|_| keyspace.change_position() != before.recorded) {
             self.changes.add(keyspace.change_position(), keyspace.change_time_ms(), applied.changes.clone());
         }
         self.clock.observe(keyspace.now_ms());
         self.level.fetch_max(keyspace.level(), Ordering::Relaxed);
         self.note_colocation(keyspace.colocation());
-        let (garbage, revision, data) = (keyspace.take_garbage(), keyspace.revision(), data_of(&keyspace));
-        self.raise_floor(revision);
-        self.metrics.evicted_keys.add(keyspace.evicted_keys().saturating_sub(evicted_keys));
-        self.metrics.expired_keys.add(keyspace.expired_keys().saturating_sub(expired_keys));
-        self.metrics.expired_fields.add(keyspace.expired_fields().saturating_sub(expired_fields));
-        let has_new_settings = rules != keyspace.colocation().version()
-            || (settings.0, &settings.1, users)
-                != (keyspace.is_created(), keyspace.settings(), keyspace.users().version);
-        let (new_moves, has_unlocked) =
-            (Some(keyspace.layout().moves).filter(|now| *now != moves), keyspace.unlocks() != unlocks);
-        new_moves.inspect(|_| self.note_moved_at(index));
-        if had_released && keyspace.layout().released().is_none() {
+        self.raise_floor(keyspace.revision());
+
+        self.metrics.evicted_keys.add(keyspace.evicted_keys().saturating_sub(before.evicted_keys));
+        self.metrics.expired_keys.add(keyspace.expired_keys().saturating_sub(before.expired_keys));
+        self.metrics.expired_fields.add(keyspace.expired_fields().saturating_sub(before.expired_fields));
+
+        if changed.moves.is_some() {
+            self.note_moved_at(index);
+        }
+        if before.had_released && keyspace.layout().released().is_none() {
             self.note_dropped_at(index);
         }
         if !self.is_fed() {
-            self.note_size(&keyspace);
+            self.note_size(keyspace);
         }
-        self.note_flash(&keyspace, new_moves.is_some());
+        self.note_flash(keyspace, changed.moves.is_some());
+        changed
+    }
+
+    /// Releases the lock after an entry, frees what the entry has removed, and wakes the tasks that follow its changes.
+    fn release(&self, mut keyspace: RwLockWriteGuard<'_, Keyspace>, changed: &Changed) {
+        let garbage = keyspace.take_garbage();
+        let data = data_of(&keyspace);
+
         // Reads must stop seeing the old state before the lock is released, and before any client gets a reply to the entry.
         let shown = self.before.lock().take();
         drop(keyspace);
         if let Some(shown) = shown {
             freeing::free_replaced(shown);
         }
-        if has_unlocked {
+
+        if changed.has_unlocked {
             self.note_unlock();
         }
-        new_moves.inspect(|moves| self.note_moves(*moves));
-        if has_new_link || new_moves.is_some() {
+        if let Some(moves) = changed.moves {
+            self.note_moves(moves);
+        }
+        if changed.has_new_link || changed.moves.is_some() {
             self.reconfigured.notify();
         }
+
         if let Some(garbage) = garbage {
             freeing::free_values(garbage, self.metrics.clone());
         }
         self.note_data(data);
-        if timeout.is_some() {
-            self.worked(work.steps);
-        }
-        self.metrics.apply.record(began.elapsed().as_nanos() as u64);
-        let applied = match applied {
-            Ok(applied) => applied,
-            Err(error) => return Some(Err(failed(error))),
-        };
-        let source = self.record(
-            Position { index, revision },
-            effects,
-            &applied.effects,
-            has_new_settings || new_moves.is_some(),
-        );
+    }
+
+    /// Passes the effects of an entry on to the feeds of other members, and those that are `wanted` to this member's listeners.
+    fn announce(&self, applied: &Applied, changed: &Changed, wanted: Interests, options: ApplyOptions<'_>) {
+        let redefines = changed.has_new_settings || changed.moves.is_some();
+        let source = self.record(changed.position, options.effects, &applied.effects, redefines);
         if !self.is_fed() {
-            if has_new_settings {
+            if changed.has_new_settings {
                 self.share_settings(false);
             }
-            self.report(&applied.effects, wanted, effects.meets(Interests::ALL_OWNERS).then_some(replies), revision);
-            new_moves.inspect(|_| self.report_move());
+            let for_all = options.effects.meets(Interests::ALL_OWNERS).then_some(options.replies);
+            self.report(&applied.effects, wanted, for_all, changed.position.revision);
+            if changed.moves.is_some() {
+                self.report_move();
+            }
         }
         drop(source);
+
         if applied.panicked > 0 {
             self.metrics.panics.add(applied.panicked as u64);
             tracing::error!(
@@ -197,14 +309,14 @@ impl Engine {
             );
         }
         self.progress.notify();
-        Some(Ok(applied.replies))
     }
 
     /// Applies an entry on a thread that may wait.
-    fn apply_blocking(&self, entry: &Bytes, replies: bool, guard: bool) -> Result<Vec<Bytes>, ApplyError> {
+    fn apply_blocking(&self, entry: &Bytes, asked: ApplyOptions<'_>) -> Result<Vec<Bytes>, ApplyError> {
         let stopped = || ApplyError::new("cannot read the flash file");
         let may_wait = self.or_stop(|| self.load_entry(entry)).ok_or_else(stopped)?;
-        let replies = self.apply_within(entry, replies, None, guard, may_wait).expect("it does not give up")?;
+        let thread = if may_wait { Thread::WaitsForFlash } else { Thread::Blocking };
+        let replies = self.apply_within(thread, entry, asked).expect("it does not give up")?;
         self.or_stop(|| self.unload_for_test()).ok_or_else(stopped)?;
         Ok(replies)
     }
@@ -255,22 +367,22 @@ impl StateMachine for Engine {
     }
 
     fn apply(&self, entry: &Bytes, want_replies: bool) -> Result<Vec<Bytes>, ApplyError> {
-        self.apply_blocking(entry, want_replies, false)
+        self.apply_blocking(entry, ApplyOptions { replies: want_replies, ..ApplyOptions::default() })
     }
 
     fn apply_quickly(&self, entry: &Bytes, want_replies: bool) -> Option<Result<Vec<Bytes>, ApplyError>> {
+        let options = ApplyOptions { replies: want_replies, ..ApplyOptions::default() };
         #[cfg(madsim)]
         if mutants::on(Mutant::SlowWorkInline) {
-            let options = ApplyOptions { replies: want_replies, ..ApplyOptions::default() };
             let work = self.keyspace.read().work_of_entry(entry, options).unwrap_or_default();
             self.worked(work.steps);
             return Some(self.apply(entry, want_replies));
         }
-        self.apply_within(entry, want_replies, Some(LOCK_TIMEOUT), false, false)
+        self.apply_within(Thread::Consensus, entry, options)
     }
 
     fn apply_guarded(&self, entry: &Bytes, want_replies: bool) -> Result<Vec<Bytes>, ApplyError> {
-        self.apply_blocking(entry, want_replies, true)
+        self.apply_blocking(entry, ApplyOptions { replies: want_replies, guard: true, ..ApplyOptions::default() })
     }
 
     fn prepare(&self, entry: &Bytes) -> Option<BoxFuture<()>> {

@@ -1,9 +1,10 @@
 //! Why a command has no reply. The text of an error is its line for the client, without the leading `-`.
 
-use bytes::Bytes;
-use quorate_keyspace::USERS_CHANGED;
+use quorate_keyspace::Rejection;
 use quorate_keyspace::error::{CmdError, ErrorCode};
-use quorate_raft::{GroupId, MemberId, Pieces};
+use quorate_raft::{GroupId, MemberId};
+
+const USERS_CHANGED: CmdError = CmdError::fixed("TRYAGAIN The users have changed meanwhile; nothing was done");
 
 /// Why there is no reply.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -34,13 +35,13 @@ pub enum Refusal {
     )]
     NoRoom,
     /// The group follows a source, and does not have its data yet.
-    #[error("LOADING The group is copying the data of its source")]
+    #[error("LOADING The tenant is copying the data of its source")]
     Loading,
     /// The reply exceeds `reply-memory-limit`.
     #[error("{}", CmdError::NO_MEMORY_FOR_REPLY.text())]
     NoMemory,
     /// The command's user has changed since this member checked its permissions. The session checks them again.
-    #[error("TRYAGAIN The users have changed meanwhile; nothing was done")]
+    #[error("{}", USERS_CHANGED.text())]
     UsersChanged,
     /// The shard does not own the keys. The session looks up their owner again.
     #[error("{}", CmdError::KEYS_MOVING.text())]
@@ -59,13 +60,13 @@ pub enum Refusal {
 }
 
 impl Refusal {
-    /// Decodes the line that another member has sent.
-    pub(crate) fn decode(line: String) -> Self {
-        let error = CmdError::new(&line);
+    /// Recognizes the error of another member, of a shard or of a handler.
+    pub fn of(error: &CmdError) -> Self {
         match error.code() {
             ErrorCode::Invalid(why) => Self::Invalid(why.to_owned()),
-            _ if error == CmdError::KEYS_MOVING => Self::Moved,
-            _ => Self::Forwarded(line),
+            _ if *error == CmdError::KEYS_MOVING => Self::Moved,
+            _ if *error == USERS_CHANGED => Self::UsersChanged,
+            _ => Self::Forwarded(error.text().to_owned()),
         }
     }
 }
@@ -76,15 +77,9 @@ impl ExecError {
     /// See [`Refusal::Moved`].
     pub const MOVED: Self = Self::NotDone(Refusal::Moved);
 
-    /// Returns the replies to a unit, unless they say that its user has changed.
-    ///
-    /// # Errors
-    /// [`ExecError::USERS_CHANGED`].
-    #[inline]
-    pub fn unless_outdated(replies: Pieces) -> Result<Pieces, Self> {
-        let is_outdated = replies.iter().map(Bytes::len).sum::<usize>() == USERS_CHANGED.len()
-            && replies.iter().flatten().eq(USERS_CHANGED);
-        if is_outdated { Err(Self::USERS_CHANGED) } else { Ok(replies) }
+    /// Whether the command was refused because this member's routes or users were out of date. Its session dispatches it again.
+    pub fn is_outdated(&self) -> bool {
+        matches!(self, Self::NotDone(Refusal::Moved | Refusal::UsersChanged))
     }
 
     pub(crate) fn invalid(why: impl ToString) -> Self {
@@ -122,7 +117,7 @@ impl ExecError {
     }
 
     pub(crate) fn removed() -> Self {
-        Self::unavailable("This member was removed from its group; connect to another member")
+        Self::unavailable("This member was removed from its cluster; connect to another member")
     }
 
     pub(super) fn stopped() -> Self {
@@ -147,6 +142,16 @@ impl ExecError {
     fn without_majority(why: &str, shard: Option<GroupId>) -> Self {
         let place = shard.map(|id| format!(" in shard {id}")).unwrap_or_default();
         Self::unavailable(format!("{why}{place}; nothing was done"))
+    }
+}
+
+impl From<Rejection> for ExecError {
+    fn from(rejection: Rejection) -> Self {
+        Self::NotDone(match rejection {
+            Rejection::Moved(_) => Refusal::Moved,
+            Rejection::Locked => Refusal::Locked,
+            Rejection::UsersChanged => Refusal::UsersChanged,
+        })
     }
 }
 

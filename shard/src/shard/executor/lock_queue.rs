@@ -5,7 +5,7 @@
 //! conflict with it are applied.
 //!
 //! A lock of the whole shard waits only for others of its kind, and only at its coordinator, where it keeps no shard waiting. Then
-//! the log promises it the shard (`keyspace/src/keyspace/transactions.rs`). If it had to wait, it first leaves the shards free for as
+//! the log promises it the shard (`keyspace/src/keyspace/shards/transactions.rs`). If it had to wait, it first leaves the shards free for as
 //! long as the last one has held them. Otherwise a series of them would starve all other requests, including reads.
 //!
 //! Reads take no place. They run when the lock on their keys ends, before the next one has passed the log.
@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_keyspace::entry::is_step;
-use quorate_keyspace::{Claim, Obstacle, View};
+use quorate_keyspace::{Claim, View};
 use quorate_raft::Signal;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -37,6 +37,9 @@ pub(super) const BRIEF_WAIT: Duration = Duration::from_millis(20);
 /// Further units race through the log, and further reads poll. Each waiter may hold one of a member's calls, and the
 /// steps that end locks need some too.
 const MOST_WAITERS: usize = 256;
+
+/// A lock has left the queue without being proposed.
+pub(super) struct GaveWay;
 
 struct Waiter {
     claim: Claim,
@@ -146,9 +149,9 @@ impl Executor {
     /// Waits until a unit should be proposed.
     ///
     /// # Errors
-    /// The reply to a lock that gives way, or to one of the whole shard that has waited in vain. In the log, that could take the
-    /// time that is left to others.
-    pub(super) async fn turn_of(&self, unit: &[u8]) -> Result<Option<Place<'_>>, &'static [u8]> {
+    /// If a lock gives way, or one of the whole shard has waited in vain. In the log, that could take the time that is left to
+    /// others.
+    pub(super) async fn turn_of(&self, unit: &[u8]) -> Result<Option<Place<'_>>, GaveWay> {
         let has_locks = |claim: &Claim| claim.coordinator().is_some_and(|first| first != self.group.id());
         let waits_here =
             |claim: &Claim| !claim.is_whole() || !has_locks(claim) && !self.engine.with(|view| view.is_promised(claim));
@@ -178,9 +181,9 @@ impl Executor {
             biased;
             () = self.group.leadership().until(|| !self.group.is_leader()) => {}
             turn = timeout(longest, turn) => if turn.is_err() && is_whole {
-                return Err(Obstacle::LOCKED_REPLY);
+                return Err(GaveWay);
             },
-            () = self.until_deadlock_is_possible(claim), if has_locks(claim) => return Err(Obstacle::LOCKED_REPLY),
+            () = self.until_deadlock_is_possible(claim), if has_locks(claim) => return Err(GaveWay),
         }
         Ok(Some(place))
     }

@@ -9,7 +9,6 @@
 //! * A request from another member is executed here or rejected, never forwarded ([`wire`]).
 
 mod backlog;
-mod conflicts;
 mod error;
 mod eviction;
 mod follower_reads;
@@ -23,6 +22,7 @@ mod portable;
 mod quick_reads;
 mod read_batches;
 mod reads;
+mod rejections;
 mod reply_memory;
 mod rounds;
 mod sites;
@@ -36,9 +36,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_common::metrics::Metrics;
+use quorate_keyspace::base::deferred;
 use quorate_keyspace::entry::encode_floor;
 use quorate_keyspace::level::{KEPT_OUTCOMES, SCRIPTS};
-use quorate_keyspace::{Origin, View};
+use quorate_keyspace::{Obstacle, Origin, Rejection, View};
 use quorate_raft::{Chain, Group, GroupId, MemberId, Node, Pieces, ProposeError, Signal};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -46,9 +47,9 @@ pub(crate) use self::sites::Receipt;
 use super::engine::Engine;
 use crate::attachments::Attachments;
 use backlog::Backlog;
-pub(crate) use conflicts::conflict_in;
 pub use error::{ExecError, Refusal};
 use lag::Lag;
+use lock_queue::GaveWay;
 pub(crate) use long_reads::ExportTurn;
 pub use long_reads::LongReads;
 pub(super) use peers::NO_TIMEOUT;
@@ -117,6 +118,14 @@ impl<T> Attempt<T> {
             Attempt::Again => Attempt::Again,
         }
     }
+}
+
+/// The result of a pipeline of writes.
+pub struct WriteReplies {
+    /// The replies to the commands that have run.
+    pub replies: Pieces,
+    /// The number of commands at the end that have not run, because the scripts before them took long. Send them again.
+    pub deferred: usize,
 }
 
 /// The result of a request.
@@ -235,6 +244,13 @@ impl Executor {
         self.commit_within(unit, self.write_timeout())
     }
 
+    /// The same for a pipeline of clients' commands, which the shard may end early.
+    pub async fn commit_pipeline(&self, unit: Unit) -> Result<WriteReplies, ExecError> {
+        let mut replies = self.commit(unit).await?;
+        let deferred = deferred::take(&mut replies);
+        Ok(WriteReplies { replies, deferred })
+    }
+
     /// `lock_timeout`: how long the unit waits for locks.
     async fn commit_within(&self, unit: Unit, lock_timeout: Duration) -> Result<Pieces, ExecError> {
         let began = Instant::now();
@@ -259,10 +275,8 @@ impl Executor {
             }
             if let Some(result) = self.end_of(attempt, deadline).await {
                 let replies = result?;
-                let Some(conflict) = conflict_in(&replies) else {
-                    return ExecError::unless_outdated(replies);
-                };
-                Box::pin(self.wait_for_lock(conflict, unlocks, began + lock_timeout, lock_timeout)).await?;
+                let Some(rejection) = Rejection::of_pieces(&replies) else { return Ok(replies) };
+                Box::pin(self.wait_after(rejection, unlocks, began + lock_timeout, lock_timeout)).await?;
                 // The leader has answered, and may let the next attempt wait in its queue.
                 deadline = self.deadline();
             }
@@ -406,7 +420,8 @@ impl Executor {
         }
         let _place = match turn {
             Ok(place) => place,
-            Err(reply) => return Attempt::Done(Ok(Bytes::from_static(reply))),
+            // The sender may be another member, which expects the reply that the log would have given.
+            Err(GaveWay) => return Attempt::Done(Ok(Bytes::from_static(Obstacle::LOCKED_REPLY))),
         };
         self.follow_connections();
         self.propose(self.group.propose_chain(unit), deadline).await

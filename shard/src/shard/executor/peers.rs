@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_common::config::ReadMode;
 use quorate_common::offload::LARGE_BYTES;
+use quorate_keyspace::error::CmdError;
 use quorate_keyspace::level::SCRIPTS;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
 use quorate_raft::{BoxFuture, CallError, Chain, MemberId};
@@ -87,7 +88,9 @@ impl Executor {
                     Attempt::Done(Ok(ReadReplies { commands: answered, replies, revision: Some(revision) }))
                 }
                 Ok(Response::NotLeader) => Attempt::Again,
-                Ok(Response::Refused(line)) => Attempt::Done(Err(ExecError::NotDone(Refusal::decode(line)))),
+                Ok(Response::Refused(line)) => {
+                    Attempt::Done(Err(ExecError::NotDone(Refusal::of(&CmdError::new(line)))))
+                }
                 Ok(Response::Unknown(line)) => Attempt::Done(Err(ExecError::Unknown(line))),
                 Err(malformed) if is_write => Attempt::Done(Err(ExecError::unknown(&malformed.to_string()))),
                 Err(_) => Attempt::Again,

@@ -2,10 +2,10 @@
 
 use quorate_common::config::ReadMode;
 use quorate_keyspace::reply::ReplyBuf;
-use quorate_keyspace::{Budget, Moment, Obstacle, View};
+use quorate_keyspace::{Budget, Moment, Rejection, View};
 
 use super::Executor;
-use super::reads::Reads;
+use super::reads::{Quick, Reads};
 
 /// Runs linearizable reads on this member. Invariant: they have arrived before this was created.
 pub struct QuickReads<'a> {
@@ -36,18 +36,19 @@ impl QuickReads<'_> {
         if executor.check_membership().is_err() {
             return 0;
         }
-        let (may_need_memory, mark, start) = (engine.has_memory(), out.mark(), out.bytes().len());
-        let mut reads =
-            Reads { mode: ReadMode::Lease, may_need_memory, out, run, unit: (), deadline: None, misses: None };
+
+        let (mark, start) = (out.mark(), out.bytes().len());
+        let mut reads = Reads::new(ReadMode::Lease, engine.has_memory(), out, run, ());
         let is_current = |moment: &Moment| match self.has_caught_up {
             true => moment.hidden() == 0 && !engine.is_fed(),
             false => executor.is_leased(moment),
         };
-        let Ok(answer) = executor.read_quickly(&mut reads, is_current) else { return 0 };
-        if Obstacle::of(&out.bytes()[start..]).is_some() {
+        let Quick::Answered(commands) = executor.read_quickly(&mut reads, is_current) else { return 0 };
+
+        if Rejection::of(&out.bytes()[start..]).is_some() {
             out.truncate(mark);
             return 0;
         }
-        answer.commands
+        commands
     }
 }

@@ -12,7 +12,7 @@ use quorate_keyspace::reply::{Proto, ReplyBuf};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
-use super::reads::reads_of_unit;
+use super::reads::{Quick, reads_of_unit};
 use super::wire::{Request, Response};
 use super::{ANSWER_BYTES, Executor, ReadReplies};
 
@@ -93,8 +93,9 @@ impl Executor {
             };
             if replies.len() < REPLY_BYTES {
                 match self.read_quickly(&mut reads_of_unit(unit, !no_memory, &mut out), is_current) {
-                    Ok(answer) => commands = answer.commands,
-                    Err(is_long) => steps += if is_long { turn } else { 0 },
+                    Quick::Answered(answered) => commands = answered,
+                    Quick::Long => steps += turn,
+                    Quick::Unconfirmed => {}
                 }
             }
             heads.put_u32(commands);

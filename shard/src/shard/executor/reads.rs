@@ -15,11 +15,10 @@ use quorate_keyspace::flash::{Misses, without_io};
 use quorate_keyspace::level::SCRIPTS;
 use quorate_keyspace::level::USERS;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
-use quorate_keyspace::{Budget, Moment, Obstacle, USERS_CHANGED, View, encode_expire_unit};
+use quorate_keyspace::{Budget, Moment, Obstacle, Rejection, View, encode_expire_unit};
 use quorate_raft::{MemberId, ReadError};
 use tokio::time::Instant;
 
-use super::conflicts::conflict_in;
 use super::error::{ExecError, Refusal};
 use super::unit::Unit;
 use super::wire::Request;
@@ -40,6 +39,25 @@ pub(super) struct Reads<'a, R, U> {
     pub(super) deadline: Option<Instant>,
     /// The keys on flash that the last attempt has missed.
     pub(super) misses: Option<Box<Misses>>,
+    /// Set when the reads first meet a lock: when to give up waiting for it.
+    pub(super) lock_deadline: Option<Instant>,
+}
+
+impl<'a, R, U> Reads<'a, R, U> {
+    pub(super) fn new(mode: ReadMode, may_need_memory: bool, out: &'a mut ReplyBuf, run: R, unit: U) -> Self {
+        Self { mode, may_need_memory, out, run, unit, deadline: None, misses: None, lock_deadline: None }
+    }
+}
+
+/// The result of [`Executor::read_quickly`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Quick {
+    /// The replies to this many reads are in the buffer.
+    Answered(u32),
+    /// The replies may have been stale, so the reads need a barrier or the leader.
+    Unconfirmed,
+    /// The first read exceeds the budget, or needs keys on flash.
+    Long,
 }
 
 /// Runs the reads of an encoded unit. A malformed unit counts as a long read, which reports it.
@@ -55,7 +73,7 @@ pub(super) fn reads_of_unit<'a>(
 ) -> Reads<'a, impl FnMut(&View, &Moment, Budget, &mut ReplyBuf) -> u32, impl Fn() -> Unit> {
     let run = reads_of_bytes(unit);
     let unit = || Unit::of_member(unit.clone());
-    Reads { mode: ReadMode::Lease, may_need_memory, out, run, unit, deadline: None, misses: None }
+    Reads::new(ReadMode::Lease, may_need_memory, out, run, unit)
 }
 
 /// Runs reads without waiting for flash. Returns 0 after a miss. Not inlined, so that other tenants do not pay for it.
@@ -92,67 +110,85 @@ impl Executor {
     ) -> Result<ReadReplies, ExecError> {
         self.check_membership()?;
         self.check_data()?;
-        if mode == ReadMode::Local && !self.engine.is_fed() && !self.group.caught_up().await && !self.engine.is_fed() {
-            return Err(ExecError::unavailable("This member has not joined the group yet; connect to another member"));
+        let is_local = mode == ReadMode::Local;
+        if is_local && !self.engine.is_fed() && !self.group.caught_up().await && !self.engine.is_fed() {
+            return Err(ExecError::unavailable("This member has no data yet; connect to another member"));
         }
+
+        // The rare paths are boxed, to keep the future of every session small.
         let (mark, start) = (out.mark(), out.bytes().len());
-        let mut reads =
-            Reads { mode, may_need_memory: self.engine.has_memory(), out, run, unit, deadline: None, misses: None };
-        let mut waits_until = None;
+        let mut reads = Reads::new(mode, self.engine.has_memory(), out, run, unit);
         loop {
-            let (is_fed, is_local) = (self.engine.is_fed(), mode == ReadMode::Local);
+            // Without a replica, even a local read needs the leader. Later ones must not see an older state than that.
+            let is_fed = self.engine.is_fed();
             if is_local && is_fed {
                 self.engine.feed.read_ahead();
             } else if is_local && self.engine.feed.has_read_ahead() {
-                // Boxed, to keep the future of every session small.
                 Box::pin(self.until_reads_have_caught_up()).await?;
             }
-            let mode = if is_local && is_fed { ReadMode::Lease } else { mode };
-            reads.mode = mode;
+            reads.mode = if is_local && is_fed { ReadMode::Lease } else { mode };
+
             let unlocks = self.engine.unlocks();
-            let leader = if mode == ReadMode::Local { None } else { self.leader_elsewhere() };
+            let leader = if reads.mode == ReadMode::Local { None } else { self.leader_elsewhere() };
             let attempt = match leader {
                 None => self.read_here(&mut reads).await,
-                Some(leader) => {
-                    let reading = self.follower_reads.enter();
-                    let may_share = mode == ReadMode::Lease && !reading.is_alone && waits_until.is_none();
-                    let is_current = may_share && !is_fed && self.catch_up_for_read(leader).await;
-                    let is_whole = |moment: &Moment| moment.hidden() == 0 && !self.engine.is_fed();
-                    let mut quick = is_current.then(|| self.read_quickly(&mut reads, is_whole));
-                    if let Some(misses) = reads.misses.take().filter(|_| is_current)
-                        && Box::pin(self.unless_disk_hangs(self.engine.load(*misses))).await == Ok(true)
-                    {
-                        quick = Some(self.read_quickly(&mut reads, is_whole));
-                    }
-                    match quick {
-                        Some(Ok(answer)) => Attempt::Done(Ok(answer)),
-                        // Boxed, to keep the future of every session small.
-                        _ => Box::pin(self.forward_reads(leader, may_share && is_fed, &mut reads)).await?,
-                    }
+                Some(leader) => self.read_as_follower(leader, &mut reads).await?,
+            };
+
+            let answer = match attempt {
+                // The replica has come or gone meanwhile.
+                Attempt::Done(_) if is_local && self.engine.is_fed() != is_fed => {
+                    reads.out.truncate(mark);
+                    continue;
+                }
+                Attempt::Done(result) => result?,
+                Attempt::Again => {
+                    Box::pin(self.pause_before_retry(self.deadline_of(&mut reads)?)).await?;
+                    continue;
                 }
             };
-            match attempt {
-                // The replica may have come or gone meanwhile.
-                Attempt::Done(_) if is_local && self.engine.is_fed() != is_fed => reads.out.truncate(mark),
-                Attempt::Done(Ok(_)) if reads.out.bytes().get(start..) == Some(USERS_CHANGED) => {
-                    reads.out.truncate(mark);
-                    return Err(ExecError::USERS_CHANGED);
-                }
-                Attempt::Done(result) => {
-                    let (answer, own) = (result?, reads.out.bytes().get(start..).unwrap_or_default());
-                    let Some(conflict) = Obstacle::of(own).or_else(|| conflict_in(&answer.replies)) else {
-                        return Ok(ReadReplies { replies: ExecError::unless_outdated(answer.replies)?, ..answer });
-                    };
-                    reads.out.truncate(mark);
-                    let deadline =
-                        *waits_until.get_or_insert_with(|| reads.deadline.unwrap_or_else(|| self.deadline()));
-                    Box::pin(self.wait_for_lock(conflict, unlocks, deadline, self.write_timeout())).await?;
-                    // The leader has answered, and may let the next attempt wait.
-                    reads.deadline = None;
-                }
-                Attempt::Again => Box::pin(self.pause_before_retry(self.deadline_of(&mut reads)?)).await?,
+            let in_buffer = reads.out.bytes().get(start..).unwrap_or_default();
+            let Some(rejection) = Rejection::of(in_buffer).or_else(|| Rejection::of_pieces(&answer.replies)) else {
+                return Ok(answer);
+            };
+
+            // The leader has answered, and may let the next attempt wait. So that attempt gets a deadline of its own.
+            reads.out.truncate(mark);
+            let deadline = reads.deadline.take().unwrap_or_else(|| self.deadline());
+            let lock_deadline = *reads.lock_deadline.get_or_insert(deadline);
+            Box::pin(self.wait_after(rejection, unlocks, lock_deadline, self.write_timeout())).await?;
+        }
+    }
+
+    /// One attempt while another member leads: on this replica once it has caught up, or else at the leader.
+    async fn read_as_follower<R, U>(
+        &self,
+        leader: MemberId,
+        reads: &mut Reads<'_, R, U>,
+    ) -> Result<Attempt<ReadReplies>, ExecError>
+    where
+        R: FnMut(&View, &Moment, Budget, &mut ReplyBuf) -> u32,
+        U: Fn() -> Unit,
+    {
+        let is_fed = self.engine.is_fed();
+        let reading = self.follower_reads.enter();
+        let may_share = reads.mode == ReadMode::Lease && !reading.is_alone && reads.lock_deadline.is_none();
+
+        if may_share && !is_fed && self.catch_up_for_read(leader).await {
+            let is_whole = |moment: &Moment| moment.hidden() == 0 && !self.engine.is_fed();
+            let mut quick = self.read_quickly(reads, is_whole);
+            if let Some(misses) = reads.misses.take()
+                && Box::pin(self.unless_disk_hangs(self.engine.load(*misses))).await == Ok(true)
+            {
+                quick = self.read_quickly(reads, is_whole);
+            }
+            if let Quick::Answered(commands) = quick {
+                return Ok(Attempt::Done(Ok(ReadReplies::in_buffer(commands))));
             }
         }
+
+        reads.misses = None;
+        Box::pin(self.forward_reads(leader, may_share && is_fed, reads)).await
     }
 
     fn deadline_of<R, U>(&self, reads: &mut Reads<'_, R, U>) -> Result<Instant, ExecError> {
@@ -208,12 +244,12 @@ impl Executor {
         if moment.is_obstructed(mark, reads.out) { 1 } else { answered }
     }
 
-    /// Runs reads now, and keeps their replies if `is_current` holds afterwards. The error says whether the first read is long.
+    /// Runs reads now, and keeps their replies if `is_current` holds afterwards.
     pub(super) fn read_quickly<R, U>(
         &self,
         reads: &mut Reads<'_, R, U>,
         is_current: impl FnOnce(&Moment) -> bool,
-    ) -> Result<ReadReplies, bool>
+    ) -> Quick
     where
         R: FnMut(&View, &Moment, Budget, &mut ReplyBuf) -> u32,
     {
@@ -221,10 +257,10 @@ impl Executor {
         let answered = self.run_reads(reads, &mut moment);
         if answered > 0 && is_current(&moment) {
             self.count(&moment);
-            return Ok(ReadReplies::in_buffer(answered));
+            return Quick::Answered(answered);
         }
         reads.out.truncate(mark);
-        Err(answered == 0)
+        if answered == 0 { Quick::Long } else { Quick::Unconfirmed }
     }
 
     /// Whether reads that have just run need no barrier.
@@ -241,10 +277,11 @@ impl Executor {
         let (mode, mark) = (reads.mode, reads.out.mark());
         let is_current = |moment: &Moment| mode == ReadMode::Local || self.is_leased(moment);
         let is_quorum = mode == ReadMode::Quorum;
-        let is_long = match if is_quorum { Err(false) } else { self.read_quickly(reads, is_current) } {
-            Ok(answer) => return Attempt::Done(Ok(answer)),
-            Err(is_long) => is_long,
-        };
+        let mut quick = if is_quorum { Quick::Unconfirmed } else { self.read_quickly(reads, is_current) };
+        if let Quick::Answered(commands) = quick {
+            return Attempt::Done(Ok(ReadReplies::in_buffer(commands)));
+        }
+
         // Boxed, to keep the future of every session small.
         Box::pin(async {
             let deadline = match self.deadline_of(reads) {
@@ -253,9 +290,10 @@ impl Executor {
                 Err(_) if mode == ReadMode::Local => self.deadline(),
                 Err(error) => return Attempt::Done(Err(error)),
             };
-            let (mut is_long, mut may_load) = (is_long, true);
+
+            let mut may_load = true;
             loop {
-                if !is_long {
+                if quick == Quick::Unconfirmed {
                     let began = Instant::now();
                     let look = |mut moment: Moment| {
                         self.metrics.barrier.record(began.elapsed().as_nanos() as u64);
@@ -270,17 +308,19 @@ impl Executor {
                         return attempt.map(ReadReplies::in_buffer);
                     }
                 }
+
                 let Some(misses) = reads.misses.take().filter(|_| std::mem::take(&mut may_load)) else { break };
                 match self.unless_disk_hangs(self.engine.load(*misses)).await {
                     Ok(true) => {}
                     Ok(false) => break,
                     Err(error) => return Attempt::Done(Err(error)),
                 }
-                is_long = match if is_quorum { Err(false) } else { self.read_quickly(reads, is_current) } {
-                    Ok(answer) => return Attempt::Done(Ok(answer)),
-                    Err(is_long) => is_long,
-                };
+                quick = if is_quorum { Quick::Unconfirmed } else { self.read_quickly(reads, is_current) };
+                if let Quick::Answered(commands) = quick {
+                    return Attempt::Done(Ok(ReadReplies::in_buffer(commands)));
+                }
             }
+
             self.read_long(mode, (reads.unit)().bytes.joined(), reads.may_need_memory, deadline).await
         })
         .await

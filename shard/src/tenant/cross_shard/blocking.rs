@@ -1,7 +1,7 @@
 //! Blocking commands whose keys have several slots. No shard can serve them alone, so the client's member repeats two steps:
 //!
 //! 1. It runs the command without waiting. A pop reads the types of all keys, and then pops from the first that exists.
-//! 2. If that finds nothing, it leaves a call in each shard that only notifies (`keyspace/src/state/notifiers.rs`), and waits.
+//! 2. If that finds nothing, it leaves a call in each shard that only notifies (`keyspace/src/state/blocking/notifiers.rs`), and waits.
 //!
 //! The calls stay from one round to the next, so a client that loses an element to another one keeps its place.
 
@@ -173,7 +173,7 @@ impl CrossSlotCall {
         let lines: Vec<_> = (0..command.sources().len()).map(line).collect();
         let mut found = Vec::new();
         for (nth, reply) in self.run(admission, &lines).await.map_err(without_effect)?.into_iter().enumerate() {
-            if is_error(&reply) {
+            if CmdError::is_in(&reply) {
                 return Ok(Some(reply));
             }
             if self.command.needs_last_id(nth) {
@@ -187,7 +187,7 @@ impl CrossSlotCall {
 
     async fn read_groups(&self, admission: &Admission<'_>) -> Result<Option<Bytes>, ExecError> {
         // A command that fails must deliver nothing. So the first stream that will fail runs alone, and returns the error.
-        let missing = self.probe_sources().await?.iter().position(|reply| is_error(reply));
+        let missing = self.probe_sources().await?.iter().position(|reply| CmdError::is_in(reply));
         if let Some(nth) = missing.into_iter().chain(self.command.invalid_id).min()
             && let Some(reply) = self.join_streams(&self.run(admission, &[self.command.part(nth)]).await?)
         {
@@ -203,7 +203,7 @@ impl CrossSlotCall {
         let streams: Vec<&[u8]> =
             replies.iter().filter_map(|reply| heads.iter().find_map(|head| reply.strip_prefix(*head))).collect();
         if streams.is_empty() {
-            return replies.iter().find(|reply| is_error(reply)).cloned();
+            return replies.iter().find(|reply| CmdError::is_in(reply)).cloned();
         }
         let mut out = ReplyBuf::new(self.caller.proto);
         match self.caller.proto {
@@ -299,8 +299,4 @@ fn without_effect(error: ExecError) -> ExecError {
 
 fn is_null(reply: &[u8]) -> bool {
     matches!(reply, b"*-1\r\n" | b"$-1\r\n" | b"_\r\n")
-}
-
-fn is_error(reply: &[u8]) -> bool {
-    reply.starts_with(b"-")
 }

@@ -1,4 +1,4 @@
-//! The client's member in a transaction across shards. `keyspace/src/keyspace/transactions.rs` has the protocol.
+//! The client's member in a transaction across shards. `keyspace/src/keyspace/shards/transactions.rs` has the protocol.
 //!
 //! Whatever this member leaves undone, the leaders of the shards finish (`recovery.rs`). So it never has to wait for a cleanup.
 //!
@@ -61,10 +61,24 @@ pub(super) struct Attempt {
     pub(super) doublings: u32,
 }
 
+/// How the shards after the coordinator are locked.
+#[derive(Clone, Copy)]
+enum LockOrder {
+    Parallel,
+    Ascending,
+}
+
 /// How a transaction has ended.
 pub(super) enum Ended {
     Committed(PartReplies),
     /// Nothing has run, and this is the reply.
+    Refused(Bytes),
+}
+
+/// How the attempts to take all locks have ended.
+pub(super) enum Locking {
+    Held(Locked),
+    /// A shard refuses the transaction with this reply.
     Refused(Bytes),
 }
 
@@ -90,12 +104,12 @@ impl<'a> Transaction<'a> {
         let mut attempt = Attempt::default();
         loop {
             match self.lock(&mut attempt, deadline).await {
-                Ok(Ok(locked)) => match locked.commit().await? {
+                Ok(Locking::Held(locked)) => match locked.commit().await? {
                     Some(replies) => return Ok(Ended::Committed(replies)),
                     None if Instant::now() < deadline => attempt.doublings += 1,
                     None => return Err(ExecError::NotDone(Refusal::TooSlow)),
                 },
-                Ok(Err(reply)) => return Ok(Ended::Refused(reply)),
+                Ok(Locking::Refused(reply)) => return Ok(Ended::Refused(reply)),
                 // A lock changes nothing.
                 Err(ExecError::Unknown(_)) if Instant::now() < deadline => {}
                 Err(ExecError::Unknown(_)) => return Err(ExecError::silent_shard()),
@@ -104,12 +118,8 @@ impl<'a> Transaction<'a> {
         }
     }
 
-    /// Takes all locks, and begins anew if one takes long. The inner error is the reply of a shard that refuses the transaction.
-    pub(super) async fn lock(
-        &self,
-        attempt: &mut Attempt,
-        deadline: Instant,
-    ) -> Result<Result<Locked, Bytes>, ExecError> {
+    /// Takes all locks, and begins anew if one takes long.
+    pub(super) async fn lock(&self, attempt: &mut Attempt, deadline: Instant) -> Result<Locking, ExecError> {
         loop {
             match self.try_to_lock(attempt).await {
                 Err(ExecError::NotDone(Refusal::Locked)) if Instant::now() < deadline => attempt.had_conflict = true,
@@ -118,61 +128,106 @@ impl<'a> Transaction<'a> {
         }
     }
 
-    fn lifetime_ms(&self, attempt: &Attempt, in_parallel: bool) -> u64 {
-        let shards_ms = self.parts.len() as u64 * if in_parallel { PARALLEL_SHARD_MS } else { ASCENDING_SHARD_MS };
-        let megabytes = self.parts.iter().map(|part| part.unit.len() as u64).sum::<u64>() >> 20;
-        ((LIFETIME_MS + shards_ms + megabytes * MEGABYTE_MS) << attempt.doublings.min(5)).min(LONGEST_LIFETIME_MS)
+    fn order(&self, attempt: &Attempt) -> LockOrder {
+        // Locks of slots give way to those of whole shards, so these need no order.
+        let needs_order = self.level < SHARED_TRANSACTIONS || attempt.had_conflict && !self.is_whole();
+        if needs_order { LockOrder::Ascending } else { LockOrder::Parallel }
     }
 
-    async fn try_to_lock(&self, attempt: &Attempt) -> Result<Result<Locked, Bytes>, ExecError> {
-        let (first, reads_remotely, client) = (&self.parts[0], self.reads_remotely, self.client);
-        let id = u128::from(first.shard.engine().random()) << 64 | u128::from(first.shard.engine().random());
-        let mut locked = Locked { id, shards: Vec::new(), now_ms: 0, values: Vec::new(), reads_remotely, client };
-        let (is_current, is_whole) = (self.level >= SHARED_TRANSACTIONS, first.slots.is_none());
-        // Locks of slots give way to those of whole shards, so these need no order.
-        let in_parallel = is_current && (is_whole || !attempt.had_conflict);
-        let lifetime_ms = is_current.then(|| self.lifetime_ms(attempt, in_parallel));
-        let rounds: Vec<&[Part]> =
-            if in_parallel { vec![&self.parts[..1], &self.parts[1..]] } else { self.parts.chunks(1).collect() };
+    fn is_whole(&self) -> bool {
+        self.parts[0].slots.is_none()
+    }
+
+    /// The parts that are locked together, in their order.
+    fn rounds(&self, order: LockOrder) -> Vec<&'a [Part]> {
         #[cfg(madsim)]
-        let rounds = if mutants::on(Mutant::CoordinatorLockedInParallel) { vec![self.parts] } else { rounds };
+        if mutants::on(Mutant::CoordinatorLockedInParallel) {
+            return vec![self.parts];
+        }
+        match order {
+            LockOrder::Parallel => vec![&self.parts[..1], &self.parts[1..]],
+            LockOrder::Ascending => self.parts.chunks(1).collect(),
+        }
+    }
+
+    fn lifetime_ms(&self, attempt: &Attempt, order: LockOrder) -> u64 {
+        let shard_ms = match order {
+            LockOrder::Parallel => PARALLEL_SHARD_MS,
+            LockOrder::Ascending => ASCENDING_SHARD_MS,
+        };
+        let megabytes = self.parts.iter().map(|part| part.unit.len() as u64).sum::<u64>() >> 20;
+        let lifetime_ms = LIFETIME_MS + self.parts.len() as u64 * shard_ms + megabytes * MEGABYTE_MS;
+        (lifetime_ms << attempt.doublings.min(5)).min(LONGEST_LIFETIME_MS)
+    }
+
+    /// One attempt to take all locks. An early return drops `locked`, which aborts the transaction.
+    async fn try_to_lock(&self, attempt: &Attempt) -> Result<Locking, ExecError> {
+        let mut locked = Locked::none_of(self);
+        let order = self.order(attempt);
+        let lifetime_ms = (self.level >= SHARED_TRANSACTIONS).then(|| self.lifetime_ms(attempt, order));
         let most_bytes = if self.is_batch { BATCH_BYTES } else { GATHERED_BYTES };
-        let (mut covered, mut bytes) = (0, 0);
-        for round in rounds {
-            let (at, is_parallel) = (locked.shards.len(), round.len() > 1 && !is_whole);
-            locked.shards.extend(round.iter().map(|part| (part.shard.clone(), 0)));
-            // Invariant: all locks return before an abort is sent, which could otherwise overtake one.
-            let locks = round.iter().map(|part| self.lock_part(id, part, lifetime_ms, is_parallel));
-            let replies = join_all(locks.collect::<Vec<_>>()).await;
-            for (shard, reply) in locked.shards.split_off(at).into_iter().zip(&replies) {
-                match reply {
-                    Ok(StepReply::Granted { clocks, .. }) => locked.shards.push((shard.0, clocks[0])),
-                    // A whole shard may have been promised.
-                    Ok(StepReply::Refused(_)) | Err(ExecError::NotDone(_)) if !is_whole => {}
-                    _ => locked.shards.push(shard),
-                }
-            }
+
+        let mut covered = 0;
+        let mut gathered_bytes = 0;
+        for round in self.rounds(order) {
+            let replies = self.lock_round(round, lifetime_ms, &mut locked).await;
             for (part, reply) in round.iter().zip(replies) {
-                let (clocks, buckets, values) = match reply? {
-                    StepReply::Granted { clocks, buckets, values } => (clocks, buckets, values),
-                    StepReply::Refused(reply) => return Ok(Err(reply)),
+                let (now_ms, buckets, values) = match reply? {
+                    StepReply::Granted { clocks: [_, now_ms], buckets, values } => (now_ms, buckets, values),
+                    StepReply::Refused(reply) => return Ok(Locking::Refused(reply)),
                     _ => return Err(ExecError::invalid("a shard has sent a malformed reply")),
                 };
+                locked.now_ms = locked.now_ms.max(now_ms);
+
+                // The lock of a whole shard is granted whatever keys the part names.
                 #[cfg(madsim)]
                 let buckets = if mutants::on(Mutant::CommitWithoutAllBuckets) { ALL_BUCKETS } else { buckets };
-                // The lock of a whole shard is granted whatever keys the part names.
                 if part.buckets & !buckets != 0 {
                     return Err(ExecError::MOVED);
                 }
-                (locked.now_ms, covered) = (locked.now_ms.max(clocks[1]), covered | buckets);
-                bytes += values.as_ref().map_or(GATHERED_BYTES + 1, Bytes::len);
-                if bytes > most_bytes {
-                    return Ok(Err(format!("-{}\r\n", TOO_MUCH_TO_GATHER.text()).into()));
+                covered |= buckets;
+
+                gathered_bytes += values.as_ref().map_or(GATHERED_BYTES + 1, Bytes::len);
+                if gathered_bytes > most_bytes {
+                    return Ok(Locking::Refused(TOO_MUCH_TO_GATHER.to_reply()));
                 }
                 locked.values.extend(values.filter(|values| !values.is_empty()));
             }
         }
-        if is_whole && covered != ALL_BUCKETS { Err(ExecError::MOVED) } else { Ok(Ok(locked)) }
+
+        if self.is_whole() && covered != ALL_BUCKETS {
+            return Err(ExecError::MOVED);
+        }
+        Ok(Locking::Held(locked))
+    }
+
+    /// Asks for the locks of these parts at once, and adds the shards that may have granted theirs to `locked`.
+    async fn lock_round(
+        &self,
+        round: &[Part],
+        lifetime_ms: Option<u64>,
+        locked: &mut Locked,
+    ) -> Vec<Result<StepReply, ExecError>> {
+        // If this future is dropped, any of them may have a lock.
+        let earlier = locked.shards.len();
+        locked.shards.extend(round.iter().map(|part| (part.shard.clone(), 0)));
+
+        // Invariant: all locks return before an abort is sent, which could otherwise overtake one.
+        let is_parallel = round.len() > 1 && !self.is_whole();
+        let locks = round.iter().map(|part| self.lock_part(locked.id, part, lifetime_ms, is_parallel));
+        let replies = join_all(locks.collect::<Vec<_>>()).await;
+
+        locked.shards.truncate(earlier);
+        for (part, reply) in round.iter().zip(&replies) {
+            let revision = match reply {
+                Ok(StepReply::Granted { clocks: [revision, _], .. }) => *revision,
+                // A whole shard may have been promised.
+                Ok(StepReply::Refused(_)) | Err(ExecError::NotDone(_)) if !self.is_whole() => continue,
+                _ => 0,
+            };
+            locked.shards.push((part.shard.clone(), revision));
+        }
+        replies
     }
 
     async fn lock_part(
@@ -201,6 +256,14 @@ impl<'a> Transaction<'a> {
 }
 
 impl Locked {
+    /// A new attempt of a transaction, with an id of its own.
+    fn none_of(transaction: &Transaction<'_>) -> Self {
+        let engine = transaction.parts[0].shard.engine();
+        let id = u128::from(engine.random()) << 64 | u128::from(engine.random());
+        let Transaction { reads_remotely, client, .. } = *transaction;
+        Self { id, shards: Vec::new(), now_ms: 0, values: Vec::new(), reads_remotely, client }
+    }
+
     /// Returns `None` if the transaction was aborted because it took too long.
     pub(crate) async fn commit(mut self) -> Result<Option<PartReplies>, ExecError> {
         // From here on, only the coordinator may abort.

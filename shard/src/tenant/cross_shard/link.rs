@@ -22,7 +22,7 @@ use super::commit::{Ended, Transaction};
 use super::plan::{self, Part};
 use super::{commit_everywhere, reply_of};
 use crate::shard::executor::{ExecError, Refusal, Unit};
-use crate::tenant::router::{Retries, Router, Routes};
+use crate::tenant::router::{Router, Routes};
 
 /// A smaller batch without copies is divided on the task's thread.
 const INLINE_BYTES: usize = 16 << 10;
@@ -173,19 +173,6 @@ impl Router {
             try_join_all(Vec::from_iter(of_shards))
         };
         Ok(BTreeMap::from_iter(self.through_moves(ask).await?.into_iter().flatten()).into_values().collect())
-    }
-
-    async fn through_moves<T, F: Future<Output = Result<T, ExecError>>>(
-        &self,
-        attempt: impl Fn() -> F,
-    ) -> Result<T, ExecError> {
-        let mut retries = Retries::default();
-        loop {
-            let done = attempt().await;
-            if done.as_ref().err() != Some(&ExecError::MOVED) || !retries.pause(self.primary().write_timeout()).await {
-                return done;
-            }
-        }
     }
 }
 

@@ -53,8 +53,8 @@ impl Routes {
             };
             let replies = replies.iter().map(|replies| replies.as_deref().unwrap_or_default());
             let mut rests: BTreeMap<_, _> = plan.parts.iter().map(Part::id).zip(replies).collect();
-            let unknown = format!("-{}\r\n", ExecError::unknown(LOST_REPLY));
-            plan.join_each(|group| rests.get_mut(&group).and_then(next_reply).or(Some(unknown.as_bytes())), &mut out)
+            let unknown = CmdError::from(ExecError::unknown(LOST_REPLY)).to_reply();
+            plan.join_each(|group| rests.get_mut(&group).and_then(next_reply).or(Some(&unknown[..])), &mut out)
         };
         joined.reply = out.take();
         Ok((count, joined))

@@ -3,32 +3,25 @@
 //! If each command can run where its keys are, perhaps after it was split by key, only commands travel. Otherwise the plan has
 //! *remote reads*: the first shard runs all commands, on copies of the other shards' values.
 
+mod planner;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_common::resp::skip_reply;
-use quorate_keyspace::commands::{Reach, SORT_SPANS_SLOTS, lookup_full};
-use quorate_keyspace::entry::{UnitHead, UnitKind, Watch, encode_admitted_unit};
+use quorate_common::resp::split_array;
+use quorate_keyspace::entry::UnitKind;
 use quorate_keyspace::error::CmdError;
-use quorate_keyspace::level::SHARED_TRANSACTIONS;
 use quorate_keyspace::number::parse_int;
-use quorate_keyspace::spec::{Handler, Join, Sharding};
-use quorate_keyspace::{Buckets, Proto, ReplyBuf, bucket_of};
+use quorate_keyspace::spec::Join;
+use quorate_keyspace::{Buckets, Proto, ReplyBuf};
 use quorate_raft::GroupId;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
+use self::planner::Planner;
 use super::CrossShardRequest;
 use crate::shard::executor::{Executor, Permitted};
 use crate::tenant::router::Routes;
-
-const CANNOT_READ_REMOTELY: CmdError = CmdError::fixed(
-    "CROSSSLOT A transaction cannot have both a command that combines keys of several shards and one that uses keys without \
-     naming them; nothing was done. Send them separately, or give the keys one hash tag",
-);
-
-/// A request with more moves between lists copies them whole. The moves of a full batch must fit into a `u16`.
-const MOST_MOVES: u16 = 1000;
 
 /// What one shard does for a request.
 pub(super) struct Part {
@@ -50,17 +43,15 @@ impl Part {
     }
 }
 
-/// The words of a command, and the groups that run it. Most commands need no allocation for them.
-type Words<'a> = SmallVec<[&'a [u8]; 4]>;
+/// The groups that run a command. Most commands need no allocation for them.
 type Groups = SmallVec<[GroupId; 2]>;
 
-/// A part while commands are added.
-#[derive(Default)]
-struct Draft<'a> {
-    commands: Vec<(u16, Words<'a>)>,
-    watches: Vec<Watch>,
-    slots: Vec<u16>,
-    keys: Vec<(u16, Bytes)>,
+/// How the reply to a command follows from those of its groups.
+struct Joining {
+    groups: Groups,
+    how: Join,
+    /// The group of each key, if the command is split.
+    owners: Vec<GroupId>,
 }
 
 /// See the module's documentation.
@@ -79,8 +70,8 @@ pub(super) struct Plan {
     is_one_command: bool,
     /// A command may look at keys that it does not name.
     looks_around: bool,
-    /// For each command, the groups that run it, and the group of each key if it is split.
-    joins: Vec<(Groups, Join, Vec<GroupId>)>,
+    /// One for each command.
+    joins: Vec<Joining>,
     proto: Proto,
 }
 
@@ -110,154 +101,14 @@ impl Plan {
         request: &CrossShardRequest<'a, P>,
         kind: UnitKind,
     ) -> Result<Self, CmdError> {
-        // A move may change the routes meanwhile.
-        let shards = routes.shards();
-        let owner = |slot: u16| {
-            let owns = |(_, buckets): &&(_, u128)| buckets & bucket_of(slot) != 0;
-            shards.iter().find(owns).map_or(0, |(shard, _)| shard.group().id())
-        };
-        let (proto, is_one_command) =
-            (request.head.proto, request.commands.len() == 1 && request.head.watches.is_empty());
-        let mut plan = Self {
-            parts: Vec::new(),
-            reads_remotely: false,
-            list_ends: None,
-            is_whole: false,
-            is_pipeline: kind == UnitKind::Batch,
-            runs_alone: !request.head.watches.is_empty(),
-            is_one_command,
-            looks_around: false,
-            joins: Vec::with_capacity(request.commands.len()),
-            proto,
-        };
-        let (mut drafts, mut whole) =
-            (BTreeMap::<GroupId, Draft<'a>>::new(), Vec::with_capacity(request.commands.len()));
-        let (mut cannot_read_remotely, mut only_moves) = (false, true);
+        let mut planner = Planner::new(routes, request, kind);
         for watch in request.head.watches {
-            let draft = drafts.entry(owner(routes.slot_of(&watch.key))).or_default();
-            draft.slots.push(routes.slot_of(&watch.key));
-            draft.keys.push((watch.db, watch.key.clone()));
-            draft.watches.push(watch.clone());
+            planner.add_watch(watch);
         }
         for (db, permit) in &request.commands {
-            let args: Words<'a> = permit.args().iter().map(|arg| &arg[..]).collect();
-            let (command, _) = lookup_full(&args)?;
-            let reach = routes.colocation().reach(command, &args);
-            let mut groups = Groups::new();
-            for key in routes.colocation().keys(command, &args) {
-                let slot = if let Reach::Slot(slot) = reach { slot } else { routes.slot_of(key) };
-                let group = owner(slot);
-                let draft = drafts.entry(group).or_default();
-                draft.slots.push(slot);
-                draft.keys.push((*db, Bytes::copy_from_slice(key)));
-                groups.push(group);
-            }
-            plan.looks_around |= matches!(reach, Reach::Around(_)) || matches!(command.handler, Handler::Script(_));
-            cannot_read_remotely |= matches!(reach, Reach::Around(_) | Reach::Database | Reach::Everything);
-            plan.is_whole |= matches!(reach, Reach::Database | Reach::Everything);
-            only_moves &= command.meta.sharding == Sharding::ListEnds;
-            let (mut join, mut owners) = (Join::First, Vec::new());
-            match reach {
-                Reach::Unknown => return Err(SORT_SPANS_SLOTS),
-                Reach::Around(slot) => {
-                    drafts.entry(owner(slot)).or_default().slots.push(slot);
-                    groups.push(owner(slot));
-                }
-                Reach::Everything => groups.extend(
-                    shards.iter().map(|(shard, _)| shard).chain([&routes.primary()]).map(|one| one.group().id()),
-                ),
-                Reach::Database => {
-                    let covered = shards.iter().filter(|(_, buckets)| buckets & request.buckets != 0);
-                    groups.extend(covered.map(|(shard, _)| shard.group().id()));
-                }
-                Reach::Nothing | Reach::Slot(_) | Reach::Slots => {}
-            }
-            groups.sort_unstable();
-            groups.dedup();
-            let mut split = None;
-            match command.meta.sharding {
-                Sharding::Database(how) => join = how,
-                Sharding::Split(width, how) if groups.len() > 1 => split = Some((width, how)),
-                _ => {}
-            }
-            plan.reads_remotely |= reach == Reach::Slots && groups.len() > 1 && split.is_none();
-            if groups.is_empty() {
-                // Any part can run it. The primary group of several shards has no buckets.
-                let any = drafts.keys().next().copied().filter(|_| reach == Reach::Nothing);
-                groups.push(any.unwrap_or_else(|| routes.primary().group().id()));
-            }
-            match split {
-                // With an odd number of arguments, MSET fails.
-                Some((width, how)) if (args.len() - 1).is_multiple_of(width) => {
-                    groups
-                        .iter()
-                        .for_each(|group| drafts.entry(*group).or_default().commands.push((*db, smallvec![args[0]])));
-                    owners = args[1..].chunks(width).map(|one| owner(routes.slot_of(one[0]))).collect();
-                    for (one, group) in args[1..].chunks(width).zip(&owners) {
-                        drafts
-                            .entry(*group)
-                            .or_default()
-                            .commands
-                            .last_mut()
-                            .into_iter()
-                            .for_each(|(_, line)| line.extend_from_slice(one));
-                    }
-                    join = how;
-                }
-                _ => {
-                    if reach == Reach::Slots {
-                        groups.truncate(1);
-                    }
-                    groups
-                        .iter()
-                        .for_each(|group| drafts.entry(*group).or_default().commands.push((*db, args.clone())));
-                }
-            }
-            groups.shrink_to_fit();
-            plan.joins.push((groups, join, owners));
-            whole.push((*db, args));
+            planner.add_command(*db, permit.args().iter().map(|arg| &arg[..]).collect(), request.buckets)?;
         }
-        if plan.reads_remotely && cannot_read_remotely {
-            return Err(CANNOT_READ_REMOTELY);
-        }
-        if plan.is_whole && !is_one_command {
-            // Invariant: the primary shard coordinates all locks of whole shards, so no two of them deadlock.
-            for shard in shards.iter().map(|(shard, _)| *shard).chain([routes.primary()]) {
-                drafts.entry(shard.group().id()).or_default();
-            }
-        }
-        for (group, mut draft) in drafts {
-            if plan.reads_remotely {
-                draft.commands = std::mem::take(&mut whole);
-                // The coordinator removes only the copies of keys that a command names, so it must get no others.
-                draft.keys.drain(..draft.watches.len());
-            }
-            let head = UnitHead { kind, proto, watches: &draft.watches };
-            let unit = encode_admitted_unit(
-                head,
-                &request.admission,
-                draft.commands.iter().map(|(db, args)| (*db, &args[..])),
-            );
-            let planned = shards.iter().find(|(shard, _)| plan.is_whole && shard.group().id() == group);
-            let buckets =
-                draft.slots.iter().fold(planned.map_or(0, |(_, all)| *all), |all, slot| all | bucket_of(*slot));
-            draft.slots.sort_unstable();
-            draft.slots.dedup();
-            let slots = (!plan.is_whole).then_some(draft.slots);
-            plan.parts.extend(routes.group(group).map(|shard| Part {
-                shard: shard.clone(),
-                unit,
-                slots,
-                colocation: routes.colocation().version(),
-                buckets,
-                keys: draft.keys,
-            }));
-        }
-        let is_current = |part: &Part| part.shard.engine().level() >= SHARED_TRANSACTIONS;
-        if plan.reads_remotely && only_moves && plan.parts.iter().all(is_current) {
-            plan.list_ends = u16::try_from(request.commands.len()).ok().filter(|moves| *moves <= MOST_MOVES);
-        }
-        Ok(plan)
+        planner.finish(kind, &request.admission)
     }
 
     /// Whether the parts can run without locks, if they only read.
@@ -284,13 +135,13 @@ impl Plan {
 
     /// Writes the reply to each command, until a group has no `next` reply. Returns their number.
     pub(super) fn join_each<'r>(&self, mut next: impl FnMut(GroupId) -> Option<&'r [u8]>, out: &mut ReplyBuf) -> usize {
-        for (nth, (groups, join, owners)) in self.joins.iter().enumerate() {
+        for (nth, Joining { groups, how, owners }) in self.joins.iter().enumerate() {
             let replies: Option<SmallVec<[&[u8]; 2]>> = groups.iter().map(|group| next(*group)).collect();
             let Some(replies) = replies else { return nth };
             let first = *first_error_or_reply(&replies);
             let arrays = || replies.iter().map(|reply| elements_of(reply).unwrap_or_default());
-            match join {
-                _ if first.starts_with(b"-") || replies.len() == 1 => out.raw(first),
+            match how {
+                _ if CmdError::is_in(first) || replies.len() == 1 => out.raw(first),
                 Join::First => out.raw(first),
                 Join::Sum => out.int(replies.iter().filter_map(|reply| parse_int(reply[1..].trim_ascii_end())).sum()),
                 Join::Any => {
@@ -321,12 +172,10 @@ const MISSING: &[u8] = b"-ERR a reply is missing\r\n";
 
 /// `replies` must not be empty.
 pub(super) fn first_error_or_reply<R: AsRef<[u8]>>(replies: &[R]) -> &R {
-    replies.iter().find(|reply| reply.as_ref().starts_with(b"-")).unwrap_or(&replies[0])
+    replies.iter().find(|reply| CmdError::is_in(reply.as_ref())).unwrap_or(&replies[0])
 }
 
 /// The elements of a reply, if it is an array.
 pub(super) fn elements_of(reply: &[u8]) -> Option<Vec<&[u8]>> {
-    let head = reply.strip_prefix(b"*").filter(|rest| !rest.starts_with(b"-"))?;
-    let mut rest = &head[head.iter().position(|byte| *byte == b'\n')? + 1..];
-    Some(std::iter::from_fn(|| rest.split_off(..skip_reply(rest)?)).collect())
+    split_array(reply).map(Iterator::collect)
 }

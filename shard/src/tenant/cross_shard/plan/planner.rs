@@ -1,0 +1,254 @@
+//! Builds a [`Plan`]: finds the shards of each command, and collects what each shard has to lock and to run.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorate_keyspace::commands::{Reach, SORT_SPANS_SLOTS, lookup_full};
+use quorate_keyspace::entry::{UnitHead, UnitKind, Watch, encode_admitted_unit};
+use quorate_keyspace::error::CmdError;
+use quorate_keyspace::level::SHARED_TRANSACTIONS;
+use quorate_keyspace::spec::{Handler, Join, Sharding};
+use quorate_keyspace::{Admission, Buckets, bucket_of};
+use quorate_raft::GroupId;
+use smallvec::{SmallVec, smallvec};
+
+use super::{CrossShardRequest, Groups, Joining, Part, Plan};
+use crate::shard::executor::Executor;
+use crate::tenant::router::Routes;
+
+const CANNOT_READ_REMOTELY: CmdError = CmdError::fixed(
+    "CROSSSLOT A transaction cannot have both a command that combines keys of several shards and one that uses keys without \
+     naming them; nothing was done. Send them separately, or give the keys one hash tag",
+);
+
+/// A request with more moves between lists copies them whole. The moves of a full batch must fit into a `u16`.
+const MOST_MOVES: u16 = 1000;
+
+/// The words of a command. Most commands need no allocation for them.
+type Words<'a> = SmallVec<[&'a [u8]; 4]>;
+
+/// A part while commands are added.
+#[derive(Default)]
+struct Draft<'a> {
+    commands: Vec<(u16, Words<'a>)>,
+    watches: Vec<Watch>,
+    slots: Vec<u16>,
+    keys: Vec<(u16, Bytes)>,
+}
+
+/// A plan while commands are added. Add the watched keys first.
+pub(super) struct Planner<'r, 'a> {
+    routes: &'r Routes,
+    /// The shards and their buckets when the planning began. A move may change the routes meanwhile.
+    shards: Vec<(&'r Arc<Executor>, Buckets)>,
+    plan: Plan,
+    drafts: BTreeMap<GroupId, Draft<'a>>,
+    /// The undivided commands, for a plan with remote reads.
+    commands: Vec<(u16, Words<'a>)>,
+    /// A command uses keys without naming them, so nobody could copy those.
+    cannot_read_remotely: bool,
+    /// All commands move an element between lists.
+    only_moves: bool,
+}
+
+impl<'r, 'a> Planner<'r, 'a> {
+    pub(super) fn new<P>(routes: &'r Routes, request: &CrossShardRequest<'a, P>, kind: UnitKind) -> Self {
+        let has_watches = !request.head.watches.is_empty();
+        let plan = Plan {
+            parts: Vec::new(),
+            reads_remotely: false,
+            list_ends: None,
+            is_whole: false,
+            is_pipeline: kind == UnitKind::Batch,
+            runs_alone: has_watches,
+            is_one_command: request.commands.len() == 1 && !has_watches,
+            looks_around: false,
+            joins: Vec::with_capacity(request.commands.len()),
+            proto: request.head.proto,
+        };
+        Self {
+            routes,
+            shards: routes.shards(),
+            plan,
+            drafts: BTreeMap::new(),
+            commands: Vec::with_capacity(request.commands.len()),
+            cannot_read_remotely: false,
+            only_moves: true,
+        }
+    }
+
+    pub(super) fn add_watch(&mut self, watch: &Watch) {
+        let group = self.add_key(watch.db, watch.key.clone(), self.routes.slot_of(&watch.key));
+        self.draft(group).watches.push(watch.clone());
+    }
+
+    /// A command that reads a whole database covers only the shards with some of the `visible` buckets.
+    pub(super) fn add_command(&mut self, db: u16, args: Words<'a>, visible: Buckets) -> Result<(), CmdError> {
+        let routes = self.routes;
+        let (command, _) = lookup_full(&args)?;
+        let reach = routes.colocation().reach(command, &args);
+
+        // Its groups are the owners of its keys, and of whatever else it reaches.
+        let mut groups = Groups::new();
+        for key in routes.colocation().keys(command, &args) {
+            let slot = if let Reach::Slot(slot) = reach { slot } else { routes.slot_of(key) };
+            groups.push(self.add_key(db, Bytes::copy_from_slice(key), slot));
+        }
+        self.add_unnamed(reach, visible, &mut groups)?;
+        groups.sort_unstable();
+        groups.dedup();
+
+        // Note what it demands of the whole plan.
+        let sharding = command.meta.sharding;
+        let is_whole = matches!(reach, Reach::Database | Reach::Everything);
+        let looks_around = matches!(reach, Reach::Around(_));
+        let is_splittable = matches!(sharding, Sharding::Split(..));
+        self.plan.is_whole |= is_whole;
+        self.plan.looks_around |= looks_around || matches!(command.handler, Handler::Script(_));
+        self.plan.reads_remotely |= reach == Reach::Slots && groups.len() > 1 && !is_splittable;
+        self.cannot_read_remotely |= is_whole || looks_around;
+        self.only_moves &= sharding == Sharding::ListEnds;
+
+        let mut joining = match sharding {
+            // With an odd number of arguments, MSET fails.
+            Sharding::Split(width, how) if groups.len() > 1 && (args.len() - 1).is_multiple_of(width) => {
+                Joining { owners: self.split(db, &args, width, &groups), groups, how }
+            }
+            _ => {
+                let how = if let Sharding::Database(how) = sharding { how } else { Join::First };
+                Joining { groups: self.send_whole(db, &args, reach, groups), how, owners: Vec::new() }
+            }
+        };
+        joining.groups.shrink_to_fit();
+        self.plan.joins.push(joining);
+        self.commands.push((db, args));
+        Ok(())
+    }
+
+    pub(super) fn finish(mut self, kind: UnitKind, admission: &Admission<'_>) -> Result<Plan, CmdError> {
+        if self.plan.reads_remotely && self.cannot_read_remotely {
+            return Err(CANNOT_READ_REMOTELY);
+        }
+
+        // Invariant: the primary shard coordinates all locks of whole shards, so no two of them deadlock.
+        if self.plan.is_whole && !self.plan.is_one_command {
+            for group in self.all_groups() {
+                self.draft(group);
+            }
+        }
+
+        for (group, mut draft) in std::mem::take(&mut self.drafts) {
+            if self.plan.reads_remotely {
+                // The first group runs all commands. It removes only the copies of keys that they name, so it must get no others.
+                draft.commands = std::mem::take(&mut self.commands);
+                draft.keys.drain(..draft.watches.len());
+            }
+            let head = UnitHead { kind, proto: self.plan.proto, watches: &draft.watches };
+            let unit = encode_admitted_unit(head, admission, draft.commands.iter().map(|(db, args)| (*db, &args[..])));
+            let part = self.part(group, draft, unit);
+            self.plan.parts.extend(part);
+        }
+
+        let is_current = |part: &Part| part.shard.engine().level() >= SHARED_TRANSACTIONS;
+        if self.plan.reads_remotely && self.only_moves && self.plan.parts.iter().all(is_current) {
+            self.plan.list_ends = u16::try_from(self.plan.joins.len()).ok().filter(|moves| *moves <= MOST_MOVES);
+        }
+        Ok(self.plan)
+    }
+
+    fn draft(&mut self, group: GroupId) -> &mut Draft<'a> {
+        self.drafts.entry(group).or_default()
+    }
+
+    fn owner(&self, slot: u16) -> GroupId {
+        let found = self.shards.iter().find(|(_, buckets)| buckets & bucket_of(slot) != 0);
+        found.map_or(0, |(shard, _)| shard.group().id())
+    }
+
+    /// The shards with buckets, and the primary one.
+    fn all_groups(&self) -> Groups {
+        let shards = self.shards.iter().map(|(shard, _)| *shard).chain([self.routes.primary()]);
+        shards.map(|shard| shard.group().id()).collect()
+    }
+
+    /// Adds a key to the part of its owner, and returns that group.
+    fn add_key(&mut self, db: u16, key: Bytes, slot: u16) -> GroupId {
+        let group = self.owner(slot);
+        let draft = self.draft(group);
+        draft.slots.push(slot);
+        draft.keys.push((db, key));
+        group
+    }
+
+    /// Adds the groups with keys that a command uses without naming them.
+    fn add_unnamed(&mut self, reach: Reach, visible: Buckets, groups: &mut Groups) -> Result<(), CmdError> {
+        match reach {
+            Reach::Unknown => return Err(SORT_SPANS_SLOTS),
+            Reach::Around(slot) => {
+                let group = self.owner(slot);
+                self.draft(group).slots.push(slot);
+                groups.push(group);
+            }
+            Reach::Everything => groups.extend(self.all_groups()),
+            Reach::Database => {
+                let covered = self.shards.iter().filter(|(_, buckets)| buckets & visible != 0);
+                groups.extend(covered.map(|(shard, _)| shard.group().id()));
+            }
+            Reach::Nothing | Reach::Slot(_) | Reach::Slots => {}
+        }
+        Ok(())
+    }
+
+    /// Gives each group the command with only its own keys, each of which has `width` words. Returns the owner of each key.
+    fn split(&mut self, db: u16, args: &[&'a [u8]], width: usize, groups: &[GroupId]) -> Vec<GroupId> {
+        for group in groups {
+            self.draft(*group).commands.push((db, smallvec![args[0]]));
+        }
+
+        let mut owners = Vec::with_capacity(args.len() / width);
+        for words in args[1..].chunks(width) {
+            let owner = self.owner(self.routes.slot_of(words[0]));
+            if let Some((_, command)) = self.draft(owner).commands.last_mut() {
+                command.extend_from_slice(words);
+            }
+            owners.push(owner);
+        }
+        owners
+    }
+
+    /// Gives the undivided command to those of its groups that have to run it, and returns them.
+    fn send_whole(&mut self, db: u16, args: &Words<'a>, reach: Reach, mut groups: Groups) -> Groups {
+        if groups.is_empty() {
+            // Any part can run it. The primary group of several shards has no buckets.
+            let any = self.drafts.keys().next().copied().filter(|_| reach == Reach::Nothing);
+            groups.push(any.unwrap_or_else(|| self.routes.primary().group().id()));
+        }
+        if reach == Reach::Slots {
+            groups.truncate(1);
+        }
+
+        for group in &groups {
+            self.draft(*group).commands.push((db, args.clone()));
+        }
+        groups
+    }
+
+    fn part(&self, group: GroupId, mut draft: Draft<'_>, unit: Bytes) -> Option<Part> {
+        // A part for a whole shard needs all buckets that the plan has assumed there.
+        let planned = self.shards.iter().find(|(shard, _)| self.plan.is_whole && shard.group().id() == group);
+        let assumed = planned.map_or(0, |(_, buckets)| *buckets);
+        let buckets = draft.slots.iter().fold(assumed, |all, slot| all | bucket_of(*slot));
+
+        draft.slots.sort_unstable();
+        draft.slots.dedup();
+        Some(Part {
+            shard: self.routes.group(group)?.clone(),
+            unit,
+            slots: (!self.plan.is_whole).then_some(draft.slots),
+            colocation: self.routes.colocation().version(),
+            buckets,
+            keys: draft.keys,
+        })
+    }
+}
