@@ -158,11 +158,22 @@ where
     T: Send + 'static,
 {
     #[cfg(madsim)]
-    let done = spawn(taking_its_time(work));
+    return spawn(taking_its_time(work)).await.map_err(io::Error::other);
     #[cfg(not(madsim))]
-    let done = tokio::task::spawn_blocking(work);
-    done.await.map_err(io::Error::other)
+    {
+        let done = spawn_erased(Box::new(|| Box::new(work()))).await.map_err(io::Error::other)?;
+        Ok(*done.downcast().expect("the result of this work"))
+    }
 }
+
+/// tokio compiles a whole task for each type of closure and of result. Behind boxes, all callers share one.
+#[cfg(not(madsim))]
+fn spawn_erased(work: Box<dyn FnOnce() -> AnyResult + Send>) -> JoinHandle<AnyResult> {
+    tokio::task::spawn_blocking(work)
+}
+
+#[cfg(not(madsim))]
+type AnyResult = Box<dyn std::any::Any + Send>;
 
 /// Runs work that copies about `bytes`: on another thread, with a clone of `state`, if it would delay heartbeats on this one.
 pub(crate) async fn copying<S: Clone + Send + 'static, T: Send + 'static>(
