@@ -4,19 +4,19 @@ use crate::failover::Gaps;
 use crate::rounds::{Role, Row};
 use std::fmt::Write as _;
 
-/// Draws two bars for each workload: the throughput, with a mark at its goal, and the requests per CPU time of the leader.
+/// Draws two bars for each workload: the throughput, and the requests per CPU time of the leader.
 pub fn ratios(rows: &[Row]) -> String {
     let ratios = |row: &Row| {
         let (ours, peer) = (row.best(Role::Ours)?, row.best(Role::Peer)?);
         Some((row.workload, ours.ratio_to(peer)[1], peer.leader_cpu_us() / ours.leader_cpu_us()))
     };
     let bars: Vec<_> = rows.iter().filter_map(ratios).collect();
-    let longest = bars.iter().flat_map(|(workload, ratio, cpu)| [workload.goal, *ratio, *cpu]).fold(1.0, f64::max);
+    let longest = bars.iter().flat_map(|(_, ratio, cpu)| [*ratio, *cpu]).fold(1.0, f64::max);
     let (place, height) = (|ratio: f64| 270.0 + 560.0 * ratio / longest, 44 + 26 * bars.len());
     let mut out = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 860 {height}\" font-family=\"sans-serif\" font-size=\"13\">\n\
          <rect width=\"860\" height=\"{height}\" fill=\"white\"/>\n\
-         <text x=\"16\" y=\"22\" font-weight=\"bold\">Relative to the faster peer: throughput, its goal (black), and requests per CPU time of the leader (grey)</text>\n"
+         <text x=\"16\" y=\"22\" font-weight=\"bold\">Relative to the faster peer: throughput, and requests per CPU time of the leader (grey)</text>\n"
     );
     for (number, (workload, ratio, cpu)) in bars.iter().enumerate() {
         let (y, colour) = (52 + 26 * number, if *ratio < 1.0 { "#c0392b" } else { "#1f6fb2" });
@@ -28,12 +28,6 @@ pub fn ratios(rows: &[Row]) -> String {
         let _ =
             writeln!(out, "<path d=\"M270 {}H{:.1}\" stroke=\"{colour}\" stroke-width=\"13\"/>", y - 7, place(*ratio));
         let _ = writeln!(out, "<path d=\"M270 {}H{:.1}\" stroke=\"#aaa\" stroke-width=\"5\"/>", y + 3, place(*cpu));
-        let _ = writeln!(
-            out,
-            "<path d=\"M{:.1} {}v20\" stroke=\"black\" stroke-width=\"3\"/>",
-            place(workload.goal),
-            y - 14
-        );
     }
     let _ = writeln!(out, "<path d=\"M{:.1} 34V{height}\" stroke=\"#888\" stroke-dasharray=\"4\"/>", place(1.0));
     out + "</svg>\n"

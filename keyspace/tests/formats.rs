@@ -508,7 +508,7 @@ fn data_of_another_version_is_refused() {
 
 #[test]
 fn streams_and_comparisons_of_sites_have_the_bytes_of_version_7() {
-    let [mut eu, mut us] = crate::sites::sites();
+    let [mut eu, mut us] = crate::sites::sites_at(5);
     crate::sites::run_all(&mut eu, "XADD q * f v; XGROUP CREATE q g 5; XREADGROUP GROUP g c NOACK STREAMS q >");
     let mut files = vec![("page".to_owned(), crate::sites::pages(&eu, &mut us, usize::MAX)[0].to_vec())];
     let scan = Query::Scan(Position::default());
@@ -522,7 +522,7 @@ fn streams_and_comparisons_of_sites_have_the_bytes_of_version_7() {
 
 #[test]
 fn sites_have_the_bytes_of_version_7() {
-    let [mut eu, mut us] = crate::sites::sites();
+    let [mut eu, mut us] = crate::sites::sites_at(5);
     let lines = ["SET s text PX 5000", "INCRBY n -3", "INCRBYFLOAT n 0.5", "HSETEX h PX 70 FIELDS 1 f 1", "SADD m a b"];
     lines.iter().chain(&["SREM m a", "ZADD z 1.5 a", "RPUSH l a b"]).for_each(|line| drop(eu.run(line)));
     let page = crate::sites::pages(&eu, &mut us, usize::MAX).remove(0);

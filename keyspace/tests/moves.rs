@@ -1,6 +1,6 @@
 //! The steps of moves and of transactions across shards, between two keyspaces.
 
-use quorate_keyspace::entry::{UnitKind, encode_level_unit, encode_ping_unit, has_steps};
+use quorate_keyspace::entry::{UnitKind, encode_level_unit, encode_ping_unit, encode_setting_unit, has_steps};
 use quorate_keyspace::steps::{Step, StepReply};
 use quorate_keyspace::{Decision, Keyspace, LEVEL, Level, Lock, Move, Obstacle, Parcel, bucket_of, level, slot_of};
 
@@ -40,6 +40,21 @@ fn lock(shard: &mut Member, key: Option<&str>, part: &[u8]) -> Option<Obstacle> 
 fn obstacle_to(shard: &mut Member, line: &str) -> Option<Obstacle> {
     let entry = shard.entry(&[shard.unit(UnitKind::Batch, &[], &[line])]);
     Obstacle::of(&shard.keyspace.apply(&entry, true).unwrap()[0])
+}
+
+#[test]
+fn level_4_refuses_a_change_log_with_shards_in_the_words_of_its_release() {
+    let turn_on = encode_setting_unit("change-log", 1);
+    let (mut logged, _) = shards_at(4);
+    logged.apply(turn_on.clone());
+    assert_eq!(logged.keyspace.why_unsplittable().unwrap().text(), "ERR its change log is on");
+
+    let (mut split, mut target) = shards_at(4);
+    release(&mut split);
+    adopt(&split, &mut target);
+    let lock = Step::Lock(9, Lock { coordinator: 1, slots: None, gathers: false, part: &turn_on }, Vec::new());
+    let refusal = shown(b"-ERR the change log needs a tenant with one shard; nothing was changed\r\n");
+    assert_eq!(target.apply(lock.encode()), refusal);
 }
 
 #[test]

@@ -53,13 +53,17 @@ fn create(mut member: Member) -> Member {
 pub fn join(through: &mut Member, id: u16) -> Member {
     let Reply::List(list) = step(through, &Step::Add { site: site(id), databases: 16 }) else { panic!("not added") };
     let mut member = Member::over(Keyspace::new(16, [id.into(), 3]));
-    member.apply(encode_level_unit(LEVEL));
+    member.apply(encode_level_unit(through.keyspace.level()));
     assert_eq!(begin(&mut member, id, list), Reply::Done);
     member
 }
 
 pub fn sites() -> [Member; 2] {
-    let mut first = create(Member::newest());
+    sites_at(LEVEL)
+}
+
+pub fn sites_at(level: quorate_keyspace::Level) -> [Member; 2] {
+    let mut first = create(Member::at_level(level));
     let second = join(&mut first, 2);
     [first, second]
 }

@@ -2,7 +2,7 @@
 //!
 //! Each program for a queue or a lock runs its library's producers and workers until its standard input ends. Then it waits
 //! until all acknowledged jobs are done, and fails if one is lost. Needs `install.sh`, so Cargo runs this target only on
-//! request: `cargo test --test clients`.
+//! request: `cargo test --workspace --profile optimized --test clients`.
 
 mod balancer;
 mod colocation;

@@ -1,7 +1,7 @@
 //! After a failed sync the member stops, names the file, and acknowledges nothing more. During a sync that hangs, it says so, and
 //! the group goes on without it.
 //!
-//! `strace` injects the failure: `cargo test --workspace --test it failing_disk -- --ignored`.
+//! `strace` injects the failure: `cargo test --workspace --profile optimized --test it failing_disk -- --ignored`.
 
 use crate::BINARY;
 use crate::tenants::try_run;

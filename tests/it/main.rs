@@ -1,5 +1,5 @@
 //! Tests with real processes: the built binary is started, killed, paused, joined and removed while clients work. They
-//! need only Rust and `tar`.
+//! need only Rust and `tar`. Run them with `cargo test --workspace --profile optimized --test it`.
 //!
 //! Tests wait for conditions with one generous timeout, and assert nothing about speed.
 

@@ -1,6 +1,7 @@
 //! The data of a release: a directory and a backup that it wrote, and its own replies to reads of all their contents.
 
-use super::{home, succeed, two_members};
+use super::remote_site::RemoteSite;
+use super::{create_tenant, home, succeed, two_members};
 use crate::BINARY;
 use crate::tenants::{log_in, run};
 use quorate_testkit::resp::{decode, encode, reply_length, split_line};
@@ -21,6 +22,7 @@ pub fn record(binary: &Path, release: &Path) {
     let (mut conn, mut blocked, mut reads) = (leader.conn(), Vec::new(), Vec::new());
     // The connection to each earlier tenant, its reads, and the login to the next one.
     let mut finished = Vec::new();
+    let (mut tenant, mut remote) = ("default", None);
     let workload = fs::read_to_string(home().join("workload.txt")).unwrap();
     for line in workload.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
         let (first, rest) = line.split_once(' ').unwrap_or((line, ""));
@@ -35,15 +37,21 @@ pub fn record(binary: &Path, release: &Path) {
                 continue;
             }
             "tenant" => {
-                let (name, password) = (rest.split(' ').next().unwrap(), root.join("password"));
-                fs::write(&password, name).unwrap();
-                let (admin, password) = (leader.admin_url(), password.display().to_string());
-                let words = ["tenant", "create", "--admin", &admin, "--password-file", &password];
-                succeed(binary, &words.into_iter().chain(rest.split(' ')).collect::<Vec<_>>());
+                let name = create_tenant(binary, leader, rest);
                 let login = split_line(&format!("AUTH {name}.default {name}"));
                 finished.push((replace(&mut conn, log_in(leader, name)), take(&mut reads), login));
+                tenant = name;
                 continue;
             }
+            "site" => {
+                remote = Some(RemoteSite::join(binary, leader, tenant));
+                continue;
+            }
+            "disconnect" => {
+                remote.take().unwrap().disconnect(binary, &mut conn);
+                continue;
+            }
+            "remote" => remote.as_mut().unwrap().write(rest, &mut conn),
             "changes" => {
                 let [id, index] = ["change_log_id", "change_log_index"].map(|field| conn.info("replication", field));
                 reads.push(split_line(&format!("CHANGES {id} {index} COUNT {rest}")));

@@ -2,11 +2,12 @@
 
 mod data;
 mod interface;
+mod remote_site;
 
 use crate::stale_reads::read_from_a_replaced_leader;
 use crate::tenants::{create, has, log_in, try_run};
 use crate::{BINARY, ok};
-use quorate_testkit::{Cluster, ClusterOptions, Value, wait_until};
+use quorate_testkit::{Cluster, ClusterOptions, Member, Value, wait_until};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -35,6 +36,18 @@ fn released_binary() -> PathBuf {
 fn succeed(program: &Path, words: &[&str]) {
     let output = run(program, words);
     assert!(output.status.success(), "{words:?}: {}", String::from_utf8_lossy(&output.stderr));
+}
+
+/// `NAME FLAGS`: creates a tenant whose password is its name, and returns that.
+fn create_tenant<'a>(binary: &Path, member: &Member, line: &'a str) -> &'a str {
+    let name = line.split(' ').next().unwrap();
+    let password = member.dir.with_file_name("password");
+    fs::write(&password, name).unwrap();
+
+    let (admin, password) = (member.admin_url(), password.display().to_string());
+    let words = ["tenant", "create", "--admin", &admin, "--password-file", &password];
+    succeed(binary, &words.into_iter().chain(line.split(' ')).collect::<Vec<_>>());
+    name
 }
 
 /// Starts a leader and a learner, in a way that every release supports.
@@ -74,15 +87,14 @@ fn the_backup_of_every_release_is_restored_with_all_contents() {
 #[ignore = "needs the binary of a release: see README.md"]
 fn a_group_of_a_release_is_upgraded_member_by_member_under_writes() {
     let mut cluster = Cluster::start(ClusterOptions::new(released_binary()).members(3));
-    create(&cluster.members[0], "shop --shards 2");
+    create(&cluster.members[0], "shop --shards 2 --ram 32mb --colocate job:*:");
+    ok(&mut log_in(&cluster.members[0], "shop"), "CONFIG SET change-log yes");
     let level = |cluster: &Cluster| cluster.members[2].status().unwrap()["feature_level"].clone();
     let (released_level, mut count) = (level(&cluster), 0);
     for upgraded in [2, 1, 0] {
         let other = &cluster.members[(upgraded + 1) % 3];
         let (mut default, mut shop) = (other.conn(), log_in(other, "shop"));
         assert_eq!(level(&cluster), released_level);
-        assert!(try_run(&cluster.members[2], "tenant set shop --enforce").is_err());
-        assert!(try_run(&cluster.members[2], "tenant set shop --ram 32mb").is_err());
         std::thread::scope(|scope| {
             let upgrade = scope.spawn(|| {
                 assert!(cluster.members[upgraded].stop().success());
@@ -103,9 +115,7 @@ fn a_group_of_a_release_is_upgraded_member_by_member_under_writes() {
         has(&mut member.conn(), "count", &count.to_string());
         has(&mut log_in(member, "shop"), "b", &count.to_string());
     }
-    assert!(try_run(&cluster.members[2], "status").unwrap().contains("limits of shop are not enforced"));
-    try_run(&cluster.members[2], "tenant set shop --enforce").unwrap();
-    try_run(&cluster.members[2], "tenant set shop --ram 32mb").unwrap();
+    assert_ne!(released_level, quorate_keyspace::LEVEL);
     try_run(&cluster.members[0], "check").unwrap();
 }
 

@@ -12,7 +12,7 @@
 pub type Level = u8;
 
 /// The highest level that this build supports.
-pub const LEVEL: Level = 5;
+pub const LEVEL: Level = 6;
 
 /// The first version that supports a level. `None` for a level that this build does not know.
 pub const fn first_version(level: Level) -> Option<&'static str> {
@@ -21,6 +21,7 @@ pub const fn first_version(level: Level) -> Option<&'static str> {
         1..=3 => Some("0.2.0"),
         4 => Some("0.3.0"),
         5 => Some("0.4.0"),
+        6 => Some("0.5.0"),
         _ => None,
     }
 }

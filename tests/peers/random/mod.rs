@@ -7,14 +7,14 @@
 //! `QUORATE_TEST_REDIS_SERVER` another redis-server to compare with:
 //!
 //! ```sh
-//! QUORATE_TEST_COMMANDS=1000000 cargo test --test peers random
+//! QUORATE_TEST_COMMANDS=1000000 cargo test --workspace --profile optimized --test peers random
 //! ```
 //!
 //! Each sequence has its own seed, which the report of a difference names. `QUORATE_TEST_SEED` sets the first one, so this
 //! repeats a single sequence:
 //!
 //! ```sh
-//! QUORATE_TEST_COMMANDS=1 QUORATE_TEST_SEED=12345 cargo test --test peers random
+//! QUORATE_TEST_COMMANDS=1 QUORATE_TEST_SEED=12345 cargo test --workspace --profile optimized --test peers random
 //! ```
 
 mod calls;
