@@ -43,9 +43,10 @@ pub struct Report {
 impl Report {
     pub fn new(options: &Options) -> Report {
         let (rounds, seconds, keys) = (options.rounds, options.seconds, options.keys);
+        let binary = options.binary.display();
         Report {
             machine: machine(),
-            settings: format!("{rounds} rounds of {seconds} s, {keys} keys of 16 bytes, values of 100 bytes"),
+            settings: format!("{binary}, {rounds} rounds of {seconds} s, {keys} keys of 16 bytes, values of 100 bytes"),
             memory_keys: options.memory_keys,
             restart_keys: options.restart_keys,
             restarts: Vec::new(),

@@ -4,8 +4,8 @@
 Times on a shared machine vary by a fifth, which hides small changes. The members run under callgrind instead, and the
 clients send in lock step, so that batches hardly depend on the machine's speed. Idle work is subtracted.
 
-Needs valgrind, a release build and an idle machine. For each workload and role, `--out` gets a profile, and its
-functions by cost in a file that ends in `.top`.
+Needs valgrind and an idle machine. The recorded counts are those of `cargo build --release`, not of the profile `dist`.
+For each workload and role, `--out` gets callgrind's profile, and its functions by cost in a file that ends in `.top`.
 """
 
 import argparse

@@ -23,6 +23,8 @@ pub(crate) const GREETING: Duration = Duration::from_secs(5);
 pub(crate) const SILENCE: Duration = Duration::from_secs(60);
 /// Maximum number of values that a reply may announce.
 const MOST_VALUES: u64 = 1 << 20;
+/// Maximum size of a reply: the largest string, and a few others around it.
+const LONGEST_REPLY: usize = LARGEST + (1 << 20);
 
 impl Source for Stream {
     async fn fill(&mut self, buffer: &mut BytesMut) -> io::Result<()> {
@@ -264,7 +266,8 @@ async fn read_reply(input: &mut Input<impl Source>) -> Result<Reply> {
             break length;
         }
         let Awaited { values, line_bytes, string_bytes } = scanner.awaited(&input.buffer);
-        if values > MOST_VALUES || line_bytes > LONGEST_LINE || string_bytes > LARGEST {
+        let is_endless = input.buffer.len() > LONGEST_REPLY;
+        if values > MOST_VALUES || line_bytes > LONGEST_LINE || string_bytes > LARGEST || is_endless {
             return Err(not_resp());
         }
         input.peek(input.buffer.len() + 1).await?;

@@ -1,7 +1,7 @@
 //! Compares a member with a real Redis, and runs Redis' tools against a member.
 //!
-//! These tests need redis-server and redis-cli, and fail without them. Cargo runs this target only on request: `cargo
-//! test --test peers`.
+//! These tests need redis-server and redis-cli, and fail without them. Cargo runs this target only on request:
+//! `cargo test --workspace --profile optimized --test peers`.
 
 mod cases;
 mod clusters;

@@ -76,13 +76,13 @@ fn a_member_reads_a_redis_conf_and_reports_its_state() {
 
 #[test]
 fn dev_starts_a_cluster_with_tls_on_all_ports() {
-    let dev = Dev::start(BINARY.as_ref(), "--tls");
+    let dev = Dev::start(BINARY.as_ref(), "--tls -- --change-log yes");
     dev.run(&format!("check --admin https://{} --cacert quorate-dev/ca.crt", dev.admin(0, 0)));
 
     // A link is a client with TLS.
     let copy = cluster_of(1, "");
     let admin = copy.members[0].admin_url();
     let source = format!("rediss://{} --source-cacert quorate-dev/ca.crt", dev.client(0, 0));
-    dev.run(&format!("follow start {source} --scan --admin {admin}"));
+    dev.run(&format!("follow start {source} --admin {admin}"));
     wait_until("the link follows", || ask(&copy.members[0], "follow status").contains("following").then_some(()));
 }

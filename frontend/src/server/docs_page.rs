@@ -36,7 +36,7 @@ pub fn page() -> String {
     let mut page = format!(
         "# Commands\n\nQuorate implements {count} commands and subcommands of Redis {REDIS_VERSION}. `COMMAND DOCS` \
          returns the same information. *Since* is the version of Redis that introduced the command.\n\n\
-         This page is generated from the command tables. To update it, run `UPDATE=1 cargo test --lib docs_page`.\n"
+         This page is generated from the command tables. To update it, run `UPDATE=1 cargo test -p quorate-frontend --lib docs_page`.\n"
     );
     for (group, title) in GROUPS {
         let mut of_group: Vec<&Entry> =
