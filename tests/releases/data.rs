@@ -195,7 +195,9 @@ pub fn check_backup(release: &Path) {
     for tenant in &member.ask("/v1/tenants").unwrap().json()["tenants"].as_array().unwrap()[1..] {
         let name = tenant["name"].as_str().unwrap();
         run(member, &format!("tenant delete {name} --yes"));
-        run(member, &format!("tenant restore {name} {backup} --shards 2"));
+        // A tenant with flash has RAM for only one shard.
+        let shards = if tenant["ram"].is_null() { 2 } else { 1 };
+        run(member, &format!("tenant restore {name} {backup} --shards {shards}"));
     }
     assert!(member.stop().success());
     compare(&mut cluster, release, Origin::Import);
