@@ -160,6 +160,7 @@ impl Keyspace {
         let state = &mut self.state;
         // The caller did not take it, so free it here.
         (state.garbage, state.room) = (Garbage::default(), Room::default());
+        let mut share_buckets = state.layout.buckets;
         state.withhold_room(entry.ceiling, entry_bytes);
         state.effects = Effects::new(options.effects, options.owner);
         state.effects.recorder = Recorder::new(state.change_position.id != 0);
@@ -183,6 +184,11 @@ impl Keyspace {
             let sender = origin.and_then(|origin| Some((origin.owner, origin.client?)));
             let is_stale = origin.is_some_and(|origin| state.is_stale(origin));
             let awaited = options.awaited(origin).filter(|_| !is_stale);
+            // The last unit has adopted buckets. Their keys would use up the share that the shard had without them.
+            if state.layout.buckets & !share_buckets != 0 && state.level >= level::ADOPTED_ROOM {
+                share_buckets = state.layout.buckets;
+                state.withhold_room(entry.ceiling, entry_bytes);
+            }
             state.room.begin_unit(state.room.share_of(entry.ceiling));
             state.effects.begin_unit(origin.map(|origin| origin.owner));
             out.mute(!want_replies && awaited.is_none());

@@ -258,6 +258,29 @@ fn an_entry_of_one_shard_among_many_takes_only_a_share_of_the_room() {
 }
 
 #[test]
+fn a_write_in_the_entry_of_an_adoption_has_the_room_of_the_adopted_buckets() {
+    for buckets in [bucket_of(slot_of(b"a")), quorate_keyspace::ALL_BUCKETS] {
+        for (level, expected) in [(5, "-OOM"), (LEVEL, "+OK")] {
+            let mut source = Member::at_level(level);
+            source.run(&format!("SET {{a}}large {}", x(50_000)));
+            let mut target = Member::over(quorate_keyspace::Keyspace::new(16, [7, 11]).without_buckets());
+            target.apply(source.keyspace.founding().unwrap().encode());
+
+            source.apply(Step::Release(Move { number: 1, to: 2, buckets, is_first: true }).encode());
+            target.keyspace.offer(quorate_keyspace::Parcel::of(1, &source.keyspace.released(1).unwrap()));
+            let adopt = Step::Adopt(source.keyspace.adoption(1, &mut Vec::new()).unwrap()).encode();
+
+            let mut entry = BytesMut::new();
+            let stamp = Stamp { time_ms: source.now_ms, seed: 5 };
+            let ceiling = Ceiling { bytes: 1 << 30, quota: 1 << 30 };
+            encode_limited_entry(level, stamp, Some(ceiling), &[adopt, unit("SET a 1")], &mut entry);
+            let replies = target.keyspace.apply(&entry, true).unwrap();
+            assert!(replies[1].starts_with(expected.as_bytes()), "level {level}: {replies:?}");
+        }
+    }
+}
+
+#[test]
 fn an_entry_keeps_its_ceiling_without_a_unit() {
     let shard = &mut Shard::new(0);
     let entry = without_unit(&shard.entry(&[unit("DEL a"), unit("SET a 1")]), 0).unwrap();

@@ -74,6 +74,7 @@ class Tutorial(Page):
 
         output, status = self.wait(f"'{command}' has finished", finished, 5 * TIMEOUT).groups()
         self.assertEqual(status, "0", f"{command}:\n{output}")
+        self.assertNotIn("Traceback", output, "the shop has failed in the background")
         return output
 
     def leader_process(self):

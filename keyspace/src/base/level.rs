@@ -142,3 +142,6 @@ pub const OUTBOXES: Level = 5;
 
 /// From this level on, a group has `flash-ram`.
 pub const FLASH: Level = 5;
+
+/// From this level on, buckets that a shard adopts add to its share of the tenant's room within the same entry.
+pub(crate) const ADOPTED_ROOM: Level = 6;

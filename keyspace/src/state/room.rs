@@ -82,10 +82,11 @@ impl KeyspaceState {
         }
     }
 
-    /// Begins an entry of this length. It may add the shard's size, its buckets' part of the room, and what the requests hold.
+    /// Begins an entry of this length, or its rest after an adoption. It may add the shard's size, its buckets' part of the room, and what the requests hold.
     ///
     /// Invariant: over all shards, the first two add up to the tenant's ceiling, and local accounts limit the requests.
     pub(crate) fn withhold_room(&mut self, ceiling: Option<Ceiling>, entry_bytes: usize) {
+        self.room.withheld = 0;
         let Some(ceiling) = ceiling.filter(|_| self.layout.is_sharded()) else { return };
         let (size, buckets) = (self.size(), u64::from(self.layout.buckets.count_ones()));
         let room = ceiling.bytes.saturating_sub(size);
