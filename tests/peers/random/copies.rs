@@ -40,8 +40,7 @@ pub fn run_without(
 /// BITFIELD creates or extends its key even if all its writes overflow, but then Redis sends nothing to its replicas.
 /// Redis 8.8 sends them a wrong threshold for an approximate trim with ACKED.
 pub fn may_not_replicate(call: &Call) -> bool {
-    let text = String::from_utf8_lossy(&call.words.concat()).to_lowercase();
-    text.contains("bitfield") && text.contains("fail") || text.contains("acked") && text.contains('~')
+    call.mentions(&["bitfield"]) && call.mentions(&["fail"]) || call.mentions(&["acked"]) && call.mentions(&["~"])
 }
 
 pub fn exchange(conn: &mut Conn, calls: &[Call]) -> io::Result<Vec<Vec<u8>>> {

@@ -15,14 +15,9 @@ use crate::links::{
     SOURCE, StopOnDrop, contents, fill, follow, group, quorate, reshard, run, sharded, wait_for_status,
 };
 
-fn mentions(call: &Call, words: &[&str]) -> bool {
-    let text = String::from_utf8_lossy(&call.words.concat()).to_lowercase();
-    words.iter().any(|word| text.contains(word))
-}
-
 /// Shards cannot run a SORT whose patterns name any key.
 fn sorts_by_pattern(call: &Call) -> bool {
-    mentions(call, &["sort"]) && mentions(call, &["*"])
+    call.mentions(&["sort"]) && call.mentions(&["*"])
 }
 
 /// Sends random sequences during `faults`. Each has its own keys, so that a difference stays.
@@ -79,7 +74,7 @@ fn shards_follow_random_commands_through_kills_and_moves() {
     let mut group = sharded(3, 4, "--write-timeout 30s");
     fill(&mut redis.conn());
     follow(&group, &format!("redis://{}", redis.addr));
-    let omitted = |call: &Call| sorts_by_pattern(call) || mentions(call, &["flushall", "flushdb"]);
+    let omitted = |call: &Call| sorts_by_pattern(call) || call.mentions(&["flushall", "flushdb"]);
     with_writer(redis.addr, omitted, || {
         for shards in [1, 4] {
             restart_leader(&mut group);
@@ -116,7 +111,7 @@ fn a_scan_needs_all_notifications_and_leaves_nothing_to_repair() {
     run(&mut redis.conn(), &["SWAPDB 0 1", "FLUSHDB"]);
     assert!(quorate(&group, "follow verify").unwrap().contains(": 0 differ"));
     fill(&mut redis.conn());
-    with_writer(redis.addr, |call| mentions(call, &["flush", "swapdb"]), || ());
+    with_writer(redis.addr, |call| call.mentions(&["flush", "swapdb"]), || ());
     assert!(quorate(&group, "follow verify").unwrap().contains(": 0 differ"));
     run(&mut redis.conn(), &["XACK X g 2-1"]);
     let said = quorate(&group, "follow promote --writers-stopped").unwrap();
@@ -131,7 +126,7 @@ fn a_scan_converges_after_kills_on_both_sides() {
     fill(&mut redis.conn());
     with_writer(
         redis.addr,
-        |call| mentions(call, &["flush", "swapdb"]),
+        |call| call.mentions(&["flush", "swapdb"]),
         || {
             follow(&group, &format!("--scan {}", redis.addr));
             redis.restart(&[]);
