@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 
 use quorate_cluster::api::TenantView;
+use quorate_common::metrics::Metrics;
 use quorate_common::metrics::slowlog::SlowEntry;
 use quorate_shard::member::Member;
 use serde_json::{Value, json};
@@ -40,6 +41,11 @@ fn local_bytes(tenants: &[OpenTenant]) -> Value {
     tenants.iter().map(|tenant| (tenant.name(), tenant.metrics.local_bytes())).collect()
 }
 
+/// The member's memory: the bytes of each account, and the unexplained ones.
+fn memory(metrics: &Metrics) -> Value {
+    metrics.memory_accounts().into_iter().chain([("unexplained", metrics.unexplained_bytes())]).collect()
+}
+
 /// Raises the local memory of each tenant to what another member has reported as its activity.
 pub(crate) fn raise_local_bytes(tenants: &mut [TenantView], activity: &Value) {
     for TenantView { name, local_bytes, .. } in tenants.iter_mut().filter(|tenant| tenant.local_bytes.is_some()) {
@@ -58,6 +64,7 @@ impl Activity {
             "tenant_events": self.tenant_events.all(),
             "slow": slow_commands(&tenants),
             "local_bytes": local_bytes(&tenants),
+            "memory": memory(&member.metrics),
             "flash": flash::report(member, &tenants),
             "clients": tenants.iter().map(|tenant| tenant.metrics.clients.get()).sum::<u64>(),
             "backups": member.settings.backup_dir().map(|dir| json!({

@@ -76,6 +76,11 @@ fn tenant_metrics(page: &mut Page, tenants: &[OpenTenant]) {
     for (name, help, value) in gauges {
         page.gauges(name, help, tenants.iter().map(|tenant| (labels(tenant.name(), None), value(tenant) as f64)));
     }
+    page.counters(
+        "quorate_tenant_rate_delay_seconds_total",
+        "Time that a tenant's clients on this member have waited for its rate caps.",
+        tenants.iter().map(|tenant| (labels(tenant.name(), None), tenant.rate_caps.delay().as_secs_f64())),
+    );
     // A histogram has 28 series, so tenants that have had no client here get none.
     let writers = tenants.iter().filter(|tenant| tenant.metrics.commands.total_calls() > 0);
     page.histograms(

@@ -440,6 +440,7 @@ impl AdminService {
                 .chain(local.process().into_iter().flat_map(|tenant| {
                     tenant.member().metrics.backups.warnings(self.cluster.is_none().then(|| tenant.name()))
                 }))
+                .chain(self.cluster.iter().filter_map(|cluster| cluster.member.metrics.floor_warning()))
                 .chain(status.disk_hangs.map(disk_hangs))
                 .chain(self.cluster.iter().filter_map(|cluster| flash::warning(&cluster.member)))
                 .chain(mixed_sync_policies(&profiles))

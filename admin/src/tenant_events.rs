@@ -85,6 +85,18 @@ fn changed_options(before: &TenantRecord, now: &TenantRecord) -> Vec<String> {
                 .local_memory
                 .map_or("default local memory".into(), |max| format!("local memory {}", format_size(max))),
             format!("limits {}", if tenant.enforced { "enforced" } else { "not enforced" }),
+            match tenant.change_log_bytes {
+                Some(bytes @ 1..) => format!("change log {}", format_size(bytes)),
+                _ => "default change log".into(),
+            },
+            match tenant.max_requests {
+                0 => "no cap on requests".into(),
+                cap => format!("at most {cap} requests/s"),
+            },
+            match tenant.max_write_bytes {
+                0 => "no cap on writes".into(),
+                cap => format!("writes of at most {}/s", format_size(cap)),
+            },
             if tenant.port == 0 { "no port".into() } else { format!("port {}", tenant.port) },
             format!("{} replicas", tenant.replicas),
             format!("rebalancing {}", if tenant.rebalance { "on" } else { "off" }),

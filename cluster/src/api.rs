@@ -687,6 +687,36 @@ pub struct TenantOptions {
     /// The memory for one copy of it in bytes; its other keys move to flash. 0: no flash. Earlier versions reject the field.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ram: Option<u64>,
+    /// The limit of its change log in bytes; 0: it follows from the quota. Earlier versions reject the field.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub change_log_bytes: Option<u64>,
+    /// The commands that each member runs for its clients in a second; 0: no cap. Earlier versions reject the field.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_requests: Option<u64>,
+    /// The same for the bytes of write commands.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_write_bytes: Option<u64>,
+}
+
+impl TenantOptions {
+    /// Takes the limits that are absent from the record in a backup.
+    #[must_use]
+    pub fn or_limits_of(self, record: &TenantRecord) -> Self {
+        let cap = |cap: u64| Some(cap).filter(|cap| *cap > 0);
+        Self {
+            maxmemory: self.maxmemory.or(Some(record.maxmemory)),
+            local_memory: self.local_memory.or(record.local_memory),
+            change_log_bytes: self.change_log_bytes.or(record.change_log_bytes),
+            max_requests: self.max_requests.or(cap(record.max_requests)),
+            max_write_bytes: self.max_write_bytes.or(cap(record.max_write_bytes)),
+            ..self
+        }
+    }
+
+    /// The limits that need feature level 6.
+    pub(crate) fn resource_limits(&self) -> [Option<u64>; 3] {
+        [self.change_log_bytes, self.max_requests, self.max_write_bytes]
+    }
 }
 
 /// One tenant, as the answering member sees it.
@@ -741,6 +771,12 @@ pub struct TenantView {
     pub ram: Option<u64>,
     /// Where its data is; null without flash, and in the response to a change.
     pub flash: Option<FlashView>,
+    /// The limit of its change log in bytes; null if only `change-log-bytes` applies.
+    pub change_log_bytes: Option<u64>,
+    /// The commands that each member runs for its clients in a second; null without a cap.
+    pub max_requests: Option<u64>,
+    /// The same for the bytes of write commands.
+    pub max_write_bytes: Option<u64>,
 }
 
 /// The figures of a tenant with flash, from the members that respond. Sizes are those of one copy.

@@ -70,6 +70,16 @@ impl Cluster {
         self.meta().is_ok_and(|meta| meta.engine().level() >= level::ENFORCED_LIMITS)
     }
 
+    /// A record with the limits of a new tenant, as far as all members support them.
+    pub fn new_tenant(&self) -> TenantRecord {
+        let limits_change_log = self.meta().is_ok_and(|meta| meta.engine().level() >= level::RESOURCE_LIMITS);
+        TenantRecord {
+            enforced: self.can_enforce(),
+            change_log_bytes: limits_change_log.then_some(0),
+            ..TenantRecord::default()
+        }
+    }
+
     /// The warnings for `quorate status`.
     pub fn limit_warnings(&self, members: &[Listed]) -> Vec<String> {
         let Ok(meta) = self.meta() else { return Vec::new() };

@@ -33,6 +33,10 @@ const FOLLOW_TIMEOUT: Duration = Duration::from_secs(3);
 const PASSWORD_BYTES: usize = 4096;
 /// Minimum limit of local memory. A lower one would keep all clients out.
 const MIN_LOCAL_BYTES: u64 = 1 << 20;
+/// Minimum limit of a change log: two segments.
+const MIN_CHANGE_LOG_BYTES: u64 = 8 << 20;
+/// Minimum cap on written bytes. A lower one has probably lost its unit.
+const MIN_WRITE_BYTES: u64 = 1 << 10;
 
 const UPGRADE_HINT: &str = "nothing was changed: upgrade all members, and check that all of them run";
 
@@ -65,8 +69,8 @@ fn find_for(
     options: &TenantOptions,
 ) -> Result<(GroupId, TenantRecord), ApiError> {
     let TenantOptions { maxmemory, local_memory, enforce, port, tls, allow_migrate, .. } = *options;
-    let only_for_others = (maxmemory, local_memory, enforce, port, tls, allow_migrate);
-    match name == DEFAULT_TENANT && only_for_others == (None, None, None, None, None, None) {
+    let only_for_others = (maxmemory, local_memory, enforce, port, tls, allow_migrate, options.resource_limits());
+    match name == DEFAULT_TENANT && only_for_others == Default::default() {
         true => Ok((meta, TenantRecord::of_default(catalog))),
         false => find(catalog, name),
     }
@@ -106,6 +110,12 @@ fn amend(tenant: TenantRecord, options: &TenantOptions) -> Result<TenantRecord, 
     if options.local_memory.is_some_and(|bytes| (1..MIN_LOCAL_BYTES).contains(&bytes)) {
         return invalid("the limit of local memory must be at least 1mb, or 0 for the default".to_owned());
     }
+    if options.change_log_bytes.is_some_and(|bytes| (1..MIN_CHANGE_LOG_BYTES).contains(&bytes)) {
+        return invalid("the limit of the change log must be at least 8mb, or 0 for the default".to_owned());
+    }
+    if options.max_write_bytes.is_some_and(|bytes| (1..MIN_WRITE_BYTES).contains(&bytes)) {
+        return invalid("the cap on written bytes must be at least 1kb, or 0 for none".to_owned());
+    }
     if options.replicas.is_some_and(|replicas| ![3, 5].contains(&replicas)) {
         return invalid("a tenant has 3 or 5 replicas".to_owned());
     }
@@ -122,6 +132,9 @@ fn amend(tenant: TenantRecord, options: &TenantOptions) -> Result<TenantRecord, 
         maxmemory: options.maxmemory.unwrap_or(tenant.maxmemory),
         local_memory: options.local_memory.or(tenant.local_memory).filter(|bytes| *bytes > 0),
         enforced: options.enforce.unwrap_or(tenant.enforced),
+        change_log_bytes: options.change_log_bytes.or(tenant.change_log_bytes),
+        max_requests: options.max_requests.unwrap_or(tenant.max_requests),
+        max_write_bytes: options.max_write_bytes.unwrap_or(tenant.max_write_bytes),
         port: options.port.unwrap_or(tenant.port),
         tls: options.tls.unwrap_or(tenant.tls),
         allow_migrate: options.allow_migrate.unwrap_or(tenant.allow_migrate),
@@ -213,6 +226,9 @@ fn view(member: &Member, id: GroupId, tenant: TenantRecord) -> TenantView {
         stored_bytes: accounts.map(|metrics| metrics.stored_bytes()),
         local_bytes: accounts.map(|metrics| metrics.local_bytes()),
         local_memory: tenant.local_limit(),
+        change_log_bytes: tenant.change_log_limit(),
+        max_requests: Some(tenant.max_requests).filter(|cap| *cap > 0),
+        max_write_bytes: Some(tenant.max_write_bytes).filter(|cap| *cap > 0),
         enforced: tenant.enforced,
         rebalance: tenant.rebalance,
         ram: whole.map(|whole| whole.flash_ram()).filter(|bytes| *bytes > 0),
@@ -263,6 +279,7 @@ impl Cluster {
             (has_limits, level::ENFORCED_LIMITS, "enforcement and a limit of local memory"),
             (options.rebalance.is_some(), level::REBALANCING, "shards that are balanced by size"),
             (options.ram.is_some(), level::FLASH, "tenants with flash"),
+            (options.resource_limits() != [None; 3], level::RESOURCE_LIMITS, "rate caps and a limit of the change log"),
         ] {
             if is_used && self.meta()?.engine().level() < needed {
                 let message = format!("{what} need version {} on all members", level::required_version(needed));
@@ -447,8 +464,8 @@ impl Cluster {
         meta.group().read_index().await?;
         self.supports_tenants()?;
         // For a restored tenant, the member that has read the backup decides.
-        let enforced = restoring_on.is_none() && self.can_enforce();
-        let new = TenantRecord { name: name.to_owned(), enforced, restoring_on, ..TenantRecord::default() };
+        let limits = if restoring_on.is_none() { self.new_tenant() } else { TenantRecord::default() };
+        let new = TenantRecord { name: name.to_owned(), restoring_on, ..limits };
         let tenant = amend(TenantRecord { rebalance: meta.engine().level() >= level::REBALANCING, ..new }, options)?;
         check_least(name, options.ram.unwrap_or(0), tenant.sharding.wanted, 0)?;
         check(&meta.group().catalog(), &tenant)?;

@@ -24,6 +24,7 @@ pub mod hub;
 pub mod log_limit;
 pub mod metrics;
 pub mod offload;
+pub mod rates;
 pub mod resp;
 pub mod stop;
 pub mod tls;

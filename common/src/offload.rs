@@ -4,6 +4,7 @@
 //!
 //! * **Long work moves.** A task that runs under [`Placement::run`] can continue on one of its tenant's [`Workers`], and return later.
 //!   Its code stays the same: sockets, timers and new tasks still belong to the IO threads. It must hold locks as briefly as there.
+//! * **Blocking work queues.** All tenants share one pool of threads for it, of which [`Workers::blocking`] takes only a few.
 //! * **Short work takes turns.** Once a tenant has used [`LONG_STEPS`], its tasks wait until the IO threads have polled their sockets.
 
 use std::future::poll_fn;
@@ -21,10 +22,14 @@ pub const LONG_STEPS: u64 = 30_000;
 pub const LARGE_BYTES: usize = 1 << 20;
 /// Number of threads that a tenant can occupy. They have normal priority, because their tasks take locks that others need.
 const THREADS: usize = 2;
+/// Maximum number of threads in [`Workers::blocking`], for one tenant and for all tenants of a member.
+const BLOCKING_THREADS: [usize; 2] = [4, 128];
 
 /// A tenant's threads for long work, and its share of the IO threads.
 pub struct Workers {
     threads: Arc<Semaphore>,
+    /// See [`BLOCKING_THREADS`].
+    blocking: [Arc<Semaphore>; 2],
     /// The steps of this turn.
     spent: AtomicU64,
     /// The tasks that wait for the next turn.
@@ -34,11 +39,31 @@ pub struct Workers {
 impl Default for Workers {
     fn default() -> Self {
         let threads = Arc::new(Semaphore::new(THREADS));
-        Self { threads, spent: AtomicU64::new(0), queue: tokio::sync::Mutex::new(()) }
+        let blocking = BLOCKING_THREADS.map(|most| Arc::new(Semaphore::new(most)));
+        Self { threads, blocking, spent: AtomicU64::new(0), queue: tokio::sync::Mutex::new(()) }
     }
 }
 
 impl Workers {
+    /// Those of another tenant of the same member.
+    #[must_use]
+    pub fn for_neighbour(&self) -> Self {
+        let mut workers = Self::default();
+        workers.blocking[1].clone_from(&self.blocking[1]);
+        workers
+    }
+
+    /// Like [`quorate_raft::blocking`], for work of which the tenant's clients can cause any amount.
+    ///
+    /// # Errors
+    /// If the work has panicked, or the process is ending.
+    pub async fn blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> std::io::Result<T> {
+        let [own, of_member] = self.blocking.clone();
+        let turn = (own.acquire_owned().await, of_member.acquire_owned().await);
+        // The thread keeps the turn, also if the caller stops waiting.
+        quorate_raft::blocking(move || (work(), turn).0).await
+    }
+
     /// Counts work for this turn.
     #[inline]
     pub fn charge(&self, steps: u64) {

@@ -8,6 +8,7 @@ use std::time::Duration;
 use quorate_common::acl::{Login, Proof, User};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::{LEVEL, Level, View};
+use quorate_shard::member::Descriptor;
 use quorate_shard::tenant::{Router, Tenant};
 
 use crate::connection::memory::CONNECTION_BYTES;
@@ -136,7 +137,10 @@ impl Shared {
     /// Closes the largest connections while all together exceed `maxmemory-clients`, or their part of the local account. Returns
     /// whether it did.
     pub fn evict_clients(&self) -> bool {
-        let closed = self.settings.maxmemory_clients().map_or(0, |limit| self.clients.evict(limit));
+        let beside_cache =
+            || self.metrics.client_limit_beside_cache().filter(|limit| self.metrics.local_bytes() > *limit);
+        let closed =
+            self.settings.maxmemory_clients().or_else(beside_cache).map_or(0, |limit| self.clients.evict(limit));
         if closed > 0 {
             self.metrics.evicted_clients.add(closed);
             if self.metrics.client_lines.admits() {
@@ -174,6 +178,26 @@ impl Shared {
     pub(crate) fn max_connections(&self) -> u64 {
         let fitting = self.metrics.local.limit().map_or(usize::MAX, |limit| limit / 2 / CONNECTION_BYTES);
         self.settings.maxclients().min(fitting as u64)
+    }
+
+    /// Whether the member has a file descriptor for another connection of this tenant. Counts and logs a refusal.
+    pub(crate) fn may_keep(&self, descriptor: Descriptor) -> bool {
+        let may_keep = self.member().may_keep(descriptor, self.clients.count());
+        if !may_keep {
+            self.count_rejected();
+            if self.metrics.client_lines.admits() {
+                tracing::warn!(
+                    tenant = self.name(),
+                    "rejected a connection, because the member needs its remaining file descriptors: raise its limit (ulimit -n)"
+                );
+            }
+        }
+        may_keep
+    }
+
+    pub(crate) fn count_rejected(&self) {
+        self.clients.rejected.fetch_add(1, Ordering::Relaxed);
+        self.metrics.connections_rejected.inc();
     }
 
     pub(crate) fn is_loaded(&self) -> bool {

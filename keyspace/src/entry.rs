@@ -507,17 +507,31 @@ pub fn encode_entry_at(level: Level, stamp: Stamp, units: &[Bytes], out: &mut By
 
 /// The same with a ceiling, unless the level is too low for that.
 pub fn encode_limited_entry(level: Level, stamp: Stamp, ceiling: Option<Ceiling>, units: &[Bytes], out: &mut BytesMut) {
-    let ceiling = ceiling.filter(|_| level >= level::CEILING);
+    encode_bounded_entry(level, stamp, ceiling.map(|ceiling| (ceiling, 0)), units, out);
+}
+
+/// The same with the most bytes that the entry may record for the change log; 0: as many as any entry.
+pub fn encode_bounded_entry(
+    level: Level,
+    stamp: Stamp,
+    limits: Option<(Ceiling, u64)>,
+    units: &[Bytes],
+    out: &mut BytesMut,
+) {
+    let limits = limits.filter(|_| level >= level::CEILING);
     // An older member must also reject the entry that raises the level.
     let raised = units.iter().filter_map(|unit| if let [LEVEL, level] = unit[..] { Some(level) } else { None });
     let level = raised.fold(level, Level::max);
-    out.reserve(48 + units.iter().map(|unit| unit.len() + 5).sum::<usize>());
+    out.reserve(56 + units.iter().map(|unit| unit.len() + 5).sum::<usize>());
     out.put_u8(VERSION + level);
     out.put_u64_le(stamp.time_ms);
     out.put_u64_le(stamp.seed);
-    if let Some(Ceiling { bytes, quota }) = ceiling {
+    if let Some((Ceiling { bytes, quota }, record_limit)) = limits {
         // An entry without a ceiling would end after this count of units.
         [0, bytes, quota].into_iter().for_each(|field| wire::put_u64(out, field));
+        if level >= level::RESOURCE_LIMITS {
+            wire::put_u64(out, record_limit);
+        }
     }
     wire::put_len(out, units.len());
     for unit in units {

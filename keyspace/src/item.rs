@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
 use triomphe::{Arc, ThinArc};
 
+use crate::base::buffer::block_bytes;
 use crate::base::error::Corrupt;
 use crate::base::eviction::{Access, Frequency};
 use crate::base::hasher::Hasher;
@@ -58,6 +59,28 @@ impl Fixed {
 
     fn is_packed(&self) -> bool {
         self.note & PACKED != 0
+    }
+}
+
+/// The sizes of an item in bytes.
+#[derive(Clone, Copy)]
+pub(crate) struct Sizes {
+    /// See [`Item::footprint`].
+    pub(crate) footprint: u64,
+    /// See [`Item::stored_bytes`].
+    pub(crate) stored: u64,
+    /// See [`View::heap_bytes`](crate::View::heap_bytes).
+    pub(crate) heap: u64,
+}
+
+/// What an element of this value allocates in addition to its weight, if the value can be a table.
+#[inline]
+fn element_overhead(value: &Value) -> Option<usize> {
+    match value {
+        Value::Hash(_) | Value::Set(_) => Some(3),
+        // Each member has its own block, and a place in the order.
+        Value::ZSet(_) => Some(56),
+        _ => None,
     }
 }
 
@@ -299,47 +322,61 @@ impl Item {
     /// A rougher estimate than [`Item::memory_bytes`], which takes no samples and is cheap enough for every write. It omits
     /// the bytes in the parts of a split table. Counting them would make tenants whose quota is not enforced evict after an upgrade.
     pub(crate) fn footprint(&self) -> u64 {
-        self.sizes().0
+        self.sizes().footprint
     }
 
     /// What the item counts towards a quota. A sparse string counts with its gaps, because replies and copies contain them.
     ///
     /// Invariant: it decides results, so it depends on the contents only, and only a new feature level can change it.
     pub(crate) fn stored_bytes(&self) -> u64 {
-        self.sizes().1
+        self.sizes().stored
     }
 
-    /// [`Item::footprint`] and [`Item::stored_bytes`]. Each write needs both, twice.
+    /// All its sizes. Each write needs them twice.
     #[inline]
-    pub(crate) fn sizes(&self) -> (u64, u64) {
+    pub(crate) fn sizes(&self) -> Sizes {
         /// What every key counts towards a quota.
         const HEAD: usize = 56;
         /// The most that an element of a table takes in addition to its weight.
         const ELEMENT: usize = 48;
+        /// The counter and the length in an item's block, and its share of a leaf.
+        const BLOCK_HEAD: usize = 16 + size_of::<Fixed>();
+        const IN_LEAF: usize = 16;
+
         // The expiry does not count towards a quota, so that a tenant without room can set one.
         let inline = || self.0.slice.len() - if self.fixed().is_timed() { END_BYTES } else { 0 };
-        let (footprint, stored) = match self.fixed().value.as_deref() {
-            None if self.fixed().is_packed() => (self.memory_bytes(), self.key().len() + self.value().weight()),
-            None => (self.memory_bytes(), inline()),
-            Some(Value::Unloaded(value)) => return (value.stored().footprint, value.stored().stored_bytes),
-            // Earlier builds could create strings of any length.
-            Some(Value::String(string)) => {
-                (self.memory_bytes(), inline() + string.as_str().len().min(u32::MAX as usize))
+        let with_own_blocks = |stored: usize| {
+            let footprint = self.memory_bytes();
+            (footprint, stored, footprint - HEAD - self.0.slice.len())
+        };
+        let (footprint, stored, of_value) = match self.fixed().value.as_deref() {
+            None if self.fixed().is_packed() => (self.memory_bytes(), self.key().len() + self.value().weight(), 0),
+            None => (self.memory_bytes(), inline(), 0),
+            Some(Value::Unloaded(value)) => {
+                let (footprint, stored) = (value.stored().footprint, value.stored().stored_bytes);
+                return Sizes { footprint, stored, heap: footprint };
             }
+            // Earlier builds could create strings of any length.
+            Some(Value::String(string)) => with_own_blocks(inline() + string.as_str().len().min(u32::MAX as usize)),
             Some(own) => {
                 let (weight, elements) = (own.weight(), own.elements());
                 let parts = elements.filter(|elements| elements.is_split()).map_or(0, Elements::full_weight);
                 let stored = self.key().len() + weight + parts;
-                if matches!(own, Value::Hash(_) | Value::Set(_) | Value::ZSet(_)) {
-                    let table = own.as_ref().len() * ELEMENT;
-                    let footprint = size_of::<Value>() + self.0.slice.len() + weight + table;
-                    (footprint, if elements.is_some() { stored + table } else { stored })
+                if let Some(overhead) = element_overhead(own) {
+                    let (len, content) = (own.as_ref().len(), size_of::<Value>() + weight + parts);
+                    let footprint = size_of::<Value>() + self.0.slice.len() + weight + len * ELEMENT;
+                    match elements {
+                        Some(_) => (footprint, stored + len * ELEMENT, content + content / 32 + len * overhead),
+                        None => (footprint, stored, content),
+                    }
                 } else {
-                    (self.memory_bytes(), stored)
+                    with_own_blocks(stored)
                 }
             }
         };
-        (footprint as u64, (HEAD + stored) as u64)
+
+        let heap = block_bytes(BLOCK_HEAD + self.0.slice.len()) + IN_LEAF + of_value;
+        Sizes { footprint: footprint as u64, stored: (HEAD + stored) as u64, heap: heap as u64 }
     }
 
     /// Like [`Item::footprint`], but with the parts of a split value, and with the gaps of a sparse string.

@@ -14,8 +14,11 @@ mod sites;
 mod units;
 mod users;
 
+use std::any::Any;
 use std::cell::RefCell;
 use std::ops::Deref;
+use std::panic::RefUnwindSafe;
+use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 
@@ -141,6 +144,11 @@ impl Keyspace {
         self.state.view.clone()
     }
 
+    /// Sets the [pin](View::pin) of all later views.
+    pub fn set_pin(&mut self, pin: Arc<dyn Any + Send + Sync + RefUnwindSafe>) {
+        self.state.view.pin = Some(pin);
+    }
+
     /// Applies a log entry and returns its replies, if requested. See [`Keyspace::apply_with`].
     pub fn apply(&mut self, entry: &[u8], replies: bool) -> Result<Vec<Bytes>, Corrupt> {
         self.apply_with(entry, ApplyOptions { replies, ..ApplyOptions::default() }).map(|applied| applied.replies)
@@ -163,7 +171,7 @@ impl Keyspace {
         let mut share_buckets = state.layout.buckets;
         state.withhold_room(entry.ceiling, entry_bytes);
         state.effects = Effects::new(options.effects, options.owner);
-        state.effects.recorder = Recorder::new(state.change_position.id != 0);
+        state.effects.recorder = Recorder::new(state.change_position.id != 0).with_limit(entry.record_limit);
         state.guard = options.guard;
         (state.show, state.script_work) = (options.show.cloned(), 0);
         state.now_ms = state.now_ms.max(entry.stamp.time_ms);
@@ -311,6 +319,16 @@ impl Keyspace {
     /// Number of keys evicted since the process started.
     pub fn evicted_keys(&self) -> u64 {
         self.state.evicted
+    }
+
+    /// How much the merges of other sites' pages have changed [`View::stored_bytes`] since the last call.
+    pub fn take_merged_bytes(&mut self) -> i64 {
+        std::mem::take(&mut self.state.merged_bytes)
+    }
+
+    /// The work of the last entry's scripts. A unit of it takes about a microsecond.
+    pub fn script_work(&self) -> u64 {
+        self.state.script_work
     }
 
     /// Number of expired fields of hashes removed since the process started.

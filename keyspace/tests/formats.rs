@@ -24,6 +24,7 @@ const VIEW_V2_SET: &str = include_str!("../../tests/formats/view-v2-set.hex");
 const VIEW_V2_STREAM: &str = include_str!("../../tests/formats/view-v2-stream.hex");
 const VIEW_V2_ZSET: &str = include_str!("../../tests/formats/view-v2-zset.hex");
 const VIEW_V6_OUTCOMES: &str = include_str!("../../tests/formats/view-v6-outcomes.hex");
+const QUOTA_V8: &str = include_str!("../../tests/formats/quota-v8.hex");
 const COLOCATION_V7: &str = include_str!("../../tests/formats/colocation-v7.hex");
 const LEDGER_V7: &str = include_str!("../../tests/formats/ledger-v7.hex");
 const OUTBOX_V7: &str = include_str!("../../tests/formats/outbox-v7.hex");
@@ -397,6 +398,27 @@ fn the_formats_of_quotas_are_written_unchanged() {
     let files = golden::parse(QUOTA_V7);
     assert_eq!(member.keyspace.apply(&files[1].1, true).unwrap(), [":0\r\n"]);
     assert_eq!(view.outline().next_outline(&files[2].1).unwrap().stored_bytes(), 64);
+}
+
+#[test]
+fn an_entry_that_records_more_than_its_limit_begins_a_new_change_log() {
+    use quorate_keyspace::{Ceiling, entry::encode_bounded_entry, steps::Step};
+    let mut member = Member::at_level(6);
+    let (stamp, ceiling) = (Stamp { time_ms: member.now_ms, seed: 7 }, Ceiling { bytes: 300, quota: 200 });
+    let limited = |unit: Bytes| {
+        let mut entry = BytesMut::new();
+        encode_bounded_entry(6, stamp, Some((ceiling, 100)), &[unit], &mut entry);
+        entry.to_vec()
+    };
+    golden::check("record limit", QUOTA_V8, &[("entry".to_owned(), limited(Step::ClearRecords.encode()))]);
+
+    member.set("change-log", 1);
+    for (sets, is_continued) in [(1, true), (10, false)] {
+        let series = member.keyspace.change_position().id;
+        let entry = limited(member.unit(UnitKind::Batch, &[], &vec!["SET key value"; sets]));
+        assert_eq!(member.keyspace.apply(&entry, true).unwrap(), ["+OK\r\n".repeat(sets)]);
+        assert_eq!(member.keyspace.change_position().id == series, is_continued);
+    }
 }
 
 #[test]

@@ -619,7 +619,6 @@ fn eviction_pauses_while_tombstones_wait_for_an_unreachable_peer() {
     both[0].set("maxmemory-policy", 6);
     settle(&mut both);
     let [eu, us] = &mut both;
-    [&mut *eu, &mut *us].into_iter().for_each(|member| member.now_ms += 60_000);
     let mut evictor = Evictor::new(1);
     while let Some(unit) = evictor.choose(&eu.keyspace, eu.now_ms, 500) {
         eu.apply(unit);

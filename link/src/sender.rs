@@ -10,9 +10,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
+use quorate_common::metrics::local::Purpose;
 use quorate_keyspace::sites::{PAGE_BYTES, Page, Progress, Reply, Round, Site, Sites, Step};
-use quorate_keyspace::{Layout, View, steps};
-use quorate_raft::{Backoff, blocking};
+use quorate_keyspace::{Buckets, Layout, View, steps};
+use quorate_raft::Backoff;
+use quorate_shard::shard::engine::until_revoked;
 use quorate_shard::shard::executor::Executor;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -37,6 +39,8 @@ const WINDOW_BYTES: usize = 16 << 20;
 const WINDOW_PAGES: usize = 128;
 /// Pages are not made smaller than this.
 const SMALLEST_PAGE: usize = 64 << 10;
+/// A sender has at most this many pages in memory: the one that it sends, and the next one with its body.
+const PAGE_COPIES: usize = 3;
 /// A network that carries fewer bytes per millisecond counts as down.
 const SLOWEST_BYTES_PER_MS: usize = 64;
 /// The first pause before another attempt, and the longest.
@@ -241,13 +245,15 @@ impl Sender<'_> {
         let engine = self.shard.engine();
         let (mut sent, mut heartbeat_at) = (0, Instant::now());
         loop {
-            let (began, mut changed_bytes) = (Instant::now(), 0);
+            let began = Instant::now();
             let has_changed = engine.with(View::cells_changed_at) > sent;
             let view = self.synced_view().await?;
             if view.layout().moves != moves {
                 return Ok(());
             }
-            let mut round = view.round(self.peer.id, &progress, window.page_bytes).ok_or_else(no_peer)?;
+            let page_bytes = window.page_bytes.min(self.largest_page(view.layout().buckets));
+            let mut round = view.round(self.peer.id, &progress, page_bytes).ok_or_else(no_peer)?;
+            let revoked = until_revoked(&view);
             sent = view.revision();
             drop(view);
             if has_changed && began < heartbeat_at {
@@ -258,23 +264,15 @@ impl Sender<'_> {
             progress = round.progress();
             let cursor = engine.with(|view| view.sites()?.cursor(self.peer.id)).ok_or_else(no_peer)?;
             self.update(|status| status.observe(cursor));
-            let mut rest = Some(Box::new(round.peekable()));
-            while let Some(pages) = rest {
-                let (page, later) = blocking(move || next_page(pages)).await?;
-                rest = later;
-                let Some(page) = page else { break };
-                while window.is_full() || page.must_wait && !window.pages.is_empty() {
-                    self.await_reply(peer, window).await?;
-                }
-                if window.is_rejected {
-                    return Ok(());
-                }
-                changed_bytes += page.changed_bytes;
-                window.sent(page.bytes.len(), Instant::now());
-                let sent = timeout(window.allowance(), peer.merge(&page.bytes)).await;
-                let bytes = sent.map_err(|_| peer.silent())??;
-                self.update(|status| status.sent_bytes += bytes as u64);
+            let changed_bytes = tokio::select! {
+                biased;
+                () = revoked => Err(Error::Temporary("the round has kept too much old data; the next one continues".into())),
+                sent = self.send_pages(peer, round, window) => sent,
+            }?;
+            if window.is_rejected {
+                return Ok(());
             }
+
             let is_busy = changed_bytes >= BUSY_BYTES || has_changed && changed_bytes == 0;
             let pace = window.pace.max(if is_busy { BUSY_PACE } else { PACE });
             let mut due = std::pin::pin!(async {
@@ -300,6 +298,40 @@ impl Sender<'_> {
                 }
             }
         }
+    }
+
+    /// The size of a page at which all senders of the tenant fit into its account together.
+    fn largest_page(&self, buckets: Buckets) -> usize {
+        let of_shard =
+            self.shard.engine().memory().local.work_limit() / Buckets::BITS as usize * buckets.count_ones() as usize;
+        (of_shard / PAGE_COPIES / self.sites.peers().count().max(1)).max(SMALLEST_PAGE)
+    }
+
+    /// Sends the pages of a round, until the peer rejects one. Returns the size of their changes.
+    async fn send_pages(&self, peer: &mut Peer, round: Round, window: &mut Window) -> Result<usize> {
+        let charge = self.shard.engine().memory().local.work_charge(Purpose::Pages);
+        let (mut rest, mut changed_bytes) = (Some(Box::new(round.peekable())), 0);
+        while let Some(pages) = rest {
+            let (page, later) = self.shard.workers().blocking(move || next_page(pages)).await?;
+            rest = later;
+            let Some(page) = page else { break };
+            // The next page is encoded already.
+            charge.set(page.bytes.len() * if rest.is_some() { 2 } else { 1 });
+
+            while window.is_full() || page.must_wait && !window.pages.is_empty() {
+                self.await_reply(peer, window).await?;
+            }
+            if window.is_rejected {
+                break;
+            }
+
+            changed_bytes += page.changed_bytes;
+            window.sent(page.bytes.len(), Instant::now());
+            let sent = timeout(window.allowance(), peer.merge(&page.bytes)).await;
+            let bytes = sent.map_err(|_| peer.silent())??;
+            self.update(|status| status.sent_bytes += bytes as u64);
+        }
+        Ok(changed_bytes)
     }
 
     async fn await_reply(&self, peer: &mut Peer, window: &mut Window) -> Result<()> {

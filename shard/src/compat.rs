@@ -271,8 +271,10 @@ impl Tenant {
 
     #[deprecated = "use `Member::apply_record`"]
     pub fn set_record(&self, record: ReleasedRecord) {
-        let TenantRecord { local_memory, enforced, rebalance, .. } = self.record();
+        let TenantRecord { local_memory, enforced, rebalance, change_log_bytes, max_requests, max_write_bytes, .. } =
+            self.record();
         let record = TenantRecord { local_memory, enforced, rebalance, ..record.current() };
+        let record = TenantRecord { change_log_bytes, max_requests, max_write_bytes, ..record };
         if self.shard_of().is_some() { self.store_record(record) } else { self.member().apply_record(self, record) }
     }
 

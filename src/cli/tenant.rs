@@ -121,6 +121,15 @@ struct Limits {
     /// Enforce both limits, as for a new tenant; otherwise the quota limits only its keys
     #[arg(long, value_name = "yes|no", num_args = 0..=1, default_missing_value = "yes", value_parser = BoolishValueParser::new())]
     enforce: Option<bool>,
+    /// Limit for each member's copy of its change log; its archive gets four times as much. 0 means four quotas, but at least 64mb
+    #[arg(long, value_name = "SIZE", value_parser = size)]
+    change_log_bytes: Option<u64>,
+    /// Commands per second that each member runs for its clients; further ones wait. 0 means no cap
+    #[arg(long, value_name = "NUMBER")]
+    max_requests: Option<u64>,
+    /// Bytes of write commands per second that each member runs for its clients, such as 10mb; 0 means no cap
+    #[arg(long, value_name = "SIZE", value_parser = size)]
+    max_write_bytes: Option<u64>,
     /// Number of members that hold its data [default: 3, or all members of a smaller cluster]
     #[arg(long, value_name = "3|5")]
     replicas: Option<usize>,
@@ -144,8 +153,9 @@ fn size(text: &str) -> Result<u64, &'static str> {
 
 impl Limits {
     fn options(&self) -> TenantOptions {
-        let Self { maxmemory, ram, local_memory, enforce, replicas, shards, port, tls, allow_migrate } = *self;
-        let others = TenantOptions::default();
+        let Self { maxmemory, ram, local_memory, enforce, replicas, shards, port, tls, allow_migrate, .. } = *self;
+        let Self { change_log_bytes, max_requests, max_write_bytes, .. } = *self;
+        let others = TenantOptions { change_log_bytes, max_requests, max_write_bytes, ..TenantOptions::default() };
         TenantOptions { maxmemory, ram, local_memory, enforce, replicas, shards, port, tls, allow_migrate, ..others }
     }
 }
@@ -347,7 +357,7 @@ fn tenants_table(tenants: &[TenantView]) -> String {
     let head = [
         "name", "state", "leader", "port", "keys", "data", "stored", "quota", "local", "enforced", "eviction", "shards",
     ];
-    table(&head, &rows) + &flash_table(tenants) + &rules_text(tenants)
+    table(&head, &rows) + &flash_table(tenants) + &caps_table(tenants) + &rules_text(tenants)
 }
 
 /// Empty unless a tenant has flash.
@@ -365,6 +375,18 @@ fn flash_table(tenants: &[TenantView]) -> String {
         tenants.iter().filter(|tenant| tenant.ram.is_some() || tenant.flash.is_some()).map(row).collect();
     let head = ["name", "ram", "in memory", "index", "on flash", "hits", "load p99"];
     if rows.is_empty() { String::new() } else { format!("\nFlash:\n\n{}", table(&head, &rows)) }
+}
+
+/// Empty unless a tenant has a rate cap.
+fn caps_table(tenants: &[TenantView]) -> String {
+    let row = |tenant: &TenantView| {
+        let caps = [tenant.max_requests.map(|cap| cap.to_string()), tenant.max_write_bytes.map(bytes)];
+        let shown = caps.clone().map(|cap| cap.unwrap_or_else(|| "-".to_owned()));
+        caps.iter().any(Option::is_some).then(|| [tenant.name.clone()].into_iter().chain(shown).collect())
+    };
+    let rows: Vec<Vec<String>> = tenants.iter().filter_map(row).collect();
+    let head = ["name", "requests/s", "written/s"];
+    if rows.is_empty() { String::new() } else { format!("\nCaps on each member:\n\n{}", table(&head, &rows)) }
 }
 
 fn rules_text(tenants: &[TenantView]) -> String {

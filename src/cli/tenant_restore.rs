@@ -65,8 +65,7 @@ fn create(client: &Client, name: &str, tenant: &Scanned, mut options: TenantOpti
     check_ram(metadata, options.ram.unwrap_or(0), options.shards.unwrap_or(1), *index_bytes)
         .map_err(|error| refused("ram_too_small", error.to_string(), "nothing was changed"))?;
     if let Some(record) = record {
-        options.maxmemory = options.maxmemory.or(Some(record.maxmemory));
-        options.local_memory = options.local_memory.or(record.local_memory);
+        options = options.or_limits_of(record);
         options.enforce = options.enforce.or(Some(record.enforced));
     }
     let state = Capture { index: head.index, term: head.term, leader: head.leader, view: state_of(metadata.clone()) };

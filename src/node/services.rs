@@ -156,6 +156,7 @@ pub(super) async fn sample_metrics(member: Arc<Member>) {
         if std::mem::replace(&mut inherited, member.settings.generation()) != inherited {
             member.share_settings();
         }
+        member.meta().inspect(|meta| meta.note_overhead());
         let is_round_of_all = tick % IDLE_TICKS == 0;
         if is_round_of_all {
             sampled_traffic.clear();

@@ -71,7 +71,7 @@ pub const CRATES: &[Crate] = &[
         name: "quorate_common",
         root: "common/src/lib.rs",
         crates: &["quorate_storage", "quorate_keyspace", "quorate_raft"],
-        layers: &["background env errors log_limit metrics offload resp stop wire", "config", "acl tls", "hub"],
+        layers: &["background env errors log_limit metrics offload rates resp stop wire", "config", "acl tls", "hub"],
     },
     Crate {
         name: "quorate_shard",
@@ -80,7 +80,7 @@ pub const CRATES: &[Crate] = &[
         layers: &[
             "attachments task",
             // A shard. It knows no tenant, no record of one, and no router.
-            "shard::calls shard::changes shard::feed shard::flash",
+            "shard::calls shard::changes shard::feed shard::flash shard::log_share",
             "shard::engine",
             "shard::feed::source",
             "shard::executor",

@@ -149,6 +149,9 @@ pub(super) struct RestoreQuery {
     ram: Option<u64>,
     local_memory: Option<u64>,
     enforce: Option<bool>,
+    change_log_bytes: Option<u64>,
+    max_requests: Option<u64>,
+    max_write_bytes: Option<u64>,
     port: Option<u16>,
     tls: Option<bool>,
     allow_migrate: Option<bool>,
@@ -169,7 +172,7 @@ struct Upload {
 impl Read for Upload {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         while self.piece.is_empty() {
-            if self.metrics.is_memory_used_up() {
+            if self.metrics.exceeds_limit_without_cache() {
                 return Err(io::Error::other("this member has reached its maxmemory"));
             }
             let next = self.runtime.block_on(async { tokio::time::timeout(READ_TIMEOUT, self.pieces.next()).await })?;
@@ -198,6 +201,9 @@ pub(super) async fn restore(
             ram,
             local_memory,
             enforce,
+            change_log_bytes,
+            max_requests,
+            max_write_bytes,
             port,
             tls,
             allow_migrate,
@@ -229,12 +235,14 @@ pub(super) async fn restore(
         let bad = |why: String| ApiError::new(400, "bad_backup", why, "nothing was changed");
         let (view, record, importing) = loaded.and_then(|loaded| loaded).map_err(bad)?;
         // Without a record, the tenant gets the limits of a new one.
-        let enforced = app.service.cluster()?.can_enforce();
-        let record = record.unwrap_or_else(|| TenantRecord { enforced, ..TenantRecord::default() });
+        let record = record.unwrap_or(app.service.cluster()?.new_tenant());
         let options = TenantOptions {
-            maxmemory: maxmemory.or(Some(record.maxmemory)),
+            maxmemory,
             ram: Some(view.settings().get(Setting::FlashRam).unsigned_abs()).filter(|ram| *ram > 0),
-            local_memory: local_memory.or(record.local_memory),
+            local_memory,
+            change_log_bytes,
+            max_requests,
+            max_write_bytes,
             enforce: enforce.or(record.enforced.then_some(true)),
             port,
             tls,
@@ -243,7 +251,7 @@ pub(super) async fn restore(
             shards,
             ..TenantOptions::default()
         };
-        let service = app.service.clone();
+        let (service, options) = (app.service.clone(), options.or_limits_of(&record));
         detached(async move { service.restore_tenant(name, options, view, importing).await }).await
     };
     answer(restore.await)

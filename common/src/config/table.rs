@@ -251,7 +251,10 @@ settings! {
     ChangeLog "change-log", Kind::Bool, "no", REPLICATED,
         "Whether members record all changes, for replicas, CHANGES and recovery to a point in time";
     ChangeLogBytes "change-log-bytes", Kind::Memory(1 << 20, i64::MAX), "1gb", NONE,
-        "Disk space for this member's copy of the change log";
+        "Disk space for this member's copy of the change log, unless its tenant has a limit of its own";
+    ArchiveBytes "archive-bytes", Kind::Memory(0, i64::MAX), "0", NONE,
+        "Disk space for this member's archives of changes; 0: half of the file system of 'backup-dir', or what they \
+         take at the start if that is more";
     LinkSpoolBytes "link-spool-bytes", Kind::Memory(0, i64::MAX), "16gb", NONE,
         "Disk space for the data that a link has received and not applied yet";
 

@@ -470,6 +470,11 @@ impl Settings {
         Duration::from_millis(self.natural(Id::BackupInterval))
     }
 
+    /// `archive-bytes`; `None` for the default, which depends on the file system.
+    pub fn archive_bytes(&self) -> Option<u64> {
+        Some(self.natural(Id::ArchiveBytes)).filter(|bytes| *bytes > 0)
+    }
+
     /// `change-log-bytes`.
     pub fn change_log_bytes(&self) -> u64 {
         self.size(Id::ChangeLogBytes) as u64

@@ -19,6 +19,7 @@ use super::Metrics;
 pub(super) struct Limits {
     is_enforced: AtomicBool,
     local: AtomicU64,
+    change_log: AtomicU64,
     /// See [`Metrics::code_cache`].
     pub(super) code: OnceLock<Arc<CodeCache>>,
 }
@@ -32,6 +33,17 @@ impl Metrics {
         if let Some(cache) = self.limits.code.get() {
             cache.shrink();
         }
+    }
+
+    /// Applies the limit of the change log in that record.
+    pub fn set_change_log_limit(&self, bytes: Option<u64>) {
+        self.limits.change_log.store(bytes.unwrap_or(0), Relaxed);
+    }
+
+    /// The disk space for a member's copy of the tenant's change log, if the tenant has a limit of its own.
+    #[inline]
+    pub fn change_log_limit(&self) -> Option<u64> {
+        Some(self.limits.change_log.load(Relaxed)).filter(|bytes| *bytes > 0)
     }
 
     /// Whether both accounts are enforced. Otherwise they are only reported. Never true for `default`.

@@ -11,6 +11,7 @@ use std::ffi::{c_int, c_long};
 use std::sync::atomic::{AtomicIsize, AtomicUsize, Ordering::Relaxed};
 
 use mimalloc::MiMalloc;
+use quorate_keyspace::block_bytes;
 use quorate_raft::Applying;
 use tokio::sync::Notify;
 
@@ -26,6 +27,8 @@ struct Pending {
     bytes: Cell<isize>,
     /// [`BATCH`] while [`FlushAtExit`] is registered; before and after that 0, so that no byte is lost.
     limit: Cell<usize>,
+    /// The sum of all that it has added.
+    flushed: Cell<isize>,
 }
 
 struct FlushAtExit;
@@ -41,7 +44,7 @@ impl Drop for FlushAtExit {
 
 // The standard library guarantees that `thread_local!` never calls the global allocator.
 thread_local! {
-    static PENDING: Pending = const { Pending { bytes: Cell::new(0), limit: Cell::new(0) } };
+    static PENDING: Pending = const { Pending { bytes: Cell::new(0), limit: Cell::new(0), flushed: Cell::new(0) } };
     static FLUSH_AT_EXIT: FlushAtExit = const { FlushAtExit };
 }
 
@@ -74,16 +77,14 @@ fn flush() {
     let limit = FLUSH_AT_EXIT.try_with(|_| BATCH.load(Relaxed)).unwrap_or(0);
     PENDING.with(|pending| {
         pending.limit.set(limit);
+        pending.flushed.set(pending.flushed.get().wrapping_add(pending.bytes.get()));
         TOTAL.fetch_add(pending.bytes.take(), Relaxed);
     });
 }
 
-/// The memory that a block takes: mimalloc has four sizes for each power of two, and untouched pages take none.
 #[inline(always)]
 fn rounded(size: usize) -> isize {
-    // Not `min`: the crate that has the global allocator is optimized too little to inline it.
-    let step = if size > 16 << 10 { 4 << 10 } else { 1 << ((size.wrapping_sub(1) | 64).ilog2() - 2) };
-    (size.wrapping_add(step - 1) & !(step - 1)) as isize
+    block_bytes(size) as isize
 }
 
 /// The allocator of the server. Keys are small objects, so it determines the memory per key: see `Cargo.toml`.
@@ -119,6 +120,23 @@ unsafe impl GlobalAlloc for CountingAllocator {
 /// Bytes that are allocated and not freed. 0 in a program with another global allocator.
 pub fn live_bytes() -> u64 {
     TOTAL.load(Relaxed).max(0) as u64
+}
+
+/// Measures what a thread allocates, less what it frees.
+#[derive(Clone, Copy)]
+pub struct ThreadMeter(isize);
+
+impl ThreadMeter {
+    /// Begins on this thread.
+    #[inline]
+    pub fn start() -> Self {
+        Self(PENDING.with(|pending| pending.flushed.get().wrapping_add(pending.bytes.get())))
+    }
+
+    /// The bytes since then. Call it on the same thread. 0 in a program with another global allocator.
+    pub fn bytes(self) -> i64 {
+        Self::start().0.wrapping_sub(self.0) as i64
+    }
 }
 
 /// Makes the total accurate to about the size of a key, as eviction needs it. Threads then contend for it more often.

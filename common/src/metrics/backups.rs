@@ -6,7 +6,37 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::histogram::{Counter, Gauge};
+use super::process::format_size;
 use super::text::Page;
+
+/// An archive of changes is nearly full from this percentage of its limit on.
+const NEARLY_FULL_PERCENT: u64 = 80;
+
+/// The disk space of a tenant's archive of changes.
+#[derive(Clone, Debug)]
+pub struct ArchiveSize {
+    /// The tenant's name.
+    pub tenant: String,
+    /// The size of its files.
+    pub bytes: u64,
+    /// The size above which it drops its oldest changes.
+    pub limit: u64,
+}
+
+impl ArchiveSize {
+    /// A warning for operators, if it is nearly full.
+    pub fn warning(&self) -> Option<String> {
+        (self.bytes / NEARLY_FULL_PERCENT >= self.limit / 100).then(|| {
+            format!(
+                "the archive of {} takes {} of {}, and drops its oldest changes at that limit: raise archive-bytes or the \
+                 tenant's --change-log-bytes, or keep backups for a shorter time",
+                self.tenant,
+                format_size(self.bytes),
+                format_size(self.limit)
+            )
+        })
+    }
+}
 
 /// Results of the backups.
 #[derive(Debug)]
@@ -23,6 +53,7 @@ pub struct Backups {
     pub last_took_ms: Gauge,
     /// The gaps in the archives of changes: the tenant, and a description.
     gaps: Mutex<Vec<(String, String)>>,
+    archives: Mutex<Vec<ArchiveSize>>,
     requested: AtomicBool,
     running: AtomicBool,
     last_failed: AtomicBool,
@@ -37,6 +68,7 @@ impl Backups {
             last_bytes: Gauge::new(),
             last_took_ms: Gauge::new(),
             gaps: Mutex::default(),
+            archives: Mutex::default(),
             requested: AtomicBool::new(false),
             running: AtomicBool::new(false),
             last_failed: AtomicBool::new(false),
@@ -91,11 +123,18 @@ impl Backups {
         *self.gaps.lock() = gaps;
     }
 
-    /// A warning for each gap of one tenant, or of all.
+    /// Records the sizes of all archives.
+    pub fn set_archives(&self, archives: Vec<ArchiveSize>) {
+        *self.archives.lock() = archives;
+    }
+
+    /// A warning for each gap and each nearly full archive of one tenant, or of all.
     pub fn warnings(&self, tenant: Option<&str>) -> Vec<String> {
-        let gaps = self.gaps.lock();
-        let own = gaps.iter().filter(|(name, _)| tenant.is_none_or(|tenant| tenant == name));
-        own.map(|(name, gap)| format!("the archive of {name} has a gap, so a recovery cannot reach that time: {gap}"))
+        let is_meant = |name: &str| tenant.is_none_or(|tenant| tenant == name);
+        let (gaps, archives) = (self.gaps.lock(), self.archives.lock());
+        let gaps = gaps.iter().filter(|(name, _)| is_meant(name));
+        gaps.map(|(name, gap)| format!("the archive of {name} has a gap, so a recovery cannot reach that time: {gap}"))
+            .chain(archives.iter().filter(|archive| is_meant(&archive.tenant)).filter_map(ArchiveSize::warning))
             .collect()
     }
 
@@ -108,5 +147,13 @@ impl Backups {
         page.gauge("quorate_backup_last_bytes", "Size of the last successful backup.", gauge(&self.last_bytes));
         let gaps = self.gaps.lock().len() as f64;
         page.gauge("quorate_archive_gaps", "Gaps in the changes that continue the automatic backups.", gaps);
+
+        let archives = self.archives.lock();
+        let rows = |size: fn(&ArchiveSize) -> u64| {
+            archives.iter().map(move |archive| (vec![("tenant", archive.tenant.clone())], size(archive) as f64))
+        };
+        page.gauges("quorate_archive_bytes", "Size of a tenant's archive of changes.", rows(|archive| archive.bytes));
+        let help = "The size above which that archive drops its oldest changes.";
+        page.gauges("quorate_archive_limit_bytes", help, rows(|archive| archive.limit));
     }
 }

@@ -10,7 +10,11 @@
 //!
 //! Logs, queues and tables that belong to no connection keep within a [share](Charge::share) of the limit.
 //!
-//! An account with a limit does not count towards the member's `maxmemory`, so it causes no eviction or `-OOM` for other tenants.
+//! Only the clients of `default` count towards the member's `maxmemory`, so no other tenant's cause eviction or `-OOM`.
+//!
+//! The member's work for the tenant has separate accounts, one for each [`Purpose`].
+
+mod work;
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
@@ -19,6 +23,9 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+
+pub use self::work::Purpose;
+use self::work::Work;
 
 /// Charges are rounded down to a multiple of this, so that ordinary requests do not change the account.
 pub const STEP_BYTES: usize = 512;
@@ -36,8 +43,11 @@ pub struct LocalAccount {
     on_excess: Notify,
     /// The account of `default`, unless this is that one.
     member: OnceLock<Arc<LocalAccount>>,
-    /// In the account of `default`: the sum of the accounts that have a limit.
-    exempt: AtomicU64,
+    /// A copy of [`Used::all`], which needs no lock.
+    bytes: AtomicUsize,
+    /// In the account of `default`: the sum of the other tenants' accounts.
+    of_tenants: AtomicU64,
+    work: Work,
 }
 
 #[derive(Debug, Default)]
@@ -47,8 +57,6 @@ struct Used {
     shared: usize,
     /// The part that several connections hold together.
     messages: usize,
-    /// The part that is included in the member's `exempt`.
-    exempt: usize,
 }
 
 /// What keeps the memory of a charge.
@@ -58,6 +66,7 @@ enum Holder {
     Connection,
     Subscribers,
     Tenant,
+    Work(Purpose),
 }
 
 impl LocalAccount {
@@ -67,9 +76,9 @@ impl LocalAccount {
 
     /// Sets the limit; 0: the account only reports.
     pub(crate) fn set_limit(&self, limit: usize) {
-        let mut used = self.used.lock();
+        let used = self.used.lock();
         self.limit.store(limit, Relaxed);
-        self.publish(&mut used);
+        self.check_limit(&used);
     }
 
     /// The limit, if one is enforced.
@@ -79,12 +88,12 @@ impl LocalAccount {
     }
 
     pub(super) fn bytes(&self) -> usize {
-        self.used.lock().all
+        self.bytes.load(Relaxed)
     }
 
-    /// The bytes of other tenants that do not count towards the member's `maxmemory`.
-    pub(super) fn exempt_bytes(&self) -> u64 {
-        self.exempt.load(Relaxed)
+    /// In the account of `default`: the bytes of the other tenants' clients.
+    pub(super) fn of_tenants(&self) -> u64 {
+        self.of_tenants.load(Relaxed)
     }
 
     /// The bytes that are left for growth that can be rejected.
@@ -141,21 +150,23 @@ impl LocalAccount {
         if bytes < 32 * STEP_BYTES {
             return;
         }
-        let charge = Arc::new(self.shared_charge());
+        let charge = self.shared_charge();
         charge.set(bytes);
-        for piece in pieces {
-            *piece = Bytes::from_owner(ChargedBytes { bytes: std::mem::take(piece), _charge: charge.clone() });
+        charge.attach_to(pieces);
+    }
+
+    fn publish(&self, used: &Used) {
+        let before = self.bytes.swap(used.all, Relaxed);
+        if let Some(member) = self.member.get() {
+            member.of_tenants.fetch_add((used.all as u64).wrapping_sub(before as u64), Relaxed);
+        }
+        if used.all > before {
+            self.check_limit(used);
         }
     }
 
-    fn publish(&self, used: &mut Used) {
-        let limit = self.limit();
-        let exempt = if limit.is_some() { used.all } else { 0 };
-        let before = std::mem::replace(&mut used.exempt, exempt);
-        if let Some(member) = self.member.get().filter(|_| exempt != before) {
-            member.exempt.fetch_add((exempt as u64).wrapping_sub(before as u64), Relaxed);
-        }
-        if exempt > before && limit.is_some_and(|limit| exempt > eviction_mark(limit)) {
+    fn check_limit(&self, used: &Used) {
+        if self.limit().is_some_and(|limit| used.all > eviction_mark(limit)) {
             self.on_excess.notify_one();
         }
     }
@@ -191,17 +202,30 @@ impl Charge {
         bytes == self.bytes() || self.change(bytes)
     }
 
+    /// Keeps the charge until all of these pieces are dropped.
+    pub fn attach_to<'a>(self, pieces: impl IntoIterator<Item = &'a mut Bytes>) {
+        let charge = Arc::new(self);
+        for piece in pieces {
+            *piece = Bytes::from_owner(ChargedBytes { bytes: std::mem::take(piece), _charge: charge.clone() });
+        }
+    }
+
     fn change(&self, bytes: usize) -> bool {
         let Some(account) = &self.account else { return true };
+        if let Holder::Work(purpose) = self.holder {
+            account.change_work(purpose, self.bytes.swap(bytes, Relaxed), bytes);
+            return true;
+        }
+
         let mut used = account.used.lock();
         let before = self.bytes.swap(bytes, Relaxed);
         used.all = used.all - before + bytes;
         match self.holder {
-            Holder::Connection => {}
+            Holder::Connection | Holder::Work(_) => {}
             Holder::Subscribers => used.messages = used.messages - before + bytes,
             Holder::Tenant => used.shared = used.shared - before + bytes,
         }
-        account.publish(&mut used);
+        account.publish(&used);
         bytes <= before.max(SMALL_BYTES) || account.limit().is_none_or(|limit| used.all <= limit)
     }
 }
@@ -292,15 +316,16 @@ mod tests {
     }
 
     #[test]
-    fn only_an_account_with_a_limit_is_exempt_from_maxmemory() {
+    fn the_member_knows_the_bytes_of_a_tenant_with_or_without_a_limit() {
         let (member, tenant) = accounts();
         let charge = tenant.connection_charge();
         assert!(charge.set(100 * MB));
-        assert_eq!((tenant.bytes(), member.exempt_bytes(), tenant.connection_budget()), (100 * MB, 0, None));
+        assert_eq!((tenant.bytes(), tenant.connection_budget()), (100 * MB, None));
+        assert_eq!((member.bytes(), member.of_tenants()), (0, 100 * MB as u64));
         tenant.set_limit(8 * MB);
-        assert_eq!((member.exempt_bytes(), tenant.connection_budget()), (100 * MB as u64, Some(7 * MB)));
+        assert_eq!((member.of_tenants(), tenant.connection_budget()), (100 * MB as u64, Some(7 * MB)));
         drop(charge);
-        assert_eq!((tenant.bytes(), member.exempt_bytes()), (0, 0));
+        assert_eq!((tenant.bytes(), member.of_tenants()), (0, 0));
     }
 
     #[test]

@@ -1,29 +1,21 @@
-//! Decides whether a member has reached `maxmemory`.
+//! Decides whether a member has reached `maxmemory`, or a tenant its quota, and how much to evict.
 //!
-//! The limit applies to the bytes that are allocated, except for those that background work holds temporarily: removed
-//! values that wait to be freed, old values in the view of a checkpoint, a backup or a snapshot, and a snapshot that is
-//! arriving. So a deletion makes room at once, as in Redis, which does not count the memory of its child processes.
-//!
-//! The allocator cannot tell these bytes from others. While such work runs, the count therefore starts from the last
-//! sample without it, and follows the estimated size of the data.
-//!
-//! With an eviction policy, the member's overhead is left out as well. What an empty member needs would take a large part
-//! of a small cache. And each eviction adds an entry to the log, which would cause the next. The count then also follows the
-//! size of the data, and is corrected only when the allocator's differs noticeably: buffers that come and go evict no keys.
-//!
-//! The quota of a tenant applies to the size of its data alone (`quota.rs`). The member's limit applies to all tenants together.
+//! The member's limit applies to all tenants together; `ledger.rs` says which bytes count. The quota of a tenant applies to the size of
+//! its data alone (`quota.rs`).
 //!
 //! A replica with flash reports only the data that is in memory. All its data counts towards the quota and `flash-max-bytes`.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU64, AtomicUsize, Ordering::Relaxed, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering::Relaxed};
 
 use parking_lot::Mutex;
 use quorate_raft::Signal;
 
+use super::Metrics;
+pub use super::ledger::Hold;
+use super::ledger::Summed;
 use super::process::format_size;
 use super::shard_sizes::ShardSizes;
-use super::{Metrics, allocator};
 
 /// A member that uses more than this percentage of `maxmemory` is near its limit.
 const NEAR_PERCENT: u64 = 90;
@@ -35,28 +27,13 @@ const AHEAD_PARTS: u64 = 1000;
 /// Writes do not wait for eviction until a member exceeds `maxmemory` by one of this many parts.
 const SLACK_PARTS: u64 = 50;
 
-/// With an eviction policy, the count may differ from the allocator's by one of this many parts of `maxmemory`, or by
-/// [`TOLERANCE_BYTES`] if that is more.
-const TOLERANCE_PARTS: u64 = 200;
-const TOLERANCE_BYTES: u64 = 1 << 20;
-
-/// Number of [`Hold`]s. Global, like the allocator.
-static HOLDS: AtomicUsize = AtomicUsize::new(0);
-
-/// Exists as long as background work holds data that may no longer be part of the state.
-pub struct Hold(());
-
-impl Default for Hold {
-    fn default() -> Self {
-        HOLDS.fetch_add(1, SeqCst);
-        Self(())
-    }
-}
-
-impl Drop for Hold {
-    fn drop(&mut self) {
-        HOLDS.fetch_sub(1, SeqCst);
-    }
+/// The bytes of a site that evict nothing for now, although they are stored.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Deferred {
+    /// As a quota counts them.
+    pub stored_bytes: u64,
+    /// As the member counts them.
+    pub heap_bytes: u64,
 }
 
 /// Whether a member's clients may call commands that need memory.
@@ -80,16 +57,6 @@ impl Room {
 /// The state behind the decision.
 #[derive(Debug, Default)]
 pub(super) struct Accounting {
-    /// The estimated size of the data; for a member, with that of all tenants.
-    data: AtomicU64,
-    /// The part of it that is not another tenant's.
-    own_data: AtomicU64,
-    /// Allocated bytes minus `data`, at the last sample without a [`Hold`].
-    rest: AtomicI64,
-    /// `data` at that sample.
-    sampled_data: AtomicU64,
-    /// With an eviction policy: the bytes in addition to `data`, at the last correction.
-    correction: AtomicI64,
     /// The group's policy allows to evict some key.
     has_evictable_keys: AtomicBool,
     /// These are of a shard of `default`, whose limit is the member's.
@@ -99,8 +66,13 @@ pub(super) struct Accounting {
     /// The estimated sizes of the shards' keys, and the sizes of all that they store.
     pub(super) shard_sizes: ShardSizes,
     pub(super) stored_sizes: ShardSizes,
-    /// See [`Metrics::note_excess`]. For a member, the sum of all replicas.
-    pub(super) excess: AtomicU64,
+    /// See [`Metrics::note_excess`].
+    pub(super) excess: Summed,
+    /// See [`Deferred`].
+    pub(super) deferred_stored: Summed,
+    deferred_heap: Summed,
+    /// The data of `default`'s replicas whose eviction has paused.
+    paused_data: Summed,
     /// For a member: how many shards of `default` can evict a key.
     evictable_shards: AtomicU64,
     /// The leader's [`Room`], while this member has no replica whose memory could decide. Otherwise 0.
@@ -110,12 +82,9 @@ pub(super) struct Accounting {
     /// The limit was exceeded at some time since the last sample.
     was_exceeded: AtomicBool,
     history: Mutex<History>,
-    /// See [`Metrics::feed_bytes`].
-    feed_bytes: Arc<AtomicUsize>,
     /// See [`Metrics::note_flash_data`].
-    own_flash_data: AtomicU64,
-    /// For a member: the sum of all replicas, and `flash-max-bytes`.
-    flash_data: AtomicU64,
+    flash_data: Summed,
+    /// For a member: `flash-max-bytes`.
     flash_limit: AtomicU64,
     /// See [`Metrics::memory_pressure`].
     pressure: Signal,
@@ -133,40 +102,33 @@ struct History {
 }
 
 impl Metrics {
-    /// The size of the effects that the member keeps for the feeds of others. Their own limit applies, and not `maxmemory`.
-    pub fn feed_bytes(&self) -> &Arc<AtomicUsize> {
-        &self.member.as_deref().unwrap_or(self).accounting.feed_bytes
+    /// Records what this replica of a site defers.
+    pub fn note_deferred(&self, deferred: Deferred) {
+        self.note(|metrics| &metrics.accounting.deferred_stored, deferred.stored_bytes);
+        self.note(|metrics| &metrics.accounting.deferred_heap, deferred.heap_bytes);
     }
 
-    /// Whether the memory is that of the whole process, as the allocator counts it. Otherwise it is the estimated size of the data.
-    pub fn measures_process(&self) -> bool {
-        self.member.is_none()
+    /// The same, unless it has recorded more.
+    pub fn defer_at_least(&self, Deferred { stored_bytes, heap_bytes }: Deferred) {
+        self.note_deferred(Deferred {
+            stored_bytes: stored_bytes.max(self.accounting.deferred_stored.own()),
+            heap_bytes: heap_bytes.max(self.accounting.deferred_heap.own()),
+        });
     }
 
-    /// The allocated bytes, without those that have their own limit (feeds, local accounts) or are known to take no memory.
-    pub fn all_allocated_bytes(&self) -> u64 {
-        if cfg!(madsim) || !self.measures_process() {
-            // Tenants share one allocator, and so do simulated members.
-            return self.accounting.data.load(SeqCst) + self.overhead.get();
+    /// The bytes that sites defer: on a member those of all replicas, otherwise those of this one.
+    pub fn deferred_bytes(&self) -> u64 {
+        match self.shard_sizes() {
+            None => self.of_member().accounting.deferred_heap.total(),
+            Some(_) => self.accounting.deferred_stored.own(),
         }
-        let exempt = self.accounting.feed_bytes.load(Relaxed) as u64 + self.local.exempt_bytes();
-        allocator::live_bytes().saturating_sub(quorate_storage::checkpoint::untouched_bytes() + exempt)
     }
 
-    /// The same without [`Metrics::overhead`].
-    fn allocated_bytes(&self) -> u64 {
-        let (overhead, Accounting { data, correction, .. }) = (self.overhead.get(), &self.accounting);
-        let measured = self.all_allocated_bytes().saturating_sub(overhead);
-        if overhead == 0 {
-            return measured;
+    /// Records the data that this replica could evict if its site had collected its tombstones. Only its own tenant gets `-OOM` for that.
+    pub fn note_paused_data(&self, bytes: u64) {
+        if self.shard_sizes().is_none() {
+            self.note(|metrics| &metrics.accounting.paused_data, bytes);
         }
-        let data = data.load(SeqCst);
-        let steady = data.saturating_add_signed(correction.load(Relaxed));
-        if steady.abs_diff(measured) <= TOLERANCE_BYTES.max(self.memory_limit.get() / TOLERANCE_PARTS) {
-            return steady;
-        }
-        correction.store(measured.cast_signed() - data.cast_signed(), Relaxed);
-        measured
     }
 
     /// Records whether the group's policy allows to evict any key.
@@ -214,38 +176,37 @@ impl Metrics {
 
     /// Whether the member could allocate this many more bytes below `maxmemory`.
     pub fn has_room_for(&self, bytes: u64) -> bool {
-        let member = self.member.as_deref().unwrap_or(self);
+        let member = self.of_member();
         bytes == 0 || !(1..member.allocated_bytes() + bytes).contains(&member.memory_limit.get())
     }
 
     /// Whether the member uses more than this percentage of its `maxmemory`.
     pub fn member_exceeds(&self, percent: u64) -> bool {
-        let member = self.member.as_deref().unwrap_or(self);
+        let member = self.of_member();
         let limit = member.memory_limit.get();
-        limit > 0 && member.counted_memory(member.allocated_bytes()) > limit / 100 * percent
+        limit > 0 && member.counted_bytes() > limit / 100 * percent
     }
 
     /// Signals to all replicas of the member that those with flash may have to unload keys.
     pub fn memory_pressure(&self) -> &Signal {
-        &self.member.as_deref().unwrap_or(self).accounting.pressure
+        &self.of_member().accounting.pressure
     }
 
     /// Records the size of all data of a replica that uses flash; 0 for any other.
     pub fn note_flash_data(&self, bytes: u64) {
-        let change = bytes.wrapping_sub(self.accounting.own_flash_data.swap(bytes, SeqCst));
-        self.member.as_deref().unwrap_or(self).accounting.flash_data.fetch_add(change, SeqCst);
+        self.note(|metrics| &metrics.accounting.flash_data, bytes);
     }
 
     /// The size that this replica has recorded with [`Metrics::note_flash_data`].
     #[inline]
     pub fn own_flash_data(&self) -> u64 {
-        self.accounting.own_flash_data.load(Relaxed)
+        self.accounting.flash_data.own()
     }
 
     /// The sum of these sizes on the member, and its limit.
     pub fn flash_data(&self) -> (u64, u64) {
-        let Accounting { flash_data, flash_limit, .. } = &self.member.as_deref().unwrap_or(self).accounting;
-        (flash_data.load(Relaxed), flash_limit.load(Relaxed))
+        let Accounting { flash_data, flash_limit, .. } = &self.of_member().accounting;
+        (flash_data.total(), flash_limit.load(Relaxed))
     }
 
     /// Sets a member's `flash-max-bytes`; 0: no limit.
@@ -257,7 +218,9 @@ impl Metrics {
     #[inline]
     fn beyond_flash_limit(&self) -> u64 {
         match (self.own_flash_data() > 0).then(|| self.flash_data()) {
-            Some((data, limit @ 1..)) => data.saturating_sub(limit),
+            Some((data, limit @ 1..)) => {
+                data.saturating_sub(limit + self.of_member().accounting.deferred_stored.total())
+            }
             _ => 0,
         }
     }
@@ -273,22 +236,37 @@ impl Metrics {
     }
 
     /// The bytes that count beyond `maxmemory`.
+    #[inline]
     fn beyond_limit(&self) -> u64 {
+        match self.beyond_limit_with_deferred() {
+            0 => 0,
+            bytes => bytes.saturating_sub(self.deferred_bytes()),
+        }
+    }
+
+    fn beyond_limit_with_deferred(&self) -> u64 {
         if let Some(member) = self.limiting_member() {
-            return member.beyond_limit();
+            return member.beyond_limit_with_deferred();
         }
         let limit = self.memory_limit.get();
         if limit == 0 {
             return 0;
         }
         let Some(sizes) = self.shard_sizes() else {
-            let excess = self.accounting.excess.load(Relaxed);
-            return self.counted_memory(self.allocated_bytes()).saturating_sub(limit.saturating_add(excess));
+            return self.counted_bytes().saturating_sub(limit.saturating_add(self.accounting.excess.total()));
         };
-        let own = if self.is_enforced() || self.own_flash_data() > 0 { sizes.own() } else { self.allocated_bytes() };
+        // A member without a replica leaves the decision to the leader.
+        let own = if self.is_enforced() || self.own_data() > 0 { sizes.own() } else { 0 };
         // A share is older than the last write or move, so it never decides alone.
         let all = if self.accounting.share.load(Relaxed) == 0 { own } else { sizes.total() };
         own.saturating_sub(self.own_limit()).min(all.saturating_sub(limit))
+    }
+
+    /// Whether this replica would be within its limits if nothing was deferred.
+    pub fn fits_without_deferring(&self) -> bool {
+        let (flash_data, flash_limit) = self.flash_data();
+        self.beyond_limit_with_deferred() == 0
+            && (self.own_flash_data() == 0 || !(1..flash_data).contains(&flash_limit))
     }
 
     /// The bytes that eviction should free; 0 if there is room, or no key to evict.
@@ -326,47 +304,6 @@ impl Metrics {
         Room::of(self.accounting.fed_room.load(Relaxed))
     }
 
-    /// Records the estimated size of the data. Invariant: what was removed is freed by now, or has a [`Hold`].
-    pub fn note_data(&self, bytes: u64) {
-        let change = bytes.wrapping_sub(self.accounting.own_data.swap(bytes, SeqCst));
-        for metrics in [Some(self), self.member.as_deref()].into_iter().flatten() {
-            metrics.accounting.data.fetch_add(change, SeqCst);
-        }
-    }
-
-    /// Records that the process has no data yet.
-    pub fn note_start(&self) {
-        self.memory_at_start.set(self.refresh_memory());
-    }
-
-    /// Samples the allocated bytes and returns them. For a tenant, that is the size of its data, wherever its shards are.
-    pub fn refresh_memory(&self) -> u64 {
-        let data = self.accounting.data.load(SeqCst);
-        let was_held = HOLDS.load(SeqCst) > 0;
-        let bytes = self.shard_sizes().map_or_else(|| self.allocated_bytes(), ShardSizes::total);
-        if !was_held && HOLDS.load(SeqCst) == 0 {
-            self.accounting.rest.store(bytes.cast_signed() - data.cast_signed(), Relaxed);
-            self.accounting.sampled_data.store(data, Relaxed);
-        }
-        self.memory.set(bytes);
-        self.memory_peak.raise(bytes);
-        bytes
-    }
-
-    /// The part of `allocated` bytes that counts towards `maxmemory`.
-    pub fn counted_memory(&self, allocated: u64) -> u64 {
-        if HOLDS.load(SeqCst) == 0 || !self.measures_process() {
-            return allocated;
-        }
-        let Accounting { data, rest, sampled_data, .. } = &self.accounting;
-        let (data, mut rest, sampled) = (data.load(SeqCst), rest.load(Relaxed), sampled_data.load(Relaxed));
-        if self.has_evictable_keys() && !self.accounting.is_learner.load(Relaxed) && data < sampled && rest > 0 {
-            // A part of it belongs to keys that are gone. If that counted, eviction could remove all the others.
-            rest = (rest as f64 * data as f64 / sampled as f64) as i64;
-        }
-        allocated.min(data.saturating_add_signed(rest))
-    }
-
     /// Whether this member uses more memory than `maxmemory`, and eviction cannot help.
     pub fn is_memory_used_up(&self) -> bool {
         self.fed_room().map_or_else(|| self.exceeds_limits(), |room| room == Room::UsedUp)
@@ -377,16 +314,41 @@ impl Metrics {
     }
 
     fn exceeds_maxmemory(&self) -> bool {
-        let is_used_up = !self.accounting.shares_limit && !self.has_evictable_keys() && self.beyond_limit() > 0;
+        let Some(member) = self.member.as_deref() else { return self.exceeds_by_more_than(0) };
+        if self.accounting.shares_limit {
+            return member.exceeds_by_more_than(0);
+        }
+        self.exceeds_by_more_than(0) || member.exceeds_by_more_than(member.accounting.paused_data.total())
+    }
+
+    fn exceeds_by_more_than(&self, bytes: u64) -> bool {
+        let is_used_up = !self.has_evictable_keys() && self.beyond_limit() > bytes;
         if is_used_up {
             self.accounting.was_exceeded.store(true, Relaxed);
         }
-        is_used_up || self.member.as_ref().is_some_and(|member| member.exceeds_maxmemory())
+        is_used_up
+    }
+
+    /// A warning for operators, if the floor of its cache keeps this member above `maxmemory`.
+    pub fn floor_warning(&self) -> Option<String> {
+        (self.bytes_beyond_floor() > 0).then(|| {
+            let [limit, unexplained, clients] =
+                [self.memory_limit.get(), self.unexplained_bytes(), self.local_bytes()].map(format_size);
+            format!(
+                "this member exceeds maxmemory ({limit}), and eviction has stopped at its floor: {unexplained} are unexplained, \
+                 and clients take {clients}. Writes work. Set maxmemory-clients; if unexplained memory stays, restart the member \
+                 and report this bug"
+            )
+        })
     }
 
     /// A warning for operators, if this member is at or near `maxmemory`.
     pub fn memory_warning(&self) -> Option<String> {
-        let (used, limit) = (self.counted_memory(self.allocated_bytes()), self.memory_limit.get());
+        self.limit_warning().or_else(|| self.floor_warning())
+    }
+
+    fn limit_warning(&self) -> Option<String> {
+        let (used, limit) = (self.counted_bytes(), self.memory_limit.get());
         if limit == 0 || self.has_evictable_keys() || used <= limit / 100 * NEAR_PERCENT {
             return None;
         }
@@ -402,9 +364,13 @@ impl Metrics {
     /// Samples the memory. Logs when the member reaches its limit, and when it is no longer near it.
     pub(super) fn watch_memory(&self, now_ms: u64) {
         let used = self.counted_memory(self.refresh_memory());
-        if self.measures_process() && self.member_exceeds(SWEEP_PERCENT) {
-            self.accounting.pressure.notify();
+        if self.measures_process() {
+            self.note_unexplained(self.unexplained_bytes());
+            if self.member_exceeds(SWEEP_PERCENT) {
+                self.accounting.pressure.notify();
+            }
         }
+
         let (is_exceeded, maxmemory) = (self.is_memory_used_up(), self.memory_limit.get());
         let was_exceeded = self.accounting.was_exceeded.swap(false, Relaxed);
         let mut history = self.accounting.history.lock();
@@ -413,7 +379,7 @@ impl Metrics {
         history.total_ms += passed_ms;
         history.current_ms = if is_exceeded { history.current_ms + passed_ms } else { 0 };
         let was_reported = history.is_reported;
-        let is_reported = was_exceeded || was_reported && self.memory_warning().is_some();
+        let is_reported = was_exceeded || was_reported && self.limit_warning().is_some();
         history.is_reported = is_reported;
         drop(history);
         if is_reported == was_reported || !self.client_lines.admits() {

@@ -12,6 +12,7 @@ pub mod cross_slot;
 pub mod histogram;
 pub mod history;
 pub mod latency;
+mod ledger;
 pub mod local;
 pub mod memory;
 pub mod process;
@@ -153,6 +154,7 @@ pub struct Metrics {
 
     /// For a tenant other than `default`: the statistics of that one, which cover the memory of the whole process.
     member: Option<Arc<Metrics>>,
+    ledger: ledger::Ledger,
     accounting: memory::Accounting,
     limits: Arc<accounts::Limits>,
     ops: Sampler,
@@ -222,6 +224,7 @@ impl Metrics {
             fixed_overhead: Gauge::new(),
             memory_peak: Gauge::new(),
             member: None,
+            ledger: ledger::Ledger::default(),
             accounting: memory::Accounting::default(),
             limits: Arc::default(),
             ops: Sampler::default(),
@@ -371,15 +374,44 @@ impl Metrics {
         );
         let cpu = process::cpu_times();
         page.gauge("process_resident_memory_bytes", "Resident memory size in bytes.", process::resident_bytes() as f64);
-        let used = self.refresh_memory();
-        page.gauge("quorate_memory_used_bytes", "Allocated memory.", used as f64);
-        let counted = self.counted_memory(used);
-        page.gauge("quorate_memory_counted_bytes", "Allocated memory that counts towards maxmemory.", counted as f64);
-        page.gauge("quorate_memory_limit_bytes", "The setting maxmemory; 0: no limit.", self.memory_limit.get() as f64);
+        self.write_memory(page);
         page.counters(
             "process_cpu_seconds_total",
             "CPU time used by the process.",
             [(Vec::new(), cpu.user + cpu.system)],
+        );
+    }
+
+    fn write_memory(&self, page: &mut Page) {
+        let used = self.refresh_memory();
+        let gauges = [
+            ("quorate_memory_used_bytes", "Allocated memory.", used),
+            (
+                "quorate_memory_counted_bytes",
+                "Allocated memory that counts towards maxmemory.",
+                self.counted_memory(used),
+            ),
+            ("quorate_memory_limit_bytes", "The setting maxmemory; 0: no limit.", self.memory_limit.get()),
+            (
+                "quorate_memory_unexplained_bytes",
+                "Allocated memory that belongs to no account.",
+                self.unexplained_bytes(),
+            ),
+            (
+                "quorate_memory_beyond_floor_bytes",
+                "Memory above maxmemory that eviction leaves, because clients or unexplained memory take it.",
+                self.bytes_beyond_floor(),
+            ),
+        ];
+        for (name, help, bytes) in gauges {
+            page.gauge(name, help, bytes as f64);
+        }
+
+        let accounts = self.memory_accounts().into_iter();
+        page.gauges(
+            "quorate_memory_account_bytes",
+            "Allocated memory by its account, for all tenants together.",
+            accounts.map(|(name, bytes)| (vec![("account", name.to_owned())], bytes as f64)),
         );
     }
 

@@ -3,8 +3,6 @@
 //! Sessions reject commands that need memory above the quota. The ceiling is somewhat higher, so that a script that has begun can
 //! finish, and eviction has time. `keyspace/src/state/room.rs` enforces it.
 
-use std::sync::atomic::Ordering::Relaxed;
-
 use quorate_keyspace::{Ceiling, View};
 
 use super::Metrics;
@@ -38,7 +36,8 @@ impl Metrics {
             // the member's limit further.
             let most = sizes.owners().saturating_mul(quota.saturating_add(2 * self.headroom(quota))) - quota;
             let all = sizes.total().max(own).max(1);
-            (u128::from(all.saturating_sub(quota).min(most)) * u128::from(own) / u128::from(all)) as u64
+            let above = all.saturating_sub(quota.saturating_add(self.deferred_by_all()));
+            (u128::from(above.min(most)) * u128::from(own) / u128::from(all)) as u64
         });
         self.note_excess(excess);
     }
@@ -46,9 +45,16 @@ impl Metrics {
     /// Records this replica's part of what its tenant stores above the quota. That does not count towards the member's `maxmemory`,
     /// so no other tenant evicts keys or gets `-OOM` for it.
     pub fn note_excess(&self, bytes: u64) {
-        if let Some(member) = &self.member {
-            let change = bytes.wrapping_sub(self.accounting.excess.swap(bytes, Relaxed));
-            member.accounting.excess.fetch_add(change, Relaxed);
+        if self.is_of_tenant() {
+            self.note(|metrics| &metrics.accounting.excess, bytes);
+        }
+    }
+
+    /// What the tenant's shards [defer](super::memory::Deferred) together, if the others defer as much as this one.
+    fn deferred_by_all(&self) -> u64 {
+        match self.accounting.deferred_stored.own() {
+            0 => 0,
+            own => own.saturating_mul(self.accounting.stored_sizes.owners().max(1)),
         }
     }
 
@@ -64,8 +70,8 @@ impl Metrics {
     /// The ceiling for this shard's next entry. It includes all the room that the others leave; the keyspace takes a share of that.
     pub fn ceiling(&self) -> Option<Ceiling> {
         let quota = self.enforced_quota()?;
-        let bytes = quota.saturating_add(self.headroom(quota)).saturating_sub(self.accounting.stored_sizes.of_others());
-        Some(Ceiling { bytes, quota })
+        let most = quota.saturating_add(self.headroom(quota) + self.deferred_by_all());
+        Some(Ceiling { bytes: most.saturating_sub(self.accounting.stored_sizes.of_others()), quota })
     }
 
     /// Whether the tenant can store these bytes below its ceiling, after eviction if necessary, as far as this member knows.
@@ -81,7 +87,8 @@ impl Metrics {
     pub fn eviction_before(&self, bytes: u64) -> Option<u64> {
         let quota = self.enforced_quota().filter(|quota| bytes <= *quota && self.has_evictable_keys())?;
         let sizes = &self.accounting.stored_sizes;
-        let lack = (sizes.total() + bytes).saturating_sub(quota.saturating_add(self.headroom(quota) / 2));
+        let most = quota.saturating_add(self.headroom(quota) / 2 + self.deferred_by_all());
+        let lack = (sizes.total() + bytes).saturating_sub(most);
         (1..=sizes.own()).contains(&lack).then_some(lack)
     }
 }

@@ -1,10 +1,10 @@
 //! The memory of one connection, in the [local account](quorate_common::metrics::local) of its tenant. Its mailbox has a charge of
 //! its own.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
 
-use quorate_common::metrics::local::{Charge, LocalAccount, STEP_BYTES};
+use quorate_common::metrics::local::{Charge, LocalAccount, Purpose, STEP_BYTES};
 
 /// Approximate memory of an idle connection.
 pub(crate) const CONNECTION_BYTES: usize = 4 << 10;
@@ -34,11 +34,14 @@ pub(super) struct Memory {
     /// The size of each [`Part`], in steps.
     steps: [AtomicUsize; Part::Prefixes as usize + 1],
     charge: Charge,
+    /// Takes its place once the client turns out to be a replica or another site.
+    of_replica: OnceLock<Charge>,
 }
 
 impl Memory {
     pub(super) fn new(account: &Arc<LocalAccount>) -> Self {
-        let memory = Self { steps: Default::default(), charge: account.connection_charge() };
+        let memory =
+            Self { steps: Default::default(), charge: account.connection_charge(), of_replica: OnceLock::new() };
         memory.update();
         memory
     }
@@ -58,8 +61,16 @@ impl Memory {
         self.update()
     }
 
+    /// Moves the connection to the account of [`Purpose::Replicas`].
+    pub(super) fn count_as_replica(&self, account: &Arc<LocalAccount>) {
+        if self.of_replica.set(account.work_charge(Purpose::Replicas)).is_ok() {
+            self.charge.set(0);
+            self.update();
+        }
+    }
+
     fn update(&self) -> bool {
         let steps: usize = self.steps.iter().map(|steps| steps.load(Relaxed)).sum();
-        self.charge.set(CONNECTION_BYTES + steps * STEP_BYTES)
+        self.of_replica.get().unwrap_or(&self.charge).set(CONNECTION_BYTES + steps * STEP_BYTES)
     }
 }

@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use quorate_common::acl::{self, Login};
 use quorate_common::hub::Mailbox;
 use quorate_common::hub::caches::Tracking;
+use quorate_common::metrics::Metrics;
 use quorate_common::metrics::local::LocalAccount;
 use quorate_keyspace::reply::Proto;
 use quorate_raft::{Pending, Signal, Throttle, Unauthenticated};
@@ -274,6 +275,14 @@ impl Client {
         if !self.memory.set(part, bytes) && !self.is_killed() {
             self.has_overdrawn.store(true, Ordering::Relaxed);
             self.kill();
+        }
+    }
+
+    /// Records that the client is a replica or another site, so that its buffers evict no key. Those of tenants other than `default`
+    /// never do, and stay within their local limit.
+    pub(crate) fn count_as_replica(&self, metrics: &Metrics) {
+        if !metrics.is_of_tenant() {
+            self.memory.count_as_replica(&metrics.local);
         }
     }
 

@@ -25,6 +25,7 @@ use quorate_keyspace::entry::{UnitHead, UnitKind, Watch, encode_admitted_unit};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
 use quorate_raft::Stream;
+use quorate_shard::member::Descriptor;
 use quorate_shard::shard::executor::{ExecError, Executor, Unit};
 use quorate_shard::tenant::export::OutgoingKey;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -61,6 +62,8 @@ pub struct Migration<'a> {
     db: u16,
     plan: &'a Plan,
     admission: Admission<'a>,
+    /// Decides whether the connection to the target may keep its descriptor.
+    may_keep: &'a (dyn Fn(Descriptor) -> bool + Sync),
     pieces: usize,
     found: bool,
     taken: Vec<SentKey>,
@@ -73,14 +76,31 @@ pub struct Migration<'a> {
 impl<'a> Migration<'a> {
     /// Creates a migration of keys in database `db`. `tls` encrypts the connection to the target, if it is to be.
     pub fn new(executor: &'a Executor, tls: Option<&'a Arc<dyn Tls>>, db: u16, plan: &'a Plan) -> Self {
-        let (admission, taken) = (Admission::DEFAULT, Vec::new());
-        Self { executor, tls, db, plan, admission, pieces: 0, found: false, taken, refused: None, broken: None }
+        let (admission, may_keep, taken) = (Admission::DEFAULT, &|_| true, Vec::new());
+        Self {
+            executor,
+            tls,
+            db,
+            plan,
+            admission,
+            may_keep,
+            pieces: 0,
+            found: false,
+            taken,
+            refused: None,
+            broken: None,
+        }
     }
 
     /// Names the client's user: no key is removed once that has changed.
     #[must_use]
     pub fn admitted(self, admission: Admission<'a>) -> Self {
         Self { admission, ..self }
+    }
+
+    /// Makes it fail if the member cannot spare a file descriptor.
+    pub(crate) fn keeping(self, may_keep: &'a (dyn Fn(Descriptor) -> bool + Sync)) -> Self {
+        Self { may_keep, ..self }
     }
 
     /// Sends the keys without changing them on this server. [`Self::finish`] completes the command.
@@ -105,7 +125,7 @@ impl<'a> Migration<'a> {
     async fn send_piece(&mut self, target: &mut Option<Target<Stream>>, keys: &[(&Bytes, OutgoingKey)]) {
         (self.found, self.pieces) = (true, self.pieces + 1);
         if target.is_none() {
-            match connect(self.plan, self.tls).await {
+            match connect(self.plan, self.tls, self.may_keep).await {
                 Ok(connected) => *target = Some(connected),
                 Err(broken) => return self.broken = Some(broken.into()),
             }
@@ -279,9 +299,16 @@ impl SentKey {
 }
 
 /// Connects to the target and prepares the connection.
-async fn connect(plan: &Plan, tls: Option<&Arc<dyn Tls>>) -> Result<Target<Stream>, TargetError> {
+async fn connect(
+    plan: &Plan,
+    tls: Option<&Arc<dyn Tls>>,
+    may_keep: &(dyn Fn(Descriptor) -> bool + Sync),
+) -> Result<Target<Stream>, TargetError> {
     let connecting = async {
         let stream = TcpStream::connect((plan.host.as_str(), plan.port)).await?;
+        if !may_keep(Descriptor::of(&stream)) {
+            return Err(std::io::Error::other("no file descriptor is left"));
+        }
         // Only an optimisation.
         let _ = stream.set_nodelay(true);
         tls::connect_target(tls, stream).await

@@ -12,7 +12,7 @@ use quorate_keyspace::cx::ReadCx;
 use quorate_keyspace::entry::{Bug, encode_bug_unit};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::item::Item;
-use quorate_keyspace::number::parse_double;
+use quorate_keyspace::number::{parse_double, parse_int};
 use quorate_keyspace::reply::{Proto, ReplyBuf};
 use quorate_keyspace::spec::{Command, Group, Meta, Sharding, flag};
 use quorate_keyspace::trie::Keyed;
@@ -43,6 +43,10 @@ fn debug<'a>(cx: &'a ServerCx<'_>, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) 
                 if !quorate_raft::blocking(move || engine.damage(db, &key)).await.unwrap_or(false) {
                     return Err(CmdError::NO_SUCH_KEY);
                 }
+                out.ok();
+            }
+            ("leak", [bytes]) => {
+                leak(bytes).await?;
                 out.ok();
             }
             ("panic-apply", [key]) => {
@@ -282,6 +286,17 @@ fn protocol(kind: &[u8], out: &mut ReplyBuf) -> Result<(), CmdError> {
     Ok(())
 }
 
+/// Allocates memory that belongs to no account, and never frees it.
+async fn leak(bytes: &[u8]) -> Result<(), CmdError> {
+    const TOO_LARGE: CmdError = CmdError::fixed("ERR a leak has at most 1 GB; nothing was done");
+    let bytes = parse_int(bytes).and_then(|bytes| usize::try_from(bytes).ok()).ok_or(CmdError::NOT_INTEGER)?;
+    if bytes > 1 << 30 {
+        return Err(TOO_LARGE);
+    }
+    let _ = quorate_raft::blocking(move || _ = std::hint::black_box(vec![1_u8; bytes].leak())).await;
+    Ok(())
+}
+
 fn debug_help(out: &mut ReplyBuf) {
     out.help(
         "DEBUG",
@@ -298,6 +313,8 @@ fn debug_help(out: &mut ReplyBuf) {
             "    Return this error.",
             "HTSTATS <db>, HTSTATS-KEY <key>",
             "    Return the number of elements in the hash tables.",
+            "LEAK <bytes>",
+            "    Allocate memory until this member restarts, to test that it is reported and evicts no keys below the floor.",
             "LISTPACK <key>",
             "    Return an error unless the value is stored as a listpack.",
             "LOG <text>",

@@ -7,6 +7,7 @@ use std::fmt::Write;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_common::metrics::Metrics;
 use quorate_common::metrics::process::{cpu_times, human_bytes, machine_bytes};
 use quorate_keyspace::View;
 use quorate_keyspace::error::CmdError;
@@ -241,7 +242,7 @@ fn memory(facts: &Facts<'_>, out: &mut String) {
         "used_memory_startup" => memory.startup,
         "used_memory_dataset" => memory.dataset(),
         "used_memory_dataset_perc" => format!("{:.2}%", memory.dataset_percentage()),
-        "allocator_allocated" => used + facts.cx.metrics.overhead.get(),
+        "allocator_allocated" => if facts.cx.controls_member() { facts.cx.metrics.process_bytes().max(used) } else { used },
         "allocator_active" => memory.heap,
         "allocator_resident" => memory.heap,
         "allocator_frag_ratio" => format!("{:.2}", memory.allocator_fragmentation().ratio),
@@ -283,6 +284,18 @@ fn memory(facts: &Facts<'_>, out: &mut String) {
         "active_defrag_running" => 0,
         "lazyfree_pending_objects" => facts.cx.metrics.lazyfree_pending.get(),
         "lazyfreed_objects" => facts.cx.metrics.lazyfreed.get(),
+    );
+    accounts(&facts.cx.metrics, out);
+}
+
+fn accounts(metrics: &Metrics, out: &mut String) {
+    for (name, bytes) in metrics.memory_accounts() {
+        let _ = write!(out, "mem_account_{name}:{bytes}\r\n");
+    }
+    fields!(out,
+        "mem_unexplained" => metrics.unexplained_bytes(),
+        "mem_beyond_floor" => metrics.bytes_beyond_floor(),
+        "mem_deferred_by_sites" => metrics.deferred_bytes(),
     );
 }
 
@@ -399,6 +412,7 @@ fn stats(facts: &Facts<'_>, out: &mut String) {
         "expired_time_cap_reached_count" => 0,
         "evicted_keys" => metrics.evicted_keys.get(),
         "evicted_clients" => metrics.evicted_clients.get(),
+        "tenant_rate_delay_ms" => facts.cx.rate_caps.delay().as_millis(),
         "total_eviction_exceeded_time" => total_over_limit_ms,
         "current_eviction_exceeded_time" => over_limit_ms,
         "keyspace_hits" => metrics.hits.get(),

@@ -1,5 +1,6 @@
-//! Conditions that delay, reject or redirect a command: CLIENT PAUSE, `maxmemory`, and `follower-mode redirect`.
+//! Conditions that delay, reject or redirect a command: CLIENT PAUSE, rate caps, `maxmemory`, and `follower-mode redirect`.
 
+use quorate_common::hub::Take;
 use quorate_common::metrics::Metrics;
 use quorate_common::resp::Command;
 use quorate_keyspace::commands::lookup_full;
@@ -85,6 +86,29 @@ impl Session {
             self.unanswered = run.len();
         }
         self.unanswered == 0
+    }
+
+    /// Waits until the tenant's caps admit a batch, or the connection has to close. The socket is not read meanwhile, so the client
+    /// cannot run ahead.
+    pub(super) async fn await_rate_caps(&mut self, calls: &[Resolved<'_>]) {
+        let writes = calls.iter().flatten().filter(|call| call.entry.class == Class::Write);
+        let written_bytes: usize = writes.map(|call| call.request.wire_bytes()).sum();
+        let (shared, client) = (self.shared.clone(), self.client.clone());
+        let admitted = async {
+            shared.rate_caps.requests.take(calls.len()).await;
+            shared.rate_caps.written_bytes.take(written_bytes).await;
+        };
+        let wait = async {
+            tokio::select! {
+                biased;
+                () = admitted => {}
+                () = client.dismissed() => {}
+                () = client.killed() => {}
+            }
+        };
+
+        let notices = self.may_notify(Take::All);
+        self.socket.meanwhile(notices, wait).await;
     }
 
     /// Rejects EXEC if it needs memory and memory is exhausted.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use quorate_common::acl::Proof;
 use quorate_common::tls::Tls;
 use quorate_raft::{Stream, Throttle, spawn};
+use quorate_shard::member::Descriptor;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
@@ -51,12 +52,12 @@ pub fn listen(shared: Arc<Shared>, listener: TcpListener, tls: Option<Arc<dyn Tl
             match listener.accept().await {
                 Ok((stream, peer)) => {
                     prepare(&stream, &shared);
-                    let local = stream.local_addr().unwrap_or(addr);
+                    let (local, descriptor) = (stream.local_addr().unwrap_or(addr), Descriptor::of(&stream));
                     let incoming = match tls.clone() {
                         Some(tls) => Incoming::Handshake(stream, tls),
                         None => Incoming::Ready(Stream::Plain(stream)),
                     };
-                    accept(&shared, incoming, peer, local);
+                    accept(&shared, incoming, Origin { peer, local, descriptor }).await;
                 }
                 Err(error) => pause_after(&error, &mut failures).await,
             }
@@ -73,8 +74,11 @@ pub fn listen_locally(shared: Arc<Shared>, listener: tokio::net::UnixListener) -
         let mut failures = Throttle::default();
         loop {
             match listener.accept().await {
-                // That variant holds any stream, so sessions are compiled only once.
-                Ok((stream, _)) => accept(&shared, Incoming::Ready(Stream::Tls(Box::new(stream))), addr, addr),
+                Ok((stream, _)) => {
+                    let socket = Origin { peer: addr, local: addr, descriptor: Descriptor::of(&stream) };
+                    // That variant holds any stream, so sessions are compiled only once.
+                    accept(&shared, Incoming::Ready(Stream::Tls(Box::new(stream))), socket).await;
+                }
                 Err(error) => pause_after(&error, &mut failures).await,
             }
         }
@@ -96,11 +100,27 @@ enum Incoming {
     Handshake(TcpStream, Arc<dyn Tls>),
 }
 
-fn accept(shared: &Arc<Shared>, incoming: Incoming, peer: SocketAddr, local: SocketAddr) {
-    let Some(mut open) = Open::new(shared, peer, local) else {
-        // Like Redis, sends nothing on a TLS port: there would be no limit on the number of handshakes.
+/// The addresses and the descriptor of a connection.
+#[derive(Clone, Copy)]
+pub(super) struct Origin {
+    peer: SocketAddr,
+    local: SocketAddr,
+    descriptor: Descriptor,
+}
+
+impl Origin {
+    /// That of a session that no port has accepted.
+    pub(super) fn of(client: &Client) -> Self {
+        Self { peer: client.addr, local: client.local, descriptor: Descriptor::default() }
+    }
+}
+
+async fn accept(shared: &Arc<Shared>, incoming: Incoming, origin: Origin) {
+    let Ok(mut open) = Open::new(shared, origin) else {
+        // Like Redis, sends nothing on a TLS port: there would be no limit on the number of handshakes. A new socket takes the reply at
+        // once, and must be closed before the next one takes another descriptor.
         if let Incoming::Ready(mut stream) = incoming {
-            spawn(async move { refuse(&mut stream, TOO_MANY).await });
+            refuse(&mut stream, TOO_MANY).await;
         }
         return;
     };
@@ -128,8 +148,8 @@ fn accept(shared: &Arc<Shared>, incoming: Incoming, peer: SocketAddr, local: Soc
         }
         // Sentinel clients often have the password of the data only, and the Sentinel port shows just addresses.
         let is_open = shared.users.initial().is_some() && shared.accounts().users.initial().is_some();
-        if shared.settings.protected_mode() && is_open && !peer.ip().to_canonical().is_loopback() {
-            count_rejected(&shared);
+        if shared.settings.protected_mode() && is_open && !origin.peer.ip().to_canonical().is_loopback() {
+            shared.count_rejected();
             refuse(&mut stream, PROTECTED).await;
             return;
         }
@@ -156,18 +176,13 @@ fn accept(shared: &Arc<Shared>, incoming: Incoming, peer: SocketAddr, local: Soc
         }
         if let Some((login, tenant)) = login {
             if !Arc::ptr_eq(&tenant, &shared) {
-                let Some(moved) = Open::new(&tenant, peer, local) else { return refuse(&mut stream, TOO_MANY).await };
+                let Ok(moved) = Open::new(&tenant, origin) else { return refuse(&mut stream, TOO_MANY).await };
                 open = moved;
             }
             open.client.set_login(Some(login));
         }
         super::serve(shared, stream, open).await;
     });
-}
-
-fn count_rejected(shared: &Shared) {
-    shared.clients.rejected.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
-    shared.metrics.connections_rejected.inc();
 }
 
 async fn refuse(stream: &mut Stream, reason: &[u8]) {
@@ -192,19 +207,33 @@ pub(super) async fn linger(stream: &mut (impl AsyncRead + Unpin)) {
 pub(super) struct Open {
     pub(super) shared: Arc<Shared>,
     pub(super) client: Arc<Client>,
+    pub(super) origin: Origin,
+}
+
+/// What a tenant lacks for another connection.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Lack {
+    /// It has its maximum number.
+    Connections,
+    Descriptors,
 }
 
 impl Open {
-    /// Returns `None` if the tenant has its maximum number of connections.
-    pub(super) fn new(shared: &Arc<Shared>, peer: SocketAddr, local: SocketAddr) -> Option<Self> {
+    pub(super) fn new(shared: &Arc<Shared>, origin: Origin) -> Result<Self, Lack> {
         shared.clients.accepted.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         shared.metrics.connections.inc();
-        if shared.clients.count() as u64 >= shared.max_connections() && !shared.clients.close_unauthenticated() {
-            count_rejected(shared);
-            return None;
+        if !shared.may_keep(origin.descriptor) {
+            // The next client gets its descriptor.
+            shared.clients.close_unauthenticated();
+            return Err(Lack::Descriptors);
         }
+        if shared.clients.count() as u64 >= shared.max_connections() && !shared.clients.close_unauthenticated() {
+            shared.count_rejected();
+            return Err(Lack::Connections);
+        }
+
         shared.metrics.clients.inc();
-        Some(Self { shared: shared.clone(), client: shared.clients.open(peer, local) })
+        Ok(Self { shared: shared.clone(), client: shared.clients.open(origin.peer, origin.local), origin })
     }
 }
 

@@ -29,6 +29,7 @@ impl Session {
         if self.shared.clients.has_pause() && !self.may_begin(run).await {
             return;
         }
+        self.client.count_as_replica(&self.shared.metrics);
         let (began, start, notices) = (Instant::now(), self.out.bytes().len(), self.may_notify(Take::All));
         let (shared, client) = (self.shared.clone(), self.client.clone());
         let cx = ServerCx::new(&shared, Some(&client), self.state.db, &run.first());

@@ -112,7 +112,7 @@ struct Session {
     port: Arc<Shared>,
     /// Its present tenant.
     shared: Arc<Shared>,
-    _registered: Option<Open>,
+    registered: Option<Open>,
     socket: Socket,
     client: Arc<Client>,
     state: State,
@@ -133,7 +133,7 @@ struct Session {
 /// Serves a connection until either side closes it.
 fn serve(port: Arc<Shared>, stream: Stream, open: Open) -> impl Future<Output = ()> {
     let mut session = Session::new(open.shared.clone(), stream, open.client.clone());
-    (session.port, session._registered) = (port, Some(open));
+    (session.port, session.registered) = (port, Some(open));
     let placement = session.socket.stream.placement.clone();
     let task = async move {
         // A socket error ends only this connection.
@@ -152,7 +152,7 @@ impl Session {
         let mut session = Self {
             port: shared.clone(),
             shared,
-            _registered: None,
+            registered: None,
             socket,
             client,
             state,
@@ -276,16 +276,27 @@ impl Session {
         over
     }
 
+    /// The number of commands and the bytes at which a batch ends.
+    #[inline]
+    fn batch_limits(&self) -> (usize, usize) {
+        let caps = &self.shared.rate_caps;
+        if caps.are_set() {
+            (BATCH_COMMANDS.min(caps.requests.portion()), BATCH_BYTES.min(caps.written_bytes.portion()))
+        } else {
+            (if self.shared.is_on_sentinel_port() { SENTINEL_ITEMS } else { BATCH_COMMANDS }, BATCH_BYTES)
+        }
+    }
+
     /// Parses complete commands up to the size of a batch. Returns a protocol error as its reply.
     fn parse(&mut self, parser: &mut Parser, batch: &mut Vec<Command>) -> Option<Vec<u8>> {
         let (mut size, mut broken) = (Size::default(), None);
-        let commands = if self.shared.is_on_sentinel_port() { SENTINEL_ITEMS } else { BATCH_COMMANDS };
+        let (commands, bytes) = self.batch_limits();
         let (max_bulk_bytes, max_args) = match self.shared.port {
             Port::Sentinel(_) => (SENTINEL_BULK_BYTES, SENTINEL_ITEMS),
             Port::Member | Port::Tenant => (self.shared.settings.proto_max_bulk_len(), Limits::MAX_ARGS),
         };
         let limits = Limits { max_bulk_bytes, max_args, authenticated: self.state.user.is_some() };
-        while batch.len() < commands && size.bytes < BATCH_BYTES {
+        while batch.len() < commands && size.bytes < bytes {
             match parser.next(&mut self.socket.stream.input, &limits) {
                 Ok(Some(command)) => {
                     size.add(&command);
@@ -328,6 +339,10 @@ impl Session {
         calls.extend(self.resolve(batch));
         if let Some(error) = refusal {
             calls[0] = Err(error);
+        }
+        if self.shared.rate_caps.are_set() {
+            // Boxed, to keep the future of every session small.
+            Box::pin(self.await_rate_caps(&calls)).await;
         }
 
         let mut at = 0;

@@ -115,7 +115,9 @@ impl Session {
         let Admission { user, version, .. } = self.state.admission();
         let user = user.map(<[u8]>::to_vec);
         let group = self.route.group(&shared).clone();
+        let may_keep = |descriptor| shared.may_keep(descriptor);
         let mut migration = Migration::new(&group, shared.member().tls.as_ref(), self.state.db, &plan)
+            .keeping(&may_keep)
             .admitted(Admission { user: user.as_deref(), version, ..Admission::DEFAULT });
         let is_sent = {
             let mut sent = std::pin::pin!(async {

@@ -93,6 +93,7 @@ pub(super) fn usual_shard<'a>(shared: &'a Shared, terms: &Terms, state: &State) 
         && shared.settings.read_mode() == ReadMode::Lease
         && shared.settings.timeout() == terms.timeout
         && !shared.clients.has_pause()
+        && !shared.rate_caps.are_set()
         && !shared.hub.is_monitored()
         && !shared.metrics.is_eviction_behind()
         && !shared.metrics.is_memory_used_up()
@@ -379,7 +380,7 @@ impl Server {
         let replies = if replies.iter().map(Bytes::len).sum::<usize>() < LARGE_BYTES {
             separate(replies)
         } else {
-            quorate_raft::blocking(|| separate(replies)).await.unwrap_or_default()
+            self.shared.long_reads.workers().blocking(|| separate(replies)).await.unwrap_or_default()
         };
         if replies.len() != requests.len() {
             // No client may get the reply of another.

@@ -10,7 +10,7 @@ use quorate_keyspace::ALL_BUCKETS;
 use quorate_keyspace::entry::encode_ping_unit;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::number::parse_int;
-use quorate_shard::shard::changes::Cursor;
+use quorate_shard::shard::changes::{Cursor, Record};
 use quorate_shard::shard::executor::{Executor, Unit};
 use quorate_shard::tenant::export::{Export, Target, series_id};
 use tokio::time::timeout;
@@ -25,6 +25,8 @@ const CATCH_UP: Duration = Duration::from_secs(5);
 const PING_AFTER: Duration = Duration::from_secs(5);
 /// How long a replica may take to accept a piece.
 const STALLED: Duration = Duration::from_secs(60);
+/// If it takes longer than this, the member drops the records that it has read for the replica, and reads them again later.
+const SLOW: Duration = Duration::from_millis(250);
 /// The size of a piece.
 const PIECE_BYTES: usize = 256 << 10;
 
@@ -32,6 +34,7 @@ impl Session {
     /// `args` are those of PSYNC, or none for SYNC.
     pub(super) async fn serve_replica(&mut self, args: &[Bytes]) -> Result<(), CmdError> {
         self.state.replica.user_revision = self.user_revision();
+        self.client.count_as_replica(&self.shared.metrics);
         let (shared, wants) = (self.shared.clone(), self.state.replica);
         let (executor, group) = (shared.groups().primary(), shared.facts().group.clone());
         let is_per_master = shared.is_on_cluster_port(&self.client)
@@ -100,14 +103,49 @@ impl Session {
 
     async fn send_to_replica(&mut self, bytes: &[u8]) -> io::Result<()> {
         for piece in bytes.chunks(PIECE_BYTES) {
-            if self.client.must_leave() || !self.shared.has_current_users().await || !self.may_replicate() {
-                return Err(io::Error::other("the member stops, or the user has changed"));
-            }
+            self.check_replica().await?;
             self.out.raw(piece);
-            timeout(STALLED, self.flush()).await.map_err(|_| ErrorKind::TimedOut)??;
-            self.socket.stream.input.clear();
+            self.flush_to_replica().await?;
         }
         Ok(())
+    }
+
+    /// Call this before each piece.
+    async fn check_replica(&mut self) -> io::Result<()> {
+        if self.client.must_leave() || !self.shared.has_current_users().await || !self.may_replicate() {
+            return Err(io::Error::other("the member stops, or the user has changed"));
+        }
+        Ok(())
+    }
+
+    async fn flush_to_replica(&mut self) -> io::Result<()> {
+        timeout(STALLED, self.flush()).await.map_err(|_| ErrorKind::TimedOut)??;
+        self.socket.stream.input.clear();
+        Ok(())
+    }
+
+    /// Sends records from an offset on, and returns the offset that it has reached. A slow replica gets only some of them, because
+    /// other readers may wait for their memory.
+    async fn send_records(&mut self, records: Vec<Record>, mut offset: u64) -> io::Result<u64> {
+        let mut next = 0;
+        while next < records.len() {
+            self.check_replica().await?;
+            while let Some(record) = records.get(next).filter(|_| self.out.bytes().len() < PIECE_BYTES) {
+                let rest = &record.commands[offset.saturating_sub(record.offset) as usize..];
+                let piece = &rest[..rest.len().min(PIECE_BYTES - self.out.bytes().len())];
+                self.out.raw(piece);
+                offset += piece.len() as u64;
+                next += usize::from(piece.len() == rest.len());
+            }
+
+            let mut flushed = std::pin::pin!(self.flush_to_replica());
+            let Ok(outcome) = timeout(SLOW, &mut flushed).await else {
+                drop(records);
+                return flushed.await.map(|()| offset);
+            };
+            outcome?;
+        }
+        Ok(offset)
     }
 
     /// After any change of its user, the replica has to connect again.
@@ -164,20 +202,8 @@ impl Session {
         loop {
             let records = log.read(series, Cursor::Offset(offset)).await;
             let records = records.map_err(|_| io::Error::other("this member lacks the changes that it needs"))?;
-            let mut bytes = Vec::new();
-            for record in &records {
-                let commands = &record.commands[offset.saturating_sub(record.offset) as usize..];
-                offset += commands.len() as u64;
-                // Replicas share a large record, instead of copying it.
-                for piece in commands.chunks(PIECE_BYTES) {
-                    bytes.extend_from_slice(piece);
-                    if bytes.len() >= PIECE_BYTES {
-                        self.send_to_replica(&bytes).await?;
-                        bytes.clear();
-                    }
-                }
-            }
-            self.send_to_replica(&bytes).await?;
+            offset = self.send_records(records, offset).await?;
+
             let changed = async {
                 if timeout(PING_AFTER, log.until_after(series, Cursor::Offset(offset))).await.is_err() {
                     // Without a majority, the replica should look for another member.

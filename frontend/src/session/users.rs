@@ -14,7 +14,7 @@ use quorate_shard::shard::executor::Refusal;
 use tokio::time::{Instant, timeout};
 
 use super::Session;
-use super::listener::Open;
+use super::listener::{Lack, Open, Origin};
 use crate::connection::state::State;
 use crate::context::{LOADING, Shared};
 use crate::dispatch::{Call, Class, Entry, SessionOp, check, slices};
@@ -237,8 +237,12 @@ impl Session {
 
     /// Continues as a new client of another tenant. Only the protocol, the reply mode and the client's names stay.
     async fn move_to(&mut self, tenant: &Arc<Shared>) -> Result<(), CmdError> {
-        let open = Open::new(tenant, self.client.addr, self.client.local);
-        let open = open.ok_or(CmdError::fixed("ERR max number of clients reached"))?;
+        let origin = self.registered.as_ref().map_or_else(|| Origin::of(&self.client), |open| open.origin);
+        let open = Open::new(tenant, origin);
+        // Otherwise the connection would keep its descriptor at the cost of its present tenant.
+        self.state.closing |= matches!(open, Err(Lack::Descriptors));
+        let open = open.map_err(|_| CmdError::fixed("ERR max number of clients reached"))?;
+
         self.state.end_tracking(&self.shared.hub, &self.client).await;
         let old = self.client.view();
         open.client.update(|view| {
@@ -247,7 +251,7 @@ impl Session {
         self.state = State { proto: self.state.proto, reply: self.state.reply, ..State::new(None) };
         (self.shared, self.client) = (tenant.clone(), open.client.clone());
         self.socket.move_to(tenant.clone(), open.client.clone());
-        self._registered = Some(open);
+        self.registered = Some(open);
         Ok(())
     }
 

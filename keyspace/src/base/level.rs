@@ -145,3 +145,7 @@ pub const FLASH: Level = 5;
 
 /// From this level on, buckets that a shard adopts add to its share of the tenant's room within the same entry.
 pub(crate) const ADOPTED_ROOM: Level = 6;
+
+/// From this level on, the ceiling of an entry also limits what it records for the change log. A tenant's catalog record can limit
+/// that log and the tenant's rates.
+pub const RESOURCE_LIMITS: Level = 6;

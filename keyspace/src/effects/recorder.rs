@@ -34,7 +34,8 @@ impl ChangePosition {
             let checksum = xxh3_64_with_seed(&recorder.bytes, self.checksum);
             *self = Self { id: self.id, index, offset: self.offset + recorder.bytes.len() as u64, checksum };
         }
-        recorder.bytes.into()
+        // The log keeps them for a while, and would also keep the unused capacity.
+        recorder.bytes.into_boxed_slice().into()
     }
 }
 
@@ -51,6 +52,8 @@ pub(crate) struct Recorder {
     pub(super) bytes: Vec<u8>,
     /// Where records for the outbox begin in the bytes. Those before the first, or without an order, go to the change log itself.
     cuts: Vec<(usize, Option<Order>)>,
+    /// A lower limit than [`LARGEST`].
+    limit: Option<usize>,
     pub(super) state: RecorderState,
 }
 
@@ -66,13 +69,23 @@ pub(super) struct RecorderState {
     cuts: usize,
     /// The running handler has recorded its changes itself.
     is_replaced: bool,
-    /// The commands exceed [`LARGEST`].
+    /// The commands exceed [`Recorder::limit`].
     is_too_large: bool,
 }
 
 impl Recorder {
     pub(crate) fn new(is_on: bool) -> Self {
         Self { state: RecorderState { is_on, ..RecorderState::default() }, ..Self::default() }
+    }
+
+    /// Applies the limit of an entry; 0: it has none.
+    pub(crate) fn with_limit(self, bytes: u64) -> Self {
+        Self { limit: usize::try_from(bytes).ok().filter(|bytes| (1..LARGEST).contains(bytes)), ..self }
+    }
+
+    /// Maximum size of the commands.
+    pub(crate) fn limit(&self) -> usize {
+        self.limit.unwrap_or(LARGEST)
     }
 
     pub(crate) fn is_on(&self) -> bool {
@@ -83,7 +96,8 @@ impl Recorder {
         if !self.state.is_on {
             return;
         }
-        self.state.is_too_large |= self.bytes.len() + args.iter().map(|arg| arg.len() + 16).sum::<usize>() > LARGEST;
+        let bytes: usize = args.iter().map(|arg| arg.len() + 16).sum();
+        self.state.is_too_large |= self.bytes.len() + bytes > self.limit();
         if self.state.is_too_large {
             return;
         }

@@ -35,6 +35,11 @@ impl Misses {
         self.list.is_empty() && !self.has_scan
     }
 
+    /// The number of keys and values.
+    pub fn len(&self) -> usize {
+        self.list.len()
+    }
+
     /// Whether a scan has met a block. Scans cache nothing, so it has to run again on a thread that may wait.
     pub fn has_scan(&self) -> bool {
         self.has_scan

@@ -64,7 +64,7 @@ impl Item {
             blocks.push(block);
         }
         value.put(&mut head);
-        let (footprint, stored_bytes) = self.sizes();
+        let super::Sizes { footprint, stored: stored_bytes, .. } = self.sizes();
         Some(StoredValue {
             form: value.form(),
             head: head.into(),

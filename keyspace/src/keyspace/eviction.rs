@@ -12,7 +12,7 @@ use crate::base::reply::ReplyBuf;
 use crate::base::settings::Setting;
 use crate::effects::Event;
 use crate::entry::{KeyList, encode_evict_unit};
-use crate::item::Item;
+use crate::item::{Item, Sizes};
 use crate::keyspace::Keyspace;
 use crate::state::db::Slots;
 use crate::state::flash::block::OwnedStub;
@@ -157,7 +157,7 @@ impl Ranking {
         let (mut keys, mut freed, mut unit_bytes) = (Vec::new(), 0, 0);
         for (_, _, db, key, item) in ranked.iter().take(ranked.len().div_ceil(self.samples).min(UNIT_KEYS)) {
             keys.push((*db, *key));
-            let (footprint, stored) = item.sizes();
+            let Sizes { footprint, stored, .. } = item.sizes();
             (freed, unit_bytes) = (freed + footprint.max(stored), unit_bytes + key.len());
             if freed >= self.bytes || unit_bytes >= UNIT_BYTES {
                 break;

@@ -17,7 +17,7 @@ use crate::base::hasher::{Rng, SLOTS};
 use crate::base::mutants::{self, Mutant};
 use crate::base::wire::{self, Reader};
 use crate::flash::account::Account;
-use crate::item::{Item, NEVER};
+use crate::item::{Item, NEVER, Sizes};
 pub(crate) use crate::state::expiries::Expiries;
 use crate::state::keys::{Key, Keys};
 use crate::state::rollback::former_keys::FormerKeys;
@@ -52,8 +52,9 @@ struct Totals {
     /// Number of keys with a TTL, and the sum of their expiries, for INFO.
     expires: u64,
     ends_sum: u128,
-    /// The sum of [`Item::footprint`], for `maxmemory`. No part of the state.
+    /// The sums of [`Item::footprint`] and of [`Sizes::heap`]. No part of the state.
     footprint: u64,
+    heap: u64,
     /// The sum of [`Item::stored_bytes`].
     stored: u64,
     /// The sum of [`Item::tier_bytes`], and the part of it that is on flash. No part of the state.
@@ -65,16 +66,17 @@ impl Totals {
     #[inline]
     fn of(item: &Item) -> Self {
         let end = item.expire_at();
-        let (footprint, stored) = item.sizes();
+        let Sizes { footprint, stored, heap } = item.sizes();
         let tiered = stored - item.gap_bytes();
         let unloaded = if item.unloaded().is_some() { tiered } else { 0 };
-        Self { expires: end.is_some().into(), ends_sum: end.unwrap_or(0).into(), footprint, stored, tiered, unloaded }
+        let (expires, ends_sum) = (end.is_some().into(), end.unwrap_or(0).into());
+        Self { expires, ends_sum, footprint, heap, stored, tiered, unloaded }
     }
 
     /// The footprint of an item changes when it is decoded, so a stub counts [`Item::tier_bytes`] instead.
     fn of_stub(item: &Item) -> Self {
         let totals = Self::of(item);
-        Self { footprint: totals.tiered, unloaded: totals.tiered, ..totals }
+        Self { footprint: totals.tiered, heap: totals.tiered, unloaded: totals.tiered, ..totals }
     }
 
     #[inline]
@@ -82,6 +84,7 @@ impl Totals {
         self.expires += other.expires;
         self.ends_sum += other.ends_sum;
         self.footprint += other.footprint;
+        self.heap += other.heap;
         self.stored += other.stored;
         self.tiered += other.tiered;
         self.unloaded += other.unloaded;
@@ -92,6 +95,7 @@ impl Totals {
         self.expires -= other.expires;
         self.ends_sum -= other.ends_sum;
         self.footprint = self.footprint.saturating_sub(other.footprint);
+        self.heap = self.heap.saturating_sub(other.heap);
         self.stored = self.stored.saturating_sub(other.stored);
         self.tiered = self.tiered.saturating_sub(other.tiered);
         self.unloaded -= other.unloaded;
@@ -361,6 +365,11 @@ impl Slots {
         self.totals.footprint
     }
 
+    /// The memory that all keys and values have allocated, with the index of their expiries.
+    pub(crate) fn heap_bytes(&self) -> u64 {
+        self.totals.heap + Expiries::ENTRY_BYTES * self.totals.expires
+    }
+
     /// What all keys and values count towards a quota.
     pub(crate) fn stored_bytes(&self) -> u64 {
         self.totals.stored
@@ -414,7 +423,7 @@ struct Counted {
 
 impl Counted {
     const NONE: Self = Self {
-        totals: Totals { expires: 0, ends_sum: 0, footprint: 0, stored: 0, tiered: 0, unloaded: 0 },
+        totals: Totals { expires: 0, ends_sum: 0, footprint: 0, heap: 0, stored: 0, tiered: 0, unloaded: 0 },
         due: NEVER,
     };
 

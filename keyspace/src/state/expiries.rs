@@ -15,6 +15,9 @@ pub(super) type Due = (u64, u16, u32);
 pub(crate) struct Expiries(Vec<BTreeSet<Due>>);
 
 impl Expiries {
+    /// The memory of an entry, with its share of the tree.
+    pub(crate) const ENTRY_BYTES: u64 = 28;
+
     #[inline]
     pub(super) fn of_slot(&mut self, slot: u16) -> &mut BTreeSet<Due> {
         let bucket = usize::from(slot / BUCKET_SLOTS);

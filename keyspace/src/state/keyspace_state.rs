@@ -62,6 +62,8 @@ pub(crate) struct KeyspaceState {
     pub(crate) expired_elements: u64,
     /// The number of keys that this process has evicted.
     pub(crate) evicted: u64,
+    /// See [`Keyspace::take_merged_bytes`](crate::Keyspace::take_merged_bytes).
+    pub(crate) merged_bytes: i64,
     pub(crate) garbage: Garbage,
     /// The effects of the current entry. Not part of the state.
     pub(crate) effects: Effects,
@@ -133,6 +135,7 @@ impl KeyspaceState {
             expired: 0,
             expired_elements: 0,
             evicted: 0,
+            merged_bytes: 0,
             garbage: Garbage::default(),
             effects: Effects::default(),
             waiters,

@@ -67,10 +67,14 @@ impl View {
         }
     }
 
-    /// Whether the policy allows to evict any key.
+    /// Whether eviction can free memory now.
     pub fn has_evictable_keys(&self) -> bool {
+        self.policy_covers_keys() && !self.tombstone_sizes().is_excessive
+    }
+
+    /// Whether the policy allows to evict any key. A site may have to collect its [tombstones](View::tombstone_sizes) first.
+    pub fn policy_covers_keys(&self) -> bool {
         let Some(policy) = self.settings.policy().filter(|_| self.may_evict()) else { return false };
         self.dbs.iter().any(|slots| if policy.is_volatile { slots.expires() } else { slots.len() } > 0)
-            && !self.awaits_collection()
     }
 }

@@ -1,5 +1,7 @@
 //! A consistent view of the keyspace at one moment: everything that commands read.
 
+use std::any::Any;
+use std::panic::RefUnwindSafe;
 use std::sync::Arc;
 
 use crate::base::buckets::{Obstacle, bucket_of};
@@ -74,6 +76,8 @@ pub struct View {
     pub(crate) writes: u64,
     /// The part of [`View::stored_bytes`] that the totals of the databases lack, after the last entry. Derived.
     pub(crate) other_bytes: u64,
+    /// See [`View::pin`]. It comes last, so that it outlives the data.
+    pub(crate) pin: Option<Arc<dyn Any + Send + Sync + RefUnwindSafe>>,
 }
 
 impl View {
@@ -113,7 +117,15 @@ impl View {
             script_us: 0,
             writes: 0,
             other_bytes: 0,
+            pin: None,
         }
+    }
+
+    /// What the owner of the keyspace has attached with [`Keyspace::set_pin`](crate::Keyspace::set_pin). Every clone shares it, so the
+    /// owner knows of each view, and can account for the old data that it keeps in memory.
+    #[inline]
+    pub fn pin(&self) -> Option<&Arc<dyn Any + Send + Sync + RefUnwindSafe>> {
+        self.pin.as_ref()
     }
 
     /// The number of idempotency keys, including expired ones that were not removed yet.
@@ -267,6 +279,12 @@ impl View {
     /// A rough estimate of the memory of all keys and values, in bytes. Not part of the state: members may differ.
     pub fn footprint(&self) -> u64 {
         self.charged().map(Slots::footprint).sum()
+    }
+
+    /// The memory that the stored data has allocated, without the [tables](View::table_bytes), if no key is on flash. The allocator
+    /// counts up to a quarter more, and hardly ever less. Not part of the state.
+    pub fn heap_bytes(&self) -> u64 {
+        self.charged().map(Slots::heap_bytes).sum::<u64>() + self.records.heap_bytes() + self.other_bytes
     }
 
     /// The stored bytes of each bucket that this shard owns, by its number. They include keys on flash, and a site's shadows.

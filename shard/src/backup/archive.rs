@@ -1,7 +1,7 @@
 //! Keeps one tenant's change log beside the automatic backups.
 //!
 //! The files alone say what an archive lacks, so a restart loses nothing. It continues past records that no connected member has,
-//! and keeps asking for them.
+//! and keeps asking for them. At its limit, it drops its oldest records, and the gap makes the member take an extra backup.
 
 use std::io;
 use std::path::PathBuf;
@@ -30,6 +30,9 @@ pub(super) struct Archive {
     gaps: Vec<Gap>,
     /// The index of its last record.
     end: u64,
+    bytes: u64,
+    /// That of the present round.
+    limit: u64,
     /// A series before which it has all that the replicas had.
     complete_before: u64,
     rounds: u64,
@@ -52,14 +55,23 @@ impl Archive {
             store: None,
             gaps: Vec::new(),
             end: 0,
+            bytes: 0,
+            limit: u64::MAX,
             complete_before: 0,
             rounds: 0,
             failures: Throttle::default(),
         }
     }
 
-    /// Copies the records that it lacks. `backups` are the positions of the backups that have this change log.
-    pub(super) async fn round(&mut self, primary: &Executor, backups: &[Start]) -> Coverage {
+    /// The size of its files after the last round.
+    pub(super) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Copies the records that it lacks, and keeps about `limit` bytes. `backups` are the positions of the backups that have this
+    /// change log.
+    pub(super) async fn round(&mut self, primary: &Executor, backups: &[Start], limit: u64) -> Coverage {
+        self.limit = limit;
         let end = primary.engine().known(View::change_position);
         let copied = self.copy(primary, end, backups).await;
         let needed = || self.gaps.iter().filter(|gap| first_needed(gap, backups).is_some());
@@ -95,12 +107,13 @@ impl Archive {
         if let Some(store) = self.store.take_if(|_| fills) {
             self.store = blocking(move || Some(store).filter(Store::has_its_files)).await?;
         }
-        if self.store.is_none() {
+        if self.store.is_none() || fills && self.bytes > self.limit {
             self.write(|_| Ok(())).await?;
         }
         let after = self.end.max(oldest);
         self.rounds += 1;
-        for gap in if fills { self.gaps.clone() } else { Vec::new() } {
+        // A full archive would drop the same records again.
+        for gap in if fills && self.bytes < self.limit { self.gaps.clone() } else { Vec::new() } {
             if let Some(after) = first_needed(&gap, backups) {
                 self.copy_range(primary, after, gap.next.previous, oldest).await?;
             }
@@ -135,15 +148,18 @@ impl Archive {
     }
 
     async fn write(&mut self, change: impl FnOnce(&mut Store) -> io::Result<()> + Send + 'static) -> io::Result<()> {
-        let (open, dir) = (self.store.take(), self.dir.clone());
+        let (open, dir, limit) = (self.store.take(), self.dir.clone(), self.limit);
         let write = move || {
             let mut store = open.map_or_else(|| Store::open(Arc::new(OsDisk), dir), Ok)?;
             change(&mut store)?;
+            if store.bytes() > limit {
+                store.trim(limit, 0)?;
+            }
             store.sync()?;
             Ok((store.gaps()?, store))
         };
         let (gaps, store) = blocking(write).await.flatten()?;
-        (self.gaps, self.end) = (gaps, store.end().map_or(0, |(_, index)| index));
+        (self.gaps, self.end, self.bytes) = (gaps, store.end().map_or(0, |(_, index)| index), store.bytes());
         self.store = Some(store);
         Ok(())
     }

@@ -1,13 +1,15 @@
 //! Runs the archives of all tenants with a change log, including those of which this member has no replica: its backups have them all.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
+use quorate_common::metrics::backups::ArchiveSize;
 use quorate_keyspace::View;
+use quorate_raft::blocking;
 
 use super::archive::Archive;
 use super::file::Start;
@@ -18,6 +20,12 @@ use crate::tenant::Tenant;
 const COPY_EVERY: Duration = Duration::from_secs(1);
 /// Maximum number of archives that copy at the same time.
 const PARALLEL: usize = 4;
+/// The archive of a tenant whose change log has a limit may take this many times that limit.
+const CHANGE_LOGS: u64 = 4;
+/// The default of `archive-bytes` is one of this many parts of the file system.
+const DISK_PARTS: u64 = 2;
+/// No archive's limit is lower, however many there are.
+const LEAST_LIMIT: u64 = 1 << 20;
 
 /// The positions of the kept backups, by the [folder](folder_of) of each archive.
 pub(super) type Starts = BTreeMap<String, Vec<Start>>;
@@ -44,9 +52,54 @@ pub(super) fn has_change_log(tenant: &Tenant) -> bool {
     tenant.router().is_some_and(|router| router.primary().engine().known(View::change_position).id != 0)
 }
 
+/// Divides `archive-bytes` among the archives.
+#[derive(Default)]
+struct Space {
+    /// The size of all archives after the first round that had any. An upgrade must not delete them.
+    at_start: Option<u64>,
+    total: Option<u64>,
+    used: u64,
+    archives: u64,
+}
+
+impl Space {
+    /// Follows the setting and the sizes after a round.
+    async fn update(&mut self, member: &Member, sizes: &[ArchiveSize]) {
+        (self.used, self.archives) = (sizes.iter().map(|size| size.bytes).sum(), sizes.len() as u64);
+        self.total = member.settings.archive_bytes();
+        let Some(dir) = member.settings.backup_dir().filter(|_| !sizes.is_empty()) else { return };
+        let at_start = *self.at_start.get_or_insert(self.used);
+
+        if self.total.is_none() {
+            let disk = blocking(move || rustix::fs::statvfs(dir).ok()).await.ok().flatten();
+            let bytes = disk.map(|disk| disk.f_blocks * disk.f_frsize).filter(|bytes| *bytes > 0);
+            self.total = bytes.map(|bytes| (bytes / DISK_PARTS).max(at_start));
+        }
+    }
+
+    /// The limit of an archive of this size: what the others leave, but at least an equal part. So the largest ones shrink.
+    fn limit_of(&self, tenant: &Tenant, bytes: u64) -> u64 {
+        let of_others = self.used.saturating_sub(bytes);
+        let share = self.total.map(|total| total.saturating_sub(of_others).max(total / self.archives.max(1)));
+        let own = tenant.metrics.change_log_limit().map(|limit| limit.saturating_mul(CHANGE_LOGS));
+        share.into_iter().chain(own).min().unwrap_or(u64::MAX).max(LEAST_LIMIT)
+    }
+}
+
+/// Logs the archives that have become nearly full. `known` has those that were so before.
+fn warn_if_full(sizes: &[ArchiveSize], known: &mut BTreeSet<String>) {
+    let before = std::mem::take(known);
+    for (size, warning) in sizes.iter().filter_map(|size| Some((size, size.warning()?))) {
+        if !before.contains(&size.tenant) {
+            tracing::warn!("{warning}");
+        }
+        known.insert(size.tenant.clone());
+    }
+}
+
 /// Runs for the rest of the process. `path_of` locates a folder.
 pub(super) async fn run(member: Arc<Member>, kept: Arc<Mutex<Kept>>, path_of: impl Fn(&str) -> PathBuf) {
-    let mut archives = BTreeMap::<String, Archive>::new();
+    let (mut archives, mut space, mut full) = (BTreeMap::<String, Archive>::new(), Space::default(), BTreeSet::new());
     loop {
         let (starts, tenants, mut rounds) = (kept.lock().starts.clone(), member.tenants.all(), Vec::new());
         // Otherwise a backup would fail.
@@ -63,19 +116,28 @@ pub(super) async fn run(member: Arc<Member>, kept: Arc<Mutex<Kept>>, path_of: im
             let backups = starts.get(&folder).cloned().unwrap_or_default();
             if has_change_log(&tenant) || !backups.is_empty() {
                 let mut archive = archives.remove(&folder).unwrap_or_else(|| Archive::new(path_of(&folder)));
-                let name = tenant.name().to_owned();
-                rounds.push(async move { (name, archive.round(router.primary(), &backups).await, folder, archive) });
+                let (name, limit) = (tenant.name().to_owned(), space.limit_of(&tenant, archive.bytes()));
+                rounds.push(async move {
+                    let coverage = archive.round(router.primary(), &backups, limit).await;
+                    (ArchiveSize { tenant: name, bytes: archive.bytes(), limit }, coverage, folder, archive)
+                });
             }
         }
+
         archives.clear();
-        let (mut gaps, mut needs_backup) = (Vec::new(), false);
+        let (mut gaps, mut sizes, mut needs_backup) = (Vec::new(), Vec::new(), false);
         let mut rounds = stream::iter(rounds).buffered(PARALLEL);
-        while let Some((name, coverage, folder, archive)) = rounds.next().await {
-            gaps.extend(coverage.gaps.into_iter().map(|gap| (name.clone(), gap)));
+        while let Some((size, coverage, folder, archive)) = rounds.next().await {
+            gaps.extend(coverage.gaps.into_iter().map(|gap| (size.tenant.clone(), gap)));
+            sizes.push(size);
             needs_backup |= coverage.needs_backup;
             archives.insert(folder, archive);
         }
+
+        space.update(&member, &sizes).await;
+        warn_if_full(&sizes, &mut full);
         member.metrics.backups.set_gaps(gaps);
+        member.metrics.backups.set_archives(sizes);
         {
             let mut kept = kept.lock();
             kept.needs_backup = needs_backup && has_leaders && Arc::ptr_eq(&kept.starts, &starts);

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use futures_util::future::{BoxFuture, FutureExt, pending};
 use parking_lot::Mutex;
+use quorate_common::metrics::memory::Hold;
 use quorate_common::wire::{get_bytes, put_bytes};
 use quorate_keyspace::flash::Flash;
 use quorate_keyspace::{ChangePosition, Restore, View};
@@ -18,7 +20,7 @@ use tokio::time::timeout;
 
 use super::rdb::Job;
 use super::source::{Label, Puller, Source, next_id};
-use crate::shard::engine::{keyspace_of, state_of};
+use crate::shard::engine::{keyspace_of, state_of, until_revoked};
 use crate::shard::executor::Executor;
 
 /// How long a member may take to apply what a leader has.
@@ -95,8 +97,14 @@ pub(super) fn is_partial(view: &View) -> bool {
 
 async fn hold(state: Capture, mut asked: mpsc::Receiver<Asked>) -> Option<()> {
     let (mut state, mut source, mut ids, mut pieces) = (Some(state), None, None, None);
+    // Only an export can be revoked.
+    let mut revoked: BoxFuture<'static, ()> = pending().boxed();
     loop {
-        let (request, done) = timeout(HELD_FOR, asked.recv()).await.ok()??;
+        let (request, done) = tokio::select! {
+            biased;
+            () = &mut revoked => return None,
+            asked = timeout(HELD_FOR, asked.recv()) => asked.ok()??,
+        };
         let mut piece = None;
         match request {
             Request::Next(label) => {
@@ -114,7 +122,10 @@ async fn hold(state: Capture, mut asked: mpsc::Receiver<Asked>) -> Option<()> {
                     .ok()
                     .map(|(piece, rest)| (Some(piece), Some(rest)))?;
             }
-            Request::Export(job) => pieces = Some(job.start(state.as_ref()?.view.clone())),
+            Request::Export(job) => {
+                let view = &state.as_ref()?.view;
+                (pieces, revoked) = (Some(job.start(view.clone())), until_revoked(keyspace_of(&**view)?).boxed());
+            }
             Request::Piece => {
                 if let Ok(next) = timeout(KEEP_EVERY, pieces.as_mut()?.recv()).await {
                     piece = Some([&next?[..], &[1]].concat().into());
@@ -208,7 +219,7 @@ impl HeldState {
             self.puller.send((None, done)).await.ok()?;
             piece.await.ok()
         };
-        let mut restore = Restore::new(&next().await?).ok()?;
+        let (_hold, mut restore) = (Hold::default(), Restore::new(&next().await?).ok()?);
         if let Some(flash) = flash {
             restore = restore.with_flash(flash);
         }

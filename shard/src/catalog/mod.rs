@@ -19,6 +19,9 @@ pub const MAX_TENANTS: usize = 1000;
 const NAME_BYTES: usize = 63;
 /// Bounds of the default limit of local memory: room for the connections of a small tenant, and for the longest string.
 const DEFAULT_LOCAL_BYTES: (u64, u64) = (32 << 20, 1 << 30);
+/// The default limit of the change log is this many quotas, but at least this size.
+const CHANGE_LOG_QUOTAS: u64 = 4;
+const LEAST_CHANGE_LOG_BYTES: u64 = 64 << 20;
 
 /// A tenant's record in the catalog and in backups. JSON; unknown fields are ignored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,6 +37,15 @@ pub struct TenantRecord {
     /// Whether both accounts of its memory are enforced. Otherwise the quota limits only its keys.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub enforced: bool,
+    /// The limit of its change log in bytes; 0: it follows from the quota. A tenant from before level 6 has none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub change_log_bytes: Option<u64>,
+    /// The commands that each member runs for its clients in a second; 0: no cap.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub max_requests: u64,
+    /// The same for the bytes of write commands.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub max_write_bytes: u64,
     /// Its own port, before a member adds its `tenant-port-offset`; 0: none.
     pub port: u16,
     /// Whether that port requires TLS.
@@ -74,6 +86,11 @@ pub struct TenantRecord {
     pub shard_of: Option<GroupId>,
 }
 
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+fn is_zero(number: &u64) -> bool {
+    *number == 0
+}
+
 /// The import that completes a restore.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -91,6 +108,9 @@ impl Default for TenantRecord {
             maxmemory: 0,
             local_memory: None,
             enforced: false,
+            change_log_bytes: None,
+            max_requests: 0,
+            max_write_bytes: 0,
             port: 0,
             tls: false,
             allow_migrate: false,
@@ -115,6 +135,15 @@ impl TenantRecord {
     pub fn local_limit(&self) -> Option<u64> {
         let (least, most) = DEFAULT_LOCAL_BYTES;
         self.local_memory.or((self.maxmemory > 0).then_some(self.maxmemory.clamp(least, most)))
+    }
+
+    /// The limit of each member's copy of its change log. By default it follows from the quota, if that is enforced.
+    pub fn change_log_limit(&self) -> Option<u64> {
+        let of_quota = self.maxmemory.saturating_mul(CHANGE_LOG_QUOTAS).max(LEAST_CHANGE_LOG_BYTES);
+        match self.change_log_bytes? {
+            0 => (self.enforced && self.maxmemory > 0).then_some(of_quota),
+            bytes => Some(bytes),
+        }
     }
 
     /// Whether a restore still copies the first state to its replicas. Its placement and its shards must stay meanwhile.
@@ -183,13 +212,15 @@ mod tests {
     #[test]
     fn a_stored_record_is_read_and_written_unchanged() {
         let files = [
-            (include_str!("../../../tests/formats/tenant-v1.json"), false, 1 << 30),
-            (include_str!("../../../tests/formats/tenant-enforced-v1.json"), true, 64 << 20),
-            (include_str!("../../../tests/formats/tenant-balanced-v1.json"), false, 1 << 30),
+            (include_str!("../../../tests/formats/tenant-v1.json"), false, 1 << 30, None),
+            (include_str!("../../../tests/formats/tenant-enforced-v1.json"), true, 64 << 20, None),
+            (include_str!("../../../tests/formats/tenant-balanced-v1.json"), false, 1 << 30, None),
+            (include_str!("../../../tests/formats/tenant-capped-v1.json"), true, 64 << 20, Some(32 << 30)),
         ];
-        for (stored, enforced, local_limit) in files {
+        for (stored, enforced, local_limit, change_log_limit) in files {
             let record = TenantRecord::decode(stored.as_bytes());
             assert_eq!((record.enforced, record.local_limit()), (enforced, Some(local_limit)));
+            assert_eq!(record.change_log_limit(), change_log_limit);
             assert_eq!(record.encode(), stored.trim_end());
         }
     }

@@ -4,6 +4,7 @@
 //! statistics and identity, and its users control the member.
 
 mod caps;
+mod descriptors;
 mod tenants;
 
 use std::sync::Arc;
@@ -19,11 +20,13 @@ use quorate_raft::{GroupClock, GroupId, MemberId};
 use tokio::sync::Notify;
 use uuid::Uuid;
 
+pub use self::descriptors::Descriptor;
 pub(crate) use self::tenants::Planted;
 pub use self::tenants::{Seed, Tenants};
 use crate::catalog::{DEFAULT_TENANT, TenantRecord};
 use crate::shard::executor::{Executor, LongReads};
 use crate::shard::flash::FlashDevice;
+use crate::shard::log_share::{LogShare, Writers};
 use crate::shard::roster::Roster;
 use crate::tenant::{MetaGroup, Provision, ServerFacts, SharedFacts, Tenant};
 
@@ -49,6 +52,7 @@ pub struct Member {
     pub tenants: Tenants,
     /// All tenants share its memory for replies.
     long_reads: Arc<LongReads>,
+    writers: Arc<Writers>,
     facts: SharedFacts,
     meta: MetaGroup,
     /// A tenant may exceed a cap.
@@ -72,6 +76,7 @@ impl Member {
             roster: Arc::new(Roster::new(settings.clone())),
             tenants: Tenants::default(),
             long_reads: Arc::default(),
+            writers: Arc::default(),
             facts: Arc::new(Mutex::new(Arc::new(ServerFacts::at_start(&settings, &*env)))),
             meta: MetaGroup::default(),
             caps_changed: Arc::default(),
@@ -129,6 +134,7 @@ impl Member {
             users: Users::new(self.settings.clone()),
             long_reads: self.long_reads.clone(),
             flash: self.flash.clone(),
+            log_share: LogShare::new(self.writers.clone(), 0),
             roster: self.roster.clone(),
             env: self.env.clone(),
             clock: self.clock.clone(),
@@ -153,6 +159,7 @@ impl Member {
             users: Users::of_tenant(settings.clone()),
             long_reads: Arc::new(self.long_reads.with_own_threads()),
             flash: self.flash.clone(),
+            log_share: LogShare::new(self.writers.clone(), group),
             roster: Arc::new(Roster::new(settings.clone())),
             env: self.env.clone(),
             clock: self.clock.clone(),
@@ -173,6 +180,9 @@ impl Member {
             let shared = self.settings.advertise_client();
             let own = shared.rsplit_once(':').filter(|_| record.port != 0).map(|(host, _)| format!("{host}:{port}"));
             tenant.metrics.set_limits(record.enforced, record.local_limit().unwrap_or(0));
+            tenant.metrics.set_change_log_limit(record.change_log_limit());
+            tenant.rate_caps.requests.set(record.max_requests);
+            tenant.rate_caps.written_bytes.set(record.max_write_bytes);
             // The backup of a cache that was full must fit.
             let quota = if record.importing.is_some() { 0 } else { record.maxmemory };
             tenant.settings.assign(Id::Maxmemory, &quota.to_string());

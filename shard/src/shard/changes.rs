@@ -2,14 +2,20 @@
 //!
 //! Invariant: applying an entry never waits for the copy. If the disk fails or lags, the copy gets a gap, and its readers learn
 //! of that.
+//!
+//! A reader on disk loads a whole segment. So readers take turns, and each reserves its memory first.
 
 use std::collections::VecDeque;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_common::config::Settings;
+use quorate_common::metrics::Metrics;
+use quorate_common::metrics::allocator::ThreadMeter;
+use quorate_common::metrics::local::{Charge, Purpose};
 use quorate_keyspace::ChangePosition;
 use quorate_raft::{Signal, Throttle, blocking};
 pub use quorate_storage::changes::{Cursor, Record, Store};
@@ -31,6 +37,10 @@ pub struct ChangeLog {
     recent: Mutex<Recent>,
     files: Mutex<Option<Files>>,
     grown: Signal,
+    /// Held while a thread reads the files.
+    reading: Arc<tokio::sync::Mutex<()>>,
+    /// Those of the tenant.
+    metrics: Arc<Metrics>,
 }
 
 #[derive(Default)]
@@ -43,12 +53,13 @@ struct Recent {
     end: ChangePosition,
     /// The index up to which the records were passed to the store.
     written: u64,
+    charge: Charge,
 }
 
 struct Files {
     store: Store,
     settings: Settings,
-    failures: Throttle<std::io::ErrorKind>,
+    failures: Throttle<io::ErrorKind>,
 }
 
 fn size_of_record(record: &Record) -> usize {
@@ -64,10 +75,23 @@ impl Recent {
             self.bytes -= size_of_record(oldest);
             self.records.pop_front();
         }
+        self.charge.set(self.bytes + self.earlier.iter().map(size_of_record).sum::<usize>());
     }
 }
 
 impl ChangeLog {
+    /// The log of the tenant with these accounts and limits.
+    pub(crate) fn of(metrics: Arc<Metrics>) -> Self {
+        let recent = Recent { charge: metrics.local.work_charge(Purpose::Changes), ..Recent::default() };
+        Self {
+            recent: Mutex::new(recent),
+            files: Mutex::default(),
+            grown: Signal::default(),
+            reading: Arc::default(),
+            metrics,
+        }
+    }
+
     pub(crate) fn keep_in(&self, store: Store, settings: Settings) {
         *self.files.lock() = Some(Files { store, settings, failures: Throttle::default() });
     }
@@ -75,7 +99,8 @@ impl ChangeLog {
     /// Drops all records and the store, because the replica is deleted.
     pub(crate) fn close(&self) {
         let mut files = self.files.lock();
-        (*files, *self.recent.lock()) = (None, Recent::default());
+        let charge = self.metrics.local.work_charge(Purpose::Changes);
+        (*files, *self.recent.lock()) = (None, Recent { charge, ..Recent::default() });
         self.grown.notify();
     }
 
@@ -131,24 +156,37 @@ impl ChangeLog {
                 return Ok(later.take_while(fits).cloned().collect());
             }
         }
-        let log = self.clone();
-        let stored = blocking(move || {
+        let stored = self.read_files(move |store| store.read(series, cursor)).await;
+        Some(stored).filter(|records| !records.is_empty()).ok_or(Trimmed)
+    }
+
+    /// Reads records from disk; none after an error. They stay charged until the last one is dropped.
+    async fn read_files(
+        self: &Arc<Self>,
+        read: impl FnOnce(&Store) -> io::Result<Vec<Record>> + Send + 'static,
+    ) -> Vec<Record> {
+        let (log, turn) = (self.clone(), self.reading.clone().lock_owned().await);
+        let charge = self.metrics.local.reserve(Purpose::Segments, RECENT_BYTES).await;
+        let work = move || {
+            // The thread keeps the turn, also if the reader stops waiting.
+            let _turn = turn;
             log.flush(false);
-            log.files.lock().as_ref()?.store.read(series, cursor).ok()
-        })
-        .await;
-        stored.ok().flatten().filter(|records| !records.is_empty()).ok_or(Trimmed)
+
+            let allocated = ThreadMeter::start();
+            let mut records = log.files.lock().as_ref().and_then(|files| read(&files.store).ok()).unwrap_or_default();
+            // They share the buffer of their whole segment.
+            charge.set(usize::try_from(allocated.bytes()).unwrap_or(0).max(records.iter().map(size_of_record).sum()));
+            charge.attach_to(records.iter_mut().map(|record| &mut record.commands));
+            records
+        };
+        blocking(work).await.unwrap_or_default()
     }
 
     /// This member's earliest consecutive records between two indexes, of any series.
     pub(crate) async fn between(self: &Arc<Self>, after: u64, before: u64) -> Vec<Record> {
-        let (end, log) = (self.end(), self.clone());
-        let mut records = match self.read(end.id, Cursor::Index(after)).await {
+        let mut records = match self.read(self.end().id, Cursor::Index(after)).await {
             Ok(records) => records,
-            Err(Trimmed) => {
-                let stored = blocking(move || log.files.lock().as_ref()?.store.between(after, before).ok());
-                stored.await.ok().flatten().unwrap_or_default()
-            }
+            Err(Trimmed) => self.read_files(move |store| store.between(after, before)).await,
         };
         records.retain(|record| record.index < before);
         records
@@ -163,7 +201,8 @@ impl ChangeLog {
             (earlier.drain(..).chain(later.cloned()).collect(), *end)
         };
         if let Some(Files { store, settings, failures }) = &mut *files {
-            let kept = if end.id == 0 { 0 } else { settings.change_log_bytes() };
+            let limit = self.metrics.change_log_limit().unwrap_or(u64::MAX).min(settings.change_log_bytes());
+            let kept = if end.id == 0 { 0 } else { limit };
             let done = store.append(&records).and(store.trim(kept, 0));
             if let Err(error) = done.and_then(|()| if syncs { store.sync() } else { Ok(()) })
                 && failures.is_due(error.kind())

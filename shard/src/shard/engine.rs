@@ -12,14 +12,17 @@ mod freeing;
 #[cfg(not(madsim))]
 mod loader;
 mod moves;
+mod pins;
 mod scripts;
+mod site_eviction;
+mod sizes;
 #[cfg(test)]
 mod tests;
 mod uses;
 mod views;
 
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -28,6 +31,7 @@ use quorate_common::acl::Users;
 use quorate_common::env::Env;
 use quorate_common::hub::Hub;
 use quorate_common::metrics::Metrics;
+use quorate_common::metrics::local::{Charge, Purpose};
 use quorate_keyspace::effects::event;
 use quorate_keyspace::snapshot as keyspace_view;
 use quorate_keyspace::{Budget, CallOwner, Effect, Event, Evictor, Interests, Keyspace, Level, Moment, ShowView};
@@ -35,12 +39,17 @@ use quorate_raft::{Applying, GroupClock, Signal};
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 
+use self::pins::Pins;
+pub use self::pins::until_revoked;
 pub use self::scripts::RunningScripts;
+use self::site_eviction::SiteEviction;
+use self::sizes::DataSize;
 pub use self::uses::Uses;
 pub use self::views::{keys_by_database, keyspace_of, state_of};
 use super::calls::Calls;
 use super::changes::ChangeLog;
 use super::feed::{Feed, Position};
+use super::log_share::LogShare;
 
 /// A read estimated to take longer does not run under the lock.
 const LONG_READ: Duration = Duration::from_micros(250);
@@ -60,6 +69,11 @@ pub struct Engine {
     metrics: Arc<Metrics>,
     /// Accounts for the data. Each shard has its own, and shares the other metrics.
     pub(super) memory: Arc<Metrics>,
+    pins: Arc<Pins>,
+    site_eviction: Mutex<SiteEviction>,
+    outbox_charge: Charge,
+    /// The tenant's share of the member's log, and this engine for the threads of that. Empty outside a member.
+    log_share: OnceLock<(Arc<LogShare>, Weak<Self>)>,
     is_primary: bool,
     moves: moves::Moves,
     colocation: colocation::KnownRules,
@@ -96,10 +110,12 @@ impl Engine {
     /// Creates the engine.
     ///
     /// `keyspace` has a new secret hash seed; a member that joins or restarts takes the group's seed from a snapshot.
-    pub fn new(keyspace: Keyspace, env: Arc<dyn Env>, metrics: Arc<Metrics>) -> Self {
+    pub fn new(mut keyspace: Keyspace, env: Arc<dyn Env>, metrics: Arc<Metrics>) -> Self {
         let (wall, level, known_level) = (env.clone(), AtomicU8::new(keyspace.level()), keyspace.known_level());
         let clock = Arc::new(GroupClock::new(move || wall.wall_us()));
         let applied = AtomicU64::new(keyspace.revision());
+        let pins = Pins::new(metrics.clone());
+        pins.attach(&mut keyspace);
         let keyspace = RwLock::new(keyspace);
         let before = Arc::<Mutex<_>>::default();
         let shown = before.clone();
@@ -109,6 +125,11 @@ impl Engine {
             show: Arc::new(move |view| *shown.lock() = Some(view)),
             env,
             memory: metrics.clone(),
+            pins,
+            site_eviction: Mutex::default(),
+            outbox_charge: metrics.local.work_charge(Purpose::Changes),
+            log_share: OnceLock::new(),
+            changes: Arc::new(ChangeLog::of(metrics.clone())),
             metrics,
             is_primary: true,
             moves: moves::Moves::default(),
@@ -125,7 +146,6 @@ impl Engine {
             calls: Arc::default(),
             scripts: RunningScripts::default(),
             applying: Arc::default(),
-            changes: Arc::default(),
             floor: Arc::default(),
             lacks_data: AtomicBool::new(false),
             link_state: AtomicU64::new(0),
@@ -151,6 +171,15 @@ impl Engine {
     #[must_use]
     pub(crate) fn sharing_floor(self, floor: Arc<AtomicU64>) -> Self {
         Self { floor, ..self }
+    }
+
+    /// Makes the replica take turns with those of other tenants.
+    pub(crate) fn share_log(self: &Arc<Self>, share: Arc<LogShare>) {
+        self.log_share.get_or_init(|| (share, Arc::downgrade(self)));
+    }
+
+    pub(super) fn log_share(&self) -> Option<&LogShare> {
+        self.log_share.get().map(|(share, _)| &**share)
     }
 
     /// Call this before a client can see a revision, so that the change log has its later writes after it.
@@ -226,28 +255,6 @@ impl Engine {
                 self.users.as_ref().inspect(|users| users.adopt(keyspace.users(), is_snapshot));
             }
         });
-    }
-
-    /// Records the size of the data, and whether keys can be evicted. Invariant: see [`Metrics::note_data`].
-    fn note_data(&self, (footprint, has_policy, has_evictable_keys): (u64, bool, bool)) {
-        // Otherwise `note_flash` has recorded the part that is in memory.
-        if !self.uses_flash() {
-            self.memory.note_data(footprint);
-        }
-        self.memory.note_evictable(has_evictable_keys);
-        if self.has_policy.swap(has_policy, Ordering::Relaxed) != has_policy {
-            self.memory.overhead.set(if has_policy { self.memory.fixed_overhead.get() } else { 0 });
-            if self.memory.measures_process() {
-                quorate_common::metrics::allocator::count_finely(has_policy);
-            }
-            self.reconfigured.notify();
-        }
-    }
-
-    /// Records the shard's part of the tenant's data, for the quota and for `flash-ram`.
-    pub(super) fn note_size(&self, view: &keyspace_view::View) {
-        self.memory.note_size(view, !self.is_fed());
-        self.note_share(view);
     }
 
     /// Whether the group has an eviction policy.
@@ -365,7 +372,7 @@ impl Engine {
         }
     }
 
-    /// A view of the latest state. Reading it blocks nothing.
+    /// A view of the latest state. Reading it blocks nothing. An owner that can take long should follow [`until_revoked`].
     pub fn current(&self) -> keyspace_view::View {
         self.with(keyspace_view::View::clone)
     }
@@ -421,7 +428,7 @@ impl Engine {
             let empty = Keyspace::new(engine.with(keyspace_view::View::databases), [0, 0]);
             engine.replace(engine.adapt(empty));
             drop(engine.restart_history(Position::default()));
-            engine.note_data((0, false, false));
+            engine.note_data(DataSize::default());
             engine.memory.note_excess(0);
             engine.changes.close();
         })
@@ -429,8 +436,12 @@ impl Engine {
     }
 
     /// Frees the old keyspace in the background, because that takes a while for millions of keys.
-    fn replace(&self, new: Keyspace) {
-        let mut keyspace = self.keyspace.write();
+    fn replace(&self, mut new: Keyspace) {
+        self.pins.attach(&mut new);
+        let (mut keyspace, size) = (self.keyspace.write(), self.memory.own_data());
+        if self.pins.renew(&mut keyspace, size) {
+            self.pins.add(size.cast_signed());
+        }
         freeing::free(std::mem::replace(&mut *keyspace, new));
         self.note_flash(&keyspace, true);
     }

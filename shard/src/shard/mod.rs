@@ -8,6 +8,7 @@
 //! | `feed` | the effects of entries, for a member without a replica |
 //! | [`flash`] | connects keyspaces with the member's flash file |
 //! | [`changes`] | this member's copy of the change log |
+//! | `log_share` | keeps a tenant that floods the member from delaying the others |
 //! | [`roster`] | zones, priorities and planned stops of the members |
 //! | `tasks` | the background tasks |
 
@@ -17,6 +18,7 @@ pub mod engine;
 pub mod executor;
 mod feed;
 pub mod flash;
+pub(crate) mod log_share;
 pub mod roster;
 pub(crate) mod tasks;
 
@@ -39,6 +41,7 @@ use quorate_storage::changes::Store;
 use self::engine::Engine;
 use self::executor::{Executor, LongReads, ServerCommandRunner};
 use self::flash::TenantFlash;
+use self::log_share::LogShare;
 use self::roster::Roster;
 use crate::attachments::Attachments;
 use crate::task::Task;
@@ -66,6 +69,7 @@ pub(crate) struct Resources {
     pub(crate) hub: Arc<Hub>,
     pub(crate) long_reads: Arc<LongReads>,
     pub(crate) flash: Arc<TenantFlash>,
+    pub(crate) log_share: Arc<LogShare>,
     pub(crate) active_expire: Arc<AtomicBool>,
     /// The highest revision that this member has seen in any shard of the owner, once these have had outboxes; otherwise 0.
     pub(crate) floor: Arc<AtomicU64>,
@@ -115,6 +119,7 @@ impl Shard {
         };
         let engine = engine.with_flash(resources.flash.clone()).sharing_floor(resources.floor.clone());
         let engine = Arc::new(engine.sharing_history_limit(metrics.feed_bytes().clone()));
+        engine.share_log(resources.log_share.clone());
         engine.begin_fed();
         engine.report_to(hub.clone(), group.incarnation().as_u128());
 

@@ -1,6 +1,7 @@
 //! RDB files of a tenant's data, and keys for MIGRATE, encoded as fast as their receiver reads them.
 //!
-//! A member with a replica encodes each shard, and stops when the receiver is dropped. A member runs only a few at a time.
+//! A member with a replica encodes each shard, and stops when the receiver is dropped. A member runs only a few at a time, and ends the
+//! oldest if slow ones keep too much old data.
 
 use std::io;
 use std::ops::ControlFlow::{Break, Continue};
@@ -8,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use futures_util::future::{FutureExt, pending, select_all};
 pub use quorate_keyspace::export::Target;
 use quorate_keyspace::export::{Contents, END_OF_FILE};
 use quorate_keyspace::rdb::{Sink, crc64_after};
@@ -18,7 +20,7 @@ use tokio::sync::{Mutex, mpsc};
 use super::router::Router;
 use crate::backup::rdb::{Job, stream};
 use crate::backup::{State, states};
-use crate::shard::engine::{keyspace_of, state_of};
+use crate::shard::engine::{keyspace_of, state_of, until_revoked};
 use crate::shard::executor::{ExecError, Executor, ExportTurn, LARGE_BYTES, Portable};
 
 /// The name under which clients know a series of the change log, as a replication id of Redis. It includes the group's UUID,
@@ -55,6 +57,16 @@ impl File {
             State::Here(state) => job.start(state.view.clone()),
             State::Elsewhere(held) => held.export(job),
         }
+    }
+
+    /// Ends when this member revokes one of its views.
+    async fn until_revoked(&self) {
+        let views = self.states.iter().filter_map(|state| match state {
+            State::Here(state) => keyspace_of(&*state.view),
+            State::Elsewhere(_) => None,
+        });
+        let revocations: Vec<_> = views.map(|view| until_revoked(view).boxed()).chain([pending().boxed()]).collect();
+        select_all(revocations).await;
     }
 
     async fn contents(&self) -> Option<Contents> {
@@ -170,13 +182,14 @@ impl Export {
         size
     }
 
-    /// The pieces of the file. They end early if the member fails that holds a shard: see [`Export::outcome`].
+    /// The pieces of the file. They end early if the member fails that holds a shard, or if a view is revoked: see [`Export::outcome`].
     pub fn pieces(self) -> mpsc::Receiver<Bytes> {
         let (sender, pieces) = mpsc::channel(1);
         spawn(async move {
             let crc = tokio::select! {
                 biased;
                 () = sender.closed() => None,
+                () = self.file.until_revoked() => None,
                 crc = self.file.send(&sender) => crc,
             };
             match crc {
@@ -189,10 +202,9 @@ impl Export {
 
     /// Returns a function that fails if the losses, the size or the pieces were incomplete.
     pub fn outcome(&self) -> impl Fn() -> io::Result<()> + Send + use<> {
+        const FAILED: &str = "the member with a shard has failed, or several slow exports have kept too much old data";
         let has_failed = self.has_failed.clone();
-        move || {
-            if has_failed.load(SeqCst) { Err(io::Error::other("the member with a shard has failed")) } else { Ok(()) }
-        }
+        move || if has_failed.load(SeqCst) { Err(io::Error::other(FAILED)) } else { Ok(()) }
     }
 }
 

@@ -41,6 +41,7 @@ use quorate_common::config::{Id, Settings};
 use quorate_common::env::Env;
 use quorate_common::hub::Hub;
 use quorate_common::metrics::Metrics;
+use quorate_common::rates::RateCaps;
 use quorate_keyspace::{View, level};
 use quorate_raft::{GroupClock, GroupId, GroupStatus, LoadProgress, Signal};
 
@@ -54,6 +55,7 @@ use crate::catalog::{Sharding, TenantRecord};
 use crate::shard::Shard;
 use crate::shard::executor::{Executor, LongReads};
 use crate::shard::flash::{FlashDevice, TenantFlash};
+use crate::shard::log_share::LogShare;
 use crate::shard::roster::{Listed, Roster};
 
 /// A tenant on this member. It is *loading* until its primary shard is open and has its users, and *ready* from then on.
@@ -70,6 +72,9 @@ pub struct Tenant {
     pub long_reads: Arc<LongReads>,
     /// Its access to the member's flash file.
     pub flash: Arc<TenantFlash>,
+    /// The operator's caps on its clients.
+    pub rate_caps: RateCaps,
+    log_share: Arc<LogShare>,
     /// Whether a leader removes expired keys in the background (DEBUG SET-ACTIVE-EXPIRE).
     pub active_expire: Arc<AtomicBool>,
     /// See [`Resources::floor`](crate::shard::Resources::floor).
@@ -116,6 +121,7 @@ pub(crate) struct Provision {
     pub(crate) users: Users,
     pub(crate) long_reads: Arc<LongReads>,
     pub(crate) flash: Arc<FlashDevice>,
+    pub(crate) log_share: Arc<LogShare>,
     pub(crate) roster: Arc<Roster>,
     pub(crate) env: Arc<dyn Env>,
     pub(crate) clock: Arc<GroupClock>,
@@ -138,6 +144,8 @@ impl Tenant {
             metrics: given.metrics,
             users: Arc::new(given.users),
             long_reads: given.long_reads,
+            rate_caps: RateCaps::default(),
+            log_share: given.log_share,
             active_expire: Arc::new(AtomicBool::new(true)),
             floor: Arc::default(),
             round_wanted: Arc::default(),

@@ -60,6 +60,7 @@ impl Tenant {
             hub: self.hub.clone(),
             long_reads: self.long_reads.clone(),
             flash: self.flash.clone(),
+            log_share: self.log_share.clone(),
             active_expire: self.active_expire.clone(),
             floor: self.floor.clone(),
             statistics: self.metrics.clone(),

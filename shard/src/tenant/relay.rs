@@ -11,8 +11,8 @@ use quorate_keyspace::View;
 use quorate_keyspace::number::parse_int;
 use quorate_keyspace::relay::{CLOCK_START, Collected, Round};
 use quorate_keyspace::steps::Step;
+use quorate_raft::Throttle;
 use quorate_raft::services::{RELAY_ROUNDS, service_fn};
-use quorate_raft::{Throttle, blocking};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
@@ -72,7 +72,8 @@ impl Router {
         let first = first?;
         let Some(mut relayed) = first.relayed() else { return Ok(None) };
         let replies = [Ok(first)].into_iter().chain(replies).collect::<Result<Vec<_>, _>>()?;
-        let round = blocking(move || Round::of(&replies, moves)).await.map_err(ExecError::unavailable)?;
+        let round =
+            primary.workers().blocking(move || Round::of(&replies, moves)).await.map_err(ExecError::unavailable)?;
         let Round { appends, last, is_cut } = round.map_err(ExecError::invalid)?.ok_or(ExecError::MOVED)?;
         for append in appends {
             let (until, restarts) = (append.until, append.commands.is_none());

@@ -9,7 +9,7 @@
  * @typedef {{dir: string, last_ms: number, last_bytes: number, running: boolean, failed: boolean}} Backups
  * @typedef {{samples: Sample[], events: {at_ms: number, text: string, shard?: ?number}[], clients: number, backups?: ?Backups,
  *   tenant_events?: {at_ms: number, tenant: string, text: string}[], rates?: Record<string, number>,
- *   latencies?: Record<string, [number, number][]>,
+ *   latencies?: Record<string, [number, number][]>, memory?: Record<string, number>,
  *   slow: {at_ms: number, took_us: number, command: string, client: string, tenant?: string}[]}} Activity
  * @typedef {{status: Status, activity: ?Activity}} Report
  * @typedef {{state: string, sources: string[], error: ?string, lag_bytes: number, age_ms: number, warnings: string[]}} Link
@@ -18,7 +18,8 @@
  * @typedef {{name: string, state: string, recorded_keys: number, tombstones: number, conflicts: number, peers: Peer[]}} Site
  * @typedef {{name: string, state: string, leader: ?number, port: ?number, tls: boolean, allow_migrate: boolean, keys: number,
  *   used_memory: number, maxmemory: ?number, maxmemory_policy: string, replicas: ?number, shards: number, voters: number[],
- *   stored_bytes: ?number, local_bytes: ?number, local_memory: ?number, enforced: boolean, ram: ?number, flash: ?Flash}} Tenant
+ *   stored_bytes: ?number, local_bytes: ?number, local_memory: ?number, enforced: boolean, ram: ?number, flash: ?Flash,
+ *   max_requests: ?number, max_write_bytes: ?number}} Tenant
  * @typedef {{memory_bytes: number, index_bytes: number, flash_bytes: number, loads: number, accesses: number,
  *   load_p99_us: number}} Flash
  * @typedef {{member: number, state: string, progress: ?{bytes: number, total: number}}} Replica

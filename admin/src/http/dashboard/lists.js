@@ -1,4 +1,4 @@
-// The lists of events, slow commands, backups and the link.
+// The lists of events, slow commands, memory accounts, backups and the link.
 
 import { bytes, code, duration, element, time } from './dom.js';
 
@@ -81,6 +81,17 @@ export function backups({ reports }) {
     return item(`Member ${status.id}`, running ? 'being written, in ' : last, code(dir), failure);
   });
   return items.length ? items : [item('', 'No member takes automatic backups. To change that, set ', code('backup-dir'), '.')];
+}
+
+/** Each member's accounts that are in use, the largest first. @param {Overview} overview @returns {Element[]} */
+export function accounts({ reports }) {
+  return reports.flatMap(({ status, activity }) => {
+    if (!activity?.memory) return [];
+    const { unexplained = 0, ...explained } = activity.memory;
+    const used = Object.entries(explained).filter(([, size]) => size > 0).sort(([, one], [, other]) => other - one);
+    const parts = [...used.map(([name, size]) => `${name.replace('_', ' ')} ${bytes(size)}`), `unexplained ${bytes(unexplained)}`];
+    return item(`Member ${status.id}`, parts.join(' · '));
+  });
 }
 
 /** @param {Overview} overview @returns {Element[]} */

@@ -2,7 +2,7 @@
 
 import { charts, commandsPerSecond, series } from './charts.js';
 import { byId, bytes, cell, code, count, duration, element, plural, update } from './dom.js';
-import { backups, events, link, slowCommands } from './lists.js';
+import { accounts, backups, events, link, slowCommands } from './lists.js';
 import { sites } from './sites.js';
 import { latencyRows, localMemory, shardRows, shardsOf, stored, tenantLink, tenantOf, tenantTable } from './tenants.js';
 
@@ -41,6 +41,7 @@ function clusterPage(overview) {
     ...tenantTable(overview),
     members: group.members.map((member) => row(member, overview)),
     slow: slowCommands(overview, true),
+    accounts: accounts(overview),
     backups: backups(overview),
   };
 }
@@ -52,9 +53,11 @@ function tenantPage(overview, name) {
   byId('delete').hidden = name === 'default';
   const title = [document.createTextNode(name)];
   if (!tenant) return { title, state: [notice('warn', 'No such tenant', [`Member ${overview.id} knows no tenant of this name.`])] };
-  const { keys, used_memory, maxmemory, maxmemory_policy, port, tls, enforced } = tenant;
+  const { keys, used_memory, maxmemory, maxmemory_policy, port, tls, enforced, max_requests, max_write_bytes } = tenant;
   const options = [maxmemory_policy, port ? `port ${port}${tls ? ' (TLS)' : ''}` : 'no port of its own'];
   if (!enforced && name !== 'default') options.push('limits not enforced');
+  if (max_requests) options.push(`at most ${count(max_requests)} requests/s`);
+  if (max_write_bytes) options.push(`writes of at most ${bytes(max_write_bytes)}/s`);
   const problems = (overview.cluster?.troubles ?? [])
     .filter((trouble) => trouble.tenant === name)
     .map(({ shard, message }) => [shard === null ? `${name}: ${message}` : `Shard ${shard}: ${message}`]);

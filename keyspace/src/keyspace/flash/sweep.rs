@@ -18,6 +18,7 @@ use crate::flash::store::WINDOW;
 use crate::flash::{Flash, Misses, without_io};
 use crate::item::Item;
 use crate::keyspace::Keyspace;
+use crate::state::db::Expiries;
 use crate::state::flash::unload::{self, Unload, Written};
 use crate::state::hidden::SHADOWS;
 use crate::state::keys::{Key, KeyItems};
@@ -62,12 +63,10 @@ impl FlashUsage {
 impl View {
     /// Where the data is. It leaves out buckets that the shard has released.
     pub fn flash_usage(&self) -> FlashUsage {
-        /// An entry in the index of expiries, with its share of the tree.
-        const EXPIRY_BYTES: u64 = 28;
         let mut usage = FlashUsage { index: self.table_bytes(), fixed: self.stored_bytes(), ..FlashUsage::default() };
         for slots in self.dbs.iter().chain(&self.staged) {
             let tiers = slots.tiers();
-            usage.index += tiers.index + EXPIRY_BYTES * slots.expires();
+            usage.index += tiers.index + Expiries::ENTRY_BYTES * slots.expires();
             usage.resident += tiers.resident;
             usage.fixed -= slots.stored_bytes();
             usage.cached += tiers.cached;

@@ -57,8 +57,8 @@ impl View {
     pub fn released(&self, number: u64) -> Option<Self> {
         self.layout.released().filter(|outgoing| outgoing.number == number)?;
         let (records, dbs) = self.released.split_last()?;
-        let outgoing_shadows = self.outgoing_shadows.clone();
-        Some(Self { dbs: dbs.to_vec(), records: records.clone(), outgoing_shadows, ..self.blank() })
+        let (outgoing_shadows, pin) = (self.outgoing_shadows.clone(), self.pin.clone());
+        Some(Self { dbs: dbs.to_vec(), records: records.clone(), outgoing_shadows, pin, ..self.blank() })
     }
 
     /// What the target needs to adopt the buckets that this shard has released. `definitions` receives the outline.

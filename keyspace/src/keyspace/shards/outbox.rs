@@ -17,7 +17,8 @@ use crate::trie::Keyed;
 
 /// Further units begin another record after this size.
 const RECORD_BYTES: usize = 64 << 10;
-/// An outbox may hold this much, and more for each bucket. Then it is emptied, which ends the series.
+/// An outbox may hold this much, and more for each bucket, but at most twice what an entry may record. Then it is emptied, which
+/// ends the series.
 const OUTBOX_BYTES: u64 = 64 << 20;
 const BUCKET_BYTES: u64 = 2 << 20;
 
@@ -116,9 +117,10 @@ impl KeyspaceState {
     pub(in crate::keyspace) fn store_records(&mut self) {
         let mut recorder = std::mem::take(&mut self.effects.recorder);
         let (time_ms, buckets) = (self.now_ms, self.layout.buckets.count_ones() as u8);
+        let most = (OUTBOX_BYTES + BUCKET_BYTES * u64::from(buckets)).min(2 * recorder.limit() as u64);
         recorder.take_records(|order, commands| {
             let Some(outbox) = &mut self.view.outbox else { return };
-            let is_full = outbox.bytes > OUTBOX_BYTES + BUCKET_BYTES * u64::from(buckets);
+            let is_full = outbox.bytes > most;
             match commands.filter(|commands| !is_full && commands.len() <= LARGEST_CHANGE) {
                 Some(commands) => self.add_to_outbox(&Record { order, time_ms, buckets, commands }),
                 None => {

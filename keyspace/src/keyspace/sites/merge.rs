@@ -191,6 +191,7 @@ impl KeyspaceState {
         if lacks_room {
             return Err(NO_ROOM);
         }
+        self.merged_bytes += self.key_bytes().cast_signed() - bytes_before.cast_signed();
         if let Some(PageKey { db, key, .. }) = keys.first() {
             // WAITSITES needs a prompt ack, even if no cell has changed. That round has no keys, so it causes no other.
             let (slot, revision) = (self.slot_of(key), self.revision);

@@ -6,4 +6,5 @@ pub(crate) mod peers;
 pub(crate) mod shadow;
 pub(crate) mod shadows;
 pub(crate) mod stream_shadow;
+pub(crate) mod tombstones;
 pub(crate) mod touches;

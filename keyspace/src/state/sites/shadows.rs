@@ -52,20 +52,6 @@ impl View {
         }
         items
     }
-
-    /// Whether eviction pauses, because tombstones take a quarter of the data while a peer is unreachable. An evicted key
-    /// leaves its shadow behind until then, so further evictions would replace all keys with tombstones.
-    pub(crate) fn awaits_collection(&self) -> bool {
-        /// The approximate sizes of a tombstone, and of the shadow of a deleted key without it.
-        const TOMBSTONE_BYTES: u64 = 32;
-        const SHADOW_BYTES: u64 = 72;
-        /// Several times the interval of rounds and of retries.
-        const RECENT_MS: u64 = 5000;
-        let Some(sites) = &self.sites else { return false };
-        let deleted = self.shadows.iter().map(Slots::len).sum::<u64>().saturating_sub(self.keys());
-        self.shadow_state.tombstones(sites.buckets) * TOMBSTONE_BYTES + deleted * SHADOW_BYTES > self.key_bytes() / 4
-            && self.now_ms - sites.horizon_ms(self.now_ms) > RECENT_MS
-    }
 }
 
 impl KeyspaceState {

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use parking_lot::RwLockWriteGuard;
-use quorate_keyspace::entry::{Stamp, encode_limited_entry, extend_last_unit, has_steps, without_unit};
+use quorate_common::metrics::allocator::ThreadMeter;
+use quorate_keyspace::entry::{Stamp, encode_bounded_entry, extend_last_unit, has_steps, without_unit};
 use quorate_keyspace::snapshot as keyspace_view;
 use quorate_keyspace::work::EntryWork;
 use quorate_keyspace::{
@@ -19,9 +20,11 @@ use quorate_storage::mutants::{self, Mutant};
 use tokio::time::Instant;
 
 use super::freeing::{self, FreedInBackground};
+use super::sizes::DataSize;
 use super::views::{KeyspaceRestore, KeyspaceView, failed};
 use super::{Engine, LOCK_TIMEOUT};
 use crate::shard::feed::{Position, share_of};
+use crate::shard::log_share::LONG_SCRIPTS;
 
 /// An entry estimated to take longer is not applied on the consensus thread, which also sends heartbeats.
 const LONG_ENTRY: Duration = Duration::from_millis(3);
@@ -29,11 +32,8 @@ const LONG_ENTRY: Duration = Duration::from_millis(3);
 const ARGUMENT_NS: u64 = 170;
 /// Cost of a kilobyte of an entry. It may be part of a key, which a command hashes several times.
 const KILOBYTE_NS: u64 = 8000;
-
-/// The argument of [`Engine::note_data`].
-fn data_of(keyspace: &Keyspace) -> (u64, bool, bool) {
-    (keyspace.footprint(), keyspace.settings().policy().is_some(), keyspace.has_evictable_keys())
-}
+/// An entry may record one of this many parts of what its tenant's change log can hold.
+const RECORD_PARTS: u64 = 2;
 
 fn time_of_bytes(entry: &[u8]) -> Duration {
     Duration::from_nanos(entry.len() as u64 / 1024 * KILOBYTE_NS)
@@ -53,12 +53,15 @@ enum Thread {
     Consensus,
     /// It may take long.
     Blocking,
-    /// The same, and the entry needs keys that are still on flash.
-    WaitsForFlash,
+    /// The same, and it may stand still meanwhile: the entry needs keys that are on flash, or the thread has a low priority.
+    Slow,
 }
 
 /// What the keyspace was before an entry, as far as the engine follows its changes.
 struct Before {
+    allocated: ThreadMeter,
+    data_bytes: u64,
+    writes: u64,
     recorded: ChangePosition,
     expired_keys: u64,
     expired_fields: u64,
@@ -73,8 +76,11 @@ struct Before {
 }
 
 impl Before {
-    fn of(keyspace: &Keyspace) -> Self {
+    fn of(keyspace: &Keyspace, data_bytes: u64) -> Self {
         Self {
+            allocated: ThreadMeter::start(),
+            data_bytes,
+            writes: keyspace.writes(),
             recorded: keyspace.change_position(),
             expired_keys: keyspace.expired_keys(),
             expired_fields: keyspace.expired_fields(),
@@ -105,6 +111,9 @@ struct Changed {
     has_new_settings: bool,
     has_new_link: bool,
     has_unlocked: bool,
+    size: DataSize,
+    /// Whether views keep some of the earlier states.
+    is_pinned: bool,
 }
 
 impl Engine {
@@ -132,7 +141,7 @@ impl Engine {
             // The estimate hashes keys, too.
             Thread::Consensus if time_of_bytes(entry) > LONG_ENTRY || self.uses_flash() => return None,
             Thread::Consensus => self.keyspace.try_write_for(LOCK_TIMEOUT).filter(|_| !self.uses_flash())?,
-            Thread::Blocking | Thread::WaitsForFlash => self.keyspace.write(),
+            Thread::Blocking | Thread::Slow => self.keyspace.write(),
         };
 
         let wanted = self.interests();
@@ -147,7 +156,7 @@ impl Engine {
         };
 
         // While a long entry holds the lock, reads see the state before it. Even the estimate may wait for flash.
-        if thread == Thread::WaitsForFlash {
+        if thread == Thread::Slow {
             Self::show_readers(&mut keyspace, &mut options);
         }
         // Damaged bytes are reported when they are applied.
@@ -160,7 +169,7 @@ impl Engine {
             Self::show_readers(&mut keyspace, &mut options);
         }
 
-        let before = Before::of(&keyspace);
+        let before = Before::of(&keyspace, self.memory.own_data());
         let applied = match self.run_entry(&mut keyspace, entry, options, work) {
             Ok(applied) => applied,
             Err(stopped) => {
@@ -170,8 +179,11 @@ impl Engine {
             }
         };
 
-        let changed = self.note_changes(&keyspace, &before, applied.as_ref().ok(), options.index);
+        let changed = self.note_changes(&mut keyspace, &before, applied.as_ref().ok(), options.index);
         self.release(keyspace, &changed);
+        if let Some(applied) = applied.as_ref().ok().filter(|_| changed.is_pinned) {
+            self.charge_views(&before, applied);
+        }
         if thread == Thread::Consensus {
             self.worked(work.steps);
         }
@@ -223,8 +235,10 @@ impl Engine {
     }
 
     /// Updates what the engine knows about the keyspace. Invariant: this happens under the lock, before reads see the entry.
-    fn note_changes(&self, keyspace: &Keyspace, before: &Before, applied: Option<&Applied>, index: u64) -> Changed {
+    fn note_changes(&self, keyspace: &mut Keyspace, before: &Before, applied: Option<&Applied>, index: u64) -> Changed {
         let changed = Changed {
+            is_pinned: self.pins.renew(keyspace, before.data_bytes),
+            size: self.measure(keyspace),
             position: Position { index, revision: keyspace.revision() },
             moves: Some(keyspace.layout().moves).filter(|moves| *moves != before.moves),
             has_new_settings: !before.has_same_settings(keyspace),
@@ -239,6 +253,12 @@ impl Engine {
         self.level.fetch_max(keyspace.level(), Ordering::Relaxed);
         self.note_colocation(keyspace.colocation());
         self.raise_floor(keyspace.revision());
+        if let Some(share) = self.log_share().filter(|_| keyspace.writes() != before.writes) {
+            share.note_write(keyspace.now_ms());
+        }
+        if let Some(share) = self.log_share().filter(|_| keyspace.script_work() >= LONG_SCRIPTS) {
+            share.note_long_scripts(self.now_ms());
+        }
 
         self.metrics.evicted_keys.add(keyspace.evicted_keys().saturating_sub(before.evicted_keys));
         self.metrics.expired_keys.add(keyspace.expired_keys().saturating_sub(before.expired_keys));
@@ -260,7 +280,6 @@ impl Engine {
     /// Releases the lock after an entry, frees what the entry has removed, and wakes the tasks that follow its changes.
     fn release(&self, mut keyspace: RwLockWriteGuard<'_, Keyspace>, changed: &Changed) {
         let garbage = keyspace.take_garbage();
-        let data = data_of(&keyspace);
 
         // Reads must stop seeing the old state before the lock is released, and before any client gets a reply to the entry.
         let shown = self.before.lock().take();
@@ -282,7 +301,14 @@ impl Engine {
         if let Some(garbage) = garbage {
             freeing::free_values(garbage, self.metrics.clone());
         }
-        self.note_data(data);
+        self.note_data(changed.size);
+    }
+
+    /// Charges views for what an entry has allocated besides its results and the growth of the data.
+    fn charge_views(&self, before: &Before, applied: &Applied) {
+        let replies: usize = applied.replies.iter().map(|reply| size_of::<Bytes>() + reply.len()).sum();
+        let growth = self.memory.own_data().cast_signed() - before.data_bytes.cast_signed();
+        self.pins.add(before.allocated.bytes() - (replies + applied.changes.len()) as i64 - growth);
     }
 
     /// Passes the effects of an entry on to the feeds of other members, and those that are `wanted` to this member's listeners.
@@ -311,11 +337,21 @@ impl Engine {
         self.progress.notify();
     }
 
+    /// Applies an entry with a low priority, if the tenant's scripts keep the processors from other tenants.
+    #[cfg(not(madsim))]
+    fn apply_in_background(&self, entry: &Bytes, replies: bool) -> Option<Result<Vec<Bytes>, ApplyError>> {
+        let (share, engine) = self.log_share.get().filter(|(share, _)| share.must_yield(self.now_ms()))?;
+        let (engine, entry) = (engine.upgrade()?, entry.clone());
+        let apply =
+            move || engine.apply_blocking(Thread::Slow, &entry, ApplyOptions { replies, ..ApplyOptions::default() });
+        Some(share.in_background(apply).unwrap_or_else(|| Err(ApplyError::panicked())))
+    }
+
     /// Applies an entry on a thread that may wait.
-    fn apply_blocking(&self, entry: &Bytes, asked: ApplyOptions<'_>) -> Result<Vec<Bytes>, ApplyError> {
+    fn apply_blocking(&self, thread: Thread, entry: &Bytes, asked: ApplyOptions<'_>) -> Result<Vec<Bytes>, ApplyError> {
         let stopped = || ApplyError::new("cannot read the flash file");
         let may_wait = self.or_stop(|| self.load_entry(entry)).ok_or_else(stopped)?;
-        let thread = if may_wait { Thread::WaitsForFlash } else { Thread::Blocking };
+        let thread = if may_wait { Thread::Slow } else { thread };
         let replies = self.apply_within(thread, entry, asked).expect("it does not give up")?;
         self.or_stop(|| self.unload_for_test()).ok_or_else(stopped)?;
         Ok(replies)
@@ -358,7 +394,9 @@ impl Engine {
 impl StateMachine for Engine {
     fn encode_batch(&self, units: &[Bytes], out: &mut BytesMut) {
         let stamp = Stamp { time_ms: self.now_ms(), seed: self.env.random() };
-        encode_limited_entry(self.level(), stamp, self.memory.ceiling(), units, out);
+        let record_limit = || self.memory.change_log_limit().map_or(0, |limit| limit / RECORD_PARTS);
+        let limits = self.memory.ceiling().map(|ceiling| (ceiling, record_limit()));
+        encode_bounded_entry(self.level(), stamp, limits, units, out);
     }
 
     fn encode_chain(&self, unit: &Chain, out: &mut BytesMut) {
@@ -367,7 +405,11 @@ impl StateMachine for Engine {
     }
 
     fn apply(&self, entry: &Bytes, want_replies: bool) -> Result<Vec<Bytes>, ApplyError> {
-        self.apply_blocking(entry, ApplyOptions { replies: want_replies, ..ApplyOptions::default() })
+        #[cfg(not(madsim))]
+        if let Some(applied) = self.apply_in_background(entry, want_replies) {
+            return applied;
+        }
+        self.apply_blocking(Thread::Blocking, entry, ApplyOptions { replies: want_replies, ..ApplyOptions::default() })
     }
 
     fn apply_quickly(&self, entry: &Bytes, want_replies: bool) -> Option<Result<Vec<Bytes>, ApplyError>> {
@@ -382,7 +424,8 @@ impl StateMachine for Engine {
     }
 
     fn apply_guarded(&self, entry: &Bytes, want_replies: bool) -> Result<Vec<Bytes>, ApplyError> {
-        self.apply_blocking(entry, ApplyOptions { replies: want_replies, guard: true, ..ApplyOptions::default() })
+        let options = ApplyOptions { replies: want_replies, guard: true, ..ApplyOptions::default() };
+        self.apply_blocking(Thread::Blocking, entry, options)
     }
 
     fn prepare(&self, entry: &Bytes) -> Option<BoxFuture<()>> {
@@ -430,10 +473,10 @@ impl StateMachine for Engine {
 
     fn install_at(&self, index: u64, view: Arc<dyn View>) {
         let view = view.as_any().downcast_ref::<KeyspaceView>().expect("a view that this engine restored");
-        let keyspace = self.adapt(Keyspace::from_view(&view.0));
+        let mut keyspace = self.adapt(Keyspace::from_view(&view.0));
         self.note_moved_at(index);
         self.clock.observe(keyspace.now_ms());
-        let data = data_of(&keyspace);
+        let data = self.measure(&mut keyspace);
         if !self.is_fed() {
             self.note_size(&keyspace);
         }

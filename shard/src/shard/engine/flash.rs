@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use quorate_common::metrics::local::{Charge, Purpose};
 use quorate_common::metrics::memory::SWEEP_PERCENT;
 use quorate_keyspace::flash::{Flash, Misses, without_io};
 use quorate_keyspace::{
@@ -20,12 +21,17 @@ use quorate_keyspace::{
 };
 use quorate_raft::blocking;
 use tokio::sync::Notify;
+use tokio::time::timeout;
 
 use super::Engine;
 use crate::shard::flash::{FlashStats, TenantFlash, budget};
 
 /// Maximum size of the blocks that an entry or a quick read loads in advance.
 const LOAD_BYTES: u64 = 64 << 20;
+/// What a read reserves for each key that it loads: about a block.
+const MISS_BYTES: usize = 16 << 10;
+/// A read loads its keys after this time even if the sweep has not made room, because that may wait for a failing disk.
+const LONGEST_WAIT: Duration = Duration::from_secs(1);
 /// Maximum number of batches that an entry waits for.
 const BACKPRESSURE_BATCHES: usize = 64;
 /// Entries wait for the sweep above this percentage of `maxmemory`.
@@ -51,6 +57,8 @@ pub(super) struct Tier {
     sweeper: Mutex<Sweeper>,
     /// Taken after the keyspace's lock.
     state: Mutex<State>,
+    /// The cached keys above the budget, while the sweep is removing them.
+    excess: Charge,
     wake: Notify,
     /// Held while keys load that other members' clients have read.
     warming: tokio::sync::Mutex<()>,
@@ -144,6 +152,7 @@ impl Engine {
             data: AtomicU64::new(0),
             buckets: AtomicU64::new(0),
             state: Mutex::default(),
+            excess: self.metrics.local.work_charge(Purpose::Flash),
             wake: Notify::new(),
             warming: tokio::sync::Mutex::new(()),
         };
@@ -184,15 +193,6 @@ impl Engine {
         self.known(|view| self.flash_for(view.settings()))
     }
 
-    /// The estimated memory of the replica's data, without its tables of slots.
-    pub(in crate::shard) fn memory_of(&self, view: &View) -> u64 {
-        if self.uses_flash() {
-            view.flash_usage().memory().saturating_sub(view.table_bytes())
-        } else {
-            view.footprint()
-        }
-    }
-
     /// Records the shard's part of the tenant's data, for the budgets.
     #[inline]
     pub(super) fn note_share(&self, view: &View) {
@@ -228,12 +228,16 @@ impl Engine {
         let is_used =
             budget.is_some() || usage.on_flash > 0 || self.uses_flash() && keyspace.layout().released().is_some();
         tier.set_used(is_used);
-        let memory = if is_used { usage.memory().saturating_sub(keyspace.table_bytes()) } else { data };
-        self.memory.note_data(memory);
         self.memory.note_flash_data(if is_used { data } else { 0 });
-        let is_short = self.memory.member_exceeds(SWEEP_PERCENT);
+
         let mut state = tier.state.lock();
         (state.usage, state.budget, state.stuck_bytes) = (usage, budget, state.stuck_bytes.min(movable(&usage)));
+        let above = budget.filter(|_| state.goal(false).is_some()).map_or(0, |budget| usage.memory() - budget);
+        let excess = above.min(usage.cached);
+        tier.excess.set(excess as usize);
+        self.memory.note_data(self.memory_with(keyspace, is_used.then_some(usage)).saturating_sub(excess));
+
+        let is_short = self.memory.member_exceeds(SWEEP_PERCENT);
         if state.goal(is_short).is_some() {
             tier.wake.notify_one();
         } else {
@@ -309,7 +313,12 @@ impl Engine {
 
     /// Loads what a read has missed. Returns whether another attempt can succeed without IO.
     pub(in crate::shard) async fn load(self: &Arc<Self>, misses: Misses) -> bool {
-        !misses.has_scan() && self.read_off_thread(move || misses.load(LOAD_BYTES)).await.is_some()
+        if misses.has_scan() {
+            return false;
+        }
+        let bytes = (misses.len() * MISS_BYTES).min(LOAD_BYTES as usize);
+        let reserved = timeout(LONGEST_WAIT, self.metrics.local.reserve(Purpose::Flash, bytes)).await;
+        self.read_off_thread(move || (misses.load(LOAD_BYTES), reserved)).await.is_some()
     }
 
     /// Loads keys that other members' clients read, unless earlier ones are still loading.
@@ -407,9 +416,13 @@ impl Engine {
         if let Some(mut batch) = batch {
             let left = |usage: FlashUsage| if goal == SweepGoal::LoadAll { usage.on_flash } else { movable(&usage) };
             let mut keyspace = self.keyspace.write();
-            let before = left(keyspace.flash_usage());
+            let before = keyspace.flash_usage();
             keyspace.install(&mut batch);
-            has_progress = left(keyspace.flash_usage()) < before;
+            let after = keyspace.flash_usage();
+            has_progress = left(after) < left(before);
+            if self.pins.renew(&mut keyspace, before.memory()) {
+                self.pins.add(before.memory().saturating_sub(after.memory()).cast_signed());
+            }
             // The batch frees the old leaves, so it outlives the lock.
             self.note_usage(tier, &keyspace);
         }

@@ -27,6 +27,8 @@ pub(super) fn free_replaced(view: View) {
 
 /// Frees removed state in the background.
 pub(super) fn free(garbage: impl Into<Garbage>) {
+    // A view loses its pin when it becomes garbage.
+    let _hold = Hold::default();
     free_then(garbage.into(), || ());
 }
 

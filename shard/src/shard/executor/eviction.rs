@@ -99,7 +99,10 @@ impl Executor {
         // The size of the data is an estimate, and it may change meanwhile.
         let rest = metrics.all_allocated_bytes().saturating_sub(changing + data.min(MAX_FIXED_BYTES) / 2);
         metrics.fixed_overhead.set(metrics.fixed_overhead.get().min(rest));
-        metrics.overhead.set(if self.engine.has_policy() { metrics.fixed_overhead.get() + changing } else { 0 });
+        let needs = metrics.fixed_overhead.get() + changing;
+        metrics.note_needs(needs);
+        metrics.overhead.set(if self.engine.has_policy() { needs } else { 0 });
+        metrics.refresh_memory();
     }
 
     /// Call this once the group is open, before clients use it.

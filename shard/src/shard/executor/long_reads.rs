@@ -13,7 +13,6 @@ use bytes::Bytes;
 #[cfg(not(madsim))]
 use quorate_common::background::BackgroundThreads;
 use quorate_common::config::ReadMode;
-use quorate_common::metrics::memory::Hold;
 use quorate_common::offload::Workers;
 use quorate_keyspace::reply::{LARGEST, ReplyBuf};
 use quorate_keyspace::{Budget, Moment};
@@ -54,8 +53,7 @@ fn read(
     memory: Arc<Reservation>,
 ) -> Option<Read> {
     let (moment, term) = (engine.moment().with_switch(engine.scripts().begin()), group.leading_term());
-    // The view keeps what is evicted meanwhile. If that counted, eviction would go on until the read ends.
-    let (_hold, view) = (engine.has_policy().then(Hold::default), engine.current());
+    let view = engine.current();
     if !confirmed && !group.lease_ready() {
         return None;
     }
@@ -78,6 +76,11 @@ impl Executor {
     pub(super) fn reply_memory(&self) -> &Arc<ReplyMemory> {
         let LongReads { memory, own_memory, .. } = &*self.long_reads;
         if self.metrics.local.limit().is_some() { own_memory } else { memory }
+    }
+
+    /// The tenant's threads for long and for blocking work.
+    pub fn workers(&self) -> &Workers {
+        self.long_reads.workers()
     }
 
     /// Waits up to `write-timeout` until another export may run.
@@ -182,7 +185,7 @@ impl LongReads {
     /// The same memory with other threads, so that the reads of one tenant do not wait for those of another.
     #[must_use]
     pub(crate) fn with_own_threads(&self) -> Self {
-        let mut reads = Self::default();
+        let mut reads = Self { workers: self.workers.for_neighbour(), ..Self::default() };
         reads.memory.clone_from(&self.memory);
         reads.exports[1].clone_from(&self.exports[1]);
         reads

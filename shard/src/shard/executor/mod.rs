@@ -37,7 +37,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_common::metrics::Metrics;
 use quorate_keyspace::base::deferred;
-use quorate_keyspace::entry::encode_floor;
+use quorate_keyspace::entry::{encode_floor, is_step};
 use quorate_keyspace::level::{KEPT_OUTCOMES, SCRIPTS};
 use quorate_keyspace::{Obstacle, Origin, Rejection, View};
 use quorate_raft::{Chain, Group, GroupId, MemberId, Node, Pieces, ProposeError, Signal};
@@ -45,6 +45,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 pub(crate) use self::sites::Receipt;
 use super::engine::Engine;
+use super::log_share::{LARGE_UNIT_BYTES, Turn};
 use crate::attachments::Attachments;
 use backlog::Backlog;
 pub use error::{ExecError, Refusal};
@@ -412,6 +413,8 @@ impl Executor {
         if unit.size() >= eviction::LARGE_WRITE_BYTES && !Box::pin(self.evict_before(unit.size(), deadline)).await {
             return Attempt::Again;
         }
+        let _log_turn =
+            if unit.size() >= LARGE_UNIT_BYTES { Box::pin(self.log_turn(&unit, deadline)).await } else { None };
         let mut turn = Ok(None);
         if self.may_queue(&unit.first) {
             unit = unit.joined().into();
@@ -425,6 +428,16 @@ impl Executor {
         };
         self.follow_connections();
         self.propose(self.group.propose_chain(unit), deadline).await
+    }
+
+    /// Waits for the tenant's earlier large units while other tenants write, but only for half of the unit's time. Steps do not
+    /// wait, because other shards may be locked meanwhile.
+    async fn log_turn(&self, unit: &Chain, deadline: Instant) -> Option<Turn<'_>> {
+        let share = self.engine.log_share().filter(|share| share.is_contended(self.engine.now_ms()))?;
+        if is_step(&unit.first) {
+            return None;
+        }
+        timeout(left(deadline) / 2, share.turn(unit.size())).await.ok()?
     }
 
     /// Writes a unit here or on another member that leads: a single attempt. When that member loses its leadership,

@@ -1,0 +1,325 @@
+//! Explains the bytes that the process has allocated, and decides which of them count towards `maxmemory`.
+//!
+//! | bytes | count without a policy | count with an eviction policy |
+//! |---|---|---|
+//! | the stored data of all tenants | yes | yes |
+//! | the member's [overhead](Metrics::overhead) | yes | no |
+//! | the clients of `default`, and *unexplained* bytes | yes | up to a fifth of the room that the other tenants' data leaves |
+//! | other tenants' clients, feeds, work with a [`Purpose`], and what a [`Hold`] covers | no | no |
+//!
+//! Invariant: with a policy, only stored data can take the other four fifths. So a cache has a *floor*, which no buffer moves.
+//! Unexplained bytes count only once they have lasted for some seconds, so the copies of entries in flight evict nothing.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering::Relaxed, Ordering::SeqCst};
+
+use parking_lot::Mutex;
+
+use super::local::Purpose;
+use super::shard_sizes::ShardSizes;
+use super::{Metrics, allocator};
+
+/// Clients and unexplained bytes may take one of this many parts of a cache's room.
+const BUFFER_PARTS: u64 = 5;
+/// With a policy, this much of what does not count is left out of `used_memory` too, like the overhead.
+const UNREPORTED_BYTES: u64 = 32 << 20;
+/// With a policy, the count follows the data until it is wrong by one of this many parts of `maxmemory`, or by [`TOLERANCE_BYTES`] if
+/// that is more.
+const TOLERANCE_PARTS: u64 = 200;
+const TOLERANCE_BYTES: u64 = 1 << 20;
+/// Room for a few of the largest requests.
+const LEAST_CLIENT_LIMIT: u64 = 256 << 20;
+/// Unexplained bytes have lasted if three quarters of this many ticks have seen them.
+const TICKS: usize = 40;
+
+/// Number of [`Hold`]s. Global, like the allocator.
+static HOLDS: AtomicUsize = AtomicUsize::new(0);
+
+/// Exists as long as background work holds data that may no longer be part of the state: a view, removed values that wait to be
+/// freed, or a snapshot that is arriving. The allocator cannot tell these bytes from others, so all unexplained growth is put down to
+/// them. A deletion thus makes room at once, as in Redis, which does not count the memory of its child processes.
+#[derive(Debug)]
+pub struct Hold(());
+
+impl Default for Hold {
+    fn default() -> Self {
+        HOLDS.fetch_add(1, SeqCst);
+        Self(())
+    }
+}
+
+impl Drop for Hold {
+    fn drop(&mut self) {
+        HOLDS.fetch_sub(1, SeqCst);
+    }
+}
+
+/// A figure that each replica has, and that its member adds up.
+#[derive(Debug, Default)]
+pub(super) struct Summed {
+    own: AtomicU64,
+    total: AtomicU64,
+}
+
+impl Summed {
+    #[inline]
+    pub(super) fn own(&self) -> u64 {
+        self.own.load(SeqCst)
+    }
+
+    /// Only for the member.
+    #[inline]
+    pub(super) fn total(&self) -> u64 {
+        self.total.load(SeqCst)
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Ledger {
+    /// The estimated memory of the data, and that of `default`'s.
+    data: Summed,
+    cache_data: Summed,
+    /// The overhead, also without a policy.
+    needs: AtomicU64,
+    /// The result of [`Metrics::rest`] at the last sample without a [`Hold`].
+    baseline: AtomicI64,
+    /// The unexplained bytes at the last ticks, and those of them that have lasted.
+    ticks: Mutex<Vec<u64>>,
+    lasting: AtomicU64,
+    /// With a policy: the bytes of the clients and the lasting ones, at the last correction.
+    buffers: AtomicU64,
+    /// See [`Metrics::feed_bytes`].
+    feed_bytes: Arc<AtomicUsize>,
+}
+
+impl Metrics {
+    /// The member's statistics, which are those of `default`.
+    #[inline]
+    pub(super) fn of_member(&self) -> &Self {
+        self.member.as_deref().unwrap_or(self)
+    }
+
+    /// Records this replica's part of a figure.
+    #[inline]
+    pub(super) fn note(&self, figure: fn(&Self) -> &Summed, bytes: u64) {
+        if figure(self).own() != bytes {
+            let change = bytes.wrapping_sub(figure(self).own.swap(bytes, SeqCst));
+            figure(self.of_member()).total.fetch_add(change, SeqCst);
+        }
+    }
+
+    /// Records the estimated memory of the data. Invariant: what was removed is freed by now, or has a [`Hold`].
+    pub fn note_data(&self, bytes: u64) {
+        self.note(|metrics| &metrics.ledger.data, bytes);
+        if self.shard_sizes().is_none() {
+            self.note(|metrics| &metrics.ledger.cache_data, bytes);
+        }
+    }
+
+    /// What this replica has recorded with [`Metrics::note_data`].
+    #[inline]
+    pub fn own_data(&self) -> u64 {
+        self.ledger.data.own()
+    }
+
+    /// The same; for a member, with the data of all tenants.
+    fn data(&self) -> u64 {
+        if self.measures_process() { self.ledger.data.total() } else { self.own_data() }
+    }
+
+    /// Records what the member needs besides data and clients. Under a policy, that is its [overhead](Metrics::overhead).
+    pub fn note_needs(&self, bytes: u64) {
+        self.ledger.needs.store(bytes, Relaxed);
+    }
+
+    /// The size of the effects that the member keeps for the feeds of others. Their own limit applies, and not `maxmemory`.
+    pub fn feed_bytes(&self) -> &Arc<AtomicUsize> {
+        &self.of_member().ledger.feed_bytes
+    }
+
+    /// Whether the memory is that of the whole process, as the allocator counts it. Otherwise it is the estimated size of the data.
+    pub fn measures_process(&self) -> bool {
+        self.member.is_none()
+    }
+
+    /// Tenants share one allocator, and so do simulated members.
+    fn has_allocator(&self) -> bool {
+        !cfg!(madsim) && self.measures_process()
+    }
+
+    /// Whether this is a member whose `default` has an eviction policy.
+    #[inline]
+    fn is_cache(&self) -> bool {
+        self.measures_process() && self.overhead.get() > 0
+    }
+
+    /// The allocated bytes, without those that have their own limit or are known to take no memory.
+    pub fn all_allocated_bytes(&self) -> u64 {
+        if !self.has_allocator() {
+            return self.data() + self.overhead.get();
+        }
+        let exempt = self.ledger.feed_bytes.load(Relaxed) as u64 + self.local.of_tenants() + self.local.measured_work();
+        self.process_bytes().saturating_sub(exempt)
+    }
+
+    /// The allocated bytes of all accounts, and the unexplained ones.
+    pub fn process_bytes(&self) -> u64 {
+        if !self.has_allocator() {
+            return self.all_allocated_bytes();
+        }
+        allocator::live_bytes().saturating_sub(quorate_storage::checkpoint::untouched_bytes())
+    }
+
+    /// The same without [`Metrics::overhead`].
+    fn measured_bytes(&self) -> u64 {
+        self.all_allocated_bytes().saturating_sub(self.overhead.get())
+    }
+
+    /// The figure for `used_memory`.
+    pub(super) fn allocated_bytes(&self) -> u64 {
+        if self.is_cache() {
+            self.counted_in_cache().max(self.measured_bytes().saturating_sub(UNREPORTED_BYTES))
+        } else {
+            self.measured_bytes()
+        }
+    }
+
+    fn client_bytes(&self) -> u64 {
+        if self.has_allocator() { self.local_bytes() } else { 0 }
+    }
+
+    /// The part of `measured` bytes that is neither data nor that of clients.
+    fn rest(&self, measured: u64) -> i64 {
+        measured.cast_signed() - (self.data() + self.client_bytes()).cast_signed()
+    }
+
+    /// The part of `measured` bytes that is put down to a [`Hold`].
+    fn held_part(&self, measured: u64) -> u64 {
+        if HOLDS.load(SeqCst) == 0 || !self.measures_process() {
+            return 0;
+        }
+        (self.rest(measured) - self.ledger.baseline.load(Relaxed)).max(0).cast_unsigned().min(measured)
+    }
+
+    /// The bytes that the member's [`Hold`]s cover.
+    pub fn held_bytes(&self) -> u64 {
+        let member = self.of_member();
+        member.held_part(member.measured_bytes())
+    }
+
+    /// The bytes that no account explains. They include the error in the estimate of the data.
+    pub fn unexplained_bytes(&self) -> u64 {
+        let measured = self.measured_bytes();
+        let needs = if self.is_cache() { 0 } else { self.ledger.needs.load(Relaxed) };
+        self.rest(measured - self.held_part(measured)).max(0).cast_unsigned().saturating_sub(needs)
+    }
+
+    /// The most that clients and unexplained bytes count under a policy.
+    fn buffer_share(&self) -> u64 {
+        let of_others = self.data().saturating_sub(self.ledger.cache_data.total() + self.accounting.excess.total());
+        match self.memory_limit.get() {
+            0 => u64::MAX,
+            limit => limit.saturating_sub(of_others) / BUFFER_PARTS,
+        }
+    }
+
+    fn counted_in_cache(&self) -> u64 {
+        self.data() + self.ledger.buffers.load(Relaxed).min(self.buffer_share())
+    }
+
+    /// The bytes that count towards `maxmemory` now.
+    #[inline]
+    pub(super) fn counted_bytes(&self) -> u64 {
+        if self.is_cache() { self.counted_in_cache() } else { self.counted_memory(self.measured_bytes()) }
+    }
+
+    /// The part of `allocated` bytes that counts towards `maxmemory`.
+    pub fn counted_memory(&self, allocated: u64) -> u64 {
+        if self.is_cache() { self.counted_in_cache().min(allocated) } else { allocated - self.held_part(allocated) }
+    }
+
+    /// The bytes by which clients and unexplained memory keep a cache above `maxmemory`, because its floor stops eviction.
+    pub fn bytes_beyond_floor(&self) -> u64 {
+        let limit = self.memory_limit.get();
+        if !self.is_cache() || limit == 0 {
+            return 0;
+        }
+        let uncounted = self.ledger.buffers.load(Relaxed).saturating_sub(self.buffer_share());
+        (self.counted_in_cache().min(limit) + uncounted).saturating_sub(limit.saturating_add(UNREPORTED_BYTES))
+    }
+
+    /// The most that the clients of a tenant without any limit may take beside a cache, which cannot make room for more.
+    pub fn client_limit_beside_cache(&self) -> Option<u64> {
+        let (member, limit) = (self.of_member(), self.of_member().memory_limit.get());
+        (member.is_cache() && limit > 0 && self.local.limit().is_none()).then(|| limit.max(LEAST_CLIENT_LIMIT))
+    }
+
+    /// Whether the member would exceed `maxmemory` even if `default` evicted all its keys. Every unexplained byte counts at once.
+    pub fn exceeds_limit_without_cache(&self) -> bool {
+        let (member, limit) = (self.of_member(), self.of_member().memory_limit.get());
+        let evictable = if member.has_evictable_keys() { member.ledger.cache_data.total() } else { 0 };
+        let measured = member.measured_bytes();
+        limit > 0 && measured - member.held_part(measured) > limit.saturating_add(evictable)
+    }
+
+    /// Records that the process has no data yet.
+    pub fn note_start(&self) {
+        self.memory_at_start.set(self.refresh_memory());
+    }
+
+    /// Samples the allocated bytes and returns them. For a tenant, that is the size of its data, wherever its shards are.
+    pub fn refresh_memory(&self) -> u64 {
+        if self.measures_process() {
+            self.correct();
+        }
+        let bytes = self.shard_sizes().map_or_else(|| self.allocated_bytes(), ShardSizes::total);
+        self.memory.set(bytes);
+        self.memory_peak.raise(bytes);
+        bytes
+    }
+
+    /// Compares the accounts with the allocator's count.
+    fn correct(&self) {
+        let Ledger { baseline, lasting, buffers, .. } = &self.ledger;
+        let (was_held, rest) = (HOLDS.load(SeqCst) > 0, self.rest(self.measured_bytes()));
+        if !was_held && HOLDS.load(SeqCst) == 0 {
+            baseline.store(rest, Relaxed);
+        }
+
+        let bytes = self.client_bytes() + self.unexplained_bytes().min(lasting.load(Relaxed));
+        if bytes.abs_diff(buffers.load(Relaxed)) > TOLERANCE_BYTES.max(self.memory_limit.get() / TOLERANCE_PARTS) {
+            buffers.store(bytes, Relaxed);
+        }
+    }
+
+    /// Records the unexplained bytes at a tick.
+    pub(super) fn note_unexplained(&self, bytes: u64) {
+        let mut ticks = self.ledger.ticks.lock();
+        ticks.insert(0, bytes);
+        ticks.resize(TICKS, 0);
+        self.ledger.lasting.store(*ticks.clone().select_nth_unstable(TICKS / 4).1, Relaxed);
+    }
+
+    /// The name and the bytes of each account. Those of a member cover all tenants, and with the
+    /// [unexplained bytes](Metrics::unexplained_bytes) all that it has allocated. Another tenant has only its own clients and work.
+    pub fn memory_accounts(&self) -> Vec<(&'static str, u64)> {
+        let mut accounts = vec![("clients", self.local_bytes())];
+        if !self.measures_process() {
+            accounts.extend(Purpose::ALL.map(|(purpose, name)| (name, self.local.work_bytes(purpose))));
+            return accounts;
+        }
+
+        let held = self.held_bytes();
+        let views = self.local.work_of_member(Purpose::Views).min(held);
+        let of_work = |purpose| if purpose == Purpose::Views { views } else { self.local.work_of_member(purpose) };
+        accounts.extend(Purpose::ALL.map(|(purpose, name)| (name, of_work(purpose))));
+        accounts.extend([
+            ("background", held - views),
+            ("feeds", self.ledger.feed_bytes.load(Relaxed) as u64),
+            ("tenant_clients", self.local.of_tenants()),
+            ("overhead", self.ledger.needs.load(Relaxed)),
+            ("data", self.data()),
+        ]);
+        accounts
+    }
+}

@@ -1,0 +1,145 @@
+//! The memory of the member's work for a tenant. It never counts towards `maxmemory`, and closes no connection. Instead, each purpose
+//! has its own limit, at which the work waits or fails.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+use quorate_raft::Signal;
+
+use super::{Charge, Holder, LocalAccount};
+
+/// The bounds of [`LocalAccount::work_limit`].
+const LEAST_LIMIT: usize = 16 << 20;
+const LARGEST_LIMIT: usize = 64 << 20;
+
+/// What work needs memory for. `docs/memory.md` has the limit of each.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Purpose {
+    /// The old data that views keep. The figure is an estimate.
+    Views,
+    /// Recorded changes: the latest records of the change log, and outboxes.
+    Changes,
+    /// The segments of the change log that readers hold.
+    Segments,
+    /// Pages on their way to other sites.
+    Pages,
+    /// The buffers of `default`'s connections with replicas and other sites. Those of another tenant count as its clients'.
+    Replicas,
+    /// Loads from flash, and loaded keys above the budget.
+    Flash,
+}
+
+impl Purpose {
+    /// Each with its name in INFO and in metrics.
+    pub const ALL: [(Self, &'static str); 6] = [
+        (Self::Views, "views"),
+        (Self::Changes, "changes"),
+        (Self::Segments, "segments"),
+        (Self::Pages, "pages"),
+        (Self::Replicas, "replicas"),
+        (Self::Flash, "flash"),
+    ];
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Work {
+    accounts: [Account; Purpose::ALL.len()],
+    /// In the account of `default`: the sum over all tenants and purposes, without [`Purpose::Views`].
+    measured: AtomicU64,
+}
+
+#[derive(Debug, Default)]
+struct Account {
+    bytes: AtomicU64,
+    /// In the account of `default`: the sum over all tenants.
+    of_member: AtomicU64,
+    /// The reservations that wait.
+    queue: tokio::sync::Mutex<()>,
+    shrunk: Signal,
+}
+
+impl LocalAccount {
+    /// An empty charge for work that limits itself.
+    pub fn work_charge(self: &Arc<Self>, purpose: Purpose) -> Charge {
+        self.charge(Holder::Work(purpose))
+    }
+
+    /// The limit for reservations of one purpose: half of the local limit, but between 16 and 64 MB.
+    pub fn work_limit(&self) -> usize {
+        self.limit().map_or(LARGEST_LIMIT, |limit| (limit / 2).clamp(LEAST_LIMIT, LARGEST_LIMIT))
+    }
+
+    /// Waits until these bytes fit below the limit, or nothing else is charged, and charges them. Callers continue in their order.
+    pub async fn reserve(self: &Arc<Self>, purpose: Purpose, bytes: usize) -> Charge {
+        let account = &self.work.accounts[purpose as usize];
+        let _first = account.queue.lock().await;
+        let fits = |used: u64| used == 0 || used + bytes as u64 <= self.work_limit() as u64;
+        account.shrunk.until(|| fits(account.bytes.load(Relaxed))).await;
+
+        let charge = self.work_charge(purpose);
+        charge.set(bytes);
+        charge
+    }
+
+    /// This tenant's bytes.
+    pub fn work_bytes(&self, purpose: Purpose) -> u64 {
+        self.work.accounts[purpose as usize].bytes.load(Relaxed)
+    }
+
+    /// In the account of `default`: those of all tenants.
+    pub(in crate::metrics) fn work_of_member(&self, purpose: Purpose) -> u64 {
+        self.work.accounts[purpose as usize].of_member.load(Relaxed)
+    }
+
+    /// The same for all purposes whose bytes are known, and not estimated.
+    pub(in crate::metrics) fn measured_work(&self) -> u64 {
+        self.work.measured.load(Relaxed)
+    }
+
+    pub(super) fn change_work(&self, purpose: Purpose, before: usize, after: usize) {
+        let change = (after as u64).wrapping_sub(before as u64);
+        let (account, member) = (&self.work.accounts[purpose as usize], self.member.get().map_or(self, |all| all));
+        account.bytes.fetch_add(change, Relaxed);
+        member.work.accounts[purpose as usize].of_member.fetch_add(change, Relaxed);
+        if purpose != Purpose::Views {
+            member.work.measured.fetch_add(change, Relaxed);
+        }
+
+        if after < before {
+            account.shrunk.notify();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::task::{Context, Poll, Waker};
+
+    use super::*;
+
+    const MB: usize = 1 << 20;
+
+    #[test]
+    fn a_reservation_waits_for_its_own_tenant_and_purpose_only() {
+        let (member, tenant) = (Arc::<LocalAccount>::default(), Arc::<LocalAccount>::default());
+        tenant.belong_to(&member);
+        tenant.set_limit(32 * MB);
+        let cx = &mut Context::from_waker(Waker::noop());
+
+        let Poll::Ready(large) = pin!(tenant.reserve(Purpose::Segments, 20 * MB)).poll(cx) else {
+            panic!("the only reservation may exceed the limit");
+        };
+        let mut small = pin!(tenant.reserve(Purpose::Segments, MB));
+        assert!(small.as_mut().poll(cx).is_pending());
+        assert!(pin!(tenant.reserve(Purpose::Flash, MB)).poll(cx).is_ready());
+        assert!(pin!(member.reserve(Purpose::Segments, MB)).poll(cx).is_ready());
+        assert_eq!((member.work_bytes(Purpose::Segments), member.measured_work()), (0, 20 * MB as u64));
+        assert_eq!(tenant.bytes(), 0, "work is no client's memory");
+
+        drop(large);
+        assert!(small.poll(cx).is_ready());
+        assert_eq!(member.work_of_member(Purpose::Segments), 0);
+    }
+}
