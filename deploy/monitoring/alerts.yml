@@ -60,6 +60,12 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of maxmemory"
+      - alert: QuorateMemoryBeyondFloor
+        expr: quorate_memory_beyond_floor_bytes > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} exceeds maxmemory, and eviction has stopped at its floor"
       - alert: QuorateDataDiffers
         expr: increase(quorate_check_differences_total[1h]) + increase(quorate_checks_undecided_total[1h]) > 0
         labels: { severity: critical }
@@ -81,6 +87,12 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The archive of changes on {{ $labels.instance }} has a gap"
+      - alert: QuorateArchiveNearLimit
+        expr: quorate_archive_bytes / quorate_archive_limit_bytes > 0.8
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The archive of {{ $labels.tenant }} on {{ $labels.instance }} takes {{ $value | humanizePercentage }} of its limit"
       - alert: QuorateCommandPanicked
         expr: increase(quorate_panics_total[1h]) > 0
         labels: { severity: warning }

@@ -45,12 +45,19 @@ class Monitoring(Case):
         def flash(**figures):
             return {f"quorate_flash_{name}": f"{value}x60" for name, value in figures.items()}
 
+        def archive(size, limit):
+            return {f"quorate_archive_bytes{shop}": f"{size}x60", f"quorate_archive_limit_bytes{shop}": f"{limit}x60"}
+
         def quota(data, limit, evicts, **others):
             return tenant(data_bytes=data, quota_bytes=limit, can_evict=evicts, **others)
 
         step, pending = f"quorate_tenant_resharding_step_seconds{shop}", f"quorate_shard_placement_pending{shop}"
         connected, tombstones = 'quorate_site_peer_connected{peer="us"}', f"quorate_site_tombstones{shop}"
         cases = [
+            ("QuorateMemoryBeyondFloor", {"quorate_memory_beyond_floor_bytes": "0x30 400000000x30"}, True),
+            ("QuorateMemoryBeyondFloor", {"quorate_memory_beyond_floor_bytes": "0x38 400000000x22"}, False),
+            ("QuorateArchiveNearLimit", archive(85, 100), True),
+            ("QuorateArchiveNearLimit", archive(75, 100), False),
             ("QuorateSiteUnreachable", {connected: "1x30 0x30"}, True),
             ("QuorateSiteUnreachable", {connected: "1x37 0x22"}, False),
             ("QuorateSiteTombstones", {tombstones: "0+10000x60"}, True),
