@@ -90,6 +90,10 @@ const ROWS: &[Row] = &[
         greedy.call(&["EVAL", "redis.log(redis.LOG_WARNING, string.rep('x', 1e6))", "0"]);
     }),
     ("pipelines of 10,000 SET", UNLIMITED, |greedy, _| greedy.pipeline(&encode(&["SET", "key", "value"]), 10_000)),
+    ("SETs of 1 MB from 16 clients", UNLIMITED, |greedy, _| greedy.flood(&["SET", "key", &long(0)])),
+    ("busy scripts from 16 clients", UNLIMITED, |greedy, _| {
+        greedy.flood(&["EVAL", "for i = 1, 3e6 do end return redis.call('incr', 'n')", "0"]);
+    }),
 ];
 
 fn long(number: usize) -> String {
@@ -145,6 +149,22 @@ impl Greedy {
         let mut conn = log_in(self.addr, "greedy");
         let _ = conn.send_bytes(requests);
         self.abandoned.push(conn);
+    }
+
+    /// Sends a command ten times from each of 16 clients.
+    fn flood(&mut self, words: &[&str]) {
+        let (addr, request) = (self.addr, encode(words));
+        let client = || {
+            let mut own = Greedy { addr, conn: log_in(addr, "greedy"), abandoned: Vec::new(), refusal: None };
+            (0..10).for_each(|_| own.pipeline(&request, 1));
+            own.refusal
+        };
+
+        scope(|scope| {
+            for client in Vec::from_iter((0..16).map(|_| scope.spawn(client))) {
+                self.refusal = self.refusal.take().or(client.join().expect("no client panics"));
+            }
+        });
     }
 
     fn fill(&mut self, first_line: &str, number: usize) {

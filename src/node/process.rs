@@ -14,7 +14,11 @@ const RESERVED: u64 = 512;
 pub(super) fn allow_clients(settings: &Settings) {
     // The Sentinel port has a limit of its own.
     let ports = 1 + u64::from(settings.sentinel_port() != 0);
-    let allow = move |clients: u64| allow(clients * ports).map_err(|possible| possible.div_ceil(ports));
+    let allow = move |clients: u64| {
+        // The member refuses clients before they reach its reserve, which is in addition to the files that it has open.
+        let _ = allow(clients * ports + RESERVED);
+        allow(clients * ports).map_err(|possible| possible.div_ceil(ports))
+    };
     if let Err(possible) = allow(settings.maxclients()) {
         tracing::warn!(
             maxclients = possible,

@@ -54,13 +54,12 @@ fn buffers_are_limited_and_take_no_memory_from_other_tenants() {
     let mut open = open_transaction(member, 40).unwrap();
     [&mut default, &mut other].into_iter().for_each(|conn| ok(conn, "SET k v"));
 
-    // An account that is not enforced only reports, and counts towards `maxmemory`.
+    // An account that is not enforced only reports.
     run(member, "tenant set small --local-memory 32mb --enforce no");
     until_local(member, 40 * MB..usize::MAX);
-    wait_until("the member is full", || other.cmd("SET k v").unwrap().error()?.starts_with("OOM").then_some(()));
+    [&mut default, &mut other].into_iter().for_each(|conn| ok(conn, "SET k v"));
     run(member, "tenant set small --enforce yes");
     assert_eq!(open.read_to_end().unwrap(), b"");
-    wait_until("there is room again", || (other.cmd("SET k v").unwrap() == Value::ok()).then_some(()));
     assert_eq!(number(&mut other, "evicted_clients"), 0);
     ok(&mut calm, "SET k v");
 }

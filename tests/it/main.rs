@@ -63,6 +63,7 @@ mod references;
 mod relay;
 #[path = "../releases/mod.rs"]
 mod releases;
+mod resources;
 mod restores;
 mod scripts;
 mod sentinel;

@@ -82,3 +82,13 @@ fn two_sites_merge_the_writes_of_a_partition() {
     dev.run("dev --heal");
     sites.iter_mut().for_each(|site| eventually(site, "GET visits", "8"));
 }
+
+#[test]
+fn a_capped_tenant_waits_and_gets_no_error() {
+    let cluster = cluster_of(1, "");
+    create_shop(&cluster.members[0], "--max-requests 20");
+    let mut conn = log_in(&cluster.members[0]);
+
+    (1..=10).for_each(|count| expect(&mut conn, "INCR visits", &count.to_string()));
+    wait_until("the wait is counted", || (conn.info("stats", "tenant_rate_delay_ms") != "0").then_some(()));
+}

@@ -8,7 +8,8 @@
 //! | other tenants' clients, feeds, work with a [`Purpose`], and what a [`Hold`] covers | no | no |
 //!
 //! Invariant: with a policy, only stored data can take the other four fifths. So a cache has a *floor*, which no buffer moves.
-//! Unexplained bytes count only once they have lasted for some seconds, so the copies of entries in flight evict nothing.
+//! Unexplained bytes count only once they have lasted for some seconds, so the copies of entries in flight evict nothing. Nor do
+//! those that the sessions of other tenants may have caused.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering::Relaxed, Ordering::SeqCst};
@@ -29,28 +30,42 @@ const TOLERANCE_PARTS: u64 = 200;
 const TOLERANCE_BYTES: u64 = 1 << 20;
 /// Room for a few of the largest requests.
 const LEAST_CLIENT_LIMIT: u64 = 256 << 20;
+/// With a policy, this many unexplained bytes are like the overhead: a busy member has buffers that an idle one lacks.
+const BUSY_BYTES: u64 = 8 << 20;
+/// For each byte in the accounts of other tenants' clients, their sessions can take this many that no account has.
+const SESSION_FACTOR: u64 = 3;
 /// Unexplained bytes have lasted if three quarters of this many ticks have seen them.
 const TICKS: usize = 40;
 
-/// Number of [`Hold`]s. Global, like the allocator.
-static HOLDS: AtomicUsize = AtomicUsize::new(0);
+/// The sum of the bounds of all [`Hold`]s. Global, like the allocator.
+static HELD: AtomicU64 = AtomicU64::new(0);
+/// More than any member has, and small enough for a million holds.
+const UNBOUNDED: u64 = 1 << 44;
 
 /// Exists as long as background work holds data that may no longer be part of the state: a view, removed values that wait to be
 /// freed, or a snapshot that is arriving. The allocator cannot tell these bytes from others, so all unexplained growth is put down to
-/// them. A deletion thus makes room at once, as in Redis, which does not count the memory of its child processes.
+/// them, up to their bound. A deletion thus makes room at once, as in Redis, which does not count the memory of its child processes.
 #[derive(Debug)]
-pub struct Hold(());
+pub struct Hold(u64);
+
+impl Hold {
+    /// For work that a client can prolong. Without a bound, it would hide a leak.
+    pub fn at_most(bytes: u64) -> Self {
+        let bound = bytes.clamp(1, UNBOUNDED);
+        HELD.fetch_add(bound, SeqCst);
+        Self(bound)
+    }
+}
 
 impl Default for Hold {
     fn default() -> Self {
-        HOLDS.fetch_add(1, SeqCst);
-        Self(())
+        Self::at_most(UNBOUNDED)
     }
 }
 
 impl Drop for Hold {
     fn drop(&mut self) {
-        HOLDS.fetch_sub(1, SeqCst);
+        HELD.fetch_sub(self.0, SeqCst);
     }
 }
 
@@ -195,10 +210,11 @@ impl Metrics {
 
     /// The part of `measured` bytes that is put down to a [`Hold`].
     fn held_part(&self, measured: u64) -> u64 {
-        if HOLDS.load(SeqCst) == 0 || !self.measures_process() {
+        let bound = HELD.load(SeqCst);
+        if bound == 0 || !self.measures_process() {
             return 0;
         }
-        (self.rest(measured) - self.ledger.baseline.load(Relaxed)).max(0).cast_unsigned().min(measured)
+        (self.rest(measured) - self.ledger.baseline.load(Relaxed)).max(0).cast_unsigned().min(measured.min(bound))
     }
 
     /// The bytes that the member's [`Hold`]s cover.
@@ -281,21 +297,26 @@ impl Metrics {
     /// Compares the accounts with the allocator's count.
     fn correct(&self) {
         let Ledger { baseline, lasting, buffers, .. } = &self.ledger;
-        let (was_held, rest) = (HOLDS.load(SeqCst) > 0, self.rest(self.measured_bytes()));
-        if !was_held && HOLDS.load(SeqCst) == 0 {
+        let (was_held, rest) = (HELD.load(SeqCst) > 0, self.rest(self.measured_bytes()));
+        if !was_held && HELD.load(SeqCst) == 0 {
             baseline.store(rest, Relaxed);
         }
 
-        let bytes = self.client_bytes() + self.unexplained_bytes().min(lasting.load(Relaxed));
+        let bytes = self.client_bytes() + self.suspect_bytes().min(lasting.load(Relaxed));
         if bytes.abs_diff(buffers.load(Relaxed)) > TOLERANCE_BYTES.max(self.memory_limit.get() / TOLERANCE_PARTS) {
             buffers.store(bytes, Relaxed);
         }
     }
 
-    /// Records the unexplained bytes at a tick.
-    pub(super) fn note_unexplained(&self, bytes: u64) {
+    /// The unexplained bytes that may evict keys, once they have lasted.
+    fn suspect_bytes(&self) -> u64 {
+        self.unexplained_bytes().saturating_sub(BUSY_BYTES + SESSION_FACTOR * self.local.of_tenants())
+    }
+
+    /// Records them at a tick.
+    pub(super) fn note_unexplained(&self) {
         let mut ticks = self.ledger.ticks.lock();
-        ticks.insert(0, bytes);
+        ticks.insert(0, self.suspect_bytes());
         ticks.resize(TICKS, 0);
         self.ledger.lasting.store(*ticks.clone().select_nth_unstable(TICKS / 4).1, Relaxed);
     }

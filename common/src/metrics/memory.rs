@@ -124,7 +124,7 @@ impl Metrics {
         }
     }
 
-    /// Records the data that this replica could evict if its site had collected its tombstones. Only its own tenant gets `-OOM` for that.
+    /// Records the data that this replica could evict, but for an import or the tombstones of its site. Only its own tenant gets `-OOM` for that.
     pub fn note_paused_data(&self, bytes: u64) {
         if self.shard_sizes().is_none() {
             self.note(|metrics| &metrics.accounting.paused_data, bytes);
@@ -365,7 +365,7 @@ impl Metrics {
     pub(super) fn watch_memory(&self, now_ms: u64) {
         let used = self.counted_memory(self.refresh_memory());
         if self.measures_process() {
-            self.note_unexplained(self.unexplained_bytes());
+            self.note_unexplained();
             if self.member_exceeds(SWEEP_PERCENT) {
                 self.accounting.pressure.notify();
             }

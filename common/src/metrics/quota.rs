@@ -33,8 +33,9 @@ impl Metrics {
         sizes.note(own, view.layout());
         let excess = self.enforced_quota().filter(|quota| is_local && sizes.total() > *quota).map_or(0, |quota| {
             // Shards that grow at the same moment can each reach the ceiling. The cap keeps a quota that was lowered from lifting
-            // the member's limit further.
-            let most = sizes.owners().saturating_mul(quota.saturating_add(2 * self.headroom(quota))) - quota;
+            // the member's limit further. A site also merges what each site has stored.
+            let sites = view.sites().map_or(0, |sites| sites.peers().count() as u64 + 1);
+            let most = (sizes.owners() + sites).saturating_mul(quota.saturating_add(2 * self.headroom(quota))) - quota;
             let all = sizes.total().max(own).max(1);
             let above = all.saturating_sub(quota.saturating_add(self.deferred_by_all()));
             (u128::from(above.min(most)) * u128::from(own) / u128::from(all)) as u64

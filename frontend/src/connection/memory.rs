@@ -69,6 +69,11 @@ impl Memory {
         }
     }
 
+    /// Empties the charge, because the connection has ended or now belongs to another tenant.
+    pub(super) fn release(&self) {
+        self.charge.set(0);
+    }
+
     fn update(&self) -> bool {
         let steps: usize = self.steps.iter().map(|steps| steps.load(Relaxed)).sum();
         self.of_replica.get().unwrap_or(&self.charge).set(CONNECTION_BYTES + steps * STEP_BYTES)

@@ -286,6 +286,11 @@ impl Client {
         }
     }
 
+    /// Frees its part of the account. A session that has moved to another tenant still refers to its first client.
+    pub(crate) fn release_memory(&self) {
+        self.memory.release();
+    }
+
     /// Whether [`Client::charge`] has closed the connection.
     pub(crate) fn has_overdrawn(&self) -> bool {
         self.has_overdrawn.load(Ordering::Relaxed)

@@ -1,5 +1,8 @@
 //! Conditions that delay, reject or redirect a command: CLIENT PAUSE, rate caps, `maxmemory`, and `follower-mode redirect`.
 
+use std::pin::pin;
+use std::time::Duration;
+
 use quorate_common::hub::Take;
 use quorate_common::metrics::Metrics;
 use quorate_common::resp::Command;
@@ -8,12 +11,16 @@ use quorate_keyspace::error::CmdError;
 use quorate_keyspace::spec::{self, flag};
 use quorate_keyspace::{Colocation, LEVEL, View};
 use smallvec::SmallVec;
+use tokio::time::timeout;
 
-use super::Session;
 use super::idempotency::sets_key;
+use super::{READ_BYTES, Session};
 use crate::connection::state::{IdempotencyKey, Watches};
 use crate::context::LOADING;
 use crate::dispatch::{Admitted, Call, Class, Entry, Permit, Resolved, SessionOp, slices};
+
+/// Commands that wait longer for a rate cap do not run if their client disconnects.
+const PATIENCE: Duration = Duration::from_secs(1);
 use crate::server::catalog_of;
 
 /// Flags of the commands that CLIENT PAUSE WRITE delays.
@@ -88,8 +95,8 @@ impl Session {
         self.unanswered == 0
     }
 
-    /// Waits until the tenant's caps admit a batch, or the connection has to close. The socket is not read meanwhile, so the client
-    /// cannot run ahead.
+    /// Waits until the tenant's caps admit a batch, or the connection has to close. Little is read meanwhile, so the client cannot
+    /// run ahead.
     pub(super) async fn await_rate_caps(&mut self, calls: &[Resolved<'_>]) {
         let writes = calls.iter().flatten().filter(|call| call.entry.class == Class::Write);
         let written_bytes: usize = writes.map(|call| call.request.wire_bytes()).sum();
@@ -107,7 +114,22 @@ impl Session {
             }
         };
 
-        let notices = self.may_notify(Take::All);
+        let (mut wait, notices) = (pin!(wait), self.may_notify(Take::All));
+        if self.socket.meanwhile(notices, timeout(PATIENCE, &mut wait)).await.is_ok() {
+            return;
+        }
+
+        // Otherwise clients that give up and retry would leave their connections and commands in the queue.
+        while self.socket.stream.input.len() < READ_BYTES {
+            tokio::select! {
+                biased;
+                () = &mut wait => return,
+                read = self.socket.read(READ_BYTES) => self.state.closing |= !read.unwrap_or(false),
+            }
+            if self.state.closing {
+                return;
+            }
+        }
         self.socket.meanwhile(notices, wait).await;
     }
 

@@ -241,6 +241,7 @@ impl Drop for Open {
     fn drop(&mut self) {
         self.shared.metrics.clients.dec();
         self.shared.clients.close(&self.client);
+        self.client.release_memory();
         self.shared.report_local_limit(u64::from(self.client.has_overdrawn()));
         if self.client.mailbox.in_use() {
             while !self.shared.hub.leave(self.client.id) {}

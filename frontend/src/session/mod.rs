@@ -340,14 +340,17 @@ impl Session {
         if let Some(error) = refusal {
             calls[0] = Err(error);
         }
-        if self.shared.rate_caps.are_set() {
-            // Boxed, to keep the future of every session small.
-            Box::pin(self.await_rate_caps(&calls)).await;
-        }
 
-        let mut at = 0;
+        // AUTH can change the tenant within a batch.
+        let (mut at, mut admitted_by) = (0, None);
         let mut uncharged_steps = self.batch_size.steps();
         while at < calls.len() && !self.state.closing && !self.client.must_leave() {
+            if self.shared.rate_caps.are_set() && admitted_by != Some(Arc::as_ptr(&self.shared).addr()) {
+                admitted_by = Some(Arc::as_ptr(&self.shared).addr());
+                // Boxed, to keep the future of every session small.
+                Box::pin(self.await_rate_caps(&calls[at..])).await;
+                continue;
+            }
             if self.is_turn_over() {
                 self.next_turn().await;
                 continue;

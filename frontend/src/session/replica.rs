@@ -10,7 +10,7 @@ use quorate_keyspace::ALL_BUCKETS;
 use quorate_keyspace::entry::encode_ping_unit;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::number::parse_int;
-use quorate_shard::shard::changes::{Cursor, Record};
+use quorate_shard::shard::changes::{ChangeLog, Cursor, Record};
 use quorate_shard::shard::executor::{Executor, Unit};
 use quorate_shard::tenant::export::{Export, Target, series_id};
 use tokio::time::timeout;
@@ -25,8 +25,6 @@ const CATCH_UP: Duration = Duration::from_secs(5);
 const PING_AFTER: Duration = Duration::from_secs(5);
 /// How long a replica may take to accept a piece.
 const STALLED: Duration = Duration::from_secs(60);
-/// If it takes longer than this, the member drops the records that it has read for the replica, and reads them again later.
-const SLOW: Duration = Duration::from_millis(250);
 /// The size of a piece.
 const PIECE_BYTES: usize = 256 << 10;
 
@@ -124,9 +122,9 @@ impl Session {
         Ok(())
     }
 
-    /// Sends records from an offset on, and returns the offset that it has reached. A slow replica gets only some of them, because
-    /// other readers may wait for their memory.
-    async fn send_records(&mut self, records: Vec<Record>, mut offset: u64) -> io::Result<u64> {
+    /// Sends records from an offset on, and returns the offset that it has reached. A slow replica gets only some of them if
+    /// other readers need their memory.
+    async fn send_records(&mut self, log: &ChangeLog, records: Vec<Record>, mut offset: u64) -> io::Result<u64> {
         let mut next = 0;
         while next < records.len() {
             self.check_replica().await?;
@@ -139,11 +137,14 @@ impl Session {
             }
 
             let mut flushed = std::pin::pin!(self.flush_to_replica());
-            let Ok(outcome) = timeout(SLOW, &mut flushed).await else {
-                drop(records);
-                return flushed.await.map(|()| offset);
-            };
-            outcome?;
+            tokio::select! {
+                biased;
+                outcome = &mut flushed => outcome?,
+                () = log.until_wanted_back(&records) => {
+                    drop(records);
+                    return flushed.await.map(|()| offset);
+                }
+            }
         }
         Ok(offset)
     }
@@ -202,7 +203,7 @@ impl Session {
         loop {
             let records = log.read(series, Cursor::Offset(offset)).await;
             let records = records.map_err(|_| io::Error::other("this member lacks the changes that it needs"))?;
-            offset = self.send_records(records, offset).await?;
+            offset = self.send_records(log, records, offset).await?;
 
             let changed = async {
                 if timeout(PING_AFTER, log.until_after(series, Cursor::Offset(offset))).await.is_err() {

@@ -1,7 +1,8 @@
 //! Runs the archives of all tenants with a change log, including those of which this member has no replica: its backups have them all.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::fs;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -55,7 +56,7 @@ pub(super) fn has_change_log(tenant: &Tenant) -> bool {
 /// Divides `archive-bytes` among the archives.
 #[derive(Default)]
 struct Space {
-    /// The size of all archives after the first round that had any. An upgrade must not delete them.
+    /// The size of all archives before their first limit. An upgrade must not delete them.
     at_start: Option<u64>,
     total: Option<u64>,
     used: u64,
@@ -68,12 +69,13 @@ impl Space {
         (self.used, self.archives) = (sizes.iter().map(|size| size.bytes).sum(), sizes.len() as u64);
         self.total = member.settings.archive_bytes();
         let Some(dir) = member.settings.backup_dir().filter(|_| !sizes.is_empty()) else { return };
-        let at_start = *self.at_start.get_or_insert(self.used);
 
         if self.total.is_none() {
-            let disk = blocking(move || rustix::fs::statvfs(dir).ok()).await.ok().flatten();
+            let known = self.at_start;
+            let measure = move || (known.unwrap_or_else(|| bytes_in_folders(&dir)), rustix::fs::statvfs(dir).ok());
+            let Ok((at_start, disk)) = blocking(measure).await else { return };
             let bytes = disk.map(|disk| disk.f_blocks * disk.f_frsize).filter(|bytes| *bytes > 0);
-            self.total = bytes.map(|bytes| (bytes / DISK_PARTS).max(at_start));
+            (self.at_start, self.total) = (Some(at_start), bytes.map(|bytes| (bytes / DISK_PARTS).max(at_start)));
         }
     }
 
@@ -84,6 +86,13 @@ impl Space {
         let own = tenant.metrics.change_log_limit().map(|limit| limit.saturating_mul(CHANGE_LOGS));
         share.into_iter().chain(own).min().unwrap_or(u64::MAX).max(LEAST_LIMIT)
     }
+}
+
+/// The size of the archives in `backup-dir`, including those of tenants that are still loading.
+fn bytes_in_folders(dir: &Path) -> u64 {
+    let entries = |dir: &Path| fs::read_dir(dir).into_iter().flatten().flatten();
+    let files = entries(dir).flat_map(|folder| entries(&folder.path()));
+    files.filter_map(|file| Some(file.metadata().ok()?.len())).sum()
 }
 
 /// Logs the archives that have become nearly full. `known` has those that were so before.

@@ -24,6 +24,8 @@ pub use quorate_storage::changes::{Cursor, Record, Store};
 const RECENT_BYTES: usize = 4 << 20;
 /// Maximum size of the records in memory, unless there is only one.
 const QUEUE_BYTES: usize = 64 << 20;
+/// A reader is slow if it takes this long for a piece.
+const SLOW_READER: Duration = Duration::from_millis(250);
 /// Minimum time between two writes.
 const WRITE_EVERY: Duration = Duration::from_millis(50);
 
@@ -112,6 +114,10 @@ impl ChangeLog {
             let (written, records) = (recent.written, std::mem::take(&mut recent.records));
             recent.earlier.extend(records.into_iter().filter(|record| record.index > written));
             recent.bytes = 0;
+            while recent.earlier.len() > 1 && recent.earlier.iter().map(size_of_record).sum::<usize>() > QUEUE_BYTES {
+                recent.earlier.remove(0);
+            }
+            recent.shrink();
         } else {
             let (previous, offset) = (before.index, before.offset);
             let record = Record { series: end.id, previous, index: end.index, time_ms, offset, commands };
@@ -138,38 +144,44 @@ impl ChangeLog {
     /// # Errors
     /// If it will never have them.
     pub async fn read(self: &Arc<Self>, series: u64, cursor: Cursor) -> Result<Vec<Record>, Trimmed> {
-        {
-            let Recent { records, end, .. } = &*self.recent.lock();
-            if series == 0 {
-                return Err(Trimmed);
-            }
-            if end.id == series && !is_before(cursor, *end) {
-                return Ok(Vec::new());
-            }
-            if records.front().is_some_and(|oldest| oldest.reaches_back_to(series, cursor)) {
-                let (mut bytes, later) =
-                    (0, records.range(records.partition_point(|record| !record.is_after(cursor))..));
-                let fits = |record: &&Record| {
-                    bytes += size_of_record(record);
-                    bytes - size_of_record(record) < RECENT_BYTES
-                };
-                return Ok(later.take_while(fits).cloned().collect());
-            }
+        if series == 0 {
+            return Err(Trimmed);
         }
-        let stored = self.read_files(move |store| store.read(series, cursor)).await;
+        if let Some(records) = self.read_recent(series, cursor) {
+            return Ok(records);
+        }
+
+        let turn = self.reading.clone().lock_owned().await;
+        let charge = self.metrics.local.reserve(Purpose::Segments, RECENT_BYTES).await;
+        // The thread keeps the turn, also if the reader stops waiting.
+        let stored = self.read_files(charge, move |store| (store.read(series, cursor), turn).0).await;
         Some(stored).filter(|records| !records.is_empty()).ok_or(Trimmed)
+    }
+
+    /// `None` if the next records are not in memory.
+    fn read_recent(&self, series: u64, cursor: Cursor) -> Option<Vec<Record>> {
+        let Recent { records, end, .. } = &*self.recent.lock();
+        if end.id == series && !is_before(cursor, *end) {
+            return Some(Vec::new());
+        }
+        records.front().filter(|oldest| oldest.reaches_back_to(series, cursor))?;
+
+        let (mut bytes, later) = (0, records.range(records.partition_point(|record| !record.is_after(cursor))..));
+        let fits = |record: &&Record| {
+            bytes += size_of_record(record);
+            bytes - size_of_record(record) < RECENT_BYTES
+        };
+        Some(later.take_while(fits).cloned().collect())
     }
 
     /// Reads records from disk; none after an error. They stay charged until the last one is dropped.
     async fn read_files(
         self: &Arc<Self>,
+        charge: Charge,
         read: impl FnOnce(&Store) -> io::Result<Vec<Record>> + Send + 'static,
     ) -> Vec<Record> {
-        let (log, turn) = (self.clone(), self.reading.clone().lock_owned().await);
-        let charge = self.metrics.local.reserve(Purpose::Segments, RECENT_BYTES).await;
+        let log = self.clone();
         let work = move || {
-            // The thread keeps the turn, also if the reader stops waiting.
-            let _turn = turn;
             log.flush(false);
 
             let allocated = ThreadMeter::start();
@@ -182,11 +194,37 @@ impl ChangeLog {
         blocking(work).await.unwrap_or_default()
     }
 
-    /// This member's earliest consecutive records between two indexes, of any series.
+    /// Lets a slow reader keep its records. Ends when it should drop them and read them again later, because others need the memory.
+    pub async fn until_wanted_back(&self, records: &[Record]) {
+        let (local, own) = (&self.metrics.local, records.iter().map(size_of_record).sum::<usize>());
+        let limit = local.work_limit() as u64;
+        tokio::time::sleep(SLOW_READER).await;
+
+        // The latest records have no reader's charge yet. Those from disk count twice meanwhile.
+        let charge = local.work_charge(Purpose::Segments);
+        charge.set(own);
+        loop {
+            let all = local.work_bytes(Purpose::Segments);
+            let is_awaited = all + RECENT_BYTES as u64 > limit && self.reading.try_lock().is_err();
+            if is_awaited || all.saturating_sub(2 * own as u64) > limit {
+                return;
+            }
+            tokio::time::sleep(SLOW_READER).await;
+        }
+    }
+
+    /// This member's earliest consecutive records between two indexes, of any series. Only archives ask, one call each. They do not
+    /// queue behind the tenant's clients, because all archives of a member take their steps together.
     pub(crate) async fn between(self: &Arc<Self>, after: u64, before: u64) -> Vec<Record> {
-        let mut records = match self.read(self.end().id, Cursor::Index(after)).await {
-            Ok(records) => records,
-            Err(Trimmed) => self.read_files(move |store| store.between(after, before)).await,
+        let (series, cursor) = (self.end().id, Cursor::Index(after));
+        let read = move |store: &Store| match store.read(series, cursor) {
+            Ok(records) if series != 0 && !records.is_empty() => Ok(records),
+            _ => store.between(after, before),
+        };
+
+        let mut records = match self.read_recent(series, cursor).filter(|_| series != 0) {
+            Some(records) => records,
+            None => self.read_files(self.metrics.local.work_charge(Purpose::Segments), read).await,
         };
         records.retain(|record| record.index < before);
         records

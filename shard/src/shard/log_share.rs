@@ -52,7 +52,7 @@ pub(crate) struct LogShare {
 }
 
 /// A unit's part of the window, until this is dropped.
-pub(super) struct Turn<'a> {
+pub(crate) struct Turn<'a> {
     share: &'a LogShare,
     began: Instant,
     bytes: SemaphorePermit<'a>,

@@ -91,7 +91,8 @@ impl Routes {
             let replies: Vec<Bytes> = read.into_iter().map(|(reply, _)| reply).collect();
             return Ok(CrossShardReply { reply: plan.join(&replies), revisions, has_gathered: false });
         }
-        let plan = Arc::new(plan);
+        let (plan, primary) = (Arc::new(plan), self.primary());
+        let _log_turn = primary.log_turn(bytes as usize, primary.deadline()).await;
         let reply = match self.commit(Request { plan: plan.clone(), client: request.client }).await? {
             Ended::Committed(replies) => plan.join(&replies.into_iter().collect::<Result<Vec<_>, _>>()?),
             Ended::Refused(reply) => reply,

@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use parking_lot::RwLockWriteGuard;
 use quorate_common::metrics::allocator::ThreadMeter;
+use quorate_common::metrics::memory::Hold;
 use quorate_keyspace::entry::{Stamp, encode_bounded_entry, extend_last_unit, has_steps, without_unit};
 use quorate_keyspace::snapshot as keyspace_view;
 use quorate_keyspace::work::EntryWork;
@@ -170,6 +171,8 @@ impl Engine {
         }
 
         let before = Before::of(&keyspace, self.memory.own_data());
+        // What the entry records gets its charge only afterwards.
+        let _recording = (before.recorded.id != 0 && estimate.whole > LONG_ENTRY).then(Hold::default);
         let applied = match self.run_entry(&mut keyspace, entry, options, work) {
             Ok(applied) => applied,
             Err(stopped) => {

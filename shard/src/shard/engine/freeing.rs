@@ -93,6 +93,17 @@ impl<T: Into<Garbage>> FreedInBackground<T> {
     }
 }
 
+impl FreedInBackground<View> {
+    /// A slow client can keep a view for any time, so its hold has a bound.
+    pub(super) fn of_view(view: View) -> Self {
+        /// For the buffers of a checkpoint, and the error in the size.
+        const MARGIN_BYTES: u64 = 128 << 20;
+
+        let bytes = view.heap_bytes() + view.heap_bytes() / 2 + MARGIN_BYTES;
+        Self { state: Some(view), _hold: Hold::at_most(bytes) }
+    }
+}
+
 impl<T: Into<Garbage>> Drop for FreedInBackground<T> {
     fn drop(&mut self) {
         if let Some(state) = self.state.take() {

@@ -102,8 +102,10 @@ impl Pins {
 
     fn open(self: &Arc<Self>, keyspace: &mut Keyspace, size: u64) {
         if let Some(pin) = pin_of(keyspace) {
+            // The margin covers the error in the size, and the buffers of the view's owner.
+            let hold = Hold::at_most(size + size / 2 + self.metrics.local.work_limit() as u64);
             let mut open = self.open.lock();
-            open.push(OpenPin { revocation: pin.revocation.clone(), size, bytes: 0, _hold: Hold::default() });
+            open.push(OpenPin { revocation: pin.revocation.clone(), size, bytes: 0, _hold: hold });
             self.has_open.store(true, SeqCst);
         }
         self.attach(keyspace);

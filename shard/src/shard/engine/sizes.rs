@@ -15,7 +15,7 @@ enum Eviction {
     NoPolicy,
     NoKeys,
     Possible,
-    /// Its site cannot collect its tombstones.
+    /// It evicts nothing while it loads an import, or while its site cannot collect its tombstones.
     Stalled,
 }
 
@@ -49,7 +49,11 @@ impl Engine {
         if keyspace.settings().policy().is_none() {
             return size;
         }
-        size.eviction = if keyspace.policy_covers_keys() { Eviction::Possible } else { Eviction::NoKeys };
+        size.eviction = match () {
+            () if keyspace.policy_covers_keys() => Eviction::Possible,
+            () if keyspace.staged_keys() > 0 => Eviction::Stalled,
+            () => Eviction::NoKeys,
+        };
         let Some(sites) = keyspace.sites() else { return size };
 
         let mut site = self.site_eviction.lock();

@@ -40,11 +40,11 @@ pub(crate) struct KeyspaceView(
 
 impl KeyspaceView {
     pub(crate) fn new(view: keyspace_view::View) -> Self {
-        Self(FreedInBackground::new(view), None, Some(Mutex::default()))
+        Self(FreedInBackground::of_view(view), None, Some(Mutex::default()))
     }
 
     pub(super) fn of_replica(view: keyspace_view::View, changes: Arc<ChangeLog>, uses_flash: bool) -> Self {
-        Self(FreedInBackground::new(view), Some(changes), uses_flash.then(Mutex::default))
+        Self(FreedInBackground::of_view(view), Some(changes), uses_flash.then(Mutex::default))
     }
 }
 

@@ -45,7 +45,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 pub(crate) use self::sites::Receipt;
 use super::engine::Engine;
-use super::log_share::{LARGE_UNIT_BYTES, Turn};
+use super::log_share::{LARGE_UNIT_BYTES, LogShare, Turn};
 use crate::attachments::Attachments;
 use backlog::Backlog;
 pub use error::{ExecError, Refusal};
@@ -413,31 +413,30 @@ impl Executor {
         if unit.size() >= eviction::LARGE_WRITE_BYTES && !Box::pin(self.evict_before(unit.size(), deadline)).await {
             return Attempt::Again;
         }
-        let _log_turn =
-            if unit.size() >= LARGE_UNIT_BYTES { Box::pin(self.log_turn(&unit, deadline)).await } else { None };
         let mut turn = Ok(None);
         if self.may_queue(&unit.first) {
             unit = unit.joined().into();
             // Boxed, to keep the future of every session small.
             turn = Box::pin(self.turn_of(&unit.first)).await;
         }
-        let _place = match turn {
+        let place = match turn {
             Ok(place) => place,
             // The sender may be another member, which expects the reply that the log would have given.
             Err(GaveWay) => return Attempt::Done(Ok(Bytes::from_static(Obstacle::LOCKED_REPLY))),
         };
+
+        // The coordinator of a step has its turn already, and may be waiting for this unit's place.
+        let waits = unit.size() >= LARGE_UNIT_BYTES && place.is_none() && !is_step(&unit.first);
+        let _log_turn = if waits { Box::pin(self.log_turn(unit.size(), deadline)).await } else { None };
+
         self.follow_connections();
         self.propose(self.group.propose_chain(unit), deadline).await
     }
 
-    /// Waits for the tenant's earlier large units while other tenants write, but only for half of the unit's time. Steps do not
-    /// wait, because other shards may be locked meanwhile.
-    async fn log_turn(&self, unit: &Chain, deadline: Instant) -> Option<Turn<'_>> {
-        let share = self.engine.log_share().filter(|share| share.is_contended(self.engine.now_ms()))?;
-        if is_step(&unit.first) {
-            return None;
-        }
-        timeout(left(deadline) / 2, share.turn(unit.size())).await.ok()?
+    /// Waits for the tenant's earlier large units while other tenants write, but only for half of the time that is left.
+    pub(crate) async fn log_turn(&self, bytes: usize, deadline: Instant) -> Option<Turn<'_>> {
+        let is_due = |share: &&LogShare| bytes >= LARGE_UNIT_BYTES && share.is_contended(self.engine.now_ms());
+        timeout(left(deadline) / 2, self.engine.log_share().filter(is_due)?.turn(bytes)).await.ok()?
     }
 
     /// Writes a unit here or on another member that leads: a single attempt. When that member loses its leadership,

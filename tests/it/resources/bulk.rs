@@ -1,0 +1,257 @@
+//! Every feature that moves bulk data, in a full cache and in a small tenant beside one. A new feature adds its row to [`FEATURES`].
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+
+use quorate_testkit::{Conn, Member, Value, wait_until};
+
+use super::{CACHE, MB, OVERFULL, Watch, end_of_change_log, fill_cache, write};
+use crate::flash::wait_for_level;
+use crate::ok;
+use crate::relay::Relay;
+use crate::shards::reshard;
+use crate::sites::{Site, heal, one_member, partition};
+use crate::tenants::{create, run, try_run};
+
+/// The most memory that no account may explain, at any sample. Most of it is the copies of entries in flight.
+const UNEXPLAINED_BYTES: u64 = 48 * MB;
+/// The megabytes in the small tenant: a little more than the least RAM of flash.
+const SMALL: u64 = 18;
+
+type Feature = (&'static str, fn(&mut Stage));
+
+const FEATURES: [Feature; 13] = [
+    ("sites", sites),
+    ("links out", link_out),
+    ("links in", link_in),
+    ("imports", import),
+    ("exports", |stage| download(stage, "/v1/export")),
+    ("backups", |stage| download(stage, "/v1/backup")),
+    ("snapshots", snapshot),
+    ("moves", moves),
+    ("change log", change_log),
+    ("flash", flash),
+    ("Pub/Sub", publish),
+    ("tracking", track),
+    ("MONITOR", monitor),
+];
+
+/// A member with a full cache, and the tenant that uses the feature.
+struct Stage {
+    site: Site,
+    tenant: &'static str,
+    /// The tenant's keys are those of these megabytes, unless they were evicted.
+    megabytes: u64,
+}
+
+impl Stage {
+    fn member(&self) -> &Member {
+        self.site.member()
+    }
+
+    fn conn(&self) -> Conn {
+        self.site.conn()
+    }
+
+    fn try_run(&self, line: &str) -> Result<String, String> {
+        try_run(self.member(), &format!("{line} --tenant {}", self.tenant))
+    }
+
+    /// Replaces all of the tenant's values, and writes as much as the cache holds.
+    fn churn(&self) {
+        let mut conn = self.conn();
+        (0..OVERFULL / self.megabytes).for_each(|_| write(&mut conn, "key", 0..self.megabytes));
+    }
+
+    /// Connections that have sent these commands, and read no more than the first reply.
+    fn stalled(&self, count: usize, lines: &[&str]) -> Vec<Conn> {
+        let stall = |_| {
+            let mut conn = self.conn();
+            lines.iter().for_each(|line| conn.send(&Vec::from_iter(line.split(' '))).unwrap());
+            conn.stream().peek(&mut [0]).unwrap();
+            conn
+        };
+        (0..count).map(stall).collect()
+    }
+}
+
+fn sites(stage: &mut Stage) {
+    let cluster = one_member("--appendfsync no");
+    if stage.tenant != "default" {
+        create(&cluster.members[0], stage.tenant);
+    }
+    let other = Site::of("us", cluster, stage.tenant, 0);
+    other.join(&stage.site, &stage.site.create());
+    stage.churn();
+
+    let this = std::slice::from_ref(&stage.site);
+    partition(this);
+    write(&mut stage.conn(), "key", 0..stage.megabytes / 2);
+    heal(this);
+    stage.site.wait_connected();
+}
+
+fn link_out(stage: &mut Stage) {
+    ok(&mut stage.conn(), "CONFIG SET change-log yes");
+    let (copy, relay) = (one_member("--appendfsync no"), &stage.site.relays[0]);
+    let login = if stage.tenant == "default" { "" } else { "small.default:small@" };
+    wait_for_level(&copy.members[0]);
+
+    relay.hold_after(MB);
+    std::thread::scope(|scope| {
+        scope.spawn(|| run(&copy.members[0], &format!("follow start redis://{login}{}", relay.addr)));
+        wait_until("the copy has begun", || relay.is_holding().then_some(()));
+        stage.churn();
+        relay.go_on();
+    });
+
+    ok(&mut stage.conn(), "SET last 1");
+    crate::sites::eventually(&mut copy.members[0].conn(), "GET last", "1");
+}
+
+/// A copy replaces the keys only at its end, so it needs room beside them.
+fn link_in(stage: &mut Stage) {
+    let source = one_member("--appendfsync no --change-log yes");
+    write(&mut source.members[0].conn(), "key", 0..stage.megabytes);
+
+    let _ = stage.try_run(&format!("follow start {} --replace", source.members[0].client));
+    wait_until("the copy is complete, or has no room", || {
+        let (Ok(status) | Err(status)) = stage.try_run("follow status");
+        (status.contains("following") || status.contains("maxmemory")).then_some(())
+    });
+}
+
+fn import(stage: &mut Stage) {
+    let file = stage.member().dir.with_extension("rdb").display().to_string();
+    stage.try_run(&format!("export {file}")).unwrap();
+
+    if let Err(said) = stage.try_run(&format!("import {file} --replace")) {
+        assert!(said.contains("maxmemory"), "{said}");
+    }
+}
+
+/// Begins downloads that stall, each of which keeps other values.
+fn download(stage: &mut Stage, path: &str) {
+    let path = path.replace("/v1", &format!("/v1/tenants/{}", stage.tenant));
+    let begin = |_| {
+        let (mut stream, mut status) = (TcpStream::connect(stage.member().admin).unwrap(), [0; 12]);
+        write!(stream, "GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
+        stream.read_exact(&mut status).unwrap();
+        stage.churn();
+        (stream, String::from_utf8_lossy(&status).into_owned())
+    };
+
+    let downloads = Vec::from_iter((0..3).map(begin));
+    assert_eq!(downloads[0].1, "HTTP/1.1 200");
+}
+
+fn snapshot(stage: &mut Stage) {
+    stage.churn();
+    let cluster = &mut stage.site.cluster;
+    let new = cluster.add_member();
+    let relay = Relay::start(cluster.ports.next_port(), cluster.members[new].peer);
+    cluster.members[new].command_mut().extend(["--advertise-peer".to_owned(), relay.addr.to_string()]);
+
+    relay.hold_after(MB);
+    cluster.members[new].start();
+    wait_until("the snapshot has begun", || relay.is_holding().then_some(()));
+    stage.churn();
+    relay.go_on();
+
+    stage.site.cluster.members[new].wait_ready();
+    stage.site.cluster.wait_settled();
+}
+
+fn moves(stage: &mut Stage) {
+    for shards in [2, 1] {
+        std::thread::scope(|scope| {
+            scope.spawn(|| reshard(stage.member(), &format!("{} {shards}", stage.tenant)));
+            write(&mut stage.conn(), "key", 0..stage.megabytes);
+        });
+    }
+}
+
+fn change_log(stage: &mut Stage) {
+    ok(&mut stage.conn(), "CONFIG SET change-log yes");
+    let (id, offset) = end_of_change_log(&mut stage.conn());
+    write(&mut stage.conn(), "key", 0..stage.megabytes);
+
+    let _readers = stage.stalled(10, &[&format!("PSYNC {id} {offset}")]);
+    stage.churn();
+}
+
+fn flash(stage: &mut Stage) {
+    run(stage.member(), &format!("tenant set {} --ram 16mb", stage.tenant));
+    stage.churn();
+
+    let mut conn = stage.conn();
+    let all = (0..stage.megabytes).flat_map(|megabyte| (0..100).map(move |n| format!("key{megabyte}:{n}")));
+    let found = conn.call(&Vec::from_iter(["EXISTS".to_owned()].into_iter().chain(all))).unwrap();
+    assert!(found.as_int().is_some_and(|found| found > 0), "{found:?}");
+}
+
+fn publish(stage: &mut Stage) {
+    let _subscribers = Vec::from_iter((0..4).map(|n| stage.stalled(2, &[&format!("SUBSCRIBE {n}")])));
+    let (mut conn, message) = (stage.conn(), "m".repeat(100_000));
+
+    for n in 0..1000 {
+        assert!(conn.call(&["PUBLISH", &(n % 4).to_string(), &message]).unwrap().as_int().is_some());
+    }
+}
+
+fn track(stage: &mut Stage) {
+    let _trackers = stage.stalled(4, &["HELLO 3", "CLIENT TRACKING ON BCAST"]);
+    let (mut conn, mut reader) = (stage.conn(), stage.conn());
+    reader.cmd("HELLO 3").unwrap();
+    ok(&mut reader, "CLIENT TRACKING ON");
+
+    for n in 0..1000 {
+        let key = format!("{n}{}", "k".repeat(50_000));
+        ok(&mut conn, &format!("SET {key} v"));
+        conn.call(&["DEL", &key]).unwrap();
+        reader.send(&["GET", &key]).unwrap();
+        while reader.read().unwrap() != Value::Null {}
+    }
+}
+
+fn monitor(stage: &mut Stage) {
+    let _monitors = stage.stalled(4, &["MONITOR"]);
+    stage.churn();
+}
+
+fn run_all(tenant: &'static str, megabytes: u64) {
+    let wanted = std::env::var("QUORATE_TEST_CASE").unwrap_or_default();
+    for (name, feature) in FEATURES.into_iter().filter(|(name, _)| name.contains(&wanted)) {
+        let cluster = one_member(&format!("{CACHE} --keep-log-bytes 0 --checkpoint-log-bytes 32mb"));
+        let mut watch = Watch::new(&cluster.members[0]);
+        if tenant != "default" {
+            create(&cluster.members[0], &format!("{tenant} --maxmemory 40mb"));
+        }
+        let mut stage = Stage { site: Site::of("eu", cluster, tenant, 0), tenant, megabytes };
+        if tenant != "default" {
+            write(&mut stage.conn(), "key", 0..megabytes);
+        }
+        let idle_keys = fill_cache(stage.member(), "key");
+
+        let extremes = watch.during(|| feature(&mut stage));
+
+        eprintln!("{name}: {idle_keys} keys fit; {extremes:?}");
+        match (tenant, name) {
+            ("default", _) => extremes.assert_floor(idle_keys),
+            // These double the tenant's stored data, for which the cache does make room.
+            (_, "imports" | "links in") => extremes.assert_nothing_evicted(idle_keys - 105 * SMALL),
+            _ => extremes.assert_nothing_evicted(idle_keys),
+        }
+        assert!(extremes.unexplained <= UNEXPLAINED_BYTES, "{name}: {extremes:?}");
+    }
+}
+
+#[test]
+fn no_feature_takes_a_full_cache_below_its_floor() {
+    run_all("default", OVERFULL);
+}
+
+#[test]
+fn no_feature_of_a_small_tenant_takes_the_memory_of_its_neighbours() {
+    run_all("small", SMALL);
+}

@@ -1,0 +1,151 @@
+//! No buffer evicts a key below the floor, and no tenant stops a member or fails a neighbour.
+
+mod bulk;
+mod floor;
+mod greed;
+mod sites;
+
+use std::ops::Range;
+use std::sync::LazyLock;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
+
+use quorate_testkit::resp::encode_into;
+use quorate_testkit::{Conn, Member, Value, wait_until};
+
+use crate::ok;
+use crate::tenants::{create, log_in};
+
+const MB: u64 = 1 << 20;
+/// The settings of a member whose `default` is a cache.
+const CACHE: &str = "--maxmemory 64mb --maxmemory-policy allkeys-lru --appendfsync no --enable-debug-command yes";
+/// This many megabytes overfill it.
+const OVERFULL: u64 = 72;
+/// 10 KB that exports cannot compress.
+static VALUE: LazyLock<String> = LazyLock::new(|| {
+    let numbers = std::iter::successors(Some(1_u64), |last| Some(last.wrapping_mul(6_364_136_223_846_793_005)));
+    numbers.take(10_000).map(|number| char::from(b'0' + (number >> 58) as u8)).collect()
+});
+
+fn figure(conn: &mut Conn, name: &str) -> u64 {
+    conn.info("all", name).parse().unwrap()
+}
+
+fn keys(conn: &mut Conn) -> u64 {
+    conn.cmd("DBSIZE").unwrap().as_int().unwrap().cast_unsigned()
+}
+
+/// Writes 100 keys, which take about a megabyte, and returns the first error.
+fn try_write(conn: &mut Conn, prefix: &str) -> Result<(), String> {
+    let mut bytes = Vec::new();
+    (0..100).for_each(|n| encode_into(&["SET", &format!("{prefix}:{n}"), &VALUE], &mut bytes));
+    conn.send_bytes(&bytes).unwrap();
+
+    let replies = Vec::from_iter((0..100).map(|_| conn.read().unwrap()));
+    replies.iter().find(|reply| **reply != Value::ok()).map_or(Ok(()), |reply| Err(format!("{reply:?}")))
+}
+
+/// Writes a megabyte for each number.
+#[track_caller]
+fn write(conn: &mut Conn, prefix: &str, megabytes: Range<u64>) {
+    megabytes.for_each(|n| try_write(conn, &format!("{prefix}{n}")).unwrap());
+}
+
+/// Fills the cache, and returns the number of keys that fit.
+fn fill_cache(member: &Member, prefix: &str) -> u64 {
+    let mut conn = member.conn();
+    write(&mut conn, prefix, 0..OVERFULL);
+    assert!(figure(&mut conn, "evicted_keys") > 0);
+    keys(&mut conn)
+}
+
+/// A script that writes a value of 1 MB this many times.
+fn rewrite(conn: &mut Conn, times: usize) -> Value {
+    let script = "local v = string.rep('x', 1e6) for i = 1, ARGV[1] do redis.call('set', KEYS[1], v) end return 1";
+    conn.call(&["EVAL", script, "1", "large", &times.to_string()]).unwrap()
+}
+
+/// The id of the change log, and the offset with which a replica would continue now.
+fn end_of_change_log(conn: &mut Conn) -> (String, String) {
+    (conn.info("replication", "change_log_id"), (figure(conn, "change_log_offset") + 1).to_string())
+}
+
+/// The extremes that a member has shown during some work.
+#[derive(Debug)]
+struct Extremes {
+    /// Of `default`.
+    least_keys: u64,
+    unexplained: u64,
+    allocated: u64,
+    threads: u64,
+}
+
+impl Extremes {
+    fn sample(&mut self, conn: &mut Conn) {
+        // DBSIZE would fail while a link loads.
+        let info = conn.cmd("INFO memory server keyspace").unwrap().as_text().unwrap();
+        let keys = info.split_once("db0:keys=").and_then(|(_, rest)| rest.split(',').next()?.parse().ok());
+        self.least_keys = self.least_keys.min(keys.unwrap_or(0));
+
+        let field = |name: &str| -> u64 {
+            info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')?.parse().ok()).expect(name)
+        };
+        self.unexplained = self.unexplained.max(field("mem_unexplained"));
+        self.allocated = self.allocated.max(field("allocator_allocated"));
+        let threads = std::fs::read_dir(format!("/proc/{}/task", field("process_id"))).map_or(0, Iterator::count);
+        self.threads = self.threads.max(threads as u64);
+    }
+
+    #[track_caller]
+    fn assert_floor(&self, idle_keys: u64) {
+        assert!(self.least_keys >= idle_keys * 3 / 4, "{idle_keys} keys fit, but: {self:?}");
+    }
+
+    /// The margin allows for a megabyte of other tenants' new data, and for the steps of eviction.
+    #[track_caller]
+    fn assert_nothing_evicted(&self, idle_keys: u64) {
+        assert!(self.least_keys >= idle_keys - 200, "{idle_keys} keys fit, but: {self:?}");
+    }
+}
+
+/// Samples a member, and writes as its tenant `neighbour`, which must get no error.
+struct Watch {
+    cache: Conn,
+    neighbour: Conn,
+}
+
+impl Watch {
+    fn new(member: &Member) -> Self {
+        create(member, "neighbour");
+        Self { cache: member.conn(), neighbour: log_in(member, "neighbour") }
+    }
+
+    fn during(&mut self, work: impl FnOnce()) -> Extremes {
+        std::thread::scope(|scope| {
+            let (running, ended) = mpsc::channel::<()>();
+            let sampler = scope.spawn(move || {
+                let mut extremes = Extremes { least_keys: u64::MAX, unexplained: 0, allocated: 0, threads: 0 };
+                loop {
+                    let is_last = ended.recv_timeout(Duration::from_millis(10)) != Err(RecvTimeoutError::Timeout);
+                    extremes.sample(&mut self.cache);
+                    ok(&mut self.neighbour, "SET key value");
+                    if is_last {
+                        return extremes;
+                    }
+                }
+            });
+
+            work();
+            drop(running);
+            sampler.join().unwrap()
+        })
+    }
+}
+
+fn wait_metric(member: &Member, name: &str, holds: impl Fn(f64) -> bool) {
+    wait_until(name, || {
+        let page = member.ask("/metrics").ok()?.body;
+        let value = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())?;
+        holds(value).then_some(())
+    });
+}
