@@ -103,6 +103,8 @@ pub(super) struct Ledger {
     lasting: AtomicU64,
     /// With a policy: the bytes of the clients and the lasting ones, at the last correction.
     buffers: AtomicU64,
+    /// By how much the estimate of the data was too high then. Lists store common prefixes only once.
+    saved: AtomicU64,
     /// See [`Metrics::feed_bytes`].
     feed_bytes: Arc<AtomicUsize>,
 }
@@ -240,7 +242,8 @@ impl Metrics {
     }
 
     fn counted_in_cache(&self) -> u64 {
-        self.data() + self.ledger.buffers.load(Relaxed).min(self.buffer_share())
+        let Ledger { saved, buffers, .. } = &self.ledger;
+        self.data().saturating_sub(saved.load(Relaxed)) + buffers.load(Relaxed).min(self.buffer_share())
     }
 
     /// The bytes that count towards `maxmemory` now.
@@ -296,16 +299,20 @@ impl Metrics {
 
     /// Compares the accounts with the allocator's count.
     fn correct(&self) {
-        let Ledger { baseline, lasting, buffers, .. } = &self.ledger;
+        let Ledger { baseline, lasting, buffers, saved, .. } = &self.ledger;
+        let tolerance = TOLERANCE_BYTES.max(self.memory_limit.get() / TOLERANCE_PARTS);
+        let follow = |figure: &AtomicU64, bytes: u64| {
+            if bytes.abs_diff(figure.load(Relaxed)) > tolerance {
+                figure.store(bytes, Relaxed);
+            }
+        };
+
         let (was_held, rest) = (HELD.load(SeqCst) > 0, self.rest(self.measured_bytes()));
         if !was_held && HELD.load(SeqCst) == 0 {
             baseline.store(rest, Relaxed);
+            if rest < 0 { follow(saved, rest.unsigned_abs()) } else { saved.store(0, Relaxed) }
         }
-
-        let bytes = self.client_bytes() + self.suspect_bytes().min(lasting.load(Relaxed));
-        if bytes.abs_diff(buffers.load(Relaxed)) > TOLERANCE_BYTES.max(self.memory_limit.get() / TOLERANCE_PARTS) {
-            buffers.store(bytes, Relaxed);
-        }
+        follow(buffers, self.client_bytes() + self.suspect_bytes().min(lasting.load(Relaxed)));
     }
 
     /// The unexplained bytes that may evict keys, once they have lasted.

@@ -16,6 +16,7 @@ use quorate_common::config::Settings;
 use quorate_common::metrics::Metrics;
 use quorate_common::metrics::allocator::ThreadMeter;
 use quorate_common::metrics::local::{Charge, Purpose};
+use quorate_common::metrics::memory::Hold;
 use quorate_keyspace::ChangePosition;
 use quorate_raft::{Signal, Throttle, blocking};
 pub use quorate_storage::changes::{Cursor, Record, Store};
@@ -184,6 +185,8 @@ impl ChangeLog {
         let work = move || {
             log.flush(false);
 
+            // The size is known only afterwards.
+            let _hold = Hold::at_most(2 * QUEUE_BYTES as u64);
             let allocated = ThreadMeter::start();
             let mut records = log.files.lock().as_ref().and_then(|files| read(&files.store).ok()).unwrap_or_default();
             // They share the buffer of their whole segment.
@@ -239,6 +242,8 @@ impl ChangeLog {
             (earlier.drain(..).chain(later.cloned()).collect(), *end)
         };
         if let Some(Files { store, settings, failures }) = &mut *files {
+            // The store copies them.
+            let _hold = Hold::at_most(2 * records.iter().map(size_of_record).sum::<usize>() as u64);
             let limit = self.metrics.change_log_limit().unwrap_or(u64::MAX).min(settings.change_log_bytes());
             let kept = if end.id == 0 { 0 } else { limit };
             let done = store.append(&records).and(store.trim(kept, 0));

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 
 use quorate_testkit::{Conn, Member, Value, wait_until};
 
-use super::{CACHE, MB, OVERFULL, Watch, end_of_change_log, fill_cache, write};
+use super::{CACHE, MB, OVERFULL, Watch, end_of_change_log, figure, fill_cache, write};
 use crate::flash::wait_for_level;
 use crate::ok;
 use crate::relay::Relay;
@@ -114,11 +114,13 @@ fn link_in(stage: &mut Stage) {
     let source = one_member("--appendfsync no --change-log yes");
     write(&mut source.members[0].conn(), "key", 0..stage.megabytes);
 
+    let evicted = figure(&mut stage.conn(), "evicted_keys");
     let _ = stage.try_run(&format!("follow start {} --replace", source.members[0].client));
     wait_until("the copy is complete, or has no room", || {
         let (Ok(status) | Err(status)) = stage.try_run("follow status");
         (status.contains("following") || status.contains("maxmemory")).then_some(())
     });
+    assert_eq!(figure(&mut stage.conn(), "evicted_keys"), evicted, "a link evicts nothing");
 }
 
 fn import(stage: &mut Stage) {

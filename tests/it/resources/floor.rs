@@ -64,7 +64,7 @@ fn the_account_of_the_data_is_close_to_its_memory_for_each_type() {
         "SADD s m#",
         "SADD s% #",
         "ZADD z # m#",
-        "RPUSH l 01234567890123456789012345678901234567890123456789#",
+        "RPUSH l #:01234567890123456789012345678901234567890123456789",
         "XADD x * field 01234567890123456789012345678901234567890123456789#",
     ];
     let cluster = one_member("--appendfsync no --log-cache-bytes 1mb --checkpoint-log-bytes 10gb");
@@ -92,4 +92,18 @@ fn the_account_of_the_data_is_close_to_its_memory_for_each_type() {
         eprintln!("{shape}: {data} of {freed}");
         assert!(is_close.is_some(), "{shape}: the account had {data} bytes, and {freed} were freed");
     }
+}
+
+#[test]
+fn a_cache_keeps_the_room_that_its_lists_save() {
+    let cluster = one_member(&format!("{CACHE} --checkpoint-log-bytes 10gb"));
+    let (mut conn, prefix) = (cluster.members[0].conn(), "p".repeat(100));
+    let elements = Vec::from_iter((0..1000).map(|n| format!("{prefix}{n}")));
+
+    // Their elements are larger than `maxmemory`.
+    for list in 0..800 {
+        let line = [&["RPUSH".to_owned(), list.to_string()], &elements[..]].concat();
+        assert_eq!(conn.call(&line).unwrap().as_int(), Some(1000));
+    }
+    assert_eq!((keys(&mut conn), figure(&mut conn, "evicted_keys")), (800, 0));
 }

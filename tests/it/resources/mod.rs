@@ -82,11 +82,12 @@ struct Extremes {
 
 impl Extremes {
     fn sample(&mut self, conn: &mut Conn) {
-        // DBSIZE would fail while a link loads.
-        let info = conn.cmd("INFO memory server keyspace").unwrap().as_text().unwrap();
-        let keys = info.split_once("db0:keys=").and_then(|(_, rest)| rest.split(',').next()?.parse().ok());
-        self.least_keys = self.least_keys.min(keys.unwrap_or(0));
+        // It fails while a link loads.
+        if let Some(keys) = conn.cmd("DBSIZE").unwrap().as_int() {
+            self.least_keys = self.least_keys.min(keys.cast_unsigned());
+        }
 
+        let info = conn.cmd("INFO memory server").unwrap().as_text().unwrap();
         let field = |name: &str| -> u64 {
             info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')?.parse().ok()).expect(name)
         };
