@@ -32,6 +32,7 @@ use quorate_common::env::Env;
 use quorate_common::hub::Hub;
 use quorate_common::metrics::Metrics;
 use quorate_common::metrics::local::{Charge, Purpose};
+use quorate_common::metrics::memory::Hold;
 use quorate_keyspace::effects::event;
 use quorate_keyspace::snapshot as keyspace_view;
 use quorate_keyspace::{Budget, CallOwner, Effect, Event, Evictor, Interests, Keyspace, Level, Moment, ShowView};
@@ -72,6 +73,8 @@ pub struct Engine {
     pins: Arc<Pins>,
     site_eviction: Mutex<SiteEviction>,
     outbox_charge: Charge,
+    /// Covers the keys that it has released to another shard, and keeps until that has them.
+    released: Mutex<Option<Hold>>,
     /// The tenant's share of the member's log, and this engine for the threads of that. Empty outside a member.
     log_share: OnceLock<(Arc<LogShare>, Weak<Self>)>,
     is_primary: bool,
@@ -127,6 +130,7 @@ impl Engine {
             memory: metrics.clone(),
             pins,
             site_eviction: Mutex::default(),
+            released: Mutex::default(),
             outbox_charge: metrics.local.work_charge(Purpose::Changes),
             log_share: OnceLock::new(),
             changes: Arc::new(ChangeLog::of(metrics.clone())),

@@ -232,6 +232,10 @@ pub const ALL: &[Scenario] = &[
         with_pipelines(plan);
         plan.clients = 0;
     }),
+    scenario!(quota::a_capped_tenant_shares_the_log_with_a_neighbour, |plan| {
+        with_pipelines(plan);
+        plan.clients = 3;
+    }),
     scenario!(flash::replicas_on_flash_agree_through_moves_and_changes_of_ram, |plan| {
         with_pipelines(plan);
         (plan.clients, plan.flash_budgets) = (3, MIXED_BUDGETS);

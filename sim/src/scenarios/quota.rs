@@ -3,14 +3,18 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
 
 use quorate::cluster::api::{Request, TenantOptions, TenantRequest};
 
-use super::script::{ScenarioResult, Stage, expect};
+use super::script::{ScenarioResult, Stage, expect, say};
 use crate::plan::TENANT;
+use crate::workloads::client::Connection;
+use crate::world::machine::CLIENT_PORT;
 
 /// The ceiling is twice as high.
 const QUOTA: u64 = 24 << 10;
+const CONNECT: Duration = Duration::from_secs(1);
 /// Sessions let it run above the quota, because it deletes first.
 const REFILL: &str = "redis.call('del',KEYS[1])return(redis.call('set',KEYS[1],string.rep('x',ARGV[1])))";
 
@@ -28,11 +32,49 @@ pub async fn replicas_agree_at_a_full_quota(s: Stage) -> ScenarioResult {
     set_quota(&s, 0).await
 }
 
+/// Writes stay linearizable while their clients wait for the tenant's caps, and large ones for its share of the log.
+pub async fn a_capped_tenant_shares_the_log_with_a_neighbour(s: Stage) -> ScenarioResult {
+    let caps = |max_requests, max_write_bytes| TenantOptions {
+        max_requests: Some(max_requests),
+        max_write_bytes: Some(max_write_bytes),
+        ..TenantOptions::default()
+    };
+    set(&s, caps(20, 4 * QUOTA)).await?;
+    let neighbour = tokio::spawn(write_to_default(s.clone()));
+    let large_writes = [(); 2].map(|()| tokio::spawn(fill(s.clone(), Arc::default())));
+
+    s.random_faults().await;
+
+    for client in large_writes {
+        client.await.map_err(|error| error.to_string())??;
+    }
+    let writes = neighbour.await.map_err(|error| error.to_string())?;
+    expect(writes > 0, "the neighbour has never written")?;
+    set(&s, caps(0, 0)).await
+}
+
+/// Returns the number of its acknowledged writes.
+async fn write_to_default(s: Stage) -> usize {
+    let mut writes = 0;
+    for machine in s.numbers().into_iter().cycle().take_while(|_| !s.run.is_healed()) {
+        if let Some(mut connection) = Connection::open_at(&s.run.plan, machine, CLIENT_PORT, CONNECT).await {
+            let reply = say(&mut connection, &["INCR", "neighbour"]).await;
+            writes += usize::from(reply.is_ok_and(|reply| reply.error().is_none()));
+        }
+        s.wait(200).await;
+    }
+    writes
+}
+
 async fn set_quota(s: &Stage, bytes: u64) -> ScenarioResult {
-    let (deadline, local_memory) = (s.deadline(), Some(64 << 20));
+    let (maxmemory, local_memory) = (Some(bytes), Some(64 << 20));
+    set(s, TenantOptions { maxmemory, local_memory, enforce: Some(true), ..TenantOptions::default() }).await
+}
+
+async fn set(s: &Stage, options: TenantOptions) -> ScenarioResult {
+    let deadline = s.deadline();
     loop {
-        let options =
-            TenantOptions { maxmemory: Some(bytes), local_memory, enforce: Some(true), ..TenantOptions::default() };
+        let options = options.clone();
         match s.admin(s.leader().await?, Request::Tenant(TenantRequest::Set { name: TENANT.to_owned(), options })).await
         {
             Err(_) if s.run.trace.now() < deadline => s.wait(100).await,

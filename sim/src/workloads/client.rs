@@ -31,7 +31,11 @@ pub struct Connection {
 
 impl Connection {
     pub async fn open(plan: &Plan, machine: usize, timeout: Duration) -> Option<Self> {
-        let address = address(plan, machine, if plan.has_tenant { TENANT_PORT } else { CLIENT_PORT });
+        Self::open_at(plan, machine, if plan.has_tenant { TENANT_PORT } else { CLIENT_PORT }, timeout).await
+    }
+
+    pub async fn open_at(plan: &Plan, machine: usize, port: u16, timeout: Duration) -> Option<Self> {
+        let address = address(plan, machine, port);
         let stream = tokio::time::timeout(timeout, TcpStream::connect(address)).await.ok()?.ok()?;
         Some(Self { machine, stream, unread: BytesMut::new() })
     }

@@ -15,6 +15,8 @@ use crate::tenants::{create, run, try_run};
 
 /// The most memory that no account may explain, at any sample. Most of it is the copies of entries in flight.
 const UNEXPLAINED_BYTES: u64 = 48 * MB;
+/// With flash, the keys that one long read loads can be unexplained until it ends.
+const LOADED_BYTES: u64 = 64 * MB;
 /// The megabytes in the small tenant: a little more than the least RAM of flash.
 const SMALL: u64 = 18;
 
@@ -244,7 +246,8 @@ fn run_all(tenant: &'static str, megabytes: u64) {
             (_, "imports" | "links in") => extremes.assert_nothing_evicted(idle_keys - 105 * SMALL),
             _ => extremes.assert_nothing_evicted(idle_keys),
         }
-        assert!(extremes.unexplained <= UNEXPLAINED_BYTES, "{name}: {extremes:?}");
+        let loaded = if name == "flash" { LOADED_BYTES } else { 0 };
+        assert!(extremes.unexplained <= UNEXPLAINED_BYTES + loaded, "{name}: {extremes:?}");
     }
 }
 

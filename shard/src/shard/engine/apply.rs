@@ -270,6 +270,9 @@ impl Engine {
         if changed.moves.is_some() {
             self.note_moved_at(index);
         }
+        if before.had_released != keyspace.layout().released().is_some() {
+            self.hold_released(keyspace);
+        }
         if before.had_released && keyspace.layout().released().is_none() {
             self.note_dropped_at(index);
         }

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use quorate_common::metrics::allocator;
-use quorate_common::metrics::memory::Deferred;
+use quorate_common::metrics::memory::{Deferred, Hold};
 use quorate_keyspace::{FlashUsage, Keyspace, View};
 
 use super::Engine;
@@ -93,6 +93,12 @@ impl Engine {
             }
             self.reconfigured.notify();
         }
+    }
+
+    /// Follows the beginning or the end of a move. The released keys count as the other shard's data, and no longer as this one's.
+    pub(super) fn hold_released(&self, view: &View) {
+        let released = view.layout().released().and_then(|outgoing| view.released(outgoing.number));
+        *self.released.lock() = released.map(|keys| Hold::at_most(2 * keys.heap_bytes()));
     }
 
     /// Records the shard's part of the tenant's data, for the quota and for `flash-ram`.
