@@ -618,18 +618,14 @@ fn eviction_pauses_while_tombstones_wait_for_an_unreachable_peer() {
     (0..400).for_each(|n| run_all(&mut both[0], &format!("SET key:{n} v")));
     both[0].set("maxmemory-policy", 6);
     settle(&mut both);
-    let [eu, us] = &mut both;
-    let mut evictor = Evictor::new(1);
+    let (eu, mut evictor) = (&mut both[0], Evictor::new(1));
     while let Some(unit) = evictor.choose(&eu.keyspace, eu.now_ms, 500) {
         eu.apply(unit);
     }
     assert!((200..390).contains(&eu.keyspace.keys()), "{} keys remain", eu.keyspace.keys());
 
-    for _ in 0..2 {
-        send(eu, us, PAGE_BYTES);
-        send(us, eu, PAGE_BYTES);
-    }
-    assert!(eu.keyspace.has_evictable_keys(), "eviction continues when the peer is back");
+    settle(&mut both);
+    assert!(both[0].keyspace.has_evictable_keys(), "eviction continues when the peer is back");
 }
 
 /// Applies a unit under a quota, and returns its reply.
