@@ -110,6 +110,7 @@ class Monitoring(Case):
         self.healthy()
         self.client(self.hosts[0]).set("key", "value")
         shop = self.create_tenant("shop", maxmemory=2**20, shards=2, ram=2**26)
+        shop.config_set("change-log", "yes")
         shop.mset({f"key{n}": "value" for n in range(20)})
         self.add_site()
         self.start_prometheus()
