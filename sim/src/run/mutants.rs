@@ -674,11 +674,18 @@ pub const ROWS: &[MutantSpec] = &[
     in_relay(InKeyspace::KeylessCommandRepeated, "the change log repeats SWAPDB for each shard"),
     scripted(Mutant::InKeyspace(InKeyspace::ReadsIgnoreLocks), "reads see keys that are locked", blackouts),
     scripted(Mutant::InKeyspace(InKeyspace::OnlyOneCallNotified), "two elements notify only one call", notifications),
-    scripted(
-        Mutant::InKeyspace(InKeyspace::NoCheckAfterCancel),
-        "a cancelled call keeps its notification",
-        notifications,
-    ),
+    MutantSpec {
+        // It shows only if the cancellation follows the notification, as it does with most seeds.
+        within: 5,
+        ..scripted(
+            Mutant::InKeyspace(InKeyspace::NoCheckAfterCancel),
+            "a cancelled call keeps its notification",
+            |plan| {
+                let scenario = scenarios::named("a_notified_client_keeps_no_element_from_the_next");
+                *plan = Plan { mutant: plan.mutant, ..scenario.plan(plan.seed) };
+            },
+        )
+    },
     MutantSpec {
         mutant: Mutant::InKeyspace(InKeyspace::OwnershipUnchecked),
         words: "a shard serves keys that it has released",
