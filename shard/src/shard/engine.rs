@@ -447,6 +447,7 @@ impl Engine {
             self.pins.add(size.cast_signed());
         }
         freeing::free(std::mem::replace(&mut *keyspace, new));
+        self.hold_released(&keyspace);
         self.note_flash(&keyspace, true);
     }
 
