@@ -251,7 +251,7 @@ settings! {
     ChangeLog "change-log", Kind::Bool, "no", REPLICATED,
         "Whether members record all changes, for replicas, CHANGES and recovery to a point in time";
     ChangeLogBytes "change-log-bytes", Kind::Memory(1 << 20, i64::MAX), "1gb", NONE,
-        "Disk space for this member's copy of the change log, unless its tenant has a limit of its own";
+        "Disk space for this member's copy of the change log; a tenant can have a lower limit";
     ArchiveBytes "archive-bytes", Kind::Memory(0, i64::MAX), "0", NONE,
         "Disk space for this member's archives of changes; 0: half of the file system of 'backup-dir', or what they \
          take at the start if that is more";

@@ -18,10 +18,10 @@ use super::{READ_BYTES, Session};
 use crate::connection::state::{IdempotencyKey, Watches};
 use crate::context::LOADING;
 use crate::dispatch::{Admitted, Call, Class, Entry, Permit, Resolved, SessionOp, slices};
+use crate::server::catalog_of;
 
 /// Commands that wait longer for a rate cap do not run if their client disconnects.
 const PATIENCE: Duration = Duration::from_secs(1);
-use crate::server::catalog_of;
 
 /// Flags of the commands that CLIENT PAUSE WRITE delays.
 const MAY_CHANGE: u32 = flag::WRITE | flag::MAY_REPLICATE;

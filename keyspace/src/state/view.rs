@@ -282,7 +282,7 @@ impl View {
     }
 
     /// The memory that the stored data has allocated, without the [tables](View::table_bytes), if no key is on flash. The allocator
-    /// counts up to a quarter more, and hardly ever less. Not part of the state.
+    /// counts up to a quarter more, and less for lists with common prefixes. Not part of the state.
     pub fn heap_bytes(&self) -> u64 {
         self.charged().map(Slots::heap_bytes).sum::<u64>() + self.records.heap_bytes() + self.other_bytes
     }

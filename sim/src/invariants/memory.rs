@@ -1,6 +1,6 @@
 //! Eviction keeps the data near the smallest voter's `maxmemory`, and no write gets `-OOM` (`docs/memory.md`, "Eviction").
 //!
-//! A simulated member's memory is the footprint of its data. The keys that the policy protects never fill the limit, so there
+//! A simulated member's memory is the estimated size of its data. The keys that the policy protects never fill the limit, so there
 //! is always a key to evict.
 
 use crate::plan::LEAST_MAXMEMORY;
