@@ -8,6 +8,7 @@ mod access;
 mod connection;
 mod dashboard;
 mod data;
+mod site_health;
 mod tenants;
 
 use std::future::Future;
@@ -103,6 +104,7 @@ enum Route {
     CreateSite,
     SetSite,
     JoinSites,
+    ReconnectSites,
     RemoveSite,
     LeaveSites,
     VerifySite,
@@ -122,6 +124,9 @@ enum Route {
     EndDrain,
     Livez,
     Readyz,
+    Sitez,
+    Databases,
+    Availability,
     Metrics,
     OpenApi,
 }
@@ -150,6 +155,7 @@ impl Route {
         Self::CreateSite,
         Self::SetSite,
         Self::JoinSites,
+        Self::ReconnectSites,
         Self::RemoveSite,
         Self::LeaveSites,
         Self::VerifySite,
@@ -169,6 +175,9 @@ impl Route {
         Self::EndDrain,
         Self::Livez,
         Self::Readyz,
+        Self::Sitez,
+        Self::Databases,
+        Self::Availability,
         Self::Metrics,
         Self::OpenApi,
     ];
@@ -197,6 +206,7 @@ impl Route {
             Self::CreateSite => ("post", "/v1/site"),
             Self::SetSite => ("patch", "/v1/site"),
             Self::JoinSites => ("post", "/v1/site/join"),
+            Self::ReconnectSites => ("post", "/v1/site/reconnect"),
             Self::RemoveSite => ("post", "/v1/site/remove"),
             Self::LeaveSites => ("post", "/v1/site/leave"),
             Self::VerifySite => ("post", "/v1/site/verify"),
@@ -216,6 +226,9 @@ impl Route {
             Self::EndDrain => ("delete", "/v1/members/{id}/drain"),
             Self::Livez => ("get", "/livez"),
             Self::Readyz => ("get", "/readyz"),
+            Self::Sitez => ("get", "/sitez"),
+            Self::Databases => ("get", "/v1/bdbs"),
+            Self::Availability => ("get", "/v1/bdbs/{name}/availability"),
             Self::Metrics => ("get", "/metrics"),
             Self::OpenApi => ("get", "/openapi.json"),
         }
@@ -257,6 +270,7 @@ impl Route {
             Self::CreateSite => data::of_site(MethodFilter::POST, SiteRequest::Create),
             Self::SetSite => data::of_site(MethodFilter::PATCH, SiteRequest::Set),
             Self::JoinSites => data::of_site(MethodFilter::POST, SiteRequest::Join),
+            Self::ReconnectSites => data::of_site(MethodFilter::POST, SiteRequest::Reconnect),
             Self::RemoveSite => data::of_site(MethodFilter::POST, SiteRequest::Remove),
             Self::LeaveSites => data::of_site(MethodFilter::POST, SiteRequest::Leave),
             Self::VerifySite => data::of_site(MethodFilter::POST, SiteRequest::Verify),
@@ -276,6 +290,9 @@ impl Route {
             Self::EndDrain => delete(|app, Path(id): Path<String>| ask_about_shards(app, drain(&id, false))),
             Self::Livez => get(livez),
             Self::Readyz => get(readyz),
+            Self::Sitez => get(site_health::sitez),
+            Self::Databases => get(site_health::databases),
+            Self::Availability => get(site_health::availability),
             Self::Metrics => get(metrics),
             Self::OpenApi => get(async || json(StatusCode::OK, OPENAPI.to_owned())),
         }
@@ -388,7 +405,7 @@ async fn guard(
         if app.config.token.is_none() && direct_host(request.headers()).is_none() {
             return refuse(foreign_origin());
         }
-    } else if path != "/livez" && path != "/readyz" {
+    } else if path != "/livez" && path != "/readyz" && !site_health::has(path) {
         let allowed = match &app.config.token {
             Some(token) => {
                 let given = request.headers().get(header::AUTHORIZATION).map_or(&b""[..], |value| value.as_bytes());

@@ -142,20 +142,18 @@ impl AdminService {
         self.links.get().ok_or_else(ApiError::loading)
     }
 
-    /// The site of this tenant. The service of `default` also returns those of all other tenants.
+    /// The links of this tenant. The service of `default` also returns those of all other tenants.
+    pub(super) fn all_links(&self) -> Vec<Arc<Links>> {
+        let Some(cluster) = &self.cluster else { return Vec::from_iter(self.links.get().cloned()) };
+        let tenants = cluster.member.tenants.all();
+        tenants.iter().filter_map(|tenant| tenant.attachments.get::<Self>()?.links.get().cloned()).collect()
+    }
+
+    /// The sites among them.
     pub(super) async fn sites(&self) -> Vec<SiteRow> {
-        let tenants = match &self.cluster {
-            Some(cluster) => cluster.member.tenants.all(),
-            None => Vec::from_iter(self.links.get().map(|links| links.tenant().clone())),
-        };
         let mut rows = Vec::new();
-        for tenant in tenants {
-            let links = tenant.attachments.get::<Self>().and_then(|service| service.links.get().cloned());
-            if let Some(links) = links
-                && let Some(site) = links.site().await
-            {
-                rows.push((tenant.name().to_owned(), site));
-            }
+        for links in self.all_links() {
+            rows.extend(links.site().await.map(|site| (links.tenant().name().to_owned(), site)));
         }
         rows
     }
@@ -563,7 +561,16 @@ impl AdminService {
             return Err(lost.into());
         }
         removal_keeps_quorum(&status, id)?;
-        let answer = self.answer_to_change(id, false).await;
+
+        let (mut answer, links) = (self.answer_to_change(id, false).await, self.all_links());
+        let of_sites = join_all(Vec::from_iter(links.iter().map(|links| links.warn_of_removal(id)))).await;
+        let warnings = Vec::from_iter(
+            answer["warning"].as_str().map(str::to_owned).into_iter().chain(of_sites.into_iter().flatten()),
+        );
+        if !warnings.is_empty() {
+            answer["warning"] = warnings.join("; ").into();
+        }
+
         self.backend.remove(id).await?;
         tracing::debug!(member = id, "member removed on request");
         Ok(answer)

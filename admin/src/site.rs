@@ -24,6 +24,7 @@ pub(crate) async fn answer(links: &Arc<Links>, request: SiteRequest) -> Result<V
             SiteRequest::Create(new) => json!(links.create_site(new).await?),
             SiteRequest::Join(new) => json!(links.join_sites(new).await?),
             SiteRequest::Set(reach) => json!(links.set_site(reach).await?),
+            SiteRequest::Reconnect(via) => json!(links.reconnect_sites(via).await?),
             SiteRequest::Remove(site) => json!(links.remove_site(site).await?),
             SiteRequest::Verify(cursor) => json!(links.verify_site(cursor).await?),
             SiteRequest::Leave(how) => json!({ "warnings": links.leave_sites(how).await? }),
@@ -46,8 +47,14 @@ pub(crate) fn troubles(site: &SiteView) -> Vec<(&'static str, String)> {
     if site.state == "removed" {
         found.push(("site", "its site was removed, and rejects writes: see 'quorate site status'".to_owned()));
     }
-    for PeerView { name, lag_ms, .. } in &site.peers {
+    if site.state == "rolled-back" {
+        found
+            .push(("site", "its site was rolled back, and exchanges no changes: see 'quorate site status'".to_owned()));
+    }
+    for peer @ PeerView { name, lag_ms, .. } in &site.peers {
+        found.extend(peer.clock_error().map(|error| ("site", format!("the site {name}: {error}"))));
         let since = match lag_ms {
+            _ if peer.is_rolled_back() => "since that was rolled back".to_owned(),
             None => "yet".to_owned(),
             Some(lag) if *lag > SILENCE_MS => format!("for {} min", lag / 60_000),
             Some(_) => continue,
@@ -68,11 +75,16 @@ pub(crate) type SiteRow = (String, SiteView);
 pub(crate) fn metrics(page: &mut Page, rows: &[SiteRow]) {
     type OfSite = fn(&SiteView) -> Option<f64>;
     type OfPeer = fn(&PeerView) -> Option<f64>;
-    let of_sites: [(&str, &str, OfSite); 6] = [
+    let of_sites: [(&str, &str, OfSite); 7] = [
         ("quorate_site_peers", "Number of other sites of a tenant.", |site| Some(site.peers.len() as f64)),
         ("quorate_site_removed", "1 if this site was removed, so that it rejects writes.", |site| {
             Some(f64::from(site.state == "removed"))
         }),
+        (
+            "quorate_site_rolled_back",
+            "1 if the disks of this site or of a peer went back to an earlier state.",
+            |site| Some(f64::from(site.state == "rolled-back" || site.peers.iter().any(PeerView::is_rolled_back))),
+        ),
         ("quorate_site_tombstones", "Deleted elements that wait until all peers have acknowledged them.", |site| {
             Some(site.tombstones as f64)
         }),
@@ -88,12 +100,15 @@ pub(crate) fn metrics(page: &mut Page, rows: &[SiteRow]) {
             |site| Some(site.horizon_age_ms? as f64 / 1e3),
         ),
     ];
-    let of_peers: [(&str, &str, OfPeer); 4] = [
+    let of_peers: [(&str, &str, OfPeer); 5] = [
         ("quorate_site_peer_connected", "1 if a peer is copied, and changes flow in both directions.", |peer| {
             Some(f64::from(peer.is_connected()))
         }),
         ("quorate_site_peer_lag_seconds", "Age of a peer's last complete round; about 1 s when it is idle.", |peer| {
             Some(peer.lag_ms? as f64 / 1e3)
+        }),
+        ("quorate_site_peer_clock_skew_seconds", "By how much a peer's clock is ahead of this site's.", |peer| {
+            Some(peer.clock_skew_ms? as f64 / 1e3)
         }),
         ("quorate_site_peer_backlog_keys", "Changed keys that a peer has not acknowledged, up to 10,000.", |peer| {
             Some(peer.backlog_keys as f64)

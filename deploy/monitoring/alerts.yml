@@ -128,6 +128,17 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The tenant {{ $labels.tenant }} keeps {{ $value | humanize }} tombstones for its other sites"
+      - alert: QuorateSiteRolledBack
+        expr: max by (group, tenant) (quorate_site_rolled_back) == 1
+        labels: { severity: critical }
+        annotations:
+          summary: "A site of the tenant {{ $labels.tenant }} was rolled back, so the sites have diverged"
+      - alert: QuorateSiteClockSkew
+        expr: max by (group, tenant, peer) (abs(quorate_site_peer_clock_skew_seconds)) > 3
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "The clock of the tenant {{ $labels.tenant }} differs from that of its site {{ $labels.peer }} by {{ $value | humanizeDuration }}"
       - alert: QuorateSiteRemoved
         expr: max by (group, tenant) (quorate_site_removed) == 1
         for: 1m

@@ -204,6 +204,12 @@ impl Shared {
         self.ready().is_some()
     }
 
+    /// See [`Router::is_joining`].
+    #[inline]
+    pub(crate) fn is_joining(&self) -> bool {
+        self.ready().is_some_and(Router::is_joining)
+    }
+
     /// The group's feature level. While the data is loading, no command can run that depends on it.
     pub(crate) fn level(&self) -> Level {
         self.ready().map_or(LEVEL, Router::level)

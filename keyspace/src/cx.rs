@@ -99,6 +99,11 @@ impl<'a> WriteCx<'a> {
         WriteCx { state: self.state, now_ms, cutoff_ms, db, revision, known }
     }
 
+    /// Returns a context for which nothing has expired.
+    pub(crate) fn with_expired(&mut self) -> WriteCx<'_> {
+        WriteCx { cutoff_ms: 0, ..self.in_db(self.db) }
+    }
+
     /// The group's time, in milliseconds since 1970.
     pub fn now_ms(&self) -> u64 {
         self.now_ms
@@ -128,12 +133,16 @@ impl<'a> WriteCx<'a> {
     /// Removes the key if it has expired, and otherwise its expired elements.
     pub(crate) fn drop_due(&mut self, key: &[u8]) {
         let place = self.place(key);
-        let item = self.state.dbs[usize::from(self.db)].get(place).filter(|item| item.due_at() <= self.cutoff_ms);
-        match item.map(|item| item.is_expired(self.cutoff_ms)) {
+        match self.due(key).map(|item| item.is_expired(self.cutoff_ms)) {
             Some(true) => _ = self.state.remove_expired(self.db, place),
             Some(false) => self.state.remove_expired_elements(self.db, place, self.now_ms, usize::MAX),
             None => {}
         }
+    }
+
+    /// Removes a key, and reports that it has expired.
+    pub(crate) fn remove_as_expired(&mut self, key: &[u8]) {
+        self.state.remove_expired(self.db, self.place(key));
     }
 
     /// Whether the command has changed something, and has not recorded anything in its place.
@@ -314,6 +323,9 @@ impl<'a> WriteCx<'a> {
 
     fn set_string_as(&mut self, key: &[u8], value: &[u8], ttl: Ttl, flags: u32, event: Event) {
         let place = self.place(key);
+        if self.keeps_expired() {
+            self.drop_expired(place);
+        }
         let (revision, now_ms, cutoff_ms) = (self.revision, self.now_ms, self.cutoff_ms);
         let mut expired = 0;
         self.upsert(place, event, |found| {
@@ -332,10 +344,11 @@ impl<'a> WriteCx<'a> {
     /// gap after the end. OBJECT ENCODING returns `raw` from then on. The caller has checked the type.
     pub(crate) fn write_string(&mut self, key: &[u8], at: usize, bytes: &[u8], event: Event) {
         let place = self.place(key);
-        self.drop_expired(place);
+        if !bytes.is_empty() || !self.keeps_expired() {
+            self.drop_expired(place);
+        }
         let (revision, now_ms) = (self.revision, self.now_ms);
-        let there = self.database().slots.get(place).is_some();
-        if !there && bytes.is_empty() {
+        if bytes.is_empty() && self.get_at(place).is_none() {
             return;
         }
         self.note_replaced(key, false);
@@ -393,7 +406,9 @@ impl<'a> WriteCx<'a> {
         if self.holds::<T>(place)? {
             return self.edit_at(place, event, edit).map(Some);
         }
-        self.drop_expired(place);
+        if !self.keeps_expired() {
+            self.drop_expired(place);
+        }
         Ok(None)
     }
 
@@ -410,7 +425,8 @@ impl<'a> WriteCx<'a> {
         event: Event,
         edit: impl FnOnce(&mut T) -> R,
     ) -> Result<R, CmdError> {
-        let (key, revision, now_ms, cutoff_ms) = (place.key, self.revision, self.now_ms, self.cutoff_ms);
+        let (key, revision, now_ms) = (place.key, self.revision, self.now_ms);
+        let cutoff_ms = if self.keeps_expired() { 0 } else { self.cutoff_ms };
         let edited = self.database().edit(place, revision, |item| {
             item.edit(revision, now_ms, |value| {
                 let collection = T::from_mut(value)?;
@@ -475,7 +491,11 @@ impl<'a> WriteCx<'a> {
 
     /// Removes a key and returns its item.
     pub fn take(&mut self, key: &[u8], event: Event) -> Option<Item> {
-        self.take_at(self.place(key), event)
+        let place = self.place(key);
+        if self.keeps_expired() {
+            self.get_at(place)?;
+        }
+        self.take_at(place, event)
     }
 
     fn take_at(&mut self, place: Place<'_>, event: Event) -> Option<Item> {

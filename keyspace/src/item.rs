@@ -187,8 +187,13 @@ impl Item {
     /// When the key or the last of its elements expires.
     #[inline]
     pub(crate) fn last_expiry(&self) -> u64 {
-        let elements = self.fixed().value.as_ref().map_or(NEVER, |value| value.last_expiry());
-        self.end().min(elements)
+        self.end().min(self.last_element_expiry())
+    }
+
+    /// When the last of its elements expires. It loads nothing from flash.
+    #[inline]
+    pub(crate) fn last_element_expiry(&self) -> u64 {
+        self.fixed().value.as_ref().map_or(NEVER, |value| value.last_expiry())
     }
 
     /// When the key or the next of its elements expires.

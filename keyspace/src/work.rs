@@ -171,7 +171,7 @@ impl View {
     #[inline(never)]
     fn cells_of_write(&self, db: u16, command: &Command<Handler>, args: &[&[u8]]) -> u64 {
         /// The least size of a cell.
-        const CELL_BYTES: u64 = 16;
+        const CELL_BYTES: u64 = 2;
         let meta = &command.meta;
         if meta.group == Group::Server {
             return self.shadows.iter().map(Slots::stored_bytes).sum::<u64>() / CELL_BYTES;
@@ -205,7 +205,11 @@ impl View {
         let mut cells = 0;
         while let Some((db, key)) = keys.next_key()? {
             cells += match is_shadow(db) {
-                true => cells_of(self.shadow(db - SHADOWS, self.place(key))).tombstones().len(),
+                true => {
+                    let cells = cells_of(self.shadow(db - SHADOWS, self.place(key)));
+                    // Deleted cells go by the page.
+                    cells.end() - cells.tombstones().start + (cells.records().len() - cells.end()) / 512
+                }
                 false => self.shadow(db, self.place(key)).map_or(0, Item::elements),
             };
         }
@@ -216,7 +220,7 @@ impl View {
     fn steps_of_merge(&self, page: &[u8]) -> Option<u64> {
         const FEW_BYTES: usize = 16 << 10;
         let keys = self.open_page(Some(page).filter(|page| page.len() <= FEW_BYTES)?, u64::MAX).ok()?.keys;
-        let steps_of_key = |PageKey { db, key, cells: incoming }: &PageKey<'_>| {
+        let steps_of_key = |PageKey { db, key, cells: incoming, .. }: &PageKey<'_>| {
             let cells = cells_of(self.shadow(*db, self.place(key)));
             let data = cells.rank(Kind::Expiry, &[]);
             let (is_mixed, is_copied) = cells.visible_kind().map_or((false, false), |visible| {

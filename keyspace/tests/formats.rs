@@ -31,6 +31,7 @@ const OUTBOX_V7: &str = include_str!("../../tests/formats/outbox-v7.hex");
 const QUOTA_V7: &str = include_str!("../../tests/formats/quota-v7.hex");
 const ROUTED_V7: &str = include_str!("../../tests/formats/routed-v7.hex");
 const SITES_V7: &str = include_str!("../../tests/formats/sites-v7.hex");
+const SITES_V8: &str = include_str!("../../tests/formats/sites-v8.hex");
 const SITES_V7_STREAMS: &str = include_str!("../../tests/formats/sites-v7-streams.hex");
 const LINK_V6: &str = include_str!("../../tests/formats/link-v6.hex");
 const USERS_V6: &str = include_str!("../../tests/formats/users-v6.hex");
@@ -544,12 +545,28 @@ fn streams_and_comparisons_of_sites_have_the_bytes_of_version_7() {
 
 #[test]
 fn sites_have_the_bytes_of_version_7() {
-    let [mut eu, mut us] = crate::sites::sites_at(5);
+    golden::check("sites", SITES_V7, &files_of_sites(5, &[]));
+}
+
+#[test]
+fn sites_have_the_bytes_of_version_8() {
+    let many = format!("SADD deleted{}", crate::sites::numbered("", 130));
+    golden::check("sites", SITES_V8, &files_of_sites(6, &["XADD q * f v", "XADD q * f v", &many]));
+}
+
+/// A page, and the state of the site that merges it. With more commands, that site then deletes a key and marks its peer.
+fn files_of_sites(level: u8, more: &[&str]) -> Vec<(String, Vec<u8>)> {
+    let [mut eu, mut us] = crate::sites::sites_at(level);
     let lines = ["SET s text PX 5000", "INCRBY n -3", "INCRBYFLOAT n 0.5", "HSETEX h PX 70 FIELDS 1 f 1", "SADD m a b"];
-    lines.iter().chain(&["SREM m a", "ZADD z 1.5 a", "RPUSH l a b"]).for_each(|line| drop(eu.run(line)));
+    lines.iter().chain(&["SREM m a", "ZADD z 1.5 a", "RPUSH l a b"]).chain(more).for_each(|line| drop(eu.run(line)));
     let page = crate::sites::pages(&eu, &mut us, usize::MAX).remove(0);
     let unit = quorate_keyspace::sites::Step::Merge { page: &page, has_memory: true }.encode();
     us.apply(unit.clone());
+    if !more.is_empty() {
+        us.run("DEL deleted");
+        us.apply(quorate_keyspace::sites::Step::RolledBack(1).encode());
+    }
+
     let view = us.keyspace.view();
     let mut files = vec![("merge".to_owned(), unit.to_vec()), ("header".to_owned(), view.header())];
     for (chunk, _) in view.chunks().filter(|(chunk, _)| chunk >> 112 == 8192) {
@@ -557,5 +574,5 @@ fn sites_have_the_bytes_of_version_7() {
         view.encode(chunk, &mut bytes);
         files.push((format!("{chunk:032x}"), bytes));
     }
-    golden::check("sites", SITES_V7, &files);
+    files
 }

@@ -43,7 +43,7 @@ pub fn begin(member: &mut Member, own: u16, list: Vec<Site>) -> Reply {
 }
 
 /// Makes a member the first site.
-fn create(mut member: Member) -> Member {
+pub fn create(mut member: Member) -> Member {
     assert_eq!(begin(&mut member, 1, vec![site(1)]), Reply::Done);
     while matches!(step(&mut member, &Step::Record), Reply::Recording(_)) {}
     member
@@ -51,9 +51,13 @@ fn create(mut member: Member) -> Member {
 
 /// A site with another hash seed that joins through this one.
 pub fn join(through: &mut Member, id: u16) -> Member {
+    join_at(through, id, through.keyspace.level())
+}
+
+pub fn join_at(through: &mut Member, id: u16, level: quorate_keyspace::Level) -> Member {
     let Reply::List(list) = step(through, &Step::Add { site: site(id), databases: 16 }) else { panic!("not added") };
     let mut member = Member::over(Keyspace::new(16, [id.into(), 3]));
-    member.apply(encode_level_unit(through.keyspace.level()));
+    member.apply(encode_level_unit(level));
     assert_eq!(begin(&mut member, id, list), Reply::Done);
     member
 }
@@ -72,7 +76,7 @@ fn id(member: &Member) -> u16 {
     member.keyspace.sites().unwrap().own()
 }
 
-fn probe(from: &Member, to: &mut Member) -> Progress {
+pub fn probe(from: &Member, to: &mut Member) -> Progress {
     match merge(to, &from.keyspace.probe(id(to)).unwrap()) {
         Reply::Resume(progress) => *progress,
         other => panic!("a probe got the reply {other:?}"),
@@ -85,12 +89,12 @@ pub fn pages(from: &Member, to: &mut Member, page_bytes: usize) -> Vec<Bytes> {
     from.keyspace.round(id(to), &since, page_bytes).unwrap().map(|page| page.bytes).collect()
 }
 
-fn send(from: &Member, to: &mut Member, page_bytes: usize) {
+pub fn send(from: &Member, to: &mut Member, page_bytes: usize) {
     pages(from, to, page_bytes).iter().for_each(|page| assert_eq!(merge(to, page), Reply::Done));
     assert_eq!(to.keyspace.check_shadows(), Ok(()));
 }
 
-type AllKeys = BTreeMap<(u16, Vec<u8>), Option<Contents>>;
+pub type AllKeys = BTreeMap<(u16, Vec<u8>), Option<Contents>>;
 
 pub fn contents(member: &Member) -> AllKeys {
     let keys =
@@ -98,9 +102,21 @@ pub fn contents(member: &Member) -> AllKeys {
     keys.map(|(db, key)| ((db, key.clone()), member.keyspace.contents(db, &key))).collect()
 }
 
+/// The keys and fields that clients see.
+pub fn unexpired(member: &Member) -> AllKeys {
+    let mut keys = contents(member);
+    keys.retain(|_, key| {
+        let key = key.as_mut().unwrap();
+        let had_elements = !key.elements.is_empty();
+        key.elements.retain(|(.., expiry)| *expiry > member.now_ms);
+        key.expiry > member.now_ms && had_elements != key.elements.is_empty()
+    });
+    keys
+}
+
 /// Exchanges rounds until the sites are equal, and have collected all that they can.
 #[track_caller]
-fn settle<const N: usize>(all: &mut [Member; N]) {
+pub fn settle<const N: usize>(all: &mut [Member; N]) {
     for pair in (0..7 * N * N).map(|n| [n / N % N, n % N]) {
         if let Ok([from, to]) = all.get_disjoint_mut(pair) {
             send(from, to, PAGE_BYTES);
@@ -160,8 +176,6 @@ fn one_site_answers_like_a_tenant_without_sites() {
             determinism::lower_limits(&mut plain);
         }
         let mut site = create(plain.restored());
-        // With a change log, a plain tenant also removes the expired keys of a write first.
-        plain.set("change-log", 1);
         for nth in 0..150 {
             let call = determinism::random_call(&plain, seed as usize / 2, rng.next_u64());
             let line =
@@ -170,7 +184,7 @@ fn one_site_answers_like_a_tenant_without_sites() {
             (site.now_ms, site.seed) = (plain.now_ms, nth);
             assert_eq!(site.run_args(&call), plain.run_args(&call), "seed {seed}: {line}");
             assert_eq!(site.keyspace.check_shadows(), Ok(()), "seed {seed}: {line}");
-            if contents(&site) != contents(&plain) {
+            if unexpired(&site) != unexpired(&plain) {
                 assert!(line.contains("incr"), "seed {seed}: only rounding may differ, not {line}");
                 break;
             }
@@ -205,7 +219,8 @@ fn random_units(rng: &mut Rng, focus: usize, member: &Member, peer: &Member) -> 
 fn sites_and_their_replicas_converge_after_random_commands_and_restarts() {
     for seed in 0..21 {
         let ([mut first, mut second], mut rng) = (sites(), Rng::new(seed));
-        let third = join(&mut first, 3);
+        // Sites of the last release must converge with the others.
+        let third = join_at(&mut first, 3, if seed % 3 == 0 { 5 } else { LEVEL });
         step(&mut second, &Step::Hello { from: 1, list: first.keyspace.sites().unwrap().list().to_vec() });
         determinism::lower_limits(&mut first);
         let mut all = [first, second, third];
@@ -225,7 +240,7 @@ fn sites_and_their_replicas_converge_after_random_commands_and_restarts() {
             let bytes = member.keyspace.stored_bytes();
             let ceiling = (rng.below(8) == 0).then_some(Ceiling { bytes, quota: 1 << 20 });
             let (stamp, mut entry) = (Stamp { time_ms: member.now_ms, seed: rng.next_u64() }, BytesMut::new());
-            encode_limited_entry(LEVEL, stamp, ceiling, &units, &mut entry);
+            encode_limited_entry(member.keyspace.level(), stamp, ceiling, &units, &mut entry);
             member.keyspace.apply(&entry, true).unwrap();
             replica.keyspace.apply(&entry, false).unwrap();
             assert_eq!(member.keyspace.check_shadows(), Ok(()), "seed {seed}");
@@ -412,6 +427,49 @@ fn a_site_changes_its_addresses_and_leaves() {
 }
 
 #[test]
+fn a_site_is_joining_until_a_complete_peer_has_sent_all_buckets() {
+    let [mut eu, mut us] = sites();
+    run_all(&mut eu, "MSET a 1 b 2");
+    let mut asia = join(&mut eu, 3);
+    step(&mut us, &Step::Hello { from: 1, list: eu.keyspace.sites().unwrap().list().to_vec() });
+    send(&asia, &mut us, PAGE_BYTES);
+    assert_eq!([&eu, &us.restored()].map(|site| site.keyspace.site_state()), ["active", "joining"]);
+
+    let pages = pages(&eu, &mut us, 1);
+    for (nth, page) in pages.iter().enumerate() {
+        merge(&mut us, page);
+        assert_eq!(us.keyspace.site_state() == "active", nth + 1 == pages.len());
+    }
+    step(&mut us, &Step::Remove(1));
+    assert_eq!(us.keyspace.site_state(), "active", "its only peer is empty, but it has its copy");
+    [1, 2].into_iter().for_each(|id| _ = step(&mut asia, &Step::Remove(id)));
+    assert_eq!(asia.keyspace.site_state(), "active", "no copy can come any more");
+}
+
+#[test]
+fn a_rolled_back_site_is_found_after_its_revisions_have_caught_up() {
+    let mut both = sites();
+    settle(&mut both);
+    let mut old = both[0].restored();
+    run_all(&mut both[0], "SET lost 1");
+    settle(&mut both);
+    let [_, us] = &mut both;
+    (0..200).for_each(|_| run_all(&mut old, "INCR n"));
+
+    assert!(probe(us, &mut old).is_behind_acks(us.keyspace.sites().unwrap(), 1));
+    let page = pages(&old, us, PAGE_BYTES).remove(0);
+    assert_eq!(merge(us, &page).rolled_back(2), Some(1));
+
+    assert_eq!(us.keyspace.peers_with(&[(0, 0)]), [1]);
+    step(us, &Step::RolledBack(1));
+    let us = &mut us.restored();
+    assert!(us.keyspace.peers_with(&[(0, 0)]).is_empty());
+    assert_eq!(merge(us, &old.keyspace.probe(2).unwrap()).rolled_back(2), Some(1));
+    step(us, &Step::Remove(1));
+    assert!(!us.keyspace.sites().unwrap().is_rolled_back(1));
+}
+
+#[test]
 fn increments_add_up_and_saturate() {
     let mut both = sites();
     let max = i64::MAX;
@@ -470,7 +528,11 @@ fn large_values_travel_in_bounded_pages() {
     assert!(pages(eu, us, 8000).iter().all(|page| page.len() < 8200));
     send(eu, us, 8000);
     run_all(eu, "LSET l 1500 x; LREM l 0 element7; LTRIM l 2 -3; SREM m element9");
-    assert_eq!(us.keyspace.paths_of_page(&pages(eu, &mut us.restored(), PAGE_BYTES)[0]).unwrap().1.len(), 7);
+    assert_eq!(
+        us.keyspace.paths_of_page(&pages(eu, &mut us.restored(), PAGE_BYTES)[0]).unwrap().1.len(),
+        7 + 2,
+        "with the TTLs"
+    );
     run_all(us, "LINSERT l AFTER element2000 y; LPUSH l z; RENAME h m");
     *eu = eu.restored();
     settle(&mut both);
@@ -506,14 +568,14 @@ fn invalid_pages_are_rejected_and_change_nothing() {
     let cases = [
         (changed(page.len() - 12, 0xee), "wrong checksum"),
         (sealed(page[..page.len() - 3].to_vec()), "damaged"),
-        (sealed(changed(0, 2)), "SITEVERSION"),
-        (sealed(changed(key + 3, 99)), "SITEVERSION"),
+        (sealed(changed(0, 3)), "SITEVERSION"),
+        (sealed(changed(key + 4, 99)), "SITEVERSION"),
         (sealed(changed(1, !page[1])), "another site"),
         (sealed(changed(9, !page[9])), "colocation rules"),
         (sealed(changed(key, 16)), "outside its round"),
         (sealed(repeated), "exceeds 4 MB"),
         (sealed([&page[..page.len() - 8], &page[key..]].concat()), "a repeated key"),
-        (sealed([&page[..page.len() - 9], &page[key + 3..]].concat()), "a repeated share"),
+        (sealed([&page[..page.len() - 9], &page[key + 4..]].concat()), "a repeated share"),
     ];
     for (page, why) in cases {
         assert!(us.keyspace.outline().check_page(&page).is_err());

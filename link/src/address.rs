@@ -39,6 +39,14 @@ impl Url {
     /// # Errors
     /// What is wrong. It never quotes the text, which may contain a password.
     pub fn parse(text: &str) -> Result<Self, &'static str> {
+        Self::parse_with(text, None)
+    }
+
+    /// The same for a URL whose password may be given separately. In `NAME@HOST`, the name is then the user.
+    ///
+    /// # Errors
+    /// As [`Url::parse`].
+    pub fn parse_with(text: &str, separate_password: Option<&str>) -> Result<Self, &'static str> {
         let (scheme, rest) = text.trim().split_once("://").unwrap_or(("redis", text.trim()));
         let has_tls = match &scheme.to_ascii_lowercase()[..] {
             "redis" | "valkey" => false,
@@ -46,8 +54,9 @@ impl Url {
             _ => return Err("expected redis://HOST:PORT or rediss://HOST:PORT"),
         };
         let (login, address) = rest.rsplit_once('@').unwrap_or(("", rest));
-        // As in redis-cli, a single word is the password.
-        let (user, password) = login.split_once(':').unwrap_or(("", login));
+        // As in redis-cli, a single word is otherwise the password.
+        let single_word = if separate_password.is_some() { (login, "") } else { ("", login) };
+        let (user, password) = login.split_once(':').unwrap_or(single_word);
         let (address, db) = address.split_once('/').unwrap_or((address, ""));
         if !matches!(db, "" | "0") {
             return Err("a link copies all databases: remove everything after the port");
@@ -107,6 +116,11 @@ mod tests {
                 (address, user, password)
             );
         }
+        let user = |text| Url::parse_with(text, Some("pw")).unwrap().credentials.user;
+        assert_eq!(
+            ["ann@a", "ann:own@a", ":own@a", "a"].map(user),
+            [Some("ann".into()), Some("ann".into()), None, None]
+        );
         for text in ["http://a", "redis://", "a:0", "a:b", "a b:1", "redis://a/3"] {
             assert!(Url::parse(text).is_err(), "{text}");
         }

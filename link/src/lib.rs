@@ -12,9 +12,10 @@
 //! | [`follow`] | the leader's task that acts as a replica |
 //! | `scan`, `notifications` | what that task does if the source refuses replicas |
 //! | [`promote`], [`verify`] | the cut-over, and the comparison before it |
-//! | [`sites`], `site_status` | what operators do with a site, and what they see of it |
+//! | [`sites`], `site_status`, `site_checks` | what operators do with a site, what they see of it, and its warnings |
+//! | [`site_contacts`] | each member's task that sends messages and reads to other sites, and compares clocks |
 //! | [`site_verify`] | the comparison of sites |
-//! | [`sender`], `peer` | the leader's task that sends a site's changes, and its connections |
+//! | [`sender`], `peer`, `window` | the leader's task that sends a site's changes, and its connections |
 
 pub mod address;
 mod cluster;
@@ -31,6 +32,8 @@ pub mod promote;
 pub mod rdb;
 mod scan;
 pub mod sender;
+mod site_checks;
+pub mod site_contacts;
 mod site_status;
 pub mod site_verify;
 pub mod sites;
@@ -39,6 +42,7 @@ mod spool;
 pub mod state;
 pub mod stream;
 pub mod verify;
+mod window;
 
 pub use error::Error;
 pub use links::Links;

@@ -22,7 +22,7 @@ use crate::connection::greet;
 use crate::credentials::CredentialStore;
 use crate::error::{Error, Result};
 use crate::notifications::check_scan;
-use crate::peer::{SenderStatus, Traffic};
+use crate::peer::{Contact, SenderStatus, Traffic};
 use crate::source::{REFUSES, check_replication, discover};
 use crate::spool::Counters;
 use crate::state::{Description, Writer};
@@ -145,6 +145,8 @@ pub struct Links {
     pub(crate) senders: Mutex<BTreeMap<(GroupId, u16), SenderStatus>>,
     /// By peer.
     pub(crate) traffic: Mutex<BTreeMap<u16, Traffic>>,
+    /// By peer. The leader of the primary shard keeps in contact with all, and another member with those that lag.
+    pub(crate) contacts: Mutex<BTreeMap<u16, Contact>>,
     /// Held while the first site records its keys, so that `create` sees a failure itself. Take it before `changing`.
     pub(crate) recording: tokio::sync::Mutex<()>,
     /// Held while an operator changes the link or the site, or this member its credentials.
@@ -166,6 +168,7 @@ impl Links {
             progress: Mutex::default(),
             senders: Mutex::default(),
             traffic: Mutex::default(),
+            contacts: Mutex::default(),
             recording: Default::default(),
             changing: Default::default(),
         })

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use quorate_keyspace::CmdError;
 use quorate_keyspace::base::resp::put_command;
 use quorate_keyspace::sites::compare::{Answer, Query};
@@ -52,6 +53,23 @@ impl Traffic {
     pub(crate) fn observe(&mut self, sender: (GroupId, MemberId), bytes: u64) {
         self.total += bytes.saturating_sub(self.reported.insert(sender, bytes).unwrap_or(0));
     }
+}
+
+/// The member that has answered [`Peer::time`].
+#[derive(Clone, Copy)]
+pub(crate) struct Answerer {
+    pub(crate) site: u16,
+    pub(crate) member: MemberId,
+    pub(crate) now_ms: u64,
+}
+
+/// What a member has learned from its last request to a peer.
+#[derive(Clone, Copy)]
+pub(crate) enum Contact {
+    /// No member of the peer serves requests.
+    Down,
+    /// By how much the peer's clock is ahead, if it has said so quickly.
+    Up { clock_skew_ms: Option<i64> },
 }
 
 pub(crate) struct Peer {
@@ -125,6 +143,32 @@ impl Peer {
         let reply = self.receive().await?;
         let answer = if let connection::Reply::Error(_) = reply { None } else { Answer::decode(reply.bytes()).ok() };
         answer.ok_or_else(|| self.unexpected(&decode(&reply, &self.token)))
+    }
+
+    /// Asks who answers at this address, and for the time there. `None` if that member is too old to know the request.
+    pub(crate) async fn time(&mut self) -> Result<Option<Answerer>> {
+        self.send("TIME", &[]).await?;
+        let reply = self.receive().await?;
+        let numbers = Vec::from_iter(reply.items().iter().filter_map(|number| number.text().parse::<u64>().ok()));
+        match (&reply, &numbers[..]) {
+            (_, &[site, member, now_ms]) => Ok(Some(Answerer { site: site as u16, member, now_ms })),
+            (connection::Reply::Error(text), _) if text.starts_with("ERR unknown subcommand") => Ok(None),
+            _ => Err(self.unexpected(&decode(&reply, &self.token))),
+        }
+    }
+
+    /// Sends a subcommand, and waits for its `OK`.
+    pub(crate) async fn call(&mut self, name: &str, args: &[&[u8]]) -> Result<()> {
+        self.send(name, args).await?;
+        match self.reply().await? {
+            Reply::Done => Ok(()),
+            other => Err(self.unexpected(&other)),
+        }
+    }
+
+    /// Whether a reply has begun, or the connection has ended.
+    pub(crate) fn is_readable(&mut self) -> bool {
+        self.readable().now_or_never().is_some()
     }
 
     fn lost(&self, error: &Error) -> Error {

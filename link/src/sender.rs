@@ -1,9 +1,8 @@
 //! The task of a shard's leader that sends the shard's changes to the other sites.
 //!
-//! It stores nothing: after any error, and on a new leader, it asks the peer where to continue. Invariant: it sends only what a
-//! majority has synced, because the revisions of a site must never go back.
+//! After any error, and on a new leader, it asks the peer where to continue. It only remembers how far it has got within large buckets.
+//! Invariant: it sends only what a majority has synced, because the revisions of a site must never go back.
 
-use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::iter::Peekable;
 use std::sync::Arc;
@@ -11,8 +10,8 @@ use std::time::Duration;
 
 use futures_util::future::{join, join_all};
 use quorate_common::metrics::local::Purpose;
-use quorate_keyspace::sites::{PAGE_BYTES, Page, Progress, Reply, Round, Site, Sites, Step};
-use quorate_keyspace::{Buckets, Layout, View, steps};
+use quorate_keyspace::sites::{Page, Progress, Reply, Round, Site, Sites, Step};
+use quorate_keyspace::{Buckets, Layout, View, level, steps};
 use quorate_raft::Backoff;
 use quorate_shard::shard::engine::until_revoked;
 use quorate_shard::shard::executor::Executor;
@@ -21,11 +20,9 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::address::Credentials;
 use crate::error::{Error, Result};
 use crate::links::Links;
-use crate::peer::{Peer, REPLY_TIMEOUT, SenderStatus};
+use crate::peer::{Peer, SenderStatus};
+use crate::window::{PACE, SMALLEST_PAGE, Window};
 
-/// The minimum time between two rounds, and the maximum for a peer that merges slowly.
-const PACE: Duration = Duration::from_millis(10);
-const SLOWEST_PACE: Duration = Duration::from_millis(250);
 /// The time after a round with this many bytes of changes, or one that only acknowledges the peer's. Each round costs the peer
 /// a log entry, and makes concurrent writes copy what its view shares.
 const BUSY_PACE: Duration = Duration::from_millis(30);
@@ -34,15 +31,12 @@ const BUSY_BYTES: usize = 4 << 10;
 const HEARTBEAT: Duration = Duration::from_secs(1);
 /// The time in such a round is at most this old.
 const STALE_MS: u64 = 250;
-/// No page is sent while this many bytes or pages have no reply.
-const WINDOW_BYTES: usize = 16 << 20;
-const WINDOW_PAGES: usize = 128;
-/// Pages are not made smaller than this.
-const SMALLEST_PAGE: usize = 64 << 10;
+/// At most this many [heavy](Page::is_heavy) pages have no reply.
+const HEAVY_PAGES: usize = 2;
+/// How often a sender asks whether an older peer was upgraded.
+const UPGRADE_PACE: Duration = Duration::from_secs(10);
 /// A sender has at most this many pages in memory: the one that it sends, and the next one with its body.
 const PAGE_COPIES: usize = 3;
-/// A network that carries fewer bytes per millisecond counts as down.
-const SLOWEST_BYTES_PER_MS: usize = 64;
 /// The first pause before another attempt, and the longest.
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
@@ -214,10 +208,15 @@ impl Sender<'_> {
         }
         let mut rejected = None;
         loop {
-            let (probe, Layout { buckets, moves, .. }) =
-                self.shard.engine().with(|view| (view.probe(id), view.layout()));
+            let (probe, before, Layout { buckets, moves, .. }) =
+                self.shard.engine().with(|view| (view.probe(id), view.sites().cloned(), view.layout()));
             peer.merge(&probe.ok_or_else(no_peer)?).await?;
-            match peer.reply().await? {
+            let reply = peer.reply().await?;
+            if let Some(rolled_back) = self.find_rollback(&reply, &before.ok_or_else(no_peer)?) {
+                return Err(self.stop_for(rolled_back).await);
+            }
+
+            match reply {
                 Reply::Resume(progress)
                     if progress.buckets() & buckets == buckets && rejected.as_ref() != Some(&progress) =>
                 {
@@ -227,11 +226,36 @@ impl Sender<'_> {
                 }
                 other => return Err(self.rejected(&mut peer, other).await),
             }
-            while !window.pages.is_empty() {
+            while window.len() > 0 {
                 self.await_reply(&mut peer, window).await?;
             }
             window.is_rejected = false;
         }
+    }
+
+    /// The site that has lost changes which the other one knows. `before` is older than the reply to the probe.
+    fn find_rollback(&self, reply: &Reply, before: &Sites) -> Option<u16> {
+        let ids = [self.peer.id, before.own()];
+        let marked = ids.into_iter().find(|id| before.is_rolled_back(*id));
+        let Reply::Resume(progress) = reply else { return marked };
+        let is_beyond = || self.shard.engine().with(|view| progress.is_beyond(view.layout().buckets, view.revision()));
+        marked.or(progress.is_behind_acks(before, ids[0]).then_some(ids[0])).or_else(|| is_beyond().then_some(ids[1]))
+    }
+
+    /// Records that a site was rolled back. The revisions would soon hide it.
+    async fn stop_for(&self, id: u16) -> Error {
+        let is_new = self.shard.engine().with(|view| view.sites().is_some_and(|sites| !sites.is_rolled_back(id)));
+        if is_new
+            && self.links.router.level() >= level::SITES_V2
+            && let Err(error) = self.links.site_step(Step::RolledBack(id)).await
+        {
+            return error;
+        }
+        let name = self.sites.get(id).map_or("", |site| &site.name);
+        Error::Fatal(format!(
+            "the disks of the site {name} went back to an earlier state, so the sites exchange no changes. Remove {name}, and let \
+             it leave and join again empty"
+        ))
     }
 
     /// Returns when the sender has to ask again where to continue, because buckets have moved at either site.
@@ -243,16 +267,18 @@ impl Sender<'_> {
         window: &mut Window,
     ) -> Result<()> {
         let engine = self.shard.engine();
-        let (mut sent, mut heartbeat_at) = (0, Instant::now());
+        let (mut sent, mut heartbeat_at, probed_at) = (0, Instant::now(), Instant::now());
         loop {
             let began = Instant::now();
             let has_changed = engine.with(View::cells_changed_at) > sent;
             let view = self.synced_view().await?;
-            if view.layout().moves != moves {
+            let may_upgrade = !progress.is_v2() && view.level() >= level::SITES_V2 && began > probed_at + UPGRADE_PACE;
+            if view.layout().moves != moves || may_upgrade {
                 return Ok(());
             }
             let page_bytes = window.page_bytes.min(self.largest_page(view.layout().buckets));
-            let mut round = view.round(self.peer.id, &progress, page_bytes).ok_or_else(no_peer)?;
+            let mut round =
+                view.round(self.peer.id, &progress, page_bytes).ok_or_else(no_peer)?.after(&window.bookmarks);
             let revoked = until_revoked(&view);
             sent = view.revision();
             drop(view);
@@ -318,7 +344,15 @@ impl Sender<'_> {
             // The next page is encoded already.
             charge.set(page.bytes.len() * if rest.is_some() { 2 } else { 1 });
 
-            while window.is_full() || page.must_wait && !window.pages.is_empty() {
+            // Replies that have arrived are progress, even if the connection fails during the next page.
+            let most = if page.must_wait {
+                0
+            } else if page.is_heavy {
+                HEAVY_PAGES - 1
+            } else {
+                usize::MAX
+            };
+            while window.is_full() || window.len() > most || window.len() > 0 && peer.is_readable() {
                 self.await_reply(peer, window).await?;
             }
             if window.is_rejected {
@@ -326,7 +360,7 @@ impl Sender<'_> {
             }
 
             changed_bytes += page.changed_bytes;
-            window.sent(page.bytes.len(), Instant::now());
+            window.sent(page.bytes.len(), page.receipt, Instant::now());
             let sent = timeout(window.allowance(), peer.merge(&page.bytes)).await;
             let bytes = sent.map_err(|_| peer.silent())??;
             self.update(|status| status.sent_bytes += bytes as u64);
@@ -340,11 +374,13 @@ impl Sender<'_> {
     }
 
     async fn take_reply(&self, peer: &mut Peer, window: &mut Window) -> Result<()> {
-        match peer.reply().await? {
+        let reply = peer.reply().await?;
+        window.is_rejected |= matches!(reply, Reply::Resume(_));
+        match reply {
             Reply::Done if window.accepted(Instant::now()) => {
                 self.update(|status| (status.is_connected, status.error) = (true, None));
             }
-            Reply::Resume(_) if window.accepted(Instant::now()) => window.is_rejected = true,
+            Reply::Resume(_) if window.accepted(Instant::now()) => {}
             other => return Err(self.rejected(peer, other).await),
         }
         Ok(())
@@ -352,6 +388,9 @@ impl Sender<'_> {
 
     /// Handles a reply that ends the connection. It borrows the peer mutably, because a connection is not `Sync`.
     async fn rejected(&self, peer: &mut Peer, reply: Reply) -> Error {
+        if let Some(id) = reply.rolled_back(self.peer.id).filter(|id| [self.peer.id, self.sites.own()].contains(id)) {
+            return self.stop_for(id).await;
+        }
         if reply != Reply::Removed {
             return peer.unexpected(&reply);
         }
@@ -390,145 +429,4 @@ fn no_peer() -> Error {
 
 fn not_leading(error: impl std::fmt::Display) -> Error {
     Error::Temporary(format!("this site's own shard does not confirm its changes: {error}"))
-}
-
-/// The pages that have no reply yet.
-struct Window {
-    /// The size of each, and when it was sent.
-    pages: VecDeque<(usize, Instant)>,
-    bytes: usize,
-    /// Since when the sender waits for the next reply.
-    waits_since: Instant,
-    /// The shortest time that a reply has taken.
-    fastest: Duration,
-    /// The time between two rounds. It grows while pages queue at the peer, so that more changes of a key coalesce.
-    pace: Duration,
-    /// The size at which rounds end their pages.
-    page_bytes: usize,
-    /// The peer has answered a page with its cursors. Invariant: no page follows before a probe, because it could complete a bucket.
-    is_rejected: bool,
-}
-
-impl Window {
-    fn new(now: Instant) -> Self {
-        Self {
-            pages: VecDeque::new(),
-            bytes: 0,
-            waits_since: now,
-            fastest: Duration::MAX,
-            pace: PACE,
-            page_bytes: PAGE_BYTES,
-            is_rejected: false,
-        }
-    }
-
-    /// Prepares for another connection. The peer's limits for requests and for local memory are unknown here, so pages become
-    /// smaller if a large one has failed.
-    fn restart(&mut self) {
-        let page_bytes = match self.largest() {
-            bytes if bytes > SMALLEST_PAGE => (bytes.min(self.page_bytes) / 2).max(SMALLEST_PAGE),
-            // The peer has accepted nothing, so it may be down.
-            _ if self.fastest == Duration::MAX => self.page_bytes,
-            _ => PAGE_BYTES,
-        };
-        *self = Self { page_bytes, ..Self::new(self.waits_since) };
-    }
-
-    /// The size of the largest page.
-    fn largest(&self) -> usize {
-        self.pages.iter().map(|(bytes, _)| *bytes).max().unwrap_or(0)
-    }
-
-    /// How long the peer may take to read the next page, or to send the next reply.
-    fn allowance(&self) -> Duration {
-        REPLY_TIMEOUT + Duration::from_millis((self.largest() / SLOWEST_BYTES_PER_MS) as u64)
-    }
-
-    fn is_full(&self) -> bool {
-        self.bytes >= WINDOW_BYTES || self.pages.len() >= WINDOW_PAGES
-    }
-
-    fn sent(&mut self, bytes: usize, now: Instant) {
-        if self.pages.is_empty() {
-            self.waits_since = now;
-        }
-        self.pages.push_back((bytes, now));
-        self.bytes += bytes;
-    }
-
-    /// Records a reply. Returns false if no page has waited for one.
-    fn accepted(&mut self, now: Instant) -> bool {
-        let Some((bytes, sent_at)) = self.pages.pop_front() else { return false };
-        let took = now.saturating_duration_since(sent_at);
-        (self.bytes, self.waits_since, self.fastest) = (self.bytes - bytes, now, self.fastest.min(took));
-        self.pace = ((took - self.fastest) / 4).clamp(PACE, SLOWEST_PACE);
-        true
-    }
-
-    /// The time until the peer counts as unreachable.
-    fn patience(&self, now: Instant) -> Duration {
-        let waited =
-            if self.pages.is_empty() { Duration::ZERO } else { now.saturating_duration_since(self.waits_since) };
-        self.allowance().saturating_sub(waited)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const MS: Duration = Duration::from_millis(1);
-
-    #[test]
-    fn the_window_limits_bytes_and_pages() {
-        let now = Instant::now();
-        for (bytes, fitting) in [(PAGE_BYTES, 4), (100, WINDOW_PAGES), (60 << 20, 1)] {
-            let mut window = Window::new(now);
-            while !window.is_full() {
-                window.sent(bytes, now);
-            }
-            assert_eq!(window.pages.len(), fitting);
-            assert!(window.accepted(now) && !window.is_full());
-        }
-        assert!(!Window::new(now).accepted(now), "a reply without a request");
-    }
-
-    #[test]
-    fn pages_shrink_while_large_ones_fail() {
-        let now = Instant::now();
-        let mut window = Window::new(now);
-        for (failed, page_bytes) in [(PAGE_BYTES, 2 << 20), (0, 2 << 20), (9 << 20, 1 << 20), (70_000, SMALLEST_PAGE)] {
-            window.sent(failed, now);
-            window.restart();
-            assert_eq!((window.page_bytes, window.bytes), (page_bytes, 0));
-        }
-        window.sent(100, now);
-        window.accepted(now);
-        window.restart();
-        assert_eq!(window.page_bytes, PAGE_BYTES);
-    }
-
-    #[test]
-    fn only_replies_extend_the_timeout() {
-        let start = Instant::now();
-        let (mut window, at) = (Window::new(start), |seconds: u64| start + Duration::from_secs(seconds));
-        assert_eq!(window.patience(at(100)), REPLY_TIMEOUT);
-        (100..110).for_each(|second| window.sent(SLOWEST_BYTES_PER_MS - 1, at(second)));
-        assert_eq!(window.patience(at(110)), Duration::ZERO);
-        window.accepted(at(110));
-        assert_eq!(window.patience(at(110)), REPLY_TIMEOUT);
-        window.sent(PAGE_BYTES, at(110));
-        assert!(window.patience(at(110)) > 6 * REPLY_TIMEOUT, "a large page takes longer");
-    }
-
-    #[test]
-    fn queueing_slows_the_rounds_and_distance_does_not() {
-        let start = Instant::now();
-        let mut window = Window::new(start);
-        for (took, pace) in [(300, PACE), (310, PACE), (500, 50 * MS), (9000, SLOWEST_PACE), (300, PACE)] {
-            window.sent(100, start);
-            window.accepted(start + took * MS);
-            assert_eq!(window.pace, pace, "after {took} ms");
-        }
-    }
 }

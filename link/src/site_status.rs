@@ -4,17 +4,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
 use quorate_keyspace::sites::{Cursor, Site};
 use quorate_keyspace::{ALL_BUCKETS, View};
 use quorate_raft::services::{SENDERS, service_fn};
 use quorate_raft::{GroupId, blocking};
 use quorate_shard::shard::executor::Executor;
 use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
 
 use crate::error::shown;
 use crate::links::Links;
-use crate::peer::SenderStatus;
+use crate::peer::{Contact, SenderStatus};
 
 /// The backlog is counted up to this number of keys.
 pub const BACKLOG_KEYS: usize = 10_000;
@@ -22,6 +23,12 @@ pub const BACKLOG_KEYS: usize = 10_000;
 const SILENCE_MS: u64 = 10_000;
 /// How long the leader of a shard may take to report its part.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long it may take to estimate its growth.
+const ESTIMATE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Follows the id of a shard in a request for that estimate.
+const ESTIMATE: u8 = 1;
+/// The clocks of two sites may differ by this much. `QuorateSiteClockSkew` has the same limit.
+const CLOCK_SKEW_MS: u64 = 3000;
 
 /// The state of a site, for operators.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -33,7 +40,7 @@ pub struct SiteView {
     pub id: u16,
     /// Where other sites reach it.
     pub addresses: Vec<String>,
-    /// `recording`, `active`, `leaving` or `removed`.
+    /// `recording`, `joining`, `active`, `rolled-back`, `leaving` or `removed`.
     pub state: String,
     /// The keys that have a shadow, including deleted ones that wait for collection.
     pub recorded_keys: u64,
@@ -49,6 +56,9 @@ pub struct SiteView {
     pub removed: Vec<String>,
     /// The other sites, ordered by name.
     pub peers: Vec<PeerView>,
+    /// What the request that has changed the site has found.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 /// Another site, as this one sees it.
@@ -61,7 +71,7 @@ pub struct PeerView {
     pub id: u16,
     /// Where this site reaches it.
     pub addresses: Vec<String>,
-    /// `connecting`, `copying` or `connected`; `unknown` on a member that does not lead.
+    /// `connecting`, `copying`, `connected` or `rolled-back`; `unknown` on a member that does not lead.
     pub state: String,
     /// The age of its last complete round here. Unknown before the first.
     pub lag_ms: Option<u64>,
@@ -71,6 +81,18 @@ pub struct PeerView {
     pub sent_bytes: u64,
     /// Why changes do not flow.
     pub error: Option<String>,
+    /// By how much its clock is ahead of this site's, if that is known.
+    #[serde(default)]
+    pub clock_skew_ms: Option<i64>,
+}
+
+/// Which peers count for [`Links::check_site`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Counted {
+    /// All.
+    All,
+    /// Not those that are down. Clients must be able to fail over to the last site.
+    Reachable,
 }
 
 impl SiteView {
@@ -81,20 +103,17 @@ impl SiteView {
 
     fn of(view: &View, now_ms: u64, sender: impl Fn(u16) -> SenderStatus) -> Option<Self> {
         let (sites, counts) = (view.sites()?, view.site_counts());
-        let peer = |peer: &Site| PeerView::of(peer, sites.cursor(peer.id).unwrap_or_default(), sender(peer.id), now_ms);
+        let peer = |peer: &Site| {
+            let view = PeerView::of(peer, sites.cursor(peer.id).unwrap_or_default(), sender(peer.id), now_ms);
+            if sites.is_rolled_back(peer.id) { view.rolled_back() } else { view }
+        };
         let (own, mut peers) = (sites.get(sites.own())?, Vec::from_iter(sites.peers().map(peer)));
         peers.sort_by(|one, other| one.name.cmp(&other.name));
-        let state = match () {
-            () if sites.is_removed() => "removed",
-            () if sites.is_paused() => "leaving",
-            () if counts.is_recording => "recording",
-            () => "active",
-        };
         Some(Self {
             name: own.name.clone(),
             id: own.id,
             addresses: addresses_of(own),
-            state: state.to_owned(),
+            state: view.site_state().to_owned(),
             recorded_keys: counts.shadows,
             shadow_bytes: counts.shadow_bytes,
             tombstones: counts.tombstones,
@@ -102,6 +121,7 @@ impl SiteView {
             horizon_age_ms: age(sites.horizon_ms(now_ms), now_ms),
             removed: sites.list().iter().filter(|site| site.is_removed).map(|site| site.name.clone()).collect(),
             peers,
+            warnings: Vec::new(),
         })
     }
 
@@ -120,11 +140,12 @@ impl SiteView {
             // A change of the list may not have reached that shard yet.
             let unknown = || PeerView { state: "connecting".to_owned(), ..PeerView::default() };
             let other = part.peers.iter().find(|other| other.id == peer.id).cloned().unwrap_or_else(unknown);
-            if peer.is_connected() || other.state == "connecting" {
+            if peer.is_connected() || other.state == "connecting" && !peer.is_rolled_back() {
                 peer.state = other.state;
             }
             peer.lag_ms = older(peer.lag_ms, other.lag_ms);
             peer.backlog_keys = (peer.backlog_keys + other.backlog_keys).min(BACKLOG_KEYS as u64);
+            peer.clock_skew_ms = peer.clock_skew_ms.max(other.clock_skew_ms);
             peer.error = peer.error.take().or(other.error);
         }
     }
@@ -134,6 +155,23 @@ impl PeerView {
     /// Whether both sites have copied each other, and changes flow in both directions.
     pub fn is_connected(&self) -> bool {
         self.state == "connected"
+    }
+
+    /// Whether its disks went back to an earlier state, so that it must join again.
+    pub fn is_rolled_back(&self) -> bool {
+        self.state == "rolled-back"
+    }
+
+    /// What is wrong with the clocks, if they differ too much.
+    pub fn clock_error(&self) -> Option<String> {
+        let skew_ms = self.clock_skew_ms.filter(|skew| skew.unsigned_abs() > CLOCK_SKEW_MS)?;
+        let (seconds, side) = (skew_ms.unsigned_abs() / 1000, if skew_ms > 0 { "ahead of" } else { "behind" });
+        Some(format!("its clock is {seconds} s {side} this site's, so keys expire at different times"))
+    }
+
+    fn rolled_back(self) -> Self {
+        let error = "its disks went back to an earlier state, so the sites exchange no changes: remove it, and let it join again";
+        Self { state: "rolled-back".to_owned(), error: Some(error.to_owned()), ..self }
     }
 
     fn of(site: &Site, cursor: Cursor, sender: SenderStatus, now_ms: u64) -> Self {
@@ -157,6 +195,8 @@ impl PeerView {
             backlog_keys: 0,
             sent_bytes: sender.sent_bytes,
             error: sender.error.or_else(|| is_silent.then(|| silence.to_owned())),
+            // This is all that a peer of version 0.4.0 reveals.
+            clock_skew_ms: cursor.time_ms.checked_sub(now_ms).map(u64::cast_signed),
         }
     }
 }
@@ -168,6 +208,12 @@ fn age(time_ms: u64, now_ms: u64) -> Option<u64> {
 
 fn addresses_of(site: &Site) -> Vec<String> {
     site.addresses.iter().map(|address| shown(address.as_bytes())).collect()
+}
+
+async fn own_growth(shard: &Executor) -> Option<[u64; 3]> {
+    let view = shard.group().is_leader().then(|| shard.engine().current())?;
+    let growth = timeout(ESTIMATE_TIMEOUT, blocking(move || view.growth_as_site())).await.ok()?.ok()?;
+    Some([growth.stored_bytes, growth.added_stored_bytes, growth.added_heap_bytes])
 }
 
 impl Links {
@@ -191,6 +237,9 @@ impl Links {
         traffic.retain(|id, _| site.peers.iter().any(|peer| peer.id == *id));
         for peer in &mut site.peers {
             peer.sent_bytes = traffic.get(&peer.id).map_or(0, |traffic| traffic.total);
+            if let Some(Contact::Up { clock_skew_ms: Some(skew_ms) }) = self.contacts.lock().get(&peer.id) {
+                peer.clock_skew_ms = Some(*skew_ms);
+            }
         }
         Some(site)
     }
@@ -200,23 +249,72 @@ impl Links {
         self.executor.engine().known(|view| view.sites().map(drop))?;
         let mut site =
             SiteView::of(&self.router.totals(), self.executor.engine().now_ms(), |_| SenderStatus::default())?;
-        site.peers.iter_mut().for_each(|peer| (peer.state, peer.error) = ("unknown".to_owned(), None));
+        let peers = site.peers.iter_mut().filter(|peer| !peer.is_rolled_back());
+        peers.for_each(|peer| (peer.state, peer.error) = ("unknown".to_owned(), None));
         Some(site)
+    }
+
+    /// The lag of a peer in the worst shard, as far as this member knows it.
+    pub(crate) fn lag_ms(&self, peer: u16) -> Option<u64> {
+        let time_ms = |shard: Arc<Executor>| shard.engine().known(|view| Some(view.sites()?.cursor(peer)?.time_ms));
+        age(self.router.owners(ALL_BUCKETS).into_iter().map(time_ms).min()??, self.executor.engine().now_ms())
+    }
+
+    /// Whether a balancer may send the tenant's clients to this member.
+    ///
+    /// # Errors
+    /// Why not. It names no site, because the caller needs no token.
+    pub async fn check_site(&self, max_lag_ms: Option<u64>, counted: Counted) -> Result<(), &'static str> {
+        const NO_SITE: &str = "the tenant is not a site";
+        self.executor.engine().is_site().then_some(()).ok_or(NO_SITE)?;
+        let shards = self.router.owners(ALL_BUCKETS);
+        let caught_up =
+            timeout(REPORT_TIMEOUT, try_join_all(Vec::from_iter(shards.iter().map(|shard| shard.catch_up()))));
+        caught_up.await.ok().and_then(Result::ok).ok_or("a shard has no leader")?;
+
+        let site = self.site_without_backlog().ok_or(NO_SITE)?;
+        let is_down = |peer: &PeerView| {
+            peer.is_rolled_back() || matches!(self.contacts.lock().get(&peer.id), Some(Contact::Down))
+        };
+        let lags = |peer: &PeerView| max_lag_ms.is_some_and(|most| peer.lag_ms.is_none_or(|lag| lag > most));
+        match &site.state[..] {
+            "joining" => Err("the site lacks its first copy"),
+            "rolled-back" => Err("the site was rolled back"),
+            "leaving" | "removed" => Err("the site rejects writes"),
+            _ if site.peers.iter().any(|peer| lags(peer) && (counted == Counted::All || !is_down(peer))) => {
+                Err("the site lags")
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Reports the shards that this member leads to other members. A request is the id of a shard, and the response is JSON.
     pub fn serve_status(self: &Arc<Self>) {
-        async fn answer(links: Option<Arc<Links>>, request: Bytes) -> Option<SiteView> {
-            let links = links?;
-            let shard = links.router.group(GroupId::from_be_bytes(*request.first_chunk()?))?;
-            links.own_part(&shard).await
+        async fn answer(links: Option<Arc<Links>>, request: Bytes) -> Option<Vec<u8>> {
+            let (links, (id, rest)) = (links?, request.split_first_chunk()?);
+            let shard = links.router.group(GroupId::from_be_bytes(*id))?;
+            match rest {
+                [ESTIMATE] => serde_json::to_vec(&own_growth(&shard).await?).ok(),
+                _ => serde_json::to_vec(&links.own_part(&shard).await?).ok(),
+            }
         }
         let links = Arc::downgrade(self);
         let service = service_fn(move |_, request| {
             let part = answer(links.upgrade(), request);
-            async move { vec![serde_json::to_vec(&part.await).unwrap_or_default().into()] }
+            async move { vec![part.await.unwrap_or_else(|| "null".into()).into()] }
         });
         self.executor.node().serve(self.executor.group().service(SENDERS), service);
+    }
+
+    /// What a shard stores, what it would add as a site, and the memory of that addition.
+    pub(crate) async fn growth_of(&self, shard: &Executor) -> Option<[u64; 3]> {
+        let (leader, _) = shard.group().leader()?;
+        if leader == shard.group().member_id() {
+            return own_growth(shard).await;
+        }
+        let (service, request) =
+            (self.executor.group().service(SENDERS), [&shard.group().id().to_be_bytes()[..], &[ESTIMATE]].concat());
+        serde_json::from_slice(&shard.node().call(leader, service, request.into(), ESTIMATE_TIMEOUT).await.ok()?).ok()
     }
 
     /// The part of a shard, if this member leads it.

@@ -16,7 +16,7 @@ use crate::address::{Credentials, host_of};
 use crate::error::{Error, Result, shown};
 use crate::links::Links;
 use crate::peer::{Peer, REPLY_TIMEOUT};
-pub use crate::site_status::{BACKLOG_KEYS, PeerView, SiteView};
+pub use crate::site_status::{BACKLOG_KEYS, Counted, PeerView, SiteView};
 use crate::state::link_id;
 
 /// How long a new group may take to reach its feature level.
@@ -58,6 +58,16 @@ pub enum SiteRequest {
     Leave(Leave),
     /// Compare some keys with a peer.
     Verify(crate::site_verify::Cursor),
+    /// Exchange addresses with a peer that has moved.
+    Reconnect(Reconnect),
+}
+
+/// Where to find peers whose listed addresses no longer work.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Reconnect {
+    /// `HOST:PORT` of some of their members.
+    pub via: Vec<String>,
 }
 
 /// A site that is about to be created, or to join.
@@ -263,9 +273,11 @@ impl Links {
         if !new.via.is_empty() {
             return refused("the first site needs no 'via': to join other sites, run 'quorate site join'");
         }
+        let mut warnings = Vec::new();
         let token = match self.prepare(&new).await? {
             Some(sites) => String::from_utf8_lossy(sites.token()).into_owned(),
             None => {
+                warnings.extend(self.check_room().await?);
                 let (env, site) = (&self.tenant.env, self.new_entry(&new));
                 let random = || format!("{:016x}{:016x}", env.random(), env.random());
                 let text = new.token.clone().map_or_else(random, |token| token.0);
@@ -279,7 +291,19 @@ impl Links {
         if let Err(error @ Error::Fatal(_)) = self.record(RECORD_FOR).await {
             return Err(error);
         }
-        Ok(Created { token: Token(token), site: self.site().await.ok_or_else(no_site)? })
+
+        let mut site = self.site().await.ok_or_else(no_site)?;
+        if site.state != "recording" {
+            warnings.extend(self.check_addresses().await);
+        }
+        site.warnings = warnings;
+        Ok(Created { token: Token(token), site })
+    }
+
+    /// The site with warnings about its addresses. The caller must not hold [`Links::changing`].
+    async fn checked_site(&self) -> Result<SiteView> {
+        let warnings = self.check_addresses().await;
+        Ok(SiteView { warnings, ..self.site().await.ok_or_else(no_site)? })
     }
 
     /// Adds the tenant to existing sites. The senders copy the data afterwards.
@@ -287,7 +311,7 @@ impl Links {
     /// # Errors
     /// If the tenant is not empty, or the other site is unreachable or refuses.
     pub async fn join_sites(&self, new: NewSite) -> Result<SiteView> {
-        let _changing = self.changing.lock().await;
+        let changing = self.changing.lock().await;
         let Some(Token(token)) = &new.token else {
             return refused("joining needs the token that 'site create' printed");
         };
@@ -321,7 +345,8 @@ impl Links {
             begin.await.map_err(|error| half_joined(&error, &new.name))?;
             tracing::info!(site = %new.name, "the tenant has joined other sites");
         }
-        self.site().await.ok_or_else(no_site)
+        drop(changing);
+        self.checked_site().await
     }
 
     /// Asks an existing site to add this one. Returns the own id, the list of sites, and the colocation rules.
@@ -362,10 +387,38 @@ impl Links {
     /// If the tenant is no site.
     pub async fn set_site(&self, Reach { addresses, credentials }: Reach) -> Result<SiteView> {
         check_addresses(&addresses, "a site")?;
-        let _changing = self.changing.lock().await;
+        let changing = self.changing.lock().await;
         self.latest_sites().await?.ok_or_else(no_site)?;
         self.step_with(&credentials, |credentials| Step::Set { addresses, credentials }).await?;
         tracing::info!("replaced the addresses and the credentials of the site");
+        drop(changing);
+        self.checked_site().await
+    }
+
+    /// Exchanges the lists of sites with the peers at these addresses. If two sites have moved, neither finds the other by itself.
+    ///
+    /// # Errors
+    /// If no peer answers at one of them.
+    pub async fn reconnect_sites(&self, Reconnect { via }: Reconnect) -> Result<SiteView> {
+        check_addresses(&via, "'via'")?;
+        let credentials = self.site_credentials().await?;
+        for address in &via {
+            let sites = self.latest_sites().await?.ok_or_else(no_site)?;
+            let mut peer = Peer::open(address, &credentials, sites.token()).await?;
+
+            // Only the site with the right id accepts the request.
+            let mut answer = Err(Error::Fatal("this site has no peers".into()));
+            for site in sites.peers() {
+                answer = match peer.hello(sites.own(), site.id, sites.list()).await? {
+                    Reply::List(list) => Ok(Step::Hello { from: site.id, list }),
+                    other => Err(peer.unexpected(&other)),
+                };
+                if answer.is_ok() {
+                    break;
+                }
+            }
+            self.site_step(answer?).await?;
+        }
         self.site().await.ok_or_else(no_site)
     }
 

@@ -125,8 +125,9 @@ impl Login<'_> {
         let of = self.of;
         let invalid = |why: String| refused(&format!("bad_{of}"), why, "nothing was changed");
         let urls = urls.iter().flat_map(|urls| urls.split_whitespace());
-        let urls: Vec<Url> =
-            urls.map(Url::parse).collect::<Result<_, _>>().map_err(|why| invalid(format!("invalid URL: {why}")))?;
+        let password = self.password.filter(|password| !password.is_empty());
+        let urls: Result<Vec<Url>, _> = urls.map(|url| Url::parse_with(url, password)).collect();
+        let urls = urls.map_err(|why| invalid(format!("invalid URL: {why}")))?;
         let read = |path: &Path| {
             std::fs::read_to_string(path).map_err(|error| invalid(format!("cannot read {}: {error}", path.display())))
         };
@@ -135,7 +136,7 @@ impl Login<'_> {
         if logins.any(|other| *other != credentials) {
             return Err(invalid(format!("all nodes of the {of} need the same user and password")));
         }
-        credentials.password = credentials.password.or(self.password.map(str::to_owned));
+        credentials.password = credentials.password.or(password.map(str::to_owned));
         if urls.iter().any(|url| url.has_tls) || self.cacert.is_some() || self.identity.is_some() {
             let file = self.cacert.or(BUNDLES.iter().map(Path::new).find(|path| path.exists()));
             credentials.authorities =

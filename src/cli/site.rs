@@ -6,7 +6,9 @@ use std::time::{Duration, Instant};
 use clap::{Args, Subcommand};
 use quorate_link::address::Url;
 use quorate_link::site_verify::{Cursor, Report};
-use quorate_link::sites::{BACKLOG_KEYS, Created, Leave, NewSite, PeerView, Reach, RemoveSite, SiteView, Token};
+use quorate_link::sites::{
+    BACKLOG_KEYS, Created, Leave, NewSite, PeerView, Reach, Reconnect, RemoveSite, SiteView, Token,
+};
 use serde_json::json;
 
 use super::Target;
@@ -58,12 +60,18 @@ enum Action {
         #[arg(long)]
         no_wait: bool,
     },
-    /// Show lag and errors. Fails until every peer is connected and copied
+    /// Show lag, clocks and errors. Fails unless every peer is connected and copied, and the clocks agree
     Status,
     /// Compare all keys with each peer, and name those that differ. The sites keep serving
     Verify,
     /// Replace this site's addresses and credentials
-    Set(Urls),
+    Set {
+        #[command(flatten)]
+        urls: Urls,
+        /// Client address of another site whose addresses have changed, too; may be repeated
+        #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
+        via: Vec<String>,
+    },
     /// Remove another site permanently. Its unsent writes are lost
     Remove {
         /// Name of that site
@@ -82,7 +90,7 @@ struct Urls {
     /// Where other sites reach this site's members. Use rediss:// for TLS. All sites must accept the same user and password
     #[arg(value_name = "redis://USER:PASSWORD@HOST:PORT", required = true)]
     urls: Vec<String>,
-    /// Password of that user, if the URLs have none
+    /// Password of that user. With it, a URL may be redis://USER@HOST:PORT
     #[arg(long, value_name = "PASSWORD", env = "QUORATE_SITE_PASSWORD", hide_env_values = true)]
     site_password: Option<String>,
     /// Certificate authority of the sites (PEM); by default those of this system
@@ -121,26 +129,28 @@ impl SiteCommand {
                 return self.create(&client, &urls.new_site(name, site_token.as_ref())?);
             }
             Action::Join { name, urls, via, site_token, no_wait } => {
-                let via = via.iter().map(|via| Url::parse(via).map(|url| url.address)).collect::<Result<_, _>>();
-                let via =
-                    via.map_err(|why| refused("bad_site", format!("invalid --via: {why}"), "nothing was changed"))?;
-                let joined =
-                    client.post("/v1/site/join", &NewSite { via, ..urls.new_site(name, Some(site_token))? })?;
+                let new = NewSite { via: addresses(via)?, ..urls.new_site(name, Some(site_token))? };
+                let joined = with_warnings(http::view(&client, client.post("/v1/site/join", &new)?)?);
                 if *no_wait {
                     let summary = "Joined. Send clients here once 'quorate site status' succeeds.";
-                    (http::view(&client, joined)?, summary.to_owned())
+                    (joined, summary.to_owned())
                 } else {
-                    (
-                        wait_until(&client, SiteView::is_ready)?,
-                        "Joined and copied. Clients can use this site.".to_owned(),
-                    )
+                    let mut site = wait_until(&client, SiteView::is_ready)?;
+                    site.warnings = joined.warnings;
+                    (site, "Joined and copied. Clients can use this site.".to_owned())
                 }
             }
             Action::Status => return self.status(&client),
             Action::Verify => return self.verify(&client),
-            Action::Set(urls) => {
-                let summary = "Changed. The other sites learn the addresses when this site connects to them.";
-                (http::view(&client, client.patch("/v1/site", &urls.reach()?)?)?, summary.to_owned())
+            Action::Set { urls, via } => {
+                let reconnect = Reconnect { via: addresses(via)? };
+                let site = with_warnings(http::view(&client, client.patch("/v1/site", &urls.reach()?)?)?);
+                if !via.is_empty() {
+                    client
+                        .post("/v1/site/reconnect", &reconnect)
+                        .inspect_err(|_| eprintln!("This site has its new addresses."))?;
+                }
+                (site, "Changed. The other sites learn the addresses when this site connects to them.".to_owned())
             }
             Action::Remove { name } => {
                 let site = client.post("/v1/site/remove", &RemoveSite { name: name.clone() })?;
@@ -164,17 +174,22 @@ impl SiteCommand {
         if !self.target.json {
             println!("Token: {}", created.token.0);
         }
+        let mut warnings = with_warnings(created.site.clone()).warnings;
+
         // Unlike the status, a repeated request learns which key has stopped the recording.
         let (again, mut line) = (NewSite { token: Some(created.token.clone()), ..new.clone() }, Line::new());
         while created.site.state == "recording" {
             line.show(&progress_of(&created.site).unwrap_or_default());
             created.site = match client.post("/v1/site", &again) {
-                Ok(answer) => http::view::<Created>(client, answer)?.site,
+                Ok(answer) => with_warnings(http::view::<Created>(client, answer)?.site),
                 Err(Problem::Refused(error)) if error.status < 500 => return Err(Problem::Refused(error)),
                 Err(_) => wait_until(client, |site| site.state != "recording")?,
             };
+            warnings.append(&mut created.site.warnings);
         }
         drop(line);
+        created.site.warnings = warnings;
+
         if self.target.json {
             http::print_json(&json!(created));
             return Ok(());
@@ -200,7 +215,14 @@ impl SiteCommand {
         let site = site.ok_or_else(|| refused("no_site", "the tenant is not a site".into(), hint))?;
         print!("{}", describe(&site));
         let (message, hint) = match site.state.as_str() {
-            _ if site.is_ready() => return Ok(()),
+            _ if site.is_ready() && site.peers.iter().all(|peer| peer.clock_error().is_none()) => return Ok(()),
+            _ if site.is_ready() => {
+                ("the clocks of the sites differ", "correct the wrong one: docs/runbook.md#quoratesiteclockskew")
+            }
+            state if state == "rolled-back" || site.peers.iter().any(PeerView::is_rolled_back) => (
+                "the disks of a site went back to an earlier state, so the sites have diverged",
+                "send no clients there, and replace that site: docs/runbook.md#quoratesiterolledback",
+            ),
             "recording" => ("the site is still recording its keys", "other sites can join when it has finished"),
             "leaving" => {
                 ("the site is leaving, and rejects writes", "if that was interrupted, run 'quorate site leave' again")
@@ -280,6 +302,18 @@ impl SiteCommand {
     }
 }
 
+/// The `HOST:PORT` in each value of `--via`.
+fn addresses(via: &[String]) -> Result<Vec<String>, Problem> {
+    let via: Result<_, _> = via.iter().map(|via| Url::parse(via).map(|url| url.address)).collect();
+    via.map_err(|why| refused("bad_site", format!("invalid --via: {why}"), "nothing was changed"))
+}
+
+/// Prints its warnings at once, because the command may take long.
+fn with_warnings(site: SiteView) -> SiteView {
+    site.warnings.iter().for_each(|warning| eprintln!("Warning: {warning}."));
+    site
+}
+
 /// The state of the site, if the tenant is one.
 pub(super) fn fetch(client: &Client) -> Result<Option<SiteView>, Problem> {
     http::view(client, client.get("/v1/site")?)
@@ -323,8 +357,8 @@ fn progress_of(site: &SiteView) -> Result<String, String> {
     let keys = format!("{} keys ({} of merge state)", site.recorded_keys, bytes(site.shadow_bytes));
     match (site.state.as_str(), failed) {
         ("recording", _) => Ok(format!("recorded {keys}")),
-        ("active", Some(error)) => Err(error),
-        ("active", None) => Ok(format!("copied {keys}; waiting for changes from {}", waiting.join(", "))),
+        ("active" | "joining", Some(error)) => Err(error),
+        ("active" | "joining", None) => Ok(format!("copied {keys}; waiting for changes from {}", waiting.join(", "))),
         (state, _) => Err(format!("its state is '{state}'")),
     }
 }
@@ -347,6 +381,7 @@ fn describe(site: &SiteView) -> String {
             peer.name.clone(),
             peer.state.clone(),
             peer.lag_ms.map_or("-".to_owned(), |lag| format!("{:.2} s", lag as f64 / 1e3)),
+            peer.clock_skew_ms.map_or("-".to_owned(), |skew| format!("{:+.1} s", skew as f64 / 1e3)),
             format!("{}{more} keys", peer.backlog_keys),
             bytes(peer.sent_bytes),
             peer.addresses.join(", "),
@@ -354,10 +389,12 @@ fn describe(site: &SiteView) -> String {
     };
     if !site.peers.is_empty() {
         let rows: Vec<_> = site.peers.iter().map(row).collect();
-        text += &format!("\n{}", table(&["peer", "state", "lag", "backlog", "sent", "addresses"], &rows));
+        text += &format!("\n{}", table(&["peer", "state", "lag", "clock", "backlog", "sent", "addresses"], &rows));
     }
     for peer in &site.peers {
-        text.extend(peer.error.iter().map(|error| format!("  ERROR       {}: {error}\n", peer.name)));
+        text.extend(
+            peer.error.iter().chain(&peer.clock_error()).map(|error| format!("  ERROR       {}: {error}\n", peer.name)),
+        );
     }
     text
 }

@@ -15,7 +15,7 @@ use quorate_common::config::Settings;
 use quorate_frontend::server::{Forwarded, ForwardedToShard};
 use quorate_frontend::session::Shared;
 use quorate_frontend::{announce, revocation};
-use quorate_link::{Links, follow, sender};
+use quorate_link::{Links, follow, sender, site_contacts};
 use quorate_raft::{Group, GroupId, Node, Skips};
 use quorate_shard::Task;
 use quorate_shard::catalog::DEFAULT_TENANT;
@@ -86,6 +86,7 @@ impl OpeningTenant {
         let tasks = vec![
             serve_admin(&served),
             Task::start(follow::run(links.clone())),
+            Task::start(site_contacts::run(links.clone())),
             Task::start(sender::run(links, served.shard.executor().clone())),
             Task::start(tenant.hub.clone().run()),
             Task::start(sessions.masters.clone().run()),

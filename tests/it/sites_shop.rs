@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
@@ -102,11 +103,11 @@ impl Shop {
     }
 }
 
-fn site_with(name: &'static str, members: usize, shards: usize, args: &str) -> Site {
+fn site_with(name: &'static str, binary: &Path, (members, shards): (usize, usize), args: &str) -> Site {
     // Seven busy members share the machine.
     let args = &format!("--election-timeout-ms 2000 --heartbeat-ms 200 --write-timeout 20s {args}");
     let mut site =
-        Site::of(name, Cluster::start(ClusterOptions::new(BINARY).members(members).args(args)), "default", 0);
+        Site::of(name, Cluster::start(ClusterOptions::new(binary).members(members).args(args)), "default", 0);
     for member in site.cluster.addrs().into_iter().skip(1) {
         site.relays.push(Relay::start(site.cluster.ports.next_port(), member));
     }
@@ -119,7 +120,17 @@ fn site_with(name: &'static str, members: usize, shards: usize, args: &str) -> S
 #[test]
 #[ignore = "takes more than a minute; `.ci/long sites` runs it"]
 fn a_shop_survives_partitions_kills_resharding_and_the_loss_of_a_site() {
-    let mut sites = [site_with("eu", 3, 1, UNLOAD_ALL), site_with("us", 3, 2, ""), site_with("asia", 1, 4, "")];
+    run_shop(BINARY.as_ref());
+}
+
+/// The second site runs this binary, and the others the present one.
+pub fn run_shop(other: &Path) {
+    let own: &Path = BINARY.as_ref();
+    let mut sites = [
+        site_with("eu", own, (3, 1), UNLOAD_ALL),
+        site_with("us", other, (3, 2), ""),
+        site_with("asia", own, (1, 4), ""),
+    ];
     ok(&mut sites[0].conn(), "XGROUP CREATE orders shipping $ MKSTREAM");
     let (shop, token, names) = (&Shop::default(), sites[0].create(), ["eu", "us", "asia"]);
     sites[1..].iter().for_each(|site| site.join(&sites[0], &token));
@@ -165,7 +176,7 @@ fn a_shop_survives_partitions_kills_resharding_and_the_loss_of_a_site() {
         sites[2].cluster.members[0].kill();
         sites[..2].iter().for_each(|site| drop(site.run("remove asia")));
         reconnect(&sites);
-        let lost = std::mem::replace(&mut sites[2], site_with("india", 1, 4, ""));
+        let lost = std::mem::replace(&mut sites[2], site_with("india", own, (1, 4), ""));
         sites[2].join(&sites[1], &token);
         open("india", &sites[2]);
         shop.progress(&["eu", "us", "india"], true);

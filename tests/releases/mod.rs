@@ -32,6 +32,12 @@ fn released_binary() -> PathBuf {
     std::env::var("RELEASE_BINARY").expect("set RELEASE_BINARY").into()
 }
 
+#[test]
+#[ignore = "needs the binary of the last release; `.ci/long upgrade` runs it"]
+fn a_group_of_the_last_release_shares_a_shop_with_this_build() {
+    crate::sites_shop::run_shop(&released_binary());
+}
+
 /// Runs a program that must succeed.
 fn succeed(program: &Path, words: &[&str]) {
     let output = run(program, words);

@@ -211,6 +211,9 @@ settings! {
     PipelineOrder "pipeline-order", Kind::Enum(&["strict", "key"]), "strict", REPLICATED,
         "With several shards: whether all commands of a pipeline take effect in order, or only those on the same key, \
          which is faster";
+    SitePubsub "site-pubsub", Kind::Bool, "no", REPLICATED,
+        "Whether a site sends published messages to the other sites, and delivers theirs; a tenant gets yes when it becomes \
+         a site";
     WriteTimeout "write-timeout", Kind::Millis(1, INT_MAX), "5s", NONE,
         "Maximum time that a command waits for a leader and a quorum";
     HeartbeatMs "heartbeat-ms", Kind::Int(1, 60_000), "50", PINNED | MILLISECONDS, "Milliseconds between heartbeats of the leader";

@@ -266,6 +266,11 @@ impl Settings {
         self.yes(Id::ClusterEnabled) || self.follower_mode() == FollowerMode::Redirect
     }
 
+    /// `site-pubsub`.
+    pub fn site_pubsub(&self) -> bool {
+        self.yes(Id::SitePubsub)
+    }
+
     /// `cluster-per-master`.
     pub fn cluster_per_master(&self) -> bool {
         self.yes(Id::ClusterPerMaster)

@@ -14,6 +14,7 @@ mod deliveries;
 mod flushes;
 mod mailbox;
 mod monitors;
+pub mod outbound;
 mod shares;
 #[cfg(test)]
 mod tests;
@@ -30,6 +31,7 @@ use deliveries::Deliveries;
 use flushes::Flushes;
 use mailbox::{Fanout, encode_message};
 use monitors::Monitors;
+use outbound::{Item, Outbound};
 use parking_lot::{Mutex, RwLock};
 use quorate_keyspace::effects::event;
 use quorate_keyspace::{Colocation, Effect, Interests, View, bucket_of, glob};
@@ -408,6 +410,7 @@ pub struct Hub {
     /// The generation of the settings that the table uses.
     generation: AtomicU64,
     deliveries: Deliveries,
+    outbound: Outbound,
     /// Signals that the table may have changed.
     subscribed: Notify,
     /// Signals that the group has got a report of the subscriptions.
@@ -436,6 +439,7 @@ impl Hub {
             announced: AtomicU32::new(0),
             generation: AtomicU64::new(0),
             deliveries: Deliveries::new(account.shared_charge()),
+            outbound: Outbound::new(account.clone()),
             subscribed: Notify::new(),
             reported: Notify::new(),
             listeners_changed: Signal::default(),
@@ -812,7 +816,31 @@ impl Hub {
     pub fn interests(&self) -> Interests {
         self.follow_settings();
         let monitors = if self.monitors.any() { Interests::SCRIPT_CALLS } else { Interests::NONE };
-        Interests::from_bits(self.interests.load(SeqCst)).and(monitors)
+        let sites = if self.reaches_sites() { Interests::MESSAGES } else { Interests::NONE };
+        Interests::from_bits(self.interests.load(SeqCst)).and(monitors).and(sites)
+    }
+
+    /// The queues for other sites.
+    pub fn outbound(&self) -> &Outbound {
+        &self.outbound
+    }
+
+    #[inline]
+    fn reaches_sites(&self) -> bool {
+        self.outbound.has_lanes() && self.settings.site_pubsub()
+    }
+
+    /// Queues the messages of this site's clients for the other sites. Returns how many are lost because too many wait.
+    #[inline]
+    pub fn send_to_sites<'m>(&self, messages: impl Iterator<Item = (bool, &'m Bytes, &'m Bytes)>) -> usize {
+        if !self.reaches_sites() {
+            return 0;
+        }
+        // A slice would keep the whole request in memory.
+        let copy = |bytes: &Bytes| Bytes::copy_from_slice(bytes);
+        let item =
+            |(sharded, channel, payload)| Item::Message { sharded, channel: copy(channel), payload: copy(payload) };
+        messages.map(|message| self.outbound.push(&item(message))).sum()
     }
 
     /// Returns the effects that a subscriber on any member can receive.

@@ -22,6 +22,8 @@ pub mod shard_sizes;
 pub mod slowlog;
 pub mod text;
 
+pub use self::quota::Fit;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

@@ -15,7 +15,38 @@ const LEAST_HEADROOM: u64 = 1 << 20;
 /// The same for a tenant that evicts. It is always full, so the headroom limits a burst of writes.
 const LEAST_HEADROOM_OF_CACHE: u64 = 16 << 20;
 
+/// What happens if a tenant's data grows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fit {
+    /// It stays within all limits.
+    Fits,
+    /// It exceeds a limit by this many bytes, so keys are evicted.
+    Evicts(u64),
+    /// It exceeds a limit by this many bytes, and nothing can be evicted.
+    Exceeds(u64),
+}
+
 impl Metrics {
+    /// Whether this tenant has a quota, or its member a `maxmemory`.
+    pub fn has_any_limit(&self) -> bool {
+        self.memory_limit.get() > 0 || self.of_member().memory_limit.get() > 0
+    }
+
+    /// For a tenant that would store this much in all its shards, and take this much more memory on this member.
+    /// `can_evict`: its policy covers some keys.
+    pub fn fit_of(&self, stored_bytes: u64, added_heap_bytes: u64, can_evict: bool) -> Fit {
+        let beyond = |bytes: u64, limit: u64| if limit == 0 { 0 } else { bytes.saturating_sub(limit) };
+        let member = self.of_member();
+        let of_quota = self.shard_sizes().map_or(0, |_| beyond(stored_bytes, self.memory_limit.get()));
+        let of_member = beyond(member.counted_bytes() + added_heap_bytes, member.memory_limit.get());
+
+        match of_quota.max(of_member) {
+            0 => Fit::Fits,
+            bytes if can_evict || of_quota == 0 && member.has_evictable_keys() => Fit::Evicts(bytes),
+            bytes => Fit::Exceeds(bytes),
+        }
+    }
+
     /// The sizes to which a quota applies: all that is stored, or the estimate of the keys if the tenant is not enforced. `None` for
     /// `default`, which has no quota.
     pub fn shard_sizes(&self) -> Option<&ShardSizes> {

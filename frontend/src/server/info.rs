@@ -144,12 +144,7 @@ fn sites(facts: &Facts<'_>, out: &mut String) {
     let (Some(sites), counts) = (view.sites(), view.site_counts()) else { return };
     fields!(out,
         "site_name" => sites.get(sites.own()).map_or("", |own| &own.name),
-        "site_state" => match () {
-            () if sites.is_removed() => "removed",
-            () if sites.is_paused() => "leaving",
-            () if counts.is_recording => "recording",
-            () => "active",
-        },
+        "site_state" => view.site_state(),
         "site_peers" => sites.peers().count(),
         "site_tombstones" => counts.tombstones,
         "site_conflicts" => counts.conflicts,

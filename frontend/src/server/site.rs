@@ -5,12 +5,13 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
+use quorate_common::hub::Message;
 use quorate_keyspace::args::Args;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::number::parse_int;
 use quorate_keyspace::reply::ReplyBuf;
 use quorate_keyspace::sites::compare::Query;
-use quorate_keyspace::sites::{Reply, Site, Sites, Step};
+use quorate_keyspace::sites::{Reply, Site, Sites, Step, reads};
 use quorate_keyspace::spec::{Arg, Command, Group, Meta, flag};
 use quorate_keyspace::{View, steps};
 use quorate_shard::shard::executor::Executor;
@@ -26,7 +27,7 @@ const OTHER_SITE: CmdError = CmdError::fixed(
     "ERR the request is meant for another site; nothing was changed. Check the addresses with `quorate site status`",
 );
 const BAD_LIST: CmdError = CmdError::fixed("ERR the list of sites is damaged; nothing was changed. Send it again");
-/// More than any real list of sites needs.
+/// More than any real list of sites or of reads needs.
 const LIST_BYTES: usize = 4 << 20;
 
 /// An outline with all committed changes.
@@ -119,6 +120,59 @@ fn compare<'a>(
     })
 }
 
+/// Checks the token without a request to the leader, unless this member lags.
+async fn admit(executor: &Executor, token: &[u8]) -> Result<(), CmdError> {
+    if executor.engine().known(|view| authorize(view, token).is_err()) {
+        authorize(&latest_outline(executor).await?, token)?;
+    }
+    Ok(())
+}
+
+fn time<'a>(cx: &'a ServerCx<'_>, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> BoxFuture<'a, Result<(), CmdError>> {
+    Box::pin(async move {
+        let executor = cx.executor()?;
+        let own = authorize(&latest_outline(executor).await?, args[2])?.own();
+        out.array(3);
+        for number in [own.into(), executor.group().member_id(), executor.engine().now_ms()] {
+            out.int(number.cast_signed());
+        }
+        Ok(())
+    })
+}
+
+fn publish<'a>(
+    cx: &'a ServerCx<'_>,
+    args: &'a [&'a [u8]],
+    out: &'a mut ReplyBuf,
+) -> BoxFuture<'a, Result<(), CmdError>> {
+    Box::pin(async move {
+        admit(cx.executor()?, args[2]).await?;
+        let (messages, []) = args[3..].as_chunks() else { return Err(CmdError::arity("site|publish")) };
+        let message = |[sharded, channel, payload]: &[&[u8]; 3]| Message {
+            sharded: *sharded == b"1",
+            channel: Bytes::copy_from_slice(channel),
+            payload: Bytes::copy_from_slice(payload),
+        };
+
+        if cx.settings.site_pubsub() {
+            cx.pubsub.publish(&Vec::from_iter(messages.iter().map(message)), 0).await;
+        }
+        out.ok();
+        Ok(())
+    })
+}
+
+fn touch<'a>(cx: &'a ServerCx<'_>, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> BoxFuture<'a, Result<(), CmdError>> {
+    const BAD_READS: CmdError = CmdError::fixed("ERR the reads are damaged or too many; nothing was changed");
+    Box::pin(async move {
+        admit(cx.executor()?, args[2]).await?;
+        let bytes = Some(args[3..].concat()).filter(|bytes| bytes.len() <= LIST_BYTES).ok_or(BAD_READS)?;
+        cx.loaded_router()?.merge_reads(&reads::decode(&bytes).map_err(|_| BAD_READS)?).await;
+        out.ok();
+        Ok(())
+    })
+}
+
 fn help(_cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let lines = [
         "JOIN <token> <site> <databases>",
@@ -129,6 +183,12 @@ fn help(_cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<
         "    Merge a page with the changes of a peer. The parts are concatenated.",
         "COMPARE <token> <to> <part> [<part> ...]",
         "    List keys, or return their digests.",
+        "PUBLISH <token> <sharded> <channel> <message> [<sharded> <channel> <message> ...]",
+        "    Deliver messages that were published at a peer.",
+        "TOUCH <token> <part> [<part> ...]",
+        "    Count the reads of a peer as uses of their keys.",
+        "TIME <token>",
+        "    Return the ids of this site and of this member, and the time in milliseconds.",
     ];
     out.help("SITE", &lines);
     Ok(())
@@ -215,6 +275,43 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
             handler: ServerHandler::Later(Place::Here, merge),
             subcommands: &[],
         },
+        Command {
+            meta: Meta {
+                name: "publish",
+                summary: "Delivers messages that were published at a peer. Only in Quorate, for its sites.",
+                arity: -6,
+                args: &[
+                    Arg::string("token"),
+                    Arg::block("data", &[Arg::int("sharded"), Arg::string("channel"), Arg::string("message")])
+                        .multiple(),
+                ],
+                ..REQUEST
+            },
+            handler: ServerHandler::Later(Place::Here, publish),
+            subcommands: &[],
+        },
+        Command {
+            meta: Meta {
+                name: "time",
+                summary: "Returns the ids of this site and of this member, and the time. Only in Quorate, for its sites.",
+                arity: 3,
+                args: &[Arg::string("token")],
+                ..REQUEST
+            },
+            handler: ServerHandler::Later(Place::Here, time),
+            subcommands: &[],
+        },
+        Command {
+            meta: Meta {
+                name: "touch",
+                summary: "Counts the reads of a peer as uses of their keys. Only in Quorate, for its sites.",
+                arity: -4,
+                args: &[Arg::string("token"), Arg::string("part").multiple()],
+                ..REQUEST
+            },
+            handler: ServerHandler::Later(Place::Here, touch),
+            subcommands: &[],
+        },
     ],
 }];
 
@@ -247,6 +344,11 @@ mod tests {
             (&["site", "join", wrong, &us, "16"][..], "the token is wrong"),
             (&["site", "hello", wrong, "2", "1", &us], "the token is wrong"),
             (&["site", "merge", wrong, "page"], "the token is wrong"),
+            (&["site", "publish", wrong, "0", "news", "hello"], "the token is wrong"),
+            (&["site", "publish", TOKEN, "0", "news", "hello", "1"], "wrong number of arguments"),
+            (&["site", "touch", wrong, "\0\x01k\x05"], "the token is wrong"),
+            (&["site", "touch", TOKEN, "\0\x09k"], "the reads are damaged"),
+            (&["site", "time", wrong], "the token is wrong"),
             (&["site", "compare", wrong, "1", "\0\0\0"], "the token is wrong"),
             (&["site", "compare", TOKEN, "9", "\0\0\0"], "meant for another site"),
             (&["site", "compare", TOKEN, "1", "\x01\x02\0"], "the query is damaged"),

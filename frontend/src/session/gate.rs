@@ -3,6 +3,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use quorate_common::hub::Take;
 use quorate_common::metrics::Metrics;
 use quorate_common::resp::Command;
@@ -33,6 +34,17 @@ const MONITOR_IN_MULTI: CmdError = CmdError::fixed("ERR MONITOR isn't allowed fo
 /// Redis' error: it treats monitors like replicas.
 pub(super) const MONITORS: CmdError = CmdError::fixed("ERR Replica can't interact with the keyspace");
 
+const JOINING: CmdError =
+    CmdError::fixed("LOADING This site is still copying the data of the other sites. Use another site, or retry later");
+
+fn may_run_while_loading(entry: &Entry) -> bool {
+    entry.has(flag::LOADING) && entry.class == Class::Server
+}
+
+fn is_of_sites(entry: &Entry) -> bool {
+    entry.full_name.starts_with("site|")
+}
+
 impl Session {
     /// Why a command is not allowed between MULTI and EXEC. Nothing may be queued while memory is exhausted, because
     /// the queue itself needs memory.
@@ -52,8 +64,21 @@ impl Session {
 
     /// Why a command is not allowed while the data is loading. As in Redis.
     pub(super) fn refusal_while_loading(&self, entry: &Entry) -> Option<CmdError> {
-        let may = entry.has(flag::LOADING) && entry.class == Class::Server;
-        (!may && !self.shared.is_loaded()).then_some(LOADING)
+        match () {
+            () if may_run_while_loading(entry) => None,
+            () if !self.shared.is_loaded() => Some(LOADING),
+            () => (self.shared.is_joining() && !is_of_sites(entry)).then_some(JOINING),
+        }
+    }
+
+    /// Asks the leaders whether the first copy of a site is complete. Another member may have served the client already.
+    pub(super) async fn see_first_copy(&mut self, call: &Resolved<'_>) {
+        if call.as_ref().is_ok_and(|call| !may_run_while_loading(call.entry) && !is_of_sites(call.entry)) {
+            let mut shards = self.shared.groups().groups();
+            shards.retain(|shard| shard.engine().lacks_data());
+            let requests = Vec::from_iter(shards.iter().map(|shard| shard.catch_up()));
+            join_all(requests).await;
+        }
     }
 
     /// Whether a command is unknown only because this member has just joined, and does not have the group's feature level yet.

@@ -420,6 +420,9 @@ impl Session {
         }
 
         // Boxed, to keep the future of every session small.
+        if self.shared.is_joining() {
+            Box::pin(self.see_first_copy(call)).await;
+        }
         self.find_route(call);
         if self.memory().is_eviction_behind() {
             Box::pin(self.await_eviction(call)).await;
@@ -506,7 +509,7 @@ impl Session {
         if !plain || class == Class::Server && !is_merge(entry) || self.is_restricted() || self.state.monitor {
             return None;
         }
-        if matches!(self.route.target, Target::Nowhere(_)) {
+        if matches!(self.route.target, Target::Nowhere(_)) || class != Class::Server && self.shared.is_joining() {
             return None;
         }
         if self.state.idempotency_key.is_some() || self.relies_on_copy(entry) && self.shared.users.is_outdated() {

@@ -93,6 +93,7 @@ pub(super) fn usual_shard<'a>(shared: &'a Shared, terms: &Terms, state: &State) 
         && shared.settings.read_mode() == ReadMode::Lease
         && shared.settings.timeout() == terms.timeout
         && !shared.clients.has_pause()
+        && !router.is_joining()
         && !shared.rate_caps.are_set()
         && !shared.hub.is_monitored()
         && !shared.metrics.is_eviction_behind()

@@ -175,7 +175,12 @@ impl Session {
             let latest = timeout(REVISION_TIMEOUT, self.shared.groups().primary().latest_revision()).await;
             after = latest.ok().and_then(Result::ok).unwrap_or(0);
         }
-        for published in self.shared.pubsub.publish(&messages, after).await {
+        let published = self.shared.pubsub.publish(&messages, after).await;
+        let sent = messages.iter().zip(&published).filter(|(_, published)| published.is_ok());
+        let lost = self.shared.hub.send_to_sites(sent.map(|(one, _)| (one.sharded, &one.channel, &one.payload)));
+        self.shared.metrics.messages_lost.add(lost as u64);
+
+        for published in published {
             match published {
                 Ok(receivers) => self.out.int(receivers as i64),
                 Err(error) => self.out.error(&error.to_string()),

@@ -48,7 +48,7 @@ impl Settings {
     }
 
     /// Whether the policy depends on how keys are used.
-    pub(crate) fn ranks_by_use(&self) -> bool {
+    pub fn ranks_by_use(&self) -> bool {
         self.policy().is_some_and(|policy| matches!(policy.order, Order::Lru | Order::Lfu))
     }
 }
@@ -75,6 +75,11 @@ impl Access {
     #[inline]
     pub(crate) fn at(now_ms: u64) -> Self {
         Self((now_ms / 1000) as u32 & SECONDS)
+    }
+
+    /// The count at the last use.
+    pub(crate) fn count(self) -> u8 {
+        if self.0 & COUNTED == 0 { FIRST_COUNT } else { self.0 as u8 }
     }
 
     /// The seconds since the last use. `written` are those since the last write.
@@ -108,9 +113,8 @@ impl Frequency {
 
     /// The present count. `written` are the seconds since the last write.
     pub(crate) fn count(self, access: Access, written: u64) -> u8 {
-        let count = if access.0 & COUNTED == 0 { FIRST_COUNT } else { access.0 as u8 };
         let decay = (access.idle_seconds(self.now_ms, written) / 60).checked_div(self.decay_minutes).unwrap_or(0);
-        count.saturating_sub(u8::try_from(decay).unwrap_or(u8::MAX))
+        access.count().saturating_sub(u8::try_from(decay).unwrap_or(u8::MAX))
     }
 
     /// This count, as of now.

@@ -149,3 +149,7 @@ pub(crate) const ADOPTED_ROOM: Level = 6;
 /// From this level on, the ceiling of an entry also limits what it records for the change log. A tenant's catalog record can limit
 /// that log and the tenant's rates.
 pub const RESOURCE_LIMITS: Level = 6;
+
+/// From this level on, a site packs its cells, deletes an expired key only to overwrite it, and merges pages of version 2. It
+/// also has `site-pubsub`, and remembers whether it has its first copy and which sites were rolled back.
+pub const SITES_V2: Level = 6;

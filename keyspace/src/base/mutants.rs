@@ -59,6 +59,12 @@ pub enum Mutant {
     LiveTtlDropped,
     /// Collection cancels a TTL whose data may still arrive.
     UnstableTtlCancelled,
+    /// Each write of a TTL counts as the creation of its key.
+    BirthForgotten,
+    /// A new key revives the expired data of another site.
+    LapseIgnored,
+    /// The TTL of a deleted key applies to the data of another site.
+    DeletedTtlCounts,
     /// A site accepts the list of a site that it does not know.
     StrangerAccepted,
     /// A change of the list of sites keeps the acks and times.

@@ -27,7 +27,7 @@ const fn since(level: Level, spec: Spec) -> Spec {
 }
 
 /// In the order of [`Setting`].
-static SPECS: [Spec; 27] = [
+static SPECS: [Spec; 28] = [
     spec("hash-max-listpack-entries", "hash-max-ziplist-entries", 512),
     spec("hash-max-listpack-value", "hash-max-ziplist-value", 64),
     spec("list-max-listpack-size", "list-max-ziplist-size", -2),
@@ -59,6 +59,8 @@ static SPECS: [Spec; 27] = [
     since(level::PER_MASTER, spec("cluster-per-master", "", 0)),
     // In bytes; 0 is no flash.
     since(level::FLASH, spec("flash-ram", "", 0)),
+    // A tenant gets 1 when it becomes a site.
+    since(level::SITES_V2, spec("site-pubsub", "", 0)),
 ];
 
 /// The settings by name.
@@ -92,6 +94,7 @@ pub enum Setting {
     PipelineOrder,
     ClusterPerMaster,
     FlashRam,
+    SitePubsub,
 }
 
 /// The values of all settings.
@@ -174,6 +177,10 @@ impl Settings {
         let at = Self::find(name).ok_or(Corrupt::Unknown { what: "setting" })?;
         self.values[at] = value;
         Ok(())
+    }
+
+    pub(crate) fn turn_on(&mut self, setting: Setting) {
+        self.values[setting as usize] = 1;
     }
 
     /// The settings that differ from their defaults, for the header of a view.

@@ -2,7 +2,7 @@
 //!
 //! A replica applies the commands later, and may be Redis 7.0. So they depend on no clock and no randomness, and use no newer
 //! syntax than the data needs. The expired keys of a command are removed before it runs: then the replica has the same keys as
-//! the command sees, and most commands can be recorded as they are.
+//! the command sees, and most commands can be recorded as they are. A site keeps such keys, and records the results instead.
 //!
 //! The Raft log cannot serve such readers, because the results of its commands depend on the state. The offset and the checksum of the
 //! change log are part of the state, so every member has the same bytes.
@@ -31,7 +31,10 @@ pub(crate) fn run(
 ) -> Result<(), CmdError> {
     let line = args.all();
     let keys = keys_of(meta, line).unwrap_or_default();
-    keys.iter().for_each(|(at, _)| cx.drop_due(line[*at]));
+    if !cx.keeps_expired() {
+        keys.iter().for_each(|(at, _)| cx.drop_due(line[*at]));
+    }
+    let hides_fields = meta.group == Group::Hash && cx.due(line[1]).is_some();
     let pops = matches!(meta.record, Record::Pop);
     let popped = keys.iter().filter(|_| pops).map(|(at, _)| line[*at]).find(|key| cx.exists(key));
     let done = handler(cx, args, out);
@@ -39,7 +42,16 @@ pub(crate) fn run(
         return done;
     }
     let unblocked = &line[0][1..];
+    let is_hidden = |(at, _): &(usize, u32)| cx.due(line[*at]).is_some() && !cx.exists(line[*at]);
     match meta.record {
+        _ if hides_fields => {
+            let names = Vec::from_iter(cx.touched().into_iter().flat_map(|(.., names)| names));
+            // The hash stays even if only expired fields are left.
+            record_fields(&mut cx.with_expired(), line[1], names.iter().map(Vec::as_slice), true);
+        }
+        _ if !pops && cx.keeps_expired() && keys.iter().any(is_hidden) => {
+            cx.touched().into_iter().for_each(|(db, key, _)| record_key(&mut cx.in_db(db), &key));
+        }
         _ if meta.flags & flag::REPEATABLE != 0 => cx.record(line),
         Record::RepeatableIf(is_repeatable) if is_repeatable(line) => cx.record(line),
         Record::Pop => cx.record(&[unblocked, popped.unwrap_or_default()]),

@@ -2,6 +2,8 @@
 
 use super::WriteCx;
 use crate::base::error::CmdError;
+use crate::base::level;
+use crate::item::Item;
 use crate::state::sites::touches::{Touch, Touched};
 
 /// The error for a write that would exceed [`ELEMENT_BYTES`](crate::state::sites::shadow::ELEMENT_BYTES).
@@ -14,6 +16,24 @@ impl WriteCx<'_> {
     #[inline]
     pub(crate) fn has_sites(&self) -> bool {
         self.state.records_cells()
+    }
+
+    /// Whether expired keys and fields stay unless the command overwrites them. Another site may have extended their TTLs.
+    #[inline]
+    pub(crate) fn keeps_expired(&self) -> bool {
+        self.has_sites() && self.state.level >= level::SITES_V2
+    }
+
+    /// The item of a key if it has expired, or some of its elements have.
+    pub(crate) fn due(&self, key: &[u8]) -> Option<&Item> {
+        let item = self.state.dbs[usize::from(self.db)].get(self.place(key));
+        item.filter(|item| item.due_at() <= self.cutoff_ms)
+    }
+
+    /// The keys that the command has written so far, each with its database and the names of its touched elements.
+    pub(crate) fn touched(&self) -> Vec<(u16, Vec<u8>, Vec<Vec<u8>>)> {
+        let names = |touched: &Touched| touched.touches.iter().filter_map(Touch::name).map(<[u8]>::to_vec).collect();
+        self.state.touches.keys.iter().map(|(db, key, touched)| (*db, key.clone(), names(touched))).collect()
     }
 
     /// The id of this site, once another one has joined.

@@ -8,6 +8,9 @@ use super::Sequence;
 use super::page::{PAGE_HEAD, Page};
 use super::pages::{Pages, Place};
 
+/// The memory of a page without its elements: its reference in the trie, and some unused space.
+const PAGE_OVERHEAD: usize = 96;
+
 impl<P: Page> Sequence<P> {
     /// Iterates over the pages.
     pub fn pages(&self) -> impl Iterator<Item = &P> {
@@ -37,9 +40,12 @@ impl<P: Page> Sequence<P> {
 
     /// Estimated memory. A function of the pages only, however they are kept.
     pub fn memory_bytes(&self) -> usize {
-        /// Of a page, with its reference in the trie and some unused space.
-        const PAGE: usize = 96;
-        self.bytes() + self.bytes() / P::MAX_WEIGHT * PAGE
+        self.bytes() + self.bytes() / P::MAX_WEIGHT * PAGE_OVERHEAD
+    }
+
+    /// The same for pages whose weight is far below their load.
+    pub(crate) fn memory_bytes_of_pages(&self) -> usize {
+        self.bytes() + (self.bytes() - self.total_weight()) / PAGE_HEAD * PAGE_OVERHEAD
     }
 
     /// Weight of the elements at these positions. O(log n).

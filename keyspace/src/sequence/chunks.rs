@@ -28,7 +28,7 @@ impl<P: StoredPage> Element for PageRef<P> {
         let label = u32::try_from(reader.u64()?).map_err(|_| reader.corrupt("label of a page"))?;
         let page = P::from_bytes(reader.bytes()?).filter(|page| {
             // No writer leaves an empty page, or a heavy one with several elements.
-            page.len() == 1 || page.len() > 1 && page.weight() <= P::MAX_WEIGHT
+            page.len() == 1 || page.len() > 1 && page.load() <= P::MAX_WEIGHT
         });
         let page = page.ok_or(reader.corrupt("page of a sequence"))?;
         Ok((label.wrapping_add(FIRST_LABEL), Self::new(Arc::new(page))))

@@ -94,6 +94,16 @@ impl<P: Page> Sequence<P> {
         place.start + place.page.partition_point(before)
     }
 
+    /// Returns the element before [`Sequence::partition_point`] with its position, and reads its page only once. O(log n).
+    pub(crate) fn last_before(
+        &self,
+        key: u64,
+        before: impl Fn(P::Element<'_>) -> bool,
+    ) -> Option<(usize, P::Element<'_>)> {
+        let place = self.pages.before_key(key, &before);
+        (place.start..).zip(place.page.iter().take_while(|element| before(*element))).last()
+    }
+
     /// Inserts an element before the one at `position`, or at the end. O(log n).
     #[inline]
     pub fn insert(&mut self, position: usize, element: P::Element<'_>) {
@@ -103,7 +113,7 @@ impl<P: Page> Sequence<P> {
     /// Like [`Sequence::insert`], for an element that adds up to `growth` to the weight of its neighbours.
     pub(crate) fn insert_growing(&mut self, position: usize, element: P::Element<'_>, growth: usize) {
         let weight = P::weight_of(element) + growth;
-        let fits = |page: &P| rules::fits(page.weight(), weight, P::MAX_WEIGHT);
+        let fits = |page: &P| rules::fits(page.load(), weight, P::MAX_WEIGHT);
         let position = position.min(self.len());
         // The page of the element before it. So a sequence that grows at its end leaves full pages behind.
         let place = self.pages.at(position.saturating_sub(1));
@@ -121,7 +131,8 @@ impl<P: Page> Sequence<P> {
             page.insert(0, element);
             return self.insert_page(position, page);
         }
-        let cut = if rules::is_heavy(weight, P::MAX_WEIGHT) { within } else { middle(place.page) };
+        let is_boundary = rules::is_heavy(weight, P::MAX_WEIGHT) || place.page.ends_run(within, element);
+        let cut = if is_boundary { within } else { middle(place.page) };
         let start = place.start;
         let rest = self.pages.edit(label, |page| page.split_off(cut));
         self.insert_page(start + cut, rest);
@@ -132,7 +143,7 @@ impl<P: Page> Sequence<P> {
     pub fn insert_sorted(&mut self, key: u64, before: impl Fn(P::Element<'_>) -> bool, element: P::Element<'_>) {
         let place = self.pages.before_key(key, &before);
         let within = place.page.partition_point(before);
-        if rules::fits(place.page.weight(), P::weight_of(element), P::MAX_WEIGHT) {
+        if rules::fits(place.page.load(), P::weight_of(element), P::MAX_WEIGHT) {
             self.pages.edit(place.label, |page| page.insert(within, element));
         } else {
             self.insert(place.start + within, element);
@@ -157,11 +168,11 @@ impl<P: Page> Sequence<P> {
         let mut page = P::default();
         for element in elements {
             let weight = P::weight_of(element);
-            if page.is_empty() && rules::fits(self.pages.at(self.len()).page.weight(), weight, P::MAX_WEIGHT) {
+            if page.is_empty() && rules::fits(self.pages.at(self.len()).page.load(), weight, P::MAX_WEIGHT) {
                 self.push_back(element);
                 continue;
             }
-            if !rules::fits(page.weight(), weight, P::MAX_WEIGHT) {
+            if !rules::fits(page.load(), weight, P::MAX_WEIGHT) {
                 self.insert_page(self.len(), std::mem::take(&mut page));
             }
             page.insert(page.len(), element);
@@ -179,7 +190,7 @@ impl<P: Page> Sequence<P> {
         let place = self.pages.at(position);
         let (label, start, within) = (place.label, place.start, position - place.start);
         let old = place.page.iter().nth(within).map_or(0, P::weight_of);
-        let others = place.page.weight().saturating_sub(old);
+        let others = place.page.load().saturating_sub(old);
         if place.page.len() > 1 && rules::fits(others, P::weight_of(element), P::MAX_WEIGHT) {
             self.pages.edit(label, |page| {
                 page.remove(within);
@@ -221,7 +232,7 @@ impl<P: Page> Sequence<P> {
         } else {
             let is_light = self.pages.edit(label, |page| {
                 page.remove(within);
-                rules::is_light(page.weight(), P::MAX_WEIGHT)
+                rules::is_light(page.load(), P::MAX_WEIGHT)
             });
             if is_light {
                 self.join_if_light(positions.start);
@@ -297,7 +308,7 @@ impl<P: Page> Sequence<P> {
     }
 
     /// Inserts a page whose elements begin at `position`, which must be between two pages or at an end.
-    fn insert_page(&mut self, position: usize, page: P) {
+    pub(crate) fn insert_page(&mut self, position: usize, page: P) {
         let label = loop {
             let before = (position > 0).then(|| self.pages.at(position - 1).label);
             let after = (position < self.len()).then(|| self.pages.at(position).label);
@@ -312,7 +323,7 @@ impl<P: Page> Sequence<P> {
     /// Joins the page that holds the element at a position with its neighbours if it is light.
     fn join_if_light(&mut self, position: usize) {
         let place = self.pages.at(position);
-        if rules::is_light(place.page.weight(), P::MAX_WEIGHT) {
+        if rules::is_light(place.page.load(), P::MAX_WEIGHT) {
             let (start, end) = (place.start, place.end());
             self.join_at(end);
             self.join_at(start);
@@ -325,7 +336,7 @@ impl<P: Page> Sequence<P> {
             return;
         }
         let (before, after) = (self.pages.at(position - 1), self.pages.at(position));
-        if before.label != after.label && rules::join(before.page.weight(), after.page.weight(), P::MAX_WEIGHT) {
+        if before.label != after.label && rules::join(before.page.load(), after.page.load(), P::MAX_WEIGHT) {
             let (before, after) = (before.label, after.label);
             if let Some(next) = self.pages.remove(after) {
                 self.pages.edit(before, |page| page.append(&next));
@@ -354,7 +365,7 @@ fn middle<P: Page>(page: &P) -> usize {
     let mut weight = 0;
     let before_middle = page.iter().take_while(|element| {
         weight += P::weight_of(*element);
-        weight <= page.weight() / 2
+        weight <= page.load() / 2
     });
     before_middle.count().clamp(1, page.len() - 1)
 }

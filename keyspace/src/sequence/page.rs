@@ -22,7 +22,7 @@ pub trait Page: Clone + Default + Send + Sync + 'static {
     where
         Self: 'a;
 
-    /// Maximum weight of a page, unless it holds a single element.
+    /// Maximum [load](Page::load) of a page, unless it holds a single element.
     const MAX_WEIGHT: usize = PAGE_WEIGHT;
 
     /// Number of elements.
@@ -36,7 +36,13 @@ pub trait Page: Clone + Default + Send + Sync + 'static {
     /// Size in bytes. Replicated state: it must depend on the elements alone.
     fn weight(&self) -> usize;
 
-    /// Weight that an element adds to any page, or a little more. Replicated state, too.
+    /// What decides when pages split and join. A type that compresses its elements counts more than their weight, so that a
+    /// search in a page stays short.
+    fn load(&self) -> usize {
+        self.weight()
+    }
+
+    /// Load that an element adds to any page, or a little more. Replicated state, too.
     fn weight_of(element: Self::Element<'_>) -> usize;
 
     /// Iterates over the elements.
@@ -53,6 +59,11 @@ pub trait Page: Clone + Default + Send + Sync + 'static {
 
     /// Appends the elements of another page.
     fn append(&mut self, next: &Self);
+
+    /// Whether a full page splits where this element goes, and not in the middle, because more will follow it.
+    fn ends_run(&self, _at: usize, _element: Self::Element<'_>) -> bool {
+        false
+    }
 
     /// Removes the elements from `from` on for which `keep` is false.
     fn retain(&mut self, from: usize, mut keep: impl FnMut(Self::Element<'_>) -> bool) {

@@ -52,7 +52,9 @@ impl View {
     /// The kind and name of each cell of a key, and whether it is live.
     pub fn paths(&self, db: u16, key: &[u8]) -> Vec<(Kind, Vec<u8>, bool)> {
         let cells = cells_of(self.shadow(db, self.place(key)));
-        cells.records().iter().map(|record| (record.kind(), record.name.to_vec(), record.is_live())).collect()
+        let end = cells.end();
+        let records = cells.records().iter().enumerate().filter(|(_, record)| !record.is_deletion());
+        records.map(|(at, record)| (record.kind(), record.name.to_vec(), record.is_live() && at < end)).collect()
     }
 
     /// Checks that a key equals the value of its shadow, and that collection can find its tombstones.
@@ -68,17 +70,17 @@ impl View {
         if self.sites.is_none() || kind.is_none() && self.shadow_state.unrecorded.is_some() {
             return Ok(());
         }
-        check_cells(item, &cells, 0..cells.records().len()).or_else(|what| fail(&what))?;
+        check_cells(item, &cells, 0..cells.end()).or_else(|what| fail(&what))?;
         if let Some(ValueRef::Stream(stream)) = item.map(Item::value)
             && stream.parts().skip(1).any(|part| cells.part(part).is_none())
         {
             return fail("its groups differ");
         }
-        for record in cells.records().iter() {
-            let has_data = record.kind() != Kind::FieldExpiry || cells.find(Kind::Hash, record.name).is_some();
-            if if record.is_live() { !has_data } else { due == NEVER } {
-                return fail("collection cannot find a cell");
-            }
+        let mut field_ttls = cells.records().range(cells.positions(Kind::FieldExpiry));
+        if field_ttls.any(|ttl| cells.find(Kind::Hash, &ttl.name).is_none())
+            || due == NEVER && !cells.tombstones().is_empty()
+        {
+            return fail("collection cannot find a cell");
         }
         Ok(())
     }
@@ -123,7 +125,7 @@ pub(super) fn check_cells(item: Option<&Item>, cells: &Cells, positions: Range<u
         }
     }
     for (index, record) in positions.clone().zip(cells.records().range(positions)) {
-        let (cell, name) = (record.cell(), record.name);
+        let (cell, name) = (record.cell(), &record.name[..]);
         let is_omitted = cell.shares.iter().any(|share| share.content == Content::Visible);
         let is_visible = record.is_live() && Some(record.kind()) == kind;
         if is_omitted && (!is_visible || cell.writes().count() > 1) {

@@ -240,7 +240,7 @@ impl View {
             let step = ((BATCH_WEIGHT / cell_weight) as usize).clamp(1, SEGMENT_CELLS);
             let path = |index: usize| match cells.records().get(index).filter(|_| index < live) {
                 _ if index == 0 => Vec::new(),
-                Some(record) => [&[record.kind() as u8], record.name].concat(),
+                Some(record) => [&[record.kind() as u8], &record.name[..]].concat(),
                 None => END.to_vec(),
             };
             for index in (0..live).step_by(step) {
@@ -282,11 +282,11 @@ impl View {
 fn hash_cells(item: Option<&Item>, cells: &Cells, positions: std::ops::Range<usize>) -> Vec<u64> {
     let (mut bytes, mut hashes) = (Vec::new(), Vec::with_capacity(positions.len()));
     for record in cells.records().range(positions) {
-        let (cell, _) = complete_cell(cells, item, record.kind(), record.name);
+        let (cell, _) = complete_cell(cells, item, record.kind(), &record.name);
         for part in cell.shares.into_iter().flat_map(Share::live_parts) {
             bytes.clear();
             bytes.push(record.kind() as u8);
-            wire::put_bytes(&mut bytes, record.name);
+            wire::put_bytes(&mut bytes, &record.name);
             put_shares(&[part], &mut bytes);
             hashes.push(xxh3_64(&bytes));
         }

@@ -75,6 +75,9 @@ impl View {
             Step::Pause(is_paused) if sites.is_paused() != is_paused => {
                 sites.paused_at = if is_paused { self.revision } else { 0 };
             }
+            Step::RolledBack(id) if self.level >= level::SITES_V2 && sites.peers().next().is_some() => {
+                sites.rolled_back.extend(sites.get(id).filter(|site| !site.is_removed).map(|_| id));
+            }
             _ => {}
         }
         let reply = if returns_list { Reply::List(sites.list().to_vec()) } else { Reply::Done };

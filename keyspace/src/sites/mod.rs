@@ -14,18 +14,24 @@
 //! A site's revisions must never go back. So a round may use only a view whose entries a majority has synced, and a restored
 //! tenant has no sites ([`View::without_sites`]).
 
+mod bookmarks;
+mod changes;
 mod check;
 pub mod compare;
+mod estimate;
 mod membership;
 pub(crate) mod page;
 mod progress;
+pub mod reads;
 mod round;
 mod step;
 #[cfg(test)]
 mod tests;
 
+pub use self::bookmarks::{Bookmarks, Receipt};
 pub use self::check::Contents;
-pub use self::page::{CellAddress, Destination, PAGE_BYTES};
+pub use self::estimate::Growth;
+pub use self::page::{CellAddress, Destination, PAGE_BYTES, needs_sync};
 pub use self::progress::Progress;
 pub use self::round::{Page, Round};
 pub(crate) use self::step::SITE;
@@ -60,6 +66,18 @@ impl View {
         self.sites.as_deref()
     }
 
+    /// The state of this site in a word, for operators.
+    pub fn site_state(&self) -> &'static str {
+        match self.sites() {
+            Some(sites) if sites.is_removed() => "removed",
+            Some(sites) if sites.is_paused() => "leaving",
+            Some(sites) if sites.is_rolled_back(sites.own()) => "rolled-back",
+            Some(sites) if sites.is_joining() => "joining",
+            _ if self.shadow_state.unrecorded.is_some() => "recording",
+            _ => "active",
+        }
+    }
+
     /// The figures of this shard.
     pub fn site_counts(&self) -> Counts {
         Counts {
@@ -92,7 +110,7 @@ impl View {
         let has_all = |peer: &u16| {
             sites.cursors(*peer).is_some_and(|of| writes.iter().all(|(bucket, at)| of[usize::from(*bucket)].ack >= *at))
         };
-        sites.peers().map(|peer| peer.id).filter(has_all).collect()
+        sites.sound_peers().map(|peer| peer.id).filter(has_all).collect()
     }
 
     /// The state without sites and shadows, for a new group: a restored or a recovered one.

@@ -2,22 +2,49 @@
 //!
 //! A page is input like any other. Invariant: merging a page that [`View::open_page`] accepts cannot fail.
 
+use std::collections::BTreeSet;
+
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::base::buckets::{BUCKET_SLOTS, Buckets, bucket_of};
 use crate::base::colocation::put_rules;
 use crate::base::error::{CmdError, Corrupt};
+use crate::base::level::{self, Level};
 use crate::base::mutant;
 use crate::base::wire::{self, Reader};
 use crate::state::sites::peers::{BUCKETS, Sites, indexes, put_runs, read_runs};
 use crate::state::view::View;
 use crate::types::cells::{Content, Kind, position, read_shares};
 
-const VERSION: u8 = 1;
+/// The format of a page.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Version {
+    One = 1,
+    /// Each key and field travels with its TTL, so that the receiver can [correct](crate::types::cells::ttl) the merge.
+    Two,
+}
+
+impl Version {
+    /// The newest one at a feature level.
+    pub(crate) fn at(level: Level) -> Self {
+        if level >= level::SITES_V2 { Self::Two } else { Self::One }
+    }
+
+    fn read(reader: &mut Reader<'_>) -> Result<Self, Corrupt> {
+        match reader.u8()? {
+            1 => Ok(Self::One),
+            2 => Ok(Self::Two),
+            _ => Err(reader.corrupt("unknown version")),
+        }
+    }
+}
+
 /// Maximum size of the keys and cells in a page, unless it holds a single share of up to 48 MB.
 pub const PAGE_BYTES: usize = 4 << 20;
 /// Ends the cells of a key, in place of a kind.
 pub(super) const END: u8 = 0;
+/// Added to the kind of a field's cell, or of its TTL, that travels without the other or without some of its shares.
+pub(super) const PARTIAL: u8 = 0x80;
 
 pub(crate) const NO_SITES: CmdError =
     CmdError::fixed("ERR the tenant is not a site; nothing was changed. Check the tenant, or run `quorate site join`");
@@ -38,10 +65,20 @@ const NEWER: CmdError = CmdError::fixed(
 );
 const OVERSIZED: CmdError =
     CmdError::fixed("ERR the page exceeds 4 MB; nothing was changed. The sender must split it into several pages");
-const WENT_BACK: CmdError = CmdError::fixed(
+pub(super) const WENT_BACK: CmdError = CmdError::fixed(
     "ERR the sender knows writes of this site that this site has lost; nothing was changed. Remove this site, and let it \
      leave and join again empty",
 );
+
+/// Begins an error, and is followed by the id of a site.
+pub(super) const ROLLED_BACK: &str = "SITEROLLBACK ";
+
+pub(crate) fn rolled_back(id: u16) -> CmdError {
+    CmdError::new(format!(
+        "{ROLLED_BACK}{id} is the id of a site whose disks went back to an earlier state; nothing was changed. Remove that \
+         site, and let it leave and join again empty"
+    ))
+}
 
 fn damaged(error: Corrupt) -> CmdError {
     CmdError::new(format!("ERR the page is damaged ({error}); nothing was changed. Send it again"))
@@ -65,28 +102,36 @@ impl Destination {
     }
 }
 
+/// Whether the receiver must sync a page before it replies. Its sender does not repeat it, not even on a new connection.
+pub fn needs_sync(page: &[u8]) -> bool {
+    skim(page).is_ok_and(|(head, _)| head.version == Version::Two && !head.is_last)
+}
+
 /// The keys of a page, as far as it can be read. This validates nothing.
 pub(crate) fn keys_of_page(page: &[u8]) -> impl Iterator<Item = &[u8]> {
-    let mut body = skim(page).ok().map(|(_, body)| body);
-    std::iter::from_fn(move || Some(read_key(body.as_mut()?).ok()??.key))
+    let mut skimmed = skim(page).ok();
+    std::iter::from_fn(move || skimmed.as_mut().and_then(|(head, body)| Some(read_key(body, head.version).ok()??.key)))
 }
 
 fn skim(page: &[u8]) -> Result<(Head, Reader<'_>), Corrupt> {
     let mut reader = Reader::new("page", &page[..page.len().saturating_sub(size_of::<u64>())]);
-    reader.version(VERSION)?;
+    let version = Version::read(&mut reader)?;
     read_route(&mut reader)?;
-    Ok((read_head(&mut reader)?, reader))
+    Ok((read_head(&mut reader, version)?, reader))
 }
 
 /// What a page says about its round.
 pub(crate) struct Head {
+    pub(crate) version: Version,
+    /// Whether the sender itself still waits for the first copy of one of the buckets.
+    pub(crate) is_joining: bool,
     /// The buckets that it covers.
     pub(crate) buckets: Buckets,
     /// Whether it completes them.
     pub(crate) is_last: bool,
     /// The number of buckets that the sender expects in the receiver's other shards. So it also learns of shards that merge.
     pub(crate) elsewhere: u64,
-    /// The revision and the group time of the sender's view; 0 in a probe.
+    /// The revision and the group time of the sender's view. A probe has the revision 0, and may offer a version as its time.
     pub(crate) revision: u64,
     pub(crate) time_ms: u64,
     /// For each bucket, the revision after which the round starts, and the sender's ack.
@@ -97,6 +142,11 @@ impl Head {
     pub(crate) fn is_probe(&self) -> bool {
         self.revision == 0 || self.buckets == 0
     }
+
+    /// The newest version that the sender of a probe can send.
+    pub(crate) fn offer(&self) -> Version {
+        if self.revision == 0 && self.time_ms >= Version::Two as u64 { Version::Two } else { Version::One }
+    }
 }
 
 /// The cells of a key in a page: kind, name and encoded shares.
@@ -104,6 +154,18 @@ pub(crate) struct PageKey<'a> {
     pub(crate) db: u16,
     pub(crate) key: &'a [u8],
     pub(crate) cells: Vec<(Kind, &'a [u8], &'a [u8])>,
+    /// See [`Side::data_ends_ms`](crate::types::cells::ttl::Side::data_ends_ms). Version 1 does not say.
+    pub(crate) data_ends_ms: Option<u64>,
+    /// The names of the cells that are marked as [`PARTIAL`].
+    pub(crate) partial: BTreeSet<&'a [u8]>,
+}
+
+impl PageKey<'_> {
+    /// Whether it could have been split into several pages. A cell stays with the TTLs that belong to it.
+    fn is_divisible(&self, version: Version) -> bool {
+        let data = self.cells.iter().filter(|(kind, ..)| version == Version::One || *kind < Kind::Expiry);
+        self.cells.len() > 3 || data.count() > 1
+    }
 }
 
 /// A valid page.
@@ -123,7 +185,7 @@ impl View {
 
     pub(super) fn encode_page(&self, sites: &Sites, peer: u16, head: &Head, body: &[u8]) -> Vec<u8> {
         let mut out = Vec::with_capacity(body.len() + 128);
-        out.push(VERSION);
+        out.push(head.version as u8);
         [sites.fingerprint(), self.shape()].into_iter().for_each(|hash| out.extend_from_slice(&hash.to_le_bytes()));
         [sites.own(), peer].into_iter().for_each(|id| wire::put_u64(&mut out, id.into()));
         wire::put_bytes(&mut out, &sites.membership());
@@ -132,6 +194,7 @@ impl View {
             .into_iter()
             .for_each(|field| wire::put_u64(&mut out, field));
         put_runs(&head.rows, &mut out);
+        out.extend((head.version == Version::Two).then_some(u8::from(head.is_joining)));
         out.extend_from_slice(body);
         out.extend_from_slice(&xxh3_64(&out).to_le_bytes());
         out
@@ -164,7 +227,8 @@ impl View {
         let checked = page.split_last_chunk().filter(|(rest, sum)| xxh3_64(rest) == u64::from_le_bytes(**sum));
         let (page, _) = checked.ok_or_else(|| damaged(Corrupt::Bytes { what: "page", why: "wrong checksum" }))?;
         let mut reader = Reader::new("page", page);
-        reader.version(VERSION).map_err(|_| NEWER)?;
+        let version =
+            Version::read(&mut reader).ok().filter(|version| *version <= Version::at(self.level)).ok_or(NEWER)?;
         let (fingerprint, shape, sender, receiver, membership) = read_route(&mut reader).map_err(damaged)?;
         if fingerprint != sites.fingerprint() || receiver != sites.own() {
             return Err(FOREIGN);
@@ -178,23 +242,26 @@ impl View {
         if sites.cursors(sender).is_none() || membership != sites.membership() && !mutant!(OtherListAccepted) {
             return Err(OTHER_LIST);
         }
-        let head = read_head(&mut reader).map_err(damaged)?;
+        if let Some(id) = [receiver, sender].into_iter().find(|id| sites.is_rolled_back(*id)) {
+            return Err(rolled_back(id));
+        }
+        let head = read_head(&mut reader, version).map_err(damaged)?;
         let (size, mut keys) = (reader.left(), Vec::new());
         while reader.left() > 0 {
-            keys.push(read_key(&mut reader).map_err(damaged)?.ok_or(NEWER)?);
-            if size > PAGE_BYTES && (keys.len() > 1 || keys[0].cells.len() > 1) {
+            keys.push(read_key(&mut reader, version).map_err(damaged)?.ok_or(NEWER)?);
+            if size > PAGE_BYTES && (keys.len() > 1 || keys[0].is_divisible(version)) {
                 return Err(OVERSIZED);
             }
         }
         let mut latest_own = indexes(head.buckets).map(|bucket| head.rows[bucket][1]).max().unwrap_or(0);
         let mut authors = Vec::new();
-        for PageKey { db, key, cells } in &keys {
+        for PageKey { db, key, cells, .. } in &keys {
             if *db >= self.databases() || head.buckets & bucket_of(self.slot_of(key)) == 0 || cells.is_empty() {
                 return Err(damaged(reader.corrupt("a key outside its round")));
             }
             for (kind, name, shares) in cells {
                 let shares = read_shares(shares).map_err(damaged)?;
-                if size > PAGE_BYTES && shares.len() > 1 {
+                if size > PAGE_BYTES && shares.len() > 1 && (version == Version::One || *kind < Kind::Expiry) {
                     return Err(OVERSIZED);
                 }
                 let is_possible = shares.iter().all(|share| {
@@ -237,23 +304,28 @@ fn read_route<'a>(reader: &mut Reader<'a>) -> Result<(u64, u64, u16, u16, &'a [u
     Ok((reader.u64_le()?, reader.u64_le()?, reader.u16()?, reader.u16()?, reader.bytes()?))
 }
 
-fn read_head(reader: &mut Reader<'_>) -> Result<Head, Corrupt> {
+fn read_head(reader: &mut Reader<'_>, version: Version) -> Result<Head, Corrupt> {
     let (buckets, packed, revision, time_ms) = (reader.u128_le()?, reader.u64()?, reader.u64()?, reader.u64()?);
-    Ok(Head { buckets, is_last: packed & 1 == 1, elsewhere: packed >> 1, revision, time_ms, rows: read_runs(reader)? })
+    let (rows, is_joining) = (read_runs(reader)?, version == Version::Two && reader.u8()? != 0);
+    Ok(Head { version, is_joining, buckets, is_last: packed & 1 == 1, elsewhere: packed >> 1, revision, time_ms, rows })
 }
 
 /// `None` if a cell has an unknown kind.
-fn read_key<'a>(reader: &mut Reader<'a>) -> Result<Option<PageKey<'a>>, Corrupt> {
-    let mut key = PageKey { db: reader.u16()?, key: reader.bytes()?, cells: Vec::new() };
+fn read_key<'a>(reader: &mut Reader<'a>, version: Version) -> Result<Option<PageKey<'a>>, Corrupt> {
+    let (db, key, state) = (reader.u16()?, reader.bytes()?, if version == Version::Two { reader.u64()? } else { 0 });
+    let data_ends_ms = (state > 0).then(|| state.wrapping_sub(2));
+    let mut key = PageKey { db, key, cells: Vec::new(), data_ends_ms, partial: BTreeSet::new() };
     loop {
-        match (reader.u8()?, reader.left()) {
-            (END, _) => return Ok(Some(key)),
-            // Two cells are enough to reject an oversized page.
-            (_, left) if left > PAGE_BYTES && key.cells.len() > 1 => return Ok(Some(key)),
-            (code, _) => match Kind::of_code(code) {
-                Some(kind) => key.cells.push((kind, reader.bytes()?, reader.bytes()?)),
-                None => return Ok(None),
-            },
+        let code = reader.u8()?;
+        // These cells are enough to reject an oversized page.
+        if code == END || reader.left() > PAGE_BYTES && key.is_divisible(version) {
+            return Ok(Some(key));
         }
+
+        let mark = if version == Version::Two { code & PARTIAL } else { 0 };
+        let Some(kind) = Kind::of_code(code - mark) else { return Ok(None) };
+        let name = reader.bytes()?;
+        key.cells.push((kind, name, reader.bytes()?));
+        key.partial.extend((mark != 0).then_some(name));
     }
 }

@@ -1,9 +1,10 @@
 //! What a sender knows about a peer: its shards, and where the next round starts.
 
+use super::page::Version;
 use crate::base::buckets::Buckets;
 use crate::base::error::Corrupt;
 use crate::base::wire::Reader;
-use crate::state::sites::peers::{BUCKETS, indexes, put_runs, read_runs};
+use crate::state::sites::peers::{BUCKETS, Sites, indexes, put_runs, read_runs};
 
 /// Some shards of a peer, and for each of their buckets the revision of the sender up to which the peer has all changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -11,6 +12,8 @@ pub struct Progress {
     /// The buckets of each shard. Invariant: the sets are disjoint, and none is empty.
     pub(super) shards: Vec<Buckets>,
     pub(super) revisions: [u64; BUCKETS],
+    /// The version of pages that all these shards merge.
+    pub(super) version: Version,
 }
 
 impl Default for Progress {
@@ -22,7 +25,27 @@ impl Default for Progress {
 impl Progress {
     /// That of one shard.
     pub(crate) fn of(buckets: Buckets, revisions: [u64; BUCKETS]) -> Self {
-        Self { shards: Vec::from_iter((buckets != 0).then_some(buckets)), revisions }
+        Self { shards: Vec::from_iter((buckets != 0).then_some(buckets)), revisions, version: Version::One }
+    }
+
+    pub(crate) fn with_version(self, version: Version) -> Self {
+        Self { version, ..self }
+    }
+
+    /// Whether both sites use the pages of [`level::SITES_V2`](crate::level::SITES_V2).
+    pub fn is_v2(&self) -> bool {
+        self.version == Version::Two
+    }
+
+    /// Whether the peer has lost changes that it has acknowledged. `sites` must be older than the reply to the probe.
+    pub fn is_behind_acks(&self, sites: &Sites, peer: u16) -> bool {
+        let cursors = sites.cursors(peer);
+        cursors.is_some_and(|of| indexes(self.buckets() & sites.buckets).any(|at| self.revisions[at] < of[at].ack))
+    }
+
+    /// Whether the peer has changes of these buckets beyond a revision. If that is the present one, this site has lost them.
+    pub fn is_beyond(&self, buckets: Buckets, revision: u64) -> bool {
+        indexes(self.buckets() & buckets).any(|bucket| self.revisions[bucket] > revision)
     }
 
     /// The buckets of all its shards.
@@ -38,6 +61,9 @@ impl Progress {
     /// Adds other shards. They replace those with which they share a bucket, because that has moved meanwhile.
     pub fn add(&mut self, other: &Self) {
         let buckets = other.buckets();
+        if buckets != 0 {
+            self.version = if self.shards.is_empty() { other.version } else { self.version.min(other.version) };
+        }
         self.shards.retain(|shard| shard & buckets == 0);
         self.shards.extend(&other.shards);
         indexes(buckets).for_each(|bucket| self.revisions[bucket] = other.revisions[bucket]);
@@ -47,15 +73,16 @@ impl Progress {
         let mut out = Vec::new();
         put_runs(&self.revisions.map(|revision| [revision]), &mut out);
         out.extend(self.shards.iter().flat_map(|shard| shard.to_le_bytes()));
+        out.extend(self.is_v2().then_some(self.version as u8));
         out
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, Corrupt> {
         let mut reader = Reader::new("cursors", bytes);
         let (revisions, mut progress) = (read_runs(&mut reader)?.map(|[revision]| revision), Self::default());
-        while reader.left() > 0 {
+        while reader.left() > 1 {
             progress.add(&Self::of(reader.u128_le()?, revisions));
         }
-        Ok(progress)
+        Ok(progress.with_version(if reader.left() == 0 { Version::One } else { Version::Two }))
     }
 }

@@ -3,26 +3,25 @@
 //! A round skips unchanged buckets, slots and parts by their revisions, so its work depends on the changes and not on the
 //! number of keys. Only the first round after a restart can visit all keys, because loaded parts count as changed.
 
-use std::collections::VecDeque;
 use std::mem::take;
 
 use bytes::Bytes;
-use triomphe::Arc;
 
-use super::page::{END, Head, PAGE_BYTES};
+use super::bookmarks::{Bookmark, Bookmarks, Receipt};
+use super::changes::Changes;
+use super::page::{END, Head, PAGE_BYTES, Version};
 use super::progress::Progress;
 use crate::base::buckets::Buckets;
-use crate::base::{mutant, wire};
+use crate::base::mutant;
 use crate::flash::store::WINDOW;
 use crate::item::Item;
-use crate::sequence::Page as _;
 use crate::state::prefetch::Prefetch;
 use crate::state::sites::peers::{BUCKETS, Sites, indexes};
-use crate::state::sites::shadow::complete_cell;
-use crate::state::sites::shadows::cells_of;
 use crate::state::view::View;
 use crate::trie::Keyed;
-use crate::types::cells::{CellPage, Cells, Kind, Share, put_shares};
+
+/// A page holds this many cells of a huge removal. The peer's other writes wait while it merges them.
+const REMOVED_CELLS: usize = 2048;
 
 /// A page for `SITE MERGE`.
 #[derive(Clone, Debug)]
@@ -34,6 +33,10 @@ pub struct Page {
     pub must_wait: bool,
     /// How many of the bytes are keys and cells.
     pub changed_bytes: usize,
+    /// It is one of many that cost the peer much time for their size. Keep few of them in flight.
+    pub is_heavy: bool,
+    /// For [`Bookmarks`].
+    pub receipt: Receipt,
 }
 
 /// The pages of a round: at least one for each shard of the peer that it covers. It holds its view, and encodes each page on demand.
@@ -52,7 +55,8 @@ pub struct Round {
     keys: Option<Vec<(u16, Item)>>,
     sent_keys: usize,
     /// The key within which the last page has ended.
-    open: Option<OpenKey>,
+    open: Option<Changes>,
+    bookmarks: Bookmarks,
 }
 
 impl View {
@@ -60,7 +64,9 @@ impl View {
     pub fn probe(&self, peer: u16) -> Option<Bytes> {
         let sites = self.sites().filter(|sites| sites.cursors(peer).is_some())?;
         let (buckets, rows) = (self.layout.buckets, [[0; 2]; BUCKETS]);
-        let head = Head { buckets, is_last: false, elsewhere: 0, revision: 0, time_ms: 0, rows };
+        let (version, time_ms) = (Version::One, if Version::at(self.level) == Version::Two { 2 } else { 0 });
+        let head =
+            Head { version, is_joining: false, buckets, is_last: false, elsewhere: 0, revision: 0, time_ms, rows };
         Some(self.encode_page(sites, peer, &head, &[]).into())
     }
 
@@ -81,6 +87,7 @@ impl View {
             keys: None,
             sent_keys: 0,
             open: None,
+            bookmarks: Bookmarks::default(),
         })
     }
 
@@ -108,6 +115,12 @@ impl Round {
         Self { covered, left: covered, ..self }
     }
 
+    /// Omits what earlier rounds have delivered before they were interrupted. Call it before the first page.
+    #[must_use]
+    pub fn after(self, bookmarks: &Bookmarks) -> Self {
+        Self { bookmarks: bookmarks.clone(), ..self }
+    }
+
     /// Where the next round starts if the peer accepts all pages of this one.
     pub fn progress(&self) -> Progress {
         let mut progress = self.since.clone();
@@ -125,19 +138,46 @@ impl Round {
         }
         let mut rows = [[0; 2]; BUCKETS];
         indexes(buckets).for_each(|bucket| rows[bucket] = [self.since.revisions[bucket], cursors[bucket].revision]);
-        let head =
-            Head { buckets, is_last, elsewhere: shard.count_zeros().into(), revision: view.revision, time_ms, rows };
+        let (version, is_joining, elsewhere) =
+            (self.since.version, sites.uncopied & buckets != 0, shard.count_zeros().into());
+        let head = Head { version, is_joining, buckets, is_last, elsewhere, revision: view.revision, time_ms, rows };
         Some(Page {
             bytes: view.encode_page(sites, self.peer, &head, body).into(),
             must_wait: is_last && self.has_parts,
             changed_bytes: body.len(),
+            is_heavy: self.open.as_ref().is_some_and(Changes::is_huge_removal),
+            receipt: Receipt {
+                buckets,
+                is_last,
+                is_large: !is_last || body.len() > self.page_bytes,
+                end: self.bookmark().filter(|_| !is_last && version == Version::Two),
+            },
+        })
+    }
+
+    /// The place of the next cell in the present bucket.
+    fn bookmark(&self) -> Option<Bookmark> {
+        let (db, shadow) = self.keys.as_ref()?.get(self.sent_keys)?;
+        let cell = self.open.as_ref().and_then(|key| key.pieces.front()).map(|piece| piece.place.clone());
+        Some(Bookmark {
+            db: *db,
+            key: shadow.key().to_vec(),
+            cell: cell.unwrap_or_default(),
+            revision: self.view.revision,
         })
     }
 
     /// Appends the next keys of the bucket. Returns whether all of them fit. Only the first key of a page is ever cut.
     fn fill(&mut self, bucket: usize, body: &mut Vec<u8>) -> bool {
         let (view, since) = (&self.view, self.since.revisions[bucket]);
-        let changed = || Vec::from_iter(view.changed_shadows(bucket, since).map(|(db, item)| (db, item.clone())));
+        let version = self.since.version;
+        let changed = || {
+            let mut keys = Vec::from_iter(view.changed_shadows(bucket, since).map(|(db, item)| (db, item.clone())));
+            if version == Version::Two {
+                keys.sort_unstable_by(|(db, one), (other_db, other)| (db, one.key()).cmp(&(other_db, other.key())));
+            }
+            keys
+        };
         let keys = &self.keys.get_or_insert_with(changed)[self.sent_keys..];
         let with_items = keys.chunks(WINDOW).flat_map(|batch| {
             let (names, mut ahead) = (batch.iter().map(|(db, shadow)| (*db, shadow.key())), Prefetch::new(view));
@@ -146,26 +186,31 @@ impl Round {
             batch.iter().zip(view.visible_items(names))
         });
         for ((db, shadow), visible) in with_items {
-            let mut key = self.open.take().unwrap_or_else(|| OpenKey::new(shadow, visible, since));
-            let start = body.len();
-            wire::put_u64(body, (*db).into());
-            wire::put_bytes(body, shadow.key());
-            let first_cell = body.len();
-            while let Some(cell) = key.next_cell(since, self.peer, first_cell - start) {
-                let is_full = body.len() + cell.len() >= self.page_bytes;
+            let mut key = self.open.take().unwrap_or_else(|| {
+                let starts = self.bookmarks.starts(bucket, (*db, shadow.key()), since);
+                Changes::new((*db, shadow), visible, starts, self.peer, version)
+            });
+            let (start, mut pieces) = (body.len(), 0);
+            let most_pieces = if key.is_huge_removal() { REMOVED_CELLS } else { usize::MAX };
+            body.extend_from_slice(&key.head);
+
+            while let Some(piece) = key.next_piece() {
+                let is_full = body.len() + piece.bytes.len() >= self.page_bytes || pieces == most_pieces;
                 if is_full && start > 0 {
                     body.truncate(start);
                     return false;
                 }
-                if is_full && body.len() > first_cell {
+                if is_full && pieces > 0 {
                     body.push(END);
-                    key.encoded.push_front(cell);
+                    key.pieces.push_front(piece);
                     self.open = Some(key);
                     return false;
                 }
-                body.extend_from_slice(&cell);
+                body.extend_from_slice(&piece.bytes);
+                pieces += 1;
             }
-            if body.len() == first_cell {
+
+            if pieces == 0 {
                 body.truncate(start)
             } else {
                 body.push(END)
@@ -181,8 +226,9 @@ impl Iterator for Round {
 
     fn next(&mut self) -> Option<Page> {
         let (sites, mut body) = (self.view.sites.clone()?, Vec::new());
-        let shard = *self.since.shards.iter().find(|shard| *shard & (self.left | self.finished) != 0)?;
-        for bucket in indexes(shard & self.left) {
+        let next = Some(self.left & !self.bookmarks.postponed).filter(|first| *first != 0).unwrap_or(self.left);
+        let shard = *self.since.shards.iter().find(|shard| *shard & (next | self.finished) != 0)?;
+        for bucket in indexes(shard & next) {
             // An earlier round has stopped here, perhaps at a full peer. That peer needs the acks of the buckets before this
             // one to collect them, so they must not share a page that it rejects again.
             let since = &self.since.revisions;
@@ -207,55 +253,5 @@ impl Iterator for Round {
         let page = self.page(&sites, (buckets, shard), true, &body);
         self.has_parts = false;
         page
-    }
-}
-
-/// The changed cells of a key that were not sent yet.
-struct OpenKey {
-    cells: Cells,
-    visible: Option<Item>,
-    pages: std::vec::IntoIter<Arc<CellPage>>,
-    /// The paths from the current page, and the pieces of the current cell.
-    paths: VecDeque<(Kind, Vec<u8>)>,
-    encoded: VecDeque<Vec<u8>>,
-}
-
-impl OpenKey {
-    fn new(shadow: &Item, visible: Option<Item>, since: u64) -> Self {
-        let cells = cells_of(Some(shadow));
-        let pages = cells.records().changed_pages(since).into_iter();
-        Self { cells, visible, pages, paths: VecDeque::new(), encoded: VecDeque::new() }
-    }
-
-    /// The next cell in the format of a page. `key_bytes` is the size of what precedes the first one.
-    fn next_cell(&mut self, since: u64, peer: u16, key_bytes: usize) -> Option<Vec<u8>> {
-        while self.encoded.is_empty() {
-            let Some((kind, name)) = self.paths.pop_front() else {
-                let page = self.pages.next()?;
-                // The peer has the cells that still equal what it has sent.
-                let is_known = |source: u16| source == peer || mutant!(NoRelay) && source != 0;
-                let changed = page.iter().filter(|record| record.changed() > since && !is_known(record.source()));
-                self.paths.extend(changed.map(|record| (record.kind(), record.name.to_vec())));
-                continue;
-            };
-            let (cell, _) = complete_cell(&self.cells, self.visible.as_ref(), kind, &name);
-            let encode = |shares: &[Share]| {
-                let mut bytes = Vec::with_capacity(256);
-                put_shares(shares, &mut bytes);
-                let mut out = Vec::with_capacity(16 + name.len() + bytes.len());
-                out.push(kind as u8);
-                wire::put_bytes(&mut out, &name);
-                wire::put_bytes(&mut out, &bytes);
-                out
-            };
-            match encode(&cell.shares) {
-                _ if cell.shares.is_empty() => {}
-                whole if cell.shares.len() == 1 || key_bytes + whole.len() < PAGE_BYTES => {
-                    self.encoded.push_back(whole)
-                }
-                _ => self.encoded.extend(cell.shares.chunks(1).map(encode)),
-            }
-        }
-        self.encoded.pop_front()
     }
 }

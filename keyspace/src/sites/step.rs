@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::page::{OTHER_LIST, REMOVED};
+use super::page::{OTHER_LIST, REMOVED, ROLLED_BACK, WENT_BACK};
 use super::progress::Progress;
 use crate::base::error::{CmdError, Corrupt};
 use crate::base::number::parse_int;
@@ -70,6 +70,9 @@ pub enum Step<'a> {
         /// Whether the member is below `maxmemory`. Otherwise pages may grow the data only by a bounded factor.
         has_memory: bool,
     },
+    /// Marks the site with this id as [rolled back](super::Sites::is_rolled_back). It needs
+    /// [`level::SITES_V2`](crate::level::SITES_V2).
+    RolledBack(u16),
 }
 
 impl<'a> Step<'a> {
@@ -97,6 +100,7 @@ impl<'a> Step<'a> {
             Self::Pause(is_paused) => put(6, &[(*is_paused).into()], &[]),
             Self::Leave => put(7, &[], &[]),
             Self::Merge { page, has_memory } => put(8, &[(*has_memory).into()], &[page]),
+            Self::RolledBack(id) => put(9, &[(*id).into()], &[]),
         }
         out.into()
     }
@@ -120,6 +124,7 @@ impl<'a> Step<'a> {
             6 => Self::Pause(reader.u64()? != 0),
             7 => Self::Leave,
             8 => Self::Merge { has_memory: reader.u64()? != 0, page: reader.bytes()? },
+            9 => Self::RolledBack(reader.u16()?),
             _ => return Err(reader.corrupt("unknown step of a site")),
         };
         reader.end().map(|()| step)
@@ -137,6 +142,7 @@ impl<'a> Step<'a> {
             Self::Pause(_) => ("site pause", 0),
             Self::Leave => ("site leave", 0),
             Self::Merge { page, .. } => ("site merge", page.len()),
+            Self::RolledBack(_) => ("site rolled back", 0),
         }
     }
 }
@@ -161,6 +167,15 @@ pub enum Reply {
 }
 
 impl Reply {
+    /// The site that was rolled back, if the site `from` refuses a page for that reason.
+    pub fn rolled_back(&self, from: u16) -> Option<u16> {
+        let Self::Refused(error) = self else { return None };
+        match error.text().strip_prefix(ROLLED_BACK) {
+            Some(rest) => rest.split(' ').next()?.parse().ok(),
+            None => (error.text() == WENT_BACK.text()).then_some(from),
+        }
+    }
+
     /// The reply in RESP.
     pub fn encode(&self) -> Bytes {
         let mut out = ReplyBuf::new(Proto::Resp2);

@@ -22,6 +22,7 @@ use crate::state::view::View;
 const SITES: u8 = 0x7e;
 const OUTGOING: u8 = 0x7d;
 const OUTBOX: u8 = 0x7c;
+const SITE_GAPS: u8 = 0x7a;
 
 /// The sections in their order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -30,6 +31,7 @@ enum Section {
     Colocation,
     Ledger,
     Sites,
+    SiteGaps,
     OutgoingShadows,
     Layout,
     Link,
@@ -41,6 +43,7 @@ impl Section {
             ..0x20 => (Self::Link, level::LINKS),
             OUTBOX => (Self::Outbox, level::OUTBOXES),
             SITES => (Self::Sites, level::SITES),
+            SITE_GAPS => (Self::SiteGaps, level::SITES_V2),
             OUTGOING => (Self::OutgoingShadows, level::SITES),
             colocation::MARKER => (Self::Colocation, level::COLOCATION),
             Ledger::TAG => (Self::Ledger, level::SHARED_TRANSACTIONS),
@@ -90,6 +93,10 @@ impl View {
             sites.put(&mut sections);
             self.shadow_state.put(&mut sections);
             put_family(&self.shadows, self.dbs.len(), &mut sections);
+            if sites.has_gaps() {
+                sections.push(SITE_GAPS);
+                sites.put_gaps(&mut sections);
+            }
         }
         if self.outgoing_shadows.iter().any(|shadows| shadows.len() > 0) {
             sections.push(OUTGOING);
@@ -134,6 +141,11 @@ impl View {
                     self.sites = Some(Sites::read(reader)?.into());
                     self.shadow_state = ShadowState::read(reader, self.revision)?;
                     self.shadows = expected.family(reader, SHADOWS, databases)?;
+                }
+                Section::SiteGaps => {
+                    reader.u8()?;
+                    let sites = self.sites.as_mut().ok_or(reader.corrupt("the gaps of no site"))?;
+                    Arc::make_mut(sites).read_gaps(reader)?;
                 }
                 Section::OutgoingShadows => {
                     reader.u8()?;

@@ -9,9 +9,20 @@ use crate::state::db::Place;
 use crate::state::flash::block::Stub;
 use crate::state::keys::Key;
 use crate::state::view::View;
+use crate::trie::Keyed;
 
 /// A read of a key, for other members: database, slot and hash of the key, and its record after the read.
 pub type KeyUse = [u8; 12];
+
+fn encode(db: u16, place: Place<'_>, access: Access) -> KeyUse {
+    let all = u128::from(db) << 80 | u128::from(place.slot) << 64 | u128::from(place.hash) << 32;
+    std::array::from_fn(|at| (all | u128::from(access.0)).to_be_bytes()[4 + at])
+}
+
+fn decode(read: &KeyUse) -> (u16, u16, u32, Access) {
+    let number = |bytes: &[u8]| bytes.iter().fold(0, |number, byte| number << 8 | u32::from(*byte));
+    (number(&read[..2]) as u16, number(&read[2..4]) as u16, number(&read[4..8]), Access(number(&read[9..])))
+}
 
 impl View {
     /// Records a read. Returns it if other members need it, which is rare for a key that is read often.
@@ -25,19 +36,14 @@ impl View {
             return None;
         }
         item.set_access(access);
-        (self.settings.ranks_by_use() || self.settings.get(Setting::FlashRam) != 0).then(|| {
-            let all = u128::from(db) << 80 | u128::from(place.slot) << 64 | u128::from(place.hash) << 32;
-            std::array::from_fn(|at| (all | u128::from(access.0)).to_be_bytes()[4 + at])
-        })
+        (self.settings.ranks_by_use() || self.settings.get(Setting::FlashRam) != 0).then(|| encode(db, place, access))
     }
 
     /// Merges a read on another member: the later time and the higher count win. It does no IO. Within
     /// [`without_io`](crate::flash::without_io), a key on flash that is read twice within a minute counts as a miss.
     pub fn merge_use(&self, read: &KeyUse, now_ms: u64) {
-        let number = |bytes: &[u8]| bytes.iter().fold(0, |number, byte| number << 8 | u32::from(*byte));
-        let (hash, access, now_ms) = (number(&read[4..8]), Access(number(&read[9..])), now_ms.max(self.now_ms));
-        let slots = self.dbs.get(number(&read[..2]) as usize);
-        let Some(keys) = slots.and_then(|slots| slots.slot(number(&read[2..4]) as u16)) else { return };
+        let ((db, slot, hash, access), now_ms) = (decode(read), now_ms.max(self.now_ms));
+        let Some(keys) = self.dbs.get(usize::from(db)).and_then(|slots| slots.slot(slot)) else { return };
         for key in keys.with_tag(hash) {
             if let Key::Stub(stub) = key {
                 self.merge_use_of_stub(stub, access, now_ms);
@@ -49,6 +55,20 @@ impl View {
                 None => {}
             }
         }
+    }
+
+    /// The database and the names of the keys that a read may mean, and this member's count of their uses. It does no IO.
+    pub(crate) fn keys_of_use(&self, read: &KeyUse) -> impl Iterator<Item = (u16, &[u8], u8)> {
+        let (db, slot, hash, access) = decode(read);
+        let keys = self.dbs.get(usize::from(db)).and_then(|slots| slots.slot(slot));
+        let items = keys.into_iter().flat_map(move |keys| keys.with_tag(hash)).filter_map(Key::in_memory);
+        items.map(move |item| (db, item.key(), access.count()))
+    }
+
+    /// The record of a read at another site, which has counted this many uses. An outline is enough for this.
+    pub fn use_at_other_site(&self, (db, key, count): (u16, &[u8], u8), now_ms: u64) -> KeyUse {
+        let access = Frequency::of(&self.settings, now_ms).map_or(Access::at(now_ms), |lfu| lfu.counted(count));
+        encode(db, self.place(key), access)
     }
 
     fn merge_use_of_stub(&self, stub: Stub<'_>, access: Access, now_ms: u64) {

@@ -45,6 +45,7 @@ pub use self::pins::until_revoked;
 pub use self::scripts::RunningScripts;
 use self::site_eviction::SiteEviction;
 use self::sizes::DataSize;
+pub(super) use self::uses::USES_AT_ONCE;
 pub use self::uses::Uses;
 pub use self::views::{keys_by_database, keyspace_of, state_of};
 use super::calls::Calls;
@@ -100,7 +101,9 @@ pub struct Engine {
     /// See [`Engine::floor`].
     floor: Arc<AtomicU64>,
     /// See [`Engine::lacks_data`].
-    pub(super) lacks_data: AtomicBool,
+    lacks_data: AtomicBool,
+    /// Whether the tenant is a site.
+    is_site: AtomicBool,
     /// Changes when a link begins, stops, resumes or ends, when a site begins, ends or gets other credentials, and with the outbox.
     link_state: AtomicU64,
     pub(super) reconfigured: Signal,
@@ -152,6 +155,7 @@ impl Engine {
             applying: Arc::default(),
             floor: Arc::default(),
             lacks_data: AtomicBool::new(false),
+            is_site: AtomicBool::new(false),
             link_state: AtomicU64::new(0),
             reconfigured: Signal::default(),
             feed: Feed::default(),
@@ -276,16 +280,28 @@ impl Engine {
         &self.changes
     }
 
-    /// Whether the group follows a source, and has not loaded its data yet.
+    /// Whether the group follows a source or has joined other sites, and has not loaded its data yet.
     #[inline]
     pub fn lacks_data(&self) -> bool {
         self.lacks_data.load(Ordering::Relaxed)
     }
 
+    /// Whether the tenant is a site.
+    #[inline]
+    pub fn is_site(&self) -> bool {
+        self.is_site.load(Ordering::Relaxed)
+    }
+
+    /// Follows the view of this member's replica, or else the outline.
+    pub(super) fn note_origin(&self, view: &keyspace_view::View) {
+        self.lacks_data.store(lacks_data(view), Ordering::Relaxed);
+        self.is_site.store(view.sites().is_some(), Ordering::Relaxed);
+    }
+
     /// Returns whether to signal [`Engine::reconfigured`] once readers see the view.
     pub(super) fn note_link(&self, view: &keyspace_view::View) -> bool {
         if !self.is_fed() {
-            self.lacks_data.store(lacks_data(view), Ordering::Relaxed);
+            self.note_origin(view);
         }
         let state = view.link().map_or(0, |link| link.id << 1 | u64::from(link.error.is_empty()));
         let state = state ^ view.sites().map_or(0, |sites| sites.credentials() << 16 | u64::from(sites.own()));
@@ -516,4 +532,5 @@ impl Engine {
 #[inline]
 pub(crate) fn lacks_data(view: &keyspace_view::View) -> bool {
     view.link().is_some_and(|link| link.follows && !link.has_loaded)
+        || view.sites().is_some_and(|sites| sites.is_joining())
 }

@@ -278,6 +278,11 @@ impl Routes {
         &self.groups[&self.owner(slot)]
     }
 
+    /// Whether any shard passes a test.
+    pub(super) fn any(&self, test: impl Fn(&Executor) -> bool) -> bool {
+        self.groups.values().any(|shard| test(shard))
+    }
+
     /// Whether each shard has a known leader.
     pub fn have_leaders(&self) -> bool {
         self.shards().iter().all(|(shard, _)| shard.group().leader().is_some())

@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::try_join_all;
-use quorate_keyspace::Buckets;
+use futures_util::future::{join, join_all, try_join_all};
 use quorate_keyspace::base::buckets::BUCKET_SLOTS;
 use quorate_keyspace::sites::compare::{Answer, Digest, Query};
+use quorate_keyspace::sites::reads::Read;
+use quorate_keyspace::{Buckets, View};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::router::{Retries, Router};
+use super::router::{Retries, Router, Routes};
 use crate::shard::executor::{ExecError, Executor, Receipt};
 
 /// How long a request follows buckets that move.
@@ -42,6 +43,18 @@ impl Router {
     /// # Errors
     /// If the tenant is no site, or a shard has no leader for `write-timeout`.
     pub async fn wait_for_sites(&self, wanted: u8, until: Instant) -> Result<usize, ExecError> {
+        self.wait_for_acks(wanted, &[], until).await
+    }
+
+    /// Like [`Router::wait_for_sites`], for the peer with this id.
+    ///
+    /// # Errors
+    /// The same.
+    pub async fn wait_for_site(&self, peer: u16, until: Instant) -> Result<(), ExecError> {
+        self.wait_for_acks(1, &[peer], until).await.map(drop)
+    }
+
+    async fn wait_for_acks(&self, wanted: u8, required: &[u16], until: Instant) -> Result<usize, ExecError> {
         let writes = (0..Buckets::BITS as u8).map(|bucket| (bucket, 0)).collect();
         let (mut all, mut retries) = (Receipt { writes, ..Receipt::default() }, Retries::default());
         loop {
@@ -65,11 +78,33 @@ impl Router {
                 all
             };
             all = receipts.into_iter().reduce(both).unwrap_or_default();
-            if all.peers.len() >= wanted.into() || Instant::now() >= until {
+            let has_enough = all.peers.len() >= wanted.into() && required.iter().all(|peer| all.peers.contains(peer));
+            if has_enough || Instant::now() >= until {
                 return Ok(all.peers.len());
             }
             sleep_until(until.min(began + PAUSE)).await;
         }
+    }
+
+    /// Tells the replicas which keys the clients of another site have read. It needs no log entry.
+    pub async fn merge_reads(&self, reads: &[Read<'_>]) {
+        let colocation = self.colocation();
+        let parts = self.by_shard(reads.iter().map(|read| (colocation.slot_of(read.1), *read)));
+        let mut tasks = Vec::new();
+        for (shard, reads) in &parts {
+            let (outline, now_ms) = (shard.engine().known(View::outline), shard.engine().now_ms());
+            let uses = Vec::from_iter(reads.iter().map(|read| outline.use_at_other_site(*read, now_ms)));
+            tasks.push(async move { join(shard.engine().merge_uses(&uses), shard.send_uses(&uses)).await });
+        }
+        join_all(tasks).await;
+    }
+
+    /// Whether the tenant has joined other sites, and this member does not know of a complete first copy.
+    #[inline]
+    pub fn is_joining(&self) -> bool {
+        let lacks_data = |routes: Arc<Routes>| routes.any(|shard| shard.engine().lacks_data());
+        let primary = self.primary().engine();
+        primary.is_site() && self.routes().map_or_else(|| primary.lacks_data(), lacks_data)
     }
 
     /// Answers a query of a comparison between sites.

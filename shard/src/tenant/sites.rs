@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use quorate_keyspace::sites::{Destination, Progress, Reply, Step};
-use quorate_keyspace::{Buckets, CmdError};
+use quorate_keyspace::sites::{Destination, Progress, Reply, Step, needs_sync};
+use quorate_keyspace::{Buckets, CmdError, steps};
 use quorate_raft::spawn;
 use tokio::time::timeout;
 
@@ -76,5 +76,9 @@ impl Router {
 
 async fn merge(shard: &Executor, page: &[u8]) -> Result<Bytes, ExecError> {
     let step = Step::Merge { page, has_memory: shard.engine().has_memory() };
-    Ok(shard.commit(Unit::of_member(step.encode())).await?.concat().into())
+    let reply = shard.commit(Unit::of_member(step.encode())).await?;
+    if needs_sync(page) {
+        shard.step(&steps::Step::SYNC).await?;
+    }
+    Ok(reply.concat().into())
 }

@@ -20,7 +20,7 @@ pub fn split(oracle: &Oracle, at: Place, words: &[&str]) -> Vec<Write> {
             let (first, second) = both.split_at(count.parse().expect("a number"));
             vec![write(first), write(second)]
         }
-        ("DEL", keys) => keys.iter().map(|key| write(&["DEL", key])).collect(),
+        (name @ ("DEL" | "FLUSH"), keys) => keys.iter().map(|key| write(&[name, key])).collect(),
         ("MSET", pairs) => pairs.chunks(2).map(|pair| write(&["SET", pair[0], pair[1]])).collect(),
         ("LMOVE", &[source, target, from, to]) => {
             let live = |key| oracle.expected(at.site, key).filter(|value| value.expiry > at.now_ms);
@@ -30,11 +30,10 @@ pub fn split(oracle: &Oracle, at: Place, words: &[&str]) -> Vec<Write> {
             let (pop, push) = (format!("{}POP", &from[..1]), format!("{}PUSH", &to[..1]));
             match if from == "LEFT" { elements.pop_first() } else { elements.pop_last() } {
                 Some((_, Datum::Text(element))) => vec![write(&[&pop, source]), write(&[&push, target, &element])],
-                // Like any write, it still removes its expired keys.
-                _ => vec![write(&["NOTHING", source]), write(&["NOTHING", target])],
+                _ => Vec::new(),
             }
         }
-        ("GET" | "SCARD" | "EXISTS", _) | (_, []) => Vec::new(),
+        ("GET" | "GETRANGE" | "SCARD" | "EXISTS", _) | (_, []) => Vec::new(),
         _ => vec![write(words)],
     }
 }
@@ -43,6 +42,7 @@ pub fn split(oracle: &Oracle, at: Place, words: &[&str]) -> Vec<Write> {
 pub fn run(oracle: &mut Oracle, at: Place, write: &[String]) {
     let (name, key) = (write[0].to_ascii_uppercase(), &write[1]);
     match (name.as_str(), &Vec::from_iter(write[2..].iter().map(String::as_str))[..]) {
+        ("FLUSH", _) => oracle.remove(at, key),
         ("SET", &[value, _, ms]) => oracle.command(at, "SETEX", key, &[value, ms]),
         ("XADD", &[id, _, value]) => oracle.command(at, "XADD", key, &[id, value]),
         ("XTRIM", &[_, length]) => oracle.command(at, "XTRIM", key, &[length]),
@@ -52,7 +52,7 @@ pub fn run(oracle: &mut Oracle, at: Place, write: &[String]) {
             let list = oracle.expected(at.site, key).filter(|old| old.kind == LIST && old.expiry > at.now_ms);
             let pivot = Datum::Text(pivot.to_owned());
             let index = list.and_then(|list| list.elements.values().position(|element| *element == pivot));
-            // Without the pivot, the command only removes an expired key.
+            // Without the pivot, the command does nothing.
             let index = index.unwrap_or(usize::MAX).to_string();
             oracle.command(at, "LINSERT", key, &[index.as_str(), value]);
         }

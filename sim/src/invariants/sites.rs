@@ -15,7 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_keyspace::entry::adoptions_of;
 use quorate_keyspace::inspect::{self, CommandFacts, UnitFacts};
-use quorate_keyspace::sites::{Contents, Kind, Sites};
+use quorate_keyspace::sites::{Contents, Cursor, Kind, Sites};
 use quorate_keyspace::{
     ALL_BUCKETS, ApplyOptions, Buckets, CallReply, Keyspace, Obstacle, Parcel, TransactionId, View, bucket_of, slot_of,
 };
@@ -135,6 +135,9 @@ impl History {
     fn check_entry(&mut self, before: &View, entry: &Bytes, after: &View, shards: &Shards) -> Result<(), Failure> {
         let Some(own) = after.sites().map(Sites::own) else { return Ok(()) };
         after.check_shadows().map_err(|why| (SHADOWS, why))?;
+        if after.sites().is_some_and(|sites| sites.list().iter().any(|site| sites.is_rolled_back(site.id))) {
+            return Err((CONVERGENCE, "a site counts as rolled back, although no disk was".into()));
+        }
         // The order of commands, merges and expiry within the entry matters, so a copy shows the state after each unit.
         let (mut copy, states) = (Keyspace::from_view(before), RefCell::new(vec![before.clone()]));
         if let Some(number) = adoptions_of(entry).map(|of| of.number).find(|number| copy.needs_parcel(*number)) {
@@ -186,7 +189,7 @@ impl History {
                 for key in named.into_iter().filter(|key| key.starts_with(PREFIX)) {
                     if let (Some(gone), None) = (old.contents(0, key.as_bytes()), new.contents(0, key.as_bytes())) {
                         self.check_expiry(at, sites, key, gone.expiry)?;
-                        self.oracle.command(at, "DEL", key, &[]);
+                        self.oracle.remove(at, key);
                     }
                     let has_ttl = |view: &View| view.paths(0, key.as_bytes()).contains(&(Kind::Expiry, vec![], true));
                     if has_ttl(old) && !has_ttl(new) {
@@ -195,12 +198,19 @@ impl History {
                     touched.insert(key.to_owned());
                 }
             }
+            UnitFacts::Evict(named) => {
+                let named = named.iter().filter_map(|(_, key)| str::from_utf8(key).ok());
+                let is_gone = |key: &&str| key.starts_with(PREFIX) && new.contents(0, key.as_bytes()).is_none();
+                for key in named.filter(is_gone) {
+                    self.oracle.remove(at, key);
+                    touched.insert(key.to_owned());
+                }
+            }
             UnitFacts::Link(..) => {
                 for (peer, bucket) in Vec::from_iter(self.journals.keys().copied()) {
-                    let [from, to] =
-                        [old_sites, sites].map(|sites| sites.cursor_in(peer, bucket).map_or(0, |of| of.revision));
-                    if from < to {
-                        self.deliver((peer, bucket), at.site, (from, to), touched);
+                    let cursors = [old_sites, sites].map(|sites| sites.cursor_in(peer, bucket).unwrap_or_default());
+                    if cursors[0].revision < cursors[1].revision {
+                        self.deliver((peer, bucket), at, cursors, touched);
                     }
                 }
             }
@@ -226,7 +236,7 @@ impl History {
             let mut words: Vec<&str> = args.iter().map(|arg| str::from_utf8(arg).unwrap_or_default()).collect();
             if words[0].eq_ignore_ascii_case("FLUSHALL") {
                 self.was_flushed = true;
-                words = ["DEL"]
+                words = ["FLUSH"]
                     .into_iter()
                     .chain(self.keys.iter().map(String::as_str).filter(|key| owns(shard, key)))
                     .collect();
@@ -248,17 +258,17 @@ impl History {
         }
     }
 
-    /// A site's cursor for a peer and a bucket has advanced from one revision to another.
-    fn deliver(&mut self, cursor: (u16, Buckets), site: u16, (from, to): (u64, u64), touched: &mut BTreeSet<String>) {
-        let journal = &self.journals[&cursor];
-        let after = |revision: u64| journal.partition_point(|(at, _)| *at <= revision);
+    /// A site's cursor for a peer and a bucket has advanced.
+    fn deliver(&mut self, of: (u16, Buckets), at: Place, [from, to]: [Cursor; 2], touched: &mut BTreeSet<String>) {
+        let (journal, site) = (&self.journals[&of], at.site);
+        let after = |cursor: Cursor| journal.partition_point(|(at, _)| *at <= cursor.revision);
         let mut sent = Seen::new();
         for (key, paths) in journal[after(from)..after(to)].iter().rev().flat_map(|(_, seen)| seen) {
             sent.entry(key.clone()).or_insert_with(|| paths.clone());
         }
         let keys: Vec<&str> = sent.keys().map(String::as_str).collect();
         let known = self.oracle.seen(site, &keys);
-        self.oracle.deliver(site, &sent, |_, _| true);
+        self.oracle.deliver(at, (&sent, to.time_ms), |_, _| true);
         let news = self.oracle.seen(site, &keys).into_iter().filter(|(key, paths)| known.get(key) != Some(paths));
         touched.extend(news.map(|(key, _)| key));
     }

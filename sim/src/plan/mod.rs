@@ -237,6 +237,9 @@ impl Plan {
 
     /// The `maxmemory` of that machine; 0 is unlimited.
     pub fn maxmemory(&self, machine: usize) -> u64 {
+        if self.evicts_at_sites() {
+            return LEAST_MAXMEMORY;
+        }
         self.eviction.map_or(0, |_| LEAST_MAXMEMORY + (self.seed % 3 + machine as u64) % 3 * (8 << 10))
     }
 
@@ -290,6 +293,12 @@ impl Plan {
     /// The plan of a further site. Its seed differs, so that it gets other faults. It begins empty.
     pub fn of_site(&self, site: usize) -> Self {
         Self { seed: self.seed ^ ((site as u64) << 40), site, preload: 0, ..self.clone() }
+    }
+
+    /// Whether the sites are full caches, which evict keys that have a TTL. All sites of a run agree.
+    pub fn evicts_at_sites(&self) -> bool {
+        let is_plain = self.has_sites && self.scenario.is_none() && !self.has_tenant && self.flash_budgets.is_empty();
+        is_plain && Chance::new((self.seed ^ (self.site as u64) << 40).rotate_left(14)).one_in(2)
     }
 
     /// The offset of all wall clocks of this site.

@@ -37,6 +37,7 @@ pub const SITE_COPIES: &str = "scripts and LMOVE across shards at sites";
 pub const SITE_JOBS: &str = "reads of consumer groups at sites";
 pub const SITE_CONFIRMATIONS: &str = "writes that WAITSITES confirmed";
 pub const SITE_COMPARISONS: &str = "comparisons of sites";
+pub const SITE_EVICTIONS: &str = "evictions at sites";
 pub const FULL: &str = "runs that reached maxmemory";
 
 /// Events that a swarm with at least this many seeds must cause. By chance alone, none would be missing in a thousand
@@ -62,6 +63,7 @@ const CHIEF: &[(u64, &str)] = &[
     (400, SITES_LEFT),
     (300, SITE_MOVES),
     (300, SITE_COPIES),
+    (800, SITE_EVICTIONS),
     (30, SNAPSHOTS),
     (30, REMOVED),
     (150, TORN_TAILS),

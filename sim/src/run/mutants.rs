@@ -770,6 +770,8 @@ pub const ROWS: &[MutantSpec] = &[
     at_sites(InKeyspace::NoRelay, "a site does not relay the writes of other sites", &[sites::RULES]),
     at_sites(InKeyspace::OneAckIsEnough, "a site collects tombstones that one peer lacks", &[sites::RULES]),
     at_sites(InKeyspace::ExpiredEarly, "a site expires keys without waiting for its peers", &[sites::EXPIRY]),
+    at_sites(InKeyspace::LapseIgnored, "a new key revives the expired data of another site", &[sites::RULES]),
+    at_sites(InKeyspace::DeletedTtlCounts, "the TTL of a deleted key applies at another site", &[sites::RULES]),
     at_sites(InKeyspace::LateEntrySkipped, "a group skips entries that arrive late", &[sites::DELIVERY]),
     at_sites(InKeyspace::WriteNotAwaited, "WAITSITES ignores local writes", &[sites::CONFIRMED]),
     at_sharded_sites(InKeyspace::RevisionKeptInMove, "the target of a move at a site keeps its own revision"),

@@ -282,6 +282,7 @@ pub const ALL: &[Scenario] = &[
         plan.latency_ms = (5, 5);
     }),
     scenario!(sites::sites_add_up_increments_after_a_partition_and_a_failover, Plan::use_sites),
+    scenario!(sites::sites_report_a_clock_that_is_an_hour_ahead, Plan::use_sites),
     scenario!(sites::sites_relay_the_writes_of_a_removed_site, Plan::use_sites),
     scenario!(sites::sites_cancel_the_types_that_a_written_key_hides, Plan::use_sites),
 ];

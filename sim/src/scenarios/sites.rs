@@ -1,12 +1,17 @@
 //! Sites that cannot reach each other. The clients of the plan write at all sites meanwhile.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
+use quorate::cluster::api::{Request, SiteRequest};
 use quorate::resp::Reply;
 
 use super::script::{ScenarioResult, Stage, expect, number_in, say};
 use crate::faults::sites::{around, cut, remove};
 use crate::plan::chance::Chance;
+use crate::world::admin;
+use crate::world::machine::ADMIN_PORT;
 use crate::world::run::Run;
 
 /// The oracle of sites covers this key.
@@ -98,4 +103,35 @@ pub async fn sites_cancel_the_types_that_a_written_key_hides(s: Stage) -> Scenar
         returns(site, &["EXISTS", key], 0).await?;
     }
     Ok(())
+}
+
+/// Waits until the peers of a site are this many minutes ahead of it, in any order.
+async fn reports_skews(site: &Arc<Run>, minutes: [i64; 2]) -> ScenarioResult {
+    let s = Stage::new(site.clone());
+    let (deadline, address) = (s.deadline(), site.machines()[0].address(ADMIN_PORT));
+    loop {
+        let asked = site.operator().spawn({
+            let address = address.clone();
+            async move { admin::ask(&address, &Request::Site(SiteRequest::Status), Duration::from_secs(2)).await }
+        });
+        let status = asked.await.ok().and_then(Result::ok).unwrap_or_default();
+        let peers = status["peers"].as_array().into_iter().flatten();
+        let mut found =
+            Vec::from_iter(peers.filter_map(|peer| Some((peer["clock_skew_ms"].as_f64()? / 6e4).round() as i64)));
+        found.sort_unstable();
+        if found == minutes {
+            return Ok(());
+        }
+        expect(site.trace.now() < deadline, format!("site {} reports {status}", site.plan.site))?;
+        s.wait(200).await;
+    }
+}
+
+/// All clocks of one site are set an hour ahead. Each site reports that, whether it is the wrong one or not.
+pub async fn sites_report_a_clock_that_is_an_hour_ahead(s: Stage) -> ScenarioResult {
+    let sites = s.run.sites();
+    reports_skews(&sites[0], [0, 0]).await?;
+    sites[2].machines().iter().for_each(|machine| machine.skew_us.store(3_600_000_000, Relaxed));
+    reports_skews(&sites[0], [0, 60]).await?;
+    reports_skews(&sites[2], [-60, -60]).await
 }

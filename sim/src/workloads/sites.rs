@@ -32,6 +32,18 @@ const FAMILIES: &[&[&str]] = &[
 ];
 /// Commands for any key. Some conflict with its type.
 const ANY: &[&str] = &["DEL #", "PERSIST #", "PEXPIRE # 100", "PEXPIRE # 900", "SET # $", "SADD # a", "RPUSH # $"];
+/// Commands for a hash whose fields expire. The oracle knows no such fields, so only the other invariants cover it.
+const FIELD_TTLS: &[&str] = &[
+    "HSETEX # PX 600 FIELDS 2 f $ g 1",
+    "HSET # f $",
+    "HINCRBY # g 1",
+    "HPEXPIRE # 200 FIELDS 2 f g",
+    "HPEXPIRE # 1500 FIELDS 1 g",
+    "HPERSIST # FIELDS 1 f",
+    "HDEL # f",
+    "PEXPIRE # 900",
+    "DEL #",
+];
 /// The clients move to new keys after this time, because the oracle's work is quadratic in the writes to an element.
 const SECONDS_PER_KEY: u64 = 3;
 
@@ -41,7 +53,16 @@ pub async fn work(mut client: Caller, sites: Vec<Arc<Run>>) {
         if !client.run.is_active_site() {
             continue;
         }
-        let text = match client.chance.below(10) {
+        let text = match client.chance.below(if client.run.plan.evicts_at_sites() { 15 } else { 12 }) {
+            10 => {
+                let value = format!("v{}", client.chance.below(1 << 20));
+                client.chance.pick(FIELD_TTLS).replace('#', "fields").replace('$', &value)
+            }
+            11 => format!("PUBLISH news {}", client.chance.below(1 << 20)),
+            12.. => {
+                let (value, key) = ("x".repeat(client.chance.between(1, 16_000) as usize), client.chance.below(200));
+                format!("GETRANGE fill:{} 0 0; SET fill:{key} {value} EX 1000000", key / 8)
+            }
             0 | 1 => {
                 increment(&mut client, &sites).await;
                 continue;

@@ -8,6 +8,7 @@ use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 use quorate::env::Env;
 use quorate::shard::engine::Engine;
+use quorate_keyspace::inspect::{UnitFacts, read_entry};
 use quorate_raft::{ApplyError, Restore, StateMachine, View};
 
 use crate::invariants::queue_entries;
@@ -55,6 +56,12 @@ impl CheckedEngine {
                 if let Some(before) = before {
                     if after.sites().is_some() && after.layout().buckets & !before.layout().buckets != 0 {
                         self.machine.context.cover(coverage::SITE_MOVES);
+                    }
+                    let is_eviction = |unit: &UnitFacts| matches!(unit, UnitFacts::Evict(_));
+                    if plan.evicts_at_sites()
+                        && read_entry(entry).is_ok_and(|entry| entry.units.iter().any(is_eviction))
+                    {
+                        self.machine.context.cover(coverage::SITE_EVICTIONS);
                     }
                     oracles.sites.lock().applied(&before, entry, &after, &self.machine.context.shards(), trace);
                 }

@@ -4,6 +4,8 @@ import { byId, bytes, cell, code, count, duration, element, plural } from './dom
 
 /** A member counts a backlog only up to this number of keys. */
 const MAX_BACKLOG = 10_000;
+/** The clocks of two sites may differ by this much. */
+const MAX_SKEW_MS = 3000;
 
 /** Hides the section unless the tenant is a site. @param {import('./api.js').Overview} overview @returns {Record<string, Node[]>} */
 export function sites({ site }) {
@@ -20,15 +22,17 @@ export function sites({ site }) {
 }
 
 /** @param {import('./api.js').Peer} peer @returns {Element} */
-function peerRow({ name, addresses, state, lag_ms, backlog_keys, sent_bytes, error }) {
+function peerRow({ name, addresses, state, lag_ms, backlog_keys, sent_bytes, error, clock_skew_ms }) {
   const tone = { connected: 'good', copying: 'info' }[state] ?? 'warn';
   const isKnown = state !== 'unknown';
   const why = isKnown ? error : 'no leader responds';
+  const skew = Math.abs(clock_skew_ms ?? 0);
+  const clock = skew > MAX_SKEW_MS ? `, but its clock differs by ${duration(skew)}` : '';
   return element(
     'tr',
     {},
     element('td', {}, element('strong', {}, name)),
-    cell('State', why ? `${state}: ${why}` : state, error ? 'bad' : tone),
+    cell('State', why ? `${state}: ${why}` : state + clock, error || clock ? 'bad' : tone),
     cell('Lag', lag_ms === null ? null : duration(lag_ms)),
     cell('Backlog', isKnown ? `${plural(backlog_keys, 'key')}${backlog_keys < MAX_BACKLOG ? '' : ' or more'}` : null),
     cell('Sent', isKnown ? bytes(sent_bytes) : null),

@@ -2,6 +2,7 @@
 //!
 //! [`crate::sites`] explains the design. Start at [`steps`], and read [`merge`] next.
 
+mod key_merge;
 mod merge;
 mod shadow_copies;
 mod show;

@@ -16,17 +16,17 @@ use crate::state::sites::shadows::cells_of;
 use crate::state::sites::touches::Touched;
 use crate::state::view::View;
 use crate::trie::Keyed;
-use crate::types::cells::{Cell, Cells, Kind};
+use crate::types::cells::{Cell, Cells, Encoding, Kind};
 
 /// The cells of a shadow that commands can reach. With `ends`, they match the key's [excerpt](crate::keyspace::shards::list_ends).
-fn copy_of(shadow: &Item, ends: Option<usize>) -> Option<Item> {
+fn copy_of(shadow: &Item, ends: Option<usize>, encoding: Encoding) -> Option<Item> {
     let cells = cells_of(Some(shadow));
     // No position is used twice, so no command needs the tombstones of a list. A queue can have very many.
     let (list, unused) = (cells.positions(Kind::List), cells.tombstones_of(Kind::List));
     let (live, dead_ttl) = (cells.tombstones().start, cells.tombstones_of(Kind::Expiry));
     let kept = match (ends, cells.visible_kind()) {
-        (None, _) if unused.is_empty() => return Some(shadow.clone()),
-        (None, _) => vec![0..unused.start, unused.end..cells.records().len()],
+        (None, _) if unused.is_empty() && cells.deletion().is_none() => return Some(shadow.clone()),
+        (None, _) => vec![0..unused.start, unused.end..cells.end()],
         // One cell stands for the marker.
         (Some(ends), Some(Kind::List)) if list.len() > 2 * ends => {
             vec![0..list.start + ends + 1, list.end - ends..live, dead_ttl]
@@ -36,7 +36,7 @@ fn copy_of(shadow: &Item, ends: Option<usize>) -> Option<Item> {
     };
     let mut copy = Cells::new(shadow.revision());
     for record in kept.into_iter().flat_map(|positions| cells.records().range(positions)) {
-        copy.put(record.kind(), record.name, &record.cell(), None);
+        copy.put((record.kind(), &record.name), &record.cell(), None, encoding);
     }
     let head = Head::new(shadow.key(), shadow.revision(), NEVER, 0, 0);
     (!copy.records().is_empty()).then(|| Item::object(head, shadow.key(), copy.into()))
@@ -51,7 +51,9 @@ impl View {
     /// The copies of the shadows of these keys, each with the number of its outgoing database.
     pub(in crate::keyspace) fn shadow_copies(&self, keys: &[&[u8]], ends: Option<usize>) -> Vec<(u16, Item)> {
         let shadows = keys.iter().flat_map(|key| self.shadows_named(key));
-        shadows.filter_map(|(db, shadow)| Some((OUTGOING_SHADOWS + db, copy_of(shadow, ends)?))).collect()
+        shadows
+            .filter_map(|(db, shadow)| Some((OUTGOING_SHADOWS + db, copy_of(shadow, ends, Encoding::at(self.level))?)))
+            .collect()
     }
 
     /// Encodes the cells of these keys that have changed after the revision `base`.
@@ -61,7 +63,7 @@ impl View {
         for (db, shadow) in keys.flat_map(|key| self.shadows_named(key)).filter(|(_, shadow)| shadow.revision() > base)
         {
             let cells = cells_of(Some(shadow));
-            let changed = Vec::from_iter(cells.records().iter().filter(|record| record.changed() > base));
+            let changed = Vec::from_iter(cells.records().range(..cells.end()).filter(|record| record.changed() > base));
             wire::put_u64(&mut out, db.into());
             wire::put_bytes(&mut out, shadow.key());
             wire::put_len(&mut out, changed.len());
@@ -69,7 +71,7 @@ impl View {
                 cell.clear();
                 record.cell().put(&mut cell);
                 out.push(record.kind() as u8);
-                wire::put_bytes(&mut out, record.name);
+                wire::put_bytes(&mut out, &record.name);
                 wire::put_bytes(&mut out, &cell);
             }
         }

@@ -42,7 +42,10 @@ pub(super) fn show(cx: &mut WriteCx<'_>, key: &[u8], kind: Kind, differences: &[
         Kind::List => show_list(cx, key, &added, &removed),
         Kind::Hash => {
             let limits = HashLimits::new(cx.group());
-            let events = [event(event::HASH, "hset"), event(event::HASH, "hdel")];
+            let (now_ms, old) = (cx.now_ms(), cx.collection::<Hash>(key).ok().flatten());
+            let has_expired = |one: &&Difference| old.is_some_and(|hash| hash.get(&one.name, now_ms).is_none());
+            let removal = if removed.iter().all(has_expired) { Event::ELEMENTS_EXPIRED.name } else { "hdel" };
+            let events = [event(event::HASH, "hset"), event(event::HASH, removal)];
             let done = edit_each(cx, key, events, [&added, &removed], |hash: &mut Hash, one| match &one.value {
                 Some(value) => _ = hash.insert(Entry { name: &one.name, value, end: one.end }, &limits),
                 None => _ = hash.remove(&one.name),

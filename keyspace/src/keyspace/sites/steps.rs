@@ -3,9 +3,12 @@
 use std::mem::take;
 
 use crate::base::args::Args;
+use crate::base::buckets::ALL_BUCKETS;
 use crate::base::error::{CmdError, Corrupt};
+use crate::base::level;
 use crate::base::meter::cost;
 use crate::base::reply::ReplyBuf;
+use crate::base::settings::Setting;
 use crate::commands;
 use crate::cx::{TOO_LARGE_FOR_SITES, WriteCx};
 use crate::keyspace::sites::show::show;
@@ -53,8 +56,7 @@ impl KeyspaceState {
         let done = if cx.is_recording() {
             commands::record::run(cx, meta, handler, args, out)
         } else {
-            // Touches do not cover what has expired, so that goes first.
-            if may_expire {
+            if may_expire && !cx.keeps_expired() {
                 keys_of(meta, line).unwrap_or_default().iter().for_each(|(at, _)| cx.drop_due(line[*at]));
             }
             handler(cx, args, out)
@@ -104,9 +106,13 @@ impl KeyspaceState {
         Ok(Reply::Done)
     }
 
-    fn begin_site(&mut self, sites: Sites) -> Result<(), CmdError> {
+    fn begin_site(&mut self, mut sites: Sites) -> Result<(), CmdError> {
         self.check_begin(&sites)?;
         if self.sites.is_none() {
+            if self.level >= level::SITES_V2 {
+                sites.uncopied = if sites.peers().next().is_some() { ALL_BUCKETS } else { 0 };
+                self.view.settings.turn_on(Setting::SitePubsub);
+            }
             self.view.shadow_state.unrecorded = (self.keys() > 0).then_some((0, 0));
             self.set_sites(sites);
         }
@@ -150,7 +156,6 @@ impl KeyspaceState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::level;
     use crate::effects::Event;
     use crate::sites::Site;
     use crate::state::view::View;

@@ -37,6 +37,16 @@ const EXAMPLES: &[&str] = &[
     // Only a round's ack counts, and neither a time nor a removal shows that a tombstone was seen.
     "1 SET k a; 1 send 2 9 zero; 1 > 3; 3 > 2; 2 DEL k; 2 > 1; 2 > 3; 2 clean; page 0 0",
     "1 add 4; all; 4 SET k a; 1 tick; 2 tick; 3 tick; 2 > 1; 3 > 1; 4 > 2; 4 > 3; 2 DEL k; 1 remove 4; 2 > 1; 3 > 1",
+    // A command that finds no key leaves an expired one to the sites that have extended its TTL.
+    "1 SETEX k a 1; all; 1 EXPIRE k 9; 2 tick; 2 EXPIRE k 5; 2 DEL k; 2 LPOP k; all GET k a",
+    // A deleted key lends no TTL to another site's, not even after that site has seen it.
+    "1 SETEX k a 90; 1 DEL k; 2 SETEX k b 9; all TTL k 9",
+    "1 SET k a; 1 send 2 9 cursor; 1 DEL k; 2 SETEX k b 9; page 0 0; all; all TTL k 9",
+    "1 INCRBY k 1; 1 EXPIRE k 9; all; 1 DEL k; 1 SET k a; 1 DEL k; 2 INCRBY k 1; all TTL k 9",
+    // A new key revives nothing, but a page from before an extension expires nothing either.
+    "2 INCRBY k 5; 2 EXPIRE k 1; 1 tick; 2 tick; 1 INCRBY k 1; 2 > 1; 1 GET k 1; all GET k 1",
+    "1 SADD k a; 1 EXPIRE k 1; all; 2 SADD k b; all tick; 1 SADD k c; all GET k c",
+    "2 SADD k a; 2 EXPIRE k 1; 2 send 1 9 cursor; 2 EXPIRE k 9; 1 tick; 2 tick; 1 SADD k b; page 0 0; all GET k a b",
     // A hidden type gets its bytes back, and reappears.
     "1 HSET k f text; 2 RPUSH k a; 2 > 1; 1 GET k a; 2 LPOP k; all GET k f=text",
 ];
@@ -64,6 +74,9 @@ const MUTANTS: &[(Mutant, &str)] = &[
     ),
     (Mutant::LiveTtlDropped, "2 SETEX k a 9; all; 1 DEL k; 1 > 2; 1 > 3; 2 > 1; 3 > 1; 1 SETEX k b 2; all TTL k 2"),
     (Mutant::UnstableTtlCancelled, "1 ZADD k a 1; 1 ZADD k b 1; 1 ZREM k b; 1 send 2 1 zero; page 0 1; 2 clean"),
+    (Mutant::BirthForgotten, "1 SADD k a; 1 EXPIRE k 1; all; 1 EXPIRE k 2; 1 tick; 2 tick; 1 EXPIRE k 9; all GET k a"),
+    (Mutant::LapseIgnored, "2 SADD k a; 2 EXPIRE k 1; 1 tick; 2 tick; 1 SADD k b; all GET k b"),
+    (Mutant::DeletedTtlCounts, "1 SET k a; 1 DEL k; 2 SETEX k b 9; all TTL k 9"),
     (Mutant::StrangerAccepted, "1 SET k a; all; 3 add 4; 3 > 4; 1 DEL k; 1 remove 3; 1 > 2; 2 > 1; 4 > 1"),
     (
         Mutant::NewListKeepsAcks,
@@ -86,6 +99,7 @@ const FAMILIES: &[&str] = &[
     "RPUSH k $; LINSERT k 1 $; LPOP k",
     "INCRBY k 1; EXPIRE k 2; DEL k; tick",
     "SET k $; SADD k a; SREM k a",
+    "SADD k $; EXPIRE k 1; EXPIRE k 3; DEL k; tick; tick",
     "XADD k * $; XADD k * $; XTRIM k 1; XCREATE k g; XDESTROY k g",
     "XADD k 3 $; XADD k 5 $; XDEL k 5; XSETID k 4; DEL k",
 ];
@@ -112,7 +126,14 @@ fn sites_follow_the_conflict_rules() {
 fn the_oracle_finds_each_deliberate_fault() {
     let survives = |(mutant, script): &&(Mutant, &str)| {
         mutants::set(Some(*mutant));
-        let has_passed = passes(World::new(3), script);
+        // The corrections of newer pages hide some faults.
+        let world = match mutant {
+            Mutant::DeleteCancelsTtl | Mutant::LiveTtlDropped | Mutant::UnstableTtlCancelled => {
+                World::new(3).with_old_pages()
+            }
+            _ => World::new(3),
+        };
+        let has_passed = passes(world, script);
         mutants::set(None);
         has_passed
     };
@@ -159,8 +180,9 @@ fn random_script(seed: u64) -> (u16, String) {
 
 #[test]
 fn random_sites_equal_the_oracle() {
-    for (count, script) in (0..300).map(random_script) {
-        assert!(passes(World::new(count), &script), "{count} sites: {script}");
+    for (seed, (count, script)) in (0..400).map(random_script).enumerate() {
+        let world = if seed % 4 == 0 { World::new(count).with_old_pages() } else { World::new(count) };
+        assert!(passes(world, &script), "seed {seed}, {count} sites: {script}");
     }
 }
 

@@ -31,7 +31,8 @@ pub const NEVER: u64 = u64::MAX;
 /// A kind, and a field, a member or a list position.
 pub type Path = (u8, Vec<u8>);
 /// The operations that a site has seen: their numbers for each key and path.
-pub type Seen = BTreeMap<String, BTreeMap<Path, BTreeSet<usize>>>;
+pub type Seen = BTreeMap<String, Paths>;
+type Paths = BTreeMap<Path, BTreeSet<usize>>;
 
 /// The value of an element.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -64,8 +65,11 @@ pub struct Place {
 
 #[derive(Clone)]
 struct Op {
+    number: usize,
     site: u16,
     time_ms: u64,
+    /// For a TTL: since when its key has existed at that site.
+    born_ms: u64,
     /// `None` removes.
     value: Option<Datum>,
     is_increment: bool,
@@ -78,6 +82,8 @@ struct Op {
 pub struct Oracle {
     ops: Vec<Op>,
     seen: BTreeMap<u16, Seen>,
+    /// Merges correct no TTL, as with a site of version 0.4.0.
+    pub only_joins: bool,
 }
 
 impl Oracle {
@@ -87,29 +93,102 @@ impl Oracle {
         keys.iter().filter_map(of_key).collect()
     }
 
-    /// A site has merged a page. It sees all that the sender had seen of the elements that the page `covers`.
-    pub fn deliver(&mut self, site: u16, sent: &Seen, covers: impl Fn(&str, &Path) -> bool) {
-        let seen = self.seen.entry(site).or_default();
-        for (key, paths) in sent {
-            for (path, numbers) in paths.iter().filter(|(path, _)| covers(key, path)) {
-                seen.entry(key.clone()).or_default().entry(path.clone()).or_default().extend(numbers);
+    /// A site has merged a page from this time. It sees all that the sender had seen of the elements that the page `covers`.
+    pub fn deliver(&mut self, at: Place, (sent, sent_ms): (&Seen, u64), covers: impl Fn(&str, &Path) -> bool) {
+        for (key, theirs) in sent {
+            let covered = Paths::from_iter(theirs.clone().into_iter().filter(|(path, _)| covers(key, path)));
+            if !covered.is_empty() {
+                self.merge(at, key, (theirs, sent_ms), &covered);
             }
         }
+    }
+
+    fn merge(&mut self, at: Place, key: &str, (theirs, sent_ms): (&Paths, u64), covered: &Paths) {
+        let mut ours = self.paths_of(at.site, key);
+        let born_ms = birth(&self.ttls(&joined(&ours, covered)));
+        let are_live = !self.only_joins && self.has_data(&ours) && self.has_data(theirs);
+        let has_lapsed = |paths: &Paths, now_ms: u64| are_live && expiry(&self.ttls(paths)) <= born_ms.min(now_ms);
+        let (is_ours_lapsed, is_theirs_lapsed) = (has_lapsed(&ours, at.now_ms), has_lapsed(theirs, sent_ms));
+        if is_ours_lapsed {
+            self.remove(at, key);
+            ours = self.paths_of(at.site, key);
+        }
+
+        let merged = joined(&ours, covered);
+        self.seen.entry(at.site).or_default().insert(key.into(), merged.clone());
+        let live = |paths: &Paths| Vec::from_iter(self.survivors(paths).into_values().flatten().map(|op| op.number));
+        if self.only_joins || live(&merged) == live(&ours) {
+            return;
+        }
+
+        if is_theirs_lapsed {
+            for (path, ops) in self.cloned_survivors(&merged).into_iter().filter(|(path, _)| path.0 != TTL) {
+                let is_new = |op: &Op| ours.get(&path).is_none_or(|known| !known.contains(&op.number));
+                // The increments of a site can only be cancelled together.
+                let is_in_new_sum = |op: &Op| {
+                    op.is_increment && ops.iter().any(|of| of.is_increment && of.site == op.site && is_new(of))
+                };
+                let cancelled = ops.iter().filter(|op| is_new(op) || is_in_new_sum(op)).map(|op| op.number).collect();
+                self.cancel(at, key, path, cancelled);
+            }
+        }
+        if self.expected(at.site, key).is_some() {
+            self.keep_surviving_ttl(at, key, [&ours, theirs]);
+        }
+    }
+
+    /// The TTL of a side without data does not lengthen the life of the other side's.
+    fn keep_surviving_ttl(&mut self, at: Place, key: &str, sides: [&Paths; 2]) {
+        let (path, merged) = ((TTL, Vec::new()), self.ttls(&self.paths_of(at.site, key)));
+        let survivors = sides.into_iter().filter(|side| self.has_data(side)).map(|side| self.ttls(side));
+        let Some(survivor) = survivors.max_by_key(|ttls| expiry(ttls)) else { return };
+
+        let deleted = sides.into_iter().find(|side| !self.has_data(side));
+        if let Some(deleted) = deleted {
+            let is_own = |op: &&Op| deleted.get(&path).is_none_or(|known| !known.contains(&op.number));
+            if let Some(longest) = merged.iter().filter(is_own).map(Op::expiry).max() {
+                let longer = merged.iter().filter(|op| op.expiry() > longest).map(|op| op.number).collect();
+                return self.cancel(at, key, path, longer);
+            }
+        }
+        if deleted.is_some() && expiry(&merged) != expiry(&survivor) || merged.is_empty() && !survivor.is_empty() {
+            self.write_ttl(at, key, birth(&survivor), expiry(&survivor));
+        }
+    }
+
+    fn paths_of(&self, site: u16, key: &str) -> Paths {
+        self.paths(site, key).map(|(path, numbers)| (path.clone(), numbers.clone())).collect()
+    }
+
+    fn has_data(&self, paths: &Paths) -> bool {
+        self.survivors(paths).keys().any(|path| path.0 != TTL)
+    }
+
+    fn ttls(&self, paths: &Paths) -> Vec<Op> {
+        self.cloned_survivors(paths).remove(&(TTL, Vec::new())).unwrap_or_default()
+    }
+
+    fn cloned_survivors(&self, paths: &Paths) -> BTreeMap<Path, Vec<Op>> {
+        self.survivors(paths).into_iter().map(|(path, ops)| (path, ops.into_iter().cloned().collect())).collect()
     }
 
     fn paths(&self, site: u16, key: &str) -> impl Iterator<Item = (&Path, &BTreeSet<usize>)> {
         self.seen.get(&site).and_then(|seen| seen.get(key)).into_iter().flatten()
     }
 
-    /// An operation counts unless a write or a removal of the same element has seen it.
     fn surviving(&self, site: u16, key: &str) -> BTreeMap<Path, Vec<&Op>> {
+        self.seen.get(&site).and_then(|seen| seen.get(key)).map(|paths| self.survivors(paths)).unwrap_or_default()
+    }
+
+    /// An operation counts unless a write or a removal of the same element has seen it.
+    fn survivors(&self, paths: &Paths) -> BTreeMap<Path, Vec<&Op>> {
         let of_path = |(path, numbers): (&Path, &BTreeSet<usize>)| {
             let writes = || numbers.iter().map(|number| &self.ops[*number]).filter(|op| !op.is_increment);
             let counts =
                 |number: &&usize| self.ops[**number].value.is_some() && !writes().any(|op| op.seen.contains(number));
             (path.clone(), numbers.iter().filter(counts).map(|number| &self.ops[*number]).collect::<Vec<_>>())
         };
-        self.paths(site, key).map(of_path).filter(|(_, ops)| !ops.is_empty()).collect()
+        paths.iter().map(of_path).filter(|(_, ops)| !ops.is_empty()).collect()
     }
 
     /// The value that a site must hold, even if it has expired.
@@ -122,8 +201,7 @@ impl Oracle {
             let top = elements.keys().filter_map(|name| id_of_entry(name)).max();
             elements.insert(Vec::new(), Datum::LastId(top.max(last_id(&elements)).unwrap_or(0)));
         }
-        let expiries = found.get(&(TTL, Vec::new())).into_iter().flatten();
-        let expiries = expiries.filter_map(|op| if let Some(Datum::Expiry(at)) = op.value { Some(at) } else { None });
+        let expiries = found.get(&(TTL, Vec::new())).into_iter().flatten().map(|op| op.expiry());
         Some(Value { kind, elements, expiry: expiries.max().unwrap_or(NEVER) })
     }
 
@@ -138,8 +216,36 @@ impl Oracle {
 
     fn push(&mut self, at: Place, key: &str, path: Path, value: Option<Datum>, is_increment: bool) {
         let seen = self.seen.entry(at.site).or_default().entry(key.into()).or_default().entry(path).or_default();
-        self.ops.push(Op { site: at.site, time_ms: at.now_ms, value, is_increment, seen: seen.clone() });
-        seen.insert(self.ops.len() - 1);
+        let number = self.ops.len();
+        self.ops.push(Op {
+            number,
+            site: at.site,
+            time_ms: at.now_ms,
+            born_ms: 0,
+            value,
+            is_increment,
+            seen: seen.clone(),
+        });
+        seen.insert(number);
+    }
+
+    fn write_ttl(&mut self, at: Place, key: &str, born_ms: u64, expiry: u64) {
+        self.push(at, key, (TTL, Vec::new()), Some(Datum::Expiry(expiry)), false);
+        self.ops.last_mut().expect("pushed above").born_ms = born_ms;
+    }
+
+    /// Removes only some operations on an element.
+    fn cancel(&mut self, at: Place, key: &str, path: Path, cancelled: BTreeSet<usize>) {
+        if !cancelled.is_empty() {
+            self.push(at, key, path, None, false);
+            self.ops.last_mut().expect("pushed above").seen = cancelled;
+        }
+    }
+
+    /// A site has removed a key, even if it had expired: by expiry, eviction or a flush.
+    pub fn remove(&mut self, at: Place, key: &str) {
+        let data = Vec::from_iter(self.surviving(at.site, key).into_keys().filter(|path| path.0 != TTL));
+        data.into_iter().for_each(|path| self.push(at, key, path, None, false));
     }
 
     /// Collection has cancelled the TTL of a key without data.
@@ -147,13 +253,14 @@ impl Oracle {
         self.push(at, key, (TTL, Vec::new()), None, false);
     }
 
-    /// A site has run a command. Omit a `PFADD` that has changed no register. Expiry and eviction are `DEL`.
+    /// A site has run a command. Omit a `PFADD` that has changed no register.
     pub fn command(&mut self, at: Place, name: &str, key: &str, args: &[&str]) {
-        if name != "DEL" && self.expected(at.site, key).is_some_and(|old| old.expiry <= at.now_ms) {
-            self.command(at, "DEL", key, &[]);
-        }
-        let old = self.expected(at.site, key);
+        let old = self.expected(at.site, key).filter(|old| old.expiry > at.now_ms);
         let Some(Intent { kind, is_whole, changes, mut expiry }) = intent(old.as_ref(), at, name, args) else { return };
+        if old.is_none() {
+            self.remove(at, key);
+        }
+
         for path in self.surviving(at.site, key).into_keys().collect::<Vec<_>>() {
             if path.0 != TTL && (is_whole || path.0 != kind) {
                 self.push(at, key, path, None, false);
@@ -166,9 +273,33 @@ impl Oracle {
             }
             self.push(at, key, (kind, element), value, name.ends_with("INCRBY"));
         }
+
         expiry = expiry.or(old.is_none().then_some(NEVER));
-        expiry.into_iter().for_each(|expiry| self.push(at, key, (TTL, Vec::new()), Some(Datum::Expiry(expiry)), false));
+        let born_ms = if old.is_some() { birth(&self.ttls(&self.paths_of(at.site, key))) } else { at.now_ms };
+        expiry.into_iter().for_each(|expiry| self.write_ttl(at, key, born_ms.min(at.now_ms), expiry));
     }
+}
+
+impl Op {
+    fn expiry(&self) -> u64 {
+        if let Some(Datum::Expiry(at)) = self.value { at } else { NEVER }
+    }
+}
+
+fn joined(one: &Paths, other: &Paths) -> Paths {
+    let mut both = one.clone();
+    other.iter().for_each(|(path, numbers)| both.entry(path.clone()).or_default().extend(numbers));
+    both
+}
+
+fn expiry(ttls: &[Op]) -> u64 {
+    ttls.iter().map(Op::expiry).max().unwrap_or(NEVER)
+}
+
+/// Since when one of these TTLs has always kept the key alive.
+fn birth(ttls: &[Op]) -> u64 {
+    let follows_gap = |time_ms: &u64| !ttls.iter().any(|other| other.born_ms < *time_ms && *time_ms < other.expiry());
+    ttls.iter().map(|op| op.born_ms).filter(follows_gap).max().unwrap_or(0)
 }
 
 /// The value of an element with these surviving operations.

@@ -17,6 +17,7 @@ use bytes::{Bytes, BytesMut};
 
 use super::oracle::{self, Datum, Oracle, Path, Place, Seen};
 use crate::rdb::Encodings;
+use crate::sites::page::Version;
 use crate::sites::{Contents, Kind, Page, Progress, Reply, Site, Step};
 use crate::state::hidden::SHADOWS;
 use crate::types::string::commands::hyperloglog;
@@ -84,6 +85,7 @@ struct SentRound {
     pages: Vec<Page>,
     merged: BTreeSet<usize>,
     seen: Seen,
+    time_ms: u64,
     next: Progress,
 }
 
@@ -107,6 +109,12 @@ impl World {
         let mut world = Self { sites, oracle, rounds, scratch: Member::new(9), sends_early: false };
         (1..=count).for_each(|id| world.begin(id, (1..=count).map(site).collect()));
         world
+    }
+
+    /// The sites exchange pages of version 1.
+    pub(super) fn with_old_pages(mut self) -> Self {
+        self.oracle.only_joins = true;
+        self
     }
 
     fn begin(&mut self, own: u16, list: Vec<Site>) {
@@ -205,9 +213,18 @@ impl World {
     }
 
     fn round(&self, from: u16, to: u16, since: &Progress, page_bytes: usize) -> Option<SentRound> {
-        let round = self.sites[&from].keyspace.round(to, since, page_bytes)?;
+        let version = if self.oracle.only_joins { Version::One } else { Version::Two };
+        let round = self.sites[&from].keyspace.round(to, &since.clone().with_version(version), page_bytes)?;
         let (next, seen) = (round.progress(), self.oracle.seen(from, &KEYS));
-        Some(SentRound { from, to, pages: round.collect(), merged: BTreeSet::new(), seen, next })
+        Some(SentRound {
+            from,
+            to,
+            pages: round.collect(),
+            merged: BTreeSet::new(),
+            seen,
+            time_ms: self.sites[&from].keyspace.now_ms(),
+            next,
+        })
     }
 
     /// Causal order: a page must bring all that its sender had seen of the cells in it, and of the buckets that it completes.
@@ -223,7 +240,7 @@ impl World {
             other => panic!("a page got the reply {other:?}"),
         };
         let (buckets, paths) = self.sites[&round.to].keyspace.paths_of_page(bytes).unwrap();
-        self.oracle.deliver(round.to, &round.seen, |key: &str, (kind, name): &Path| {
+        self.oracle.deliver(self.place(round.to), (&round.seen, round.time_ms), |key: &str, (kind, name): &Path| {
             let key = real(key).into_bytes();
             let is_listed = paths.iter().any(|path| (path.1, path.2 as u8, path.3) == (&key[..], *kind, &name[..]));
             is_listed || buckets & bucket_of(slot_of(&key)) != 0
@@ -262,7 +279,7 @@ impl World {
                     |peer| self.oracle.earliest_unseen(id, peer, key, &authors).min(self.sites[&peer].now_ms);
                 let horizon = member.peers().into_iter().map(earliest).fold(member.now_ms, u64::min);
                 assert!(horizon >= old.expiry, "a key expired early");
-                self.oracle.command(at, "DEL", key, &[]);
+                self.oracle.remove(at, key);
             }
             if had_ttl && !member.has_live_ttl(key) {
                 self.oracle.cancel_ttl(at, key);

@@ -6,7 +6,7 @@
 //! Each shard has its own copy. The cursors and the numbers of tombstones are valid only for the buckets that it owns, and move
 //! with them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hasher as _;
 use std::sync::Arc;
 
@@ -137,6 +137,10 @@ pub struct Sites {
     cursors: BTreeMap<u16, [Cursor; BUCKETS]>,
     /// The buckets that the shard owns. Derived from its layout.
     pub(crate) buckets: Buckets,
+    /// The buckets of which this site has no copy yet since it has joined.
+    pub(crate) uncopied: Buckets,
+    /// The sites that have lost changes which others know, perhaps this one. Nothing is exchanged with them any more.
+    pub(crate) rolled_back: BTreeSet<u16>,
 }
 
 impl Sites {
@@ -145,7 +149,18 @@ impl Sites {
             "ERR a site needs a token of 16 to 256 bytes, and an entry in the list; nothing was changed",
         );
         let (token, cursors) = (token.to_vec(), BTreeMap::new());
-        let mut sites = Self { token, own, credentials, paused_at: 0, list: Vec::new(), cursors, buckets: ALL_BUCKETS };
+        let (list_so_far, buckets, rolled_back) = (Vec::new(), ALL_BUCKETS, BTreeSet::new());
+        let mut sites = Self {
+            token,
+            own,
+            credentials,
+            paused_at: 0,
+            list: list_so_far,
+            cursors,
+            buckets,
+            uncopied: 0,
+            rolled_back,
+        };
         sites.adopt(list)?;
         if (16..=256).contains(&sites.token.len()) && sites.get(own).is_some() { Ok(sites) } else { Err(INVALID) }
     }
@@ -205,7 +220,24 @@ impl Sites {
 
     /// Whether this site is paused, and can leave without losing a write of this shard.
     pub fn has_delivered(&self) -> bool {
-        self.is_paused() && (self.cursors.is_empty() || self.lowest().any(|cursor| cursor.ack >= self.paused_at))
+        let has_all = |peer: &Site| self.cursor(peer.id).is_some_and(|cursor| cursor.ack >= self.paused_at);
+        self.is_paused() && (self.cursors.is_empty() || self.sound_peers().any(has_all))
+    }
+
+    /// Whether this site has joined, and lacks the first copy of some of this shard's keys.
+    #[inline]
+    pub fn is_joining(&self) -> bool {
+        self.uncopied & self.buckets != 0
+    }
+
+    /// Whether the disks of a site went back to an earlier state. That lasts until an operator removes it, or all its peers.
+    pub fn is_rolled_back(&self, id: u16) -> bool {
+        self.rolled_back.contains(&id)
+    }
+
+    /// The peers whose acks count.
+    pub(crate) fn sound_peers(&self) -> impl Iterator<Item = &Site> {
+        self.peers().filter(|peer| !self.is_rolled_back(peer.id) && !self.is_rolled_back(self.own))
     }
 
     /// The lowest numbers in the cursors of a peer. Its data is copied once the revision is above 0.
@@ -301,6 +333,11 @@ impl Sites {
                 let cursors = old.get(&peer.id).map_or([Cursor::default(); BUCKETS], |cursors| cursors.map(reset));
                 self.cursors.insert(peer.id, cursors);
             }
+
+            self.rolled_back.retain(|id| *id == self.own || self.cursors.contains_key(id));
+            if self.cursors.is_empty() {
+                (self.uncopied, self.rolled_back) = Default::default();
+            }
         }
         Ok(())
     }
@@ -320,6 +357,7 @@ impl Sites {
             }
         }
         self.buckets |= buckets;
+        self.uncopied = self.uncopied & !buckets | source.uncopied & buckets;
         if self.is_paused() {
             self.paused_at = self.paused_at.max(source.paused_at);
         }
@@ -342,6 +380,23 @@ impl Sites {
             *cursors = read_runs(reader)?.map(|[revision, ack, time_ms]| Cursor { revision, ack, time_ms });
         }
         Ok(Self { paused_at, ..sites })
+    }
+
+    /// Whether [`Sites::put_gaps`] has anything to write.
+    pub(crate) fn has_gaps(&self) -> bool {
+        self.uncopied != 0 || !self.rolled_back.is_empty()
+    }
+
+    pub(crate) fn put_gaps(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.uncopied.to_le_bytes());
+        wire::put_len(out, self.rolled_back.len());
+        self.rolled_back.iter().for_each(|id| wire::put_u64(out, (*id).into()));
+    }
+
+    pub(crate) fn read_gaps(&mut self, reader: &mut Reader<'_>) -> Result<(), Corrupt> {
+        self.uncopied = reader.u128_le()?;
+        self.rolled_back = (0..reader.count(1)?).map(|_| reader.u16()).collect::<Result<_, _>>()?;
+        Ok(())
     }
 }
 

@@ -4,6 +4,7 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
+use std::mem::take;
 use std::ops::Range;
 
 use crate::base::hasher::Hasher;
@@ -12,7 +13,10 @@ use crate::base::mutant;
 use crate::item::{Item, NEVER};
 use crate::state::sites::touches::{Touch, Touched};
 use crate::trie::Keyed;
-use crate::types::cells::{Author, Cell, Cells, Content, Kind, expiry_bytes, number_of, position, score_bytes};
+use crate::types::cells::{
+    Author, Cell, Cells, Content, Encoding, Kind, expiry_bytes, number_of, position, score_bytes,
+};
+use crate::types::hash::Entry;
 use crate::types::stream::sites::Part;
 use crate::types::value::ValueRef;
 
@@ -32,6 +36,11 @@ pub(crate) fn kind_of(value: ValueRef<'_>) -> Option<Kind> {
 /// Maximum size of a key, a string, a field, a member or an element. A page must fit into a unit of 64 MB, and cannot split a
 /// share, which has up to three of them. Part of the replicated rules.
 pub(crate) const ELEMENT_BYTES: usize = 16 << 20;
+
+/// From this number of cells on, a key is deleted or written in bulk. Part of the replicated rules.
+const MANY_CELLS: usize = if cfg!(any(test, madsim)) { 2 } else { 128 };
+/// A packed shadow loses at most this many tombstones at once, so that other writes get their turn.
+const COLLECTED_CELLS: usize = 16_384;
 
 /// Whether a string or an element of a collection exceeds [`ELEMENT_BYTES`].
 pub(crate) fn has_large_element(value: ValueRef<'_>) -> bool {
@@ -69,7 +78,7 @@ pub(crate) fn element<'a>(value: ValueRef<'a>, name: &[u8], index: usize) -> Opt
 
 /// The cell of a path with the bytes that it omits, and the index that it has or would have in a list.
 pub(crate) fn complete_cell(cells: &Cells, visible: Option<&Item>, kind: Kind, name: &[u8]) -> (Cell, usize) {
-    let mut cell = cells.find(kind, name).map(|(_, record)| record.cell()).unwrap_or_default();
+    let mut cell = cells.cell(kind, name);
     let index = if kind == Kind::List { cells.rank(kind, name) } else { 0 };
     cell.complete(|| {
         let found = visible.and_then(|item| element(item.value(), name, index));
@@ -90,11 +99,22 @@ pub(crate) struct Difference {
     pub(crate) exists: bool,
 }
 
+/// What a shadow needs to know about its shard.
+#[derive(Clone, Copy)]
+pub(crate) struct Rules {
+    pub(crate) hasher: Hasher,
+    pub(crate) encoding: Encoding,
+    /// Whether the key belongs to another shard, which gets only the changed cells back.
+    pub(crate) is_copy: bool,
+}
+
 /// Write access to the cells of a key.
 pub(crate) struct Shadow<'a> {
     pub(super) cells: &'a mut Cells,
     pub(super) author: Author,
     pub(super) hasher: Hasher,
+    encoding: Encoding,
+    is_copy: bool,
     /// Whether the key has all writes of a site up to one of its revisions.
     pub(super) has_all_before: &'a dyn Fn(u16, u64) -> bool,
     /// No cell can be collected before this revision is stable. The shadow's item keeps it as its expiry.
@@ -106,14 +126,36 @@ pub(crate) struct Shadow<'a> {
     pub(crate) is_upkeep: bool,
 }
 
-impl Shadow<'_> {
+impl<'a> Shadow<'a> {
+    /// For cells that have nothing to collect.
+    pub(crate) fn new(
+        cells: &'a mut Cells,
+        author: Author,
+        rules: Rules,
+        has_all_before: &'a dyn Fn(u16, u64) -> bool,
+    ) -> Self {
+        let Rules { hasher, encoding, is_copy } = rules;
+        Self {
+            cells,
+            author,
+            hasher,
+            encoding,
+            is_copy,
+            has_all_before,
+            due: NEVER,
+            work: 0,
+            tombstones: 0,
+            is_upkeep: false,
+        }
+    }
+
     /// Changes the cell of a path. `change` gets a cell without shares if there is none.
     pub(crate) fn update(&mut self, kind: Kind, name: &[u8], change: impl FnOnce(&mut Cell)) {
         let found = self.cells.find(kind, name);
         let old = found.map(|(position, record)| (position, record.is_live()));
         let mut cell = found.map(|(_, record)| record.cell()).unwrap_or_default();
         change(&mut cell);
-        self.cells.put(kind, name, &cell, old);
+        self.cells.put((kind, name), &cell, old, self.encoding);
         self.work += 1;
         self.tombstones += i64::from(!cell.is_live()) - i64::from(old.is_some_and(|(_, was_live)| !was_live));
         if !cell.is_live() {
@@ -135,7 +177,29 @@ impl Shadow<'_> {
     }
 
     fn write_expiry(&mut self, kind: Kind, name: &[u8], at_ms: u64) {
-        self.write(kind, name, Content::Bytes(expiry_bytes(at_ms)));
+        let author = self.author;
+        match self.encoding {
+            Encoding::Plain => self.write(kind, name, Content::Bytes(expiry_bytes(at_ms))),
+            Encoding::Packed => self.update(kind, name, |cell| cell.renew_ttl(kind, author, at_ms)),
+        }
+    }
+
+    /// Cancels this many cells, which are all that hold data, without changing each. Returns false if it has not.
+    fn delete_in_bulk(&mut self, data: usize) -> bool {
+        // A second generation could grow without a limit while a peer is away. The TTLs of fields must outlive their data.
+        let is_possible = data >= MANY_CELLS
+            && self.encoding == Encoding::Packed
+            && !self.is_copy
+            && self.cells.deletion().is_none()
+            && self.cells.positions(Kind::FieldExpiry).is_empty();
+        if is_possible {
+            let before = self.cells.tombstones().len();
+            self.cells.delete_all(self.author.revision);
+            self.work += 1;
+            self.tombstones += (self.cells.tombstones().len() - before) as i64;
+            self.due = self.due.min(self.author.revision);
+        }
+        is_possible
     }
 
     /// Cancels the live cells at these positions.
@@ -144,7 +208,7 @@ impl Shadow<'_> {
             self.work += positions.len();
             self.tombstones += positions.len() as i64;
             self.due = self.due.min(self.author.revision);
-            self.cells.cancel(positions, self.author.revision);
+            self.cells.cancel(positions, self.author.revision, self.encoding);
         }
     }
 
@@ -157,7 +221,7 @@ impl Shadow<'_> {
 
     /// Records a command. `item` is the key after it. `may_be_unrecorded`: the key may have existed without cells.
     /// Returns the value of an incremented cell if that differs from the command's result.
-    pub(super) fn record(
+    pub(crate) fn record(
         &mut self,
         item: Option<&Item>,
         touched: &Touched,
@@ -165,7 +229,10 @@ impl Shadow<'_> {
     ) -> Option<Difference> {
         let is_new = self.cells.visible_kind().is_none();
         let is_whole = touched.is_whole() || is_new && may_be_unrecorded;
-        let data = self.cells.rank(Kind::Expiry, &[]);
+        let mut data = self.cells.rank(Kind::Expiry, &[]);
+        if (is_whole || item.is_none()) && self.delete_in_bulk(data) {
+            data = 0;
+        }
         let Some((item, kind)) = item.and_then(|item| Some((item, kind_of(item.value())?))) else {
             // TTLs stay, for the writes that survive the removal.
             self.cancel(0..data);
@@ -181,8 +248,11 @@ impl Shadow<'_> {
             self.cancel(kept.end..data);
             self.cancel(0..kept.start);
         }
-        if is_new || touched.has_expiry {
-            self.write_expiry(Kind::Expiry, &[], item.head().expire_at);
+        let (author, at_ms) = (self.author, item.head().expire_at);
+        if is_new && self.encoding == Encoding::Packed {
+            self.update(Kind::Expiry, &[], |cell| cell.begin_ttl(author, at_ms));
+        } else if is_new || touched.has_expiry {
+            self.write_expiry(Kind::Expiry, &[], at_ms);
         }
         if is_whole {
             self.write_all(value);
@@ -215,8 +285,49 @@ impl Shadow<'_> {
         difference
     }
 
+    /// Writes the cells of a large collection that has none yet. Returns false if it has not.
+    fn write_in_bulk(&mut self, value: ValueRef<'_>) -> bool {
+        let is_empty = || self.cells.end() == self.cells.positions(Kind::Expiry).len();
+        if self.encoding == Encoding::Plain || value.len() < MANY_CELLS || value.next_expiry() != NEVER || !is_empty() {
+            return false;
+        }
+
+        let (author, mut last) = (self.author, None::<Vec<u8>>);
+        let (kind, mut elements): (Kind, Vec<(Vec<u8>, Content)>) = match value {
+            ValueRef::Hash(hash) => {
+                let field = |field: Entry<'_>| (field.name.to_vec(), Content::of_visible(Kind::Hash, field.value));
+                (Kind::Hash, hash.iter().map(field).collect())
+            }
+            ValueRef::Set(set) => {
+                (Kind::Set, set.iter().map(|member| (member.to_vec(), Content::Bytes(Vec::new()))).collect())
+            }
+            ValueRef::ZSet(set) => (
+                Kind::ZSet,
+                set.iter().map(|(member, score)| (member.to_vec(), Content::Bytes(score_bytes(score)))).collect(),
+            ),
+            ValueRef::List(list) => {
+                let next =
+                    |_| (last.insert(position::between(last.as_deref(), None, author)).clone(), Content::Visible);
+                (Kind::List, (0..list.len()).map(next).collect())
+            }
+            ValueRef::String(_) | ValueRef::Stream(_) | ValueRef::Cells(_) => return false,
+        };
+        elements.sort_unstable_by(|one, other| one.0.cmp(&other.0));
+
+        self.work += elements.len();
+        let cells = elements.iter_mut().map(|(name, content)| {
+            let mut cell = Cell::default();
+            cell.write(kind, author, take(content));
+            (&name[..], cell)
+        });
+        self.cells.prepend(kind, cells);
+        true
+    }
+
     fn write_all(&mut self, value: ValueRef<'_>) {
         match value {
+            ValueRef::Hash(_) | ValueRef::Set(_) | ValueRef::ZSet(_) | ValueRef::List(_)
+                if self.write_in_bulk(value) => {}
             ValueRef::String(string) => {
                 let content = string.flat().map_or(Content::Visible, |bytes| Content::of_visible(Kind::String, bytes));
                 self.write(Kind::String, &[], content);
@@ -257,6 +368,13 @@ impl Shadow<'_> {
 
     fn increment(&mut self, kind: Kind, name: &[u8], amount: Option<i64>, value: ValueRef<'_>) -> Option<Difference> {
         let ((new, end), author) = (element(value, name, 0)?, self.author);
+        let ttl =
+            || self.cells.find_live(Kind::FieldExpiry, name).map(|record| record.cell().expiry(Kind::FieldExpiry));
+        if kind == Kind::Hash && self.encoding == Encoding::Packed && ttl().is_some_and(|end| end <= author.now_ms) {
+            // The command has replaced an expired field.
+            self.remove(kind, name);
+        }
+
         let (mut was_live, mut sum) = (false, None);
         self.update(kind, name, |cell| {
             was_live = cell.is_live();
@@ -302,14 +420,29 @@ impl Shadow<'_> {
 
     /// Drops the tombstones that all peers have, and cancels stable TTLs whose data has no cell left.
     pub(super) fn collect(&mut self, stable: u64) {
-        let (tombstones, mut orphans, mut anchors) = (self.cells.tombstones(), Vec::new(), BTreeSet::new());
-        let has_field_ttls = !self.cells.positions(Kind::FieldExpiry).is_empty();
         (self.due, self.is_upkeep) = (NEVER, true);
-        for record in self.cells.records().range(tombstones.clone()) {
+        match self.cells.deletion() {
+            Some(deletion) if deletion.revision <= stable => {
+                self.tombstones -= self.cells.remove_deleted(deletion) as i64
+            }
+            // All other tombstones are newer.
+            Some(deletion) => return self.due = deletion.revision,
+            None => {}
+        }
+
+        let (mut tombstones, mut orphans, mut anchors) = (self.cells.tombstones(), Vec::new(), BTreeSet::new());
+        let has_field_ttls = !self.cells.positions(Kind::FieldExpiry).is_empty();
+        let mut left = if self.encoding == Encoding::Packed { COLLECTED_CELLS } else { usize::MAX };
+        for (position, record) in tombstones.clone().zip(self.cells.records().range(tombstones.clone())) {
+            if left == 0 {
+                (tombstones.end, self.due) = (position, stable);
+                break;
+            }
+
             let mut due = record.changed();
             if has_field_ttls
                 && record.kind() == Kind::Hash
-                && let Some(expiry) = self.cells.find_live(Kind::FieldExpiry, record.name)
+                && let Some(expiry) = self.cells.find_live(Kind::FieldExpiry, &record.name)
             {
                 due = due.max(expiry.changed());
                 if due <= stable {
@@ -320,10 +453,13 @@ impl Shadow<'_> {
             }
             if due > stable {
                 self.due = self.due.min(due);
+            } else {
+                left -= 1;
             }
         }
+
         let dropped = self.cells.remove_where(tombstones, |record| {
-            record.changed() <= stable && !(record.kind() == Kind::Hash && anchors.contains(record.name))
+            record.changed() <= stable && !(record.kind() == Kind::Hash && anchors.contains(&record.name[..]))
         });
         self.tombstones -= dropped as i64;
         // These are ordinary removals, because a peer may have combined the TTL with a write that is on its way.

@@ -14,11 +14,11 @@ use crate::state::flash::scan::scan;
 use crate::state::hidden::SHADOWS;
 use crate::state::keyspace_state::KeyspaceState;
 use crate::state::sites::peers::{ShadowState, Sites};
-use crate::state::sites::shadow::{Difference, ELEMENT_BYTES, Shadow, element, why_unsupported};
+use crate::state::sites::shadow::{Difference, ELEMENT_BYTES, Rules, Shadow, element, why_unsupported};
 use crate::state::sites::touches::{Touch, Touched};
 use crate::state::view::View;
 use crate::trie::Keyed;
-use crate::types::cells::{Author, Cells};
+use crate::types::cells::{Author, Cells, Encoding};
 use crate::types::traits::Collection;
 use crate::types::value::Variant;
 
@@ -76,9 +76,11 @@ impl KeyspaceState {
         let (hasher, sites, bucket) = (self.hasher, self.sites.clone(), usize::from(place.slot / BUCKET_SLOTS));
         let has_all_before =
             &|site, revision| sites.as_ref().is_some_and(|sites| sites.has_all(site, bucket, revision));
+        let rules =
+            Rules { hasher, encoding: Encoding::at(self.level), is_copy: self.layout.buckets >> bucket & 1 == 0 };
         let run = |cells: &mut Cells, due: u64| {
-            let mut shadow =
-                Shadow { cells, author, hasher, has_all_before, due, work: 0, tombstones: 0, is_upkeep: false };
+            let mut shadow = Shadow::new(cells, author, rules, has_all_before);
+            shadow.due = due;
             edit(&mut shadow);
             is_write = shadow.work > 0 && !shadow.is_upkeep && !mutant!(WriteNotAwaited);
             (work, tombstones, is_empty) = (shadow.work, shadow.tombstones, shadow.cells.records().is_empty());

@@ -64,8 +64,9 @@ impl Shadow<'_> {
 
     /// Lets a group begin again. A peer can acknowledge for its predecessor only while that has a cell, if only a tombstone.
     fn begin_group(&mut self, name: &[u8], mut acks: Acks) {
-        if let Some((_, old)) = self.cells.find(Kind::Stream, &Part::Group(name).name()) {
-            acks.epoch = old.cell().acks().map_or(0, |old| old.epoch).saturating_add(1).max(self.author.now_ms);
+        let old = self.cells.cell(Kind::Stream, &Part::Group(name).name());
+        if !old.shares.is_empty() {
+            acks.epoch = old.acks().map_or(0, |old| old.epoch).saturating_add(1).max(self.author.now_ms);
         }
         self.write_acks(name, &acks);
     }

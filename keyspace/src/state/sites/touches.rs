@@ -33,6 +33,14 @@ impl Touch {
         Self::Element(name.to_vec())
     }
 
+    /// The field or the member that it concerns.
+    pub(crate) fn name(&self) -> Option<&[u8]> {
+        match self {
+            Self::Element(name) | Self::FieldExpiry(name) | Self::Increment(name, _) => Some(name),
+            _ => None,
+        }
+    }
+
     pub(crate) fn inserted(index: usize, count: usize) -> Self {
         Self::Splice { index, removed: 0, inserted: count }
     }

@@ -5,11 +5,9 @@
 use std::cmp::{Ordering, Reverse};
 
 use super::position::{self, Author};
-use crate::base::error::Corrupt;
 use crate::base::longdouble::LongDouble;
 use crate::base::mutant;
 use crate::base::number::parse_int;
-use crate::base::wire::{self, Reader};
 use crate::types::hash::LATEST_END;
 use crate::types::stream::sites::{Part, is_entry};
 use crate::types::traits::NEVER;
@@ -105,34 +103,34 @@ fn is_omitted(kind: Kind, bytes: &[u8]) -> bool {
 
 /// The sum of a run of increments up to a revision.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Sum {
-    revision: u64,
-    int: i128,
+pub(super) struct Sum {
+    pub(super) revision: u64,
+    pub(super) int: i128,
     /// `None` stands for zero.
-    float: Option<LongDouble>,
+    pub(super) float: Option<LongDouble>,
 }
 
 /// What one site has put into a cell. All revisions are that site's.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Share {
     pub(crate) site: u16,
-    /// The revision and the time of its last write. A cancelled write has no time.
-    written: u64,
+    /// The revision and the time of its last write. A cancelled write has no time, and that of a TTL is its [birth](super::ttl).
+    pub(super) written: u64,
     pub(super) time_ms: u64,
     pub(crate) content: Content,
     /// The revision of the first increment in `total`, or 0.
-    run: u64,
-    total: Sum,
+    pub(super) run: u64,
+    pub(super) total: Sum,
     /// The total that was cancelled.
-    reset: Sum,
+    pub(super) reset: Sum,
 }
 
 impl Share {
-    fn has_write(&self) -> bool {
+    pub(super) fn has_write(&self) -> bool {
         self.content != Content::Cancelled
     }
 
-    fn has_increments(&self) -> bool {
+    pub(super) fn has_increments(&self) -> bool {
         self.total.revision != self.reset.revision
     }
 
@@ -150,6 +148,10 @@ impl Share {
     /// The revision of the site's last write or increment.
     pub(crate) fn revision(&self) -> u64 {
         self.written.max(self.total.revision)
+    }
+
+    pub(super) fn cancel_write(&mut self) {
+        (self.content, self.time_ms) = (Content::Cancelled, 0);
     }
 
     fn join(&mut self, other: &Self) {
@@ -199,6 +201,15 @@ impl Cell {
         self.shares.iter().any(Share::is_live)
     }
 
+    /// Whether the same writes and increments are live in another state of the cell.
+    pub(crate) fn has_live_parts_of(&self, other: &Self) -> bool {
+        let parts = |share: &Share| {
+            let increments = share.has_increments().then_some((share.total.revision, share.reset.revision));
+            share.is_live().then(|| (share.site, share.has_write().then_some(share.written), increments))
+        };
+        self.shares.iter().filter_map(parts).eq(other.shares.iter().filter_map(parts))
+    }
+
     /// The bytes of the live writes. Omitted ones are empty.
     pub(crate) fn writes(&self) -> impl Iterator<Item = &[u8]> {
         self.shares.iter().filter(|share| share.has_write()).map(bytes_of)
@@ -218,15 +229,19 @@ impl Cell {
     /// Cancels all that the cell holds.
     pub(crate) fn cancel(&mut self, revision: u64) {
         for share in &mut self.shares {
-            (share.content, share.time_ms, share.reset) = (Content::Cancelled, 0, share.total);
+            share.cancel_write();
+            share.reset = share.total;
         }
         (self.changed, self.source) = (revision, 0);
     }
 
     /// Replaces all that the cell holds.
     pub(crate) fn write(&mut self, kind: Kind, author: Author, content: Content) {
+        self.write_at(author, if kind.has_conflicts() { author.now_ms } else { 0 }, content);
+    }
+
+    pub(super) fn write_at(&mut self, author: Author, time_ms: u64, content: Content) {
         self.cancel(author.revision);
-        let time_ms = if kind.has_conflicts() { author.now_ms } else { 0 };
         let own = share_of(&mut self.shares, author.site);
         (own.written, own.time_ms, own.content) = (author.revision, time_ms, content);
     }
@@ -284,7 +299,7 @@ impl Cell {
 
     /// The latest expiry of the live writes, or [`NEVER`].
     pub(crate) fn expiry(&self, kind: Kind) -> u64 {
-        match self.writes().map(|bytes| untrimmed(bytes).wrapping_sub(1)).max() {
+        match self.writes().map(expiry_of).max() {
             None | Some(NEVER) => NEVER,
             Some(at) => at.clamp(1, if kind == Kind::FieldExpiry { LATEST_END } else { i64::MAX as u64 }),
         }
@@ -316,21 +331,9 @@ impl Cell {
             *revision += distance;
         }
     }
-
-    pub(crate) fn put(&self, out: &mut Vec<u8>) {
-        wire::put_u64(out, self.changed);
-        wire::put_u64(out, self.source.into());
-        put_shares(&self.shares, out);
-    }
-
-    pub(crate) fn read(bytes: &[u8]) -> Result<Self, Corrupt> {
-        let mut reader = Reader::new("cell", bytes);
-        let (changed, source) = (reader.u64()?, reader.u16()?);
-        Ok(Self { changed, source, shares: read_shares(reader.take(reader.left())?)? })
-    }
 }
 
-fn bytes_of(share: &Share) -> &[u8] {
+pub(super) fn bytes_of(share: &Share) -> &[u8] {
     if let Content::Bytes(bytes) = &share.content { bytes } else { &[] }
 }
 
@@ -367,83 +370,15 @@ pub(crate) fn expiry_bytes(at_ms: u64) -> Vec<u8> {
     trimmed(at_ms.wrapping_add(1))
 }
 
-/// The flags of a share: the content of its write, and which sums follow.
-const BYTES: u8 = 1;
-const VISIBLE: u8 = 2;
-const TOTAL: u8 = 4;
-const RESET: u8 = 8;
-
-pub(crate) fn put_shares(shares: &[Share], out: &mut Vec<u8>) {
-    for share in shares {
-        let content = match share.content {
-            Content::Cancelled => 0,
-            Content::Bytes(_) => BYTES,
-            Content::Visible => VISIBLE,
-        };
-        let [total, reset] = [share.total, share.reset].map(|sum| u8::from(sum.revision > 0));
-        out.extend_from_slice(&share.site.to_le_bytes());
-        out.push(content + total * TOTAL + reset * RESET);
-        wire::put_u64(out, share.written);
-        if share.has_write() {
-            wire::put_u64(out, share.time_ms);
-        }
-        if let Content::Bytes(bytes) = &share.content {
-            wire::put_bytes(out, bytes);
-        }
-        if share.total.revision > 0 {
-            wire::put_u64(out, share.run);
-        }
-        for sum in [share.total, share.reset].iter().filter(|sum| sum.revision > 0) {
-            let zigzag = (sum.int << 1 ^ sum.int >> 127).cast_unsigned();
-            [sum.revision, zigzag as u64, (zigzag >> 64) as u64].into_iter().for_each(|n| wire::put_u64(out, n));
-            LongDouble::put(sum.float, out);
-        }
-    }
-}
-
-fn read_sum(reader: &mut Reader<'_>) -> Result<Sum, Corrupt> {
-    let (revision, low, high) = (reader.u64()?, reader.u64()?, reader.u64()?);
-    let zigzag = u128::from(high) << 64 | u128::from(low);
-    let int = (zigzag >> 1).cast_signed() ^ -(zigzag & 1).cast_signed();
-    Ok(Sum { revision, int, float: LongDouble::read(reader)? })
-}
-
-fn read_share(reader: &mut Reader<'_>) -> Result<Share, Corrupt> {
-    let (site, flags) = (u16::from_le_bytes([reader.u8()?, reader.u8()?]), reader.u8()?);
-    let mut share = Share { site, written: reader.u64()?, ..Share::default() };
-    match flags & !(TOTAL | RESET) {
-        0 => {}
-        BYTES => (share.time_ms, share.content) = (reader.u64()?, Content::Bytes(reader.bytes()?.to_vec())),
-        VISIBLE => (share.time_ms, share.content) = (reader.u64()?, Content::Visible),
-        _ => return Err(reader.corrupt("flags of a share")),
-    }
-    if flags & TOTAL != 0 {
-        (share.run, share.total) = (reader.u64()?, read_sum(reader)?);
-    }
-    if flags & RESET != 0 {
-        share.reset = read_sum(reader)?;
-    }
-    let Share { written, run, total, reset, .. } = share;
-    let is_sound = (written > 0 || !share.has_write())
-        && (flags & TOTAL == 0 || (1..=total.revision).contains(&run))
-        && (flags & RESET == 0 || (run.max(1)..=total.revision).contains(&reset.revision));
-    if is_sound && share.revision() > 0 { Ok(share) } else { Err(reader.corrupt("revisions of a share")) }
-}
-
-pub(crate) fn read_shares(bytes: &[u8]) -> Result<Vec<Share>, Corrupt> {
-    let mut reader = Reader::new("cell", bytes);
-    let shares = reader.rest(read_share)?;
-    if shares.is_sorted_by(|one, next| one.site < next.site) {
-        Ok(shares)
-    } else {
-        Err(reader.corrupt("order of shares"))
-    }
+pub(super) fn expiry_of(bytes: &[u8]) -> u64 {
+    untrimmed(bytes).wrapping_sub(1)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::base::hasher::Rng;
+    use crate::types::cells::{put_shares, read_shares};
 
     /// All states that a cell passes through while three sites change it and merge at random.
     fn history(seed: u64) -> Vec<Vec<Share>> {
@@ -474,7 +409,10 @@ mod tests {
                 states.iter().for_each(|three| assert_eq!(join(&both, three), join(one, &join(two, three))));
                 let mut bytes = Vec::new();
                 put_shares(&both, &mut bytes);
-                assert_eq!(read_shares(&bytes), Ok(both));
+                assert_eq!(read_shares(&bytes).as_ref(), Ok(&both));
+
+                let (cell, mut rest) = (Cell { shares: both, changed: 20, source: 2 }, Vec::new());
+                assert_eq!(Cell::unpack(cell.pack(&mut rest), &rest), Ok(cell));
             }
         }
     }

@@ -2,14 +2,15 @@
 
 use std::borrow::Cow;
 
-use super::value::{CellPage, Cells};
+use super::page::CellPage;
+use super::value::Cells;
 use crate::base::error::Corrupt;
 use crate::base::hasher::Hasher;
 use crate::base::level::{self, Level};
 use crate::base::wire::Reader;
 use crate::chunking::{Elements, PartReader};
 use crate::rdb::{Dump, Payload};
-use crate::sequence::{self, PageRef, Sequence};
+use crate::sequence::{self, Page, PageRef, Sequence};
 use crate::types::traits::{Collection, GroupState, Packed, ValueType};
 
 /// The form in the chunk of the key.
@@ -46,7 +47,7 @@ impl ValueType for CellsRef<'_> {
     fn memory_bytes(&self) -> usize {
         match self {
             Self::Small(..) => self.weight(),
-            Self::Large(records) => records.memory_bytes(),
+            Self::Large(records) => records.memory_bytes_of_pages(),
         }
     }
 
@@ -99,13 +100,13 @@ impl Collection for Cells {
 
     fn copy(from: CellsRef<'_>) -> Self {
         Self(match from {
-            CellsRef::Small(bytes, len) => Sequence::of_page(CellPage { bytes: bytes.to_vec(), len }, 0),
+            CellsRef::Small(bytes, len) => Sequence::of_page(CellPage::of_bytes(bytes, len), 0),
             CellsRef::Large(records) => records.clone(),
         })
     }
 
     fn packed(&self) -> Option<Packed<Cow<'_, [u8]>>> {
-        self.0.lone_page().map(|page| Packed { form: FORM, len: page.len, bytes: Cow::Borrowed(&page.bytes[..]) })
+        self.0.lone_page().map(|page| Packed { form: FORM, len: page.len(), bytes: Cow::Borrowed(&page.bytes[..]) })
     }
 
     fn unpacked(packed: Packed<&[u8]>) -> CellsRef<'_> {

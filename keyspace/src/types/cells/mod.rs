@@ -4,13 +4,18 @@
 
 mod cell;
 mod encoding;
+mod page;
 pub(crate) mod position;
+mod record;
+mod shares;
 mod stream;
+pub(crate) mod ttl;
 mod value;
 
 pub use self::cell::Kind;
-pub(crate) use self::cell::{
-    Cell, Content, Share, expiry_bytes, join, number_of, put_shares, read_shares, score_bytes, score_of,
-};
+pub(crate) use self::cell::{Cell, Content, Share, expiry_bytes, join, number_of, score_bytes, score_of};
+pub(crate) use self::page::CellPage;
 pub(crate) use self::position::Author;
-pub(crate) use self::value::{CellPage, Cells};
+pub(crate) use self::record::{Encoding, Record};
+pub(crate) use self::shares::{put_shares, read_shares};
+pub(crate) use self::value::{Cells, Deletion};

@@ -1,7 +1,8 @@
 //! The values that the cells of a stream define ([`crate::types::stream::sites`]).
 
 use super::cell::{Cell, Kind};
-use super::value::{Cells, Record};
+use super::record::Record;
+use super::value::Cells;
 use crate::types::stream::Id;
 use crate::types::stream::sites::{Acks, Mark, Part, read_last_id};
 
@@ -15,7 +16,7 @@ impl Cell {
 impl Record<'_> {
     /// For a live entry: the site that has written it, that site's revision, and the entry's mark.
     pub(crate) fn origin(self) -> Option<(u16, u64, Mark)> {
-        let (Some(Part::Entry(id)), cell) = (Part::of(self.name), self.cell()) else { return None };
+        let (Some(Part::Entry(id)), cell) = (Part::of(&self.name), self.cell()) else { return None };
         cell.winner().map(|share| (share.site, share.revision(), Mark { time_ms: share.time_ms, id }))
     }
 }

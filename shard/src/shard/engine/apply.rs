@@ -333,6 +333,15 @@ impl Engine {
         }
         drop(source);
 
+        // Only the member that has proposed an entry gets its replies, so no message leaves twice.
+        if let Some(hub) = self.hub.get().filter(|_| options.replies) {
+            let messages = applied.effects.iter().filter_map(|effect| match effect {
+                Effect::Message { sharded, channel, payload } => Some((*sharded, channel, payload)),
+                _ => None,
+            });
+            self.metrics.messages_lost.add(hub.send_to_sites(messages) as u64);
+        }
+
         if applied.panicked > 0 {
             self.metrics.panics.add(applied.panicked as u64);
             tracing::error!(

@@ -28,6 +28,7 @@ mod rounds;
 mod sites;
 mod steps;
 mod unit;
+mod uses;
 pub mod wire;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -44,6 +45,7 @@ use quorate_raft::{Chain, Group, GroupId, MemberId, Node, Pieces, ProposeError, 
 use tokio::time::{Instant, sleep, timeout};
 
 pub(crate) use self::sites::Receipt;
+pub(super) use self::uses::USES_PACE;
 use super::engine::Engine;
 use super::log_share::{LARGE_UNIT_BYTES, LogShare, Turn};
 use crate::attachments::Attachments;

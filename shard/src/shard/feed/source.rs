@@ -10,7 +10,7 @@ use quorate_raft::{MemberId, Signal};
 
 use super::history::History;
 use super::{Position, Summary, Update, is_urgent, share_of};
-use crate::shard::engine::{Engine, lacks_data};
+use crate::shard::engine::Engine;
 
 impl Engine {
     /// Whether this member's clients rely on a feed. Then they must not read this member's keys.
@@ -181,7 +181,7 @@ impl Engine {
             self.note_colocation(summary.outline.colocation());
             self.note_size(&summary.outline);
             self.level.fetch_max(summary.outline.level(), SeqCst);
-            self.lacks_data.store(lacks_data(&summary.outline), SeqCst);
+            self.note_origin(&summary.outline);
             self.memory.set_fed_room(Some(summary.room));
             let site = |view: &View| view.sites().map(|sites| (sites.own(), sites.credentials()));
             let has_other_site = self.known(site) != site(&summary.outline);

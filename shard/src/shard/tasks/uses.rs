@@ -1,43 +1,46 @@
-//! Tells the other members which keys this member's clients read.
+//! Tells the other members, and the other sites, which keys this member's clients read.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
-use quorate_keyspace::flash::without_io;
-use quorate_raft::Pieces;
+use quorate_common::hub::outbound::Item;
+use quorate_keyspace::{KeyUse, sites};
 use quorate_raft::services::{KEY_USES, service_fn};
+use tokio::task::yield_now;
 use tokio::time::sleep;
 
-use crate::shard::engine::Engine;
-use crate::shard::executor::Executor;
+use crate::shard::engine::{Engine, USES_AT_ONCE};
+use crate::shard::executor::{Executor, USES_PACE};
 
-/// Reads are collected for this long, and a member that does not take them within it misses them.
-const BATCH_TIME: Duration = Duration::from_millis(100);
-/// Number of reads that are merged under one acquisition of the lock.
-const MERGED: usize = 256;
-
-async fn merge_reads(engine: Arc<Engine>, body: Bytes) -> Pieces {
-    for reads in body.as_chunks().0.chunks(MERGED) {
-        let now_ms = engine.now_ms();
-        let merge = || engine.with(|keyspace| reads.iter().for_each(|read| keyspace.merge_use(read, now_ms)));
-        let ((), misses) = without_io(merge);
-        engine.warm(misses).await;
-        tokio::task::yield_now().await;
+/// An eviction deletes a key at all sites, so each must know of all reads.
+async fn tell_sites(engine: &Engine, reads: &[KeyUse]) {
+    let Some(outbound) = engine.hub.get().map(|hub| hub.outbound()).filter(|outbound| outbound.has_lanes()) else {
+        return;
+    };
+    for reads in reads.chunks(USES_AT_ONCE).take_while(|_| engine.known(|view| view.settings().ranks_by_use())) {
+        let mut named = Vec::new();
+        engine.with(|view| reads.iter().for_each(|read| sites::reads::put(view, read, &mut named)));
+        if outbound.push(&Item::Reads(named.into())) == outbound.lanes() {
+            return;
+        }
+        yield_now().await;
     }
-    Vec::new()
 }
 
 /// Sends the reads that this member has served to the others, so that any leader knows which keys are in use.
 pub(super) async fn share_reads(executor: Arc<Executor>) {
-    let (node, group, engine) = (executor.node(), executor.group(), executor.engine().clone());
-    node.serve(group.service(KEY_USES), service_fn(move |_, body| merge_reads(engine.clone(), body)));
+    let engine = executor.engine().clone();
+    let merge = move |_, body: Bytes| {
+        let engine = engine.clone();
+        async move {
+            engine.merge_uses(body.as_chunks().0).await;
+            Vec::new()
+        }
+    };
+    executor.node().serve(executor.group().service(KEY_USES), service_fn(merge));
+
     loop {
-        let reads = Bytes::from(executor.engine().uses().take().await.into_flattened());
-        let may_lead = |votes: bool| votes || !group.is_dependent();
-        let others = group.members().into_iter().filter(|(id, _, votes)| *id != group.member_id() && may_lead(*votes));
-        let calls = others.map(|(id, ..)| node.call(id, group.service(KEY_USES), reads.clone(), BATCH_TIME));
-        tokio::join!(join_all(calls), sleep(BATCH_TIME));
+        let reads = executor.engine().uses().take().await;
+        tokio::join!(executor.send_uses(&reads), tell_sites(executor.engine(), &reads), sleep(USES_PACE));
     }
 }

@@ -1,0 +1,91 @@
+//! How far a peer has got within buckets that take several pages, so that a round after an interruption continues there.
+
+use std::collections::BTreeMap;
+
+use crate::base::buckets::Buckets;
+use crate::state::sites::peers::indexes;
+
+/// A place among the cells of a key, in the order in which rounds send them. The default precedes all.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct CellPlace {
+    /// See [`changes`](super::changes).
+    pub(super) section: u16,
+    pub(super) name: Vec<u8>,
+}
+
+/// The peer has all changes before a place in a bucket, up to a revision.
+#[derive(Clone, Debug)]
+pub(super) struct Bookmark {
+    pub(super) db: u16,
+    pub(super) key: Vec<u8>,
+    pub(super) cell: CellPlace,
+    pub(super) revision: u64,
+}
+
+/// What a sender learns from the fate of a page.
+#[derive(Clone, Debug, Default)]
+pub struct Receipt {
+    pub(super) buckets: Buckets,
+    /// Where the page ends, if it does not complete its bucket and the peer has promised to sync it.
+    pub(super) end: Option<Bookmark>,
+    pub(super) is_last: bool,
+    /// Whether its bucket exceeds a page.
+    pub(super) is_large: bool,
+}
+
+/// The bookmarks of one sender. They are valid while the list of sites stays the same.
+#[derive(Clone, Default)]
+pub struct Bookmarks {
+    /// Invariant: within a bucket, the places descend and the revisions ascend.
+    marks: BTreeMap<usize, Vec<Bookmark>>,
+    /// Rounds send these buckets last.
+    pub(super) postponed: Buckets,
+}
+
+impl Bookmarks {
+    /// The peer has accepted a page, and all earlier ones of its round.
+    pub fn accept(&mut self, receipt: Receipt) {
+        if receipt.is_last {
+            self.marks.retain(|bucket, _| receipt.buckets >> bucket & 1 == 0);
+            self.postponed &= !receipt.buckets;
+        } else if let Some((new, bucket)) = receipt.end.zip(indexes(receipt.buckets).next()) {
+            let marks = self.marks.entry(bucket).or_default();
+            marks.retain(|old| (old.db, &old.key, &old.cell) > (new.db, &new.key, &new.cell));
+            marks.push(new);
+        }
+    }
+
+    /// A page was lost. If its bucket is large, it must not keep the others waiting, however often that happens.
+    pub fn postpone(&mut self, receipt: &Receipt) {
+        if receipt.is_large {
+            self.postponed |= receipt.buckets;
+        }
+    }
+
+    /// The revisions after which the peer lacks the changes of a key. It has those of the bucket up to `since`.
+    pub(super) fn starts(&self, bucket: usize, (db, key): (u16, &[u8]), since: u64) -> Starts {
+        let mut starts = Starts { lowest: since, before: Vec::new() };
+        for mark in self.marks.get(&bucket).into_iter().flatten() {
+            match (mark.db, &mark.key[..]).cmp(&(db, key)) {
+                std::cmp::Ordering::Greater => starts.lowest = starts.lowest.max(mark.revision),
+                std::cmp::Ordering::Equal => starts.before.push((mark.cell.clone(), mark.revision)),
+                std::cmp::Ordering::Less => {}
+            }
+        }
+        starts
+    }
+}
+
+/// See [`Bookmarks::starts`].
+pub(super) struct Starts {
+    pub(super) lowest: u64,
+    before: Vec<(CellPlace, u64)>,
+}
+
+impl Starts {
+    /// The revision for the cell at a place.
+    pub(super) fn at(&self, section: u16, name: &[u8]) -> u64 {
+        let later = self.before.iter().filter(|(end, _)| (section, name) < (end.section, &end.name[..]));
+        later.fold(self.lowest, |start, (_, revision)| start.max(*revision))
+    }
+}

@@ -1,0 +1,174 @@
+//! The cells of one key that a peer lacks, in the format of a page.
+//!
+//! They follow each other by *section* and name. The sections are the kinds of live cells, of tombstones, and then both again for the
+//! cells of a deleted generation.
+
+use std::collections::VecDeque;
+
+use triomphe::Arc;
+
+use super::bookmarks::{CellPlace, Starts};
+use super::page::{PAGE_BYTES, PARTIAL, Version};
+use crate::base::{mutant, wire};
+use crate::item::Item;
+use crate::sequence::Page as _;
+use crate::state::sites::shadow::complete_cell;
+use crate::state::sites::shadows::cells_of;
+use crate::trie::Keyed;
+use crate::types::cells::{CellPage, Cells, Deletion, Kind, Record, Share, put_shares};
+
+/// A field with a longer name travels without its TTL, or its page could exceed a unit.
+const PAIRED_NAME_BYTES: usize = 1 << 20;
+/// The removal of more cells takes several pages anyway, unless their names are tiny.
+const COUNTLESS: usize = PAGE_BYTES / 16;
+
+/// Cells that must share a page.
+pub(super) struct Piece {
+    pub(super) place: CellPlace,
+    pub(super) bytes: Vec<u8>,
+}
+
+/// See the module's documentation.
+pub(super) struct Changes {
+    cells: Cells,
+    visible: Option<Item>,
+    deletion: Option<Deletion>,
+    starts: Starts,
+    peer: u16,
+    version: Version,
+    has_field_ttls: bool,
+    /// What precedes the first piece in each page.
+    pub(super) head: Vec<u8>,
+    pages: std::vec::IntoIter<Arc<CellPage>>,
+    /// The changed cells from the current page, and the pieces of the current cell.
+    paths: VecDeque<(Kind, CellPlace)>,
+    pub(super) pieces: VecDeque<Piece>,
+}
+
+impl Changes {
+    pub(super) fn new(
+        (db, shadow): (u16, &Item),
+        visible: Option<Item>,
+        starts: Starts,
+        peer: u16,
+        version: Version,
+    ) -> Self {
+        let cells = cells_of(Some(shadow));
+        let (deletion, mut head) = (cells.deletion(), Vec::with_capacity(shadow.key().len() + 48));
+        wire::put_u64(&mut head, db.into());
+        wire::put_bytes(&mut head, shadow.key());
+        if version == Version::Two {
+            wire::put_u64(&mut head, visible.as_ref().map_or(0, |item| item.last_element_expiry().wrapping_add(2)));
+            put_cell(Kind::Expiry as u8, &[], &cells.cell(Kind::Expiry, &[]).shares, &mut head);
+        }
+
+        let is_deleted_since = deletion.is_some_and(|deletion| deletion.revision > starts.lowest);
+        let pages = cells.records().changed_pages(if is_deleted_since { 0 } else { starts.lowest }).into_iter();
+        let has_field_ttls = version == Version::Two && cells.has_field_ttls();
+        let (paths, pieces) = Default::default();
+        Self { cells, visible, deletion, starts, peer, version, has_field_ttls, head, pages, paths, pieces }
+    }
+
+    /// Whether this is the removal of a key that takes several pages anyway.
+    pub(super) fn is_huge_removal(&self) -> bool {
+        self.cells.records().len() > COUNTLESS && self.cells.visible_kind().is_none()
+    }
+
+    /// The section of a record, if the peer lacks its cell.
+    fn section_if_changed(&self, record: &Record<'_>) -> Option<u16> {
+        let deletion = self.deletion.filter(|deletion| deletion.covers(record));
+        let section = u16::from(deletion.is_some()) << 9 | u16::from(!record.is_live()) << 8 | record.kind() as u16;
+        let (changed, source) = match deletion {
+            Some(deletion) if record.is_live() => (deletion.revision, 0),
+            _ => (record.changed(), record.source()),
+        };
+
+        // The peer has the cells that still equal what it has sent.
+        let is_known = source == self.peer || mutant!(NoRelay) && source != 0;
+        let is_replaced = || deletion.is_some() && self.cells.find(record.kind(), &record.name).is_some();
+        (changed > self.starts.at(section, &record.name) && !is_known && !is_replaced()).then_some(section)
+    }
+
+    fn next_path(&mut self) -> Option<(Kind, CellPlace)> {
+        while self.paths.is_empty() {
+            for record in self.pages.next()?.iter().filter(|record| !record.is_deletion()) {
+                if let Some(section) = self.section_if_changed(&record) {
+                    self.paths.push_back((record.kind(), CellPlace { section, name: record.name.to_vec() }));
+                }
+            }
+        }
+        self.paths.pop_front()
+    }
+
+    pub(super) fn next_piece(&mut self) -> Option<Piece> {
+        while self.pieces.is_empty() {
+            match self.next_path()? {
+                // The head has this cell.
+                (Kind::Expiry, place) if self.version == Version::Two => {
+                    return Some(Piece { place, bytes: Vec::new() });
+                }
+                (kind @ (Kind::Hash | Kind::FieldExpiry), place) if self.has_field_ttls => self.add_field(kind, place),
+                (kind, place) => self.add_cell(kind, 0, place),
+            }
+        }
+        self.pieces.pop_front()
+    }
+
+    /// Adds a field together with its TTL, at the first of their places that has changed.
+    fn add_field(&mut self, kind: Kind, place: CellPlace) {
+        if place.name.len() > PAIRED_NAME_BYTES {
+            return self.add_cell(kind, PARTIAL, place);
+        }
+        let other = if kind == Kind::Hash { Kind::FieldExpiry } else { Kind::Hash };
+        let found = self.cells.find(other, &place.name).map(|(_, record)| record);
+        let found = found.or_else(|| self.cells.find_deleted(other, &place.name));
+        if found.and_then(|record| self.section_if_changed(&record)).is_some_and(|section| section < place.section) {
+            return;
+        }
+
+        let mut ttl = Vec::new();
+        put_cell(
+            Kind::FieldExpiry as u8,
+            &place.name,
+            &self.cells.cell(Kind::FieldExpiry, &place.name).shares,
+            &mut ttl,
+        );
+        self.add_cell(Kind::Hash, 0, place.clone());
+        match self.pieces.back_mut() {
+            Some(last) => last.bytes.append(&mut ttl),
+            None => self.pieces.extend((!ttl.is_empty()).then_some(Piece { place, bytes: ttl })),
+        }
+    }
+
+    /// Adds a cell as one piece, or as one for each share if it exceeds a page.
+    fn add_cell(&mut self, kind: Kind, mark: u8, place: CellPlace) {
+        let (cell, _) = complete_cell(&self.cells, self.visible.as_ref(), kind, &place.name);
+        let encode = |mark: u8, shares: &[Share]| {
+            let mut bytes = Vec::new();
+            put_cell(kind as u8 | mark, &place.name, shares, &mut bytes);
+            bytes
+        };
+
+        let whole = encode(mark, &cell.shares);
+        let ttl_bytes = if self.has_field_ttls { place.name.len() + 1024 } else { 0 };
+        if cell.shares.len() > 1 && self.head.len() + whole.len() + ttl_bytes >= PAGE_BYTES {
+            let mark = if self.version == Version::Two { PARTIAL } else { 0 };
+            let pieces = cell.shares.chunks(1).map(|share| Piece { place: place.clone(), bytes: encode(mark, share) });
+            self.pieces.extend(pieces);
+        } else if !whole.is_empty() {
+            self.pieces.push_back(Piece { place, bytes: whole });
+        }
+    }
+}
+
+/// A cell without shares is never sent.
+fn put_cell(code: u8, name: &[u8], shares: &[Share], out: &mut Vec<u8>) {
+    if !shares.is_empty() {
+        let mut bytes = Vec::with_capacity(256);
+        put_shares(shares, &mut bytes);
+        out.reserve(16 + name.len() + bytes.len());
+        out.push(code);
+        wire::put_bytes(out, name);
+        wire::put_bytes(out, &bytes);
+    }
+}

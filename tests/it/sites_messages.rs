@@ -1,0 +1,117 @@
+//! What sites exchange besides changes: published messages, and the keys that clients read.
+
+use std::time::Duration;
+
+use quorate_testkit::{Cluster, ClusterOptions, Conn, Value, wait_until};
+
+use crate::shards::reshard;
+use crate::sites::{Site, eventually, heal, pair, partition, settle, text, two_sites};
+use crate::tenants::{create, log_in};
+use crate::{BINARY, ok};
+
+fn subscribe(mut conn: Conn, line: &str) -> Conn {
+    conn.cmd(line).unwrap();
+    conn
+}
+
+/// The channel and the payload of the next message.
+fn next(conn: &mut Conn) -> String {
+    text(&Value::Array(conn.read().unwrap().items()[1..].to_vec()))
+}
+
+/// A tenant with two shards, of which some members have no replica.
+fn sharded_shop(name: &'static str, options: &str) -> Site {
+    let cluster = Cluster::start(ClusterOptions::new(BINARY));
+    create(&cluster.members[0], &format!("shop --replicas 1{options}"));
+    reshard(&cluster.members[0], "shop 2");
+    Site::of(name, cluster, "shop", 0)
+}
+
+#[test]
+fn messages_reach_each_member_of_each_site_once() {
+    let [eu, us] = pair(sharded_shop("eu", ""), sharded_shop("us", ""));
+    let members = || eu.cluster.members.iter().chain(&us.cluster.members).map(|member| log_in(member, "shop"));
+    let mut subscribers = Vec::from_iter(members().map(|conn| subscribe(conn, "SUBSCRIBE news")));
+    let (mut of_shard, mut reader) = (subscribe(us.conn(), "SSUBSCRIBE part"), us.conn());
+
+    for (nth, mut conn) in members().take(3).enumerate() {
+        let script = format!("EVAL redis.call('set',KEYS[1],'{nth}-2')redis.call('publish','news','{nth}-2') 1 k");
+        let (plain, atomic) = (
+            format!("SET k {nth}-0; PUBLISH news {nth}-0"),
+            format!("MULTI; SET k {nth}-1; PUBLISH news {nth}-1; EXEC"),
+        );
+        for (step, lines) in [plain, atomic, script].iter().enumerate() {
+            lines.split("; ").for_each(|line| assert_eq!(conn.cmd(line).unwrap().error(), None, "{line}"));
+            subscribers.iter_mut().for_each(|conn| assert_eq!(next(conn), format!("news {nth}-{step}")));
+            eventually(&mut reader, "GET k", &format!("{nth}-{step}"));
+        }
+    }
+    eu.conn().cmd("SPUBLISH part hello").unwrap();
+    assert_eq!(next(&mut of_shard), "part hello");
+}
+
+#[test]
+fn messages_keep_their_order_need_no_entry_and_can_be_turned_off() {
+    let sites = two_sites();
+    let [mut eu, mut us] = sites.each_ref().map(Site::conn);
+    let mut subscriber = subscribe(sites[1].conn(), "SUBSCRIBE news");
+    let index = |site: &Site| site.member().status().unwrap()["applied_index"].as_u64().unwrap();
+    assert_eq!(text(&us.cmd("CONFIG GET site-pubsub").unwrap()), "site-pubsub yes");
+
+    let before = sites.each_ref().map(index);
+    (0..2000).for_each(|n| assert_eq!(eu.cmd(&format!("PUBLISH news {n}")).unwrap(), Value::Int(0)));
+    (0..2000).for_each(|n| assert_eq!(next(&mut subscriber), format!("news {n}")));
+    assert!(sites.iter().zip(before).all(|(site, before)| index(site) - before < 500));
+
+    // The cut delays the write, and so the message, but no publisher.
+    partition(&sites);
+    ok(&mut eu, "SET k v");
+    eu.cmd("PUBLISH news late").unwrap();
+    heal(&sites);
+    assert_eq!(next(&mut subscriber), "news late");
+
+    ok(&mut eu, "CONFIG SET site-pubsub no");
+    eu.cmd("PUBLISH news local").unwrap();
+    ok(&mut eu, "CONFIG SET site-pubsub yes");
+    eu.cmd("PUBLISH news last").unwrap();
+    assert_eq!(next(&mut subscriber), "news last");
+}
+
+#[test]
+fn each_site_announces_an_expiry_as_such() {
+    let sites = ["eu", "us"].map(|name| Site::start(name, "--notify-keyspace-events Egx"));
+    sites[1].join(&sites[0], &sites[0].create());
+    let subscribers = sites.each_ref().map(|site| subscribe(site.conn(), "PSUBSCRIBE __keyevent@0__:[de][ex][lp]*"));
+
+    let mut conn = sites[0].conn();
+    (0..100).for_each(|n| ok(&mut conn, &format!("SET k{n} v PX {}", 3000 + 20 * n)));
+    for mut subscriber in subscribers {
+        let events = std::iter::repeat_with(|| next(&mut subscriber)).filter(|event| !event.contains(":expire "));
+        events.take(100).for_each(|event| assert!(event.contains(":expired "), "{event}"));
+    }
+}
+
+#[test]
+fn reads_at_one_site_protect_their_keys_from_eviction_at_another() {
+    let options = " --maxmemory 8mb --maxmemory-policy allkeys-lru";
+    let sites = pair(sharded_shop("eu", options), sharded_shop("us", options));
+    let (mut writer, mut reader) = (sites[0].conn(), log_in(&sites[1].cluster.members[2], "shop"));
+    let (value, hot) = ("x".repeat(1000), String::from_iter((0..1000).map(|n| format!(" hot{n}"))));
+    ok(&mut writer, &format!("MSET{}", String::from_iter((0..1000).map(|n| format!(" hot{n} v")))));
+    settle(&sites);
+
+    // Idle times have whole seconds, so the cache must take several to turn over.
+    let mut count_hot =
+        || reader.cmd(&format!("MGET{hot}")).unwrap().items().iter().filter(|of| **of != Value::Null).count();
+    for batch in 0..64 {
+        ok(&mut writer, &format!("MSET{}", String::from_iter((0..200).map(|n| format!(" cold{batch}:{n} {value}")))));
+        count_hot();
+        std::thread::sleep(Duration::from_millis(200));
+    }
+
+    wait_until("the first cold keys are gone", || {
+        (writer.cmd("EXISTS cold0:0 cold0:1").unwrap().as_int() < Some(2)).then_some(())
+    });
+    settle(&sites);
+    assert!(count_hot() >= 950, "{}", count_hot());
+}
