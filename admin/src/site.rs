@@ -54,7 +54,7 @@ pub(crate) fn troubles(site: &SiteView) -> Vec<(&'static str, String)> {
     for peer @ PeerView { name, lag_ms, .. } in &site.peers {
         found.extend(peer.clock_error().map(|error| ("site", format!("the site {name}: {error}"))));
         let since = match lag_ms {
-            _ if peer.is_rolled_back() => "since that was rolled back".to_owned(),
+            _ if peer.is_rolled_back() => "since that site was rolled back".to_owned(),
             None => "yet".to_owned(),
             Some(lag) if *lag > SILENCE_MS => format!("for {} min", lag / 60_000),
             Some(_) => continue,

@@ -23,6 +23,7 @@ mod rounds;
 mod sentinel;
 mod shards;
 mod sides;
+mod site_types;
 mod sites;
 mod slow;
 mod soak;
@@ -107,6 +108,9 @@ fn main() -> anyhow::Result<()> {
     }
     if options.only.iter().any(|part| part == "change-log") {
         report.tenants += &change_log::measure(&options)?;
+    }
+    if options.only.iter().any(|part| part == "site-types") {
+        report.tenants += &site_types::measure(&options)?;
     }
     if options.only.iter().any(|part| part == "sites") {
         report.tenants += &sites::measure(&options)?;

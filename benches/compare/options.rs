@@ -93,6 +93,7 @@ pub struct Options {
     pub kvrocks: PathBuf,
     /// Run only these parts: load, memory, restart, checkpoint, slow, eviction, kill, handover; only if listed: change-log, soak, tenants,
     /// neighbours (a part of tenants), placement, shards, sharded-apps (the part of shards that compares four with one), sites,
+    /// site-types,
     /// flash, backups
     #[arg(long, value_delimiter = ',')]
     pub only: Vec<String>,

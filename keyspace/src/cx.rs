@@ -577,7 +577,12 @@ impl<'a> WriteCx<'a> {
             self.notify(key, Event::CREATED);
         }
         let (revision, now_ms) = (self.revision, self.now_ms);
-        self.upsert(place, Event::NONE, |_| Some(item.rekeyed(key, revision, ttl.end(item.head().expire_at), now_ms)));
+        let mut item = item.rekeyed(key, revision, ttl.end(item.head().expire_at), now_ms);
+        if self.keeps_expired() && item.due_at() <= self.cutoff_ms {
+            // As new writes, expired fields could win against those of another site.
+            item.drop_expired(revision, self.cutoff_ms, usize::MAX);
+        }
+        self.upsert(place, Event::NONE, |_| Some(item));
         self.note_replaced(key, true);
     }
 

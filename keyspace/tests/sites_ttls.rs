@@ -24,6 +24,8 @@ const CUTS: &[(&str, &str, &str)] = &[
     ("b HINCRBY h f 5; b HPEXPIRE h 100 FIELDS 1 f; b HSET h g 1; 200; a HINCRBY h f 1", "HGET h f", "1"),
     ("b HINCRBY h f 5; b HPEXPIRE h 100 FIELDS 1 f; 200; a HINCRBY h f 1; a HEXPIRE h 9 FIELDS 1 f", "HGET h f", "1"),
     ("a HINCRBY h f 5; a HSET h g 1; a HPEXPIRE h 100 FIELDS 1 f; sync; 200; a HINCRBY h f 1", "HGET h f", "1"),
+    ("a HSET s g 1; a HSETEX s PX 9 FIELDS 1 f temp; b HSET h f keep; 200; a RENAME s h", "HGET h f", "keep"),
+    ("a HSET s g 1; a HSETEX s PX 9 FIELDS 1 f temp; b HSET h f keep; 200; a COPY s h", "HGET h f", "keep"),
     ("a SET k x; a DEL k; b SET k t EX 10", "TTL k", ":10"),
     ("a SET lock a NX EX 86400; a DEL lock; b SET lock b NX EX 10", "TTL lock", ":10"),
     ("a HSETEX h EX 900 FIELDS 1 f x; a HDEL h f; b HSETEX h EX 10 FIELDS 1 f t", "HTTL h FIELDS 1 f", ":10"),
@@ -188,7 +190,8 @@ fn the_change_log_follows_a_site_that_keeps_expired_data() {
     eu.set("change-log", 1);
     links::step(&mut replica, &LinkStep::Set(links::following()));
     let lines = "SADD gone a; PEXPIRE gone 1; SADD s b; HSET h n 5 m 5 live 1; HPEXPIRE h 1 FIELDS 2 n m; \
-                 SUNIONSTORE u s gone; HINCRBY h n 1; HDEL h n live; DEL gone s";
+                 SUNIONSTORE u s gone; COPY h c; HINCRBY h n 1; HDEL h n live; RPUSH l a b c; \
+                 LMPOP 2 gone l LEFT COUNT 2; BLMPOP 0 2 gone l RIGHT; DEL gone s";
     for line in lines.split("; ") {
         eu.now_ms += 10;
         let unit = eu.unit(quorate_keyspace::UnitKind::Batch, &[], &[line]);

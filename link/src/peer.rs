@@ -63,13 +63,15 @@ pub(crate) struct Answerer {
     pub(crate) now_ms: u64,
 }
 
-/// What a member has learned from its last request to a peer.
-#[derive(Clone, Copy)]
-pub(crate) enum Contact {
-    /// No member of the peer serves requests.
-    Down,
-    /// By how much the peer's clock is ahead, if it has said so quickly.
-    Up { clock_skew_ms: Option<i64> },
+/// What a member has learned about a peer besides its changes.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Contact {
+    /// The time of its last round. A new list of sites erases that from the cursors.
+    pub(crate) round_ms: u64,
+    /// Whether it lags, and has not answered since that began.
+    pub(crate) is_down: bool,
+    /// By how much its clock is ahead, if it has said so quickly.
+    pub(crate) clock_skew_ms: Option<i64>,
 }
 
 pub(crate) struct Peer {
@@ -149,7 +151,9 @@ impl Peer {
     pub(crate) async fn time(&mut self) -> Result<Option<Answerer>> {
         self.send("TIME", &[]).await?;
         let reply = self.receive().await?;
-        let numbers = Vec::from_iter(reply.items().iter().filter_map(|number| number.text().parse::<u64>().ok()));
+        let numbers = Vec::from_iter(
+            reply.items().iter().filter_map(|number| number.text().parse().ok().map(i64::cast_unsigned)),
+        );
         match (&reply, &numbers[..]) {
             (_, &[site, member, now_ms]) => Ok(Some(Answerer { site: site as u16, member, now_ms })),
             (connection::Reply::Error(text), _) if text.starts_with("ERR unknown subcommand") => Ok(None),

@@ -212,7 +212,13 @@ impl Sender<'_> {
                 self.shard.engine().with(|view| (view.probe(id), view.sites().cloned(), view.layout()));
             peer.merge(&probe.ok_or_else(no_peer)?).await?;
             let reply = peer.reply().await?;
-            if let Some(rolled_back) = self.find_rollback(&reply, &before.ok_or_else(no_peer)?) {
+            let before = before.ok_or_else(no_peer)?;
+            if self.find_rollback(&reply, &before).is_some() {
+                // The peer may have the changes of a newer leader.
+                self.shard.group().read_index().await.map_err(not_leading)?;
+                drop(self.synced_view().await?);
+            }
+            if let Some(rolled_back) = self.find_rollback(&reply, &before) {
                 return Err(self.stop_for(rolled_back).await);
             }
 

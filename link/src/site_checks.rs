@@ -45,7 +45,7 @@ impl Links {
 
         match self.tenant.metrics.fit_of(before + added, added_here, shards.iter().any(has_policy)) {
             Fit::Evicts(bytes) if added > 0 => Ok(Some(format!(
-                "{growth}, which exceeds its memory limit by {}. Keys will be evicted: to keep them, raise the limit now",
+                "{growth}, which exceeds its memory limit by {}. Keys are evicted until the limit is raised",
                 format_size(bytes)
             ))),
             Fit::Exceeds(bytes) if added > 0 => Err(Error::Fatal(format!(

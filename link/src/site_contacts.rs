@@ -16,7 +16,7 @@ use crate::peer::{Answerer, Contact, Peer};
 
 /// The time between two looks at the list of sites and at the lag, and between two attempts to reach a peer.
 const PACE: Duration = Duration::from_millis(250);
-/// The same for a peer that is up.
+/// The time between two comparisons of the clocks.
 const SLOW_PACE: Duration = Duration::from_secs(2);
 /// A peer counts as down if no member answers within this time. It also bounds the error of a measured skew.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -30,6 +30,7 @@ pub async fn run(links: Arc<Links>) {
     let engine = links.executor.engine();
     loop {
         let sites = engine.reconfigured().find(|| links.sites()).await;
+        links.contacts.lock().retain(|id, _| sites.cursor(*id).is_some());
         let is_same = |now: &Sites| now.list() == sites.list() && now.credentials() == sites.credentials();
         let changed = async {
             loop {
@@ -52,7 +53,6 @@ pub async fn run(links: Arc<Links>) {
             () = changed => {}
             _ = join(join_all(tasks), std::future::pending::<()>()) => {}
         }
-        links.contacts.lock().clear();
     }
 }
 
@@ -94,11 +94,11 @@ impl Channel<'_> {
         let (links, peer) = (self.links, self.peer.id);
         let (lane, mut batch) = (links.tenant.hub.outbound().lane(), Vec::new());
         loop {
-            (batch, ()) = join(next_batch(links, &lane, peer), self.deliver(batch)).await;
+            (batch, ()) = join(next_batch(links, &lane, peer), self.deliver(&lane, batch)).await;
         }
     }
 
-    async fn deliver(&mut self, batch: Vec<Item>) {
+    async fn deliver(&mut self, lane: &Lane<'_>, batch: Vec<Item>) {
         let (mut messages, mut reads) = (Vec::<&[u8]>::new(), Vec::<&[u8]>::new());
         for item in &batch {
             match item {
@@ -111,7 +111,9 @@ impl Channel<'_> {
 
         for (name, args, count) in [("PUBLISH", &messages, messages.len() / 3), ("TOUCH", &reads, 0)] {
             if !args.is_empty() && self.call(name, args).await.is_err() {
-                self.links.tenant.metrics.messages_lost.add(count as u64);
+                // Otherwise those that wait would arrive minutes late.
+                let waiting = if self.connect().await.is_err() { lane.clear() } else { 0 };
+                self.links.tenant.metrics.messages_lost.add((count + waiting) as u64);
                 sleep(PACE).await;
             }
         }
@@ -136,42 +138,41 @@ impl Channel<'_> {
     /// Keeps the peer's entry in [`Links::contacts`] current. Never returns.
     async fn watch(mut self) {
         let (links, id) = (self.links, self.peer.id);
+        let update = |change: &dyn Fn(&mut Contact)| change(links.contacts.lock().entry(id).or_default());
+        let mut compare_at = Instant::now();
         loop {
             let is_lagging = links.lag_ms(id).is_none_or(|lag| lag > SUSPICIOUS_LAG_MS);
-            if !is_lagging && !links.executor.group().is_leader() {
-                self.connection = None;
-                links.contacts.lock().remove(&id);
-                sleep(PACE).await;
-                continue;
+            if !is_lagging {
+                // If it falls silent now, this site must not fail its check until a request times out.
+                update(&|contact| contact.is_down = true);
             }
 
-            let contact = timeout(ANSWER_TIMEOUT, self.measure()).await.unwrap_or(Contact::Down);
-            links.contacts.lock().insert(id, contact);
-            sleep(if matches!(contact, Contact::Down) { PACE } else { SLOW_PACE }).await;
+            if is_lagging || links.executor.group().is_leader() && compare_at <= Instant::now() {
+                let skew = timeout(ANSWER_TIMEOUT, self.measure_skew()).await.ok().and_then(Result::ok);
+                update(&|contact| {
+                    (contact.is_down, contact.clock_skew_ms) = (skew.is_none() || !is_lagging, skew.flatten())
+                });
+                compare_at = Instant::now() + SLOW_PACE;
+            }
+            sleep(PACE).await;
         }
     }
 
-    async fn measure(&mut self) -> Contact {
+    /// `None` if the peer is too old to tell its time.
+    async fn measure_skew(&mut self) -> Result<Option<i64>> {
         let (engine, mut connection) = (self.links.executor.engine(), self.connection.take());
         let began_ms = engine.now_ms();
-        let answered = match &mut connection {
+        let mut answerer = match &mut connection {
             Some(connection) => connection.time().await.ok().flatten(),
             None => None,
         };
+        match answerer {
+            Some(_) => self.connection = connection,
+            None => answerer = self.connect().await?,
+        }
 
-        let answerer = match answered {
-            Some(answerer) => {
-                self.connection = connection;
-                Some(answerer)
-            }
-            None => match self.connect().await {
-                Ok(answerer) => answerer,
-                Err(Error::Fatal(_)) => None,
-                Err(_) => return Contact::Down,
-            },
-        };
         let middle_ms = began_ms.midpoint(engine.now_ms());
-        Contact::Up { clock_skew_ms: answerer.map(|answerer| answerer.now_ms.wrapping_sub(middle_ms).cast_signed()) }
+        Ok(answerer.map(|answerer| answerer.now_ms.wrapping_sub(middle_ms).cast_signed()))
     }
 }
 

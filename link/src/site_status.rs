@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 use crate::error::shown;
 use crate::links::Links;
-use crate::peer::{Contact, SenderStatus};
+use crate::peer::SenderStatus;
 
 /// The backlog is counted up to this number of keys.
 pub const BACKLOG_KEYS: usize = 10_000;
@@ -40,8 +40,11 @@ pub struct SiteView {
     pub id: u16,
     /// Where other sites reach it.
     pub addresses: Vec<String>,
-    /// `recording`, `joining`, `active`, `rolled-back`, `leaving` or `removed`.
+    /// `recording`, `active`, `rolled-back`, `leaving` or `removed`.
     pub state: String,
+    /// Whether it is active, but lacks its first copy.
+    #[serde(default)]
+    pub is_joining: bool,
     /// The keys that have a shadow, including deleted ones that wait for collection.
     pub recorded_keys: u64,
     /// The estimated memory of the shadows.
@@ -98,7 +101,7 @@ pub enum Counted {
 impl SiteView {
     /// Whether clients can use the site: it accepts writes, and exchanges changes with all peers.
     pub fn is_ready(&self) -> bool {
-        self.state == "active" && self.peers.iter().all(PeerView::is_connected)
+        self.state == "active" && !self.is_joining && self.peers.iter().all(PeerView::is_connected)
     }
 
     fn of(view: &View, now_ms: u64, sender: impl Fn(u16) -> SenderStatus) -> Option<Self> {
@@ -113,7 +116,8 @@ impl SiteView {
             name: own.name.clone(),
             id: own.id,
             addresses: addresses_of(own),
-            state: view.site_state().to_owned(),
+            state: view.site_state().replace("joining", "active"),
+            is_joining: view.site_state() == "joining",
             recorded_keys: counts.shadows,
             shadow_bytes: counts.shadow_bytes,
             tombstones: counts.tombstones,
@@ -131,6 +135,7 @@ impl SiteView {
         if self.state == "active" {
             self.state = part.state;
         }
+        self.is_joining |= part.is_joining;
         self.recorded_keys += part.recorded_keys;
         self.shadow_bytes += part.shadow_bytes;
         self.tombstones += part.tombstones;
@@ -237,9 +242,8 @@ impl Links {
         traffic.retain(|id, _| site.peers.iter().any(|peer| peer.id == *id));
         for peer in &mut site.peers {
             peer.sent_bytes = traffic.get(&peer.id).map_or(0, |traffic| traffic.total);
-            if let Some(Contact::Up { clock_skew_ms: Some(skew_ms) }) = self.contacts.lock().get(&peer.id) {
-                peer.clock_skew_ms = Some(*skew_ms);
-            }
+            let measured = self.contacts.lock().get(&peer.id).and_then(|contact| contact.clock_skew_ms);
+            peer.clock_skew_ms = measured.or(peer.clock_skew_ms);
         }
         Some(site)
     }
@@ -254,10 +258,19 @@ impl Links {
         Some(site)
     }
 
-    /// The lag of a peer in the worst shard, as far as this member knows it.
+    /// The cursors of a peer in all shards, as far as this member knows them.
+    fn cursors_of(&self, peer: u16) -> impl Iterator<Item = Cursor> {
+        let cursor = move |shard: Arc<Executor>| shard.engine().known(|view| view.sites()?.cursor(peer));
+        self.router.owners(ALL_BUCKETS).into_iter().map(cursor).map(Option::unwrap_or_default)
+    }
+
+    /// The lag of a peer in the worst shard.
     pub(crate) fn lag_ms(&self, peer: u16) -> Option<u64> {
-        let time_ms = |shard: Arc<Executor>| shard.engine().known(|view| Some(view.sites()?.cursor(peer)?.time_ms));
-        age(self.router.owners(ALL_BUCKETS).into_iter().map(time_ms).min()??, self.executor.engine().now_ms())
+        let round_ms = self.cursors_of(peer).map(|cursor| cursor.time_ms).min()?;
+        let mut contacts = self.contacts.lock();
+        let contact = contacts.entry(peer).or_default();
+        contact.round_ms = contact.round_ms.max(round_ms);
+        age(contact.round_ms, self.executor.engine().now_ms())
     }
 
     /// Whether a balancer may send the tenant's clients to this member.
@@ -274,11 +287,15 @@ impl Links {
 
         let site = self.site_without_backlog().ok_or(NO_SITE)?;
         let is_down = |peer: &PeerView| {
-            peer.is_rolled_back() || matches!(self.contacts.lock().get(&peer.id), Some(Contact::Down))
+            peer.is_rolled_back() || self.contacts.lock().get(&peer.id).is_some_and(|contact| contact.is_down)
         };
-        let lags = |peer: &PeerView| max_lag_ms.is_some_and(|most| peer.lag_ms.is_none_or(|lag| lag > most));
+        // A site that has just joined must not make all others fail.
+        let is_new = |peer: &PeerView| self.cursors_of(peer.id).any(|cursor| cursor.revision == 0);
+        let lags = |peer: &PeerView| {
+            max_lag_ms.is_some_and(|most| !is_new(peer) && self.lag_ms(peer.id).is_none_or(|lag| lag > most))
+        };
         match &site.state[..] {
-            "joining" => Err("the site lacks its first copy"),
+            _ if site.is_joining => Err("the site lacks its first copy"),
             "rolled-back" => Err("the site was rolled back"),
             "leaving" | "removed" => Err("the site rejects writes"),
             _ if site.peers.iter().any(|peer| lags(peer) && (counted == Counted::All || !is_down(peer))) => {

@@ -277,7 +277,7 @@ impl Links {
         let token = match self.prepare(&new).await? {
             Some(sites) => String::from_utf8_lossy(sites.token()).into_owned(),
             None => {
-                warnings.extend(self.check_room().await?);
+                warnings.extend(self.check_room().await?.inspect(|warning| tracing::warn!("{warning}")));
                 let (env, site) = (&self.tenant.env, self.new_entry(&new));
                 let random = || format!("{:016x}{:016x}", env.random(), env.random());
                 let text = new.token.clone().map_or_else(random, |token| token.0);

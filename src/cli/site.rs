@@ -357,8 +357,8 @@ fn progress_of(site: &SiteView) -> Result<String, String> {
     let keys = format!("{} keys ({} of merge state)", site.recorded_keys, bytes(site.shadow_bytes));
     match (site.state.as_str(), failed) {
         ("recording", _) => Ok(format!("recorded {keys}")),
-        ("active" | "joining", Some(error)) => Err(error),
-        ("active" | "joining", None) => Ok(format!("copied {keys}; waiting for changes from {}", waiting.join(", "))),
+        ("active", Some(error)) => Err(error),
+        ("active", None) => Ok(format!("copied {keys}; waiting for changes from {}", waiting.join(", "))),
         (state, _) => Err(format!("its state is '{state}'")),
     }
 }
@@ -368,7 +368,7 @@ fn describe(site: &SiteView) -> String {
         "  site        {} ({})\n  state       {}\n  tombstones  {}\n  conflicts   {}\n",
         site.name,
         site.addresses.join(", "),
-        site.state,
+        if site.is_joining { "joining" } else { &site.state },
         site.tombstones,
         site.conflicts
     );

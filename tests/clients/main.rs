@@ -8,6 +8,7 @@ mod balancer;
 mod colocation;
 mod modes;
 mod sharded_queues;
+mod sites;
 mod tls;
 
 use std::fs::{File, read_to_string};

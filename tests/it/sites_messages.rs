@@ -19,22 +19,22 @@ fn next(conn: &mut Conn) -> String {
     text(&Value::Array(conn.read().unwrap().items()[1..].to_vec()))
 }
 
-/// A tenant with two shards, of which some members have no replica.
-fn sharded_shop(name: &'static str, options: &str) -> Site {
-    let cluster = Cluster::start(ClusterOptions::new(BINARY));
-    create(&cluster.members[0], &format!("shop --replicas 1{options}"));
+/// A tenant with two shards. Of four members, one lacks the replica of each.
+pub fn sharded_shop(name: &'static str, members: usize, options: &str) -> Site {
+    let cluster = Cluster::start(ClusterOptions::new(BINARY).members(members).args("--election-timeout-ms 2000"));
+    create(&cluster.members[0], &format!("shop{options}"));
     reshard(&cluster.members[0], "shop 2");
     Site::of(name, cluster, "shop", 0)
 }
 
 #[test]
 fn messages_reach_each_member_of_each_site_once() {
-    let [eu, us] = pair(sharded_shop("eu", ""), sharded_shop("us", ""));
+    let [eu, us] = pair(sharded_shop("eu", 4, ""), sharded_shop("us", 4, ""));
     let members = || eu.cluster.members.iter().chain(&us.cluster.members).map(|member| log_in(member, "shop"));
     let mut subscribers = Vec::from_iter(members().map(|conn| subscribe(conn, "SUBSCRIBE news")));
     let (mut of_shard, mut reader) = (subscribe(us.conn(), "SSUBSCRIBE part"), us.conn());
 
-    for (nth, mut conn) in members().take(3).enumerate() {
+    for (nth, mut conn) in members().take(4).enumerate() {
         let script = format!("EVAL redis.call('set',KEYS[1],'{nth}-2')redis.call('publish','news','{nth}-2') 1 k");
         let (plain, atomic) = (
             format!("SET k {nth}-0; PUBLISH news {nth}-0"),
@@ -55,7 +55,7 @@ fn messages_keep_their_order_need_no_entry_and_can_be_turned_off() {
     let sites = two_sites();
     let [mut eu, mut us] = sites.each_ref().map(Site::conn);
     let mut subscriber = subscribe(sites[1].conn(), "SUBSCRIBE news");
-    let index = |site: &Site| site.member().status().unwrap()["applied_index"].as_u64().unwrap();
+    let index = |site: &Site| site.member().status().unwrap()["applied"].as_u64().unwrap();
     assert_eq!(text(&us.cmd("CONFIG GET site-pubsub").unwrap()), "site-pubsub yes");
 
     let before = sites.each_ref().map(index);
@@ -94,8 +94,8 @@ fn each_site_announces_an_expiry_as_such() {
 #[test]
 fn reads_at_one_site_protect_their_keys_from_eviction_at_another() {
     let options = " --maxmemory 8mb --maxmemory-policy allkeys-lru";
-    let sites = pair(sharded_shop("eu", options), sharded_shop("us", options));
-    let (mut writer, mut reader) = (sites[0].conn(), log_in(&sites[1].cluster.members[2], "shop"));
+    let sites = pair(sharded_shop("eu", 1, options), sharded_shop("us", 4, options));
+    let (mut writer, mut reader) = (sites[0].conn(), log_in(&sites[1].cluster.members[3], "shop"));
     let (value, hot) = ("x".repeat(1000), String::from_iter((0..1000).map(|n| format!(" hot{n}"))));
     ok(&mut writer, &format!("MSET{}", String::from_iter((0..1000).map(|n| format!(" hot{n} v")))));
     settle(&sites);

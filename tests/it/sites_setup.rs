@@ -120,6 +120,6 @@ fn create_refuses_data_that_cannot_fit_and_warns_of_evictions() {
     eventually(&mut conn, "DBSIZE", "20000");
 
     ok(&mut conn, "CONFIG SET maxmemory-policy allkeys-lru");
-    assert!(eu.run(&line).contains("Keys will be evicted"));
+    assert!(eu.run(&line).contains("Keys are evicted"));
     wait_until("the estimate was right", || (conn.cmd("DBSIZE").unwrap().as_int() < Some(20_000)).then_some(()));
 }

@@ -8,10 +8,10 @@ use std::time::Duration;
 use quorate_testkit::{Cluster, ClusterOptions, Value, wait_until};
 
 use crate::relay::Relay;
-use crate::shards::reshard;
 use crate::sites::{Site, eventually, heal, pair, partition, settle, text, two_sites};
 use crate::sites_checks::StopOnDrop;
-use crate::tenants::{create, log_in};
+use crate::sites_messages::sharded_shop;
+use crate::tenants::log_in;
 use crate::{BINARY, fails, ok};
 
 fn copy_dir(from: &Path, to: &Path) {
@@ -90,13 +90,7 @@ fn a_clock_that_is_an_hour_ahead_fails_the_status_at_both_sites() {
 
 #[test]
 fn a_joining_site_answers_loading_until_it_has_its_copy_and_never_again() {
-    let [eu, us] = [1, 3].map(|members| {
-        let cluster = Cluster::start(ClusterOptions::new(BINARY).members(members));
-        create(&cluster.members[0], "shop --replicas 1");
-        cluster
-    });
-    reshard(&us.members[0], "shop 2");
-    let mut sites = [Site::of("eu", eu, "shop", 0), Site::of("us", us, "shop", 0)];
+    let mut sites = [sharded_shop("eu", 1, ""), sharded_shop("us", 4, "")];
     let [eu, us] = &sites;
     ok(&mut eu.conn(), "MSET a 1 b 2");
     wait_health(us, "tenant=shop", "not a site");
@@ -116,7 +110,7 @@ fn a_joining_site_answers_loading_until_it_has_its_copy_and_never_again() {
         }
         assert!(member.is_ready() && member.conn().cmd("PING").unwrap().error().is_none());
     }
-    assert_eq!(us.view()["state"], "joining");
+    assert_eq!(us.view()["is_joining"], true);
     wait_health(us, "tenant=shop", "lacks its first copy");
 
     heal(&sites);

@@ -47,8 +47,9 @@ impl Item {
 }
 
 struct Queue {
-    items: Mutex<VecDeque<Item>>,
-    /// Follows the size of the items, under their lock.
+    /// With their size.
+    items: Mutex<(VecDeque<Item>, usize)>,
+    /// Follows that size, under the lock.
     charge: Charge,
     arrived: Signal,
 }
@@ -97,12 +98,13 @@ impl Outbound {
         let most = if matches!(item, Item::Reads(_)) { READ_BYTES } else { LANE_BYTES };
         for queue in queues.iter() {
             let mut items = queue.items.lock();
-            if queue.charge.bytes() > most.min(queue.charge.share(ACCOUNT_PARTS * queues.len())) {
+            if items.1 > most.min(queue.charge.share(ACCOUNT_PARTS * queues.len())) {
                 full += 1;
                 continue;
             }
-            queue.charge.set(queue.charge.bytes() + item.bytes());
-            items.push_back(item.clone());
+            items.0.push_back(item.clone());
+            items.1 += item.bytes();
+            queue.charge.set(items.1);
             drop(items);
             queue.arrived.notify();
         }
@@ -117,15 +119,23 @@ impl Lane<'_> {
         let take = || {
             let (mut items, mut batch, mut bytes) = (items.lock(), Vec::new(), 0);
             while bytes < BATCH_BYTES
-                && let Some(item) = items.pop_front()
+                && let Some(item) = items.0.pop_front()
             {
                 bytes += item.bytes();
                 batch.push(item);
             }
-            charge.set(charge.bytes() - bytes);
+            items.1 -= bytes;
+            charge.set(items.1);
             Some(batch).filter(|batch| !batch.is_empty())
         };
         arrived.find(take).await
+    }
+
+    /// Drops all items. Returns the number of messages among them.
+    pub fn clear(&self) -> usize {
+        let mut items = self.queue.items.lock();
+        self.queue.charge.set(0);
+        std::mem::take(&mut *items).0.iter().filter(|item| matches!(item, Item::Message { .. })).count()
     }
 }
 

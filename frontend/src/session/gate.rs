@@ -41,8 +41,8 @@ fn may_run_while_loading(entry: &Entry) -> bool {
     entry.has(flag::LOADING) && entry.class == Class::Server
 }
 
-fn is_of_sites(entry: &Entry) -> bool {
-    entry.full_name.starts_with("site|")
+fn may_run_while_joining(entry: &Entry) -> bool {
+    may_run_while_loading(entry) || ["site|", "acl|", "config|"].iter().any(|name| entry.full_name.starts_with(name))
 }
 
 impl Session {
@@ -67,13 +67,13 @@ impl Session {
         match () {
             () if may_run_while_loading(entry) => None,
             () if !self.shared.is_loaded() => Some(LOADING),
-            () => (self.shared.is_joining() && !is_of_sites(entry)).then_some(JOINING),
+            () => (self.shared.is_joining() && !may_run_while_joining(entry)).then_some(JOINING),
         }
     }
 
     /// Asks the leaders whether the first copy of a site is complete. Another member may have served the client already.
     pub(super) async fn see_first_copy(&mut self, call: &Resolved<'_>) {
-        if call.as_ref().is_ok_and(|call| !may_run_while_loading(call.entry) && !is_of_sites(call.entry)) {
+        if call.as_ref().is_ok_and(|call| !may_run_while_joining(call.entry)) {
             let mut shards = self.shared.groups().groups();
             shards.retain(|shard| shard.engine().lacks_data());
             let requests = Vec::from_iter(shards.iter().map(|shard| shard.catch_up()));

@@ -36,20 +36,28 @@ pub(crate) fn run(
     }
     let hides_fields = meta.group == Group::Hash && cx.due(line[1]).is_some();
     let pops = matches!(meta.record, Record::Pop);
-    let popped = keys.iter().filter(|_| pops).map(|(at, _)| line[*at]).find(|key| cx.exists(key));
+    let has_due = cx.keeps_expired() && keys.iter().any(|(at, _)| cx.due(line[*at]).is_some());
+    let popped = keys.iter().filter(|_| pops || has_due).map(|(at, _)| line[*at]).find(|key| cx.exists(key));
     let done = handler(cx, args, out);
     if !cx.is_unrecorded() {
         return done;
     }
     let unblocked = &line[0][1..];
     let is_hidden = |(at, _): &(usize, u32)| cx.due(line[*at]).is_some() && !cx.exists(line[*at]);
+    let copies = matches!(meta.name, "rename" | "renamenx" | "move" | "copy");
     match meta.record {
         _ if hides_fields => {
             let names = Vec::from_iter(cx.touched().into_iter().flat_map(|(.., names)| names));
             // The hash stays even if only expired fields are left.
             record_fields(&mut cx.with_expired(), line[1], names.iter().map(Vec::as_slice), true);
         }
-        _ if !pops && cx.keeps_expired() && keys.iter().any(is_hidden) => {
+        _ if has_due && meta.name.ends_with("mpop") => {
+            let options = &line[keys.last().map_or(0, |(at, _)| at + 1)..];
+            cx.record(
+                &[&[meta.name.trim_start_matches('b').as_bytes(), b"1", popped.unwrap_or_default()], options].concat(),
+            );
+        }
+        _ if has_due && !pops && (copies || keys.iter().any(is_hidden)) => {
             cx.touched().into_iter().for_each(|(db, key, _)| record_key(&mut cx.in_db(db), &key));
         }
         _ if meta.flags & flag::REPEATABLE != 0 => cx.record(line),

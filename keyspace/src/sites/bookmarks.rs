@@ -38,8 +38,8 @@ pub struct Receipt {
 pub struct Bookmarks {
     /// Invariant: within a bucket, the places descend and the revisions ascend.
     marks: BTreeMap<usize, Vec<Bookmark>>,
-    /// Rounds send these buckets last.
-    pub(super) postponed: Buckets,
+    /// Rounds send these buckets last, in this order.
+    postponed: Vec<Buckets>,
 }
 
 impl Bookmarks {
@@ -47,7 +47,7 @@ impl Bookmarks {
     pub fn accept(&mut self, receipt: Receipt) {
         if receipt.is_last {
             self.marks.retain(|bucket, _| receipt.buckets >> bucket & 1 == 0);
-            self.postponed &= !receipt.buckets;
+            self.postponed.retain(|bucket| bucket & receipt.buckets == 0);
         } else if let Some((new, bucket)) = receipt.end.zip(indexes(receipt.buckets).next()) {
             let marks = self.marks.entry(bucket).or_default();
             marks.retain(|old| (old.db, &old.key, &old.cell) > (new.db, &new.key, &new.cell));
@@ -58,8 +58,15 @@ impl Bookmarks {
     /// A page was lost. If its bucket is large, it must not keep the others waiting, however often that happens.
     pub fn postpone(&mut self, receipt: &Receipt) {
         if receipt.is_large {
-            self.postponed |= receipt.buckets;
+            self.postponed.retain(|bucket| bucket & receipt.buckets == 0);
+            self.postponed.push(receipt.buckets);
         }
+    }
+
+    /// Those of the buckets that a round sends first.
+    pub(super) fn first_of(&self, buckets: Buckets) -> Buckets {
+        let others = self.postponed.iter().fold(!0, |others, bucket| others & !bucket);
+        [others].iter().chain(&self.postponed).map(|next| next & buckets).find(|next| *next != 0).unwrap_or(0)
     }
 
     /// The revisions after which the peer lacks the changes of a key. It has those of the bucket up to `since`.
@@ -87,5 +94,19 @@ impl Starts {
     pub(super) fn at(&self, section: u16, name: &[u8]) -> u64 {
         let later = self.before.iter().filter(|(end, _)| (section, name) < (end.section, &end.name[..]));
         later.fold(self.lowest, |start, (_, revision)| start.max(*revision))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_bucket_that_has_failed_last_holds_up_no_other() {
+        let mut bookmarks = Bookmarks::default();
+        for buckets in [1, 4, 1] {
+            bookmarks.postpone(&Receipt { buckets, is_large: true, ..Receipt::default() });
+        }
+        assert_eq!([7, 5, 1, 0].map(|left| bookmarks.first_of(left)), [2, 4, 1, 0]);
     }
 }

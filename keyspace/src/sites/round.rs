@@ -226,7 +226,7 @@ impl Iterator for Round {
 
     fn next(&mut self) -> Option<Page> {
         let (sites, mut body) = (self.view.sites.clone()?, Vec::new());
-        let next = Some(self.left & !self.bookmarks.postponed).filter(|first| *first != 0).unwrap_or(self.left);
+        let next = self.bookmarks.first_of(self.left);
         let shard = *self.since.shards.iter().find(|shard| *shard & (next | self.finished) != 0)?;
         for bucket in indexes(shard & next) {
             // An earlier round has stopped here, perhaps at a full peer. That peer needs the acks of the buckets before this

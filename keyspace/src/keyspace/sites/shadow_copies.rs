@@ -17,6 +17,7 @@ use crate::state::sites::touches::Touched;
 use crate::state::view::View;
 use crate::trie::Keyed;
 use crate::types::cells::{Cell, Cells, Encoding, Kind};
+use crate::types::stream::sites::Part;
 
 /// The cells of a shadow that commands can reach. With `ends`, they match the key's [excerpt](crate::keyspace::shards::list_ends).
 fn copy_of(shadow: &Item, ends: Option<usize>, encoding: Encoding) -> Option<Item> {
@@ -38,6 +39,13 @@ fn copy_of(shadow: &Item, ends: Option<usize>, encoding: Encoding) -> Option<Ite
     for record in kept.into_iter().flat_map(|positions| cells.records().range(positions)) {
         copy.put((record.kind(), &record.name), &record.cell(), None, encoding);
     }
+    // A new consumer group must know that it has a predecessor.
+    for record in cells.deleted_in(Kind::Stream, Part::GROUPS).filter(|_| ends.is_none()) {
+        if cells.find(Kind::Stream, &record.name).is_none() {
+            copy.put((Kind::Stream, &record.name), &cells.cell(Kind::Stream, &record.name), None, encoding);
+        }
+    }
+
     let head = Head::new(shadow.key(), shadow.revision(), NEVER, 0, 0);
     (!copy.records().is_empty()).then(|| Item::object(head, shadow.key(), copy.into()))
 }

@@ -3,6 +3,7 @@
 //! Additions precede removals, so that a key does not vanish in between. No limit applies, so nothing here can fail.
 
 use crate::base::error::CmdError;
+use crate::base::level;
 use crate::base::number::format_double;
 use crate::commands::record::{record_expiry, record_fields, record_key};
 use crate::cx::{Ttl, WriteCx};
@@ -44,7 +45,8 @@ pub(super) fn show(cx: &mut WriteCx<'_>, key: &[u8], kind: Kind, differences: &[
             let limits = HashLimits::new(cx.group());
             let (now_ms, old) = (cx.now_ms(), cx.collection::<Hash>(key).ok().flatten());
             let has_expired = |one: &&Difference| old.is_some_and(|hash| hash.get(&one.name, now_ms).is_none());
-            let removal = if removed.iter().all(has_expired) { Event::ELEMENTS_EXPIRED.name } else { "hdel" };
+            let is_expiry = cx.group().level >= level::SITES_V2 && removed.iter().all(has_expired);
+            let removal = if is_expiry { Event::ELEMENTS_EXPIRED.name } else { "hdel" };
             let events = [event(event::HASH, "hset"), event(event::HASH, removal)];
             let done = edit_each(cx, key, events, [&added, &removed], |hash: &mut Hash, one| match &one.value {
                 Some(value) => _ = hash.insert(Entry { name: &one.name, value, end: one.end }, &limits),

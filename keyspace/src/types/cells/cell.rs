@@ -155,7 +155,10 @@ impl Share {
     }
 
     fn join(&mut self, other: &Self) {
-        if (other.written, !other.has_write()) > (self.written, !self.has_write()) {
+        // An implied "no TTL" is empty. It gives way to the TTL of the same write, which a later page can bring.
+        let rank = |share: &Self| (share.written, !share.has_write(), share.content != Content::Bytes(Vec::new()));
+        let is_tie = other.written == self.written && other.content == Content::Visible;
+        if rank(other) > rank(self) && !is_tie {
             (self.written, self.time_ms, self.content) = (other.written, other.time_ms, other.content.clone());
         }
         let later = |own: Sum, other: Sum| if other.revision > own.revision { other } else { own };

@@ -183,3 +183,16 @@ impl TtlMerge {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_ttl_of_a_write_replaces_the_one_that_was_implied_for_it() {
+        let share =
+            |at_ms| Share { site: 1, written: 5, content: Content::Bytes(expiry_bytes(at_ms)), ..Share::default() };
+        let (implied, real) = ([share(NEVER)], [share(100)]);
+        assert!(join(&implied, &real) == real && join(&real, &implied) == real);
+    }
+}

@@ -63,7 +63,10 @@ impl Cells {
     }
 
     fn position(&self, tag: u8, name: &[u8]) -> usize {
-        let order = self.order(tag, name);
+        self.position_of(self.order(tag, name))
+    }
+
+    fn position_of(&self, order: Order<'_>) -> usize {
         self.0.partition_point(sort_key(order), |record| record.order() < order)
     }
 
@@ -146,6 +149,16 @@ impl Cells {
     pub(crate) fn find_deleted(&self, kind: Kind, name: &[u8]) -> Option<Record<'_>> {
         let earlier = self.generation().checked_sub(1).filter(|_| kind != Kind::Expiry)?;
         self.find_in(earlier, kind, name).map(|(_, record)| record)
+    }
+
+    /// The cells of a kind in the deleted generation whose names are in a range.
+    pub(crate) fn deleted_in(&self, kind: Kind, names: Range<&[u8]>) -> impl Iterator<Item = Record<'_>> {
+        let positions = |(earlier, mark): (u64, u8)| {
+            let [start, end] = [names.start, names.end].map(|name| (Reverse(earlier), kind as u8 | mark, name));
+            self.position_of(start)..self.position_of(end)
+        };
+        let sections = self.generation().checked_sub(1).into_iter().flat_map(|earlier| [(earlier, 0), (earlier, DEAD)]);
+        Vec::from_iter(sections.map(positions)).into_iter().flat_map(|positions| self.0.range(positions))
     }
 
     /// All that this site knows about a path, from both generations.

@@ -28,6 +28,9 @@ pub(crate) enum Part<'a> {
 }
 
 impl<'a> Part<'a> {
+    /// The names of the cells of all groups.
+    pub(crate) const GROUPS: std::ops::Range<&'static [u8]> = &[1]..&[2];
+
     /// The name of its cell. Entries sort last, by id.
     pub(crate) fn name(self) -> Vec<u8> {
         match self {
