@@ -35,7 +35,8 @@ fn messages_reach_each_member_of_each_site_once() {
     let (mut of_shard, mut reader) = (subscribe(us.conn(), "SSUBSCRIBE part"), us.conn());
 
     for (nth, mut conn) in members().take(4).enumerate() {
-        let script = format!("EVAL redis.call('set',KEYS[1],'{nth}-2')redis.call('publish','news','{nth}-2') 1 k");
+        let script =
+            format!("EVAL redis.call([[set]],KEYS[1],ARGV[1])redis.call([[publish]],[[news]],ARGV[1]) 1 k {nth}-2");
         let (plain, atomic) = (
             format!("SET k {nth}-0; PUBLISH news {nth}-0"),
             format!("MULTI; SET k {nth}-1; PUBLISH news {nth}-1; EXEC"),
