@@ -66,9 +66,10 @@ pub(crate) fn troubles(tenant: &TenantView) -> Vec<(&'static str, String)> {
 pub(crate) fn warning(member: &Member) -> Option<String> {
     let device = member.flash.stats();
     if device.is_failing {
-        return Some(
-            "cannot write the flash file, so keys stay in memory: free space in flash-dir, or check its disk".into(),
-        );
+        return Some("cannot write the flash file, so keys stay in memory: free disk space, or check the disk".into());
+    }
+    if let Some(why) = member.flash.dir_error() {
+        return Some(format!("{why}: correct that setting, and restart the member"));
     }
     (device.max_bytes > 0 && device.data_bytes > device.max_bytes / 100 * FULL_PERCENT).then(|| {
         let (data, limit) = (format_size(device.data_bytes), format_size(device.max_bytes));

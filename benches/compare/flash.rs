@@ -1,4 +1,4 @@
-//! Measures one member whose data is five times its `--ram`: memory, throughput, checkpoint and restart, beside Kvrocks.
+//! Measures the throughput of one member whose data is five times its `--ram`, beside Kvrocks. `flash_peak.rs` has its memory.
 //!
 //! Both sides get the same memory for their caches. A thread keeps their files out of the page cache.
 
@@ -6,8 +6,8 @@ use crate::load::{self, GET, Keys, Mix, Outcome, Plan, Wait};
 use crate::options::Options;
 use anyhow::{Context, Result, ensure};
 use quorate_testkit::ports::PortBlock;
-use quorate_testkit::process::{Process, cpu_time_of};
-use quorate_testkit::{Cluster, ClusterOptions, Conn, TIMEOUT, Value, http, wait_for, wait_until};
+use quorate_testkit::process::Process;
+use quorate_testkit::{Cluster, ClusterOptions, Conn, TIMEOUT, http, wait_for, wait_until};
 use rustix::fs::{Advice, OFlags, fadvise};
 use serde_json::json;
 use std::fs::{self, File, OpenOptions};
@@ -16,16 +16,15 @@ use std::net::SocketAddr;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::mpsc::{RecvTimeoutError, channel};
-use std::thread::{scope, sleep};
+use std::thread::scope;
 use std::time::{Duration, Instant};
 
 /// About what a key costs in memory besides its value.
 const KEY_BYTES: u64 = 64;
-/// The size of the values in all figures of throughput.
 const VALUE_BYTES: u64 = 500;
 /// A uniform GET that reads less from the disk has used a cache that the run should lack.
 const LEAST_READ_BYTES: u64 = 2048;
-const LONG: Duration = Duration::from_secs(3600);
+pub const LONG: Duration = Duration::from_secs(3600);
 
 /// A server with its keys.
 #[derive(Clone, Copy)]
@@ -34,7 +33,6 @@ struct Target<'a> {
     addr: SocketAddr,
     pid: u32,
     keys: u64,
-    value_bytes: u64,
     set: Mix,
 }
 
@@ -45,16 +43,9 @@ struct Reads {
 }
 
 impl<'a> Target<'a> {
-    fn new(options: &'a Options, addr: SocketAddr, pid: u32, value_bytes: u64) -> Self {
-        let template = format!("SET key:# {}", "v".repeat(value_bytes as usize)).leak();
-        Self {
-            options,
-            addr,
-            pid,
-            keys: (options.flash_mb << 20) / (value_bytes + KEY_BYTES),
-            value_bytes,
-            set: Mix::only(template),
-        }
+    fn new(options: &'a Options, addr: SocketAddr, pid: u32) -> Self {
+        let set = Mix::only(format!("SET key:# @{VALUE_BYTES}").leak());
+        Self { options, addr, pid, keys: (options.flash_mb << 20) / (VALUE_BYTES + KEY_BYTES), set }
     }
 
     fn fill(&self, keys: u64) -> Result<Outcome> {
@@ -75,39 +66,23 @@ impl<'a> Target<'a> {
     fn reads(&self, side: &str, out: &mut String) -> Result<Reads> {
         self.warm()?;
         let skewed = self.run(50, GET, Keys::Skewed(self.keys))?.per_second();
-        let before = self.proc_field("io", "read_bytes:")?;
+        let before = proc_field(self.pid, "io", "read_bytes:")?;
         let uniform = self.run(50, GET, Keys::Random(self.keys))?;
-        let read = (self.proc_field("io", "read_bytes:")? - before) / uniform.requests_with_warm.max(1);
+        let read = (proc_field(self.pid, "io", "read_bytes:")? - before) / uniform.requests_with_warm.max(1);
         let (measure, least) = (format!("{side}: bytes read from disk per uniform GET"), LEAST_READ_BYTES as f64);
         row(out, &measure, read as f64, (least, "the least of a valid run"), "≥ 1");
         Ok(Reads { skewed, uniform: uniform.per_second() })
     }
-
-    fn proc_field(&self, file: &str, name: &str) -> Result<u64> {
-        let text = fs::read_to_string(format!("/proc/{}/{file}", self.pid))?;
-        let field = text.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse().ok());
-        field.with_context(|| format!("/proc/PID/{file} lacks {name}"))
-    }
-
-    /// The CPU time that the server has used.
-    fn cpu_seconds(&self) -> Result<f64> {
-        Ok(cpu_time_of(self.pid).context("the server has ended")?.as_secs_f64())
-    }
-
-    /// Reports the time of a step, and the server's CPU time since it was `cpu_before`.
-    fn report_time(&self, out: &mut String, step: &str, begun: Instant, cpu_before: f64) -> Result<()> {
-        let (data, bytes) = ((self.options.flash_mb as f64 / 1024.0, "GB"), self.value_bytes);
-        row(out, &format!("values of {bytes} bytes: seconds {step}"), begun.elapsed().as_secs_f64(), data, "");
-        row(out, &format!("values of {bytes} bytes: CPU seconds {step}"), self.cpu_seconds()? - cpu_before, data, "");
-        Ok(())
-    }
-
-    fn megabytes(&self, name: &str) -> Result<f64> {
-        Ok(self.proc_field("status", name)? as f64 / 1024.0)
-    }
 }
 
-fn checked(outcome: Outcome) -> Result<Outcome> {
+/// A number in `/proc/PID/FILE`.
+pub fn proc_field(pid: u32, file: &str, name: &str) -> Result<u64> {
+    let text = fs::read_to_string(format!("/proc/{pid}/{file}"))?;
+    let field = text.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse().ok());
+    field.with_context(|| format!("/proc/PID/{file} lacks {name}"))
+}
+
+pub fn checked(outcome: Outcome) -> Result<Outcome> {
     ensure!(outcome.errors == 0, "the load met errors: {:?}", outcome.first_error);
     Ok(outcome)
 }
@@ -166,58 +141,25 @@ fn disk_rate(options: &Options) -> Result<f64> {
     Ok(reads as f64 / TIME.as_secs_f64())
 }
 
-fn start(options: &Options, ram_mb: u64, value_bytes: u64) -> (Cluster, Target<'_>) {
+/// Starts one member with this `--ram`.
+pub fn start_member(options: &Options, ram_mb: u64) -> Cluster {
     let args = format!("--write-timeout 60s --flash-max-bytes {}mb", 2 * options.flash_mb);
-    let mut cluster = Cluster::start(ClusterOptions::new(&options.binary).full_size().members(1).args(&args));
-    let (member, body) = (&mut cluster.members[0], json!({ "ram": ram_mb << 20 }));
-    let set = || http::request(member.admin, "PATCH", "/v1/tenants/default", Some(&body), &[], TIMEOUT).ok();
+    let cluster = Cluster::start(ClusterOptions::new(&options.binary).full_size().members(1).args(&args));
+    let (admin, body) = (cluster.members[0].admin, json!({ "ram": ram_mb << 20 }));
+    let set = || http::request(admin, "PATCH", "/v1/tenants/default", Some(&body), &[], TIMEOUT).ok();
     wait_until("the member accepts the RAM", || set().filter(http::Answer::is_ok));
-    let target = Target::new(options, member.client, member.process().pid(), value_bytes);
+    cluster
+}
+
+fn start(options: &Options, ram_mb: u64) -> (Cluster, Target<'_>) {
+    let mut cluster = start_member(options, ram_mb);
+    let target = Target::new(options, cluster.members[0].client, cluster.members[0].process().pid());
     (cluster, target)
-}
-
-/// Writes all keys, takes a checkpoint, and reports time and memory.
-fn fill_and_save(ours: &Target<'_>, out: &mut String) -> Result<()> {
-    let (empty, ram) = (ours.megabytes("VmRSS:")?, ((ours.options.flash_mb / 5) as f64, "`--ram`"));
-    let (name, begun) = (format!("values of {} bytes", ours.value_bytes), Instant::now());
-    ours.fill(ours.keys)?;
-    ours.report_time(out, "to write", begun, 0.0)?;
-    let (mut conn, begun, cpu) = (Conn::open_with(ours.addr, LONG)?, Instant::now(), ours.cpu_seconds()?);
-    // A checkpoint that is still running rejects this one.
-    wait_for(LONG, || (conn.cmd("SAVE").ok()? == Value::ok()).then_some(())).context("no checkpoint")?;
-    ours.report_time(out, "until a checkpoint has all keys", begun, cpu)?;
-    // The member returns unused pages within a few seconds.
-    sleep(Duration::from_secs(5));
-    row(out, &format!("{name}: growth of resident MB"), ours.megabytes("VmRSS:")? - empty, ram, "≤ 1.25");
-    row(out, &format!("{name}: the same at its peak"), ours.megabytes("VmHWM:")? - empty, ram, "≤ 1.75");
-    for (field, measure) in [("flash_index_bytes", "index"), ("flash_file_bytes", "flash file")] {
-        let megabytes = conn.info("flash", field).parse::<f64>()? / f64::from(1 << 20);
-        row(out, &format!("{name}: MB of the {measure}"), megabytes, (ours.options.flash_mb as f64, "data"), "");
-    }
-    Ok(())
-}
-
-/// Kills the member, and reports how long it takes to serve again, and its memory without writes.
-fn restart(cluster: &mut Cluster, ours: &Target<'_>, out: &mut String) -> Result<()> {
-    cluster.members[0].kill();
-    drop_pages(cluster.root());
-    let begun = Instant::now();
-    cluster.members[0].start();
-    let size = || Conn::open(ours.addr).ok()?.cmd("DBSIZE").ok()?.as_int();
-    ensure!(wait_for(LONG, size) == Some(ours.keys as i64), "the member has not loaded its keys");
-    let ours = Target { pid: cluster.members[0].process().pid(), ..*ours };
-    ours.report_time(out, "for a restart", begun, 0.0)?;
-    let (name, ram) =
-        (format!("values of {} bytes", ours.value_bytes), ((ours.options.flash_mb / 5) as f64, "`--ram`"));
-    row(out, &format!("{name}: peak MB of a restart"), ours.megabytes("VmHWM:")?, ram, "");
-    checked(load::fill(ours.addr, GET.first, ours.keys / 5)?)?;
-    row(out, &format!("{name}: resident MB after reading a fifth"), ours.megabytes("VmRSS:")?, ram, "");
-    Ok(())
 }
 
 fn throughput(ours: &Target<'_>, out: &mut String) -> Result<Reads> {
     let (hot, disk) = (Keys::Random(ours.keys / 20), (disk_rate(ours.options)?, "the disk's reads"));
-    let (_plain_member, plain) = start(ours.options, 0, VALUE_BYTES);
+    let (_plain_member, plain) = start(ours.options, 0);
     plain.fill(ours.warm()?)?;
     for (name, mix, target) in [("GET", GET, "≥ 0.9"), ("SET", ours.set, "≥ 0.8")] {
         let (tiered, base) = (ours.run(50, mix, hot)?.per_second(), plain.run(50, mix, hot)?.per_second());
@@ -248,7 +190,7 @@ fn kvrocks(options: &Options, out: &mut String) -> Result<Reads> {
     let process = Process::spawn(&options.kvrocks, &[Path::new("-c"), file.as_path()], &dir.path().join("output"));
     let process = process.context("cannot start Kvrocks: install it from conda-forge, or pass --side ours")?;
     wait_until("Kvrocks answers", || Conn::open(addr).ok()?.cmd("PING").ok());
-    let peer = Target::new(options, addr, process.pid(), VALUE_BYTES);
+    let peer = Target::new(options, addr, process.pid());
     without_page_cache(dir.path(), || -> Result<Reads> {
         peer.fill(peer.keys)?;
         // Reads should meet neither the write buffers nor a running compaction.
@@ -256,7 +198,8 @@ fn kvrocks(options: &Options, out: &mut String) -> Result<Reads> {
         conn.cmd("COMPACT")?;
         wait_for(LONG, || (conn.info("rocksdb", "is_compacting") == "no").then_some(())).context("no compaction")?;
         let reads = peer.reads("Kvrocks", out)?;
-        row(out, "Kvrocks: resident MB", peer.megabytes("VmRSS:")?, ((options.flash_mb / 5) as f64, "its cache"), "");
+        let resident = proc_field(peer.pid, "status", "VmRSS:")? as f64 / 1024.0;
+        row(out, "Kvrocks: resident MB", resident, ((options.flash_mb / 5) as f64, "its cache"), "");
         Ok(reads)
     })
 }
@@ -266,19 +209,10 @@ pub fn measure(options: &Options) -> Result<String> {
     let mut out =
         format!("\n| flash: {data_mb} MB of data, `--ram {ram_mb}mb` | result | relative to | ratio | target |\n");
     out += "|---|---:|---:|---:|---:|\n";
-    let mut reads = None;
-    for &value_bytes in &options.flash_values {
-        let (mut cluster, ours) = start(options, ram_mb, value_bytes);
-        without_page_cache(cluster.root(), || -> Result<()> {
-            fill_and_save(&ours, &mut out)?;
-            if value_bytes == VALUE_BYTES {
-                reads = Some(throughput(&ours, &mut out)?);
-            }
-            Ok(())
-        })?;
-        restart(&mut cluster, &ours, &mut out)?;
-    }
-    if let Some(reads) = reads.filter(|_| options.side.is_none()) {
+    let (cluster, ours) = start(options, ram_mb);
+    let reads = without_page_cache(cluster.root(), || ours.fill(ours.keys).and_then(|_| throughput(&ours, &mut out)))?;
+    drop(cluster);
+    if options.side.is_none() {
         let peer = kvrocks(options, &mut out)?;
         row(&mut out, "GETs per second, 95 % on 5 % of the keys", reads.skewed, (peer.skewed, "Kvrocks"), "≥ 1.0");
         row(&mut out, "uniform GETs per second", reads.uniform, (peer.uniform, "Kvrocks"), "≥ 0.7");

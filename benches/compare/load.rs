@@ -68,6 +68,8 @@ pub enum Keys {
     Skewed(u64),
     /// Each key once; then the load ends.
     Each(u64),
+    /// Each of this many keys in turn, until the second number of requests is reached.
+    Cycle(u64, u64),
 }
 
 /// The results of the measured time.
@@ -209,7 +211,7 @@ pub fn run_until(
             shared.forget();
         }
         let over = match plan.keys {
-            Keys::Each(_) => clients.iter().all(|client| client.idle),
+            Keys::Each(_) | Keys::Cycle(..) => clients.iter().all(|client| client.idle),
             Keys::Random(_) | Keys::Skewed(_) => measuring && enough(now - started),
         };
         if over {
@@ -271,6 +273,10 @@ impl Shared {
             Keys::Each(count) => {
                 self.next_key += 1;
                 (self.next_key <= count).then_some(self.next_key - 1)
+            }
+            Keys::Cycle(keys, count) => {
+                self.next_key += 1;
+                (self.next_key <= count).then_some(self.next_key % keys)
             }
         }
     }

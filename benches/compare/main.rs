@@ -11,6 +11,7 @@ mod checkpoint;
 mod eviction;
 mod failover;
 mod flash;
+mod flash_peak;
 mod load;
 mod memory;
 mod neighbours;
@@ -117,6 +118,9 @@ fn main() -> anyhow::Result<()> {
     }
     if options.only.iter().any(|part| part == "flash") {
         report.tenants += &flash::measure(&options)?;
+    }
+    if options.only.iter().any(|part| part == "flash-peak") {
+        report.tenants += &flash_peak::measure(&options)?;
     }
     if options.only.iter().any(|part| part == "backups") {
         report.tenants += &backups::measure(&options)?;

@@ -76,9 +76,6 @@ pub struct Options {
     /// Data of the tenant with flash, in MB; its RAM is a fifth
     #[arg(long, default_value_t = 2000, value_parser = clap::value_parser!(u64).range(80..))]
     pub flash_mb: u64,
-    /// Sizes of its values in bytes; throughput is measured with 500
-    #[arg(long, value_delimiter = ',', default_value = "100,4000,500")]
-    pub flash_values: Vec<u64>,
     /// Number of keys for a backup, a restore and an export; a second run has ten times as many
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1000..))]
     pub backup_keys: u64,
@@ -93,11 +90,10 @@ pub struct Options {
     pub kvrocks: PathBuf,
     /// Run only these parts: load, memory, restart, checkpoint, slow, eviction, kill, handover; only if listed: change-log, soak, tenants,
     /// neighbours (a part of tenants), placement, shards, sharded-apps (the part of shards that compares four with one), sites,
-    /// site-types,
-    /// flash, backups
+    /// site-types, flash, flash-peak, backups
     #[arg(long, value_delimiter = ',')]
     pub only: Vec<String>,
-    /// Run only the workload with this name, or the memory contents and rows of neighbours whose name contains it; repeatable
+    /// Run only the workload with this name, or the memory contents and rows of neighbours or flash-peak whose name contains it; repeatable
     #[arg(long)]
     pub workload: Vec<String>,
     /// Run only one side, redis or ours, for profiling

@@ -15,6 +15,7 @@ use std::ops::RangeInclusive;
 use crate::base::error::Corrupt;
 use crate::base::hasher::{Hasher, SLOTS};
 use crate::base::wire::{self, Reader};
+use crate::flash::pages::Paged;
 use crate::trie::parts::{DiffRange, PART_WEIGHT, Part, Subtree};
 use crate::trie::{FreeInSteps, Items, Iter, Keyed, Trie};
 
@@ -296,6 +297,14 @@ pub(crate) trait Elements {
     fn is_unfilled(&self) -> bool;
     /// Adds all parts of a split value that is being loaded. Returns false if they do not belong together.
     fn fill(&mut self, parts: Vec<AnyPart>, at: u64) -> bool;
+    /// The pages, if they can move to flash one by one.
+    fn paged(&self) -> Option<&dyn Paged> {
+        None
+    }
+    /// The same, to move them.
+    fn paged_mut(&mut self) -> Option<&mut dyn Paged> {
+        None
+    }
 }
 
 impl<I: ElementItems> Elements for Chunked<I> {

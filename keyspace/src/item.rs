@@ -16,6 +16,7 @@ use crate::base::hasher::Hasher;
 use crate::base::wire::{self, Reader};
 use crate::chunking::{self, AnyPart, Element, Elements};
 use crate::effects::{Effects, Event};
+use crate::flash::pages::Paged;
 use crate::rdb::{Dump, Encodings};
 use crate::trie::{FreeInSteps, Keyed};
 use crate::types::head::FLAGS;
@@ -71,6 +72,8 @@ pub(crate) struct Sizes {
     pub(crate) stored: u64,
     /// See [`View::heap_bytes`](crate::View::heap_bytes).
     pub(crate) heap: u64,
+    /// The part of its value that is on flash.
+    pub(crate) unloaded: u64,
 }
 
 /// What an element of this value allocates in addition to its weight, if the value can be a table.
@@ -359,7 +362,7 @@ impl Item {
             None => (self.memory_bytes(), inline(), 0),
             Some(Value::Unloaded(value)) => {
                 let (footprint, stored) = (value.stored().footprint, value.stored().stored_bytes);
-                return Sizes { footprint, stored, heap: footprint };
+                return Sizes { footprint, stored, heap: 0, unloaded: value.stored().tier_bytes() };
             }
             // Earlier builds could create strings of any length.
             Some(Value::String(string)) => with_own_blocks(inline() + string.as_str().len().min(u32::MAX as usize)),
@@ -374,6 +377,18 @@ impl Item {
                         Some(_) => (footprint, stored + len * ELEMENT, content + content / 32 + len * overhead),
                         None => (footprint, stored, content),
                     }
+                } else if parts > 0
+                    && let Some(cold) =
+                        elements.and_then(Elements::paged).map(Paged::cold_weight).filter(|cold| *cold > 0)
+                {
+                    // The handles of the pages count the rest.
+                    let (footprint, resident) = (self.memory_bytes() as u64, (parts - cold) as u64);
+                    return Sizes {
+                        footprint,
+                        stored: (HEAD + stored) as u64,
+                        heap: resident + resident / 16,
+                        unloaded: cold as u64,
+                    };
                 } else {
                     with_own_blocks(stored)
                 }
@@ -381,7 +396,7 @@ impl Item {
         };
 
         let heap = block_bytes(BLOCK_HEAD + self.0.slice.len()) + IN_LEAF + of_value;
-        Sizes { footprint: footprint as u64, stored: (HEAD + stored) as u64, heap: heap as u64 }
+        Sizes { footprint: footprint as u64, stored: (HEAD + stored) as u64, heap: heap as u64, unloaded: 0 }
     }
 
     /// Like [`Item::footprint`], but with the parts of a split value, and with the gaps of a sparse string.
@@ -533,7 +548,8 @@ impl Item {
     pub(crate) fn fill(&mut self, parts: Vec<AnyPart>, at: u64) -> bool {
         let Some(mut value) = self.take_value() else { return false };
         let filled = value.elements_mut().is_some_and(|elements| elements.is_split() && elements.fill(parts, at));
-        let is_sound = filled && Value::as_ref(&value).is_sound();
+        let is_cold = value.elements().and_then(Elements::paged).is_some_and(|pages| pages.cold_weight() > 0);
+        let is_sound = filled && (is_cold || Value::as_ref(&value).is_sound());
         self.store(self.head(), Some(value));
         is_sound
     }

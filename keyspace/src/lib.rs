@@ -58,7 +58,7 @@ pub use base::buffer::block_bytes;
 pub use base::ceiling::Ceiling;
 pub use base::colocation::Colocation;
 pub use base::error::{CmdError, Corrupt};
-pub use base::hasher::slot_of;
+pub use base::hasher::{SLOTS, slot_of};
 pub use base::level::{LEVEL, Level};
 pub use base::rejection::Rejection;
 pub use base::reply::{Proto, ReplyBuf};

@@ -16,13 +16,14 @@ use crate::base::error::{CmdError, Corrupt};
 use crate::base::reply::ReplyBuf;
 use crate::cx::ReadCx;
 use crate::entry::Bug;
+use crate::flash::misses::Abandoned;
 use crate::spec::ReadFn;
 use crate::state::keyspace_state::KeyspaceState;
 
 /// Runs `work`. Returns `None` if it panics because of a bug.
 fn catch_bug<T>(work: impl FnOnce() -> T) -> Option<T> {
     match catch_unwind(AssertUnwindSafe(work)) {
-        Err(panic) if panic.is::<LocalFailure>() => resume_unwind(panic),
+        Err(panic) if panic.is::<LocalFailure>() || panic.is::<Abandoned>() => resume_unwind(panic),
         done => done.ok(),
     }
 }

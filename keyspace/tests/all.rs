@@ -11,6 +11,7 @@ mod determinism;
 mod effects;
 mod eviction;
 mod flash;
+mod flash_blocks;
 mod flash_index;
 mod formats;
 mod geo;

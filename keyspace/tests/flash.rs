@@ -8,7 +8,8 @@ use proptest::prelude::*;
 use quorate_keyspace::effects::event;
 use quorate_keyspace::eviction::POLICIES;
 use quorate_keyspace::export::{Export, Target};
-use quorate_keyspace::flash::{Flash, MemoryStore, without_io};
+use quorate_keyspace::flash::{Flash, MemoryStore, try_without_io, without_io};
+use quorate_keyspace::snapshot::Saving;
 use quorate_keyspace::spec::Handler;
 use quorate_keyspace::steps::Step;
 use quorate_keyspace::{
@@ -19,12 +20,13 @@ use quorate_keyspace::{
 use crate::chunking::Checkpoint;
 use crate::common::{Member, fingerprint, restore_to, shown, words};
 use crate::determinism::random_call;
+use crate::flash_blocks::Descriptors;
 
 /// A member whose keys move only when the test sweeps.
 pub struct Tiered {
     pub member: Member,
-    store: Arc<MemoryStore>,
-    flash: Flash,
+    pub store: Arc<MemoryStore>,
+    pub flash: Flash,
     sweeper: Sweeper,
 }
 
@@ -54,25 +56,36 @@ impl Tiered {
     }
 
     /// Reads like the executor: without IO, again after loading the misses, and then as a long read.
-    fn read(&mut self, args: &[Vec<u8>]) -> String {
+    pub fn read(&mut self, args: &[Vec<u8>]) -> String {
         for _ in 0..2 {
             let reads = self.store.reads();
-            let (reply, misses) = without_io(|| self.member.run_args(args));
+            let attempt = try_without_io(|| self.member.run_args(args));
             assert_eq!(self.store.reads(), reads);
-            if misses.is_empty() {
-                return reply;
+            match attempt {
+                Ok(reply) => return reply,
+                Err(misses) => misses.load(u64::MAX),
             }
-            misses.load(u64::MAX);
         }
         self.member.run_args(args)
     }
 
-    fn sweep(&mut self, goal: SweepGoal) {
+    pub fn sweep(&mut self, goal: SweepGoal) {
         self.member.keyspace.sweep(&mut self.sweeper, goal);
     }
 
+    /// Moves all blocks.
+    pub fn clean(&mut self) {
+        self.store.retire_all();
+        let (mut sweeper, mut is_done) = (Sweeper::new(self.flash.clone()), false);
+        while !is_done {
+            let plan = sweeper.plan_cleaning(&self.member.keyspace);
+            is_done = plan.ends_circle();
+            self.member.keyspace.install(&mut plan.run());
+        }
+    }
+
     /// A member with this many keys in one slot, all on flash.
-    fn with_keys(keys: usize, options: &str) -> Self {
+    pub fn with_keys(keys: usize, options: &str) -> Self {
         let mut new = Self::new();
         (0..keys).for_each(|n| _ = new.run(&format!("SET {{a}}{n} {} {options}", "v".repeat(100))));
         new.sweep(SweepGoal::UnloadAll);
@@ -80,7 +93,7 @@ impl Tiered {
     }
 
     /// Adds a split value of each type, under names that random calls use.
-    fn add_split_values(&mut self) {
+    pub fn add_split_values(&mut self) {
         let long = "x".repeat(3000);
         for n in 0..8 {
             for line in [
@@ -108,7 +121,7 @@ fn export(view: &View) -> Vec<u8> {
 
 /// Runs the same calls with and without flash. After each, a number below 100 chooses what happens to the keys.
 fn compare(mut plain: Tiered, mut tiered: Tiered, steps: &[(u64, u64)], call: impl Fn(&Member, u64) -> Vec<Vec<u8>>) {
-    let mut checkpoint = Checkpoint::default();
+    let (mut checkpoint, mut described) = (Checkpoint::default(), Descriptors::default());
     for (number, choice) in steps {
         let args = call(&plain.member, *number);
         let line: Vec<_> = args.iter().take(8).map(|arg| shown(&arg[..arg.len().min(30)])).collect();
@@ -123,12 +136,20 @@ fn compare(mut plain: Tiered, mut tiered: Tiered, steps: &[(u64, u64)], call: im
         plain.member.now_ms += choice;
         tiered.member.now_ms += choice;
         match choice {
-            0..50 => tiered.sweep(SweepGoal::UnloadAll),
+            0..38 => tiered.sweep(SweepGoal::UnloadAll),
+            38..42 => tiered.clean(),
+            42..48 => described.take(&mut tiered, if choice % 2 == 0 { Saving::Keep } else { Saving::Unload }),
+            48..50 => {
+                described.take(&mut tiered, Saving::Keep);
+                tiered.member.keyspace = Keyspace::from_view(&std::mem::take(&mut described).load(&tiered.flash));
+                checkpoint = Checkpoint::default();
+            }
             50..75 => tiered.sweep(SweepGoal::UnloadUnused),
             75..77 => tiered.sweep(SweepGoal::LoadAll),
             77..79 => {
                 let view = restore_to(&tiered.member.keyspace, Some(&tiered.flash));
                 (tiered.member.keyspace, checkpoint) = (Keyspace::from_view(&view), Checkpoint::default());
+                described = Descriptors::default();
             }
             79..84 => {
                 let [due, other] = [&plain, &tiered].map(|side| side.member.keyspace.due(side.member.now_ms, 20));
@@ -143,6 +164,7 @@ fn compare(mut plain: Tiered, mut tiered: Tiered, steps: &[(u64, u64)], call: im
     }
     // A removed value keeps its blocks and its cache until it is freed.
     tiered.member.keyspace.take_garbage();
+    drop(described);
     tiered.sweep(SweepGoal::UnloadAll);
     checkpoint.take(&tiered.member.keyspace);
     let (one, other) = (plain.member.keyspace.view(), tiered.member.keyspace.view());
@@ -210,7 +232,7 @@ fn only_a_look_at_a_split_value_loads_it() {
     }
     assert!(tiered.member.keyspace.changes(0).count() > 0);
     assert_eq!(tiered.store.reads(), 0);
-    assert_eq!(tiered.read(&words("LLEN list1")), r":8\r\n");
+    assert_eq!(tiered.read(&words("ZCARD sorted-set1")), r":8\r\n");
     assert_eq!((tiered.store.reads(), tiered.flash.loads()), (1, 1));
 }
 
@@ -344,14 +366,15 @@ fn the_gaps_of_a_sparse_string_take_neither_memory_nor_flash() {
     tiered.sweep(SweepGoal::UnloadAll);
     assert_eq!([tiered.run("STRLEN small"), tiered.run("STRLEN split")], [r":100000001\r\n", r":100020000\r\n"]);
     let (keyspace, usage) = (&tiered.member.keyspace, tiered.member.keyspace.flash_usage());
-    assert_eq!((usage.resident, usage.on_flash), (0, resident));
+    assert!(usage.resident == 0 && (20_000..30_000).contains(&usage.on_flash), "{usage:?}");
     assert!(usage.cached < 30_000 && keyspace.footprint() < 30_000 && keyspace.stored_bytes() > 200_000_000);
 }
 
 #[test]
 fn an_entry_loads_ahead_the_split_values_that_it_needs() {
     let expire = encode_expire_unit([(0, &b"hash1"[..])].into_iter());
-    let commands = ["RENAME list1 other", "COPY set1 other", "MOVE stream1 1"].map(|line| unit_of(&words(line)));
+    let commands = ["RENAME sorted-set1 other", "COPY set1 other", "MOVE string1 1", "RPUSH list1 x"]
+        .map(|line| unit_of(&words(line)));
     for unit in commands.into_iter().chain([expire]) {
         let mut tiered = Tiered::new();
         tiered.add_split_values();

@@ -97,6 +97,16 @@ pub trait StateMachine: Send + Sync + 'static {
     /// Returns a consistent, immutable view of the whole state. This must take only microseconds.
     fn view(&self) -> Arc<dyn View>;
 
+    /// Returns the form in which a checkpoint stores a view. [`StateMachine::restore`] must accept it.
+    fn for_checkpoint(&self, view: Arc<dyn View>) -> Arc<dyn View> {
+        view
+    }
+
+    /// Returns whether a checkpoint would free much of the disk, even without new entries.
+    fn wants_checkpoint(&self) -> bool {
+        false
+    }
+
     /// Begins to build a state from the header and the chunks of another view. `fast`: this member serves no clients
     /// meanwhile, so this may use all processors.
     fn restore(&self, header: &[u8], fast: bool) -> Result<Box<dyn Restore>, ApplyError>;
@@ -159,10 +169,28 @@ pub trait View: Send + Sync {
     fn digest(&self, chunk: u128, buffer: &mut Vec<u8>) -> u128;
     /// Called before the view is written as a checkpoint, after which a restart no longer applies its entries. May block.
     fn before_checkpoint(&self) {}
+    /// Returns the files to which a checkpoint of it refers, or to which the last one may.
+    fn files(&self) -> Option<&dyn CheckpointFiles> {
+        None
+    }
     /// Frees the memory that only chunks up to this id need. They are not read any more.
     fn release(&mut self, _upto: u128) {}
     /// Allows the implementation to downcast the view in [`StateMachine::install`].
     fn as_any(&self) -> &dyn std::any::Any;
+}
+
+/// Files of the state machine that are part of its checkpoints. A checkpoint calls these in their order, on a thread that may block.
+pub trait CheckpointFiles {
+    /// Returns whether the checkpoint must replace all chunks of the last one.
+    fn begin(&self) -> bool;
+    /// Takes the place of [`View::read_ahead`]. Returns false if the disk has no room: the checkpoint is then tried again later.
+    fn write(&self, chunks: &[u128]) -> bool;
+    /// Returns whether entries wait for [`CheckpointFiles::write`], so that the checkpoint must not pause. It does not block.
+    fn is_urgent(&self) -> bool;
+    /// Makes them durable, before the commit. An error stops the member.
+    fn sync(&self) -> std::io::Result<()>;
+    /// Follows the commit. `is_full`: the checkpoint has replaced all chunks.
+    fn end(&self, is_full: bool);
 }
 
 /// A state under construction.

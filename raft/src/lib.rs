@@ -42,7 +42,8 @@ mod types;
 mod unauthenticated;
 
 pub use api::{
-    ApplyError, BoxFuture, Change, Pieces, READ_AHEAD_CHUNKS, Restore, Service, ServiceId, StateMachine, View,
+    ApplyError, BoxFuture, Change, CheckpointFiles, Pieces, READ_AHEAD_CHUNKS, Restore, Service, ServiceId,
+    StateMachine, View,
 };
 pub use backoff::Backoff;
 pub use chain::Chain;

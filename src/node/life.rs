@@ -248,6 +248,7 @@ impl Bound {
     ) -> anyhow::Result<()> {
         let changes =
             Store::open(environment.disk(), self.dir.path().join(CHANGES)).context("cannot open the change log")?;
+        shard.executor().engine().open_blocks(self.dir.path()).context("cannot open the blocks of flash")?;
         if found.has_run_before() {
             environment.before_load().await;
         }

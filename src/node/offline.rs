@@ -26,6 +26,7 @@ use quorate_raft::{
 use quorate_shard::backup::{self, Facts};
 use quorate_shard::catalog::{DEFAULT_TENANT, TenantRecord};
 use quorate_shard::shard::engine::{self, Engine, keyspace_of, state_of};
+use quorate_shard::shard::flash::BLOCKS_DIR;
 use quorate_storage::backup::Reader;
 use quorate_storage::checkpoint::CheckpointConfig;
 use quorate_storage::disk::{Disk as _, OsDisk};
@@ -41,7 +42,7 @@ use super::{META_GROUP, TENANTS, replica_dir, tenant_dir, users};
 const IDENTITY: &str = "IDENTITY";
 const CHECKPOINT: &str = "checkpoint";
 /// The parts of a member's directory, in the order in which they are moved. The identity comes last.
-const PARTS: [&str; 4] = [LOG_DIR, CHECKPOINT, TENANTS, IDENTITY];
+const PARTS: [&str; 5] = [LOG_DIR, CHECKPOINT, BLOCKS_DIR, TENANTS, IDENTITY];
 
 /// Marker that keeps a member with damaged data from starting. `recover` may still use its data.
 const DAMAGED: &str = "group-1.damaged";
@@ -473,6 +474,7 @@ fn look(dir: &DataDir, member: &MemberIdentity, allow_partial: Option<&[String]>
         let engine = Arc::new(
             Engine::new(Keyspace::new(1, [0, 0]), Arc::new(SystemEnv), metrics.clone()).with_scratch_flash(path),
         );
+        engine.inspect_blocks(data).with_context(|| unusable(data))?;
         let part = new_part(path)?;
         let copy = part.join(CHECKPOINT);
         let copied = copy_store(&data.join(CHECKPOINT), &copy)

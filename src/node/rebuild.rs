@@ -19,6 +19,7 @@ use quorate_cluster::waiting::{self, Waiting};
 use quorate_common::config::Settings;
 use quorate_common::errors::with_causes;
 use quorate_raft::NodeError;
+use quorate_shard::shard::flash::BLOCKS_DIR;
 use quorate_storage::codec::CodecError;
 use quorate_storage::disk::{Disk, OsDisk};
 use quorate_storage::identity::{DataDir, IdentityError};
@@ -29,10 +30,11 @@ use super::{MemberEnvironment, TENANTS};
 
 /// The parts to set aside, in this order. While the identity is in place, missing parts count as damage. Without the
 /// identity, a leftover log would be taken for that of the new member.
-const PARTS: [&str; 9] = [
+const PARTS: [&str; 10] = [
     LOG_DIR,
     TENANTS,
     "checkpoint",
+    BLOCKS_DIR,
     "group-1.begun",
     "group-1.damaged",
     "group-1.panicked",

@@ -152,6 +152,7 @@ impl<'a> Replicas<'a> {
             progress: served.shard.progress.clone(),
         };
         let changes = Store::open(environment.disk(), dir.join(CHANGES)).context("cannot open the change log")?;
+        served.shard.executor().engine().open_blocks(&dir).context("cannot open the blocks of flash")?;
         if self.node().has_log(id) {
             environment.before_load().await;
         }

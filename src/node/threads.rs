@@ -33,6 +33,7 @@ pub(super) struct Threads {
 
 impl Threads {
     pub(super) fn start(io_threads: usize) -> io::Result<Self> {
+        quorate_common::metrics::allocator::purge_promptly();
         let mut builder = if io_threads == 1 {
             Builder::new_current_thread()
         } else {

@@ -33,6 +33,14 @@ pub trait Disk: Send + Sync + 'static {
         self.remove(path)?;
         Ok(file)
     }
+    /// Like [`Disk::create`], for callers that transfer only such pages.
+    fn create_direct(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
+        self.create(path)
+    }
+    /// The same for [`Disk::open`].
+    fn open_direct(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
+        self.open(path)
+    }
     /// Renames a file, replacing the destination.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// Removes a file.
@@ -101,6 +109,13 @@ pub struct OsDisk;
 
 struct OsFile(File);
 
+fn direct(file: File) -> Arc<dyn DiskFile> {
+    // Some file systems have no direct IO.
+    #[cfg(target_os = "linux")]
+    let _ = rustix::fs::fcntl_setfl(&file, rustix::fs::OFlags::DIRECT);
+    Arc::new(OsFile(file))
+}
+
 impl Disk for OsDisk {
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
         Ok(Arc::new(OsFile(OpenOptions::new().read(true).write(true).open(path)?)))
@@ -112,12 +127,17 @@ impl Disk for OsDisk {
     }
 
     fn create_swap(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        let file = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(path)?;
+        let file = self.create_direct(path)?;
         fs::remove_file(path)?;
-        // Some file systems have no direct IO.
-        #[cfg(target_os = "linux")]
-        let _ = rustix::fs::fcntl_setfl(&file, rustix::fs::OFlags::DIRECT);
-        Ok(Arc::new(OsFile(file)))
+        Ok(file)
+    }
+
+    fn create_direct(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
+        OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(path).map(direct)
+    }
+
+    fn open_direct(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
+        OpenOptions::new().read(true).write(true).open(path).map(direct)
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {

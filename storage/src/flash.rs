@@ -1,4 +1,4 @@
-//! The flash file: swap space for the blocks of all replicas of a member.
+//! The flash file: swap space for the blocks of a member that are in no [segment](crate::segments).
 //!
 //! The file has no name, no format and no checksums, and is never synced. A block takes whole pages, as direct IO requires.
 //! Adjacent blocks form a [`Run`], which takes one system call. The caller may transfer several runs in parallel.
@@ -13,7 +13,7 @@ use parking_lot::{Mutex, RwLock};
 
 use crate::disk::{Disk, DiskFile};
 
-const PAGE: usize = 4096;
+pub(crate) const PAGE: usize = 4096;
 /// A run ends with the block that reaches this size.
 const RUN_BYTES: usize = 256 << 10;
 /// The file shrinks when half of it, and at least this much, is free at its end.
@@ -105,14 +105,14 @@ impl Run {
 }
 
 /// Memory for the pages of a run, aligned for direct IO.
-struct Pages(Vec<u8>);
+pub(crate) struct Pages(Vec<u8>);
 
 impl Pages {
-    fn of(run: &Run) -> Self {
-        Self(vec![0; run.bytes + PAGE])
+    pub(crate) fn new(bytes: usize) -> Self {
+        Self(vec![0; bytes + PAGE])
     }
 
-    fn aligned(&mut self) -> &mut [u8] {
+    pub(crate) fn aligned(&mut self) -> &mut [u8] {
         let (start, len) = (self.0.as_ptr().addr().wrapping_neg() % PAGE, self.0.len() - PAGE);
         &mut self.0[start..start + len]
     }
@@ -128,7 +128,7 @@ pub struct RunBuffer(Run, Pages);
 impl RunBuffer {
     /// Allocates the memory.
     pub fn new(run: Run) -> Self {
-        let pages = Pages::of(&run);
+        let pages = Pages::new(run.bytes);
         Self(run, pages)
     }
 
@@ -145,29 +145,39 @@ pub struct FlashFile {
     space: Mutex<Space>,
     /// Writes share it, so that [`FlashFile::trim`] cannot cut off a block that was allocated meanwhile.
     resizing: RwLock<()>,
-    /// The number of the next read or write, and those of the ones that have not returned.
-    transfers: AtomicU64,
-    pending: Mutex<BTreeSet<u64>>,
+    transfers: Transfers,
+}
+
+/// The number of the next read or write, and those of the ones that have not returned.
+#[derive(Default)]
+pub struct Transfers(AtomicU64, Mutex<BTreeSet<u64>>);
+
+impl Transfers {
+    /// A number for the oldest one. It stays the same while the disk hangs.
+    pub fn pending(&self) -> Option<u64> {
+        self.1.lock().first().copied()
+    }
+
+    /// Runs one.
+    pub fn run<T>(&self, io: impl FnOnce() -> T) -> T {
+        let number = self.0.fetch_add(1, Relaxed);
+        self.1.lock().insert(number);
+        let done = io();
+        self.1.lock().remove(&number);
+        done
+    }
 }
 
 impl FlashFile {
     /// Creates an empty file. `path` exists only during this call.
     pub fn create(disk: &dyn Disk, path: &Path) -> io::Result<Self> {
-        let (space, resizing, transfers, pending) = Default::default();
-        Ok(Self { file: disk.create_swap(path)?, space, resizing, transfers, pending })
+        let (space, resizing, transfers) = Default::default();
+        Ok(Self { file: disk.create_swap(path)?, space, resizing, transfers })
     }
 
-    /// A number for the oldest read or write that has not returned. It stays the same while the disk hangs.
+    /// See [`Transfers::pending`].
     pub fn pending_transfer(&self) -> Option<u64> {
-        self.pending.lock().first().copied()
-    }
-
-    fn transfer<T>(&self, io: impl FnOnce() -> T) -> T {
-        let number = self.transfers.fetch_add(1, Relaxed);
-        self.pending.lock().insert(number);
-        let done = io();
-        self.pending.lock().remove(&number);
-        done
+        self.transfers.pending()
     }
 
     /// The size of the file, and of its allocated pages.
@@ -183,7 +193,7 @@ impl FlashFile {
         drop(space);
         let mut blocks = blocks.iter();
         let fill = |run: Run| {
-            let mut pages = Pages::of(&run);
+            let mut pages = Pages::new(run.bytes);
             for ((at, len), block) in run.blocks().zip(blocks.by_ref()) {
                 pages.aligned()[at..at + len].copy_from_slice(block);
             }
@@ -195,7 +205,7 @@ impl FlashFile {
     /// Returns the address of each block. After an error there is none, and the pages are free again.
     pub fn write(&self, NewRun(run, mut pages): NewRun) -> (Vec<Option<u64>>, io::Result<()>) {
         let _resizing = self.resizing.read();
-        let written = self.transfer(|| self.file.write_at(pages.aligned(), run.address));
+        let written = self.transfers.run(|| self.file.write_at(pages.aligned(), run.address));
         let mut space = self.space.lock();
         match written {
             Ok(()) => space.size = space.size.max(run.address + run.bytes as u64),
@@ -206,7 +216,7 @@ impl FlashFile {
 
     /// Reads the blocks of a run.
     pub fn read(&self, mut buffer: RunBuffer) -> io::Result<RunBuffer> {
-        self.transfer(|| self.file.read_at(buffer.1.aligned(), buffer.0.address))?;
+        self.transfers.run(|| self.file.read_at(buffer.1.aligned(), buffer.0.address))?;
         Ok(buffer)
     }
 
@@ -282,7 +292,7 @@ mod tests {
     #[test]
     fn a_transfer_that_hangs_stays_pending_while_others_return() {
         let (_disk, file) = in_memory();
-        file.transfer(|| {
+        file.transfers.run(|| {
             let hung = file.pending_transfer();
             write(&file, &[vec![1]]);
             assert!(hung.is_some() && file.pending_transfer() == hung);

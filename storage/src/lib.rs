@@ -10,7 +10,8 @@
 //! | [`memdisk`] | an in-memory disk that loses, tears and corrupts bytes, driven by a seed |
 //! | [`wal`] | the write-ahead log: one stream of records for all groups |
 //! | [`checkpoint`] | the state of each group as rows keyed by chunk and epoch |
-//! | [`flash`] | swap space for keys that do not fit in memory |
+//! | [`segments`] | the durable blocks of a replica whose keys do not fit in memory |
+//! | [`flash`] | swap space for blocks to which no checkpoint refers |
 //! | [`backup`] | the backup file format |
 //! | [`codec`] | versioned, size-limited, checksummed encoding of structs |
 //! | [`identity`] | the lock and the identity of a data directory |
@@ -26,5 +27,6 @@ pub mod identity;
 pub mod memdisk;
 #[cfg(madsim)]
 pub mod mutants;
+pub mod segments;
 mod splitmix;
 pub mod wal;

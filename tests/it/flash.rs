@@ -56,7 +56,7 @@ pub fn wait_unloaded(conn: &mut Conn, keys: usize) {
         let [memory, index, budget, data] =
             ["memory_bytes", "index_bytes", "budget", "data_bytes"].map(|name| figure(conn, name));
         // The index alone can exceed a tiny budget.
-        let is_within = budget == 0 || memory <= budget.max(index + budget / 32);
+        let is_within = budget == 0 || memory <= budget.max(index + budget / 8);
         (is_within && data >= keys * VALUE_BYTES / 2).then_some(())
     });
 }

@@ -1,28 +1,30 @@
 //! A full or failing flash disk costs no acknowledged write, and causes no wrong reply.
 
 use std::fs::{self, OpenOptions};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use quorate_testkit::process::Process;
-use quorate_testkit::{Cluster, ClusterOptions, Value, wait_until};
+use quorate_testkit::{Cluster, ClusterOptions, Member, Value, wait_until};
 
+use crate::backup::{quorate, said};
 use crate::flash::{UNLOAD_ALL, VALUE_BYTES, check, figure, fill, refuses, value, wait_for_level, wait_unloaded};
 use crate::full_disk::limit;
+use crate::rebuild::tell_to_rebuild;
 use crate::sites::one_member;
 use crate::tenants::run;
 use crate::{BINARY, fails, ok};
 
 #[test]
 fn keys_stay_in_memory_while_the_flash_file_cannot_grow() {
-    const KEYS: usize = 5000;
-    let args = "--segment-bytes 1mb --flash-test-budget 1572864";
+    const KEYS: usize = 14_000;
+    let args = "--segment-bytes 1mb --flash-ram 16mb";
     let mut cluster = Cluster::prepare(ClusterOptions::new(BINARY).members(1).args(args));
     let member = &mut cluster.members[0];
     // A process that exceeds the limit first gets a signal, which must not end it.
     member.start_through(Path::new("/bin/sh"), &["-c", "trap '' XFSZ; exec \"$@\"", "sh"]);
     member.start();
     member.wait_ready();
-    // The files of the log stay below it.
+    // The files of the log stay below it, and the first segment does not.
     limit(member, Some(4 << 20));
     let mut conn = member.conn();
     fill(&mut conn, 0..KEYS);
@@ -65,26 +67,46 @@ fn data_above_flash_max_bytes_counts_as_too_much_memory() {
     wait_until("writes are accepted again", || (conn.cmd("SET one more").unwrap() == Value::ok()).then_some(()));
 }
 
-#[test]
-fn a_member_that_cannot_read_its_flash_stops_and_restarts_whole() {
-    let mut cluster = Cluster::start(ClusterOptions::new(BINARY).args(UNLOAD_ALL));
+/// The segments of `default`.
+pub fn segments_of(member: &Member) -> Vec<PathBuf> {
+    let files = fs::read_dir(member.dir.join("blocks")).into_iter().flatten().map(|entry| entry.unwrap().path());
+    files.filter(|file| file.extension().is_some()).collect()
+}
+
+/// Overwrites a file with zeros.
+fn zero(file: &Path) {
+    let (size, file) = (fs::metadata(file).unwrap().len(), OpenOptions::new().write(true).open(file).unwrap());
+    file.set_len(0).and_then(|()| file.set_len(size)).unwrap();
+}
+
+/// Starts three members, and returns them with their leader, which has 100 keys on flash.
+fn with_cold_keys(args: &str) -> (Cluster, usize) {
+    let cluster = Cluster::start(ClusterOptions::new(BINARY).args(UNLOAD_ALL).args(args));
+    wait_for_level(&cluster.members[0]);
     let at = cluster.leader();
     let mut conn = cluster.members[at].conn();
     fill(&mut conn, 0..100);
     wait_until("all keys are on flash", || (figure(&mut conn, "data_bytes") >= 100 * VALUE_BYTES).then_some(()));
+    (cluster, at)
+}
 
-    // The file has no name, so only the process leads to it.
-    let files = fs::read_dir(format!("/proc/{}/fd", cluster.members[at].process().pid())).unwrap();
-    let is_flash = |link: &Path| fs::read_link(link).is_ok_and(|file| file.to_string_lossy().contains("/flash-"));
-    let file = files.map(|entry| entry.unwrap().path()).find(|link| is_flash(link)).expect("a flash file");
-    OpenOptions::new().write(true).open(file).unwrap().set_len(0).unwrap();
+/// Damages all blocks of a member, and reads until it has stopped.
+fn damage(member: &mut Member) {
+    segments_of(member).iter().for_each(|file| zero(file));
+    let mut conn = member.conn();
     for number in 0..100 {
         let Ok(reply) = conn.cmd(&format!("GET key:{number}")) else { break };
         assert!(reply.error().is_some() || reply == Value::bulk(value(number)), "{reply:?}");
     }
-    assert!(!cluster.members[at].wait_end().success());
-    let output = cluster.members[at].output();
+    assert!(!member.wait_end().success());
+    let output = member.output();
     assert!(output.contains("cannot read the flash file") && !output.contains("(ulimit, cgroup)"), "{output}");
+}
+
+#[test]
+fn a_member_that_cannot_read_its_flash_stops_and_restarts_whole() {
+    let (mut cluster, at) = with_cold_keys("");
+    damage(&mut cluster.members[at]);
 
     let mut other = cluster.members[cluster.leader()].conn();
     fill(&mut other, 100..200);
@@ -93,6 +115,94 @@ fn a_member_that_cannot_read_its_flash_stops_and_restarts_whole() {
     cluster.transfer_leader(Some(at));
     check(&mut cluster.members[at].conn(), 0..200);
     run(&cluster.members[at], "check");
+}
+
+#[test]
+fn a_damaged_block_of_a_checkpoint_needs_a_rebuild() {
+    let (mut cluster, at) = with_cold_keys("");
+    run(&cluster.members[at], "snapshot");
+    damage(&mut cluster.members[at]);
+    let verified = quorate(&["log", "verify", "--dir", cluster.members[at].dir.to_str().unwrap()]);
+    assert!(!verified.status.success() && said(&verified).contains("wrong checksum"), "{}", said(&verified));
+
+    cluster.members[at].start();
+    assert!(
+        !cluster.members[at].wait_end().success() && cluster.members[at].output().contains("To rebuild this member")
+    );
+    tell_to_rebuild(&mut cluster, at);
+    cluster.members[at].start();
+    cluster.wait_settled();
+    cluster.transfer_leader(Some(at));
+    check(&mut cluster.members[at].conn(), 0..100);
+}
+
+#[test]
+fn flash_dir_holds_only_copies() {
+    let fast = tempfile::tempdir().unwrap();
+    let (mut cluster, at) = with_cold_keys(&format!("--flash-dir {}/flash", fast.path().display()));
+    // They have no names, so only the process leads to them.
+    let copies = |member: &mut Member| {
+        let files =
+            fs::read_dir(format!("/proc/{}/fd", member.process().pid())).unwrap().flatten().map(|entry| entry.path());
+        Vec::from_iter(files.filter(|link| fs::read_link(link).is_ok_and(|file| file.starts_with(fast.path()))))
+    };
+    let found = copies(&mut cluster.members[at]);
+    assert!(found.len() >= segments_of(&cluster.members[at]).len() && !found.is_empty());
+    found.iter().for_each(|file| zero(file));
+    check(&mut cluster.members[at].conn(), 0..100);
+
+    cluster.members.iter().for_each(|member| _ = run(member, "snapshot"));
+    cluster.members.iter_mut().for_each(Member::kill);
+    fs::remove_dir_all(fast.path()).unwrap();
+    cluster.members.iter_mut().for_each(Member::start);
+    cluster.wait_settled();
+    check(&mut cluster.members[at].conn(), 0..100);
+    wait_until("the copies are back", || (!copies(&mut cluster.members[at]).is_empty()).then_some(()));
+}
+
+#[test]
+fn an_unusable_flash_dir_is_reported_and_keeps_no_key_in_memory() {
+    let cluster = one_member(&format!("{UNLOAD_ALL} --flash-dir /dev/null/flash"));
+    let (member, mut conn) = (&cluster.members[0], cluster.members[0].conn());
+    wait_for_level(member);
+    refuses(member, "tenant set default --ram 16mb", "flash-dir");
+    assert!(run(member, "status").contains("cannot use flash-dir"));
+    fill(&mut conn, 0..100);
+    wait_unloaded(&mut conn, 100);
+}
+
+#[test]
+fn cleaning_frees_the_disk_through_kills_and_recover_reads_the_blocks() {
+    const KEYS: usize = 3000;
+    let mut cluster = one_member("--flash-test-budget 1572864");
+    let member = &mut cluster.members[0];
+    wait_for_level(member);
+    fill(&mut member.conn(), 0..KEYS);
+    run(member, "snapshot");
+    let size = |member: &Member| {
+        segments_of(member).iter().flat_map(fs::metadata).map(|file| file.len() as usize).sum::<usize>()
+    };
+    assert!(size(member) >= KEYS * VALUE_BYTES);
+
+    let deleted = String::from_iter((KEYS / 5..KEYS).map(|number| format!(" key:{number}")));
+    member.conn().cmd(&format!("DEL{deleted}")).unwrap();
+    let before = segments_of(member);
+    wait_until("cleaning has begun", || (segments_of(member) != before).then_some(()));
+    member.kill();
+    member.start();
+    member.wait_ready();
+    wait_until("the segments are small", || (size(member) < 2 * KEYS / 5 * VALUE_BYTES).then_some(()));
+    check(&mut member.conn(), 0..KEYS / 5);
+
+    member.kill();
+    let dir = member.dir.to_str().unwrap();
+    for line in [&["log", "verify", "--dir", dir][..], &["recover", "--dir", dir, "--accept-data-loss"]] {
+        let output = quorate(line);
+        assert!(output.status.success(), "{}", said(&output));
+    }
+    member.start();
+    member.wait_ready();
+    check(&mut member.conn(), 0..KEYS / 5);
 }
 
 #[test]

@@ -20,6 +20,7 @@ mod entries;
 mod eviction;
 mod failing_disk;
 mod flash;
+mod flash_budget;
 mod flash_disk;
 mod flash_ram;
 mod forming;

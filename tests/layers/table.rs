@@ -21,7 +21,11 @@ pub const CRATES: &[Crate] = &[
         name: "quorate_storage",
         root: "storage/src/lib.rs",
         crates: &[],
-        layers: &["codec disk histogram mutants splitmix", "backup changes flash identity checkpoint memdisk wal"],
+        layers: &[
+            "codec disk histogram mutants splitmix",
+            "backup changes flash identity checkpoint memdisk wal",
+            "segments",
+        ],
     },
     Crate {
         name: "quorate_lua",

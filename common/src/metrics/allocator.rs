@@ -87,6 +87,12 @@ fn rounded(size: usize) -> isize {
     block_bytes(size) as isize
 }
 
+/// Whether any block will do. The calls with an alignment give a size that is exactly a class the next larger one.
+#[inline(always)]
+fn is_aligned(layout: Layout) -> bool {
+    layout.align() <= size_of::<usize>()
+}
+
 /// The allocator of the server. Keys are small objects, so it determines the memory per key: see `Cargo.toml`.
 pub struct CountingAllocator;
 
@@ -95,14 +101,15 @@ pub struct CountingAllocator;
 unsafe impl GlobalAlloc for CountingAllocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        let is_aligned = layout.align() <= size_of::<usize>();
-        let block = if is_aligned { mi_malloc(layout.size()) } else { unsafe { MiMalloc.alloc(layout) } };
+        let block = if is_aligned(layout) { mi_malloc(layout.size()) } else { unsafe { MiMalloc.alloc(layout) } };
         counted(block, rounded(layout.size()))
     }
 
     #[inline]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        counted(unsafe { MiMalloc.alloc_zeroed(layout) }, rounded(layout.size()))
+        let block =
+            if is_aligned(layout) { mi_zalloc(layout.size()) } else { unsafe { MiMalloc.alloc_zeroed(layout) } };
+        counted(block, rounded(layout.size()))
     }
 
     #[inline]
@@ -113,7 +120,9 @@ unsafe impl GlobalAlloc for CountingAllocator {
 
     #[inline]
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        counted(unsafe { MiMalloc.realloc(block, layout, size) }, rounded(size).wrapping_sub(rounded(layout.size())))
+        let block =
+            unsafe { if is_aligned(layout) { mi_realloc(block, size) } else { MiMalloc.realloc(block, layout, size) } };
+        counted(block, rounded(size).wrapping_sub(rounded(layout.size())))
     }
 }
 
@@ -151,13 +160,31 @@ pub static PURGE_REQUESTS: Notify = Notify::const_new();
 // unknown option.
 unsafe extern "C" {
     safe fn mi_malloc(size: usize) -> *mut u8;
+    safe fn mi_zalloc(size: usize) -> *mut u8;
+    unsafe fn mi_realloc(block: *mut u8, size: usize) -> *mut u8;
     safe fn mi_collect(force: bool);
     safe fn mi_option_get(option: c_int) -> c_long;
     safe fn mi_option_set(option: c_int, value: c_long);
 }
 
-/// `mi_option_purge_delay`
+/// The numbers of `mi_option_purge_delay` and others.
 const PURGE_DELAY: c_int = 15;
+const GENERIC_COLLECT: c_int = 34;
+const PAGE_RECLAIM_ON_FREE: c_int = 35;
+const PAGE_FULL_RETAIN: c_int = 36;
+
+/// Makes freed pages return to the system after a few milliseconds, instead of a second.
+pub fn purge_promptly() {
+    mi_option_set(PURGE_DELAY, 10);
+}
+
+/// Makes the threads that start from now on give up each page that they have filled. Then new blocks fill the gaps of a few pages, and
+/// the others drain. That suits memory whose content is replaced all the time, and makes each free a little slower.
+pub fn share_pages() {
+    mi_option_set(PAGE_RECLAIM_ON_FREE, -1);
+    mi_option_set(PAGE_FULL_RETAIN, 0);
+    mi_option_set(GENERIC_COLLECT, 1000);
+}
 
 /// While this exists, freed pages return to the system at once. Large new allocations then get fresh pages, which take no
 /// memory until they are used. Only one may exist at a time.
@@ -190,8 +217,10 @@ mod tests {
 
     #[test]
     fn an_eager_purge_changes_the_delay_for_a_while() {
-        // Its neighbours have other defaults.
-        assert_eq!(mi_option_get(PURGE_DELAY), 10);
+        // Their neighbours have other defaults.
+        let options = [PURGE_DELAY, GENERIC_COLLECT, PAGE_RECLAIM_ON_FREE, PAGE_FULL_RETAIN];
+        assert_eq!(options.map(|option| mi_option_get(option)), [1000, 10_000, 0, 2]);
+        purge_promptly();
         let purge = EagerPurge::begin();
         assert_eq!(mi_option_get(PURGE_DELAY), 0);
         drop(purge);

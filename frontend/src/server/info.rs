@@ -181,6 +181,7 @@ fn flash(facts: &Facts<'_>, out: &mut String) {
         fields!(out,
             "flash_file_bytes" => device.file_bytes,
             "flash_file_used_bytes" => device.used_bytes,
+            "flash_block_writes" => device.writes,
             "flash_counted_bytes" => device.data_bytes,
             "flash_max_bytes" => device.max_bytes,
             "flash_last_write_status" => if device.is_failing { "err" } else { "ok" },

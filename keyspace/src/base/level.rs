@@ -153,3 +153,7 @@ pub const RESOURCE_LIMITS: Level = 6;
 /// From this level on, a site packs its cells, deletes an expired key only to overwrite it, and merges pages of version 2. It
 /// also has `site-pubsub`, and remembers whether it has its first copy and which sites were rolled back.
 pub const SITES_V2: Level = 6;
+
+/// From this level on, no member returns to a version that cannot read [descriptors](crate::snapshot::Description), so the checkpoints of
+/// replicas with flash have them. It changes no result.
+pub const DESCRIPTORS: Level = 6;

@@ -419,7 +419,12 @@ impl<'a> ReadCx<'a> {
     /// The item of a key. An expired key always counts as hidden: as in Redis, an access removes it.
     pub fn get(&self, key: &[u8]) -> Option<&'a Item> {
         let place = self.view.place_unless(self.known, key);
-        let item = self.slots().get(place);
+        self.access(place, self.slots().get(place))
+    }
+
+    /// Counts a look-up that has found this item. Returns it unless it has expired.
+    #[inline(always)]
+    fn access<'i>(&self, place: Place<'_>, item: Option<&'i Item>) -> Option<&'i Item> {
         self.enter(place.slot, item);
         let expired = item.is_some_and(|item| item.is_expired(self.now_ms));
         if expired {
@@ -429,15 +434,19 @@ impl<'a> ReadCx<'a> {
         let touched = item.filter(|_| self.touches);
         let read = touched.and_then(|item| self.view.touch(self.db, place, item, self.now_ms, self.seed));
         if let Some(moment) = self.moment {
-            moment.count(self.db, key, item.is_some());
+            moment.count(self.db, place.key, item.is_some());
             read.inspect(|read| moment.uses.borrow_mut().push(*read));
         }
         item
     }
 
-    /// Whether a key exists.
+    /// Whether a key exists. A command can name very many, so it caches those on flash only to count their use.
     pub fn exists(&self, key: &[u8]) -> bool {
-        self.get(key).is_some()
+        if self.touches || !self.slots().has_unloaded() {
+            return self.get(key).is_some();
+        }
+        let place = self.view.place(key);
+        self.access(place, self.slots().peek(place).as_deref()).is_some()
     }
 
     /// A string. Returns an error if the key holds another type.

@@ -1,6 +1,7 @@
 //! A store in memory, for tests.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use super::store::{BlockStore, Span};
@@ -12,6 +13,11 @@ pub struct MemoryStore(Mutex<State>);
 #[derive(Default)]
 struct State {
     blocks: BTreeMap<u64, Vec<u8>>,
+    /// The number of further owners of each block.
+    claims: BTreeMap<u64, usize>,
+    /// Cleaning empties the addresses below it.
+    leaving: u64,
+    bytes: [u64; 2],
     written: u64,
     reads: u64,
     is_full: bool,
@@ -32,6 +38,17 @@ impl MemoryStore {
         self.state().reads
     }
 
+    /// The bytes that were read, and written.
+    pub fn bytes(&self) -> [u64; 2] {
+        self.state().bytes
+    }
+
+    /// Makes cleaning move all present blocks.
+    pub fn retire_all(&self) {
+        let mut state = self.state();
+        state.leaving = state.written + 1;
+    }
+
     /// Makes writes fail, or succeed again.
     pub fn set_full(&self, is_full: bool) {
         self.state().is_full = is_full;
@@ -49,6 +66,7 @@ impl BlockStore for MemoryStore {
         let write = |block: &Vec<u8>| {
             (!state.is_full).then(|| {
                 state.written += 1;
+                state.bytes[1] += block.len() as u64;
                 state.blocks.insert(state.written, block.clone());
                 state.written
             })
@@ -59,10 +77,25 @@ impl BlockStore for MemoryStore {
     fn read(&self, blocks: &[Span]) -> Result<Vec<Vec<u8>>, String> {
         let mut state = self.state();
         state.reads += 1;
+        state.bytes[0] += blocks.iter().map(|span| u64::from(span.len)).sum::<u64>();
         blocks.iter().map(|span| state.blocks.get(&span.address).cloned().ok_or("a block was freed".into())).collect()
     }
 
     fn free(&self, block: Span) {
-        self.state().blocks.remove(&block.address);
+        let mut state = self.state();
+        match state.claims.get_mut(&block.address).filter(|claims| **claims > 0) {
+            Some(claims) => *claims -= 1,
+            None => _ = state.blocks.remove(&block.address),
+        }
+    }
+
+    fn claim(&self, block: Span) -> bool {
+        let mut state = self.state();
+        *state.claims.entry(block.address).or_default() += 1;
+        state.blocks.contains_key(&block.address)
+    }
+
+    fn leaving(&self) -> Vec<Range<u64>> {
+        Vec::from_iter(Some(0..self.state().leaving))
     }
 }

@@ -1,6 +1,7 @@
 //! Cache misses. A thread loads a missed key at once, unless it runs within [`without_io`].
 
 use std::cell::RefCell;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
 use super::store::{ReadAhead, WINDOW};
 use crate::base::mutant;
@@ -27,7 +28,12 @@ pub(crate) trait Miss: Send + Sync + 'static {
 pub struct Misses {
     list: Vec<Box<dyn Miss>>,
     has_scan: bool,
+    /// Whether the scope catches [`Abandoned`].
+    may_abandon: bool,
 }
+
+/// Unwinds a look that cannot go on without a page.
+pub(crate) struct Abandoned;
 
 impl Misses {
     /// Whether everything was in memory.
@@ -67,8 +73,10 @@ thread_local!(static RECORDED: RefCell<Option<Misses>> = const { RefCell::new(No
 /// Runs `look` without waiting for flash. A key that is not in memory appears to be missing, a split value appears to be an
 /// empty string, and a scan ends early. So discard the result unless the misses are empty; then load them, and look again.
 ///
+/// It still waits for the pages of large lists and streams: [`try_without_io`] does not.
+///
 /// # Panics
-/// If `look` applies an entry, or builds a keyspace or a parcel from a view.
+/// If `look` applies an entry.
 pub fn without_io<T>(look: impl FnOnce() -> T) -> (T, Misses) {
     /// Ends the scope, also after a panic.
     struct Outer(Option<Misses>);
@@ -84,9 +92,43 @@ pub fn without_io<T>(look: impl FnOnce() -> T) -> (T, Misses) {
     (result, RECORDED.take().unwrap_or_default())
 }
 
+/// Like [`without_io`], but it unwinds `look` at a page that is not in memory.
+///
+/// # Errors
+/// What `look` has missed.
+pub fn try_without_io<T>(look: impl FnOnce() -> T) -> Result<T, Misses> {
+    let (result, misses) = without_io(|| {
+        RECORDED.with_borrow_mut(|misses| misses.iter_mut().for_each(|misses| misses.may_abandon = true));
+        catch_unwind(AssertUnwindSafe(look))
+    });
+    match result {
+        Err(panic) if !panic.is::<Abandoned>() => resume_unwind(panic),
+        Ok(found) if misses.is_empty() => Ok(found),
+        _ => Err(misses),
+    }
+}
+
+/// Whether this thread is outside of [`without_io`].
+pub(crate) fn may_wait() -> bool {
+    RECORDED.with_borrow(Option::is_none)
+}
+
 /// Call it before work that cannot be discarded.
 pub(crate) fn assert_may_wait() {
-    assert!(RECORDED.with_borrow(Option::is_none), "invariant: the state never changes within `without_io`");
+    assert!(may_wait(), "invariant: the state never changes within `without_io`");
+}
+
+/// Loads these together, or else ends a look within [`try_without_io`].
+pub(crate) fn load_or_abandon(missed: impl Iterator<Item = impl Miss>) {
+    let list = Vec::from_iter(missed.map(|miss| Box::new(miss) as Box<dyn Miss>));
+    if list.is_empty() {
+        return;
+    }
+    if RECORDED.with_borrow(|misses| misses.as_ref().is_some_and(|misses| misses.may_abandon)) {
+        RECORDED.with_borrow_mut(|misses| misses.as_mut().map(|misses| misses.list.extend(list)));
+        resume_unwind(Box::new(Abandoned));
+    }
+    Misses { list, ..Misses::default() }.load(u64::MAX);
 }
 
 /// Records a miss if this thread must not wait. Returns whether it did.

@@ -1,6 +1,7 @@
 //! Writes, reads and verifies blocks, in a store that the engine supplies.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 
@@ -10,6 +11,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::base::error::Corrupt;
 use crate::base::mutant;
+use crate::base::wire::{self, Reader};
 
 /// Maximum number of blocks that a scan or a load reads together.
 pub(crate) const WINDOW: usize = 64;
@@ -23,7 +25,7 @@ pub struct Span {
     pub len: u32,
 }
 
-/// Swap space for blocks. It needs neither syncs nor checksums, and may discard its content when the process ends.
+/// Space for blocks. It needs no checksums. Unless checkpoints refer to it, it may discard its content when the process ends.
 pub trait BlockStore: Send + Sync {
     /// Writes blocks, preferably in parallel. Returns the address of each, or `None` if its write has failed.
     fn write(&self, blocks: &[Vec<u8>]) -> Vec<Option<u64>>;
@@ -33,15 +35,43 @@ pub trait BlockStore: Send + Sync {
 
     /// Frees a block. Any thread calls it, also under the keyspace's lock, so it must not wait for IO.
     fn free(&self, block: Span);
+
+    /// Takes a block of a checkpoint into use, until it is freed. Returns whether it exists.
+    fn claim(&self, _block: Span) -> bool {
+        false
+    }
+
+    /// Reads a block whose checksum was wrong once more, from its durable copy.
+    fn read_again(&self, _block: Span) -> Option<Vec<u8>> {
+        None
+    }
+
+    /// Learns that a block is unreadable, just before the member stops.
+    fn note_damage(&self) {}
+
+    /// Whether a restore must read and verify each block that it claims.
+    fn is_suspect(&self) -> bool {
+        false
+    }
+
+    /// The ranges of addresses that cleaning should empty, in ascending order.
+    fn leaving(&self) -> Vec<Range<u64>> {
+        Vec::new()
+    }
+
+    /// Keys that take less memory together are not worth the handle of a block. 0 moves as much as possible, for tests.
+    fn least_block(&self) -> u64 {
+        0
+    }
 }
 
-/// A tenant's access to a store. All its shards share one, because blocks move between them.
+/// Access to a store. Each block knows its own, so a keyspace can have blocks of several.
 #[derive(Clone)]
 pub struct Flash(std::sync::Arc<Shared>);
 
 struct Shared {
     store: std::sync::Arc<dyn BlockStore>,
-    loads: AtomicI64,
+    loads: std::sync::Arc<AtomicI64>,
 }
 
 // Blocks never change, so a view stays valid after a panic.
@@ -51,7 +81,35 @@ impl RefUnwindSafe for Shared {}
 impl Flash {
     /// Uses this store.
     pub fn new(store: std::sync::Arc<dyn BlockStore>) -> Self {
-        Self(Shared { store, loads: AtomicI64::new(0) }.into())
+        Self(Shared { store, loads: Default::default() }.into())
+    }
+
+    /// Uses another store, whose [loads](Flash::loads) add up with those of this one.
+    #[must_use]
+    pub fn beside(&self, store: std::sync::Arc<dyn BlockStore>) -> Self {
+        Self(Shared { store, loads: self.0.loads.clone() }.into())
+    }
+
+    pub(crate) fn store(&self) -> &dyn BlockStore {
+        &*self.0.store
+    }
+
+    pub(crate) fn is(&self, other: &Self) -> bool {
+        std::sync::Arc::ptr_eq(&self.0, &other.0)
+    }
+
+    /// The inverse of [`Extent::put`].
+    pub(crate) fn claim(&self, reader: &mut Reader<'_>) -> Result<Arc<Extent>, Corrupt> {
+        let (address, len, checksum) = (reader.u64_le()?, reader.u64()? as u32, reader.u32_le()?);
+        if !self.store().claim(Span { address, len }) {
+            return Err(reader.corrupt("a segment of blocks is missing or too short"));
+        }
+
+        let extent = Extent { flash: self.clone(), address, len, checksum };
+        if self.store().is_suspect() && extent.read_again().is_none() {
+            return Err(reader.corrupt("a block is unreadable, or has a wrong checksum"));
+        }
+        Ok(Arc::new(extent))
     }
 
     /// The number of cache misses: keys and values that reads and writes have loaded. Scans do not count.
@@ -60,7 +118,7 @@ impl Flash {
     }
 
     /// Returns `None` for each block that the store has rejected.
-    pub(crate) fn write(&self, blocks: &[Vec<u8>]) -> Vec<Option<Arc<Extent>>> {
+    fn write(&self, blocks: &[Vec<u8>]) -> Vec<Option<Arc<Extent>>> {
         let addresses = if blocks.is_empty() { Vec::new() } else { self.0.store.write(blocks) };
         let extent = |(at, bytes): (usize, &Vec<u8>)| {
             let (address, len) = (addresses.get(at).copied().flatten()?, bytes.len() as u32);
@@ -70,13 +128,58 @@ impl Flash {
     }
 }
 
+/// Writes any number of blocks with a bounded buffer.
+pub(crate) struct BlockWriter<'a> {
+    flash: &'a Flash,
+    pending: Vec<Vec<u8>>,
+    pending_bytes: usize,
+    written: Vec<Option<Arc<Extent>>>,
+}
+
+impl<'a> BlockWriter<'a> {
+    const BUFFER_BYTES: usize = 1 << 20;
+
+    pub(crate) fn new(flash: &'a Flash) -> Self {
+        Self { flash, pending: Vec::new(), pending_bytes: 0, written: Vec::new() }
+    }
+
+    pub(crate) fn push(&mut self, block: Vec<u8>) {
+        self.pending_bytes += block.len();
+        self.pending.push(block);
+        if self.pending_bytes >= Self::BUFFER_BYTES {
+            self.flush();
+        }
+    }
+
+    /// Adds copies of other blocks.
+    pub(crate) fn copy(&mut self, extents: &[&Arc<Extent>]) {
+        for extents in extents.chunks(WINDOW) {
+            let mut old = ReadAhead::default();
+            extents.iter().for_each(|extent| old.want(extent));
+            old.read();
+            extents.iter().for_each(|extent| self.push(old.get(extent).to_vec()));
+        }
+    }
+
+    fn flush(&mut self) {
+        self.written.extend(self.flash.write(&std::mem::take(&mut self.pending)));
+        self.pending_bytes = 0;
+    }
+
+    /// Returns the blocks in their order, or `None` if the store has rejected one.
+    pub(crate) fn finish(mut self) -> Option<Vec<Arc<Extent>>> {
+        self.flush();
+        self.written.into_iter().collect()
+    }
+}
+
 fn checksum(bytes: &[u8]) -> u32 {
     xxh3_64(bytes) as u32
 }
 
 fn fail(why: &str) -> ! {
     LocalFailure::raise(format!(
-        "cannot read the flash file: {why}. No data is lost, because a restart rebuilds the file. Check the disk"
+        "cannot read the flash file: {why}. Check the disk. The next start repairs the file, or reports that the member needs --rebuild"
     ))
 }
 
@@ -94,8 +197,28 @@ pub(crate) struct Extent {
 }
 
 impl Extent {
-    fn span(&self) -> Span {
+    pub(crate) fn span(&self) -> Span {
         Span { address: self.address, len: self.len }
+    }
+
+    /// Writes it as a checkpoint names it.
+    pub(crate) fn put(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.address.to_le_bytes());
+        wire::put_u64(out, self.len.into());
+        out.extend_from_slice(&self.checksum.to_le_bytes());
+    }
+
+    fn is_intact(&self, block: &[u8]) -> bool {
+        checksum(block) == self.checksum || mutant!(BlockChecksumIgnored)
+    }
+
+    fn read_again(&self) -> Option<Vec<u8>> {
+        self.flash.store().read_again(self.span()).filter(|block| self.is_intact(block))
+    }
+
+    fn fail(&self, why: &str) -> ! {
+        self.flash.store().note_damage();
+        fail(why)
     }
 
     pub(crate) fn flash(&self) -> &Flash {
@@ -151,14 +274,12 @@ impl ReadAhead {
     /// Reads the wanted blocks that are still missing.
     pub(crate) fn read(&mut self) {
         let missing = &self.extents[self.blocks.len()..];
-        for extents in missing.chunk_by(|one, next| std::sync::Arc::ptr_eq(&one.flash.0, &next.flash.0)) {
+        for extents in missing.chunk_by(|one, next| one.flash.is(&next.flash)) {
             let spans: Vec<Span> = extents.iter().map(|extent| extent.span()).collect();
-            let blocks = extents[0].flash.0.store.read(&spans).unwrap_or_else(|why| fail(&why));
-            let is_intact = |(block, extent): (&Vec<u8>, &Arc<Extent>)| {
-                checksum(block) == extent.checksum || mutant!(BlockChecksumIgnored)
-            };
-            if blocks.len() != extents.len() || !blocks.iter().zip(extents).all(is_intact) {
-                fail("a block has a wrong checksum");
+            let mut blocks = extents[0].flash.store().read(&spans).unwrap_or_else(|why| extents[0].fail(&why));
+            blocks.resize(extents.len(), Vec::new());
+            for (block, extent) in blocks.iter_mut().zip(extents).filter(|(block, extent)| !extent.is_intact(block)) {
+                *block = extent.read_again().unwrap_or_else(|| extent.fail("a block has a wrong checksum"));
             }
             self.blocks.extend(blocks);
         }

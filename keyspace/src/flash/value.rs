@@ -14,6 +14,7 @@ use crate::base::error::Corrupt;
 use crate::base::hasher::Hasher;
 
 /// What stays in memory of such a value.
+#[derive(Clone)]
 pub(crate) struct StoredValue {
     /// Its form and its bytes in the chunk of its key, and their weight.
     pub(crate) form: u8,
@@ -38,7 +39,7 @@ pub(crate) struct StoredValue {
 }
 
 impl StoredValue {
-    fn tier_bytes(&self) -> u64 {
+    pub(crate) fn tier_bytes(&self) -> u64 {
         self.stored_bytes - self.gap_bytes
     }
 

@@ -1,9 +1,12 @@
-//! Items whose split value is on flash ([`crate::flash::value`]).
+//! Items whose split value is on flash: as a whole ([`crate::flash::value`]), or page by page ([`crate::flash::pages`]).
 
 use std::borrow::Cow;
 
 use super::Item;
 use crate::chunking::ChangeCollector;
+use crate::flash::misses;
+use crate::flash::pages::{Paged, Swap};
+use crate::flash::store::BlockWriter;
 use crate::flash::value::{StoredValue, Unloaded};
 use crate::trie::Keyed;
 use crate::types::string::StringValue;
@@ -14,6 +17,28 @@ impl Item {
     #[inline]
     pub(crate) fn unloaded(&self) -> Option<&Unloaded<Value>> {
         if let Some(Value::Unloaded(unloaded)) = self.fixed().value.as_deref() { Some(unloaded) } else { None }
+    }
+
+    /// The pages of a split list or stream, unless it is on flash as a whole.
+    pub(crate) fn paged(&self) -> Option<&dyn Paged> {
+        self.fixed().value.as_deref().filter(|_| self.unloaded().is_none())?.elements()?.paged()
+    }
+
+    /// The same if some of them are on flash.
+    pub(crate) fn cold_pages(&self) -> Option<&dyn Paged> {
+        self.paged().filter(|pages| pages.cold_weight() > 0)
+    }
+
+    /// The same item with some pages in other places.
+    pub(crate) fn with_pages(&self, swap: impl FnOnce(&mut dyn Paged)) -> Self {
+        let mut value = self.value().to_value();
+        value.elements_mut().and_then(|elements| elements.paged_mut()).map(swap);
+        self.with_value(value)
+    }
+
+    /// Whether both are the same allocation.
+    pub(crate) fn is(&self, other: &Self) -> bool {
+        std::ptr::eq(self.fixed(), other.fixed())
     }
 
     /// What it counts in memory and on flash: [`Item::stored_bytes`] without the gaps of a sparse string.
@@ -44,14 +69,22 @@ impl Item {
     /// The item for a scan, which must not fill caches.
     #[inline]
     pub(crate) fn detached(&self) -> Cow<'_, Self> {
-        match self.unloaded().filter(|unloaded| unloaded.cached().is_none()) {
-            Some(unloaded) => Cow::Owned(self.with_value(Value::Unloaded(unloaded.detached()))),
-            None => Cow::Borrowed(self),
+        if self.fixed().value.is_none() { Cow::Borrowed(self) } else { self.detached_value() }
+    }
+
+    fn detached_value(&self) -> Cow<'_, Self> {
+        if let Some(unloaded) = self.unloaded().filter(|unloaded| unloaded.cached().is_none()) {
+            return Cow::Owned(self.with_value(Value::Unloaded(unloaded.detached())));
         }
+        let Some(old) = self.cold_pages().filter(|_| misses::may_wait()) else { return Cow::Borrowed(self) };
+        let missing = old.pages_from(0).filter(|page| page.cold.is_some_and(|cold| cold.cached().is_none()));
+        Cow::Owned(
+            self.with_pages(|new| missing.for_each(|page| new.swap(page.facts.label, page.identity, Swap::Detached))),
+        )
     }
 
     /// Appends the chunks of a split value to `blocks`. The caller adds their extents to the result.
-    pub(crate) fn encode_value(&self, blocks: &mut Vec<Vec<u8>>) -> Option<StoredValue> {
+    pub(crate) fn encode_value(&self, blocks: &mut BlockWriter<'_>) -> Option<StoredValue> {
         let (elements, value, mut head) = (self.split()?, self.value(), Vec::new());
         let mut collector = ChangeCollector::of_slot(0, 0, 0);
         elements.parts(None, &mut collector);

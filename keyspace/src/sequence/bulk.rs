@@ -7,6 +7,7 @@ use triomphe::Arc;
 use super::Sequence;
 use super::page::{PAGE_HEAD, Page};
 use super::pages::{Pages, Place};
+use crate::flash::misses;
 
 /// The memory of a page without its elements: its reference in the trie, and some unused space.
 const PAGE_OVERHEAD: usize = 96;
@@ -16,7 +17,13 @@ impl<P: Page> Sequence<P> {
     pub fn pages(&self) -> impl Iterator<Item = &P> {
         let (one, many) = match &self.pages {
             Pages::One { page, .. } => (Some(&**page), None),
-            Pages::Trie(pages) => (None, Some(pages.trie().iter().map(|(_, page)| page.page()))),
+            Pages::Trie(pages) => {
+                let cold = pages.trie().iter().take_while(|_| pages.trie().summary().cold_weight > 0);
+                misses::load_or_abandon(
+                    cold.filter_map(|(_, page)| page.cold().filter(|cold| cold.cached().is_none())).cloned(),
+                );
+                (None, Some(pages.trie().iter().map(|(_, page)| &**page.page())))
+            }
         };
         one.into_iter().chain(many.into_iter().flatten())
     }
@@ -27,7 +34,7 @@ impl<P: Page> Sequence<P> {
             Pages::One { page, .. } => return vec![page.clone()],
             Pages::Trie(pages) => pages.trie(),
         };
-        pages.changed_items(since).map(|page| page.page.clone()).collect()
+        pages.changed_items(since).map(|page| page.page().clone()).collect()
     }
 
     /// Weight of all elements together. O(1).

@@ -2,26 +2,27 @@
 
 use triomphe::Arc;
 
-use super::Sequence;
 use super::page::{PAGE_HEAD, PageRef, StoredPage};
 use super::pages::Pages;
 use super::rules::{self, FIRST_LABEL};
 use super::single_page::{put_page, put_single_page};
+use super::{Sequence, cold};
 use crate::base::error::Corrupt;
 use crate::base::hasher::Hasher;
 use crate::base::wire::Reader;
 use crate::chunking::{AnyPart, ChangeCollector, Chunked, Element, Elements};
+use crate::flash::pages::{ClaimedPages, Paged};
 use crate::trie::{FreeInSteps, Trie};
 
 impl<P: StoredPage> Element for PageRef<P> {
     const KIND: u8 = P::KIND;
 
     fn put(&self, label: u32, out: &mut Vec<u8>) {
-        put_page(label, &self.page.bytes(), out);
+        put_page(label, &self.page().bytes(), out);
     }
 
     fn touch(&self) -> u8 {
-        self.page.iter().next().map_or(0, |first| P::weight_of(first) as u8)
+        self.page().iter().next().map_or(0, |first| P::weight_of(first) as u8)
     }
 
     fn read(reader: &mut Reader<'_>, _hasher: &Hasher) -> Result<(u32, Self), Corrupt> {
@@ -37,7 +38,7 @@ impl<P: StoredPage> Element for PageRef<P> {
 
 /// Whether these can be all pages of a sequence.
 fn is_whole<P: StoredPage>(pages: &Trie<Vec<PageRef<P>>>) -> bool {
-    let follows = |(one, next): ((_, &PageRef<P>), (_, &PageRef<P>))| one.1.page.may_precede(&next.1.page);
+    let follows = |(one, next): ((_, &PageRef<P>), (_, &PageRef<P>))| one.1.page().may_precede(next.1.page());
     let lone = pages.len() == 1;
     !pages.is_empty()
         && (!lone || pages.get(FIRST_LABEL, &[]).is_some())
@@ -127,6 +128,21 @@ impl<P: StoredPage> Elements for Sequence<P> {
 
     fn fill(&mut self, parts: Vec<AnyPart>, at: u64) -> bool {
         let Pages::Trie(pages) = &mut self.pages else { return false };
+        if parts.first().is_some_and(|part| part.is::<ClaimedPages>()) {
+            let filled =
+                cold::trie_of(parts, at).filter(|trie| pages.is_unfilled() && trie.len() == pages.trie().len());
+            return filled.map(|trie| *pages.trie_mut() = trie).is_some() && pages.is_split();
+        }
         pages.fill(parts, at) && is_whole(pages.trie())
+    }
+
+    fn paged(&self) -> Option<&dyn Paged> {
+        let Pages::Trie(pages) = &self.pages else { return None };
+        pages.is_split().then_some(pages.trie())
+    }
+
+    fn paged_mut(&mut self) -> Option<&mut dyn Paged> {
+        let Pages::Trie(pages) = &mut self.pages else { return None };
+        pages.is_split().then_some(pages.trie_mut())
     }
 }

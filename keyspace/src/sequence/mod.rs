@@ -15,6 +15,7 @@
 
 mod bulk;
 mod chunks;
+mod cold;
 mod page;
 mod pages;
 mod range;

@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use triomphe::Arc;
 
 use super::rules::PAGE_WEIGHT;
+use crate::flash::pages::ColdPage;
 use crate::trie::{Keyed, Summary};
 
 /// A run of elements in one buffer of a few kilobytes.
@@ -108,30 +109,67 @@ pub trait StoredPage: Page {
 
 /// A page in a trie, under its label.
 pub struct PageRef<P> {
-    pub(super) page: Arc<P>,
-    first_key: u64,
-    weight: usize,
-    len: u32,
+    pub(super) content: Content<P>,
+    pub(super) first_key: u64,
+    pub(super) weight: usize,
+    pub(super) len: u32,
+}
+
+/// Where the elements of a page are.
+pub(super) enum Content<P> {
+    Resident(Arc<P>),
+    /// Its cache holds an `Arc<P>`.
+    Cold(ColdPage),
 }
 
 impl<P> Clone for PageRef<P> {
     fn clone(&self) -> Self {
-        Self { page: self.page.clone(), ..*self }
+        let content = match &self.content {
+            Content::Resident(page) => Content::Resident(page.clone()),
+            Content::Cold(page) => Content::Cold(page.clone()),
+        };
+        Self { content, ..*self }
     }
 }
 
 impl<P: Page> PageRef<P> {
     pub(super) fn new(page: Arc<P>) -> Self {
-        Self { first_key: page.first_key(), weight: page.weight(), len: page.len() as u32, page }
+        let (first_key, weight, len) = (page.first_key(), page.weight(), page.len() as u32);
+        Self { content: Content::Resident(page), first_key, weight, len }
     }
 
-    pub(super) fn page(&self) -> &P {
-        &self.page
+    /// The page. One on flash is loaded into its cache.
+    #[inline]
+    pub(super) fn page(&self) -> &Arc<P> {
+        #[cold]
+        fn loaded<P: Page>(page: &ColdPage) -> &Arc<P> {
+            page.get().downcast_ref().expect("invariant: a handle caches a page of its sequence's type")
+        }
+        match &self.content {
+            Content::Resident(page) => page,
+            Content::Cold(page) => loaded(page),
+        }
+    }
+
+    pub(super) fn cold(&self) -> Option<&ColdPage> {
+        if let Content::Cold(page) = &self.content { Some(page) } else { None }
+    }
+
+    /// The same page in memory, to replace this one in the live keyspace.
+    #[cold]
+    pub(super) fn made_resident(&self) -> Self {
+        let page = self.page().clone();
+        self.cold().inspect(|cold| cold.retire());
+        Self { content: Content::Resident(page), ..*self }
     }
 
     /// Changes the page; copies it first if a view shares it.
     pub(super) fn edit<R>(&mut self, edit: impl FnOnce(&mut P) -> R) -> R {
-        let page = Arc::make_mut(&mut self.page);
+        if self.cold().is_some() {
+            *self = self.made_resident();
+        }
+        let Content::Resident(page) = &mut self.content else { unreachable!("made resident above") };
+        let page = Arc::make_mut(page);
         let result = edit(page);
         (self.first_key, self.weight, self.len) = (page.first_key(), page.weight(), page.len() as u32);
         result
@@ -154,7 +192,11 @@ impl<P: Page> Keyed for PageRef<P> {
     }
 
     fn summary(&self) -> Span {
-        Span { len: self.len as usize, first_key: self.first_key }
+        Span {
+            len: self.len as usize,
+            first_key: self.first_key,
+            cold_weight: self.cold().map_or(0, |_| self.weight()),
+        }
     }
 }
 
@@ -163,17 +205,21 @@ impl<P: Page> Keyed for PageRef<P> {
 pub struct Span {
     pub(super) len: usize,
     pub(super) first_key: u64,
+    /// The weight of the pages on flash. No part of the state.
+    pub(super) cold_weight: usize,
 }
 
 impl Summary for Span {
-    const EMPTY: Self = Self { len: 0, first_key: 0 };
+    const EMPTY: Self = Self { len: 0, first_key: 0, cold_weight: 0 };
 
     fn add(&mut self, next: Self) {
         self.len += next.len;
+        self.cold_weight += next.cold_weight;
     }
 
     fn subtract(&mut self, removed: Self) {
         self.len -= removed.len;
+        self.cold_weight -= removed.cold_weight;
     }
 
     fn start_with(&mut self, first: impl FnOnce() -> Self) {

@@ -1,12 +1,14 @@
 //! Where the pages of a sequence are: a small page that is alone by itself, others in a trie under their labels.
 
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 
 use triomphe::Arc;
 
 use super::page::{PAGE_HEAD, Page, PageRef};
 use super::rules::{self, FIRST_LABEL, Spread};
 use crate::chunking::Chunked;
+use crate::flash::misses;
+use crate::flash::pages::ColdPage;
 use crate::trie::parts::PART_WEIGHT;
 use crate::trie::{Start, Trie};
 
@@ -82,12 +84,12 @@ impl<P: Page> Pages<P> {
             if position == 0
                 && let Some((label, first)) = pages.trie().first()
             {
-                return Place { label, start: 0, page: &first.page };
+                return Place { label, start: 0, page: first.page() };
             }
             if position >= self.len().saturating_sub(1)
                 && let Some((label, last)) = pages.trie().last()
             {
-                return Place { label, start: self.len() - last.page.len(), page: &last.page };
+                return Place { label, start: self.len() - last.len as usize, page: last.page() };
             }
         }
         self.search(|start| start.before.len <= position)
@@ -98,7 +100,9 @@ impl<P: Page> Pages<P> {
     pub(super) fn before_key(&self, key: u64, before: impl Fn(P::Element<'_>) -> bool) -> Place<'_, P> {
         self.search(|start| match start.own.first_key.cmp(&key) {
             std::cmp::Ordering::Less => true,
-            std::cmp::Ordering::Equal => start.first().and_then(|first| first.page.iter().next()).is_some_and(&before),
+            std::cmp::Ordering::Equal => {
+                start.first().and_then(|first| first.page().iter().next()).is_some_and(&before)
+            }
             std::cmp::Ordering::Greater => false,
         })
     }
@@ -108,9 +112,26 @@ impl<P: Page> Pages<P> {
             Self::One { page, .. } => Place { label: FIRST_LABEL, start: 0, page },
             Self::Trie(pages) => {
                 let found = pages.trie().search(reaches).expect("invariant: there is at least one page");
-                Place { label: found.tag, start: found.before.len, page: &found.item.page }
+                Place { label: found.tag, start: found.before.len, page: found.item.page() }
             }
         }
+    }
+
+    /// Loads the pages on flash for up to `count` pages together, if the first one is not in memory. `next` returns a position in the
+    /// page to visit after the one with these positions.
+    pub(super) fn load_ahead(&self, first: usize, count: usize, next: impl Fn(Range<usize>) -> Option<usize>) {
+        let Self::Trie(pages) = self else { return };
+        let at = |position| pages.trie().search(|start| start.before.len <= position);
+        let is_missing = |page: &&ColdPage| page.cached().is_none();
+        if pages.trie().summary().cold_weight == 0
+            || at(first).and_then(|first| first.item.cold()).filter(is_missing).is_none()
+        {
+            return;
+        }
+        let ahead = std::iter::successors(at(first), |last| {
+            at(next(last.before.len..last.before.len + last.item.len as usize)?)
+        });
+        misses::load_or_abandon(ahead.take(count).filter_map(|found| found.item.cold()).filter(is_missing).cloned());
     }
 
     /// Changes the elements of a page, but does not remove all of them.
@@ -125,6 +146,7 @@ impl<P: Page> Pages<P> {
             }
             Self::Trie(pages) => {
                 let result = pages.trie_mut().edit(label, &[], |page| page.edit(edit));
+                load_unless_split(pages.trie_mut());
                 result.expect("invariant: a label that was found has a page")
             }
         }
@@ -140,7 +162,7 @@ impl<P: Page> Pages<P> {
     pub(super) fn remove(&mut self, label: u32) -> Option<Arc<P>> {
         let removed = self.trie_mut().remove(label, &[]);
         self.normalize();
-        removed.map(|removed| removed.page)
+        removed.map(|removed| removed.page().clone())
     }
 
     /// Removes the pages whose labels are in a range.
@@ -182,11 +204,12 @@ impl<P: Page> Pages<P> {
     fn normalize(&mut self) {
         let Self::Trie(pages) = self else { return };
         let trie = pages.trie_mut();
+        load_unless_split(trie);
         let changed_at = trie.changed_at();
         match trie.len() {
             0 => *self = Self::empty(changed_at),
             1 if trie.weight() <= PART_WEIGHT => {
-                let page = trie.nth(0).map(|only| only.page.clone()).unwrap_or_default();
+                let page = trie.nth(0).map(|only| only.page().clone()).unwrap_or_default();
                 *self = Self::One { page, changed_at };
             }
             1 if trie.get(FIRST_LABEL, &[]).is_none() => {
@@ -195,6 +218,15 @@ impl<P: Page> Pages<P> {
             }
             _ => {}
         }
+    }
+}
+
+/// Restores the invariant of [`crate::flash::pages`] after the pages have lost weight.
+#[inline]
+fn load_unless_split<P: Page>(trie: &mut Trie<Vec<PageRef<P>>>) {
+    if trie.summary().cold_weight > 0 && trie.weight() <= PART_WEIGHT {
+        let pages = Vec::from_iter(trie.iter().map(|(label, page)| (label, page.made_resident())));
+        pages.into_iter().for_each(|(label, page)| trie.rearrange(label, page));
     }
 }
 

@@ -73,7 +73,7 @@ fn layout<P: Page>(sequence: &Sequence<P>) -> Vec<(u32, usize, usize)> {
     let row = |label, page: &P| (label, page.len(), page.weight());
     match &sequence.pages {
         Pages::One { page, .. } => vec![row(FIRST_LABEL, page)],
-        Pages::Trie(pages) => pages.trie().iter().map(|(label, page)| row(label, &page.page)).collect(),
+        Pages::Trie(pages) => pages.trie().iter().map(|(label, page)| row(label, page.page())).collect(),
     }
 }
 

@@ -59,6 +59,7 @@ impl Content<'_> {
                 if let Some(extent) = item.unloaded().and_then(|value| value.stored().extent(*start)) {
                     blocks.want(extent);
                 }
+                item.cold_pages().inspect(|pages| pages.want_part(*start, blocks));
             }
         }
     }
@@ -146,12 +147,24 @@ impl View {
             changed
                 .flat_map(move |(slot, keys)| self.changes_of_slot(db, slot, keys, slots.floor_of(slot), Some(since)))
         });
-        let system = self.system_slots().filter(move |(_, items)| items.changed_at() > since);
-        keys.chain(system.flat_map(move |(slot, items)| self.changes_of_system(slot, items, Some(since))))
+        keys.chain(self.system_changes(Some(since)))
+    }
+
+    /// The ranges of the items that are no keys. `None` includes all.
+    pub(super) fn system_changes(&self, since: Option<u64>) -> impl Iterator<Item = Change> + '_ {
+        let system = self.system_slots().filter(move |(_, items)| Some(items.changed_at()) > since);
+        system.flat_map(move |(slot, items)| self.changes_of_system(slot, items, since))
     }
 
     /// The ranges of a slot.
-    fn changes_of_slot(&self, db: u16, slot: u16, keys: &Keys, floor: u64, since: Option<u64>) -> Vec<Change> {
+    pub(super) fn changes_of_slot(
+        &self,
+        db: u16,
+        slot: u16,
+        keys: &Keys,
+        floor: u64,
+        since: Option<u64>,
+    ) -> Vec<Change> {
         self.changes_of(ChangeCollector::of_slot(db, slot, floor), keys, keys.split_items(), since)
     }
 
@@ -220,11 +233,12 @@ impl View {
                     Key::Stub(stub) => out.extend_from_slice(stub.bytes(blocks)),
                 });
             }
-            Content::Value(item, start) => match item.unloaded() {
-                Some(value) => {
+            Content::Value(item, start) => match (item.unloaded(), item.cold_pages()) {
+                (_, Some(pages)) => pages.put_part_from(start, blocks, out),
+                (Some(value), _) => {
                     out.extend_from_slice(value.stored().extent(start).map_or(&[], |extent| blocks.get(extent)))
                 }
-                None => item.split().into_iter().for_each(|elements| elements.put_part(start, out)),
+                _ => item.split().into_iter().for_each(|elements| elements.put_part(start, out)),
             },
         }
     }

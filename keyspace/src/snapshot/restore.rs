@@ -8,6 +8,7 @@ use std::sync::{Mutex, PoisonError};
 use triomphe::Arc;
 
 use super::chunks::{CHANNELS, HEADER_VERSION, LINK, LOCKS, OUTBOX, PATTERNS, SCRIPTS, SYSTEM, USERS, WAITING};
+use super::descriptors::{self, Claimer};
 use super::sections::Expected;
 use crate::base::buckets::BUCKET_SLOTS;
 use crate::base::colocation::Colocation;
@@ -22,7 +23,7 @@ use crate::flash::account::Account;
 use crate::item::Item;
 use crate::state::db::{Slot, Slots};
 use crate::state::garbage::Garbage;
-use crate::state::hidden::{DatabaseCounts, SHADOWS, is_shadow};
+use crate::state::hidden::{DatabaseCounts, is_shadow};
 use crate::state::keys::{Key, KeyItems, Keys};
 use crate::state::shards::layout::RELEASED;
 use crate::state::shards::locks::Locks;
@@ -65,6 +66,8 @@ struct Open {
     slot: u16,
     /// The parts of its keys, which come first, and then the keys.
     parts: Vec<Subtree<KeyItems>>,
+    /// The same for descriptors.
+    leaves: Vec<(Vec<u32>, KeyItems)>,
     keys: Keys,
     /// The parts of the current split value, and the hash of its key.
     value: Option<(u64, Vec<AnyPart>)>,
@@ -73,6 +76,8 @@ struct Open {
 /// Where restored keys and values go instead of memory.
 struct Tier {
     flash: Flash,
+    /// Has the blocks that descriptors name.
+    described: Option<Flash>,
     hasher: Hasher,
     databases: usize,
     /// By database and bucket.
@@ -80,12 +85,23 @@ struct Tier {
 }
 
 impl Tier {
-    /// `None` for databases that stay in memory. The last released one holds idempotency records.
+    /// `None` for databases that stay in memory.
     fn account(&self, db: u16, slot: u16) -> Option<Arc<Account>> {
-        let has_keys = db < SHADOWS || db.checked_sub(RELEASED).is_some_and(|db| usize::from(db) < self.databases);
-        has_keys.then(|| {
+        View::has_client_keys(db, self.databases).then(|| {
             let mut accounts = self.accounts.lock().unwrap_or_else(PoisonError::into_inner);
             accounts.entry((db, slot / BUCKET_SLOTS)).or_insert_with(|| Account::new(self.hasher)).clone()
+        })
+    }
+
+    /// `None` unless the bytes are a descriptor that may be at this address.
+    fn read_descriptor(&self, address: Address, bytes: &[u8], revision: u64) -> Option<Result<Read, Corrupt>> {
+        let kind = if address.value.is_some() { descriptors::PAGES } else { descriptors::LEAVES };
+        let reader = &mut Reader::new("descriptor", bytes.strip_prefix(&[chunking::VERSION, kind])?);
+        let claimer =
+            Claimer { flash: self.described.as_ref()?, account: self.account(address.db, address.slot)?, revision };
+        Some(match address.value {
+            Some(_) => claimer.read_pages(reader).map(|pages| Read::Value(Box::new(pages))),
+            None => reader.rest(|reader| claimer.read_leaf(reader)).map(Read::Leaves),
         })
     }
 
@@ -106,8 +122,11 @@ impl Open {
     /// Completes the keys or the split value whose chunks came last.
     fn complete(&mut self, view: &View, tier: Option<&Tier>) -> Result<(), Corrupt> {
         let Some((hash, parts)) = self.value.take() else {
-            let keys = Keys::assemble(std::mem::take(&mut self.parts), view.revision).filter(|keys| !keys.is_empty());
-            self.keys = keys.ok_or(corrupt("chunks of a slot are missing"))?;
+            let keys = match (std::mem::take(&mut self.parts), std::mem::take(&mut self.leaves)) {
+                (parts, leaves) if leaves.is_empty() => Keys::assemble(parts, view.revision),
+                (parts, leaves) => Keys::of_leaves(leaves, view.revision).filter(|_| parts.is_empty()),
+            };
+            self.keys = keys.filter(|keys| !keys.is_empty()).ok_or(corrupt("chunks of a slot are missing"))?;
             return Ok(());
         };
         let tag = (hash >> 32) as u32;
@@ -166,6 +185,11 @@ impl Restore {
         Ok(Self { view, expected, waiting, scripts, topics, users_and_records, last: None, open: None, tier: None })
     }
 
+    /// The feature level of the state.
+    pub fn level(&self) -> Level {
+        self.view.level
+    }
+
     /// The settings of the state.
     pub fn settings(&self) -> &Settings {
         &self.view.settings
@@ -175,8 +199,18 @@ impl Restore {
     /// store. Call it before [`Restore::decoder`].
     #[must_use]
     pub fn with_flash(self, flash: Flash) -> Self {
+        self.with_tier(flash, None)
+    }
+
+    /// The same for the chunks of a [`Description`](super::Description), whose blocks are in `described`.
+    #[must_use]
+    pub fn with_descriptors(self, flash: Flash, described: Flash) -> Self {
+        self.with_tier(flash, Some(described))
+    }
+
+    fn with_tier(self, flash: Flash, described: Option<Flash>) -> Self {
         let (hasher, databases) = (self.view.hasher, self.view.dbs.len());
-        Self { tier: Some(Arc::new(Tier { flash, hasher, databases, accounts: Mutex::default() })), ..self }
+        Self { tier: Some(Arc::new(Tier { flash, described, hasher, databases, accounts: Mutex::default() })), ..self }
     }
 
     /// Whether the users of the state were ever changed.
@@ -217,10 +251,17 @@ impl Restore {
         if self.open.as_ref().is_none_or(|open| (open.db, open.slot) != (db, slot)) {
             self.close()?;
         }
-        let open =
-            self.open.get_or_insert_with(|| Open { db, slot, parts: Vec::new(), keys: Keys::new(), value: None });
+        let open = self.open.get_or_insert_with(|| Open {
+            db,
+            slot,
+            parts: Vec::new(),
+            leaves: Vec::new(),
+            keys: Keys::new(),
+            value: None,
+        });
         match (part, address.value.unwrap_or_default(), &mut open.value) {
             (Read::Keys(part), ..) => open.parts.push(part),
+            (Read::Leaves(leaves), ..) => open.leaves.extend(leaves),
             (Read::Value(part), hash, Some((last, parts))) if *last == hash => parts.push(part),
             (Read::Value(part), hash, _) => {
                 open.complete(&self.view, self.tier.as_deref())?;
@@ -346,7 +387,8 @@ impl Decoder {
         };
         let address = Address::of(chunk).filter(is_known);
         let address = address.ok_or(corrupt("number of the chunk"))?;
-        let part = read_part(bytes, address, &self.hasher, self.revision)?;
+        let described = self.tier.as_ref().and_then(|tier| tier.read_descriptor(address, bytes, self.revision));
+        let part = described.unwrap_or_else(|| read_part(bytes, address, &self.hasher, self.revision))?;
         if let Read::Keys(keys) = &part {
             for item in keys.iter().filter_map(Key::resident) {
                 if usize::from(address.db) < usize::from(RELEASED) + self.databases
@@ -369,6 +411,7 @@ impl Decoder {
 /// The content of a chunk.
 enum Read {
     Keys(Subtree<KeyItems>),
+    Leaves(Vec<(Vec<u32>, KeyItems)>),
     Value(AnyPart),
 }
 

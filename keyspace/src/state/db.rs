@@ -9,6 +9,7 @@ mod tier;
 
 use triomphe::Arc;
 
+use self::tier::Tiers;
 use crate::base::buckets::Buckets;
 use crate::base::error::Corrupt;
 use crate::base::eviction::{Access, Frequency};
@@ -19,6 +20,8 @@ use crate::base::wire::{self, Reader};
 use crate::flash::account::Account;
 use crate::item::{Item, NEVER, Sizes};
 pub(crate) use crate::state::expiries::Expiries;
+use crate::state::flash::block::Stub;
+use crate::state::flash::policy::LARGE_VALUE;
 use crate::state::keys::{Key, Keys};
 use crate::state::rollback::former_keys::FormerKeys;
 use crate::trie::{FreeInSteps, Keyed, Trie, make_mut};
@@ -57,8 +60,8 @@ struct Totals {
     heap: u64,
     /// The sum of [`Item::stored_bytes`].
     stored: u64,
-    /// The sum of [`Item::tier_bytes`], and the part of it that is on flash. No part of the state.
-    tiered: u64,
+    /// The part of `heap` in values that are too large for flash, and the [`Item::tier_bytes`] on flash. No part of the state.
+    large: u64,
     unloaded: u64,
 }
 
@@ -66,17 +69,17 @@ impl Totals {
     #[inline]
     fn of(item: &Item) -> Self {
         let end = item.expire_at();
-        let Sizes { footprint, stored, heap } = item.sizes();
-        let tiered = stored - item.gap_bytes();
-        let unloaded = if item.unloaded().is_some() { tiered } else { 0 };
+        let Sizes { footprint, stored, heap, unloaded } = item.sizes();
+        let large = if heap > LARGE_VALUE && item.paged().is_none() { heap } else { 0 };
         let (expires, ends_sum) = (end.is_some().into(), end.unwrap_or(0).into());
-        Self { expires, ends_sum, footprint, heap, stored, tiered, unloaded }
+        Self { expires, ends_sum, footprint, heap, stored, large, unloaded }
     }
 
     /// The footprint of an item changes when it is decoded, so a stub counts [`Item::tier_bytes`] instead.
-    fn of_stub(item: &Item) -> Self {
-        let totals = Self::of(item);
-        Self { footprint: totals.tiered, heap: totals.tiered, unloaded: totals.tiered, ..totals }
+    fn of_stub(stub: Stub<'_>) -> Self {
+        let (end, (stored, tiered)) = (stub.facts().expire_at(), stub.facts().sizes(stub.weight()));
+        let (expires, ends_sum) = (end.is_some().into(), end.unwrap_or(0).into());
+        Self { expires, ends_sum, footprint: tiered, stored, unloaded: tiered, ..Self::default() }
     }
 
     #[inline]
@@ -86,7 +89,7 @@ impl Totals {
         self.footprint += other.footprint;
         self.heap += other.heap;
         self.stored += other.stored;
-        self.tiered += other.tiered;
+        self.large += other.large;
         self.unloaded += other.unloaded;
     }
 
@@ -97,7 +100,7 @@ impl Totals {
         self.footprint = self.footprint.saturating_sub(other.footprint);
         self.heap = self.heap.saturating_sub(other.heap);
         self.stored = self.stored.saturating_sub(other.stored);
-        self.tiered = self.tiered.saturating_sub(other.tiered);
+        self.large = self.large.saturating_sub(other.large);
         self.unloaded -= other.unloaded;
     }
 }
@@ -365,9 +368,10 @@ impl Slots {
         self.totals.footprint
     }
 
-    /// The memory that all keys and values have allocated, with the index of their expiries.
+    /// The memory that all keys and values have allocated, with the index of their expiries, and with the handles and caches of flash.
     pub(crate) fn heap_bytes(&self) -> u64 {
-        self.totals.heap + Expiries::ENTRY_BYTES * self.totals.expires
+        let Tiers { index, resident, cached, .. } = self.tiers();
+        index + resident + cached + Expiries::ENTRY_BYTES * self.totals.expires
     }
 
     /// What all keys and values count towards a quota.
@@ -423,7 +427,7 @@ struct Counted {
 
 impl Counted {
     const NONE: Self = Self {
-        totals: Totals { expires: 0, ends_sum: 0, footprint: 0, heap: 0, stored: 0, tiered: 0, unloaded: 0 },
+        totals: Totals { expires: 0, ends_sum: 0, footprint: 0, heap: 0, stored: 0, large: 0, unloaded: 0 },
         due: NEVER,
     };
 

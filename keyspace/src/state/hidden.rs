@@ -70,6 +70,12 @@ impl View {
         FIRST.into_iter().zip(self.families()).flat_map(|(first, family)| (first..=RECORDS).zip(family))
     }
 
+    /// Whether a database holds the keys of clients, which can be on flash.
+    pub(crate) fn has_client_keys(number: u16, databases: usize) -> bool {
+        // The last released one holds idempotency records.
+        number < SHADOWS || number.checked_sub(RELEASED).is_some_and(|db| usize::from(db) < databases)
+    }
+
     /// The database with this number.
     pub(crate) fn slots(&self, number: u16) -> Option<&Slots> {
         let (family, index) = locate(number);

@@ -44,10 +44,21 @@ impl<'a> Key<'a> {
         self.resident().or_else(|| self.stub()?.cached())
     }
 
+    /// Whether both are the same item, or the same place in a block.
+    pub(crate) fn is(self, other: Key<'_>) -> bool {
+        match (self, other) {
+            (Self::Resident(one), Key::Resident(other)) => one.is(other),
+            (Self::Stub(one), Key::Stub(other)) => {
+                one.at == other.at && Arc::ptr_eq(one.block.extent(), other.block.extent())
+            }
+            _ => false,
+        }
+    }
+
     pub(crate) fn has_ttl(self) -> bool {
         match self {
             Self::Resident(item) => item.expire_at().is_some(),
-            Self::Stub(stub) => stub.has_ttl(),
+            Self::Stub(stub) => stub.facts().expire_at().is_some(),
         }
     }
 }
@@ -94,7 +105,6 @@ pub(crate) struct Mixed {
     /// For each key: the index of its block and its position in that, or `RESIDENT`.
     stubs: Vec<[u8; 2]>,
     resident: Vec<Item>,
-    /// More than one only after a merge of leaves.
     blocks: Vec<Arc<Block>>,
 }
 
@@ -219,11 +229,11 @@ impl KeyItems {
         }
     }
 
-    /// Replaces the handles by ones that only this leaf has. They cache the items that `keeps` accepts.
-    pub(crate) fn renew_handles(&mut self, keeps: impl Fn(Stub<'_>) -> bool) {
+    /// Replaces the `wanted` handles by ones that only this leaf has. They cache the items that `keeps` accepts.
+    pub(crate) fn renew_handles(&mut self, wanted: impl Fn(&Arc<Block>) -> bool, keeps: impl Fn(Stub<'_>) -> bool) {
         let Self::Mixed(mixed) = self else { return };
         let Mixed { stubs, blocks, .. } = &mut **mixed;
-        for (block, index) in blocks.iter_mut().zip(0u8..) {
+        for (block, index) in blocks.iter_mut().zip(0u8..).filter(|(block, _)| wanted(block)) {
             let positions: Vec<u8> = stubs.iter().filter(|[of, _]| *of == index).map(|[_, at]| *at).collect();
             *block = Block::renewed(block, &positions, &keeps);
         }
@@ -269,8 +279,8 @@ impl Items for KeyItems {
             Self::Mixed(_) => {
                 let mut rest: Self = self.iter_from(at).collect();
                 *self = self.keys().take(at).collect();
-                self.renew_handles(|_| true);
-                rest.renew_handles(|_| true);
+                self.renew_handles(|_| true, |_| true);
+                rest.renew_handles(|_| true, |_| true);
                 rest
             }
         }

@@ -2,10 +2,10 @@
 
 use triomphe::Arc;
 
-use super::items::Items;
+use super::items::{self, Items};
 use super::map::Trie;
-use super::node::{BITS, Leaf, Node, TAG_BITS, child_of};
-use super::totals::Keyed;
+use super::node::{BITS, Leaf, Node, TAG_BITS, WithTotals, branch_of, child_of};
+use super::totals::{Keyed, Summary, Totals};
 
 /// A reference to a leaf. While it exists, each change copies the leaf.
 pub(crate) struct SharedLeaf<I>(Arc<Leaf<I>>);
@@ -57,7 +57,69 @@ fn each_split<'a, I: Items>(node: &'a Node<I>, each: &mut impl FnMut(I::Ref<'a>)
     }
 }
 
+/// Builds the node for leaves whose tags differ only in their last `shift` bits. `None` if no trie has these leaves.
+fn node_of<I: Items>(mut leaves: Vec<Leaf<I>>, shift: u32, at: u64) -> Option<WithTotals<I>> {
+    let Some(first) = leaves.first() else { return Some((Node::Empty, Totals::none_since(at))) };
+    if leaves.len() == 1 {
+        let totals = items::totals(&first.items, 0, at);
+        if totals.fits_in_part() || totals.len == 1 || shift == 0 {
+            return Some((Node::Leaf(Arc::new(leaves.pop()?)), totals));
+        }
+    }
+
+    let (below, mut is_whole) = (shift.checked_sub(BITS)?, true);
+    let branch = branch_of(at, |child| {
+        let is_within =
+            |leaf: &&Leaf<I>| [0, leaf.tags.len() - 1].map(|at| child_of(leaf.tags[at], below)) == [child; 2];
+        let count = leaves.iter().take_while(is_within).count();
+        let node = node_of(leaves.drain(..count).collect(), below, at);
+        is_whole &= node.is_some();
+        node.unwrap_or((Node::Empty, Totals::NONE))
+    });
+    (is_whole && leaves.is_empty()).then_some(branch)
+}
+
+impl<T: Keyed> Trie<Vec<T>> {
+    /// Replaces the item with this tag by an equal one, which may have another summary. Nothing counts as changed.
+    pub(crate) fn rearrange(&mut self, tag: u32, new: T) {
+        let Some((_, old)) = self.iter_from(tag).next().filter(|(found, _)| *found == tag) else { return };
+        let (before, after) = (old.summary(), new.summary());
+        let (mut node, mut totals, mut shift) = (&mut self.root, &mut self.totals, TAG_BITS);
+        loop {
+            totals.summary.subtract(before);
+            totals.summary.add(after);
+            match node {
+                Node::Empty => return,
+                Node::Leaf(leaf) => {
+                    let Leaf { tags, items } = Arc::make_mut(leaf);
+                    return items[tags.partition_point(|other| *other < tag)] = new;
+                }
+                Node::Branch(branch) => {
+                    shift -= BITS;
+                    let (branch, child) = (Arc::make_mut(branch), child_of(tag, shift));
+                    (node, totals) = (&mut branch.children[child], &mut branch.totals[child]);
+                }
+            }
+        }
+    }
+}
+
 impl<I: Items> Trie<I> {
+    /// Builds a trie from the tags and items of its leaves, without a look at any key. `None` if no trie has these leaves.
+    pub(crate) fn of_leaves(leaves: Vec<(Vec<u32>, I)>, at: u64) -> Option<Self> {
+        let is_sound =
+            |(tags, items): &(Vec<u32>, I)| !tags.is_empty() && tags.len() == items.len() && tags.is_sorted();
+        leaves.iter().all(is_sound).then_some(())?;
+        let (root, totals) =
+            node_of(leaves.into_iter().map(|(tags, items)| Leaf { tags, items }).collect(), TAG_BITS, at)?;
+        Some(Self { root, totals })
+    }
+
+    /// The leaves, beginning with that of [`Trie::leaf_from`].
+    pub(crate) fn leaves_from(&self, tag: u32) -> impl Iterator<Item = SharedLeaf<I>> {
+        std::iter::successors(self.leaf_from(tag), |leaf| self.leaf_from(leaf.tags().last()?.checked_add(1)?))
+    }
+
     /// The leaf of the first item whose tag is not below `tag`.
     pub(crate) fn leaf_from(&self, tag: u32) -> Option<SharedLeaf<I>> {
         leaf_from(&self.root, tag, TAG_BITS).cloned().map(SharedLeaf)

@@ -292,7 +292,7 @@ impl Job {
 
     fn next(&self) -> Pace {
         let Some(limits) = self.checkpoints.limits.get() else { return Pace::Urgent };
-        if self.checkpoints.hurry.load(SeqCst) {
+        if self.checkpoints.hurry.load(SeqCst) || self.view.files().is_some_and(|files| files.is_urgent()) {
             return Pace::Urgent;
         }
         let speed = if self.checkpoints.ends_move.load(SeqCst) { pace::MOVE_SPEED } else { 1 };
@@ -353,6 +353,7 @@ impl Job {
     fn begin(&mut self, full: bool) -> Result<(), CheckpointError> {
         let (store, group) = (&self.checkpoints.store, self.checkpoints.group);
         self.view.before_checkpoint();
+        let full = self.view.files().is_some_and(|files| files.begin()) || full;
         let mut changes = Changes::of(&*self.view, &self.contents, full);
         let chunks = self.contents.chunks.len().max(changes.puts.len());
         // The store is rewritten once half of `weighed` has changed. For a paged state, that pays off from a fifth.
@@ -382,8 +383,11 @@ impl Job {
         while left > 0 {
             if let Some((id, _)) = changes.puts.get(*at).copied() {
                 if at.is_multiple_of(READ_AHEAD_CHUNKS) && self.view.is_paged() {
-                    let next = changes.puts[*at..].iter().take(READ_AHEAD_CHUNKS);
-                    self.view.read_ahead(&next.map(|(id, _)| *id).collect::<Vec<_>>());
+                    let next = Vec::from_iter(changes.puts[*at..].iter().take(READ_AHEAD_CHUNKS).map(|(id, _)| *id));
+                    match self.view.files() {
+                        Some(files) => files.write(&next).then_some(()).ok_or(CheckpointError::NoRoom(0))?,
+                        None => self.view.read_ahead(&next),
+                    }
                 }
                 self.buffer.clear();
                 self.view.encode(id, &mut self.buffer);
@@ -415,7 +419,10 @@ impl Job {
         if let Some(view) = Arc::get_mut(&mut self.view) {
             view.release(u128::MAX);
         }
+        let files = self.view.files();
+        files.map_or(Ok(()), |files| files.sync()).map_err(|error| CheckpointError::Disk(error.to_string()))?;
         writer.commit_only(&self.manifest)?;
+        files.inspect(|files| files.end(changes.full));
         let checkpoints = self.checkpoints.clone();
         changes.apply(&mut self.contents);
         (self.contents.meta, self.contents.revision) = (Some(self.meta.clone()), self.revision);
@@ -435,6 +442,8 @@ pub(crate) struct Builder {
     /// Taken when the checkpoint is written.
     pub(crate) view: Option<Arc<dyn View>>,
     pub(crate) applied: Applied,
+    /// See [`StateMachine::wants_checkpoint`](crate::StateMachine::wants_checkpoint).
+    pub(crate) is_wanted: bool,
 }
 
 impl Builder {
@@ -446,7 +455,8 @@ impl Builder {
         let before = contents.meta.clone();
         let is_newer = before.as_ref().is_none_or(|old| old.last_log_id < self.applied.last);
         // Without changes there is nothing to write, unless the store has lost the last checkpoint.
-        let is_needed = is_newer || checkpoints.store.is_damaged();
+        let is_same = before.as_ref().is_some_and(|old| old.last_log_id == self.applied.last);
+        let is_needed = is_newer || is_same && self.is_wanted || checkpoints.store.is_damaged();
         let start = Instant::now();
         let meta = self.applied.meta();
         checkpoints.counters.checkpoint_since.store(start.as_nanos(), Relaxed);

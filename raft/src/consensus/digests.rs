@@ -87,7 +87,7 @@ impl Digests {
         self.state.lock().work
     }
 
-    async fn compute(&self, index: u64, view: Arc<dyn View>, hurry: bool) -> Result<(), String> {
+    async fn compute(&self, index: u64, mut view: Arc<dyn View>, hurry: bool) -> Result<(), String> {
         let (mut old, round) = {
             let mut state = self.state.lock();
             state.round += 1;
@@ -106,16 +106,19 @@ impl Digests {
                 // A later position was marked meanwhile.
                 return Ok(());
             }
-            let (job_view, job_chunks) = (view.clone(), rest[..rest.len().min(STEP_CHUNKS)].to_vec());
+            let (mut job_view, job_chunks) = (view, rest[..rest.len().min(STEP_CHUNKS)].to_vec());
             let (job_old, begun) = (old, Instant::now());
             let (digests, back, bytes) = runtime::blocking(move || {
                 let fresh = |id: u128| hurry || spread(id) % ROUNDS == round % ROUNDS;
                 let (digests, bytes) = step(&*job_view, &job_chunks, &job_old, fresh);
-                (digests, job_old, bytes)
+                if let Some((view, (last, _))) = Arc::get_mut(&mut job_view).zip(job_chunks[..digests.len()].last()) {
+                    view.release(*last);
+                }
+                (digests, (job_old, job_view), bytes)
             })
             .await
             .map_err(|error| error.to_string())?;
-            old = back;
+            (old, view) = back;
             work += begun.elapsed();
             for ((id, revision), digest) in rest.iter().zip(&digests) {
                 if let Some((before, known)) = old.get(id)

@@ -280,6 +280,11 @@ impl StateMachineAdapter {
         self.shared.machine.paged_bytes()
     }
 
+    /// See [`StateMachine::wants_checkpoint`].
+    pub(crate) fn wants_checkpoint(&self) -> bool {
+        self.shared.machine.wants_checkpoint()
+    }
+
     /// Returns the CPU time that the last digest of the state took.
     pub(crate) fn digest_work(&self) -> Duration {
         self.shared.digests.work()
@@ -305,7 +310,13 @@ impl StateMachineAdapter {
         };
         loop {
             let contents = checkpoints.contents.clone().lock_owned().await;
-            let job = Job::new(checkpoints.clone(), view.clone(), contents, applied, true);
+            let job = Job::new(
+                checkpoints.clone(),
+                self.shared.machine.for_checkpoint(view.clone()),
+                contents,
+                applied,
+                true,
+            );
             match runtime::blocking(move || job.run_now()).await? {
                 Err(error @ CheckpointError::NoRoom(_)) if may_wait() => {
                     checkpoints.counters.snapshot_refused(checkpoints.group, &error);
@@ -488,8 +499,9 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
     async fn get_snapshot_builder(&mut self) -> Builder {
         Builder {
             checkpoints: self.shared.checkpoints.clone(),
-            view: Some(self.shared.machine.view()),
+            view: Some(self.shared.machine.for_checkpoint(self.shared.machine.view())),
             applied: self.applied(),
+            is_wanted: self.wants_checkpoint(),
         }
     }
 

@@ -219,10 +219,11 @@ impl Maintenance {
         let applied = metrics.last_applied.as_ref().map(|id| id.index());
         let elapsed = self.last_checkpoint.elapsed();
         let is_lost = checkpoints.store.is_damaged();
-        let is_needed = applied > checkpoints.durable.index() || is_lost;
+        let is_wanted = elapsed >= CHECKPOINT_PAUSE && consensus.machine.wants_checkpoint();
+        let is_needed = applied > checkpoints.durable.index() || is_lost || is_wanted;
         let is_large = consensus.log.bytes() > self.most_log_bytes() / 2;
         let interval = limits.checkpoint_interval.max(paged_interval(consensus.machine.paged_bytes()));
-        let is_urgent = (is_large || is_lost || self.pins_log()) && elapsed >= CHECKPOINT_PAUSE;
+        let is_urgent = (is_large || is_lost || is_wanted || self.pins_log()) && elapsed >= CHECKPOINT_PAUSE;
         // The log that a checkpoint makes obsolete may be just the room that is missing.
         let gives_room = self.is_full() && elapsed >= SEEK_ROOM_EVERY;
         if !is_needed || !(is_urgent || gives_room || elapsed >= interval) {

@@ -442,6 +442,7 @@ impl Engine {
 
     /// Frees the data of a replica that has stopped. The engine can then begin another one.
     pub async fn discard(self: &Arc<Self>) {
+        self.close_blocks();
         let engine = self.clone();
         // A long entry may still hold the lock.
         let _ = quorate_raft::blocking(move || {

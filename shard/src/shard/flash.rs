@@ -1,9 +1,14 @@
-//! Connects keyspaces with the member's flash file, and counts their IO. `engine/flash.rs` decides when keys move.
+//! Connects keyspaces with the member's flash disk, and counts their IO. `engine/flash.rs` decides when keys move.
+//!
+//! A replica keeps its blocks in its own [segments](home). All other blocks share the member's flash file: those of copies, of tools, and
+//! of groups whose members may still return to version 0.4.0.
+
+mod home;
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 use parking_lot::Mutex;
 #[cfg(not(madsim))]
@@ -13,11 +18,16 @@ use quorate_common::env::{Env, SystemEnv};
 use quorate_common::metrics::Metrics;
 use quorate_common::metrics::histogram::{Counter, Histogram};
 use quorate_keyspace::flash::{BlockStore, Flash, Span};
-use quorate_keyspace::{ALL_BUCKETS, Corrupt, MIN_FLASH_BUDGET, Restore, Setting, View};
+use quorate_keyspace::snapshot::Description;
+use quorate_keyspace::{ALL_BUCKETS, Corrupt, MIN_FLASH_BUDGET, Restore, SLOTS, Setting, View};
 use quorate_storage::disk::{Disk, OsDisk};
-use quorate_storage::flash::{FlashFile, Run, RunBuffer};
+use quorate_storage::flash::{FlashFile, Run, RunBuffer, Transfers};
+use quorate_storage::segments::Segments;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
+
+pub use self::home::BLOCKS_DIR;
+pub(super) use self::home::Home;
 
 /// The threads that transfer the runs of a batch in parallel.
 #[cfg(not(madsim))]
@@ -27,6 +37,9 @@ const THREADS: usize = 32;
 const WAITING_READS: [usize; 2] = [64, 256];
 /// The default of `flash-max-bytes` is one of this many parts of the file system: checkpoints and the log need the others.
 const DISK_PARTS: u64 = 5;
+
+/// See [`BlockStore::least_block`]: about twice the memory of a handle.
+const LEAST_BLOCK: u64 = 400;
 
 /// A replica's share of `flash-ram`, in proportion to its data. 0 if the tenant has no flash.
 pub fn budget(ram: u64, own_data: u64, tenant_data: u64) -> u64 {
@@ -39,14 +52,20 @@ pub const INDEX_PERCENT: u64 = 75;
 
 /// The index of this many keys on flash, and of their TTLs. That of a key was measured between 22 and 42 bytes.
 pub(crate) fn index_bytes(keys: u64, expires: u64) -> u64 {
-    32 * keys + 28 * expires
+    32 * keys + 36 * expires
+}
+
+/// That of their leaves, if the keys of each database spread over its slots. A leaf that stays in memory takes about as much.
+fn leaf_bytes(totals: &View) -> u64 {
+    LEAST_BLOCK * totals.keys_by_database().map(|keys| keys.min(SLOTS as u64)).sum::<u64>()
 }
 
 /// The smallest `flash-ram` that works for a tenant with these totals, in whole megabytes. `known_index`: the size of the index of
 /// those shards that already use flash.
 pub(crate) fn least_ram(totals: &View, shards: u64, known_index: u64) -> u64 {
     let expires: u64 = (0..totals.databases()).map(|db| totals.keyspace_info(db, 0).expires).sum();
-    let index = index_bytes(totals.keys(), expires) + totals.table_bytes() + totals.flash_usage().fixed;
+    let of_keys = index_bytes(totals.keys(), expires).max(leaf_bytes(totals).min(totals.footprint()));
+    let index = of_keys + totals.table_bytes() + totals.flash_usage().fixed;
     (index.max(known_index).div_ceil(INDEX_PERCENT) * 100).max(shards * MIN_FLASH_BUDGET).next_multiple_of(1 << 20)
 }
 
@@ -88,13 +107,13 @@ impl std::iter::Sum for FlashStats {
     }
 }
 
-/// The state of a member's flash file.
+/// The state of a member's flash file and segments.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DeviceStats {
-    /// The size of the file.
+    /// The size of the files.
     pub file_bytes: u64,
-    /// The size of its allocated pages.
+    /// The size of the blocks in use.
     pub used_bytes: u64,
     /// Blocks read.
     pub reads: u64,
@@ -110,9 +129,15 @@ pub struct DeviceStats {
     pub max_bytes: u64,
 }
 
-/// A member's flash file. The first write creates it.
+/// A member's flash disk. The first write to its file creates that.
 pub struct FlashDevice {
+    /// `flash-dir`, and `dir`.
     dir: PathBuf,
+    data_dir: PathBuf,
+    /// Why `flash-dir` is not used, if it has failed at the start.
+    dir_error: OnceLock<String>,
+    segments: Mutex<Vec<Weak<Segments>>>,
+    transfers: Arc<Transfers>,
     env: Arc<dyn Env>,
     metrics: Arc<Metrics>,
     /// Locked while the file is created.
@@ -129,9 +154,13 @@ pub struct FlashDevice {
 }
 
 impl FlashDevice {
-    fn new(dir: PathBuf, env: Arc<dyn Env>, metrics: Arc<Metrics>) -> Arc<Self> {
+    fn new([dir, data_dir]: [PathBuf; 2], env: Arc<dyn Env>, metrics: Arc<Metrics>) -> Arc<Self> {
         Arc::new(Self {
             dir,
+            data_dir,
+            dir_error: OnceLock::new(),
+            segments: Mutex::default(),
+            transfers: Arc::default(),
             env,
             metrics,
             disk: Mutex::new(Arc::new(OsDisk)),
@@ -155,17 +184,34 @@ impl FlashDevice {
             let default = disk.map_or(0, |disk| disk.f_blocks * disk.f_frsize / DISK_PARTS);
             limits.upgrade().inspect(|limits| limits.set_flash_limit(settings.flash_max_bytes().unwrap_or(default)));
         });
-        Self::new(settings.flash_dir(), env, metrics)
+        Self::new([settings.flash_dir(), settings.dir()], env, metrics)
     }
 
-    /// Replaces the real file system. Call it before any replica loads.
+    /// Replaces the real file system, and tries `flash-dir` on it. Call it before any replica loads.
     pub fn use_disk(&self, disk: Arc<dyn Disk>) {
+        if let Some(Err(error)) = self.mirror_dir().map(|dir| self.create_file(&*disk, dir)) {
+            let why = self.dir_error.get_or_init(|| format!("cannot use flash-dir {}: {error}", self.dir.display()));
+            tracing::warn!("{why}. Tenants with flash use only dir until the next start");
+        }
         *self.disk.lock() = disk;
+    }
+
+    /// Why `flash-dir` is not used.
+    pub fn dir_error(&self) -> Option<&str> {
+        self.dir_error.get().map(String::as_str)
+    }
+
+    /// `flash-dir`, if it works and differs from `dir`.
+    fn mirror_dir(&self) -> Option<&Path> {
+        (self.dir != self.data_dir && self.dir_error().is_none()).then_some(&self.dir)
     }
 
     /// Its sizes and counters.
     pub fn stats(&self) -> DeviceStats {
-        let (file_bytes, used_bytes) = self.file.get().map_or((0, 0), |file| file.sizes());
+        let (mut file_bytes, mut used_bytes) = self.file.get().map_or((0, 0), |file| file.sizes());
+        for sizes in self.segments.lock().iter().filter_map(Weak::upgrade).map(|segments| segments.sizes()) {
+            (file_bytes, used_bytes) = (file_bytes + sizes.files, used_bytes + sizes.used);
+        }
         let (data_bytes, max_bytes) = self.metrics.flash_data();
         DeviceStats {
             file_bytes,
@@ -186,7 +232,7 @@ impl FlashDevice {
 
     /// See [`FlashFile::pending_transfer`].
     pub fn pending_transfer(&self) -> Option<u64> {
-        self.file.get()?.pending_transfer()
+        self.transfers.pending().or_else(|| self.file.get()?.pending_transfer())
     }
 
     fn open(&self) -> io::Result<Arc<FlashFile>> {
@@ -194,10 +240,14 @@ impl FlashDevice {
         if let Some(file) = self.file.get() {
             return Ok(file.clone());
         }
-        disk.create_dir_all(&self.dir)?;
-        // Several members may share the directory.
-        let file = FlashFile::create(&**disk, &self.dir.join(format!("flash-{:016x}", self.env.random())))?;
+        let file = self.create_file(&**disk, self.mirror_dir().unwrap_or(&self.data_dir))?;
         Ok(self.file.get_or_init(|| Arc::new(file)).clone())
+    }
+
+    fn create_file(&self, disk: &dyn Disk, dir: &Path) -> io::Result<FlashFile> {
+        disk.create_dir_all(dir)?;
+        // Several members may share the directory.
+        FlashFile::create(disk, &dir.join(format!("flash-{:016x}", self.env.random())))
     }
 
     /// The simulator has only one thread.
@@ -209,11 +259,11 @@ impl FlashDevice {
     }
 
     /// Transfers the first run on this thread, and the others in parallel. Returns the results in their order.
-    fn transfer<R: Send + 'static, T: Send + 'static>(
+    fn transfer<F: Send + Sync + 'static, R: Send + 'static, T: Send + 'static>(
         &self,
-        file: &Arc<FlashFile>,
+        file: &Arc<F>,
         runs: Vec<R>,
-        work: fn(&FlashFile, R) -> T,
+        work: fn(&F, R) -> T,
     ) -> Vec<T> {
         let mut runs = runs.into_iter();
         let first = runs.next();
@@ -232,21 +282,25 @@ impl FlashDevice {
             Ok(file) => self.transfer(&file, file.allocate(blocks), FlashFile::write),
             Err(error) => vec![(vec![None; blocks.len()], Err(error))],
         };
+        let addresses: Vec<_> = runs.iter().flat_map(|(addresses, _)| addresses).copied().collect();
         let error = runs.iter().find_map(|(_, written)| written.as_ref().err());
+        self.note_write(self.mirror_dir().unwrap_or(&self.data_dir), &addresses, error);
+        addresses
+    }
+
+    fn note_write(&self, dir: &Path, addresses: &[Option<u64>], error: Option<&io::Error>) {
         match (self.is_failing.swap(error.is_some(), Relaxed), error) {
             (false, Some(error)) if self.metrics.client_lines.admits() => tracing::warn!(
-                dir = %self.dir.display(),
+                dir = %dir.display(),
                 %error,
                 "cannot write the flash file: keys stay in memory, and no data is lost. Free disk space, or check the disk"
             ),
             (true, None) if self.metrics.client_lines.admits() => tracing::info!("the flash file accepts writes again"),
             _ => {}
         }
-        let addresses: Vec<_> = runs.into_iter().flat_map(|(addresses, _)| addresses).collect();
         let written = addresses.iter().flatten().count();
         self.writes.add(written as u64);
-        self.failed_writes.add((blocks.len() - written) as u64);
-        addresses
+        self.failed_writes.add((addresses.len() - written) as u64);
     }
 
     fn read(&self, blocks: &[Span]) -> io::Result<Vec<Vec<u8>>> {
@@ -256,7 +310,6 @@ impl FlashDevice {
         for run in self.transfer(file, runs.into_iter().map(RunBuffer::new).collect(), FlashFile::read) {
             all.extend(run?.into_blocks());
         }
-        self.reads.add(blocks.len() as u64);
         Ok(all)
     }
 }
@@ -265,6 +318,27 @@ impl FlashDevice {
 struct Store {
     device: Arc<FlashDevice>,
     latency: Histogram,
+    settings: Settings,
+}
+
+impl Store {
+    /// Counts a read of blocks.
+    fn timed(&self, count: usize, read: impl FnOnce() -> io::Result<Vec<Vec<u8>>>) -> Result<Vec<Vec<u8>>, String> {
+        assert_may_block();
+        let began = Instant::now();
+        let read = read().map_err(|error| error.to_string());
+        let took = began.elapsed().as_nanos() as u64;
+        self.latency.record(took);
+        self.device.latency.record(took);
+        self.device.reads.add(count as u64);
+        read
+    }
+
+    /// `flash-test-budget`.
+    #[inline]
+    fn test_budget(&self) -> Option<u64> {
+        u64::try_from(self.settings.number(Id::FlashTestBudget)).ok()
+    }
 }
 
 /// In a debug build, panics on a thread that runs tasks, such as those of sessions and consensus.
@@ -284,13 +358,11 @@ impl BlockStore for Store {
     }
 
     fn read(&self, blocks: &[Span]) -> Result<Vec<Vec<u8>>, String> {
-        assert_may_block();
-        let began = Instant::now();
-        let read = self.device.read(blocks).map_err(|error| error.to_string());
-        let took = began.elapsed().as_nanos() as u64;
-        self.latency.record(took);
-        self.device.latency.record(took);
-        read
+        self.timed(blocks.len(), || self.device.read(blocks))
+    }
+
+    fn least_block(&self) -> u64 {
+        if self.test_budget() == Some(0) { 0 } else { LEAST_BLOCK }
     }
 
     fn free(&self, block: Span) {
@@ -303,11 +375,11 @@ impl BlockStore for Store {
     }
 }
 
-/// What the shards of a tenant share on this member. Blocks can move between them.
+/// What the shards of a tenant share on this member.
 pub struct TenantFlash {
     store: Arc<Store>,
+    /// The member's flash file.
     pub(super) flash: Flash,
-    settings: Settings,
     /// The data of the shards that have `flash-ram`, including those without a replica here, and the number of their buckets.
     pub(super) data: AtomicU64,
     pub(super) buckets: AtomicU64,
@@ -316,9 +388,9 @@ pub struct TenantFlash {
 
 impl TenantFlash {
     pub(crate) fn new(device: Arc<FlashDevice>, settings: Settings) -> Arc<Self> {
-        let store = Arc::new(Store { device, latency: Histogram::new() });
+        let store = Arc::new(Store { device, latency: Histogram::new(), settings });
         let (flash, read_turns) = (Flash::new(store.clone()), Arc::new(Semaphore::new(WAITING_READS[0])));
-        Arc::new(Self { store, flash, settings, data: AtomicU64::new(0), buckets: AtomicU64::new(0), read_turns })
+        Arc::new(Self { store, flash, data: AtomicU64::new(0), buckets: AtomicU64::new(0), read_turns })
     }
 
     /// The data of all shards. Buckets whose shard is still unknown, as during a restart, count like the others.
@@ -336,7 +408,10 @@ impl TenantFlash {
 
     /// One with its own file in `dir`, for a state that no member serves.
     pub(super) fn scratch(dir: &Path) -> Arc<Self> {
-        Self::new(FlashDevice::new(dir.to_owned(), Arc::new(SystemEnv), Arc::default()), Settings::default())
+        Self::new(
+            FlashDevice::new([dir, dir].map(Path::to_owned), Arc::new(SystemEnv), Arc::default()),
+            Settings::default(),
+        )
     }
 
     /// The number of keys and values that reads and writes have loaded.
@@ -352,7 +427,12 @@ impl TenantFlash {
     /// `flash-test-budget`.
     #[inline]
     pub(super) fn test_budget(&self) -> Option<u64> {
-        u64::try_from(self.settings.number(Id::FlashTestBudget)).ok()
+        self.store.test_budget()
+    }
+
+    /// See [`FlashDevice::dir_error`].
+    pub(crate) fn dir_error(&self) -> Option<&str> {
+        self.store.device.dir_error()
     }
 
     /// Whether a replica with these settings moves keys to flash.
@@ -371,4 +451,15 @@ pub fn scratch_restore(dir: &Path, ram: Option<u64>, header: &[u8]) -> Result<Re
     let restore = Restore::new(header)?;
     let has_flash = ram.unwrap_or(restore.settings().get(Setting::FlashRam).unsigned_abs()) > 0;
     Ok(if has_flash { restore.with_flash(TenantFlash::scratch(dir).flash.clone()) } else { restore })
+}
+
+/// The same for the checkpoint of the stopped replica in `dir`. It reads and verifies each block to which that refers.
+///
+/// # Errors
+/// If the header is damaged, or a segment cannot be opened.
+pub fn verifying_restore(dir: &Path, header: &[u8]) -> io::Result<Result<Restore, Corrupt>> {
+    let Some(header) = Description::header_within(header) else { return Ok(scratch_restore(dir, None, header)) };
+    let scratch = TenantFlash::scratch(dir);
+    let home = Home::inspect(&scratch, dir)?;
+    Ok(Restore::new(header).map(|restore| restore.with_descriptors(scratch.flash.clone(), home.flash.clone())))
 }

@@ -155,6 +155,7 @@ impl Shard {
             executor.engine().discard().await;
             return Err(error);
         }
+        executor.engine().end_restore();
         executor.update_collection();
         executor.return_to_replica();
         executor.measure_overhead();

@@ -62,6 +62,9 @@ impl Tenant {
                 format_size(more)
             ));
         }
+        if let Some(why) = self.flash.dir_error().filter(|_| self.flash_ram() == 0) {
+            return Err(format!("{why}; nothing was changed. Correct that setting, and restart the member"));
+        }
         // Data above `flash-max-bytes` would evict keys or reject writes.
         let shards = router.groups();
         let new =

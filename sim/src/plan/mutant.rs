@@ -12,6 +12,7 @@ pub use quorate_storage::mutants::Mutant as Inside;
 pub enum Mutant {
     AckBeforeFsync,
     CheckpointNotDurable,
+    SegmentsNotSynced,
     LocalReads,
     LocalClockInApply,
     SkippedEntry,

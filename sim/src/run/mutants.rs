@@ -784,6 +784,12 @@ pub const ROWS: &[MutantSpec] = &[
             play(plan, "replicas_on_flash_agree_through_moves_and_changes_of_ram");
         })
     },
+    MutantSpec {
+        oracles: &[survival::NAME],
+        ..scripted(Mutant::SegmentsNotSynced, "a checkpoint commits before its blocks are durable", |plan| {
+            play(plan, "power_cuts_during_cleaning_lose_no_key_on_flash");
+        })
+    },
     with_flash(InKeyspace::MissCountsAsAbsent, "a key on flash counts as missing", LINEAR),
     scripted(
         Mutant::InKeyspace(InKeyspace::ChunkRevisionsLost),

@@ -177,3 +177,32 @@ pub async fn a_checkpoint_has_the_changes_of_a_value_in_flash(s: Stage) -> Scena
     }
     Ok(())
 }
+
+/// The machines lose power while clients overwrite keys, checkpoints run, and cleaning moves the blocks of lists and of keys that stay.
+pub async fn power_cuts_during_cleaning_lose_no_key_on_flash(s: Stage) -> ScenarioResult {
+    let (_, mut client) = begin(&s).await?;
+    let value = |number: u64| format!("{number:04}").repeat(500);
+    for number in 0..40 {
+        run(&mut client, &format!("MSET kept:{number} {0} churn:{number} {0}", value(number))).await?;
+        run(&mut client, &format!("RPUSH list {}", value(number))).await?;
+    }
+
+    let (mut caller, stage) = (s.caller(), s.clone());
+    let churn = tokio::spawn(async move {
+        while !stage.run.is_healed() && caller.goes_on(60).await {
+            let number = caller.chance.below(40);
+            caller.ask(&format!("SET churn:{number} {}", value(number))).await;
+        }
+    });
+    s.random_faults().await;
+    churn.await.map_err(|error| error.to_string())?;
+
+    let (leader, mut client) = begin(&s).await?;
+    for number in 0..40 {
+        has(&mut client, &format!("kept:{number}"), &value(number)).await?;
+        let found = run(&mut client, &format!("LINDEX list {number}")).await?;
+        expect(found.text() == Some(value(number).as_bytes()), format!("element {number} is {found:?}"))?;
+    }
+    s.admin(leader, Request::Snapshot).await?;
+    has_read_flash(&s)
+}

@@ -244,6 +244,14 @@ pub const ALL: &[Scenario] = &[
         with_source(plan);
         plan.flash_budgets = MIXED_BUDGETS;
     }),
+    scenario!(flash::power_cuts_during_cleaning_lose_no_key_on_flash, |plan| {
+        with_random_faults(plan);
+        all_on_flash(plan);
+        plan.use_no_extras();
+        plan.use_small_log();
+        (plan.clients, plan.preload, plan.faults) = (2, 0, vec![Fault::PowerCut, Fault::Blackout, Fault::Kill]);
+        (plan.fault_every, plan.duration) = (Duration::from_secs(3), Duration::from_secs(20));
+    }),
     scenario!(flash::slow_flash_reads_cause_no_election, all_on_flash),
     scenario!(flash::a_flipped_bit_in_flash_stops_only_its_member, all_on_flash),
     scenario!(flash::the_flash_file_fills_and_empties, all_on_flash),

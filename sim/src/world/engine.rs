@@ -149,6 +149,14 @@ impl StateMachine for CheckedEngine {
         if self.machine.has(Mutant::ChunkLost) { Arc::new(Lossy(view)) } else { view }
     }
 
+    fn for_checkpoint(&self, view: Arc<dyn View>) -> Arc<dyn View> {
+        self.engine.for_checkpoint(view)
+    }
+
+    fn wants_checkpoint(&self) -> bool {
+        self.engine.wants_checkpoint()
+    }
+
     fn restore(&self, header: &[u8], fast: bool) -> Result<Box<dyn Restore>, ApplyError> {
         let mut header = header.to_vec();
         if self.machine.has(Mutant::OrderLost)

@@ -1,4 +1,4 @@
-//! The flash file of a machine. It has its own faults, and ends with its process.
+//! The flash file and the segments of a machine. They have faults of their own.
 
 use std::io;
 use std::path::Path;
@@ -7,20 +7,30 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate_storage::disk::{Disk, DiskFile, LockGuard};
+use quorate_storage::disk::{Disk, DiskFile, LockGuard, read_file};
 
+use crate::plan::Mutant;
 use crate::world::flash_faults::NEEDLE;
 use crate::world::machine::Machine;
 
 /// A machine's disk, with the flash file beside it.
 pub struct WithFlash(pub Arc<dyn Disk>, pub Weak<Machine>);
 
-/// Oracles keep views, and so this file, beyond the end of a process. So it must not keep its machine alive.
-struct FlashFile(Mutex<Vec<u8>>, Weak<Machine>);
+/// Oracles keep views, and so this file, beyond the end of a process. So it must not keep its machine alive. For the same
+/// reason, it has its own copy of a segment, and only writes to the one on the machine's disk.
+struct FlashFile(Mutex<Vec<u8>>, Weak<Machine>, Option<Arc<dyn DiskFile>>);
 
 impl Disk for WithFlash {
     fn create_swap(&self, _path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        Ok(Arc::new(FlashFile(Mutex::default(), self.1.clone())))
+        Ok(Arc::new(FlashFile(Mutex::default(), self.1.clone(), None)))
+    }
+
+    fn create_direct(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
+        Ok(Arc::new(FlashFile(Mutex::default(), self.1.clone(), Some(self.0.create(path)?))))
+    }
+
+    fn open_direct(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
+        Ok(Arc::new(FlashFile(read_file(&*self.0, path)?.into(), self.1.clone(), Some(self.0.open(path)?))))
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
@@ -71,7 +81,6 @@ impl DiskFile for FlashFile {
             && let Some(at) = buf.windows(NEEDLE.len()).position(|window| window == NEEDLE.as_bytes())
         {
             buf[at] ^= 1;
-            disk.flips_needle.store(false, Relaxed);
             disk.has_flipped.store(true, Relaxed);
         }
         // A read on a shared thread stalls the whole member.
@@ -84,12 +93,14 @@ impl DiskFile for FlashFile {
 
     fn write_at(&self, data: &[u8], offset: u64) -> io::Result<()> {
         self.allocate(offset + data.len() as u64)?;
+        self.2.iter().try_for_each(|segment| segment.write_at(data, offset))?;
         self.0.lock()[offset as usize..][..data.len()].copy_from_slice(data);
         Ok(())
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        Ok(())
+        let is_lazy = self.1.upgrade().is_some_and(|machine| machine.has(Mutant::SegmentsNotSynced));
+        self.2.iter().filter(|_| !is_lazy).try_for_each(|segment| segment.sync_data())
     }
 
     fn size(&self) -> io::Result<u64> {

@@ -12,7 +12,7 @@ pub struct FlashFaults {
     pub is_full: AtomicBool,
     /// The duration of each read.
     pub read_ms: AtomicU64,
-    /// The next read that contains [`NEEDLE`] returns it with a flipped bit.
+    /// Until the process stops, each read that contains [`NEEDLE`] returns it with a flipped bit.
     pub flips_needle: AtomicBool,
     pub has_flipped: AtomicBool,
     /// The number of reads by the server.

@@ -8,7 +8,7 @@ use clap::Args;
 use quorate_keyspace::Corrupt;
 use quorate_keyspace::snapshot::Restore;
 use quorate_raft::inspect::{self as raft, CheckpointFacts};
-use quorate_shard::shard::flash::scratch_restore;
+use quorate_shard::shard::flash::verifying_restore;
 use quorate_storage::checkpoint::{CheckpointConfig, CheckpointError, CheckpointStore};
 use quorate_storage::identity::DataDir;
 use quorate_storage::wal::{Inspection, LostEntries};
@@ -212,7 +212,8 @@ fn read_checkpoint(group: u64, path: &Path) -> Result<Option<Checkpoint>, Checkp
     let corrupt = |what| CheckpointError::Corrupt { group, what };
     let facts = raft::checkpoint(loaded.manifest.clone()).map_err(corrupt)?;
     let (epoch, chunks, bytes) = (loaded.epoch, loaded.chunk_count, loaded.bytes);
-    let mut restore = scratch_restore(path.parent().unwrap_or(path), None, &facts.state);
+    let restore = verifying_restore(path.parent().unwrap_or(path), &facts.state);
+    let mut restore = restore.map_err(|error| CheckpointError::Store(error.to_string()))?;
     for chunk in loaded.chunks {
         let (id, bytes) = chunk?;
         // Read all rows in any case, because their digest is verified at the end.

@@ -41,6 +41,11 @@ impl KeyspaceState {
         let slots = self.dbs.get(usize::from(db)).filter(|slots| slots.has_unloaded());
         if let Some(item) = slots.and_then(|slots| slots.get(self.place(key))).filter(|item| needs_value(item)) {
             item.value();
+            // Most writes need only the ends, but any may look further.
+            for end in item.cold_pages().and_then(|pages| pages.ends()).into_iter().flatten() {
+                misses::record_scan();
+                end.cold.filter(|cold| cold.cached().is_none()).map(misses::record);
+            }
         }
     }
 

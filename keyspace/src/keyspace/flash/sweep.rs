@@ -9,25 +9,26 @@
 mod tests;
 
 use std::collections::BTreeMap;
-use std::mem::take;
 
 use crate::base::buckets::BUCKET_SLOTS;
-use crate::base::mutant;
-use crate::flash::account::Account;
 use crate::flash::store::WINDOW;
 use crate::flash::{Flash, Misses, without_io};
 use crate::item::Item;
 use crate::keyspace::Keyspace;
 use crate::state::db::Expiries;
-use crate::state::flash::unload::{self, Unload, Written};
+pub use crate::state::flash::batch::SweepBatch;
+use crate::state::flash::batch::Visit;
+use crate::state::flash::policy::{Policy, Unload};
+use crate::state::flash::unload::{self, Scope};
 use crate::state::hidden::SHADOWS;
-use crate::state::keys::{Key, KeyItems};
 use crate::state::view::View;
-use crate::trie::{Keyed, SharedLeaf};
+use crate::trie::Keyed;
 
-/// A plan ends after it has looked at this many leaves, or has this many bytes of split values.
+/// A plan ends after it has looked at this many leaves or pages, or has this many bytes of split values.
 const VISITED_LEAVES: usize = 1024;
 const VALUE_BYTES: u64 = 16 << 20;
+/// A visit moves at most this many pages of a value.
+const PAGES: usize = 4096;
 /// The least budget of a replica.
 pub const MIN_FLASH_BUDGET: u64 = 16 << 20;
 
@@ -39,8 +40,10 @@ pub struct FlashUsage {
     pub index: u64,
     /// Data that is only in memory.
     pub resident: u64,
-    /// The part of `resident` that never moves to flash: shadows, idempotency records, scripts, users and waiting calls.
+    /// The part of `resident` that does not move to flash: shadows, idempotency records, scripts, users, waiting calls, and `large`.
     pub fixed: u64,
+    /// Values above 16 MB, except lists and streams. They move only [if told so](Sweeper::take_large_values).
+    pub large: u64,
     /// Data on flash that is in memory, too.
     pub cached: u64,
     /// Data on flash, as a quota counts it but without the gaps of sparse strings. The store needs more, for whole pages and
@@ -54,9 +57,9 @@ impl FlashUsage {
         self.index + self.resident + self.cached
     }
 
-    /// Whether entries should wait for the sweep: memory exceeds 125% of the budget, and the sweep can free a quarter of it.
+    /// Whether entries should wait for the sweep: memory exceeds the budget by a thirty-second, and the sweep can free an eighth of it.
     pub fn needs_backpressure(&self, budget: u64) -> bool {
-        self.memory() > budget.saturating_add(budget / 4) && self.resident - self.fixed + self.cached > budget / 4
+        self.memory() > budget.saturating_add(budget / 32) && self.resident - self.fixed + self.cached > budget / 8
     }
 }
 
@@ -69,10 +72,11 @@ impl View {
             usage.index += tiers.index + Expiries::ENTRY_BYTES * slots.expires();
             usage.resident += tiers.resident;
             usage.fixed -= slots.stored_bytes();
+            usage.large += tiers.large;
             usage.cached += tiers.cached;
             usage.on_flash += tiers.unloaded;
         }
-        FlashUsage { resident: usage.resident + usage.fixed, ..usage }
+        FlashUsage { resident: usage.resident + usage.fixed, fixed: usage.fixed + usage.large, ..usage }
     }
 }
 
@@ -90,6 +94,7 @@ pub enum SweepGoal {
 /// The position of a replica's sweep.
 pub struct Sweeper {
     flash: Flash,
+    takes_large_values: bool,
     /// The number of a database, and a cursor in it.
     db: u16,
     cursor: u64,
@@ -100,14 +105,6 @@ pub struct Sweeper {
     entered: BTreeMap<(u16, u16), u64>,
 }
 
-struct Visit {
-    db: u16,
-    slot: u16,
-    leaf: SharedLeaf<KeyItems>,
-    /// `None` to load the leaf.
-    unload: Option<Unload>,
-}
-
 /// The leaves that the next batch changes.
 pub struct SweepPlan {
     flash: Flash,
@@ -116,32 +113,51 @@ pub struct SweepPlan {
     ends_circle: bool,
 }
 
-/// A batch whose IO is done. It keeps the replaced leaves, so drop it after releasing the lock.
-pub struct SweepBatch {
-    visits: Vec<Visit>,
-    written: Vec<Written>,
-}
-
 impl Sweeper {
     /// A sweep that begins with the first key.
     pub fn new(flash: Flash) -> Self {
-        Self { flash, db: 0, cursor: 0, bucket: None, since: 0, entered: BTreeMap::new() }
+        Self { flash, takes_large_values: false, db: 0, cursor: 0, bucket: None, since: 0, entered: BTreeMap::new() }
+    }
+
+    /// Writes to this store from now on.
+    pub fn set_flash(&mut self, flash: Flash) {
+        self.flash = flash;
+    }
+
+    /// Sets whether [large values](FlashUsage::large) move, too.
+    pub fn take_large_values(&mut self, takes: bool) {
+        self.takes_large_values = takes;
     }
 
     /// Chooses the next leaves: at most 64, among about a thousand. It does no IO.
     pub fn plan(&mut self, view: &View, goal: SweepGoal) -> SweepPlan {
-        let mut plan =
-            SweepPlan { flash: self.flash.clone(), visits: Vec::new(), misses: Misses::default(), ends_circle: false };
-        plan.ends_circle = self.advance(view, goal, &mut plan.visits);
+        let mut plan = match goal {
+            SweepGoal::UnloadUnused => self.plan_for(view, Some(Unload::Unused(self.since))),
+            SweepGoal::UnloadAll => self.plan_for(view, Some(Unload::All)),
+            SweepGoal::LoadAll => self.plan_for(view, None),
+        };
         if goal == SweepGoal::LoadAll {
-            let keys = plan.visits.iter().flat_map(|visit| visit.leaf.items().keys());
-            plan.misses = without_io(|| keys.filter_map(Key::item).for_each(|item| _ = item.value())).1;
+            plan.misses = without_io(|| plan.visits.iter().for_each(|visit| unload::look_at_all(visit.leaf.items()))).1;
         }
         plan
     }
 
-    /// Returns whether it has passed the last leaf.
-    fn advance(&mut self, view: &View, goal: SweepGoal, visits: &mut Vec<Visit>) -> bool {
+    /// The same for *cleaning*. It rewrites the blocks that are [leaving](crate::flash::BlockStore::leaving), those of other stores, and
+    /// those with many outdated keys. Nothing enters or leaves memory.
+    pub fn plan_cleaning(&mut self, view: &View) -> SweepPlan {
+        self.plan_for(view, Some(Unload::Clean))
+    }
+
+    fn plan_for(&mut self, view: &View, unload: Option<Unload>) -> SweepPlan {
+        let policy = unload.map(|unload| Policy::new(self.flash.clone(), unload, view.now_ms));
+        let policy = policy.map(|policy| if self.takes_large_values { policy.with_large_values() } else { policy });
+        let mut visits = Vec::new();
+        let ends_circle = self.advance(view, policy, &mut visits);
+        SweepPlan { flash: self.flash.clone(), visits, misses: Misses::default(), ends_circle }
+    }
+
+    /// Returns whether it has passed the last leaf. Without a policy, it chooses leaves to load.
+    fn advance(&mut self, view: &View, mut policy: Option<Policy>, visits: &mut Vec<Visit>) -> bool {
         let (first, mut visited, mut bytes) = (self.db, 0, 0);
         for (db, slots) in view.numbered().filter(|(db, slots)| (first..SHADOWS).contains(db) && slots.len() > 0) {
             if db > self.db {
@@ -151,28 +167,34 @@ impl Sweeper {
                 if visits.len() >= WINDOW || visited >= VISITED_LEAVES || bytes >= VALUE_BYTES {
                     return false;
                 }
-                visited += 1;
                 let (bucket, tiers, items) = (slot / BUCKET_SLOTS, slots.tiers_of_bucket(slot), leaf.items());
                 if self.bucket.replace((db, bucket)) != Some((db, bucket)) {
                     self.since = self.entered.insert((db, bucket), view.revision).unwrap_or(0);
                 }
-                let (unload, is_done) = match goal {
-                    SweepGoal::UnloadUnused => (Some(Unload::Unused(self.since)), false),
-                    SweepGoal::UnloadAll => (Some(Unload::All), tiers.resident + tiers.cached == 0),
-                    SweepGoal::LoadAll => (None, tiers.unloaded == 0),
+                let is_done = match policy.as_mut().map(|policy| &mut policy.unload) {
+                    Some(Unload::Unused(since)) => {
+                        *since = self.since;
+                        false
+                    }
+                    Some(Unload::All) => tiers.resident + tiers.cached == 0,
+                    _ => tiers.unloaded == 0,
                 };
                 if is_done {
                     self.cursor = u64::from((bucket + 1) * BUCKET_SLOTS) << 32;
                     continue;
                 }
+
                 self.cursor = (u64::from(slot) << 32) + u64::from(leaf.tags()[leaf.tags().len() - 1]) + 1;
-                let has_unloaded =
-                    || items.keys().any(|key| key.resident().is_none_or(|item| item.unloaded().is_some()));
-                if unload.map_or_else(has_unloaded, |unload| unload.changes(items)) {
-                    bytes +=
-                        items.resident().iter().filter(|item| Item::is_split(item)).map(Item::tier_bytes).sum::<u64>();
+                let values = || items.resident().iter().filter(|item| Item::is_split(item));
+                visited += 1 + values()
+                    .filter(|item| item.paged().is_some())
+                    .map(|item| item.stored_bytes() >> 14)
+                    .sum::<u64>() as usize;
+                if policy.as_ref().map_or_else(|| unload::has_unloaded(items), |policy| policy.changes(items)) {
+                    bytes += values().map(Item::tier_bytes).sum::<u64>();
+                    let unload = policy.clone().map(|policy| (Scope::Leaf { pages: PAGES }, policy));
                     visits.push(Visit { db, slot, leaf, unload });
-                } else {
+                } else if policy.as_ref().is_some_and(Policy::trims) {
                     unload::clear_uses(items);
                 }
             }
@@ -196,20 +218,12 @@ impl SweepPlan {
     /// Reads and writes the blocks. It waits for the store.
     pub fn run(self) -> SweepBatch {
         self.misses.load(u64::MAX);
-        let leaves: Vec<_> = self.visits.iter().filter_map(|visit| Some((visit.leaf.items(), visit.unload?))).collect();
-        SweepBatch { written: unload::write(&self.flash, &leaves), visits: self.visits }
-    }
-}
-
-impl SweepBatch {
-    /// Whether the store has rejected a block, whose keys then stay in memory. Call it before [`Keyspace::install`].
-    pub fn has_failed(&self) -> bool {
-        self.written.iter().any(|written| written.has_failed)
+        SweepBatch::write(&self.flash, self.visits)
     }
 }
 
 impl Keyspace {
-    /// Swaps in the leaves of a batch, except for those that have changed since its plan. It does no IO.
+    /// Swaps in the keys of a batch, except for those that have changed since its plan. It does no IO.
     pub fn install(&mut self, batch: &mut SweepBatch) {
         self.state.view.install_batch(batch);
     }
@@ -221,31 +235,11 @@ impl Keyspace {
 }
 
 impl View {
-    fn install_batch(&mut self, batch: &mut SweepBatch) {
-        let (hasher, mut written) = (self.hasher, take(&mut batch.written).into_iter());
-        for Visit { db, slot, leaf, unload } in &batch.visits {
-            let (tag, written) = (leaf.tags()[0], written.next().unwrap_or_default());
-            let Some(slots) = self.slots_mut(*db) else { continue };
-            let is_same =
-                |now: SharedLeaf<KeyItems>| now.is(leaf) || mutant!(StaleLeafInstalled) && now.tags() == leaf.tags();
-            if !slots.slot(*slot).and_then(|keys| keys.leaf_from(tag)).is_some_and(is_same) {
-                continue;
-            }
-            let new = match unload {
-                Some(unload) => {
-                    unload::swapped(leaf.items(), written, &slots.account(*slot, || Account::new(hasher)), *unload)
-                }
-                None => unload::loaded(leaf.items()),
-            };
-            slots.rearrange(*slot, tag, |_, items| *items = new);
-        }
-    }
-
     pub(in crate::keyspace) fn run_sweep(&mut self, sweeper: &mut Sweeper, goal: SweepGoal) {
         loop {
             let plan = sweeper.plan(self, goal);
             let is_last = plan.ends_circle();
-            self.install_batch(&mut plan.run());
+            self.install_batch(&plan.run());
             if is_last {
                 return;
             }

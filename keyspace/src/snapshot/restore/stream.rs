@@ -76,6 +76,7 @@ impl KeyStream {
                 }
                 self.parts.push(part.without_items());
             }
+            (Read::Leaves(_), ..) => return Err(corrupt("a descriptor outside of a checkpoint")),
             (Read::Value(part), hash, Some((last, parts))) if *last == hash => parts.push(part),
             (Read::Value(part), hash, _) => {
                 self.end_value(visit)?;

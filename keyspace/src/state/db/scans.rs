@@ -1,13 +1,13 @@
 //! Visits the keys of a database, in the order of their slots or of their expiries.
 
 use std::borrow::Cow;
+use std::iter::repeat;
 
 use triomphe::Arc;
 
 use super::{Expiries, Slots, Totals, WIDTH};
 use crate::base::buckets::{Buckets, bucket_of};
 use crate::base::hasher::SLOTS;
-use crate::flash::misses;
 use crate::item::{Item, NEVER};
 use crate::state::expiries::Due;
 use crate::state::flash::scan::scan;
@@ -113,20 +113,22 @@ impl Slots {
 }
 
 impl Expiries {
-    /// Builds the index of a view, and its totals. This visits all keys.
+    /// Builds the index of a view, and its totals. This visits all keys, but loads none.
     pub(crate) fn of(slots: &mut Slots) -> Self {
-        misses::assert_may_wait();
         let mut index = Self::default();
         slots.totals = Totals::default();
         for (first, row) in (0..).step_by(WIDTH).zip(&mut Arc::make_mut(&mut slots.root).rows) {
             let Some(row) = row else { continue };
             let (mut due, mut totals) = (Vec::new(), Totals::default());
-            let keys = (first..).zip(&row.slots).flat_map(|(number, keys)| {
-                keys.iter().map(move |(hash, key)| ((number, hash, key.stub().is_some()), key))
-            });
-            for ((number, hash, is_stub), item) in scan(keys) {
-                totals.add(if is_stub { Totals::of_stub(&item) } else { Totals::of(&item) });
-                due.extend((item.due_at() != NEVER).then(|| (item.due_at(), number, hash)));
+            for (number, (hash, key)) in
+                (first..).zip(&row.slots).flat_map(|(number, keys)| repeat(number).zip(keys.iter()))
+            {
+                let (own, due_at) = match key {
+                    Key::Resident(item) => (Totals::of(item), item.due_at()),
+                    Key::Stub(stub) => (Totals::of_stub(stub), stub.facts().due_at()),
+                };
+                totals.add(own);
+                due.extend((due_at != NEVER).then_some((due_at, number, hash)));
             }
             if !due.is_empty() {
                 *index.of_slot(first) = due.into_iter().collect();

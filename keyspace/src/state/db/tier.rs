@@ -1,18 +1,24 @@
 //! The part of a database that deals with flash: leaves for the sweep, and the totals of what is where.
 
+use std::borrow::Cow;
+
 use triomphe::Arc;
 
 use super::{Place, Row, Slots, Totals, WIDTH};
 use crate::flash::account::Account;
+use crate::flash::misses;
 use crate::item::Item;
+use crate::state::flash::scan::scan;
 use crate::state::keys::{Key, KeyItems};
-use crate::trie::SharedLeaf;
+use crate::trie::{Keyed, SharedLeaf};
 
 /// The memory of a bucket or of a database, in bytes.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Tiers {
     pub(crate) index: u64,
     pub(crate) resident: u64,
+    /// The part of `resident` in values that are too large for flash.
+    pub(crate) large: u64,
     pub(crate) cached: u64,
     pub(crate) unloaded: u64,
 }
@@ -25,8 +31,8 @@ impl Slots {
     }
 
     fn tiers_of<'a>(totals: Totals, rows: impl Iterator<Item = &'a Arc<Row>>) -> Tiers {
-        let resident = totals.tiered.saturating_sub(totals.unloaded);
-        let mut tiers = Tiers { resident, unloaded: totals.unloaded, ..Tiers::default() };
+        let mut tiers =
+            Tiers { resident: totals.heap, large: totals.large, unloaded: totals.unloaded, ..Tiers::default() };
         for account in rows.filter_map(|row| row.account.as_ref()) {
             tiers.index += account.index_bytes();
             tiers.cached += account.cached_bytes();
@@ -34,6 +40,7 @@ impl Slots {
         tiers
     }
 
+    #[inline]
     pub(crate) fn tiers(&self) -> Tiers {
         let rows = if self.has_unloaded() { &self.root.rows[..] } else { &[] };
         Self::tiers_of(self.totals, rows.iter().flatten())
@@ -63,18 +70,28 @@ impl Slots {
         let of_resident = |leaf: &KeyItems| {
             let mut sum = Totals::default();
             leaf.resident().iter().for_each(|item| sum.add(Totals::of(item)));
-            sum
+            (sum, leaf.resident().iter().map(Item::tier_bytes).sum::<u64>())
         };
         let before = of_resident(leaf);
         edit(tags, leaf);
         let after = of_resident(leaf);
+
         // The bytes that resident items lose are those that stubs gain. See `Totals::of_stub`.
-        let changed = |own: Totals, other: Totals| Totals {
-            footprint: own.footprint + other.tiered,
-            unloaded: own.unloaded + other.tiered,
-            ..Totals::default()
+        let changed = |own: Totals, tiered: u64| {
+            let (footprint, unloaded) = (own.footprint + tiered, own.unloaded + tiered);
+            Totals { footprint, heap: own.heap, large: own.large, unloaded, ..Totals::default() }
         };
-        self.recount(slot, changed(before, after), changed(after, before));
+        self.recount(slot, changed(before.0, after.1), changed(after.0, before.1));
+    }
+
+    /// Like [`Slots::get`], but a thread that may wait caches nothing.
+    pub(crate) fn peek(&self, place: Place<'_>) -> Option<Cow<'_, Item>> {
+        let is_missing = |key: Key<'_>| key.in_memory().is_none();
+        if !self.has_unloaded() || !misses::may_wait() || !self.with_tag(place.slot, place.hash).any(is_missing) {
+            return self.get(place).map(Cow::Borrowed);
+        }
+        let candidates = self.with_tag(place.slot, place.hash).map(|key| ((), key));
+        scan(candidates).map(|((), item)| item).find(|item| item.key() == place.key)
     }
 
     /// Makes all keys with the tag of this one resident, before a write. `known`: the key exists, and has this item.

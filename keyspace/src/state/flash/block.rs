@@ -1,7 +1,7 @@
 //! The handle of a block of keys, and the stubs that point into it ([`crate::flash`]).
 //!
-//! A block holds items in their chunk encoding, each after its length. The handle has the weight of each, so that totals,
-//! splits and merges need no IO, and its record of use, for eviction.
+//! A block holds items in their chunk encoding, each after its length. The handle has the weight and the [`Facts`] of each, so that
+//! totals, splits, merges and checkpoints need no IO, and its record of use, for eviction.
 //!
 //! Invariant: a handle belongs to one live leaf. A split gives each new leaf its own handle of the same block.
 
@@ -10,23 +10,53 @@ use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
 use triomphe::Arc;
 
+use crate::base::buffer::block_bytes;
 use crate::base::eviction::Access;
 use crate::base::wire::Reader;
 use crate::chunking::Element;
 use crate::flash::account::{Account, Charge};
 use crate::flash::misses::{self, Miss};
 use crate::flash::store::{Extent, ReadAhead, decoded};
-use crate::item::Item;
+use crate::item::{Item, NEVER};
 use crate::trie::Keyed;
 
 /// Keys share the allocation of their cache in groups. Hot keys are scattered, so larger groups would be mostly empty.
 const GROUP: usize = 4;
 type Cache = [OnceLock<Item>; GROUP];
 
-/// The bits of a key's state: its [`Access`], whether it has a TTL, and whether it was used since the last visit of the sweep.
+/// The bits of a key's state: its [`Access`], and whether it was used since the last visit of the sweep.
 const ACCESS: u32 = 0x00ff_ffff;
-const TIMED: u32 = 1 << 24;
 const USED: u32 = 1 << 25;
+
+/// The expiries and sizes of a key, in a form in which most are 0.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Facts(pub(crate) [u64; 3]);
+
+impl Facts {
+    /// What a string counts towards a quota in addition to its weight.
+    const USUAL: u32 = 36;
+
+    fn of(item: &Item) -> Self {
+        let end = item.expire_at().unwrap_or(NEVER);
+        let unusual = (item.stored_bytes() as u32).wrapping_sub(item.weight() as u32 + Self::USUAL);
+        Self([!end, end ^ item.due_at(), item.gap_bytes() << 32 | u64::from(unusual)])
+    }
+
+    pub(crate) fn expire_at(self) -> Option<u64> {
+        Some(!self.0[0]).filter(|end| *end != NEVER)
+    }
+
+    /// See [`Item::due_at`].
+    pub(crate) fn due_at(self) -> u64 {
+        !self.0[0] ^ self.0[1]
+    }
+
+    /// [`Item::stored_bytes`] and [`Item::tier_bytes`] of a key with this weight.
+    pub(crate) fn sizes(self, weight: usize) -> (u64, u64) {
+        let stored = u64::from((self.0[2] as u32).wrapping_add(weight as u32 + Self::USUAL));
+        (stored, stored.saturating_sub(self.0[2] >> 32))
+    }
+}
 
 #[derive(Default)]
 struct Group {
@@ -35,28 +65,43 @@ struct Group {
     cache: OnceLock<Box<Cache>>,
 }
 
+/// A block of keys.
+#[derive(Clone)]
+pub(crate) struct Stored {
+    pub(crate) extent: Arc<Extent>,
+    /// The weight and the number of its keys, including those that no leaf needs any more.
+    pub(crate) weight: u32,
+    pub(crate) count: u8,
+    /// Whether it adds keys to the other blocks of a leaf. Otherwise its handle counts the memory of the leaf.
+    pub(crate) is_fragment: bool,
+}
+
 /// The handle of a range of a block's keys.
 pub(crate) struct Block {
-    extent: Arc<Extent>,
+    stored: Stored,
     charge: Charge,
     groups: Box<[Group]>,
-    /// The position of the first key of the range, and the number of keys in the whole block.
+    /// For each key, those of its facts that are not 0 for all keys. `columns` has a bit for each of them.
+    facts: Box<[u64]>,
+    columns: u8,
+    /// The position of the first key of the range.
     first: u8,
-    count: u8,
 }
 
 /// What a new handle gets to know of a key.
+#[derive(Clone, Copy, Default)]
 pub(crate) struct KeyState<'a> {
-    weight: u16,
-    state: u32,
-    cached: Option<&'a Item>,
+    pub(crate) weight: u16,
+    pub(crate) facts: Facts,
+    pub(crate) state: u32,
+    pub(crate) cached: Option<&'a Item>,
 }
 
 impl<'a> KeyState<'a> {
     /// The item must [fit](Block::fits).
     pub(crate) fn of(item: &'a Item, is_cached: bool) -> Self {
-        let state = item.access().0 | if item.expire_at().is_some() { TIMED } else { 0 };
-        Self { weight: item.weight() as u16, state, cached: is_cached.then_some(item) }
+        let cached = is_cached.then_some(item);
+        Self { weight: item.weight() as u16, facts: Facts::of(item), state: item.access().0, cached }
     }
 }
 
@@ -66,31 +111,32 @@ impl Block {
 
     /// Whether an item can be in a block. The key of a split value and a very long key stay in memory.
     pub(crate) fn fits(item: &Item) -> bool {
-        !item.is_split() && item.weight() <= usize::from(u16::MAX)
+        !item.is_split() && item.weight() <= usize::from(u16::MAX) && item.stored_bytes() <= u64::from(u32::MAX)
     }
 
-    /// The handle of a new block with these keys.
-    pub(crate) fn new(extent: Arc<Extent>, account: &Arc<Account>, keys: &[KeyState<'_>]) -> Arc<Self> {
-        Self::of_range(extent, account, [0, keys.len() as u8], keys)
-    }
+    /// A handle for the keys from a position on.
+    pub(crate) fn new(stored: Stored, account: &Arc<Account>, first: u8, keys: &[KeyState<'_>]) -> Arc<Self> {
+        /// The allocations of a leaf, and its share of the branches.
+        const LEAF_BYTES: usize = 240;
+        /// Those of a handle and its extent.
+        const HANDLE_BYTES: usize = 120;
+        /// A tag and a stub.
+        const KEY_BYTES: usize = 7;
 
-    fn of_range(
-        extent: Arc<Extent>,
-        account: &Arc<Account>,
-        [first, count]: [u8; 2],
-        keys: &[KeyState<'_>],
-    ) -> Arc<Self> {
-        /// The allocations of a leaf, its handle and its extent, and its share of the branches.
-        const LEAF_BYTES: usize = 352;
-        /// A tag, a stub, and a share of a group.
-        const KEY_BYTES: usize = 6 + size_of::<Group>() / GROUP;
         let mut groups: Box<[Group]> = keys.chunks(GROUP).map(|_| Group::default()).collect();
         for (at, key) in keys.iter().enumerate() {
             let group = &mut groups[at / GROUP];
             (group.weights[at % GROUP], group.states[at % GROUP]) = (key.weight, AtomicU32::new(key.state));
         }
-        let charge = Charge::new(account, LEAF_BYTES + KEY_BYTES * keys.len());
-        let block = Arc::new(Self { extent, charge, groups, first, count });
+        let is_needed = |column: &usize| keys.iter().any(|key| key.facts.0[*column] != 0);
+        let columns = (0..3).filter(is_needed).fold(0, |columns, column| columns | 1 << column);
+        let facts: Box<[u64]> =
+            keys.iter().flat_map(|key| columns_of(columns).map(|column| key.facts.0[column])).collect();
+
+        let own_bytes =
+            HANDLE_BYTES + block_bytes(size_of_val(&*groups)) + size_of_val(&*facts) + KEY_BYTES * keys.len();
+        let charge = Charge::new(account, own_bytes + if stored.is_fragment { 0 } else { LEAF_BYTES });
+        let block = Arc::new(Self { stored, charge, groups, facts, columns, first });
         for (nth, key) in keys.iter().enumerate() {
             key.cached.inspect(|item| Stub { block: &block, at: first + nth as u8 }.put(Item::clone(item)));
         }
@@ -106,7 +152,7 @@ impl Block {
         };
         let keys: Vec<_> = (first..=last).map(state).collect();
         block.retire();
-        Self::of_range(block.extent.clone(), &block.charge.account, [first, block.count], &keys)
+        Self::new(block.stored.clone(), &block.charge.account, first, &keys)
     }
 
     /// Returns an item that becomes resident. It leaves the cache, unless a view shares that.
@@ -123,21 +169,20 @@ impl Block {
                     block.charge.remove_cached(size_of::<Cache>() as u64);
                 }
             }
-            block.charge.remove_cached(item.tier_bytes());
+            block.charge.remove_cached(item.sizes().heap);
         }
         item
     }
 
     pub(crate) fn extent(&self) -> &Arc<Extent> {
-        &self.extent
+        &self.stored.extent
     }
 
-    /// The number of keys in the whole block, including those that no leaf needs any more.
-    pub(crate) fn count(&self) -> usize {
-        self.count.into()
+    pub(crate) fn stored(&self) -> &Stored {
+        &self.stored
     }
 
-    /// The number of cached items, also including those.
+    /// The number of cached items, including those that no leaf needs any more.
     pub(crate) fn cached(&self) -> usize {
         let caches = self.groups.iter().filter_map(|group| group.cache.get());
         caches.map(|cache| cache.iter().filter_map(OnceLock::get).count()).sum()
@@ -150,6 +195,10 @@ impl Block {
     pub(crate) fn is_retired(&self) -> bool {
         self.charge.is_retired()
     }
+}
+
+fn columns_of(columns: u8) -> impl Iterator<Item = usize> {
+    (0..3).filter(move |column| columns >> column & 1 == 1)
 }
 
 /// A key in a block.
@@ -176,8 +225,11 @@ impl<'a> Stub<'a> {
         group.weights[nth].into()
     }
 
-    pub(crate) fn has_ttl(self) -> bool {
-        self.state().load(Relaxed) & TIMED != 0
+    pub(crate) fn facts(self) -> Facts {
+        let Block { facts, columns, first, .. } = &**self.block;
+        let (own, mut all) = (&facts[usize::from(self.at - first) * columns.count_ones() as usize..], Facts::default());
+        columns_of(*columns).zip(own).for_each(|(column, fact)| all.0[column] = *fact);
+        all
     }
 
     pub(crate) fn is_used(self) -> bool {
@@ -207,7 +259,12 @@ impl<'a> Stub<'a> {
 
     pub(crate) fn key_state(self, stays_cached: bool) -> KeyState<'a> {
         let state = self.state().load(Relaxed) & !ACCESS | self.access().0;
-        KeyState { weight: self.weight() as u16, state, cached: self.cached().filter(|_| stays_cached) }
+        KeyState {
+            weight: self.weight() as u16,
+            facts: self.facts(),
+            state,
+            cached: self.cached().filter(|_| stays_cached),
+        }
     }
 
     pub(crate) fn cached(self) -> Option<&'a Item> {
@@ -216,7 +273,7 @@ impl<'a> Stub<'a> {
     }
 
     fn put(self, item: Item) {
-        let ((group, nth), charge, bytes) = (self.group(), &self.block.charge, item.tier_bytes());
+        let ((group, nth), charge, bytes) = (self.group(), &self.block.charge, item.sizes().heap);
         let cache = group.cache.get_or_init(|| {
             charge.add_cached(size_of::<Cache>() as u64);
             Box::default()
@@ -251,7 +308,7 @@ impl<'a> Stub<'a> {
 
     /// The item in its chunk encoding. `blocks` must have its block.
     pub(crate) fn bytes(self, blocks: &ReadAhead) -> &[u8] {
-        let mut reader = Reader::new("flash block", blocks.get(&self.block.extent));
+        let mut reader = Reader::new("flash block", blocks.get(self.block.extent()));
         decoded((0..=self.at).try_fold(&[][..], |_, _| reader.bytes()))
     }
 
@@ -280,7 +337,7 @@ impl OwnedStub {
 impl Miss for OwnedStub {
     fn want(&self, blocks: &mut ReadAhead) {
         if self.stub().cached().is_none() {
-            blocks.want(&self.block.extent);
+            blocks.want(self.block.extent());
         }
     }
 
@@ -289,7 +346,7 @@ impl Miss for OwnedStub {
         if stub.cached().is_some() {
             return 0;
         }
-        self.block.extent.count_load();
+        self.block.extent().count_load();
         stub.mark_used();
         stub.put(stub.decode(blocks));
         stub.cached().map_or(0, Item::tier_bytes)

@@ -2,6 +2,8 @@
 //!
 //! [`crate::flash`] explains the tier. Start at [`block`].
 
+pub(crate) mod batch;
 pub(crate) mod block;
+pub(crate) mod policy;
 pub(crate) mod scan;
 pub(crate) mod unload;

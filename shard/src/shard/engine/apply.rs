@@ -10,7 +10,6 @@ use parking_lot::RwLockWriteGuard;
 use quorate_common::metrics::allocator::ThreadMeter;
 use quorate_common::metrics::memory::Hold;
 use quorate_keyspace::entry::{Stamp, encode_bounded_entry, extend_last_unit, has_steps, without_unit};
-use quorate_keyspace::snapshot as keyspace_view;
 use quorate_keyspace::work::EntryWork;
 use quorate_keyspace::{
     Applied, ApplyOptions, ChangePosition, Corrupt, Effect, Interests, Keyspace, LocalFailure, Settings,
@@ -466,13 +465,16 @@ impl StateMachine for Engine {
         Arc::new(KeyspaceView::of_replica(keyspace.view(), self.changes.clone(), self.uses_flash()))
     }
 
+    fn for_checkpoint(&self, view: Arc<dyn View>) -> Arc<dyn View> {
+        self.saved(view)
+    }
+
+    fn wants_checkpoint(&self) -> bool {
+        self.wastes_disk()
+    }
+
     fn restore(&self, header: &[u8], fast: bool) -> Result<Box<dyn Restore>, ApplyError> {
-        let mut restore = keyspace_view::Restore::with_known_level(self.known_level, header).map_err(failed)?;
-        let flash = self.flash_for(restore.settings());
-        let has_flash = flash.is_some();
-        if let Some(flash) = flash {
-            restore = restore.with_flash(flash);
-        }
+        let (restore, has_flash) = self.begin_restore(header).map_err(failed)?;
         // The simulator has only one thread.
         #[cfg(not(madsim))]
         if fast || has_flash {
@@ -500,6 +502,7 @@ impl StateMachine for Engine {
         self.changes.add(keyspace.change_position(), 0, Bytes::new());
         self.raise_floor(keyspace.revision());
         self.replace(keyspace);
+        self.note_install();
         self.note_data(data);
         let source = self.restart_history(Position { index, revision: view.0.revision() });
         let level = self.level.fetch_max(view.0.level(), Ordering::Relaxed);

@@ -2,6 +2,8 @@
 //!
 //! Invariant: [`Engine::uses_flash`] holds before any reader can see a stub. Only code that holds the keyspace's lock changes it.
 
+mod checkpoints;
+mod cleaning;
 #[cfg(test)]
 mod tests;
 
@@ -12,27 +14,36 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex};
+use quorate_common::metrics::allocator;
 use quorate_common::metrics::local::{Charge, Purpose};
 use quorate_common::metrics::memory::SWEEP_PERCENT;
-use quorate_keyspace::flash::{Flash, Misses, without_io};
+use quorate_keyspace::flash::{Flash, Misses, try_without_io, without_io};
 use quorate_keyspace::{
-    Evictor, FlashUsage, LocalFailure, Moment, Setting, Settings, SweepBatch, SweepGoal, Sweeper, View,
+    Evictor, FlashUsage, Level, LocalFailure, Moment, Setting, Settings, SweepBatch, SweepGoal, Sweeper, View, level,
 };
 use quorate_raft::blocking;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
+use self::checkpoints::Durable;
 use super::Engine;
 use crate::shard::flash::{FlashStats, TenantFlash, budget};
 
-/// Maximum size of the blocks that an entry or a quick read loads in advance.
+/// Maximum size of the keys that an entry loads in advance. A quick read loads at most one of this many parts of the budget.
 const LOAD_BYTES: u64 = 64 << 20;
+const LOAD_PARTS: u64 = 16;
+/// The keys in use may take one of this many parts of the budget, however much cannot move. Otherwise each write would unload its key.
+const WORKING_PARTS: u64 = 8;
+/// One of this many parts of the budget is left for the allocator's unused space, and for buffers.
+const SPARE_PARTS: u64 = 8;
+/// An entry or a load waits at most this long for a checkpoint to make room. The simulator has no other thread meanwhile.
+const CHECKPOINT_WAIT: Duration = Duration::from_millis(if cfg!(madsim) { 0 } else { 50 });
 /// What a read reserves for each key that it loads: about a block.
 const MISS_BYTES: usize = 16 << 10;
 /// A read loads its keys after this time even if the sweep has not made room, because that may wait for a failing disk.
 const LONGEST_WAIT: Duration = Duration::from_secs(1);
-/// Maximum number of batches that an entry waits for.
+/// Maximum number of batches that an entry or a load waits for.
 const BACKPRESSURE_BATCHES: usize = 64;
 /// Entries wait for the sweep above this percentage of `maxmemory`.
 const BACKPRESSURE_PERCENT: u64 = 95;
@@ -57,6 +68,12 @@ pub(super) struct Tier {
     sweeper: Mutex<Sweeper>,
     /// Taken after the keyspace's lock.
     state: Mutex<State>,
+    /// `None` without a replica.
+    durable: Mutex<Option<Arc<Durable>>>,
+    /// Signals that a checkpoint has made room.
+    saved: Condvar,
+    /// Wakes the cleaning.
+    has_changed: Notify,
     /// The cached keys above the budget, while the sweep is removing them.
     excess: Charge,
     wake: Notify,
@@ -69,12 +86,16 @@ struct State {
     usage: FlashUsage,
     /// `None` while flash is off.
     budget: Option<u64>,
-    /// The part of [`movable`] that stayed after a circle that unloaded everything, such as values above 16 MB.
+    /// The old data that views keep.
+    pinned_bytes: u64,
+    /// The part of [`movable`] that stayed after a circle that unloaded everything, such as the keys of very small leaves.
     stuck_bytes: u64,
     idle_circles: u8,
     /// Whether the current circle has made progress.
     has_progress: bool,
     is_paused: bool,
+    /// Whether a checkpoint is writing the keys.
+    is_saving: bool,
 }
 
 /// The memory that a sweep may free.
@@ -83,6 +104,12 @@ fn movable(usage: &FlashUsage) -> u64 {
 }
 
 impl State {
+    /// The memory above which the sweep works.
+    fn target(&self, budget: u64) -> u64 {
+        let least = self.usage.index + self.usage.fixed + self.stuck_bytes + budget / WORKING_PARTS;
+        (budget - budget / SPARE_PARTS).saturating_sub(self.pinned_bytes).max(least)
+    }
+
     /// What the sweep should do now. `is_short`: the member is near `maxmemory`.
     fn goal(&self, is_short: bool) -> Option<SweepGoal> {
         match self.budget {
@@ -91,10 +118,12 @@ impl State {
             // Each entry unloads all keys itself.
             Some(0) => None,
             Some(budget) => {
-                let gains = movable(&self.usage) > self.stuck_bytes + LEAST_GAIN_BYTES.min(budget / LEAST_GAIN_PARTS);
+                let movable = movable(&self.usage) + if is_short { self.usage.large } else { 0 };
+                let gains = movable > self.stuck_bytes + LEAST_GAIN_BYTES.min(budget / LEAST_GAIN_PARTS);
                 let goal =
                     if self.idle_circles < IDLE_CIRCLES { SweepGoal::UnloadUnused } else { SweepGoal::UnloadAll };
-                (gains && (is_short || self.usage.memory() > budget)).then_some(goal)
+                let most = self.target(budget).max(if self.is_saving { budget } else { 0 });
+                (gains && (is_short || self.usage.memory() > most)).then_some(goal)
             }
         }
     }
@@ -110,9 +139,21 @@ impl State {
 }
 
 impl Tier {
+    fn durable(&self) -> Option<Arc<Durable>> {
+        self.durable.lock().clone()
+    }
+
+    /// Where a state at this feature level puts its blocks.
+    fn flash_at(&self, level: Level) -> Flash {
+        let durable =
+            self.durable().filter(|durable| level >= level::DESCRIPTORS && !durable.home.segments().is_closed());
+        durable.map_or_else(|| self.tenant.flash.clone(), |durable| durable.home.flash.clone())
+    }
+
     fn set_used(&self, is_used: bool) {
         // Only then does the sweep's task follow the other shards and the member's memory.
         if !self.is_used.swap(is_used, Relaxed) && is_used {
+            allocator::share_pages();
             self.wake.notify_one();
         }
     }
@@ -152,6 +193,9 @@ impl Engine {
             data: AtomicU64::new(0),
             buckets: AtomicU64::new(0),
             state: Mutex::default(),
+            durable: Mutex::default(),
+            saved: Condvar::new(),
+            has_changed: Notify::new(),
             excess: self.metrics.local.work_charge(Purpose::Flash),
             wake: Notify::new(),
             warming: tokio::sync::Mutex::new(()),
@@ -176,21 +220,28 @@ impl Engine {
         let Some(tier) = self.used_tier() else { return FlashStats::default() };
         let state = tier.state.lock();
         let FlashUsage { index, resident, fixed, cached, on_flash, .. } = state.usage;
-        FlashStats { budget: state.budget.unwrap_or(0), index, resident, fixed, cached, on_flash }
+        FlashStats {
+            budget: state.budget.unwrap_or(0),
+            index,
+            resident,
+            fixed: fixed + state.stuck_bytes.min(resident - fixed),
+            cached,
+            on_flash,
+        }
     }
 
     fn used_tier(&self) -> Option<&Tier> {
         self.tier.as_ref().filter(|_| self.uses_flash())
     }
 
-    /// Where a restore puts the keys of a state with these settings.
-    pub(super) fn flash_for(&self, settings: &Settings) -> Option<Flash> {
-        self.tier.as_ref().filter(|tier| tier.tenant.is_on(settings)).map(|tier| tier.tenant.flash.clone())
+    /// The tier, if a state with these settings moves keys to flash.
+    fn tier_for(&self, settings: &Settings) -> Option<&Tier> {
+        self.tier.as_ref().filter(|tier| tier.tenant.is_on(settings))
     }
 
-    /// The same for a copy of this shard's keys from another member.
+    /// Where a copy of this shard's keys from another member puts them.
     pub(crate) fn flash_for_copy(&self) -> Option<Flash> {
-        self.known(|view| self.flash_for(view.settings()))
+        self.known(|view| self.tier_for(view.settings())).map(|tier| tier.tenant.flash.clone())
     }
 
     /// Records the shard's part of the tenant's data, for the budgets.
@@ -232,11 +283,16 @@ impl Engine {
 
         let mut state = tier.state.lock();
         (state.usage, state.budget, state.stuck_bytes) = (usage, budget, state.stuck_bytes.min(movable(&usage)));
-        let above = budget.filter(|_| state.goal(false).is_some()).map_or(0, |budget| usage.memory() - budget);
+        // A view frees what it has passed, which only the allocator knows.
+        state.pinned_bytes =
+            Some(self.pins.bytes()).filter(|bytes| *bytes > 0).map_or(0, |bytes| bytes.min(self.metrics.held_bytes()));
+        let above =
+            budget.filter(|_| state.goal(false).is_some()).map_or(0, |budget| usage.memory().saturating_sub(budget));
         let excess = above.min(usage.cached);
         tier.excess.set(excess as usize);
         self.memory.note_data(self.memory_with(keyspace, is_used.then_some(usage)).saturating_sub(excess));
 
+        tier.has_changed.notify_one();
         let is_short = self.memory.member_exceeds(SWEEP_PERCENT);
         if state.goal(is_short).is_some() {
             tier.wake.notify_one();
@@ -304,6 +360,7 @@ impl Engine {
         self.off_thread(move |engine| {
             // The thread keeps the turn, also if the client stops waiting.
             let _turn = turn;
+            engine.make_room();
             let done = work();
             engine.note_loads();
             done
@@ -316,9 +373,10 @@ impl Engine {
         if misses.has_scan() {
             return false;
         }
-        let bytes = (misses.len() * MISS_BYTES).min(LOAD_BYTES as usize);
+        let most = (self.flash_stats().budget / LOAD_PARTS).clamp(LOAD_BYTES / 64, LOAD_BYTES);
+        let bytes = (misses.len() * MISS_BYTES).min(most as usize);
         let reserved = timeout(LONGEST_WAIT, self.metrics.local.reserve(Purpose::Flash, bytes)).await;
-        self.read_off_thread(move || (misses.load(LOAD_BYTES), reserved)).await.is_some()
+        self.read_off_thread(move || (misses.load(most), reserved)).await.is_some()
     }
 
     /// Loads keys that other members' clients read, unless earlier ones are still loading.
@@ -333,9 +391,9 @@ impl Engine {
     /// only grow, and must not scan.
     pub async fn when_loaded<T>(self: &Arc<Self>, mut look: impl FnMut() -> T) -> T {
         loop {
-            let misses = match without_io(&mut look) {
-                (found, misses) if misses.is_empty() => return found,
-                (_, misses) => misses,
+            let misses = match try_without_io(&mut look) {
+                Ok(found) => return found,
+                Err(misses) => misses,
             };
             // Boxed, to keep the future of every session small.
             if !Box::pin(self.load(misses)).await {
@@ -376,16 +434,34 @@ impl Engine {
         self.off_thread(move |_| sample.choose()).await?
     }
 
-    /// Makes room for an entry, and loads the keys that it names. Returns whether applying it may still wait for the disk.
-    pub(super) fn load_entry(&self, entry: &[u8]) -> bool {
-        let Some(tier) = self.used_tier() else { return false };
+    /// Helps the sweep while it is behind, which slows whatever fills the memory. It waits for the disk.
+    fn make_room(&self) {
+        let Some(tier) = self.used_tier() else { return };
+        let is_full =
+            |state: &mut State| state.budget.is_some_and(|budget| state.usage.needs_backpressure(state.target(budget)));
+        if !CHECKPOINT_WAIT.is_zero() {
+            tier.saved.wait_while_for(
+                &mut tier.state.lock(),
+                |state| state.is_saving && is_full(state),
+                CHECKPOINT_WAIT,
+            );
+        }
+
         for _ in 0..BACKPRESSURE_BATCHES {
-            let (is_short, state) = (self.memory.member_exceeds(BACKPRESSURE_PERCENT), tier.state.lock());
-            let is_behind = state.budget.is_some_and(|budget| is_short || state.usage.needs_backpressure(budget));
+            let (is_short, mut state) = (self.memory.member_exceeds(BACKPRESSURE_PERCENT), tier.state.lock());
+            let is_behind = is_short && state.budget.is_some() || is_full(&mut state);
             let Some(goal) = state.goal(is_short).filter(|_| is_behind) else { break };
             drop(state);
-            self.install_swept(tier, self.sweep_batch(&tier.sweeper, goal));
+            self.install_swept(tier, self.sweep_batch(tier, &tier.sweeper, goal));
         }
+    }
+
+    /// Makes room for an entry, and loads the keys that it names. Returns whether applying it may still wait for the disk.
+    pub(super) fn load_entry(&self, entry: &[u8]) -> bool {
+        if !self.uses_flash() {
+            return false;
+        }
+        self.make_room();
         let misses = self.keyspace.read().misses_of_entry(entry);
         if misses.is_empty() {
             return false;
@@ -399,33 +475,42 @@ impl Engine {
         let Some(tier) = self.used_tier().filter(|tier| tier.tenant.test_budget() == Some(0)) else { return };
         let (sweeper, mut is_done) = (Mutex::new(Sweeper::new(tier.tenant.flash.clone())), false);
         while !is_done {
-            let swept = self.sweep_batch(&sweeper, SweepGoal::UnloadAll);
+            let swept = self.sweep_batch(tier, &sweeper, SweepGoal::UnloadAll);
             is_done = swept.ends_circle;
             self.install_swept(tier, swept);
         }
     }
 
     /// Plans the next batch, and does its IO without any lock.
-    fn sweep_batch(&self, sweeper: &Mutex<Sweeper>, goal: SweepGoal) -> Swept {
-        let plan = sweeper.lock().plan(&self.keyspace.read(), goal);
+    fn sweep_batch(&self, tier: &Tier, sweeper: &Mutex<Sweeper>, goal: SweepGoal) -> Swept {
+        let (mut sweeper, keyspace) = (sweeper.lock(), self.keyspace.read());
+        sweeper.set_flash(tier.flash_at(keyspace.level()));
+        sweeper.take_large_values(self.memory.member_exceeds(SWEEP_PERCENT));
+        let plan = sweeper.plan(&keyspace, goal);
+        drop((sweeper, keyspace));
         Swept { goal, ends_circle: plan.ends_circle(), batch: (!plan.is_empty()).then(|| plan.run()) }
     }
 
-    fn install_swept(&self, tier: &Tier, Swept { goal, batch, ends_circle }: Swept) {
-        let (mut has_progress, has_failed) = (false, batch.as_ref().is_some_and(SweepBatch::has_failed));
-        if let Some(mut batch) = batch {
-            let left = |usage: FlashUsage| if goal == SweepGoal::LoadAll { usage.on_flash } else { movable(&usage) };
-            let mut keyspace = self.keyspace.write();
-            let before = keyspace.flash_usage();
-            keyspace.install(&mut batch);
-            let after = keyspace.flash_usage();
-            has_progress = left(after) < left(before);
-            if self.pins.renew(&mut keyspace, before.memory()) {
-                self.pins.add(before.memory().saturating_sub(after.memory()).cast_signed());
-            }
-            // The batch frees the old leaves, so it outlives the lock.
-            self.note_usage(tier, &keyspace);
+    /// Returns the usage before and after. The batch frees the old leaves, so it outlives the lock.
+    fn install_batch(&self, tier: &Tier, batch: &mut SweepBatch) -> [FlashUsage; 2] {
+        let mut keyspace = self.keyspace.write();
+        let before = keyspace.flash_usage();
+        keyspace.install(batch);
+        let after = keyspace.flash_usage();
+        if self.pins.renew(&mut keyspace, before.memory()) {
+            self.pins.add(before.memory().saturating_sub(after.memory()).cast_signed());
         }
+        self.note_usage(tier, &keyspace);
+        [before, after]
+    }
+
+    fn install_swept(&self, tier: &Tier, Swept { goal, batch, ends_circle }: Swept) {
+        let has_failed = batch.as_ref().is_some_and(SweepBatch::has_failed);
+        let left =
+            |usage: FlashUsage| if goal == SweepGoal::LoadAll { usage.on_flash } else { movable(&usage) + usage.large };
+        let usages = batch.map(|mut batch| self.install_batch(tier, &mut batch));
+        let has_progress = usages.is_some_and(|[before, after]| left(after) < left(before));
+
         let mut state = tier.state.lock();
         state.has_progress |= has_progress;
         if has_failed {
@@ -438,7 +523,12 @@ impl Engine {
 
     /// Keeps the replica within its budget, and loads all keys once flash is off. Runs until the shard closes.
     pub(in crate::shard) async fn sweep_flash(self: Arc<Self>) {
-        let Some(tier) = &self.tier else { return };
+        if let Some(tier) = &self.tier {
+            futures_util::future::join(self.keep_budget(tier), self.keep_clean(tier)).await;
+        }
+    }
+
+    async fn keep_budget(self: &Arc<Self>, tier: &Tier) {
         loop {
             let pressure = self.memory.memory_pressure().next();
             let is_short = self.uses_flash() && self.memory.member_exceeds(SWEEP_PERCENT);
@@ -468,7 +558,7 @@ impl Engine {
 
     /// Two steps, so that entries come between them in the simulator, too.
     async fn sweep_off_thread(self: &Arc<Self>, goal: SweepGoal) -> Option<()> {
-        let write = move |engine: &Self| Some(engine.sweep_batch(&engine.tier.as_ref()?.sweeper, goal));
+        let write = move |engine: &Self| engine.tier.as_ref().map(|tier| engine.sweep_batch(tier, &tier.sweeper, goal));
         let swept = self.off_thread(write).await??;
         self.off_thread(move |engine| engine.tier.as_ref().map(|tier| engine.install_swept(tier, swept))).await?
     }

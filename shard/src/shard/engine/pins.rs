@@ -86,6 +86,11 @@ impl Pins {
         Arc::new(Self { open: Mutex::default(), has_open: AtomicBool::new(false), charge, metrics })
     }
 
+    /// The old data that views keep at most.
+    pub(super) fn bytes(&self) -> u64 {
+        self.charge.bytes() as u64
+    }
+
     /// Gives the keyspace a new pin.
     pub(super) fn attach(self: &Arc<Self>, keyspace: &mut Keyspace) {
         keyspace.set_pin(Arc::new(Pin { pins: self.clone(), revocation: Arc::default() }));

@@ -11,7 +11,7 @@ use std::future::ready;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quorate_common::config::ReadMode;
-use quorate_keyspace::flash::{Misses, without_io};
+use quorate_keyspace::flash::{Misses, try_without_io};
 use quorate_keyspace::level::SCRIPTS;
 use quorate_keyspace::level::USERS;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
@@ -79,9 +79,10 @@ pub(super) fn reads_of_unit<'a>(
 /// Runs reads without waiting for flash. Returns 0 after a miss. Not inlined, so that other tenants do not pay for it.
 #[inline(never)]
 fn run_in_memory(run: &mut dyn FnMut() -> u32, missed: &mut Option<Box<Misses>>) -> u32 {
-    let (answered, misses) = without_io(run);
-    *missed = (!misses.is_empty()).then(|| Box::new(misses));
-    if missed.is_some() { 0 } else { answered }
+    try_without_io(run).unwrap_or_else(|misses| {
+        *missed = Some(Box::new(misses));
+        0
+    })
 }
 
 impl Executor {

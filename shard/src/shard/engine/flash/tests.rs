@@ -178,7 +178,7 @@ fn the_sweep_rests_while_it_cannot_free_anything() {
         state.end_circle(goal);
     }
     assert_eq!(goals[usize::from(IDLE_CIRCLES) - 1..], [SweepGoal::UnloadUnused, SweepGoal::UnloadAll]);
-    state.usage.cached = 101;
+    state.usage.cached = 801;
     assert_eq!(state.goal(false), Some(SweepGoal::UnloadUnused));
 }
 

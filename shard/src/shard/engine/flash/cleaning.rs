@@ -1,0 +1,81 @@
+//! Cleaning keeps a replica's segments from growing far beyond its data. It rewrites the blocks of the emptiest ones.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_keyspace::Sweeper;
+use tokio::time::sleep;
+
+use super::{Engine, Tier};
+use crate::shard::flash::Home;
+
+/// The time between two looks at the segments, while the replica is in use.
+const PACE: Duration = Duration::from_secs(2);
+/// A replica that writes more in that time is busy.
+const BUSY_BYTES: u64 = 4 << 20;
+
+/// When to clean, and what. Both are percentages.
+#[derive(Clone, Copy)]
+struct Thrift {
+    /// The size of the segments, relative to the data.
+    most: u64,
+    /// The part of a segment that must be in use.
+    least_used: u64,
+}
+
+/// Under writes most segments empty by themselves, so early cleaning would only add to them.
+const BUSY: Thrift = Thrift { most: 220, least_used: 50 };
+const CALM: Thrift = Thrift { most: 140, least_used: 80 };
+
+impl Engine {
+    /// Never returns.
+    pub(super) async fn keep_clean(self: &Arc<Self>, tier: &Tier) {
+        // The excess that the last circle could not reduce.
+        let mut settled = 0;
+        loop {
+            tier.has_changed.notified().await;
+            let Some(durable) = tier.durable() else { continue };
+            let (home, written) = (&durable.home, durable.home.segments().sizes().written);
+            sleep(PACE).await;
+
+            let (sizes, data) = (home.segments().sizes(), tier.state.lock().usage.on_flash);
+            let is_busy = sizes.written - written > BUSY_BYTES;
+            let thrift = if is_busy { BUSY } else { CALM };
+            let excess = (sizes.files - sizes.held).saturating_sub(data / 100 * thrift.most + sizes.segment / 2);
+            settled = settled.min(excess);
+            if excess > settled + sizes.segment / 2 {
+                home.set_leaving(thrift.least_used);
+                settled = if self.clean(home).await { 0 } else { excess };
+            }
+            if is_busy {
+                tier.has_changed.notify_one();
+            }
+        }
+    }
+
+    /// Visits all leaves. Returns whether it has rewritten any.
+    async fn clean(self: &Arc<Self>, home: &Home) -> bool {
+        let (mut sweeper, mut has_written) = (Sweeper::new(home.flash.clone()), false);
+        loop {
+            // Two steps, so that entries come between them in the simulator, too.
+            let write = move |engine: &Self| {
+                let plan = sweeper.plan_cleaning(&engine.keyspace.read());
+                (plan.ends_circle(), (!plan.is_empty()).then(|| plan.run()), sweeper)
+            };
+            let Some((ends_circle, batch, back)) = self.off_thread(write).await else { return false };
+            sweeper = back;
+
+            if let Some(mut batch) = batch {
+                if batch.has_failed() {
+                    return false;
+                }
+                self.off_thread(move |engine| engine.tier.as_ref().map(|tier| engine.install_batch(tier, &mut batch)))
+                    .await;
+                has_written = true;
+            }
+            if ends_circle {
+                return has_written;
+            }
+        }
+    }
+}
