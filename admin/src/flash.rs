@@ -110,8 +110,12 @@ pub(crate) fn metrics(page: &mut Page, member: &Member, tenants: &[OpenTenant]) 
     );
     let device = member.flash.stats();
     for (name, help, value) in [
-        ("quorate_flash_file_bytes", "Size of the flash file.", device.file_bytes),
-        ("quorate_flash_used_bytes", "The part of the flash file that is in use.", device.used_bytes),
+        (
+            "quorate_flash_file_bytes",
+            "Size of the files with the keys on flash, without the copies in flash-dir.",
+            device.file_bytes,
+        ),
+        ("quorate_flash_used_bytes", "The part of those files that is in use.", device.used_bytes),
         ("quorate_flash_counted_bytes", "All data of this member's replicas with flash.", device.data_bytes),
         ("quorate_flash_limit_bytes", "The effective `flash-max-bytes`; 0: none.", device.max_bytes),
         ("quorate_flash_failing", "1 if the last write to the flash file has failed.", u64::from(device.is_failing)),

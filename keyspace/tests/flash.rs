@@ -36,10 +36,14 @@ fn unit_of(args: &[Vec<u8>]) -> Bytes {
 
 impl Tiered {
     pub fn new() -> Self {
+        Self::at_level(LEVEL)
+    }
+
+    pub fn at_level(level: u8) -> Self {
         let store = Arc::new(MemoryStore::default());
         let flash = Flash::new(store.clone());
         let mut new = Self { member: Member::default(), store, sweeper: Sweeper::new(flash.clone()), flash };
-        new.apply(encode_level_unit(LEVEL));
+        new.apply(encode_level_unit(level));
         new.apply(encode_setting_unit("script-work-limit", 1));
         new
     }

@@ -54,6 +54,12 @@ impl Descriptors {
         self.loaded = Some(self.load(&tiered.flash));
     }
 
+    /// Its header and its rows, by name.
+    pub fn files(&self) -> Vec<(String, Vec<u8>)> {
+        let rows = self.rows.iter().map(|(id, (_, bytes))| (format!("{id:032x}"), bytes.clone()));
+        [("header".to_owned(), self.header.clone())].into_iter().chain(rows).collect()
+    }
+
     fn try_load(&self, flash: &Flash) -> Result<View, Corrupt> {
         let restore = Restore::new(Description::header_within(&self.header).unwrap())?;
         let mut restore = restore.with_descriptors(flash.clone(), flash.clone());

@@ -31,6 +31,7 @@ const OUTBOX_V7: &str = include_str!("../../tests/formats/outbox-v7.hex");
 const QUOTA_V7: &str = include_str!("../../tests/formats/quota-v7.hex");
 const ROUTED_V7: &str = include_str!("../../tests/formats/routed-v7.hex");
 const SITES_V7: &str = include_str!("../../tests/formats/sites-v7.hex");
+const DESCRIPTORS_V1: &str = include_str!("../../tests/formats/descriptors-v1.hex");
 const SITES_V8: &str = include_str!("../../tests/formats/sites-v8.hex");
 const SITES_V7_STREAMS: &str = include_str!("../../tests/formats/sites-v7-streams.hex");
 const LINK_V6: &str = include_str!("../../tests/formats/link-v6.hex");
@@ -541,6 +542,19 @@ fn streams_and_comparisons_of_sites_have_the_bytes_of_version_7() {
         files.push(("answer".to_owned(), eu.keyspace.compare(&query).unwrap().encode()));
     }
     golden::check("streams of sites", SITES_V7_STREAMS, &files);
+}
+
+#[test]
+fn descriptors_have_the_bytes_of_version_1() {
+    let (mut tiered, mut checkpoint) = (crate::flash::Tiered::at_level(6), crate::flash_blocks::Descriptors::default());
+    tiered.add_split_values();
+    for line in ["MSET {a}1 v {a}2 v", "SET {a}3 v PX 5000", "HSETEX {a}4 PX 70 FIELDS 1 f 1", "SETRANGE {a}5 100000 x"]
+    {
+        tiered.run(line);
+        tiered.sweep(quorate_keyspace::SweepGoal::UnloadAll);
+    }
+    checkpoint.take(&mut tiered, quorate_keyspace::snapshot::Saving::Keep);
+    golden::check("descriptors", DESCRIPTORS_V1, &checkpoint.files());
 }
 
 #[test]

@@ -275,9 +275,9 @@ pub(crate) fn recover_with(dir: &Path, allow_partial: Option<&[String]>) -> anyh
             default.floors.clear();
             catalog.main = default.encode();
         }
-        if dir.join(TENANTS).exists() {
-            // So that the old one is set aside, even if no tenant is left.
-            OsDisk.create_dir_all(&part.join(TENANTS))?;
+        // So that the old ones are set aside, even if nothing replaces them.
+        for name in [TENANTS, BLOCKS_DIR].into_iter().filter(|name| dir.join(name).exists()) {
+            OsDisk.create_dir_all(&part.join(name))?;
         }
         for (id, tenant, survey) in &all.tenants {
             let Some(survey) = survey else {

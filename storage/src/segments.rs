@@ -407,9 +407,9 @@ impl Segments {
         unused.into_iter().try_for_each(|(id, _)| self.disk.remove(&self.path_of(id)))
     }
 
-    /// Begins a checkpoint. The segments of an earlier attempt stay held, because its commit may have reached the disk.
+    /// Begins a checkpoint. The segments of an earlier attempt stay held if it was synced, because its commit may have reached the disk.
     pub fn begin_checkpoint(&self) {
-        self.end_checkpoint(Replaced::Part);
+        self.state.lock().segments.values_mut().for_each(|segment| segment.is_named = false);
     }
 
     /// Holds the segments of blocks that the checkpoint names. The blocks must still be in use.
@@ -430,6 +430,7 @@ impl Segments {
             if state.has_failed_sync {
                 return Err(io::Error::other("an earlier sync has failed"));
             }
+            state.segments.values_mut().for_each(|segment| segment.is_held |= segment.is_named);
             let dirty = state.segments.values_mut().filter(|segment| segment.is_named);
             let files = Vec::from_iter(
                 dirty.filter_map(|segment| std::mem::take(&mut segment.is_dirty).then(|| segment.file.clone())),

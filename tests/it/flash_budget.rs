@@ -33,7 +33,8 @@ fn reads_of_cold_keys_stay_within_the_budget() {
         let readers = [0, 1, 2, 3].map(|nth| (cluster.members[0].conn(), nth * KEYS / 4..(nth + 1) * KEYS / 4));
         let readers = readers.map(|(mut conn, keys)| scope.spawn(move || check(&mut conn, keys)));
         while !readers.iter().all(|reader| reader.is_finished()) {
-            assert!(figure(&mut conn, "memory_bytes") < RAM + RAM / 4);
+            let memory = figure(&mut conn, "memory_bytes");
+            assert!(memory < RAM + RAM / 4, "{memory}");
             std::thread::sleep(std::time::Duration::from_millis(20));
         }
     });
@@ -91,5 +92,6 @@ fn small_keys_in_many_databases_take_neither_much_disk_nor_a_large_index() {
     ok(&mut conn, "SET one more");
     wait_until("the sweep has passed all keys", || (figure(&mut conn, "index_bytes") > data / 2).then_some(()));
     run(member, "snapshot");
-    assert!(figure(&mut conn, "file_bytes") < data && figure(&mut conn, "memory_bytes") < 2 * data);
+    let (file, memory) = (figure(&mut conn, "file_bytes"), figure(&mut conn, "memory_bytes"));
+    assert!(file < data && memory < 2 * data, "{data} bytes take {file} on disk, and {memory} in memory");
 }

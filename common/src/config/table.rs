@@ -175,8 +175,8 @@ settings! {
 
     ["Flash"]
     FlashRam "flash-ram", Kind::Memory(0, ANY), "0", REPLICATED,
-        "Memory for one copy of the tenant; rarely used keys beyond it move to the flash file; 0: no flash";
-    FlashDir "flash-dir", Kind::Text, "", PINNED | PATH, "Directory for this member's flash file [default: 'dir']";
+        "Memory for one copy of the tenant; rarely used keys beyond it move to the disk; 0: no flash";
+    FlashDir "flash-dir", Kind::Text, "", PINNED | PATH, "Directory on a faster disk for disposable copies of the keys on flash [default: 'dir']";
     FlashMaxBytes "flash-max-bytes", Kind::Memory(0, ANY), "0", NONE,
         "Evict keys of tenants with flash, or reject their commands that need memory, while their data on this member \
          exceeds this; 0: a fifth of the file system of 'dir'";

@@ -29,6 +29,9 @@ pub(super) const PAGES: u8 = 0xd1;
 /// The number of leaves, and of pages, in a full descriptor.
 const MOST_LEAVES: usize = 64;
 const MOST_PAGES: usize = 256;
+/// Descriptors are written together until they have this many leaves and runs of pages, because each write is padded.
+const LEAVES_AT_ONCE: usize = 64;
+const PAGE_RUNS_AT_ONCE: usize = 4;
 /// Set in the revision of a descriptor, so that it differs from that of a chunk with the same id.
 const DESCRIBED: u64 = 1 << 63;
 
@@ -56,6 +59,8 @@ pub struct Description<'a> {
 
 /// The result of [`Description::describe`].
 pub struct Described {
+    /// The number of ids that this covers.
+    pub ids: usize,
     /// The bytes of those ids that are descriptors. [`View::encode`] has the others.
     pub descriptors: Vec<(u128, Vec<u8>)>,
     /// The addresses of the blocks that they name. These exist at least as long as `batch`.
@@ -126,14 +131,20 @@ impl<'a> Description<'a> {
         Change { ids: first.id()..=Address { value: Some(u64::MAX), start: u32::MAX, ..first }.id(), chunks }
     }
 
-    /// Writes the keys and pages of some chunks to the store, unless they are there. `None` if it has rejected a block.
+    /// Writes the keys and pages of the first chunks to the store, unless they are there. `None` if it has rejected a block.
     pub fn describe(self, ids: &[u128], saving: Saving) -> Option<Described> {
         let unload = if saving == Saving::Keep { Unload::Save } else { Unload::SaveCold };
         let (policy, mut visits, mut counts) =
             (Policy::new(self.flash.clone(), unload, self.view.now_ms), Vec::new(), Vec::new());
-        for (id, own) in ids.iter().filter_map(|id| Some((*id, self.visits_of(*id, &policy)?))) {
-            counts.push((id, own.len()));
-            visits.extend(own);
+        let (mut taken, mut runs) = (0, 0);
+        while taken < ids.len() && visits.len() < LEAVES_AT_ONCE && runs < PAGE_RUNS_AT_ONCE {
+            let id = ids[taken];
+            taken += 1;
+            if let Some(own) = self.visits_of(id, &policy) {
+                runs += usize::from(Address::of(id).is_some_and(|address| address.value.is_some()));
+                counts.push((id, own.len()));
+                visits.extend(own);
+            }
         }
         let batch = SweepBatch::write(self.flash, visits);
 
@@ -150,7 +161,7 @@ impl<'a> Description<'a> {
             }
             descriptors.push((id, std::mem::take(&mut out.bytes)));
         }
-        Some(Described { descriptors, addresses: out.addresses, batch })
+        Some(Described { ids: taken, descriptors, addresses: out.addresses, batch })
     }
 
     /// `None` unless the id is that of a descriptor.

@@ -145,6 +145,9 @@ pub struct FlashDevice {
     file: OnceLock<Arc<FlashFile>>,
     #[cfg(not(madsim))]
     threads: BackgroundThreads,
+    /// Fills the mirrors, which takes minutes and must not delay transfers.
+    #[cfg(not(madsim))]
+    copier: BackgroundThreads,
     reads: Counter,
     writes: Counter,
     failed_writes: Counter,
@@ -167,6 +170,8 @@ impl FlashDevice {
             file: OnceLock::new(),
             #[cfg(not(madsim))]
             threads: BackgroundThreads::for_io("flash", THREADS),
+            #[cfg(not(madsim))]
+            copier: BackgroundThreads::for_io("flash-copy", 1),
             reads: Counter::new(),
             writes: Counter::new(),
             failed_writes: Counter::new(),
@@ -256,6 +261,13 @@ impl FlashDevice {
         work();
         #[cfg(not(madsim))]
         self.threads.spawn(work);
+    }
+
+    fn spawn_copy(&self, work: impl FnOnce() + Send + 'static) {
+        #[cfg(madsim)]
+        work();
+        #[cfg(not(madsim))]
+        self.copier.spawn(work);
     }
 
     /// Transfers the first run on this thread, and the others in parallel. Returns the results in their order.

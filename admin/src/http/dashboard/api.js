@@ -15,7 +15,7 @@
  * @typedef {{state: string, sources: string[], error: ?string, lag_bytes: number, age_ms: number, warnings: string[]}} Link
  * @typedef {{name: string, addresses: string[], state: string, lag_ms: ?number, backlog_keys: number, sent_bytes: number,
  *   error: ?string, clock_skew_ms?: ?number}} Peer
- * @typedef {{name: string, state: string, recorded_keys: number, tombstones: number, conflicts: number, peers: Peer[]}} Site
+ * @typedef {{name: string, state: string, is_joining: boolean, recorded_keys: number, tombstones: number, conflicts: number, peers: Peer[]}} Site
  * @typedef {{name: string, state: string, leader: ?number, port: ?number, tls: boolean, allow_migrate: boolean, keys: number,
  *   used_memory: number, maxmemory: ?number, maxmemory_policy: string, replicas: ?number, shards: number, voters: number[],
  *   stored_bytes: ?number, local_bytes: ?number, local_memory: ?number, enforced: boolean, ram: ?number, flash: ?Flash,

@@ -191,7 +191,7 @@ fn finding_a_change_visits_one_part() {
     let mut member = Member::new(1);
     member.step(&Step::Begin { token: &[7; 16], own: 1, credentials: 0, list: vec![site(1), site(2)] });
     for n in 0..4000 {
-        member.run(&["SADD", "{k}set", &format!("member{n}")]);
+        member.run(&["SADD", "{k}set", &format!("{n:x<100}")]);
         member.run(&["SET", &format!("{{k}}{n}"), "v"]);
     }
     let since = member.keyspace.revision();

@@ -80,12 +80,15 @@ impl Home {
         if segments.sizes().files == 0 && !segments.is_suspect() {
             return segments.end_restore();
         }
+        let device = self.store.tenant.device.clone();
         self.store.tenant.device.spawn(move || {
             segments.end_restore();
             let _ = segments.remove_unused();
-            if let Err(error) = segments.fill_mirror() {
-                tracing::warn!(%error, "cannot copy the blocks to flash-dir: reads use dir instead");
-            }
+            device.spawn_copy(move || {
+                if let Err(error) = segments.fill_mirror() {
+                    tracing::warn!(%error, "cannot copy the blocks to flash-dir: reads use dir instead");
+                }
+            });
         });
     }
 

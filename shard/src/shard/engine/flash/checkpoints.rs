@@ -18,8 +18,6 @@ use super::super::views::keyspace_of;
 use super::{Engine, State, Tier};
 use crate::shard::flash::Home;
 
-/// The number of descriptors whose blocks are written together.
-const DESCRIPTORS_AT_ONCE: usize = 8;
 /// A checkpoint is due once only the last one needs one of this many parts of the blocks.
 const HELD_PARTS: u64 = 4;
 /// From this percentage of the budget on, the keys that a checkpoint writes leave memory.
@@ -161,7 +159,8 @@ impl Engine {
 
     /// Whether the last checkpoint holds many segments that nothing else needs, or has a second copy of much data.
     pub(in crate::shard) fn wastes_disk(&self) -> bool {
-        let Some(durable) = self.durable() else { return false };
+        // Released keys still need their segments, whatever a checkpoint does.
+        let Some(durable) = self.durable().filter(|_| self.released.lock().is_none()) else { return false };
         let (sizes, is_copy) = (durable.home.segments().sizes(), *durable.last.lock() == Form::Chunks);
         let has_flash = || self.tier.as_ref().is_some_and(|tier| tier.state.lock().budget.is_some());
         sizes.held > sizes.used / HELD_PARTS + sizes.segment / 2
@@ -174,8 +173,8 @@ impl Saved {
         Some(keyspace_of(&*self.view).filter(|_| self.has_descriptors)?.description(&self.durable.home.flash))
     }
 
-    /// Writes the blocks of some descriptors. `None` if the disk rejects them.
-    fn describe(&self, engine: &Engine, description: Description<'_>, ids: &[u128]) -> Option<()> {
+    /// Writes the blocks of the first descriptors, and returns their number. `None` if the disk rejects them.
+    fn describe(&self, engine: &Engine, description: Description<'_>, ids: &[u128]) -> Option<usize> {
         let saving = if engine.is_nearly_full() { Saving::Unload } else { Saving::Keep };
         let mut described = description.describe(ids, saving)?;
         self.durable.home.segments().hold(&described.addresses);
@@ -188,7 +187,7 @@ impl Saved {
             engine.install_batch(tier, &mut described.batch);
             tier.saved.notify_all();
         }
-        Some(())
+        Some(described.ids)
     }
 }
 
@@ -196,6 +195,10 @@ impl CheckpointFiles for Saved {
     fn begin(&self) -> bool {
         let (segments, last) = (self.durable.home.segments(), *self.durable.last.lock());
         segments.begin_checkpoint();
+        if segments.sizes().files > 0 {
+            // An attempt that a full disk has ended must not keep it full.
+            self.durable.home.remove_unused();
+        }
         *self.saving.lock() = self.has_descriptors.then(|| Turn::take(self.durable.engine.clone()));
 
         let sizes = segments.sizes();
@@ -208,11 +211,14 @@ impl CheckpointFiles for Saved {
         let write = || {
             if let Some(description) = self.description() {
                 self.descriptors.lock().clear();
-                chunks.chunks(DESCRIPTORS_AT_ONCE).try_for_each(|ids| self.describe(&engine, description, ids))
+                let mut rest = chunks;
+                while !rest.is_empty() {
+                    rest = &rest[self.describe(&engine, description, rest)?..];
+                }
             } else {
                 self.view.read_ahead(chunks);
-                Some(())
             }
+            Some(())
         };
         engine.or_stop(write).flatten().is_some()
     }
