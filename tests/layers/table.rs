@@ -216,7 +216,7 @@ pub const CRATES: &[Crate] = &[
             "load options subscribers",
             "sides",
             "backups checkpoint eviction failover flash memory neighbours restart rounds slow soak tenants",
-            "change_log placement plot sentinel shards site_types sites bullmq",
+            "change_log flash_peak placement plot sentinel shards site_types sites bullmq",
             "report",
         ],
     },

@@ -9,7 +9,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorate_storage::disk::{Disk, DiskFile, LockGuard, read_file};
 
-use crate::plan::Mutant;
+use crate::plan::mutant::Mutant;
 use crate::world::flash_faults::NEEDLE;
 use crate::world::machine::Machine;
 
