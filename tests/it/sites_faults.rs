@@ -116,10 +116,12 @@ fn every_acknowledged_increment_counts_once_through_a_partition_of_a_minute() {
     count_through_kills_and_a_partition(Duration::from_secs(60));
 }
 
-fn apply(keyspace: &mut Keyspace, unit: Bytes) {
+fn apply(keyspace: &mut Keyspace, unit: Bytes) -> Option<Reply> {
     let mut entry = BytesMut::new();
     encode_entry(Stamp { time_ms: 1, seed: 1 }, &[unit], &mut entry);
-    assert!(!keyspace.apply(&entry, true).unwrap()[0].starts_with(b"-"));
+    let replies = keyspace.apply(&entry, true).unwrap();
+    assert!(!replies[0].starts_with(b"-"));
+    Reply::decode(&replies[0])
 }
 
 #[test]
@@ -133,21 +135,38 @@ fn verify_finds_a_key_that_one_site_lacks_from_both_sides() {
         name: view["name"].as_str().unwrap().into(),
         ..sites::Site::default()
     });
-    let (mut twin, to, own) = (Keyspace::new(16, [1, 2]), list[0].id, list[1].id);
-    apply(&mut twin, encode_level_unit(LEVEL));
-    apply(&mut twin, Step::Begin { token: token.as_bytes(), own, credentials: 0, list: list.into() }.encode());
+    let (eu_id, us_id) = (list[0].id, list[1].id);
+    let [mut eu_twin, mut us_twin] = [eu_id, us_id].map(|own| {
+        let mut twin = Keyspace::new(16, [1, 2]);
+        apply(&mut twin, encode_level_unit(LEVEL));
+        apply(&mut twin, Step::Begin { token: token.as_bytes(), own, credentials: 0, list: list.to_vec() }.encode());
+        twin
+    });
     let head = UnitHead { kind: UnitKind::Batch, proto: Proto::Resp2, watches: &[] };
-    // Its revision must exceed that of us.
-    apply(&mut twin, encode_unit(head, std::iter::repeat_n((0, &["SET", "key", "value"][..]), 5000)));
-    let merge = |page: &[u8]| {
-        let mut conn = eu.conn();
+    let sets = |count| encode_unit(head, std::iter::repeat_n((0, &["SET", "key", "value"][..]), count));
+    let merge = |site: &Site, page: &[u8]| {
+        let mut conn = site.conn();
         conn.send(&[&b"SITE"[..], b"MERGE", token.as_bytes(), page]).unwrap();
         Reply::decode(&conn.read_raw().unwrap()).unwrap()
     };
-    let Reply::Resume(start) = merge(&twin.probe(to).unwrap()) else { panic!("no cursors") };
+
+    // It must acknowledge as much as us does, or it counts as rolled back.
+    let Reply::Resume(seen) = merge(&us, &eu_twin.probe(us_id).unwrap()) else { panic!("no cursors") };
+    while eu_twin.revision() < seen.revision() {
+        apply(&mut eu_twin, sets(1));
+    }
+    let mut deliver = |page: &[u8]| apply(&mut us_twin, Step::Merge { page, has_memory: true }.encode());
+    let Some(Reply::Resume(start)) = deliver(&eu_twin.probe(us_id).unwrap()) else { panic!("no cursors") };
+    for page in eu_twin.round(us_id, &start, PAGE_BYTES).unwrap() {
+        assert_eq!(deliver(&page.bytes), Some(Reply::Done));
+    }
+
+    // Its revision must exceed that of us.
+    apply(&mut us_twin, sets(5000));
+    let Reply::Resume(start) = merge(&eu, &us_twin.probe(eu_id).unwrap()) else { panic!("no cursors") };
     // A page with only the first cell advances no cursor.
-    let page = twin.round(to, &start, 0).unwrap().find(|page| page.changed_bytes > 0).unwrap();
-    assert_eq!(merge(&page.bytes), Reply::Done);
+    let page = us_twin.round(eu_id, &start, 0).unwrap().find(|page| page.changed_bytes > 0).unwrap();
+    assert_eq!(merge(&eu, &page.bytes), Reply::Done);
     [eu, us].iter().for_each(|site| site.refuses("verify", "1 differ.\n  'key' of database 0 is missing at us"));
 }
 
@@ -191,7 +210,7 @@ fn an_invalid_page_is_rejected_and_changes_nothing() {
         (flipped, "ERR the page is damaged"),
         (sealed(&body[..body.len() - 3]), "ERR the page is damaged"),
         (sealed(&[body, &b"\0\x01k\0".repeat(PAGE_BYTES / 4)].concat()), "ERR the page exceeds 4 MB"),
-        (sealed(&[&[2], &body[1..]].concat()), "SITEVERSION"),
+        (sealed(&[&[3], &body[1..]].concat()), "SITEVERSION"),
         (foreign.to_vec(), "ERR the page is meant for another site"),
     ];
     let with_token = cases.iter().map(|(page, why)| (&token[..], &page[..], *why));

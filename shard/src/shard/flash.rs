@@ -1,6 +1,6 @@
 //! Connects keyspaces with the member's flash disk, and counts their IO. `engine/flash.rs` decides when keys move.
 //!
-//! A replica keeps its blocks in its own [segments](home). All other blocks share the member's flash file: those of copies, of tools, and
+//! A replica keeps its blocks in its own segments. All other blocks share the member's flash file: those of copies, of tools, and
 //! of groups whose members may still return to version 0.4.0.
 
 mod home;

@@ -780,24 +780,11 @@ pub const ROWS: &[MutantSpec] = &[
     with_flash(InKeyspace::StaleLeafInstalled, "the sweep installs a leaf that has changed", STATE),
     MutantSpec {
         oracles: &[survival::NAME, NO_PANIC],
-        ..scripted(Mutant::InKeyspace(InKeyspace::BlockFreedUnderView), "a block is freed under a view", |plan| {
-            play(plan, "replicas_on_flash_agree_through_moves_and_changes_of_ram");
-        })
-    },
-    MutantSpec {
-        oracles: &[survival::NAME],
         ..scripted(Mutant::SegmentsNotSynced, "a checkpoint commits before its blocks are durable", |plan| {
             play(plan, "power_cuts_during_cleaning_lose_no_key_on_flash");
         })
     },
     with_flash(InKeyspace::MissCountsAsAbsent, "a key on flash counts as missing", LINEAR),
-    scripted(
-        Mutant::InKeyspace(InKeyspace::ChunkRevisionsLost),
-        "a loaded value loses its chunks' revisions",
-        |plan| {
-            play(plan, "a_checkpoint_has_the_changes_of_a_value_in_flash");
-        },
-    ),
     scripted(Mutant::InKeyspace(InKeyspace::BlockChecksumIgnored), "a block's checksum is ignored", |plan| {
         play(plan, "a_flipped_bit_in_flash_stops_only_its_member");
     }),

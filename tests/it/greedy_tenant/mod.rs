@@ -56,7 +56,7 @@ const REFUSALS: &[(&str, &str)] = &[
     ("script|kill function|kill", "NOTBUSY"),
     ("cluster|replicas cluster|slaves", "ERR Unknown node"),
     ("changes", "TRIMMED"),
-    ("site|compare site|hello site|join site|merge", "ERR the token is wrong"),
+    ("site|compare site|hello site|join site|merge site|publish site|time site|touch", "ERR the token is wrong"),
     ("waitsites", "ERR the tenant is not a site"),
     ("failover", "ERR no other voter"),
     ("latency|graph", "ERR No samples"),
