@@ -42,7 +42,7 @@ pub struct FlashUsage {
     pub resident: u64,
     /// The part of `resident` that does not move to flash: shadows, idempotency records, scripts, users, waiting calls, and `large`.
     pub fixed: u64,
-    /// Values above 16 MB, except lists and streams. They move only [if told so](Sweeper::take_large_values).
+    /// Values above 16 MB, except lists and streams. The sweep moves them only if [`Sweeper::take_large_values`] allows it.
     pub large: u64,
     /// Data on flash that is in memory, too.
     pub cached: u64,
