@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use crate::base::level::Level;
 use crate::item::{Item, NEVER};
 use crate::sites::value_of;
 use crate::state::sites::shadow::{Difference, complete_cell, element};
 use crate::types::cells::ttl::{Side, TtlMerge, cancel_unknown};
-use crate::types::cells::{Author, Cell, Cells, Kind, Share, join};
+use crate::types::cells::{Author, Cell, Cells, Kind, Share, join_at};
 use crate::types::stream::commands::merge::FormerGroups;
 use crate::types::stream::sites::Part;
 
@@ -30,11 +31,12 @@ pub(super) struct KeyMerge {
     /// This site, with the revision that the changed cells get.
     author: Author,
     sender: u16,
+    level: Level,
 }
 
 impl KeyMerge {
-    pub(super) fn new(cells: Cells, visible: Option<Item>, author: Author, sender: u16) -> Self {
-        Self { cells, visible, merged: BTreeMap::new(), conflicts: 0, has_news: false, author, sender }
+    pub(super) fn new(cells: Cells, visible: Option<Item>, author: Author, sender: u16, level: Level) -> Self {
+        Self { cells, visible, merged: BTreeMap::new(), conflicts: 0, has_news: false, author, sender, level }
     }
 
     fn load(&self, kind: Kind, name: &[u8]) -> Merged {
@@ -52,7 +54,7 @@ impl KeyMerge {
         // A collected tombstone would circulate forever if it were stored again.
         let was_collected =
             ours.cell.shares.is_empty() && theirs.iter().all(|share| !share.is_live() && has_seen(share));
-        let shares = join(&ours.cell.shares, theirs);
+        let shares = join_at(self.level, &ours.cell.shares, theirs);
         // A cell that does not change keeps its revision, which ends relaying.
         let has_changed = !was_collected && shares != ours.cell.shares;
         if has_changed {

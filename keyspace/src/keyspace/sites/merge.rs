@@ -120,7 +120,7 @@ impl KeyspaceState {
         let (cells, visible) = (cells_of(self.shadow(db, place)), self.dbs[usize::from(db)].get(place).cloned());
         // The change of the visible key below takes the next revision.
         let author = Author { site: sites.own(), revision: self.revision + 1, now_ms: self.now_ms };
-        let mut merge = KeyMerge::new(cells, visible, author, sender);
+        let mut merge = KeyMerge::new(cells, visible, author, sender, self.level);
         for (kind, name, shares) in &incoming.cells {
             merge.join(*kind, name, &cell_of(shares).shares, has_seen);
         }

@@ -5,6 +5,7 @@
 use std::cmp::{Ordering, Reverse};
 
 use super::position::{self, Author};
+use crate::base::level::{Level, SITES_V2};
 use crate::base::longdouble::LongDouble;
 use crate::base::mutant;
 use crate::base::number::parse_int;
@@ -185,6 +186,18 @@ fn share_of(shares: &mut Vec<Share>, site: u16) -> &mut Share {
 pub(crate) fn join(ours: &[Share], theirs: &[Share]) -> Vec<Share> {
     let mut shares = ours.to_vec();
     theirs.iter().for_each(|share| share_of(&mut shares, share.site).join(share));
+    shares
+}
+
+/// The same at a feature level. Below [`SITES_V2`], a write keeps its first content, even if that is an implied one.
+pub(crate) fn join_at(level: Level, ours: &[Share], theirs: &[Share]) -> Vec<Share> {
+    let mut shares = join(ours, theirs);
+    for own in ours.iter().filter(|own| level < SITES_V2 && own.has_write()) {
+        let joined = share_of(&mut shares, own.site);
+        if joined.has_write() && joined.written == own.written && joined.content != own.content {
+            (joined.time_ms, joined.content) = (own.time_ms, own.content.clone());
+        }
+    }
     shares
 }
 

@@ -13,7 +13,7 @@ pub(crate) mod ttl;
 mod value;
 
 pub use self::cell::Kind;
-pub(crate) use self::cell::{Cell, Content, Share, expiry_bytes, join, number_of, score_bytes, score_of};
+pub(crate) use self::cell::{Cell, Content, Share, expiry_bytes, join_at, number_of, score_bytes, score_of};
 pub(crate) use self::page::CellPage;
 pub(crate) use self::position::Author;
 pub(crate) use self::record::{Encoding, Record};

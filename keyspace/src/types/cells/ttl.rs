@@ -194,5 +194,6 @@ mod tests {
             |at_ms| Share { site: 1, written: 5, content: Content::Bytes(expiry_bytes(at_ms)), ..Share::default() };
         let (implied, real) = ([share(NEVER)], [share(100)]);
         assert!(join(&implied, &real) == real && join(&real, &implied) == real);
+        assert_eq!(crate::types::cells::join_at(5, &implied, &real), implied, "as in version 0.4.0");
     }
 }
