@@ -21,7 +21,7 @@ use crate::state::view::View;
 use crate::trie::Keyed;
 
 /// A page holds this many cells of a huge removal. The peer's other writes wait while it merges them.
-const REMOVED_CELLS: usize = 2048;
+const REMOVED_CELLS: usize = 512;
 
 /// A page for `SITE MERGE`.
 #[derive(Clone, Debug)]

@@ -40,7 +40,7 @@ pub(crate) const ELEMENT_BYTES: usize = 16 << 20;
 /// From this number of cells on, a key is deleted or written in bulk. Part of the replicated rules.
 const MANY_CELLS: usize = if cfg!(any(test, madsim)) { 2 } else { 128 };
 /// A packed shadow loses at most this many tombstones at once, so that other writes get their turn.
-const COLLECTED_CELLS: usize = 16_384;
+const COLLECTED_CELLS: usize = 4096;
 
 /// Whether a string or an element of a collection exceeds [`ELEMENT_BYTES`].
 pub(crate) fn has_large_element(value: ValueRef<'_>) -> bool {
