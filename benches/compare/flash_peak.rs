@@ -16,6 +16,8 @@ use crate::options::Options;
 
 /// The size of each list and stream at the end.
 const SEQUENCE_BYTES: u64 = 4 << 20;
+/// Each overwrite loads its key, so small values would take most of an hour without this limit for each megabyte of data.
+const OVERWRITES_PER_MB: u64 = 1000;
 /// Cleaning has caught up when the directory has not shrunk for this long.
 const CALM: Duration = Duration::from_secs(12);
 
@@ -103,12 +105,9 @@ impl Run<'_> {
         checked(load::run(self.cluster.members[0].client, plan, Duration::ZERO, Duration::ZERO)?).map(drop)
     }
 
-    fn write(&mut self) -> Result<()> {
-        let keys = if self.shape.read.is_some() {
-            Keys::Each(self.writes())
-        } else {
-            Keys::Cycle(self.sequences(), self.writes() / 2)
-        };
+    fn write(&mut self, keys: u64) -> Result<()> {
+        let keys =
+            if self.shape.read.is_some() { Keys::Each(keys) } else { Keys::Cycle(self.sequences(), self.writes() / 2) };
         self.send(self.shape.write, keys)
     }
 
@@ -173,11 +172,14 @@ impl Run<'_> {
 fn row(options: &Options, shape: &Shape) -> Result<String> {
     let (data_mb, ram_mb) = (options.flash_mb, options.flash_mb * shape.ram_percent / 100);
     let mut run = Run { options, shape, cluster: start_member(options, ram_mb), peak_mb: 0, seconds: Vec::new() };
-    run.phase("the load", Run::write)?;
-    run.phase("overwriting", Run::write)?;
+    let overwrites = run.writes().min(OVERWRITES_PER_MB * data_mb);
+    run.phase("the load", |run| run.write(run.writes()))?;
+    run.phase("overwriting", |run| run.write(overwrites))?;
     run.phase("a checkpoint", Run::save)?;
-    let (disk_mb, sent_mb) = (run.settled_mb(), if shape.read.is_some() { 2 * data_mb } else { data_mb });
-    let written = (proc_field(run.pid(0), "io", "write_bytes:")? >> 20) as f64 / sent_mb as f64;
+    let (disk_mb, sent_mb) =
+        (run.settled_mb(), if shape.read.is_some() { data_mb + ((overwrites * shape.bytes) >> 20) } else { data_mb });
+    // `write_bytes` would count a whole large page of the page cache for each small write to the log.
+    let written = (proc_field(run.pid(0), "io", "wchar:")? >> 20) as f64 / sent_mb as f64;
 
     run.phase("reading", Run::read)?;
     run.phase("a backup", Run::back_up)?;

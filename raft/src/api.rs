@@ -97,6 +97,11 @@ pub trait StateMachine: Send + Sync + 'static {
     /// Returns a consistent, immutable view of the whole state. This must take only microseconds.
     fn view(&self) -> Arc<dyn View>;
 
+    /// Returns how much data is in files of its own, to which checkpoints only refer. That includes a restore in progress.
+    fn file_bytes(&self) -> u64 {
+        0
+    }
+
     /// Returns the form in which a checkpoint stores a view. [`StateMachine::restore`] must accept it.
     fn for_checkpoint(&self, view: Arc<dyn View>) -> Arc<dyn View> {
         view

@@ -41,6 +41,10 @@ pub trait Disk: Send + Sync + 'static {
     fn open_direct(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
         self.open(path)
     }
+    /// The free space for the files of a directory, if it is known.
+    fn free_bytes(&self, _dir: &Path) -> Option<u64> {
+        None
+    }
     /// Renames a file, replacing the destination.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// Removes a file.
@@ -117,6 +121,10 @@ fn direct(file: File) -> Arc<dyn DiskFile> {
 }
 
 impl Disk for OsDisk {
+    fn free_bytes(&self, dir: &Path) -> Option<u64> {
+        rustix::fs::statvfs(dir).ok().map(|facts| facts.f_bavail * facts.f_frsize)
+    }
+
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
         Ok(Arc::new(OsFile(OpenOptions::new().read(true).write(true).open(path)?)))
     }

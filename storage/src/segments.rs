@@ -29,6 +29,8 @@ const SUSPECT: &str = "suspect";
 /// A segment takes one of this many parts of all blocks, so that the number of open files grows slowly.
 const SEGMENT_PARTS: u64 = 16;
 const LARGEST_SEGMENT: u64 = 1 << 30;
+/// A full checkpoint takes about one of this many parts of the blocks that it describes, if values are small.
+const CHECKPOINT_PARTS: u64 = 6;
 /// The most that one system call transfers, unless a block is larger.
 const TRANSFER_BYTES: usize = 1 << 20;
 /// Blocks that are no further apart share a read, up to this size.
@@ -258,6 +260,22 @@ impl Segments {
             |(id, segment): &(&u32, &Segment)| Some(**id) != state.open && 100 * segment.used < percent * segment.size;
         let addresses = |(id, segment): (&u32, &Segment)| u64::from(*id) << 32..u64::from(*id) << 32 | segment.size;
         state.segments.iter().filter(is_wanted).map(addresses).collect()
+    }
+
+    /// The space that cleaning may fill. Its copies free nothing before the next checkpoint, so that must still fit.
+    pub fn room_for_cleaning(&self) -> u64 {
+        let SegmentSizes { used, segment, .. } = self.sizes();
+        self.disk
+            .free_bytes(&self.config.dir)
+            .map_or(u64::MAX, |free| free.saturating_sub(used / CHECKPOINT_PARTS + segment))
+    }
+
+    /// The highest argument for [`Segments::emptier_than`], up to `percent`, whose blocks in use fit into `room`.
+    pub fn percent_that_fits(&self, percent: u64, room: u64) -> u64 {
+        let sizes = Vec::from_iter(self.state.lock().segments.values().map(|segment| (segment.used, segment.size)));
+        let copied =
+            |percent: u64| sizes.iter().filter(move |(used, size)| 100 * used < percent * size).map(|(used, _)| used);
+        (1..=percent).rfind(|percent| copied(*percent).sum::<u64>() <= room).unwrap_or(0)
     }
 
     /// Appends blocks, and returns their addresses. After an error, none of them is in use.

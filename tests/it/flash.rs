@@ -109,7 +109,7 @@ fn too_little_ram_is_refused_with_the_smallest_value_that_works() {
 #[test]
 fn ram_changes_in_both_directions_and_the_figures_follow() {
     const KEYS: usize = 16_000;
-    let cluster = one_member("");
+    let mut cluster = one_member("");
     let (member, mut conn) = (&cluster.members[0], cluster.members[0].conn());
     wait_for_level(member);
     fill(&mut conn, 0..KEYS);
@@ -127,12 +127,21 @@ fn ram_changes_in_both_directions_and_the_figures_follow() {
     let page = member.ask("/metrics").unwrap().body;
     assert!(page.contains("\nquorate_tenant_flash_budget_bytes{tenant=\"default\"} 16777216\n"), "{page}");
 
+    run(member, "snapshot");
     ok(&mut conn, &format!("CONFIG SET maxmemory {}", KEYS * VALUE_BYTES / 2));
     refuses(member, "tenant set default --ram 0", "maxmemory");
     ok(&mut conn, "CONFIG SET maxmemory 0");
     run(member, "tenant set default --ram 0");
     wait_until("all keys are in memory", || (figure(&mut conn, "data_bytes") == 0).then_some(()));
     check(&mut conn, 0..KEYS);
+
+    // The next checkpoint has the keys themselves again.
+    run(member, "snapshot");
+    wait_until("no block is left", || fs::read_dir(member.dir.join("blocks")).ok()?.next().is_none().then_some(()));
+    cluster.members[0].kill();
+    cluster.members[0].start();
+    cluster.members[0].wait_ready();
+    check(&mut cluster.members[0].conn(), 0..KEYS);
 }
 
 /// Three members hold that many keys through a kill, a rebuild, a split, an import, a backup and a restore.

@@ -6,7 +6,7 @@ mod remote_site;
 
 use crate::stale_reads::read_from_a_replaced_leader;
 use crate::tenants::{create, has, log_in, try_run};
-use crate::{BINARY, ok};
+use crate::{BINARY, flash, ok};
 use quorate_testkit::{Cluster, ClusterOptions, Member, Value, wait_until};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -92,8 +92,11 @@ fn the_backup_of_every_release_is_restored_with_all_contents() {
 #[test]
 #[ignore = "needs the binary of a release: see README.md"]
 fn a_group_of_a_release_is_upgraded_member_by_member_under_writes() {
+    /// They exceed the tenant's RAM.
+    const COLD_KEYS: usize = 20_000;
     let mut cluster = Cluster::start(ClusterOptions::new(released_binary()).members(3));
     create(&cluster.members[0], "shop --shards 2 --ram 32mb --colocate job:*:");
+    flash::fill(&mut log_in(&cluster.members[0], "shop"), 0..COLD_KEYS);
     ok(&mut log_in(&cluster.members[0], "shop"), "CONFIG SET change-log yes");
     let level = |cluster: &Cluster| cluster.members[2].status().unwrap()["feature_level"].clone();
     let (released_level, mut count) = (level(&cluster), 0);
@@ -123,6 +126,15 @@ fn a_group_of_a_release_is_upgraded_member_by_member_under_writes() {
     }
     assert_ne!(released_level, quorate_keyspace::LEVEL);
     try_run(&cluster.members[0], "check").unwrap();
+
+    // These checkpoints refer to blocks.
+    for member in &cluster.members {
+        wait_until("a checkpoint", || (log_in(member, "shop").cmd("SAVE").ok()? == Value::ok()).then_some(()));
+    }
+    cluster.members.iter_mut().for_each(Member::kill);
+    cluster.members.iter_mut().for_each(Member::start);
+    cluster.wait_settled();
+    flash::check(&mut log_in(&cluster.members[0], "shop"), 0..COLD_KEYS);
 }
 
 #[test]

@@ -32,6 +32,8 @@ use crate::types::{GroupId, SnapshotMeta, TypeConfig, Vote};
 const MAX_CHUNK_BYTES: usize = 4 << 30;
 /// Bytes that may arrive before the room on the disk is checked again.
 const CHECK_ROOM_EVERY: u64 = 1 << 20;
+/// A checkpoint needs about one of this many parts of the data in files to describe it.
+const DESCRIPTION_PARTS: u64 = 6;
 
 /// How long a partial snapshot is kept after its connection broke.
 const KEEP_PARTIAL: Duration = Duration::from_secs(60);
@@ -41,6 +43,8 @@ struct Partial {
     restore: Box<dyn Restore>,
     chunks: u64,
     total: u64,
+    /// [`StateMachine::file_bytes`] at its start.
+    file_bytes: u64,
     /// The last complete chunk.
     before: Option<u128>,
     /// Chunks that wait for a restore that may block, and their size.
@@ -202,7 +206,16 @@ impl SnapshotReceiver {
             }
             None => {
                 let restore = self.machine.restore(&begin.header, false).map_err(|e| e.to_string())?;
-                Partial { restore, chunks: 0, total: 0, before: None, pending: Vec::new(), pending_bytes: 0 }
+                let file_bytes = self.machine.file_bytes();
+                Partial {
+                    restore,
+                    chunks: 0,
+                    total: 0,
+                    file_bytes,
+                    before: None,
+                    pending: Vec::new(),
+                    pending_bytes: 0,
+                }
             }
         };
         let from = partial.before.map_or(0, |before| before + 1);
@@ -224,7 +237,7 @@ impl SnapshotReceiver {
             total += bytes.len() as u64;
             if total >= checked_at + CHECK_ROOM_EVERY {
                 checked_at = total;
-                self.check_room(total)?;
+                self.check_room_for(&partial, total)?;
             }
             if let Some((id, whole)) = assemble(&mut open, chunk, last, bytes)? {
                 if partial.before.is_some_and(|before| before >= id) {
@@ -248,7 +261,7 @@ impl SnapshotReceiver {
         if let Some(vote) = self.already_held(&begin).await? {
             return Ok(vote);
         }
-        self.check_room(total)?;
+        self.check_room_for(&partial, total)?;
         let view = partial.finish().await?;
         self.counters.snapshot_bytes_received.fetch_add(total, Relaxed);
         let last_membership = begin.membership;
@@ -299,6 +312,12 @@ impl SnapshotReceiver {
             self.wanted_bytes.fetch_max(bytes, Relaxed);
             self.no_room(&error)
         })
+    }
+
+    /// The same for a snapshot that has begun. Of what is in files already, its checkpoint needs only a description.
+    fn check_room_for(&self, partial: &Partial, total: u64) -> Result<(), Rejected> {
+        let in_files = self.machine.file_bytes().saturating_sub(partial.file_bytes).min(total);
+        self.store.check_room(total - in_files + in_files / DESCRIPTION_PARTS).or_else(|_| self.check_room(total))
     }
 
     /// Does not pass the error to openraft, which would stop the member.
@@ -354,7 +373,15 @@ mod tests {
         let restore = Box::new(Nothing);
         let first = kept.put(
             begin.clone(),
-            Partial { restore, chunks: 1, total: 1, before: Some(0), pending: Vec::new(), pending_bytes: 0 },
+            Partial {
+                file_bytes: 0,
+                restore,
+                chunks: 1,
+                total: 1,
+                before: Some(0),
+                pending: Vec::new(),
+                pending_bytes: 0,
+            },
         );
         let partial = kept.take(&begin).unwrap();
         let second = kept.put(begin.clone(), partial);

@@ -118,3 +118,14 @@ proptest! {
         check(&open(&disk, 0, None), &durable);
     }
 }
+
+#[test]
+fn with_little_room_cleaning_takes_only_the_emptiest_segments() {
+    let segments = open(&MemDisk::new(), 1, None);
+    for kept in [2, 4, 8] {
+        let blocks = write(&segments, vec![vec![1; 4096]; 8]).unwrap();
+        blocks[kept..].iter().for_each(|(address, block)| _ = segments.free(*address, block.len()));
+    }
+    let leaving = [1, 2, 5, 6].map(|pages| segments.emptier_than(segments.percent_that_fits(80, pages * 4096)).len());
+    assert_eq!(leaving, [0, 1, 1, 2]);
+}

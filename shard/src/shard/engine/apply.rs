@@ -465,6 +465,10 @@ impl StateMachine for Engine {
         Arc::new(KeyspaceView::of_replica(keyspace.view(), self.changes.clone(), self.uses_flash()))
     }
 
+    fn file_bytes(&self) -> u64 {
+        self.block_bytes()
+    }
+
     fn for_checkpoint(&self, view: Arc<dyn View>) -> Arc<dyn View> {
         self.saved(view)
     }

@@ -37,6 +37,10 @@ const LOAD_PARTS: u64 = 16;
 const WORKING_PARTS: u64 = 8;
 /// One of this many parts of the budget is left for the allocator's unused space, and for buffers.
 const SPARE_PARTS: u64 = 8;
+/// So is this part of the index. Its small blocks keep changing their sizes, and leave more gaps than keys do.
+const INDEX_SPARE_PARTS: u64 = 5;
+/// While a view exists, the sweep begins later by this part of the budget. It cannot free what the view has, so it would empty the cache.
+const VIEW_PARTS: u64 = 16;
 /// An entry or a load waits at most this long for a checkpoint to make room. The simulator has no other thread meanwhile.
 const CHECKPOINT_WAIT: Duration = Duration::from_millis(if cfg!(madsim) { 0 } else { 50 });
 /// What a read reserves for each key that it loads: about a block.
@@ -104,10 +108,15 @@ fn movable(usage: &FlashUsage) -> u64 {
 }
 
 impl State {
+    /// The part of the budget that the data and the views may fill.
+    fn usable(&self, budget: u64) -> u64 {
+        (budget - budget / SPARE_PARTS).saturating_sub(self.usage.index / INDEX_SPARE_PARTS)
+    }
+
     /// The memory above which the sweep works.
     fn target(&self, budget: u64) -> u64 {
         let least = self.usage.index + self.usage.fixed + self.stuck_bytes + budget / WORKING_PARTS;
-        (budget - budget / SPARE_PARTS).saturating_sub(self.pinned_bytes).max(least)
+        self.usable(budget).saturating_sub(self.pinned_bytes).max(least)
     }
 
     /// What the sweep should do now. `is_short`: the member is near `maxmemory`.
@@ -122,7 +131,11 @@ impl State {
                 let gains = movable > self.stuck_bytes + LEAST_GAIN_BYTES.min(budget / LEAST_GAIN_PARTS);
                 let goal =
                     if self.idle_circles < IDLE_CIRCLES { SweepGoal::UnloadUnused } else { SweepGoal::UnloadAll };
-                let most = self.target(budget).max(if self.is_saving { budget } else { 0 });
+                let most = match () {
+                    () if self.is_saving => self.target(budget).max(self.usable(budget)) + budget / VIEW_PARTS,
+                    () if self.pinned_bytes > 0 => self.target(budget) + budget / VIEW_PARTS,
+                    () => self.target(budget),
+                };
                 (gains && (is_short || self.usage.memory() > most)).then_some(goal)
             }
         }
@@ -461,6 +474,8 @@ impl Engine {
         if !self.uses_flash() {
             return false;
         }
+        // The replay of the log needs the space of the blocks that the last process wrote for the same entries.
+        self.end_restore();
         self.make_room();
         let misses = self.keyspace.read().misses_of_entry(entry);
         if misses.is_empty() {

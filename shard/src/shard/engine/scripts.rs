@@ -55,6 +55,11 @@ impl RunningScripts {
 }
 
 impl Engine {
+    /// Counts a script or a command that has copied large values between shards.
+    pub(crate) fn report_large_copy(&self, rule: Option<&str>) {
+        self.metrics.cross_slot.count_large_copy(rule, self.env.wall_ms());
+    }
+
     /// Counts the commands that a script has called, sends them to monitors, and logs the script's messages.
     pub(super) fn report_script(&self, script: &ScriptCalls) {
         self.metrics.count_script(script);

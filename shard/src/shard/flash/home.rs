@@ -4,7 +4,7 @@ use std::io;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
 use quorate_keyspace::flash::{BlockStore, Flash, Span};
 use quorate_storage::flash::Transfers;
@@ -21,6 +21,7 @@ const SEGMENT_BYTES: [u64; 2] = [16 << 20, 64 << 10];
 pub(in crate::shard) struct Home {
     pub(in crate::shard) flash: Flash,
     store: Arc<HomeStore>,
+    is_restored: AtomicBool,
 }
 
 struct HomeStore {
@@ -62,7 +63,7 @@ impl Home {
             leaving_percent: AtomicU64::new(0),
             is_inspected,
         });
-        Ok(Self { flash: tenant.flash.beside(store.clone()), store })
+        Ok(Self { flash: tenant.flash.beside(store.clone()), store, is_restored: AtomicBool::new(false) })
     }
 
     pub(in crate::shard) fn segments(&self) -> &Segments {
@@ -74,8 +75,11 @@ impl Home {
         self.store.leaving_percent.store(percent, Relaxed);
     }
 
-    /// Call this once the replica has loaded. It deletes the segments of interrupted work, and fills the mirror.
+    /// Call this once the checkpoint has loaded. It deletes the segments of interrupted work, and fills the mirror.
     pub(in crate::shard) fn end_restore(&self) {
+        if self.store.is_inspected || self.is_restored.swap(true, Relaxed) {
+            return;
+        }
         let segments = self.store.segments.clone();
         if segments.sizes().files == 0 && !segments.is_suspect() {
             return segments.end_restore();

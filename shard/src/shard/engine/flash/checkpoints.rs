@@ -103,7 +103,12 @@ impl Engine {
         self.tier.as_ref()?.durable()
     }
 
-    /// Call this once the replica has loaded.
+    /// The size of the replica's blocks in use.
+    pub(in crate::shard) fn block_bytes(&self) -> u64 {
+        self.durable().map_or(0, |durable| durable.home.segments().sizes().used)
+    }
+
+    /// Call this once the checkpoint has loaded.
     pub(in crate::shard) fn end_restore(&self) {
         self.durable().inspect(|durable| durable.home.end_restore());
     }

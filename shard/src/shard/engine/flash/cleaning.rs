@@ -6,8 +6,7 @@ use std::time::Duration;
 use quorate_keyspace::Sweeper;
 use tokio::time::sleep;
 
-use super::{Engine, Tier};
-use crate::shard::flash::Home;
+use super::{Durable, Engine, Tier};
 
 /// The time between two looks at the segments, while the replica is in use.
 const PACE: Duration = Duration::from_secs(2);
@@ -44,8 +43,7 @@ impl Engine {
             let excess = (sizes.files - sizes.held).saturating_sub(data / 100 * thrift.most + sizes.segment / 2);
             settled = settled.min(excess);
             if excess > settled + sizes.segment / 2 {
-                home.set_leaving(thrift.least_used);
-                settled = if self.clean(home).await { 0 } else { excess };
+                settled = if self.clean(&durable, thrift).await { 0 } else { excess };
             }
             if is_busy {
                 tier.has_changed.notify_one();
@@ -53,10 +51,16 @@ impl Engine {
         }
     }
 
-    /// Visits all leaves. Returns whether it has rewritten any.
-    async fn clean(self: &Arc<Self>, home: &Home) -> bool {
+    /// Visits all leaves, while the disk has room. Returns whether it has rewritten any.
+    async fn clean(self: &Arc<Self>, durable: &Arc<Durable>, thrift: Thrift) -> bool {
+        let (home, shared) = (&durable.home, durable.clone());
+        let room = self.off_thread(move |_| shared.home.segments().room_for_cleaning()).await.unwrap_or(0);
+        // A block takes the others of its leaf along.
+        home.set_leaving(home.segments().percent_that_fits(thrift.least_used, room / 2));
+
+        let most = home.segments().sizes().files.saturating_add(room);
         let (mut sweeper, mut has_written) = (Sweeper::new(home.flash.clone()), false);
-        loop {
+        while home.segments().sizes().files < most {
             // Two steps, so that entries come between them in the simulator, too.
             let write = move |engine: &Self| {
                 let plan = sweeper.plan_cleaning(&engine.keyspace.read());
@@ -74,8 +78,9 @@ impl Engine {
                 has_written = true;
             }
             if ends_circle {
-                return has_written;
+                break;
             }
         }
+        has_written
     }
 }
