@@ -1,4 +1,6 @@
-//! Keeps [`Siblings`] up to date: asks each other member once per heartbeat, and tells the groups what has changed.
+//! Keeps [`Siblings`] up to date: polls each other member, and tells the groups what has changed.
+//!
+//! A poll waits for a change, and any message is a sign of life. So only members that have nothing to tell each other need pings.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering::SeqCst;
@@ -8,12 +10,15 @@ use bytes::Bytes;
 
 use super::majority::missing_voters;
 use super::replica::Handle;
-use super::siblings::{Leads, Siblings};
+use super::siblings::{LONGEST_POLL, Leads, Siblings};
 use super::state::GroupState;
 use crate::codec::wire::{Malformed, Reader};
 use crate::runtime::{Instant, Spawner, spawn};
 use crate::services::LEADS;
 use crate::types::MemberId;
+
+/// A member gets a ping after a silence of this part of the election timeout.
+const QUIET_PARTS: u32 = 16;
 
 impl Siblings<Handle> {
     /// Registers a dependent group, or the main group while it has no replica. The exchanges run as long as there is one.
@@ -78,6 +83,7 @@ impl Siblings<Handle> {
             if run.is_some() && run != peer.run {
                 (peer.run, peer.leads, has_changed) = (run, Leads::default(), true);
             }
+            main.transport.ping_if_quiet(id, timings.election_min / QUIET_PARTS);
             if run.is_some() && !std::mem::replace(&mut peer.is_asked, true) {
                 spawn(self.clone().ask(main.clone(), id, run, peer.leads.version));
             }
@@ -86,8 +92,8 @@ impl Siblings<Handle> {
     }
 
     async fn ask(self: Arc<Self>, main: Arc<GroupState>, id: MemberId, run: Option<u128>, known: u64) {
-        let request = Bytes::copy_from_slice(&known.to_be_bytes());
-        let answer = main.transport.call(id, LEADS, request, main.timings.election_max * 2).await;
+        let request = [&known.to_be_bytes()[..], &[1]].concat().into();
+        let answer = main.transport.call(id, LEADS, request, LONGEST_POLL + main.timings.election_max * 2).await;
         let mut changed = BTreeSet::new();
         if let Some(peer) = self.peers.lock().get_mut(&id) {
             peer.is_asked = false;

@@ -258,6 +258,11 @@ impl Group {
         self.handle.leader()
     }
 
+    /// The same without its addresses, which saves their copies.
+    pub fn leader_id(&self) -> Option<MemberId> {
+        self.handle.leader_id()
+    }
+
     /// Waits until a leader is known, at most for `timeout`.
     pub async fn wait_leader(&self, timeout: Duration) -> Option<(MemberId, Member)> {
         tokio::time::timeout(timeout, self.leadership().find(|| self.leader())).await.ok()
@@ -290,7 +295,7 @@ impl Group {
     /// Waits until an answer of this leader can no longer be expected, and returns the reason.
     pub async fn lost(&self, leader: MemberId) -> String {
         let reason = || {
-            if self.leader().is_some_and(|(id, _)| id != leader) {
+            if self.leader_id().is_some_and(|id| id != leader) {
                 return Some(format!("another member leads now, and member {leader} did not respond"));
             }
             Some(format!("member {leader} did not respond, and no majority can be reached: {}", self.cut_off()?))

@@ -80,6 +80,12 @@ impl Handle {
         })
     }
 
+    pub(crate) fn leader_id(&self) -> Option<MemberId> {
+        let known = |replica: &Replica| replica.leader.lock().leader.as_ref().map(|(id, _)| *id);
+        let own = self.with(|replica| self.is_informed(replica).then(|| known(replica)));
+        own.flatten().unwrap_or_else(|| *self.leader_hint.leader.lock())
+    }
+
     pub(crate) fn cut_off(&self) -> Option<String> {
         let own = self.with(|replica| self.is_informed(replica).then(|| replica.cut_off.reason()));
         own.flatten().unwrap_or_else(|| self.leader_hint.cut_off.reason())

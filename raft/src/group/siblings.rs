@@ -7,22 +7,33 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use crate::api::{BoxFuture, Pieces, Service};
+use crate::signal::Signal;
 use crate::types::{GroupId, MemberId};
 
 /// Maximum number of dependent groups that write a checkpoint at the same time. Each open store takes tens of megabytes.
 const CHECKPOINTS: usize = 2;
+/// How long a request waits for a change of the groups that its receiver leads.
+pub(super) const LONGEST_POLL: Duration = Duration::from_secs(1);
 
 /// Groups, with the terms in which a member leads them.
 #[derive(Clone, Default)]
 pub(super) struct Leads {
     pub(super) version: u64,
     pub(super) terms: BTreeMap<GroupId, u64>,
+}
+
+/// The groups that this member leads.
+#[derive(Default)]
+struct Own {
+    leads: Mutex<Leads>,
+    changed: Signal,
 }
 
 /// Another member.
@@ -41,7 +52,7 @@ pub(super) struct Peer {
 pub(crate) struct Siblings<G> {
     /// The groups that rely on the exchanges.
     pub(super) groups: Mutex<BTreeMap<GroupId, Weak<G>>>,
-    own: Mutex<Leads>,
+    own: Arc<Own>,
     pub(super) peers: Mutex<BTreeMap<MemberId, Peer>>,
     pub(super) is_running: AtomicBool,
     pub(crate) checkpoint_turns: Arc<Semaphore>,
@@ -55,7 +66,7 @@ impl<G> Default for Siblings<G> {
     fn default() -> Self {
         Self {
             groups: Mutex::default(),
-            own: Mutex::default(),
+            own: Arc::default(),
             peers: Mutex::default(),
             is_running: AtomicBool::new(false),
             checkpoint_turns: Arc::new(Semaphore::new(CHECKPOINTS)),
@@ -80,12 +91,15 @@ impl<G> Siblings<G> {
 
     /// Records the term in which this member leads a group.
     pub(crate) fn set_leading(&self, id: GroupId, term: Option<u64>) {
-        let mut own = self.own.lock();
+        let mut own = self.own.leads.lock();
         let before = match term {
             Some(term) => own.terms.insert(id, term),
             None => own.terms.remove(&id),
         };
-        own.version += u64::from(before != term);
+        if before != term {
+            own.version += 1;
+            self.own.changed.notify();
+        }
     }
 
     /// Whether the process of another member responds.
@@ -110,14 +124,22 @@ impl<G> Siblings<G> {
 }
 
 /// A request has the version of the list that its sender knows. The answer has the current version and, if that is another one,
-/// the id and the term of each group that this member leads.
+/// the id and the term of each group that this member leads. With a further byte, the request waits for another version.
 impl<G: Send + Sync + 'static> Service for Siblings<G> {
     fn call(&self, _from: MemberId, body: Bytes) -> BoxFuture<Pieces> {
-        let (own, mut out) = (self.own.lock(), BytesMut::new());
-        out.put_u64(own.version);
-        if body != own.version.to_be_bytes()[..] {
-            own.terms.iter().flat_map(|(group, term)| [*group, *term]).for_each(|number| out.put_u64(number));
-        }
-        Box::pin(std::future::ready(vec![out.freeze()]))
+        let own = self.own.clone();
+        Box::pin(async move {
+            let is_new = |leads: &Leads| !body.starts_with(&leads.version.to_be_bytes());
+            if body.len() > size_of::<u64>() {
+                let _ = tokio::time::timeout(LONGEST_POLL, own.changed.until(|| is_new(&own.leads.lock()))).await;
+            }
+
+            let (leads, mut out) = (own.leads.lock(), BytesMut::new());
+            out.put_u64(leads.version);
+            if is_new(&leads) {
+                leads.terms.iter().flat_map(|(group, term)| [*group, *term]).for_each(|number| out.put_u64(number));
+            }
+            vec![out.freeze()]
+        })
     }
 }

@@ -342,15 +342,17 @@ impl Connection {
     pub(super) async fn watch(&self) {
         loop {
             tokio::time::sleep(PING_EVERY).await;
-            let quiet = self.quiet_for();
-            if quiet > SILENCE {
+            if self.quiet_for() > SILENCE {
                 return;
             }
-            if quiet >= PING_EVERY {
-                let request = self.next_request.fetch_add(1, Relaxed);
-                let ping = frame::encode(Kind::Ping, 0, request, |_| {});
-                self.lanes.push(Lane::Urgent, Outgoing::plain(ping));
-            }
+            self.ping_if_quiet(PING_EVERY);
+        }
+    }
+
+    pub(super) fn ping_if_quiet(&self, time: Duration) {
+        if self.quiet_for() >= time {
+            let ping = frame::encode(Kind::Ping, 0, self.next_request.fetch_add(1, Relaxed), |_| {});
+            self.lanes.push(Lane::Urgent, Outgoing::plain(ping));
         }
     }
 }

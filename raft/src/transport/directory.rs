@@ -41,6 +41,10 @@ impl Directory {
         self.groups.lock().values().find_map(|g| g.members.get(&id).cloned())
     }
 
+    pub(crate) fn has(&self, id: MemberId) -> bool {
+        self.groups.lock().values().any(|group| group.members.contains_key(&id))
+    }
+
     /// Returns all members except this one.
     pub(crate) fn others(&self) -> BTreeMap<MemberId, Member> {
         let mut all = BTreeMap::new();

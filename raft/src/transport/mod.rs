@@ -220,6 +220,11 @@ impl Transport {
         connection.is_some_and(|connection| connection.is_open() && connection.quiet_for() < time)
     }
 
+    /// Makes a member show that it is alive, unless something has arrived from it within this time.
+    pub(crate) fn ping_if_quiet(&self, id: MemberId, time: Duration) {
+        self.shared.peer(id).and_then(|peer| peer.connection()).inspect(|connection| connection.ping_if_quiet(time));
+    }
+
     /// Returns whether a member answers within `timeout`. Its process does so even while its disk and its groups are
     /// busy.
     pub(crate) async fn answers(&self, id: MemberId, timeout: Duration) -> bool {
@@ -285,6 +290,9 @@ impl Transport {
     fn find(&self, to: MemberId, body: &Chain) -> Result<Arc<Peer>, CallError> {
         if body.size() > self.largest_call() {
             return Err(CallError::NotSent(format!("a call of {} bytes is too large", body.size())));
+        }
+        if let Some(peer) = self.shared.peer(to).filter(|peer| peer.is_connected() && self.shared.directory.has(to)) {
+            return Ok(peer);
         }
         let member = self.shared.directory.member(to);
         let member = member.ok_or_else(|| CallError::NotSent(format!("there is no member {to}")))?;
