@@ -123,25 +123,36 @@ pub struct Segments {
 pub struct Read {
     files: Vec<Arc<dyn DiskFile>>,
     offset: u64,
-    pages: Pages,
-    /// The index of each block among those that were asked for, and its place in the pages.
-    blocks: Vec<(usize, Range<usize>)>,
+    bytes: usize,
+    /// `None` if they fit on the stack.
+    pages: Option<Pages>,
+    /// The index of each block among those that were asked for, its place in the pages, and the memory for it.
+    blocks: Vec<(usize, Range<usize>, Vec<u8>)>,
 }
+
+/// The pages of a short read. Those of a whole batch would leave the processor's cache before their turn.
+#[repr(align(4096))]
+struct StackPages([u8; 4 * PAGE]);
 
 impl Read {
     /// Reads the pages: from the mirror, or else from the segment.
     pub fn run(mut self) -> io::Result<Self> {
+        let mut stack = StackPages([0; 4 * PAGE]);
+        let pages = &mut self.pages.as_mut().map_or(&mut stack.0[..], Pages::aligned)[..self.bytes];
+
         let mut read = Err(io::ErrorKind::NotFound.into());
         for file in &self.files {
-            read = read.or_else(|_| file.read_at(self.pages.aligned(), self.offset));
+            read = read.or_else(|_| file.read_at(pages, self.offset));
         }
-        read.map(|()| self)
+        read?;
+
+        self.blocks.iter_mut().for_each(|(_, range, block)| block.extend_from_slice(&pages[range.clone()]));
+        Ok(Self { pages: None, ..self })
     }
 
-    /// Copies the blocks to their indexes.
-    pub fn copy_to(mut self, all: &mut [Vec<u8>]) {
-        let bytes = self.pages.aligned();
-        self.blocks.into_iter().for_each(|(index, range)| all[index] = bytes[range].to_vec());
+    /// Puts the blocks at their indexes.
+    pub fn copy_to(self, all: &mut [Vec<u8>]) {
+        self.blocks.into_iter().for_each(|(index, _, block)| all[index] = block);
     }
 }
 
@@ -381,14 +392,16 @@ impl Segments {
                 && (own.is_empty()
                     || id_of(*address) == id_of(start) && *address <= end + GAP_BYTES && end - start < READ_BYTES)
             {
-                own.push((*index, (address - start) as usize..(address - start) as usize + len));
+                let at = (address - start) as usize;
+                own.push((*index, at..at + len, Vec::with_capacity(*len)));
                 (end, rest) = (end.max(address + *len as u64), later);
             }
 
             let of_segment = |segment: &Segment| Vec::from_iter(segment.mirror.iter().chain([&segment.file]).cloned());
             let files = self.state.lock().segments.get(&id_of(start)).map(of_segment).unwrap_or_default();
-            let pages = Pages::new(((end - start) as usize).next_multiple_of(PAGE));
-            reads.push(Read { files, offset: offset_of(start), pages, blocks: own });
+            let bytes = ((end - start) as usize).next_multiple_of(PAGE);
+            let pages = (bytes > size_of::<StackPages>()).then(|| Pages::new(bytes));
+            reads.push(Read { files, offset: offset_of(start), bytes, pages, blocks: own });
         }
         reads
     }

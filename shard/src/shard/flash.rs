@@ -270,23 +270,33 @@ impl FlashDevice {
         self.copier.spawn(work);
     }
 
-    /// Transfers the first run on this thread, and the others in parallel. Returns the results in their order.
+    /// Transfers the runs in parallel, one of them on this thread. Returns the results in their order.
     fn transfer<F: Send + Sync + 'static, R: Send + 'static, T: Send + 'static>(
         &self,
         file: &Arc<F>,
         runs: Vec<R>,
         work: fn(&F, R) -> T,
     ) -> Vec<T> {
-        let mut runs = runs.into_iter();
-        let first = runs.next();
-        let start = |run: R| {
-            let ((done, result), file) = (std::sync::mpsc::sync_channel(1), file.clone());
-            self.spawn(move || _ = done.send(work(&file, run)));
-            result
-        };
-        let others: Vec<_> = runs.map(start).collect();
-        let others = others.iter().map(|result| result.recv().expect("a transfer does not panic"));
-        first.map(|run| work(file, run)).into_iter().chain(others).collect()
+        let results = Arc::new(Mutex::new(Vec::from_iter(runs.iter().map(|_| None))));
+        // Nothing is sent, so this thread wakes only once: when the last sender is gone.
+        let (running, all_done) = std::sync::mpsc::channel::<()>();
+        let mut jobs = runs.into_iter().enumerate().map(|(at, run)| {
+            let (file, results, running) = (file.clone(), results.clone(), running.clone());
+            move || {
+                let result = work(&file, run);
+                results.lock()[at] = Some(result);
+                drop(running);
+            }
+        });
+
+        let own = jobs.next();
+        jobs.for_each(|job| self.spawn(job));
+        own.into_iter().for_each(|job| job());
+        drop(running);
+        let _ = all_done.recv();
+
+        let results = std::mem::take(&mut *results.lock());
+        results.into_iter().map(|result| result.expect("a transfer does not panic")).collect()
     }
 
     fn write(&self, blocks: &[Vec<u8>]) -> Vec<Option<u64>> {
