@@ -79,6 +79,23 @@ fn messages_keep_their_order_need_no_entry_and_can_be_turned_off() {
 }
 
 #[test]
+fn a_change_overtakes_the_messages_that_wait_for_a_slow_link() {
+    let sites = two_sites();
+    let (relay, mut eu) = (&sites[1].relays[0], sites[0].conn());
+    let mut subscriber = subscribe(sites[1].conn(), "SUBSCRIBE news");
+    eu.cmd("PUBLISH news first").unwrap();
+    assert_eq!(next(&mut subscriber), "news first");
+
+    relay.limit_rate(20_000);
+    let (before, publish) = (relay.passed(), format!("PUBLISH news {}", "x".repeat(10_000)));
+    (0..300).for_each(|_| assert_eq!(eu.cmd(&publish).unwrap(), Value::Int(0)));
+    ok(&mut eu, "SET k v");
+
+    eventually(&mut sites[1].conn(), "GET k", "v");
+    assert!(relay.passed() - before < 1_500_000);
+}
+
+#[test]
 fn each_site_announces_an_expiry_as_such() {
     let sites = ["eu", "us"].map(|name| Site::start(name, "--notify-keyspace-events Egx"));
     sites[1].join(&sites[0], &sites[0].create());

@@ -122,6 +122,14 @@ fn a_joining_site_answers_loading_until_it_has_its_copy_and_never_again() {
     wait_health(&sites[1], "tenant=shop&max-lag-ms=3000", "lags");
     wait_health(&sites[1], "tenant=shop&max-lag-ms=3000&exclude=unreachable", "ok");
     assert_eq!(sites[1].member().ask("/sitez?max-lag=3s").unwrap().status, 400);
+
+    let members = &mut sites[1].cluster.members;
+    members.iter_mut().for_each(|member| member.kill());
+    members.iter_mut().for_each(|member| member.start());
+    members.iter_mut().for_each(|member| member.wait_ready());
+    let mut conns = Vec::from_iter(members.iter().map(|member| log_in(member, "shop")));
+    conns.iter_mut().for_each(|conn| eventually(conn, "MGET a b", "1 2"));
+
     sites[1].run("remove eu");
     conns.iter_mut().for_each(|conn| assert_eq!(text(&conn.cmd("GET a").unwrap()), "1"));
 }
