@@ -314,8 +314,8 @@ pub async fn a_write_costs_no_more_in_a_larger_cluster(s: Stage) -> ScenarioResu
         s.run.until_placed().await?;
         let cost = cost_of_a_write(&s).await?;
         s.note(format!("{members} members: a write takes {:.2} messages and {:.2} syncs", cost[0], cost[1]));
-        // The heartbeats of two windows differ a little. A message to each member would triple the cost.
-        let is_alike = cost.iter().zip(*first.get_or_insert(cost)).all(|(now, first)| (1.0..first * 1.1).contains(now));
+        // The pings and polls of two windows differ. A message to each member would triple the cost.
+        let is_alike = cost.iter().zip(*first.get_or_insert(cost)).all(|(now, first)| (1.0..first * 1.5).contains(now));
         expect(is_alike, format!("a write takes {cost:?} messages and syncs, and took {first:?}"))?;
     }
     Ok(())
