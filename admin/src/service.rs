@@ -433,6 +433,7 @@ impl AdminService {
             clock_skew_ms: status.members.iter().find(|m| m.id == status.id).and_then(|m| m.clock_skew_ms),
             time_ahead_ms: status.time_ahead.as_millis() as u64,
             warnings: (self.cluster.iter().flat_map(|cluster| cluster.member.tenants.problems()))
+                .chain(self.cluster.iter().flat_map(Cluster::large_copies))
                 .chain(local.unapplied_settings())
                 .chain(self.links.get().and_then(|links| links.warning()))
                 .chain(local.process().into_iter().flat_map(|tenant| {

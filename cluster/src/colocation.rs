@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_common::metrics::cross_slot::SCRIPT_WITH_PREFIX;
+use quorate_common::metrics::cross_slot::{LARGE_COPY, SCRIPT_WITH_PREFIX};
 use quorate_keyspace::colocation::advice;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::steps::{Step, StepReply};
@@ -18,6 +18,28 @@ use crate::cluster::Cluster;
 const START_TIMEOUT: Duration = Duration::from_secs(12);
 
 impl Cluster {
+    /// Warnings about the recent requests of this member's clients that have copied large values between shards.
+    pub fn large_copies(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        for tenant in self.member.tenants.all() {
+            let Some(routes) = tenant.ready().and_then(|router| router.routes()) else { continue };
+            let recent = tenant.metrics.cross_slot.recent(self.member.env.wall_ms());
+            let rules = recent.keys().filter_map(|kind| kind.strip_prefix(LARGE_COPY));
+            for rule in rules.filter(|rule| !routes.colocation().covers(rule.as_bytes())) {
+                let or_rule = if rule.is_empty() {
+                    String::new()
+                } else {
+                    format!(", or the colocation rule {}", advice::quoted(rule))
+                };
+                warnings.push(format!(
+                    "requests to {} have copied over 1 MB between shards, and fail at 16 MB: give their keys one hash tag{or_rule}",
+                    tenant.name()
+                ));
+            }
+        }
+        warnings
+    }
+
     /// Replaces the rules of a tenant, if the options have any. Returns when this member knows them.
     pub(crate) async fn colocate(&self, name: &str, options: &TenantOptions) -> Result<(), ApiError> {
         let Some(rules) = &options.colocate else { return Ok(()) };
@@ -73,7 +95,14 @@ pub(crate) fn check_recent(
                 listed.push(format!("{SCRIPT_WITH_PREFIX}{prefix:?} ({count} times)"));
                 needed.extend(advice::rule_for(prefix.as_bytes()));
             }
-            None => listed.push(format!("{kind} ({count} times)")),
+            None => match kind.strip_prefix(LARGE_COPY) {
+                Some(rule) if colocation.covers(rule.as_bytes()) => {}
+                Some(rule) => {
+                    listed.push(format!("{LARGE_COPY}, once its copies between shards grow from 1 MB to 16 MB"));
+                    needed.extend((!rule.is_empty()).then(|| rule.to_owned()));
+                }
+                None => listed.push(format!("{kind} ({count} times)")),
+            },
         }
     }
     if listed.is_empty() {

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use quorate_common::metrics::process::format_size;
 use quorate_raft::{GroupId, MemberId};
 use quorate_shard::catalog::{MAX_SHARDS, Moving, TenantRecord};
 use serde::{Deserialize, Serialize};
@@ -241,6 +242,33 @@ impl Resharder<'_> {
             Some(host) => format!("member {id} {}", host.trouble()),
             None => format!("member {id} is down, or has only just returned"),
         })
+    }
+
+    /// Checks that enough members could hold a shard of the wanted size, if they had nothing else.
+    pub(crate) fn check_merge(&self) -> Result<(), String> {
+        let (wanted, own) =
+            (self.tenant.sharding.wanted as u64, || self.others.iter().filter_map(|id| self.shards.get(id)));
+        let memory = own().map(|shard| shard.ram.unwrap_or(shard.bytes)).sum::<u64>() / wanted;
+        let flash = own().filter(|shard| shard.ram.is_some()).map(|shard| shard.bytes).sum::<u64>() / wanted;
+
+        let lack = |(id, host): (&MemberId, &Host)| {
+            let limits = [(memory, host.limit, "maxmemory"), (flash, host.flash_limit, "flash-max-bytes")];
+            let (bytes, _, name) =
+                limits.into_iter().find(|(bytes, limit, _)| *limit != 0 && *bytes > limit / 100 * FULL_PERCENT)?;
+            Some(format!(
+                "a shard would take {}, over {FULL_PERCENT} % of the {name} of member {id}",
+                format_size(bytes)
+            ))
+        };
+        // A member that holds as much already needs no room, even if it is a full cache.
+        let total: u64 = own().map(|shard| shard.bytes).sum();
+        let held = |id| own().filter(|shard| shard.placed.contains(id)).map(|shard| shard.bytes).sum::<u64>();
+        let growing = self.hosts.iter().filter(|(id, _)| held(*id) < total / wanted);
+
+        // Every member holds the only shard of `default`.
+        let spare =
+            if self.is_default && wanted == 1 { 0 } else { self.hosts.len().saturating_sub(self.tenant.replicas) };
+        growing.filter_map(lack).nth(spare).map_or(Ok(()), Err)
     }
 
     /// Checks that those of the members that lack a group's data have room for it.

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_keyspace::{Move, View, steps};
+use quorate_common::metrics::cross_slot::{PIPELINE, SAMPLED_BATCHES};
+use quorate_keyspace::{Move, Setting, View, steps};
 use quorate_raft::{Catalog, CatalogChange, ChangeError, GroupId, MemberId};
 use quorate_shard::catalog::{Moving, TenantRecord};
 use quorate_shard::shard::executor::Executor;
@@ -21,6 +22,8 @@ use crate::shards::Survey;
 
 /// How long the leader of a target may take to ask its replicas.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
+/// A split warns from this number of recent pipelines that would span shards.
+const MANY_PIPELINES: u64 = 500;
 
 fn failed(why: impl ToString) -> ApiError {
     ChangeError::Refused(why.to_string()).into()
@@ -242,13 +245,13 @@ impl Cluster {
         Ok(json!(target.group().compact(target.engine().moved_at()).await?))
     }
 
-    /// Checks that a tenant with one shard can get more.
+    /// Checks that a tenant with one shard can get more. Returns a warning if its pipelines will become slow.
     pub(crate) async fn check_split(
         &self,
         primary: GroupId,
         name: &str,
         options: &TenantOptions,
-    ) -> Result<(), ApiError> {
+    ) -> Result<Option<String>, ApiError> {
         let colocation = self.executor_of(primary)?.engine().known(|view| view.colocation().clone());
         let mut recent: BTreeMap<String, u64> = BTreeMap::new();
         for answer in self.ask_members(TenantRequest::CrossSlot { name: name.to_owned() }).await?.into_iter().flatten()
@@ -256,10 +259,37 @@ impl Cluster {
             let counts: BTreeMap<String, u64> = serde_json::from_value(answer).unwrap_or_default();
             counts.into_iter().for_each(|(kind, count)| *recent.entry(kind).or_default() += count);
         }
+
+        let is_strict =
+            self.executor_of(primary)?.engine().known(|view| view.settings().get(Setting::PipelineOrder)) == 0;
+        let pipelines = recent.remove(PIPELINE).unwrap_or(0) * SAMPLED_BATCHES;
+        let warning = (is_strict && pipelines >= MANY_PIPELINES).then(|| {
+            format!(
+                "many recent pipelines of {name} span shards, and keeping their order takes further round trips. With 'CONFIG SET \
+                 pipeline-order key', shards run them in parallel, which is two or more times as fast. Then only the commands on \
+                 one key keep their order"
+            )
+        });
         if options.force == Some(true) {
-            return Ok(());
+            return Ok(warning);
         }
+
         let rules = options.colocate.as_deref().unwrap_or(colocation.rules());
-        check_recent(name, rules, options.shards.unwrap_or_default(), &recent)
+        check_recent(name, rules, options.shards.unwrap_or_default(), &recent).map(|()| warning)
+    }
+
+    /// Checks that the members have room for the larger shards of a merge. Otherwise it would wait without an end.
+    pub(crate) async fn check_merge(&self, primary: GroupId, wanted: &TenantRecord) -> Result<(), ApiError> {
+        let survey = self.survey().await?;
+        let others = survey.tenants.iter().filter(|(_, record)| record.shard_of == Some(primary));
+        survey.resharder(primary, wanted, others.map(|(id, _)| *id).collect()).check_merge().map_err(|why| {
+            let message = format!("{} is too large for --shards {}: {why}", wanted.name, wanted.sharding.wanted);
+            ApiError::new(
+                409,
+                "refused",
+                message,
+                "nothing was changed: keep more shards, raise that limit, or pass --force",
+            )
+        })
     }
 }

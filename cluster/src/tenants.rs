@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, join_all};
 use quorate_common::acl::digest;
 use quorate_common::config::Settings;
-use quorate_common::metrics::cross_slot::BLOCKING_COMMAND;
+use quorate_common::metrics::cross_slot::{BLOCKING_COMMAND, LARGE_COPY, PIPELINE};
 use quorate_keyspace::colocation::check_rules;
 use quorate_keyspace::eviction::POLICIES;
 use quorate_keyspace::{View, encode_setting_unit, level};
@@ -347,8 +347,10 @@ impl Cluster {
         let (primary, before) = find_for(&meta.catalog(), meta.id(), name, options)?;
         let wanted = amend(before.clone(), options)?;
         self.check_ram(name, options, wanted.sharding.wanted).await?;
-        if wanted.sharding.wanted > 1 && before.sharding.wanted == 1 {
-            self.check_split(primary, name, options).await?;
+        let is_split = wanted.sharding.wanted > 1 && before.sharding.wanted == 1;
+        let warning = if is_split { self.check_split(primary, name, options).await? } else { None };
+        if wanted.sharding.wanted < before.sharding.wanted && options.force != Some(true) {
+            self.check_merge(primary, &wanted).await?;
         }
         if (wanted.port, wanted.tls) != (before.port, before.tls) {
             self.check_port(&wanted, wanted.port != before.port).await?;
@@ -365,7 +367,12 @@ impl Cluster {
 
         self.configure(name, options).await?;
         self.set_ram(name, options).await?;
-        self.report(name, None).await
+        let mut report = self.report(name, None).await?;
+        if let Some(warning) = warning {
+            report["warning"] =
+                json!(report["warning"].as_str().map_or(warning.clone(), |first| format!("{first}; {warning}")));
+        }
+        Ok(report)
     }
 
     /// With `group`, deletes the tenant only if it still has that primary group.
@@ -426,6 +433,10 @@ impl Cluster {
         // The member may have counted these during an upgrade.
         if tenant.ready().is_some_and(|router| router.level() >= level::CROSS_SLOT_CALLS) {
             counts.remove(BLOCKING_COMMAND);
+        }
+        // An older leader would refuse the split for these.
+        if tenant.ready().is_none_or(|router| router.level() < level::SHARED_UNITS) {
+            counts.retain(|kind, _| kind != PIPELINE && !kind.starts_with(LARGE_COPY));
         }
         json!(counts)
     }

@@ -38,7 +38,7 @@ enum Fact {
 }
 
 /// One shard's part in transactions, after each entry of its log.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct History {
     facts: BTreeSet<Fact>,
     /// The entries that can be dropped: the index of each, the revision before it, and the facts that it has added or removed.

@@ -2,7 +2,7 @@
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::Args;
 use quorate_cluster::api::ApiError;
@@ -90,6 +90,27 @@ impl Problem {
 /// A problem that this program has found.
 pub(super) fn refused(code: &str, message: String, hint: &str) -> Problem {
     Problem::Refused(ApiError::new(0, code, message, hint))
+}
+
+/// Lets a command that waits outlast elections, and restarts of any member.
+#[derive(Default)]
+pub(super) struct Patience {
+    unreachable_since: Option<Instant>,
+}
+
+impl Patience {
+    /// `None` if the command should ask again.
+    pub(super) fn get(&mut self, client: &Client, path: &str) -> Result<Option<Value>, Problem> {
+        let since = self.unreachable_since.take().unwrap_or_else(Instant::now);
+        match client.get(path) {
+            Err(Problem::Refused(error)) if error.status >= 500 => Ok(None),
+            Err(Problem::Unreachable { .. }) if since.elapsed() < TIMEOUT => {
+                self.unreachable_since = Some(since);
+                Ok(None)
+            }
+            answer => answer.map(Some),
+        }
+    }
 }
 
 /// A connection to one member.
@@ -265,7 +286,7 @@ impl Client {
                 let hint = "nothing was changed: omit --tenant, or upgrade all members";
                 Err(refused("not_found", "this member has no such command for a single tenant".to_owned(), hint))
             }
-            Ok(error) => Err(Problem::Refused(error)),
+            Ok(error) => Err(Problem::Refused(ApiError { status: status.as_u16(), ..error })),
             Err(_) => Err(unexpected(format!("status {status}"))),
         }
     }

@@ -8,7 +8,7 @@ use quorate_shard::catalog::DEFAULT_TENANT;
 use serde_json::Value;
 
 use super::Target;
-use super::http::{self, Client, Problem, refused};
+use super::http::{self, Client, Patience, Problem, refused};
 use super::progress::{Line, removed};
 use super::table::{bytes, table};
 
@@ -111,32 +111,27 @@ fn target_of(view: &ShardsView, name: &str, group: u64) -> Option<usize> {
 pub(super) fn follow_resharding(client: &Client, response: &Value, shards: usize) -> Result<(), Problem> {
     let TenantView { name, group, .. } = http::view(client, response["tenant"].clone())?;
     let mut line = Line::new();
+    let mut patience = Patience::default();
     loop {
-        match client.get("/v1/shards") {
-            Ok(answer) => {
-                let view: ShardsView = http::view(client, answer)?;
-                match target_of(&view, &name, group) {
-                    Some(target) if target == shards => {}
-                    Some(target) => {
-                        let message =
-                            format!("another command has changed the shards of {name} from {shards} to {target}");
-                        return Err(refused(
-                            "superseded",
-                            message,
-                            "the later number holds: 'quorate shard list' shows the moves",
-                        ));
-                    }
-                    None => {
-                        let message = format!("the tenant {name} was deleted while this command waited for its shards");
-                        return Err(refused("no_such_tenant", message, "'quorate tenant list' shows the tenants"));
-                    }
+        if let Some(answer) = patience.get(client, "/v1/shards")? {
+            let view: ShardsView = http::view(client, answer)?;
+            match target_of(&view, &name, group) {
+                Some(target) if target == shards => {}
+                Some(target) => {
+                    let message = format!("another command has changed the shards of {name} from {shards} to {target}");
+                    return Err(refused(
+                        "superseded",
+                        message,
+                        "the later number holds: 'quorate shard list' shows the moves",
+                    ));
                 }
-                let Some(tenant) = view.resharding.iter().find(|tenant| tenant.tenant == name) else { return Ok(()) };
-                line.show(&resharding_text(tenant));
+                None => {
+                    let message = format!("the tenant {name} was deleted while this command waited for its shards");
+                    return Err(refused("no_such_tenant", message, "'quorate tenant list' shows the tenants"));
+                }
             }
-            // The next leader continues.
-            Err(Problem::Refused(error)) if error.status >= 500 => {}
-            Err(problem) => return Err(problem),
+            let Some(tenant) = view.resharding.iter().find(|tenant| tenant.tenant == name) else { return Ok(()) };
+            line.show(&resharding_text(tenant));
         }
         std::thread::sleep(LOOK_EVERY);
     }
@@ -145,41 +140,29 @@ pub(super) fn follow_resharding(client: &Client, response: &Value, shards: usize
 /// Shows the progress of a drain until the member has no replica left.
 pub(super) fn follow_drain(client: &Client, id: u64, limit: Duration) -> Result<(), Problem> {
     let (began, mut line, mut state) = (Instant::now(), Line::new(), "the cluster has no leader".to_owned());
+    let mut patience = Patience::default();
     loop {
-        match client.get("/v1/shards") {
-            Ok(answer) => {
-                let view: ShardsView = http::view(client, answer)?;
-                let Some(member) = view.members.iter().find(|member| member.id == id) else {
-                    // A learner is not listed, because it has no replicas.
-                    let all: MembersView = http::view(client, client.get("/v1/members")?)?;
-                    return all.members.iter().any(|member| member.id == id).then_some(()).ok_or_else(|| removed(id));
-                };
-                if member.state == "drained" {
-                    return Ok(());
-                }
-                if member.state != "draining" {
-                    return Err(refused(
-                        "cancelled",
-                        format!("the drain of member {id} was cancelled"),
-                        "start it again",
-                    ));
-                }
-                let held = view.shards.iter().skip(1).filter(|shard| shard.replicas.iter().any(|one| one.member == id));
-                let next = held.min_by_key(|shard| (shard.state != "moving", shard.state == "ok")).map(|shard| {
-                    let why = shard.why.clone().filter(|_| shard.state == "waiting");
-                    format!("; {}: {}", shard.tenant, why.unwrap_or_else(|| replicas_text(shard)))
-                });
-                state = format!(
-                    "{} replicas with {} left{}",
-                    member.replicas,
-                    bytes(member.bytes),
-                    next.unwrap_or_default()
-                );
-                line.show(&state);
+        if let Some(answer) = patience.get(client, "/v1/shards")? {
+            let view: ShardsView = http::view(client, answer)?;
+            let Some(member) = view.members.iter().find(|member| member.id == id) else {
+                // A learner is not listed, because it has no replicas.
+                let all: MembersView = http::view(client, client.get("/v1/members")?)?;
+                return all.members.iter().any(|member| member.id == id).then_some(()).ok_or_else(|| removed(id));
+            };
+            if member.state == "drained" {
+                return Ok(());
             }
-            // The drain moves the leadership of `default`, too.
-            Err(Problem::Refused(error)) if error.status >= 500 => {}
-            Err(problem) => return Err(problem),
+            if member.state != "draining" {
+                return Err(refused("cancelled", format!("the drain of member {id} was cancelled"), "start it again"));
+            }
+            let held = view.shards.iter().skip(1).filter(|shard| shard.replicas.iter().any(|one| one.member == id));
+            let next = held.min_by_key(|shard| (shard.state != "moving", shard.state == "ok")).map(|shard| {
+                let why = shard.why.clone().filter(|_| shard.state == "waiting");
+                format!("; {}: {}", shard.tenant, why.unwrap_or_else(|| replicas_text(shard)))
+            });
+            state =
+                format!("{} replicas with {} left{}", member.replicas, bytes(member.bytes), next.unwrap_or_default());
+            line.show(&state);
         }
         if began.elapsed() >= limit {
             let hint = "the drain goes on: 'quorate shard list' shows it";

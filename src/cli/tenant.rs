@@ -62,7 +62,7 @@ enum Action {
     /// Create a tenant from a backup
     ///
     /// It gets the data, users and settings of the backup. The tenant must not exist: delete it first, or choose another
-    /// name. With several --shards or with --changes, a file is streamed, so no member needs memory for the whole tenant.
+    /// name. With several --shards, --colocate or --changes, a file is streamed, so no member needs memory for the whole tenant.
     Restore {
         /// Name of the new tenant
         #[arg(value_parser = parse_tenant)]
@@ -74,6 +74,9 @@ enum Action {
         from: Option<String>,
         #[command(flatten)]
         point: PointInTime,
+        /// Keep keys with this prefix in one slot; repeat it for each rule. Replaces the rules of the backup
+        #[arg(long, value_name = "RULE")]
+        colocate: Vec<String>,
         #[command(flatten)]
         limits: Limits,
     },
@@ -92,7 +95,7 @@ struct Change {
     /// File with the password of its user 'default', who may then do everything
     #[arg(long, value_name = "FILE")]
     password_file: Option<PathBuf>,
-    /// Add shards even if recent requests would then fail with -CROSSSLOT
+    /// Add shards even if recent requests would then fail with -CROSSSLOT, or merge them even if members lack room
     #[arg(long, requires = "shards")]
     force: bool,
     /// Move buckets from large shards to small ones, as for a new tenant
@@ -209,8 +212,10 @@ impl TenantCommand {
                 let done = format!("Cleared {} idempotency keys of the tenant {name}.\n", answer["cleared"]);
                 (answer, done)
             }
-            Action::Restore { name, file, from, point, limits } => {
-                let answer = self.restore(name, file, from.as_deref().unwrap_or(name), point, limits)?;
+            Action::Restore { name, file, from, point, colocate, limits } => {
+                let options =
+                    TenantOptions { colocate: (!colocate.is_empty()).then(|| colocate.clone()), ..limits.options() };
+                let answer = self.restore(name, file, from.as_deref().unwrap_or(name), point, options)?;
                 (answer, format!("Restored the tenant {name}.\n\n"))
             }
         };
@@ -245,8 +250,9 @@ impl TenantCommand {
     }
 
     /// Whether a restore imports the keys, instead of sending the whole backup to one member.
-    fn streams(&self, name: &str, file: &Path, point: &PointInTime, limits: &Limits) -> Result<bool, Problem> {
-        if point.changes.is_none() && limits.shards.is_none_or(|shards| shards < 2) {
+    fn streams(&self, name: &str, file: &Path, point: &PointInTime, options: &TenantOptions) -> Result<bool, Problem> {
+        let needed_by = point.changes.as_ref().map(|_| "--changes").or(options.colocate.as_ref().map(|_| "--colocate"));
+        if needed_by.is_none() && options.shards.is_none_or(|shards| shards < 2) {
             return Ok(false);
         }
         let (client, needed) = (self.target.client()?, level::STREAMED_RESTORES);
@@ -260,8 +266,8 @@ impl TenantCommand {
         } else {
             return Ok(true);
         };
-        match point.changes {
-            Some(_) => Err(refused(code, format!("--changes needs {lacks}"), "nothing was changed")),
+        match needed_by {
+            Some(flag) => Err(refused(code, format!("{flag} needs {lacks}"), "nothing was changed")),
             None => Ok(false),
         }
     }
@@ -272,7 +278,7 @@ impl TenantCommand {
         file: &Path,
         from: &str,
         point: &PointInTime,
-        limits: &Limits,
+        options: TenantOptions,
     ) -> Result<Value, Problem> {
         let unreadable =
             |error| refused("file", format!("cannot read {}: {error}", file.display()), "nothing was changed");
@@ -280,15 +286,10 @@ impl TenantCommand {
             true => Box::new(io::stdin().lock()),
             false => Box::new(File::open(file).map_err(unreadable)?),
         };
-        if self.streams(name, file, point, limits)? {
-            return tenant_restore::restore(
-                &self.target,
-                name,
-                BackupInput::check(file, from, point)?,
-                limits.options(),
-            );
+        if self.streams(name, file, point, &options)? {
+            return tenant_restore::restore(&self.target, name, BackupInput::check(file, from, point)?, options);
         }
-        let query = query_of(&limits.options());
+        let query = query_of(&options);
         let mut upload = Upload { input, sent: 0, line: Line::new() };
         let path = format!("/v1/tenants/{name}/restore?from={from}{query}");
         let answer = self.target.client_for_long_requests()?.upload(&path, &mut upload);

@@ -5,14 +5,14 @@ use std::time::Duration;
 use quorate_cluster::api::{ApiError, ShardsView, TenantOptions, TenantView};
 use quorate_common::errors::with_causes;
 use quorate_raft::Capture;
-use quorate_shard::backup::changes::check_ram;
+use quorate_shard::backup::changes::{check_ram, with_rules};
 use quorate_shard::backup::{Scanned, Source};
 use quorate_shard::shard::engine::state_of;
 use serde_json::{Value, json};
 
 use super::Target;
 use super::backup_input::BackupInput;
-use super::http::{self, Client, Problem, refused};
+use super::http::{self, Client, Patience, Problem, refused};
 use super::import::upload;
 use super::progress::Line;
 use super::shard::follow_resharding;
@@ -68,7 +68,11 @@ fn create(client: &Client, name: &str, tenant: &Scanned, mut options: TenantOpti
         options = options.or_limits_of(record);
         options.enforce = options.enforce.or(Some(record.enforced));
     }
-    let state = Capture { index: head.index, term: head.term, leader: head.leader, view: state_of(metadata.clone()) };
+    let metadata =
+        options.colocate.take().map_or_else(|| Ok(metadata.clone()), |rules| with_rules(metadata.clone(), &rules));
+    let metadata = metadata.map_err(|error| refused("bad_request", error.to_string(), "nothing was changed"))?;
+
+    let state = Capture { index: head.index, term: head.term, leader: head.leader, view: state_of(metadata) };
     let mut backup = Source::new(head.group_uuid, head.member, head.taken_ms, state).into_read();
     client.upload(&format!("/v1/tenants/{name}/restore?import_bytes={bytes}{}", query_of(&options)), &mut backup)
 }
@@ -76,19 +80,15 @@ fn create(client: &Client, name: &str, tenant: &Scanned, mut options: TenantOpti
 /// Waits until the shards have spread over the members. A split leaves them all on those of the primary group.
 fn follow_placement(client: &Client, name: &str) -> Result<(), Problem> {
     let mut line = Line::new();
+    let mut patience = Patience::default();
     loop {
-        match client.get("/v1/shards") {
-            Ok(answer) => {
-                let ShardsView { shards, .. } = http::view(client, answer)?;
-                let mut own = shards.iter().filter(|shard| shard.tenant_name() == name);
-                let Some(shard) = own.find(|shard| ["moving", "no leader"].contains(&&*shard.state)) else {
-                    return Ok(());
-                };
-                line.show(&format!("placing shard {}: {}", shard.group, shard.why.as_ref().unwrap_or(&shard.state)));
-            }
-            // The next leader continues.
-            Err(Problem::Refused(error)) if error.status >= 500 => {}
-            Err(problem) => return Err(problem),
+        if let Some(answer) = patience.get(client, "/v1/shards")? {
+            let ShardsView { shards, .. } = http::view(client, answer)?;
+            let mut own = shards.iter().filter(|shard| shard.tenant_name() == name);
+            let Some(shard) = own.find(|shard| ["moving", "no leader"].contains(&&*shard.state)) else {
+                return Ok(());
+            };
+            line.show(&format!("placing shard {}: {}", shard.group, shard.why.as_ref().unwrap_or(&shard.state)));
         }
         std::thread::sleep(LOOK_EVERY);
     }

@@ -31,6 +31,7 @@ mod hostile;
 mod idempotency;
 mod identity;
 mod imports;
+mod large_copies;
 mod large_replies;
 mod large_values;
 mod large_writes;

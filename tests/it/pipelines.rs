@@ -7,8 +7,9 @@ use quorate_testkit::resp::{encode, split_line};
 use quorate_testkit::{Cluster, ClusterOptions, Conn, Member, Value, wait_until};
 
 use crate::full_disk::metric;
+use crate::pools::pooled_commands;
 use crate::shards::reshard;
-use crate::tenants::{create, log_in};
+use crate::tenants::{create, log_in, run};
 use crate::{BINARY, ok, three_members};
 
 const ORDERS: [&str; 2] = ["strict", "key"];
@@ -134,4 +135,62 @@ fn a_large_mset_commits_at_its_first_attempt() {
     let taken = proposals(member) - before;
     assert!(taken < 16.0, "{taken} proposals");
     assert_eq!(conn.cmd("DBSIZE").unwrap().as_int(), Some(60));
+}
+
+#[test]
+fn pooled_pipelines_run_each_command_once_while_their_keys_move_or_are_locked() {
+    let cluster = three_members();
+    let member = &cluster.members[1];
+    ok(&mut split(member), "CONFIG SET pipeline-order key");
+
+    thread::scope(|scope| {
+        let moves = scope.spawn(|| ["default 2", "default 3"].map(|words| reshard(member, words)));
+        let (mut conn, mut locker, mut round) = (member.conn(), cluster.members[2].conn(), 0);
+        while round < 50 || !moves.is_finished() {
+            round += 1;
+            locker.send(&["MSET", "{k0}a", "1", "{k1}a", "1", "{k2}a", "1"]).unwrap();
+            let expected = Vec::from_iter((1..=16).map(|step| Value::Int(step * round)));
+            assert_eq!(pipeline(&mut conn, &numbered(16, |n| format!("INCRBY k{n} {}", n + 1))), expected);
+            assert_eq!(locker.read().unwrap(), Value::ok());
+        }
+    });
+    assert!(pooled_commands(&mut member.conn()) > 0);
+}
+
+#[test]
+fn strict_pipelines_of_many_members_keep_their_order_without_locks() {
+    let cluster = Cluster::start(ClusterOptions::new(BINARY).members(4));
+    let mut observer = split(&cluster.members[0]);
+    let mut conns = Vec::from_iter((0..48).map(|at| cluster.members[at % 4].conn()));
+    let reversed = String::from_iter((0..12).rev().map(|n| format!(" 0:{n}")));
+
+    let mut round = 0;
+    wait_until("pools run the pipelines", || {
+        round += 1;
+        for (at, conn) in conns.iter_mut().enumerate() {
+            conn.send_bytes(&Vec::from_iter((0..12).flat_map(|n| encode(&["INCR", &format!("{at}:{n}")])))).unwrap();
+        }
+        let seen = observer.cmd(&format!("MGET{reversed}")).unwrap();
+        let number = |value: &Value| value.as_text().map_or(0, |text| text.parse::<i64>().unwrap());
+        assert!(seen.items().len() == 12 && seen.items().iter().map(number).is_sorted(), "{seen:?}");
+
+        for conn in &mut conns {
+            (0..12).for_each(|_| assert_eq!(conn.read().unwrap(), Value::Int(round)));
+        }
+        (pooled_commands(&mut observer) > 2000).then_some(())
+    });
+}
+
+#[test]
+fn a_split_warns_of_pipelines_that_will_span_shards() {
+    let cluster = Cluster::start(ClusterOptions::new(BINARY).members(1));
+    let member = &cluster.members[0];
+    for (name, tag, warns) in [("spread", "", true), ("tagged", "{t}", false)] {
+        create(member, name);
+        let mut conn = log_in(member, name);
+        (0..1000).for_each(|_| drop(pipeline(&mut conn, &numbered(10, |n| format!("GET {tag}k{n}")))));
+
+        let said = run(member, &format!("tenant set {name} --shards 2"));
+        assert_eq!(said.contains("pipeline-order key"), warns, "{said}");
+    }
 }

@@ -1,5 +1,6 @@
 //! Plain connections that one task serves together: each keeps its own replies, order, limits and statistics.
 
+use crate::shards::reshard;
 use crate::{BINARY, fails, ok, three_members};
 use quorate_testkit::resp::encode;
 use quorate_testkit::{Cluster, ClusterOptions, Conn, Value, wait_until};
@@ -8,7 +9,7 @@ fn one_member(args: &str) -> Cluster {
     Cluster::start(ClusterOptions::new(BINARY).members(1).args(args))
 }
 
-fn pooled_commands(observer: &mut Conn) -> u64 {
+pub fn pooled_commands(observer: &mut Conn) -> u64 {
     observer.info("stats", "pooled_commands").parse().unwrap()
 }
 
@@ -204,4 +205,27 @@ fn a_pooled_connection_times_out() {
     let mut conn = cluster.members[0].conn();
     pool(&mut conn, &mut cluster.members[0].conn());
     assert!(is_closed(&mut conn));
+}
+
+#[test]
+fn clients_that_share_the_unit_of_a_shard_keep_their_own_replies_and_limits() {
+    let mut cluster = three_members();
+    reshard(&cluster.members[0], "default 3");
+    ok(&mut cluster.members[0].conn(), "CONFIG SET write-memory-limit 10mb");
+    cluster.members[0].conn().cmd("SETRANGE {t}k 3999999 x").unwrap();
+
+    for member in 0..3 {
+        let mut conns: Vec<Conn> = (0..8).map(|_| cluster.members[member].conn()).collect();
+        let mut all = |line: &dyn Fn(usize) -> String| at_once(&mut cluster, member, &mut conns, line);
+        assert_eq!(all(&|at| format!("INCRBY n{member}:{at} {at}")), Vec::from_iter((0..8).map(Value::Int)));
+        assert_eq!(
+            all(&|at| format!("GET n{member}:{at}")),
+            Vec::from_iter((0..8).map(|at| Value::bulk(at.to_string())))
+        );
+        assert_eq!(all(&|at| format!("BITOP NOT {{t}}d{at} {{t}}k")), vec![Value::Int(4_000_000); 8]);
+
+        // Together they exceed what a shard returns at once.
+        let lengths = all(&|at| format!("GETRANGE {{t}}k 1 {}", 100_000 + at));
+        assert!(lengths.iter().map(|reply| reply.as_text().unwrap().len()).eq(100_000..100_008));
+    }
 }

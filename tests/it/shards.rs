@@ -57,7 +57,7 @@ fn texts(reply: &Value) -> Vec<String> {
     reply.items().iter().map(|element| element.as_text().unwrap()).collect()
 }
 
-fn fill(conn: &mut Conn, keys: usize) {
+pub fn fill(conn: &mut Conn, keys: usize) {
     ok(conn, &(0..keys).fold("MSET".to_owned(), |line, n| format!("{line} k{n} {n}")));
 }
 
@@ -275,6 +275,26 @@ fn a_command_that_waits_for_shards_fails_if_another_one_overtakes_it() {
         let status = waiting.wait_end(TIMEOUT).expect("the command ends");
         assert!(!status.success() && waiting.output().contains(error), "{status}: {}", waiting.output());
     }
+}
+
+#[test]
+fn a_command_that_waits_for_shards_outlasts_a_restart_of_all_members() {
+    let mut cluster = three_members();
+    create(&cluster.members[0], "shop");
+    // No move ends without it.
+    cluster.members[2].kill();
+    let mut command = Command::new(BINARY);
+    command.args(["tenant", "set", "shop", "--shards", "2", "--admin", &cluster.members[0].admin_url()]);
+    let mut waiting = Process::spawn_command(command, &cluster.root().join("waiting")).unwrap();
+    wait_until("the command waits", || waiting.output().contains("buckets").then_some(()));
+
+    cluster.members[..2].iter_mut().for_each(Member::kill);
+    cluster.members[0].start();
+    wait_until("it lacks a majority", || cluster.members[0].ask("/v1/shards").ok().filter(|answer| !answer.is_ok()));
+    cluster.members[1..].iter_mut().for_each(Member::start);
+
+    let status = waiting.wait_end(2 * TIMEOUT).expect("the command ends");
+    assert!(status.success(), "{}", waiting.output());
 }
 
 #[test]

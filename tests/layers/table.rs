@@ -92,7 +92,7 @@ pub const CRATES: &[Crate] = &[
             "shard::feed::follower shard::feed::leader shard::roster",
             "shard",
             // A tenant. It knows no other tenant, and not its member.
-            "catalog",
+            "catalog tenant::large_slots",
             "tenant::router",
             "tenant::cross_shard tenant::relay",
             "backup::changes backup::file backup::rdb backup::remote backup::shards backup::source backup::state",
@@ -213,11 +213,11 @@ pub const CRATES: &[Crate] = &[
         root: "benches/compare/main.rs",
         crates: &["quorate_storage", "quorate_keyspace", "quorate_testkit"],
         layers: &[
-            "load options subscribers",
+            "cpu_quota load options subscribers",
             "sides",
             "backups checkpoint eviction failover flash memory neighbours restart rounds slow soak tenants",
             "change_log flash_peak placement plot sentinel shards site_types sites bullmq",
-            "report",
+            "report scaling",
         ],
     },
     Crate {

@@ -1,6 +1,7 @@
-//! The requests that a tenant with one shard has served, and that one with several would refuse with `-CROSSSLOT`.
+//! The requests that a tenant with one shard has served, and that one with several would refuse with `-CROSSSLOT`, or run slowly.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use parking_lot::Mutex;
 use quorate_keyspace::colocation::advice;
@@ -14,6 +15,14 @@ pub const BLOCKING_COMMAND: &str = "a blocking command with keys of several slot
 pub const SCRIPT: &str = "a script that uses undeclared keys of other slots";
 /// Starts the kind of the other scripts. The common prefix of the last one's keys follows.
 pub const SCRIPT_WITH_PREFIX: &str = "a script that uses undeclared keys with the prefix ";
+/// The kind of the requests that copy more than [`LARGE_COPY_BYTES`] between shards. The rule that avoids it follows, if there is one.
+pub const LARGE_COPY: &str = "a request with large values in several slots";
+/// A sixteenth of what a request may copy.
+pub const LARGE_COPY_BYTES: usize = 1 << 20;
+/// The kind of the pipelines that would span shards. They do not fail.
+pub const PIPELINE: &str = "a pipeline with keys of many slots";
+/// In a tenant with one shard, these two kinds count in one of this many batches. It is a prime, to fit no client's rhythm.
+pub const SAMPLED_BATCHES: u64 = 61;
 /// Scripts that would need further rules count as [`SCRIPT`].
 const MAX_RULES: usize = 32;
 /// So do scripts with a longer prefix, which this would keep for a day.
@@ -26,6 +35,13 @@ pub struct CrossSlot {
     kinds: Mutex<BTreeMap<String, (u64, u64)>>,
     /// Scripts, by the colocation rule that they need.
     scripts: Mutex<BTreeMap<String, Scripts>>,
+    batches: AtomicU64,
+}
+
+/// The colocation rule that gives these keys one slot.
+pub fn common_rule<'k>(keys: impl Iterator<Item = &'k [u8]>) -> Option<String> {
+    let common = |one: &'k [u8], other: &'k [u8]| &one[..one.iter().zip(other).take_while(|(a, b)| a == b).count()];
+    advice::rule_for(keys.reduce(common)?)
 }
 
 #[derive(Debug, Default)]
@@ -43,6 +59,21 @@ impl CrossSlot {
             Some((count, last_ms)) => (*count, *last_ms) = (*count + 1, now_ms),
             None => _ = kinds.insert(kind.to_owned(), (1, now_ms)),
         }
+    }
+
+    /// Counts a batch. Returns whether to look at its requests.
+    #[inline]
+    pub fn takes_sample(&self) -> bool {
+        self.batches.fetch_add(1, Relaxed).is_multiple_of(SAMPLED_BATCHES)
+    }
+
+    /// Counts a request of the kind [`LARGE_COPY`].
+    pub fn count_large_copy(&self, rule: Option<&str>, now_ms: u64) {
+        let (kind, mut kinds) = (format!("{LARGE_COPY}{}", rule.unwrap_or_default()), self.kinds.lock());
+        kinds.retain(|_, (_, last_ms)| *last_ms + RECENT_MS > now_ms);
+        let has_room = kinds.len() < MAX_RULES || kinds.contains_key(&kind);
+        drop(kinds);
+        self.count(if has_room { &kind } else { LARGE_COPY }, now_ms);
     }
 
     /// Counts a script that has used undeclared keys. All its keys have this prefix.

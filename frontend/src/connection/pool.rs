@@ -5,7 +5,6 @@
 //! Only that owner returns it to the session, so a recall never interrupts a command.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, OnceLock, Weak};
@@ -14,11 +13,13 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes};
 use parking_lot::Mutex;
+use quorate_common::resp::Command;
 use quorate_keyspace::reply::Proto;
 use quorate_raft::{Pieces, Stream};
 use tokio::io::{AsyncReadExt, AsyncWrite};
 use tokio::sync::oneshot;
 
+use super::contention::Contention;
 use super::registry::Client;
 use super::state::State;
 
@@ -51,6 +52,7 @@ impl Terms {
 pub(crate) struct Pools {
     open: Mutex<BTreeMap<Terms, Weak<Pool>>>,
     pub(crate) lanes: OnceLock<usize>,
+    pub(crate) contention: Contention,
 }
 
 impl Pools {
@@ -126,18 +128,15 @@ impl Ready {
         task.into_iter().for_each(Waker::wake);
     }
 
-    /// Adds the ready slots to `slots`, and waits while there is none. Returns false once the pool has no sessions.
-    pub(crate) async fn take(&self, slots: &mut VecDeque<Arc<Slot>>) -> bool {
-        poll_fn(|cx| {
-            let mut queue = self.0.lock();
-            slots.append(&mut queue.slots);
-            if slots.is_empty() && !queue.is_closed {
-                queue.task = Some(cx.waker().clone());
-                return Poll::Pending;
-            }
-            Poll::Ready(!queue.is_closed)
-        })
-        .await
+    /// Adds the ready slots to `slots`. Pending while there is none, and no `other` work. Returns false once the pool has no sessions.
+    pub(crate) fn poll_take(&self, slots: &mut VecDeque<Arc<Slot>>, other: Poll<()>, cx: &Context<'_>) -> Poll<bool> {
+        let mut queue = self.0.lock();
+        slots.append(&mut queue.slots);
+        if slots.is_empty() && other.is_pending() && !queue.is_closed {
+            queue.task = Some(cx.waker().clone());
+            return Poll::Pending;
+        }
+        Poll::Ready(!queue.is_closed)
     }
 }
 
@@ -219,7 +218,15 @@ pub(crate) struct Returned {
     pub(crate) input: Bytes,
     /// Replies that the stream has not taken. Even if they are empty, the stream needs a flush.
     pub(crate) output: Option<Pieces>,
+    /// A pipeline of which some later commands have run.
+    pub(crate) partial: Vec<Progress>,
     pub(crate) history: History,
+}
+
+/// How far a command has got.
+pub(crate) enum Progress {
+    NotRun(Command),
+    Answered(Bytes),
 }
 
 impl Connection {
@@ -241,7 +248,14 @@ impl Connection {
 
     /// Returns the connection to its session, which sends `output` and then runs `input`.
     pub(crate) fn give_back(self, input: Bytes, output: Option<Pieces>) {
-        let _ = self.back.send(Returned { stream: self.stream, input, output, history: self.history });
+        let _ =
+            self.back.send(Returned { stream: self.stream, input, output, partial: Vec::new(), history: self.history });
+    }
+
+    /// The same in the middle of a pipeline, which the session completes.
+    pub(crate) fn give_back_partial(self, partial: Vec<Progress>) {
+        let Self { stream, history, back, .. } = self;
+        let _ = back.send(Returned { stream, input: Bytes::new(), output: None, partial, history });
     }
 
     /// Lets the session close the connection.

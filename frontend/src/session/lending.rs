@@ -3,6 +3,7 @@
 use std::io::Result;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use quorate_keyspace::reply::Proto;
 use quorate_raft::Stream;
 use tokio::time::{Instant, sleep_until};
@@ -10,7 +11,7 @@ use tokio::time::{Instant, sleep_until};
 use super::socket::READ_BYTES;
 use super::{Session, plain};
 use crate::connection::memory::Part;
-use crate::connection::pool::{Pool, Returned, Terms};
+use crate::connection::pool::{Pool, Progress, Returned, Terms};
 use crate::connection::state::{ReplyMode, State};
 use crate::dispatch::Resolved;
 
@@ -68,6 +69,7 @@ impl Session {
     /// Decides whether to lend the connection after this batch. Clients tend to continue with similar commands.
     pub(super) fn consider_lending(&mut self, calls: &[Resolved<'_>]) {
         self.lending.terms = None;
+        let strict_pipeline = self.route.strict_pipeline.take();
         let mut pipeline = plain::Pipeline::default();
         if !is_plain(&self.state)
             || self.batch_size.bytes >= READ_BYTES
@@ -84,8 +86,12 @@ impl Session {
         let lane = self.client.id as usize % shared.pools.lanes.get_or_init(|| settings.io_threads());
         let follows_redirects = self.state.follows_redirects || shared.is_on_cluster_port(&self.client);
         let terms = Terms::new(&self.state, follows_redirects, settings.timeout(), lane);
-        let can_serve = plain::usual_shard(shared, &terms, &self.state)
-            .is_some_and(|shard| pipeline.kind != Some(plain::Kind::Reads) || !shard.engine().is_fed());
+        let can_serve = plain::is_usual(shared, &terms, &self.state)
+            && match &self.route.routes {
+                None => pipeline.kind != Some(plain::Kind::Reads) || !shared.groups().primary().engine().is_fed(),
+                Some(routes) if strict_pipeline.is_some() => shared.pools.contention.is_high(routes),
+                Some(_) => pipeline.kind != Some(plain::Kind::Scripts) && self.route.shard().is_some(),
+            };
         self.lending.terms = can_serve.then_some(terms);
     }
 
@@ -129,7 +135,7 @@ impl Session {
         Ok(Box::pin(self.take_back(returned)).await? && !has_timed_out)
     }
 
-    async fn take_back(&mut self, Returned { stream, input, output, history }: Returned) -> Result<bool> {
+    async fn take_back(&mut self, Returned { stream, input, output, partial, history }: Returned) -> Result<bool> {
         self.socket.stream.inner = stream;
         self.socket.stream.input.extend_from_slice(&input);
         self.unread = super::Unread::default();
@@ -150,6 +156,31 @@ impl Session {
                 self.free_output();
             }
         }
+        if !partial.is_empty() {
+            Box::pin(self.complete(partial)).await?;
+        }
         Ok(!history.has_ended && !self.state.closing && !self.client.must_leave())
+    }
+
+    /// Runs the commands that a pool has left out of a pipeline, and sends all its replies.
+    async fn complete(&mut self, pipeline: Vec<Progress>) -> Result<()> {
+        let mut batch = Vec::new();
+        for progress in pipeline.into_iter().chain([Progress::Answered(Bytes::new())]) {
+            match progress {
+                Progress::NotRun(command) => batch.push(command),
+                Progress::Answered(reply) => {
+                    self.run_batch(&std::mem::take(&mut batch), None).await?;
+                    // The batch may have ended early, and no reply must take the place of a missing one.
+                    if self.state.closing || self.client.must_leave() {
+                        break;
+                    }
+                    self.answer(vec![reply]).await;
+                }
+            }
+        }
+
+        self.flush().await?;
+        self.free_output();
+        Ok(())
     }
 }

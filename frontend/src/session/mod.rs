@@ -33,6 +33,7 @@ mod plain;
 mod replica;
 mod routing;
 mod runs;
+mod samples;
 mod scan;
 mod scripts;
 mod sentinel;
@@ -632,6 +633,7 @@ impl Session {
         let start = self.out.bytes().len();
         if self.route.routes.is_none() {
             self.note_cross_slot(run);
+            samples::sample(&self.shared, self.state.db, run);
         } else if run.iter().any(|permit| permit.entry.runs_script) {
             // Boxed, to keep the future of every session small.
             Box::pin(self.spread_scripts(run.iter())).await;

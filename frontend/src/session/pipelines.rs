@@ -31,7 +31,7 @@ use super::{READ_COMMANDS, Session};
 use crate::dispatch::{Admitted, Class, Permit, Resolved, admit_in};
 
 /// The commits of a transaction. Under `strict`, writes with no more changes of shard are cheaper shard by shard.
-const TRANSACTION_ROUNDS: usize = 4;
+pub(super) const TRANSACTION_ROUNDS: usize = 4;
 /// The same for reads.
 const READ_ROUNDS: usize = 2;
 /// If long replies leave room for fewer reads, the rest runs shard by shard. Otherwise most of each round would be wasted.
@@ -41,10 +41,16 @@ const FEW_READS: usize = 8;
 type Numbered<'a> = Vec<(usize, Permit<'a>)>;
 
 /// Whether a run may include a shard. Otherwise its commands may wait or fail, which must not affect those of other shards.
-fn is_ready(shard: &Executor, class: Class) -> bool {
+pub(super) fn is_ready(shard: &Executor, class: Class) -> bool {
     let (engine, group) = (shard.engine(), shard.group());
     let has_room = || engine.has_memory() && !engine.memory().is_eviction_behind();
-    (group.is_leader() || group.leader().is_some()) && (class == Class::Read || has_room())
+    (group.is_leader() || group.leader_id().is_some()) && (class == Class::Read || has_room())
+}
+
+/// The tenant's `pipeline-order`.
+pub(super) fn order_of(routes: &Routes) -> Order {
+    let setting = routes.primary().engine().known(|view| view.settings().get(Setting::PipelineOrder));
+    if setting == 0 { Order::Strict } else { Order::Key }
 }
 
 impl Session {
@@ -54,10 +60,20 @@ impl Session {
         if alike.len() < calls.len().min(AHEAD)
             && let Some((order, end)) = self.span(calls, class)
         {
-            self.route.span = Some(order);
-            return end;
+            if order == Order::Key || end > AHEAD || !self.is_contended() {
+                self.route.span = Some(order);
+                return end;
+            }
+            self.route.shard_by_shard = end;
         }
         self.run_end(alike, class)
+    }
+
+    /// Counts a strict pipeline until the end of its batch. Returns whether it should do without locks.
+    fn is_contended(&mut self) -> bool {
+        let contention = &self.shared.pools.contention;
+        self.route.strict_pipeline = Some(contention.count());
+        self.route.routes.as_ref().is_some_and(|routes| contention.is_high(routes))
     }
 
     /// The order and the end of a run that spans shards, if there is one that saves time.
@@ -75,7 +91,7 @@ impl Session {
         if calls.len() == 1 || routes.level() < SHARED_TRANSACTIONS {
             return None;
         }
-        let is_strict = routes.primary().engine().known(|view| view.settings().get(Setting::PipelineOrder)) == 0;
+        let is_strict = order_of(routes) == Order::Strict;
         #[cfg(madsim)]
         let is_strict = is_strict && !(class == Class::Write && mutants::on(Mutant::StrictRunsInParallel));
         let (mut ready, mut last) = (SmallVec::<[GroupId; 16]>::new(), None);

@@ -1,13 +1,17 @@
 //! Serves the ready connections of a pool in one task, so that they share the fixed costs of a request.
 //!
 //! A *round* reads each ready connection once. All reads then run under one lock and one check of the lease, and all single writes
-//! form one unit, as do all single scripts. The connections have no buffers and no timers of their own.
+//! form one unit, as do all single scripts. The connections have no buffers and no timers of their own. With several shards, each
+//! has its own units (`sharded.rs`).
 //!
 //! This is only a shorter way to the same handlers, permits and executor. Whenever something is unusual, the connection goes back to
 //! its session with the requests that have not run: another kind of command, a long read, an incomplete request, a slow reader.
 
+mod sharded;
+
 use std::cell::Cell;
 use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,17 +21,19 @@ use quorate_common::config::ReadMode;
 use quorate_common::offload::LARGE_BYTES;
 use quorate_common::resp::{Command, Limits, split_replies};
 use quorate_keyspace::error::CmdError;
-use quorate_keyspace::level::EXACT_SCRIPT_REPLIES;
+use quorate_keyspace::level::{EXACT_SCRIPT_REPLIES, SHARED_UNITS};
 use quorate_keyspace::reply::ReplyBuf;
 use quorate_keyspace::spec::{Group, Sharding, flag};
 use quorate_raft::Pieces;
 use quorate_shard::shard::executor::{Executor, QuickReads, WriteReplies};
 use tokio::time::Instant;
 
+use self::sharded::Sharded;
 use super::account::Caller;
 use super::effort::Size;
 use super::memory::running_bytes;
 use super::runs::{read_all, returns_value, unit_of};
+use super::samples::sample;
 use super::socket::READ_BYTES;
 use super::{CHARGED_BATCH_BYTES, FLUSH_BYTES, KEEP_OUTPUT_BYTES, READ_COMMANDS, let_others_run};
 use crate::connection::memory::Part;
@@ -49,7 +55,7 @@ thread_local! {
 }
 
 /// What a pool runs together.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Kind {
     Reads,
     Writes,
@@ -86,10 +92,15 @@ impl Pipeline {
     }
 }
 
-/// The tenant's only shard, unless the tenant or the member is in a state that sessions must handle.
-pub(super) fn usual_shard<'a>(shared: &'a Shared, terms: &Terms, state: &State) -> Option<&'a Arc<Executor>> {
-    let router = shared.ready().filter(|router| router.routes().is_none())?;
-    let is_usual = shared.users.version() == state.users_version
+/// False if the tenant or the member is in a state that sessions must handle.
+pub(super) fn is_usual(shared: &Shared, terms: &Terms, state: &State) -> bool {
+    let Some(router) = shared.ready() else { return false };
+    let suits_shards = match router.routes() {
+        None => !redirects(shared, terms) || router.primary().group().is_leader(),
+        Some(_) => shared.level() >= SHARED_UNITS,
+    };
+    suits_shards
+        && shared.users.version() == state.users_version
         && shared.settings.read_mode() == ReadMode::Lease
         && shared.settings.timeout() == terms.timeout
         && !shared.clients.has_pause()
@@ -98,8 +109,11 @@ pub(super) fn usual_shard<'a>(shared: &'a Shared, terms: &Terms, state: &State) 
         && !shared.hub.is_monitored()
         && !shared.metrics.is_eviction_behind()
         && !shared.metrics.is_memory_used_up()
-        && (!terms.follows_redirects && !shared.redirects(None) || router.primary().group().is_leader());
-    is_usual.then(|| router.primary())
+}
+
+/// Whether the clients may want a redirect from a member that does not lead.
+fn redirects(shared: &Shared, terms: &Terms) -> bool {
+    terms.follows_redirects || shared.redirects(None)
 }
 
 /// The pool for connections in this state.
@@ -151,11 +165,14 @@ struct Parsed {
     first_arg: usize,
 }
 
+impl Parsed {
+    fn call(&self) -> Call<'_> {
+        Call { request: &self.request, entry: self.entry, first_arg: self.first_arg }
+    }
+}
+
 fn calls_of(commands: &[Parsed]) -> Vec<Resolved<'_>> {
-    commands
-        .iter()
-        .map(|Parsed { request, entry, first_arg }| Ok(Call { request, entry, first_arg: *first_arg }))
-        .collect()
+    commands.iter().map(|command| Ok(command.call())).collect()
 }
 
 /// Requests that run together, and their commands in the same order.
@@ -176,12 +193,14 @@ struct Server {
 impl Server {
     async fn run(self: Arc<Self>, ready: Arc<Ready>) {
         let (workers, mut slots) = (self.shared.long_reads.workers(), VecDeque::new());
-        while ready.take(&mut slots).await {
+        let mut sharded = Sharded::new(self.clone());
+        while poll_fn(|cx| ready.poll_take(&mut slots, sharded.poll_answers(cx), cx)).await {
             if workers.is_turn_over() {
                 workers.next_turn().await;
             }
             // A panic closes the connections of its round, and must not leave the others without a task.
-            let steps = catch_unwind(AssertUnwindSafe(|| self.round(&mut slots))).unwrap_or(0);
+            let round = catch_unwind(AssertUnwindSafe(|| sharded.settle() + self.round(&mut slots, &mut sharded)));
+            let steps = round.inspect_err(|_| sharded = Sharded::new(self.clone())).unwrap_or(0);
             if steps > 0 {
                 workers.charge(steps);
                 let_others_run().await;
@@ -191,7 +210,8 @@ impl Server {
     }
 
     /// Serves some of the ready connections. Returns the steps, without those that the executor charges.
-    fn round(self: &Arc<Self>, slots: &mut VecDeque<Arc<Slot>>) -> u64 {
+    fn round(self: &Arc<Self>, slots: &mut VecDeque<Arc<Slot>>, sharded: &mut Sharded) -> u64 {
+        let routes = self.shared.groups().routes();
         let (mut buffer, mut steps) = (INPUT.take(), 0);
         let ([mut reads, mut writes, mut scripts], mut units) = (<[Batch; 3]>::default(), Vec::new());
         while steps < ROUND_STEPS
@@ -216,7 +236,9 @@ impl Server {
             };
             (steps, request.commands) = (steps + cost, reads.commands.len() - first);
             request.connection.history.has_published |= pipeline.kind == Some(Kind::Scripts);
-            if pipeline.kind == Some(Kind::Reads) {
+            if let Some(routes) = &routes {
+                sharded.add(routes, request, reads.commands.drain(first..).collect(), &pipeline);
+            } else if pipeline.kind == Some(Kind::Reads) {
                 reads.requests.push(request);
             } else if request.commands == 1 && !pipeline.returns_value {
                 // An operator may have to skip the unit of a script, which should not include other writes.
@@ -231,11 +253,12 @@ impl Server {
         INPUT.set(buffer);
         units.extend([writes, scripts].into_iter().filter(|unit| !unit.requests.is_empty()));
         // Checked after the sockets: a client may have sent its request because it knows of a change.
-        if steps == 0 || usual_shard(&self.shared, &self.terms, &self.state).is_none() {
+        sharded.send();
+        if steps == 0 || routes.is_some() || !self.is_usual() {
             units.into_iter().chain([reads]).flat_map(|batch| batch.requests).for_each(Request::give_back);
             return steps;
         }
-        units.into_iter().for_each(|unit| spawn(self.clone().write(unit)));
+        units.into_iter().for_each(|unit| spawn(self.clone().write(self.shard().clone(), unit)));
         if !reads.requests.is_empty() {
             let began = Instant::now();
             match self.shard().leased_reads() {
@@ -246,7 +269,12 @@ impl Server {
         steps
     }
 
-    fn shard(&self) -> &Executor {
+    fn is_usual(&self) -> bool {
+        is_usual(&self.shared, &self.terms, &self.state)
+    }
+
+    /// The shard of a tenant that has only one.
+    fn shard(&self) -> &Arc<Executor> {
         self.shared.groups().primary()
     }
 
@@ -290,6 +318,7 @@ impl Server {
     fn read(&self, Batch { requests, commands }: Batch, quick: &QuickReads<'_>, now: Instant, waited: Duration) {
         let calls = calls_of(&commands);
         let Some(run) = self.admit(&calls) else { return requests.into_iter().for_each(Request::give_back) };
+        sample(&self.shared, self.state.db, run.range(0..requests[0].commands));
         let (admission, mut out) = (self.state.admission(), ReplyBuf::over(OUTPUT.take(), self.state.proto));
         // `out` has the replies of the calls from `first` on, and `ends` their ends. Those before `at` are sent.
         let (mut ends, mut first, mut at) = (Vec::<usize>::with_capacity(run.len().min(READ_COMMANDS)), 0, 0);
@@ -339,9 +368,10 @@ impl Server {
         }
     }
 
-    async fn write(self: Arc<Self>, Batch { mut requests, commands }: Batch) {
+    async fn write(self: Arc<Self>, shard: Arc<Executor>, Batch { mut requests, commands }: Batch) {
         let calls = calls_of(&commands);
         let Some(run) = self.admit(&calls) else { return requests.into_iter().for_each(Request::give_back) };
+        sample(&self.shared, self.state.db, run.range(0..requests[0].commands));
         let mut at = 0;
         for request in &mut requests {
             request.connection.history.has_written = true;
@@ -353,7 +383,7 @@ impl Server {
         }
         let began = Instant::now();
         let unit = unit_of(self.state.proto, self.state.db, &self.state.admission(), run);
-        let written = self.shard().commit_pipeline(unit).await;
+        let written = shard.commit_pipeline(unit).await;
         requests.iter().for_each(|request| request.connection.client.charge(Part::Batch, 0));
         let WriteReplies { replies, deferred } = match written {
             Ok(written) => written,

@@ -22,6 +22,7 @@ use quorate_shard::shard::executor::{ExecError, Executor, Refusal};
 use quorate_shard::tenant::{CrossShardRequest, Retries, Routes};
 
 use super::Session;
+use crate::connection::contention::Counted;
 use crate::context::Shared;
 use crate::dispatch::{Admitted, Call, Class, Permit, Resolved, SessionOp, slices};
 use crate::masters::own_shards;
@@ -83,6 +84,8 @@ pub(super) struct Route {
     pub(super) span: Option<Order>,
     /// The number of next commands that run shard by shard, because they could not span shards.
     pub(super) shard_by_shard: usize,
+    /// Set if the present batch has had a strict run that spans shards.
+    pub(super) strict_pipeline: Option<Counted>,
     /// For KEYS of a Cluster client: the buckets that this master must list.
     covered: Option<Buckets>,
 }

@@ -157,3 +157,6 @@ pub const SITES_V2: Level = 6;
 /// From this level on, no member returns to a version that cannot read [descriptors](crate::snapshot::Description), so the checkpoints of
 /// replicas with flash have them. It changes no result.
 pub const DESCRIPTORS: Level = 6;
+
+/// From this level on, a leader accepts writes that must not wait for locks, so pools also serve several shards. It changes no result.
+pub const SHARED_UNITS: Level = 6;

@@ -5,8 +5,10 @@ use std::sync::Arc;
 
 use anyhow::{Context, ensure};
 use bytes::{Bytes, BytesMut};
+use quorate_keyspace::colocation::check_rules;
 use quorate_keyspace::entry::{encode_level_unit, encode_link_unit};
 use quorate_keyspace::error::CmdError;
+use quorate_keyspace::steps::Step;
 use quorate_keyspace::{
     ChangePosition, Keyspace, Link, LinkPosition, LinkStep, Setting, Stamp, View, encode_entry_at, encode_setting_unit,
     level,
@@ -213,6 +215,27 @@ fn apply_unit(keyspace: &mut Keyspace, time_ms: u64, unit: Bytes) -> anyhow::Res
     encode_entry_at(keyspace.level(), Stamp { time_ms, seed: 1 }, &[unit], &mut entry);
     let reply = keyspace.apply(&entry, true)?.concat();
     CmdError::of_reply(&reply).map_or(Ok(()), |error| Err(error.into()))
+}
+
+/// Applies a step to a state outside any group.
+///
+/// # Errors
+/// If the state refuses it.
+pub fn take_step(keyspace: &mut Keyspace, step: &Step<'_>) -> anyhow::Result<()> {
+    apply_unit(keyspace, 0, step.encode())
+}
+
+/// The state of a backup with other colocation rules.
+///
+/// # Errors
+/// If the rules are invalid.
+pub fn with_rules(view: View, rules: &[String]) -> anyhow::Result<View> {
+    check_rules(rules).map_err(anyhow::Error::msg)?;
+    let mut keyspace = Keyspace::from_view(&without_link(view)?);
+    if keyspace.level() < level::COLOCATION {
+        apply_unit(&mut keyspace, 0, encode_level_unit(level::COLOCATION))?;
+    }
+    take_step(&mut keyspace, &Step::Colocate(rules.to_vec())).map(|()| keyspace.view())
 }
 
 /// The state of a backup with another `flash-ram`.

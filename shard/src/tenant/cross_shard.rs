@@ -19,13 +19,14 @@ use bytes::Bytes;
 use quorate_common::config::ReadMode;
 use quorate_keyspace::entry::{UnitHead, encode_ping_unit};
 use quorate_keyspace::error::CmdError;
+use quorate_keyspace::steps::TOO_MUCH_TO_GATHER;
 use quorate_keyspace::{Admission, Buckets, Rejection};
 use quorate_raft::{GroupId, Pieces};
 
 use self::batches::Request;
 pub use self::blocking::{Caller, CrossSlotCall};
 pub(crate) use self::commit::Locked;
-use self::commit::{Attempt, Ended, Locking, Transaction};
+use self::commit::{Attempt, Ended, Locking, RELOCATE, Transaction};
 pub use self::link::{LinkCommands, LinkOutcome};
 use self::plan::Plan;
 use super::router::{Router, Routes};
@@ -91,13 +92,40 @@ impl Routes {
             let replies: Vec<Bytes> = read.into_iter().map(|(reply, _)| reply).collect();
             return Ok(CrossShardReply { reply: plan.join(&replies), revisions, has_gathered: false });
         }
-        let (plan, primary) = (Arc::new(plan), self.primary());
+        let (has_gathered, primary) = (plan.reads_remotely, self.primary());
         let _log_turn = primary.log_turn(bytes as usize, primary.deadline()).await;
-        let reply = match self.commit(Request { plan: plan.clone(), client: request.client }).await? {
-            Ended::Committed(replies) => plan.join(&replies.into_iter().collect::<Result<Vec<_>, _>>()?),
-            Ended::Refused(reply) => reply,
-        };
-        Ok(CrossShardReply { reply, revisions: Vec::new(), has_gathered: plan.reads_remotely })
+        let reply = self.commit_plan(plan, request.client, || Plan::of(self, &request).map_err(refused)).await?;
+        Ok(CrossShardReply { reply, revisions: Vec::new(), has_gathered })
+    }
+
+    /// Returns the reply. Plans again while another shard would be a better coordinator.
+    async fn commit_plan(
+        &self,
+        plan: Plan,
+        client: Option<u64>,
+        plan_again: impl Fn() -> Result<Plan, ExecError>,
+    ) -> Result<Bytes, ExecError> {
+        let (mut relocations_left, mut has_fallen_back, mut plan) = (plan.parts.len(), false, Arc::new(plan));
+        loop {
+            let reply = match self.commit(Request { plan: plan.clone(), client }).await? {
+                Ended::Committed(replies) => plan.join(&replies.into_iter().collect::<Result<Vec<_>, _>>()?),
+                Ended::Refused(reply) => reply,
+            };
+
+            if reply == RELOCATE {
+                relocations_left -= 1;
+            } else if plan.is_anchored && !has_fallen_back && CmdError::of_reply(&reply) == Some(TOO_MUCH_TO_GATHER) {
+                // It has changed nothing. Its result may be the largest value, and belong to the first shard.
+                plan.parts.iter().flat_map(|part| &part.slots).for_each(|slots| self.large_slots.forget(slots));
+                (relocations_left, has_fallen_back) = (0, true);
+            } else {
+                return Ok(reply);
+            }
+
+            let mut next = plan_again()?;
+            next.may_relocate &= relocations_left > 0;
+            plan = Arc::new(next);
+        }
     }
 
     /// Keeps all keys and the metadata of the tenant as they are, for twice the lifetime of other locks at most. Each of the

@@ -19,6 +19,7 @@ pub mod export;
 mod facts;
 mod flash;
 mod init;
+mod large_slots;
 mod moves;
 mod open;
 pub(crate) mod pops;

@@ -13,6 +13,7 @@ use quorate_keyspace::{ALL_BUCKETS, Buckets, Colocation, Level, View, bucket_of,
 use quorate_raft::{GroupId, spawn};
 use tokio::time::{Instant, sleep};
 
+use super::large_slots::LargeSlots;
 use crate::catalog::{MAX_SHARDS, Sharding};
 use crate::shard::executor::{ExecError, Executor};
 
@@ -29,6 +30,7 @@ struct Table {
     /// The number of the last move that had begun by then; 0 if a shard is not open. Changes under the same lock.
     moves: AtomicU64,
     link_window: AtomicUsize,
+    large_slots: Arc<LargeSlots>,
 }
 
 /// A router that its shards can hold without a cycle.
@@ -50,6 +52,7 @@ impl Router {
             routes: RwLock::default(),
             moves: 0.into(),
             link_window: AtomicUsize::new(0),
+            large_slots: Arc::default(),
         }))
     }
 
@@ -190,8 +193,11 @@ impl Router {
         let (mut held, colocation) = (self.0.routes.write(), self.colocation());
         self.0.moves.store(if has_all { sharding.moves } else { 0 }, Relaxed);
         self.0.has_routes.store(has_routes, Relaxed);
-        *held =
-            (has_routes.then(|| Arc::new(Routes { primary, groups, owners, buckets, moving, colocation })), next_group);
+        let large_slots = self.0.large_slots.clone();
+        *held = (
+            has_routes.then(|| Arc::new(Routes { primary, groups, owners, buckets, moving, colocation, large_slots })),
+            next_group,
+        );
         true
     }
 
@@ -231,6 +237,7 @@ pub struct Routes {
     /// The number, the source, the target and the buckets of the open move.
     moving: Option<(u64, GroupId, GroupId, Buckets)>,
     colocation: Colocation,
+    pub(super) large_slots: Arc<LargeSlots>,
 }
 
 impl Routes {

@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_keyspace::{CallReply, Origin};
-use quorate_raft::{Chain, MemberId, Pieces};
+use quorate_raft::{MemberId, Pieces};
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{Fate, PAUSE, SentWrite};
-use crate::shard::executor::{Attempt, ExecError, Executor, RESPONSE_GRACE, left, response_grace};
+use crate::shard::executor::{Attempt, ExecError, Executor, RESPONSE_GRACE, Unit, left, response_grace};
 
 /// How long a write waits for an epoch. A member that lags far behind takes longer to apply one.
 const EPOCH_TIMEOUT: Duration = Duration::from_millis(100);
@@ -32,7 +32,7 @@ impl Executor {
         &self,
         leader: Option<MemberId>,
         origin: Origin,
-        unit: &Chain,
+        unit: &Unit,
         deadline: Instant,
     ) -> Attempt<Pieces> {
         let calls = self.engine.calls();
@@ -88,7 +88,7 @@ impl Executor {
 
     /// Writes a unit that may run twice, so it needs no epoch.
     pub(crate) async fn write_idempotent(&self, unit: &Bytes, deadline: Instant) -> Result<Pieces, ExecError> {
-        let unit = Chain::from(unit.clone());
+        let unit = Unit::of_member(unit.clone());
         loop {
             let attempt = self.write_on(self.leader_elsewhere(), None, &unit, deadline, response_grace()).await;
             if let Some(done) = self.end_of(attempt, deadline).await {

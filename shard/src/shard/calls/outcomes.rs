@@ -13,7 +13,7 @@ use tokio::time::sleep;
 
 use super::PAUSE;
 use crate::shard::executor::wire::{Request, Response};
-use crate::shard::executor::{Executor, Unit};
+use crate::shard::executor::{Executor, OnLock, Unit};
 
 /// How long an acknowledgement waits for further outcomes, if no client waits for it.
 const ACKNOWLEDGE_DELAY: Duration = Duration::from_millis(200);
@@ -88,7 +88,7 @@ impl Executor {
         closed.retain(|owner| self.group.is_leader() && self.has_left(*owner));
         for owner in &closed {
             // If it fails, the next sweep tries again.
-            self.write_here(encode_acknowledge_unit(*owner, u64::MAX), self.deadline()).await;
+            self.write_here(encode_acknowledge_unit(*owner, u64::MAX), OnLock::Wait, self.deadline()).await;
         }
         !closed.is_empty()
     }

@@ -12,7 +12,7 @@ use quorate_raft::{MemberId, spawn};
 use quorate_storage::mutants::{self, Mutant};
 
 use super::connections::Runs;
-use crate::shard::executor::{Attempt, Executor, Rounds, Unit};
+use crate::shard::executor::{Attempt, Executor, OnLock, Rounds, Unit};
 
 /// How often the leader looks for members that have left.
 const SWEEP_EVERY: Duration = Duration::from_millis(200);
@@ -160,7 +160,8 @@ impl Executor {
             return BTreeSet::new();
         }
         for owner in silent.iter().filter(|owner| before.contains(&owner.id)) {
-            let removed = self.write_here(encode_close_unit(owner.id, owner.epoch), self.deadline()).await;
+            let removed =
+                self.write_here(encode_close_unit(owner.id, owner.epoch), OnLock::Wait, self.deadline()).await;
             if matches!(removed, Attempt::Done(Ok(_))) && owner.has_calls {
                 let member = member(owner.id).map(|(id, ..)| id);
                 tracing::info!(member, "removed the blocked clients of a member that does not answer");

@@ -12,8 +12,8 @@
 //!
 //! Transactions that lock in ascending order cannot deadlock: a unit waits only for earlier ones of its shard, and for transactions
 //! that have already passed that shard. One that locks slots in parallel waits only briefly. Whole shards are locked in parallel too,
-//! and any transaction with locks elsewhere soon gives way to them. Only fairness depends on the queue, so it is lost with the
-//! leadership.
+//! and any transaction with locks elsewhere soon gives way to them. It also gives way to a coordinator's lock that is marked as parallel:
+//! that one *insists* on shards that come earlier. Only fairness depends on the queue, so it is lost with the leadership.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorate_keyspace::entry::is_step;
 use quorate_keyspace::{Claim, View};
-use quorate_raft::Signal;
+use quorate_raft::{GroupId, Signal};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -52,12 +52,19 @@ pub(super) struct LockQueue {
     waiters: Mutex<BTreeMap<u64, Arc<Waiter>>>,
     /// When the last lock of the whole shard was proposed, or when the next one may be.
     whole_at: Mutex<Option<Instant>>,
+    /// The locks that insist and may still be held, each with the time of its turn.
+    insisting: Mutex<Vec<(Arc<Waiter>, Instant)>>,
     readers: Semaphore,
 }
 
 impl Default for LockQueue {
     fn default() -> Self {
-        Self { waiters: Mutex::default(), whole_at: Mutex::default(), readers: Semaphore::new(MOST_WAITERS) }
+        Self {
+            waiters: Mutex::default(),
+            whole_at: Mutex::default(),
+            insisting: Mutex::default(),
+            readers: Semaphore::new(MOST_WAITERS),
+        }
     }
 }
 
@@ -105,6 +112,15 @@ impl Place<'_> {
         let waiters = self.queue.waiters.lock();
         let mut earlier = waiters.range(..self.number).map(|(_, other)| other);
         earlier.rfind(|other| other.claim.conflicts_with(&self.waiter.claim)).cloned()
+    }
+
+    /// Records that its turn has come in this shard, so the locks that conflict with it have ended.
+    fn note_turn(&self, shard: GroupId) {
+        let (claim, mut insisting) = (&self.waiter.claim, self.queue.insisting.lock());
+        insisting.retain(|(other, at)| !other.claim.conflicts_with(claim) && at.elapsed() < 2 * LONGEST_WAIT);
+        if claim.is_parallel() && claim.coordinator() == Some(shard) {
+            insisting.push((self.waiter.clone(), Instant::now()));
+        }
     }
 
     async fn until_first(&self) {
@@ -164,6 +180,7 @@ impl Executor {
         let claim = &place.waiter.claim;
         let (is_whole, is_free) = (claim.is_whole(), || !self.engine.with(|view| view.delays(claim)));
         if !is_whole && place.predecessor().is_none() && is_free() {
+            place.note_turn(self.group.id());
             // A later lock enters the log after this unit in any case.
             return Ok(claim.coordinator().map(|_| place));
         }
@@ -171,6 +188,7 @@ impl Executor {
             place.until_first().await;
             let has_waited = !is_free();
             self.engine.unlocked().until(is_free).await;
+            place.note_turn(self.group.id());
             if is_whole {
                 self.lock_queue.leave_shard_free(has_waited, self.longest_wait() / 2).await;
             }
@@ -190,7 +208,8 @@ impl Executor {
 
     /// Returns when a transaction that waits here should give up its locks in other shards.
     async fn until_deadlock_is_possible(&self, claim: &Claim) {
-        let is_possible = || claim.is_parallel() || self.engine.with(View::has_whole_lock);
+        let must_yield = || self.lock_queue.insisting.lock().iter().any(|(other, _)| other.claim.conflicts_with(claim));
+        let is_possible = || claim.is_parallel() || must_yield() || self.engine.with(View::has_whole_lock);
         loop {
             self.engine.progress().until(is_possible).await;
             sleep(BRIEF_WAIT).await;

@@ -25,6 +25,7 @@ mod reads;
 mod rejections;
 mod reply_memory;
 mod rounds;
+mod shared_units;
 mod sites;
 mod steps;
 mod unit;
@@ -61,6 +62,7 @@ pub(crate) use portable::LARGE_BYTES;
 pub use portable::Portable;
 pub use quick_reads::QuickReads;
 pub use rounds::Rounds;
+pub(super) use unit::OnLock;
 pub use unit::{ClientCommand, Permitted, Unit};
 use wire::Request;
 
@@ -270,8 +272,8 @@ impl Executor {
                         Attempt::Again
                     }
                 }
-                Some(origin) => self.write_once(leader, origin, &unit.bytes, deadline).await,
-                None => self.write_on(leader, None, &unit.bytes, deadline, response_grace()).await,
+                Some(origin) => self.write_once(leader, origin, &unit, deadline).await,
+                None => self.write_on(leader, None, &unit, deadline, response_grace()).await,
             };
             if matches!(attempt, Attempt::Done(_)) {
                 self.metrics.propose.record(began.elapsed().as_nanos() as u64);
@@ -322,7 +324,7 @@ impl Executor {
         if self.group.is_leader() {
             return None;
         }
-        self.group.leader().map(|(id, _)| id).filter(|id| *id != self.group.member_id())
+        self.group.leader_id().filter(|id| *id != self.group.member_id())
     }
 
     /// Whether entries can reach this member. They do not travel through a third member, as requests do.
@@ -336,7 +338,7 @@ impl Executor {
     }
 
     pub(super) fn too_late(&self) -> ExecError {
-        ExecError::too_late(self.group.leader().map(|(id, _)| id), self.group.member_id(), self.shard_id())
+        ExecError::too_late(self.group.leader_id(), self.group.member_id(), self.shard_id())
     }
 
     fn shard_id(&self) -> Option<GroupId> {
@@ -390,7 +392,7 @@ impl Executor {
         if self.extended(deadline).await <= Instant::now() + RETRY_PAUSE {
             return Err(self.too_late());
         }
-        let leader = || self.group.leader().map(|(id, _)| id);
+        let leader = || self.group.leader_id();
         let known = leader();
         let changed = self.group.leadership().until(|| leader() != known || self.check_reach().is_err());
         if known.is_some() {
@@ -410,13 +412,18 @@ impl Executor {
         self.within(deadline, proposal).await.map_or_else(too_late, from_proposal)
     }
 
-    pub(super) async fn write_here(&self, unit: impl Into<Chain>, deadline: Instant) -> Attempt<Bytes> {
+    pub(super) async fn write_here(
+        &self,
+        unit: impl Into<Chain>,
+        on_lock: OnLock,
+        deadline: Instant,
+    ) -> Attempt<Bytes> {
         let mut unit: Chain = unit.into();
         if unit.size() >= eviction::LARGE_WRITE_BYTES && !Box::pin(self.evict_before(unit.size(), deadline)).await {
             return Attempt::Again;
         }
         let mut turn = Ok(None);
-        if self.may_queue(&unit.first) {
+        if on_lock == OnLock::Wait && self.may_queue(&unit.first) {
             unit = unit.joined().into();
             // Boxed, to keep the future of every session small.
             turn = Box::pin(self.turn_of(&unit.first)).await;
@@ -447,7 +454,7 @@ impl Executor {
         &self,
         leader: Option<MemberId>,
         origin: Option<Origin>,
-        unit: &Chain,
+        &Unit { bytes: ref unit, on_lock, .. }: &Unit,
         deadline: Instant,
         response_grace: impl Future<Output = ()>,
     ) -> Attempt<Pieces> {
@@ -458,10 +465,13 @@ impl Executor {
             origin = Some(head.into());
         }
         match (leader, origin) {
-            (None, None) => self.write_here(unit.clone(), deadline).await.map(|replies| vec![replies]),
-            (None, Some(origin)) => self.write_here(unit.after(&origin), deadline).await.map(|replies| vec![replies]),
+            (None, None) => self.write_here(unit.clone(), on_lock, deadline).await.map(|replies| vec![replies]),
+            (None, Some(origin)) => {
+                self.write_here(unit.after(&origin), on_lock, deadline).await.map(|replies| vec![replies])
+            }
             (Some(leader), origin) => {
-                let first = Request::encode_write(&origin.unwrap_or_default(), &unit.first);
+                let encode = if on_lock == OnLock::Wait { Request::encode_write } else { Request::encode_shared_write };
+                let first = encode(&origin.unwrap_or_default(), &unit.first);
                 let request = Chain { first, rest: unit.rest.clone() };
                 // Boxed, to keep the future of every session small.
                 Box::pin(self.ask(leader, request, deadline, Some(response_grace))).await.map(|answer| {

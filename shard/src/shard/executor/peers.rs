@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use super::error::{ExecError, Refusal};
 use super::reads::{Reads, reads_of_unit};
 use super::wire::{self, Encoded, Request, Response};
-use super::{Attempt, Executor, ReadReplies};
+use super::{Attempt, Executor, OnLock, ReadReplies};
 
 /// The transport needs a timeout, but the executor decides when a request is overdue.
 pub(in crate::shard) const NO_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
@@ -142,14 +142,15 @@ impl Executor {
         if matches!(request, Request::Write(_) | Request::ReadIndex) {
             self.group.note_clients_of(from);
         }
+        let on_lock = if matches!(request, Request::SharedWrite(_)) { OnLock::Reject } else { OnLock::Wait };
         let deadline = self.deadline();
         match request {
             Request::ReadIndex => self.state_read_index(),
             Request::Level => self.state_level(),
             Request::Calls { owner, seen, is_relayed } => self.state_calls(owner, seen, is_relayed),
             Request::Position => self.state_position().await,
-            Request::Write(unit) => {
-                let response = respond(self.write_here(unit, deadline).await, Response::done);
+            Request::Write(unit) | Request::SharedWrite(unit) => {
+                let response = respond(self.write_here(unit, on_lock, deadline).await, Response::done);
                 // Members of earlier builds do not know revisions.
                 if self.engine.level() >= SCRIPTS { response.at(self.revision()) } else { response }
             }

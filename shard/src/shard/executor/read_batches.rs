@@ -61,23 +61,31 @@ impl Executor {
         &self,
         (reads, sessions): (Vec<(Bytes, bool)>, Vec<oneshot::Sender<ReadReplies>>),
     ) -> Option<()> {
-        let leader = self.leader_elsewhere()?;
-        let answer =
-            self.group.ask_unless(leader, &Request::Reads(reads), RESPONSE_TIMEOUT, self.group.lost(leader)).await;
-        let Ok(Response::Done { revision, replies, .. }) = answer else { return None };
-        let whole = replies.concat();
-        let (mut heads, mut rest) = whole.split_at_checked(sessions.len() * HEAD_BYTES)?;
-        for session in sessions {
-            let (commands, replies);
-            (commands, (replies, rest)) = (heads.get_u32(), rest.split_at_checked(heads.get_u32() as usize)?);
-            if commands > 0 {
-                self.metrics.proxied.inc();
+        for (session, answer) in sessions.into_iter().zip(self.ask_for_reads(reads).await?) {
+            if answer.commands > 0 {
                 // A copy, so that a slow client does not keep the replies of others in memory.
-                let replies = vec![Bytes::copy_from_slice(replies)];
-                let _ = session.send(ReadReplies { commands, replies, revision: Some(revision) });
+                let _ = session.send(ReadReplies { replies: vec![answer.replies.concat().into()], ..answer });
             }
         }
         Some(())
+    }
+
+    /// Sends [`Request::Reads`] to another member that leads. Returns the result of each unit.
+    pub(super) async fn ask_for_reads(&self, reads: Vec<(Bytes, bool)>) -> Option<Vec<ReadReplies>> {
+        let (leader, units) = (self.leader_elsewhere()?, reads.len());
+        let answer =
+            self.group.ask_unless(leader, &Request::Reads(reads), RESPONSE_TIMEOUT, self.group.lost(leader)).await;
+        let Ok(Response::Done { revision, replies, .. }) = answer else { return None };
+        self.engine.raise_floor(revision);
+
+        let whole = ReadReplies { commands: 0, replies, revision: None }.joined();
+        let (mut heads, mut rest) = whole.split_at_checked(units * HEAD_BYTES)?;
+        let next = |_| {
+            let (commands, replies) = (heads.get_u32(), rest.split_off(..heads.get_u32() as usize)?);
+            self.metrics.proxied.add(u64::from(commands > 0));
+            Some(ReadReplies { commands, replies: vec![whole.slice_ref(replies)], revision: Some(revision) })
+        };
+        (0..units).map(next).collect()
     }
 
     /// This member's response to [`Request::Reads`].

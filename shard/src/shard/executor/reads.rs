@@ -61,7 +61,7 @@ pub(super) enum Quick {
 }
 
 /// Runs the reads of an encoded unit. A malformed unit counts as a long read, which reports it.
-fn reads_of_bytes(unit: &Bytes) -> impl FnMut(&View, &Moment, Budget, &mut ReplyBuf) -> u32 {
+pub(super) fn reads_of_bytes(unit: &Bytes) -> impl FnMut(&View, &Moment, Budget, &mut ReplyBuf) -> u32 {
     move |view, moment, budget, out| view.read_unit_into(moment, unit, budget, out).unwrap_or(0)
 }
 

@@ -23,9 +23,17 @@ pub struct Unit {
     /// Large arguments are slices of the client's request.
     pub(crate) bytes: Chain,
     /// The client's id, if the log entry must contain it.
-    client: Option<u64>,
+    pub(super) client: Option<u64>,
     /// The unit is a blocking command.
     pub(super) is_call: bool,
+    pub(super) on_lock: OnLock,
+}
+
+/// What the leader does with a unit whose keys are locked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::shard) enum OnLock {
+    Wait,
+    Reject,
 }
 
 impl Unit {
@@ -46,7 +54,7 @@ impl Unit {
             false => *admission,
         };
         let (first, rest) = encode_unit_in_pieces(head, admission, commands.map(|(db, permit)| (db, permit.args())));
-        Self { bytes: Chain { first, rest }, client: None, is_call: false }
+        Self { bytes: Chain { first, rest }, client: None, is_call: false, on_lock: OnLock::Wait }
     }
 
     /// A blocking command of the user `default`. It runs only if that user may still run it.
@@ -105,6 +113,6 @@ impl Unit {
 
     /// A unit that the member writes itself: settings, levels, or a part of a command that was already admitted.
     pub fn of_member(unit: Bytes) -> Self {
-        Self { bytes: unit.into(), client: None, is_call: false }
+        Self { bytes: unit.into(), client: None, is_call: false, on_lock: OnLock::Wait }
     }
 }

@@ -92,6 +92,8 @@ pub enum Request {
     Link(Bytes),
     /// A [`Query`](quorate_keyspace::sites::compare::Query) of a comparison between sites.
     Compare(Bytes),
+    /// Like [`Request::Write`], for the commands of several clients. The unit does not wait for locks.
+    SharedWrite(Bytes),
 }
 
 /// The response.
@@ -122,11 +124,17 @@ impl Request {
         [&[0][..], origin, unit].concat().into()
     }
 
+    /// The same for [`Request::SharedWrite`].
+    pub(super) fn encode_shared_write(origin: &[u8], unit: &[u8]) -> Bytes {
+        [&[16][..], origin, unit].concat().into()
+    }
+
     /// Encodes the request.
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
         match self {
             Request::Write(unit) => return Self::encode_write(&[], unit),
+            Request::SharedWrite(unit) => return Self::encode_shared_write(&[], unit),
             Request::Read { unit, quorum, revision, no_memory } => {
                 out.reserve(unit.len() + 2);
                 out.put_u8(1);
@@ -175,6 +183,7 @@ impl Request {
             Request::Position => out.put_u8(6),
             Request::ReadIndex => out.put_u8(10),
             Request::Reads(units) => {
+                out.reserve(1 + units.iter().map(|(unit, _)| unit.len() + 5).sum::<usize>());
                 out.put_u8(11);
                 for (unit, no_memory) in units {
                     put_bytes(&mut out, unit);
@@ -205,6 +214,7 @@ impl Request {
                 let (wanted, wait_ms) = (get_u8(&mut bytes)?, bytes.try_get_u64().map_err(|_| Malformed)?);
                 Ok(Request::Receipt { receipt: bytes, wanted, wait_ms })
             }
+            16 => Ok(Request::SharedWrite(bytes)),
             13 => Ok(Request::Compare(bytes)),
             15 => Ok(Request::Link(bytes)),
             1 => {

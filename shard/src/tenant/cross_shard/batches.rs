@@ -57,7 +57,12 @@ impl Request {
     /// Whether the same locks suit both.
     fn is_like(&self, other: &Self) -> bool {
         let kind = |plan: &Plan| (plan.reads_remotely, plan.list_ends.is_some(), plan.parts[0].colocation);
-        kind(&self.plan) == kind(&other.plan)
+        kind(&self.plan) == kind(&other.plan) && self.anchor() == other.anchor()
+    }
+
+    /// The shard that must coordinate it.
+    fn anchor(&self) -> Option<GroupId> {
+        self.plan.is_anchored.then(|| self.plan.parts[0].id())
     }
 }
 
@@ -251,8 +256,8 @@ impl Routes {
         if request.plan.is_pipeline {
             return Ok(self.commit_batch(&[request], deadline).await?.remove(0));
         }
-        let Plan { ref parts, reads_remotely, list_ends, .. } = *request.plan;
-        Transaction { reads_remotely, list_ends, client: request.client, ..Transaction::new(self, parts) }
+        let Plan { ref parts, reads_remotely, list_ends, may_relocate, .. } = *request.plan;
+        Transaction { reads_remotely, list_ends, may_relocate, client: request.client, ..Transaction::new(self, parts) }
             .run(deadline)
             .await
     }
@@ -314,10 +319,10 @@ impl Routes {
 
 /// The parts of a batch. With remote reads, its first shard gets all commands, which each request has in its own first part.
 fn merge(requests: &[Request]) -> Vec<Part> {
-    let mut groups: BTreeMap<GroupId, Vec<(Option<u64>, &Part)>> = BTreeMap::new();
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
     for request in requests {
         for part in &request.plan.parts {
-            groups.entry(part.id()).or_default().push((request.client, part));
+            groups.entry((request.anchor() != Some(part.id()), part.id())).or_default().push((request.client, part));
         }
     }
     let reads_remotely = requests[0].plan.reads_remotely;

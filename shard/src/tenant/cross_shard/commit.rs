@@ -4,15 +4,18 @@
 //!
 //! Invariant: the coordinator is locked first. Otherwise it could commit after it has told another shard that the transaction is
 //! unknown. The others are locked in parallel. That can deadlock, so after a conflict the member locks them in ascending order.
+//! If the coordinator is not the first in that order, the attempts alternate: one gives way, and the next makes others do so.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use quorate_common::metrics::cross_slot::{LARGE_COPY_BYTES, common_rule};
+use quorate_keyspace::colocation::advice::quoted;
 use quorate_keyspace::level::SHARED_TRANSACTIONS;
 use quorate_keyspace::steps::{GATHERED_BYTES, Step, StepReply, TOO_MUCH_TO_GATHER};
-use quorate_keyspace::{ALL_BUCKETS, Decision, Level, ShardLock, TransactionId};
+use quorate_keyspace::{ALL_BUCKETS, CmdError, Decision, Level, ShardLock, TransactionId};
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 use tokio::time::Instant;
@@ -35,12 +38,15 @@ pub(super) const BATCH_BYTES: usize = 1 << 20;
 /// Why the outcome of a part is unknown.
 pub(super) const LOST_REPLY: &str = "the reply of one of its shards was lost";
 
+/// The refusal of a transaction that should be planned again. No client gets it.
+pub(super) const RELOCATE: &[u8] = b"-TRYAGAIN another shard has larger values\r\n";
+
 /// The reply to each part of a committed transaction, if it is known.
 pub(super) type PartReplies = Vec<Result<Bytes, ExecError>>;
 
 /// Parts that run together or not at all.
 pub(super) struct Transaction<'a> {
-    /// In ascending order of their groups. The first is the coordinator.
+    /// The coordinator, and then the others in ascending order of their groups.
     pub(super) parts: &'a [Part],
     pub(super) reads_remotely: bool,
     /// See [`Unit::sent_by`](crate::shard::executor::Unit::sent_by).
@@ -49,14 +55,17 @@ pub(super) struct Transaction<'a> {
     pub(super) is_batch: bool,
     /// See [`ShardLock::list_ends`].
     pub(super) list_ends: Option<u16>,
+    /// It ends with [`RELOCATE`] if a participant has larger values than the coordinator.
+    pub(super) may_relocate: bool,
     pub(super) level: Level,
+    pub(super) routes: &'a Routes,
 }
 
 /// What a transaction has learned from its earlier attempts.
 #[derive(Default)]
 pub(super) struct Attempt {
-    /// Its locks have met others.
-    pub(super) had_conflict: bool,
+    /// How often its locks have met others.
+    pub(super) conflicts: u32,
     /// How often the lifetime of its locks is doubled.
     pub(super) doublings: u32,
 }
@@ -95,8 +104,17 @@ pub(crate) struct Locked {
 
 impl<'a> Transaction<'a> {
     /// A transaction of the member itself, without remote reads.
-    pub(super) fn new(routes: &Routes, parts: &'a [Part]) -> Self {
-        Self { parts, reads_remotely: false, client: None, is_batch: false, list_ends: None, level: routes.level() }
+    pub(super) fn new(routes: &'a Routes, parts: &'a [Part]) -> Self {
+        Self {
+            parts,
+            reads_remotely: false,
+            client: None,
+            is_batch: false,
+            list_ends: None,
+            may_relocate: false,
+            routes,
+            level: routes.level(),
+        }
     }
 
     /// Makes one attempt, and more until the deadline.
@@ -122,7 +140,7 @@ impl<'a> Transaction<'a> {
     pub(super) async fn lock(&self, attempt: &mut Attempt, deadline: Instant) -> Result<Locking, ExecError> {
         loop {
             match self.try_to_lock(attempt).await {
-                Err(ExecError::NotDone(Refusal::Locked)) if Instant::now() < deadline => attempt.had_conflict = true,
+                Err(ExecError::NotDone(Refusal::Locked)) if Instant::now() < deadline => attempt.conflicts += 1,
                 done => return done,
             }
         }
@@ -130,7 +148,7 @@ impl<'a> Transaction<'a> {
 
     fn order(&self, attempt: &Attempt) -> LockOrder {
         // Locks of slots give way to those of whole shards, so these need no order.
-        let needs_order = self.level < SHARED_TRANSACTIONS || attempt.had_conflict && !self.is_whole();
+        let needs_order = self.level < SHARED_TRANSACTIONS || attempt.conflicts > 0 && !self.is_whole();
         if needs_order { LockOrder::Ascending } else { LockOrder::Parallel }
     }
 
@@ -170,7 +188,7 @@ impl<'a> Transaction<'a> {
         let mut covered = 0;
         let mut gathered_bytes = 0;
         for round in self.rounds(order) {
-            let replies = self.lock_round(round, lifetime_ms, &mut locked).await;
+            let replies = self.lock_round(round, attempt, lifetime_ms, &mut locked).await;
             for (part, reply) in round.iter().zip(replies) {
                 let (now_ms, buckets, values) = match reply? {
                     StepReply::Granted { clocks: [_, now_ms], buckets, values } => (now_ms, buckets, values),
@@ -187,9 +205,13 @@ impl<'a> Transaction<'a> {
                 }
                 covered |= buckets;
 
-                gathered_bytes += values.as_ref().map_or(GATHERED_BYTES + 1, Bytes::len);
+                let bytes = values.as_ref().map_or(GATHERED_BYTES + 1, Bytes::len);
+                if self.note_size(part, bytes) && self.may_relocate {
+                    return Ok(Locking::Refused(Bytes::from_static(RELOCATE)));
+                }
+                gathered_bytes += bytes;
                 if gathered_bytes > most_bytes {
-                    return Ok(Locking::Refused(TOO_MUCH_TO_GATHER.to_reply()));
+                    return Ok(Locking::Refused(self.too_much_to_gather()));
                 }
                 locked.values.extend(values.filter(|values| !values.is_empty()));
             }
@@ -198,13 +220,41 @@ impl<'a> Transaction<'a> {
         if self.is_whole() && covered != ALL_BUCKETS {
             return Err(ExecError::MOVED);
         }
+        if gathered_bytes > LARGE_COPY_BYTES {
+            self.note_large_copy();
+        }
         Ok(Locking::Held(locked))
+    }
+
+    /// Records the size of a part's values. Returns whether its shard would be a better coordinator.
+    fn note_size(&self, part: &Part, bytes: usize) -> bool {
+        let first = &self.parts[0];
+        let is_copied = self.reads_remotely && self.list_ends.is_none() && part.id() != first.id();
+        let slots = part.slots.as_ref().zip(first.slots.as_ref());
+        // The values of a batch belong to many requests.
+        let is_usable = is_copied && !self.is_batch && self.level >= SHARED_TRANSACTIONS;
+        is_usable && slots.is_some_and(|(own, first)| self.routes.large_slots.note(own, bytes, first))
+    }
+
+    /// Tells the operator. Returns the colocation rule that would avoid the copy.
+    fn note_large_copy(&self) -> Option<String> {
+        let rule = common_rule(self.parts.iter().flat_map(|part| &part.keys).map(|(_, key)| &key[..]));
+        self.routes.primary().engine().report_large_copy(rule.as_deref());
+        rule
+    }
+
+    fn too_much_to_gather(&self) -> Bytes {
+        // The requests of a batch then run alone.
+        let rule = (!self.is_batch).then(|| self.note_large_copy()).flatten();
+        let advice = rule.map(|rule| format!(", or the colocation rule {}", quoted(&rule))).unwrap_or_default();
+        CmdError::new(format!("{}{advice}", TOO_MUCH_TO_GATHER.text())).to_reply()
     }
 
     /// Asks for the locks of these parts at once, and adds the shards that may have granted theirs to `locked`.
     async fn lock_round(
         &self,
         round: &[Part],
+        attempt: &Attempt,
         lifetime_ms: Option<u64>,
         locked: &mut Locked,
     ) -> Vec<Result<StepReply, ExecError>> {
@@ -212,9 +262,13 @@ impl<'a> Transaction<'a> {
         let earlier = locked.shards.len();
         locked.shards.extend(round.iter().map(|part| (part.shard.clone(), 0)));
 
+        let first = self.parts[0].id();
+        let insists = attempt.conflicts % 2 == 1 && self.parts.iter().any(|part| part.id() < first);
+        let is_marked = |part: &Part| if insists { part.id() == first } else { part.id() < first };
+        let is_unordered = |part: &Part| (round.len() > 1 || is_marked(part)) && !self.is_whole();
+
         // Invariant: all locks return before an abort is sent, which could otherwise overtake one.
-        let is_parallel = round.len() > 1 && !self.is_whole();
-        let locks = round.iter().map(|part| self.lock_part(locked.id, part, lifetime_ms, is_parallel));
+        let locks = round.iter().map(|part| self.lock_part(locked.id, part, lifetime_ms, is_unordered(part)));
         let replies = join_all(locks.collect::<Vec<_>>()).await;
 
         locked.shards.truncate(earlier);

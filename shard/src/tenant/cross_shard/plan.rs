@@ -1,7 +1,7 @@
 //! Divides commands into a part for each shard, and joins the replies of the parts.
 //!
 //! If each command can run where its keys are, perhaps after it was split by key, only commands travel. Otherwise the plan has
-//! *remote reads*: the first shard runs all commands, on copies of the other shards' values.
+//! *remote reads*: the shard with the largest values runs all commands, on copies of the other shards' values.
 
 mod planner;
 
@@ -56,9 +56,13 @@ struct Joining {
 
 /// See the module's documentation.
 pub(super) struct Plan {
-    /// In the order of their groups.
+    /// The coordinator, and then the others in the order of their groups.
     pub(super) parts: Vec<Part>,
     pub(super) reads_remotely: bool,
+    /// The coordinator was chosen for its large values. Otherwise it is the first group.
+    pub(super) is_anchored: bool,
+    /// See [`Transaction::may_relocate`](super::commit::Transaction::may_relocate).
+    pub(super) may_relocate: bool,
     /// See [`ShardLock::list_ends`](quorate_keyspace::ShardLock::list_ends).
     pub(super) list_ends: Option<u16>,
     /// A command reads or changes whole databases, and whether that is all that the request does.

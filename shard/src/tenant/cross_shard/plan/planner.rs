@@ -58,6 +58,8 @@ impl<'r, 'a> Planner<'r, 'a> {
         let plan = Plan {
             parts: Vec::new(),
             reads_remotely: false,
+            is_anchored: false,
+            may_relocate: false,
             list_ends: None,
             is_whole: false,
             is_pipeline: kind == UnitKind::Batch,
@@ -138,7 +140,14 @@ impl<'r, 'a> Planner<'r, 'a> {
             }
         }
 
-        for (group, mut draft) in std::mem::take(&mut self.drafts) {
+        let mut drafts = Vec::from_iter(std::mem::take(&mut self.drafts));
+        if self.plan.reads_remotely && !self.only_moves {
+            let largest = (0..drafts.len()).rev().max_by_key(|at| self.routes.large_slots.bytes(&drafts[*at].1.slots));
+            drafts[..=largest.unwrap_or(0)].rotate_right(1);
+            self.plan.is_anchored = self.routes.large_slots.bytes(&drafts[0].1.slots) > 0;
+        }
+
+        for (group, mut draft) in drafts {
             if self.plan.reads_remotely {
                 // The first group runs all commands. It removes only the copies of keys that they name, so it must get no others.
                 draft.commands = std::mem::take(&mut self.commands);
@@ -154,6 +163,7 @@ impl<'r, 'a> Planner<'r, 'a> {
         if self.plan.reads_remotely && self.only_moves && self.plan.parts.iter().all(is_current) {
             self.plan.list_ends = u16::try_from(self.plan.joins.len()).ok().filter(|moves| *moves <= MOST_MOVES);
         }
+        self.plan.may_relocate = self.plan.reads_remotely && !self.only_moves && self.plan.parts.iter().all(is_current);
         Ok(self.plan)
     }
 

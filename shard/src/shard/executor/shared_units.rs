@@ -1,0 +1,48 @@
+//! Runs units that have the commands of several clients. No client may delay the others, so these units wait neither for a lock
+//! nor for a long read. The caller runs their commands separately then.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_keyspace::Rejection;
+use quorate_keyspace::base::deferred;
+use quorate_keyspace::reply::{Proto, ReplyBuf};
+
+use super::reads::reads_of_bytes;
+use super::{ExecError, Executor, OnLock, ReadReplies, Refusal, Unit};
+
+/// A follower runs this many reads itself. For fewer, forwarding them costs no more than asking for the leader's position.
+const FOLLOWER_READS: usize = 8;
+
+impl Executor {
+    /// Commits writes. Returns the replies to those that have run, counted from the first. Needs feature level 6.
+    ///
+    /// # Errors
+    /// If all of them fail.
+    pub async fn commit_shared(&self, unit: Unit) -> Result<Bytes, ExecError> {
+        match self.commit_within(Unit { on_lock: OnLock::Reject, ..unit }, Duration::ZERO).await {
+            Ok(mut replies) => {
+                deferred::take(&mut replies);
+                Ok(ReadReplies { commands: 0, replies, revision: None }.joined())
+            }
+            Err(error) if error.is_outdated() || error == ExecError::NotDone(Refusal::Locked) => Ok(Bytes::new()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Runs this many reads under the lease. Returns the replies to those that have run, counted from the first.
+    pub async fn read_shared(&self, unit: Unit, reads: usize) -> Bytes {
+        let (unit, mut quick) = (unit.bytes.joined(), self.leased_reads());
+        if quick.is_none() && reads >= FOLLOWER_READS {
+            quick = self.follower_reads(reads).await;
+        }
+        if let Some(quick) = quick {
+            let mut out = ReplyBuf::new(Proto::Resp2);
+            quick.run(&mut out, reads_of_bytes(&unit));
+            return out.take();
+        }
+
+        let answer = self.ask_for_reads(vec![(unit, !self.engine.has_memory())]).await.and_then(|mut all| all.pop());
+        answer.map(ReadReplies::joined).filter(|replies| Rejection::of(replies).is_none()).unwrap_or_default()
+    }
+}
