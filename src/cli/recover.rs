@@ -3,17 +3,18 @@
 use super::progress::Line;
 use quorate_shard::backup::changes::{Changes, Until, replay};
 use quorate_shard::backup::{load, load_for_changes, utc};
+use quorate_shard::catalog::DEFAULT_TENANT;
 use std::fmt::Write;
 use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use anyhow::bail;
+use anyhow::{bail, ensure};
 use clap::Args;
 use serde_json::json;
 
 use super::http;
-use crate::node::offline::{self, CreatedGroup, Dropped, Report};
+use crate::node::offline::{self, Consent, CreatedGroup, Dropped, Findings, Recovery};
 
 /// Create a new cluster from a backup
 ///
@@ -81,15 +82,21 @@ impl Restore {
     }
 }
 
-/// Rebuild a single-member cluster from one surviving member after permanent loss of the majority
+/// Rebuild a single-member cluster from surviving members after permanent loss of the majority
 ///
-/// Without --accept-data-loss the command changes nothing: it reports what the directory holds and which writes may be
+/// Without --accept-data-loss the command changes nothing: it reports what the directories hold and which writes may be
 /// lost.
 #[derive(Debug, Args)]
 pub(super) struct Recover {
-    /// Data directory of a stopped member
-    #[arg(long, value_name = "DIR")]
-    dir: PathBuf,
+    /// Data directory of a stopped member; repeat it for each survivor. The first one gets the new cluster
+    #[arg(long, value_name = "DIR", required = true)]
+    dir: Vec<PathBuf>,
+    /// Leave out this tenant, for example because one of its shards is lost; repeatable
+    #[arg(long, value_name = "TENANT")]
+    without: Vec<String>,
+    /// Write a backup instead, and change no directory; for data that exceeds one member
+    #[arg(long, value_name = "FILE")]
+    backup: Option<PathBuf>,
     /// Rebuild the cluster, although acknowledged writes may be lost
     #[arg(long)]
     accept_data_loss: bool,
@@ -103,8 +110,12 @@ pub(super) struct Recover {
 
 impl Recover {
     pub(super) fn run(&self) -> anyhow::Result<()> {
-        let dir = self.dir.display();
-        if let Some(kept) = offline::resume(&self.dir)? {
+        let (first, dir) = (&self.dir[0], self.dir[0].display());
+        if let Some(kept) = offline::resume(first)? {
+            ensure!(
+                self.backup.is_none(),
+                "completed the interrupted recovery of {dir}, and wrote no backup; repeat the command with only that directory"
+            );
             if self.json {
                 http::print_json(&json!({ "resumed": true, "kept": kept }));
             } else {
@@ -115,32 +126,40 @@ impl Recover {
             }
             return Ok(());
         }
-        if !self.accept_data_loss {
-            let report = offline::examine_with(&self.dir, self.allow_partial.as_deref())?;
-            if self.json {
-                http::print_json(&json!({ "found": report }));
-            } else {
-                print!("{}", words(&report, &self.dir));
-            }
-            bail!(
-                "nothing was changed. If the majority is permanently lost and no other surviving directory is more up \
-                 to date, run the command again with --accept-data-loss"
-            );
+        if let Some(file) = self.backup.as_ref().filter(|file| file.exists()) {
+            bail!("{} exists; nothing was changed. Choose another name", file.display());
         }
-        let (made, report) = offline::recover_with(&self.dir, self.allow_partial.as_deref())?;
+
+        let recovery =
+            Recovery::plan(&self.dir, &Consent { partial: self.allow_partial.as_deref(), without: &self.without })?;
+        let found = recovery.findings();
+        let (mut answer, mut text) = (json!({ "found": found }), words(&found));
+        if let Some(file) = &self.backup {
+            answer["backup"] = json!(recovery.into_backup(file)?);
+            text += &format!("\nWrote and verified the backup {}. The directories are unchanged.\n", file.display());
+        } else if self.accept_data_loss {
+            let made = recovery.into_cluster()?;
+            answer["made"] = json!(made);
+            text += &format!("\nCreated a new single-member cluster in {dir}.\n\n{}", next_steps(&made, first));
+        }
+
         if self.json {
-            http::print_json(&json!({ "found": report, "made": made }));
-            return Ok(());
+            http::print_json(&answer);
+        } else {
+            print!("{text}");
         }
-        print!("{}", words(&report, &self.dir));
-        println!("\nCreated a new single-member cluster in {dir}.\n");
-        print!("{}", next_steps(&made, &self.dir));
+        ensure!(
+            self.accept_data_loss || self.backup.is_some(),
+            "nothing was changed. If the majority is permanently lost and no other surviving directory is more up \
+             to date, run the command again with --accept-data-loss"
+        );
         Ok(())
     }
 }
 
-/// Describes the data in the directory, and what it cannot show.
-fn words(report: &Report, dir: &Path) -> String {
+/// Describes the data in the directories, and what they cannot show.
+fn words(Findings { report, sources, warnings }: &Findings) -> String {
+    let dir = &sources[DEFAULT_TENANT];
     let (last, term) = (report.last_index, report.last_term);
     let mut out = format!("{} belongs to member {} of cluster {}.\n\n", dir.display(), report.member, report.group);
     match &report.lost_log {
@@ -152,11 +171,16 @@ fn words(report: &Report, dir: &Path) -> String {
     let _ = writeln!(out, "  committed   {committed}\n  checkpoint  {checkpoint}");
     let _ = writeln!(out, "  data        {} keys", report.keys);
     for (name, data) in &report.tenants {
-        let data = data.map_or("LOST: this member has none of its data".to_owned(), |data| {
+        let data = data.map_or("LOST: it is left out, or no directory has its data".to_owned(), |data| {
             let warning = if data.is_current { "" } else { "; OUTDATED or INCOMPLETE: this replica was moving" };
             format!("{} keys, up to entry {}, term {}{warning}", data.keys, data.last_index, data.last_term)
         });
-        let _ = writeln!(out, "  tenant      {name}: {data}");
+        let source =
+            sources.get(name).filter(|source| *source != dir).map(|source| format!("; from {}", source.display()));
+        let _ = writeln!(out, "  tenant      {name}: {data}{}", source.unwrap_or_default());
+    }
+    for why in warnings {
+        let _ = writeln!(out, "  WARNING     {why}");
     }
     if let Some(words) = &report.damaged {
         let _ = writeln!(out, "  DAMAGED     {words}");
@@ -188,7 +212,7 @@ fn words(report: &Report, dir: &Path) -> String {
             "\nIn {name}, a cross-shard write, or a change of users or settings, may be in some shards only."
         );
     }
-    out.push_str("\nWhat this directory cannot show:\n");
+    out.push_str("\nWhat the data cannot show:\n");
     let _ = writeln!(out, "  - Whether the cluster acknowledged writes after entry {last}. Such writes are lost.");
     let committed = report.committed.unwrap_or(0);
     if committed < last {
@@ -200,14 +224,10 @@ fn words(report: &Report, dir: &Path) -> String {
             if report.dropped.is_empty() { "They are kept, and" } else { "Those that are kept" }
         );
     }
-    let _ = writeln!(
-        out,
-        "  - Whether another surviving directory is more up to date. Run this command for each, and recover the\n    \
-         one with the highest term, then with the highest entry (here: term {term}, entry {last})."
+    out.push_str(
+        "  - Whether another surviving directory is more up to date. Pass each one with --dir: the recovery takes the\n    \
+         newest replica of each tenant and shard.\n",
     );
-    if !report.tenants.is_empty() {
-        out.push_str("  - The same for each tenant, whose log is its own: another directory may have more of it.\n");
-    }
     out.push_str(
         "  - Whether a majority of the old cluster is still running. If it is, do not recover: both clusters would\n    \
          accept writes, and their data would diverge.\n",

@@ -142,12 +142,9 @@ fn recover_turns_the_last_of_three_members_into_a_new_group() {
     }
     let asked = recover(&dir, &[]);
     assert!(!asked.status.success(), "{}", said(&asked));
-    for part in [
-        "--accept-data-loss",
-        "What this directory cannot show",
-        "another surviving directory",
-        "log         up to entry",
-    ] {
+    for part in
+        ["--accept-data-loss", "What the data cannot show", "another surviving directory", "log         up to entry"]
+    {
         assert!(said(&asked).contains(part), "{part}: {}", said(&asked));
     }
     let made = recover(&dir, &["--accept-data-loss"]);
