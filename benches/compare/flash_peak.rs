@@ -111,10 +111,11 @@ impl Run<'_> {
         self.send(self.shape.write, keys)
     }
 
-    /// Reads a little more than fits into memory. The numbers of keys say nothing about their places.
+    /// Reads a little more than fits into memory.
     fn read(&mut self) -> Result<()> {
         if let Some(read) = self.shape.read {
-            return self.send(Mix::only(read), Keys::Each(self.writes() * self.shape.ram_percent / 100));
+            return self
+                .send(Mix::only(read), Keys::Sample(self.writes(), self.writes() * self.shape.ram_percent / 100));
         }
         let mut conn = self.conn()?;
         for line in (0..self.sequences() / 2)

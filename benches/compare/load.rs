@@ -13,6 +13,7 @@ use mio::net::TcpStream;
 use mio::{Events, Interest, Poll, Token};
 use std::io::{self, Read, Write};
 use std::net::SocketAddr;
+use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 pub const VALUE_BYTES: usize = 100;
@@ -70,6 +71,8 @@ pub enum Keys {
     Each(u64),
     /// Each of this many keys in turn, until the second number of requests is reached.
     Cycle(u64, u64),
+    /// The same with random keys.
+    Sample(u64, u64),
 }
 
 /// The results of the measured time.
@@ -97,6 +100,7 @@ impl Outcome {
 
 struct Client {
     stream: TcpStream,
+    keys: Rc<[u64]>,
     out: Vec<u8>,
     written: usize,
     input: Box<[u8]>,
@@ -184,12 +188,29 @@ pub fn run_until(
     warm: Duration,
     enough: impl Fn(Duration) -> bool,
 ) -> io::Result<Outcome> {
+    run_on(&[Server { addr, keys: Rc::default() }], plan, warm, enough)
+}
+
+/// One of several servers.
+pub struct Server {
+    pub addr: SocketAddr,
+    /// The numbers of the keys that its clients use. Empty for all.
+    pub keys: Rc<[u64]>,
+}
+
+/// Like [`run_until`], with the clients spread over servers.
+pub fn run_on(
+    servers: &[Server],
+    plan: Plan,
+    warm: Duration,
+    enough: impl Fn(Duration) -> bool,
+) -> io::Result<Outcome> {
     let mut poll = Poll::new()?;
     let mut events = Events::with_capacity(1024);
     let mut shared = Shared::new(plan)?;
     let mut clients = Vec::with_capacity(plan.clients);
     for number in 0..plan.clients {
-        let mut client = Client::connect(addr)?;
+        let mut client = Client::connect(&servers[number % servers.len()])?;
         let interest = Interest::READABLE | Interest::WRITABLE;
         poll.registry().register(&mut client.stream, Token(number), interest)?;
         clients.push(client);
@@ -211,7 +232,7 @@ pub fn run_until(
             shared.forget();
         }
         let over = match plan.keys {
-            Keys::Each(_) | Keys::Cycle(..) => clients.iter().all(|client| client.idle),
+            Keys::Each(_) | Keys::Cycle(..) | Keys::Sample(..) => clients.iter().all(|client| client.idle),
             Keys::Random(_) | Keys::Skewed(_) => measuring && enough(now - started),
         };
         if over {
@@ -278,17 +299,22 @@ impl Shared {
                 self.next_key += 1;
                 (self.next_key <= count).then_some(self.next_key % keys)
             }
+            Keys::Sample(keys, count) => {
+                self.next_key += 1;
+                (self.next_key <= count).then(|| self.random() % keys)
+            }
         }
     }
 }
 
 impl Client {
-    fn connect(addr: SocketAddr) -> io::Result<Client> {
-        let stream = std::net::TcpStream::connect(addr)?;
+    fn connect(server: &Server) -> io::Result<Client> {
+        let stream = std::net::TcpStream::connect(server.addr)?;
         stream.set_nodelay(true)?;
         stream.set_nonblocking(true)?;
         Ok(Client {
             stream: TcpStream::from_std(stream),
+            keys: server.keys.clone(),
             out: Vec::with_capacity(64 * (VALUE_BYTES + 64)),
             written: 0,
             input: vec![0; 128 * 1024].into_boxed_slice(),
@@ -308,6 +334,7 @@ impl Client {
         let mut writes = false;
         for _ in 0..shared.plan.pipeline {
             let Some(key) = shared.key() else { break };
+            let key = (key as usize).checked_rem(self.keys.len()).map_or(key, |at| self.keys[at]);
             let first = match shared.plan.mix.first_percent {
                 100 => true,
                 percent => (shared.random() >> 32) % 100 < percent,

@@ -8,6 +8,7 @@ mod backups;
 mod bullmq;
 mod change_log;
 mod checkpoint;
+mod cpu_quota;
 mod eviction;
 mod failover;
 mod flash;
@@ -21,6 +22,7 @@ mod plot;
 mod report;
 mod restart;
 mod rounds;
+mod scaling;
 mod sentinel;
 mod shards;
 mod sides;
@@ -106,6 +108,9 @@ fn main() -> anyhow::Result<()> {
     }
     if options.only.iter().any(|part| part == "shards") {
         report.tenants += &shards::measure(&options)?;
+    }
+    if options.only.iter().any(|part| part == "scaling") {
+        report.tenants += &scaling::measure(&options)?;
     }
     if options.only.iter().any(|part| part == "change-log") {
         report.tenants += &change_log::measure(&options)?;

@@ -85,15 +85,18 @@ pub struct Options {
     /// RAM of their tenant, such as 600mb; 0 means no flash
     #[arg(long, default_value = "0")]
     pub backup_ram: String,
+    /// Numbers of members for scaling
+    #[arg(long, value_delimiter = ',', default_value = "3,12", value_parser = clap::value_parser!(u8).range(3..=12))]
+    pub members: Vec<u8>,
     /// Binary of Kvrocks, for flash
     #[arg(long, default_value = "kvrocks")]
     pub kvrocks: PathBuf,
     /// Run only these parts: load, memory, restart, checkpoint, slow, eviction, kill, handover; only if listed: change-log, soak, tenants,
     /// neighbours (a part of tenants), placement, shards, sharded-apps (the part of shards that compares four with one), sites,
-    /// site-types, flash, flash-peak, backups
+    /// scaling, site-types, flash, flash-peak, backups
     #[arg(long, value_delimiter = ',')]
     pub only: Vec<String>,
-    /// Run only the workload with this name, or the memory contents and rows of neighbours or flash-peak whose name contains it; repeatable
+    /// Run only the workload with this name, or the memory contents and rows of neighbours, scaling or flash-peak whose name contains it; repeatable
     #[arg(long)]
     pub workload: Vec<String>,
     /// Run only one side, redis or ours, for profiling

@@ -52,3 +52,25 @@ pub fn gaps(rows: &[(&str, Gaps)]) -> String {
     }
     out + "</svg>\n"
 }
+
+/// Draws a bar for each workload and number of members.
+pub fn scaling(members: &[u8], rows: &[(String, Vec<f64>)]) -> String {
+    let (longest, row_height) =
+        (rows.iter().flat_map(|(_, rates)| rates).copied().fold(1.0, f64::max), 12 + 18 * members.len());
+    let height = 36 + row_height * rows.len();
+    let mut out = format!(
+        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 860 {height}\" font-family=\"sans-serif\" font-size=\"13\">\n\
+         <rect width=\"860\" height=\"{height}\" fill=\"white\"/>\n\
+         <text x=\"16\" y=\"22\" font-weight=\"bold\">Thousands of requests a second, with 12 % of a core for each member</text>\n"
+    );
+    for (row, (name, rates)) in rows.iter().enumerate() {
+        let _ = writeln!(out, "<text x=\"16\" y=\"{}\">{name}</text>", 52 + row_height * row);
+        for (bar, (members, rate)) in members.iter().zip(rates).enumerate() {
+            let (y, width) = (52 + row_height * row + 18 * bar, 570.0 * rate / longest);
+            let _ = writeln!(out, "<text x=\"220\" y=\"{y}\" text-anchor=\"end\">{members} members</text>");
+            let _ = writeln!(out, "<path d=\"M230 {}h{width:.1}\" stroke=\"#1f6fb2\" stroke-width=\"14\"/>", y - 4);
+            let _ = writeln!(out, "<text x=\"{:.1}\" y=\"{y}\">{:.1}</text>", 238.0 + width, rate / 1e3);
+        }
+    }
+    out + "</svg>\n"
+}
