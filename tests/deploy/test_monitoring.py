@@ -62,7 +62,7 @@ class Monitoring(Case):
             ("QuorateSiteUnreachable", {connected: "1x37 0x22"}, False),
             ("QuorateSiteTombstones", {tombstones: "0+10000x60"}, True),
             ("QuorateSiteTombstones", {tombstones: "0x30 900000x30"}, False),
-            ("QuorateSiteRolledBack", {f"quorate_site_rolled_back{shop}": "0x59 1"}, True),
+            ("QuorateSiteRolledBack", {f"quorate_site_rolled_back{shop}": "0x38 1x21"}, True),
             ("QuorateSiteClockSkew", {'quorate_site_peer_clock_skew_seconds{peer="us"}': "-3600x60"}, True),
             ("QuorateSiteClockSkew", {'quorate_site_peer_clock_skew_seconds{peer="us"}': "2x60"}, False),
             ("QuorateSiteRemoved", {f"quorate_site_removed{shop}": "1x60"}, True),
