@@ -101,11 +101,12 @@ impl Side {
 
     /// Each master with its keys.
     fn masters(&self, keys: u64) -> Result<Vec<Server>> {
-        let ranges = Conn::open(self.cluster_port)?.cmd("CLUSTER SLOTS")?;
+        let ranges = Conn::open(self.cluster_port)?.cmd("CLUSTER SLOTS")?.items();
+        let ranges = Vec::from_iter(ranges.iter().map(Value::items));
         let port_of = |key: u64| {
             let slot = Some(slot_of(format!("key:{key:012}").as_bytes()).into());
-            let has_slot = |range: &&Value| (range.items()[0].as_int()..=range.items()[1].as_int()).contains(&slot);
-            Some((ranges.items().iter().find(has_slot)?.items()[2].items()[1].as_int()? as u16, key))
+            let has_slot = |range: &&Vec<Value>| (range[0].as_int()..=range[1].as_int()).contains(&slot);
+            Some((ranges.iter().find(has_slot)?[2].items()[1].as_int()? as u16, key))
         };
         let mut owned: Vec<(u16, u64)> =
             (0..keys).map(port_of).collect::<Option<_>>().context("a slot has no master")?;

@@ -234,4 +234,9 @@ pub trait Service: Send + Sync + 'static {
     /// Answers one call. The calls of one peer begin in their order and run concurrently. The answer may have any
     /// length.
     fn call(&self, from: MemberId, body: Bytes) -> BoxFuture<Pieces>;
+
+    /// Whether a call takes so little work that the consensus thread may answer it. That saves two changes of threads.
+    fn is_light(&self, _body: &[u8]) -> bool {
+        false
+    }
 }

@@ -44,6 +44,13 @@ pub struct RaftTimings {
     pub election_max: Duration,
 }
 
+impl RaftTimings {
+    /// For how long an answer of a member replaces its heartbeats.
+    pub(crate) fn heartbeat_spared(&self) -> Duration {
+        (self.election_min.saturating_sub(self.heartbeat) / 8).min(4 * self.heartbeat)
+    }
+}
+
 impl Default for RaftTimings {
     fn default() -> Self {
         Self {

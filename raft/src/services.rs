@@ -61,6 +61,11 @@ pub trait PeerRequest: Sized {
     fn encode(&self) -> Bytes;
     /// Decodes the body of a call.
     fn decode(bytes: Bytes) -> Result<Self, Malformed>;
+
+    /// See [`Service::is_light`].
+    fn is_light(_body: &[u8]) -> bool {
+        false
+    }
 }
 
 /// The response to a [`PeerRequest`].
@@ -87,13 +92,24 @@ pub fn service_fn<F>(answer: impl Fn(MemberId, Bytes) -> F + Send + Sync + 'stat
 where
     F: Future<Output = Pieces> + Send + 'static,
 {
-    Arc::new(FnService(move |from, body| -> BoxFuture<Pieces> { Box::pin(answer(from, body)) }))
+    Arc::new(FnService { answer, is_light: |_| false })
 }
 
-struct FnService<A>(A);
+pub(crate) struct FnService<A> {
+    pub(crate) answer: A,
+    pub(crate) is_light: fn(&[u8]) -> bool,
+}
 
-impl<A: Fn(MemberId, Bytes) -> BoxFuture<Pieces> + Send + Sync + 'static> Service for FnService<A> {
+impl<A, F> Service for FnService<A>
+where
+    A: Fn(MemberId, Bytes) -> F + Send + Sync + 'static,
+    F: Future<Output = Pieces> + Send + 'static,
+{
     fn call(&self, from: MemberId, body: Bytes) -> BoxFuture<Pieces> {
-        self.0(from, body)
+        Box::pin((self.answer)(from, body))
+    }
+
+    fn is_light(&self, body: &[u8]) -> bool {
+        (self.is_light)(body)
     }
 }

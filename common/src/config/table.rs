@@ -216,7 +216,7 @@ settings! {
          a site";
     WriteTimeout "write-timeout", Kind::Millis(1, INT_MAX), "5s", NONE,
         "Maximum time that a command waits for a leader and a quorum";
-    HeartbeatMs "heartbeat-ms", Kind::Int(1, 60_000), "50", PINNED | MILLISECONDS, "Milliseconds between heartbeats of the leader";
+    HeartbeatMs "heartbeat-ms", Kind::Int(1, 60_000), "50", PINNED | MILLISECONDS, "Milliseconds between heartbeats of the leader; a member that has answered lately gets none";
     ElectionTimeoutMs "election-timeout-ms", Kind::Int(10, 600_000), "250", PINNED | MILLISECONDS,
         "Base time of elections in milliseconds: a member starts one after 2.5 to 3 times this time without a leader";
     SnapshotRate "snapshot-rate", Kind::Memory(0, ANY), "128mb", PINNED,

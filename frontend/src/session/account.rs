@@ -94,7 +94,7 @@ impl Caller<'_> {
         let suspect = run.clone().find(|permit| !permit.entry.has(flag::FAST)).or_else(|| run.clone().next());
         let Some(suspect) = suspect else { return };
         let others = run.by_ref().count() - 1;
-        let (addr, name) = (self.client.addr.to_string(), self.client.view().name);
+        let (addr, name) = (self.client.addr.to_string(), self.client.update(|view| view.name.clone()));
         slowlog.push(self.shared.env.wall_ms() / 1000, took_us, (&redacted(&suspect), others), addr, name);
     }
 }

@@ -1,6 +1,7 @@
 //! The leader's record of the logs and disks of the other members.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -69,6 +70,8 @@ struct NeededLog {
 /// The members that this member replicates to.
 #[derive(Default)]
 pub(crate) struct Followers {
+    /// The last request lacked the commit of entries that the leader had yet to apply.
+    pub(crate) lack_commit: AtomicBool,
     matched: Mutex<BTreeMap<MemberId, Matched>>,
     disks: Mutex<BTreeMap<MemberId, DiskReport>>,
     /// The last leadership under which each member acknowledged entries that it had not synced.

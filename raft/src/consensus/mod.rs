@@ -339,6 +339,8 @@ pub(crate) fn raft_config(timings: &RaftTimings) -> Result<openraft::Config, Nod
     let ms = |d: Duration| d.as_millis() as u64;
     openraft::Config {
         heartbeat_interval: ms(timings.heartbeat),
+        // A member that has answered lately needs none. So entries replace heartbeats, and long timeouts need fewer.
+        heartbeat_min_interval: Some(ms(timings.heartbeat_spared())),
         election_timeout_min: ms(timings.election_min),
         election_timeout_max: ms(timings.election_max),
         // This crate triggers checkpoints and purges, by bytes and not by number of entries.

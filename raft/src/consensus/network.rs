@@ -178,7 +178,12 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendStream<S>
         self.vote = Some(request.vote);
         // Invariant: a follower never applies an entry before the leader. Otherwise a client that has seen its effect on
         // the follower could miss it in the next read, which the leader serves. The next message reports the rest.
-        request.leader_commit = request.leader_commit.min(self.network.machine.last_applied());
+        let applied = self.network.machine.last_applied();
+        self.network
+            .followers
+            .lack_commit
+            .store(applied < request.leader_commit && request.entries.is_empty(), Relaxed);
+        request.leader_commit = request.leader_commit.min(applied);
         let bytes = request.entries.iter().map(payload_bytes).sum();
         let began = Instant::now();
         let sent = self.exchange.send_pieces(self.lane, Kind::Append, move |out| put_append(out, &request)).await;

@@ -1,11 +1,12 @@
 //! Typed calls between the members of a group.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::Group;
 use crate::api::Pieces;
 use crate::error::CallError;
-use crate::services::{Malformed, PeerRequest, PeerResponse, RESERVED, service_fn};
+use crate::services::{FnService, Malformed, PeerRequest, PeerResponse, RESERVED};
 use crate::types::MemberId;
 
 impl Group {
@@ -39,11 +40,11 @@ impl Group {
         F: Future<Output = R::Response> + Send + 'static,
     {
         const { assert!(R::SERVICE < RESERVED) };
-        let service = service_fn(move |from, body| {
+        let answer = move |from, body| {
             let state = state.clone();
             async move { answer(state, from, R::decode(body)).await.encode() }
-        });
-        self.handle.transport.serve(self.service(R::SERVICE), service);
+        };
+        self.handle.transport.serve(self.service(R::SERVICE), Arc::new(FnService { answer, is_light: R::is_light }));
     }
 }
 

@@ -1,4 +1,4 @@
-//! Reads the other members' clocks a few times per second, over the connections that exist. So each member knows the
+//! Reads the other members' clocks regularly, over the connections that exist. So each member knows the
 //! agreed time before it leads.
 
 use std::sync::atomic::Ordering::Relaxed;
@@ -14,8 +14,10 @@ use crate::clock::{GroupClock, Reading, Voters, monotonic_us};
 use crate::services::CLOCKS;
 use crate::types::MemberId;
 
-/// The pause between two rounds of readings.
-const READ_EVERY: Duration = Duration::from_millis(500);
+/// The pause between two rounds of readings, for each other voter, so that a member's traffic does not grow with the cluster.
+const PAUSE_PER_VOTER: Duration = Duration::from_millis(250);
+/// It counts at least and at most this many. A reading is valid for ten seconds.
+const COUNTED_VOTERS: (usize, usize) = (2, 12);
 /// The pause until the group's time is known. A TTL that is set before can be too short by the time that all were down.
 const READ_AT_FIRST_EVERY: Duration = Duration::from_millis(50);
 /// A later answer says little about the clock.
@@ -58,7 +60,9 @@ impl Replica {
             }
         }
         self.warn_of_clocks();
-        if self.clocks.are_settled(&voters.ids) { READ_EVERY } else { READ_AT_FIRST_EVERY }
+
+        let counted = voters.ids.len().saturating_sub(1).clamp(COUNTED_VOTERS.0, COUNTED_VOTERS.1);
+        if self.clocks.are_settled(&voters.ids) { PAUSE_PER_VOTER * counted as u32 } else { READ_AT_FIRST_EVERY }
     }
 
     /// The leader warns about all clocks, the others about their own.

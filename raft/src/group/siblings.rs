@@ -20,7 +20,7 @@ use crate::types::{GroupId, MemberId};
 /// Maximum number of dependent groups that write a checkpoint at the same time. Each open store takes tens of megabytes.
 const CHECKPOINTS: usize = 2;
 /// How long a request waits for a change of the groups that its receiver leads.
-pub(super) const LONGEST_POLL: Duration = Duration::from_secs(1);
+pub(super) const LONGEST_POLL: Duration = Duration::from_secs(10);
 
 /// Groups, with the terms in which a member leads them.
 #[derive(Clone, Default)]

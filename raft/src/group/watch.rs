@@ -23,9 +23,9 @@ use crate::types::{LogId, Member, MemberId, Metrics, TypeConfig, Vote, owned};
 
 /// Minimum time between two looks at openraft's metrics, which change with every batch.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(3);
-/// The same for a busy group whose leader and members have not changed for [`MAX_POLL_INTERVAL`]. Each look wakes the thread.
-const STEADY_POLL_INTERVAL: Duration = Duration::from_millis(15);
-/// Maximum time between them.
+/// The looks in an election timeout at a busy group whose leader and members have not changed lately. Each wakes the thread.
+const STEADY_LOOKS: u32 = 16;
+/// Maximum time between two looks.
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The same for a dependent group that needs no lease.
 const ASLEEP_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -101,7 +101,7 @@ pub(super) async fn watch(replica: Arc<Replica>) {
         replica: replica.clone(),
     };
     let roles = RoleWatch::start(&replica);
-    let steady = STEADY_POLL_INTERVAL.min(replica.timings.heartbeat / 3);
+    let steady = (replica.timings.election_min / STEADY_LOOKS).min(MAX_POLL_INTERVAL);
     loop {
         let new_roles = roles.changed.next();
         let seen = metrics.borrow_watched().clone();
@@ -159,12 +159,22 @@ impl Watch {
         if !replica.is_dependent() {
             self.quorum.check(&replica, &facts, metrics.current_leader.filter(|leader| *leader != me));
         }
+        self.announce_commit(metrics);
         self.follow_leader(metrics);
         self.follow_members(metrics);
         self.follow_troubles();
         self.maintenance.run_if_due(metrics, &self.leader);
         let is_awake = !replica.is_dependent() || self.sleep.check(&replica, metrics, &facts);
         if is_awake { MAX_POLL_INTERVAL } else { ASLEEP_POLL_INTERVAL }
+    }
+
+    /// Sends heartbeats at once if the followers wait for the commit of an entry that took long to apply.
+    fn announce_commit(&self, metrics: &Metrics) {
+        let has_applied_all = metrics.last_applied.map(|id| id.index()) == metrics.last_log_index;
+        if has_applied_all && self.replica.consensus.followers.lack_commit.swap(false, Relaxed) {
+            let replica = self.replica.clone();
+            spawn(async move { replica.consensus.barrier.wait().await });
+        }
     }
 
     /// Signals a change of this member's health, so that nothing above has to poll the status of an idle group.

@@ -157,6 +157,7 @@ impl Requests {
             return Ok(());
         };
         let (lanes, room) = (self.lanes.clone(), self.room.clone());
+        let home = if handler.is_light(&frame.body) { &self.shared.home } else { &home };
         let work = handler.call(self.from, frame.body);
         home.spawn(async move { parts::send(work.await, frame.request, &lanes, &room, permit).await });
         Ok(())

@@ -148,9 +148,13 @@ impl ReadReplies {
         Self { commands, replies: Vec::new(), revision: None }
     }
 
-    pub(crate) fn joined(mut self) -> Bytes {
-        if self.replies.len() == 1 { self.replies.swap_remove(0) } else { self.replies.concat().into() }
+    pub(crate) fn joined(self) -> Bytes {
+        joined(self.replies)
     }
+}
+
+fn joined(mut pieces: Pieces) -> Bytes {
+    if pieces.len() == 1 { pieces.swap_remove(0) } else { pieces.concat().into() }
 }
 
 /// The time left until the deadline. (The simulator's tokio has no `timeout_at`.)

@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 use super::reads::{Quick, reads_of_unit};
 use super::wire::{Request, Response};
-use super::{ANSWER_BYTES, Executor, ReadReplies};
+use super::{ANSWER_BYTES, Executor, ReadReplies, joined};
 
 /// Maximum number of reads that wait for the next batch.
 const READS: usize = 1024;
@@ -78,7 +78,7 @@ impl Executor {
         let Ok(Response::Done { revision, replies, .. }) = answer else { return None };
         self.engine.raise_floor(revision);
 
-        let whole = ReadReplies { commands: 0, replies, revision: None }.joined();
+        let whole = joined(replies);
         let (mut heads, mut rest) = whole.split_at_checked(units * HEAD_BYTES)?;
         let next = |_| {
             let (commands, replies) = (heads.get_u32(), rest.split_off(..heads.get_u32() as usize)?);

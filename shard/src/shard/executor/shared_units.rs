@@ -9,7 +9,7 @@ use quorate_keyspace::base::deferred;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
 
 use super::reads::reads_of_bytes;
-use super::{ExecError, Executor, OnLock, ReadReplies, Refusal, Unit};
+use super::{ExecError, Executor, OnLock, ReadReplies, Refusal, Unit, joined};
 
 /// A follower runs this many reads itself. For fewer, forwarding them costs no more than asking for the leader's position.
 const FOLLOWER_READS: usize = 8;
@@ -23,7 +23,7 @@ impl Executor {
         match self.commit_within(Unit { on_lock: OnLock::Reject, ..unit }, Duration::ZERO).await {
             Ok(mut replies) => {
                 deferred::take(&mut replies);
-                Ok(ReadReplies { commands: 0, replies, revision: None }.joined())
+                Ok(joined(replies))
             }
             Err(error) if error.is_outdated() || error == ExecError::NotDone(Refusal::Locked) => Ok(Bytes::new()),
             Err(error) => Err(error),

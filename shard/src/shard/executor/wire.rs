@@ -118,6 +118,11 @@ pub enum Response {
     Unknown(String),
 }
 
+/// The first byte of [`Request::SharedWrite`].
+const SHARED_WRITE: u8 = 16;
+/// A larger one may have to wait for memory, or for its share of the log.
+const LIGHT_BYTES: usize = 16 << 10;
+
 impl Request {
     /// Encodes [`Request::Write`]. `origin` are the first bytes of the unit.
     pub fn encode_write(origin: &[u8], unit: &[u8]) -> Bytes {
@@ -126,7 +131,7 @@ impl Request {
 
     /// The same for [`Request::SharedWrite`].
     pub(super) fn encode_shared_write(origin: &[u8], unit: &[u8]) -> Bytes {
-        [&[16][..], origin, unit].concat().into()
+        [&[SHARED_WRITE][..], origin, unit].concat().into()
     }
 
     /// Encodes the request.
@@ -214,7 +219,7 @@ impl Request {
                 let (wanted, wait_ms) = (get_u8(&mut bytes)?, bytes.try_get_u64().map_err(|_| Malformed)?);
                 Ok(Request::Receipt { receipt: bytes, wanted, wait_ms })
             }
-            16 => Ok(Request::SharedWrite(bytes)),
+            SHARED_WRITE => Ok(Request::SharedWrite(bytes)),
             13 => Ok(Request::Compare(bytes)),
             15 => Ok(Request::Link(bytes)),
             1 => {
@@ -350,6 +355,11 @@ impl PeerRequest for Encoded {
 
     fn decode(bytes: Bytes) -> Result<Self, Malformed> {
         Ok(Self(bytes))
+    }
+
+    /// Such a write only joins the next entry.
+    fn is_light(body: &[u8]) -> bool {
+        body.first() == Some(&SHARED_WRITE) && body.len() < LIGHT_BYTES
     }
 }
 
