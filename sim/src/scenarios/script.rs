@@ -156,7 +156,8 @@ impl Stage {
     /// Sends a request to the admin service of that machine.
     pub async fn admin(&self, number: usize, request: Request) -> Result<Value, String> {
         let address = self.machine(number)?.address(ADMIN_PORT);
-        let answer = admin::ask(&address, &request, Duration::from_secs(3)).await;
+        let seconds = if request == Request::Snapshot { 10 } else { 3 };
+        let answer = admin::ask(&address, &request, Duration::from_secs(seconds)).await;
         let text = answer.as_ref().map_or_else(Clone::clone, |_| "done".to_owned());
         self.run.trace.record(Lane::Run, Kind::Raft, format!("{request:?}: machine {number} replied: {text}"));
         answer
