@@ -400,7 +400,9 @@ async fn guard(
     next: Next,
 ) -> Response {
     let path = request.uri().path();
-    let factor = if LONG.iter().any(|end| path.ends_with(end)) { LONGER } else { 1 };
+    // New colocation rules move keys.
+    let is_long = LONG.iter().any(|end| path.ends_with(end)) || request.method() == "PATCH";
+    let factor = if is_long { LONGER } else { 1 };
     if dashboard::has(path) {
         if app.config.token.is_none() && direct_host(request.headers()).is_none() {
             return refuse(foreign_origin());

@@ -28,7 +28,7 @@ use crate::local::ShardFacts;
 use crate::site::SiteRow;
 use quorate_cluster::api::{
     AddMember, AddedView, ApiError, CheckView, LinkRequest, MemberView, MembersView, Request, SiteRequest, StatusView,
-    TenantRequest, WantedRole, address_view,
+    TenantOptions, TenantRequest, WantedRole, address_view,
 };
 
 /// How long a request waits for a known leader.
@@ -226,6 +226,10 @@ impl AdminService {
                     let is_long = matches!(
                         request,
                         Request::Check
+                            | Request::Tenant(TenantRequest::Set {
+                                options: TenantOptions { colocate: Some(_), .. },
+                                ..
+                            })
                             | Request::Link(LinkRequest::Verify(_) | LinkRequest::Promote(_))
                             | Request::Site(SiteRequest::Join(_) | SiteRequest::Leave(_) | SiteRequest::Verify(_))
                     );

@@ -566,6 +566,15 @@ pub enum ShardRequest {
     Lead { moves: Vec<(u64, u64)> },
     /// Asks the leader of a group to make its adoption in a move permanent. It answers with the members that are not there yet.
     Settle { group: u64, number: u64 },
+    /// Asks the leader of a group for the bytes that other colocation rules would give to each target, which owns these buckets.
+    /// With the id and the revision of a lock, it sends the keys instead.
+    Depart {
+        tenant: String,
+        group: u64,
+        rules: Vec<String>,
+        targets: Vec<(u64, [u8; 16])>,
+        lock: Option<([u8; 16], u64)>,
+    },
 }
 
 /// `GET /v1/shards`.

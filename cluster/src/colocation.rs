@@ -56,7 +56,20 @@ impl Cluster {
         };
         let primary = timeout(START_TIMEOUT, started).await.ok().flatten();
         let primary = primary.ok_or_else(|| not_changed(503, "loading", "its group has not started", "try again"))?;
-        let reply = match primary.step(&Step::Colocate(rules.clone())).await {
+
+        let mut outcome = primary.step(&Step::Colocate(rules.clone())).await;
+        if outcome == Ok(StepReply::Refused(Colocation::HAS_SHARDS.to_reply()))
+            && let Some(routes) = member.tenants.get(name).and_then(|tenant| tenant.router()?.routes())
+            && routes.level() >= level::SHARDED_RULES
+        {
+            let committed = self.change_rules(name, &routes, rules).await;
+            let hint = "try again when that has changed, or restore a backup with --colocate";
+            outcome = committed
+                .map_err(|error| not_changed(409, "refused", &error.message, hint))?
+                .map(|()| StepReply::Unknown);
+        }
+
+        let reply = match outcome {
             Ok(reply) => reply,
             Err(ExecError::NotDone(why)) => return Err(not_changed(503, "refused", &why.to_string(), "try again")),
             Err(ExecError::Unknown(_)) => {
@@ -68,11 +81,11 @@ impl Cluster {
             && let Some(error) = CmdError::of_reply(&reply)
         {
             let hint = if error == Colocation::HAS_SHARDS {
-                format!("merge the shards first, with 'quorate tenant set {name} --shards 1'")
+                "try again when all members are upgraded, and no buckets move"
             } else {
-                "try again when that has changed".to_owned()
+                "try again when that has changed"
             };
-            return Err(not_changed(409, "refused", error.reason(), &hint));
+            return Err(not_changed(409, "refused", error.reason(), hint));
         }
         primary.until_applied(primary.acknowledged()).await;
         Ok(())

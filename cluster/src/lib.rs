@@ -30,6 +30,7 @@ pub mod peers;
 mod placer;
 mod resharder;
 mod resharding;
+mod rule_change;
 mod shards;
 pub mod tenants;
 pub mod waiting;

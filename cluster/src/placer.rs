@@ -246,7 +246,7 @@ impl<'a> Placer<'a> {
         shard.ram.is_none() || limit == 0 || self.loads[&id].flash + shard.bytes <= limit / 100 * percent
     }
 
-    fn has_room(&self, id: MemberId, shard: &Shard, percent: u64) -> bool {
+    pub(crate) fn has_room(&self, id: MemberId, shard: &Shard, percent: u64) -> bool {
         let Host { limit, lacks_disk, .. } = self.hosts[&id];
         let has_memory = limit == 0 || self.used_with(id, shard) <= limit / 100 * percent;
         !lacks_disk && has_memory && self.has_flash_for(id, shard, percent)

@@ -15,7 +15,7 @@ use crate::balance;
 use crate::placer::{Health, Host, Placer, Shard};
 
 /// A move brings no member above this percentage of its `maxmemory`. The rest is for the writes that arrive meanwhile.
-const FULL_PERCENT: u64 = 90;
+pub(crate) const FULL_PERCENT: u64 = 90;
 /// The allocator rounds sizes up, so data takes up to one of this many parts more than its estimate.
 const ROUNDING_PARTS: u64 = 4;
 

@@ -133,6 +133,9 @@ impl Cluster {
                 Ok(Value::Null)
             }
             ShardRequest::Settle { group, number } => self.settle(group, number).await,
+            ShardRequest::Depart { tenant, group, rules, targets, lock } => {
+                self.depart(&tenant, group, rules, &targets, lock).await
+            }
             ShardRequest::List => Ok(json!(self.survey().await?.view())),
             ShardRequest::Drain { id, drains } => {
                 self.supports_tenants()?;

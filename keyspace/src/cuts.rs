@@ -61,8 +61,9 @@ pub enum Gap {
 impl History {
     /// Notes the state before the entry with this index, or after the last one.
     pub fn observe(&mut self, view: &View, next_index: Option<u64>) {
-        // A whole shard is only promised while slots are locked. Its part must not overtake theirs.
-        let promised = view.locks.whole.filter(|_| view.locks.has_slots_in(ALL_BUCKETS));
+        // A whole shard is only promised while slots are locked. Its part must not overtake theirs. A change of rules may still lack
+        // the keys of other shards.
+        let promised = view.locks.whole.filter(|id| view.locks.has_slots_in(ALL_BUCKETS) || view.changes_rules(*id));
         let locks = view.lock_holders().filter(|(id, _)| view.is_tallied(*id) && Some(*id) != promised);
         let mut facts: BTreeSet<_> = locks.map(|(id, coordinator)| Fact::Lock(coordinator, id)).collect();
         facts.extend(view.decided().map(Fact::Decision));

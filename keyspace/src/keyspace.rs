@@ -25,6 +25,7 @@ use bytes::{Bytes, BytesMut};
 pub use self::eviction::{EvictionSample, Evictor};
 pub use self::flash::sweep::{FlashUsage, MIN_FLASH_BUDGET, SweepBatch, SweepGoal, SweepPlan, Sweeper};
 pub use self::shards::claims::Claim;
+pub use self::shards::departures::Departures;
 pub use self::shards::moves::Parcel;
 use self::units::Sender;
 use crate::base::admission::{Admission, USERS_CHANGED};

@@ -75,8 +75,8 @@ pub use entry::{
     encode_waiting_call_unit,
 };
 pub use keyspace::{
-    Applied, ApplyOptions, Claim, EvictionSample, Evictor, FlashUsage, Keyspace, MIN_FLASH_BUDGET, Parcel, SweepBatch,
-    SweepGoal, SweepPlan, Sweeper,
+    Applied, ApplyOptions, Claim, Departures, EvictionSample, Evictor, FlashUsage, Keyspace, MIN_FLASH_BUDGET, Parcel,
+    SweepBatch, SweepGoal, SweepPlan, Sweeper,
 };
 pub use portable::Portable;
 pub use quorate_lua::cache::{Account as CodeAccount, CodeCache};

@@ -32,8 +32,10 @@ pub enum Step<'a> {
     Release(Move),
     /// Takes the buckets that the source of a move has released.
     Adopt(Adoption<'a>),
-    /// On the primary shard: replaces the colocation rules, and moves the keys to their new slots.
+    /// Replaces the colocation rules, and moves the keys to their new slots. With several shards, it is the part of a transaction.
     Colocate(Vec<String>),
+    /// Keeps a piece of [`Departures`](crate::Departures) for such a transaction, under its source's group and its number.
+    Stage(TransactionId, [u64; 2], &'a [u8]),
     /// Deletes the released buckets of this move.
     Drop(u64),
     /// Takes a lock, and returns the values of these keys in all databases.
@@ -106,6 +108,11 @@ impl<'a> Step<'a> {
                 begin(9, None);
                 put_rules(rules, &mut out);
             }
+            Self::Stage(id, name, piece) => {
+                begin(13, Some(id));
+                name.iter().for_each(|field| wire::put_u64(&mut out, *field));
+                wire::put_bytes(&mut out, piece);
+            }
             Self::Drop(number) => {
                 begin(3, None);
                 wire::put_u64(&mut out, *number);
@@ -171,6 +178,7 @@ impl<'a> Step<'a> {
             10 => Self::ClearRecords,
             11 => Self::Collect { relayed: from.u64()?, bytes: from.u64()? },
             12 => Self::Append(Append::read(from)?),
+            13 => Self::Stage(from.u128_le()?, [from.u64()?, from.u64()?], from.bytes()?),
             _ => return Err(from.corrupt("unknown step of a shard")),
         };
         reader.end().map(|()| step)

@@ -281,6 +281,7 @@ impl KeyspaceState {
             Step::Commit(_, decision) if self.sites.is_some() => decision.changes.len() as u64,
             Step::Commit(_, decision) => decision.changes.len() as u64 / 8,
             Step::Colocate(_) => u64::MAX,
+            Step::Stage(.., piece) => piece.len() as u64 / 64,
             Step::Collect { .. } | Step::Append(_) => self.outbox_bytes() / 64,
             Step::ClearRecords => records(Some(&self.records)),
             Step::Release(_) => records(Some(&self.records)) + 10 * self.waiting.len() as u64,

@@ -198,7 +198,7 @@ impl TenantCommand {
                     let hint = "nothing was changed: 'quorate tenant set --help' lists the options";
                     return Err(refused("bad_request", "there is nothing to set".to_owned(), hint));
                 }
-                let name = &change.name;
+                let (name, client) = (&change.name, self.target.client_for_long_requests()?);
                 (client.patch(&format!("/v1/tenants/{name}"), &options)?, format!("Changed the tenant {name}.\n\n"))
             }
             Action::Delete { name, yes } => {

@@ -76,7 +76,6 @@ fn the_check_before_a_split_prints_the_command_that_scripts_need() {
     assert_eq!(shown(&mut conn, "EXEC"), "*3\r\n+OK\r\n+OK\r\n+OK\r\n");
     has(&mut conn, "bull:f:moved", "job");
 
-    assert!(try_run(member, "tenant set default --no-colocate").unwrap_err().contains("merge the shards first"));
     assert!(try_run(member, "tenant set default --colocate bull*").unwrap_err().contains("needs no * at its end"));
     ok(&mut conn, "SAVE");
     cluster.members[0].kill();
@@ -123,4 +122,42 @@ fn every_member_forwards_the_keys_under_a_rule_for_cluster_clients() {
         assert_eq!(shown(conn, "SORT bull:a:ids BY bull:a:*"), "*0\r\n");
     }
     assert!(conns.iter_mut().any(|conn| shown(conn, "GET other").starts_with("-MOVED")));
+}
+
+#[test]
+fn rules_change_while_a_tenant_has_shards() {
+    let mut cluster = Cluster::start(ClusterOptions::new(BINARY).members(4));
+    wait_for_level(&cluster.members[0]);
+    create(&cluster.members[0], "shop --shards 3 --ram 12mb");
+    let [mut conn, mut watching, mut waiting] = [1, 2, 3].map(|nth| log_in(&cluster.members[nth], "shop"));
+    let element = "e".repeat(50_000);
+    for queue in QUEUES {
+        ok(&mut conn, &format!("SET bull:{queue}:lock held EX 1000"));
+        (0..60).for_each(|_| _ = conn.call(&["RPUSH", &format!("bull:{queue}:wait"), &element]).unwrap());
+        ok(&mut watching, &format!("WATCH bull:{queue}:lock"));
+    }
+    let keys = scan(&mut conn);
+    let popped = std::thread::spawn(move || shown(&mut waiting, "BLPOP bull:a:marker bull:b:marker 0"));
+
+    for rules in ["--colocate bull:*:", "--no-colocate", "--colocate bull:"] {
+        run(&cluster.members[0], &format!("tenant set shop {rules}"));
+        assert_eq!(scan(&mut conn), keys, "{rules}");
+    }
+    assert_eq!(shown(&mut conn, "RPUSH bull:b:marker m"), ":1\r\n");
+    assert!(popped.join().unwrap().contains("bull:b:marker"));
+    ok(&mut watching, "MULTI");
+    assert_eq!(shown(&mut watching, "EXEC"), "*0\r\n");
+    add_jobs(&mut conn, 1);
+
+    ok(&mut conn, "SAVE");
+    cluster.members.iter_mut().for_each(Member::kill);
+    cluster.members.iter_mut().for_each(Member::start);
+    cluster.members.iter_mut().for_each(|member| member.wait_ready());
+    let mut conn = log_in(&cluster.members[0], "shop");
+    assert_eq!(wait_until("the shards are loaded", || conn.cmd("DBSIZE").unwrap().as_int()), 4 * QUEUES.len() as i64);
+    for queue in QUEUES {
+        assert!(conn.cmd(&format!("TTL bull:{queue}:lock")).unwrap().as_int() > Some(0));
+        let list = conn.cmd(&format!("LRANGE bull:{queue}:wait 0 -1")).unwrap().items();
+        assert!(list.len() == 60 && list.iter().all(|one| one.as_text().unwrap() == element));
+    }
 }

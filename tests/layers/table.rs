@@ -153,7 +153,7 @@ pub const CRATES: &[Crate] = &[
             "api balance placer resharder",
             "join peers",
             "cluster forming leave moved waiting",
-            "colocation flash idempotency limits resharding shards tenants",
+            "colocation flash idempotency limits resharding rule_change shards tenants",
         ],
     },
     Crate {

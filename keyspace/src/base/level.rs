@@ -160,3 +160,6 @@ pub const DESCRIPTORS: Level = 6;
 
 /// From this level on, a leader accepts writes that must not wait for locks, so pools also serve several shards. It changes no result.
 pub const SHARED_UNITS: Level = 6;
+
+/// From this level on, the colocation rules can change while a tenant has several shards.
+pub const SHARDED_RULES: Level = 6;

@@ -45,13 +45,10 @@ impl View {
 
     /// Encodes the view. `None` if that takes more than `limit` bytes.
     pub(crate) fn pack(&self, limit: usize) -> Option<Vec<u8>> {
-        let (mut out, mut chunk) = (Vec::new(), Vec::new());
+        let mut out = Vec::new();
         wire::put_bytes(&mut out, &self.header());
         for (id, _) in self.chunks() {
-            chunk.clear();
-            self.encode(id, &mut chunk);
-            out.extend_from_slice(&id.to_le_bytes());
-            wire::put_bytes(&mut out, &chunk);
+            self.pack_chunk(id, &mut out);
             if out.len() > limit {
                 return None;
             }
@@ -59,13 +56,28 @@ impl View {
         Some(out)
     }
 
+    pub(crate) fn pack_chunk(&self, id: u128, out: &mut Vec<u8>) {
+        let mut chunk = Vec::new();
+        self.encode(id, &mut chunk);
+        out.extend_from_slice(&id.to_le_bytes());
+        wire::put_bytes(out, &chunk);
+    }
+
     /// The inverse of [`View::pack`].
     pub(crate) fn unpack(bytes: &[u8]) -> Result<Self, Corrupt> {
         let mut reader = Reader::new("packed view", bytes);
         let mut restore = Restore::new(reader.bytes()?)?;
-        while reader.end().is_err() {
-            restore.add(reader.u128_le()?, reader.bytes()?)?;
-        }
+        restore.add_packed(reader)?;
         restore.finish()
+    }
+}
+
+impl Restore {
+    /// Adds the chunks that [`View::pack_chunk`] has written.
+    pub(crate) fn add_packed(&mut self, mut chunks: Reader<'_>) -> Result<(), Corrupt> {
+        while chunks.end().is_err() {
+            self.add(chunks.u128_le()?, chunks.bytes()?)?;
+        }
+        Ok(())
     }
 }

@@ -3,6 +3,7 @@
 //! `plan` divides a request into a part for each shard, and joins their replies. `read` runs the parts without the log, and `commit`
 //! runs them as a transaction, which `batches` lets several requests share. `pipeline` does both for the commands of a pipeline.
 //! `recovery` ends the transactions of members that have died. `blocking` waits for keys of several slots. `link` sends the commands of a link.
+//! `rules` changes the colocation rules.
 
 mod batches;
 mod blocking;
@@ -12,6 +13,7 @@ mod pipeline;
 mod plan;
 mod read;
 pub(super) mod recovery;
+mod rules;
 
 use std::sync::Arc;
 
@@ -29,6 +31,7 @@ pub(crate) use self::commit::Locked;
 use self::commit::{Attempt, Ended, Locking, RELOCATE, Transaction};
 pub use self::link::{LinkCommands, LinkOutcome};
 use self::plan::Plan;
+pub use self::rules::RuleChange;
 use super::router::{Router, Routes};
 use crate::shard::executor::{ExecError, Permitted, Refusal, Unit};
 

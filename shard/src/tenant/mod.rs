@@ -46,7 +46,9 @@ use quorate_common::rates::RateCaps;
 use quorate_keyspace::{View, level};
 use quorate_raft::{GroupClock, GroupId, GroupStatus, LoadProgress, Signal};
 
-pub use self::cross_shard::{Caller, CrossShardReply, CrossShardRequest, CrossSlotCall, LinkCommands, LinkOutcome};
+pub use self::cross_shard::{
+    Caller, CrossShardReply, CrossShardRequest, CrossSlotCall, LinkCommands, LinkOutcome, RuleChange,
+};
 pub use self::facts::{ServerFacts, node_id};
 pub use self::open::OpenShard;
 pub use self::router::{Retries, Router, Routes};

@@ -129,7 +129,7 @@ pub async fn a_bank_keeps_its_total_while_shards_come_and_go(s: Stage) -> Scenar
     Ok(())
 }
 
-/// The same while the bank merges its shards, changes its rules, and splits again. The rules move the tokens and the counter.
+/// The same while the bank changes its rules, with one shard or several. The rules move the tokens and the counter.
 pub async fn a_bank_keeps_its_total_while_its_colocation_rules_change(s: Stage) -> ScenarioResult {
     let mut bank = Bank::open(&s, 1).await?;
     let stage = s.clone();
@@ -139,15 +139,15 @@ pub async fn a_bank_keeps_its_total_while_its_colocation_rules_change(s: Stage) 
             let (number, rule) = (*client.chance.pick(&stage.numbers()), *client.chance.pick(&["t", "tr", "*-"]));
             if stage.admin(number, split_with_rule(rule)).await.is_ok() {
                 stage.run.cover("changes of colocation rules");
-            } else {
+            } else if client.chance.between(0, 3) == 0 {
                 let _ = stage.admin(number, with_shards(BANK, 1)).await;
             }
         }
     });
     s.random_faults().await;
     changes.await.map_err(|error| error.to_string())?;
-    for rule in ["tran", "token"] {
-        reshard(&s, BANK, 1).await?;
+    for (shards, rule) in [(1, "tran"), (3, "token")] {
+        reshard(&s, BANK, shards).await?;
         let deadline = s.deadline();
         while let Err(error) = s.admin(s.leader().await?, split_with_rule(rule)).await {
             expect(s.run.trace.now() < deadline, format!("the rules do not change: {error}"))?;

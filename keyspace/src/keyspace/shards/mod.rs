@@ -5,6 +5,7 @@
 mod batches;
 pub(super) mod claims;
 mod colocation;
+pub(super) mod departures;
 pub(super) mod list_ends;
 pub(super) mod moves;
 mod obstacles;

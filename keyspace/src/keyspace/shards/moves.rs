@@ -27,7 +27,7 @@ use crate::steps::{Adoption, Step};
 use crate::trie::Keyed;
 
 const HAS_CHANGE_LOG: CmdError = CmdError::fixed("ERR its change log is on");
-const HAS_LINK: CmdError = CmdError::fixed("ERR it imports data or follows a source");
+pub(super) const HAS_LINK: CmdError = CmdError::fixed("ERR it imports data or follows a source");
 const LINK_LOADS: CmdError = CmdError::fixed("ERR it imports data, or needs a full copy of its source");
 const IS_RECORDING: CmdError = CmdError::fixed("ERR its site is still recording its keys");
 const HAS_OLD_RECORDS: CmdError =
@@ -175,7 +175,7 @@ impl KeyspaceState {
     }
 
     /// Ends the waiting calls that cannot stay. Their members propose them again.
-    fn dismiss_calls(&mut self) -> Result<(), Corrupt> {
+    pub(super) fn dismiss_calls(&mut self) -> Result<(), Corrupt> {
         for item in self.waiters.all_calls() {
             let bytes = waiters::encoded(&item);
             let call = Call::read(&bytes)?;
@@ -184,7 +184,8 @@ impl KeyspaceState {
             }
             let reach = commands::lookup_full(&call.args)
                 .map_or(Reach::Nothing, |(row, _)| self.colocation.reach(row, &call.args));
-            if !matches!(reach, Reach::Slot(slot) if bucket_of(slot) & self.layout.closing() == 0) {
+            if !matches!(reach, Reach::Slot(slot) if bucket_of(slot) & self.layout.buckets & !self.layout.closing() != 0)
+            {
                 let mut reply = ReplyBuf::new(call.proto);
                 Obstacle::Moved(self.layout.moves).put(&mut reply);
                 self.served(&item, reply, false);

@@ -28,7 +28,7 @@ pub(super) fn is_freeze(lock: &ShardLock<'_>) -> bool {
 }
 
 impl View {
-    fn is_lock(&self, id: TransactionId, holds: impl FnOnce(&ShardLock<'_>) -> bool) -> bool {
+    pub(super) fn is_lock(&self, id: TransactionId, holds: impl FnOnce(&ShardLock<'_>) -> bool) -> bool {
         let bytes = self.lock_of(id).unwrap_or_default();
         ShardLock::read(&mut Reader::new("lock", &bytes)).is_ok_and(|lock| holds(&lock))
     }

@@ -18,6 +18,7 @@ use crate::commands;
 use crate::cx::Moment;
 use crate::entry::{Commands, Unit};
 use crate::item::Item;
+use crate::keyspace::shards::colocation::rules_of;
 use crate::keyspace::shards::list_ends::{excerpt, is_cut};
 use crate::keyspace::shards::outbox::is_freeze;
 use crate::keyspace::units::Sender;
@@ -57,6 +58,11 @@ impl KeyspaceState {
             Step::Adopt(adoption) => self.adopt(adoption)?,
             Step::Colocate(rules) => {
                 self.colocate(rules, out);
+                return Ok(());
+            }
+            Step::Stage(id, name, piece) if self.changes_rules(id) => self.add_piece(name, piece),
+            Step::Stage(..) => {
+                out.raw(&StepReply::Unknown.encode());
                 return Ok(());
             }
             Step::ClearRecords => {
@@ -161,7 +167,8 @@ impl KeyspaceState {
             Unit::Site(step) => matches!(&**step, sites::Step::Begin { list, .. } if list.len() > 1),
             _ => false,
         };
-        let looks_early = lock.gathers || parts.iter().any(|part| watches(part) || joins(part));
+        let looks_early =
+            lock.gathers || parts.iter().any(|part| watches(part) || joins(part) || rules_of(part).is_some());
         let may_change = looks_early && self.holds_elements(|slot| lock.covers(slot))?;
         let Some(slots) = &lock.slots else {
             // A lock would keep a new shard from adopting its buckets, and nobody would end it.
@@ -178,6 +185,9 @@ impl KeyspaceState {
     /// Checks all that could keep a part from running. If something does, writes the reply.
     fn accepts(&mut self, part: Unit<'_>, out: &mut ReplyBuf) -> Result<bool, Corrupt> {
         match part {
+            _ if rules_of(&part).is_some() && self.level >= level::SHARDED_RULES => {
+                Ok(self.why_rules_stay().inspect(|error| out.fail(error)).is_none())
+            }
             Unit::Commands(mut commands) => {
                 if !self.admit(&commands.admission, out) {
                     return Ok(false);
@@ -286,6 +296,7 @@ impl KeyspaceState {
                     self.run_commands(&mut commands, sender, args, out).map(drop)
                 }
             }
+            (part @ Unit::Step(_), _) => rules_of(&part).map_or(Ok(()), |rules| self.commit_rules(rules.to_vec(), out)),
             (part, values) => {
                 if commits_load(&part) {
                     // All shards must replace the same databases, or refuse together.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::base::wire::{self, Reader};
 use crate::item::Item;
 use crate::state::keyspace_state::KeyspaceState;
-use crate::state::shards::locks::{DECISION, Decision, LOCK, Locks, ShardLock, TransactionId, key_of};
+use crate::state::shards::locks::{DECISION, Decision, LOCK, Locks, PIECE, ShardLock, TransactionId, key_of};
 use crate::state::view::View;
 use crate::trie::Keyed;
 
@@ -82,12 +82,30 @@ impl KeyspaceState {
     pub(crate) fn remove_lock(&mut self, id: TransactionId, lock: &ShardLock<'_>) {
         let item = self.take_system_item(|view| &mut view.lock_items, &key_of(LOCK, id));
         self.garbage.item(item);
+        if self.locks.whole == Some(id) {
+            self.take_pieces().into_iter().for_each(|piece| _ = self.garbage.item(Some(piece)));
+        }
+
         let locks = Arc::make_mut(&mut self.view.locks);
         locks.holders.remove(&id);
         locks.reserved.remove(&id);
         locks.since_ms.remove(&id);
         locks.whole.take_if(|whole| *whole == id);
         lock.slots.iter().flatten().for_each(|slot| _ = locks.slots.remove(slot));
+    }
+
+    /// Keeps a piece for the transaction that has the whole shard.
+    pub(crate) fn add_piece(&mut self, [source, number]: [u64; 2], piece: &[u8]) {
+        let key = [&[PIECE][..], &source.to_be_bytes(), &number.to_be_bytes()].concat();
+        self.put_system_item(|view| &mut view.lock_items, &key, piece);
+    }
+
+    /// Removes all pieces, and returns them in the order of their names.
+    pub(crate) fn take_pieces(&mut self) -> Vec<Item> {
+        let pieces = self.lock_items.iter().filter(|(_, item)| item.key().first() == Some(&PIECE));
+        let mut keys = Vec::from_iter(pieces.map(|(_, item)| item.key().to_vec()));
+        keys.sort_unstable();
+        keys.iter().filter_map(|key| self.take_system_item(|view| &mut view.lock_items, key)).collect()
     }
 
     pub(crate) fn add_decision(&mut self, id: TransactionId, decision: &Decision) {

@@ -18,6 +18,7 @@ use crate::trie::Keyed;
 
 pub(super) const LOCK: u8 = b'l';
 pub(super) const DECISION: u8 = b'd';
+pub(super) const PIECE: u8 = b'p';
 
 // The flags of a lock.
 const GATHERS: u8 = 1;
@@ -44,7 +45,8 @@ pub struct ShardLock<'a> {
     pub part: &'a [u8],
     /// How long leaders wait for the transaction's decision before they abort it. `None`: a second.
     pub lifetime_ms: Option<u64>,
-    /// The transaction may already have locks in later shards, so this one must not wait long.
+    /// The transaction may already have locks in later shards, so this one must not wait long. At the coordinator, it makes
+    /// others give way instead.
     pub is_parallel: bool,
     /// `part` holds any number of units ([`encode_batch`](crate::steps::encode_batch)).
     pub is_batch: bool,
@@ -173,7 +175,7 @@ fn parts_of(item: &Item) -> Option<(u8, TransactionId, Vec<u8>)> {
 impl Locks {
     pub(crate) fn of(items: &Slot) -> Result<Self, Corrupt> {
         let mut locks = Self::default();
-        for (_, item) in items.iter() {
+        for (_, item) in items.iter().filter(|(_, item)| item.key().first() != Some(&PIECE)) {
             match parts_of(item) {
                 Some((LOCK, id, bytes)) => {
                     let mut reader = Reader::new("lock", &bytes);

@@ -120,7 +120,7 @@ impl ExecError {
         Self::unavailable("This member was removed from its cluster; connect to another member")
     }
 
-    pub(super) fn stopped() -> Self {
+    pub(crate) fn stopped() -> Self {
         Self::unavailable("This member is shutting down; nothing was done")
     }
 

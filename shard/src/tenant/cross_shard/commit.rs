@@ -68,6 +68,8 @@ pub(super) struct Attempt {
     pub(super) conflicts: u32,
     /// How often the lifetime of its locks is doubled.
     pub(super) doublings: u32,
+    /// Time for the work between the locks and the decision.
+    pub(super) extra_ms: u64,
 }
 
 /// How the shards after the coordinator are locked.
@@ -93,7 +95,7 @@ pub(super) enum Locking {
 
 /// The locks of a transaction that is not decided. Dropping them aborts it.
 pub(crate) struct Locked {
-    id: TransactionId,
+    pub(super) id: TransactionId,
     /// The shards that may have a lock, each with the revision at which it was granted.
     pub(crate) shards: Vec<(Arc<Executor>, u64)>,
     now_ms: u64,
@@ -175,7 +177,7 @@ impl<'a> Transaction<'a> {
         };
         let megabytes = self.parts.iter().map(|part| part.unit.len() as u64).sum::<u64>() >> 20;
         let lifetime_ms = LIFETIME_MS + self.parts.len() as u64 * shard_ms + megabytes * MEGABYTE_MS;
-        (lifetime_ms << attempt.doublings.min(5)).min(LONGEST_LIFETIME_MS)
+        (lifetime_ms << attempt.doublings.min(5)).min(LONGEST_LIFETIME_MS) + attempt.extra_ms
     }
 
     /// One attempt to take all locks. An early return drops `locked`, which aborts the transaction.
