@@ -4,6 +4,7 @@
 //! * Without faults, no client waits for long while one of its keys has an element.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use super::queues::{Job, Kind, Log, Verdict, check_each, is_spread};
 use crate::record::history::Outcome;
@@ -11,14 +12,16 @@ use crate::record::trace::Trace;
 
 /// How long a client may wait beside an element, in nanoseconds: a few commits, and a move of its keys.
 const GRACE: u64 = 1_500_000_000;
+/// It also gets this many times the network's latency. A round of XREADGROUP is a transaction, and waits for those of other consumers.
+const HOPS: u64 = 100;
 
-/// Checks all such queues. `is_calm`: the run has no faults.
-pub fn check(jobs: &[Job], log: &Log, is_calm: bool, trace: &Trace) {
-    check_each(jobs, trace, |jobs| if is_spread(jobs) { judge(jobs, log, is_calm) } else { Ok(()) });
+/// Checks all such queues. `calm_latency`: the longest latency of a packet, if the run has no faults.
+pub fn check(jobs: &[Job], log: &Log, calm_latency: Option<Duration>, trace: &Trace) {
+    check_each(jobs, trace, |jobs| if is_spread(jobs) { judge(jobs, log, calm_latency) } else { Ok(()) });
 }
 
 /// Checks the operations on one queue.
-pub fn judge<'a>(jobs: &[&'a Job], log: &Log, is_calm: bool) -> Verdict<'a> {
+pub fn judge<'a>(jobs: &[&'a Job], log: &Log, calm_latency: Option<Duration>) -> Verdict<'a> {
     let takes = || jobs.iter().copied().filter(|job| matches!(job.kind, Kind::Take { .. }));
     let takers: BTreeMap<&str, &Job> =
         takes().flat_map(|take| take.got().into_iter().flatten().map(move |element| (element, take))).collect();
@@ -41,7 +44,7 @@ pub fn judge<'a>(jobs: &[&'a Job], log: &Log, is_calm: bool) -> Verdict<'a> {
                 return Err((format!("a command has passed over {element}"), vec![*push, take]));
             }
             let until = taker.map_or(take.ret, |taker| taker.ret.min(take.ret));
-            if is_calm && until > push.ret.max(take.call) + GRACE {
+            if calm_latency.is_some_and(|hop| until > push.ret.max(take.call) + GRACE + HOPS * hop.as_nanos() as u64) {
                 return Err((format!("a client has waited although {element} was there"), vec![*push, take]));
             }
         }

@@ -101,7 +101,12 @@ pub fn judge(run: &Run, calm_since: u64) -> (Figures, Vec<Op>) {
     durability::check(&ops, &run.trace);
     cached_values::check(&run.looks.lock(), caches::limit(&run.plan).as_nanos() as u64, &run.trace);
     let is_calm = run.plan.faults.is_empty() && run.plan.scenario.is_none() && run.plan.tuning.step_us == 0;
-    spread_queues::check(&run.jobs.lock(), &run.oracles.queues.lock(), is_calm, &run.trace);
+    spread_queues::check(
+        &run.jobs.lock(),
+        &run.oracles.queues.lock(),
+        is_calm.then(|| run.plan.latency().1),
+        &run.trace,
+    );
     let served = queues::check(&run.jobs.lock(), &run.oracles.queues.lock(), calm_since, &run.trace);
     (0..served).for_each(|_| run.cover(coverage::SERVED));
     let order = if run.plan.has_key_order { PipelineOrder::Key } else { PipelineOrder::Strict };

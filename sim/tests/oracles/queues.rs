@@ -65,7 +65,8 @@ impl Queue {
 
     fn judged_as_spread(&self, is_calm: bool) -> String {
         let jobs: Vec<&Job> = self.jobs.iter().collect();
-        spread_queues::judge(&jobs, &self.log, is_calm).map_or_else(|(text, _)| text, |()| "fair".into())
+        spread_queues::judge(&jobs, &self.log, is_calm.then(Default::default))
+            .map_or_else(|(text, _)| text, |()| "fair".into())
     }
 
     fn judged(&self) -> String {
