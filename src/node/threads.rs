@@ -6,7 +6,8 @@
 //!
 //! A session with long work continues on a thread of its tenant (`common/src/offload.rs`).
 //!
-//! Consensus applies only short entries itself. Large entries are built and read on other threads
+//! Consensus also answers the light requests of pools, whose hand-over would cost it more. It applies only short entries itself.
+//! Large entries are built and read on other threads
 //! (`runtime::copying`). Long messages between members travel in fragments, with heartbeats between them (`raft/src/transport/lanes.rs`).
 
 mod purge;

@@ -20,6 +20,7 @@ use futures_util::{FutureExt, StreamExt};
 use quorate_common::resp::split_replies;
 use quorate_keyspace::commands::Reach;
 use quorate_keyspace::error::CmdError;
+use quorate_keyspace::spec::flag;
 use quorate_raft::{BoxFuture, GroupId};
 use quorate_shard::shard::executor::{Executor, Unit};
 use quorate_shard::tenant::Routes;
@@ -170,6 +171,10 @@ impl Sharded {
         self.jobs[ticket.job].as_mut().expect("invariant: a job outlives its tickets")
     }
 
+    fn command(&self, ticket: Ticket) -> Option<&Parsed> {
+        self.jobs[ticket.job].as_ref().map(|job| &job.commands[ticket.at])
+    }
+
     fn enqueue(&mut self, ticket: Ticket) {
         let job = self.job(ticket);
         job.open += 1;
@@ -211,7 +216,14 @@ impl Sharded {
                 Some((shard, unit)) if id.1 == Kind::Writes => {
                     answer_of(id, tickets, run_writes(shard, unit, commands))
                 }
-                Some((shard, unit)) => answer_of(id, tickets, async move { shard.read_shared(unit, commands).await }),
+                Some((shard, unit)) => {
+                    let fast = tickets
+                        .iter()
+                        .filter_map(|ticket| self.command(*ticket))
+                        .filter(|one| one.entry.has(flag::FAST))
+                        .count();
+                    answer_of(id, tickets, async move { shard.read_shared(unit, commands, fast).await })
+                }
                 None => answer_of(id, tickets, async { Bytes::new() }),
             });
         }
@@ -219,7 +231,7 @@ impl Sharded {
 
     /// `None` if any command is denied.
     fn unit_of(&self, tickets: &[Ticket]) -> Option<Unit> {
-        let call = |ticket: &Ticket| Some(Ok(self.jobs[ticket.job].as_ref()?.commands[ticket.at].call()));
+        let call = |ticket: &Ticket| Some(Ok(self.command(*ticket)?.call()));
         let (calls, state) = (tickets.iter().map(call).collect::<Option<Vec<_>>>()?, &self.server.state);
         Some(unit_of(state.proto, state.db, &state.admission(), self.server.admit(&calls)?))
     }

@@ -118,7 +118,8 @@ impl Executor {
             Ok(request) => request,
             Err(malformed) => return Response::Refused(ExecError::invalid(malformed).to_string()),
         };
-        if matches!(request, Request::Read { .. } | Request::Reads(_)) && workers.is_turn_over() {
+        if matches!(request, Request::Read { .. } | Request::Reads(_) | Request::FastReads(_)) && workers.is_turn_over()
+        {
             workers.next_turn().await;
         }
         // The runner moves server commands itself.
@@ -167,7 +168,7 @@ impl Executor {
                     Response::Done { answered: commands, revision: seen, replies }
                 })
             }
-            Request::Reads(units) => self.answer_read_batch(units).await,
+            Request::Reads(units) | Request::FastReads(units) => self.answer_read_batch(units).await,
             Request::Evict { seen, bytes } => respond(self.evict_here(seen, bytes, deadline).await, Response::done),
             Request::Users { by_lease } => respond(self.users_here(by_lease, deadline).await, Response::done),
             Request::Revisions(keys) => respond(self.revisions_here(&keys, deadline).await, Response::done),

@@ -61,7 +61,9 @@ impl Executor {
         &self,
         (reads, sessions): (Vec<(Bytes, bool)>, Vec<oneshot::Sender<ReadReplies>>),
     ) -> Option<()> {
-        for (session, answer) in sessions.into_iter().zip(self.ask_for_reads(reads).await?) {
+        for (session, answer) in
+            sessions.into_iter().zip(self.ask_for_reads(reads.len(), &Request::Reads(reads)).await?)
+        {
             if answer.commands > 0 {
                 // A copy, so that a slow client does not keep the replies of others in memory.
                 let _ = session.send(ReadReplies { replies: vec![answer.replies.concat().into()], ..answer });
@@ -71,10 +73,9 @@ impl Executor {
     }
 
     /// Sends [`Request::Reads`] to another member that leads. Returns the result of each unit.
-    pub(super) async fn ask_for_reads(&self, reads: Vec<(Bytes, bool)>) -> Option<Vec<ReadReplies>> {
-        let (leader, units) = (self.leader_elsewhere()?, reads.len());
-        let answer =
-            self.group.ask_unless(leader, &Request::Reads(reads), RESPONSE_TIMEOUT, self.group.lost(leader)).await;
+    pub(super) async fn ask_for_reads(&self, units: usize, reads: &Request) -> Option<Vec<ReadReplies>> {
+        let leader = self.leader_elsewhere()?;
+        let answer = self.group.ask_unless(leader, reads, RESPONSE_TIMEOUT, self.group.lost(leader)).await;
         let Ok(Response::Done { revision, replies, .. }) = answer else { return None };
         self.engine.raise_floor(revision);
 

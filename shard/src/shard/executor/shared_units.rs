@@ -9,10 +9,13 @@ use quorate_keyspace::base::deferred;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
 
 use super::reads::reads_of_bytes;
+use super::wire::Request;
 use super::{ExecError, Executor, OnLock, ReadReplies, Refusal, Unit, joined};
 
 /// A follower runs this many reads itself. For fewer, forwarding them costs no more than asking for the leader's position.
 const FOLLOWER_READS: usize = 8;
+/// The leader's consensus thread runs at most this many fast reads at once, which takes less time than their messages.
+const FAST_READS: usize = 32;
 
 impl Executor {
     /// Commits writes. Returns the replies to those that have run, counted from the first. Needs feature level 6.
@@ -30,8 +33,8 @@ impl Executor {
         }
     }
 
-    /// Runs this many reads under the lease. Returns the replies to those that have run, counted from the first.
-    pub async fn read_shared(&self, unit: Unit, reads: usize) -> Bytes {
+    /// Runs this many reads under the lease, of which `fast` have that flag. Returns the replies to those that have run, counted from the first.
+    pub async fn read_shared(&self, unit: Unit, reads: usize, fast: usize) -> Bytes {
         let (unit, mut quick) = (unit.bytes.joined(), self.leased_reads());
         if quick.is_none() && reads >= FOLLOWER_READS {
             quick = self.follower_reads(reads).await;
@@ -42,7 +45,9 @@ impl Executor {
             return out.take();
         }
 
-        let answer = self.ask_for_reads(vec![(unit, !self.engine.has_memory())]).await.and_then(|mut all| all.pop());
+        let kind = if fast == reads && reads <= FAST_READS { Request::FastReads } else { Request::Reads };
+        let answer =
+            self.ask_for_reads(1, &kind(vec![(unit, !self.engine.has_memory())])).await.and_then(|mut all| all.pop());
         answer.map(ReadReplies::joined).filter(|replies| Rejection::of(replies).is_none()).unwrap_or_default()
     }
 }

@@ -79,6 +79,8 @@ pub enum Request {
     /// Units of reads from several clients, each with the flag `no_memory` of [`Request::Read`]. `executor::read_batches` has
     /// the response.
     Reads(Vec<(Bytes, bool)>),
+    /// The same for a few commands that take constant time. Needs feature level 6.
+    FastReads(Vec<(Bytes, bool)>),
     /// Asks which other sites have some writes. `executor::sites` has the encoding of the receipt, which is also the response.
     Receipt {
         /// The writes.
@@ -118,9 +120,11 @@ pub enum Response {
     Unknown(String),
 }
 
-/// The first byte of [`Request::SharedWrite`].
+// The first bytes of the requests that the consensus thread answers.
+const READ_INDEX: u8 = 10;
 const SHARED_WRITE: u8 = 16;
-/// A larger one may have to wait for memory, or for its share of the log.
+const FAST_READS: u8 = 17;
+/// A larger request may have to wait for memory, or for its share of the log.
 const LIGHT_BYTES: usize = 16 << 10;
 
 impl Request {
@@ -186,10 +190,10 @@ impl Request {
             }
             Request::Level => out.put_u8(5),
             Request::Position => out.put_u8(6),
-            Request::ReadIndex => out.put_u8(10),
-            Request::Reads(units) => {
+            Request::ReadIndex => out.put_u8(READ_INDEX),
+            Request::Reads(units) | Request::FastReads(units) => {
                 out.reserve(1 + units.iter().map(|(unit, _)| unit.len() + 5).sum::<usize>());
-                out.put_u8(11);
+                out.put_u8(if matches!(self, Request::Reads(_)) { 11 } else { FAST_READS });
                 for (unit, no_memory) in units {
                     put_bytes(&mut out, unit);
                     out.put_u8(u8::from(*no_memory));
@@ -262,13 +266,13 @@ impl Request {
             }
             8 if bytes.len() == 16 => Ok(Request::Evict { seen: bytes.get_u64(), bytes: bytes.get_u64() }),
             9 if bytes.len() == 1 => Ok(Request::Users { by_lease: bytes.get_u8() != 0 }),
-            10 if bytes.is_empty() => Ok(Request::ReadIndex),
-            11 => {
+            READ_INDEX if bytes.is_empty() => Ok(Request::ReadIndex),
+            kind @ (11 | FAST_READS) => {
                 let mut units = Vec::new();
                 while bytes.has_remaining() {
                     units.push((get_bytes(&mut bytes)?, get_u8(&mut bytes)? != 0));
                 }
-                Ok(Request::Reads(units))
+                Ok(if kind == FAST_READS { Request::FastReads(units) } else { Request::Reads(units) })
             }
             _ => Err(Malformed),
         }
@@ -357,9 +361,8 @@ impl PeerRequest for Encoded {
         Ok(Self(bytes))
     }
 
-    /// Such a write only joins the next entry.
     fn is_light(body: &[u8]) -> bool {
-        body.first() == Some(&SHARED_WRITE) && body.len() < LIGHT_BYTES
+        matches!(body, [READ_INDEX | SHARED_WRITE | FAST_READS, ..]) && body.len() < LIGHT_BYTES
     }
 }
 
