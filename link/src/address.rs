@@ -1,5 +1,7 @@
 //! The address of a source, and what a link needs to log in there.
 
+use std::net::IpAddr;
+
 use serde::{Deserialize, Serialize};
 
 /// Secrets. Invariant: they are in no log entry, backup, log line or response.
@@ -14,6 +16,17 @@ pub struct Credentials {
     pub authorities: Option<String>,
     /// A client certificate and its key, in PEM format.
     pub identity: Option<String>,
+    /// A node that is known only by its IP address may have the certificate of this host. It follows from the link's addresses.
+    #[serde(skip)]
+    pub server_name: Option<String>,
+}
+
+impl Credentials {
+    /// The same for a link whose operator has given these addresses.
+    pub(crate) fn for_sources(self, sources: &[String]) -> Self {
+        let name = sources.iter().filter_map(|source| host_of(source)).find(|host| host.parse::<IpAddr>().is_err());
+        Self { server_name: name.filter(|_| self.authorities.is_some()).map(str::to_owned), ..self }
+    }
 }
 
 impl std::fmt::Debug for Credentials {

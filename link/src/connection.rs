@@ -243,6 +243,16 @@ pub(crate) async fn greet(address: &str, credentials: &Credentials) -> Result<(C
     Ok((connection, info))
 }
 
+/// The same for a connection that reads all keys. That should not decide which of them the source evicts.
+pub(crate) async fn greet_as_reader(address: &str, credentials: &Credentials) -> Result<(Connection, Info)> {
+    let (mut connection, info) = greet(address, credentials).await?;
+    if !info.is_before_7() {
+        // Redis 7.0 lacks it, and a user may not have the permission.
+        connection.ask(&["CLIENT", "NO-TOUCH", "ON"]).await?;
+    }
+    Ok((connection, info))
+}
+
 pub(crate) async fn send(stream: &mut Stream, bytes: &[u8]) -> io::Result<()> {
     let sent = async {
         stream.write_all(bytes).await?;
@@ -283,7 +293,10 @@ async fn secured(address: &str, stream: TcpStream, credentials: &Credentials) ->
         let authorities = quorate_common::tls::Authorities::new(pem.as_bytes());
         let authorities = authorities.map_err(|why| io::Error::other(format!("the certificate authority {why}")))?;
         let host = crate::address::host_of(address).unwrap_or_default();
-        return authorities.connect(host, credentials.identity.as_deref(), stream).await;
+        let known_as = credentials.server_name.as_deref().filter(|_| host.parse::<std::net::IpAddr>().is_ok());
+        return authorities
+            .connect_either([known_as.unwrap_or(host), host], credentials.identity.as_deref(), stream)
+            .await;
     }
     let _ = (address, credentials);
     Ok(Stream::Plain(stream))

@@ -196,8 +196,9 @@ impl Links {
 
     pub(crate) async fn credentials_of(&self, link: &Link) -> Result<Credentials> {
         let lost = "no member has the credentials of the source: run 'quorate follow resume' with its URL";
-        match Description::of(link).has_credentials {
-            true => self.credentials.fetch(link.id, &self.executor, lost).await,
+        let description = Description::of(link);
+        match description.has_credentials {
+            true => Ok(self.credentials.fetch(link.id, &self.executor, lost).await?.for_sources(&description.sources)),
             false => Ok(Credentials::default()),
         }
     }
@@ -273,6 +274,7 @@ impl Links {
         }
         description.scan_rate = scan_rate.or(description.scan_rate);
         let given = Description { sources: sources.clone(), ..Description::default() };
+        let credentials = credentials.for_sources(&sources);
         let topology = discover(&given, &credentials).await?;
         let node = &topology.shards[0].nodes[0];
         let (_, info) = greet(node, &credentials).await?;

@@ -19,6 +19,8 @@ const PING_EVERY: Duration = Duration::from_secs(5);
 const SET_BYTES: usize = 32 << 20;
 /// A command for each class of notifications, with its arguments after the key. Its event has its name.
 const PROBES: [&str; 6] = ["rpush 1", "sadd 1", "hset 1 1", "zadd 1 1", "xadd * 1 1", "set 1 px 1"];
+/// The start of the keys that they write.
+const PROBE_PREFIX: &str = "quorate-probe-";
 
 /// Keys, each with its database.
 #[derive(Default)]
@@ -43,6 +45,8 @@ pub(crate) struct Received {
     pub(crate) changed: KeySet,
     /// The number of changes that clients have caused.
     pub(crate) writes: u64,
+    /// Hashes change without a writer.
+    pub(crate) has_expiring_fields: bool,
     /// The number of calls of [`Inbox::flush`], and of the nodes that have answered the last one.
     flushes: (u64, usize),
 }
@@ -86,8 +90,9 @@ impl Inbox {
                     // The expiry of the last field deletes its key.
                     let is_removal = matches!(event, b"expired" | b"hexpired" | b"evicted")
                         || follows_field_expiry && event == b"del";
-                    (received.writes, follows_field_expiry) =
-                        (received.writes + u64::from(!is_removal), event == b"hexpired");
+                    received.writes += u64::from(!is_removal && !key.starts_with(PROBE_PREFIX.as_bytes()));
+                    follows_field_expiry = event == b"hexpired";
+                    received.has_expiring_fields |= follows_field_expiry;
                     received.changed.add(db, key);
                 }
                 None if is_pong(&reply)? => {
@@ -175,7 +180,7 @@ pub(crate) async fn check_scan(shard: &Shard, credentials: &Credentials, random:
 
 fn unused_key(shard: &Shard, random: u64) -> String {
     (0..)
-        .map(|nth| format!("quorate-probe-{random:x}-{nth}"))
+        .map(|nth| format!("{PROBE_PREFIX}{random:x}-{nth}"))
         .find(|key| shard.owns(key.as_bytes()))
         .unwrap_or_default()
 }

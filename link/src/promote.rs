@@ -1,7 +1,9 @@
 //! The cut-over: stops the writes of the source, waits for the last ones, and lets the group take writes.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
 use crate::address::Credentials;
@@ -66,17 +68,19 @@ pub async fn promote(links: &Links, how: Promote) -> Result<Promoted> {
                 // Without notifications, the comparison would not notice writers.
                 subscribe(shard, &credentials, links.tenant.env.random()).await?;
             }
-            // Before the fence, so that a link that lags costs the source no write.
+            // Before the fence, so that neither a silent node nor a link that lags costs the source a write.
+            let all_shards = || shards.iter().chain(&before.empty);
+            let silent = silent_nodes(&description, all_shards(), &credentials).await;
             links.reach(&positions(shards, &credentials).await?, CATCH_UP).await?;
-            for shard in shards.iter().chain(&before.empty).filter(|_| !how.writers_stopped) {
-                fence_shard(shard, &credentials, &mut fences, &mut warnings).await?;
+            for shard in all_shards().filter(|_| !how.writers_stopped) {
+                fence_shard(shard, &silent, &credentials, &mut fences, &mut warnings).await?;
             }
             links.reach(&positions(shards, &credentials).await?, CATCH_UP).await?;
             if description.scan_rate.is_some() {
                 repaired_keys = Some(links.catch_up_scan(true).await?);
             }
             // Meanwhile a replica may have become the master, or slots may have moved.
-            let now = discover(&description, &credentials).await?;
+            let now = discover(&without(&description, &silent), &credentials).await?;
             now.check_complete()?;
             let copied = Description::of(&links.following().await?).shards;
             if !have_same_slots(&now.shards, shards) || !have_same_slots(&now.shards, &copied) {
@@ -114,6 +118,29 @@ pub async fn promote(links: &Links, how: Promote) -> Result<Promoted> {
     })
 }
 
+/// The addresses that do not answer, each with its error.
+type Silent = BTreeMap<String, String>;
+
+async fn silent_nodes<'a>(
+    known: &'a Description,
+    found: impl Iterator<Item = &'a Shard>,
+    credentials: &Credentials,
+) -> Silent {
+    let mut addresses = BTreeSet::from_iter(known.sources.clone());
+    found.chain(&known.shards).for_each(|shard| addresses.extend(shard.nodes.clone()));
+
+    let ask =
+        |address: String| async move { greet(&address, credentials).await.err().map(|why| (address, why.to_string())) };
+    join_all(addresses.into_iter().map(ask)).await.into_iter().flatten().collect()
+}
+
+fn without(description: &Description, silent: &Silent) -> Description {
+    let mut rest = description.clone();
+    let lists = rest.shards.iter_mut().map(|shard| &mut shard.nodes).chain([&mut rest.sources]);
+    lists.for_each(|addresses| addresses.retain(|address| !silent.contains_key(address)));
+    rest
+}
+
 /// The ends of the masters' streams.
 async fn positions(shards: &[Shard], credentials: &Credentials) -> Result<Vec<(String, u64)>> {
     let mut all = Vec::new();
@@ -142,13 +169,18 @@ async fn positions(shards: &[Shard], credentials: &Credentials) -> Result<Vec<(S
 
 async fn fence_shard(
     shard: &Shard,
+    silent: &Silent,
     credentials: &Credentials,
     fences: &mut Vec<Fence>,
     warnings: &mut Vec<String>,
 ) -> Result<()> {
     let mut seen = Vec::new();
     for (nth, address) in shard.nodes.iter().enumerate() {
-        let (connection, info) = match greet(address, credentials).await {
+        let greeted = match silent.get(address) {
+            Some(why) if nth > 0 => Err(Error::Temporary(why.clone())),
+            _ => greet(address, credentials).await,
+        };
+        let (connection, info) = match greeted {
             Ok(node) => node,
             Err(error) if nth > 0 => {
                 warnings.push(format!("{error}; keep it from becoming a master"));

@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
 use crate::address::Credentials;
-use crate::connection::{Connection, Info, Reply, greet};
+use crate::connection::{Connection, Info, Reply, greet_as_reader};
 use crate::error::{Error, Result, shown};
 use crate::input::Sink;
 use crate::links::{Links, ScanRequest, ScanView};
@@ -45,6 +45,8 @@ const SILENT: [&str; 3] = [
 /// The RDB types of streams, and those of modules and arrays.
 const STREAMS: [u8; 5] = [15, 19, 21, 26, 27];
 const UNSUPPORTED: [u8; 2] = [7, 28];
+/// Those of hashes whose fields have TTLs.
+const EXPIRING_HASHES: [u8; 4] = [22, 23, 24, 25];
 
 /// Why keys are copied. Only after a change are they written without a comparison. A scan of the copy only deletes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -103,7 +105,7 @@ pub(crate) async fn run(
     let inbox = &Inbox::default();
     let (mut nodes, mut infos, mut kinds, mut listeners) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     for shard in &mut description.shards {
-        let (node, info) = greet(&shard.nodes[0], credentials).await?;
+        let (node, info) = greet_as_reader(&shard.nodes[0], credentials).await?;
         info.check_master(&node.address)?;
         let (subscription, kind) = subscribe(shard, credentials, links.tenant.env.random()).await?;
         info.position().0.clone_into(&mut shard.history);
@@ -472,7 +474,11 @@ impl Copier<'_> {
                     let is_large = names[0] == "DUMP" && ours.as_ref().is_some_and(|ours| ours.digest.is_none());
                     let soon_ms = self.links.executor.engine().now_ms() + SKEW_MS;
                     let has_expired = time.is_none() && ours.as_ref().is_some_and(|ours| ours.last_expiry < soon_ms);
-                    self.repaired += u64::from(!(is_equal || is_large || has_expired));
+                    // Such a hash is copied again, but would differ in every round.
+                    let is_hash = ours.as_ref().is_some_and(|ours| ours.type_name == "hash");
+                    let loses_fields =
+                        has_type(&EXPIRING_HASHES) || is_hash && self.inbox.received.lock().has_expiring_fields;
+                    self.repaired += u64::from(!(is_equal || is_large || has_expired || loses_fields));
                     let is_exact = cause == Cause::ConsumerGroups || !has_type(&STREAMS);
                     if time.is_some() && (is_equal && is_exact || cause == Cause::ScanOfCopy) {
                         continue;

@@ -13,7 +13,7 @@ use quorate_keyspace::{View, level, slot_of};
 use quorate_raft::blocking;
 use serde::{Deserialize, Serialize};
 
-use crate::connection::{Connection, Reply, greet};
+use crate::connection::{Connection, Reply, greet_as_reader};
 use crate::error::{Error, Result, shown};
 use crate::links::Links;
 use crate::source::{discover, have_same_slots};
@@ -88,7 +88,7 @@ pub async fn page(links: &Links, mut at: Cursor) -> Result<Page> {
     let mut comparison =
         Comparison { links, nodes: Vec::new(), targets, has_db: false, db: 0, is_old: false, page: Page::default() };
     for shard in shards {
-        let (connection, info) = greet(&shard.nodes[0], &credentials).await?;
+        let (connection, info) = greet_as_reader(&shard.nodes[0], &credentials).await?;
         comparison.is_old |= info.is_before_7();
         comparison.nodes.push(connection);
     }

@@ -9,6 +9,7 @@ mod conf_files;
 mod fields;
 mod files;
 mod golden;
+mod hosted;
 mod links;
 mod migrate;
 mod pair;

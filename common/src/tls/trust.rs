@@ -79,7 +79,7 @@ impl Authorities {
     /// # Errors
     /// If the cryptography supports no version of TLS.
     pub fn https_client(&self) -> Result<Arc<ClientConfig>, Error> {
-        let verifier = Arc::new(Servers { authorities: self.clone(), verifies_name: true });
+        let verifier = Arc::new(Servers { authorities: self.clone(), verifies_name: true, alias: None });
         let config = ClientConfig::builder_with_provider(provider()).with_protocol_versions(ALL_VERSIONS)?;
         Ok(Arc::new(config.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth()))
     }
@@ -89,7 +89,18 @@ impl Authorities {
     /// # Errors
     /// If the identity is invalid, or the handshake fails.
     pub async fn connect(&self, host: &str, identity: Option<&str>, stream: TcpStream) -> io::Result<Stream> {
-        let verifier = Arc::new(Servers { authorities: self.clone(), verifies_name: true });
+        self.connect_either([host; 2], identity, stream).await
+    }
+
+    /// The same for a server whose certificate may be that of either host. It asks for the first.
+    pub async fn connect_either(
+        &self,
+        [host, alias]: [&str; 2],
+        identity: Option<&str>,
+        stream: TcpStream,
+    ) -> io::Result<Stream> {
+        let alias = ServerName::try_from(alias.to_owned()).ok();
+        let verifier = Arc::new(Servers { authorities: self.clone(), verifies_name: true, alias });
         let config = ClientConfig::builder_with_provider(provider()).with_protocol_versions(ALL_VERSIONS);
         let config = config.map_err(io::Error::other)?.dangerous().with_custom_certificate_verifier(verifier);
         let config = match identity.map(str::as_bytes) {
@@ -108,7 +119,7 @@ impl Authorities {
     /// certificate. That the other side is the right member follows from the shared secret and the
     /// [`Binding`](quorate_raft::Binding). For the targets of MIGRATE, Redis does not verify the name either.
     pub(super) fn for_any_name(&self) -> Servers {
-        Servers { authorities: self.clone(), verifies_name: false }
+        Servers { authorities: self.clone(), verifies_name: false, alias: None }
     }
 
     /// Verifies the certificate of a client. Unless it `is_required`, a client may have none.
@@ -210,6 +221,7 @@ macro_rules! verify_signatures {
 pub(super) struct Servers {
     authorities: Authorities,
     verifies_name: bool,
+    alias: Option<ServerName<'static>>,
 }
 
 impl ServerCertVerifier for Servers {
@@ -231,7 +243,7 @@ impl ServerCertVerifier for Servers {
             let names = [x509::ALTERNATIVE_NAMES, x509::NAME_CONSTRAINTS];
             verifies_name &= names.iter().any(|id| authority.extension(id).is_some());
         }
-        if verifies_name {
+        if verifies_name && self.alias.as_ref().is_none_or(|alias| verify_server_name(&parsed, alias).is_err()) {
             verify_server_name(&parsed, name)?;
         }
         Ok(ServerCertVerified::assertion())

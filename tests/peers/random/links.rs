@@ -11,6 +11,7 @@ use super::calls::{Call, Generator, version};
 use super::copies::{exchange, may_not_replicate, run_without};
 use super::rules::KEYS;
 use super::{extent, report};
+use crate::hosted::hosted;
 use crate::links::{
     SOURCE, StopOnDrop, contents, fill, follow, group, quorate, reshard, run, sharded, wait_for_status,
 };
@@ -85,15 +86,6 @@ fn shards_follow_random_commands_through_kills_and_moves() {
     assert!(said.contains(": 0 differ, 0 kept changing"), "{said}");
     assert_eq!(redis.conn().info("stats", "sync_full"), "1");
     quorate(&group, "check").unwrap();
-}
-
-/// A Redis like that of a hosted service, which keeps its data when it is killed.
-fn hosted(ports: &mut PortBlock, events: &str) -> RedisServer {
-    let disabled = ["PSYNC ", "SYNC ", "CONFIG "].map(|name| ("rename-command", name));
-    RedisServer::start(
-        ports,
-        &[&disabled[..], &[("notify-keyspace-events", events), ("appendonly", "yes"), ("hz", "500")]].concat(),
-    )
 }
 
 #[test]
