@@ -223,6 +223,10 @@ impl Group {
             if !is_given("--zone") && !is_given("--availability-zone") {
                 arguments.extend(["--zone", ["c", "a", "b"][usize::from(slot.number % 3)]].map(str::to_owned));
             }
+            if !is_given("--segment-bytes") {
+                // Each start searches two whole segments for damage.
+                arguments.push("--segment-bytes=8mb".to_owned());
+            }
             if !is_given("--tenant-port-offset") {
                 arguments.push(format!("--tenant-port-offset={}", 1000 * u32::from(slot.number - 1)));
             }

@@ -38,9 +38,14 @@ pub(super) fn client(url: &str, cacert: Option<PathBuf>, timeout: Duration) -> R
 pub(super) fn member(number: u16, url: &str, cacert: Option<PathBuf>, to: Sender<Message>) -> anyhow::Result<()> {
     let client = client(url, cacert, TIMEOUT)?;
     let look = move || {
+        let mut ready_pid = None;
         for count in 0_u32.. {
             let asked = Instant::now();
             let status = client.get("/v1/status").and_then(|answer| http::view::<StatusView>(&client, answer)).ok();
+            // A new process answers while it still loads its data.
+            let status = status.filter(|status| ready_pid == Some(status.pid) || client.open("/readyz").is_ok());
+            ready_pid = status.as_ref().map(|status| status.pid).or(ready_pid);
+
             let leads = status.as_ref().is_some_and(|status| status.role == "leader");
             let members = if leads && count.is_multiple_of(MEMBERS_EVERY) {
                 client.get("/v1/members").and_then(|answer| http::view(&client, answer)).ok()

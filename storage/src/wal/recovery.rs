@@ -303,7 +303,7 @@ fn scan(disk: &dyn Disk, seq: u64, path: &Path, salt: u64) -> Result<Scan, WalEr
         if let Some(BatchHeader { numbers, .. }) = decode_batch_header(salt, seq, block) {
             (proof_behind, base_behind) = (proof_behind.max(Some(numbers.synced)), base_behind.max(Some(numbers.base)));
         }
-        clean_behind &= block.iter().all(|byte| *byte == 0);
+        clean_behind &= *block == [0; BLOCK_BYTES as usize][..block.len()];
     }
     let bytes = pieces.size;
     let segment = Segment { seq, path: path.to_owned(), file, bytes };
