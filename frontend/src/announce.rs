@@ -12,12 +12,22 @@ use tokio::time::timeout;
 
 use crate::connection::registry::{Client, Maintenance};
 use crate::context::Shared;
-use crate::sentinel::Topology;
+use crate::sentinel::{Topology, is_reachable, services};
 
 /// The pause before a tenant is asked again whose leader has not confirmed its leadership.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// The time for which FAILING_OVER asks clients to relax their timeouts, unless FAILED_OVER comes first.
 const TRANSFER_SECONDS: i64 = 10;
+
+/// Whether the Sentinel port can name the master of any service, at the latest after an election.
+pub fn has_masters(sentinel: &Shared) -> bool {
+    is_reachable(sentinel.accounts()) || services(sentinel).any(|tenant| is_reachable(&tenant))
+}
+
+/// Makes the subscribers of the Sentinel port look for another member.
+pub fn dismiss_subscribers(sentinel: &Shared) {
+    sentinel.clients.list().iter().filter(|client| client.listens()).for_each(|client| client.kill());
+}
 
 /// Publishes the events of the Sentinel port. Call it once the group is open.
 pub async fn sentinel_events(sentinel: Arc<Shared>) {

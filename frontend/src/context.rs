@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use quorate_common::acl::{Login, Proof, User};
+use quorate_common::config::Id;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::{LEVEL, Level, View};
 use quorate_shard::member::Descriptor;
@@ -87,6 +88,12 @@ impl Shared {
             disabled,
         });
         shared.attachments.insert(&shared);
+
+        let sessions = Arc::downgrade(&shared);
+        shared.settings.follow(&[Id::Timeout], move |_| {
+            let clients = sessions.upgrade().map(|shared| shared.clients.list());
+            clients.into_iter().flatten().for_each(|client| client.mailbox.wake());
+        });
         shared
     }
 
@@ -104,6 +111,11 @@ impl Shared {
     #[inline]
     pub(crate) fn disables(&self, command: &[u8]) -> bool {
         self.disabled.iter().any(|name| command.eq_ignore_ascii_case(name.as_bytes()))
+    }
+
+    /// Whether a plain client sees this member as a master.
+    pub(crate) fn is_master_for(&self, client: Option<&Client>, leads: bool) -> bool {
+        self.settings.is_master(leads) || client.is_some_and(Client::needs_master) && !self.redirects(client)
     }
 
     /// Whether these are the sessions of the Sentinel port.

@@ -1,14 +1,36 @@
 //! The group as Sentinel clients see it: a master with replicas, and a Sentinel in each member.
 
+use std::sync::Arc;
+
 use quorate_common::hub::Message;
 use quorate_keyspace::error::CmdError;
-use quorate_raft::GroupStatus;
+use quorate_raft::{GroupStatus, MemberId};
 use quorate_shard::shard::roster::{Listed, Presence};
 use quorate_shard::tenant::Tenant;
 use tokio::time::{Instant, timeout};
 
-use crate::context::LOADING;
+use crate::context::{LOADING, Shared};
 use crate::dispatch::facts::host_port;
+
+/// The services: `default`, and each other tenant that has a port.
+pub(crate) fn services(sentinel: &Shared) -> impl Iterator<Item = Arc<Tenant>> {
+    [sentinel.accounts().clone()].into_iter().chain(sentinel.member().tenants.all().into_iter().filter(has_port))
+}
+
+pub(crate) fn has_port(tenant: &Arc<Tenant>) -> bool {
+    tenant.port_with(0).is_some()
+}
+
+/// Whether this member has loaded a tenant, and reaches its leader or a majority that can elect one.
+pub(crate) fn is_reachable(tenant: &Tenant) -> bool {
+    let Some(group) = tenant.ready().map(|router| router.primary().group()) else { return false };
+    let is_connected = |id: &MemberId| *id == group.member_id() || group.connected_run(*id).is_some();
+    let reaches_majority = || {
+        let voters = group.voters();
+        2 * voters.iter().filter(|id| is_connected(id)).count() > voters.len()
+    };
+    group.cut_off().is_none() && (group.leader_id().as_ref().is_some_and(is_connected) || reaches_majority())
+}
 
 /// The group while it has a leader that can serve.
 #[derive(Clone)]

@@ -1,15 +1,19 @@
 //! The client and admin ports: bound early, and served once the member can answer.
 
-use std::sync::Arc;
+use std::net::SocketAddr;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
 use quorate_admin::AdminService;
 use quorate_common::config::Settings;
+use quorate_frontend::announce;
 use quorate_frontend::server::sentinel_of;
 use quorate_frontend::session::{self, Listener, Shared};
+use quorate_raft::{Throttle, spawn};
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
+use tokio::task::JoinHandle;
 
 use super::environment::MemberEnvironment;
 #[cfg(not(madsim))]
@@ -18,6 +22,8 @@ use super::unix_socket::{self, SocketFile};
 pub(super) const NO_ADDRESS: &str = "'bind' is empty: set at least one address, for example 127.0.0.1";
 /// Time until the operating system releases a closed port.
 const RELEASE_DELAY: Duration = Duration::from_millis(100);
+/// How often a member checks whether its Sentinel port should stay open.
+const SENTINEL_CHECK: Duration = Duration::from_millis(100);
 
 /// See the module's documentation.
 pub(super) struct Ports {
@@ -32,6 +38,8 @@ pub(super) struct Ports {
     #[cfg(not(madsim))]
     unix: Option<(Option<tokio::net::UnixListener>, SocketFile)>,
     listeners: Vec<Listener>,
+    /// The tasks that open and close the Sentinel port, one for each address.
+    sentinel_ports: Vec<JoinHandle<()>>,
     admin_stop: Arc<Notify>,
 }
 
@@ -45,12 +53,23 @@ enum Kind {
 
 impl Ports {
     pub(super) async fn bind(shared: Arc<Shared>) -> anyhow::Result<Self> {
-        let client_ports = bind_clients(&shared.settings).await?;
+        let mut client_ports = bind_clients(&shared.settings).await?;
         let admin_port = Some(bind_admin(&shared.settings).await?);
         let sentinel = (shared.settings.sentinel_port() != 0).then(|| sentinel_of(shared.tenant()));
+        #[cfg(not(madsim))]
+        let unix = unix_socket::bind(&shared.settings)?.map(|(listener, file)| (Some(listener), file));
+
+        // Binding these has only shown that they are free.
+        let addresses = client_ports
+            .extract_if(.., |(_, kind)| matches!(kind, Kind::Sentinel))
+            .flat_map(|(port, _)| port.local_addr());
+        let sentinel_ports = addresses
+            .filter_map(|address| Some(spawn(serve_sentinel(Arc::downgrade(sentinel.as_ref()?), address))))
+            .collect();
         Ok(Self {
             #[cfg(not(madsim))]
-            unix: unix_socket::bind(&shared.settings)?.map(|(listener, file)| (Some(listener), file)),
+            unix,
+            sentinel_ports,
             shared,
             sentinel,
             client_ports,
@@ -67,11 +86,8 @@ impl Ports {
             self.listeners.push(session::listen_locally(self.shared.clone(), listener));
         }
         for (port, kind) in self.client_ports.drain(..) {
-            let (shared, secure) = match (kind, &self.sentinel) {
-                (Kind::Sentinel, Some(sentinel)) => (sentinel, sentinel.settings.tls_sentinel()),
-                (kind, _) => (&self.shared, matches!(kind, Kind::Tls)),
-            };
-            self.listeners.push(session::listen(shared.clone(), port, shared.member().tls.clone().filter(|_| secure)));
+            let tls = self.shared.member().tls.clone().filter(|_| matches!(kind, Kind::Tls));
+            self.listeners.push(session::listen(self.shared.clone(), port, tls));
         }
     }
 
@@ -86,6 +102,7 @@ impl Ports {
     /// Accepts no more clients.
     pub(super) fn close_to_clients(&self) {
         self.listeners.iter().for_each(Listener::stop);
+        self.sentinel_ports.iter().for_each(JoinHandle::abort);
     }
 
     pub(super) fn close_admin(&self) {
@@ -99,6 +116,36 @@ impl Ports {
         clients.for_each(|client| client.kill());
         self.close_admin();
         tokio::time::sleep(RELEASE_DELAY).await;
+    }
+}
+
+/// Closes a port when it is dropped.
+struct OpenPort(Listener);
+
+impl Drop for OpenPort {
+    fn drop(&mut self) {
+        self.0.stop();
+    }
+}
+
+/// Listens only while the member can name a master. Many clients ask the next Sentinel only if a connection is refused.
+async fn serve_sentinel(sentinel: Weak<Shared>, address: SocketAddr) {
+    let (mut open, mut failures) = (None, Throttle::default());
+    while let Some(sentinel) = sentinel.upgrade() {
+        if !announce::has_masters(&sentinel) {
+            if open.take().is_some() {
+                tracing::info!(%address, "closing the Sentinel port until this member reaches a majority");
+                announce::dismiss_subscribers(&sentinel);
+            }
+        } else if open.is_none() {
+            let tls = sentinel.member().tls.clone().filter(|_| sentinel.settings.tls_sentinel());
+            match listen(&address.to_string()).await {
+                Ok(port) => open = Some(OpenPort(session::listen(sentinel, port, tls))),
+                Err(error) if failures.is_due(()) => tracing::warn!(%address, %error, "cannot open the Sentinel port"),
+                Err(_) => {}
+            }
+        }
+        tokio::time::sleep(if open.is_some() { SENTINEL_CHECK } else { SENTINEL_CHECK / 10 }).await;
     }
 }
 

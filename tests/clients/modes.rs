@@ -11,9 +11,13 @@ use redis::{ConnectionLike, RedisResult};
 use crate::balancer::Balancer;
 use crate::{BINARY, Program, node, python};
 
+/// Those with all three modes.
+const LIBRARIES: [&str; 5] = ["redis-py", "ioredis", "node-redis", "phpredis", "predis"];
+
 fn start(cluster: &Cluster, library: &str, mode: &str, addrs: &[SocketAddr]) -> Program {
     let (interpreter, args) = match library {
-        "redis-py" => (python(), vec!["modes.py", mode]),
+        "redis-py" | "valkey-py" | "glide" => (python(), vec!["modes.py", library, mode]),
+        "phpredis" | "predis" => ("php".into(), vec!["modes.php", library, mode]),
         _ => (node(), vec!["modes.js", library, mode]),
     };
     let args = args.into_iter().map(str::to_owned).chain(addrs.iter().map(SocketAddr::to_string));
@@ -69,10 +73,11 @@ fn all_libraries_follow_the_group_in_all_modes() {
     for (mode, addrs) in
         [("plain", vec![balancer.addr]), ("sentinel", cluster.sentinels()), ("cluster", cluster.addrs())]
     {
-        programs.extend(["redis-py", "ioredis", "node-redis"].map(|library| start(&cluster, library, mode, &addrs)));
+        programs.extend(LIBRARIES.map(|library| start(&cluster, library, mode, &addrs)));
         let urls = addrs.iter().map(|addr| format!("redis://{addr}")).collect();
         clients.push(RustClient { mode, urls, connection: None, acknowledged: 0 });
     }
+    programs.push(start(&cluster, "glide", "cluster", &cluster.addrs()));
     let mut progress = || {
         Program::all_progress(&mut programs);
         clients.iter_mut().for_each(RustClient::progress);
@@ -154,4 +159,39 @@ fn a_rolling_restart_causes_no_error_in_clients_that_follow_notifications() {
         assert_eq!(program.failed.load(SeqCst), 0, "{}", program.errors());
         program.finish();
     }
+}
+
+#[test]
+fn glide_works_through_a_balancer_if_all_members_are_masters() {
+    let mut cluster = Cluster::start(ClusterOptions::new(BINARY).args("--follower-role master"));
+    let balancer = Balancer::start(cluster.ports.next_port(), cluster.addrs());
+    let mut program = start(&cluster, "glide", "plain", &[balancer.addr]);
+    for at in 0..3 {
+        program.progress();
+        cluster.members[at].kill();
+        program.progress();
+        cluster.members[at].start();
+        cluster.wait_settled();
+    }
+    program.finish();
+}
+
+#[test]
+fn sentinel_clients_pass_over_a_member_that_is_cut_off() {
+    // No client can tell the survivor of another cluster from a member behind a partition.
+    let [mut broken, cluster] = [(); 2].map(|()| Cluster::start(ClusterOptions::new(BINARY).sentinels()));
+    broken.members[1..].iter_mut().for_each(|member| member.kill());
+    assert!(broken.members[0].conn().cmd("SET key 1").unwrap().error().is_some());
+
+    let addrs = [&broken.sentinels()[..1], &cluster.sentinels()].concat();
+    let libraries = LIBRARIES.iter().chain(&["valkey-py"]);
+    let mut programs = Vec::from_iter(libraries.map(|library| start(&cluster, library, "sentinel", &addrs)));
+    Program::all_progress(&mut programs);
+    for program in programs {
+        assert_eq!(program.failed.load(SeqCst), 0, "{}", program.errors());
+        program.finish();
+    }
+
+    let urls = addrs.iter().map(|addr| format!("redis://{addr}")).collect();
+    RustClient { mode: "sentinel", urls, connection: None, acknowledged: 0 }.connect().unwrap();
 }

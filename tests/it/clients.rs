@@ -248,3 +248,57 @@ fn a_blocked_reader_of_the_last_entry_gets_the_one_that_is_last_when_it_is_serve
     assert_eq!(reader.read().unwrap(), last);
     assert_eq!(reader.cmd("XREAD BLOCK 0 STREAMS s +").unwrap(), last);
 }
+
+/// The handshakes are those of its versions with and without CLIENT SETINFO.
+#[test]
+fn stackexchange_redis_sees_a_master_in_every_member() {
+    let cluster = three_members();
+    for greeting in ["CLIENT SETINFO lib-name SE.Redis-cache", "CLIENT SETNAME web(SE.Redis-v2.6.66.47313)"] {
+        let mut conn = cluster.members[cluster.follower()].conn();
+        assert_eq!(conn.info("replication", "role"), "slave");
+        crate::ok(&mut conn, greeting);
+        assert_eq!(conn.info("replication", "role"), "master");
+        assert!(conn.cmd("HELLO 2").unwrap().items().contains(&Value::bulk("master")));
+        assert_eq!(conn.cmd("ROLE").unwrap().items()[0], Value::bulk("master"));
+    }
+}
+
+#[test]
+fn spring_session_gets_its_expiry_events_from_any_member() {
+    let mut cluster = Cluster::start(ClusterOptions::new(BINARY).members(4).args("--notify-keyspace-events Kl"));
+    wait_until("the cluster supports tenants", || {
+        crate::tenants::try_run(&cluster.members[0], "tenant set default --shards 2").ok()
+    });
+    let events = |member: &quorate_testkit::Member| {
+        member.conn().cmd("CONFIG GET notify-keyspace-events").unwrap().items()[1].as_text().unwrap()
+    };
+    assert_eq!(events(&cluster.members[3]), "lK");
+
+    crate::ok(&mut cluster.members[0].conn(), "CONFIG SET notify-keyspace-events Egx");
+    cluster.members[3].kill();
+    cluster.members[3].start();
+    cluster.members[3].wait_ready();
+    for member in &cluster.members {
+        wait_until("the member has the setting", || (events(member) == "gxE").then_some(()));
+        let mut subscriber = member.conn();
+        subscriber.cmd("SUBSCRIBE __keyevent@0__:expired").unwrap();
+        crate::ok(&mut member.conn(), "SET session 1 PX 1");
+        assert_eq!(subscriber.read().unwrap().items()[2], Value::bulk("session"));
+    }
+}
+
+#[test]
+fn a_new_timeout_closes_connections_that_are_idle_already() {
+    let cluster = Cluster::start(ClusterOptions::new(BINARY).members(1));
+    let [mut admin, mut in_pool, mut in_session, mut subscriber, _silent] = [(); 5].map(|()| cluster.members[0].conn());
+    (0..20).for_each(|_| _ = in_pool.cmd("GET key").unwrap());
+    in_session.cmd("PING").unwrap();
+    subscriber.cmd("SUBSCRIBE news").unwrap();
+    wait_until("they are idle", || {
+        admin.cmd("CLIENT LIST").unwrap().as_text().filter(|list| list.matches("idle=0 ").count() == 1)
+    });
+
+    crate::ok(&mut admin, "CONFIG SET timeout 2");
+    wait_until("only the subscriber stays", || (admin.info("clients", "connected_clients") == "2").then_some(()));
+    assert_eq!(admin.cmd("PUBLISH news 1").unwrap().as_int(), Some(1));
+}

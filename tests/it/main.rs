@@ -91,6 +91,7 @@ mod tenants;
 mod tls;
 mod tracking;
 mod users;
+mod valkey;
 
 use quorate_testkit::{Cluster, ClusterOptions, Conn, Value};
 

@@ -20,7 +20,7 @@ fn start(args: &str) -> Cluster {
 }
 
 fn sentinel(cluster: &Cluster, at: usize) -> Conn {
-    Conn::open(cluster.members[at].sentinel.unwrap()).unwrap()
+    wait_until("the Sentinel port is open", || Conn::open(cluster.members[at].sentinel.unwrap()).ok())
 }
 
 fn texts(value: &Value) -> Vec<String> {
@@ -127,10 +127,17 @@ fn a_failover_is_announced_once_the_new_leader_serves() {
     expect_events(&mut events, &[("-sdown", replica)]);
 
     (0..3).filter(|at| *at != follower).for_each(|at| cluster.members[at].kill());
-    for (line, code) in [("SENTINEL MASTERS", "CLUSTERDOWN"), ("SENTINEL CKQUORUM mymaster", "NOQUORUM")] {
-        let reply = asking.cmd(line).unwrap();
-        assert!(reply.error().is_some_and(|text| text.starts_with(code)), "{reply:?}");
-    }
+    fails(&mut asking, "SENTINEL CKQUORUM mymaster", "NOQUORUM");
+    assert!(asking.cmd("SENTINEL MASTERS").is_err(), "an error would keep clients from asking the next member");
+    let port = cluster.members[follower].sentinel.unwrap();
+    wait_until("it refuses connections", || Conn::open(port).err());
+
+    cluster.members[follower].kill();
+    cluster.members[follower].start();
+    wait_until("it has started", || cluster.members[follower].status());
+    assert!(Conn::open(port).is_err(), "it knows no leader yet");
+    cluster.members[old].start();
+    assert_eq!(sentinel(&cluster, follower).cmd("SENTINEL MASTERS").unwrap().items().len(), 1);
 }
 
 #[test]
@@ -194,9 +201,8 @@ fn the_port_accepts_users_that_have_a_password_and_may_run_sentinel() {
     let log_in = |credentials: &str| {
         wait_until("the member knows its users", || {
             let mut conn = sentinel(&cluster, at);
-            let error = conn.cmd(&format!("AUTH {credentials}")).unwrap().error().unwrap_or_default().to_owned();
-            let is_early =
-                error.starts_with("CLUSTERDOWN") || credentials == "data" && error.contains("without any password");
+            let error = conn.cmd(&format!("AUTH {credentials}")).ok()?.error().unwrap_or_default().to_owned();
+            let is_early = credentials == "data" && error.contains("without any password");
             (!is_early).then_some((conn, error))
         })
     };

@@ -421,3 +421,16 @@ fn a_scan_endangers_neither_its_source_nor_its_copy() {
     run(&mut redis.conn(), &["CONFIG SET notify-keyspace-events K"]);
     assert!(quorate(&group, "follow promote --writers-stopped").is_err());
 }
+
+/// Valkey rejects them.
+#[test]
+fn a_replica_gets_hexadecimal_scores_in_decimal() {
+    let (mut ports, group) = (PortBlock::take(), sharded(1, 1, "--change-log yes"));
+    let (replica, mut conn) = (RedisServer::start(&mut ports, &[]), group.members[0].conn());
+    replicate(&replica, group.members[0].client);
+    let scores = ["ZADD z CH 0x10 0xab -0X1p-1 b 3 c", "ZINCRBY z 0x1 0xab", "GEOADD g NX 0x10 0x11 0x12"];
+    let ranges =
+        ["ZRANGESTORE 0x1 z (0x2 0xff BYSCORE", "ZUNIONSTORE u 2 z 0x1 WEIGHTS 0x2 0x3", "ZREMRANGEBYSCORE z 0x2 (0x4"];
+    run(&mut conn, &[scores, ranges].concat());
+    assert_same(replica.addr, group.members[0].client);
+}

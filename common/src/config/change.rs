@@ -6,6 +6,11 @@ use super::settings::Settings;
 use super::spec::{FIXED, INERT, Kind, PINNED, PROTECTED, REPLICATED, Value};
 use super::table::Id;
 
+/// The one setting that belongs to each member until CONFIG SET stores it for the tenant.
+pub(crate) const EVENTS: &str = "notify-keyspace-events";
+/// Invariant: tenants store the positions of these letters.
+const EVENT_LETTERS: &str = "Ag$lshzxetdanocKEm";
+
 /// Why CONFIG SET fails; the texts are Redis'.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum SetError {
@@ -74,6 +79,9 @@ impl Settings {
                 continue;
             }
             let value = spec.read(&self.text_at(index), wished).map_err(failed)?;
+            if spec.name == EVENTS {
+                change.replicated.push((spec.name, value.text.clone()));
+            }
             if spec.has(REPLICATED) {
                 change.replicated.push((spec.name, value.text));
             } else {
@@ -150,11 +158,27 @@ impl Settings {
 
     /// The number that the group stores for a valid value of a setting.
     pub fn replicated_number(&self, name: &str, value: &str) -> Option<i64> {
+        if name == EVENTS {
+            return Some(
+                EVENT_LETTERS
+                    .chars()
+                    .zip(1..)
+                    .fold(1, |all, (letter, bit)| all | i64::from(value.contains(letter)) << bit),
+            );
+        }
         Some(self.spec_at(self.index(name)?).kind.read(value, value).ok()?.number)
     }
 
     /// The reverse of [`Settings::replicated_number`].
     pub fn replicated_text(&self, name: &str, number: i64) -> String {
+        if name == EVENTS {
+            return EVENT_LETTERS
+                .chars()
+                .zip(1..)
+                .filter(|(_, bit)| number >> bit & 1 == 1)
+                .map(|(letter, _)| letter)
+                .collect();
+        }
         let word = self.index(name).and_then(|index| match self.spec_at(index).kind {
             Kind::Enum(words) => words.get(usize::try_from(number).ok()?),
             Kind::Bool => Some(if number == 0 { &"no" } else { &"yes" }),
@@ -166,7 +190,8 @@ impl Settings {
     /// Applies a group setting from the log. Ignores names and values that this version does not know, because a newer
     /// member may have written them. Returns whether it was applied.
     pub fn set_replicated(&self, name: &str, value: &str) -> bool {
-        let Some(index) = self.index(name).filter(|index| self.spec_at(*index).has(REPLICATED)) else {
+        let Some(index) = self.index(name).filter(|index| self.spec_at(*index).has(REPLICATED) || name == EVENTS)
+        else {
             return false;
         };
         let Ok(value) = self.spec_at(index).read(&self.text_at(index), value) else {

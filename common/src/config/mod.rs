@@ -24,6 +24,7 @@ mod table;
 mod tenant;
 mod typed;
 
+pub(crate) use change::EVENTS;
 pub use change::{Change, SetError};
 pub use file::FileError;
 pub(crate) use file::wide_encoding;

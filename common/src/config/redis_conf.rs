@@ -32,7 +32,7 @@ const UNSUPPORTED: &[(&str, &str)] = &[
 
 /// Other settings of Redis 8.8 and Valkey 9.1 that CONFIG does not know here. They tune what Quorate does not have. The last two
 /// lines have the obsolete settings that those versions still skip, and the settings of modules.
-const WITHOUT_EFFECT: &str = "active-defrag-* aof-* array-* cluster-* commandlog-* rdma-* repl-* replica-* slot-migration-* \
+const WITHOUT_EFFECT: &str = "active-defrag-* aof-* array-* cluster-* rdma-* repl-* replica-* slot-migration-* \
     stream-idmp-* tls-session-* *cpulist dual-channel-replication-enabled extended-redis-compatibility gopher-enabled hash-seed \
     hide-user-data-from-log import-mode key-memory-histograms locale-collate log-timestamp-format lookahead \
     max-new-connections-per-cycle max-new-tls-connections-per-cycle mptcp prefetch-batch-max-size primaryauth primaryuser \

@@ -267,6 +267,14 @@ settings! {
     LogFormat "log-format", Kind::Enum(LOG_FORMATS), "human", PINNED, "Format of log lines";
     SlowlogLogSlowerThan "slowlog-log-slower-than" or "commandlog-execution-slower-than", Kind::Int(-1, ANY), "10000", NONE,
         "Record commands in the slow log that take longer than this many microseconds, replication included; -1: none";
+    CommandlogRequestLargerThan "commandlog-request-larger-than", Kind::Int(-1, ANY), "1048576", NONE,
+        "Size in bytes from which COMMANDLOG records a request; -1: never";
+    CommandlogReplyLargerThan "commandlog-reply-larger-than", Kind::Int(-1, ANY), "1048576", NONE,
+        "Size in bytes from which COMMANDLOG records a reply; -1: never";
+    CommandlogLargeRequestMaxLen "commandlog-large-request-max-len", Kind::Int(0, ANY), "128", NONE,
+        "Maximum number of large requests in COMMANDLOG";
+    CommandlogLargeReplyMaxLen "commandlog-large-reply-max-len", Kind::Int(0, ANY), "128", NONE,
+        "Maximum number of large replies in COMMANDLOG";
     SlowlogMaxLen "slowlog-max-len" or "commandlog-slow-execution-max-len", Kind::Int(0, ANY), "128", NONE,
         "Maximum number of entries in the slow log";
     LatencyMonitorThreshold "latency-monitor-threshold", Kind::Int(0, ANY), "0", MILLISECONDS,

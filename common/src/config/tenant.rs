@@ -5,9 +5,13 @@ use super::spec::{INERT, REPLICATED, Value};
 use super::table::Id;
 
 /// Settings of a member that each tenant has for itself. They start with the member's values.
-const OWN: [Id; 9] = [
+const OWN: [Id; 13] = [
     Id::AclPubsubDefault,
     Id::AcllogMaxLen,
+    Id::CommandlogRequestLargerThan,
+    Id::CommandlogReplyLargerThan,
+    Id::CommandlogLargeRequestMaxLen,
+    Id::CommandlogLargeReplyMaxLen,
     Id::LatencyMonitorThreshold,
     Id::LatencyTracking,
     Id::LatencyTrackingInfoPercentiles,

@@ -602,6 +602,14 @@ impl Settings {
         u64::try_from(self.number(Id::SlowlogLogSlowerThan)).ok().map(Duration::from_micros)
     }
 
+    /// The threshold and the length of COMMANDLOG's logs of large requests and of large replies.
+    pub fn large_command_logs(&self) -> [(i64, u64); 2] {
+        [
+            (self.number(Id::CommandlogRequestLargerThan), self.natural(Id::CommandlogLargeRequestMaxLen)),
+            (self.number(Id::CommandlogReplyLargerThan), self.natural(Id::CommandlogLargeReplyMaxLen)),
+        ]
+    }
+
     /// `slowlog-max-len`.
     pub fn slowlog_max_len(&self) -> usize {
         self.size(Id::SlowlogMaxLen)

@@ -48,6 +48,7 @@ pub use mailbox::{Mailbox, Notice, Take};
 pub use shares::EventShare;
 pub use unreported::Changes;
 
+use crate::config::EVENTS;
 use crate::config::{BufferLimit, Settings};
 use crate::metrics::local::LocalAccount;
 use crate::offload::{LARGE_BYTES, Placement, Workers};
@@ -761,6 +762,10 @@ impl Hub {
             if let Some(value) = keyspace.get_setting(name) {
                 self.settings.set_replicated(name, &self.settings.replicated_text(name, value));
             }
+        }
+        if let Some(letters) = keyspace.get_setting(EVENTS).filter(|letters| *letters != 0) {
+            self.settings.set_replicated(EVENTS, &self.settings.replicated_text(EVENTS, letters));
+            self.follow_settings();
         }
     }
 

@@ -62,6 +62,10 @@ pub struct Metrics {
     pub commands: CommandStats,
     /// Slow commands.
     pub slowlog: SlowLog,
+    /// The same for large requests. It counts bytes instead of microseconds.
+    pub large_requests: SlowLog,
+    /// The same for large replies.
+    pub large_replies: SlowLog,
     /// The last minutes.
     pub history: History,
     /// Latency spikes.
@@ -181,6 +185,8 @@ impl Metrics {
             indexes: names.iter().cloned().zip(0..).collect(),
             names,
             slowlog: SlowLog::charging(&local),
+            large_requests: SlowLog::charging(&local),
+            large_replies: SlowLog::charging(&local),
             local,
             script_lines: LogLimit::default(),
             client_lines: LogLimit::default(),

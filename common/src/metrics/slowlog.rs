@@ -58,6 +58,7 @@ impl SlowLog {
     }
 
     /// Whether a command of this duration is recorded. Check this before collecting the arguments of [`Self::push`].
+    #[inline]
     pub fn wants(&self, took_us: u64) -> bool {
         let threshold = self.threshold_us.load(Relaxed);
         threshold >= 0 && took_us >= threshold as u64 && self.max_len.load(Relaxed) > 0

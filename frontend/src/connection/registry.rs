@@ -14,6 +14,7 @@ use quorate_common::acl::{self, Login};
 use quorate_common::hub::Mailbox;
 use quorate_common::hub::caches::Tracking;
 use quorate_common::metrics::Metrics;
+use quorate_common::metrics::histogram::Counter;
 use quorate_common::metrics::local::LocalAccount;
 use quorate_keyspace::reply::Proto;
 use quorate_raft::{Pending, Signal, Throttle, Unauthenticated};
@@ -220,6 +221,9 @@ pub struct Client {
     memory: Memory,
     /// Whether it has closed itself because the local account was full.
     has_overdrawn: AtomicBool,
+    received_bytes: Counter,
+    pub(crate) sent_bytes: Counter,
+    pub(crate) commands: Counter,
 }
 
 impl Client {
@@ -250,6 +254,27 @@ impl Client {
     pub(crate) fn listens(&self) -> bool {
         let view = self.view.lock();
         view.monitor || view.subscriptions != [0; 3] || view.tracking.as_ref().is_some_and(|on| on.prefixes.is_some())
+    }
+
+    /// Whether it is StackExchange.Redis, which sends no write to a replica, and asks for roles only once a minute. Its older versions
+    /// have only the default name.
+    pub(crate) fn needs_master(&self) -> bool {
+        let view = self.view.lock();
+        view.lib_name.starts_with("SE.Redis") || view.lib_name.is_empty() && view.name.contains("(SE.Redis-v")
+    }
+
+    /// Counts bytes from the client.
+    #[inline]
+    pub(crate) fn count_input(&self, metrics: &Metrics, bytes: usize) {
+        metrics.net_in.add(bytes as u64);
+        self.received_bytes.add(bytes as u64);
+    }
+
+    /// Counts bytes to the client.
+    #[inline]
+    pub(crate) fn count_output(&self, metrics: &Metrics, bytes: usize) {
+        metrics.net_out.add(bytes as u64);
+        self.sent_bytes.add(bytes as u64);
     }
 
     /// Whether the client has authenticated, or does not need to.
@@ -400,7 +425,7 @@ impl Client {
         format!(
             "id={} addr={} laddr={} fd=-1 name={} age={} idle={} flags={} db={} sub={channels} psub={patterns} ssub={shard_channels} multi={} \
              qbuf={} qbuf-free=0 argv-mem=0 multi-mem=0 rbs=0 rbp=0 obl=0 oll={notices} omem={} tot-mem={} events=r cmd={} \
-             user={} redir={} resp={} lib-name={} lib-ver={}",
+             user={} redir={} resp={} lib-name={} lib-ver={} tot-net-in={} tot-net-out={} tot-cmds={}",
             self.id,
             self.addr,
             self.local,
@@ -419,6 +444,9 @@ impl Client {
             proto,
             view.lib_name,
             view.lib_ver,
+            self.received_bytes.get(),
+            self.sent_bytes.get(),
+            self.commands.get(),
         )
     }
 }
@@ -520,6 +548,9 @@ impl Clients {
             on_dismissal: Signal::default(),
             memory: Memory::new(&self.account),
             has_overdrawn: AtomicBool::new(false),
+            received_bytes: Counter::default(),
+            sent_bytes: Counter::default(),
+            commands: Counter::default(),
         });
         self.open.lock().insert(id, client.clone());
         if self.dismisses.load(Ordering::SeqCst) {

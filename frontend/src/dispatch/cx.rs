@@ -177,7 +177,7 @@ impl<'a> ServerCx<'a> {
 
     /// Whether the caller sees this member as a master. In a cluster with several shards, all are.
     pub(crate) fn is_master(&self, leads: bool) -> bool {
-        if self.redirects() { leads || self.routes().is_some() } else { self.settings.is_master(leads) }
+        if self.redirects() { leads || self.routes().is_some() } else { self.is_master_for(self.caller, leads) }
     }
 
     /// Whether the caller may use CLUSTER.

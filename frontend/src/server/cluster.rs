@@ -9,17 +9,19 @@ use std::sync::Arc;
 
 use quorate_keyspace::args::Args;
 use quorate_keyspace::base::buckets::slot_ranges;
+use quorate_keyspace::commands::slots::cluster_scan;
 use quorate_keyspace::cx::ReadCx;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::reply::ReplyBuf;
-use quorate_keyspace::spec::{Arg, Command, Deprecated, Group, Meta, ReadFn, Sharding, flag};
+use quorate_keyspace::spec::{Arg, Command, Deprecated, Group, KeySpec, Meta, ReadFn, Sharding, acl, flag, key};
 use quorate_keyspace::trie::Keyed;
-use quorate_keyspace::{ALL_BUCKETS, Buckets, View};
+use quorate_keyspace::{ALL_BUCKETS, Buckets, View, level};
 use quorate_raft::GroupStatus;
 use quorate_shard::shard::executor::Executor;
 use quorate_shard::shard::roster::{Listed, Presence};
 use quorate_shard::tenant::Router;
 
+use super::slot_stats::slot_stats;
 use crate::context::LOADING;
 use crate::dispatch::facts::{host_port, node_id, shard_id};
 use crate::dispatch::{BoxFuture, Place, ServerCx, ServerHandler, read};
@@ -29,7 +31,8 @@ use crate::masters::master_of;
 const SLOTS: i64 = 16_384;
 
 fn enabled(cx: &ServerCx<'_>) -> Result<(), CmdError> {
-    if cx.cluster_enabled() {
+    // A member that forwards a command may have received it on another port.
+    if cx.cluster_enabled() || cx.caller.is_none() && cx.settings.cluster_client_port().is_some() {
         return Ok(());
     }
     Err(CmdError::fixed("ERR This instance has cluster support disabled"))
@@ -343,12 +346,41 @@ fn cluster_help(cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> 
             "    List the replicas of the primary.",
             "SHARDS",
             "    Return the shards with their slots and nodes.",
+            "SLOT-STATS (SLOTSRANGE <first> <last>|ORDERBY KEY-COUNT [LIMIT <count>] [ASC|DESC])",
+            "    Return the number of keys in each of these slots.",
             "SLOTS",
             "    Return the slot ranges with the nodes that serve them.",
         ],
     );
     Ok(())
 }
+
+pub(super) static SCAN: &[Command<ServerHandler>] = &[Command {
+    meta: Meta {
+        name: "clusterscan",
+        summary: "Iterates over the keys of all shards, with a cursor that names its slot. From Valkey.",
+        since: "9.1.0",
+        group: Group::Cluster,
+        complexity: "O(1) for each call, O(N) for a complete iteration over N keys",
+        arity: -2,
+        level: level::VALKEY,
+        flags: flag::READONLY | flag::TOUCHES_ARBITRARY_KEYS,
+        acl: acl::KEYSPACE,
+        keys: &[KeySpec::one(key::NOT_KEY)],
+        args: &[
+            Arg::string("cursor"),
+            Arg::pattern("pattern").token("MATCH").optional(),
+            Arg::int("count").token("COUNT").optional(),
+            Arg::string("type").token("TYPE").optional(),
+            Arg::int("slot").token("SLOT").optional(),
+        ],
+        tips: &["nondeterministic_output", "request_policy:special", "response_policy:special"],
+        sharding: Sharding::TaggedCursor,
+        ..Meta::BASE
+    },
+    handler: ServerHandler::Later(Place::Leader, |cx, args, out| Box::pin(read(cx, cluster_scan, args, 1, out))),
+    subcommands: &[],
+}];
 
 pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
     meta: Meta {
@@ -537,6 +569,28 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 ..Meta::BASE
             },
             handler: ServerHandler::Later(Place::Here, replicas),
+            subcommands: &[],
+        },
+        Command {
+            meta: Meta {
+                name: "slot-stats",
+                summary: "Returns the number of keys in a range of slots, or in the fullest slots.",
+                since: "8.0.0",
+                group: Group::Cluster,
+                complexity: "O(N) with N the number of slots",
+                arity: -4,
+                level: level::VALKEY,
+                flags: flag::STALE,
+                args: &[Arg::string("filter").multiple()],
+                tips: &["nondeterministic_output", "request_policy:all_shards"],
+                ..Meta::BASE
+            },
+            handler: ServerHandler::Later(Place::Here, |cx, args, out| {
+                Box::pin(async move {
+                    enabled(cx)?;
+                    slot_stats(cx, args, out).await
+                })
+            }),
             subcommands: &[],
         },
         Command {

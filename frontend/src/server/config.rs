@@ -28,7 +28,7 @@ pub(super) fn setting(cx: &ServerCx<'_>, name: &str) -> Option<String> {
         "databases" => Some(executor.engine().known(View::databases).to_string()),
         "replicaof" => {
             let group = executor.group();
-            let master = group.leader().filter(|_| !cx.settings.is_master(group.is_leader()));
+            let master = group.leader().filter(|_| !cx.is_master_for(cx.caller, group.is_leader()));
             Some(master.map_or_else(String::new, |(_, leader)| {
                 let (host, port) = host_port(&leader.client);
                 format!("{host} {port}")
@@ -63,9 +63,10 @@ async fn set_all(cx: &ServerCx<'_>, pairs: &[(&[u8], &[u8])]) -> Result<(), CmdE
     let routes = cx.loaded_router().ok().and_then(|router| router.routes());
     let level = routes.map_or(level, |routes| routes.level().min(level));
     for (name, text) in change.replicated() {
-        // Earlier versions accept these without an effect.
+        // Earlier versions accept these without an effect on other members.
         let is_harmless =
-            matches!(*name, "maxmemory-samples" | "lfu-log-factor" | "lfu-decay-time") || text == "noeviction";
+            matches!(*name, "maxmemory-samples" | "lfu-log-factor" | "lfu-decay-time" | "notify-keyspace-events")
+                || text == "noeviction";
         if GroupSettings::level_of(name) > level && !is_harmless {
             let problem = "not all members run a version that supports this setting".to_owned();
             return Err(failed(SetError::Failed { name: (*name).to_owned(), problem }));

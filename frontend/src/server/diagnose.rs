@@ -1,6 +1,7 @@
 //! SLOWLOG and LATENCY.
 
 use quorate_common::metrics::histogram::Histogram;
+use quorate_common::metrics::slowlog::SlowLog;
 use quorate_keyspace::args::Args;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::reply::ReplyBuf;
@@ -11,12 +12,17 @@ use crate::dispatch::Entry;
 use crate::dispatch::{Place, ServerCx, ServerHandler};
 
 fn slowlog_get(cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+    write_entries(&cx.metrics.slowlog, args, out)
+}
+
+/// Replies with as many entries as the next argument asks for.
+pub(super) fn write_entries(log: &SlowLog, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     const TOO_LOW: CmdError = CmdError::fixed("ERR count should be greater than or equal to -1");
     let count = match args.is_empty() {
         true => 10,
         false => args.int_in(-1, i64::MAX, TOO_LOW).map_err(|_| TOO_LOW)?,
     };
-    let entries = cx.metrics.slowlog.newest(usize::try_from(count).unwrap_or(usize::MAX));
+    let entries = log.newest(usize::try_from(count).unwrap_or(usize::MAX));
     out.array(entries.len());
     for entry in entries {
         out.array(6);

@@ -11,6 +11,7 @@ mod acl;
 mod client;
 mod cluster;
 mod command;
+mod commandlog;
 mod config;
 mod connection;
 mod debug;
@@ -30,6 +31,7 @@ mod scripts;
 mod secrets;
 mod sentinel;
 mod site;
+mod slot_stats;
 
 use std::sync::{Arc, LazyLock};
 
@@ -57,7 +59,9 @@ static TABLES: &[&[Command<ServerHandler>]] = &[
     acl::TABLE,
     client::TABLE,
     cluster::TABLE,
+    cluster::SCAN,
     command::TABLE,
+    commandlog::TABLE,
     config::TABLE,
     debug::TABLE,
     diagnose::TABLE,

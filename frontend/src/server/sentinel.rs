@@ -17,7 +17,7 @@ use super::{REDIS_VERSION, catalog_of};
 use crate::context::LOADING;
 use crate::dispatch::facts::host_port;
 use crate::dispatch::{BoxFuture, NowFn, Place, ServerCx, ServerHandler, SessionOp};
-use crate::sentinel::Topology;
+use crate::sentinel::{Topology, has_port, services};
 
 const NO_MASTER: CmdError = CmdError::fixed("ERR No such master with that name");
 const NOT_NEEDED: CmdError = CmdError::fixed(
@@ -69,15 +69,6 @@ pub(crate) fn may_run_sentinel(user: &Definition) -> bool {
 }
 
 type Fields = Vec<(&'static str, String)>;
-
-/// The services: `default`, and each other tenant that has a port.
-fn services(cx: &ServerCx<'_>) -> impl Iterator<Item = Arc<Tenant>> {
-    [cx.accounts().clone()].into_iter().chain(cx.member().tenants.all().into_iter().filter(has_port))
-}
-
-fn has_port(tenant: &Arc<Tenant>) -> bool {
-    tenant.port_with(0).is_some()
-}
 
 /// Clients ask for all services when they connect, so the leader of a tenant that has one is not woken to confirm it.
 async fn listed(tenant: Arc<Tenant>) -> Result<Fields, CmdError> {

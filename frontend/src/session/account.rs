@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use memchr::memmem::Finder;
+use quorate_common::metrics::slowlog::SlowLog;
 use quorate_common::resp::split_replies;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::spec::flag;
@@ -47,6 +48,7 @@ impl Caller<'_> {
         if took >= Duration::from_millis(1) {
             metrics.latency.record("command", took.as_millis() as u64, self.shared.env.wall_ms() / 1000);
         }
+        self.client.commands.add(run.len() as u64);
         self.note_slow(run.iter(), took);
         let others = run.iter().filter(|permit| !permit.entry.runs_script && !may_block(permit));
         self.show_to_monitors(others.map(|permit| (db, permit)));
@@ -83,19 +85,42 @@ impl Caller<'_> {
         }
     }
 
-    /// Adds a slow run or transaction to the slow log. Its commands are timed together, so they get one entry, which
-    /// shows the first command without the `fast` flag and the number of the others.
+    /// Adds a slow run or transaction to the slow log.
     pub(super) fn note_slow<'c>(&self, run: impl Iterator<Item = Permit<'c>> + Clone, took: Duration) {
         let (slowlog, took_us) = (&self.shared.metrics.slowlog, took.as_micros() as u64);
-        if !slowlog.wants(took_us) {
-            return;
+        if slowlog.wants(took_us) {
+            self.log(slowlog, took_us, run.map(|permit| *permit));
         }
-        let mut run = run.filter(|permit| !permit.entry.has(flag::SKIP_SLOWLOG));
-        let suspect = run.clone().find(|permit| !permit.entry.has(flag::FAST)).or_else(|| run.clone().next());
+    }
+
+    /// Adds large requests and replies to their logs. No request is larger than `input_bytes`.
+    #[inline]
+    pub(super) fn note_large<'c>(
+        &self,
+        run: impl Iterator<Item = Call<'c>> + Clone,
+        input_bytes: usize,
+        reply_bytes: usize,
+    ) {
+        let (requests, replies) = (&self.shared.metrics.large_requests, &self.shared.metrics.large_replies);
+        if requests.wants(input_bytes as u64) {
+            for call in run.clone().filter(|call| requests.wants(call.request.wire_bytes() as u64)) {
+                self.log(requests, call.request.wire_bytes() as u64, [call].into_iter());
+            }
+        }
+        if replies.wants(reply_bytes as u64) {
+            self.log(replies, reply_bytes as u64, run);
+        }
+    }
+
+    /// Commands that are measured together get one entry, which shows the first without the `fast` flag and the number of the others.
+    #[cold]
+    fn log<'c>(&self, log: &SlowLog, amount: u64, run: impl Iterator<Item = Call<'c>> + Clone) {
+        let run = run.filter(|call| !call.entry.has(flag::SKIP_SLOWLOG));
+        let suspect = run.clone().find(|call| !call.entry.has(flag::FAST)).or_else(|| run.clone().next());
         let Some(suspect) = suspect else { return };
-        let others = run.by_ref().count() - 1;
+
         let (addr, name) = (self.client.addr.to_string(), self.client.update(|view| view.name.clone()));
-        slowlog.push(self.shared.env.wall_ms() / 1000, took_us, (&redacted(&suspect), others), addr, name);
+        log.push(self.shared.env.wall_ms() / 1000, amount, (&redacted(&suspect), run.count() - 1), addr, name);
     }
 }
 

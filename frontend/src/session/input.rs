@@ -35,6 +35,8 @@ impl Session {
     /// input if a [`Pause::Until`] has ended.
     pub(super) async fn read(&mut self, mut pause: Pause<'_>) -> std::io::Result<bool> {
         let (room, mut has_ticked) = (if matches!(pause, Pause::Idle) { IDLE_READ_BYTES } else { READ_BYTES }, false);
+        // A new `timeout` wakes the session, and counts from here. Other pauses are short, or end with each piece of a request.
+        let mut idle_since = matches!(pause, Pause::Idle).then(Instant::now);
         loop {
             if self.socket.stream.input.len() > self.unread.after_batch {
                 // They came while replies or notices were sent.
@@ -45,7 +47,9 @@ impl Session {
                 self.socket.stream.placement.release();
             }
             // A client that only listens is not idle.
-            let mut idle = self.shared.settings.timeout().filter(|_| self.state.subscriptions == [0; 3]);
+            let timeout = self.shared.settings.timeout().filter(|_| self.state.subscriptions == [0; 3]);
+            let mut idle =
+                timeout.map(|timeout| idle_since.map_or(timeout, |since| timeout.saturating_sub(since.elapsed())));
             if self.state.user.is_none()
                 && let Some(until) = self.client.update(|view| view.authenticate_until)
             {
@@ -73,6 +77,9 @@ impl Session {
             }
             if self.client.is_killed() {
                 return Ok(false);
+            }
+            if self.client.mailbox.size().0 > 0 {
+                idle_since = idle_since.map(|_| Instant::now());
             }
             self.socket.send_notices(self.state.proto, Take::All).await?;
             if self.client.mailbox.size().0 > 0 {

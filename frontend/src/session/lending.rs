@@ -129,8 +129,11 @@ impl Session {
         };
         let Ok(returned) = returned else { return Ok(false) };
         let has_timed_out = returned.input.is_empty()
-            && self.shared.settings.timeout() == terms.timeout
-            && idle_end().is_some_and(|end| end <= Instant::now());
+            && self
+                .shared
+                .settings
+                .timeout()
+                .is_some_and(|timeout| client.update(|view| view.active).elapsed() >= timeout);
         // Boxed, to keep the future of every lending session small.
         Ok(Box::pin(self.take_back(returned)).await? && !has_timed_out)
     }

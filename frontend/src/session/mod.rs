@@ -436,6 +436,7 @@ impl Session {
 
     /// Runs the first of `calls`, which is that of `request`, and those that can join it. Returns how many were answered.
     async fn run_next(&mut self, request: &Command, calls: &[Resolved<'_>]) -> usize {
+        let replied = self.replied_bytes();
         let taken = match self.next_run(calls) {
             Some(run) if run.first().entry.class == Class::Server => {
                 // Boxed, to keep the future of every session small.
@@ -451,7 +452,16 @@ impl Session {
                 1
             }
         };
-        taken - std::mem::take(&mut self.unanswered)
+
+        let answered = taken - std::mem::take(&mut self.unanswered);
+        let reply_bytes = self.replied_bytes().saturating_sub(replied);
+        self.caller().note_large(calls[..answered].iter().flatten().copied(), self.batch_size.bytes, reply_bytes);
+        answered
+    }
+
+    /// The size of all replies so far.
+    fn replied_bytes(&self) -> usize {
+        self.client.sent_bytes.get() as usize + self.out.bytes().len()
     }
 
     /// Ends what lasts for one command. `was_caching`: CLIENT CACHING came before it.
@@ -815,7 +825,7 @@ impl Session {
             // EXEC has checked its commands again already.
             if permit.entry.session_op() == Some(SessionOp::Exec) {
                 self.out.fail(&error)
-            } else {
+            } else if !self.fails_like_a_sentinel(&error) {
                 self.fail(error, 1).await
             }
             if self.unanswered > 0 {

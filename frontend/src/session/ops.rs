@@ -236,7 +236,11 @@ impl Session {
         let settings = &self.shared.settings;
         let leads = self.shared.is_loaded() && self.shared.groups().primary().group().is_leader();
         let redirects = self.redirects();
-        let is_master = if redirects { leads || self.route.routes.is_some() } else { settings.is_master(leads) };
+        let is_master = if redirects {
+            leads || self.route.routes.is_some()
+        } else {
+            self.shared.is_master_for(Some(&self.client), leads)
+        };
         let out = &mut self.out;
         let (is_sentinel, zone) = (self.shared.is_on_sentinel_port(), settings.zone());
         out.map(7 - usize::from(is_sentinel) + usize::from(zone.is_some()));

@@ -47,7 +47,7 @@ impl Session {
             self.client.charge(Part::Output, 0);
             sent
         } else {
-            self.shared.metrics.net_out.add(bytes as u64);
+            self.client.count_output(&self.shared.metrics, bytes);
             let sent = self.socket.send(out.bytes(), 0, None).await;
             out.clear();
             sent

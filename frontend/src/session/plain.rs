@@ -222,7 +222,7 @@ impl Server {
             }
             let Some(connection) = slot.receive(&mut (&mut buffer).limit(READ_BYTES)) else { continue };
             let mut request = Request { connection, input: buffer.split().freeze(), commands: 0 };
-            self.shared.metrics.net_in.add(request.input.len() as u64);
+            request.connection.client.count_input(&self.shared.metrics, request.input.len());
             self.shared.metrics.socket_reads.inc();
             steps += CONNECTION_STEPS;
             let first = reads.commands.len();
@@ -445,6 +445,12 @@ impl Server {
             }
             _ => {
                 self.account(&mut request.connection, run, &[], now, took);
+                let caller = Caller { shared: &self.shared, client: &request.connection.client };
+                caller.note_large(
+                    run.iter().map(|permit| *permit),
+                    request.input.len(),
+                    replies.iter().map(Bytes::len).sum(),
+                );
                 request.connection.give_back(input_after(&request.input, run), Some(replies.to_vec()));
             }
         }
@@ -454,13 +460,16 @@ impl Server {
     fn reply(&self, request: Request, run: Admitted<'_>, replies: &[u8], now: Instant, took: Duration) {
         let Request { mut connection, input, commands } = request;
         self.account(&mut connection, run, replies, now, took);
+        let caller = Caller { shared: &self.shared, client: &connection.client };
+        caller.note_large(run.iter().map(|permit| *permit), input.len(), replies.len());
+
         let is_limited = || self.shared.settings.client_output_buffer_limits()[0].hard_bytes > 0;
         let mut sent = Err(0);
         if replies.len() <= KEEP_OUTPUT_BYTES || !is_limited() {
             self.shared.metrics.socket_writes.inc();
             sent = connection.send(replies);
         }
-        self.shared.metrics.net_out.add(sent.err().unwrap_or(replies.len()) as u64);
+        connection.client.count_output(&self.shared.metrics, sent.err().unwrap_or(replies.len()));
         if sent.is_ok() && run.len() == commands {
             return connection.resume();
         }

@@ -125,6 +125,7 @@ pub(super) fn reach_of(colocation: &Colocation, call: &Call<'_>) -> (Reach, Vec<
         (Sharding::SlotArgument, [_, _, slot, ..]) => {
             parse_int(slot).and_then(|slot| u16::try_from(slot).ok()).into_iter().collect()
         }
+        (Sharding::TaggedCursor, [_, cursor, ..]) => vec![quorate_keyspace::slot_of(cursor)],
         (Sharding::Debug, [_, sub, key, ..]) if DEBUG_OF_KEY.iter().any(|name| is(sub, name)) => {
             vec![colocation.slot_of(key)]
         }

@@ -1,4 +1,4 @@
-//! Authentication on the Sentinel port.
+//! Authentication on the Sentinel port, and its failures.
 
 use quorate_common::acl::{Login, Proof, digest};
 use quorate_keyspace::acl::Passwords;
@@ -36,6 +36,14 @@ async fn login_to(default: &Tenant, name: &[u8], proof: Proof) -> Result<Login, 
 }
 
 impl Session {
+    /// Closes the connection instead of saying that this member is loading or cut off. Clients would give up after such an error.
+    pub(super) fn fails_like_a_sentinel(&mut self, error: &CmdError) -> bool {
+        let is_down = self.shared.is_on_sentinel_port()
+            && ["CLUSTERDOWN ", "LOADING "].iter().any(|code| error.text().starts_with(code));
+        self.state.closing |= is_down;
+        is_down
+    }
+
     /// Checks a password against `sentinel-requirepass`, and then against the users of `default`.
     pub(super) async fn sentinel_login(&mut self, name: &[u8], password: &[u8]) -> Result<Login, CmdError> {
         let (shared, client) = (self.shared.clone(), self.client.clone());

@@ -59,7 +59,7 @@ impl BufferedStream {
             return Poll::Ready(Ok(false));
         }
         let read = ready!(pin!(self.inner.read_buf(&mut self.input)).poll(cx))?;
-        shared.metrics.net_in.add(read as u64);
+        client.count_input(&shared.metrics, read);
         shared.metrics.socket_reads.inc();
         self.largest_input = self.largest_input.max(self.input.len());
         Poll::Ready(Ok(read > 0))
@@ -159,7 +159,7 @@ impl Socket {
             }
             return Ok(false);
         }
-        self.shared.metrics.net_out.add((bytes + rest.len()) as u64);
+        self.client.count_output(&self.shared.metrics, bytes + rest.len());
         self.send(out.bytes(), rest.len(), None).await?;
         if !rest.is_empty() {
             self.send(&rest, 0, None).await?;
@@ -229,7 +229,7 @@ impl Socket {
         if limit.hard_bytes > 0 && bytes as u64 > limit.hard_bytes {
             return Err(self.over_output_limit(bytes as u64));
         }
-        self.shared.metrics.net_out.add(bytes as u64);
+        self.client.count_output(&self.shared.metrics, bytes);
         self.client.update(|view| view.output_bytes = bytes as u64);
         let soft_until = Instant::now() + Duration::from_secs(limit.soft_seconds.max(1));
         let soft = (limit.soft_bytes > 0).then_some((limit.soft_bytes, soft_until));

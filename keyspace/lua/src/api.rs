@@ -46,6 +46,8 @@ pub enum Rules {
     Estimated,
     /// Library functions are charged the work that they did.
     Measured,
+    /// The same, with Valkey's names, such as `server`.
+    Aliased,
 }
 
 /// One run of a script.

@@ -45,7 +45,7 @@ pub fn add_flag(flags: &mut Flags, name: &[u8]) -> bool {
 ///
 /// Functions see them through an empty table, so that a library that loads can see others: only `redis`, with what may be used
 /// then.
-pub fn set_up(frame: &mut Frame) -> Result<(), Error> {
+pub fn set_up(frame: &mut Frame, names: redis::Names) -> Result<(), Error> {
     frame.push_value(-1)?;
     frame.keep(GLOBALS)?;
 
@@ -61,6 +61,7 @@ pub fn set_up(frame: &mut Frame) -> Result<(), Error> {
         frame.set_field(-2, name)?;
     }
     redis::refuse_missing(frame)?;
+    names.add_aliases(frame)?;
     frame.protect(-1, true);
     frame.set_field(-2, "redis")?;
     redis::refuse_missing(frame)?;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::api::{Call, Error, Flags, Function, Halt, Host, LocalFailure, Rules};
 use crate::arena::{Arena, MEMORY};
-use crate::redis::sha1;
+use crate::redis::{Names, sha1};
 use crate::shebang;
 use crate::state::{Code, with_interpreter};
 
@@ -19,6 +19,7 @@ struct Script {
     /// Where the code starts, after the shebang.
     start: usize,
     flags: Option<Flags>,
+    names: Names,
 }
 
 impl Program {
@@ -28,7 +29,7 @@ impl Program {
     /// The reply for a script that does not compile, or whose shebang is wrong.
     pub fn compile(source: &[u8]) -> Result<Program, Error> {
         let (start, flags) = shebang::of_script(source).map_err(|message| Error::new(&message))?;
-        let script = Script { source: source.into(), sha1: sha1(source), start, flags };
+        let script = Script { source: source.into(), sha1: sha1(source), start, flags, names: Names::used_by(source) };
         with_interpreter(|interpreter| interpreter.compile(&source[start..]))
             .map_err(|message| Error::new(&[b"Error compiling script (new function): ", &message[..]].concat()))?;
         Ok(Program(Arc::new(script)))
@@ -129,7 +130,10 @@ pub fn check_memory() -> Result<(), LocalFailure> {
 pub fn run(program: &Program, call: &Call, host: &mut dyn Host, out: &mut Vec<u8>) -> Result<u64, Halt> {
     let script = &*program.0;
     let name = (script.sha1.as_bytes(), 0);
-    let code = Code::Script(&script.source[script.start..]);
+    let code = match (call.rules, script.names) {
+        (Rules::Aliased, Names::Both) => Code::AliasedScript(&script.source[script.start..]),
+        _ => Code::Script(&script.source[script.start..]),
+    };
     with_interpreter(|interpreter| interpreter.run(code, name, call, host, out))
 }
 

@@ -47,6 +47,39 @@ pub const NUMBERS: &[(&str, i32)] = &[
     ("REPL_ALL", 3),
 ];
 
+/// The names under which code finds this table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Names {
+    Redis,
+    /// Those of Redis and of Valkey.
+    Both,
+}
+
+impl Names {
+    /// Those that a script may use. Most get by with the image in which they were first compiled.
+    pub fn used_by(source: &[u8]) -> Self {
+        let is_valkeys = |word: &[u8]| matches!(word, b"server" | b"SERVER" | b"VALKEY");
+        if source.windows(6).any(is_valkeys) { Self::Both } else { Self::Redis }
+    }
+
+    /// Completes the table on top, and the globals below it.
+    pub fn add_aliases(self, frame: &mut Frame) -> Result<(), Error> {
+        if self == Self::Redis {
+            return Ok(());
+        }
+
+        for (name, text) in [("SERVER_NAME", "valkey"), ("VALKEY_VERSION", VERSION)] {
+            frame.push_string(text.as_bytes())?;
+            frame.set_field(-2, name)?;
+        }
+        frame.push_number(VERSION_NUMBER.into())?;
+        frame.set_field(-2, "VALKEY_VERSION_NUM")?;
+
+        frame.push_value(-1)?;
+        frame.set_field(-3, "server")
+    }
+}
+
 /// Returns the SHA-1 digest of a text in hexadecimal digits.
 pub fn sha1(text: &[u8]) -> String {
     Sha1::digest(text).iter().map(|byte| format!("{byte:02x}")).collect()

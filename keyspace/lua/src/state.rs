@@ -21,7 +21,7 @@ use crate::frame::{Context, Error, Frame, Kind, Native};
 use crate::functions::{self, CODE};
 use crate::libs::MODULES;
 use crate::libs::math::seeded;
-use crate::redis;
+use crate::redis::{self, Names};
 
 unsafe extern "C-unwind" {
     fn quorate_stop(state: *mut lua_State) -> !;
@@ -51,16 +51,20 @@ const HANDLER: i32 = 1;
 pub enum Code<'a> {
     /// A script without its shebang.
     Script(&'a [u8]),
+    /// The same with Valkey's names.
+    AliasedScript(&'a [u8]),
     /// A library without its shebang. It has registered functions under these rules.
     Library(&'a [u8], Rules),
 }
 
 impl<'a> Code<'a> {
-    /// The source, and the rules if it is a library's.
-    fn parts(self) -> (&'a [u8], Option<Rules>) {
+    /// The source, the rules if it is a library's, and its names.
+    fn parts(self) -> (&'a [u8], Option<Rules>, Names) {
         match self {
-            Code::Script(source) => (source, None),
-            Code::Library(source, rules) => (source, Some(rules)),
+            Code::Script(source) => (source, None, Names::Redis),
+            Code::AliasedScript(source) => (source, None, Names::Both),
+            Code::Library(source, Rules::Aliased) => (source, Some(Rules::Aliased), Names::Both),
+            Code::Library(source, rules) => (source, Some(rules), Names::Redis),
         }
     }
 }
@@ -69,8 +73,8 @@ impl<'a> Code<'a> {
 pub struct Interpreter {
     arena: Arena,
     state: *mut lua_State,
-    /// The memory after the set-up, for scripts and for libraries.
-    fresh: [Image; 2],
+    /// The memory after the set-up, for scripts and for libraries, and then by [`Names`].
+    fresh: [[Image; 2]; 2],
     /// The size of the image with code that was used last.
     last_image: usize,
 }
@@ -80,6 +84,7 @@ struct Compiled {
     address: usize,
     source: Box<[u8]>,
     rules: Option<Rules>,
+    names: Names,
     image: Image,
 }
 
@@ -143,7 +148,7 @@ impl Interpreter {
         let mut arena = Arena::new().unwrap_or_else(|failure| LocalFailure::raise(failure.0));
         let empty = arena.image(|_| {});
         let mut state = ptr::null_mut();
-        let fresh = [false, true].map(|for_libraries| {
+        let mut image_for = |for_libraries, names| {
             arena.restore(&empty);
             // Safety: the arena outlives the state, and has room for all of the set-up.
             let mut frame = unsafe {
@@ -157,10 +162,12 @@ impl Interpreter {
                 base::open(state);
                 Frame::new(state)
             };
-            set_up(&mut frame, for_libraries).expect("an empty interpreter has room for the libraries");
+            set_up(&mut frame, for_libraries, names).expect("an empty interpreter has room for the libraries");
             frame.collect();
             arena.image(|_| {})
-        });
+        };
+        let fresh =
+            [false, true].map(|for_libraries| [Names::Redis, Names::Both].map(|names| image_for(for_libraries, names)));
         Interpreter { arena, state, fresh, last_image: 0 }
     }
 
@@ -181,7 +188,7 @@ impl Interpreter {
         header.left = budget;
         header.ending = None;
         header.native = true;
-        header.measured = rules == Rules::Measured;
+        header.measured = rules != Rules::Estimated;
         context.budget = budget;
         header.context = ptr::from_mut(context).cast();
         // Safety: the state is live, and native code runs.
@@ -203,15 +210,15 @@ impl Interpreter {
     /// # Errors
     /// The message, if it does not compile or load within the budget, which is in nanoseconds.
     pub fn load(&mut self, code: Code, budget: i64) -> Result<Vec<Function>, Vec<u8>> {
-        let (source, rules) = code.parts();
+        let (source, rules, names) = code.parts();
         let is_library = rules.is_some();
-        self.arena.restore(&self.fresh[usize::from(is_library)]);
+        self.arena.restore(&self.fresh[usize::from(is_library)][names as usize]);
         let mut nobody = Nobody;
         let mut context = context(&mut nobody);
         // A script compiles in the same way under all rules.
         let loaded = self.work(budget, rules.unwrap_or(Rules::Estimated), &mut context, |frame| {
             let loaded = match code {
-                Code::Script(source) => {
+                Code::Script(source) | Code::AliasedScript(source) => {
                     let compiled = frame.compile(source, c"@user_script")?;
                     if compiled {
                         frame.keep(CODE)?;
@@ -243,7 +250,7 @@ impl Interpreter {
         let image = self.arena.image(find);
         self.last_image = image.len();
         let bytes = source.len() + image.memory();
-        let compiled = Compiled { address: self.address(), source: source.into(), rules, image };
+        let compiled = Compiled { address: self.address(), source: source.into(), rules, names, image };
         cache::add(self.key(source), Arc::new(compiled), bytes);
         Ok(context.functions.unwrap_or_default())
     }
@@ -263,9 +270,9 @@ impl Interpreter {
 
     /// The image of this code.
     fn find(&self, code: Code) -> Option<Arc<Compiled>> {
-        let (source, rules) = code.parts();
+        let (source, rules, names) = code.parts();
         cache::find(self.key(source), |known: &Arc<Compiled>| {
-            known.address == self.address() && known.rules == rules && *known.source == *source
+            known.address == self.address() && (known.rules, known.names) == (rules, names) && *known.source == *source
         })
     }
 
@@ -308,7 +315,7 @@ impl Interpreter {
             frame.push_kept(HANDLER)?;
             frame.push_kept(CODE + number)?;
             let arguments = match code {
-                Code::Script(_) => {
+                Code::Script(_) | Code::AliasedScript(_) => {
                     frame.push_globals()?;
                     frame.protect(-1, false);
                     for (name, values) in [("KEYS", call.keys), ("ARGV", call.argv)] {
@@ -415,7 +422,7 @@ fn protect_all(frame: &mut Frame) -> Result<(), Error> {
 }
 
 /// Adds the libraries to a new interpreter, and locks what scripts must not change.
-fn set_up(frame: &mut Frame, for_libraries: bool) -> Result<(), Error> {
+fn set_up(frame: &mut Frame, for_libraries: bool, names: Names) -> Result<(), Error> {
     frame.push_globals()?;
     for module in MODULES {
         frame.get_field(-1, module.name)?;
@@ -441,17 +448,22 @@ fn set_up(frame: &mut Frame, for_libraries: bool) -> Result<(), Error> {
     if !for_libraries {
         add_functions(frame, redis::SCRIPT_FUNCTIONS)?;
     }
+    names.add_aliases(frame)?;
     frame.set_field(-2, "redis")?;
     frame.push_function(redis::error_handler, 0)?;
     frame.keep(HANDLER)?;
     if !for_libraries {
         frame.push_kept(HANDLER)?;
         frame.set_field(-2, "__redis__err__handler")?;
+        if names == Names::Both {
+            frame.push_kept(HANDLER)?;
+            frame.set_field(-2, "__server__err__handler")?;
+        }
     }
     redis::refuse_missing(frame)?;
     protect_all(frame)?;
     if for_libraries {
-        functions::set_up(frame)?;
+        functions::set_up(frame, names)?;
     }
     frame.pop(1);
     Ok(())
@@ -467,7 +479,7 @@ pub fn evaluate(source: &str) -> String {
 #[cfg(test)]
 pub fn evaluate_with(source: &str, rules: Rules, for_libraries: bool, native: Native) -> String {
     with_interpreter(|interpreter| {
-        interpreter.arena.restore(&interpreter.fresh[usize::from(for_libraries)]);
+        interpreter.arena.restore(&interpreter.fresh[usize::from(for_libraries)][0]);
         let result = interpreter.work(1_000_000_000, rules, &mut context(&mut Nobody), |frame| {
             let succeeded = frame.compile(source.as_bytes(), c"@user_script")?
                 && frame.push_function(native, 0).and_then(|()| frame.try_call(1, 0))?;

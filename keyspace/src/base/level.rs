@@ -163,3 +163,10 @@ pub const SHARED_UNITS: Level = 6;
 
 /// From this level on, the colocation rules can change while a tenant has several shards.
 pub const SHARDED_RULES: Level = 6;
+
+/// From this level on, a tenant can store `notify-keyspace-events`.
+pub const STORED_EVENTS: Level = 6;
+
+/// From this level on, there are Valkey's names in Lua, its SCRIPT SHOW and its commands on slots, and the change log has no hexadecimal
+/// numbers, which Valkey rejects.
+pub const VALKEY: Level = 6;

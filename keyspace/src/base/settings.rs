@@ -27,7 +27,7 @@ const fn since(level: Level, spec: Spec) -> Spec {
 }
 
 /// In the order of [`Setting`].
-static SPECS: [Spec; 28] = [
+static SPECS: [Spec; 29] = [
     spec("hash-max-listpack-entries", "hash-max-ziplist-entries", 512),
     spec("hash-max-listpack-value", "hash-max-ziplist-value", 64),
     spec("list-max-listpack-size", "list-max-ziplist-size", -2),
@@ -61,6 +61,8 @@ static SPECS: [Spec; 28] = [
     since(level::FLASH, spec("flash-ram", "", 0)),
     // A tenant gets 1 when it becomes a site.
     since(level::SITES_V2, spec("site-pubsub", "", 0)),
+    // 0 leaves it to each member. Otherwise bit 0 is set, and each further one is a letter.
+    since(level::STORED_EVENTS, spec("notify-keyspace-events", "", 0)),
 ];
 
 /// The settings by name.
@@ -95,6 +97,7 @@ pub enum Setting {
     ClusterPerMaster,
     FlashRam,
     SitePubsub,
+    NotifyKeyspaceEvents,
 }
 
 /// The values of all settings.

@@ -42,6 +42,7 @@ pub(crate) mod record;
 pub mod scan;
 pub mod scripting;
 pub mod server;
+pub mod slots;
 pub mod sort;
 mod table;
 mod undo_pop;

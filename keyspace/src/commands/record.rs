@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::base::args::{Args, is};
 use crate::base::error::CmdError;
 use crate::base::level;
-use crate::base::number::parse_int;
+use crate::base::number::{format_double, parse_int, strtod};
 use crate::base::reply::ReplyBuf;
 use crate::cx::WriteCx;
 use crate::item::NEVER;
@@ -60,8 +60,8 @@ pub(crate) fn run(
         _ if has_due && !pops && (copies || keys.iter().any(is_hidden)) => {
             cx.touched().into_iter().for_each(|(db, key, _)| record_key(&mut cx.in_db(db), &key));
         }
-        _ if meta.flags & flag::REPEATABLE != 0 => cx.record(line),
-        Record::RepeatableIf(is_repeatable) if is_repeatable(line) => cx.record(line),
+        _ if meta.flags & flag::REPEATABLE != 0 => record_in_decimal(cx, meta, line),
+        Record::RepeatableIf(is_repeatable) if is_repeatable(line) => record_in_decimal(cx, meta, line),
         Record::Pop => cx.record(&[unblocked, popped.unwrap_or_default()]),
         Record::TimeoutLast => cx.record(&[&[unblocked], &line[1..line.len() - 1]].concat()),
         Record::TimeoutFirst => cx.record(&[&[unblocked], &line[2..]].concat()),
@@ -96,6 +96,33 @@ pub(crate) fn run(
     }
     cx.is_unrecorded();
     done
+}
+
+/// Records a command as it is, but without hexadecimal scores and coordinates.
+fn record_in_decimal(cx: &mut WriteCx<'_>, meta: &Meta, line: &[&[u8]]) {
+    let is_hexadecimal = |arg: &&[u8]| arg.windows(2).take(4).any(|pair| is(pair, "0x"));
+    let has_floats = matches!(meta.group, Group::SortedSet | Group::Geo) && cx.group().level >= level::VALKEY;
+    if !has_floats || !line.iter().any(is_hexadecimal) {
+        return cx.record(line);
+    }
+
+    // A member may look like a number, too.
+    let first = (2..line.len()).find(|at| strtod(line[*at]).is_some()).unwrap_or(line.len());
+    let is_float = |at: usize| match meta.name {
+        "zadd" | "zincrby" => at >= first && (at - first).is_multiple_of(2),
+        "geoadd" => at >= first && (at - first) % 3 < 2,
+        "zremrangebyscore" => at >= 2,
+        "zrangestore" => at >= 3 && line[5..].iter().any(|option| is(option, "byscore")),
+        "zunionstore" | "zinterstore" => parse_int(line[2]).is_some_and(|keys| at as i64 > 2 + keys),
+        _ => false,
+    };
+    let in_decimal = |(at, arg): (usize, &&[u8])| {
+        let (bracket, number) = arg.split_at(usize::from(arg.starts_with(b"(")));
+        let number = strtod(number).filter(|_| is_hexadecimal(arg) && is_float(at));
+        number.map_or_else(|| arg.to_vec(), |number| [bracket, format_double(number).as_bytes()].concat())
+    };
+    let line = Vec::from_iter(line.iter().enumerate().map(in_decimal));
+    cx.record(&Vec::from_iter(line.iter().map(Vec::as_slice)));
 }
 
 /// Records a key as it is now.

@@ -9,6 +9,7 @@ use crate::base::number;
 use crate::base::reply::ReplyBuf;
 use crate::commands::generic::generic;
 use crate::cx::ReadCx;
+use crate::item::Item;
 use crate::spec::{Arg, Command, Handler, Meta, Sharding, Work, flag};
 use crate::state::flash::scan::key_of;
 use crate::state::view::View;
@@ -67,6 +68,12 @@ impl<'a> Options<'a> {
         meter.charge_each(self.count.min(len), cost::VISIT)
     }
 
+    /// Whether a key has the type and matches.
+    pub(super) fn wants(&self, item: &Item, meter: &mut Meter) -> bool {
+        self.type_name.is_none_or(|name| name.eq_ignore_ascii_case(item.type_name().as_bytes()))
+            && self.matches(item.key(), meter)
+    }
+
     /// Whether an element with this name matches.
     pub(crate) fn matches(&self, name: &[u8], meter: &mut Meter) -> bool {
         self.pattern.is_none_or(|pattern| meter.matches(pattern, name))
@@ -106,8 +113,7 @@ fn scan(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), 
     options.charge(cx.len() as usize, out.meter())?;
     let mut found = Vec::new();
     let next = cx.scan_page(from, options.count, |item| {
-        let of_type = options.type_name.is_none_or(|name| name.eq_ignore_ascii_case(item.type_name().as_bytes()));
-        if of_type && options.matches(item.key(), out.meter()) {
+        if options.wants(&item, out.meter()) {
             found.push(key_of(item));
         }
     });

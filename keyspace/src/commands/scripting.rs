@@ -29,7 +29,12 @@ fn script_load(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) ->
 
 fn script_exists(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     out.array(args.remaining());
-    args.rest().iter().for_each(|sha1| out.int(i64::from(cx.has_script(sha1))));
+    args.rest().iter().for_each(|sha1| out.int(i64::from(cx.script_source(sha1).is_some())));
+    Ok(())
+}
+
+fn script_show(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+    out.bulk(&cx.script_source(args.next()?).ok_or(CmdError::fixed("NOSCRIPT No matching script."))?);
     Ok(())
 }
 
@@ -62,22 +67,23 @@ fn script_debug(_cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Re
     Ok(())
 }
 
-fn script_help(_cx: &ReadCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
-    out.help(
-        "SCRIPT",
-        &[
-            "DEBUG (YES|SYNC|NO)",
-            "    Accept only NO: there is no debugger.",
-            "EXISTS <sha1> [<sha1> ...]",
-            "    Return whether each script is in the cache.",
-            "FLUSH [ASYNC|SYNC]",
-            "    Remove all scripts from the cache.",
-            "KILL",
-            "    Stop the running scripts that have not written anything.",
-            "LOAD <script>",
-            "    Add a script to the cache and return its SHA1 digest.",
-        ],
-    );
+fn script_help(cx: &ReadCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+    let mut lines = vec![
+        "DEBUG (YES|SYNC|NO)",
+        "    Accept only NO: there is no debugger.",
+        "EXISTS <sha1> [<sha1> ...]",
+        "    Return whether each script is in the cache.",
+        "FLUSH [ASYNC|SYNC]",
+        "    Remove all scripts from the cache.",
+        "KILL",
+        "    Stop the running scripts that have not written anything.",
+        "LOAD <script>",
+        "    Add a script to the cache and return its SHA1 digest.",
+    ];
+    if cx.group().level >= level::VALKEY {
+        lines.extend(["SHOW <sha1>", "    Return the source of a cached script."]);
+    }
+    out.help("SCRIPT", &lines);
     Ok(())
 }
 
@@ -284,7 +290,7 @@ fn function_help(_cx: &ReadCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> 
 
 const fn scripting(name: &'static str, arity: i32, handler: Handler, meta: Meta) -> Command<Handler> {
     let acl = if matches!(handler, Handler::Container) { 0 } else { acl::SCRIPTING };
-    let level = level::SCRIPTS;
+    let level = if meta.level > level::SCRIPTS { meta.level } else { level::SCRIPTS };
     Command { meta: Meta { name, arity, group: Group::Scripting, acl, level, ..meta }, handler, subcommands: &[] }
 }
 
@@ -386,6 +392,19 @@ pub static COMMANDS: &[Command<Handler>] = &[
                     flags: MANAGED,
                     tips: &["request_policy:all_shards", "response_policy:agg_logical_and"],
                     args: &[Arg::string("sha1").multiple()],
+                    ..Meta::BASE
+                },
+            ),
+            scripting(
+                "show",
+                3,
+                Handler::Read(script_show),
+                Meta {
+                    summary: "Returns the source of a cached script. From Valkey.",
+                    since: "8.0.0",
+                    level: level::VALKEY,
+                    flags: MANAGED,
+                    args: &[Arg::string("sha1")],
                     ..Meta::BASE
                 },
             ),

@@ -76,9 +76,9 @@ impl WriteCx<'_> {
 }
 
 impl<'a> ReadCx<'a> {
-    /// Whether a script is in the cache. The digest can be in any case.
-    pub(crate) fn has_script(&self, sha1: &[u8]) -> bool {
-        self.view.script(sha1).is_some()
+    /// The source of a cached script. The digest can be in any case.
+    pub(crate) fn script_source(&self, sha1: &[u8]) -> Option<Cow<'a, [u8]>> {
+        self.view.script(sha1)
     }
 
     /// The sources of all libraries, in the order of their names.

@@ -46,6 +46,8 @@ pub enum Sharding {
     Patterns,
     /// In the shard of the slot that follows the subcommand.
     SlotArgument,
+    /// In the shard of the hash tag in its cursor.
+    TaggedCursor,
     /// As the subcommand of DEBUG in its first argument requires.
     Debug,
 }

@@ -317,11 +317,25 @@ fn begin_metrics(metrics: &Arc<Metrics>, settings: &Settings, env: &dyn Env) {
     metrics.note_start();
     metrics.last_checkpoint_s.set(env.wall_ms() / 1000);
     let limits = Arc::downgrade(metrics);
-    let ids = [Id::SlowlogLogSlowerThan, Id::SlowlogMaxLen, Id::Maxmemory, Id::LatencyMonitorThreshold];
+    let ids = [
+        Id::SlowlogLogSlowerThan,
+        Id::SlowlogMaxLen,
+        Id::CommandlogRequestLargerThan,
+        Id::CommandlogReplyLargerThan,
+        Id::CommandlogLargeRequestMaxLen,
+        Id::CommandlogLargeReplyMaxLen,
+        Id::Maxmemory,
+        Id::LatencyMonitorThreshold,
+    ];
     settings.follow(&ids, move |settings| {
         let Some(limits) = limits.upgrade() else { return };
         let threshold = settings.slowlog_log_slower_than().map_or(-1, |time| time.as_micros() as i64);
         limits.slowlog.configure(threshold, settings.slowlog_max_len() as u64);
+        for (log, (bytes, entries)) in
+            [&limits.large_requests, &limits.large_replies].into_iter().zip(settings.large_command_logs())
+        {
+            log.configure(bytes, entries);
+        }
         limits.memory_limit.set(settings.maxmemory());
         limits.latency.configure(settings.latency_monitor_threshold_ms());
     });

@@ -36,7 +36,11 @@ pub(crate) fn program(source: &[u8]) -> Result<Program, CmdError> {
 
 /// How the interpreter charges work at a feature level.
 pub(crate) fn rules(level: Level) -> Rules {
-    if level >= level::MEASURED_WORK { Rules::Measured } else { Rules::Estimated }
+    match level {
+        level::VALKEY.. => Rules::Aliased,
+        level::MEASURED_WORK.. => Rules::Measured,
+        _ => Rules::Estimated,
+    }
 }
 
 /// Loads a library that is stored in the keyspace.
