@@ -40,7 +40,7 @@ pub struct RaftTimings {
     /// A follower starts an election when it has heard nothing for `election_max` (the lease that it has granted) and
     /// then for a random time between `election_min` and `election_max`.
     pub election_min: Duration,
-    /// The upper bound. Also the length of a leader's lease, and of the time in which a restarted member does not vote.
+    /// The upper bound. Also the greatest length of a leader's lease, and of the time in which a restarted member does not vote.
     pub election_max: Duration,
 }
 
@@ -141,6 +141,8 @@ pub struct NodeConfig {
     pub tls: Option<Arc<dyn PeerTls>>,
     /// Raft's timeouts.
     pub timings: RaftTimings,
+    /// Turns on fast failover, which replaces a leader after this time without a sign of its machine.
+    pub silence: Option<Duration>,
     /// Limits.
     pub limits: Limits,
     /// The disk with the log and the markers.
@@ -169,6 +171,7 @@ impl NodeConfig {
             secret: String::new(),
             tls: None,
             timings: RaftTimings::default(),
+            silence: None,
             limits: Limits::default(),
             disk: Arc::new(OsDisk),
             wal: WalConfig::default(),

@@ -415,6 +415,7 @@ fn node_config(member: &Member, found: &MemberIdentity, environment: &dyn Member
     }
     config.secret = settings.secret().to_string();
     config.timings = RaftTimings { heartbeat: settings.heartbeat(), election_min, election_max };
+    config.silence = settings.failover_silence();
     config.wal = WalConfig {
         segment_bytes: settings.segment_bytes(),
         cache_bytes: settings.log_cache_bytes(),

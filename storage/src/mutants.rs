@@ -109,6 +109,12 @@ pub enum Mutant {
     StalledStreamKept,
     /// A leader falls asleep while it applies a long entry.
     SleepsWhileApplying,
+    /// In a fast failover, a member votes before its promise has ended.
+    VoteBeforePromiseEnds,
+    /// A member that is about to vote makes further promises.
+    PromiseAfterWithdrawal,
+    /// A member forgets its promise when the leader's port refuses a connection.
+    RefusalTakenAsProof,
 }
 
 thread_local!(static HERE: Cell<Option<Mutant>> = const { Cell::new(None) });

@@ -218,7 +218,11 @@ settings! {
         "Maximum time that a command waits for a leader and a quorum";
     HeartbeatMs "heartbeat-ms", Kind::Int(1, 60_000), "50", PINNED | MILLISECONDS, "Milliseconds between heartbeats of the leader; a member that has answered lately gets none";
     ElectionTimeoutMs "election-timeout-ms", Kind::Int(10, 600_000), "250", PINNED | MILLISECONDS,
-        "Base time of elections in milliseconds: a member starts one after 2.5 to 3 times this time without a leader";
+        "Base time of elections in milliseconds: a dead leader is replaced after a quarter of it, and one that stalls after 2.5 to 3 times it";
+    FastFailover "fast-failover", Kind::Bool, "yes", PINNED,
+        "Replace a leader early if its port refuses connections or its machine is silent; no: treat it like one that stalls";
+    FailoverSilenceMs "failover-silence-ms", Kind::Int(0, 600_000), "0", PINNED | MILLISECONDS,
+        "Milliseconds after which a silent machine counts as gone, and at least eight round trips; 0: 0.8 times election-timeout-ms";
     SnapshotRate "snapshot-rate", Kind::Memory(0, ANY), "128mb", PINNED,
         "Maximum bytes per second of a snapshot for a lagging member; 0: no limit";
     ReplaceAfter "replace-after", Kind::Millis(0, INT_MAX), "10m", NONE,

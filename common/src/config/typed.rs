@@ -565,6 +565,15 @@ impl Settings {
         Duration::from_millis(self.natural(Id::HeartbeatMs))
     }
 
+    /// `failover-silence-ms`; `None` without `fast-failover`.
+    pub fn failover_silence(&self) -> Option<Duration> {
+        let silence = match self.natural(Id::FailoverSilenceMs) {
+            0 => (self.election_timeout().0 * 4 / 5).max(self.heartbeat() * 3),
+            ms => Duration::from_millis(ms),
+        };
+        (self.number(Id::FastFailover) != 0).then_some(silence)
+    }
+
     /// `election-timeout-ms`: the minimum and the maximum.
     pub fn election_timeout(&self) -> (Duration, Duration) {
         let shortest = self.natural(Id::ElectionTimeoutMs);

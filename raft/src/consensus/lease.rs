@@ -9,6 +9,8 @@
 //! answered, and estimates that moment from the positions in the answers. [`LastContact`] counts request by request, and the
 //! lease uses the earlier of the two.
 //!
+//! Entries and heartbeats extend the lease. A read that finds half of it gone asks for a renewal, because promises can be short.
+//!
 //! A follower of a version before 0.4.0 does not state its promise, so it counts as none.
 //!
 //! Once a transfer of leadership has begun, there is no lease for the rest of the term, even if the transfer fails: the
@@ -22,6 +24,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
+use tokio::sync::Notify;
 
 use crate::runtime::Instant;
 use crate::signal::Signal;
@@ -106,7 +109,12 @@ impl LastContact {
 pub(crate) struct Lease {
     /// When the lease ends; zero: there is none.
     until: AtomicU64,
-    /// One more than the term in which a transfer has begun.
+    /// When a read should ask for a renewal.
+    renew_at: AtomicU64,
+    /// Notified then.
+    pub(crate) wanted: Notify,
+    pub(crate) extended: Signal,
+    /// One more than the last term in which a transfer has begun, or this member has voted for another.
     revoked: AtomicU64,
     #[cfg(madsim)]
     seen_last: AtomicU64,
@@ -117,21 +125,34 @@ pub(crate) struct Lease {
 impl Lease {
     /// Returns whether reads that have run until now were current.
     pub(crate) fn holds(&self) -> bool {
+        self.holds_at(Instant::now().as_nanos())
+    }
+
+    /// The same for a read, after which more may come.
+    pub(crate) fn covers_read(&self) -> bool {
+        let now = Instant::now().as_nanos();
+        if now >= self.renew_at.load(SeqCst) && self.renew_at.swap(u64::MAX, SeqCst) != u64::MAX {
+            self.wanted.notify_one();
+        }
+        self.holds_at(now)
+    }
+
+    fn holds_at(&self, now: u64) -> bool {
         let until = self.until.load(SeqCst);
         #[cfg(madsim)]
         if mutants::on(Mutant::StaleLeaseCheck) || self.is_frozen.load(SeqCst) {
             return until != 0;
         }
-        until != 0 && Instant::now().as_nanos() < until
+        now < until
     }
 
-    /// Ends the lease for the rest of the term, because a transfer begins.
+    /// Ends the lease for good, in this term and all earlier ones.
     pub(crate) fn revoke(&self, term: u64) {
         #[cfg(madsim)]
         if mutants::on(Mutant::LeaseDuringTransfer) {
             return;
         }
-        self.revoked.store(term + 1, SeqCst);
+        self.revoked.fetch_max(term + 1, SeqCst);
         self.until.store(0, SeqCst);
     }
 
@@ -155,10 +176,16 @@ impl Lease {
         } else {
             until
         };
-        self.until.store(until, SeqCst);
+        let is_revoked = || self.revoked.load(SeqCst) > metrics.term;
+        let until = if is_revoked() { 0 } else { until };
+        let before = self.until.swap(until, SeqCst);
+
         // A transfer may have begun meanwhile. It stores `revoked` first, so at least one side sees the other.
-        if self.revoked.load(SeqCst) == metrics.term + 1 {
+        if is_revoked() {
             self.until.store(0, SeqCst);
+        } else if until > before {
+            self.renew_at.store(Instant::now().as_nanos().midpoint(until), SeqCst);
+            self.extended.notify();
         }
     }
 }

@@ -178,6 +178,8 @@ impl Consensus {
             log: log.clone(),
             disk: disk.clone(),
             promise,
+            lease: lease.clone(),
+            transport: transport.clone(),
             catch_up: catch_up.clone(),
             successor: successor.clone(),
             snapshots,

@@ -5,28 +5,39 @@
 //!
 //! * The member has restarted with a shorter timeout. A marker file holds the longest promise that may still bind it.
 //! * The leader runs a version before 0.4.0, which assumes that its followers have its own timeout.
+//!
+//! For a fast failover, a member promises far less than openraft keeps. To vote past openraft, it first *withdraws*: it promises nothing
+//! more, and waits until all that it has promised has ended.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 
 use crate::config::NodeConfig;
 use crate::consensus::marker::Marker;
+use crate::consensus::state_machine::RaftHandle;
 use crate::runtime::{self, Instant, spawn};
+use crate::types::Vote;
 
 /// A member promises no more, so that an operator who corrects a far too long timeout does not wait long for elections.
 /// It also takes this for the lease of a leader of an earlier version, until one of them has reported its own.
 const LONGEST: Duration = Duration::from_secs(5);
+/// A short promise lasts for this part of the election timeout, or for this many round trips.
+const SHORT_PARTS: u32 = 4;
+const ROUND_TRIPS: u32 = 4;
 /// Why a member takes no part in an election.
 pub(crate) const BOUND: &str = "a leader may still rely on the promise of this member";
 
 /// The promises of this member, in all of its groups.
 pub(crate) struct Promises {
     /// For how long each answer binds this member.
-    pub(crate) duration: Duration,
+    duration: Duration,
+    /// The least time instead, with fast failover.
+    shortest: Option<Duration>,
     /// The promises of the previous process last until then.
     inherited_until: Instant,
     /// The longest lease that a leader of an earlier version is known to assume, in milliseconds; zero: none has said.
@@ -45,7 +56,9 @@ impl Promises {
         #[cfg(madsim)]
         let inherited = if mutants::on(Mutant::LongerPromiseForgotten) { Duration::ZERO } else { inherited };
         let inherited_until = Instant::now() + inherited;
-        let promises = Arc::new(Self { duration, inherited_until, assumed_ms: 0.into(), marker: marker.into() });
+        let shortest = config.silence.map(|_| config.timings.election_min / SHORT_PARTS);
+        let promises =
+            Arc::new(Self { duration, shortest, inherited_until, assumed_ms: 0.into(), marker: marker.into() });
         if !inherited.is_zero() {
             let wait_ms = inherited.as_millis() as u64;
             tracing::info!(wait_ms, "a leader may still rely on a longer election timeout, so this member votes later");
@@ -88,14 +101,98 @@ async fn store(marker: &Marker, promise: Duration) -> bool {
 
 /// This member's promise in one group.
 pub(crate) struct Promise {
-    pub(crate) member: Arc<Promises>,
+    member: Arc<Promises>,
     /// When a leader of an earlier version last contacted this member, in nanoseconds; zero: never.
     assumed_at: AtomicU64,
+    given: Mutex<Given>,
+}
+
+struct Given {
+    /// The end of all promises, including those of an earlier process.
+    until: Instant,
+    /// The number of withdrawals that are under way.
+    withdrawals: usize,
+    /// Invariant: earlier leaders get no promise. An answer to them may still have been waiting for the disk.
+    floor: Option<Vote>,
+    /// The last leader that has got a short promise.
+    short_to: Option<Vote>,
+    /// The last leader whose replacement this member has agreed to, and until when.
+    consent: Option<(Vote, Instant)>,
 }
 
 impl Promise {
     pub(crate) fn new(member: Arc<Promises>) -> Self {
-        Self { member, assumed_at: 0.into() }
+        let until = Instant::now() + member.duration;
+        let given = Given { until, withdrawals: 0, floor: None, short_to: None, consent: None };
+        Self { member, assumed_at: 0.into(), given: given.into() }
+    }
+
+    /// The promise for an answer that leaves now. A leader that is prepared for short ones has a `round_trip`.
+    pub(crate) fn give(&self, leader: Vote, round_trip: Option<Duration>) -> Duration {
+        let mut given = self.given.lock();
+        let has_withdrawn = given.withdrawals > 0 || Some(leader) < given.floor;
+        #[cfg(madsim)]
+        let has_withdrawn = has_withdrawn && !mutants::on(Mutant::PromiseAfterWithdrawal);
+        if has_withdrawn {
+            return Duration::ZERO;
+        }
+
+        let short = self.member.shortest.zip(round_trip).map(|(least, round_trip)| least.max(ROUND_TRIPS * round_trip));
+        let duration = short.unwrap_or(Duration::MAX).min(self.member.duration);
+        given.until = given.until.max(Instant::now() + duration);
+        if short.is_some() && Some(leader) > given.short_to {
+            given.short_to = Some(leader);
+        }
+        duration
+    }
+
+    /// Whether a fast failover may replace this leader.
+    pub(crate) fn is_short_to(&self, leader: Vote) -> bool {
+        self.given.lock().short_to == Some(leader) && !self.binds()
+    }
+
+    /// Agrees for a while to vote against this leader as soon as the promises allow it.
+    pub(crate) fn consent(&self, leader: Vote) {
+        self.given.lock().consent = Some((leader, Instant::now() + self.member.duration));
+    }
+
+    /// The leader against which this member may vote past openraft's lease.
+    pub(crate) fn consented(&self) -> Option<Vote> {
+        self.given.lock().consent.filter(|(_, until)| Instant::now() < *until).map(|(leader, _)| leader)
+    }
+
+    /// Waits until the promises so far have ended. Later ones may last.
+    pub(crate) async fn outlast(&self) {
+        let until = self.given.lock().until;
+        // The clock of timers may differ from that of promises.
+        while Instant::now() < until {
+            runtime::sleep(until - Instant::now()).await;
+        }
+    }
+
+    /// Withdraws, and then runs `vote`, which must have reached openraft's queue when it returns.
+    pub(crate) async fn withdrawn<T>(&self, raft: &RaftHandle, vote: impl Future<Output = T>) -> T {
+        self.given.lock().withdrawals += 1;
+        #[cfg(madsim)]
+        self.forget_if(Mutant::VoteBeforePromiseEnds);
+        self.outlast().await;
+
+        let outcome = vote.await;
+        if let Ok(now) = raft.with_raft_state(|state| *state.vote_ref()).await {
+            let mut given = self.given.lock();
+            given.withdrawals -= 1;
+            if Some(now) > given.floor {
+                given.floor = Some(now);
+            }
+        }
+        outcome
+    }
+
+    #[cfg(madsim)]
+    pub(crate) fn forget_if(&self, mutant: Mutant) {
+        if mutants::on(mutant) {
+            self.given.lock().until = Instant::now();
+        }
     }
 
     /// Records a request of a leader that does not read the duration in the answer.

@@ -4,8 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-#[cfg(madsim)]
-use openraft::raft::VoteRequest;
+use openraft::raft::{VoteRequest, VoteResponse};
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 use quorate_storage::wal::{GroupLog, SyncPolicy};
@@ -17,6 +16,7 @@ use crate::codec::snapshot::Begin;
 use crate::consensus::activity::Activity;
 use crate::consensus::catch_up::CatchUp;
 use crate::consensus::disk_watch::{DiskWatch, HANGS};
+use crate::consensus::lease::Lease;
 use crate::consensus::log_store::write_ahead;
 use crate::consensus::promise::{BOUND, Promise};
 use crate::consensus::receive_snapshot::SnapshotReceiver;
@@ -24,8 +24,8 @@ use crate::consensus::state_machine::RaftHandle;
 use crate::consensus::successor::Successor;
 use crate::runtime::Instant;
 use crate::runtime::branch::rare;
-use crate::transport::{Answers, Election, Frame, RequestHandler, code};
-use crate::types::{Data, Payload};
+use crate::transport::{Answers, Election, Frame, RequestHandler, Transport, code};
+use crate::types::{Data, Payload, TypeConfig};
 
 /// Enough to answer a heartbeat, which needs no disk.
 const APPEND_GRACE: Duration = Duration::from_millis(500);
@@ -37,6 +37,8 @@ pub(crate) struct Requests {
     pub(crate) log: GroupLog,
     pub(crate) disk: Arc<DiskWatch>,
     pub(crate) promise: Arc<Promise>,
+    pub(crate) lease: Arc<Lease>,
+    pub(crate) transport: Transport,
     pub(crate) activity: Arc<Activity>,
     pub(crate) catch_up: Arc<CatchUp>,
     pub(crate) successor: Arc<Successor>,
@@ -68,8 +70,18 @@ impl Requests {
     }
 
     async fn append_all(&self, mut requests: mpsc::Receiver<Append>, answers: &Answers) {
-        let terms =
-            || Terms { promise: self.promise.member.duration, syncs: self.log.sync_policy() == SyncPolicy::Always };
+        // All requests of a stream belong to one leadership.
+        let mut first = requests.recv().await;
+        let Some(leader) = first.as_ref().map(|request| request.vote) else { return };
+        let terms = || {
+            let round_trip =
+                answers.may_promise_briefly().then(|| self.transport.round_trip(leader.leader_id().node_id));
+            Terms {
+                promise: self.promise.give(leader, round_trip),
+                syncs: self.log.sync_policy() == SyncPolicy::Always,
+            }
+        };
+
         // Returns whether the stream goes on.
         let answer = |answer: Result<AppendAnswer, String>| match answer {
             Ok(answer) => {
@@ -81,7 +93,6 @@ impl Requests {
                 false
             }
         };
-        let mut first = requests.recv().await;
         if let Some(request) = first.take_if(|request| request.entries.is_empty())
             && !answer(self.heartbeat(request).await)
         {
@@ -110,6 +121,22 @@ impl Requests {
                 return;
             }
         }
+    }
+
+    async fn vote(&self, mut request: VoteRequest<TypeConfig>) -> Result<VoteResponse<TypeConfig>, String> {
+        // openraft ignores the lease of exactly this leader, as if that had named the candidate.
+        request.leadership_transfer_from = self.promise.consented();
+        let response = match request.leadership_transfer_from {
+            Some(_) => self.promise.withdrawn(&self.raft, self.raft.vote(request)).await,
+            None => self.raft.vote(request).await,
+        };
+
+        // A higher term can have deposed this member within its own lease, for which it was a part of the majority.
+        let response = response.map_err(|error| error.to_string())?;
+        if response.vote_granted {
+            self.lease.revoke(response.vote.leader_id().term);
+        }
+        Ok(response)
     }
 
     /// Fails a stream of entries or a snapshot once the disk has hung for `grace` longer. The leader would keep its log for it.
@@ -166,7 +193,7 @@ impl RequestHandler for Requests {
                         answers.fail(code::GUARD, BOUND);
                         return;
                     }
-                    self.raft.vote(request).await.map(Some).map_err(|error| error.to_string())
+                    self.vote(request).await.map(Some)
                 }
                 Election::Transfer(request) => {
                     let (term, successor) = (request.from_leader().leader_id().term, *request.to_node_id());

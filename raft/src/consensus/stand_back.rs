@@ -52,10 +52,15 @@ impl StandBack {
         self.members.lock().contains(&id)
     }
 
+    /// Whether this member stands back, if it has not applied so many entries.
+    pub(crate) fn applies(&self, backlog: u64) -> bool {
+        self.contains(self.me) || backlog > BACKLOG
+    }
+
     /// Records that this member wants to request pre-votes for `term`, and returns whether it must not do so yet. `backlog`: the
     /// entries that it has not applied.
     pub(crate) fn withholds_request(&self, term: u64, backlog: u64, now: Instant) -> bool {
-        if !self.contains(self.me) && backlog <= BACKLOG {
+        if !self.applies(backlog) {
             return false;
         }
         let mut campaign = self.campaign.lock();

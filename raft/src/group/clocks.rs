@@ -88,6 +88,8 @@ impl Replica {
     async fn read_clock(&self, id: MemberId) -> Option<(Reading, u64)> {
         let asked = monotonic_us();
         let answer = self.transport.call(id, CLOCKS, Bytes::new(), TIMEOUT).await.ok()?;
+        self.transport.add_round_trip(id, Duration::from_micros(monotonic_us().abs_diff(asked)));
+
         let mut fields = answer.as_chunks().0.iter().copied().map(u64::from_be_bytes);
         let (wall, group_ms) = (fields.next()?.cast_signed(), fields.next()?);
         // A restarted member does not know how long it was down. The others do, even if no majority agrees.

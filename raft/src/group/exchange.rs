@@ -84,27 +84,38 @@ impl Siblings<Handle> {
                 (peer.run, peer.leads, has_changed) = (run, Leads::default(), true);
             }
             main.transport.ping_if_quiet(id, timings.election_min / QUIET_PARTS);
+            main.transport.check_silence(id, main.silence);
             if run.is_some() && !std::mem::replace(&mut peer.is_asked, true) {
-                spawn(self.clone().ask(main.clone(), id, run, peer.leads.version));
+                spawn(self.clone().poll(main.clone(), id, run, peer.leads.version));
             }
         }
         has_changed
     }
 
-    async fn ask(self: Arc<Self>, main: Arc<GroupState>, id: MemberId, run: Option<u128>, known: u64) {
+    /// Asks again at once after a change, because elections come in bursts.
+    async fn poll(self: Arc<Self>, main: Arc<GroupState>, id: MemberId, run: Option<u128>, mut known: u64) {
+        while let Some(version) = self.ask(&main, id, run, known).await {
+            known = version;
+        }
+        self.peers.lock().entry(id).and_modify(|peer| peer.is_asked = false);
+    }
+
+    /// Returns the version of a member's groups, if that is a new one.
+    async fn ask(&self, main: &GroupState, id: MemberId, run: Option<u128>, known: u64) -> Option<u64> {
         let request = [&known.to_be_bytes()[..], &[1]].concat().into();
         let answer = main.transport.call(id, LEADS, request, LONGEST_POLL + main.timings.election_max * 2).await;
-        let mut changed = BTreeSet::new();
+        let (mut changed, mut version) = (BTreeSet::new(), None);
         if let Some(peer) = self.peers.lock().get_mut(&id) {
-            peer.is_asked = false;
             let leads = answer.ok().and_then(|answer| read_leads(answer).ok()).filter(|leads| leads.version != known);
             if let Some(leads) = leads.filter(|_| peer.run == run && main.transport.connected_run(id) == run) {
+                version = Some(leads.version);
                 let before = std::mem::replace(&mut peer.leads, leads).terms;
                 let all = before.keys().chain(peer.leads.terms.keys());
                 changed.extend(all.filter(|group| before.get(group) != peer.leads.terms.get(group)).copied());
             }
         }
         changed.into_iter().filter_map(|group| self.get(group)).for_each(|group| group.listen_to_others());
+        version
     }
 }
 

@@ -2,9 +2,9 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use crate::codec::wire::{Reader, put_member};
+use crate::codec::wire::{Reader, put_member, put_vote};
 use crate::consensus::digests::Digest;
-use crate::types::{GroupId, Member, MemberId};
+use crate::types::{GroupId, Member, MemberId, Vote};
 
 /// The text of the answer of a member without a replica.
 pub(crate) const NOT_OPEN: &[u8] = b"the group is not open on this member";
@@ -38,6 +38,8 @@ pub(crate) enum Request {
     Lacks(MemberId, Option<u32>),
     /// Asks the replica with this placement number to remove the entries up to an index from its log.
     Compact(u64, u32),
+    /// Asks a voter whether it agrees to replace this leader.
+    Replace(Vote),
 }
 
 impl Request {
@@ -71,6 +73,10 @@ impl Request {
                 out.put_u64(*index);
                 out.put_u32(*number);
             }
+            Request::Replace(leader) => {
+                out.put_u8(10);
+                put_vote(&mut out, leader);
+            }
             Request::Pause => out.put_u8(6),
             Request::Resume => out.put_u8(7),
             Request::Lacks(id, number) => {
@@ -95,6 +101,7 @@ impl Request {
             7 => Request::Resume,
             8 => Request::Lacks(reader.u64().ok()?, reader.u32().ok()),
             9 => Request::Compact(reader.u64().ok()?, reader.u32().ok()?),
+            10 => Request::Replace(reader.vote().ok()?),
             _ => return None,
         };
         Some((group, request))

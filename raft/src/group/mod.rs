@@ -15,6 +15,7 @@ pub(crate) mod comparison;
 mod cut_off;
 mod dependents;
 mod exchange;
+mod failover;
 mod hand_over;
 mod maintenance;
 mod majority;
@@ -167,7 +168,12 @@ impl Group {
     /// Returns an index that includes every write that any client may have seen, if this member holds the lease. Another member
     /// serves linearizable reads once it has [applied](Group::until_applied) it.
     pub fn leased_index(&self) -> Option<u64> {
-        self.handle.with(|replica| replica.consensus.machine.visible_index()).filter(|_| self.lease_ready())
+        self.visible_index().filter(|_| self.lease_ready())
+    }
+
+    /// The same, without a check of the leadership.
+    pub fn visible_index(&self) -> Option<u64> {
+        self.handle.with(|replica| replica.consensus.machine.visible_index())
     }
 
     /// Waits until this member has applied an entry.
@@ -184,7 +190,24 @@ impl Group {
     /// Returns whether a read that has just run on this member was current. Call it AFTER the read and before its reply
     /// leaves. It costs a few atomic loads. If it returns `false`, run the read again after [`Group::read_index`].
     pub fn lease_ready(&self) -> bool {
-        self.handle.with(|replica| replica.consensus.lease.holds()) == Some(true)
+        self.handle.with(|replica| replica.consensus.lease.covers_read()) == Some(true)
+    }
+
+    /// Like [`Group::read_index`], but also returns as soon as this member holds the lease.
+    pub async fn lease_or_read_index(&self) -> Result<(), ReadError> {
+        let Some(replica) = self.handle.replica() else { return self.read_index().await };
+        let lease = &replica.consensus.lease;
+        tokio::select! {
+            biased;
+            () = lease.extended.until(|| lease.covers_read()) => Ok(()),
+            passed = self.read_index() => passed,
+        }
+    }
+
+    /// Ends the connection to a member, as a reset by the network would.
+    #[cfg(madsim)]
+    pub fn reset_connection(&self, id: MemberId) {
+        self.handle.transport.reset(id);
     }
 
     /// Waits until a majority has confirmed that this member leads, and until this member has applied everything that

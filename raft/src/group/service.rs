@@ -47,6 +47,7 @@ pub(crate) async fn answer(groups: Weak<Groups>, from: MemberId, body: Bytes) ->
         Request::Lacks(id, number) if replica.confirms_absence(id, number).await => Ok(()),
         Request::Compact(index, number) if number == replica.number() && replica.compact(index, true).await => Ok(()),
         Request::Lacks(..) | Request::Compact(..) => Err(ChangeError::Busy),
+        Request::Replace(leader) => return replica.answer_canvass(leader).await,
         Request::Pause => return replica.pause_here().await,
         Request::Resume => {
             replica.resumed.notify();

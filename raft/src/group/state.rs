@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::broadcast;
@@ -22,6 +23,8 @@ pub(crate) struct GroupState {
     pub(crate) id: GroupId,
     pub(crate) me: Identity,
     pub(crate) timings: RaftTimings,
+    /// See [`NodeConfig::silence`].
+    pub(crate) silence: Option<Duration>,
     pub(crate) transport: Transport,
     /// `None` for the main group.
     client_address: Option<ClientAddress>,
@@ -64,6 +67,7 @@ impl GroupState {
             id,
             me: config.identity,
             timings: config.timings.clone(),
+            silence: config.silence,
             transport,
             client_address,
             placement: Mutex::default(),

@@ -57,8 +57,7 @@ impl QuorumWatch {
     }
 
     /// Measures the silence; call it often. After `election_max` of silence this asks the voters for a sign of life. If
-    /// no majority gives one within `election_min`, this member is cut off, and steps down if it leads. With equal
-    /// timeouts, no other member can have been elected before that moment.
+    /// no majority gives one within `election_min`, this member is cut off, and steps down if it leads.
     pub(crate) fn check(&mut self, replica: &Arc<Replica>, facts: &LeaseFacts, leader: Option<MemberId>) {
         #[cfg(madsim)]
         if mutants::on(Mutant::LeaderWithoutMajority) {

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use openraft::metrics::RaftServerMetrics;
+use openraft::{ReadPolicy, ServerState};
 use parking_lot::Mutex;
 
 use super::maintenance::Maintenance;
@@ -17,6 +17,7 @@ use super::step_down::QuorumWatch;
 use crate::consensus::lease::LeaseFacts;
 use crate::error::plain;
 use crate::events::Event;
+use crate::runtime::branch::rare;
 use crate::runtime::{Instant, spawn};
 use crate::signal::Signal;
 use crate::types::{LogId, Member, MemberId, Metrics, TypeConfig, Vote, owned};
@@ -85,6 +86,40 @@ impl RoleWatch {
 
 /// Runs until the group stops.
 pub(super) async fn watch(replica: Arc<Replica>) {
+    tokio::select! {
+        biased;
+        () = follow_metrics(replica.clone()) => {}
+        () = rare(renew_lease(&replica)) => {}
+        () = rare(replica.replace_lost_leaders()) => {}
+    }
+}
+
+/// Sends heartbeats whenever reads ask for them. Unlike a barrier, that does not wait for an entry that is being applied.
+async fn renew_lease(replica: &Replica) {
+    let consensus = &replica.consensus;
+    loop {
+        consensus.lease.wanted.notified().await;
+        replica.wake();
+        let confirmed = consensus.raft.get_read_linearizer(ReadPolicy::ReadIndex);
+        if let Ok(Ok(_)) = tokio::time::timeout(replica.timings.election_min, confirmed).await
+            && !replica.is_stopping()
+        {
+            update_lease(replica, &consensus.metrics());
+        }
+    }
+}
+
+fn update_lease(replica: &Replica, metrics: &Metrics) -> LeaseFacts {
+    let facts =
+        LeaseFacts::of(replica.me.member, metrics, &replica.consensus.last_contact, replica.timings.election_max);
+    if let Some(main) = replica.main.as_ref().filter(|_| facts.leads) {
+        main.clocks.agree_at_first(metrics.membership_config.voter_ids());
+    }
+    replica.consensus.lease.update(&facts);
+    facts
+}
+
+async fn follow_metrics(replica: Arc<Replica>) {
     let mut metrics = replica.consensus.raft.metrics();
     let mut watch = Watch {
         leader: LeaderInfo::default(),
@@ -146,18 +181,15 @@ impl Watch {
             replica.consensus.health.fail(plain(fatal));
             return MAX_POLL_INTERVAL;
         }
-        let me = replica.me.member;
-        let facts = LeaseFacts::of(me, metrics, &replica.consensus.last_contact, replica.timings.election_max);
-        if let Some(main) = replica.main.as_ref().filter(|_| facts.leads) {
-            main.clocks.agree_at_first(metrics.membership_config.voter_ids());
-        }
-        replica.consensus.lease.update(&facts);
+        let facts = update_lease(&replica, metrics);
         replica.consensus.own_flush.set_leadership((facts.leads && !facts.alone).then(|| *metrics.vote.leader_id()));
         // openraft may be waiting for a disk that hangs. The followers then must not take this claim for heartbeats.
         let claims = facts.leads && !replica.is_stopping() && !replica.consensus.disk.hangs();
         replica.siblings.set_leading(replica.id, claims.then_some(facts.term));
         if !replica.is_dependent() {
-            self.quorum.check(&replica, &facts, metrics.current_leader.filter(|leader| *leader != me));
+            let leader = metrics.current_leader.filter(|leader| *leader != replica.me.member);
+            self.quorum.check(&replica, &facts, leader);
+            leader.inspect(|leader| replica.transport.check_silence(*leader, replica.silence));
         }
         self.announce_commit(metrics);
         self.follow_leader(metrics);

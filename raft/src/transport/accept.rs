@@ -60,6 +60,12 @@ pub(super) async fn accept_loop(listener: TcpListener, shared: Arc<Shared>) {
 
 async fn greet(stream: TcpStream, address: SocketAddr, shared: &Shared) -> Option<(Dialler, Stream)> {
     stream::prepare(&stream);
+    // A probe sends nothing, and deserves no warning.
+    #[cfg(not(madsim))]
+    if matches!(tokio::time::timeout(CROSSING, stream.peek(&mut [0])).await, Ok(Ok(0))) {
+        return None;
+    }
+
     match tokio::time::timeout(handshake::TIMEOUT, authenticate(stream, &shared.security)).await {
         Ok(Ok(authenticated)) => Some(authenticated),
         Ok(Err(error)) => {

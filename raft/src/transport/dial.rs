@@ -106,6 +106,10 @@ fn failed(peer: &Peer, shared: &Shared, address: &str, error: HandshakeError) {
     if matches!(error, HandshakeError::Refused(Refusal::Crossed, _)) || peer.is_connected() {
         return;
     }
+    if matches!(error, HandshakeError::Io(_)) {
+        shared.suspect(peer);
+    }
+
     let reason = error.to_string();
     if !peer.is_news(&reason) {
         return;

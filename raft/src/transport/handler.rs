@@ -7,7 +7,7 @@ use openraft::raft::{TransferLeaderRequest, VoteRequest};
 use tokio::sync::mpsc;
 
 use super::frame::{self, Frame, Kind};
-use super::handshake::PROMISES;
+use super::handshake::{PROMISES, SHORT_PROMISES};
 use super::lanes::Lanes;
 use crate::api::BoxFuture;
 use crate::codec::rpc::Append;
@@ -53,6 +53,11 @@ impl Answers {
     /// Whether the peer reads a follower's terms at the end of an answer. Versions before 0.4.0 would reject them.
     pub(crate) fn may_state_terms(&self) -> bool {
         self.revision >= PROMISES
+    }
+
+    /// Whether the peer, as a leader, is prepared for a fast failover.
+    pub(crate) fn may_promise_briefly(&self) -> bool {
+        self.revision >= SHORT_PROMISES
     }
 
     /// Returns false if the connection has ended.

@@ -35,11 +35,13 @@ const VERSION: u16 = 4;
 /// The second half of a run id, apart from its last byte, which is the revision. Builds before revision 1 have random
 /// bytes there.
 const REVISION_MARK: u64 = u64::from_be_bytes(*b"QRMPrev\0");
-const REVISION: u8 = PROMISES;
+const REVISION: u8 = SHORT_PROMISES;
 /// From this revision on, long frames may arrive in fragments.
 pub(super) const FRAGMENTS: u8 = 1;
 /// From this revision on, the answer to an append request may end with the follower's terms.
 pub(super) const PROMISES: u8 = 2;
+/// From this revision on, a leader renews a short lease, and ends its lease before it votes.
+pub(super) const SHORT_PROMISES: u8 = 3;
 /// Sent in place of the version by a member that refuses connections without TLS.
 const TLS_REQUIRED: u16 = u16::MAX;
 /// The first byte of a TLS session.

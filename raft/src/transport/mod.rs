@@ -6,7 +6,7 @@
 //!
 //! `peer` has the rules by which two nodes that dial each other end up with one connection, `connection` the requests
 //! of this side, `requests` those of the other side, and `lanes` the order in which frames leave. `relay` carries calls
-//! around a broken link.
+//! around a broken link, and `suspicion` guesses which peers are gone.
 
 mod accept;
 mod connection;
@@ -22,6 +22,7 @@ mod peer;
 mod relay;
 mod requests;
 mod shared;
+mod suspicion;
 #[cfg(test)]
 mod tests;
 
@@ -49,6 +50,7 @@ use crate::chain::Chain;
 use crate::error::CallError;
 use crate::runtime::{Instant, Spawner, spawn};
 use crate::services::{RELAY, service_fn};
+use crate::signal::Signal;
 use crate::types::{GroupId, Member, MemberId};
 
 /// The pause before a member that did not answer is asked again.
@@ -223,6 +225,38 @@ impl Transport {
     /// Makes a member show that it is alive, unless something has arrived from it within this time.
     pub(crate) fn ping_if_quiet(&self, id: MemberId, time: Duration) {
         self.shared.peer(id).and_then(|peer| peer.connection()).inspect(|connection| connection.ping_if_quiet(time));
+    }
+
+    /// Call this regularly for a member that should keep sending. It becomes suspect if its machine is silent for `limit`.
+    pub(crate) fn check_silence(&self, id: MemberId, limit: Option<Duration>) {
+        if let Some((peer, limit)) = self.shared.peer(id).zip(limit) {
+            suspicion::check(&self.shared, peer, limit);
+        }
+    }
+
+    /// Whether a member seems to be gone. That proves nothing.
+    pub(crate) fn suspects(&self, id: MemberId) -> bool {
+        self.shared.peer(id).is_some_and(|peer| peer.is_suspected())
+    }
+
+    /// Signals that a member has become suspect.
+    pub(crate) fn suspicion(&self) -> &Signal {
+        &self.shared.suspicion
+    }
+
+    /// The usual time of a round trip to a member.
+    pub(crate) fn round_trip(&self, id: MemberId) -> Duration {
+        self.shared.peer(id).map(|peer| peer.round_trip()).unwrap_or_default()
+    }
+
+    /// Records the time of a call that needs no work.
+    pub(crate) fn add_round_trip(&self, id: MemberId, time: Duration) {
+        self.shared.peer(id).inspect(|peer| peer.add_round_trip(time));
+    }
+
+    #[cfg(madsim)]
+    pub(crate) fn reset(&self, id: MemberId) {
+        self.shared.peer(id).and_then(|peer| peer.connection()).inspect(|open| open.break_off("it was reset"));
     }
 
     /// Returns whether a member answers within `timeout`. Its process does so even while its disk and its groups are

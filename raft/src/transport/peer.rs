@@ -67,6 +67,11 @@ pub(crate) struct Peer {
     pub(super) backoff: Mutex<DialBackoff>,
     /// When the last connection ended, or when this node first knew the peer.
     disconnected_since: Mutex<Instant>,
+    /// These two belong to `suspicion.rs`.
+    pub(super) suspected_at: Mutex<Option<Instant>>,
+    pub(super) is_probed: AtomicBool,
+    /// A moving average.
+    round_trip: Mutex<Option<Duration>>,
     stopped: AtomicBool,
     pub(super) changed: Notify,
     last_error: Mutex<Option<String>>,
@@ -88,6 +93,9 @@ impl Peer {
                 pauses: Backoff::new(FIRST_PAUSE, LONGEST_PAUSE),
             }),
             disconnected_since: Mutex::new(Instant::now()),
+            suspected_at: Mutex::default(),
+            is_probed: AtomicBool::new(false),
+            round_trip: Mutex::default(),
             stopped: AtomicBool::new(false),
             changed: Notify::new(),
             last_error: Mutex::new(None),
@@ -147,6 +155,25 @@ impl Peer {
     /// Returns how long there has been no connection.
     pub(super) fn unreachable_for(&self) -> Duration {
         if self.is_connected() { Duration::ZERO } else { self.disconnected_since.lock().elapsed() }
+    }
+
+    /// Returns how long ago the last data arrived, or the last connection ended.
+    pub(super) fn quiet_for(&self) -> Duration {
+        self.connection().map_or_else(|| self.disconnected_since.lock().elapsed(), |connection| connection.quiet_for())
+    }
+
+    pub(super) fn is_suspected(&self) -> bool {
+        let since = self.suspected_at.lock().map(|at| at.elapsed());
+        since.is_some_and(|since| self.quiet_for() >= since)
+    }
+
+    pub(super) fn round_trip(&self) -> Duration {
+        self.round_trip.lock().unwrap_or_default()
+    }
+
+    pub(super) fn add_round_trip(&self, sample: Duration) {
+        let mut average = self.round_trip.lock();
+        *average = Some(average.map_or(sample, |before| (3 * before + sample) / 4));
     }
 
     pub(super) fn may_dial(&self) -> bool {
@@ -227,10 +254,13 @@ impl Peer {
             *slot = None;
             *self.disconnected_since.lock() = Instant::now();
             let mut backoff = self.backoff.lock();
-            if ended.since.elapsed() >= LASTING {
+            // A refusal of the next dial is the first sign of a dead leader.
+            let pause = if ended.since.elapsed() >= LASTING {
                 backoff.pauses.reset();
-            }
-            let pause = backoff.pauses.next_pause();
+                Duration::ZERO
+            } else {
+                backoff.pauses.next_pause()
+            };
             backoff.until = Instant::now() + if self.me < self.id { pause } else { pause * GREATER_ID_FACTOR };
         }
         self.changed.notify_waiters();
@@ -274,7 +304,12 @@ impl Peer {
         body: impl FnOnce(&mut BytesMut) -> Pieces,
     ) -> Result<Pieces, RequestError> {
         let deadline = Instant::now() + timeout;
-        let connection = self.connected(timeout.min(CONNECT_TIMEOUT)).await?;
+        let mut over = std::pin::pin!(over);
+        let connection = tokio::select! {
+            biased;
+            connection = self.connected(timeout.min(CONNECT_TIMEOUT)) => connection?,
+            why = &mut over => return Err(RequestError::NotSent(why)),
+        };
         connection.call(group, deadline, over, body).await
     }
 

@@ -13,7 +13,8 @@ use super::handler::RequestHandler;
 use super::handshake::{Refusal, new_run_id};
 use super::peer::Peer;
 use crate::api::{Service, ServiceId};
-use crate::runtime::Spawner;
+use crate::runtime::{Instant, Spawner};
+use crate::signal::Signal;
 use crate::stream::PeerTls;
 use crate::throttle::RejectionThrottle;
 use crate::types::{GroupId, MemberId};
@@ -57,6 +58,8 @@ pub(crate) struct Shared {
     pub(super) running: AtomicUsize,
     /// How often a connection began or ended.
     pub(super) connection_changes: AtomicU64,
+    /// Notified when a peer becomes suspect.
+    pub(super) suspicion: Signal,
     pub(super) on_refused: Mutex<Vec<OnRefused>>,
     pub(super) rejections: Mutex<RejectionThrottle>,
     pub(super) stopped: AtomicBool,
@@ -78,10 +81,19 @@ impl Shared {
             last_accepted: Mutex::default(),
             running: AtomicUsize::new(0),
             connection_changes: AtomicU64::new(0),
+            suspicion: Signal::default(),
             on_refused: Mutex::default(),
             rejections: Mutex::default(),
             stopped: AtomicBool::new(false),
             stop: Notify::new(),
+        }
+    }
+
+    /// Records that a peer seems to be gone, until it sends something.
+    pub(super) fn suspect(&self, peer: &Peer) {
+        if !peer.is_suspected() {
+            *peer.suspected_at.lock() = Some(Instant::now());
+            self.suspicion.notify();
         }
     }
 

@@ -41,6 +41,8 @@ async fn strike(run: &Arc<Run>, fault: Fault, chance: &mut Chance) {
     run.cover(&format!("{fault:?}"));
     match fault {
         Fault::Partition => network::partition(run, chance),
+        Fault::Reject => network::reject(run, &machine, chance),
+        Fault::Reset => network::reset_some(run, &machine, chance),
         Fault::Loss => network::slow_network(run, chance),
         Fault::Kill => processes::down_for_a_while(&machine, chance),
         Fault::PowerCut => disks::power_cut(vec![machine], chance),

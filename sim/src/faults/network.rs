@@ -116,6 +116,40 @@ pub fn partition(run: &Arc<Run>, chance: &mut Chance) {
     });
 }
 
+/// Resets the connection between two machines. Only `one` notices that at once.
+pub fn reset(one: &Machine, other: &Machine) {
+    if let Some((group, id)) = one.group().zip(other.member_id()) {
+        group.reset_connection(id);
+    }
+}
+
+/// Resets some connections of a machine.
+pub fn reset_some(run: &Run, machine: &Machine, chance: &mut Chance) {
+    run.record_fault(format!("network: connections of machine {} are reset", machine.number));
+    run.machines().iter().filter(|_| chance.one_in(2)).for_each(|other| reset(other, machine));
+}
+
+/// Resets and refuses the connections of most others to a machine, each for its own time. Its clients still reach it.
+pub fn reject(run: &Arc<Run>, machine: &Arc<Machine>, chance: &mut Chance) {
+    run.record_fault(format!("network: connections to machine {} are rejected", machine.number));
+    let election_ms = run.plan.tuning.election_ms;
+    for other in run.machines().into_iter().filter(|other| other.number != machine.number) {
+        let longest_ms = *chance.pick(&[1, election_ms / 4, 4 * election_ms, 4 * election_ms]);
+        let (delay, time) = (chance.millis(0, election_ms / 2), chance.millis(0, longest_ms));
+        let (run, machine) = (run.clone(), machine.clone());
+        tokio::spawn(async move {
+            sleep(delay).await;
+            let links = [(machine.number, other.number), (other.number, machine.number)];
+            mark_cut(&run, &links, time, "rejected");
+            set_links(&run, &links, true);
+            reset(&other, &machine);
+
+            sleep(time).await;
+            set_links(&run, &links, false);
+        });
+    }
+}
+
 /// Marks the cut in the lane of each machine that does not receive messages from another one.
 pub fn mark_cut(run: &Run, links: &[(usize, usize)], lasts: Duration, text: &str) {
     run.trace.mark_impairment(Lane::Run, Impairment::Network, lasts, format!("links cut: {text}"));

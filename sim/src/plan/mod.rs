@@ -45,6 +45,8 @@ pub struct Tuning {
     pub forms: bool,
     /// At each start, a machine draws its own timeouts, up to [`MOST_UNEVEN`] times those above, and its own `read-mode`.
     pub is_uneven: bool,
+    /// `fast-failover`. In an uneven run, some machines lack it.
+    pub fails_over_fast: bool,
 }
 
 /// A kind of fault. Each run draws some of them.
@@ -81,6 +83,10 @@ pub enum Fault {
     NoMemory,
     /// A member is drained for a while. Only runs with a tenant draw it.
     Drain,
+    /// A firewall rejects the connections between a live leader and other members. Runs with partitions draw it.
+    Reject,
+    /// Single connections between members are reset. Runs with losses draw it.
+    Reset,
 }
 
 impl Fault {
@@ -351,6 +357,7 @@ impl Plan {
             known_level: LEVEL,
             forms: false,
             is_uneven: false,
+            fails_over_fast: true,
         };
         plan
     }
@@ -404,10 +411,14 @@ impl Plan {
             // A group of upgraded machines would reject one that has not restarted yet.
             forms: seed % 3 == 1 && !seed.is_multiple_of(4),
             is_uneven: Chance::new(seed.rotate_left(12)).one_in(3),
+            fails_over_fast: true,
         };
         let mut faults: Vec<Fault> = Fault::ALL.iter().copied().filter(|_| chance.one_in(2)).collect();
         if chance.one_in(20) {
             faults.clear();
+        }
+        for (drawn, related) in [(Fault::Partition, Fault::Reject), (Fault::Loss, Fault::Reset)] {
+            faults.extend(faults.contains(&drawn).then_some(related));
         }
         // Slow snapshots, so that faults can interrupt them.
         let preload = if chance.one_in(4) { 24 } else { 0 };

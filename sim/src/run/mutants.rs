@@ -116,6 +116,10 @@ fn play(plan: &mut Plan, name: &str) {
     *plan = Plan { mutant: plan.mutant, ..scenarios::named(name).plan(1) };
 }
 
+fn rejections(plan: &mut Plan) {
+    play(plan, "a_rejected_leader_serves_no_stale_read");
+}
+
 /// A group that follows a source.
 fn follow(plan: &mut Plan) {
     play(plan, "a_following_group_holds_a_state_of_its_source");
@@ -123,7 +127,7 @@ fn follow(plan: &mut Plan) {
 
 /// Long leases, so that there is time for events at their end.
 fn long_lease(plan: &mut Plan) {
-    plan.tuning.election_ms = 400;
+    (plan.tuning.election_ms, plan.tuning.fails_over_fast) = (400, false);
     plan.tuning.sync_us = 500;
     plan.latency_ms = (0, 1);
     plan.fault_every = Duration::from_millis(200);
@@ -788,6 +792,9 @@ pub const ROWS: &[MutantSpec] = &[
     scripted(Mutant::InKeyspace(InKeyspace::BlockChecksumIgnored), "a block's checksum is ignored", |plan| {
         play(plan, "a_flipped_bit_in_flash_stops_only_its_member");
     }),
+    scripted(Mutant::Inside(Inside::VoteBeforePromiseEnds), "a member votes before its promise has ended", rejections),
+    scripted(Mutant::Inside(Inside::PromiseAfterWithdrawal), "a member promises again after a withdrawal", rejections),
+    scripted(Mutant::Inside(Inside::RefusalTakenAsProof), "a refused connection ends a promise", rejections),
 ];
 
 /// Faults that make members restart from checkpoints and receive snapshots.

@@ -11,6 +11,7 @@ mod clients;
 mod clocks;
 mod crashes;
 mod disks;
+mod failover;
 mod flash;
 mod leaders;
 mod links;
@@ -99,9 +100,18 @@ pub const ALL: &[Scenario] = &[
     scenario!(partitions::a_late_successor_does_not_unseat_the_leader),
     scenario!(reads::a_leader_that_slept_serves_no_stale_read),
     // Long promises with short pauses between them: a voter that forgets its own has much time to do harm.
-    scenario!(reads::a_restarted_voter_keeps_the_lease_that_it_granted, |plan| plan.tuning.election_ms = 600),
+    scenario!(reads::a_restarted_voter_keeps_the_lease_that_it_granted, |plan| (
+        plan.tuning.election_ms,
+        plan.tuning.fails_over_fast
+    ) = (600, false)),
+    scenario!(failover::a_lost_leader_is_replaced_within_one_election_timeout, |plan| plan.tuning.election_ms = 600),
+    scenario!(failover::a_rejected_leader_serves_no_stale_read, |plan| plan.tuning.election_ms = 2400),
+    scenario!(failover::doubts_unseat_no_leader),
     scenario!(reads::a_leader_with_a_longer_timeout_serves_no_stale_read),
-    scenario!(reads::a_voter_that_restarts_with_a_shorter_timeout_keeps_its_promise),
+    scenario!(reads::a_voter_that_restarts_with_a_shorter_timeout_keeps_its_promise, |plan| plan
+        .tuning
+        .fails_over_fast =
+        false),
     scenario!(disks::a_follower_whose_disk_stalls_does_not_keep_the_leaders_log, Plan::use_small_log),
     scenario!(disks::a_leader_whose_disk_hangs_hands_all_groups_over, Plan::use_small_log),
     scenario!(reads::a_restart_never_shows_an_empty_store),

@@ -92,7 +92,9 @@ fn settings(machine: &Machine) -> Settings {
     } else {
         (machine.timeout_factor.load(Relaxed), tuning.read_mode)
     };
+    let is_fast = tuning.fails_over_fast && !(tuning.is_uneven && chance.one_in(4));
     let pairs = [
+        ("fast-failover", if is_fast { "yes" } else { "no" }.into()),
         ("port", CLIENT_PORT.to_string()),
         ("bind", ip(plan, machine.number).to_string()),
         ("protected-mode", "no".into()),

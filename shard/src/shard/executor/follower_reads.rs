@@ -101,9 +101,9 @@ impl Executor {
         timeout(MAX_LAG, self.group.until_applied(index)).await.ok()
     }
 
-    /// This member's response to [`Request::ReadIndex`].
+    /// This member's response to [`Request::ReadIndex`], once it has confirmed that it leads.
     pub(super) fn state_read_index(&self) -> Response {
         let done = |index: u64| Response::done([index, self.engine.now_ms()].map(u64::to_be_bytes).concat().into());
-        self.group.leased_index().map_or(Response::NotLeader, done)
+        self.group.visible_index().map_or(Response::NotLeader, done)
     }
 }

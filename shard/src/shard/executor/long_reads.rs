@@ -127,7 +127,7 @@ impl Executor {
                 Err(error) => return Attempt::Done(Err(error)),
             };
             let Some(Read { answered, moment, term }) = done else {
-                if let Some(nothing) = self.barrier(self.deadline()).await {
+                if let Some(nothing) = self.lease_or_barrier(self.deadline()).await {
                     return nothing;
                 }
                 confirmed = true;

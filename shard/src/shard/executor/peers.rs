@@ -145,6 +145,12 @@ impl Executor {
         }
         let on_lock = if matches!(request, Request::SharedWrite(_)) { OnLock::Reject } else { OnLock::Wait };
         let deadline = self.deadline();
+        if matches!(request, Request::ReadIndex | Request::Reads(_) | Request::FastReads(_))
+            && let Some(nothing) = self.lease_or_barrier(deadline).await
+        {
+            return respond(nothing, Response::done);
+        }
+
         match request {
             Request::ReadIndex => self.state_read_index(),
             Request::Level => self.state_level(),

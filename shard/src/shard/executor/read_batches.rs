@@ -1,7 +1,7 @@
 //! Sends the reads of many sessions to the leader in one request, while this member has no usable replica.
 //!
-//! One batch is in flight, and the next one grows meanwhile. The leader never waits within a batch: it answers the quick reads under
-//! its lease. The session forwards any other read alone, and also all reads of a batch that fails, and for a while after it.
+//! One batch is in flight, and the next one grows meanwhile. The leader waits only for its lease, and answers the quick
+//! reads. The session forwards any other read alone, and also all reads of a batch that fails, and for a while after it.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -89,7 +89,7 @@ impl Executor {
         (0..units).map(next).collect()
     }
 
-    /// This member's response to [`Request::Reads`].
+    /// This member's response to [`Request::Reads`], once it has confirmed that it leads.
     pub(super) async fn answer_read_batch(&self, units: Vec<(Bytes, bool)>) -> Response {
         let (mut heads, mut replies) = (BytesMut::with_capacity(units.len() * HEAD_BYTES), BytesMut::new());
         let (revision, turn, mut steps) = (self.revision(), self.engine.quick(0, false).steps, 0);
@@ -98,7 +98,7 @@ impl Executor {
             let (mut out, mut commands) = (ReplyBuf::new(Proto::Resp2), 0);
             let is_current = |moment: &Moment| {
                 steps += moment.steps().max(1);
-                self.is_leased(moment)
+                moment.hidden() == 0 && self.group.is_leader()
             };
             if replies.len() < REPLY_BYTES {
                 match self.read_quickly(&mut reads_of_unit(unit, !no_memory, &mut out), is_current) {

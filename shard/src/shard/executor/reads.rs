@@ -294,6 +294,16 @@ impl Executor {
 
             let mut may_load = true;
             loop {
+                if quick == Quick::Unconfirmed && !is_quorum {
+                    if let Some(nothing) = self.lease_or_barrier(deadline).await {
+                        return nothing;
+                    }
+                    quick = self.read_quickly(reads, |moment| moment.hidden() == 0 && self.group.is_leader());
+                    if let Quick::Answered(commands) = quick {
+                        return Attempt::Done(Ok(ReadReplies::in_buffer(commands)));
+                    }
+                }
+
                 if quick == Quick::Unconfirmed {
                     let began = Instant::now();
                     let look = |mut moment: Moment| {
@@ -371,11 +381,8 @@ impl Executor {
 
     pub(super) async fn users_here(&self, by_lease: bool, deadline: Instant) -> Attempt<Bytes> {
         let version = || Bytes::from(self.engine.with(|keyspace| keyspace.users().version).to_be_bytes().to_vec());
-        let seen = version();
-        if by_lease && self.group.lease_ready() {
-            return Attempt::Done(Ok(seen));
-        }
-        self.barrier(deadline).await.unwrap_or_else(|| Attempt::Done(Ok(version())))
+        let failure = if by_lease { self.lease_or_barrier(deadline).await } else { self.barrier(deadline).await };
+        failure.unwrap_or_else(|| Attempt::Done(Ok(version())))
     }
 
     /// Sends the leader a request whose response is a number. `here` answers it if this member leads.
@@ -480,7 +487,23 @@ impl Executor {
 
     /// Passes a read barrier. Returns the result of the attempt if that fails, otherwise `None`.
     pub(in crate::shard) async fn barrier<T>(&self, deadline: Instant) -> Option<Attempt<T>> {
-        match self.within(deadline, self.group.read_index()).await {
+        self.confirm(self.group.read_index(), deadline).await
+    }
+
+    /// The same for reads that may rely on the lease. Unlike the barrier, its renewal does not wait for a long entry.
+    pub(super) async fn lease_or_barrier<T>(&self, deadline: Instant) -> Option<Attempt<T>> {
+        if self.group.lease_ready() {
+            return None;
+        }
+        Box::pin(self.confirm(self.group.lease_or_read_index(), deadline)).await
+    }
+
+    async fn confirm<T>(
+        &self,
+        confirmed: impl Future<Output = Result<(), ReadError>>,
+        deadline: Instant,
+    ) -> Option<Attempt<T>> {
+        match self.within(deadline, confirmed).await {
             Some(Ok(())) => None,
             Some(Err(ReadError::NotLeader { .. } | ReadError::NoQuorum)) | None => Some(Attempt::Again),
             Some(Err(ReadError::Stopped)) => Some(Attempt::Done(Err(ExecError::stopped()))),

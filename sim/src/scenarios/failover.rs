@@ -1,0 +1,90 @@
+//! A failover is fast, and never faster than the lease allows.
+
+use std::time::Duration;
+
+use super::script::{NOTES, ScenarioResult, Stage, expect, text_of};
+use crate::faults::network::{reset, set_links};
+use crate::record::history::{Act, Outcome};
+
+/// Until the connections have lasted, and the promises from before a restart have ended.
+const SETTLE_MS: u64 = 4000;
+
+/// Clients wait for the promise after a kill, and for the silence after a cut.
+pub async fn a_lost_leader_is_replaced_within_one_election_timeout(s: Stage) -> ScenarioResult {
+    let timeout = Duration::from_millis(s.run.plan.tuning.election_ms);
+    for (is_killed, limit) in [(true, timeout / 2), (false, timeout)].repeat(2) {
+        s.wait(SETTLE_MS).await;
+        let old = s.leader().await?;
+        let mut writer = s.client(s.others(old)[0]);
+        writer.write(NOTES).await?;
+
+        if is_killed {
+            s.kill(old)?
+        } else {
+            s.cut(&[old], &s.others(old))?
+        }
+        let began = s.run.trace.now();
+        writer.write(NOTES).await?;
+        let pause = s.run.trace.now() - began;
+        expect(pause < limit, format!("a write has taken {pause:?} (killed: {is_killed})"))?;
+
+        if is_killed { s.start(old)? } else { s.mend()? }
+    }
+    Ok(())
+}
+
+fn reject(s: &Stage, leader: usize, member: usize) -> ScenarioResult {
+    s.cut(&[leader], &[member])?;
+    reset(&*s.machine(member)?, &*s.machine(leader)?);
+    Ok(())
+}
+
+/// One follower is rejected first, and is free to stand when the other one agrees. That one may hear from the leader again before it votes.
+pub async fn a_rejected_leader_serves_no_stale_read(s: Stage) -> ScenarioResult {
+    let promise_ms = s.run.plan.tuning.election_ms / 4;
+    for (early, late, returns) in [(2, 3, false), (3, 2, false), (2, 3, true), (3, 2, true)] {
+        s.wait(SETTLE_MS).await;
+        s.hand_over(1).await?;
+        let mut reader = s.client(1).with_timeout(100);
+        reader.write(NOTES).await?;
+        s.wait(promise_ms).await;
+
+        reject(&s, 1, early)?;
+        s.wait(promise_ms + 50).await;
+        reject(&s, 1, late)?;
+        if returns {
+            s.wait(15).await;
+            set_links(&s.run, &[(1, late), (late, 1)], false);
+            s.wait(promise_ms * 2 / 3).await;
+            s.cut(&[1], &[late])?;
+        }
+
+        let kept = s.client(s.leader_besides(1).await?).write(NOTES).await?;
+        if let Outcome::Done(rets) = reader.ask(NOTES, Act::Get).await {
+            return Err(format!("{kept} was acknowledged before the read: {}", text_of(&rets)));
+        }
+        s.mend()?;
+    }
+    Ok(())
+}
+
+/// Neither resets, nor the suspicion of a minority, nor a short stall cause an election.
+pub async fn doubts_unseat_no_leader(s: Stage) -> ScenarioResult {
+    s.wait(SETTLE_MS).await;
+    let leader = s.leader().await?;
+    let group = s.machine(leader)?.group().ok_or("the leader does not serve")?;
+    let (term, timeout_ms) = (group.term(), s.run.plan.tuning.election_ms);
+
+    for other in s.others(leader) {
+        reset(&*s.machine(other)?, &*s.machine(leader)?);
+    }
+    s.wait(SETTLE_MS).await;
+    s.pause(leader)?;
+    s.wait(timeout_ms * 3 / 2).await;
+    s.resume(leader)?;
+    reject(&s, leader, s.others(leader)[0])?;
+    s.wait(SETTLE_MS).await;
+
+    expect(group.is_leader() && group.term() == term, "there was an election")?;
+    s.mend()
+}
