@@ -128,7 +128,7 @@ fn every_member_forwards_the_keys_under_a_rule_for_cluster_clients() {
 fn rules_change_while_a_tenant_has_shards() {
     let mut cluster = Cluster::start(ClusterOptions::new(BINARY).members(4));
     wait_for_level(&cluster.members[0]);
-    create(&cluster.members[0], "shop --shards 3 --ram 12mb");
+    create(&cluster.members[0], "shop --shards 3 --ram 48mb");
     let [mut conn, mut watching, mut waiting] = [1, 2, 3].map(|nth| log_in(&cluster.members[nth], "shop"));
     let element = "e".repeat(50_000);
     for queue in QUEUES {
