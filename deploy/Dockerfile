@@ -6,6 +6,7 @@ RUN cargo build --profile dist --locked --bin quorate
 
 FROM debian:trixie-slim
 RUN useradd --uid 7001 --no-create-home quorate && install -d -o quorate -m 700 /data
+COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
 COPY --from=build /src/target/dist/quorate /usr/local/bin/
 USER 7001
 VOLUME /data

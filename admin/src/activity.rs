@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 
 use quorate_cluster::api::TenantView;
+use quorate_common::acl::User;
 use quorate_common::metrics::Metrics;
 use quorate_common::metrics::slowlog::SlowEntry;
 use quorate_shard::member::Member;
@@ -10,10 +11,12 @@ use serde_json::{Value, json};
 
 use crate::flash;
 use crate::inventory::{OpenTenant, open_tenants};
+use crate::largest::largest_keys;
 use crate::load::{Load, used_buckets};
 use crate::tenant_events::TenantEvents;
 
 const SLOW_COMMANDS: usize = 10;
+const USERS: usize = 50;
 
 /// The last minutes of this member.
 #[derive(Default)]
@@ -34,6 +37,22 @@ fn slow_commands(tenants: &[OpenTenant]) -> Vec<Value> {
         json!({ "at_ms": at_s * 1000, "took_us": took_us, "command": words.join(" "), "client": addr, "tenant": tenant })
     };
     all.into_iter().take(SLOW_COMMANDS).map(view).collect()
+}
+
+/// What a client needs to connect to a tenant on this member.
+fn access(member: &Member, tenant: &OpenTenant) -> Value {
+    json!({
+        "tls": member.settings.client_port() == member.settings.tls_port(),
+        "password": !tenant.controls_member() || tenant.users.has_password(),
+        "port": tenant.port_with(member.settings.tenant_port_offset()),
+    })
+}
+
+/// A user without the digests of its passwords.
+fn user_view(tenant: &OpenTenant, user: &User) -> Value {
+    let mut rules = tenant.users.effective(user).rules();
+    rules.retain(|rule| !rule.starts_with(b"#"));
+    json!({ "name": format!("{:.100}", user.name()), "rules": format!("{:.200}", String::from_utf8_lossy(&rules.join(&b' '))) })
 }
 
 /// The local memory of these tenants, by their names.
@@ -59,6 +78,7 @@ impl Activity {
         let (tenants, backups) = (open_tenants(member), &member.metrics.backups);
         json!({
             "samples": self.load.history.samples(),
+            "day": self.load.history.day(),
             "rates": *self.load.rates.lock(),
             "events": member.metrics.history.events(),
             "tenant_events": self.tenant_events.all(),
@@ -97,9 +117,17 @@ impl Activity {
         let latencies: serde_json::Map<_, _> = latencies.collect();
         let mut tenant_events = self.tenant_events.all();
         tenant_events.retain(|event| event.tenant == name);
+        let rate = self.load.rates.lock().get(name).copied().unwrap_or(0);
         json!({
             "samples": metrics.history.samples(),
-            "rates": { name: self.load.rates.lock().get(name).copied().unwrap_or(0) },
+            "day": metrics.history.day(),
+            "rates": { name: rate },
+            "access": access(member, &tenant),
+            "users": Vec::from_iter(tenant.users.all().take(USERS).map(|user| user_view(&tenant, &user))),
+            "user_count": tenant.users.all().len(),
+            "client_kinds": metrics.usage.clients.get().map(|list| list()),
+            "largest": largest_keys(tenant.shared()),
+            "busiest": metrics.usage.busiest(member.env.wall_ms(), rate),
             "events": events,
             "tenant_events": tenant_events,
             "local_bytes": { name: metrics.local_bytes() },

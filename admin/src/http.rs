@@ -35,13 +35,13 @@ use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-use self::access::{check_origin, check_token, direct_host, foreign_origin, too_many_attempts};
+use self::access::{check_origin, check_token, check_view, direct_host, foreign_origin, too_many_attempts};
 use self::connection::Connection;
 use crate::backend::APPLY_TIMEOUT;
 use crate::health::Report;
 use crate::service::AdminService;
 use quorate_cluster::api::{
-    AddMember, ApiError, LinkRequest, Request, ShardRequest, SiteRequest, TenantRequest, TransferTo,
+    AddMember, ApiError, LinkRequest, PermitOptions, Request, ShardRequest, SiteRequest, TenantRequest, TransferTo,
 };
 
 /// Limits and the token.
@@ -122,6 +122,8 @@ enum Route {
     Shards,
     Drain,
     EndDrain,
+    Permit,
+    ReleasePermit,
     Livez,
     Readyz,
     Sitez,
@@ -173,6 +175,8 @@ impl Route {
         Self::Shards,
         Self::Drain,
         Self::EndDrain,
+        Self::Permit,
+        Self::ReleasePermit,
         Self::Livez,
         Self::Readyz,
         Self::Sitez,
@@ -224,6 +228,8 @@ impl Route {
             Self::Shards => ("get", "/v1/shards"),
             Self::Drain => ("post", "/v1/members/{id}/drain"),
             Self::EndDrain => ("delete", "/v1/members/{id}/drain"),
+            Self::Permit => ("post", "/v1/members/{id}/permit"),
+            Self::ReleasePermit => ("delete", "/v1/members/{id}/permit"),
             Self::Livez => ("get", "/livez"),
             Self::Readyz => ("get", "/readyz"),
             Self::Sitez => ("get", "/sitez"),
@@ -288,6 +294,11 @@ impl Route {
             Self::Shards => get(|app| ask_about_shards(app, Ok(ShardRequest::List))),
             Self::Drain => post(|app, Path(id): Path<String>| ask_about_shards(app, drain(&id, true))),
             Self::EndDrain => delete(|app, Path(id): Path<String>| ask_about_shards(app, drain(&id, false))),
+            Self::Permit => post(|app, Path(id): Path<String>, headers: HeaderMap, body| {
+                let options = read_body(&headers, body, Some(PermitOptions::default()));
+                ask_about_shards(app, options.and_then(|options| permit(&id, Some(options))))
+            }),
+            Self::ReleasePermit => delete(|app, Path(id): Path<String>| ask_about_shards(app, permit(&id, None))),
             Self::Livez => get(livez),
             Self::Readyz => get(readyz),
             Self::Sitez => get(site_health::sitez),
@@ -310,6 +321,14 @@ struct App {
     config: Arc<HttpConfig>,
     authorized: Arc<Semaphore>,
     attempts: Arc<Attempts>,
+}
+
+impl App {
+    /// Whether a request has the `viewer-token`.
+    fn is_viewer(&self, headers: &HeaderMap) -> bool {
+        let token = self.service.backend().local().process().and_then(|process| process.settings.viewer_token());
+        token.is_some_and(|token| self.config.token.as_deref() != Some(&*token) && check_token(headers, &token).is_ok())
+    }
 }
 
 /// All routes behind the access checks.
@@ -413,6 +432,10 @@ async fn guard(
                 let given = request.headers().get(header::AUTHORIZATION).map_or(&b""[..], |value| value.as_bytes());
                 let attempt = app.attempts.begin(connection.address, given).await;
                 attempt.map_err(|_| too_many_attempts()).and_then(|attempt| {
+                    if app.is_viewer(request.headers()) {
+                        attempt.succeeded();
+                        return check_view(request.method(), path);
+                    }
                     let checked = check_token(request.headers(), token);
                     if checked.is_ok() {
                         attempt.succeeded()
@@ -439,13 +462,21 @@ async fn ask(Extension(app): Extension<App>, request: Request) -> Response {
     answer(app.service.respond(request).await)
 }
 
-async fn overview(Extension(app): Extension<App>, RawQuery(query): RawQuery) -> Response {
+async fn overview(Extension(app): Extension<App>, headers: HeaderMap, RawQuery(query): RawQuery) -> Response {
     let tenant = query.as_deref().and_then(|query| query.split('&').find_map(|pair| pair.strip_prefix("tenant=")));
-    answer(Ok(app.service.overview_of(tenant).await))
+    let mut overview = app.service.overview_of(tenant).await;
+    if app.is_viewer(&headers) {
+        crate::overview::hide_data(&mut overview);
+    }
+    answer(Ok(overview))
 }
 
 fn drain(id: &str, drains: bool) -> Result<ShardRequest, ApiError> {
     Ok(ShardRequest::Drain { id: read_id(id)?, drains })
+}
+
+fn permit(id: &str, options: Option<PermitOptions>) -> Result<ShardRequest, ApiError> {
+    Ok(ShardRequest::Permit { id: read_id(id)?, options })
 }
 
 async fn ask_about_shards(app: Extension<App>, request: Result<ShardRequest, ApiError>) -> Response {

@@ -28,6 +28,10 @@ impl OpenTenant {
         Some(Self(tenant, router))
     }
 
+    pub(crate) fn shared(&self) -> &Arc<Tenant> {
+        &self.0
+    }
+
     /// The id of its primary group. Unlike its name, no later tenant gets it.
     pub(crate) fn id(&self) -> GroupId {
         self.1.primary().group().id()

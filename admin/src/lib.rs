@@ -17,6 +17,7 @@ pub mod health;
 #[cfg(not(madsim))]
 pub mod http;
 mod inventory;
+mod largest;
 mod link;
 mod load;
 mod local;

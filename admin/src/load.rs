@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use quorate_common::metrics::Metrics;
 use quorate_common::metrics::histogram::Histogram;
 use quorate_common::metrics::history::{History, INTERVAL_MS, Sample};
-use quorate_raft::GroupId;
+use quorate_raft::{GroupId, MemberId};
 use quorate_shard::member::Member;
 
 use crate::inventory::open_tenants;
@@ -33,8 +33,10 @@ impl Load {
     /// Takes samples until it is dropped.
     pub(crate) async fn sample(&self, member: &Member) {
         let (mut total, mut counted) = (Sample::default(), BTreeMap::<GroupId, Counted>::new());
+        let mut runs = BTreeMap::new();
         loop {
             let at_ms = member.env.wall_ms();
+            note_contacts(member, &mut runs);
             let (mut previous, mut rates) = (std::mem::take(&mut counted), BTreeMap::new());
             let all_latencies = Histogram::new();
             for tenant in open_tenants(member) {
@@ -67,6 +69,24 @@ impl Load {
             *self.rates.lock() = rates;
             tokio::time::sleep(Duration::from_millis(INTERVAL_MS - member.env.wall_ms() % INTERVAL_MS)).await;
         }
+    }
+}
+
+/// Records an event for each member that has died or returned. `runs` has the last known process of those that were ever connected.
+fn note_contacts(member: &Member, runs: &mut BTreeMap<MemberId, Option<u128>>) {
+    let Some(group) = member.meta().map(|meta| meta.group()) else { return };
+    let known = std::mem::take(runs);
+    for (id, ..) in group.members() {
+        let run = group.connected_run(id);
+        let text = match (known.get(&id), run) {
+            (None, None) => continue,
+            (Some(Some(_)), None) => Some(format!("lost contact with member {id}")),
+            (Some(None), Some(_)) => Some(format!("saw member {id} return")),
+            (Some(before), _) if *before != run => Some(format!("saw member {id} restart")),
+            _ => None,
+        };
+        text.into_iter().for_each(|text| member.metrics.history.record(member.env.wall_ms(), text));
+        runs.insert(id, run);
     }
 }
 

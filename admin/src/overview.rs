@@ -15,6 +15,18 @@ use quorate_cluster::{Cluster, REPORT_TIMEOUT};
 /// A member that hangs must not hold up the page.
 const TIMEOUT: Duration = Duration::from_millis(700);
 
+/// Prepares an overview for the `viewer-token`. Keys are data, too: many name a session.
+pub(crate) fn hide_data(overview: &mut Value) {
+    overview["is_viewer"] = true.into();
+    let reports = overview["reports"].as_array_mut().into_iter().flatten();
+    for activity in reports.filter_map(|report| report["activity"].as_object_mut()) {
+        activity.retain(|part, _| part != "largest" && part != "busiest");
+        for slow in activity.get_mut("slow").and_then(Value::as_array_mut).into_iter().flatten() {
+            slow["command"] = json!(slow["command"].as_str().and_then(|command| command.split(' ').next()));
+        }
+    }
+}
+
 impl AdminService {
     /// Records this member's load and the changes of tenants, until it is dropped.
     pub async fn record_activity(&self) {

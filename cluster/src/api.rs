@@ -31,6 +31,8 @@ fn is_zero(status: &u16) -> bool {
 }
 
 impl ApiError {
+    /// The code if a member must not stop now.
+    pub const NO_PERMIT: &str = "no_permit";
     /// The error until a member has loaded its data.
     pub fn loading() -> Self {
         Self::new(503, "loading", "this member is still loading its data", "try again")
@@ -560,6 +562,8 @@ pub enum ShardRequest {
     List,
     /// Begin or end the drain of a member.
     Drain { id: u64, drains: bool },
+    /// Grant a member the permit to stop; without options, release it.
+    Permit { id: u64, options: Option<PermitOptions> },
     /// What the placer needs to know about this member.
     Report,
     /// Transfer the leadership of these groups to these members.
@@ -575,6 +579,22 @@ pub enum ShardRequest {
         targets: Vec<(u64, [u8; 16])>,
         lock: Option<([u8; 16], u64)>,
     },
+}
+
+/// Body of `POST /v1/members/{id}/permit`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct PermitOptions {
+    /// How long the permit lasts.
+    pub seconds: u64,
+    /// Whether shards with fewer than three replicas may stop with the member.
+    pub allow_downtime: bool,
+}
+
+impl Default for PermitOptions {
+    fn default() -> Self {
+        Self { seconds: 600, allow_downtime: false }
+    }
 }
 
 /// `GET /v1/shards`.

@@ -27,6 +27,7 @@ pub mod leave;
 mod limits;
 pub mod moved;
 pub mod peers;
+mod permit;
 mod placer;
 mod resharder;
 mod resharding;

@@ -35,6 +35,9 @@ const PROBATION: Duration = Duration::from_secs(3);
 /// A member whose disk was too full for a copy gets no other one for this time.
 const FULL_FOR: Duration = Duration::from_secs(300);
 
+/// A replica that lacks more entries cannot stand in for another.
+const SOUND_LAG: u64 = 1000;
+
 /// What a member tells the placer.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -45,6 +48,8 @@ struct Report {
     is_disk_full: bool,
     /// The groups whose last checkpoint did not fit on its disk.
     unsaved: Vec<GroupId>,
+    /// The groups of which it has loaded a replica.
+    loaded: Vec<GroupId>,
     used: u64,
     evictable: u64,
     limit: u64,
@@ -74,12 +79,26 @@ struct Listed {
     votes: bool,
     is_wanted: bool,
     lacks_disk: bool,
+    /// See [`Quorum::sound`].
+    #[serde(default)]
+    is_sound: bool,
     progress: Option<ProgressView>,
+}
+
+/// What the leader of a shard knows about its majority.
+pub(crate) struct Quorum {
+    pub(crate) shard: String,
+    /// Without a leader, the members that may have a replica.
+    pub(crate) voters: Vec<MemberId>,
+    /// Those that have caught up, and can store entries. None without a leader, or while the voters change.
+    pub(crate) sound: Vec<MemberId>,
 }
 
 /// The cluster at one moment.
 pub(crate) struct Survey {
-    catalog: Catalog,
+    pub(crate) catalog: Catalog,
+    /// The groups that each member has loaded.
+    loaded: BTreeMap<MemberId, Vec<GroupId>>,
     /// In milliseconds since 1970.
     pub(crate) now_ms: u64,
     /// The meta group, which is the primary group of `default`, and its record.
@@ -107,6 +126,10 @@ async fn lead_of(executor: &Executor, with_sizes: bool) -> Option<Lead> {
         votes: member.voter,
         is_wanted: member.member.wants_vote || !executor.group().is_dependent(),
         lacks_disk: !member.voter && member.trouble == Some(Trouble::NoRoom),
+        is_sound: (member.id == status.id
+            || member.healthy == Some(true) && member.lag.is_some_and(|lag| lag <= SOUND_LAG))
+            && member.trouble.is_none()
+            && member.snapshot.is_none(),
         progress: member.snapshot.map(Into::into),
     };
     (status.role == Role::Leader).then(|| Lead {
@@ -136,6 +159,8 @@ impl Cluster {
             ShardRequest::Depart { tenant, group, rules, targets, lock } => {
                 self.depart(&tenant, group, rules, &targets, lock).await
             }
+            ShardRequest::Permit { id, options: Some(options) } => self.grant_permit(id, options).await,
+            ShardRequest::Permit { id, options: None } => self.release_permit(id).await,
             ShardRequest::List => Ok(json!(self.survey().await?.view())),
             ShardRequest::Drain { id, drains } => {
                 self.supports_tenants()?;
@@ -156,10 +181,12 @@ impl Cluster {
 
     async fn report_shards(&self) -> Report {
         let (member, meta, mut leads, mut unsaved) = (&self.member, self.meta().ok(), Vec::new(), Vec::new());
+        let mut loaded = Vec::new();
         for tenant in member.tenants.all() {
             let TenantRecord { rebalance, sharding, .. } = tenant.record();
             for shard in tenant.shards() {
                 leads.extend(lead_of(shard.executor(), rebalance && sharding.wanted > 1).await);
+                loaded.extend(shard.group().replica_number().map(|_| shard.id()));
                 if shard.group().lacks_room_for_checkpoint() {
                     unsaved.push(shard.id());
                 }
@@ -180,6 +207,7 @@ impl Cluster {
             is_fit: is_fit && !member.roster.is_stopping(),
             is_disk_full: meta.is_some_and(|meta| meta.node().is_disk_full()),
             unsaved,
+            loaded,
             used: member.metrics.all_allocated_bytes().saturating_sub(evictable),
             evictable,
             limit: member.settings.maxmemory(),
@@ -213,6 +241,10 @@ impl Cluster {
         let (mut hosts, mut leads, mut silent) = (BTreeMap::new(), BTreeMap::<_, (_, Lead)>::new(), Vec::new());
         let listed = reports.iter().flatten().flat_map(|report| &report.leads).flat_map(|lead| &lead.replicas);
         let full: Vec<MemberId> = listed.filter(|listed| listed.lacks_disk).map(|listed| listed.member).collect();
+        let loaded =
+            voters.iter().zip(&reports).filter_map(|(id, one)| Some((*id, one.as_ref()?.loaded.clone()))).collect();
+        // It should get no replica and no leadership.
+        let stopping = default.stop_permit.filter(|held| held.until_ms > member.env.wall_ms()).map(|held| held.member);
         for (id, report) in voters.into_iter().zip(reports) {
             let new = Sighting { zone: None, answered_at: now, unfit_at: None, full_at: None };
             let seen = sightings.1.entry(id).or_insert(new);
@@ -238,7 +270,7 @@ impl Cluster {
             } = report.unwrap_or_default();
             // Only a move repeats a failed checkpoint at once. The failure of another one may be long ago.
             let is_disk_full = is_disk_full || unsaved.iter().any(|group| targets.contains(group));
-            seen.unfit_at = if is_fit { seen.unfit_at } else { Some(now) };
+            seen.unfit_at = if is_fit && stopping != Some(id) { seen.unfit_at } else { Some(now) };
             let health = match member.settings.replace_after() {
                 Some(limit) if now - seen.answered_at >= limit => Health::Lost,
                 _ if seen.unfit_at.is_some_and(|at| now - at < PROBATION) => Health::Down,
@@ -281,8 +313,19 @@ impl Cluster {
             .collect();
         let reports = leads.iter().map(|(group, (_, lead))| (*group, lead.ownership.clone())).collect();
         let now_ms = member.env.wall_ms();
-        let mut survey =
-            Survey { catalog, now_ms, meta: group.id(), default, tenants, reports, leads, silent, hosts, shards };
+        let mut survey = Survey {
+            catalog,
+            loaded,
+            now_ms,
+            meta: group.id(),
+            default,
+            tenants,
+            reports,
+            leads,
+            silent,
+            hosts,
+            shards,
+        };
         let busy: Vec<GroupId> = survey.resharding().into_iter().map(|(primary, ..)| primary).collect();
         for (group, shard) in &mut survey.shards {
             shard.is_pinned = busy.contains(&survey.tenants[group].shard_of.unwrap_or(*group));
@@ -411,6 +454,24 @@ impl Survey {
                 *(if shard.ram.is_some() { &mut host.flash } else { &mut host.used }) += rest;
             }
         }
+    }
+
+    pub(crate) fn quorums(&self) -> impl Iterator<Item = Quorum> {
+        [(&self.meta, &self.default)].into_iter().chain(&self.tenants).map(|(group, tenant)| {
+            let shard = tenant.name.clone();
+            let Some((_, lead)) = self.leads.get(group).filter(|(_, lead)| !lead.is_changing) else {
+                // Any member may hold a replica that is leaving.
+                let holds = |id: &&MemberId| self.loaded.get(id).is_none_or(|groups| groups.contains(group));
+                return Quorum { shard, voters: self.hosts.keys().filter(holds).copied().collect(), sound: Vec::new() };
+            };
+
+            let is_up = |id: &MemberId| {
+                self.loaded.get(id).is_some_and(|groups| groups.contains(group)) && self.hosts[id].health == Health::Up
+            };
+            let voters = || lead.replicas.iter().filter(|listed| listed.votes);
+            let sound = voters().filter(|listed| listed.is_sound).map(|listed| listed.member).filter(is_up).collect();
+            Quorum { shard, voters: voters().map(|listed| listed.member).collect(), sound }
+        })
     }
 
     pub(crate) fn leader_of(&self, group: GroupId) -> Option<MemberId> {

@@ -81,6 +81,11 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} cannot write a backup"
+      - alert: QuorateBackupTooOld
+        expr: time() - (quorate_backup_due_time_seconds > 0) > 1800
+        labels: { severity: warning }
+        annotations:
+          summary: "the newest backup that {{ $labels.instance }} knows is 30 minutes older than backup-interval"
       - alert: QuorateArchiveGap
         expr: quorate_archive_gaps > 0
         for: 10m

@@ -5,6 +5,7 @@ global:
 rule_files: [alerts.yml]
 scrape_configs:
   - job_name: quorate
+    # The file may hold the viewer-token instead, which can change nothing.
     authorization: { credentials_file: admin-token }
     # With tls-admin:
     # scheme: https

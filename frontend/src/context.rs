@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use quorate_common::acl::{Login, Proof, User};
 use quorate_common::config::Id;
+use quorate_common::metrics::usage::{ClientKind, LISTED};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::{LEVEL, Level, View};
 use quorate_shard::member::Descriptor;
@@ -94,7 +95,29 @@ impl Shared {
             let clients = sessions.upgrade().map(|shared| shared.clients.list());
             clients.into_iter().flatten().for_each(|client| client.mailbox.wake());
         });
+
+        let sessions = Arc::downgrade(&shared);
+        let kinds = move || sessions.upgrade().map(|shared| shared.client_kinds()).unwrap_or_default();
+        shared.metrics.usage.clients.get_or_init(|| Box::new(kinds));
         shared
+    }
+
+    /// The most frequent kinds of clients, with their numbers.
+    fn client_kinds(&self) -> Vec<(ClientKind, usize)> {
+        let mut counts = std::collections::BTreeMap::new();
+        for client in self.clients.list() {
+            let kind = client.update(|view| ClientKind {
+                host: client.addr.ip().to_string(),
+                user: format!("{:.100}", view.user),
+                name: format!("{:.100}", if view.name.is_empty() { &view.lib_name } else { &view.name }),
+            });
+            *counts.entry(kind).or_default() += 1;
+        }
+
+        let mut kinds = Vec::from_iter(counts);
+        kinds.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
+        kinds.truncate(LISTED);
+        kinds
     }
 
     /// The sessions of a tenant.

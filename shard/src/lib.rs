@@ -6,13 +6,15 @@
 //! | [`tenant`] | [`Tenant`](tenant::Tenant) | one database: its users, hub, statistics and shards, and the router between them |
 //! | [`member`] | [`Member`](member::Member) | the process: its settings, TLS, clock and memory budget, and all tenants |
 //!
-//! [`catalog`] has the records by which the cluster lists tenants and shards, and [`backup`] their backups.
+//! [`catalog`] has the records by which the cluster lists tenants and shards, and [`backup`] their backups, which [`objects`] can
+//! keep in S3.
 
 mod attachments;
 pub mod backup;
 pub mod catalog;
 mod compat;
 pub mod member;
+pub mod objects;
 pub mod shard;
 mod task;
 pub mod tenant;

@@ -5,16 +5,17 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use quorate_cluster::api::MembersView;
-use quorate_shard::backup::{self, Existing, Facts, FileError, Saved};
+use quorate_shard::backup::{self, Existing, Facts, FileError, ListedBackup, Saved};
+use quorate_shard::objects;
 use quorate_storage::backup::{BackupError, Reader};
 use serde_json::json;
 
 use super::Target;
 use super::http::{self, Client, Problem, refused};
 use super::progress::Line;
-use super::table::bytes;
+use super::table::{bytes, table};
 
-/// Back up a running cluster to a file, or verify a backup
+/// Back up a running cluster to a file or to S3, or verify and list backups
 ///
 /// The backup holds all tenants at one instant, or with --tenant only one, and every write that was acknowledged before
 /// the command started. It comes from a follower if one is healthy. The command verifies the backup by decoding it, and
@@ -27,7 +28,7 @@ pub(super) struct Backup {
     pub(super) target: Target,
     #[command(subcommand)]
     action: Option<Action>,
-    /// File to write; with -, the backup goes to standard output, and only its checksums are verified
+    /// File or s3://BUCKET/KEY to write; with -, the backup goes to standard output, and only its checksums are verified
     #[arg(required = true)]
     file: Option<PathBuf>,
     /// Take the backup from the member at --admin, even if it is the leader
@@ -39,11 +40,16 @@ pub(super) struct Backup {
 enum Action {
     /// Verify the checksums of a backup, and that its data can be loaded
     Verify {
-        /// Backup to verify
+        /// Backup to verify: a file, s3://BUCKET/KEY, or - for standard input
         file: PathBuf,
         /// Run at the lowest priority, as the first process that the system kills if memory runs out
         #[arg(long, alias = "give-way")]
         low_priority: bool,
+    },
+    /// List the backups in a directory or in S3, and the times to which their changes lead
+    List {
+        /// Directory or s3://BUCKET/PREFIX [default: the backup-dir of the member at --admin]
+        dir: Option<PathBuf>,
     },
 }
 
@@ -58,16 +64,37 @@ impl Backup {
                 show(&facts, self.target.json, &format!("{} is intact and can be restored.", file.display()));
                 Ok(())
             }
+            (Some(Action::List { dir }), _) => self.list(&dir.clone().map_or_else(|| self.dir_of_member(), Ok)?),
             (None, Some(file)) => self.take(file),
             // clap requires one of them.
             (None, None) => Ok(()),
         }
     }
 
-    fn take(&self, file: &Path) -> Result<(), Problem> {
-        if file.exists() && file != "-" {
-            return Err(refused("exists", format!("{} already exists", file.display()), "choose another file name"));
+    fn dir_of_member(&self) -> Result<PathBuf, Problem> {
+        let overview = self.target.client()?.get("/v1/overview")?;
+        let own =
+            overview["reports"].as_array().into_iter().flatten().find(|one| one["status"]["id"] == overview["id"]);
+        let dir = own.and_then(|report| report["activity"]["backups"]["dir"].as_str());
+        dir.map(PathBuf::from)
+            .ok_or_else(|| refused("file", "this member has no backup-dir".into(), "name a directory"))
+    }
+
+    fn list(&self, dir: &Path) -> Result<(), Problem> {
+        let backups =
+            backup::list(dir).map_err(|source| FileError::Io { what: "list", path: dir.to_owned(), source })?;
+        if self.target.json {
+            http::print_json(&json!({ "backups": backups }));
+        } else if backups.is_empty() {
+            println!("{} has no backups.", dir.display());
+        } else {
+            print!("{}", table(&["RESTORES TO", "WHAT", "FROM"], &Vec::from_iter(backups.iter().flat_map(rows))));
         }
+        Ok(())
+    }
+
+    fn take(&self, file: &Path) -> Result<(), Problem> {
+        check_new(file)?;
         let asked = self.target.client()?;
         let members: MembersView = http::view(&asked, asked.get("/v1/members")?)?;
         let after = members.members.iter().filter_map(|member| member.applied).max();
@@ -107,6 +134,26 @@ impl Backup {
         }
         Ok(sources)
     }
+}
+
+/// Refuses to replace a file.
+pub(super) fn check_new(file: &Path) -> Result<(), Problem> {
+    let unknown = |source| FileError::Io { what: "write", path: file.to_owned(), source };
+    if file != "-" && objects::exists(file).map_err(unknown)? {
+        return Err(refused("exists", format!("{} already exists", file.display()), "choose another file name"));
+    }
+    Ok(())
+}
+
+/// A row for a backup, and one for each archive that continues it.
+fn rows(listed: &ListedBackup) -> Vec<Vec<String>> {
+    let shown = |path: &Path| path.to_string_lossy().escape_debug().to_string();
+    let taken = listed.taken_ms.map_or("nothing: it is damaged".to_owned(), backup::utc);
+    let changes = listed.changes.iter().map(|one| {
+        let what = format!("tenant {}", one.tenant.escape_debug());
+        vec![format!("  up to {}", backup::utc(one.until_ms)), what, format!("--changes {}", shown(&one.dir))]
+    });
+    [vec![taken, format!("backup, {}", bytes(listed.bytes)), shown(&listed.file)]].into_iter().chain(changes).collect()
 }
 
 fn to_standard_output(input: impl Read) -> Result<(), Problem> {
@@ -171,6 +218,9 @@ impl From<FileError> for Problem {
             }
             FileError::Exists { .. } => {
                 ("exists", "the new backup was deleted: run the command again with another file name")
+            }
+            FileError::Io { path, .. } if objects::is_url(path) => {
+                ("file", "check the URL, AWS_ENDPOINT_URL, AWS_REGION and the credentials")
             }
             FileError::Io { .. } => ("file", "check the path, the permissions and the free disk space"),
             FileError::TestLoad { .. } => ("test_load", "the new backup was deleted: take the backup again"),

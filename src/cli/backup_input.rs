@@ -2,8 +2,7 @@
 //!
 //! The files are read twice: first to check them before anything changes, and then to send them.
 
-use std::fs::File;
-use std::io::{Read, Seek};
+use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
@@ -14,6 +13,7 @@ use quorate_link::input::{Input, Sink};
 use quorate_link::rdb::{Options, Summary};
 use quorate_shard::backup::changes::{Changes, Until};
 use quorate_shard::backup::{FileError, Scanned, no_such_tenant, scan, utc};
+use quorate_shard::objects;
 
 use super::http::{Problem, refused};
 use super::progress::Line;
@@ -39,7 +39,7 @@ pub(super) struct PointInTime {
 pub(super) struct BackupInput {
     path: PathBuf,
     /// It stays open, because a member may delete it as too old.
-    file: File,
+    file: objects::Input,
     from: String,
     pub(super) tenant: Scanned,
     /// The file has only one tenant, whose name it does not know.
@@ -50,20 +50,21 @@ pub(super) struct BackupInput {
 /// Whether this is a backup that can be read twice.
 pub(super) fn is_backup_file(path: &Path) -> bool {
     let mut start = [0; 7];
-    let is_file = path != "-" && path.is_file();
-    is_file && File::open(path).and_then(|mut file| file.read_exact(&mut start)).is_ok() && start == *b"QUORBAK"
+    let is_file = path != "-" && path.is_file() || objects::is_url(path);
+    is_file && objects::open(path).and_then(|mut file| file.read_exact(&mut start)).is_ok() && start == *b"QUORBAK"
 }
 
 impl BackupInput {
     /// Checks the tenant `from` of a backup, and that the changes continue it.
     pub(super) fn check(path: &Path, from: &str, point: &PointInTime) -> Result<Self, Problem> {
-        let file = File::open(path).map_err(|source| FileError::Io { what: "open", path: path.to_owned(), source })?;
+        let mut file =
+            objects::open(path).map_err(|source| FileError::Io { what: "open", path: path.to_owned(), source })?;
         let (mut line, mut names, mut keys) = (Line::new(), Vec::new(), 0_u64);
         let is_wanted = |name: Option<&str>| {
             names.extend(name.map(str::to_owned));
             name.is_none_or(|name| name == from)
         };
-        let (_, tenant) = scan::<Problem>(path, &file, is_wanted, |_| {
+        let (_, tenant) = scan::<Problem>(path, &mut file, is_wanted, |_| {
             keys += 1;
             if keys.is_multiple_of(SHOW_EVERY) {
                 line.show(&format!("checking the backup: {keys} keys"));
@@ -112,7 +113,7 @@ impl BackupInput {
         }
         self.file.rewind().context("cannot read the backup again")?;
         let is_wanted = |name: Option<&str>| name.is_none_or(|name| name == self.from);
-        scan(&self.path, &self.file, is_wanted, |key| {
+        scan(&self.path, &mut self.file, is_wanted, |key| {
             if file.len() >= FILE_BYTES {
                 send(&mut file)?;
                 file.extend(HEADER);

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use clap::Args;
 use quorate_cluster::api::MembersView;
 use quorate_keyspace::rdb::crc64_after;
+use quorate_shard::objects::Upload;
 use serde_json::json;
 
 use super::Target;
@@ -21,7 +22,7 @@ use super::table::bytes;
 pub(super) struct Export {
     #[command(flatten)]
     pub(super) target: Target,
-    /// File to write, or - for standard output
+    /// File or s3://BUCKET/KEY to write, or - for standard output
     file: PathBuf,
     /// The server that will load the file. It matters only for streams, functions and TTLs of hash fields
     #[arg(long = "for", value_name = "SERVER", default_value = "redis", value_parser = ["redis", "valkey", "redis-6"])]
@@ -45,9 +46,7 @@ impl Export {
 
     pub(super) fn run(&self) -> Result<(), Problem> {
         let (name, is_piped) = (self.file.display(), self.file.as_os_str() == "-");
-        if self.file.exists() && !is_piped {
-            return Err(refused("exists", format!("{name} already exists"), "choose another file name"));
-        }
+        super::backup::check_new(&self.file)?;
         let client = Client::streaming(&self.source()?, &self.target.access)?;
         let answer = client.open(&format!("/v1/export?for={}&lossy={}", self.server, self.lossy))?;
         let header = |name: &str| Some(answer.headers().get(name)?.to_str().ok()?.to_owned());
@@ -56,6 +55,10 @@ impl Export {
         let (mut input, part) =
             (answer.into_body().into_reader(), PathBuf::from(format!("{name}.{}.part", std::process::id())));
         let save = |input: &mut dyn Read| {
+            if let Some(mut upload) = Upload::begin(&self.file)? {
+                let size = copy(input, &mut upload)?;
+                return upload.finish().map(|()| size);
+            }
             let mut file = File::create_new(&part)?;
             let size = copy(input, &mut file)?;
             file.sync_all().and_then(|()| fs::rename(&part, &self.file)).map(|()| size)

@@ -6,13 +6,17 @@ use clap::{Arg, ArgAction, ArgMatches, Args, Command, Error, FromArgMatches};
 use quorate_common::config::{INERT, Kind, REPEATED, REPLICATED, Spec, WORDS, specs};
 
 /// Every user of the machine can see flags, but not the environment.
-const VARIABLES: [(&str, &str); 8] = [
+const VARIABLES: [(&str, &str); 11] = [
     ("requirepass", "QUORATE_REQUIREPASS"),
     ("requirepass-file", "QUORATE_REQUIREPASS_FILE"),
     ("secret", "QUORATE_SECRET"),
     ("secret-file", "QUORATE_SECRET_FILE"),
     ("admin-token", "QUORATE_ADMIN_TOKEN"),
     ("admin-token-file", "QUORATE_ADMIN_TOKEN_FILE"),
+    ("viewer-token", "QUORATE_VIEWER_TOKEN"),
+    ("viewer-token-file", "QUORATE_VIEWER_TOKEN_FILE"),
+    // In Kubernetes, a variable can be optional, but a flag cannot.
+    ("expected-group", "QUORATE_EXPECTED_GROUP"),
     ("sentinel-requirepass", "QUORATE_SENTINEL_REQUIREPASS"),
     ("sentinel-requirepass-file", "QUORATE_SENTINEL_REQUIREPASS_FILE"),
 ];

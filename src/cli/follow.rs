@@ -14,10 +14,6 @@ use super::http::{self, Client, Problem, refused};
 use super::progress::Line;
 use super::table::bytes;
 
-/// Where systems keep their certificate authorities.
-const BUNDLES: [&str; 3] =
-    ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
-
 /// Follow a live Redis, Valkey, Redis Cluster or Quorate as its replica, and cut over
 ///
 /// The tenant rejects writes while it follows. docs/migrate.md describes a migration.
@@ -138,7 +134,9 @@ impl Login<'_> {
         }
         credentials.password = credentials.password.or(password.map(str::to_owned));
         if urls.iter().any(|url| url.has_tls) || self.cacert.is_some() || self.identity.is_some() {
-            let file = self.cacert.or(BUNDLES.iter().map(Path::new).find(|path| path.exists()));
+            let file = self
+                .cacert
+                .or(quorate_common::tls::SYSTEM_AUTHORITIES.iter().map(Path::new).find(|path| path.exists()));
             credentials.authorities =
                 Some(read(file.ok_or_else(|| invalid(format!("TLS needs --{of}-cacert FILE")))?)?);
         }

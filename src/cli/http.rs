@@ -13,11 +13,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use ureq::http::Response;
-use ureq::unversioned::resolver::DefaultResolver;
-use ureq::unversioned::transport::{Connector, TcpConnector};
 use ureq::{Agent, RequestBuilder, SendBody};
-
-use super::https::Https;
 
 /// Timeout of a request: a membership change may have to wait for an election.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
@@ -163,11 +159,6 @@ impl Client {
             let hint = "remove that here and in the members' admin token, and restart each member that had it";
             return Err(refused("bad_token", format!("the token{place} {cause}"), hint));
         }
-        let tls = match &access.cacert {
-            Some(file) if scheme == "https" => Some(https(file)?),
-            None if scheme == "https" => return bad("HTTPS needs the certificate authority: pass --cacert FILE"),
-            _ => None,
-        };
         let config = Agent::config_builder()
             .timeout_global(timeout)
             .timeout_connect(Some(timeout.map_or(CONNECT, |timeout| CONNECT.min(timeout))))
@@ -179,11 +170,10 @@ impl Client {
             .max_redirects(0)
             .build();
         let base = format!("{scheme}://{}", rest.trim_end_matches('/'));
-        let agent = match tls {
-            Some(tls) => {
-                Agent::with_parts(config, ().chain(TcpConnector::default()).chain(tls), DefaultResolver::default())
-            }
-            None => config.into(),
+        let agent = match &access.cacert {
+            Some(file) if scheme == "https" => https(file, config)?,
+            None if scheme == "https" => return bad("HTTPS needs the certificate authority: pass --cacert FILE"),
+            _ => config.into(),
         };
         Ok(Client { base, token, tenant: access.tenant.clone(), agent })
     }
@@ -292,12 +282,12 @@ impl Client {
     }
 }
 
-/// TLS that trusts the authorities in this file.
-fn https(file: &Path) -> Result<Https, Problem> {
+/// A client that trusts the authorities in this file.
+fn https(file: &Path, config: ureq::config::Config) -> Result<Agent, Problem> {
     let failed = |why: String| Problem::Authority { file: file.display().to_string(), why };
     let pem = std::fs::read(file).map_err(|error| failed(error.to_string()))?;
     let authorities = Authorities::new(&pem).map_err(|why| failed(format!("it {why}")))?;
-    authorities.https_client().map(Https).map_err(|error| failed(error.to_string()))
+    authorities.https_agent(config).map_err(|error| failed(error.to_string()))
 }
 
 /// Decodes a response.

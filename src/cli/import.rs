@@ -3,7 +3,7 @@
 //! One thread reads the files and turns them into commands. The other sends these, and repeats a step through any member until
 //! it knows the outcome.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
@@ -21,6 +21,7 @@ use quorate_link::input::{Input, Sink, Source};
 use quorate_link::rdb::{Options, Summary};
 use quorate_link::state::{link_id, units};
 use quorate_shard::catalog::DEFAULT_TENANT;
+use quorate_shard::objects;
 use serde_json::json;
 
 use super::Target;
@@ -42,7 +43,7 @@ const KEEP_ALIVE: Duration = Duration::from_secs(10);
 pub(super) struct Import {
     #[command(flatten)]
     pub(super) target: Target,
-    /// RDB file, append-only file, or directory of append-only files; may be compressed with gzip; - for standard input.
+    /// RDB file, append-only file, or directory of append-only files, also as s3://BUCKET/KEY; may be compressed with gzip; - for standard input.
     /// Several must not have a key in common, like the shards of a cluster. Or one backup file, for its keys and libraries
     #[arg(required = true, value_name = "PATH")]
     paths: Vec<PathBuf>,
@@ -155,15 +156,20 @@ impl Import {
 /// The files of one server, in their order.
 fn files_of(path: &Path) -> io::Result<Vec<PathBuf>> {
     let is_manifest = |path: &Path| path.extension().is_some_and(|suffix| suffix == "manifest");
-    if path == "-" || !fs::metadata(path)?.is_dir() && !is_manifest(path) {
+    let is_dir = || match objects::is_url(path) {
+        true => Ok(path.to_string_lossy().ends_with('/')),
+        false => fs::metadata(path).map(|facts| facts.is_dir()),
+    };
+    if path == "-" || !is_dir()? && !is_manifest(path) {
         return Ok(vec![path.to_owned()]);
     }
     if is_manifest(path) {
         let names =
-            files_of_manifest(&io::read_to_string(File::open(path)?.take(1 << 20))?).map_err(io::Error::other)?;
+            files_of_manifest(&io::read_to_string(objects::open(path)?.take(1 << 20))?).map_err(io::Error::other)?;
         return Ok(names.iter().map(|name| path.with_file_name(name)).collect());
     }
-    let entries: Vec<PathBuf> = fs::read_dir(path)?.map(|entry| Ok(entry?.path())).collect::<io::Result<_>>()?;
+    let path_of = |entry: objects::Entry| path.join(entry.name + if entry.modified.is_none() { "/" } else { "" });
+    let entries: Vec<PathBuf> = objects::list(path, "")?.into_iter().map(path_of).collect();
     // Like Redis, prefer the append-only files in a server's directory.
     let named = |name: &str| entries.iter().find(|entry| entry.ends_with(name));
     let found = entries
@@ -196,7 +202,7 @@ impl Sink for Batches {
 }
 
 fn open(path: &Path) -> io::Result<Blocking> {
-    let file: Box<dyn Read + Send> = if path == "-" { Box::new(io::stdin()) } else { Box::new(File::open(path)?) };
+    let file: Box<dyn Read + Send> = if path == "-" { Box::new(io::stdin()) } else { Box::new(objects::open(path)?) };
     let mut file = BufReader::new(file);
     match file.fill_buf()? {
         [] if path.extension().is_none_or(|suffix| suffix != "aof") => Err(io::Error::other("it is empty")),

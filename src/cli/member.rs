@@ -1,9 +1,9 @@
 //! `quorate member`: lists and changes the members of a group.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use quorate_cluster::api::{AddMember, AddedView, MembersView, WantedRole};
+use quorate_cluster::api::{AddMember, AddedView, ApiError, MembersView, PermitOptions, WantedRole};
 use quorate_keyspace::LEVEL;
 
 use super::http::{self, Client, Problem};
@@ -53,6 +53,11 @@ enum Action {
         #[arg(long, value_name = "SECONDS", default_value_t = 3600)]
         wait: u64,
     },
+    /// Wait until a member may stop, and keep others from getting that permit
+    ///
+    /// The cluster grants the permit if every shard keeps its majority without the member. Restart the member, and then
+    /// release the permit.
+    Permit(Permit),
     /// Remove a member permanently; its id is never reused
     Remove {
         /// Id of the member
@@ -76,6 +81,62 @@ struct Add {
     learner: bool,
     #[command(flatten)]
     wait: Wait,
+}
+
+#[derive(Debug, Args)]
+struct Permit {
+    /// Id of the member [default: the one at --admin]
+    id: Option<u64>,
+    /// End the permit
+    #[arg(long)]
+    release: bool,
+    /// Seconds after which the permit expires
+    #[arg(long, value_name = "SECONDS", default_value_t = PermitOptions::default().seconds)]
+    ttl: u64,
+    /// Accept that shards with fewer than three replicas stop with the member
+    #[arg(long)]
+    allow_downtime: bool,
+    /// Maximum seconds to wait
+    #[arg(long, value_name = "SECONDS", default_value_t = 600)]
+    wait: u64,
+}
+
+impl Permit {
+    /// Returns the response, and its text.
+    fn run(&self, client: &Client) -> Result<(serde_json::Value, String), Problem> {
+        let may_pass = |problem: &Problem| match problem {
+            Problem::Refused(error) => error.status >= 500 || [ApiError::NO_PERMIT, "busy"].contains(&&*error.code),
+            // The member has just been restarted.
+            Problem::Unreachable { .. } => self.release,
+            _ => false,
+        };
+
+        let (began, mut line) = (Instant::now(), progress::Line::new());
+        loop {
+            match self.ask(client) {
+                Err(problem) if may_pass(&problem) && began.elapsed().as_secs() < self.wait => {
+                    line.show(&problem.to_string())
+                }
+                answer => {
+                    line.end("");
+                    return answer;
+                }
+            }
+            std::thread::sleep(Duration::from_millis(500));
+        }
+    }
+
+    fn ask(&self, client: &Client) -> Result<(serde_json::Value, String), Problem> {
+        let id = self.id.map_or_else(|| http::view(client, client.get("/v1/status")?["id"].take()), Ok)?;
+        let path = format!("/v1/members/{id}/permit");
+        if self.release {
+            return Ok((client.delete(&path)?, format!("Member {id} has no permit.")));
+        }
+
+        let answer = client.post(&path, &PermitOptions { seconds: self.ttl, allow_downtime: self.allow_downtime })?;
+        let next = format!("Afterwards, run 'quorate member permit {id} --release'.");
+        Ok((answer, format!("Member {id} may stop within {} seconds. {next}", self.ttl)))
+    }
 }
 
 #[derive(Debug, Args)]
@@ -131,6 +192,7 @@ impl MemberCommand {
                 };
                 done(json, &answer, &text);
             }
+            Action::Permit(permit) => permit.run(&client).map(|(answer, text)| done(json, &answer, &text))?,
             Action::Remove { id } => {
                 let answer = client.delete(&format!("/v1/members/{id}"))?;
                 let text = format!(

@@ -13,8 +13,8 @@ mod export;
 mod flags;
 mod follow;
 mod http;
-mod https;
 mod import;
+mod kubernetes;
 mod log;
 mod logging;
 mod member;
@@ -71,6 +71,8 @@ enum Command {
     Recover(recover::Recover),
     Skip(skip::Skip),
     Log(log::LogCommand),
+    #[command(hide = true)]
+    Kubernetes(kubernetes::Kubernetes),
     Completions(reference::Completions),
     Manual(reference::Manual),
     Version(version::Version),
@@ -162,6 +164,7 @@ pub fn main() -> ExitCode {
         Command::Follow(follow) => answer(&follow.target, follow.run()),
         Command::Site(site) => answer(&site.target, site.run()),
         Command::Skip(skip) => answer(&skip.target, skip.run()),
+        Command::Kubernetes(hook) => report(hook.run()),
         Command::Log(log) => log.run(),
         Command::Completions(completions) => report(completions.run(Cli::command())),
         Command::Manual(manual) => report(manual.run(Cli::command())),

@@ -4,8 +4,8 @@ use super::progress::Line;
 use quorate_shard::backup::changes::{Changes, Until, replay};
 use quorate_shard::backup::{load, load_for_changes, utc};
 use quorate_shard::catalog::DEFAULT_TENANT;
+use quorate_shard::objects;
 use std::fmt::Write;
-use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
@@ -22,7 +22,7 @@ use crate::node::offline::{self, Consent, CreatedGroup, Dropped, Findings, Recov
 /// DIR', then add others with --join.
 #[derive(Debug, Args)]
 pub(super) struct Restore {
-    /// Backup to restore
+    /// Backup to restore: a file, or s3://BUCKET/KEY
     file: PathBuf,
     /// Data directory of the new member; must be empty or missing
     #[arg(long, value_name = "DIR")]
@@ -51,7 +51,7 @@ pub(super) fn until(text: &str) -> Result<Until, &'static str> {
 impl Restore {
     pub(super) fn run(&self) -> anyhow::Result<()> {
         let mut start = [0; 5];
-        if File::open(&self.file).and_then(|mut file| file.read_exact(&mut start)).is_ok()
+        if objects::open(&self.file).and_then(|mut file| file.read_exact(&mut start)).is_ok()
             && matches!(&start, b"REDIS" | b"VALKE")
         {
             bail!(

@@ -85,9 +85,14 @@ impl Serve {
         // An empty variable may be the cause.
         refuse(problems).inspect_err(|_| warnings.iter().for_each(|warning| eprintln!("warning: {warning}")))?;
         let start = self.start(&settings)?;
-        let reach = Reach::check(&settings, &start);
+        let mut reach = Reach::check(&settings, &start);
         warnings.extend(settings.warnings());
         warnings.extend(check::overridden_password(&settings));
+        warnings.extend(check::mistaken_folder(&settings));
+        warnings.extend(secrets_in_flags());
+        // An upgrade must not stop a member.
+        let has_data = settings.dir().join(IDENTITY_FILE).exists();
+        (if has_data { &mut warnings } else { &mut reach.problems }).extend(check::unusable_store(&settings));
         warnings.extend(reach.warnings);
         let tls =
             quorate_common::tls::check(&settings).err().map(|error| error.to_string() + &misplaced_file(&settings));
@@ -159,6 +164,17 @@ impl Serve {
             (true, true) => Start::Resume,
         })
     }
+}
+
+/// A warning for each secret on the command line.
+fn secrets_in_flags() -> impl Iterator<Item = String> {
+    std::env::args_os().filter_map(|argument| {
+        let name = argument.to_str().filter(|flag| !flag.ends_with('='))?.strip_prefix("--")?.split('=').next()?;
+        let has_file = quorate_common::config::specs().any(|spec| spec.name.strip_suffix("-file") == Some(name));
+        has_file.then(|| {
+            format!("other users of this machine can read --{name} in the list of processes: use --{name}-file")
+        })
+    })
 }
 
 fn mark(dir: &Path) -> anyhow::Result<()> {

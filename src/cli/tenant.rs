@@ -1,6 +1,5 @@
 //! `quorate tenant`: creates, lists, changes, deletes and restores tenants.
 
-use std::fs::File;
 use std::io::{self, IsTerminal, Read};
 use std::path::{Path, PathBuf};
 
@@ -284,7 +283,7 @@ impl TenantCommand {
             |error| refused("file", format!("cannot read {}: {error}", file.display()), "nothing was changed");
         let input: Box<dyn Read> = match file == "-" {
             true => Box::new(io::stdin().lock()),
-            false => Box::new(File::open(file).map_err(unreadable)?),
+            false => Box::new(quorate_shard::objects::open(file).map_err(unreadable)?),
         };
         if self.streams(name, file, point, &options)? {
             return tenant_restore::restore(&self.target, name, BackupInput::check(file, from, point)?, options);

@@ -9,6 +9,7 @@ use quorate_common::acl::{DEFAULT, digest};
 use quorate_common::config::Settings;
 use quorate_common::errors::with_causes;
 use quorate_keyspace::acl::Passwords;
+use quorate_shard::objects;
 use quorate_storage::disk::OsDisk;
 use rustix::fs::{Access, access};
 
@@ -48,6 +49,23 @@ pub(crate) fn overridden_password(settings: &Settings) -> Option<String> {
     Some(format!(
         "the line 'user default' in {place} overrides 'requirepass' in a new cluster and after ACL LOAD, and it \
          {result}: delete that line, or give it the password as '>PASSWORD'"
+    ))
+}
+
+/// Why `backup-dir` is a URL that cannot work.
+pub(crate) fn unusable_store(settings: &Settings) -> Option<String> {
+    let error = objects::check(&settings.backup_dir()?).err()?;
+    Some(format!("no backup would reach the URL in 'backup-dir': {error}"))
+}
+
+/// A warning if earlier releases have taken the URL in `backup-dir` for a local folder.
+pub(crate) fn mistaken_folder(settings: &Settings) -> Option<String> {
+    let url = settings.backup_dir().filter(|dir| objects::is_url(dir))?;
+    let folder =
+        [PathBuf::from("."), settings.dir()].into_iter().map(|base| base.join(&url)).find(|dir| dir.is_dir())?;
+    Some(format!(
+        "the backups in the local folder {} have never reached a store: copy those that you need, and then delete the folder",
+        folder.canonicalize().ok()?.display()
     ))
 }
 
@@ -95,7 +113,7 @@ fn unwritable(settings: &Settings) -> Vec<String> {
     let socket = socket.filter(|socket| socket.parent() != Some(&settings.dir()));
     let paths = [
         ("dir", Some(settings.dir())),
-        ("backup-dir", settings.backup_dir()),
+        ("backup-dir", settings.backup_dir().filter(|dir| !objects::is_url(dir))),
         ("logfile", logfile),
         ("unixsocket", socket),
     ];

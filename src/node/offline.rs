@@ -12,7 +12,7 @@ mod survey;
 mod to_backup;
 
 use std::collections::BTreeSet;
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, BufReader};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -114,7 +114,7 @@ pub(crate) fn restore_loaded(
             bail!("{} is not empty: it contains {name}. Choose an empty or new directory", dir.display());
         }
     }
-    let head = Reader::open(BufReader::new(File::open(file)?))?.head().clone();
+    let head = Reader::open(BufReader::new(quorate_shard::objects::open(file)?))?.head().clone();
     let index = index.max(head.index);
     let found = identity::of_new_group(1);
     let new = NewGroup {
@@ -128,7 +128,7 @@ pub(crate) fn restore_loaded(
         let (mut catalog, identity) = (Catalog::default(), found.identity());
         if !facts.tenants.is_empty() {
             let is_wanted = |name: Option<&str>| name != Some(DEFAULT_TENANT);
-            backup::load_tenants(file, File::open(file)?, is_wanted, |tenant, head, view| {
+            backup::load_tenants(file, quorate_shard::objects::open(file)?, is_wanted, |tenant, head, view| {
                 let (id, new) =
                     (catalog.next_id(), NewGroup::dependent(identity, (head.term, head.leader, head.index)));
                 let state = state_of(backup::changes::without_link(view)?);

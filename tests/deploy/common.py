@@ -56,6 +56,15 @@ class Case(unittest.TestCase):
         addresses = ["--bind", host, "--peer", f"{host}:17001", "--admin", f"{host}:8001"]
         self.spawn(host, BINARY, "serve", "--dir", host, *addresses, *origin, *flags)
 
+    def start_store(self, host):
+        """Starts MinIO with the bucket `bucket`, and returns the variables for it."""
+        (self.dir / "store/bucket").mkdir(parents=True, exist_ok=True)
+        keys = {"MINIO_ROOT_USER": "the-key", "MINIO_ROOT_PASSWORD": "the-secret"}
+        quiet = {"MINIO_BROWSER": "off", "MINIO_UPDATE": "off", "HOME": str(self.dir)}
+        self.spawn("store", "minio", "server", "store", f"--address={host}:9000", **keys, **quiet)
+        variables = dict(zip(["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"], keys.values(), strict=True))
+        return variables | {"AWS_ENDPOINT_URL": f"http://{host}:9000"}
+
     def kill(self, host):
         self.processes[host].kill()
         self.processes[host].wait()

@@ -1,6 +1,7 @@
 """Uses the dashboard in Chromium. SCREENSHOTS names a directory for pictures of each step."""
 
 import os
+import re
 import shutil
 
 import redis
@@ -72,6 +73,7 @@ class Dashboard(Case):
         expect(self.row(successor)).to_contain_text("unreachable")
         expect(state).to_contain_text("The cluster stops if one more voter fails.")
         expect(page.locator("#events")).to_contain_text("became the leader")
+        expect(page.locator("#events")).to_contain_text(f"lost contact with member {members[successor]['id']}")
         page.emulate_media(color_scheme="dark")
         self.shoot("failover")
 
@@ -203,13 +205,25 @@ class Dashboard(Case):
         rows.get_by_role("link", name="shop").click()
         expect(self.figure("Quota")).to_have_text("100 MB")
         expect(self.figure("Keys")).to_have_text("30")
-        expect(page.locator("#shards [data-label=Buckets]")).to_have_text(["0", "64", "64"])
+        expect(page.locator("#shards [data-label=Buckets]")).to_have_text(["64", "64"])
         expect(page.locator("#latencies tr").filter(has_text="MSET").locator("[data-label=p99]")).to_contain_text("s")
         expect(page.locator("#slow")).to_contain_text(markup)
         expect(page.locator("#link")).to_contain_text("follows no other server")
         expect(page.locator("#charts path[d*=L]").first).to_be_attached()
         self.assertNotIn("blog", page.locator("body").inner_text())
+        expect(page.locator("#connect")).to_contain_text(f"redis://shop.default:PASSWORD@{self.hosts[1]}:7001")
+        expect(page.locator("#clients")).to_contain_text("default@127.")
+        expect(page.locator("#users")).to_contain_text("+@all")
+        self.assertNotIn("#", page.locator("#users").inner_text())
+        shop.set(markup, "x" * 50_000)
+        expect(page.locator("#largest li").first).to_contain_text(markup)
+        self.wait("it is busy", lambda: shop.strlen(markup) and markup in page.locator("#busiest").inner_text())
+
+        page.locator("#charts svg").first.hover()
+        expect(page.locator("#charts .values").first).not_to_contain_text("now")
         self.shoot("tenant")
+        page.get_by_label("Time in the charts").select_option("day")
+        expect(page.locator("#charts .x span").first).to_have_text(re.compile(r"^\d\d:\d\d$"))
         page.set_viewport_size({"width": 360, "height": 740})
         self.assertEqual(page.evaluate("document.documentElement.scrollWidth"), 360)
 
@@ -218,11 +232,31 @@ class Dashboard(Case):
         expect(page.locator("#title")).to_have_text("default")
         expect(page.get_by_role("button", name="Delete")).to_have_count(0)
         self.submit("Change", {"Shards": "2", "Eviction policy": "allkeys-lru"}, "Change", "Changed")
-        expect(page.locator("#shards [data-label=Buckets]")).to_have_text(["0", "64", "64"])
+        expect(page.locator("#shards [data-label=Buckets]")).to_have_text(["64", "64"])
         expect(page.locator("#options")).to_contain_text("allkeys-lru")
 
         page.goto(f"http://{self.hosts[1]}:8001/#tenant/gone")
         expect(state).to_contain_text("No such tenant")
+        self.assertEqual(self.errors, [])
+
+    def test_a_viewer_sees_a_member_return_but_no_data(self):
+        flags = ["--admin-token", TOKEN, "--viewer-token", "look", "--slowlog-log-slower-than", "0"]
+        for host in self.hosts[:3]:
+            self.serve(host, *flags)
+        self.healthy()
+        self.client(self.hosts[0]).set("private", "private")
+        page = self.open(self.hosts[0])
+        page.get_by_label("Admin token").fill("look")
+        page.keyboard.press("Enter")
+        expect(page.locator("#slow")).to_contain_text("SET")
+        expect(page.get_by_role("button")).to_have_count(0)
+        self.assertNotIn("private", page.content())
+
+        expect(page.locator("#charts path[d*=L]").first).to_be_attached()
+        self.kill(self.hosts[2])
+        expect(page.locator("#events")).to_contain_text("lost contact with member")
+        self.serve(self.hosts[2], *flags)
+        expect(page.locator("#events")).to_contain_text("return")
         self.assertEqual(self.errors, [])
 
     def test_the_peers_of_a_site(self):

@@ -56,6 +56,9 @@ class Monitoring(Case):
         cases = [
             ("QuorateMemoryBeyondFloor", {"quorate_memory_beyond_floor_bytes": "0x30 400000000x30"}, True),
             ("QuorateMemoryBeyondFloor", {"quorate_memory_beyond_floor_bytes": "0x38 400000000x22"}, False),
+            ("QuorateBackupTooOld", {"quorate_backup_due_time_seconds": "60x60"}, True),
+            ("QuorateBackupTooOld", {"quorate_backup_due_time_seconds": "1200x60"}, False),
+            ("QuorateBackupTooOld", {"quorate_backup_due_time_seconds": "0x60"}, False),
             ("QuorateArchiveNearLimit", archive(85, 100), True),
             ("QuorateArchiveNearLimit", archive(75, 100), False),
             ("QuorateSiteUnreachable", {connected: "1x30 0x30"}, True),

@@ -47,7 +47,8 @@ class Packages(Case):
 
     def test_kubernetes(self):
         run(TOOLS / "kubernetes-validate", "--strict", DEPLOY / "kubernetes.yaml")
-        *_, members = yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text())
+        objects = {one["kind"]: one for one in yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text())}
+        members = objects["StatefulSet"]
         # Constraints on the spread allow two pods on one node, and a rolling update ignores the disruption budget.
         (apart,) = members["spec"]["template"]["spec"]["affinity"]["podAntiAffinity"][
             "requiredDuringSchedulingIgnoredDuringExecution"
@@ -55,6 +56,7 @@ class Packages(Case):
         self.assertEqual(apart, {"topologyKey": "kubernetes.io/hostname", "labelSelector": members["spec"]["selector"]})
         self.assertEqual(members["spec"]["updateStrategy"]["type"], "OnDelete")
         arguments = " ".join(members["spec"]["template"]["spec"]["containers"][0]["args"]).replace("$(GROUP)", "")
+        arguments = arguments.replace("$(ZONE)", "").replace("$(MEMBERS)", objects["ConfigMap"]["data"]["members"])
         secrets = dict.fromkeys(["QUORATE_SECRET", "QUORATE_ADMIN_TOKEN", "QUORATE_REQUIREPASS"], TOKEN)
         for pod, host in enumerate(self.hosts[: members["spec"]["replicas"]]):
             line = self.local(arguments.replace("$(POD)", f"quorate-{pod}"), host)

@@ -443,3 +443,21 @@ fn a_backup_that_cannot_be_written_is_reported() {
     let page = cluster.members[0].ask("/metrics").unwrap().body;
     assert!(page.lines().any(|line| line.starts_with("quorate_backup_failures_total") && !line.ends_with(" 0")));
 }
+
+#[test]
+fn a_url_that_gets_no_backups_is_refused_unless_the_member_has_data() {
+    let cluster = crate::tenants::group(1, "");
+    let check = |dir: &Path, url: &str| {
+        let mut command = std::process::Command::new(BINARY);
+        command.env_clear().env("HOME", cluster.root()).current_dir(cluster.root());
+        command.args(["serve", "--check-config", "--backup-dir", url, "--dir"]).arg(dir).output().unwrap()
+    };
+    std::fs::create_dir_all(cluster.root().join("s3:/bucket")).unwrap();
+
+    for (url, why) in [("gs://bucket", "only s3://"), ("s3://bucket", "no credentials")] {
+        let (new, old) = (check(&cluster.root().join("new"), url), check(&cluster.members[0].dir, url));
+        assert!(!new.status.success() && said(&new).contains(why), "{}", said(&new));
+        assert!(old.status.success() && said(&old).contains(why), "{}", said(&old));
+        assert_eq!(said(&old).contains("have never reached a store"), url.starts_with("s3"));
+    }
+}

@@ -50,6 +50,7 @@ mod notifications;
 mod overview;
 mod panics;
 mod permissions;
+mod permits;
 mod pipelines;
 mod placement;
 mod pools;

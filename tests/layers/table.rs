@@ -82,7 +82,7 @@ pub const CRATES: &[Crate] = &[
         root: "shard/src/lib.rs",
         crates: &["quorate_storage", "quorate_keyspace", "quorate_raft", "quorate_common"],
         layers: &[
-            "attachments task",
+            "attachments objects task",
             // A shard. It knows no tenant, no record of one, and no router.
             "shard::calls shard::changes shard::feed shard::flash shard::log_share",
             "shard::engine",
@@ -92,7 +92,7 @@ pub const CRATES: &[Crate] = &[
             "shard::feed::follower shard::feed::leader shard::roster",
             "shard",
             // A tenant. It knows no other tenant, and not its member.
-            "catalog tenant::large_slots",
+            "backup::segments catalog tenant::large_slots",
             "tenant::router",
             "tenant::cross_shard tenant::relay",
             "backup::changes backup::file backup::rdb backup::remote backup::shards backup::source backup::state",
@@ -153,7 +153,7 @@ pub const CRATES: &[Crate] = &[
             "api balance placer resharder",
             "join peers",
             "cluster forming leave moved waiting",
-            "colocation flash idempotency limits resharding rule_change shards tenants",
+            "colocation flash idempotency limits permit resharding rule_change shards tenants",
         ],
     },
     Crate {
@@ -170,7 +170,7 @@ pub const CRATES: &[Crate] = &[
         ],
         layers: &[
             "inventory tenant_events",
-            "flash load",
+            "flash largest load",
             "activity link metrics site skip",
             "backend local",
             "service",

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use axum::http::{HeaderMap, header};
+use axum::http::{HeaderMap, Method, header};
 
 use quorate_cluster::api::ApiError;
 
@@ -36,6 +36,16 @@ pub(super) fn check_token(headers: &HeaderMap, token: &str) -> Result<(), ApiErr
             "send Authorization: Bearer TOKEN; on the command line, pass --token or set QUORATE_ADMIN_TOKEN",
         )),
     }
+}
+
+/// The `viewer-token` gets only these routes, also those of a tenant.
+pub(super) fn check_view(method: &Method, path: &str) -> Result<(), ApiError> {
+    const VIEWS: [&str; 9] =
+        ["/status", "/overview", "/members", "/tenants", "/shards", "/link", "/site", "/metrics", "/openapi.json"];
+
+    let refusal =
+        || ApiError::new(403, "viewer", "this token may only look", "nothing was changed: use the admin token");
+    (method == Method::GET && VIEWS.iter().any(|end| path.ends_with(end))).then_some(()).ok_or_else(refusal)
 }
 
 /// Compares in constant time, so that the duration reveals nothing about the token.

@@ -13,14 +13,15 @@ use super::file::{self, FILE_BYTES, FileError, Given};
 use super::numbers::{loose_bytes, millis};
 use super::redis_conf::RedisConf;
 use super::settings::{InvalidCombination, Settings, specs};
-use super::spec::{INERT, Kind, MILLISECONDS, PATH, SECONDS, SENSITIVE, Spec, Value};
+use super::spec::{INERT, Kind, MILLISECONDS, PATH, SECONDS, SENSITIVE, Spec, Value, is_url};
 use super::table::Id;
 
 /// The secrets, each with the setting that names a file with it.
-const SECRET_FILES: [(Id, Id); 4] = [
+const SECRET_FILES: [(Id, Id); 5] = [
     (Id::Requirepass, Id::RequirepassFile),
     (Id::Secret, Id::SecretFile),
     (Id::AdminToken, Id::AdminTokenFile),
+    (Id::ViewerToken, Id::ViewerTokenFile),
     (Id::SentinelRequirepass, Id::SentinelRequirepassFile),
 ];
 
@@ -244,7 +245,8 @@ impl Loader {
             return;
         }
         for (index, given) in &self.last {
-            let is_path = self.settings.spec_at(*index).has(PATH) && *index != Id::Dir as usize;
+            let is_path =
+                self.settings.spec_at(*index).has(PATH) && *index != Id::Dir as usize && !is_url(&given.value);
             if is_path && !self.settings.is_by_flag(*index) && !given.value.is_empty() && !given.value.starts_with('~')
             {
                 let text = self.settings.dir().join(&given.value).display().to_string();
@@ -274,7 +276,7 @@ impl Loader {
         // A final line break is a doubt.
         let text = text.trim_end_matches(['\r', '\n']);
         if text != text.trim() {
-            let result = if secret == Id::AdminToken {
+            let result = if matches!(secret, Id::AdminToken | Id::ViewerToken) {
                 "so every request with this token fails, because HTTP drops that space"
             } else {
                 "which counts as part of it"

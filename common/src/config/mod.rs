@@ -35,7 +35,7 @@ pub use settings::{InvalidCombination, Settings, specs};
 pub use shapes::BufferLimit;
 pub use spec::{
     FACT, FIXED, HIDDEN, INERT, Kind, NEVER_SHOWN, PATH, PINNED, PROTECTED, REPEATED, REPLICATED, SENSITIVE, Spec,
-    Value, WORDS,
+    Value, WORDS, is_url,
 };
 pub use table::Id;
 pub use tenant::CAPPED_SETTINGS;

@@ -9,7 +9,7 @@ use toml_edit::{DocumentMut, Item, Value as TomlValue};
 use super::file::{self, FILE_BYTES, FileError};
 use super::redis_conf::{name_of, quoted};
 use super::settings::Settings;
-use super::spec::{FACT, Kind, PATH, REPEATED, REPLICATED, SENSITIVE, Spec, WORDS};
+use super::spec::{FACT, Kind, PATH, REPEATED, REPLICATED, SENSITIVE, Spec, WORDS, is_url};
 use super::table::Id;
 
 /// Why CONFIG REWRITE fails; the texts are Redis'.
@@ -58,7 +58,7 @@ impl Settings {
                 return Err(RewriteError::Readable(spec.name));
             }
             // There, a relative path would start at `dir`.
-            let needs_root = is_of_redis && spec.has(PATH) && !value.is_empty();
+            let needs_root = is_of_redis && spec.has(PATH) && !value.is_empty() && !is_url(&value);
             changes.push((
                 spec,
                 if needs_root { std::path::absolute(&*value)?.display().to_string() } else { value.to_string() },

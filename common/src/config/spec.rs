@@ -181,3 +181,8 @@ fn memory_or_percent(wished: &str, max_percent: i64) -> Result<Value, String> {
         None => Err("argument must be a memory or percent value".into()),
     }
 }
+
+/// Whether a path is a URL, of any scheme.
+pub fn is_url(path: &str) -> bool {
+    path.split_once("://").is_some_and(|(scheme, _)| !scheme.is_empty() && !scheme.contains('/'))
+}

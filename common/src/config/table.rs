@@ -87,6 +87,9 @@ settings! {
     AdminToken "admin-token", Kind::Text, "", PINNED | SENSITIVE | NEVER_SHOWN,
         "Bearer token that admin HTTP requires";
     AdminTokenFile "admin-token-file", Kind::Text, "", PINNED | PATH, "File with the value of admin-token, which it overrides";
+    ViewerToken "viewer-token", Kind::Text, "", PINNED | SENSITIVE | NEVER_SHOWN,
+        "Second bearer token for admin HTTP, which can read the status and the metrics, but no keys or values, and changes nothing";
+    ViewerTokenFile "viewer-token-file", Kind::Text, "", PINNED | PATH, "File with the value of viewer-token, which it overrides";
     EnableDebugCommand "enable-debug-command", Kind::Enum(ALLOWANCES), "no", FIXED,
         "Clients that may use DEBUG: none (no), all (yes), or those on this machine (local)";
 
@@ -250,18 +253,18 @@ settings! {
         "Memory for the cache of the checkpoint store";
     KeepLogBytes "keep-log-bytes", Kind::Memory(0, ANY), "32mb", PINNED,
         "Log to keep after a checkpoint, so that members with a small lag need no snapshot";
-    BackupDir "backup-dir", Kind::Text, "", PINNED | PATH, "Directory for automatic backups [default: no automatic backups]";
+    BackupDir "backup-dir", Kind::Text, "", PINNED | PATH, "Directory or s3://BUCKET/PREFIX for automatic backups [default: no automatic backups]";
     BackupInterval "backup-interval", Kind::Millis(1000, ANY), "24h", NONE,
         "Time between automatic backups; the first starts a few minutes after the member";
     BackupKeep "backup-keep", Kind::Int(1, INT_MAX), "7", NONE,
-        "Number of automatic backups to keep; a member deletes only backups that it took under its current id";
+        "Number of automatic backups to keep; in a directory, a member deletes only those that it took under its current id";
     ChangeLog "change-log", Kind::Bool, "no", REPLICATED,
         "Whether members record all changes, for replicas, CHANGES and recovery to a point in time";
     ChangeLogBytes "change-log-bytes", Kind::Memory(1 << 20, i64::MAX), "1gb", NONE,
         "Disk space for this member's copy of the change log; a tenant can have a lower limit";
     ArchiveBytes "archive-bytes", Kind::Memory(0, i64::MAX), "0", NONE,
         "Disk space for this member's archives of changes; 0: half of the file system of 'backup-dir', or what they \
-         take at the start if that is more";
+         take at the start if that is more; no limit in S3";
     LinkSpoolBytes "link-spool-bytes", Kind::Memory(0, i64::MAX), "16gb", NONE,
         "Disk space for the data that a link has received and not applied yet";
 

@@ -361,6 +361,11 @@ impl Settings {
         self.given_text(Id::AdminToken)
     }
 
+    /// `viewer-token`, if set.
+    pub fn viewer_token(&self) -> Option<Arc<str>> {
+        self.given_text(Id::ViewerToken)
+    }
+
     /// `enable-debug-command`.
     pub fn enable_debug_command(&self) -> Allowance {
         match self.number(Id::EnableDebugCommand) {

@@ -54,6 +54,11 @@ pub struct Backups {
     /// The gaps in the archives of changes: the tenant, and a description.
     gaps: Mutex<Vec<(String, String)>>,
     archives: Mutex<Vec<ArchiveSize>>,
+    /// When the schedule started, in seconds since 1970.
+    since_s: Gauge,
+    interval_s: Gauge,
+    /// Why the store cannot be used.
+    outage: Mutex<Option<String>>,
     requested: AtomicBool,
     running: AtomicBool,
     last_failed: AtomicBool,
@@ -69,6 +74,9 @@ impl Backups {
             last_took_ms: Gauge::new(),
             gaps: Mutex::default(),
             archives: Mutex::default(),
+            since_s: Gauge::new(),
+            interval_s: Gauge::new(),
+            outage: Mutex::default(),
             requested: AtomicBool::new(false),
             running: AtomicBool::new(false),
             last_failed: AtomicBool::new(false),
@@ -99,6 +107,27 @@ impl Backups {
         self.last_took_ms.set(took.as_millis() as u64);
         self.last_failed.store(false, Relaxed);
         self.running.store(false, Relaxed);
+    }
+
+    /// Records the newest backup, which an earlier process or another member may have taken.
+    pub fn found(&self, at_s: u64, bytes: u64) {
+        if at_s > self.last_s.get() {
+            self.last_s.set(at_s);
+            self.last_bytes.set(bytes);
+            self.last_failed.store(false, Relaxed);
+        }
+    }
+
+    /// Records when the schedule started, and its interval.
+    pub fn set_schedule(&self, since_s: u64, interval: Duration) {
+        self.since_s.set(since_s);
+        self.interval_s.set(interval.as_secs());
+    }
+
+    /// Records why the store cannot be used, or that it works.
+    pub fn set_outage(&self, why: Option<String>) {
+        self.failures.add(u64::from(why.is_some()));
+        *self.outage.lock() = why;
     }
 
     /// Records a failed backup.
@@ -135,6 +164,7 @@ impl Backups {
         let gaps = gaps.iter().filter(|(name, _)| is_meant(name));
         gaps.map(|(name, gap)| format!("the archive of {name} has a gap, so a recovery cannot reach that time: {gap}"))
             .chain(archives.iter().filter(|archive| is_meant(&archive.tenant)).filter_map(ArchiveSize::warning))
+            .chain(self.outage.lock().clone())
             .collect()
     }
 
@@ -145,6 +175,9 @@ impl Backups {
         page.gauge("quorate_backup_running", "1 if an automatic backup is running.", f64::from(self.running()));
         page.gauge("quorate_backup_last_time_seconds", "Unix time of the last successful backup.", gauge(&self.last_s));
         page.gauge("quorate_backup_last_bytes", "Size of the last successful backup.", gauge(&self.last_bytes));
+        let from = if self.last_s.get() > 0 { &self.last_s } else { &self.since_s };
+        let help = "Unix time at which the newest backup is one backup-interval old; 0 without automatic backups.";
+        page.gauge("quorate_backup_due_time_seconds", help, gauge(from) + gauge(&self.interval_s));
         let gaps = self.gaps.lock().len() as f64;
         page.gauge("quorate_archive_gaps", "Gaps in the changes that continue the automatic backups.", gaps);
 

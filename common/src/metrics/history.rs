@@ -1,4 +1,4 @@
-//! What happened on this member in the last minutes, for the dashboard.
+//! What happened on this member in the last minutes and the last day, for the dashboard.
 
 use std::collections::VecDeque;
 
@@ -10,6 +10,8 @@ pub const INTERVAL_MS: u64 = 2000;
 /// Five minutes.
 const SAMPLES: usize = 150;
 const EVENTS: usize = 50;
+/// The same number of these intervals covers a day.
+const LONG_INTERVAL_MS: u64 = 600_000;
 
 /// The load of a member or a tenant. The counts are totals since the start.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
@@ -41,6 +43,7 @@ pub struct Event {
 #[derive(Debug, Default)]
 pub struct History {
     samples: Mutex<VecDeque<Sample>>,
+    day: Mutex<VecDeque<Sample>>,
     events: Mutex<VecDeque<Event>>,
 }
 
@@ -56,7 +59,19 @@ impl History {
     pub fn offer(&self, now_ms: u64, sample: impl FnOnce() -> Sample) {
         let mut samples = self.samples.lock();
         if samples.back().is_none_or(|last| last.at_ms / INTERVAL_MS != now_ms / INTERVAL_MS) {
-            push(&mut samples, SAMPLES, sample());
+            let (sample, mut day) = (sample(), self.day.lock());
+            push(&mut samples, SAMPLES, sample);
+
+            // The first sample stays, because a rate needs two.
+            match day
+                .iter_mut()
+                .skip(1)
+                .next_back()
+                .filter(|last| last.at_ms / LONG_INTERVAL_MS == now_ms / LONG_INTERVAL_MS)
+            {
+                Some(last) => *last = Sample { p99_us: last.p99_us.max(sample.p99_us), ..sample },
+                None => push(&mut day, SAMPLES, sample),
+            }
         }
     }
 
@@ -68,6 +83,11 @@ impl History {
     /// The samples.
     pub fn samples(&self) -> Vec<Sample> {
         self.samples.lock().iter().copied().collect()
+    }
+
+    /// The last sample of every ten minutes, with their highest percentile.
+    pub fn day(&self) -> Vec<Sample> {
+        self.day.lock().iter().copied().collect()
     }
 
     /// The events.

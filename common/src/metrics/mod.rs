@@ -21,6 +21,7 @@ pub mod sampler;
 pub mod shard_sizes;
 pub mod slowlog;
 pub mod text;
+pub mod usage;
 
 pub use self::quota::Fit;
 
@@ -72,6 +73,8 @@ pub struct Metrics {
     pub latency: LatencyMonitor,
     /// The requests that several shards would refuse.
     pub cross_slot: cross_slot::CrossSlot,
+    /// Clients and keys, for the dashboard.
+    pub usage: usage::Usage,
     /// The memory that the tenant's clients cause on this member.
     pub local: Arc<LocalAccount>,
     /// Limits the log lines of `redis.log`.
@@ -192,6 +195,7 @@ impl Metrics {
             client_lines: LogLimit::default(),
             history: History::default(),
             cross_slot: Default::default(),
+            usage: Default::default(),
             latency: LatencyMonitor::default(),
             connections: Counter::new(),
             connections_rejected: Counter::new(),

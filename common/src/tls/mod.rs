@@ -9,6 +9,8 @@ mod certificates;
 #[cfg(not(madsim))]
 mod contexts;
 #[cfg(not(madsim))]
+mod https;
+#[cfg(not(madsim))]
 mod trust;
 #[cfg(not(madsim))]
 mod x509;
@@ -23,6 +25,10 @@ use tokio::net::TcpStream;
 pub use certificates::{check, open};
 #[cfg(not(madsim))]
 pub use trust::{Authorities, provider};
+
+/// Where systems keep their certificate authorities.
+pub const SYSTEM_AUTHORITIES: [&str; 3] =
+    ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
 
 /// Performs the TLS handshakes of this member's connections, and logs those that fail because of the peer.
 pub trait Tls: PeerTls {

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use memchr::memmem::Finder;
 use quorate_common::metrics::slowlog::SlowLog;
 use quorate_common::resp::split_replies;
+use quorate_keyspace::Colocation;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::spec::flag;
 use tokio::time::Instant;
@@ -18,7 +19,7 @@ use super::Session;
 use super::routing::may_block;
 use crate::connection::registry::Client;
 use crate::context::Shared;
-use crate::dispatch::{Admitted, Call, Permit};
+use crate::dispatch::{Admitted, Call, Permit, slices};
 
 /// Finds an error that follows another reply, or bytes of a value that look like one.
 static LATER_ERROR: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(b"\r\n-"));
@@ -50,6 +51,9 @@ impl Caller<'_> {
         }
         self.client.commands.add(run.len() as u64);
         self.note_slow(run.iter(), took);
+        if metrics.usage.is_watched() {
+            self.count_keys(db, run);
+        }
         let others = run.iter().filter(|permit| !permit.entry.runs_script && !may_block(permit));
         self.show_to_monitors(others.map(|permit| (db, permit)));
         let (mut index, mut same) = (run.first().entry.index, 0);
@@ -69,6 +73,16 @@ impl Caller<'_> {
                     metrics.error_reply(line);
                 }
             }
+        }
+    }
+
+    /// Counts the first keys of some commands, for the dashboard.
+    #[cold]
+    fn count_keys(&self, db: u16, run: Admitted<'_>) {
+        let usage = &self.shared.metrics.usage;
+        for call in run.iter().filter(|_| usage.takes_sample()) {
+            let Some(command) = call.entry.keyspace_row() else { continue };
+            Colocation::default().keys(command, &slices(call.request)).first().inspect(|key| usage.count(db, key));
         }
     }
 

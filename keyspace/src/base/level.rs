@@ -170,3 +170,6 @@ pub const STORED_EVENTS: Level = 6;
 /// From this level on, there are Valkey's names in Lua, its SCRIPT SHOW and its commands on slots, and the change log has no hexadecimal
 /// numbers, which Valkey rejects.
 pub const VALKEY: Level = 6;
+
+/// The catalog can hold the permit to stop a member, which an earlier leader would drop.
+pub const STOP_PERMITS: Level = 6;

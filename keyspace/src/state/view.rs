@@ -318,6 +318,23 @@ impl View {
         self.dbs.len() as u16
     }
 
+    /// Visits the keys that store more than `least` bytes, with that size, among the next `count` at a cursor. Returns the next
+    /// cursor, or 0. It loads nothing, so it misses the small values on flash.
+    pub fn scan_large_keys(
+        &self,
+        db: u16,
+        (cursor, count): (u64, usize),
+        least: u64,
+        each: &mut dyn FnMut(&[u8], u64),
+    ) -> u64 {
+        let Some(db) = self.dbs.get(usize::from(db)) else { return 0 };
+        db.keys_before(usize::MAX, cursor, count, |key| {
+            if let Some(item) = key.in_memory().filter(|item| item.stored_bytes() > least) {
+                each(crate::trie::Keyed::key(item), item.stored_bytes());
+            }
+        })
+    }
+
     /// The number of keys in a database.
     pub fn dbsize(&self, db: u16) -> u64 {
         self.dbs.get(usize::from(db)).map_or(0, |db| db.len())

@@ -5,16 +5,14 @@
 
 use std::io;
 use std::path::PathBuf;
-use std::sync::Arc;
 
 use quorate_keyspace::{ChangePosition, View};
 use quorate_raft::{Throttle, blocking};
 use quorate_storage::changes::Gap;
-use quorate_storage::disk::OsDisk;
 
 use super::file::{Start, utc};
 use super::peer_changes::fetch;
-use crate::shard::changes::Store;
+use super::segments::Segments;
 use crate::shard::executor::Executor;
 
 /// The number of rounds between two attempts to fill the gaps.
@@ -26,7 +24,7 @@ const READS: usize = 64;
 pub(super) struct Archive {
     dir: PathBuf,
     /// `None` before the first round, and after a failure.
-    store: Option<Store>,
+    store: Option<Segments>,
     gaps: Vec<Gap>,
     /// The index of its last record.
     end: u64,
@@ -105,7 +103,7 @@ impl Archive {
         let oldest = backups.iter().map(|start| start.index).min().unwrap_or(0);
         let fills = self.rounds.is_multiple_of(FILL_EVERY);
         if let Some(store) = self.store.take_if(|_| fills) {
-            self.store = blocking(move || Some(store).filter(Store::has_its_files)).await?;
+            self.store = blocking(move || Some(store).filter(|store| !store.is_outdated())).await?;
         }
         if self.store.is_none() || fills && self.bytes > self.limit {
             self.write(|_| Ok(())).await?;
@@ -147,15 +145,14 @@ impl Archive {
         Ok(true)
     }
 
-    async fn write(&mut self, change: impl FnOnce(&mut Store) -> io::Result<()> + Send + 'static) -> io::Result<()> {
+    async fn write(&mut self, change: impl FnOnce(&mut Segments) -> io::Result<()> + Send + 'static) -> io::Result<()> {
         let (open, dir, limit) = (self.store.take(), self.dir.clone(), self.limit);
         let write = move || {
-            let mut store = open.map_or_else(|| Store::open(Arc::new(OsDisk), dir), Ok)?;
+            let mut store = open.map_or_else(|| Segments::open(&dir), Ok)?;
             change(&mut store)?;
             if store.bytes() > limit {
                 store.trim(limit, 0)?;
             }
-            store.sync()?;
             Ok((store.gaps()?, store))
         };
         let (gaps, store) = blocking(write).await.flatten()?;

@@ -15,10 +15,13 @@ use quorate_raft::blocking;
 use super::archive::Archive;
 use super::file::Start;
 use crate::member::Member;
+use crate::objects::is_url;
 use crate::tenant::Tenant;
 
 /// The pause between two rounds.
 const COPY_EVERY: Duration = Duration::from_secs(1);
+/// The same with an object store, where each request costs money.
+const UPLOAD_EVERY: Duration = Duration::from_secs(5);
 /// Maximum number of archives that copy at the same time.
 const PARALLEL: usize = 4;
 /// The archive of a tenant whose change log has a limit may take this many times that limit.
@@ -37,6 +40,8 @@ pub(super) struct Kept {
     pub(super) starts: Arc<Starts>,
     /// An archive continues none of these backups.
     pub(super) needs_backup: bool,
+    /// This member writes the archives, and knows the backups.
+    pub(super) has_turn: bool,
 }
 
 /// The folder of `default`.
@@ -68,7 +73,7 @@ impl Space {
     async fn update(&mut self, member: &Member, sizes: &[ArchiveSize]) {
         (self.used, self.archives) = (sizes.iter().map(|size| size.bytes).sum(), sizes.len() as u64);
         self.total = member.settings.archive_bytes();
-        let Some(dir) = member.settings.backup_dir().filter(|_| !sizes.is_empty()) else { return };
+        let Some(dir) = member.settings.backup_dir().filter(|dir| !sizes.is_empty() && !is_url(dir)) else { return };
 
         if self.total.is_none() {
             let known = self.at_start;
@@ -110,7 +115,8 @@ fn warn_if_full(sizes: &[ArchiveSize], known: &mut BTreeSet<String>) {
 pub(super) async fn run(member: Arc<Member>, kept: Arc<Mutex<Kept>>, path_of: impl Fn(&str) -> PathBuf) {
     let (mut archives, mut space, mut full) = (BTreeMap::<String, Archive>::new(), Space::default(), BTreeSet::new());
     loop {
-        let (starts, tenants, mut rounds) = (kept.lock().starts.clone(), member.tenants.all(), Vec::new());
+        let tenants = if kept.lock().has_turn { member.tenants.all() } else { Vec::new() };
+        let (starts, mut rounds) = (kept.lock().starts.clone(), Vec::new());
         // Otherwise a backup would fail.
         let mut has_leaders = true;
         for tenant in tenants.into_iter().filter(|tenant| tenant.record().restoring_on.is_none()) {
@@ -151,6 +157,6 @@ pub(super) async fn run(member: Arc<Member>, kept: Arc<Mutex<Kept>>, path_of: im
             let mut kept = kept.lock();
             kept.needs_backup = needs_backup && has_leaders && Arc::ptr_eq(&kept.starts, &starts);
         }
-        tokio::time::sleep(COPY_EVERY).await;
+        tokio::time::sleep(if is_url(&path_of(CHANGES)) { UPLOAD_EVERY } else { COPY_EVERY }).await;
     }
 }

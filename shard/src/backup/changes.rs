@@ -1,7 +1,6 @@
 //! Applies the change log to a backup, for recovery to a point in time.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use anyhow::{Context, ensure};
 use bytes::{Bytes, BytesMut};
@@ -13,11 +12,11 @@ use quorate_keyspace::{
     ChangePosition, Keyspace, Link, LinkPosition, LinkStep, Setting, Stamp, View, encode_entry_at, encode_setting_unit,
     level,
 };
-use quorate_storage::disk::OsDisk;
 
+use super::segments::Segments;
 use super::utc;
 use crate::catalog::MAX_SHARDS;
-use crate::shard::changes::{Cursor, Record, Store};
+use crate::shard::changes::Record;
 use crate::shard::flash::least_ram;
 
 /// Changes of settings are not recorded, so these may have been higher when a key was written.
@@ -43,7 +42,7 @@ impl Until {
 
 /// The records that continue a backup, as far as their directory had them when it was opened.
 pub struct Changes {
-    store: Store,
+    store: Segments,
     dir: PathBuf,
     start: ChangePosition,
     /// The log index and the time of the backup.
@@ -67,8 +66,7 @@ impl Changes {
             "the backup (entry {index}, {}) is later than --until; nothing was changed. Use an earlier one",
             utc(view.now_ms())
         );
-        let store =
-            Store::open(Arc::new(OsDisk), dir.to_owned()).with_context(|| format!("cannot read {}", dir.display()))?;
+        let store = Segments::open(dir).with_context(|| format!("cannot read {}", dir.display()))?;
         ensure!(
             store.end().is_some(),
             "{} holds no change log; nothing was changed. If the tenant has had no write since the backup, omit --changes",
@@ -116,8 +114,7 @@ impl Changes {
                 );
                 break;
             }
-            let records =
-                self.store.read(self.start.id, Cursor::Index(last)).with_context(|| format!("cannot read {dir}"))?;
+            let records = self.store.read(self.start.id, last).with_context(|| format!("cannot read {dir}"))?;
             ensure!(
                 !records.is_empty(),
                 "the changes after entry {index} ({}) are missing in {dir}; nothing was changed. Pass --until {index}, or use a \

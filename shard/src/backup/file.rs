@@ -5,8 +5,10 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Output, Stdio};
 
 use quorate_keyspace::{Keyspace, Layout, Restore, View};
 use quorate_storage::backup::{BackupError, Head, Reader};
@@ -14,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::catalog::{DEFAULT_TENANT, TenantRecord};
+use crate::objects::{self, Input, Upload};
 use crate::shard::flash::scratch_restore;
 
 /// The metadata of a verified backup. With several tenants, all but `bytes` and `tenants` describes `default`.
@@ -110,8 +113,13 @@ pub fn no_such_tenant(wanted: &str, names: &[String]) -> String {
     format!("the backup has no tenant {wanted:.80?}; choose one with --from: {:.2000}", names.join(", "))
 }
 
-pub(super) fn open(path: &Path) -> Result<File, FileError> {
-    File::open(path).map_err(io_error("open", path))
+pub(super) fn open(path: &Path) -> Result<Input, FileError> {
+    objects::open(path).map_err(io_error("open", path))
+}
+
+/// The directory of a backup; for one in a store, the working directory.
+fn scratch_dir(path: &Path) -> &Path {
+    if objects::is_url(path) { Path::new(".") } else { path.parent().unwrap_or(path) }
 }
 
 /// Verifies a backup, and loads its first tenant. With flash, its keys go to a nameless file beside the backup.
@@ -137,7 +145,7 @@ fn load_first(path: &Path, prepare: fn(View) -> View) -> Result<(View, Facts), F
         path,
         open(path)?,
         |name| name.is_none_or(|name| name == DEFAULT_TENANT),
-        |reader| load_shard(path.parent().unwrap_or(path), None, path, reader).map(prepare),
+        |reader| load_shard(scratch_dir(path), None, path, reader).map(prepare),
         |_, _, shards| join(path, shards).map(|view| first = Some(view)),
     )?;
     Ok((first.expect("every backup has a first state"), facts))
@@ -154,7 +162,7 @@ pub fn load_tenants<E: From<FileError>>(
     is_wanted: impl FnMut(Option<&str>) -> bool,
     take: impl FnMut(Option<&TenantRecord>, &Head, View) -> Result<(), E>,
 ) -> Result<Facts, E> {
-    load_tenants_in(path.parent().unwrap_or(path), None, path, input, is_wanted, take)
+    load_tenants_in(scratch_dir(path), None, path, input, is_wanted, take)
 }
 
 /// Like [`load_tenants`], but the keys of a tenant with flash go to a nameless file in `flash_dir`. `ram` decides instead of
@@ -343,8 +351,11 @@ pub fn run_at_low_priority() {
 /// # Errors
 /// The error of that process.
 fn test_load(path: &Path) -> Result<Facts, FileError> {
+    loaded_facts(path, test_load_command(path).and_then(|mut command| command.output()))
+}
+
+fn loaded_facts(path: &Path, output: io::Result<Output>) -> Result<Facts, FileError> {
     let failed = |why: String| FileError::TestLoad { path: path.to_owned(), why };
-    let output = test_load_command(path).and_then(|mut test_load_command| test_load_command.output());
     let output = output.map_err(|error| failed(error.to_string()))?;
     if !output.status.success() {
         let said = [output.stderr, output.stdout].concat();
@@ -362,9 +373,63 @@ pub enum Existing {
     Replaced,
 }
 
-/// A backup on disk under its temporary name.
+/// A backup on its way to a store. The separate process loads it meanwhile, so that it needs no local disk.
+#[derive(Debug)]
+struct Remote {
+    upload: Upload,
+    /// It closes before the process is awaited.
+    to_loader: UnixStream,
+    loader: Loader,
+}
+
+/// That process. It has normal priority, because the member holds its view until the last byte is read.
+#[derive(Debug)]
+struct Loader(Option<Child>);
+
+impl Remote {
+    fn begin(path: &Path) -> io::Result<Option<Self>> {
+        let Some(upload) = Upload::begin(path)? else { return Ok(None) };
+        let mut command = Command::new(this_program()?);
+        command.args(["backup", "verify", "--json", "-"]);
+        // A pipe would end this process with a signal if the other one ends early.
+        let (to_loader, input) = UnixStream::pair()?;
+        let child = command.stdin(OwnedFd::from(input)).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+        Ok(Some(Self { upload, to_loader, loader: Loader(Some(child)) }))
+    }
+
+    fn commit(mut self, path: &Path, existing: Existing) -> Result<Facts, FileError> {
+        drop(self.to_loader);
+        let facts = loaded_facts(path, self.loader.0.take().expect("it has not ended").wait_with_output())?;
+        if existing == Existing::Kept && objects::exists(path).map_err(io_error("find", path))? {
+            return Err(FileError::Exists { path: path.to_owned() });
+        }
+        self.upload.finish().map(|()| facts).map_err(io_error("write", path))
+    }
+}
+
+impl Write for Remote {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        // If the process has ended, its output says why.
+        let _ = self.to_loader.write_all(bytes);
+        self.upload.write_all(bytes).map(|()| bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl Drop for Loader {
+    fn drop(&mut self) {
+        let _ = self.0.take().map(Child::wait_with_output);
+    }
+}
+
+/// A backup that does not have its name yet.
 #[derive(Debug)]
 pub struct Saved {
+    remote: Option<Remote>,
+    /// The temporary name of a local one.
     part: PathBuf,
     path: PathBuf,
     facts: Facts,
@@ -385,6 +450,10 @@ impl Saved {
     /// # Errors
     /// If it cannot be loaded, if the destination exists, or if the file system fails.
     pub fn commit(mut self, existing: Existing) -> Result<Facts, FileError> {
+        if let Some(remote) = self.remote.take() {
+            return remote.commit(&self.path, existing);
+        }
+
         let read = test_load(&self.part)?;
         if read != self.facts {
             let why = "its content differs from what was written".to_owned();
@@ -441,6 +510,18 @@ fn sync_dir(path: &Path) -> Result<(), FileError> {
 /// # Errors
 /// If the stream is no valid backup, ends early, or cannot be written. The file is removed then.
 pub fn save(path: &Path, input: impl Read, mut progress: impl FnMut(u64, u64, u64)) -> Result<Saved, FileError> {
+    if let Some(mut remote) = Remote::begin(path).map_err(io_error("write", path))? {
+        let (facts, starts) = copy(path, input, (&mut remote, path), &mut progress)?;
+        return Ok(Saved {
+            remote: Some(remote),
+            part: PathBuf::new(),
+            path: path.to_owned(),
+            facts,
+            starts,
+            named: false,
+        });
+    }
+
     // A unique name, in case two processes write to the same destination.
     let own = Uuid::new_v4().simple().to_string();
     let mut part: OsString = path.as_os_str().to_owned();
@@ -453,17 +534,28 @@ pub fn save(path: &Path, input: impl Read, mut progress: impl FnMut(u64, u64, u6
     std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
     let file = options.open(&part).map_err(io_error("write", &part))?;
     let guard = Unfinished(&part);
-    let mut tee = Tee { input, output: BufWriter::with_capacity(1 << 20, file), failed: None };
-    let mut starts = BTreeMap::new();
-    let read = read_through(&mut tee, &mut starts, &mut progress);
-    if let Some(error) = tee.failed.take() {
-        return Err(io_error("write", &part)(error));
-    }
-    let facts = read.map_err(|source| FileError::Backup { path: path.to_owned(), source })?;
-    let file = tee.output.into_inner().map_err(|error| io_error("write", &part)(error.into_error()))?;
+    let (facts, starts) = copy(path, input, (&mut &file, &part), &mut progress)?;
     file.sync_all().map_err(io_error("sync", &part))?;
     std::mem::forget(guard);
-    Ok(Saved { part, path: path.to_owned(), facts, starts, named: false })
+    Ok(Saved { remote: None, part, path: path.to_owned(), facts, starts, named: false })
+}
+
+/// Verifies the backup `path` while it copies it to an output with its own name.
+fn copy(
+    path: &Path,
+    input: impl Read,
+    (output, name): (&mut dyn Write, &Path),
+    progress: &mut impl FnMut(u64, u64, u64),
+) -> Result<(Facts, BTreeMap<String, Start>), FileError> {
+    let mut tee = Tee { input, output: BufWriter::with_capacity(1 << 20, output), failed: None };
+    let mut starts = BTreeMap::new();
+    let read = read_through(&mut tee, &mut starts, progress);
+    let written = tee.failed.take().map_or_else(|| tee.output.flush(), Err);
+    // Otherwise it would try once more.
+    drop(tee.output.into_parts());
+
+    written.map_err(io_error("write", name))?;
+    Ok((read.map_err(FileError::broken(path))?, starts))
 }
 
 fn read_through(
@@ -497,14 +589,14 @@ impl Drop for Unfinished<'_> {
 }
 
 /// Writes everything that is read through it to a file.
-struct Tee<R> {
+struct Tee<'a, R> {
     input: R,
-    output: BufWriter<File>,
+    output: BufWriter<&'a mut dyn Write>,
     /// The write error, because the reader sees only that something failed.
     failed: Option<io::Error>,
 }
 
-impl<R: Read> Read for Tee<R> {
+impl<R: Read> Read for Tee<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let read = self.input.read(buffer)?;
         self.output.write_all(&buffer[..read]).map_err(|error| {

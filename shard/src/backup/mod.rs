@@ -6,8 +6,9 @@
 //! | `cluster` | takes views of all tenants at one instant |
 //! | `remote` | holds the view of a tenant for a member that has no replica of it |
 //! | `rdb` | encodes the part of an RDB file that one view has |
-//! | `schedule` | periodic backups by the member itself |
-//! | `archives`, `archive` | each tenant's change log beside these backups |
+//! | `schedule`, `turn` | periodic backups by the member itself, or by one of those that share a store |
+//! | `retention`, `list` | their files |
+//! | `archives`, `archive`, `segments` | each tenant's change log beside these backups |
 //! | `peer_changes` | reads a change log from any member |
 //! | `changes` | recovery to a point in time, and other changes of a restored state |
 //! | `file` | writes, reads and loads backup files |
@@ -23,15 +24,23 @@ pub mod changes;
 mod cluster;
 mod compat;
 mod file;
+#[cfg(not(madsim))]
+mod list;
 mod peer_changes;
 pub(crate) mod rdb;
 mod remote;
+#[cfg(not(madsim))]
+mod retention;
 mod scan;
 #[cfg(not(madsim))]
 pub mod schedule;
+#[cfg_attr(madsim, allow(dead_code, reason = "the simulator takes no automatic backups"))]
+mod segments;
 mod shards;
 mod source;
 mod state;
+#[cfg(not(madsim))]
+mod turn;
 
 pub use cluster::ClusterCut;
 #[doc(hidden)]
@@ -41,6 +50,8 @@ pub use file::{
     Existing, Facts, FileError, Saved, facts, load, load_for_changes, load_tenants, load_tenants_in, no_such_tenant,
     run_at_low_priority, save, utc,
 };
+#[cfg(not(madsim))]
+pub use list::{ListedBackup, ListedChanges, list};
 pub(crate) use peer_changes::serve_changes;
 pub use remote::HeldState;
 pub(crate) use remote::serve_states;

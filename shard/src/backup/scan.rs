@@ -81,5 +81,7 @@ pub fn scan<E: From<FileError>>(
 /// # Errors
 /// If it cannot be restored.
 pub fn verify(path: &Path) -> Result<Facts, FileError> {
-    scan(path, super::file::open(path)?, |_| true, |_| Ok(())).map(|(facts, _)| facts)
+    let input: Box<dyn Read> =
+        if path == "-" { Box::new(std::io::stdin()) } else { Box::new(super::file::open(path)?) };
+    scan(path, input, |_| true, |_| Ok(())).map(|(facts, _)| facts)
 }

@@ -84,6 +84,18 @@ pub struct TenantRecord {
     /// the tenant, a colon and its own group.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub shard_of: Option<GroupId>,
+    /// Only in the record of `default`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stop_permit: Option<StopPermit>,
+}
+
+/// The cluster's only permit to stop a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StopPermit {
+    /// That member.
+    pub member: MemberId,
+    /// When it expires, in milliseconds since 1970.
+    pub until_ms: u64,
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
@@ -126,6 +138,7 @@ impl Default for TenantRecord {
             planned_at_ms: None,
             floors: BTreeMap::new(),
             shard_of: None,
+            stop_permit: None,
         }
     }
 }

@@ -7,9 +7,12 @@
  * @typedef {{id: number, version: string, keys: number, warnings?: string[], failed?: string}} Status
  * @typedef {{at_ms: number, commands: number, writes: number, write_us: number, memory: number, p99_us?: number}} Sample
  * @typedef {{dir: string, last_ms: number, last_bytes: number, running: boolean, failed: boolean}} Backups
+ * @typedef {{db: number, key: string, amount: number}} RankedKey
  * @typedef {{samples: Sample[], events: {at_ms: number, text: string, shard?: ?number}[], clients: number, backups?: ?Backups,
  *   tenant_events?: {at_ms: number, tenant: string, text: string}[], rates?: Record<string, number>,
  *   latencies?: Record<string, [number, number][]>, memory?: Record<string, number>,
+ *   day?: Sample[], largest?: RankedKey[], busiest?: RankedKey[], users?: {name: string, rules: string}[], user_count?: number,
+ *   client_kinds?: ?[{host: string, user: string, name: string}, number][], access?: {tls: boolean, password: boolean, port: ?number},
  *   slow: {at_ms: number, took_us: number, command: string, client: string, tenant?: string}[]}} Activity
  * @typedef {{status: Status, activity: ?Activity}} Report
  * @typedef {{state: string, sources: string[], error: ?string, lag_bytes: number, age_ms: number, warnings: string[]}} Link
@@ -32,7 +35,7 @@
  *   troubles: {tenant: string, shard: ?number, code: string, message: string}[]}} Cluster
  * @typedef {{question: string, consequence: string, verb: string, fields?: Element[], run: () => Promise<string>}} Action
  * @typedef {{id: number, now_ms: number, lost_majority: ?string, group: Group, reports: Report[], knows_link: boolean,
- *   link: ?Link, site: ?Site, tenants: ?Tenant[], placement: ?Placement, cluster: ?Cluster}} Overview
+ *   link: ?Link, site: ?Site, tenants: ?Tenant[], placement: ?Placement, cluster: ?Cluster, is_viewer?: boolean}} Overview
  */
 
 const TOKEN = 'quorate-admin-token';

@@ -1,13 +1,18 @@
-// Charts of the last minutes, with one line for each member.
+// Charts of the last minutes or the last day, with one line for each member.
 
-import { bytes, count, duration, element } from './dom.js';
+import { byId, bytes, count, duration, element, time } from './dom.js';
 
 /** @typedef {import('./api.js').Sample} Sample */
 /** @typedef {{title: string, value: (now: Sample, before: Sample) => number, format: (value: number) => string}} Chart */
 
-const SPAN_MS = 300_000;
-/** A line ends where samples are further apart. */
-const GAP_MS = 5000;
+/** A chart grows in steps up to its longest span. A line ends where samples are further apart than the gap. */
+const SPANS = {
+  samples: { longestMs: 300_000, stepMs: 60_000, gapMs: 5000 },
+  day: { longestMs: 86_400_000, stepMs: 3_600_000, gapMs: 900_000 },
+};
+
+/** @type {?number} Where the pointer is on the time axis, from 0 to 1. */
+let pointer = null;
 
 /** @type {Record<string, Chart>} A value that is negative, as after CONFIG RESETSTAT, or no number, is left out. */
 const CHARTS = {
@@ -40,37 +45,76 @@ export function series(id) {
   return `series-${(id + 4) % 5}`;
 }
 
+/** Makes all charts show the values under the pointer. @param {PointerEvent} event */
+export function point({ target, clientX }) {
+  const box = /** @type {Element} */ (target).closest('svg')?.getBoundingClientRect();
+  pointer = box ? (clientX - box.left) / box.width : null;
+}
+
+/** @param {number} peak @param {Chart['format']} format @returns {number} a round value above it, whose half is round too */
+function topOfAxis(peak, format) {
+  const unit = format === bytes ? 1024 ** Math.floor(Math.log2(peak) / 10) : 1;
+  const power = 10 ** Math.floor(Math.log10(peak / unit)) * unit;
+  return peak > 0 ? 2 * Math.ceil(peak / power / 2) * power : 2;
+}
+
 /** @param {import('./api.js').Overview} overview @param {boolean} ofTenant @returns {Element[]} */
 export function charts({ reports, now_ms }, ofTenant) {
+  const source = /** @type {keyof SPANS} */ (/** @type {HTMLSelectElement} */ (byId('span')).value);
+  const { longestMs, stepMs, gapMs } = SPANS[source];
+  const oldest = Math.min(...reports.map(({ activity }) => activity?.[source]?.[0]?.at_ms ?? now_ms));
+  const spanMs = Math.ceil(Math.min(longestMs, Math.max(1, now_ms - oldest)) / stepMs) * stepMs;
+
   const { commands, writes, p99, memory, data } = CHARTS;
-  const oldest = Math.min(...reports.map(({ activity }) => activity?.samples[0]?.at_ms ?? now_ms));
-  const minutes = Math.ceil(Math.min(SPAN_MS, Math.max(1, now_ms - oldest)) / 60_000);
-  return (ofTenant ? [commands, p99, data] : [commands, writes, memory]).map(({ title, value, format }) => {
+  return (ofTenant ? [commands, p99, data] : [commands, writes, memory]).map((chart) => {
     const lines = reports.map(({ status, activity }) => {
-      const samples = activity?.samples ?? [];
-      const points = samples.slice(1).map((sample, at) => ({ ms: sample.at_ms, y: value(sample, samples[at]) }));
-      return { id: status.id, points: points.filter(({ ms, y }) => y >= 0 && y < Infinity && now_ms - ms <= SPAN_MS) };
+      const samples = activity?.[source] ?? [];
+      const points = samples.slice(1).map((sample, at) => ({ ms: sample.at_ms, y: chart.value(sample, samples[at]) }));
+      return { id: status.id, points: points.filter(({ ms, y }) => y >= 0 && y < Infinity && now_ms - ms <= spanMs) };
     });
-    const peak = Math.max(0, ...lines.flatMap(({ points }) => points.map(({ y }) => y)));
-    const paths = lines.map(({ id, points }) => {
-      const steps = points.map(({ ms, y }, at) => {
-        const pen = at > 0 && ms - points[at - 1].ms < GAP_MS ? 'L' : 'M';
-        return `${pen}${100 - (now_ms - ms) / (minutes * 600)} ${98 - (92 * y) / (peak || 1)}h0`;
-      });
-      return element('path', { class: series(id), d: steps.join('') });
-    });
-    const latest = lines.map(({ id, points }) => {
-      const last = points.findLast(({ ms }) => now_ms - ms < GAP_MS);
-      return element('span', { class: series(id) }, `${id}: ${last ? format(last.y) : '–'}`);
-    });
-    const label = `${title} of each member in the last ${minutes} min, at most ${format(peak)}`;
-    return element(
-      'section',
-      { class: 'card' },
-      element('h2', {}, title),
-      element('p', { class: 'scale' }, element('span', {}, `peak ${format(peak)}`), `by member, last ${minutes} min`),
-      element('svg', { viewBox: '0 0 100 100', preserveAspectRatio: 'none', role: 'img', 'aria-label': label }, ...paths),
-      element('p', { class: 'scale' }, ...latest),
-    );
+    return draw(chart, lines, { startMs: now_ms - spanMs, spanMs, gapMs });
   });
+}
+
+/**
+ * @param {Chart} chart
+ * @param {{id: number, points: {ms: number, y: number}[]}[]} lines
+ * @param {{startMs: number, spanMs: number, gapMs: number}} period
+ * @returns {Element}
+ */
+function draw({ title, format }, lines, { startMs, spanMs, gapMs }) {
+  const peak = Math.max(0, ...lines.flatMap(({ points }) => points.map(({ y }) => y)));
+  const top = topOfAxis(peak, format);
+  const paths = lines.map(({ id, points }) => {
+    const steps = points.map(({ ms, y }, at) => {
+      const pen = at > 0 && ms - points[at - 1].ms < gapMs ? 'L' : 'M';
+      return `${pen}${(100 * (ms - startMs)) / spanMs} ${99 - (98 * y) / top}h0`;
+    });
+    return element('path', { class: series(id), d: steps.join('') });
+  });
+
+  const shownMs = startMs + spanMs * (pointer ?? 1);
+  const values = lines.map(({ id, points }) => {
+    const near = points.filter(({ ms }) => Math.abs(ms - shownMs) < gapMs);
+    const [nearest] = near.sort((a, b) => Math.abs(a.ms - shownMs) - Math.abs(b.ms - shownMs));
+    return element('span', { class: series(id) }, `${id}: ${nearest ? format(nearest.y) : '–'}`);
+  });
+
+  /** @param {string} name @param {(share: number) => string} label @returns {Element} */
+  const axis = (name, label) => element('p', { class: `scale ${name}` }, ...[0, 0.5, 1].map((share) => element('span', {}, label(share))));
+  const plot = element(
+    'div',
+    { class: 'plot' },
+    axis('y', (share) => format(top * (1 - share))),
+    element(
+      'svg',
+      { viewBox: '0 0 100 100', preserveAspectRatio: 'none', role: 'img', 'aria-label': `${title} of each member, at most ${format(peak)}` },
+      element('path', { class: 'rule', d: 'M0 1h100M0 50h100M0 99h100' }),
+      ...paths,
+      pointer !== null && element('path', { class: 'cursor', d: `M${100 * pointer} 0v100` }),
+    ),
+    axis('x', (share) => time(startMs + spanMs * share).slice(-8, spanMs > SPANS.samples.longestMs ? -3 : undefined)),
+  );
+  const legend = element('p', { class: 'scale values' }, element('span', {}, pointer === null ? 'now' : time(shownMs)), ...values);
+  return element('section', { class: 'card' }, element('h2', {}, title), plot, legend);
 }

@@ -37,6 +37,11 @@ export function cell(label, value, tone = '') {
   return element('td', { 'data-label': label, class: tone }, value ?? '–');
 }
 
+/** @param {string} label @param {Child[]} children @returns {Element} */
+export function item(label, ...children) {
+  return element('li', {}, label && element('span', { class: 'quiet' }, label), element('span', {}, ...children));
+}
+
 /** @param {number} value @returns {string} */
 export function count(value) {
   return value.toLocaleString('en', { maximumSignificantDigits: 3 });

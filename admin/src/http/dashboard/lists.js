@@ -1,6 +1,6 @@
 // The lists of events, slow commands, memory accounts, backups and the link.
 
-import { bytes, code, duration, element, time } from './dom.js';
+import { bytes, code, duration, element, item, time } from './dom.js';
 
 /** @typedef {import('./api.js').Overview} Overview */
 /** @typedef {import('./dom.js').Child} Child */
@@ -12,11 +12,6 @@ const SAME_TENANT_EVENT_MS = 10_000;
 const ENTRIES = 100;
 /** A longer command loses its middle. Its end says how much the slow log has omitted. */
 const COMMAND_LENGTH = 90;
-
-/** @param {string} label @param {Child[]} children @returns {Element} */
-function item(label, ...children) {
-  return element('li', {}, label && element('span', { class: 'quiet' }, label), element('span', {}, ...children));
-}
 
 /** @param {{at_ms: number, children: Child[]}[]} entries @param {string} none @returns {Element[]} */
 function newestFirst(entries, none) {
@@ -76,7 +71,7 @@ export function backups({ reports }) {
   const items = reports.flatMap(({ status, activity }) => {
     if (!activity?.backups) return [];
     const { dir, last_ms, last_bytes, running, failed } = activity.backups;
-    const last = last_ms ? `${time(last_ms)}, ${bytes(last_bytes)}, in ` : 'none since its start, in ';
+    const last = last_ms ? `${time(last_ms)}, ${bytes(last_bytes)}, in ` : 'none yet, in ';
     const failure = failed && element('span', { class: 'bad' }, ' The last attempt failed: see its log.');
     return item(`Member ${status.id}`, running ? 'being written, in ' : last, code(dir), failure);
   });

@@ -1,8 +1,9 @@
 // Keeps the page up to date, asks for the token, and runs actions after a confirmation.
 
 import { Refusal, forgetToken, rememberToken, request } from './api.js';
+import { charts, point } from './charts.js';
 import { TENANT_ACTIONS, createTenant, restoreTenant } from './dialogs.js';
-import { byId, element, time } from './dom.js';
+import { byId, element, time, update } from './dom.js';
 import { show, survives } from './views.js';
 
 /** @typedef {import('./api.js').Overview} Overview */
@@ -177,6 +178,11 @@ byId('tenants').onclick = byId('heading').onclick = ({ target }) => {
   const { action, name = openTenant() } = /** @type {HTMLElement} */ (target).dataset;
   const tenant = latest?.tenants?.find((one) => one.name === name);
   if (action && tenant) confirm(TENANT_ACTIONS[action](tenant));
+};
+byId('span').oninput = () => latest && show(latest, openTenant());
+byId('charts').onpointermove = byId('charts').onpointerleave = (event) => {
+  point(event);
+  if (latest) update(byId('charts'), charts(latest, openTenant() !== null));
 };
 byId('search').oninput = () => latest && show(latest, null);
 byId('more').onclick = () => {

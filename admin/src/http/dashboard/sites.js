@@ -11,7 +11,7 @@ const MAX_SKEW_MS = 3000;
 export function sites({ site }) {
   byId('sites').hidden = !site;
   if (!site) return {};
-  const facts = [`this is ${site.name}`, site.state, plural(site.tombstones, 'tombstone'), plural(site.conflicts, 'conflict')];
+  const facts = [`this site: ${site.name}`, site.state, plural(site.tombstones, 'tombstone'), plural(site.conflicts, 'conflict')];
   if (site.state === 'recording') facts[1] = `recording (${count(site.recorded_keys)} keys so far)`;
   if (site.is_joining) facts[1] = 'joining';
   const none = site.state === 'removed' ? 'This site was removed, and rejects writes until it leaves.' : 'No other site has joined.';

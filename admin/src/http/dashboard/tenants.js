@@ -122,15 +122,24 @@ function replicaText({ member, state, progress }) {
   return ['voter', 'unknown'].includes(state) ? `${member}` : `${member} (${state}${percent})`;
 }
 
-/** @param {Shard[]} shards those of one tenant @returns {Element[]} */
-export function shardRows(shards) {
+/** A primary group without keys is no shard. @param {Shard[]} groups those of one tenant @returns {Record<string, Node[]>} */
+export function shardTable(groups) {
+  const bare = groups.filter((group) => group.buckets === 0 && group.tenant === tenantOf(group));
+  const notes = bare.map(({ group, state, why, leader, replicas }) => {
+    const place = `leader ${leader ?? 'unknown'}, replicas ${replicas.map(replicaText).join(', ')}`;
+    return document.createTextNode(`Group ${group} holds the users and settings: ${why ?? state}, ${place}.`);
+  });
+  return { shards: shardRows(groups.filter((group) => !bare.includes(group))), primary: notes };
+}
+
+/** @param {Shard[]} shards @returns {Element[]} */
+function shardRows(shards) {
   const rows = shards.map((shard) => {
-    const isBare = shard.buckets === 0 && shard.tenant === tenantOf(shard);
-    const isNew = shard.buckets === 0 && !isBare && shard.state === 'no leader';
+    const isNew = shard.buckets === 0 && shard.state === 'no leader';
     return element(
       'tr',
       {},
-      element('td', {}, element('strong', {}, `${shard.group}`), isBare && element('span', { class: 'quiet' }, ' users and settings')),
+      element('td', {}, element('strong', {}, `${shard.group}`)),
       stateCell(isNew ? 'starting' : shard.state, shard.why),
       cell('Leader', shard.leader?.toString()),
       cell('Replicas', shard.replicas.map(replicaText).join(', ')),

@@ -4,7 +4,8 @@ import { charts, commandsPerSecond, series } from './charts.js';
 import { byId, bytes, cell, code, count, duration, element, plural, update } from './dom.js';
 import { accounts, backups, events, link, slowCommands } from './lists.js';
 import { sites } from './sites.js';
-import { latencyRows, localMemory, shardRows, shardsOf, stored, tenantLink, tenantOf, tenantTable } from './tenants.js';
+import { latencyRows, localMemory, shardTable, shardsOf, stored, tenantLink, tenantOf, tenantTable } from './tenants.js';
+import { usage } from './usage.js';
 
 /** @typedef {import('./api.js').Overview} Overview */
 /** @typedef {import('./api.js').Member} Member */
@@ -16,7 +17,8 @@ const NAMED = 5;
 /** @param {Overview} overview @param {?string} name the tenant whose page is open */
 export function show(overview, name) {
   const { id, group } = overview;
-  const about = document.createTextNode(`cluster ${group.group.slice(0, 8)} · seen from member ${id}`);
+  const about = document.createTextNode(`cluster ${group.group.slice(0, 8)} · seen from member ${id}${overview.is_viewer ? ' · view only' : ''}`);
+  document.body.classList.toggle('viewer', overview.is_viewer ?? false);
   const page = name === null ? clusterPage(overview) : tenantPage(overview, name);
   const parts = { about: [about], events: events(overview), ...sites(overview), ...page };
   for (const [part, nodes] of Object.entries(parts)) update(byId(part), nodes);
@@ -80,7 +82,8 @@ function tenantPage(overview, name) {
       ...flashFigures(tenant),
     ],
     charts: charts(overview, true),
-    shards: shardRows(shardsOf(overview).get(name) ?? []),
+    ...shardTable(shardsOf(overview).get(name) ?? []),
+    ...usage(overview, tenant),
     latencies: latencyRows(overview),
     slow: slowCommands(overview, false),
     link: link(overview),

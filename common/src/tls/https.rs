@@ -1,18 +1,33 @@
-//! TLS for the client of the admin HTTP. ureq's own cannot verify certificates as the members do.
+//! TLS for HTTP clients. ureq's own cannot verify certificates as the members do.
 
 use std::io::{Read, Write};
 use std::sync::Arc;
 
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
-use ureq::Error;
+use ureq::config::Config;
+use ureq::unversioned::resolver::DefaultResolver;
 use ureq::unversioned::transport::{
-    Buffers, ConnectionDetails, Connector, LazyBuffers, NextTimeout, Transport, TransportAdapter,
+    Buffers, ConnectionDetails, Connector, LazyBuffers, NextTimeout, TcpConnector, Transport, TransportAdapter,
 };
+use ureq::{Agent, Error};
+
+use super::trust::Authorities;
+
+impl Authorities {
+    /// A client for `https://` URLs that trusts them.
+    ///
+    /// # Errors
+    /// If the cryptography supports no version of TLS.
+    pub fn https_agent(&self, config: Config) -> Result<Agent, rustls::Error> {
+        let connector = ().chain(TcpConnector::default()).chain(Https(self.https_client()?));
+        Ok(Agent::with_parts(config, connector, DefaultResolver::default()))
+    }
+}
 
 /// Begins a TLS session on each connection.
 #[derive(Debug)]
-pub(super) struct Https(pub(super) Arc<ClientConfig>);
+struct Https(Arc<ClientConfig>);
 
 impl<Tcp: Transport> Connector<Tcp> for Https {
     type Out = Session;
@@ -31,7 +46,7 @@ impl<Tcp: Transport> Connector<Tcp> for Https {
 }
 
 /// A connection with TLS.
-pub(super) struct Session {
+struct Session {
     stream: StreamOwned<ClientConnection, TransportAdapter>,
     buffers: LazyBuffers,
 }

@@ -1,0 +1,85 @@
+//! Grants one member at a time the permit to stop.
+//!
+//! The catalog has the permit, so it outlasts the leader. A permit stops nothing, and a member can stop without one.
+
+use bytes::Bytes;
+use quorate_keyspace::level;
+use quorate_raft::{Catalog, CatalogChange, ChangeError, GroupId, MemberId};
+use quorate_shard::backup::utc;
+use quorate_shard::catalog::{StopPermit, TenantRecord};
+use serde_json::{Value, json};
+
+use crate::api::{ApiError, PermitOptions};
+use crate::cluster::Cluster;
+use crate::shards::Quorum;
+
+const LONGEST_SECONDS: u64 = 7 * 24 * 3600;
+
+impl Quorum {
+    /// Why the shard needs a member, if it does.
+    fn needs(&self, id: MemberId, options: PermitOptions) -> Option<String> {
+        let Self { shard, voters, sound } = self;
+        if !voters.contains(&id) || sound.iter().filter(|other| **other != id).count() > voters.len() / 2 {
+            return None;
+        }
+
+        match voters.iter().find(|other| **other != id && !sound.contains(other)) {
+            None if options.allow_downtime => None,
+            _ if sound.is_empty() => Some(format!("{shard} has no leader, or its replicas are changing")),
+            Some(other) => Some(format!("{shard} needs it for a majority, because member {other} is not ready")),
+            None => Some(format!("{shard} has fewer than three replicas; --allow-downtime accepts that it stops")),
+        }
+    }
+}
+
+impl Cluster {
+    /// Grants or extends the permit of a member. Leader only.
+    pub(crate) async fn grant_permit(&self, id: MemberId, options: PermitOptions) -> Result<Value, ApiError> {
+        let meta = self.meta()?;
+        if !(1..=LONGEST_SECONDS).contains(&options.seconds) {
+            return Err(ApiError::bad_request("a permit lasts between a second and a week", "nothing was changed"));
+        }
+        if meta.engine().level() < level::STOP_PERMITS {
+            let message =
+                format!("permits need version {} on all members", level::required_version(level::STOP_PERMITS));
+            return Err(ApiError::new(409, "too_old", message, "until then, wait for /readyz after each restart"));
+        }
+        meta.group().members().iter().find(|(member, ..)| *member == id).ok_or(ChangeError::NoSuchMember(id))?;
+
+        let survey = self.survey().await?;
+        let of_other = survey.default.stop_permit.filter(|held| held.member != id && held.until_ms > survey.now_ms);
+        let taken = of_other.map(|held| format!("member {} has the permit until {}", held.member, utc(held.until_ms)));
+        // A shard without a leader may wait for the restart of a member that is down.
+        let is_down = survey.silent.contains(&id) && meta.group().connected_run(id).is_none();
+        let mut quorums = survey.quorums().filter(|quorum| !(is_down && quorum.sound.is_empty()));
+        if let Some(why) = taken.or_else(|| quorums.find_map(|quorum| quorum.needs(id, options))) {
+            let message = format!("member {id} must not stop now: {why}");
+            return Err(ApiError::new(409, ApiError::NO_PERMIT, message, "nothing was changed: try again later"));
+        }
+
+        let permit = StopPermit { member: id, until_ms: survey.now_ms + options.seconds * 1000 };
+        self.change_catalog(|catalog, voters| {
+            let is_current = catalog.version == survey.catalog.version && voters.iter().eq(survey.hosts.keys());
+            is_current.then(|| with_permit(catalog, survey.meta, Some(permit))).ok_or(ChangeError::Busy.into())
+        })
+        .await?;
+        tracing::info!(member = id, options.seconds, "granted the permit to stop");
+        Ok(json!({ "id": id, "until_ms": permit.until_ms }))
+    }
+
+    /// Ends the permit of a member, if it has one. Leader only.
+    pub(crate) async fn release_permit(&self, id: MemberId) -> Result<Value, ApiError> {
+        let meta = self.meta()?.group().id();
+        let of_other =
+            |catalog: &Catalog| TenantRecord::of_default(catalog).stop_permit.filter(|held| held.member != id);
+        self.change_catalog(|catalog, _| Ok(with_permit(catalog, meta, of_other(catalog)))).await?;
+        Ok(json!({ "id": id }))
+    }
+}
+
+fn with_permit(catalog: &Catalog, meta: GroupId, stop_permit: Option<StopPermit>) -> CatalogChange {
+    let record = TenantRecord { stop_permit, ..TenantRecord::of_default(catalog) };
+    // Without a record, the placer can sleep.
+    let is_plain = record == TenantRecord::of_default(&Catalog::default());
+    CatalogChange::Update(meta, if is_plain { Bytes::new() } else { record.encode() })
+}

@@ -1,0 +1,104 @@
+{{- $name := .Release.Name }}
+{{- $scheme := ternary "HTTP" "HTTPS" (empty (include "quorate.tls" .)) -}}
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: {{ $name }}
+  annotations: {{ toJson .Values.serviceAccountAnnotations }}
+automountServiceAccountToken: false
+---
+# Outside of the pods' template, so that another number of members restarts none.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ $name }}
+data:
+  members: {{ include "quorate.members" . }}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: {{ $name }}
+spec:
+  maxUnavailable: 1
+  selector: { matchLabels: { app: {{ $name }} } }
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ $name }}
+spec:
+  serviceName: {{ $name }}
+  replicas: {{ .Values.members }}
+  # All pods must start before the first is ready.
+  podManagementPolicy: Parallel
+  # A rolling update would stop a pod even while another is not ready.
+  updateStrategy: { type: OnDelete{{ if .Values.plainManifest }}, rollingUpdate: null{{ end }} }
+  selector: { matchLabels: { app: {{ $name }} } }
+  template:
+    metadata:
+      labels: { app: {{ $name }} }
+      annotations: {{ toJson .Values.podAnnotations }}
+    spec:
+      {{- include "quorate.pod" . | nindent 6 }}
+      serviceAccountName: {{ $name }}
+      priorityClassName: {{ quote .Values.placement.priorityClassName }}
+      terminationGracePeriodSeconds: {{ get .Values.settings "shutdown-timeout" | default 10 | mul 2 | add 10 }}
+      {{- if .Values.placement.onePerNode }}
+      # The loss of one node must not take the majority.
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector: { matchLabels: { app: {{ $name }} } }
+      {{- end }}
+      topologySpreadConstraints:
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: {{ .Values.placement.unevenZones }}
+          labelSelector: { matchLabels: { app: {{ $name }} } }
+      {{- with .Values.backups.restore }}
+      initContainers:
+        - name: restore
+          {{- include "quorate.memberContainer" $ | nindent 10 }}
+          command:
+            - sh
+            - -c
+            # Only the first pod of a cluster that does not exist yet.
+            - |
+              [ "$POD" = {{ $name }}-0 ] && [ -z "$QUORATE_EXPECTED_GROUP" ] && [ ! -e quorate ] || exit 0
+              rm -rf restoring && quorate restore --dir restoring "$@" && mv restoring quorate && sync
+            - restore
+          args: {{ toJson . }}
+      {{- end }}
+      containers:
+        - name: quorate
+          {{- include "quorate.memberContainer" . | nindent 10 }}
+          args:
+            - serve
+            {{- include "quorate.flags" . | trim | nindent 12 }}
+          ports:
+            - { containerPort: 7001 }
+            - { containerPort: 8001 }
+            - { containerPort: 17001 }
+          readinessProbe:
+            httpGet: { path: /readyz, port: 8001, scheme: {{ $scheme }} }
+            periodSeconds: 2
+            timeoutSeconds: 5
+          livenessProbe:
+            httpGet: { path: /livez, port: 8001, scheme: {{ $scheme }} }
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
+      {{- with include "quorate.tls" . }}
+      volumes:
+        - { name: tls, secret: { secretName: {{ . }} } }
+      {{- end }}
+  volumeClaimTemplates:
+    - metadata: { name: data }
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources: { requests: { storage: {{ .Values.storage.size }} } }
+        {{- with .Values.storage.className }}
+        storageClassName: {{ quote . }}
+        {{- end }}

@@ -1,0 +1,88 @@
+# docs/kubernetes.md explains the chart.
+
+# Built from deploy/Dockerfile.
+image: quorate
+imagePullSecrets: []
+
+members: 3
+
+resources:
+  cpu: "1"
+  # In Mi or Gi.
+  memory: 4Gi
+  # Also make `memory` the limit, and this share of it `maxmemory`. 0: set neither.
+  maxmemoryPercent: 70
+
+# Kubernetes allows no later change of these.
+storage:
+  size: 10Gi
+  className: ""
+
+placement:
+  # Without this, the loss of one node can take the majority.
+  onePerNode: true
+  # DoNotSchedule insists on an even spread over the zones, and on nodes that have a zone.
+  unevenZones: ScheduleAnyway
+  nodeSelector: {}
+  tolerations: []
+  priorityClassName: ""
+
+# A Secret with QUORATE_SECRET, QUORATE_ADMIN_TOKEN, QUORATE_VIEWER_TOKEN and QUORATE_REQUIREPASS.
+# Without one, the chart generates a Secret with the name of the release, once.
+existingSecret: ""
+
+# With either of these, all ports require TLS.
+tls:
+  # A Secret with tls.crt, tls.key and ca.crt.
+  existingSecret: ""
+  # An issuer of cert-manager that provides ca.crt, such as {name: my-ca, kind: ClusterIssuer}.
+  issuerRef: {}
+
+service:
+  type: ClusterIP
+  annotations: {}
+  # Open the ports 26379 and 7101.
+  sentinel: false
+  cluster: false
+
+backups:
+  # s3://BUCKET/PREFIX
+  url: ""
+  interval: 24h
+  keep: 7
+  # Empty for AWS.
+  endpoint: ""
+  region: ""
+  # A Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. For a web identity, annotate the service account instead.
+  existingSecret: ""
+  # The arguments of `quorate restore` for a new cluster, such as [s3://BUCKET/PREFIX/NAME.backup].
+  restore: []
+
+serviceAccountAnnotations: {}
+podAnnotations: {}
+
+# These need the Prometheus Operator.
+monitoring:
+  serviceMonitor: false
+  alerts: false
+  labels: {}
+
+# Only members reach the port for peers. The lists have NetworkPolicyPeers; an empty one admits everybody.
+networkPolicy:
+  enabled: true
+  clientsFrom: []
+  adminFrom: []
+
+upgrade:
+  # Keep this below the --timeout of Helm.
+  timeoutSeconds: 280
+  # Also restart members that hold a shard with fewer than three replicas.
+  allowDowntime: false
+
+# Any other setting of docs/settings.md.
+settings:
+  # Some clients refuse to write through the Service otherwise.
+  follower-role: master
+
+# Renders deploy/kubernetes.yaml: for any namespace, and without hooks.
+plainManifest: false

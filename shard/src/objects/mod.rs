@@ -1,0 +1,151 @@
+//! Files that may be objects in an S3-compatible store: each function takes a local path, or `s3://BUCKET/KEY`. All of them block.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `transfer` | uploads in parts, and downloads that resume |
+//! | `s3` | S3's requests, with retries |
+//! | `credentials`, `signature` | who sends them |
+//! | `http` | the connection |
+
+mod credentials;
+mod http;
+mod s3;
+mod signature;
+mod transfer;
+
+use std::fs::{self, File};
+use std::io::{self, Read, Seek, Write};
+use std::path::Path;
+use std::time::SystemTime;
+
+use self::s3::Object;
+use self::transfer::Download;
+pub use self::transfer::Upload;
+
+/// Whether the path is a URL, of any scheme.
+pub fn is_url(path: &Path) -> bool {
+    path.to_str().is_some_and(quorate_common::config::is_url)
+}
+
+/// Checks a URL, and that there are credentials for it. Sends nothing.
+///
+/// # Errors
+/// If it cannot work.
+pub fn check(path: &Path) -> io::Result<()> {
+    Object::at(path)?.map_or(Ok(()), |_| credentials::Source::find().map(drop))
+}
+
+/// A file or a folder.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Entry {
+    /// Its name within its folder.
+    pub name: String,
+    /// The size of a file.
+    pub bytes: u64,
+    /// When a file was written; `None` for a folder.
+    pub modified: Option<SystemTime>,
+}
+
+/// The entries of a folder whose names begin with `prefix`. A missing folder has none.
+///
+/// # Errors
+/// If the folder cannot be read.
+pub fn list(dir: &Path, prefix: &str) -> io::Result<Vec<Entry>> {
+    if let Some(folder) = Object::at(dir)? {
+        return folder.list(prefix);
+    }
+
+    let entry = |found: fs::DirEntry| {
+        let name = found.file_name().into_string().ok().filter(|name| name.starts_with(prefix))?;
+        let facts = fs::metadata(found.path()).ok()?;
+        Some(Entry { name, bytes: facts.len(), modified: facts.modified().ok().filter(|_| !facts.is_dir()) })
+    };
+    match fs::read_dir(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        entries => Ok(entries?.flatten().filter_map(entry).collect()),
+    }
+}
+
+/// Whether a file exists.
+///
+/// # Errors
+/// If its store does not say.
+pub fn exists(path: &Path) -> io::Result<bool> {
+    let Some(object) = Object::at(path)? else { return Ok(path.exists()) };
+    match Download::begin(object) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        found => found.map(|_| true),
+    }
+}
+
+/// A file that is open for reading.
+pub struct Input(Origin);
+
+enum Origin {
+    File(File),
+    Object(Box<Download>),
+}
+
+/// Opens a file.
+///
+/// # Errors
+/// If it cannot be read.
+pub fn open(path: &Path) -> io::Result<Input> {
+    Ok(Input(match Object::at(path)? {
+        Some(object) => Origin::Object(Box::new(Download::begin(object)?)),
+        None => Origin::File(File::open(path)?),
+    }))
+}
+
+impl Input {
+    /// Goes back to the start of the same content.
+    ///
+    /// # Errors
+    /// For a pipe.
+    pub fn rewind(&mut self) -> io::Result<()> {
+        match &mut self.0 {
+            Origin::File(file) => file.rewind()?,
+            Origin::Object(download) => download.rewind(),
+        }
+        Ok(())
+    }
+}
+
+impl Read for Input {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        match &mut self.0 {
+            Origin::File(file) => file.read(buffer),
+            Origin::Object(download) => download.read(buffer),
+        }
+    }
+}
+
+pub(crate) fn read(path: &Path) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    open(path)?.read_to_end(&mut bytes).map(|_| bytes)
+}
+
+/// Writes a small file durably.
+pub(crate) fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    match Object::at(path)? {
+        Some(object) => object.call("PUT", &[], &[], bytes).map(drop),
+        None => File::create(path).and_then(|mut file| file.write_all(bytes).and_then(|()| file.sync_all())),
+    }
+}
+
+pub(crate) fn remove(path: &Path) -> io::Result<()> {
+    match Object::at(path)? {
+        Some(object) => object.call("DELETE", &[], &[], &[]).map(drop),
+        None => fs::remove_file(path),
+    }
+}
+
+/// Removes what interrupted writers have left of the files whose names begin with `prefix`.
+#[cfg_attr(madsim, allow(dead_code, reason = "the simulator takes no automatic backups"))]
+pub(crate) fn remove_parts(dir: &Path, prefix: &str) -> io::Result<()> {
+    if let Some(objects) = Object::at(&dir.join(prefix))? {
+        return transfer::abort_old_uploads(&objects);
+    }
+    let mut parts = list(dir, prefix)?.into_iter().filter(|entry| entry.name.ends_with(".part"));
+    parts.try_for_each(|part| fs::remove_file(dir.join(part.name)))
+}
