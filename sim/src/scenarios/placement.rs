@@ -96,7 +96,11 @@ pub async fn a_write_is_not_repeated_after_a_gap_in_the_feed(s: Stage) -> Scenar
     s.wait(8).await;
     s.cut(&[others[0]], &holders)?;
     s.until("the write has run", || engine() > before).await?;
-    say(&mut direct, &["SET", "synced", "yes"]).await?;
+    // All replicas must have stored that it is committed. One that learns this after its restart knows the reply again.
+    for _ in 0..2 {
+        say(&mut direct, &["SET", "synced", "yes"]).await?;
+        s.wait(50).await;
+    }
     for number in &holders {
         s.machine(*number)?.kill(false);
         s.machine(*number)?.start();

@@ -228,9 +228,13 @@ async fn take_turns(s: Stage, transactions: i64) -> ScenarioResult {
     const CLIENTS: usize = 12;
     reshard(&s, TENANT, 4).await?;
     s.run.until_placed().await?;
-    let mut tasks = Vec::new();
-    for (number, machine) in s.numbers().into_iter().cycle().take(CLIENTS).enumerate() {
-        let (mut client, own) = (s.connection(machine).await?, format!("{{a}}{number}"));
+    // All connect first, so that none has a head start.
+    let (mut clients, mut tasks) = (Vec::new(), Vec::new());
+    for machine in s.numbers().into_iter().cycle().take(CLIENTS) {
+        clients.push(s.connection(machine).await?);
+    }
+    for (number, mut client) in clients.into_iter().enumerate() {
+        let own = format!("{{a}}{number}");
         tasks.push(tokio::spawn(async move {
             loop {
                 let script = "return {redis.call('incr', KEYS[1]), redis.call('incr', KEYS[2])}";
