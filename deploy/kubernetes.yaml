@@ -104,7 +104,6 @@ spec:
             # Empty until the cluster exists.
             - { name: GROUP, value: "" }
             - { name: POD, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
-            - { name: ZONE, valueFrom: { fieldRef: { fieldPath: "metadata.labels['topology.kubernetes.io/zone']" } } }
             - { name: MEMBERS, valueFrom: { configMapKeyRef: { name: quorate, key: members } } }
           envFrom:
             - { secretRef: { name: quorate } }
@@ -119,7 +118,6 @@ spec:
             - "--expected-group=$(GROUP)"
             - "--initial-members=$(MEMBERS)"
             - "--peer=0.0.0.0:17001"
-            - "--zone=$(ZONE)"
           ports:
             - { containerPort: 7001 }
             - { containerPort: 8001 }

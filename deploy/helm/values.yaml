@@ -21,6 +21,8 @@ storage:
 placement:
   # Without this, the loss of one node can take the majority.
   onePerNode: true
+  # This needs a ClusterRole that reads nodes.
+  zoneFromNode: true
   # DoNotSchedule insists on an even spread over the zones, and on nodes that have a zone.
   unevenZones: ScheduleAnyway
   nodeSelector: {}

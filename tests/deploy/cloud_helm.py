@@ -13,11 +13,11 @@ from pathlib import Path
 
 import redis
 import yaml
+from kubelet import CORE, GATEWAY, OPENER, Kubelets, api, secret, start_control_plane
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from common import BINARY, DEPLOY, ROOT, Case, run
-from kubelet import CORE, GATEWAY, OPENER, Kubelets, api, secret, start_control_plane
 
 CHART = DEPLOY / "helm"
 SHOP = {"username": "shop.default", "password": "shop"}

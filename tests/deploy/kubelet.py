@@ -59,7 +59,7 @@ def start_control_plane(case):
     flags = f"""--etcd-servers=http://127.0.0.1:2379 --bind-address={GATEWAY} --advertise-address={GATEWAY}
         --cert-dir=certs --token-auth-file=tokens --authorization-mode=RBAC --service-cluster-ip-range=10.96.0.0/24
         --service-account-key-file=accounts.key --service-account-signing-key-file=accounts.key
-        --service-account-issuer={SERVER} --feature-gates=PodTopologyLabelsAdmission=true"""
+        --service-account-issuer={SERVER}"""
     case.spawn("api", "kube-apiserver", *flags.split())
     case.wait("the API server runs", lambda: api(CORE))
 
@@ -187,8 +187,8 @@ class Pod:
                     value = expand(variable.get("value", ""), values)
                 case {"fieldRef": {"fieldPath": "metadata.name"}}:
                     value = self.name
-                case {"fieldRef": {"fieldPath": label}}:
-                    value = api(self.path)["metadata"]["labels"].get(label.split("'")[1], "")
+                case {"fieldRef": {"fieldPath": "spec.nodeName"}}:
+                    value = api(self.path)["spec"]["nodeName"]
                 case {"secretKeyRef": source}:
                     value = secret(source["name"]).get(source["key"])
                 case {"configMapKeyRef": source}:

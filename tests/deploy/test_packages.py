@@ -56,7 +56,7 @@ class Packages(Case):
         self.assertEqual(apart, {"topologyKey": "kubernetes.io/hostname", "labelSelector": members["spec"]["selector"]})
         self.assertEqual(members["spec"]["updateStrategy"]["type"], "OnDelete")
         arguments = " ".join(members["spec"]["template"]["spec"]["containers"][0]["args"]).replace("$(GROUP)", "")
-        arguments = arguments.replace("$(ZONE)", "").replace("$(MEMBERS)", objects["ConfigMap"]["data"]["members"])
+        arguments = arguments.replace("$(MEMBERS)", objects["ConfigMap"]["data"]["members"])
         secrets = dict.fromkeys(["QUORATE_SECRET", "QUORATE_ADMIN_TOKEN", "QUORATE_REQUIREPASS"], TOKEN)
         for pod, host in enumerate(self.hosts[: members["spec"]["replicas"]]):
             line = self.local(arguments.replace("$(POD)", f"quorate-{pod}"), host)

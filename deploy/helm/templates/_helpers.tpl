@@ -55,7 +55,6 @@ env:
   - { name: QUORATE_EXPECTED_GROUP, valueFrom: { configMapKeyRef: { name: {{ .Release.Name }}-group, key: group, optional: true } } }
   {{- end }}
   - { name: POD, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
-  - { name: ZONE, valueFrom: { fieldRef: { fieldPath: "metadata.labels['topology.kubernetes.io/zone']" } } }
   - { name: MEMBERS, valueFrom: { configMapKeyRef: { name: {{ .Release.Name }}, key: members } } }
   {{- if include "quorate.tls" . }}
   - { name: QUORATE_ADMIN, value: "https://$(POD).{{ include "quorate.domain" . }}:8001" }
@@ -81,8 +80,9 @@ volumeMounts:
 
 {{- /* The settings of a member, as a list of flags. */}}
 {{- define "quorate.flags" }}
-{{- $all := dict "dir" "/data/quorate" "bind" "0.0.0.0" "peer" "0.0.0.0:17001" "admin" "0.0.0.0:8001" "zone" "$(ZONE)" }}
+{{- $all := dict "dir" "/data/quorate" "bind" "0.0.0.0" "peer" "0.0.0.0:17001" "admin" "0.0.0.0:8001" }}
 {{- $all = merge $all (dict "initial-members" "$(MEMBERS)" "advertise-peer" (printf "$(POD).%s:17001" (include "quorate.domain" .))) }}
+{{- if .Values.placement.zoneFromNode }}{{ $all = set $all "config" "/data/zone.toml" }}{{ end }}
 {{- if .Values.plainManifest }}{{ $all = set $all "expected-group" "$(GROUP)" }}{{ end }}
 
 {{- with .Values.resources }}{{ if .maxmemoryPercent }}

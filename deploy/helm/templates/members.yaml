@@ -6,6 +6,24 @@ metadata:
   name: {{ $name }}
   annotations: {{ toJson .Values.serviceAccountAnnotations }}
 automountServiceAccountToken: false
+{{- if .Values.placement.zoneFromNode }}
+{{- $role := printf "quorate:%s:%s" .Release.Namespace $name }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: {{ $role }}
+rules:
+  - { apiGroups: [""], resources: [nodes], verbs: [get] }
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: {{ $role }}
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: "{{ $role }}" }
+subjects:
+  - { kind: ServiceAccount, name: {{ $name }}, namespace: {{ .Release.Namespace }} }
+{{- end }}
 ---
 # Outside of the pods' template, so that another number of members restarts none.
 apiVersion: v1
@@ -57,8 +75,22 @@ spec:
           maxSkew: 1
           whenUnsatisfiable: {{ .Values.placement.unevenZones }}
           labelSelector: { matchLabels: { app: {{ $name }} } }
-      {{- with .Values.backups.restore }}
+      {{- if or .Values.placement.zoneFromNode .Values.backups.restore }}
       initContainers:
+      {{- end }}
+        {{- if .Values.placement.zoneFromNode }}
+        - name: zone
+          {{- include "quorate.container" . | nindent 10 }}
+          args: [kubernetes, zone, $(NODE), --wait=60]
+          workingDir: /data
+          resources: { requests: { cpu: 10m, memory: 64Mi }, limits: { memory: 64Mi } }
+          env:
+            - { name: NODE, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
+          volumeMounts:
+            - { name: data, mountPath: /data }
+            - { name: account, mountPath: /var/run/secrets/kubernetes.io/serviceaccount }
+        {{- end }}
+      {{- with .Values.backups.restore }}
         - name: restore
           {{- include "quorate.memberContainer" $ | nindent 10 }}
           command:
@@ -90,8 +122,19 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
-      {{- with include "quorate.tls" . }}
+      {{- if or .Values.placement.zoneFromNode (include "quorate.tls" .) }}
       volumes:
+      {{- end }}
+        {{- if .Values.placement.zoneFromNode }}
+        # The member itself gets no token.
+        - name: account
+          projected:
+            sources:
+              - serviceAccountToken: { path: token }
+              - configMap: { name: kube-root-ca.crt }
+              - downwardAPI: { items: [{ path: namespace, fieldRef: { fieldPath: metadata.namespace } }] }
+        {{- end }}
+      {{- with include "quorate.tls" . }}
         - { name: tls, secret: { secretName: {{ . }} } }
       {{- end }}
   volumeClaimTemplates:

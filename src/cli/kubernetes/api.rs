@@ -12,7 +12,7 @@ use ureq::Agent;
 /// Where a pod finds the files of its service account.
 const ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
-/// The objects in the pod's namespace. A path is like `pods/NAME`.
+/// The nodes, and the objects in the pod's namespace. A path is like `pods/NAME`.
 pub(super) struct Api {
     agent: Agent,
     server: String,
@@ -50,10 +50,14 @@ impl Api {
     }
 
     fn send(&self, method: &str, path: &str, body: Option<&Value>, harmless: &str) -> anyhow::Result<Value> {
-        let group = if path.starts_with("statefulsets") { "apis/apps/v1" } else { "api/v1" };
+        let scope = match path.split_once('/') {
+            Some(("nodes", _)) => "api/v1".to_owned(),
+            Some(("statefulsets", _)) => format!("apis/apps/v1/namespaces/{}", self.namespace.trim()),
+            _ => format!("api/v1/namespaces/{}", self.namespace.trim()),
+        };
         let request = ureq::http::Request::builder()
             .method(method)
-            .uri(format!("{}/{group}/namespaces/{}/{path}", self.server, self.namespace.trim()))
+            .uri(format!("{}/{scope}/{path}", self.server))
             .header("authorization", format!("Bearer {}", account_file("token")?.trim()))
             .header("content-type", "application/json");
         let mut response = match body {

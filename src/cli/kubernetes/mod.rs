@@ -27,10 +27,10 @@ const PERMIT_MARGIN_SECONDS: u64 = 120;
 pub(super) struct Kubernetes {
     /// What to do
     hook: Hook,
-    /// Name of the StatefulSet
+    /// Name of the StatefulSet, or of the node
     name: String,
     /// Admin URLs of the wanted members, in the order of their pods
-    #[arg(long, value_name = "URLS", value_delimiter = ',', required = true)]
+    #[arg(long, value_name = "URLS", value_delimiter = ',', required_if_eq_any = [("hook", "shrink"), ("hook", "roll")])]
     members: Vec<String>,
     /// Maximum seconds to wait
     #[arg(long, value_name = "SECONDS")]
@@ -44,6 +44,8 @@ pub(super) struct Kubernetes {
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Hook {
+    /// Write the node's zone to zone.toml
+    Zone,
     /// Create the Secret unless it exists
     Secret,
     /// Drain and remove the members whose pods will go
@@ -84,6 +86,7 @@ impl Kubernetes {
         let (api, began, mut shown, mut permit) = (Api::of_pod()?, Instant::now(), String::new(), None);
         loop {
             let step = match self.hook {
+                Hook::Zone => self.write_zone(&api),
                 Hook::Secret => self.create_secret(&api),
                 Hook::Shrink => self.shrink(&api),
                 Hook::Roll => self.roll(&api, &mut permit),
@@ -97,6 +100,12 @@ impl Kubernetes {
             }
             std::thread::sleep(PAUSE);
         }
+    }
+
+    fn write_zone(&self, api: &Api) -> anyhow::Result<()> {
+        let node = api.get(&format!("nodes/{}", self.name))?;
+        let zone = node["metadata"]["labels"]["topology.kubernetes.io/zone"].as_str().unwrap_or_default();
+        Ok(std::fs::write("zone.toml", format!("zone = {zone:?}\n"))?)
     }
 
     fn create_secret(&self, api: &Api) -> anyhow::Result<()> {
