@@ -26,14 +26,14 @@ fn one_member_at_a_time_may_stop_and_only_if_no_shard_needs_it() {
     cluster.members[leader].start();
     run(&cluster.members[other], "member permit");
     run(&cluster.members[other], "member permit --release");
+}
 
-    create(&cluster.members[0], "lone --replicas 1");
-    let shards = cluster.wait_placed(0, |_, _| true);
-    let host = &shards.iter().find(|shard| shard["tenant"] == "lone").unwrap()["leader"];
-    wait_until("it is refused for that tenant", || {
-        try_run(&cluster.members[0], &format!("member permit {host} --wait 0")).unwrap_err().find("lone has fewer")
-    });
-    run(&cluster.members[0], &format!("member permit {host} --allow-downtime"));
+#[test]
+fn a_single_member_gets_a_permit_only_with_downtime() {
+    let cluster = group(1, "");
+    let member = &cluster.members[0];
+    wait_until("it is refused", || try_run(member, "member permit --wait 0").unwrap_err().find("has fewer"));
+    run(member, "member permit --allow-downtime");
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use crate::base::buckets::{Obstacle, bucket_of};
 use crate::base::colocation::Colocation;
 use crate::base::error::CmdError;
-use crate::base::hasher::Hasher;
+use crate::base::hasher::{Hasher, SLOTS};
 use crate::base::level::Level;
 #[cfg(madsim)]
 use crate::base::mutants::{self, Mutant};
@@ -328,7 +328,7 @@ impl View {
         each: &mut dyn FnMut(&[u8], u64),
     ) -> u64 {
         let Some(db) = self.dbs.get(usize::from(db)) else { return 0 };
-        db.keys_before(usize::MAX, cursor, count, |key| {
+        db.keys_before(SLOTS, cursor, count, |key| {
             if let Some(item) = key.in_memory().filter(|item| item.stored_bytes() > least) {
                 each(crate::trie::Keyed::key(item), item.stored_bytes());
             }
