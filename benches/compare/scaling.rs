@@ -22,7 +22,8 @@ use crate::{plot, shards};
 
 const SETTINGS: &str = "--election-timeout-ms 2000 --write-timeout 30s";
 const CLIENTS_PER_MEMBER: usize = 40;
-const WARM: Duration = Duration::from_millis(700);
+/// With so little CPU time, a strict pipeline takes over a second.
+const WARM: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, PartialEq)]
 enum Clients {
@@ -166,12 +167,12 @@ fn proxy(options: &Options) -> Result<String> {
 
 /// Returns a table, and draws `scaling.svg`.
 pub fn measure(options: &Options) -> Result<String> {
-    let mut sides = Vec::new();
-    for binary in options.baseline.iter().chain([&options.binary]) {
-        for members in &options.members {
-            sides.push(Side::start(binary, usize::from(*members), options)?);
-        }
-    }
+    // Even an idle cluster takes CPU time from the others, so the baseline has only the size to which the gains refer.
+    let baseline = options.baseline.iter().map(|binary| (binary, &options.members[0]));
+    let all = baseline.chain(options.members.iter().map(|members| (&options.binary, members)));
+    let sides =
+        all.map(|(binary, members)| Side::start(binary, (*members).into(), options)).collect::<Result<Vec<_>>>()?;
+
     let names = String::from_iter(sides.iter().map(|side| format!(" {} |", side.name)));
     let mut out =
         format!("\n| requests a second (CPU µs each) |{names} gain |\n|---|{}\n", "---:|".repeat(sides.len() + 1));
