@@ -70,7 +70,7 @@ pub(crate) struct Peer {
     /// These two belong to `suspicion.rs`.
     pub(super) suspected_at: Mutex<Option<Instant>>,
     pub(super) is_probed: AtomicBool,
-    /// A moving average.
+    /// It falls at once and rises in steps, so that one answer after a stall or a partition delays no failover.
     round_trip: Mutex<Option<Duration>>,
     stopped: AtomicBool,
     pub(super) changed: Notify,
@@ -172,8 +172,8 @@ impl Peer {
     }
 
     pub(super) fn add_round_trip(&self, sample: Duration) {
-        let mut average = self.round_trip.lock();
-        *average = Some(average.map_or(sample, |before| (3 * before + sample) / 4));
+        let mut usual = self.round_trip.lock();
+        *usual = Some(usual.map_or(sample, |before| sample.min(2 * before + Duration::from_millis(1))));
     }
 
     pub(super) fn may_dial(&self) -> bool {
@@ -304,10 +304,12 @@ impl Peer {
         body: impl FnOnce(&mut BytesMut) -> Pieces,
     ) -> Result<Pieces, RequestError> {
         let deadline = Instant::now() + timeout;
+        // The caller may have another leader to ask by then.
+        let patience = if self.is_suspected() { CONNECT_TIMEOUT / 10 } else { CONNECT_TIMEOUT };
         let mut over = std::pin::pin!(over);
         let connection = tokio::select! {
             biased;
-            connection = self.connected(timeout.min(CONNECT_TIMEOUT)) => connection?,
+            connection = self.connected(timeout.min(patience)) => connection?,
             why = &mut over => return Err(RequestError::NotSent(why)),
         };
         connection.call(group, deadline, over, body).await

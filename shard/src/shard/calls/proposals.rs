@@ -121,7 +121,7 @@ impl Executor {
                 match opened {
                     Ok(_) => Ok(calls.epoch_after(seen, APPLY_TIMEOUT).await),
                     Err(error @ ExecError::NotDone(_)) => Err(error),
-                    Err(ExecError::Unknown(_)) => Ok(calls.epoch_after(seen, PAUSE).await),
+                    Err(ExecError::Unknown(_)) => Ok(calls.epoch_after(seen, PAUSE / 4).await),
                 }
             };
             tokio::select! {
