@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 pub const VALUE_BYTES: usize = 100;
 /// Commands that change nothing, so that no `WAIT` follows them.
-const READS: [&str; 3] = ["GET", "ZRANGE", "PUBLISH"];
+const READS: [&str; 4] = ["GET", "JSON.GET", "ZRANGE", "PUBLISH"];
 const DIGITS: usize = 12;
 const NUMBERS: [char; 3] = ['#', '+', '?'];
 

@@ -108,8 +108,8 @@ impl Report {
             "---:|".repeat(names.len() + 6)
         );
         for row in &self.load {
-            let direct = row.columns.iter().filter(|column| column.role != Role::Follower);
-            let rates: Vec<_> = direct.map(Some).chain([row.best(Role::Follower)]).map(rate).collect();
+            let direct = names.iter().map(|name| row.columns.iter().find(|column| column.name == *name));
+            let rates: Vec<_> = direct.chain([row.best(Role::Follower)]).map(rate).collect();
             let _ = write!(out, "| {} | {} |", row.workload.name, rates.join(" | "));
             if let Some((peer, ours)) = row.best(Role::Peer).zip(row.best(Role::Ours)) {
                 let ([low, ratio, high], goal) = (ours.ratio_to(peer), row.workload.goal);

@@ -64,7 +64,24 @@ const EVAL_LIMITER: &str = "EVAL \
 const LIMITER: Mix = Mix::only("EVALSHA cba28a5e38fdecf78c7246aab41abdd8d02498dd 1 limit:#");
 const PUBLISH: Mix = Mix::only("PUBLISH news @");
 
-const WORKLOADS: [Workload; 24] = [
+/// A command whose last argument is a document of 1 KB.
+macro_rules! with_document {
+    ($command:literal) => {
+        with_document!(
+            $command,
+            r#"{"sku":"A-1001","name":"Stoneware-teapot-with-strainer","count":2,"price":19.5,"gift":false,"tags":["kitchen","tea"],"image":"images/products/kitchen/stoneware-teapot-with-strainer/front-large.webp","stock":{"warehouse":"north-2","shelf":117}}"#
+        )
+    };
+    ($command:literal, $item:literal) => {
+        concat!($command, r#" {"id":42,"items":["#, $item, ",", $item, ",", $item, ",", $item, "]}")
+    };
+}
+const SET_TEXT: Mix = Mix::only(with_document!("SET key:#"));
+const JSON_SET: Mix = Mix::only(with_document!("JSON.SET order:# $"));
+const JSON_GET: Mix = Mix::only("JSON.GET order:#");
+const JSON_EDIT: Mix = Mix::only("JSON.NUMINCRBY order:# $.items[2].count 1");
+
+const WORKLOADS: [Workload; 29] = [
     Workload { through_follower: true, ..row("SET", 1, SET, 2.2) },
     row("SET, pipeline 16", 16, SET, 2.5),
     Workload { clients: 200, ..row("SET, 200 clients", 1, SET, 1.8) },
@@ -85,6 +102,11 @@ const WORKLOADS: [Workload; 24] = [
     Workload { fill: HSET.first, ..row("HSET", 1, HSET, 1.8) },
     Workload { fill: ZADD.first, ..row("ZADD, pipeline 16", 16, ZADD, 1.8) },
     Workload { fill: ZADD.first, ..row("ZRANGE of 100", 1, ZRANGE, 1.0) },
+    Workload { fill: SET_TEXT.first, ..row("SET, 1 KB, pipeline 16", 16, SET_TEXT, 1.0) },
+    Workload { fill: SET_TEXT.first, ..row("GET, 1 KB, pipeline 16", 16, GET, 1.0) },
+    Workload { fill: JSON_SET.first, ..row("JSON.SET, 1 KB, pipeline 16", 16, JSON_SET, 1.0) },
+    Workload { fill: JSON_SET.first, ..row("JSON.GET, 1 KB, pipeline 16", 16, JSON_GET, 1.0) },
+    Workload { fill: JSON_SET.first, ..row("JSON.NUMINCRBY, pipeline 16", 16, JSON_EDIT, 1.0) },
     row("XADD", 1, XADD, 1.5),
     Workload { fill: EVAL_LIMITER, ..row("EVALSHA", 1, LIMITER, 1.5) },
     Workload { fill: EVAL_LIMITER, ..row("EVALSHA, pipeline 16", 16, LIMITER, 1.2) },
@@ -221,6 +243,8 @@ fn start_sides(workload: &Workload, options: &Options) -> Vec<(Role, String, Sid
 fn compare(workload: &'static Workload, options: &Options) -> anyhow::Result<Row> {
     println!("{}", workload.name);
     let (mut sides, mut turns) = (start_sides(workload, options), Vec::new());
+    // Peers have JSON only with a module.
+    sides.retain(|(.., side)| !workload.fill.starts_with("JSON.") || side.has_json());
     let keys = options.keys.min(workload.max_keys);
     for (number, (role, name, side)) in sides.iter().enumerate() {
         side.fill(workload.fill, keys)?;

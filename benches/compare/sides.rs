@@ -115,6 +115,11 @@ impl Side {
         Ok(())
     }
 
+    pub fn has_json(&self) -> bool {
+        let reply = Conn::open(self.leader()).and_then(|mut conn| conn.cmd("JSON.GET none"));
+        reply.is_ok_and(|reply| reply.error().is_none())
+    }
+
     /// Waits until both replicas have all writes. Until then, Redis' primary holds their backlog in memory.
     pub fn await_replicas(&self) -> io::Result<()> {
         let mut conn = Conn::open(self.leader())?;

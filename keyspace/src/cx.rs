@@ -12,7 +12,7 @@ mod touches;
 pub(crate) use self::probe::PROBE;
 pub use self::probe::Probe;
 pub use self::read::{Moment, ReadCx, ScriptSwitch};
-pub(crate) use self::touches::TOO_LARGE_FOR_SITES;
+pub(crate) use self::touches::{NOT_FOR_SITES, TOO_LARGE_FOR_SITES};
 use crate::base::error::CmdError;
 use crate::base::eviction::Frequency;
 use crate::base::hasher::Rng;
@@ -485,7 +485,12 @@ impl<'a> WriteCx<'a> {
 
     /// Removes a key. Returns whether it existed.
     pub fn remove(&mut self, key: &[u8]) -> bool {
-        let item = self.take(key, DELETED);
+        self.remove_with(key, DELETED)
+    }
+
+    /// The same with another event.
+    pub(crate) fn remove_with(&mut self, key: &[u8], event: Event) -> bool {
+        let item = self.take(key, event);
         self.state.garbage.item(item)
     }
 

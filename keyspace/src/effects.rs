@@ -42,8 +42,10 @@ pub mod event {
     pub(super) const OVERWRITTEN: u16 = 1 << 11;
     /// `c`: keys whose value was replaced by one of another type. Not part of `A`.
     pub(super) const TYPE_CHANGED: u16 = 1 << 12;
+    /// `d`: the types that Redis has in modules.
+    pub const MODULE: u16 = 1 << 13;
     /// `A`: all but `n`, `m`, `o` and `c`.
-    pub const ALL: u16 = (NEW - 1) | EVICTED;
+    pub const ALL: u16 = (NEW - 1) | EVICTED | MODULE;
 
     /// The class of a letter; 0 for letters that select no events of applied entries.
     pub fn class(letter: char) -> u16 {
@@ -57,6 +59,7 @@ pub mod event {
             'x' => EXPIRED,
             'e' => EVICTED,
             't' => STREAM,
+            'd' => MODULE,
             'n' => NEW,
             'm' => MISS,
             'o' => OVERWRITTEN,

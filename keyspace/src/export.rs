@@ -6,7 +6,6 @@ use xxhash_rust::xxh3::Xxh3;
 
 use crate::base::buckets::{ALL_BUCKETS, Buckets};
 use crate::base::level::LEVEL;
-use crate::base::number::{INT_LEN, format_double};
 use crate::commands::object::Restored;
 use crate::cx::ReadCx;
 use crate::effects::event;
@@ -15,28 +14,17 @@ use crate::rdb::{Dump, Payload, Sink};
 use crate::state::db::Slots;
 use crate::state::view::View;
 use crate::trie::Keyed;
-use crate::types::hash::HashRef;
+pub use crate::types::exchange::Target;
 use crate::types::string;
-use crate::types::traits::{GroupState, ValueType};
-use crate::types::value::ValueRef;
-
-/// The server that loads an export. Redis and Valkey reject each other's newest files.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Target {
-    /// Redis 5.0 to 6.2, which have neither functions nor fields with a TTL.
-    Redis6,
-    /// Redis 7.0 or later; 7.4 or later if fields have a TTL.
-    #[default]
-    Redis,
-    /// Valkey; 9.0 or later if fields have a TTL.
-    Valkey,
-}
+use crate::types::traits::GroupState;
+pub use crate::types::value::length_command;
 
 /// What a view holds that older versions of RDB cannot.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Contents(pub u8);
 
 impl Contents {
+    /// Also the types of modules, which are as old.
     const STREAMS: u8 = 1;
     const FUNCTIONS: u8 = 2;
     const FIELD_TTLS: u8 = 4;
@@ -60,6 +48,11 @@ impl Contents {
             _ => b"REDIS0006",
         }
     }
+}
+
+/// Whether RESTORE and links read the values of a module's type with this id.
+pub fn knows_module(id: u64) -> bool {
+    crate::types::value::Value::knows_module(id)
 }
 
 /// The last byte of a file before its checksum.
@@ -90,7 +83,7 @@ impl<'a> Export<'a> {
         let has_functions = ReadCx::new(self.view, 0, 0, 0).libraries().into_iter().next().is_some();
         let mut kinds = Contents::FUNCTIONS * u8::from(has_functions);
         for item in self.view.dbs.iter().flat_map(|slots| slots.scan_buckets(self.buckets)) {
-            kinds |= Contents::STREAMS * u8::from(item.event_class() == event::STREAM);
+            kinds |= Contents::STREAMS * u8::from(matches!(item.event_class(), event::STREAM | event::MODULE));
             kinds |= Contents::FIELD_TTLS * u8::from(item.next_element_expiry() != NEVER);
         }
         Contents(kinds)
@@ -142,62 +135,11 @@ impl<'a> Export<'a> {
             file.byte(252);
             file.raw(&at.to_le_bytes());
         }
-        let rdb_type = match (item.value(), self.target) {
-            (ValueRef::String(_), _) => 0,
-            (ValueRef::List(_), _) => 1,
-            (ValueRef::Set(_), _) => 2,
-            (ValueRef::ZSet(_), _) => 3,
-            (hash @ ValueRef::Hash(_), Target::Redis) if hash.next_expiry() != NEVER => 24,
-            (hash @ ValueRef::Hash(_), Target::Valkey) if hash.next_expiry() != NEVER => 22,
-            (ValueRef::Hash(_), _) => 4,
-            (ValueRef::Stream(_), Target::Redis6) => 15,
-            (ValueRef::Stream(_), _) => 19,
-            (ValueRef::Cells(_), _) => unreachable!("invariant: only shadows hold cells"),
-        };
+        let value = item.value();
+        let rdb_type = value.exchange().export_type(self.target);
         file.byte(rdb_type);
         file.string(item.key());
-        match item.value() {
-            ValueRef::String(string) => string.dump_bytes(file),
-            ValueRef::List(list) => {
-                file.length(list.len());
-                list.range(..).for_each(|element| file.string(&element.bytes(&mut [0; INT_LEN])));
-            }
-            ValueRef::Set(set) => {
-                file.length(set.len());
-                set.iter().for_each(|member| file.string(&member));
-            }
-            ValueRef::ZSet(set) => {
-                file.length(set.len());
-                for (member, score) in set.iter() {
-                    file.string(member);
-                    let text = if score.is_finite() { format_double(score) } else { String::new() };
-                    file.byte(if score.is_finite() { text.len() as u8 } else { 254 + u8::from(score < 0.0) });
-                    file.raw(text.as_bytes());
-                }
-            }
-            ValueRef::Hash(hash) => self.write_hash(rdb_type, hash, file),
-            ValueRef::Stream(stream) => stream.dump_body(rdb_type, file),
-            ValueRef::Cells(_) => {}
-        }
-    }
-
-    fn write_hash(&self, rdb_type: u8, hash: HashRef<'_>, file: &mut Dump<'_>) {
-        let first = ValueType::next_expiry(&hash);
-        if rdb_type == 24 {
-            file.raw(&first.to_le_bytes());
-        }
-        let fields = hash.iter().filter(|field| rdb_type != 4 || field.is_live(self.view.now_ms));
-        file.length(if first == NEVER { hash.len() } else { fields.clone().count() });
-        for field in fields {
-            if rdb_type == 24 {
-                file.length(if field.end == NEVER { 0 } else { (field.end - first) as usize + 1 });
-            }
-            file.string(field.name);
-            file.string(field.value);
-            if rdb_type == 22 {
-                file.raw(&(if field.end == NEVER { u64::MAX } else { field.end }).to_le_bytes());
-            }
-        }
+        value.exchange().export(rdb_type, self.view.now_ms, file);
     }
 }
 
@@ -291,16 +233,6 @@ fn digest(item: &Item) -> (&'static str, u128) {
         }
         sum = sum.wrapping_add(hasher.digest128());
     };
-    match item.value() {
-        ValueRef::String(string) => match string.whole().split_at_checked(16) {
-            // A HyperLogLog, without its cached cardinality.
-            Some((head, registers)) if head.starts_with(b"HYLL") => add(&[&head[..8], registers]),
-            _ => add(&[&string.whole()]),
-        },
-        value => value.for_each_element(&mut add),
-    }
-    if let ValueRef::Stream(stream) = item.value() {
-        stream.for_each_replicated_fact(&mut add);
-    }
+    item.value().exchange().for_each_replicated(&mut add);
     (item.value().type_name(), sum)
 }

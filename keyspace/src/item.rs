@@ -76,17 +76,6 @@ pub(crate) struct Sizes {
     pub(crate) unloaded: u64,
 }
 
-/// What an element of this value allocates in addition to its weight, if the value can be a table.
-#[inline]
-fn element_overhead(value: &Value) -> Option<usize> {
-    match value {
-        Value::Hash(_) | Value::Set(_) => Some(3),
-        // Each member has its own block, and a place in the order.
-        Value::ZSet(_) => Some(56),
-        _ => None,
-    }
-}
-
 impl Item {
     /// A string that is set as a whole. A long one is kept in pages, in an allocation of its own.
     pub(crate) fn string(head: Head, key: &[u8], value: &[u8]) -> Self {
@@ -370,7 +359,7 @@ impl Item {
                 let (weight, elements) = (own.weight(), own.elements());
                 let parts = elements.filter(|elements| elements.is_split()).map_or(0, Elements::full_weight);
                 let stored = self.key().len() + weight + parts;
-                if let Some(overhead) = element_overhead(own) {
+                if let Some(overhead) = own.table_overhead() {
                     let (len, content) = (own.as_ref().len(), size_of::<Value>() + weight + parts);
                     let footprint = size_of::<Value>() + self.0.slice.len() + weight + len * ELEMENT;
                     match elements {

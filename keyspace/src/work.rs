@@ -228,7 +228,7 @@ impl View {
                 let is_logged = visible <= Kind::List && self.settings.get(Setting::ChangeLog) != 0;
                 (
                     cells.positions(visible).len() < data || incoming.iter().any(is_other),
-                    visible == Kind::String || is_logged,
+                    visible.is_whole() || is_logged,
                 )
             });
             let moved = match self.value(*db, key) {

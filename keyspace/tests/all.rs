@@ -8,6 +8,7 @@ mod colocation;
 mod common;
 mod cuts;
 mod determinism;
+mod documents;
 mod effects;
 mod eviction;
 mod flash;

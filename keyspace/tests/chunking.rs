@@ -254,6 +254,30 @@ fn changing_one_byte_of_a_long_string_rewrites_one_chunk() {
 }
 
 #[test]
+fn small_changes_of_large_documents_and_filters_rewrite_few_chunks() {
+    let (mut member, mut checkpoint) = (Member::newest(), Checkpoint::default());
+    let item = format!(r#"{{"n":1,"text":"{}"}}"#, "x".repeat(83));
+    let document = format!(r#"{{"items":[{}],"last":0}}"#, vec![item; 100_000].join(","));
+    member.run_args(&args(&[b"JSON.SET", b"d", b"$", document.as_bytes()]));
+    member.run("BF.RESERVE f 0.1 10000000");
+    let whole = checkpoint.take(&member.keyspace.view());
+    assert!(whole.bytes > 15_000_000 && whole.longest < 20_000, "{whole:?}");
+
+    for (line, chunks) in [
+        ("JSON.ARRAPPEND d $.items 1", 3),
+        ("JSON.NUMINCRBY d $.items[50000].n 1000", 3),
+        ("JSON.ARRPOP d $.items 0", 3),
+        ("JSON.SET d $.new true", 3),
+        ("BF.ADD f item", 6),
+    ] {
+        member.run(line);
+        let cost = checkpoint.take(&member.keyspace.view());
+        assert!((2..=chunks).contains(&cost.chunks), "{line}: {cost:?}");
+    }
+    assert_eq!(fingerprint(&checkpoint.load().unwrap()), fingerprint(&member.keyspace.view()));
+}
+
+#[test]
 fn a_command_that_changes_nothing_costs_nothing() {
     let mut member = Member::default();
     let mut checkpoint = Checkpoint::default();

@@ -71,8 +71,20 @@ struct Call<'a> {
     words: Vec<Vec<u8>>,
 }
 
-const GROUPS: [Group; 7] =
-    [Group::String, Group::List, Group::Set, Group::SortedSet, Group::Hash, Group::Stream, Group::Hyperloglog];
+const GROUPS: [Group; 9] = [
+    Group::String,
+    Group::List,
+    Group::Set,
+    Group::SortedSet,
+    Group::Hash,
+    Group::Stream,
+    Group::Hyperloglog,
+    Group::Json,
+    Group::Bloom,
+];
+const PATHS: [&str; 10] = ["$", "$", ".", "$.a", "a", "$..*", "$.*", "$.a[-1]", "$..a[?(@>1)]", "$.new"];
+const DOCUMENTS: [&str; 6] =
+    ["2", "0.5", "null", r#""text""#, r#"{"a":[1,2,{"a":[3]}],"b":true,"c":"x"}"#, "[[],false]"];
 const VALUES: [&str; 14] = ["", "a", "b", "c", "d", "1", "2", "3", "-7", "1000000", "3.5", "abc", "x y", "70000000000"];
 const BOUNDS: [&str; 11] = ["-", "+", "[a", "(b", "(1", "-inf", "+inf", "0", "3", "1-1", "-1"];
 const IDS: [&str; 8] = ["*", "0", "1-1", "2-5", "3-*", "$", ">", "7"];
@@ -141,10 +153,17 @@ impl Call<'_> {
             (ArgKind::Integer, name) if name.starts_with("num") => self.times.to_string(),
             (ArgKind::Integer, _) if self.choices.one_in(16) => self.choices.of(&INTEGERS).to_owned(),
             (ArgKind::Integer, _) => (self.choices.below(14) as i64 - 2).to_string(),
+            (ArgKind::Double, "error") => "0.01".to_owned(),
             (ArgKind::Double, _) => format!("{}.25", self.choices.below(90) as i64 - 5),
             (ArgKind::Pattern, _) => self.choices.of(&["*", "m*", "*1*", "set?"]).to_owned(),
             (ArgKind::UnixTime, name) if name.contains("milli") => (now_ms + self.choices.below(3000)).to_string(),
             (ArgKind::UnixTime, _) => (now_ms / 1000 + self.choices.below(5)).to_string(),
+            (_, "path") => self.choices.of(&PATHS).to_owned(),
+            (_, "precision") => "FP32".to_owned(),
+            (_, "value") if self.group == Group::Json => match self.choices.below(12) {
+                0 => format!(r#"{{"a":["{0}",7,"{0}"]}}"#, "long".repeat(2100)),
+                _ => self.choices.of(&DOCUMENTS).to_owned(),
+            },
             (_, "min-idle-time") => self.choices.below(3).to_string(),
             (_, "function-code") => LIBRARY.to_owned(),
             (_, "library-name") => "l".to_owned(),
@@ -180,7 +199,8 @@ fn call(all: &[Callable], focus: Group, number: u64, member: &Member) -> (Callab
             "pfselftest" => 200,
             _ => 1,
         };
-        if (meta.group == focus || choices.one_in(5)) && choices.one_in(rare) {
+        let is_refused = meta.group == Group::Bloom && member.keyspace.sites().is_some();
+        if !is_refused && (meta.group == focus || choices.one_in(5)) && choices.one_in(rare) {
             break callable;
         }
     };

@@ -221,6 +221,28 @@ pub const EVENTS: &[(&str, &str)] = &[
     ("ZREMRANGEBYRANK z 0 0", "zremrangebyrank z"),
     ("ZREMRANGEBYSCORE z 1 1", "zremrangebyscore z"),
     ("ZUNIONSTORE new 1 z", "zunionstore new"),
+    ("JSON.SET new $ 1", "json.set new"),
+    ("JSON.SET j $.new 1", "json.set j"),
+    ("JSON.SET j $.n 2 NX", ""),
+    ("JSON.MSET j $.n 2 new $ 1", "json.mset j, json.mset new"),
+    ("JSON.MERGE j $.n 3", "json.merge j"),
+    ("JSON.DEL j", "json.del j"),
+    ("JSON.FORGET j $.n", "json.del j"),
+    ("JSON.CLEAR j", "json.clear j"),
+    ("JSON.NUMINCRBY j $.n 0.1", "json.numincrby j"),
+    ("JSON.NUMMULTBY j $.n 3", "json.nummultby j"),
+    ("JSON.NUMPOWBY j $.n 3", "json.numpowby j"),
+    ("JSON.TOGGLE j $.*", "json.toggle j"),
+    (r#"JSON.STRAPPEND j $.a[0] "\"x\"""#, "json.strappend j"),
+    ("JSON.ARRAPPEND j $.a 1", "json.arrappend j"),
+    ("JSON.ARRINSERT j $.a 0 1", "json.arrinsert j"),
+    ("JSON.ARRPOP j $.a", "json.arrpop j"),
+    ("JSON.ARRTRIM j $.a 1 0", "json.arrtrim j"),
+    ("BF.RESERVE new 0.1 10", "~new"),
+    ("BF.ADD new a", "~new"),
+    ("BF.MADD new a b", "~new"),
+    ("BF.INSERT new NOCREATE ITEMS a", ""),
+    ("BF.LOADCHUNK new 1 damaged", ""),
 ];
 
 pub fn filled() -> Member {
@@ -245,6 +267,7 @@ fn filled_with(prefix: &str) -> Member {
         "XREADGROUP GROUP g c COUNT 1 STREAMS q >",
         "SET t ~1 EX 100",
         "HSETEX x EX 100 FIELDS 1 f ~1",
+        r#"JSON.SET j $ {"a":["~"],"n":2,"b":true}"#,
     ];
     lines.iter().for_each(|line| drop(member.run(&line.replace('~', prefix))));
     member
@@ -255,7 +278,7 @@ fn each_write_announces_the_events_of_redis_and_every_key_that_it_changed() {
     for (line, expected) in EVENTS {
         let (mut member, mut plain) = (filled(), filled());
         let effects = member.effects(line, EVERYTHING);
-        let (changed, events): (Vec<&str>, Vec<&str>) = effects
+        let (mut changed, events): (Vec<&str>, Vec<&str>) = effects
             .iter()
             .map(String::as_str)
             .filter(|effect| !effect.starts_with('*'))
@@ -263,6 +286,7 @@ fn each_write_announces_the_events_of_redis_and_every_key_that_it_changed() {
         let key_of = |event: &&str| event.split_once(' ').unwrap().1.to_owned();
         let announced: BTreeSet<String> = events.iter().map(key_of).collect();
         assert!(announced.iter().all(|key| changed.contains(&&*format!("~{key}"))), "{line}");
+        changed.dedup();
         let silent = changed.into_iter().filter(|key| !announced.contains(&key[1..]));
         assert_eq!(events.iter().copied().chain(silent).collect::<Vec<_>>().join(", "), *expected, "{line}");
         assert!(plain.effects(line, Interests::NONE).is_empty(), "{line}");

@@ -32,6 +32,7 @@ const QUOTA_V7: &str = include_str!("../../tests/formats/quota-v7.hex");
 const ROUTED_V7: &str = include_str!("../../tests/formats/routed-v7.hex");
 const SITES_V7: &str = include_str!("../../tests/formats/sites-v7.hex");
 const DESCRIPTORS_V1: &str = include_str!("../../tests/formats/descriptors-v1.hex");
+const VIEW_V8_MODULES: &str = include_str!("../../tests/formats/view-v8-modules.hex");
 const SITES_V8: &str = include_str!("../../tests/formats/sites-v8.hex");
 const SITES_V7_STREAMS: &str = include_str!("../../tests/formats/sites-v7-streams.hex");
 const LINK_V6: &str = include_str!("../../tests/formats/link-v6.hex");
@@ -268,6 +269,20 @@ fn streams_with_marks_are_restored_and_written_unchanged() {
     let view = member.keyspace.view();
     golden::check("streams with marks", VIEW_V6_STREAM_MARKS, &view_files(&view));
     golden::check("restored streams with marks", VIEW_V6_STREAM_MARKS, &view_files(&crate::common::restore(&view)));
+}
+
+#[test]
+fn documents_and_filters_have_the_bytes_of_version_8() {
+    let mut member = Member::over(Keyspace::new(1, [0, 0]));
+    member.apply(encode_level_unit(6));
+    member.run(r#"JSON.SET small $ {"a":[1,2.5,"x"]}"#);
+    member.run(&format!("JSON.SET paged $ [{}0]", "[1],".repeat(4200)));
+    member.run("BF.INSERT small-filter CAPACITY 2 ITEMS a b c");
+    member.run("BF.INSERT large-filter CAPACITY 20000 ITEMS a");
+
+    let view = member.keyspace.view();
+    golden::check("documents and filters", VIEW_V8_MODULES, &view_files(&view));
+    golden::check("restored documents and filters", VIEW_V8_MODULES, &view_files(&crate::common::restore(&view)));
 }
 
 /// A member with two blocked clients, one of which has also waited in an earlier epoch.

@@ -244,7 +244,7 @@ fn a_view_keeps_what_was_not_released() {
         assert_eq!(encoded(&going, *id), encoded(&whole, *id));
         if at % 7 == 0 {
             going.release(*id);
-            assert_eq!(encoded(&going, *id), [], "it is gone");
+            assert_eq!(encoded(&going, *id), b"", "it is gone");
         }
     }
     going.release(u128::MAX);

@@ -349,19 +349,25 @@ impl<S: Source, K: Sink> Reader<'_, S, K> {
     }
 
     /// Skips these fields, and then what a module has written.
-    async fn module_data(&mut self, mut shape: &'static str) -> Step {
-        loop {
-            self.fields(shape).await?;
+    async fn module_data(&mut self, shape: &'static str) -> Step {
+        self.fields(shape).await?;
+        while self.module_field().await? {
             self.piece.clear();
-            shape = match self.number().await? {
-                0 => return Ok(()),
-                1 | 2 => "n",
-                3 => "4",
-                4 => "8",
-                5 => "s",
-                _ => return invalid("the data of a module is damaged"),
-            };
         }
+        Ok(())
+    }
+
+    /// Reads one field that a module has written. Returns false at their end.
+    async fn module_field(&mut self) -> Step<bool> {
+        let shape = match self.number().await? {
+            0 => return Ok(false),
+            1 | 2 => "n",
+            3 => "4",
+            4 => "8",
+            5 => "s",
+            _ => return invalid("the data of a module is damaged"),
+        };
+        self.fields(shape).await.map(|()| true)
     }
 
     async fn key_and_value(&mut self, rdb_type: u8, expiry: u64) -> Step {
@@ -404,7 +410,8 @@ impl<S: Source, K: Sink> Reader<'_, S, K> {
         };
         let key = self.string().await?;
         self.key = Some(key.clone());
-        if matches!(rdb_type, 7 | 28) {
+        let module = if rdb_type == 7 { self.number().await? } else { 0 };
+        if rdb_type == 28 || rdb_type == 7 && !quorate_keyspace::export::knows_module(module) {
             return self.unsupported(rdb_type, &key).await;
         }
         let is_wanted = expiry == 0 || self.options.now_ms.is_none_or(|now_ms| expiry > now_ms);
@@ -412,11 +419,13 @@ impl<S: Source, K: Sink> Reader<'_, S, K> {
         self.piece = match rdb_type {
             // Release candidates of Redis 7.4 lack the time to which the others are relative.
             22 | 23 if !is_valkey => [&[rdb_type + 2][..], &1u64.to_le_bytes()].concat(),
+            7 => [&[rdb_type, 0x81][..], &module.to_be_bytes()].concat(),
             _ => vec![rdb_type],
         };
         self.fields(start).await?;
         match rdb_type {
             0 => self.string_value(&mut value).await?,
+            7 => while self.module_field().await? {},
             29..=32 => self.hash_with_template(&mut value, rdb_type).await?,
             _ if !element.is_empty() => self.elements(&mut value, element).await?,
             _ => {}
@@ -615,7 +624,11 @@ impl<S: Source, K: Sink> Reader<'_, S, K> {
 
     async fn unsupported(&mut self, rdb_type: u8, key: &[u8]) -> Step {
         if !self.options.skips_unsupported {
-            let what = if rdb_type == 7 { "values of modules" } else { "arrays" };
+            let what = if rdb_type == 7 {
+                "values of modules other than JSON documents of version 2 or later and Redis' Bloom filters"
+            } else {
+                "arrays"
+            };
             return invalid(format!("{what} are not supported: pass --skip-unsupported to leave out such keys"));
         }
         self.summary.skipped += 1;
@@ -623,7 +636,7 @@ impl<S: Source, K: Sink> Reader<'_, S, K> {
             self.summary.skipped_keys.push(shown(key));
         }
         if rdb_type == 7 {
-            return self.module_data("n").await;
+            return self.module_data("").await;
         }
         let count = self.number().await?;
         if self.number().await? != 0 {

@@ -266,11 +266,6 @@ fn command_for(ours: Option<&KeySummary>) -> &'static str {
     match ours.map(|ours| (ours.digest.is_none(), &ours.type_name[..])) {
         None => "EXISTS",
         Some((false, _)) => "DUMP",
-        Some((true, "string")) => "STRLEN",
-        Some((true, "list")) => "LLEN",
-        Some((true, "set")) => "SCARD",
-        Some((true, "zset")) => "ZCARD",
-        Some((true, "hash")) => "HLEN",
-        Some((true, _)) => "XLEN",
+        Some((true, type_name)) => quorate_keyspace::export::length_command(type_name),
     }
 }

@@ -74,7 +74,7 @@ struct Source {
     /// Its key (PEM)
     #[arg(long, value_name = "FILE", requires = "source_cert")]
     source_key: Option<PathBuf>,
-    /// Leave out values of modules and arrays in the first copy
+    /// Leave out arrays and the values of unsupported modules in the first copy
     #[arg(long)]
     skip_unsupported: bool,
     /// For a source that refuses PSYNC: copy with SCAN and DUMP, and follow its keyspace notifications. The copy is not a

@@ -50,7 +50,7 @@ pub(super) struct Import {
     /// Replace the databases for which the files have keys, and libraries of the same name; for a backup, all of both. Otherwise they must be empty
     #[arg(long)]
     replace: bool,
-    /// Leave out values of modules and arrays, and list their keys
+    /// Leave out arrays and the values of unsupported modules, and list their keys
     #[arg(long)]
     skip_unsupported: bool,
     /// Accept an append-only file that ends within a command, as after a crash

@@ -15,6 +15,7 @@ mod colocation;
 mod compat;
 mod cross_slot_calls;
 mod disabled_commands;
+mod documents;
 mod durability;
 mod entries;
 mod eviction;

@@ -44,9 +44,15 @@ pub const CRATES: &[Crate] = &[
         ],
     },
     Crate {
+        name: "quorate_json",
+        root: "keyspace/json/src/lib.rs",
+        crates: &[],
+        layers: &["error number", "parse", "cbor path text", "document", "edit select"],
+    },
+    Crate {
         name: "quorate_keyspace",
         root: "keyspace/src/lib.rs",
-        crates: &["quorate_lua"],
+        crates: &["quorate_json", "quorate_lua"],
         layers: &[
             "base effects trie",
             "acl chunking flash rdb sequence",

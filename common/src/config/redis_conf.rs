@@ -17,7 +17,7 @@ const DEPTH: usize = 16;
 
 /// Settings of Redis and Valkey whose loss would leave the member less secure, or without commands, and what to do instead.
 const UNSUPPORTED: &[(&str, &str)] = &[
-    ("loadmodule", "Quorate runs no modules"),
+    ("loadmodule", "Quorate runs no modules, and has JSON and Bloom filters built in"),
     ("sentinel", "this is the file of a Sentinel, and members answer Sentinel clients on 'sentinel-port'"),
     ("unixsocketgroup", "put the socket into a directory of that group with the setgid bit"),
     ("tls-protocols", "Quorate accepts TLS 1.2 and 1.3"),

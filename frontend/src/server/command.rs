@@ -84,7 +84,11 @@ fn list(cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<()
         }
         let (kind, value) = (args.next()?, args.next()?);
         wanted = match kind {
-            k if is(k, "module") => Box::new(|_| false),
+            k if is(k, "module") => Box::new(move |entry| {
+                super::module::MODULES
+                    .iter()
+                    .any(|(name, group)| name.as_bytes() == value && *group == entry.meta.group)
+            }),
             k if is(k, "aclcat") => {
                 let found = acl::NAMES.iter().find(|(_, name)| is(value, name));
                 let bit = found.map_or(0, |(bit, _)| *bit);

@@ -20,6 +20,8 @@ const GROUPS: &[(Group, &str)] = &[
     (Group::Geo, "Geo"),
     (Group::Hyperloglog, "HyperLogLog"),
     (Group::Stream, "Streams"),
+    (Group::Json, "JSON"),
+    (Group::Bloom, "Bloom filters"),
     (Group::Pubsub, "Publish and subscribe"),
     (Group::Scripting, "Scripts"),
     (Group::Transactions, "Transactions"),

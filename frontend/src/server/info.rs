@@ -581,7 +581,14 @@ fn cpu(facts: &Facts<'_>, out: &mut String) {
     );
 }
 
-fn modules(_facts: &Facts<'_>, _out: &mut String) {}
+fn modules(_facts: &Facts<'_>, out: &mut String) {
+    for (name, _) in super::module::MODULES {
+        *out += &format!(
+            "module:name={name},ver={},api=1,filters=0,usedby=[],using=[],options=[]\r\n",
+            super::module::VERSION
+        );
+    }
+}
 
 fn commandstats(facts: &Facts<'_>, out: &mut String) {
     let metrics = &facts.cx.metrics;

@@ -23,7 +23,7 @@ mod info;
 mod lolwut;
 mod memory;
 mod migrate;
-mod module;
+pub(crate) mod module;
 mod process;
 mod pubsub;
 pub(crate) mod replication;

@@ -7,13 +7,29 @@ use quorate_keyspace::spec::{Command, Group, Meta, flag};
 
 use crate::dispatch::{Place, ServerCx, ServerHandler};
 
+/// The modules of Redis whose commands are built in, and the version that these follow.
+pub(super) const MODULES: [(&str, Group); 2] = [("ReJSON", Group::Json), ("bf", Group::Bloom)];
+pub(super) const VERSION: i64 = 80800;
+
 fn list(_cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
-    out.array(0);
+    put_modules(out);
     Ok(())
 }
 
+/// The list of MODULE LIST and HELLO.
+pub(crate) fn put_modules(out: &mut ReplyBuf) {
+    out.array(MODULES.len());
+    for (name, _) in MODULES {
+        out.map(4);
+        ["name", name, "ver"].into_iter().for_each(|word| out.bulk(word.as_bytes()));
+        out.int(VERSION);
+        ["path", "", "args"].into_iter().for_each(|word| out.bulk(word.as_bytes()));
+        out.array(0);
+    }
+}
+
 fn help(_cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
-    out.help("MODULE", &["LIST", "    Return an empty list: Quorate does not support modules."]);
+    out.help("MODULE", &["LIST", "    Return the modules of Redis whose commands are built in."]);
     Ok(())
 }
 
@@ -45,7 +61,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
         Command {
             meta: Meta {
                 name: "list",
-                summary: "Returns an empty list: Quorate does not support modules.",
+                summary: "Lists the modules of Redis whose commands are built in.",
                 since: "4.0.0",
                 group: Group::Server,
                 arity: 2,

@@ -261,7 +261,7 @@ impl Session {
             out.bulk(if is_master { b"master" } else { b"replica" });
         }
         out.bulk(b"modules");
-        out.array(0);
+        crate::server::module::put_modules(out);
         if let Some(zone) = zone {
             out.bulk(b"availability_zone");
             out.bulk(zone.as_bytes());

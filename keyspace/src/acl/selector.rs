@@ -12,8 +12,7 @@ const READ: u8 = 1;
 const WRITE: u8 = 2;
 
 /// Categories of Redis 8.8 and of its modules. They have no commands here.
-const ABSENT_CATEGORIES: [&str; 9] =
-    ["array", "bloom", "cms", "cuckoo", "json", "search", "tdigest", "timeseries", "topk"];
+const ABSENT_CATEGORIES: [&str; 7] = ["array", "cms", "cuckoo", "search", "tdigest", "timeseries", "topk"];
 
 /// A call, as far as permissions concern it.
 pub struct Request<'a> {
@@ -227,7 +226,10 @@ impl Selector {
     }
 
     pub(super) fn has_newer_rules(&self) -> bool {
-        self.databases.is_some() || self.commands.iter().any(|(_, target)| matches!(target, Target::AbsentCategory(_)))
+        self.databases.is_some()
+            || self.commands.iter().any(|(_, target)| {
+                matches!(target, Target::AbsentCategory(_) | Target::Category(acl::JSON | acl::BLOOM))
+            })
     }
 
     pub(super) fn permits_everything(&self) -> bool {

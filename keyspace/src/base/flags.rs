@@ -95,6 +95,8 @@ pub mod acl {
     pub const CONNECTION: u32 = 1 << 18;
     pub const TRANSACTION: u32 = 1 << 19;
     pub const SCRIPTING: u32 = 1 << 20;
+    pub const JSON: u32 = 1 << 21;
+    pub const BLOOM: u32 = 1 << 22;
 
     /// The names, in Redis' order.
     pub static NAMES: &[(u32, &str)] = &[
@@ -119,6 +121,8 @@ pub mod acl {
         (CONNECTION, "connection"),
         (TRANSACTION, "transaction"),
         (SCRIPTING, "scripting"),
+        (JSON, "json"),
+        (BLOOM, "bloom"),
     ];
 }
 

@@ -118,6 +118,24 @@ impl Rng {
     }
 }
 
+/// MurmurHash64A, which HyperLogLogs and Bloom filters share with Redis.
+pub(crate) fn murmur(bytes: &[u8], seed: u64) -> u64 {
+    const FACTOR: u64 = 0xc6a4_a793_5bd1_e995;
+    let (words, rest) = bytes.as_chunks::<8>();
+    let mut hash = seed ^ (bytes.len() as u64).wrapping_mul(FACTOR);
+    for word in words {
+        let word = u64::from_le_bytes(*word).wrapping_mul(FACTOR);
+        hash = (hash ^ (word ^ word >> 47).wrapping_mul(FACTOR)).wrapping_mul(FACTOR);
+    }
+    if !rest.is_empty() {
+        let mut last = [0; 8];
+        last[..rest.len()].copy_from_slice(rest);
+        hash = (hash ^ u64::from_le_bytes(last)).wrapping_mul(FACTOR);
+    }
+    hash = (hash ^ hash >> 47).wrapping_mul(FACTOR);
+    hash ^ hash >> 47
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

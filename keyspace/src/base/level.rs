@@ -171,5 +171,8 @@ pub const STORED_EVENTS: Level = 6;
 /// numbers, which Valkey rejects.
 pub const VALKEY: Level = 6;
 
+/// JSON documents and Bloom filters.
+pub const DOCUMENTS: Level = 6;
+
 /// The catalog can hold the permit to stop a member, which an earlier leader would drop.
 pub const STOP_PERMITS: Level = 6;

@@ -5,13 +5,10 @@ use crate::base::error::CmdError;
 use crate::cx::{Ttl, WriteCx};
 use crate::effects::Event;
 use crate::rdb::Payload;
-use crate::types::hash::{Hash, HashLimits};
-use crate::types::list::{List, ListLimits};
-use crate::types::set::{Set, SetLimits};
 use crate::types::stream::Stream;
 use crate::types::traits::{Collection, GroupState};
-use crate::types::value::ValueRef;
-use crate::types::zset::{ZSet, ZSetLimits};
+use crate::types::value::Variant;
+use crate::types::{self, for_each_type};
 
 const DAMAGED: CmdError =
     CmdError::fixed("ERR the value is damaged, or one of its elements exceeds write-memory-limit");
@@ -51,25 +48,15 @@ pub(crate) fn extend(cx: &mut WriteCx<'_>, key: &[u8], piece: &[u8]) -> Result<(
         }
         Restored::Collection(piece) => piece,
     };
-    let are_all_new = match piece.as_ref() {
-        ValueRef::Hash(fields) => cx.edit_or_create(key, Event::NONE, |hash: &mut Hash| {
-            let limits = HashLimits::new(group);
-            fields.iter().all(|field| hash.insert(field, &limits).is_none())
-        }),
-        ValueRef::Set(members) => cx.edit_or_create(key, Event::NONE, |set: &mut Set| {
-            let limits = SetLimits::new(group);
-            members.iter().all(|member| set.add(&member, &limits))
-        }),
-        ValueRef::ZSet(members) => cx.edit_or_create(key, Event::NONE, |set: &mut ZSet| {
-            let limits = ZSetLimits::new(group);
-            members.iter().all(|(member, score)| set.insert(member, score, &limits))
-        }),
-        ValueRef::List(elements) => cx.edit_or_create(key, Event::NONE, |list: &mut List| {
-            elements.range(..).for_each(|element| list.append(element));
-            list.settle(ListLimits::new(group));
-            true
-        }),
-        ValueRef::String(_) | ValueRef::Stream(_) | ValueRef::Cells(_) => Ok(false),
-    };
-    if are_all_new? { Ok(()) } else { Err(DAMAGED) }
+
+    macro_rules! add_piece {
+        ($($module:ident::$Type:ident,)*) => {$(
+            if let Some(piece) = types::$module::$Type::from_ref(piece.as_ref()) {
+                let add = |value: &mut types::$module::$Type| value.add_piece(piece, group);
+                return cx.edit_or_create(key, Event::NONE, add)?.then_some(()).ok_or(DAMAGED);
+            }
+        )*};
+    }
+    for_each_type!(add_piece);
+    Err(DAMAGED)
 }

@@ -42,6 +42,7 @@ pub(crate) mod record;
 pub mod scan;
 pub mod scripting;
 pub mod server;
+pub(crate) mod show;
 pub mod slots;
 pub mod sort;
 mod table;

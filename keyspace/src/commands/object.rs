@@ -10,12 +10,12 @@ use crate::base::meter::cost;
 use crate::base::number;
 use crate::base::reply::ReplyBuf;
 use crate::commands::generic::generic;
-use crate::cx::{ReadCx, TOO_LARGE_FOR_SITES, Ttl, WriteCx};
+use crate::cx::{NOT_FOR_SITES, ReadCx, TOO_LARGE_FOR_SITES, Ttl, WriteCx};
 use crate::effects::Event;
 use crate::item::Item;
 use crate::rdb::{self, Encodings, Payload};
 use crate::spec::{Arg, Command, Handler, KeySpec, Meta, ReadFn, Wakes, Work, acl, flag, key};
-use crate::state::sites::shadow::{ELEMENT_BYTES, has_large_element};
+use crate::state::sites::shadow::{ELEMENT_BYTES, has_large_element, kind_of};
 use crate::types::string::{self, Str};
 use crate::types::traits::GroupState;
 use crate::types::value::Value;
@@ -208,6 +208,7 @@ fn restore(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Res
     })?;
     match &value {
         _ if !cx.has_sites() => {}
+        Restored::Collection(value) if kind_of(value.as_ref()).is_none() => return Err(NOT_FOR_SITES),
         Restored::Collection(value) if has_large_element(value.as_ref()) => return Err(TOO_LARGE_FOR_SITES),
         Restored::String(bytes) if bytes.len() > ELEMENT_BYTES => return Err(TOO_LARGE_FOR_SITES),
         _ => {}

@@ -11,6 +11,11 @@ pub(crate) const TOO_LARGE_FOR_SITES: CmdError = CmdError::fixed(
     "ERR a tenant with sites limits each key, string and element to 16 MB; nothing was changed. Split the value",
 );
 
+/// A write that loses against another site's would cause false negatives.
+pub(crate) const NOT_FOR_SITES: CmdError = CmdError::fixed(
+    "ERR a tenant with sites cannot hold Bloom filters; nothing was changed. Use a set, or another tenant",
+);
+
 impl WriteCx<'_> {
     /// Whether the command's writes become cells. Check it before work that only [`WriteCx::touch`] needs.
     #[inline]

@@ -8,6 +8,7 @@ mod crc64;
 mod dump;
 mod input;
 mod lzf;
+mod module;
 mod packed;
 mod text;
 
@@ -19,6 +20,7 @@ use self::dump::TIMED_VERSION;
 pub(crate) use self::dump::{Dump, Encodings};
 use self::input::Input;
 pub use self::lzf::{unpack as decompress, unpack_start as decompress_start};
+pub(crate) use self::module::Module;
 pub use self::packed::listpack_items;
 pub(crate) use self::packed::{Listpack, Take, listpack, listpack_of, read_listpack, read_ziplist, read_zipmap};
 pub use self::text::Text;
@@ -39,6 +41,9 @@ pub(crate) fn unpacked_size(payload: &[u8], level: Level) -> usize {
     let mut input = Input(payload);
     let rdb_type = input.byte().unwrap_or_default();
     let pieces = match rdb_type {
+        Module::RDB_TYPE if level >= level::DOCUMENTS => {
+            return payload.len().saturating_add(module::string_bytes(input));
+        }
         9..=13 | 16 | 17 | 20 => Some(1),
         25 => input.take(8).map(|_| 1),
         14 | 15 | 18 | 19 | 21 => input.length(),
@@ -173,6 +178,11 @@ impl<'a> Payload<'a> {
     pub(crate) fn account(&mut self, bytes: usize) -> Option<()> {
         self.created = self.created.saturating_add(bytes);
         (self.created <= self.limit).then_some(())
+    }
+
+    /// The memory that the value may still take.
+    pub(crate) fn memory_left(&self) -> usize {
+        self.limit.saturating_sub(self.created)
     }
 
     /// The bytes that were counted, also those beyond the limit.

@@ -8,6 +8,7 @@ use super::Sequence;
 use super::page::{PAGE_HEAD, Page};
 use super::pages::{Pages, Place};
 use crate::flash::misses;
+use crate::flash::store::WINDOW;
 
 /// The memory of a page without its elements: its reference in the trie, and some unused space.
 const PAGE_OVERHEAD: usize = 96;
@@ -26,6 +27,40 @@ impl<P: Page> Sequence<P> {
             }
         };
         one.into_iter().chain(many.into_iter().flatten())
+    }
+
+    /// The page with the element at a position, or else the last one, and the position of its first element.
+    pub(crate) fn page_at(&self, position: usize) -> (usize, &P) {
+        let place = self.pages.at(position);
+        (place.start, place.page)
+    }
+
+    /// Loads a window of the pages at these positions from flash together, if the first one is there.
+    pub(crate) fn load(&self, positions: std::ops::Range<usize>) {
+        self.pages.load_ahead(positions.start, WINDOW, |page| Some(page.end).filter(|next| *next < positions.end));
+    }
+
+    /// From the page that starts at a position, passes those whose [`Page::first_key`] is accepted. Returns the position after them.
+    /// It loads no page from flash.
+    pub(crate) fn pass_pages(&self, position: usize, mut passes: impl FnMut(u64) -> bool) -> usize {
+        let Pages::Trie(pages) = &self.pages else { return position };
+        let Some(first) = pages.trie().search(|start| start.before.len <= position) else { return position };
+        let passed = pages.trie().iter_from(first.tag).take_while(|(_, page)| passes(page.first_key));
+        passed.fold(position, |end, (_, page)| end + page.len as usize)
+    }
+
+    /// Replaces the whole pages at these positions by at least one other. The first keeps its label.
+    pub(crate) fn replace_pages(&mut self, positions: std::ops::Range<usize>, pages: impl IntoIterator<Item = P>) {
+        let first = self.pages.at(positions.start);
+        let (label, rest, mut end) = (first.label, positions.end - first.end(), positions.start);
+        for page in pages {
+            let at = end;
+            end += page.len();
+            if at == positions.start { self.pages.edit(label, |old| *old = page) } else { self.insert_page(at, page) }
+        }
+
+        self.remove_range(end..end + rest);
+        self.join_if_light(end - 1);
     }
 
     /// The pages that may have changed after a moment, in order. Skips unchanged parts.

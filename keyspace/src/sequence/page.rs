@@ -79,7 +79,7 @@ pub trait Page: Clone + Default + Send + Sync + 'static {
     }
 
     /// A number that ascends with the keys of the elements: that of the first element here. Two keys may share a number.
-    /// Only types that call [`super::Sequence::partition_point`] need it.
+    /// Only types that call [`super::Sequence::partition_point`] need it. Others can keep any fact about the page in it.
     fn first_key(&self) -> u64 {
         0
     }

@@ -145,7 +145,12 @@ impl Changes {
         let (cell, _) = complete_cell(&self.cells, self.visible.as_ref(), kind, &place.name);
         let encode = |mark: u8, shares: &[Share]| {
             let mut bytes = Vec::new();
-            put_cell(kind as u8 | mark, &place.name, shares, &mut bytes);
+            put_cell(
+                mark | if kind == Kind::Json { super::page::JSON } else { kind as u8 },
+                &place.name,
+                shares,
+                &mut bytes,
+            );
             bytes
         };
 

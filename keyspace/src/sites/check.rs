@@ -9,9 +9,10 @@ use crate::state::sites::shadow::{element, kind_of};
 use crate::state::sites::shadows::cells_of;
 use crate::state::view::View;
 use crate::trie::Keyed;
-use crate::types::cells::{Cells, Content, Kind};
+use crate::types::cells::{Cells, Content, Kind, score_of};
+use crate::types::stream::Stream;
 use crate::types::stream::sites::Part;
-use crate::types::value::ValueRef;
+use crate::types::value::Variant;
 
 /// A visible key in a form that is equal at all sites.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,23 +31,18 @@ impl View {
     /// A key, even if it has expired. `None` if it is missing.
     pub fn contents(&self, db: u16, key: &[u8]) -> Option<Contents> {
         let item = self.dbs.get(usize::from(db))?.get(self.place(key))?;
-        let mut elements: Vec<_> = match item.value() {
-            ValueRef::String(string) => vec![(Vec::new(), string.whole().into_owned(), NEVER)],
-            ValueRef::List(list) => list.range(..).map(|element| (Vec::new(), element.to_vec(), NEVER)).collect(),
-            ValueRef::Hash(hash) => {
-                hash.iter().map(|field| (field.name.into(), field.value.into(), field.end)).collect()
-            }
-            ValueRef::Set(set) => set.iter().map(|member| (member.to_vec(), Vec::new(), NEVER)).collect(),
-            ValueRef::ZSet(set) => {
-                set.iter().map(|(member, score)| (member.into(), format_double(score + 0.0).into(), NEVER)).collect()
-            }
-            ValueRef::Stream(stream) => {
-                stream.parts().map(|part| (part.name(), stream.describe(part), NEVER)).collect()
-            }
-            ValueRef::Cells(_) => return None,
-        };
+        let (value, kind, mut elements) = (item.value(), kind_of(item.value())?, Vec::new());
+        value.exchange().for_each_cell(&mut |name, _, end| {
+            let (bytes, _) = element(value, name, elements.len()).unwrap_or_default();
+            let shown =
+                if kind == Kind::ZSet { format_double(score_of(&bytes) + 0.0).into() } else { bytes.into_owned() };
+            elements.push((name.to_vec(), shown, end));
+        });
+        if let Some(stream) = Stream::from_ref(value) {
+            elements.extend(stream.parts().map(|part| (part.name(), stream.describe(part), NEVER)));
+        }
         elements.sort_by(|one, other| one.0.cmp(&other.0));
-        Some(Contents { kind: kind_of(item.value())?, elements, expiry: item.head().expire_at })
+        Some(Contents { kind, elements, expiry: item.head().expire_at })
     }
 
     /// The kind and name of each cell of a key, and whether it is live.
@@ -71,7 +67,7 @@ impl View {
             return Ok(());
         }
         check_cells(item, &cells, 0..cells.end()).or_else(|what| fail(&what))?;
-        if let Some(ValueRef::Stream(stream)) = item.map(Item::value)
+        if let Some(stream) = item.and_then(|item| Stream::from_ref(item.value()))
             && stream.parts().skip(1).any(|part| cells.part(part).is_none())
         {
             return fail("its groups differ");
@@ -112,13 +108,13 @@ pub(super) fn check_cells(item: Option<&Item>, cells: &Cells, positions: Range<u
         if item.head().expire_at != expiry(Kind::Expiry, &[]) {
             return Err("its expiry differs".into());
         }
-        let elements = match item.value() {
-            ValueRef::String(_) => 1,
-            ValueRef::Stream(stream) if stream.head().last_id != cells.last_id() => {
+        let elements = match Stream::from_ref(item.value()) {
+            None if kind.is_whole() => 1,
+            Some(stream) if stream.head().last_id != cells.last_id() => {
                 return Err("its last id differs".into());
             }
-            ValueRef::Stream(stream) => stream.count_parts() + usize::from(cells.part(Part::LastId).is_some()),
-            _ => item.elements(),
+            Some(stream) => stream.count_parts() + usize::from(cells.part(Part::LastId).is_some()),
+            None => item.elements(),
         };
         if elements != cells.positions(kind).len() {
             return Err("its number of elements differs".into());

@@ -43,6 +43,8 @@ impl Version {
 pub const PAGE_BYTES: usize = 4 << 20;
 /// Ends the cells of a key, in place of a kind.
 pub(super) const END: u8 = 0;
+/// Stands for [`Kind::Json`], whose own code would end the key. Only pages of version 2 can have it.
+pub(super) const JSON: u8 = 9;
 /// Added to the kind of a field's cell, or of its TTL, that travels without the other or without some of its shares.
 pub(super) const PARTIAL: u8 = 0x80;
 
@@ -323,7 +325,11 @@ fn read_key<'a>(reader: &mut Reader<'a>, version: Version) -> Result<Option<Page
         }
 
         let mark = if version == Version::Two { code & PARTIAL } else { 0 };
-        let Some(kind) = Kind::of_code(code - mark) else { return Ok(None) };
+        let kind = match code - mark {
+            JSON if version == Version::Two => Some(Kind::Json),
+            code => Kind::of_code(code).filter(|_| code != END),
+        };
+        let Some(kind) = kind else { return Ok(None) };
         let name = reader.bytes()?;
         key.cells.push((kind, name, reader.bytes()?));
         key.partial.extend((mark != 0).then_some(name));

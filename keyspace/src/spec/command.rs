@@ -34,6 +34,8 @@ pub enum Group {
     Geo,
     Stream,
     Bitmap,
+    Json,
+    Bloom,
 }
 
 impl Group {
@@ -57,6 +59,8 @@ impl Group {
             Group::Geo => "geo",
             Group::Stream => "stream",
             Group::Bitmap => "bitmap",
+            Group::Json => "json",
+            Group::Bloom => "bf",
         }
     }
 }

@@ -9,7 +9,7 @@ use crate::base::meter::cost;
 use crate::base::settings::Settings;
 use crate::base::wire::Reader;
 use crate::chunking::{Elements, PartReader};
-use crate::rdb::{Dump, Payload};
+use crate::rdb::{Dump, Module, Payload};
 pub(crate) use crate::types::head::NEVER;
 
 /// About how many bytes a key or an element takes in memory in addition to its content. Commands reserve it for each.
@@ -104,12 +104,18 @@ pub(crate) trait Collection: Default + 'static {
     type Ref<'a>: ValueType + Copy;
     /// The feature level that the type needs. Below it, RESTORE rejects its payloads as earlier builds do.
     const LEVEL: Level;
+    /// The reply of TYPE, and the command with which Redis returns [`ValueType::len`].
+    const LENGTH_COMMAND: (&'static str, &'static str) = ("", "");
+    /// What an element allocates in addition to its weight, if the value can be a table.
+    const TABLE_OVERHEAD: Option<usize> = None;
     /// The forms that [`ValueType::form`] returns.
     const FORMS: &'static [u8];
     /// Readers for the elements of split values.
     const PARTS: &'static [PartReader];
     /// The RDB types that [`Collection::restore`] reads.
     const RDB_TYPES: &'static [u8];
+    /// Its encodings if Redis has it in a module. [`Collection::restore`] then also reads those values.
+    const MODULES: &'static [Module] = &[];
 
     /// Reads what [`ValueType::put`] wrote; every part of it counts as changed at the revision `at`. A `split` value is
     /// complete once [`Elements::fill`] has added its elements.
@@ -118,6 +124,11 @@ pub(crate) trait Collection: Default + 'static {
     /// Reads a value of one of the [`Collection::RDB_TYPES`] from a payload that may be hostile. Returns `None` if it is
     /// malformed or [gone](Collection::is_gone), or as soon as [`Payload::account`] does.
     fn restore(rdb_type: u8, payload: &mut Payload<'_>, group: GroupState<'_>) -> Option<Self>;
+
+    /// Adds the next piece of a large value that a link loads. Returns false unless all its elements are new.
+    fn add_piece(&mut self, _piece: Self::Ref<'_>, _group: GroupState<'_>) -> bool {
+        false
+    }
 
     /// A read-only reference to the collection.
     fn get_ref(&self) -> Self::Ref<'_>;

@@ -9,7 +9,8 @@ use crate::base::wire::Reader;
 use crate::chunking::{self, Address, AnyPart, Elements, PartReader};
 use crate::flash::store::ReadAhead;
 use crate::flash::value::{Assemble, StoredValue, Unloaded};
-use crate::rdb::Payload;
+use crate::rdb::{Module, Payload};
+use crate::types::exchange::Exchange;
 use crate::types::for_each_type;
 use crate::types::string::{self, Str, StringValue};
 use crate::types::traits::{Collection, GroupState, NEVER, Packed, ValueType};
@@ -53,7 +54,19 @@ macro_rules! define_value {
             }
         }
 
+        /// The command with which Redis returns the length of a value of this type.
+        pub fn length_command(type_name: &str) -> &'static str {
+            [$($Type::LENGTH_COMMAND),*].into_iter().find(|(name, _)| *name == type_name).map_or("STRLEN", |found| found.1)
+        }
+
         impl<'a> ValueRef<'a> {
+            pub(crate) fn exchange(&self) -> &dyn Exchange<'a> {
+                match self {
+                    Self::String(string) => string,
+                    $(Self::$Type(value) => value,)*
+                }
+            }
+
             /// See [`Collection::unpacked`].
             pub(crate) fn unpacked(packed: Packed<&'a [u8]>) -> Self {
                 $(if $Type::FORMS.contains(&packed.form) {
@@ -94,6 +107,15 @@ macro_rules! define_value {
                     Self::String(string) => string.as_str().weight(),
                     $(Self::$Type(value) => ValueType::weight(&value.get_ref()),)*
                     Self::Unloaded(unloaded) => unloaded.stored().weight,
+                }
+            }
+
+            /// See [`Collection::TABLE_OVERHEAD`].
+            #[inline]
+            pub(crate) fn table_overhead(&self) -> Option<usize> {
+                match self {
+                    Self::String(_) | Self::Unloaded(_) => None,
+                    $(Self::$Type(_) => $Type::TABLE_OVERHEAD,)*
                 }
             }
 
@@ -164,9 +186,17 @@ macro_rules! define_value {
                 rdb_type == string::RDB_TYPE $(|| $Type::RDB_TYPES.contains(&rdb_type))*
             }
 
+            /// The same for the id of a module's type.
+            pub(crate) fn knows_module(id: u64) -> bool {
+                $($Type::MODULES.contains(&Module::of_id(id)))||*
+            }
+
             /// Reads a collection from the payload of RESTORE; see [`Collection::restore`].
             pub(crate) fn restore(rdb_type: u8, payload: &mut Payload<'_>, group: GroupState<'_>) -> Option<Self> {
-                $(if $Type::RDB_TYPES.contains(&rdb_type) && group.level >= $Type::LEVEL {
+                let module = payload.module(rdb_type);
+                $(if ($Type::RDB_TYPES.contains(&rdb_type) || module.is_some_and(|id| $Type::MODULES.contains(&id)))
+                    && group.level >= $Type::LEVEL
+                {
                     return $Type::restore(rdb_type, payload, group).map(Self::$Type);
                 })*
                 None

@@ -19,6 +19,7 @@ pub const REMOVED: &str = "members removed";
 pub const LEADERS_REMOVED: &str = "leaders removed";
 pub const STARTED_ANEW: &str = "restarts after a panic";
 pub const LOCAL_FAILURES: &str = "stops after a local failure";
+pub const DOCUMENTS: &str = "writes to documents and filters";
 pub const SENT_AGAIN: &str = "retried writes";
 pub const SERVED: &str = "blocked clients served";
 pub const SCRIPTS: &str = "operations sent as scripts";
@@ -54,6 +55,7 @@ const CHIEF: &[(u64, &str)] = &[
     (80, MOVES),
     (80, LONG_PIPELINES),
     (30, REPEATED),
+    (60, DOCUMENTS),
     (50, DENIED),
     (200, FULL),
     (150, SITE_INCREMENTS),

@@ -34,6 +34,9 @@ const STRINGS: &[(&str, &str)] = &[
     ("category", "read"),
     ("command", "mget"),
     ("subcommand", "encoding"),
+    ("path", "."),
+    ("json.set/value json.mset/value json.merge/value json.arrappend/value json.arrinsert/value", "[\"$\"]"),
+    ("json.strappend/value json.arrindex/value", "\"$\""),
     ("host", "127.0.0.1"),
 ];
 
@@ -48,6 +51,8 @@ pub fn seed(group: Group) -> &'static str {
         Group::Hash => "DEL k; HSET k m 1 $ 1",
         Group::Stream => "DEL k; XADD k 1-1 m $; XGROUP CREATE k m 0",
         Group::Hyperloglog => "DEL k; PFADD k m",
+        Group::Json => "DEL k; JSON.SET k . '[\"$\"]'",
+        Group::Bloom => "DEL k; BF.ADD k m",
         Group::Scripting => {
             "SCRIPT LOAD 'return 1'; FUNCTION LOAD REPLACE \"#!lua name=m\\nredis.register_function{function_name='m', \
              callback=function() end, flags={'no-writes'}}\"; FUNCTION DUMP"
@@ -160,6 +165,7 @@ impl Call {
         let is_timeout = arg.name == "timeout" || arg.token == Some("BLOCK");
         match arg.name {
             "port" => context.port.to_string(),
+            "error" => "0.01".to_owned(),
             "protover" => "3".to_owned(),
             name if COUNTS.contains(&name) => self.times().to_string(),
             _ if is_timeout && self.shape == Shape::Waiting => "0".to_owned(),

@@ -7,9 +7,8 @@ use super::Options;
 use super::pattern::{Pattern, Source};
 use crate::base::error::CmdError;
 use crate::base::meter::{Meter, cost};
-use crate::base::number::{INT_LEN, parse_double, parse_int};
+use crate::base::number::{INT_LEN, parse_double};
 use crate::sequence::Text;
-use crate::types::set::Member;
 use crate::types::string::Str;
 use crate::types::value::ValueRef;
 
@@ -36,29 +35,12 @@ const _: () = assert!(size_of::<Entry<'_>>() <= ENTRY);
 
 /// Number of elements; an error for types that cannot be sorted.
 pub(super) fn count(value: ValueRef<'_>) -> Result<usize, CmdError> {
-    match value {
-        ValueRef::List(list) => Ok(list.len()),
-        ValueRef::Set(set) => Ok(set.len()),
-        ValueRef::ZSet(zset) => Ok(zset.len()),
-        _ => Err(CmdError::WRONG_TYPE),
-    }
-}
-
-fn text_of(member: Member<'_>) -> Text<'_> {
-    match member {
-        Member::Bytes(bytes) => Text::new(bytes),
-        Member::Int { .. } => Text::Int(parse_int(&member).unwrap_or_default()),
-    }
+    value.exchange().sortable(0..0).map(|_| value.len()).ok_or(CmdError::WRONG_TYPE)
 }
 
 /// The elements at these positions in the order of the type.
 fn elements(value: ValueRef<'_>, positions: Range<usize>) -> Vec<Text<'_>> {
-    match value {
-        ValueRef::List(list) => list.range(positions).collect(),
-        ValueRef::Set(set) => set.iter().skip(positions.start).take(positions.len()).map(text_of).collect(),
-        ValueRef::ZSet(zset) => zset.range(positions).map(|(member, _)| Text::new(member)).collect(),
-        _ => Vec::new(),
-    }
+    value.exchange().sortable(positions).unwrap_or_default()
 }
 
 /// Parses a weight as `strtod` does: an empty text is 0, blanks may be in front, and a zero byte ends it.

@@ -13,24 +13,13 @@ use crate::base::mutant;
 use crate::item::{Item, NEVER};
 use crate::state::sites::touches::{Touch, Touched};
 use crate::trie::Keyed;
-use crate::types::cells::{
-    Author, Cell, Cells, Content, Encoding, Kind, expiry_bytes, number_of, position, score_bytes,
-};
-use crate::types::hash::Entry;
-use crate::types::stream::sites::Part;
-use crate::types::value::ValueRef;
+use crate::types::cells::{Author, Cell, Cells, Content, Encoding, Kind, expiry_bytes, number_of, position};
+use crate::types::stream::Stream;
+use crate::types::value::{ValueRef, Variant};
 
 /// The kind of a value's cells.
 pub(crate) fn kind_of(value: ValueRef<'_>) -> Option<Kind> {
-    match value {
-        ValueRef::List(_) => Some(Kind::List),
-        ValueRef::ZSet(_) => Some(Kind::ZSet),
-        ValueRef::Set(_) => Some(Kind::Set),
-        ValueRef::Hash(_) => Some(Kind::Hash),
-        ValueRef::String(_) => Some(Kind::String),
-        ValueRef::Stream(_) => Some(Kind::Stream),
-        ValueRef::Cells(_) => None,
-    }
+    value.exchange().cell_kind()
 }
 
 /// Maximum size of a key, a string, a field, a member or an element. A page must fit into a unit of 64 MB, and cannot split a
@@ -44,36 +33,21 @@ const COLLECTED_CELLS: usize = 4096;
 
 /// Whether a string or an element of a collection exceeds [`ELEMENT_BYTES`].
 pub(crate) fn has_large_element(value: ValueRef<'_>) -> bool {
-    if matches!(value, ValueRef::String(_)) {
-        return value.len() > ELEMENT_BYTES;
-    }
-    let is_large_group = |part| matches!(part, Part::Group(name) if name.len() > ELEMENT_BYTES);
-    let mut found = matches!(value, ValueRef::Stream(stream) if stream.parts().any(is_large_group));
-    value.for_each_element(&mut |parts| found |= parts.iter().any(|part| part.len() > ELEMENT_BYTES));
-    found
+    value.exchange().has_cell_above(ELEMENT_BYTES)
 }
 
 /// Why a site cannot have this key, as the predicate of a sentence.
 pub(crate) fn why_unsupported(item: &Item) -> Option<&'static str> {
+    if kind_of(item.value()).is_none() {
+        return Some("is a Bloom filter");
+    }
     let is_large = item.key().len() > ELEMENT_BYTES || has_large_element(item.value());
     is_large.then_some("has a name, a string or an element of more than 16 MB")
 }
 
 /// The bytes of a visible element as its cell has them, and its own expiry. A list needs the index, other types the name.
 pub(crate) fn element<'a>(value: ValueRef<'a>, name: &[u8], index: usize) -> Option<(Cow<'a, [u8]>, u64)> {
-    let bytes = match value {
-        ValueRef::Hash(hash) => return hash.find(name).map(|field| (field.value.into(), field.end.max(1))),
-        ValueRef::List(list) => list.get(index)?.to_vec().into(),
-        ValueRef::ZSet(set) => score_bytes(set.get(name)?).into(),
-        ValueRef::Set(set) => set.contains(name).then(Cow::default)?,
-        ValueRef::String(string) => string.whole(),
-        ValueRef::Stream(stream) => match Part::of(name)? {
-            Part::Entry(id) => stream.entry_value(id)?.into(),
-            Part::LastId | Part::Group(_) => return None,
-        },
-        ValueRef::Cells(_) => return None,
-    };
-    Some((bytes, NEVER))
+    value.exchange().cell_value(name, index)
 }
 
 /// The cell of a path with the bytes that it omits, and the index that it has or would have in a list.
@@ -97,6 +71,12 @@ pub(crate) struct Difference {
     /// The index in a list before any change, and whether an element with this name is there.
     pub(crate) index: usize,
     pub(crate) exists: bool,
+}
+
+impl Difference {
+    pub(crate) fn bytes(&self) -> &[u8] {
+        self.value.as_deref().unwrap_or_default()
+    }
 }
 
 /// What a shadow needs to know about its shard.
@@ -242,8 +222,8 @@ impl<'a> Shadow<'a> {
             return None;
         };
         let value = item.value();
-        // A string overwrites its only cell below.
-        let kept = if is_whole && kind != Kind::String { 0..0 } else { self.cells.positions(kind) };
+        // A string or a document overwrites its only cell below.
+        let kept = if is_whole && !kind.is_whole() { 0..0 } else { self.cells.positions(kind) };
         if is_whole || !mutant!(OtherTypesKept) {
             self.cancel(kept.end..data);
             self.cancel(0..kept.start);
@@ -255,10 +235,10 @@ impl<'a> Shadow<'a> {
             self.write_expiry(Kind::Expiry, &[], at_ms);
         }
         if is_whole {
-            self.write_all(value);
+            self.write_all(kind, value);
             return None;
         }
-        if let ValueRef::Stream(stream) = value {
+        if let Some(stream) = Stream::from_ref(value) {
             self.record_stream(stream, &touched.touches);
             return None;
         }
@@ -286,32 +266,20 @@ impl<'a> Shadow<'a> {
     }
 
     /// Writes the cells of a large collection that has none yet. Returns false if it has not.
-    fn write_in_bulk(&mut self, value: ValueRef<'_>) -> bool {
+    fn write_in_bulk(&mut self, kind: Kind, value: ValueRef<'_>) -> bool {
         let is_empty = || self.cells.end() == self.cells.positions(Kind::Expiry).len();
         if self.encoding == Encoding::Plain || value.len() < MANY_CELLS || value.next_expiry() != NEVER || !is_empty() {
             return false;
         }
 
-        let (author, mut last) = (self.author, None::<Vec<u8>>);
-        let (kind, mut elements): (Kind, Vec<(Vec<u8>, Content)>) = match value {
-            ValueRef::Hash(hash) => {
-                let field = |field: Entry<'_>| (field.name.to_vec(), Content::of_visible(Kind::Hash, field.value));
-                (Kind::Hash, hash.iter().map(field).collect())
-            }
-            ValueRef::Set(set) => {
-                (Kind::Set, set.iter().map(|member| (member.to_vec(), Content::Bytes(Vec::new()))).collect())
-            }
-            ValueRef::ZSet(set) => (
-                Kind::ZSet,
-                set.iter().map(|(member, score)| (member.to_vec(), Content::Bytes(score_bytes(score)))).collect(),
-            ),
-            ValueRef::List(list) => {
-                let next =
-                    |_| (last.insert(position::between(last.as_deref(), None, author)).clone(), Content::Visible);
-                (Kind::List, (0..list.len()).map(next).collect())
-            }
-            ValueRef::String(_) | ValueRef::Stream(_) | ValueRef::Cells(_) => return false,
-        };
+        let (author, mut elements) = (self.author, Vec::<(Vec<u8>, Content)>::with_capacity(value.len()));
+        value.exchange().for_each_cell(&mut |name, content, _| {
+            let last = elements.last().map(|(last, _)| &last[..]);
+            elements.push((
+                if kind == Kind::List { position::between(last, None, author) } else { name.to_vec() },
+                content,
+            ));
+        });
         elements.sort_unstable_by(|one, other| one.0.cmp(&other.0));
 
         self.work += elements.len();
@@ -324,35 +292,24 @@ impl<'a> Shadow<'a> {
         true
     }
 
-    fn write_all(&mut self, value: ValueRef<'_>) {
-        match value {
-            ValueRef::Hash(_) | ValueRef::Set(_) | ValueRef::ZSet(_) | ValueRef::List(_)
-                if self.write_in_bulk(value) => {}
-            ValueRef::String(string) => {
-                let content = string.flat().map_or(Content::Visible, |bytes| Content::of_visible(Kind::String, bytes));
-                self.write(Kind::String, &[], content);
-            }
-            ValueRef::Hash(hash) => {
-                for field in hash.iter() {
-                    self.write_element(Kind::Hash, field.name, Some((field.value.into(), field.end)));
-                }
-            }
-            ValueRef::Set(set) => {
-                set.iter().for_each(|member| self.write(Kind::Set, &member, Content::Bytes(Vec::new())))
-            }
-            ValueRef::ZSet(set) => {
-                set.iter()
-                    .for_each(|(member, score)| self.write(Kind::ZSet, member, Content::Bytes(score_bytes(score))));
-            }
-            ValueRef::List(list) => self.insert(0, list.len()),
-            ValueRef::Stream(stream) => self.write_stream(stream),
-            ValueRef::Cells(_) => {}
+    fn write_all(&mut self, kind: Kind, value: ValueRef<'_>) {
+        if let Some(stream) = Stream::from_ref(value) {
+            return self.write_stream(stream);
+        }
+        match kind {
+            _ if !kind.is_whole() && self.write_in_bulk(kind, value) => {}
+            Kind::List => self.insert(0, value.len()),
+            _ => value.exchange().for_each_cell(&mut |name, content, end| self.write_cell(kind, name, content, end)),
         }
     }
 
     fn write_element(&mut self, kind: Kind, name: &[u8], element: Option<(Cow<'_, [u8]>, u64)>) {
         let Some((bytes, end)) = element else { return self.remove(kind, name) };
-        self.write(kind, name, Content::of_visible(kind, &bytes));
+        self.write_cell(kind, name, Content::of_visible(kind, &bytes), end);
+    }
+
+    fn write_cell(&mut self, kind: Kind, name: &[u8], content: Content, end: u64) {
+        self.write(kind, name, content);
         if kind == Kind::Hash {
             self.set_field_expiry(name, end);
         }

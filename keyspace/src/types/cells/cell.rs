@@ -17,6 +17,8 @@ use crate::types::traits::NEVER;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Kind {
+    /// A JSON document. Its name is empty.
+    Json = 0,
     /// An entry of a stream, one of its consumer groups, or its last id.
     Stream = 1,
     /// An element of a list, named by its position.
@@ -37,15 +39,21 @@ pub enum Kind {
 
 impl Kind {
     /// The types of values, in order.
-    pub(crate) const DATA: [Self; 6] = [Self::Stream, Self::List, Self::ZSet, Self::Set, Self::Hash, Self::String];
+    pub(crate) const DATA: [Self; 7] =
+        [Self::Json, Self::Stream, Self::List, Self::ZSet, Self::Set, Self::Hash, Self::String];
 
     pub(crate) fn of_code(code: u8) -> Option<Self> {
         Self::DATA.into_iter().chain([Self::Expiry, Self::FieldExpiry]).find(|kind| *kind as u8 == code)
     }
 
+    /// Whether one cell holds the whole value.
+    pub(crate) fn is_whole(self) -> bool {
+        matches!(self, Self::Json | Self::String)
+    }
+
     /// Whether the later of two concurrent writes replaces the other. Writes of other kinds need no time.
     pub(crate) fn has_conflicts(self) -> bool {
-        matches!(self, Self::Stream | Self::List | Self::ZSet | Self::Hash | Self::String)
+        matches!(self, Self::Json | Self::Stream | Self::List | Self::ZSet | Self::Hash | Self::String)
     }
 
     /// Whether a cell of this kind can have this name and these shares.
@@ -54,6 +62,10 @@ impl Kind {
             let has_sums = matches!(self, Self::ZSet | Self::Hash | Self::String);
             let allows_content = match (&share.content, self) {
                 (Content::Cancelled, _) | (_, Self::List | Self::Hash | Self::String) => true,
+                (Content::Visible, Self::Json) => true,
+                (Content::Bytes(bytes), Self::Json) => {
+                    quorate_json::parse(bytes, None).is_ok_and(|json| json.text == *bytes)
+                }
                 (Content::Visible, _) => self == Self::Stream && matches!(Part::of(name), Some(Part::Entry(_))),
                 (Content::Bytes(bytes), Self::Stream) => Part::of(name).is_some_and(|part| part.allows(bytes)),
                 (Content::Bytes(bytes), Self::Set) => bytes.is_empty(),
@@ -65,7 +77,7 @@ impl Kind {
         let allows_name = match self {
             Self::Stream => Part::of(name).is_some(),
             Self::List => position::is_valid(name),
-            Self::String | Self::Expiry => name.is_empty(),
+            Self::Json | Self::String | Self::Expiry => name.is_empty(),
             _ => true,
         };
         allows_name && shares.iter().all(allows_share)
@@ -98,7 +110,7 @@ fn is_omitted(kind: Kind, bytes: &[u8]) -> bool {
     match kind {
         Kind::Stream => is_entry(bytes),
         Kind::Hash | Kind::String => bytes.len() > 5120 || !may_be_number(),
-        _ => kind == Kind::List,
+        _ => matches!(kind, Kind::Json | Kind::List),
     }
 }
 

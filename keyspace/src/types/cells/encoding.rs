@@ -11,6 +11,7 @@ use crate::base::wire::Reader;
 use crate::chunking::{Elements, PartReader};
 use crate::rdb::{Dump, Payload};
 use crate::sequence::{self, Page, PageRef, Sequence};
+use crate::types::exchange::{Exchange, Target};
 use crate::types::traits::{Collection, GroupState, Packed, ValueType};
 
 /// The form in the chunk of the key.
@@ -120,4 +121,12 @@ impl Collection for Cells {
     fn elements_mut(&mut self) -> Option<&mut dyn Elements> {
         Some(&mut self.0)
     }
+}
+
+impl Exchange<'_> for CellsRef<'_> {
+    fn export_type(&self, _: Target) -> u8 {
+        unreachable!("invariant: only shadows hold cells")
+    }
+
+    fn export(&self, _: u8, _: u64, _: &mut Dump<'_>) {}
 }

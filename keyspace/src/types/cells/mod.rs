@@ -3,6 +3,7 @@
 //! No command works on them, so the type has no row in the list of types.
 
 mod cell;
+pub(crate) mod commands;
 mod encoding;
 mod page;
 pub(crate) mod position;

@@ -196,7 +196,7 @@ impl<'a> Record<'a> {
     }
 
     fn has_numbers(&self) -> bool {
-        self.tag & !DEAD <= Kind::List as u8
+        (Kind::Stream as u8..=Kind::List as u8).contains(&(self.tag & !DEAD))
     }
 
     /// The name that follows from the stamp and these numbers. Only a stream id uses the second.

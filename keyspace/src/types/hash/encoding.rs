@@ -152,6 +152,8 @@ impl Collection for Hash {
     type Ref<'a> = HashRef<'a>;
 
     const LEVEL: Level = 0;
+    const LENGTH_COMMAND: (&'static str, &'static str) = ("hash", "HLEN");
+    const TABLE_OVERHEAD: Option<usize> = Some(3);
     const FORMS: &'static [u8] = &[PACKED, TABLE, TIMED];
     const PARTS: &'static [PartReader] = &[PartReader::of::<PackedFields>()];
     const RDB_TYPES: &'static [u8] = &[
@@ -241,6 +243,11 @@ impl Collection for Hash {
             }
         }
         (fields.hash.get_ref().len() > 0 && fields.parts.is_empty()).then_some(fields.hash)
+    }
+
+    fn add_piece(&mut self, piece: HashRef<'_>, group: GroupState<'_>) -> bool {
+        let limits = HashLimits::new(group);
+        piece.iter().all(|field| self.insert(field, &limits).is_none())
     }
 
     fn get_ref(&self) -> HashRef<'_> {

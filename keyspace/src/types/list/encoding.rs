@@ -116,6 +116,7 @@ impl Collection for List {
     type Ref<'a> = ListRef<'a>;
 
     const LEVEL: Level = level::COLLECTIONS;
+    const LENGTH_COMMAND: (&'static str, &'static str) = ("list", "LLEN");
     const FORMS: &'static [u8] = &[LISTPACK, QUICKLIST];
     const PARTS: &'static [PartReader] = &[PartReader::of::<Vec<PageRef<Strings>>>()];
     const RDB_TYPES: &'static [u8] = &[RDB_LIST, RDB_ZIPLIST, RDB_QUICKLIST_OF_ZIPLISTS, RDB_QUICKLIST];
@@ -148,6 +149,12 @@ impl Collection for List {
         let mut list = builder.finish();
         list.settle(ListLimits::new(group));
         (list.len() > 0).then_some(list)
+    }
+
+    fn add_piece(&mut self, piece: ListRef<'_>, group: GroupState<'_>) -> bool {
+        piece.range(..).for_each(|element| self.append(element));
+        self.settle(ListLimits::new(group));
+        true
     }
 
     fn get_ref(&self) -> ListRef<'_> {

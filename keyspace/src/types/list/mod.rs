@@ -2,6 +2,7 @@
 
 pub(crate) mod commands;
 mod encoding;
+mod exchange;
 mod small;
 mod value;
 

@@ -95,6 +95,8 @@ impl Collection for Set {
     type Ref<'a> = SetRef<'a>;
 
     const LEVEL: Level = level::COLLECTIONS;
+    const LENGTH_COMMAND: (&'static str, &'static str) = ("set", "SCARD");
+    const TABLE_OVERHEAD: Option<usize> = Some(3);
     const FORMS: &'static [u8] = &[INTS, STRINGS, TABLE];
     const PARTS: &'static [PartReader] = &[PartReader::of::<PackedMembers>()];
     const RDB_TYPES: &'static [u8] = &[RDB_SET, RDB_INTSET, RDB_LISTPACK];
@@ -139,6 +141,11 @@ impl Collection for Set {
             }
         }
         (!set.get_ref().is_empty()).then_some(set)
+    }
+
+    fn add_piece(&mut self, piece: SetRef<'_>, group: GroupState<'_>) -> bool {
+        let limits = SetLimits::new(group);
+        piece.iter().all(|member| self.add(&member, &limits))
     }
 
     fn get_ref(&self) -> SetRef<'_> {

@@ -3,6 +3,7 @@
 mod algebra;
 pub(crate) mod commands;
 mod encoding;
+mod exchange;
 mod member;
 mod small;
 mod value;

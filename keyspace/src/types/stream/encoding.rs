@@ -84,6 +84,7 @@ impl Collection for Stream {
     type Ref<'a> = &'a Stream;
 
     const LEVEL: Level = level::COLLECTIONS;
+    const LENGTH_COMMAND: (&'static str, &'static str) = ("stream", "XLEN");
     const FORMS: &'static [u8] = &[RECORDS, BARE, MARKED_RECORDS, MARKED_BARE];
     const PARTS: &'static [PartReader] = &[PartReader::of::<Vec<PageRef<Records>>>()];
     const RDB_TYPES: &'static [u8] = rdb::RDB_TYPES;

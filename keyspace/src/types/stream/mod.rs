@@ -2,6 +2,7 @@
 
 pub(crate) mod commands;
 mod encoding;
+mod exchange;
 mod groups;
 mod id;
 mod rdb;

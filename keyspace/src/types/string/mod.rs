@@ -1,6 +1,7 @@
 //! Strings, and the commands on them and on their bits.
 
 pub(crate) mod commands;
+mod exchange;
 mod rope;
 mod value;
 

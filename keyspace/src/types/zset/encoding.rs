@@ -88,6 +88,9 @@ impl Collection for ZSet {
     type Ref<'a> = ZSetRef<'a>;
 
     const LEVEL: Level = level::COLLECTIONS;
+    const LENGTH_COMMAND: (&'static str, &'static str) = ("zset", "ZCARD");
+    /// Each member has its own block, and a place in the order.
+    const TABLE_OVERHEAD: Option<usize> = Some(56);
     const FORMS: &'static [u8] = &[PACKED, TABLE];
     const PARTS: &'static [PartReader] = &[PartReader::of::<Vec<Member>>()];
     const RDB_TYPES: &'static [u8] = &[RDB_ZSET, RDB_ZSET_2, RDB_ZIPLIST, RDB_LISTPACK];
@@ -121,6 +124,11 @@ impl Collection for ZSet {
             }
         };
         ZSet::of(&entries, &limits).filter(|set| !set.get_ref().is_empty())
+    }
+
+    fn add_piece(&mut self, piece: ZSetRef<'_>, group: GroupState<'_>) -> bool {
+        let limits = ZSetLimits::new(group);
+        piece.iter().all(|(member, score)| self.insert(member, score, &limits))
     }
 
     fn get_ref(&self) -> ZSetRef<'_> {

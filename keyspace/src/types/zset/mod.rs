@@ -14,6 +14,7 @@
 
 pub(crate) mod commands;
 mod encoding;
+mod exchange;
 mod packed;
 mod score;
 mod table;

@@ -3,6 +3,7 @@
 pub(crate) mod expiry;
 pub(crate) mod live;
 mod random;
+pub(crate) mod show;
 
 use self::live::Live;
 use self::random::{hrandfield, hrandfield_steps};

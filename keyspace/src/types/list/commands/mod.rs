@@ -2,6 +2,7 @@
 
 mod elements;
 pub(crate) mod ends;
+pub(crate) mod show;
 
 use std::ops::Range;
 

@@ -1,6 +1,7 @@
 //! Commands on sets.
 
 mod combine;
+pub(crate) mod show;
 mod table;
 
 pub(crate) use self::table::COMMANDS;

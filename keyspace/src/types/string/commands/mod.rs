@@ -10,6 +10,7 @@ pub mod hyperloglog;
 mod increx;
 mod lcs;
 mod options;
+pub(crate) mod show;
 
 use self::counters::{decr, decrby, incr, incrby, incrbyfloat};
 use self::lcs::lcs;

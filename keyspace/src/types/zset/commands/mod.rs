@@ -6,6 +6,7 @@ pub(crate) mod pop;
 mod random;
 mod range;
 mod read;
+pub(crate) mod show;
 mod update;
 
 use std::ops::{Deref, Range};

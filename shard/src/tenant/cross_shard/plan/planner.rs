@@ -8,7 +8,7 @@ use quorate_keyspace::commands::{Reach, SORT_SPANS_SLOTS, lookup_full};
 use quorate_keyspace::entry::{UnitHead, UnitKind, Watch, encode_admitted_unit};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::level::SHARED_TRANSACTIONS;
-use quorate_keyspace::spec::{Handler, Join, Sharding};
+use quorate_keyspace::spec::{Find, Handler, Join, Sharding};
 use quorate_keyspace::{Admission, Buckets, bucket_of};
 use quorate_raft::GroupId;
 use smallvec::{SmallVec, smallvec};
@@ -115,7 +115,8 @@ impl<'r, 'a> Planner<'r, 'a> {
         let mut joining = match sharding {
             // With an odd number of arguments, MSET fails.
             Sharding::Split(width, how) if groups.len() > 1 && (args.len() - 1).is_multiple_of(width) => {
-                Joining { owners: self.split(db, &args, width, &groups), groups, how }
+                let shared = usize::from(matches!(command.meta.keys[0].find, Find::Range { last: -2, .. }));
+                Joining { owners: self.split(db, args.split_at(args.len() - shared), width, &groups), groups, how }
             }
             _ => {
                 let how = if let Sharding::Database(how) = sharding { how } else { Join::First };
@@ -210,8 +211,14 @@ impl<'r, 'a> Planner<'r, 'a> {
         Ok(())
     }
 
-    /// Gives each group the command with only its own keys, each of which has `width` words. Returns the owner of each key.
-    fn split(&mut self, db: u16, args: &[&'a [u8]], width: usize, groups: &[GroupId]) -> Vec<GroupId> {
+    /// Gives each group the command with only its own keys, each of which has `width` words, and the `shared` ones. Returns the owner of each key.
+    fn split(
+        &mut self,
+        db: u16,
+        (args, shared): (&[&'a [u8]], &[&'a [u8]]),
+        width: usize,
+        groups: &[GroupId],
+    ) -> Vec<GroupId> {
         for group in groups {
             self.draft(*group).commands.push((db, smallvec![args[0]]));
         }
@@ -223,6 +230,14 @@ impl<'r, 'a> Planner<'r, 'a> {
                 command.extend_from_slice(words);
             }
             owners.push(owner);
+        }
+
+        for group in groups {
+            self.draft(*group)
+                .commands
+                .last_mut()
+                .into_iter()
+                .for_each(|(_, command)| command.extend_from_slice(shared));
         }
         owners
     }

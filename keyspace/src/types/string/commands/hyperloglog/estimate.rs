@@ -13,28 +13,12 @@ const RANK_BITS: u32 = u64::BITS - INDEX_BITS;
 /// How many registers have each value.
 pub(super) type Histogram = [u32; 64];
 
-/// MurmurHash64A with Redis' seed.
-fn hash(bytes: &[u8]) -> u64 {
-    const FACTOR: u64 = 0xc6a4_a793_5bd1_e995;
-    const SEED: u64 = 0xadc8_3b19;
-    let (words, rest) = bytes.as_chunks::<8>();
-    let mut hash = SEED ^ (bytes.len() as u64).wrapping_mul(FACTOR);
-    for word in words {
-        let word = u64::from_le_bytes(*word).wrapping_mul(FACTOR);
-        hash = (hash ^ (word ^ word >> 47).wrapping_mul(FACTOR)).wrapping_mul(FACTOR);
-    }
-    if !rest.is_empty() {
-        let mut last = [0; 8];
-        last[..rest.len()].copy_from_slice(rest);
-        hash = (hash ^ u64::from_le_bytes(last)).wrapping_mul(FACTOR);
-    }
-    hash = (hash ^ hash >> 47).wrapping_mul(FACTOR);
-    hash ^ hash >> 47
-}
+/// Redis' seed for the hashes of elements.
+const SEED: u64 = 0xadc8_3b19;
 
 /// The register of an element, and the value that the element raises it to.
 pub(super) fn register_of(element: &[u8]) -> (usize, u8) {
-    let hash = hash(element);
+    let hash = crate::base::hasher::murmur(element, SEED);
     let index = hash as usize & (REGISTERS - 1);
     // The additional bit ends the run of zeros.
     let rank = (hash >> INDEX_BITS | 1 << RANK_BITS).trailing_zeros() + 1;

@@ -1,0 +1,220 @@
+//! Parses paths as RedisJSON 8.8 does, which is not RFC 9535: a link replays its writes.
+
+use std::cell::OnceCell;
+
+use crate::error::{Error, Result};
+use crate::number::Number;
+use crate::parse::quote;
+
+/// Limits of a path: its length, and the levels of its filters and parentheses.
+const MAX_BYTES: usize = 1 << 20;
+const MAX_NESTING: usize = 32;
+
+/// A JSONPath such as `$.a[0]`, or a legacy path such as `.a[0]`.
+pub struct Path {
+    pub(crate) steps: Vec<Step>,
+    /// A command returns one value or an error for it, and not a list.
+    pub is_legacy: bool,
+}
+
+pub(crate) enum Step {
+    /// Each as canonical text.
+    Names(Vec<Vec<u8>>),
+    Indexes(Vec<i64>),
+    Slice {
+        start: i64,
+        end: i64,
+        step: usize,
+    },
+    Children,
+    /// The value, and all arrays and objects in it.
+    Descendants,
+    Filter(Box<Filter>),
+}
+
+pub(crate) enum Filter {
+    Any(Vec<Filter>),
+    All(Vec<Filter>),
+    Exists(Operand),
+    Compare(Operand, &'static str, Operand),
+    /// A literal pattern is compiled once.
+    Matches(Operand, Operand, OnceCell<Option<(regex_lite::Regex, usize)>>),
+}
+
+pub(crate) enum Operand {
+    /// Its canonical text.
+    Literal(Vec<u8>),
+    Relative(Vec<Step>),
+    Absolute(Vec<Step>),
+}
+
+impl Path {
+    /// Parses either kind.
+    ///
+    /// # Errors
+    /// If it is malformed.
+    pub fn parse(path: &[u8]) -> Result<Self> {
+        let is_legacy = !matches!(path, b"$" | [b'$', b'.' | b'[', ..]);
+        if matches!(path, b"$" | b".") {
+            return Ok(Self { steps: Vec::new(), is_legacy });
+        }
+        if path.len() > MAX_BYTES || std::str::from_utf8(path).is_err() {
+            return Err("ERR a path must be UTF-8, and have at most 1 MB".into());
+        }
+
+        let mut parser = Parser { rest: &path[usize::from(!is_legacy)..], nesting: 0 };
+        match parser.steps() {
+            Some(steps) if parser.rest.is_empty() && !steps.is_empty() => Ok(Self { steps, is_legacy }),
+            _ => Err(Error(format!(
+                "Error occurred at position {}: the path is malformed",
+                path.len() - parser.rest.len()
+            ))),
+        }
+    }
+
+    /// Whether it names the whole document.
+    pub fn is_root(&self) -> bool {
+        self.steps.is_empty()
+    }
+}
+
+struct Parser<'a> {
+    rest: &'a [u8],
+    nesting: usize,
+}
+
+impl<'a> Parser<'a> {
+    fn span(&mut self, accepts: impl Fn(u8) -> bool) -> &'a [u8] {
+        self.rest.split_off(..self.rest.iter().take_while(|byte| accepts(**byte)).count()).unwrap_or_default()
+    }
+
+    /// The next byte after any blanks.
+    fn ahead(&mut self) -> Option<u8> {
+        self.span(|byte| byte == b' ');
+        self.rest.first().copied()
+    }
+
+    fn takes(&mut self, word: &str) -> bool {
+        self.ahead();
+        self.rest.strip_prefix(word.as_bytes()).map(|rest| self.rest = rest).is_some()
+    }
+
+    fn separated<T>(&mut self, separator: &str, item: fn(&mut Self) -> Option<T>) -> Option<Vec<T>> {
+        let mut items = vec![item(self)?];
+        while self.takes(separator) {
+            items.push(item(self)?);
+        }
+        Some(items)
+    }
+
+    /// The first name needs no dot.
+    fn steps(&mut self) -> Option<Vec<Step>> {
+        let mut steps = Vec::from_iter(self.name());
+        loop {
+            let descends = self.takes("..");
+            steps.extend(descends.then_some(Step::Descendants));
+            let has_dot = descends || self.takes(".");
+            steps.push(match self.takes("[") {
+                true => self.bracketed().filter(|_| self.takes("]"))?,
+                false if has_dot => self.name()?,
+                false => return Some(steps),
+            });
+        }
+    }
+
+    fn name(&mut self) -> Option<Step> {
+        if self.takes("*") {
+            return Some(Step::Children);
+        }
+        let name = self.span(|byte| byte.is_ascii_alphanumeric() || b"#$%+-/:^_`~".contains(&byte));
+        (!name.is_empty()).then(|| Step::Names(vec![quote(name)]))
+    }
+
+    fn bracketed(&mut self) -> Option<Step> {
+        if self.takes("*") {
+            return Some(Step::Children);
+        } else if self.takes("?") {
+            return self.filter().map(Box::new).map(Step::Filter);
+        } else if let b'"' | b'\'' = self.ahead()? {
+            return self.separated(",", |parser| parser.string().map(|(_, name)| quote(&name))).map(Step::Names);
+        }
+
+        let (before, start) = (self.rest, self.int().unwrap_or(0));
+        if !self.takes(":") {
+            self.rest = before;
+            return self.separated(",", Self::int).map(Step::Indexes);
+        }
+        let end = self.int().unwrap_or(i64::MAX);
+        let step = if self.takes(":") { self.int().unwrap_or(1) } else { 1 };
+        Some(Step::Slice { start, end, step: usize::try_from(step).ok().filter(|step| *step > 0)? })
+    }
+
+    /// Takes nothing if there is none.
+    fn number(&mut self) -> Option<Number> {
+        self.ahead();
+        let (before, text) = (self.rest, self.span(|byte| matches!(byte, b'-' | b'.' | b'0'..=b'9')));
+        let number = crate::parse::parse(text, None).ok().and_then(|parsed| Number::of(&parsed.text));
+        self.rest = if number.is_some() { self.rest } else { before };
+        number
+    }
+
+    fn int(&mut self) -> Option<i64> {
+        let before = self.rest;
+        if let Number::Int(int) = self.number()? {
+            return Some(int);
+        }
+        self.rest = before;
+        None
+    }
+
+    /// Returns it with its escapes, and without.
+    fn string(&mut self) -> Option<(&'a [u8], Vec<u8>)> {
+        let (mark, mut plain) = (self.ahead().filter(|mark| b"\"'".contains(mark))?, Vec::new());
+        let start = &self.rest[1..];
+        self.rest = start;
+        loop {
+            plain.extend_from_slice(self.span(|byte| byte != mark && byte != b'\\'));
+            if *self.rest.split_off_first()? == mark {
+                return Some((&start[..start.len() - self.rest.len() - 1], plain));
+            }
+            plain.push(*self.rest.split_off_first().filter(|byte| b"\"'\\".contains(byte))?);
+        }
+    }
+
+    fn filter(&mut self) -> Option<Filter> {
+        self.nesting = Some(self.nesting + 1).filter(|nesting| *nesting <= MAX_NESTING)?;
+        let any = self.separated("||", |parser| parser.separated("&&", Self::condition).map(Filter::All))?;
+        self.nesting -= 1;
+        Some(Filter::Any(any))
+    }
+
+    fn condition(&mut self) -> Option<Filter> {
+        if self.takes("(") {
+            return self.filter().filter(|_| self.takes(")"));
+        }
+
+        let left = self.operand()?;
+        Some(match ["=~", "==", "!=", "<=", ">=", "<", ">"].into_iter().find(|operator| self.takes(operator)) {
+            Some("=~") => Filter::Matches(left, self.operand()?, OnceCell::new()),
+            Some(operator) => Filter::Compare(left, operator, self.operand()?),
+            None => Filter::Exists(left),
+        })
+    }
+
+    fn operand(&mut self) -> Option<Operand> {
+        if self.takes("@") {
+            return self.steps().map(Operand::Relative);
+        } else if self.takes("$") {
+            return self.steps().map(Operand::Absolute);
+        }
+
+        let mut text = Vec::new();
+        match ["true", "false", "null"].into_iter().find(|word| self.takes(word)) {
+            Some(word) => text.extend(word.bytes()),
+            // Redis keeps the backslashes here.
+            None if b"\"'".contains(&self.ahead()?) => text = quote(self.string()?.0),
+            None => self.number()?.put(&mut text),
+        }
+        Some(Operand::Literal(text))
+    }
+}

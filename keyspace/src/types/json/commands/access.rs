@@ -1,0 +1,138 @@
+//! What the handlers share: they look at a document within a limit of work, plan all edits, and only then make them.
+
+use quorate_json::{Canonical, Document, Edit, Error, Path, Precision, Text, parse};
+
+use crate::base::args::Args;
+use crate::base::error::CmdError;
+use crate::base::number::parse_int;
+use crate::base::reply::ReplyBuf;
+use crate::cx::{TOO_LARGE_FOR_SITES, Touch, WriteCx};
+use crate::effects::{Event, event};
+use crate::item::Item;
+use crate::state::sites::shadow::ELEMENT_BYTES;
+use crate::types::json::encoding::MAX_BYTES;
+use crate::types::json::value::bytes_after;
+use crate::types::json::{Json, JsonRef};
+use crate::types::value::Variant;
+
+pub(super) type Done<T = ()> = Result<T, CmdError>;
+
+pub(super) const NO_KEY: CmdError = CmdError::fixed("ERR could not perform this operation on a key that doesn't exist");
+pub(super) const NO_PATH: CmdError = CmdError::fixed("ERR Path does not exist");
+
+/// The work of parsing a byte, and of one that FPHA rounds.
+pub(super) const PARSE_WORK: usize = 4;
+pub(super) const ROUND_WORK: usize = 100;
+
+impl From<Error> for CmdError {
+    fn from(error: Error) -> Self {
+        Self::new(error.0)
+    }
+}
+
+pub(super) fn no_path_to(what: &str) -> CmdError {
+    CmdError::new(format!("ERR Path does not exist or {what}"))
+}
+
+pub(super) fn expected(kind: &str) -> CmdError {
+    CmdError::new(format!("WRONGTYPE wrong type of path value - expected {kind}"))
+}
+
+pub(super) fn json_of(item: Option<&Item>) -> Done<Option<JsonRef<'_>>> {
+    item.map(|item| Json::from_ref(item.value()).ok_or(CmdError::fixed("Existing key has wrong Redis type")))
+        .transpose()
+}
+
+/// Takes a key and a path, which is the root by default.
+pub(super) fn key_and_path<'a>(args: &mut Args<'a>) -> Done<(&'a [u8], Path)> {
+    Ok((args.next()?, Path::parse(args.optional().unwrap_or(b"."))?))
+}
+
+pub(super) fn index(arg: &[u8]) -> Done<i64> {
+    parse_int(arg).ok_or(CmdError::fixed("Couldn't parse as integer"))
+}
+
+pub(super) fn value(arg: &[u8], precision: Option<Precision>, out: &mut ReplyBuf) -> Done<Canonical> {
+    out.meter().charge_each(arg.len(), precision.map_or(PARSE_WORK, |_| ROUND_WORK) as u64)?;
+    Ok(parse(arg, precision)?)
+}
+
+/// The same for the commands whose errors have a code.
+pub(super) fn operand(arg: &[u8], out: &mut ReplyBuf) -> Done<Canonical> {
+    out.meter().charge_each(arg.len(), PARSE_WORK as u64)?;
+    parse(arg, None).map_err(|error| CmdError::new(format!("ERR {}", error.0)))
+}
+
+/// The work that a command may still spend.
+pub(super) struct Allowance(usize);
+
+impl Allowance {
+    /// For a command whose documents have this size.
+    pub(super) fn new(bytes: usize, args: &Args<'_>) -> Self {
+        Self(Document::limit_for(args.all().iter().fold(bytes, |bytes, arg| bytes + arg.len())))
+    }
+
+    /// Lets `read` look at a document. A script also pays for a look that fails.
+    pub(super) fn look<T>(
+        &mut self,
+        json: JsonRef<'_>,
+        out: &mut ReplyBuf,
+        read: impl FnOnce(&Document<'_>, &mut ReplyBuf) -> Done<T>,
+    ) -> Done<T> {
+        let document = Document::new(&json, self.0);
+        let result = read(&document, out);
+        let spent = document.work().min(self.0);
+        self.0 -= spent;
+        out.meter().charge(spent as u64).and(result)
+    }
+}
+
+/// The only look of a command.
+pub(super) fn look<T>(
+    json: JsonRef<'_>,
+    args: &Args<'_>,
+    out: &mut ReplyBuf,
+    read: impl FnOnce(&Document<'_>, &mut ReplyBuf) -> Done<T>,
+) -> Done<T> {
+    Allowance::new(json.bytes(), args).look(json, out, read)
+}
+
+/// Checks the new size of a document.
+pub(super) fn check_size(cx: &WriteCx<'_>, bytes: usize) -> Done {
+    match bytes {
+        _ if bytes > ELEMENT_BYTES && cx.has_sites() => Err(TOO_LARGE_FOR_SITES),
+        ..=MAX_BYTES => cx.check_length(bytes),
+        _ => Err(CmdError::TOO_LONG),
+    }
+}
+
+/// Edits that fit all limits.
+pub(super) struct Checked<'v>(pub(super) Vec<Edit<'v>>);
+
+/// Settles and checks the edits of a document with this size.
+pub(super) fn check<'v>(
+    cx: &mut WriteCx<'_>,
+    bytes: usize,
+    mut edits: Vec<Edit<'v>>,
+    out: &mut ReplyBuf,
+) -> Done<Checked<'v>> {
+    /// About what an edit copies, except in a long string.
+    const COPIED: usize = 8 << 10;
+
+    Edit::settle(&mut edits);
+    let (after, inserted) = (bytes_after(bytes, &edits), edits.iter().map(|edit| edit.text.len()).sum::<usize>());
+    out.meter().charge((inserted + bytes.min(edits.len() * COPIED)) as u64)?;
+    if after > bytes {
+        check_size(cx, after)?;
+    }
+    cx.reserve_result(after.saturating_sub(bytes), inserted).map(|()| Checked(edits))
+}
+
+/// Makes edits, one round after the other, with one event. Creates a missing key.
+pub(super) fn commit(cx: &mut WriteCx<'_>, key: &[u8], event: &'static str, rounds: &[Checked<'_>]) -> Done {
+    let revision = cx.group().revision;
+    let apply = |json: &mut Json| rounds.iter().for_each(|edits| json.apply(&edits.0, revision));
+    cx.edit_or_create(key, Event::new(event::MODULE, event), apply)?;
+    cx.touch(key, || [Touch::element(&[])]);
+    Ok(())
+}

@@ -1,0 +1,222 @@
+//! The commands that set, merge and delete values of any type.
+
+use std::collections::BTreeMap;
+
+use quorate_json::{Canonical, Document, Edit, Kind, Node, Path, Precision, Text};
+
+use super::access::{Allowance, Done, NO_KEY, check, check_size, commit, json_of, key_and_path, look, value};
+use crate::base::args::{Args, is};
+use crate::base::error::CmdError;
+use crate::base::reply::ReplyBuf;
+use crate::commands::record::record_key;
+use crate::commands::show::Changes;
+use crate::cx::{Ttl, WriteCx};
+use crate::effects::{Event, event};
+use crate::types::json::Json;
+use crate::types::string::LONG;
+use crate::types::traits::Collection;
+
+const NO_ROOT: CmdError = CmdError::fixed("ERR new objects must be created at the root");
+const PRECISIONS: [(&str, Precision); 4] =
+    [("fp16", Precision::F16), ("bf16", Precision::BF16), ("fp32", Precision::F32), ("fp64", Precision::F64)];
+
+/// What a path must name.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Condition {
+    Any,
+    New,
+    Existing,
+}
+
+/// The edits that set a path; none if it cannot be set.
+fn plan<'v>(document: &Document<'_>, path: &Path, value: &'v Canonical, condition: Condition) -> Done<Vec<Edit<'v>>> {
+    let nodes = if condition == Condition::New { Vec::new() } else { document.select(path)? };
+    if nodes.is_empty() && condition != Condition::Existing {
+        return Ok(document.create(path, value)?);
+    }
+    nodes.into_iter().map(|node| Ok(document.replace(node, value)?)).collect()
+}
+
+/// Sets a whole document, which keeps its TTL.
+fn set_root(cx: &mut WriteCx<'_>, key: &[u8], value: Canonical, event: &'static str, out: &mut ReplyBuf) -> Done {
+    check_size(cx, value.text.len())?;
+    cx.reserve(value.text.len())?;
+    cx.set_value(key, Json::of(value.text, cx.group().revision), Ttl::Keep, Event::new(event::MODULE, event));
+    out.ok();
+    Ok(())
+}
+
+/// Makes the edits that `plan` returns for a document that exists. Returns whether there were any.
+fn change<'v>(
+    cx: &mut WriteCx<'_>,
+    args: &Args<'_>,
+    out: &mut ReplyBuf,
+    event: &'static str,
+    plan: impl FnOnce(&Document<'_>) -> Done<Vec<Edit<'v>>>,
+) -> Done<bool> {
+    let key = args.all()[1];
+    let json = json_of(cx.get(key))?.ok_or(NO_KEY)?;
+    let (bytes, edits) = (json.bytes(), look(json, args, out, |document, _| plan(document))?);
+    if edits.is_empty() {
+        return Ok(false);
+    }
+
+    let edits = check(cx, bytes, edits, out)?;
+    commit(cx, key, event, &[edits]).map(|()| true)
+}
+
+pub(super) fn set(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Done {
+    let ((key, path), text) = (key_and_path(args)?, args.next()?);
+    let (mut condition, mut precision) = (Condition::Any, None);
+    while let Some(option) = args.optional() {
+        match condition {
+            Condition::Any if is(option, "nx") => condition = Condition::New,
+            Condition::Any if is(option, "xx") => condition = Condition::Existing,
+            _ if is(option, "fpha") => {
+                let name = args.optional().ok_or_else(|| CmdError::arity("json.set"))?;
+                let found = PRECISIONS.iter().find(|(known, _)| is(name, known));
+                precision = Some(found.ok_or(CmdError::fixed("ERR invalid FPHA type"))?.1);
+            }
+            _ => return Err(CmdError::SYNTAX),
+        }
+    }
+
+    let (exists, value) = (json_of(cx.get(key))?.is_some(), value(text, precision, out)?);
+    let is_set = match (exists, condition) {
+        (true, _) if !path.is_root() => {
+            change(cx, args, out, "json.set", |document| plan(document, &path, &value, condition))?
+        }
+        (false, Condition::Existing) | (true, Condition::New) => false,
+        _ if path.is_root() => return set_root(cx, key, value, "json.set", out),
+        _ => return Err(NO_ROOT),
+    };
+    if is_set {
+        out.ok()
+    } else {
+        out.null()
+    }
+    Ok(())
+}
+
+/// As in Redis, the documents before the command decide whether a path is replaced, added or left out.
+pub(super) fn mset(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Done {
+    let (triples, []) = args.rest().as_chunks::<3>() else { return Err(CmdError::arity("json.mset")) };
+    let (mut drafts, mut writes) = (BTreeMap::new(), Vec::new());
+    for [key, path, text] in triples {
+        let (json, path) = (json_of(cx.get(key))?, Path::parse(path)?);
+        if json.is_none() && !path.is_root() {
+            return Err(NO_ROOT);
+        }
+        drafts.entry(key).or_insert_with(|| (json.map(Json::copy).unwrap_or_default(), 0)).1 += 1;
+        writes.push((key, path, value(text, None, out)?));
+    }
+
+    let mut allowance = Allowance::new(drafts.values().map(|(draft, _)| draft.as_ref().bytes()).sum(), args);
+    let mut planned = Vec::new();
+    for (key, path, value) in &writes {
+        let before = |document: &Document<'_>, _: &mut ReplyBuf| {
+            let edits = plan(document, path, value, Condition::Any)?;
+            Ok(edits.first().map(|edit| if edit.range.is_empty() { Condition::New } else { Condition::Existing }))
+        };
+        let condition =
+            json_of(cx.get(key))?.map_or(Ok(Some(Condition::Existing)), |json| allowance.look(json, out, before))?;
+        let Some((condition, (draft, uses))) = condition.zip(drafts.get_mut(key)) else { continue };
+
+        let bytes = draft.as_ref().bytes();
+        let edits = allowance.look(draft.as_ref(), out, |document, _| {
+            document.spend(bytes.min(LONG) / 8)?;
+            plan(document, path, value, condition)
+        })?;
+        let edits = check(cx, bytes, edits, out)?;
+        if *uses > 1 {
+            draft.apply(&edits.0, 0);
+        }
+        planned.push((key, [edits]));
+    }
+
+    drop(drafts);
+    planned.iter().try_for_each(|(key, edits)| commit(cx, key, "json.mset", edits))?;
+    out.ok();
+    Ok(())
+}
+
+pub(super) fn merge(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Done {
+    let ((key, path), text) = (key_and_path(args)?, args.next()?);
+    args.end()?;
+    let (exists, patch) = (json_of(cx.get(key))?.is_some(), value(text, None, out)?);
+    if !exists {
+        return if path.is_root() { set_root(cx, key, patch, "json.merge", out) } else { Err(NO_ROOT) };
+    }
+
+    let is_merged = change(cx, args, out, "json.merge", |document| match document.select(&path)? {
+        nodes if nodes.is_empty() => Ok(document.create(&path, &patch)?),
+        nodes => Ok(document.merge_all(nodes, &patch)?),
+    })?;
+    if is_merged {
+        out.ok()
+    } else {
+        out.null()
+    }
+    Ok(())
+}
+
+/// As in Redis, the key goes with the last child of its root.
+pub(super) fn del(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Done {
+    let ((key, path), mut count) = (key_and_path(args)?, 0);
+    args.end()?;
+    let mut is_gone = path.is_root();
+    match json_of(cx.get(key))?.map(|json| json.bytes()) {
+        None => {}
+        Some(_) if is_gone => count = 1,
+        Some(bytes) => {
+            change(cx, args, out, "json.del", |document| {
+                let mut edits = Vec::new();
+                count = document.remove(document.select(&path)?, &mut edits)?;
+                is_gone = edits.pop_if(|edit| edit.range == (1..bytes - 1)).is_some();
+                Ok(edits)
+            })?;
+        }
+    }
+
+    if is_gone {
+        cx.remove_with(key, Event::new(event::MODULE, "json.del"));
+    }
+    out.len(count);
+    Ok(())
+}
+
+pub(super) fn clear(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Done {
+    let ((_, path), mut count) = (key_and_path(args)?, 0);
+    args.end().map_err(|_| CmdError::arity("json.clear"))?;
+
+    change(cx, args, out, "json.clear", |document| {
+        let cleared = |node: Node| -> Done<Option<Edit<'static>>> {
+            let is_set = document.has_children(node) || document.number(node)?.is_some_and(|one| one.to_float() != 0.0);
+            let empty: &[u8] = match document.kind(node) {
+                Kind::Array => b"[]",
+                Kind::Object => b"{}",
+                _ => b"0",
+            };
+            Ok(is_set.then_some(Edit::new(document.range(node)?, empty)))
+        };
+        let mut edits =
+            document.select(&path)?.into_iter().filter_map(|node| cleared(node).transpose()).collect::<Done<_>>()?;
+        Edit::settle(&mut edits);
+        count = edits.len();
+        Ok(edits)
+    })?;
+    out.len(count);
+    Ok(())
+}
+
+/// Shows another site's document.
+pub(crate) fn show(cx: &mut WriteCx<'_>, changes: &Changes<'_>) -> Done {
+    for only in &changes.added {
+        let json = Json::of(only.bytes().to_vec(), cx.group().revision);
+        cx.set_value(changes.key, json, Ttl::Keep, changes.event(event::MODULE, "json.set"));
+    }
+    if cx.is_recording() {
+        record_key(cx, changes.key);
+    }
+    Ok(())
+}

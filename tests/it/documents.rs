@@ -1,0 +1,50 @@
+//! JSON documents and Bloom filters with shards, flash, files, users and a restart.
+
+use quorate_testkit::Conn;
+
+use crate::shards::reshard;
+use crate::tenants::{create, group, log_in, log_in_with, run, shown};
+use crate::{fails, ok};
+
+fn contents(conn: &mut Conn) -> Vec<quorate_testkit::Value> {
+    ["JSON.MGET a b none c $.n", "JSON.GET large", "DUMP seen"].map(|line| conn.cmd(line).unwrap()).into()
+}
+
+#[test]
+fn documents_and_filters_survive_moves_files_and_a_kill() {
+    let mut cluster = group(1, "");
+    let (member, root) = (&cluster.members[0], cluster.root().display().to_string());
+    create(member, "shop --shards 4 --ram 64mb");
+    let mut conn = log_in(member, "shop");
+    ok(&mut conn, r#"JSON.MSET a $ '{"n":1}' b $ '{"n":2}' c $ '{"n":3}'"#);
+    fails(&mut conn, "JSON.MSET a $.n 9 b $.n 9 none $.n 9", "ERR new objects");
+    conn.call(&["JSON.SET", "large", "$", &format!("[{}0]", r#""0123456789","#.repeat(100_000))]).unwrap();
+    ok(&mut conn, "BF.RESERVE seen 0.01 1000000");
+    let script = "redis.call('BF.ADD', KEYS[1], 'x') return redis.call('JSON.ARRAPPEND', KEYS[2], '.', 1)";
+    assert_eq!(conn.call(&["EVAL", script, "2", "seen", "large"]).unwrap().as_int(), Some(100_002));
+
+    let expected = contents(&mut conn);
+    let numbers = Vec::from_iter(expected[0].clone().items().iter().map(|reply| reply.as_text().unwrap_or_default()));
+    assert_eq!(numbers, ["[1]", "[2]", "", "[3]"]);
+
+    reshard(member, "shop --shards 2");
+    run(member, &format!("export {root}/shop.rdb --tenant shop"));
+    run(member, &format!("import {root}/shop.rdb"));
+    run(member, &format!("backup {root}/shop.backup --tenant shop"));
+    run(member, &format!("tenant restore copy {root}/shop.backup --shards 3"));
+    cluster.members[0].kill();
+    cluster.members[0].start();
+
+    let member = &cluster.members[0];
+    for mut conn in [log_in(member, "shop"), log_in_with(member, "copy", "shop"), member.conn()] {
+        quorate_testkit::wait_until("all shards serve", || conn.cmd("DBSIZE").unwrap().as_int());
+        assert!(contents(&mut conn) == expected);
+    }
+
+    let mut conn = member.conn();
+    ok(&mut conn, "ACL SETUSER reader on nopass ~* +@json -@write");
+    ok(&mut conn, "AUTH reader x");
+    assert!(shown(&mut conn, "JSON.TYPE a").contains("object"));
+    fails(&mut conn, "JSON.DEL a", "NOPERM");
+    fails(&mut conn, "BF.EXISTS seen x", "NOPERM");
+}
