@@ -166,6 +166,7 @@ impl Call<'_> {
             },
             (_, "min-idle-time") => self.choices.below(3).to_string(),
             (_, "function-code") => LIBRARY.to_owned(),
+            (_, "sha1") => Program::compile(SCRIPTS[0].as_bytes()).expect("it compiles").sha1().to_owned(),
             (_, "library-name") => "l".to_owned(),
             (_, "encoding") => self.choices.of(&["u8", "i5", "u63", "i64"]).to_owned(),
             (_, "min" | "max" | "start" | "stop" | "end") => self.choices.of(&BOUNDS).to_owned(),

@@ -71,8 +71,8 @@ fn only_the_source_expires_keys_and_fields() {
 fn a_link_stops_before_a_command_that_fails_and_can_skip_it() {
     let mut member = Member::newest();
     step(&mut member, &LinkStep::Set(following()));
-    let (good, rest) = (resp(&["INCR n"]), resp(&["JSON.SET doc . 1", "INCR n"]));
-    assert!(send(&mut member, &[&good[..], &rest].concat()).contains("cannot apply JSON.SET"));
+    let (good, rest) = (resp(&["INCR n"]), resp(&["TS.ADD series 1 1", "INCR n"]));
+    assert!(send(&mut member, &[&good[..], &rest].concat()).contains("cannot apply TS.ADD"));
     assert!(send(&mut member, &rest).starts_with("-ERR"));
     let stopped = member.keyspace.link().unwrap().clone();
     assert_eq!(stopped.positions[0].offset, good.len() as u64);

@@ -236,7 +236,9 @@ fn sites_and_their_replicas_converge_after_random_commands_and_restarts() {
             let [member, peer] = all.get_disjoint_mut([at, (at + 1 + rng.below(2) as usize) % 3]).unwrap();
             let (replica, checkpoint) = &mut replicas[at];
             member.now_ms += rng.below(120);
-            let units = random_units(&mut rng, seed as usize, member, peer);
+            let mut units = random_units(&mut rng, seed as usize, member, peer);
+            // The last release takes no page with a document.
+            units.retain(|unit| seed % 3 != 0 || !unit.windows(5).any(|name| name == b"json."));
             // Some entries find the site full, so that commands roll back.
             let bytes = member.keyspace.stored_bytes();
             let ceiling = (rng.below(8) == 0).then_some(Ceiling { bytes, quota: 1 << 20 });

@@ -182,7 +182,7 @@ fn a_file_seeds_a_new_group_and_there_is_a_way_back_in() {
 fn a_file_may_have_any_line_ends_and_the_rules_of_newer_servers() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("users.acl");
-    let rules = "~* &* alldbs +@all -hotkeys -commandlog|reset -json.set -@array -@search";
+    let rules = "~* &* alldbs +@all -hotkeys -commandlog|reset -ts.add -@array -@search";
     let text = format!("# staff\ruser default off\ruser ann on >secret {rules}\r\n");
     fs::write(&file, &text).unwrap();
     let cluster = Cluster::start(ClusterOptions::new(BINARY).members(1).args(&format!("--aclfile {}", file.display())));
