@@ -27,7 +27,7 @@ fn documents_and_filters_survive_moves_files_and_a_kill() {
     let numbers = Vec::from_iter(expected[0].clone().items().iter().map(|reply| reply.as_text().unwrap_or_default()));
     assert_eq!(numbers, ["[1]", "[2]", "", "[3]"]);
 
-    reshard(member, "shop --shards 2");
+    reshard(member, "shop 2");
     run(member, &format!("export {root}/shop.rdb --tenant shop"));
     run(member, &format!("import {root}/shop.rdb"));
     run(member, &format!("backup {root}/shop.backup --tenant shop"));

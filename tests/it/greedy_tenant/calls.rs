@@ -36,7 +36,7 @@ const STRINGS: &[(&str, &str)] = &[
     ("subcommand", "encoding"),
     ("path", "."),
     ("json.set/value json.mset/value json.merge/value json.arrappend/value json.arrinsert/value", "[\"$\"]"),
-    ("json.strappend/value json.arrindex/value", "\"$\""),
+    ("json.arrindex/value", "\"$\""),
     ("host", "127.0.0.1"),
 ];
 
