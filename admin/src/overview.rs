@@ -16,6 +16,7 @@ use quorate_cluster::{Cluster, REPORT_TIMEOUT};
 const TIMEOUT: Duration = Duration::from_millis(700);
 
 /// Prepares an overview for the `viewer-token`. Keys are data, too: many name a session.
+#[cfg(not(madsim))]
 pub(crate) fn hide_data(overview: &mut Value) {
     overview["is_viewer"] = true.into();
     let reports = overview["reports"].as_array_mut().into_iter().flatten();
