@@ -179,7 +179,7 @@ impl Consensus {
             disk: disk.clone(),
             promise,
             lease: lease.clone(),
-            transport: transport.clone(),
+            round_trips: transport.round_trips(),
             catch_up: catch_up.clone(),
             successor: successor.clone(),
             snapshots,

@@ -24,7 +24,7 @@ use crate::consensus::state_machine::RaftHandle;
 use crate::consensus::successor::Successor;
 use crate::runtime::Instant;
 use crate::runtime::branch::rare;
-use crate::transport::{Answers, Election, Frame, RequestHandler, Transport, code};
+use crate::transport::{Answers, Election, Frame, RequestHandler, RoundTrips, code};
 use crate::types::{Data, Payload, TypeConfig};
 
 /// Enough to answer a heartbeat, which needs no disk.
@@ -38,7 +38,7 @@ pub(crate) struct Requests {
     pub(crate) disk: Arc<DiskWatch>,
     pub(crate) promise: Arc<Promise>,
     pub(crate) lease: Arc<Lease>,
-    pub(crate) transport: Transport,
+    pub(crate) round_trips: RoundTrips,
     pub(crate) activity: Arc<Activity>,
     pub(crate) catch_up: Arc<CatchUp>,
     pub(crate) successor: Arc<Successor>,
@@ -74,8 +74,7 @@ impl Requests {
         let mut first = requests.recv().await;
         let Some(leader) = first.as_ref().map(|request| request.vote) else { return };
         let terms = || {
-            let round_trip =
-                answers.may_promise_briefly().then(|| self.transport.round_trip(leader.leader_id().node_id));
+            let round_trip = answers.may_promise_briefly().then(|| (self.round_trips)(leader.leader_id().node_id));
             Terms {
                 promise: self.promise.give(leader, round_trip),
                 syncs: self.log.sync_policy() == SyncPolicy::Always,

@@ -56,6 +56,9 @@ use crate::types::{GroupId, Member, MemberId};
 /// The pause before a member that did not answer is asked again.
 const ASK_AGAIN: Duration = Duration::from_millis(20);
 
+/// See [`Transport::round_trips`].
+pub(crate) type RoundTrips = Box<dyn Fn(MemberId) -> Duration + Send + Sync>;
+
 /// Joins the pieces of an answer. A single one is not copied.
 fn joined(mut pieces: Pieces) -> Bytes {
     if pieces.len() == 1 { pieces.swap_remove(0) } else { pieces.concat().into() }
@@ -247,6 +250,12 @@ impl Transport {
     /// The usual time of a round trip to a member.
     pub(crate) fn round_trip(&self, id: MemberId) -> Duration {
         self.shared.peer(id).map(|peer| peer.round_trip()).unwrap_or_default()
+    }
+
+    /// The same for a handler of requests. The transport owns that, so it must not keep the transport alive.
+    pub(crate) fn round_trips(&self) -> RoundTrips {
+        let shared = Arc::downgrade(&self.shared);
+        Box::new(move |id| shared.upgrade().and_then(|shared| Some(shared.peer(id)?.round_trip())).unwrap_or_default())
     }
 
     /// Records the time of a call that needs no work.
