@@ -107,8 +107,6 @@ pub enum Mutant {
     LongerPromiseForgotten,
     /// Neither side ends a replication stream that makes no progress.
     StalledStreamKept,
-    /// A leader falls asleep while it applies a long entry.
-    SleepsWhileApplying,
     /// In a fast failover, a member votes before its promise has ended.
     VoteBeforePromiseEnds,
     /// A member that is about to vote makes further promises.

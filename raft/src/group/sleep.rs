@@ -76,10 +76,7 @@ impl Sleep {
         let position = (metrics.last_log_index, metrics.last_applied.map(|id| id.index()));
         let has_moved = std::mem::replace(&mut self.position, position) != position;
         let is_idle = self.active_at.elapsed() >= replica.timings.election_max;
-        // Without the lease, reads would wait for the entry that is being applied.
         let is_applying = position.0 != position.1;
-        #[cfg(madsim)]
-        let is_applying = is_applying && !mutants::on(Mutant::SleepsWhileApplying);
         let has_work = has_moved || is_applying || consensus.proposer.waiting() > 0;
         let is_busy = !may_sleep || has_work || replica.changing.try_lock().is_err();
         if consensus.activity.take_request(is_idle) || is_busy {

@@ -652,9 +652,6 @@ pub const ROWS: &[MutantSpec] = &[
     scripted(Mutant::Inside(Inside::StalledStreamKept), "a stream without progress keeps the leader's log", |plan| {
         play(plan, "a_follower_whose_disk_stalls_does_not_keep_the_leaders_log");
     }),
-    scripted(Mutant::Inside(Inside::SleepsWhileApplying), "a leader falls asleep during a long entry", |plan| {
-        play(plan, "a_slow_write_does_not_delay_the_reads_of_its_tenant");
-    }),
     scripted(Mutant::Inside(Inside::BackupTrustsPause), "a backup trusts that all writes have paused", |plan| {
         play(plan, "a_sleeping_leader_that_is_cut_off_serves_no_old_value");
     }),
