@@ -34,6 +34,7 @@ fn documents_and_filters_survive_moves_files_and_a_kill() {
     run(member, &format!("tenant restore copy {root}/shop.backup --shards 3"));
     cluster.members[0].kill();
     cluster.members[0].start();
+    cluster.members[0].wait_ready();
 
     let member = &cluster.members[0];
     for mut conn in [log_in(member, "shop"), log_in_with(member, "copy", "shop"), member.conn()] {
