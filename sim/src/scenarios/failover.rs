@@ -39,18 +39,19 @@ fn reject(s: &Stage, leader: usize, member: usize) -> ScenarioResult {
     Ok(())
 }
 
-/// One follower is rejected first, and is free to stand when the other one agrees. That one may hear from the leader again before it votes.
+/// One follower is cut off first, and is free to stand when the other one is rejected. That one may hear from the leader again before it votes.
 pub async fn a_rejected_leader_serves_no_stale_read(s: Stage) -> ScenarioResult {
     let promise_ms = s.run.plan.tuning.election_ms / 4;
-    for (early, late, returns) in [(2, 3, false), (3, 2, false), (2, 3, true), (3, 2, true)] {
+    for (early, late, returns) in [(2, 3, false), (3, 2, false), (2, 3, true), (3, 2, true)].repeat(2) {
         s.wait(SETTLE_MS).await;
         s.hand_over(1).await?;
         let mut reader = s.client(1).with_timeout(100);
         reader.write(NOTES).await?;
         s.wait(promise_ms).await;
 
-        reject(&s, 1, early)?;
-        s.wait(promise_ms + 50).await;
+        // The leader would record a reset in its log, and this member could not win without that entry.
+        s.cut(&[1], &[early])?;
+        s.wait(s.run.plan.tuning.election_ms).await;
         reject(&s, 1, late)?;
         if returns {
             s.wait(15).await;
