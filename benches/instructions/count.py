@@ -47,6 +47,8 @@ class Workload(NamedTuple):
     pipeline: int
     rounds: int
     command: str
+    # The member to which the clients connect; 0 is the leader.
+    member: int = 0
 
 
 # Budgets for the leader and a follower, in instructions per request. `--check` enforces only the recorded counts.
@@ -69,6 +71,8 @@ WORKLOADS = {
     "HSET-P16": Workload(20, 16, 30, "HSET hash f:{key} {value}"),
     "ZADD-P16": Workload(20, 16, 30, "ZADD zset {score} m:{key}"),
     "EVALSHA-P16": Workload(20, 16, 15, "EVALSHA {sha} 1 rate:{key}"),
+    "FORWARD-GET": Workload(50, 1, 60, "GET key:{key}", member=1),
+    "FORWARD-SET": Workload(50, 1, 60, "SET key:{key} {value}", member=1),
 }
 
 
@@ -205,7 +209,7 @@ def count(members: list[Member], names: list[str], runs: int, out: Path) -> dict
     counts = {}
     for name in names:
         workload = WORKLOADS[name]
-        clients = [Client(port) for _ in range(workload.clients)]
+        clients = [Client(members[workload.member].port) for _ in range(workload.clients)]
         requests = workload.clients * workload.pipeline * workload.rounds
         totals: dict[str, list[float]] = {"leader": []} if name.startswith("GET") else {"leader": [], "follower": []}
         for _ in range(runs):
