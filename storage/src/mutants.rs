@@ -27,6 +27,8 @@ pub enum Mutant {
     SnapshotWithoutMembership,
     /// A member does not reconnect to a peer after the connection broke.
     NoReconnect,
+    /// A new leader evicts for a member that has not applied the evictions of the old one.
+    NewLeaderEvictsAgain,
     /// Slow work runs in place: reads under the lock, entries on the consensus thread.
     SlowWorkInline,
     /// A follower reads before it has applied the leader's index.

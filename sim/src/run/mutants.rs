@@ -616,6 +616,9 @@ pub const ROWS: &[MutantSpec] = &[
             (plan.clients, plan.padding, plan.preload) = (2, 0, 0);
         },
     },
+    scripted(Mutant::Inside(Inside::NewLeaderEvictsAgain), "a new leader evicts for a member that lags", |plan| {
+        play(plan, "a_new_leader_does_not_evict_again");
+    }),
     scripted(Mutant::Inside(Inside::LinkPositionIgnored), "a link applies commands of its source twice", follow),
     scripted(
         Mutant::Inside(Inside::PartRepeatedAfterResume),

@@ -1,7 +1,7 @@
 //! Makes room: a voter that exceeds its `maxmemory` asks the leader to evict keys. So the voter with the least room decides.
 //!
 //! The leader ignores a member that has not applied the last eviction. Requests of several members, or of one that lags,
-//! therefore do not add up.
+//! therefore do not add up. A new leader assumes that its predecessor has just evicted.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
@@ -10,6 +10,8 @@ use bytes::Bytes;
 use quorate_common::metrics::Metrics;
 use quorate_keyspace::Evictor;
 use quorate_raft::Signal;
+#[cfg(madsim)]
+use quorate_storage::mutants::{self, Mutant};
 use tokio::sync::{Mutex, Notify};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -25,10 +27,16 @@ pub(super) const LARGE_WRITE_BYTES: usize = 256 << 10;
 /// Pause after a round without progress.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
+/// A revision that includes every eviction, as long as this member leads in this term.
+struct LastEviction {
+    term: u64,
+    revision: u64,
+}
+
 #[derive(Default)]
 pub(super) struct Eviction {
-    /// Held while the leader evicts a batch of keys. With the revision after the last one.
-    evictor: Mutex<Option<(Evictor, u64)>>,
+    /// Held while the leader evicts a batch of keys.
+    evictor: Mutex<Option<(Evictor, Option<LastEviction>)>>,
     /// A command waits for room.
     wanted: Notify,
     /// Signals the end of a round.
@@ -75,11 +83,13 @@ impl Executor {
                 () = sleep(LOOK_EVERY), if metrics.shard_sizes().is_none() || self.eviction.is_stuck.load(Relaxed) => {}
             }
             self.note_overhead();
+            // In this order, the excess is never older than the revision.
+            let seen = engine.applied();
             let went_on = match metrics.excess_memory() {
                 0 => Ok(true),
                 _ if engine.is_fed() || engine.sweep_makes_room() => Ok(false),
                 _ if evict_clients() => Ok(false),
-                bytes => self.make_room(bytes).await,
+                bytes => self.make_room(seen, bytes).await,
             };
             self.eviction.is_stuck.store(went_on.is_err(), Relaxed);
             if went_on != Ok(true) {
@@ -115,8 +125,7 @@ impl Executor {
 
     /// Asks for one batch of keys to be evicted, and waits until this member has applied that. Returns whether anything has
     /// changed.
-    async fn make_room(&self, bytes: u64) -> Result<bool, ExecError> {
-        let seen = self.engine.applied();
+    async fn make_room(&self, seen: u64, bytes: u64) -> Result<bool, ExecError> {
         let here = |deadline| self.evict_here(seen, bytes, deadline);
         let revision = self.number_of_leader(Request::Evict { seen, bytes }, here).await?;
         self.until_applied(revision).await;
@@ -141,14 +150,27 @@ impl Executor {
     /// Answers [`Request::Evict`].
     pub(super) async fn evict_here(&self, seen: u64, bytes: u64, deadline: Instant) -> Attempt<Bytes> {
         let Some(mut held) = self.within(deadline, self.eviction.evictor.lock()).await else { return Attempt::Again };
-        let (evictor, last) = held.get_or_insert_with(|| (Evictor::new(self.engine.moment().seed), 0));
-        if seen >= *last
+        let (evictor, last) = held.get_or_insert_with(|| (Evictor::new(self.engine.moment().seed), None));
+
+        let term = self.group.term();
+        #[cfg(madsim)]
+        if mutants::on(Mutant::NewLeaderEvictsAgain) {
+            last.get_or_insert(LastEviction { term, revision: 0 }).term = term;
+        }
+        if last.as_ref().is_none_or(|last| last.term != term) {
+            if let Some(failed) = Box::pin(self.barrier(deadline)).await {
+                return failed;
+            }
+            *last = Some(LastEviction { term, revision: self.revision() });
+        }
+
+        if last.as_ref().is_some_and(|last| seen >= last.revision)
             && let Some(unit) = self.engine.load_evictions(evictor, bytes).await
         {
             let outcome = self.propose(self.group.propose_upkeep(unit), deadline).await;
-            *last = self.revision();
+            *last = None;
             match outcome {
-                Attempt::Done(Ok(_)) => {}
+                Attempt::Done(Ok(_)) => *last = Some(LastEviction { term, revision: self.revision() }),
                 Attempt::Done(Err(ExecError::Unknown(_))) => return Attempt::Again,
                 failed => return failed,
             }
