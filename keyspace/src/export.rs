@@ -28,14 +28,17 @@ impl Contents {
     const STREAMS: u8 = 1;
     const FUNCTIONS: u8 = 2;
     const FIELD_TTLS: u8 = 4;
+    /// Values that the target cannot hold.
+    const UNFIT: u8 = 8;
 
     /// What a file lacks, because the target cannot hold it.
     pub fn losses(self, target: Target) -> Vec<&'static str> {
-        let all = [(Self::FUNCTIONS, "functions"), (Self::FIELD_TTLS, "TTLs of hash fields")];
-        all.into_iter()
-            .filter(|(kind, _)| self.0 & kind != 0 && target == Target::Redis6)
-            .map(|(_, what)| what)
-            .collect()
+        let lacks: &[(u8, &str)] = match target {
+            Target::Redis6 => &[(Self::FUNCTIONS, "functions"), (Self::FIELD_TTLS, "TTLs of hash fields")],
+            Target::Valkey => &[(Self::UNFIT, "Bloom filters")],
+            Target::Redis => &[],
+        };
+        lacks.iter().filter(|(kind, _)| self.0 & kind != 0).map(|(_, what)| *what).collect()
     }
 
     /// The start of a file, with the oldest version that can hold them.
@@ -85,6 +88,7 @@ impl<'a> Export<'a> {
         for item in self.view.dbs.iter().flat_map(|slots| slots.scan_buckets(self.buckets)) {
             kinds |= Contents::STREAMS * u8::from(matches!(item.event_class(), event::STREAM | event::MODULE));
             kinds |= Contents::FIELD_TTLS * u8::from(item.next_element_expiry() != NEVER);
+            kinds |= Contents::UNFIT * u8::from(!item.value().exchange().fits(self.target));
         }
         Contents(kinds)
     }
@@ -122,7 +126,7 @@ impl<'a> Export<'a> {
         for (db, slots) in self.view.dbs.iter().enumerate().filter(|(_, slots)| self.buckets != 0 && slots.len() > 0) {
             file.byte(254);
             file.length(db);
-            for item in slots.scan_buckets(self.buckets) {
+            for item in slots.scan_buckets(self.buckets).filter(|item| item.value().exchange().fits(self.target)) {
                 self.write_key(&item, file);
                 file.flow()?;
             }

@@ -49,3 +49,20 @@ fn documents_and_filters_survive_moves_files_and_a_kill() {
     fails(&mut conn, "JSON.DEL a", "NOPERM");
     fails(&mut conn, "BF.EXISTS seen x", "NOPERM");
 }
+
+#[test]
+fn an_export_for_valkey_leaves_filters_out_only_on_request() {
+    let cluster = group(1, "");
+    let (member, file) = (&cluster.members[0], cluster.root().join("valkey.rdb").display().to_string());
+    let mut conn = member.conn();
+    ok(&mut conn, "JSON.SET document $ 1");
+    ok(&mut conn, "BF.RESERVE seen 0.01 100");
+
+    let refusal = member.ask("/v1/export?for=valkey").unwrap().json().to_string();
+    assert!(refusal.contains("Valkey cannot hold the tenant's Bloom filters"), "{refusal}");
+
+    run(member, &format!("export {file} --for valkey --lossy"));
+    ok(&mut conn, "FLUSHALL");
+    run(member, &format!("import {file}"));
+    assert_eq!(["EXISTS document", "EXISTS seen"].map(|line| conn.cmd(line).unwrap().as_int()), [Some(1), Some(0)]);
+}

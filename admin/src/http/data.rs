@@ -103,9 +103,10 @@ pub(super) async fn export(
         app.service.links()?;
         let router = app.service.router()?.ok_or_else(ApiError::no_leader)?;
         let export = Export::of(router, target, true).await.map_err(|error| api_error(error.into()))?;
-        let losses = if query.lossy || target != Target::Redis6 { Vec::new() } else { export.losses().await };
+        let losses = if query.lossy || target == Target::Redis { Vec::new() } else { export.losses().await };
         if !losses.is_empty() {
-            let message = format!("Redis 6 cannot hold the tenant's {}", losses.join(" and "));
+            let server = if target == Target::Valkey { "Valkey" } else { "Redis 6" };
+            let message = format!("{server} cannot hold the tenant's {}", losses.join(" and "));
             return Err(ApiError::new(409, "lossy", message, "nothing was written: pass --lossy to leave them out"));
         }
         let mut response = Response::builder().header(header::CONTENT_TYPE, "application/octet-stream");

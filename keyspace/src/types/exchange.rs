@@ -26,6 +26,11 @@ pub(crate) type VisitCell<'v> = &'v mut dyn FnMut(&[u8], Content, u64);
 
 /// Implemented by the read-only reference of each type.
 pub(crate) trait Exchange<'a>: ValueType {
+    /// Whether this server can hold it.
+    fn fits(&self, _target: Target) -> bool {
+        true
+    }
+
     /// Its RDB type in a file for this server.
     fn export_type(&self, target: Target) -> u8;
 

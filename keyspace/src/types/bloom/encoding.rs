@@ -119,6 +119,11 @@ impl ValueType for &Bloom {
 }
 
 impl Exchange<'_> for &Bloom {
+    /// Valkey's filters use other hashes.
+    fn fits(&self, target: Target) -> bool {
+        target != Target::Valkey
+    }
+
     fn export_type(&self, _: Target) -> u8 {
         Module::RDB_TYPE
     }
@@ -184,8 +189,8 @@ impl Collection for Bloom {
     }
 
     fn restore(_: u8, payload: &mut Payload<'_>, group: GroupState<'_>) -> Option<Self> {
-        payload.module_value(|payload, version| {
-            let items = payload.unsigned_field().filter(|_| version == RDB_VERSION)?;
+        payload.module_value(|payload, _| {
+            let items = payload.unsigned_field()?;
             let [count, options, expansion] = [(); 3].map(|()| u32::try_from(payload.unsigned_field()?).ok());
 
             let mut bits = StringValue::Flat(Vec::new());
