@@ -63,7 +63,7 @@ impl Cluster {
         Ok(change.commit().await)
     }
 
-    /// Checks that the members of these shards have room for so many more bytes.
+    /// Checks that the members of these shards have room for the arriving bytes.
     async fn check_arrivals(&self, arriving: &[(GroupId, u64)]) -> Result<(), ApiError> {
         let survey = self.survey().await?;
         let mut needs = BTreeMap::<MemberId, Shard>::new();

@@ -52,7 +52,7 @@ impl StandBack {
         self.members.lock().contains(&id)
     }
 
-    /// Whether this member stands back, if it has not applied so many entries.
+    /// Whether this member stands back. `backlog` counts the entries that it has not applied.
     pub(crate) fn applies(&self, backlog: u64) -> bool {
         self.contains(self.me) || backlog > BACKLOG
     }

@@ -68,11 +68,11 @@ impl Siblings<Handle> {
 
     /// Judges each member, and asks it for its groups. Returns whether one has died, restarted or returned.
     fn round(self: &Arc<Self>, main: &Arc<GroupState>, last_round: Instant) -> bool {
-        let (others, timings) = (main.transport.directory().others(), &main.timings);
+        let (others, timings) = (main.transport.directory().other_ids(), &main.timings);
         let mut peers = self.peers.lock();
-        peers.retain(|id, _| others.contains_key(id));
+        peers.retain(|id, _| others.contains(id));
         let mut has_changed = false;
-        for id in others.into_keys() {
+        for id in others {
             let (peer, run) = (peers.entry(id).or_default(), main.transport.connected_run(id));
             let is_active = main.transport.was_active_within(id, last_round.elapsed() + timings.heartbeat);
             peer.silent_rounds = if is_active { 0 } else { peer.silent_rounds.saturating_add(1) };

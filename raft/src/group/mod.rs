@@ -337,11 +337,22 @@ impl Group {
         let members: BTreeMap<MemberId, Member> = match own.filter(|_| !self.is_dependent()) {
             Some(membership) => membership.nodes().map(owned).collect(),
             None => {
-                let ids = handle.transport.directory().others().into_keys().chain([self.member_id()]);
+                let ids = handle.transport.directory().other_ids().into_iter().chain([self.member_id()]);
                 ids.map(|id| (id, handle.member(id))).collect()
             }
         };
         members.into_iter().map(|(id, member)| (id, member, voters.contains(&id))).collect()
+    }
+
+    /// Returns the one of [`Group::members`] that has this incarnation.
+    pub fn member_with(&self, incarnation: u128) -> Option<MemberId> {
+        let is_it = |member: &Member| member.incarnation.as_u128() == incarnation;
+        let Some(replica) = self.handle.replica().filter(|_| !self.is_dependent()) else {
+            return self.handle.transport.directory().find(is_it);
+        };
+
+        let membership = replica.consensus.raft.metrics().borrow_watched().membership_config.clone();
+        membership.nodes().find(|(_, member)| is_it(member)).map(|(id, _)| *id)
     }
 
     /// Returns whether the process of a member responds. Only members with dependent groups know that.

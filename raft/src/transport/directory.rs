@@ -45,6 +45,15 @@ impl Directory {
         self.groups.lock().values().any(|group| group.members.contains_key(&id))
     }
 
+    pub(crate) fn find(&self, is_it: impl Fn(&Member) -> bool) -> Option<MemberId> {
+        self.groups.lock().values().flat_map(|group| &group.members).find(|(_, one)| is_it(one)).map(|(id, _)| *id)
+    }
+
+    pub(crate) fn other_ids(&self) -> BTreeSet<MemberId> {
+        let groups = self.groups.lock();
+        groups.values().flat_map(|group| group.members.keys().copied()).filter(|id| *id != self.me.member).collect()
+    }
+
     /// Returns all members except this one.
     pub(crate) fn others(&self) -> BTreeMap<MemberId, Member> {
         let mut all = BTreeMap::new();

@@ -249,13 +249,13 @@ impl Transport {
 
     /// The usual time of a round trip to a member.
     pub(crate) fn round_trip(&self, id: MemberId) -> Duration {
-        self.shared.peer(id).map(|peer| peer.round_trip()).unwrap_or_default()
+        self.shared.round_trip(id)
     }
 
     /// The same for a handler of requests. The transport owns that, so it must not keep the transport alive.
     pub(crate) fn round_trips(&self) -> RoundTrips {
         let shared = Arc::downgrade(&self.shared);
-        Box::new(move |id| shared.upgrade().and_then(|shared| Some(shared.peer(id)?.round_trip())).unwrap_or_default())
+        Box::new(move |id| shared.upgrade().map(|shared| shared.round_trip(id)).unwrap_or_default())
     }
 
     /// Records the time of a call that needs no work.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::SeqCst};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -126,14 +127,18 @@ impl Shared {
         self.peers.lock().get(&id).cloned()
     }
 
+    pub(super) fn round_trip(&self, id: MemberId) -> Duration {
+        self.peer(id).map(|peer| peer.round_trip()).unwrap_or_default()
+    }
+
     /// Applies the directory to the peers: closes the connections of removed members, and drops unused
     /// peers.
     pub(super) fn settle(&self) {
-        let others = self.directory.others();
+        let others = self.directory.other_ids();
         let holders = self.holders.lock();
         self.peers.lock().retain(|id, peer| {
             let held = holders.contains_key(id);
-            let wanted = held || others.contains_key(id);
+            let wanted = held || others.contains(id);
             peer.want(wanted);
             let Some(connection) = peer.connection() else {
                 if !wanted {

@@ -41,7 +41,7 @@ impl Executor {
     /// `silent` are the members that did not answer at the last sweep. Returns whether to sweep again even if nothing changes.
     async fn sweep(&self, silent: &mut BTreeSet<u128>) -> bool {
         let (calls, owners, own) = (&self.engine.calls, self.engine.call_owners(), self.engine.own_epoch());
-        let (is_busy, owners) = (owners.is_none(), owners.unwrap_or_default());
+        let (is_busy, mut owners) = (owners.is_none(), owners.unwrap_or_default());
         self.suspend_lost(&mut calls.connections.runs.lock(), &owners);
         let suspended = own.filter(|own| own.is_suspended);
         if let Some(own) = suspended {
@@ -54,14 +54,16 @@ impl Executor {
             // If it fails, the next sweep tries again.
             let _ = self.open_epoch(None).await;
         }
-        let is_watched = owners.iter().any(|owner| owner.has_calls || self.has_left(owner.id));
+
+        owners.retain(|owner| owner.has_calls || self.has_left(owner.id));
+        let is_watched = !owners.is_empty();
         *silent = self.remove_silent(owners, silent).await;
         self.release_outcomes().await || is_busy || is_watched || needs_epoch || suspended.is_some()
     }
 
     /// Whether no member has this incarnation.
     pub(super) fn has_left(&self, owner: u128) -> bool {
-        self.group.members().iter().all(|(_, member, _)| member.incarnation.as_u128() != owner)
+        self.group.member_with(owner).is_none()
     }
 
     /// Suspends the blocked clients of members that have disconnected from this leader or restarted. Otherwise the next write
@@ -86,18 +88,14 @@ impl Executor {
     /// Followers only remember which process each epoch belongs to.
     fn suspend_lost(&self, runs: &mut Runs, owners: &[CallOwner]) {
         runs.retain(|id, _| owners.iter().any(|owner| owner.id == *id));
-        if owners.is_empty() {
-            return;
-        }
-        let (members, leads) = (self.group.members(), self.group.is_leader());
+        let leads = self.group.is_leader();
         for owner in owners {
-            let member = members.iter().find(|(_, member, _)| member.incarnation.as_u128() == owner.id);
             let is_lost = if self.engine.calls().owner() == Some(owner.id) {
                 !self.engine.calls().has_named(owner.epoch)
             } else if self.engine.calls.connections.has_heard(owner.id) {
                 false
             } else {
-                let now = member.and_then(|(id, ..)| self.group.connected_run(*id));
+                let now = self.group.member_with(owner.id).and_then(|id| self.group.connected_run(id));
                 now.is_none_or(|now| {
                     let (epoch, run) = runs.entry(owner.id).or_insert((owner.epoch, now));
                     if *epoch != owner.epoch {

@@ -151,23 +151,24 @@ impl Executor {
             return respond(nothing, Response::done);
         }
 
+        // All but the most common requests are boxed, to keep their future small.
         match request {
             Request::ReadIndex => self.state_read_index(),
             Request::Level => self.state_level(),
             Request::Calls { owner, seen, is_relayed } => self.state_calls(owner, seen, is_relayed),
-            Request::Position => self.state_position().await,
+            Request::Position => Box::pin(self.state_position()).await,
             Request::Write(unit) | Request::SharedWrite(unit) => {
                 let response = respond(self.write_here(unit, on_lock, deadline).await, Response::done);
                 // Members of earlier builds do not know revisions.
                 if self.engine.level() >= SCRIPTS { response.at(self.revision()) } else { response }
             }
             Request::Read { unit, quorum, revision, no_memory } => {
-                self.until_readable(&unit).await;
+                Box::pin(self.until_readable(&unit)).await;
                 let seen = if revision { self.revision() } else { 0 };
                 let mut out = ReplyBuf::new(Proto::Resp2);
                 let mode = if quorum { ReadMode::Quorum } else { ReadMode::Lease };
                 let mut reads = Reads { mode, deadline: Some(deadline), ..reads_of_unit(&unit, !no_memory, &mut out) };
-                let attempt = self.read_here(&mut reads).await;
+                let attempt = Box::pin(self.read_here(&mut reads)).await;
                 drop(reads);
                 respond(attempt, |ReadReplies { commands, replies, .. }| {
                     let replies = if replies.is_empty() { vec![out.take()] } else { replies };
@@ -175,17 +176,20 @@ impl Executor {
                 })
             }
             Request::Reads(units) | Request::FastReads(units) => self.answer_read_batch(units).await,
-            Request::Evict { seen, bytes } => respond(self.evict_here(seen, bytes, deadline).await, Response::done),
-            Request::Users { by_lease } => respond(self.users_here(by_lease, deadline).await, Response::done),
-            Request::Revisions(keys) => respond(self.revisions_here(&keys, deadline).await, Response::done),
-            Request::Portables { db, keys } => respond(self.portables_here(db, &keys, deadline).await, Response::done),
-            // Boxed, to keep the future of every request small.
+            Request::Evict { seen, bytes } => {
+                respond(Box::pin(self.evict_here(seen, bytes, deadline)).await, Response::done)
+            }
+            Request::Users { by_lease } => respond(Box::pin(self.users_here(by_lease, deadline)).await, Response::done),
+            Request::Revisions(keys) => respond(Box::pin(self.revisions_here(&keys, deadline)).await, Response::done),
+            Request::Portables { db, keys } => {
+                respond(Box::pin(self.portables_here(db, &keys, deadline)).await, Response::done)
+            }
             Request::Receipt { receipt, wanted, wait_ms } => {
                 respond(Box::pin(self.receipt_here(receipt, wanted, wait_ms, deadline)).await, Response::done)
             }
             Request::Link(query) => respond(Box::pin(self.query_link_here(&query, deadline)).await, Response::done),
             Request::Compare(query) => respond(Box::pin(self.compare_here(query, deadline)).await, Response::done),
-            Request::Server { proto, db, args } => match self.barrier(deadline).await {
+            Request::Server { proto, db, args } => match Box::pin(self.barrier(deadline)).await {
                 Some(nothing) => respond(nothing, Response::done),
                 None => Response::done(runner.run(proto, db, args).await),
             },

@@ -37,7 +37,7 @@ impl Executor {
     pub async fn read_shared(&self, unit: Unit, reads: usize, fast: usize) -> Bytes {
         let (unit, mut quick) = (unit.bytes.joined(), self.leased_reads());
         if quick.is_none() && reads >= FOLLOWER_READS {
-            quick = self.follower_reads(reads).await;
+            quick = Box::pin(self.follower_reads(reads)).await;
         }
         if let Some(quick) = quick {
             let mut out = ReplyBuf::new(Proto::Resp2);
