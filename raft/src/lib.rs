@@ -29,6 +29,7 @@ pub mod inspect;
 mod node;
 mod offline;
 mod placement;
+mod pressure;
 mod runtime;
 pub mod services;
 mod signal;

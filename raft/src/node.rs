@@ -279,7 +279,8 @@ impl Node {
         }
         let (stand_back, events) = (handle.stand_back.clone(), handle.events.clone());
         let (promises, disk, log) = (node.promises.clone(), node.disk.clone(), node.wal.group(id.key()));
-        let host = Host { is_dependent: handle.is_dependent(), stand_back, events, promises, disk };
+        let pressure = if handle.is_dependent() { handle.siblings.pressure.clone() } else { Arc::default() };
+        let host = Host { is_dependent: handle.is_dependent(), stand_back, events, promises, pressure, disk };
         Consensus::open(host, machine, config, log, checkpoints, &node.transport).await
     }
 

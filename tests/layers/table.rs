@@ -69,7 +69,7 @@ pub const CRATES: &[Crate] = &[
         root: "raft/src/lib.rs",
         crates: &["quorate_storage"],
         layers: &[
-            "api backoff chain clock config counters error events gather placement runtime signal skips stream throttle types unauthenticated",
+            "api backoff chain clock config counters error events gather placement pressure runtime signal skips stream throttle types unauthenticated",
             "codec services",
             "transport",
             "consensus",

@@ -5,11 +5,13 @@
 //!
 //! * while the proposing threads are busy, and each of their turns adds units. A single client never waits for this;
 //! * while fewer bytes wait than are in flight. (This is Nagle's rule, RFC 896.)
+//! * if the member lacks CPU time, for the last entry and for an interval (`pressure.rs`).
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
@@ -19,8 +21,9 @@ use crate::chain::Chain;
 use crate::config::Limits;
 use crate::error::ProposeError;
 use crate::gather;
+use crate::pressure::EntryInterval;
 use crate::runtime::mpsc::KEPT_MESSAGES;
-use crate::runtime::{Instant, Spawner};
+use crate::runtime::{Instant, Spawner, sleep};
 
 /// This many bytes leave as an entry whatever is in flight.
 const LARGE_BYTES: usize = 64 << 10;
@@ -28,6 +31,8 @@ const LARGE_BYTES: usize = 64 << 10;
 const SIMILAR_BYTES: usize = 256;
 /// After this many units in a row have found no other one, they seem to come from a single client.
 const LONE_UNITS: u64 = 4;
+/// Timers are too coarse for less.
+const SHORTEST_INTERVAL: Duration = Duration::from_millis(2);
 
 pub(super) type Outcome = Result<Bytes, ProposeError>;
 
@@ -39,6 +44,7 @@ pub(super) struct Proposal {
 
 pub(super) struct Backlog {
     limits: Limits,
+    interval: Arc<EntryInterval>,
     state: Mutex<State>,
 }
 
@@ -53,6 +59,8 @@ struct State {
     /// How many of the last ones have found no other unit waiting or in flight.
     alone: u64,
     is_gathering: bool,
+    /// The end of the interval after the last entry, if it has one. That replaces gathering.
+    paced_until: Option<Instant>,
     /// The runtime of the last [`Gathering`].
     gathered_on: Option<Spawner>,
     /// The task that waits in [`Backlog::due`].
@@ -82,11 +90,14 @@ impl Drop for Gathering {
 pub(super) struct Sent {
     backlog: Arc<Backlog>,
     bytes: usize,
+    at: Instant,
 }
 
 impl Drop for Sent {
     /// If few units wait, the entry's clients get the chance to join them.
     fn drop(&mut self) {
+        self.backlog.interval.note_commit(self.at.elapsed());
+
         let mut state = self.backlog.state.lock();
         state.entries_in_flight -= 1;
         state.bytes_in_flight -= self.bytes;
@@ -99,8 +110,8 @@ impl Drop for Sent {
 }
 
 impl Backlog {
-    pub(super) fn new(limits: &Limits) -> Arc<Self> {
-        Arc::new(Self { limits: limits.clone(), state: Mutex::default() })
+    pub(super) fn new(limits: &Limits, interval: Arc<EntryInterval>) -> Arc<Self> {
+        Arc::new(Self { limits: limits.clone(), interval, state: Mutex::default() })
     }
 
     pub(super) fn len(&self) -> usize {
@@ -125,7 +136,7 @@ impl Backlog {
         state.bytes += bytes;
         state.added += 1;
         // An entry that cannot leave yet grows by itself.
-        if state.is_gathering || state.alone > LONE_UNITS || !self.is_due(&state) {
+        if state.is_gathering || state.paced_until.is_some() || state.alone > LONE_UNITS || !self.is_due(&state) {
             self.wake_if_due(state);
         } else {
             let runtime = state.gathered_on.insert(Spawner::current()).clone();
@@ -147,7 +158,10 @@ impl Backlog {
     }
 
     fn is_due(&self, state: &State) -> bool {
-        let is_enough = state.bytes + SIMILAR_BYTES >= state.bytes_in_flight && !state.is_gathering;
+        let is_enough = match state.paced_until {
+            Some(_) => state.entries_in_flight == 0,
+            None => state.bytes + SIMILAR_BYTES >= state.bytes_in_flight && !state.is_gathering,
+        };
         state.entries_in_flight < self.limits.in_flight.max(1)
             && (state.is_closed || !state.units.is_empty() && (is_enough || state.bytes >= LARGE_BYTES))
     }
@@ -176,7 +190,12 @@ impl Backlog {
     }
 
     /// Waits until the next entry should leave. Returns false if there will be none.
-    pub(super) fn due(&self) -> impl Future<Output = bool> {
+    pub(super) async fn due(&self) -> bool {
+        let paced_until = self.state.lock().paced_until;
+        if let Some(until) = paced_until {
+            sleep(until - Instant::now()).await;
+        }
+
         poll_fn(|cx| {
             let mut state = self.state.lock();
             if self.is_due(&state) {
@@ -185,6 +204,7 @@ impl Backlog {
             state.worker.get_or_insert_with(|| cx.waker().clone());
             Poll::Pending
         })
+        .await
     }
 
     /// Takes the units of the next entry.
@@ -205,9 +225,17 @@ impl Backlog {
         if state.units.is_empty() {
             state.units.shrink_to(KEPT_MESSAGES);
         }
+
+        self.interval.note_entry(batch.len());
+        let at = Instant::now();
+        let interval =
+            Some(self.interval.get()).filter(|interval| *interval >= SHORTEST_INTERVAL && bytes < LARGE_BYTES);
+        state.paced_until = interval.map(|interval| at + interval);
+        state.gathered_on.take_if(|_| interval.is_some());
+
         state.entries_in_flight += 1;
         state.bytes_in_flight += bytes;
-        (batch, Sent { backlog: self.clone(), bytes })
+        (batch, Sent { backlog: self.clone(), bytes, at })
     }
 }
 
@@ -225,7 +253,7 @@ mod tests {
 
     #[tokio::test]
     async fn units_wait_until_they_are_as_large_as_those_in_flight() {
-        let backlog = Backlog::new(&Limits::default());
+        let backlog = Backlog::new(&Limits::default(), Arc::default());
         assert!(!is_due(&backlog), "nothing waits");
         let _first = add(&backlog, 2000);
         assert!(!is_due(&backlog), "its runtime may add more");
@@ -242,7 +270,7 @@ mod tests {
 
     #[tokio::test]
     async fn waiting_units_leave_when_none_are_in_flight_or_at_the_end() {
-        let backlog = Backlog::new(&Limits::default());
+        let backlog = Backlog::new(&Limits::default(), Arc::default());
         let _first = add(&backlog, 5000);
         assert!(backlog.due().await);
         let (sent, _second) = (backlog.take(), add(&backlog, 2000));
@@ -258,7 +286,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_single_client_waits_for_nothing() {
-        let backlog = Backlog::new(&Limits::default());
+        let backlog = Backlog::new(&Limits::default(), Arc::default());
         for earlier in 0..2 * LONE_UNITS {
             let _unit = add(&backlog, 10);
             assert_eq!(is_due(&backlog), earlier >= LONE_UNITS);
@@ -269,8 +297,10 @@ mod tests {
 
     #[test]
     fn a_runtime_that_ends_holds_nothing_back() {
-        let (backlog, runtime) =
-            (Backlog::new(&Limits::default()), tokio::runtime::Builder::new_current_thread().build().unwrap());
+        let (backlog, runtime) = (
+            Backlog::new(&Limits::default(), Arc::default()),
+            tokio::runtime::Builder::new_current_thread().build().unwrap(),
+        );
         runtime.block_on(async { drop(add(&backlog, 1)) });
         drop(runtime);
         assert!(is_due(&backlog));

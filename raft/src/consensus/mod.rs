@@ -68,6 +68,7 @@ use crate::consensus::successor::Successor;
 use crate::counters::Counters;
 use crate::error::{ChangeError, NodeError, plain};
 use crate::events::Event;
+use crate::pressure::{EntryInterval, Pressure};
 use crate::runtime::{self, Instant};
 use crate::transport::Transport;
 use crate::types::{GroupId, Member, MemberId, Metrics};
@@ -102,13 +103,14 @@ pub(crate) struct Host {
     pub(crate) stand_back: Arc<StandBack>,
     pub(crate) events: broadcast::Sender<Event>,
     pub(crate) promises: Arc<Promises>,
+    pub(crate) pressure: Arc<Pressure>,
     pub(crate) disk: Arc<DiskWatch>,
 }
 
 impl Consensus {
     /// Recovers a replica from its checkpoint and its log, and starts openraft.
     pub(crate) async fn open(
-        Host { is_dependent, stand_back, events, promises, disk }: Host,
+        Host { is_dependent, stand_back, events, promises, pressure, disk }: Host,
         machine: Arc<dyn StateMachine>,
         config: &NodeConfig,
         log: GroupLog,
@@ -134,6 +136,7 @@ impl Consensus {
 
         let (followers, last_contact) = (Arc::new(Followers::default()), LastContact::default());
         let (promise, own_flush) = (Arc::new(Promise::new(promises)), log_store.own_flush.clone());
+        let interval = Arc::new(EntryInterval::new(pressure));
         let network = Network {
             group,
             is_dependent,
@@ -143,6 +146,7 @@ impl Consensus {
             followers: followers.clone(),
             own_flush: own_flush.clone(),
             last_contact: last_contact.clone(),
+            interval: interval.clone(),
             stand_back,
             promise: promise.clone(),
             counters: counters.clone(),
@@ -187,7 +191,7 @@ impl Consensus {
         Ok(Self {
             group,
             me,
-            proposer: Proposer::start(raft.clone(), machine, log.clone(), limits, counters.clone()),
+            proposer: Proposer::start(raft.clone(), machine, log.clone(), limits, interval, counters.clone()),
             barrier: Barrier::start(raft.clone(), me, last_contact.clone(), barrier_timeout),
             activity,
             raft,

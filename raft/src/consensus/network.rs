@@ -37,6 +37,7 @@ use crate::consensus::state_machine::{Snapshot, SnapshotData, StateMachineAdapte
 use crate::counters::Counters;
 use crate::events::Event;
 use crate::placement::{ReplicaId, number_of};
+use crate::pressure::EntryInterval;
 use crate::runtime::branch::rare;
 use crate::runtime::{Instant, sleep};
 use crate::transport::{Exchange, HeldPeer, Kind, Lane, RequestError, Transport};
@@ -68,6 +69,7 @@ pub(crate) struct Network {
     pub(crate) followers: Arc<Followers>,
     pub(crate) own_flush: Arc<OwnFlush>,
     pub(crate) last_contact: LastContact,
+    pub(crate) interval: Arc<EntryInterval>,
     pub(crate) stand_back: Arc<StandBack>,
     pub(crate) promise: Arc<Promise>,
     pub(crate) counters: Arc<Counters>,
@@ -275,7 +277,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
                 target: self.target,
                 vote: None,
                 exchange,
-                input: PacedInput::new(input),
+                input: PacedInput::new(input, self.network.interval.clone()),
                 lane: self.lane,
                 open: std::collections::VecDeque::new(),
                 open_bytes: 0,

@@ -26,6 +26,7 @@ use crate::consensus::log_store::write_ahead;
 use crate::consensus::state_machine::RaftHandle;
 use crate::counters::Counters;
 use crate::error::ProposeError;
+use crate::pressure::EntryInterval;
 use crate::runtime::{Instant, copying, spawn};
 use crate::signal::Signal;
 use crate::types::{Data, Member, MemberId, TypeConfig, leader_of};
@@ -108,9 +109,10 @@ impl Proposer {
         machine: Arc<dyn StateMachine>,
         log: GroupLog,
         limits: &Limits,
+        interval: Arc<EntryInterval>,
         counters: Arc<Counters>,
     ) -> Self {
-        let (gate, backlog) = (Arc::new(Gate::default()), Backlog::new(limits));
+        let (gate, backlog) = (Arc::new(Gate::default()), Backlog::new(limits, interval));
         spawn(Worker { raft, machine, log, counters, gate: gate.clone(), backlog: backlog.clone() }.run());
         Self { backlog, gate }
     }

@@ -19,6 +19,8 @@ use crate::types::MemberId;
 
 /// A member gets a ping after a silence of this part of the election timeout.
 const QUIET_PARTS: u32 = 16;
+/// With fewer other members, messages are large without waiting (`pressure.rs`).
+const MANY_PEERS: usize = 3;
 
 impl Siblings<Handle> {
     /// Registers a dependent group, or the main group while it has no replica. The exchanges run as long as there is one.
@@ -53,7 +55,13 @@ impl Siblings<Handle> {
                 }
             }
             (seen, last_round) = (now, Instant::now());
-            tokio::time::sleep(main.timings.heartbeat).await;
+
+            if self.peers.lock().len() >= MANY_PEERS {
+                self.pressure.measure_for(main.timings.heartbeat).await;
+            } else {
+                self.pressure.clear();
+                tokio::time::sleep(main.timings.heartbeat).await;
+            }
         }
     }
 

@@ -355,6 +355,11 @@ impl Group {
         membership.nodes().find(|(_, member)| is_it(member)).map(|(id, _)| *id)
     }
 
+    /// Returns whether this member lacks CPU time, so that larger batches are worth a wait.
+    pub fn is_under_pressure(&self) -> bool {
+        !self.handle.siblings.pressure.lag().is_zero()
+    }
+
     /// Returns whether the process of a member responds. Only members with dependent groups know that.
     pub fn is_alive(&self, id: MemberId) -> bool {
         id == self.member_id() || self.handle.siblings.is_alive(id)

@@ -36,6 +36,27 @@ pub async fn pipelines_keep_the_order_of_each_key_through_moves_and_failovers(s:
     pipelines_keep_their_order_through_moves_and_failovers(s).await
 }
 
+/// The same while a CPU limit stops each member for most of the time, so that batches wait for each other.
+pub async fn pipelines_keep_their_order_on_members_that_lack_cpu_time(s: Stage) -> ScenarioResult {
+    reshard(&s, TENANT, 4).await?;
+    let limit = async {
+        let mut has_lagged = false;
+        while !s.run.is_healed() {
+            for machine in s.run.machines() {
+                has_lagged |= machine.group().is_some_and(|group| group.is_under_pressure());
+                machine.is_busy(Duration::from_millis(20));
+                s.wait(6).await;
+            }
+        }
+        has_lagged
+    };
+
+    let (has_lagged, ()) = tokio::join!(limit, s.random_faults());
+    expect(has_lagged, "no member has noticed its limit")?;
+    let is_calm = || s.run.machines().iter().filter_map(|one| one.group()).all(|group| !group.is_under_pressure());
+    s.until("batches wait no longer", is_calm).await
+}
+
 /// One write to each shard in turn takes longer than a second, which was the lifetime of all locks below level 5.
 pub async fn transactions_on_many_shards_commit_with_slow_disks(s: Stage) -> ScenarioResult {
     const SHARDS: usize = 32;

@@ -220,6 +220,10 @@ pub const ALL: &[Scenario] = &[
         with_pipelines(plan);
         plan.has_key_order = true;
     }),
+    scenario!(locks::pipelines_keep_their_order_on_members_that_lack_cpu_time, |plan| {
+        with_pipelines(plan);
+        (plan.machines, plan.clients, plan.has_key_order) = (5, 12, plan.seed.is_multiple_of(2));
+    }),
     scenario!(locks::transactions_on_many_shards_commit_with_slow_disks, |plan| {
         (plan.tuning.heartbeat_ms, plan.tuning.election_ms, plan.tuning.write_timeout_ms) = (200, 1000, 5000);
     }),

@@ -1,7 +1,8 @@
 //! The part of a pool that serves a tenant with several shards, as a proxy would.
 //!
 //! The commands of all connections wait in *queues*: one for the reads of each shard, and one for its writes. A queue leaves as one
-//! unit. It grows while its last unit is with another member, so the more clients there are, the fewer messages each needs.
+//! unit. It grows while its last unit is with another member, so the more clients there are, the fewer messages each needs. If the member
+//! lacks CPU time, the queues also wait for each other.
 //!
 //! Invariant: writes whose order matters are never under way together. So any of them can fail alone, and its session repeats it.
 //! Such reads share one unit, and those after a failed one are repeated, too.
@@ -38,10 +39,15 @@ use crate::session::routing::{AHEAD, Order, reach_of};
 use crate::session::runs::unit_of;
 use crate::session::{CHARGED_BATCH_BYTES, FLUSH_BYTES, READ_COMMANDS};
 
-/// How long a queue waits for its last unit. The leader may have died.
+/// How long a queue waits for its last unit, or for other queues. A leader may have died.
 const LONGEST_WAIT: Duration = Duration::from_millis(50);
 /// A round settles the answers of at most this many units.
 const ROUND_UNITS: usize = 16;
+
+/// Queues wait for each other only if the pool has this many requests. The simulator has few clients.
+const MANY_JOBS: usize = if cfg!(madsim) { 2 } else { 16 };
+/// A queue with this many commands gains little from more.
+const LONG_QUEUE: usize = 16;
 
 type QueueId = (GroupId, Kind);
 
@@ -58,6 +64,10 @@ struct Queue {
     /// The units under way, and when the last one left for another member.
     units: usize,
     forwarded_at: Option<Instant>,
+    /// The commands of that unit.
+    forwarded: usize,
+    /// Since when it waits for other queues.
+    held_since: Option<Instant>,
 }
 
 /// The result of a unit.
@@ -189,14 +199,30 @@ impl Sharded {
         (stays && is_ready(shard, class)).then(|| shard.clone())
     }
 
+    /// The length at which a queue leaves while the member lacks CPU time. Once most commands wait, the longer queues leave together.
+    fn wanted_length(&self) -> usize {
+        if self.jobs.len() - self.free.len() < MANY_JOBS {
+            return 0;
+        }
+        let waiting: usize = self.queues.values().map(|queue| queue.waiting.len()).sum();
+        let forwarded: usize = self.queues.values().map(|queue| queue.forwarded).sum();
+        let longest = self.queues.values().map(|queue| queue.waiting.len()).max().unwrap_or(0);
+        if waiting < forwarded { LONG_QUEUE } else { (2 * longest).div_ceil(3).min(LONG_QUEUE) }
+    }
+
     /// Sends the queues that are due.
     pub(super) fn send(&mut self) {
         if self.queues.is_empty() {
             return;
         }
+        let wanted = if self.server.shard().group().is_under_pressure() { self.wanted_length() } else { 0 };
+
         let (now, mut due) = (Instant::now(), SmallVec::<[_; 16]>::new());
         for (id, queue) in self.queues.iter_mut().filter(|(_, queue)| !queue.waiting.is_empty()) {
-            if queue.waiting.len() >= READ_COMMANDS || queue.forwarded_at.is_none_or(|at| now >= at + LONGEST_WAIT) {
+            let is_free = queue.forwarded_at.is_none_or(|at| now >= at + LONGEST_WAIT);
+            let is_held = queue.waiting.len() < wanted && now < *queue.held_since.get_or_insert(now) + LONGEST_WAIT;
+            if queue.waiting.len() >= READ_COMMANDS || is_free && !is_held {
+                queue.held_since = None;
                 due.push((*id, std::mem::take(&mut queue.waiting)));
             } else {
                 self.timer.get_or_insert_with(|| Box::pin(sleep(LONGEST_WAIT)));
@@ -210,6 +236,7 @@ impl Sharded {
             let queue = self.queues.entry(id).or_default();
             queue.units += 1;
             queue.forwarded_at = shard.as_ref().filter(|shard| !shard.group().is_leader()).map(|_| now);
+            queue.forwarded = queue.forwarded_at.map_or(0, |_| tickets.len());
 
             let commands = tickets.len();
             self.units.push(match shard.and_then(|shard| Some((shard, self.unit_of(&tickets)?))) {
@@ -256,7 +283,7 @@ impl Sharded {
         let ended = self.free.len();
         while let Some(Answer { queue: id, tickets, replies }) = self.answers.pop() {
             let queue = self.queues.entry(id).or_default();
-            (queue.units, queue.forwarded_at) = (queue.units - 1, None);
+            (queue.units, queue.forwarded_at, queue.forwarded) = (queue.units - 1, None, 0);
             if queue.units == 0 && queue.waiting.is_empty() {
                 self.queues.remove(&id);
             }

@@ -23,7 +23,7 @@ use crate::shard::executor::Executor;
 /// How long effects that are not urgent wait.
 const DELAY: Duration = Duration::from_secs(1);
 /// How often the room is checked while there are writes, or while clients wait for memory, which can become free without an entry.
-const CHECK_EVERY: Duration = Duration::from_millis(50);
+const CHECK_EVERY_MS: u64 = 50;
 
 fn answer_request(executor: Option<Arc<Executor>>, from: MemberId, body: Bytes) -> impl Future<Output = Pieces> {
     // Not in the future, because the requests of a member must take effect in their order.
@@ -135,13 +135,16 @@ impl Executor {
             if last.index > after && is_ready {
                 due_at.get_or_insert_with(|| Instant::now() + DELAY);
             }
+
+            // All polls check at the same moments, which wakes the thread only once. Group time can stand still.
+            let until_check = Duration::from_millis(CHECK_EVERY_MS * 5 / 4 - engine.now_ms() % CHECK_EVERY_MS);
             tokio::select! {
                 biased;
                 _ = &mut replaced => return answer(code::NOT_NOW),
                 () = urgent => {}
                 () = leadership => {}
                 () = progress, if due_at.is_none() || poll.at.is_some() || !is_ready => {}
-                () = sleep(CHECK_EVERY), if due_at.is_some() || poll.room != Room::Enough || !is_ready => {}
+                () = sleep(until_check), if due_at.is_some() || poll.room != Room::Enough || !is_ready => {}
             }
         };
         // A long entry delays only a restart. The view is taken last, so it includes the position.
