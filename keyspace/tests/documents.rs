@@ -163,6 +163,11 @@ fn what_is_too_deep_or_explodes_is_refused_and_changes_nothing() {
         format!("JSON.DEL d ${}", "..*".repeat(20)),
         format!("JSON.GET d ${}", "[0,0]".repeat(60)),
         format!("JSON.GET d ${}{}", "[?(@".repeat(10_000), ")]".repeat(10_000)),
+        format!(r#"JSON.DEL d $[?"a"=~"{}"]"#, "()".repeat(500)),
+        format!(r#"JSON.DEL d $[?@{}]"#, r#"||@=~"a""#.repeat(17)),
+        format!("JSON.DEL d $[?@{}]", "||@a".repeat(20_000)),
+        format!("JSON.GET d INDENT {}", "x".repeat(100_000)),
+        format!("BF.INSERT f ERROR 1e-300 ITEMS{}", " item".repeat(20_000)),
         "BF.RESERVE f 1e-300 1000000000".to_owned(),
     ] {
         assert!(member.run(&line).starts_with('-'), "{line:.60}");

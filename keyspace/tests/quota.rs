@@ -298,3 +298,17 @@ fn restore_keeps_a_sparse_string_sparse() {
         assert!(member.restored().dump("b") == payload);
     }
 }
+
+#[test]
+fn edits_of_documents_that_fit_one_by_one_count_together() {
+    let mut shard = Shard::new(200_000);
+    (0..10).for_each(|key| shard.accepts(unit(&format!("JSON.SET {key} $ [{}[]]", "[],".repeat(100)))));
+
+    let text = "x".repeat(1000);
+    shard.refuses(unit(&format!(
+        "JSON.MSET{}",
+        String::from_iter((0..10).map(|key| format!(r#" {key} $[*] "{text}""#)))
+    )));
+    shard.accepts(unit(&format!("JSON.SET nested $ [[{}[]]]", "[],".repeat(100))));
+    shard.refuses(unit(&format!(r#"JSON.ARRAPPEND nested $[0,0,0,0][*] "{text}""#)));
+}

@@ -13,10 +13,13 @@ use crate::text::{Text, string_bytes, structure};
 /// The work that a command may spend on any document, and for each byte of the document and of its arguments.
 const BASE_WORK: usize = 4 << 20;
 const BYTE_WORK: usize = 200;
-/// The work of a look at a value, of a page that is passed, and of a byte that is copied. That price also bounds the memory.
+/// The work of a look at a value, of a page that is passed, and of a byte that is copied.
 pub(crate) const VALUE_WORK: usize = 30;
 const PAGE_WORK: usize = 10;
 const COPY_WORK: usize = 8;
+/// A text that a command builds has at most this size, plus this many times that of its document.
+const BASE_COPY_BYTES: usize = 8 << 20;
+const COPIES: usize = 4;
 
 pub(crate) const TOO_MUCH_WORK: &str =
     "ERR the path needs too much work on this document; nothing was changed. Use a narrower path";
@@ -94,6 +97,12 @@ impl<'a> Document<'a> {
     pub fn spend(&self, work: usize) -> Result<()> {
         self.work.set(self.work.get().saturating_add(work));
         if self.work.get() > self.limit { Err(TOO_MUCH_WORK.into()) } else { Ok(()) }
+    }
+
+    /// Counts bytes that are about to be appended.
+    fn spend_copy(&self, bytes: usize, out: &[u8]) -> Result<()> {
+        let fits = out.len() + bytes <= BASE_COPY_BYTES + COPIES * self.text.bytes();
+        if fits { self.spend(COPY_WORK * bytes) } else { Err(TOO_MUCH_WORK.into()) }
     }
 
     /// The text from an offset to the end of its page.
@@ -184,7 +193,7 @@ impl<'a> Document<'a> {
     /// Appends the text of a value.
     pub fn put(&self, node: Node, out: &mut Vec<u8>) -> Result<()> {
         let range = self.range(node)?;
-        self.spend(COPY_WORK * range.len())?;
+        self.spend_copy(range.len(), out)?;
         out.reserve(range.len() + 2);
         self.pieces(range).for_each(|piece| out.extend_from_slice(piece));
         Ok(())
@@ -283,7 +292,7 @@ impl<'a> Document<'a> {
                 _ if opens || closes || token == b"," => (layout.newline, depth),
                 _ => continue,
             };
-            self.spend(COPY_WORK * (gap.len() + indents * layout.indent.len()))?;
+            self.spend_copy(gap.len() + indents * layout.indent.len(), &out)?;
             out.extend_from_slice(gap);
             out.extend(layout.indent.repeat(indents));
         }

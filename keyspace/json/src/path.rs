@@ -6,8 +6,9 @@ use crate::error::{Error, Result};
 use crate::number::Number;
 use crate::parse::quote;
 
-/// Limits of a path: its length, and the levels of its filters and parentheses.
-const MAX_BYTES: usize = 1 << 20;
+/// Limits of a path: its length, its regular expressions, and the levels of its filters and parentheses. They bound its memory.
+const MAX_BYTES: usize = 64 << 10;
+const MAX_PATTERNS: usize = 16;
 const MAX_NESTING: usize = 32;
 
 /// A JSONPath such as `$.a[0]`, or a legacy path such as `.a[0]`.
@@ -59,11 +60,12 @@ impl Path {
             return Ok(Self { steps: Vec::new(), is_legacy });
         }
         if path.len() > MAX_BYTES || std::str::from_utf8(path).is_err() {
-            return Err("ERR a path must be UTF-8, and have at most 1 MB".into());
+            return Err("ERR a path must be UTF-8, and have at most 64 KB".into());
         }
 
-        let mut parser = Parser { rest: &path[usize::from(!is_legacy)..], nesting: 0 };
+        let mut parser = Parser { rest: &path[usize::from(!is_legacy)..], nesting: 0, patterns: 0 };
         match parser.steps() {
+            _ if parser.patterns > MAX_PATTERNS => Err("ERR a path can have at most 16 regular expressions".into()),
             Some(steps) if parser.rest.is_empty() && !steps.is_empty() => Ok(Self { steps, is_legacy }),
             _ => Err(Error(format!(
                 "Error occurred at position {}: the path is malformed",
@@ -81,6 +83,7 @@ impl Path {
 struct Parser<'a> {
     rest: &'a [u8],
     nesting: usize,
+    patterns: usize,
 }
 
 impl<'a> Parser<'a> {
@@ -195,7 +198,10 @@ impl<'a> Parser<'a> {
 
         let left = self.operand()?;
         Some(match ["=~", "==", "!=", "<=", ">=", "<", ">"].into_iter().find(|operator| self.takes(operator)) {
-            Some("=~") => Filter::Matches(left, self.operand()?, OnceCell::new()),
+            Some("=~") => {
+                self.patterns += 1;
+                Filter::Matches(left, self.operand()?, OnceCell::new())
+            }
             Some(operator) => Filter::Compare(left, operator, self.operand()?),
             None => Filter::Exists(left),
         })

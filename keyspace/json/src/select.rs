@@ -12,9 +12,13 @@ use crate::parse::unquote;
 use crate::path::{Filter, Operand, Path, Step};
 
 /// No step of a path yields more values.
-const MAX_MATCHES: usize = 4 << 20;
+const MAX_MATCHES: usize = 1 << 20;
 /// The sizes of compiled patterns. They are the same on all platforms of 64 bits.
 const PATTERN_BYTES: [usize; 4] = [1 << 10, 4 << 10, 16 << 10, 64 << 10];
+/// Limits of a pattern: its text, and the memory of a search, which is about its compiled size for each group.
+const MAX_PATTERN_TEXT: usize = 16 << 10;
+const MAX_SEARCH_BYTES: usize = 512 << 10;
+const TOO_COMPLEX: &str = "ERR the regular expression is too long, or has too many groups; nothing was changed";
 /// The work to parse a byte of a pattern, and the part of its size that a byte of the subject costs.
 const COMPILE_WORK: usize = 200;
 const BYTES_PER_WORK: usize = 32;
@@ -151,6 +155,9 @@ impl Document<'_> {
         let (Term::Scalar(subject @ [b'"', ..]), Term::Scalar(pattern @ [b'"', ..])) = (subject, pattern) else {
             return Ok(false);
         };
+        if pattern.len() > MAX_PATTERN_TEXT {
+            return Err(TOO_COMPLEX.into());
+        }
         let is_new = compiled.get().is_none();
         self.spend(usize::from(is_new) * COMPILE_WORK * pattern.len())?;
         let compiled = compiled.get_or_init(|| compile(&String::from_utf8_lossy(&unquote(pattern))));
@@ -158,6 +165,9 @@ impl Document<'_> {
         let bytes = compiled.as_ref().map_or(PATTERN_BYTES[PATTERN_BYTES.len() - 1], |(_, bytes)| *bytes);
         self.spend(usize::from(is_new) * bytes)?;
         let Some((regex, _)) = compiled else { return Ok(false) };
+        if bytes * regex.captures_len() > MAX_SEARCH_BYTES {
+            return Err(TOO_COMPLEX.into());
+        }
         self.spend(subject.len() * bytes / BYTES_PER_WORK)?;
         Ok(regex.is_match(&String::from_utf8_lossy(&unquote(subject))))
     }

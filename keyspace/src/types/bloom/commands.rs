@@ -126,10 +126,6 @@ fn reserve(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Don
 
 /// Returns whether the item is new.
 fn add_item(cx: &mut WriteCx<'_>, key: &[u8], item: &[u8], out: &mut ReplyBuf) -> Done<bool> {
-    let probes = writable(cx, key)?.ok_or(NOT_FOUND)?.header().probes();
-    out.meter().charge_each(probes, cost::FIND)?;
-    cx.reserve_work(probes as u64, out.meter())?;
-
     let (filter, item) = (writable(cx, key)?.ok_or(NOT_FOUND)?, Hashes::of(item));
     let (header, revision) = (filter.header(), cx.group().revision);
     let new = match header.room() {
@@ -153,9 +149,14 @@ fn add_items(
     out: &mut ReplyBuf,
 ) -> Done<Vec<Done<bool>>> {
     let (line, mut results) = (args.all(), Vec::new());
-    let is_new = writable(cx, line[1])?.is_none();
+    let present = writable(cx, line[1])?.map(|filter| filter.header().clone());
+    let (is_new, header) = (present.is_none(), present.map_or_else(|| options.ok_or(NOT_FOUND)?.header(), Ok)?);
+
+    let steps = header.steps_to_add(args.remaining() as u64);
+    out.meter().charge_each(steps as usize, cost::VISIT)?;
+    cx.reserve_work(steps, out.meter())?;
     if is_new {
-        create(cx, line[1], options.ok_or(NOT_FOUND)?.header()?, out)?;
+        create(cx, line[1], header, out)?;
     }
 
     for (nth, item) in args.rest().iter().enumerate() {
@@ -208,7 +209,7 @@ fn insert(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Done
 /// A key of another type has no items.
 fn exists(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Done {
     /// A filter whose header was made up can take a million for each item.
-    const MAX_PROBES: usize = 1 << 28;
+    const MAX_PROBES: usize = 1 << 24;
     let filter = cx.collection::<Bloom>(args.next()?).ok().flatten();
     let probes =
         Some(args.remaining() * filter.map_or(0, |filter| filter.header().probes())).filter(|all| *all <= MAX_PROBES);
@@ -323,7 +324,9 @@ fn steps_to_create(header: Option<Header>) -> u64 {
 fn steps_of_insert(view: &View, db: u16, args: &[&[u8]]) -> u64 {
     let options =
         Options::of_insert(&mut Args::new(args, 2)).ok().flatten().filter(|_| view.value(db, args[1]).is_none());
-    steps_of_items(view, db, args) + steps_to_create(options.and_then(|options| options.header().ok()))
+    let new = options.and_then(|options| options.header().ok());
+    let items = new.as_ref().map_or_else(|| steps_of_items(view, db, args), |new| new.steps_to_add(args.len() as u64));
+    items + steps_to_create(new)
 }
 
 const KEY: Arg = Arg::key("key", 0);

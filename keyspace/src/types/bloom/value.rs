@@ -1,5 +1,6 @@
 //! A filter that scales: a chain of layers, each larger and stricter than the last.
 
+use std::borrow::Cow;
 use std::ops::Range;
 
 use crate::base::hasher::murmur;
@@ -89,6 +90,23 @@ impl Header {
     /// How many more items the last layer takes.
     pub(super) fn room(&self) -> u64 {
         self.layers.last().map_or(0, |last| last.capacity.saturating_sub(last.items))
+    }
+
+    /// The most steps that this many new items take, with the layers that they add. A step looks at a bit.
+    pub(super) fn steps_to_add(&self, mut items: u64) -> u64 {
+        const STEPS_TO_SET: u64 = 8;
+        let (mut header, mut steps) = (Cow::Borrowed(self), 0);
+        loop {
+            let grows = items > header.room() && self.options & NON_SCALING == 0;
+            let next = grows.then(|| header.next_layer()).flatten();
+            let here = if next.is_some() { header.room() } else { items };
+            let hashes = header.layers.last().map_or(0, |last| u64::from(last.hashes));
+            steps += here * (header.probes() as u64 + STEPS_TO_SET * hashes);
+
+            let Some(next) = next else { return steps };
+            header.to_mut().layers.push(next);
+            items -= here;
+        }
     }
 
     pub(super) fn next_layer(&self) -> Option<Layer> {

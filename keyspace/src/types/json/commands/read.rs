@@ -41,6 +41,8 @@ fn reply_matches(document: &Document<'_>, path: &Path, out: &mut ReplyBuf) -> Do
 
 pub(super) fn get(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Done {
     let (key, mut layout, mut paths) = (args.next()?, Layout::default(), Vec::new());
+    // A parsed path is far larger than its text, so only one is kept.
+    let (mut last, mut is_legacy) = (Path::parse(b".")?, true);
     while let Some(arg) = args.optional() {
         let mut value = || args.optional().ok_or_else(|| CmdError::arity("json.get"));
         match arg {
@@ -49,29 +51,30 @@ pub(super) fn get(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> D
             _ if is(arg, "space") => layout.space = value()?,
             _ if is(arg, "noescape") => {}
             _ if is(arg, "format") => return Err(CmdError::fixed("ERR FORMAT argument is not supported")),
-            _ => paths.push((arg, Path::parse(arg)?)),
+            _ => {
+                last = Path::parse(arg)?;
+                is_legacy &= last.is_legacy;
+                paths.push(arg);
+            }
         }
-    }
-    if paths.is_empty() {
-        paths.push((b".", Path::parse(b".")?));
     }
 
     let Some(json) = json_of(cx.get(key))? else { return null_unless(None, out) };
     look(json, args, out, |document, out| {
-        let (mut text, is_legacy) = (Vec::new(), paths.iter().all(|(_, path)| path.is_legacy));
+        let mut text = Vec::new();
         match &paths[..] {
-            [(_, only)] if layout == Layout::default() => return reply_matches(document, only, out),
-            [(_, only)] => put_matches(document, &document.select(only)?, is_legacy, &mut text)?,
+            [] | [_] if layout == Layout::default() => return reply_matches(document, &last, out),
+            [] | [_] => put_matches(document, &document.select(&last)?, is_legacy, &mut text)?,
             several => {
                 let mut seen = BTreeSet::new();
-                for (name, path) in several.iter().filter(|(name, _)| seen.insert(name)) {
+                for name in several.iter().filter(|name| seen.insert(**name)) {
                     text.extend([if text.is_empty() { b"{" } else { b"," }, &quote(name)[..], b":"].concat());
-                    put_matches(document, &document.select(path)?, is_legacy, &mut text)?;
+                    put_matches(document, &document.select(&Path::parse(name)?)?, is_legacy, &mut text)?;
                 }
                 text.push(b'}');
             }
         }
-        out.bulk(&document.lay_out(&text, layout)?);
+        out.bulk(&if layout == Layout::default() { text } else { document.lay_out(&text, layout)? });
         Ok(())
     })
 }

@@ -13,6 +13,7 @@ use crate::commands::show::Changes;
 use crate::cx::{Ttl, WriteCx};
 use crate::effects::{Event, event};
 use crate::types::json::Json;
+use crate::types::json::value::bytes_after;
 use crate::types::string::LONG;
 use crate::types::traits::Collection;
 
@@ -103,8 +104,8 @@ pub(super) fn mset(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf
     let (triples, []) = args.rest().as_chunks::<3>() else { return Err(CmdError::arity("json.mset")) };
     let (mut drafts, mut writes) = (BTreeMap::new(), Vec::new());
     for [key, path, text] in triples {
-        let (json, path) = (json_of(cx.get(key))?, Path::parse(path)?);
-        if json.is_none() && !path.is_root() {
+        let (json, is_root) = (json_of(cx.get(key))?, Path::parse(path)?.is_root());
+        if json.is_none() && !is_root {
             return Err(NO_ROOT);
         }
         drafts.entry(key).or_insert_with(|| (json.map(Json::copy).unwrap_or_default(), 0)).1 += 1;
@@ -112,8 +113,10 @@ pub(super) fn mset(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf
     }
 
     let mut allowance = Allowance::new(drafts.values().map(|(draft, _)| draft.as_ref().bytes()).sum(), args);
-    let mut planned = Vec::new();
+    let (mut planned, mut growth) = (Vec::new(), 0);
     for (key, path, value) in &writes {
+        // A parsed path is far larger than its text, so only one is kept.
+        let path = &Path::parse(path)?;
         let before = |document: &Document<'_>, _: &mut ReplyBuf| {
             let edits = plan(document, path, value, Condition::Any)?;
             Ok(edits.first().map(|edit| if edit.range.is_empty() { Condition::New } else { Condition::Existing }))
@@ -128,6 +131,8 @@ pub(super) fn mset(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf
             plan(document, path, value, condition)
         })?;
         let edits = check(cx, bytes, edits, out)?;
+        growth += bytes_after(bytes, &edits.0).saturating_sub(bytes);
+        cx.reserve_room(growth as u64)?;
         if *uses > 1 {
             draft.apply(&edits.0, 0);
         }

@@ -11,10 +11,13 @@ use crate::base::error::CmdError;
 use crate::base::reply::{Proto, ReplyBuf};
 use crate::cx::WriteCx;
 use crate::types::json::Json;
+use crate::types::json::value::bytes_after;
 use crate::types::traits::Collection;
 
 /// The work of a further round.
 const ROUND_WORK: usize = 20_000;
+/// The memory of a match, with its edit and its outcome.
+const MATCH_BYTES: usize = 100;
 
 /// The result for one match.
 #[derive(Clone)]
@@ -44,8 +47,11 @@ impl Update<'_> {
     ) -> Done<Vec<Option<Outcome>>> {
         let key = args.all()[1];
         let json = json_of(cx.get(key))?.ok_or(NO_KEY)?;
-        let mut allowance = Allowance::new(json.bytes(), args);
+        let (before, mut allowance) = (json.bytes(), Allowance::new(json.bytes(), args));
         let nodes = allowance.look(json, out, |document, _| Ok(document.select(self.path)?))?;
+        if nodes.len() * MATCH_BYTES > cx.memory_left() {
+            return Err(CmdError::TOO_MUCH_MEMORY);
+        }
         let (mut outcomes, mut waiting) = (vec![None; nodes.len()], Vec::from_iter(nodes.into_iter().zip(0..)));
         waiting.sort_unstable();
 
@@ -66,6 +72,7 @@ impl Update<'_> {
 
             draft = (!waiting.is_empty()).then(|| Json::copy(json));
             let edits = check(cx, bytes, edits, out)?;
+            cx.reserve_room(bytes_after(bytes, &edits.0).saturating_sub(before) as u64)?;
             draft.iter_mut().for_each(|draft| draft.apply(&edits.0, 0));
             waiting.retain_mut(|(node, _)| Edit::moved(&edits.0, *node).map(|moved| *node = moved).is_some());
             rounds.push(edits);
