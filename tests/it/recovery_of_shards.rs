@@ -94,6 +94,19 @@ fn a_checkpoint_with_a_part_of_a_write_needs_consent() {
 }
 
 #[test]
+fn no_consent_keeps_a_part_of_a_new_rule() {
+    let mut cluster = one_member();
+    let member = &mut cluster.members[0];
+    stall(member, |member| {
+        run(member, "tenant set default --colocate trans");
+        run(member, "snapshot");
+    });
+
+    let error = recover(member, &["--accept-data-loss", "--allow-partial", "default"]);
+    assert!(error.contains("only some shards have a new colocation rule"), "{error}");
+}
+
+#[test]
 fn an_older_replica_stands_in_for_one_that_cannot_drop_a_write() {
     let mut cluster = one_member();
     let member = &mut cluster.members[0];

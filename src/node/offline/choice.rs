@@ -208,6 +208,13 @@ impl Recovery {
             && has_each_bucket_once(self.groups_of(primary).into_iter().map(buckets_of))
     }
 
+    /// A new rule moves keys between shards, so a part of it would lose old data.
+    fn has_one_version_of_rules(&self, primary: GroupId) -> bool {
+        let views = self.groups_of(primary).into_iter().filter_map(|id| Some((id, &self.chosen(id)?.outline)));
+        let in_use = views.filter(|(id, view)| *id == primary || view.is_created() && view.layout().buckets != 0);
+        BTreeSet::from_iter(in_use.map(|(_, view)| view.colocation().version())).len() <= 1
+    }
+
     /// Keeps each transaction of a tenant in all its shards or in none, unless the operator accepts less.
     fn reconcile(&mut self, primary: GroupId, tenant: &TenantRecord, consent: &Consent<'_>) -> anyhow::Result<()> {
         let groups = self.groups_of(primary);
@@ -232,9 +239,10 @@ impl Recovery {
         };
 
         let is_named = consent.partial.is_some_and(|names| names.contains(&tenant.name));
+        let may_be_partial = self.has_one_version_of_rules(primary);
         match found {
             Ok(ends) if ends.is_empty() && ranks.values().all(|rank| *rank == 0) => {}
-            found if is_named || found.is_err() && consent.partial == Some(&[]) => {
+            found if may_be_partial && (is_named || found.is_err() && consent.partial == Some(&[])) => {
                 _ = self.partial.insert(tenant.name.clone())
             }
             Ok(ends) => {
@@ -242,6 +250,11 @@ impl Recovery {
                     self.cut(id, rank, ends.get(&id).copied().unwrap_or(u64::MAX))?;
                 }
             }
+            Err(_) if !may_be_partial => bail!(
+                "in the tenant {}, only some shards have a new colocation rule; nothing was changed: add the directory of another \
+                 member, or restore a backup",
+                tenant.name
+            ),
             Err(gap) => bail!(
                 "in the tenant {}, {}; nothing was changed: add the directory of another member, restore a backup, or accept \
                  partial writes with --allow-partial",
