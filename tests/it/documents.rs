@@ -60,6 +60,9 @@ fn an_export_for_valkey_leaves_filters_out_only_on_request() {
 
     let refusal = member.ask("/v1/export?for=valkey").unwrap().json().to_string();
     assert!(refusal.contains("Valkey cannot hold the tenant's Bloom filters"), "{refusal}");
+    let mut replica = member.conn();
+    ok(&mut replica, "REPLCONF version 9.0.0 rdb-only 1");
+    fails(&mut replica, "SYNC", "ERR Valkey cannot hold");
 
     run(member, &format!("export {file} --for valkey --lossy"));
     ok(&mut conn, "FLUSHALL");

@@ -170,6 +170,14 @@ impl Session {
     }
 
     async fn send_file(&mut self, export: Export, wants: Replica, has_sequel: bool) -> io::Result<()> {
+        if wants.is_valkey
+            && let Some(loss) = self.keep_waiting(export.losses()).await?.first()
+        {
+            let reason = format!("Valkey cannot hold the tenant's {loss}: delete them, or use quorate export --lossy");
+            self.send_to_replica(format!("-ERR {reason}\r\n").as_bytes()).await?;
+            return Err(io::Error::other(reason));
+        }
+
         let mark = format!("{:020}{:020}", self.shared.env.random(), self.shared.env.random());
         let head = match wants.knows_mark {
             true => format!("$EOF:{mark}\r\n"),
