@@ -1,7 +1,8 @@
 #!/usr/bin/env python3
 """Measures the pause of writers on the surviving members when the leader is killed, falls silent, or stalls.
 
-Each of three members has a network namespace, and falls silent when its link leaves their bridge. Needs root, and iproute2.
+Each of three members has a network namespace, and falls silent when its link leaves their bridge.
+Needs root and iproute2.
 """
 
 import argparse

@@ -108,8 +108,11 @@ impl Followers {
         let has_entry = |other: &&MemberId| {
             **other != id && matched.get(other).is_some_and(|matched| matched.vote == vote && matched.index >= index)
         };
-        voters.iter().filter(has_entry).count() >= voters.len() / 2
-            && self.served.lock().get(&id).is_none_or(|at| at.elapsed() >= SERVES_FOR)
+        voters.iter().filter(has_entry).count() >= voters.len() / 2 && !self.has_served_within(id, SERVES_FOR)
+    }
+
+    pub(crate) fn has_served_within(&self, id: MemberId, time: Duration) -> bool {
+        self.served.lock().get(&id).is_some_and(|at| at.elapsed() < time)
     }
 
     /// Returns a member's problem, as known under the leadership `vote`.

@@ -52,6 +52,8 @@ const WINDOW_BYTES: usize = 16 << 20;
 /// The pauses after failed requests.
 const FIRST_BACKOFF: Duration = Duration::from_millis(10);
 const LONGEST_BACKOFF: Duration = Duration::from_millis(200);
+/// Longer than a follower forwards its reads after one has waited in vain.
+const CLIENTS_STAY: Duration = Duration::from_millis(500);
 /// Why a stream ends after [`Followers::cut_stream`].
 const CUT: &str = "the member keeps the leader from purging its log";
 
@@ -80,6 +82,16 @@ pub(crate) struct Network {
 }
 
 impl Network {
+    /// Zero for a member whose clients wait for it to apply entries.
+    fn interval_for(&self, member: MemberId) -> Duration {
+        let interval = self.interval.get();
+        if interval.is_zero() || self.followers.has_served_within(member, CLIENTS_STAY) {
+            Duration::ZERO
+        } else {
+            interval
+        }
+    }
+
     /// The placement number in [`Network::group`].
     fn replica(&self) -> u32 {
         ReplicaId::of_key(self.group).number
@@ -223,6 +235,7 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendStream<S>
                 self.network.own_flush.acknowledged(*id);
                 self.network.followers.matches(self.target, self.network.replica(), vote, id.index());
                 self.input.is_spare = self.network.followers.is_spare(self.target, vote, id.index());
+                self.input.interval = self.network.interval_for(self.target);
             }
             Err(AppendError::Conflict { log_id: at, .. }) => {
                 if let Some(is_news) =
@@ -277,7 +290,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
                 target: self.target,
                 vote: None,
                 exchange,
-                input: PacedInput::new(input, self.network.interval.clone()),
+                input: PacedInput::new(input),
                 lane: self.lane,
                 open: std::collections::VecDeque::new(),
                 open_bytes: 0,

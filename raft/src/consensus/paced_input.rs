@@ -5,7 +5,6 @@
 
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -15,7 +14,6 @@ use tokio::time::{Instant, Sleep, sleep_until};
 
 use crate::codec::entry::payload_bytes;
 use crate::codec::rpc::Append;
-use crate::pressure::EntryInterval;
 use crate::runtime::branch::Branch;
 
 /// How long a new commit index waits for the next entry, to be sent in the same message. Followers do not reply to
@@ -31,8 +29,8 @@ const SPARE_ENTRIES: usize = 64;
 
 pub(super) struct PacedInput<S> {
     requests: S,
-    /// Both pauses grow with it, so that they still last until the next entries.
-    interval: Arc<EntryInterval>,
+    /// The time between entries under pressure. Both pauses grow with it, so that they still last until the next entries.
+    pub(super) interval: Duration,
     branch: Branch,
     /// Whether the member's last answer was not needed; see [`Followers::is_spare`](super::followers::Followers::is_spare).
     pub(super) is_spare: bool,
@@ -48,8 +46,8 @@ pub(super) struct PacedInput<S> {
 }
 
 impl<S: Stream<Item = Append> + Unpin> PacedInput<S> {
-    pub(super) fn new(requests: S, interval: Arc<EntryInterval>) -> Self {
-        let (branch, spare_until, last_index, held_until, timer) = Default::default();
+    pub(super) fn new(requests: S) -> Self {
+        let (interval, branch, spare_until, last_index, held_until, timer) = Default::default();
         Self {
             requests,
             interval,
@@ -76,7 +74,7 @@ impl<S: Stream<Item = Append> + Unpin> PacedInput<S> {
             self.spare_until = None;
         }
         if self.was_empty && log.last_index() <= self.last_index {
-            let until = *self.held_until.get_or_insert_with(|| Instant::now() + COMMIT_DELAY + 2 * self.interval.get());
+            let until = *self.held_until.get_or_insert_with(|| Instant::now() + COMMIT_DELAY + 2 * self.interval);
             ready!(self.poll_pause(until, cx));
         }
         self.held_until = None;
@@ -86,7 +84,7 @@ impl<S: Stream<Item = Append> + Unpin> PacedInput<S> {
             self.last_index = entries.last().map(|entry| entry.log_id).or(*prev_log_id).map(|id| id.index);
             let is_short = (1..SPARE_ENTRIES).contains(&entries.len())
                 && entries.iter().map(payload_bytes).sum::<usize>() < SPARE_BYTES;
-            self.spare_until = is_short.then(|| Instant::now() + SPARE_INTERVAL + 4 * self.interval.get());
+            self.spare_until = is_short.then(|| Instant::now() + SPARE_INTERVAL + 4 * self.interval);
         }
         request
     }

@@ -200,14 +200,26 @@ impl Sharded {
     }
 
     /// The length at which a queue leaves while the member lacks CPU time. Once most commands wait, the longer queues leave together.
-    fn wanted_length(&self) -> usize {
-        if self.jobs.len() - self.free.len() < MANY_JOBS {
-            return 0;
+    fn wanted_length(&self, now: Instant) -> usize {
+        // A shard that is hot or has stalled must not hold the others back.
+        let is_usual = |queue: &&Queue| {
+            queue.waiting.len() + queue.forwarded < LONG_QUEUE
+                && queue.forwarded_at.is_none_or(|at| now < at + 2 * LONGEST_WAIT)
+        };
+        let (mut waiting, mut forwarded, mut longest) = (0, 0, 0);
+        for queue in self.queues.values().filter(is_usual) {
+            waiting += queue.waiting.len();
+            forwarded += queue.forwarded;
+            longest = queue.waiting.len().max(longest);
         }
-        let waiting: usize = self.queues.values().map(|queue| queue.waiting.len()).sum();
-        let forwarded: usize = self.queues.values().map(|queue| queue.forwarded).sum();
-        let longest = self.queues.values().map(|queue| queue.waiting.len()).max().unwrap_or(0);
-        if waiting < forwarded { LONG_QUEUE } else { (2 * longest).div_ceil(3).min(LONG_QUEUE) }
+
+        if (waiting + forwarded).min(self.jobs.len() - self.free.len()) < MANY_JOBS {
+            0
+        } else if waiting < forwarded {
+            LONG_QUEUE
+        } else {
+            (2 * longest).div_ceil(3)
+        }
     }
 
     /// Sends the queues that are due.
@@ -215,9 +227,8 @@ impl Sharded {
         if self.queues.is_empty() {
             return;
         }
-        let wanted = if self.server.shard().group().is_under_pressure() { self.wanted_length() } else { 0 };
-
         let (now, mut due) = (Instant::now(), SmallVec::<[_; 16]>::new());
+        let wanted = if self.server.shard().group().is_under_pressure() { self.wanted_length(now) } else { 0 };
         for (id, queue) in self.queues.iter_mut().filter(|(_, queue)| !queue.waiting.is_empty()) {
             let is_free = queue.forwarded_at.is_none_or(|at| now >= at + LONGEST_WAIT);
             let is_held = queue.waiting.len() < wanted && now < *queue.held_since.get_or_insert(now) + LONGEST_WAIT;
