@@ -2,67 +2,57 @@
 //!
 //! In a large cluster, a member's requests spread over many shards, and most of their cost is that of their messages. A member with
 //! a CPU limit runs at full speed and then stands still, so its batches do not grow by themselves. But its timers fire late. Batches
-//! wait only while there is such a *lag*, which a slow disk or network does not cause. Only speed depends on it.
+//! wait only while there is such *pressure*, which a slow disk or network does not cause. Only speed depends on it.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU8, AtomicU32, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use crate::runtime::{Instant, sleep};
 
 const SAMPLE_EVERY: Duration = Duration::from_millis(50);
-/// An average covers about this many samples.
-const SAMPLES: u64 = 16;
-/// Limits a sample, so that a single stall has little effect.
-const LONGEST_SAMPLE: Duration = Duration::from_millis(16);
 /// Timers are less late than this on an idle machine.
-const TOLERANCE: Duration = Duration::from_millis(2);
+const LATE: Duration = Duration::from_millis(3);
+/// This many late timers are single stalls, however long they were.
+const EXCUSED: u32 = 2;
 
-/// The interval between entries is the least of these three.
+/// The interval between entries is the least of these three: a time, a time for each level of pressure, and a number of commits.
 const LONGEST_INTERVAL: Duration = Duration::from_millis(20);
-const INTERVAL_LAGS: u32 = 16;
-const INTERVAL_COMMITS: u32 = 4;
+const LEVEL_INTERVAL: Duration = Duration::from_millis(5);
+const INTERVAL_COMMITS: u32 = 6;
+/// The time of a commit is the average of about this many.
+const COMMITS: u64 = 16;
 
-/// A moving average of times, in microseconds. It has one writer.
-#[derive(Default)]
-struct Average(AtomicU64);
-
-impl Average {
-    fn add(&self, sample: Duration) {
-        let sum = (SAMPLES - 1) * self.0.load(Relaxed) + sample.min(LONGEST_SAMPLE).as_micros() as u64;
-        self.0.store(sum / SAMPLES, Relaxed);
-    }
-
-    fn get(&self) -> Duration {
-        Duration::from_micros(self.0.load(Relaxed))
-    }
-}
-
-/// Measures the lag of a member.
+/// Measures the pressure on a member.
 #[derive(Default)]
 pub(crate) struct Pressure {
-    lateness: Average,
+    /// A bit for each of the last samples.
+    late: AtomicU32,
 }
 
 impl Pressure {
     /// Zero while the member has enough CPU time.
-    pub(crate) fn lag(&self) -> Duration {
-        self.lateness.get().saturating_sub(TOLERANCE)
+    pub(crate) fn level(&self) -> u32 {
+        self.late.load(Relaxed).count_ones().saturating_sub(EXCUSED)
     }
 
-    /// Sleeps, and measures the lag meanwhile.
+    /// Sleeps, and takes samples meanwhile.
     pub(crate) async fn measure_for(&self, time: Duration) {
         let end = Instant::now() + time;
         while Instant::now() < end {
             let began = Instant::now();
             let step = (end - began).min(SAMPLE_EVERY);
             sleep(step).await;
-            self.lateness.add(began.elapsed().saturating_sub(step));
+            self.record(began.elapsed().saturating_sub(step));
         }
     }
 
     pub(crate) fn clear(&self) {
-        self.lateness.0.store(0, Relaxed);
+        self.late.store(0, Relaxed);
+    }
+
+    fn record(&self, lateness: Duration) {
+        self.late.store(self.late.load(Relaxed) << 1 | u32::from(lateness >= LATE), Relaxed);
     }
 }
 
@@ -71,8 +61,9 @@ impl Pressure {
 pub(crate) struct EntryInterval {
     pressure: Arc<Pressure>,
     /// Clients send less while they wait. So the interval must stay short on a member that stalls only now and then.
-    commit_time: Average,
-    has_several_senders: AtomicBool,
+    commit_us: AtomicU64,
+    /// A bit for each of the last entries: whether it had several units.
+    shared: AtomicU8,
 }
 
 impl EntryInterval {
@@ -81,18 +72,20 @@ impl EntryInterval {
     }
 
     pub(crate) fn note_entry(&self, units: usize) {
-        self.has_several_senders.store(units > 1, Relaxed);
+        self.shared.store(self.shared.load(Relaxed) << 1 | u8::from(units > 1), Relaxed);
     }
 
     pub(crate) fn note_commit(&self, took: Duration) {
-        self.commit_time.add(took);
+        let sum = (COMMITS - 1) * self.commit_us.load(Relaxed) + took.min(LONGEST_INTERVAL).as_micros() as u64;
+        self.commit_us.store(sum / COMMITS, Relaxed);
     }
 
     pub(crate) fn get(&self) -> Duration {
-        if !self.has_several_senders.load(Relaxed) {
+        if self.shared.load(Relaxed).count_ones() < u8::BITS / 2 {
             return Duration::ZERO;
         }
-        LONGEST_INTERVAL.min(INTERVAL_LAGS * self.pressure.lag()).min(INTERVAL_COMMITS * self.commit_time.get())
+        let commit = Duration::from_micros(self.commit_us.load(Relaxed));
+        LONGEST_INTERVAL.min(LEVEL_INTERVAL * self.pressure.level()).min(INTERVAL_COMMITS * commit)
     }
 }
 
@@ -103,23 +96,24 @@ mod tests {
     #[test]
     fn entries_wait_only_for_several_senders_under_lasting_pressure() {
         let interval = EntryInterval::default();
+        let send = |units| (0..8).for_each(|_| interval.note_entry(units));
         let after = |samples, late_ms, commit_us| {
             for _ in 0..samples {
-                interval.pressure.lateness.add(Duration::from_millis(late_ms));
+                interval.pressure.record(Duration::from_millis(late_ms));
                 interval.note_commit(Duration::from_micros(commit_us));
             }
             interval.get()
         };
 
-        interval.note_entry(10);
+        send(10);
         assert!(after(200, 1, 50_000).is_zero(), "a slow disk");
         assert!(after(1, 60_000, 50_000).is_zero(), "one stall");
         assert!(after(200, 10, 100) < Duration::from_millis(1), "commits are still fast");
         assert_eq!(after(200, 10, 50_000), LONGEST_INTERVAL);
 
-        interval.note_entry(1);
+        send(1);
         assert!(interval.get().is_zero(), "one sender");
-        interval.note_entry(10);
+        send(10);
         assert!(after(40, 1, 50_000).is_zero(), "two seconds without pressure");
     }
 }

@@ -357,7 +357,7 @@ impl Group {
 
     /// Returns whether this member lacks CPU time, so that larger batches are worth a wait.
     pub fn is_under_pressure(&self) -> bool {
-        !self.handle.siblings.pressure.lag().is_zero()
+        self.handle.siblings.pressure.level() > 0
     }
 
     /// Returns whether the process of a member responds. Only members with dependent groups know that.
