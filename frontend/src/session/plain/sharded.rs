@@ -46,7 +46,7 @@ const ROUND_UNITS: usize = 16;
 
 /// Queues wait for each other only if the pool has this many requests. The simulator has few clients.
 const MANY_JOBS: usize = if cfg!(madsim) { 2 } else { 16 };
-/// A queue with this many commands gains little from more.
+/// A queue with the commands of this many average requests gains little from more.
 const LONG_QUEUE: usize = 16;
 
 type QueueId = (GroupId, Kind);
@@ -101,6 +101,8 @@ pub(super) struct Sharded {
     server: Arc<Server>,
     jobs: Vec<Option<Job>>,
     free: Vec<usize>,
+    /// The sum of [`Job::width`].
+    widths: usize,
     queues: BTreeMap<QueueId, Queue>,
     units: FuturesUnordered<BoxFuture<Answer>>,
     answers: Vec<Answer>,
@@ -128,7 +130,7 @@ fn answer_of(
 impl Sharded {
     pub(super) fn new(server: Arc<Server>) -> Self {
         let (jobs, free, queues, units, answers) = Default::default();
-        Self { server, jobs, free, queues, units, answers, timer: None }
+        Self { server, jobs, free, widths: 0, queues, units, answers, timer: None }
     }
 
     /// Queues the commands of a request, or returns it to its session.
@@ -168,7 +170,8 @@ impl Sharded {
     }
 
     fn begin(&mut self, new: Job) {
-        let first_commands = if new.strict.is_some() { 1 } else { new.commands.len() };
+        let first_commands = new.width();
+        self.widths += first_commands;
         let job = self.free.pop().unwrap_or_else(|| {
             self.jobs.push(None);
             self.jobs.len() - 1
@@ -201,9 +204,12 @@ impl Sharded {
 
     /// The length at which a queue leaves while the member lacks CPU time. Once most commands wait, the longer queues leave together.
     fn wanted_length(&self, now: Instant) -> usize {
+        let jobs = self.jobs.len() - self.free.len();
+        let long = LONG_QUEUE * self.widths / jobs.max(1);
+
         // A shard that is hot or has stalled must not hold the others back.
         let is_usual = |queue: &&Queue| {
-            queue.waiting.len() + queue.forwarded < LONG_QUEUE
+            queue.waiting.len() + queue.forwarded < long
                 && queue.forwarded_at.is_none_or(|at| now < at + 2 * LONGEST_WAIT)
         };
         let (mut waiting, mut forwarded, mut longest) = (0, 0, 0);
@@ -213,10 +219,10 @@ impl Sharded {
             longest = queue.waiting.len().max(longest);
         }
 
-        if (waiting + forwarded).min(self.jobs.len() - self.free.len()) < MANY_JOBS {
+        if (waiting + forwarded).min(jobs) < MANY_JOBS {
             0
         } else if waiting < forwarded {
-            LONG_QUEUE
+            long
         } else {
             (2 * longest).div_ceil(3)
         }
@@ -342,12 +348,18 @@ impl Sharded {
         self.job(ticket).open -= 1;
         if let Some(job) = self.jobs[ticket.job].take_if(|job| job.open == 0) {
             self.free.push(ticket.job);
+            self.widths -= job.width();
             job.end(&self.server);
         }
     }
 }
 
 impl Job {
+    /// The number of its commands that can be under way together.
+    fn width(&self) -> usize {
+        if self.strict.is_some() { 1 } else { self.commands.len() }
+    }
+
     /// Sends the replies, and leaves the commands that have not run to the session.
     fn end(self, server: &Server) {
         let Self { mut request, commands, kind, replies, places, began, .. } = self;

@@ -14,8 +14,8 @@ use super::{ExecError, Executor, OnLock, ReadReplies, Refusal, Unit, joined};
 
 /// A follower runs this many reads itself. For fewer, forwarding them costs no more than asking for the leader's position.
 const FOLLOWER_READS: usize = 8;
-/// The leader's consensus thread runs at most this many fast reads at once, which takes less time than their messages.
-const FAST_READS: usize = 32;
+/// The leader's consensus thread runs at most this many fast reads at once, which takes about as long as a hand-over.
+const FAST_READS: usize = 128;
 
 impl Executor {
     /// Commits writes. Returns the replies to those that have run, counted from the first. Needs feature level 6.
