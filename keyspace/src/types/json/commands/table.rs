@@ -8,6 +8,7 @@ use crate::base::args::is;
 use crate::base::level;
 use crate::spec::{Arg, Command, Group, Handler, Join, KeySpec, Meta, ReadFn, Sharding, Work, WriteFn, acl, flag, key};
 use crate::state::view::View;
+use crate::types::string::LONG;
 use crate::types::traits::STEP_BYTES;
 
 /// The work in a step.
@@ -26,6 +27,14 @@ fn steps_of_path(view: &View, db: u16, key: &[u8], path: &[u8]) -> u64 {
 }
 
 fn steps(view: &View, db: u16, args: &[&[u8]]) -> u64 {
+    // The usual cost, not the highest: an entry that seems long keeps a view for readers, and then copies the path to each key.
+    if let [_, _, b"$" | b".", text] = args
+        && text.len() <= LONG
+        && is(args[0], "json.set")
+    {
+        return (text.len() / STEP_WORK) as u64;
+    }
+
     let price = if args.iter().skip(4).take(3).any(|arg| is(arg, "fpha")) { ROUND_WORK } else { PARSE_WORK };
     let parsing = args.iter().map(|arg| arg.len()).sum::<usize>() * price / STEP_WORK;
     parsing as u64 + steps_of_path(view, db, args[1], args.get(2).copied().unwrap_or_default())
