@@ -41,6 +41,9 @@ struct Options {
     /// Skip the seeds that have no flash
     #[arg(long, conflicts_with_all = ["scenarios", "mutants"])]
     only_flash: bool,
+    /// Skip the seeds that may have no documents and filters
+    #[arg(long, conflicts_with_all = ["scenarios", "mutants"])]
+    only_documents: bool,
     /// Start no new seeds after this many seconds
     #[arg(long, value_name = "SECONDS")]
     seconds: Option<u64>,
@@ -88,6 +91,8 @@ impl Options {
         (!self.only_shards || plan.has_shards)
             && (!self.only_sites || plan.has_sites)
             && (!self.only_flash || !plan.flash_budgets.is_empty())
+            && (!self.only_documents
+                || plan.retriers >= 2 && plan.tuning.known_level >= quorate_keyspace::level::DOCUMENTS)
     }
 }
 
@@ -253,6 +258,7 @@ fn all(options: &Options, first: u64, count: u64) -> usize {
     flags.extend(options.twice.then(|| "--twice".to_owned()));
     flags.extend(options.only_shards.then(|| "--only-shards".to_owned()));
     flags.extend(options.only_sites.then(|| "--only-sites".to_owned()));
+    flags.extend(options.only_documents.then(|| "--only-documents".to_owned()));
     flags.extend(options.only_flash.then(|| "--only-flash".to_owned()));
     flags.extend(options.trace.then(|| "--trace".to_owned()));
     flags.extend(options.log.iter().map(|filter| format!("--log={filter}")));
