@@ -304,11 +304,8 @@ fn edits_of_documents_that_fit_one_by_one_count_together() {
     let mut shard = Shard::new(200_000);
     (0..10).for_each(|key| shard.accepts(unit(&format!("JSON.SET {key} $ [{}[]]", "[],".repeat(100)))));
 
-    let text = "x".repeat(1000);
-    shard.refuses(unit(&format!(
-        "JSON.MSET{}",
-        String::from_iter((0..10).map(|key| format!(r#" {key} $[*] "{text}""#)))
-    )));
+    let value = format!(r#"["{}"]"#, x(1000));
+    shard.refuses(unit(&format!("JSON.MSET{}", String::from_iter((0..10).map(|key| format!(" {key} $[*] {value}"))))));
     shard.accepts(unit(&format!("JSON.SET nested $ [[{}[]]]", "[],".repeat(100))));
-    shard.refuses(unit(&format!(r#"JSON.ARRAPPEND nested $[0,0,0,0][*] "{text}""#)));
+    shard.refuses(unit(&format!("JSON.ARRAPPEND nested $[0,0,0,0][*] {value}")));
 }

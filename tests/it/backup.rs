@@ -184,6 +184,8 @@ fn killing_the_backup_client_leaves_no_backup() {
     let (file, url) = (dir.path().join("b"), cluster.members[0].admin_url());
     let mut taking = start_taking(&url, &file);
     let at = holding(&relays) + 1;
+    // The relay may be far ahead of the client.
+    wait_until("the client writes", || names(dir.path()).into_iter().find(|name| name.ends_with(".part")));
     taking.kill();
     relays.iter().for_each(Relay::go_on);
     assert!(!file.exists(), "what is not whole never has the name");
