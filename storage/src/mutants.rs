@@ -29,6 +29,8 @@ pub enum Mutant {
     NoReconnect,
     /// A new leader evicts for a member that has not applied the evictions of the old one.
     NewLeaderEvictsAgain,
+    /// Members refuse a removed one only after a further entry, which its leader may never write.
+    RemovalNotRecorded,
     /// Slow work runs in place: reads under the lock, entries on the consensus thread.
     SlowWorkInline,
     /// A follower reads before it has applied the leader's index.

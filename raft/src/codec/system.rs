@@ -7,11 +7,13 @@
 use std::collections::BTreeSet;
 
 use bytes::{BufMut, Bytes, BytesMut};
+#[cfg(madsim)]
+use quorate_storage::mutants::{self, Mutant};
 use uuid::Uuid;
 
 use crate::codec::catalog::{Catalog, CatalogChange};
 use crate::codec::wire::{Malformed, Reader};
-use crate::types::MemberId;
+use crate::types::{MemberId, Membership};
 
 const VERSION: u8 = 1;
 
@@ -22,7 +24,7 @@ pub(crate) struct SystemState {
     pub(crate) cluster: Uuid,
     /// The next id to allocate.
     pub(crate) next_member: MemberId,
-    /// Removed members. If they connect, they learn why they are refused.
+    /// Removed members. If they connect, they learn why they are refused. Only those of the main group count.
     pub(crate) removed: BTreeSet<MemberId>,
     /// Not part of [`SystemState::put`]: it comes last in a manifest and in a snapshot's first message.
     pub(crate) catalog: Catalog,
@@ -128,11 +130,14 @@ impl SystemState {
         }
     }
 
-    /// Makes sure that these ids are never allocated again.
-    pub(crate) fn saw_members(&mut self, ids: impl Iterator<Item = MemberId>) {
-        for id in ids {
-            self.next_member = self.next_member.max(id + 1);
+    /// Applies a change of the members. Their ids are never allocated again, however they came in.
+    pub(crate) fn change_members(&mut self, before: &Membership, after: &Membership) {
+        self.next_member = after.nodes().map(|(id, _)| id + 1).fold(self.next_member, u64::max);
+        #[cfg(madsim)]
+        if mutants::on(Mutant::RemovalNotRecorded) {
+            return;
         }
+        self.removed.extend(before.nodes().map(|(id, _)| *id).filter(|id| after.get_node(id).is_none()));
     }
 
     pub(crate) fn put(&self, out: &mut BytesMut) {
@@ -165,7 +170,9 @@ mod tests {
         let ids: Vec<_> = (0..3).map(|_| state.apply(&SystemCommand::AllocateMember)).collect();
         assert_eq!(ids, [2u64, 3, 4].map(|i| Bytes::copy_from_slice(&i.to_be_bytes())));
         state.apply(&SystemCommand::Removed(4));
-        state.saw_members([2, 4].into_iter());
+        let voters = |ids: [u64; 2]| Membership::new_with_defaults(vec![ids.into()], []);
+        state.change_members(&voters([1, 2]), &voters([2, 3]));
+        assert_eq!(state.removed, [1, 4].into());
         assert_eq!(state.apply(&SystemCommand::AllocateMember)[..], 5u64.to_be_bytes());
 
         let mut out = BytesMut::new();

@@ -435,9 +435,9 @@ impl StateMachineAdapter {
             }
             Payload::Membership(membership) => {
                 let mut applied = shared.applied.lock();
-                applied.membership = StoredMembership::new(Some(log_id), membership.clone());
-                // Ids of members are never allocated again, however they came in.
-                applied.system.saw_members(membership.nodes().map(|(id, _)| *id));
+                let stored = StoredMembership::new(Some(log_id), membership.clone());
+                let before = std::mem::replace(&mut applied.membership, stored);
+                applied.system.change_members(before.membership(), membership);
                 drop(applied);
                 shared.version.fetch_add(1, SeqCst);
                 Vec::new()

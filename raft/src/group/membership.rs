@@ -313,8 +313,7 @@ impl Replica {
         self.removed.load(SeqCst)
     }
 
-    /// Records that a member was removed for good. If this fails, the member is removed nevertheless, and only gets a
-    /// less precise reason.
+    /// Makes members of 0.4.0 and earlier refuse a removed member. Later ones do so as they apply the membership.
     async fn record_removal(&self, id: MemberId) -> Result<(), ChangeError> {
         tracing::debug!(group = self.id, member = id, "a member was removed");
         let _ = self.system(SystemCommand::Removed(id)).await;

@@ -33,7 +33,10 @@ impl Handle {
             next += entries.len() as u64;
             for entry in entries {
                 match entry.payload {
-                    Payload::Membership(membership) => members = membership,
+                    Payload::Membership(membership) => {
+                        system.change_members(&members, &membership);
+                        members = membership;
+                    }
                     Payload::Normal(Data::System(bytes)) => {
                         system.apply(&SystemCommand::decode(bytes).map_err(io::Error::other)?);
                     }

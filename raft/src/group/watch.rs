@@ -40,8 +40,8 @@ struct Watch {
     state: ServerState,
     /// The state machine's version when the members were last published.
     version: u64,
-    /// The entry that had those members.
-    membership: Option<LogId>,
+    /// The entries that had those members: the effective one, and the committed one.
+    memberships: [Option<LogId>; 2],
     members: BTreeMap<MemberId, Member>,
     voters: BTreeSet<MemberId>,
     was_member: bool,
@@ -128,7 +128,7 @@ async fn follow_metrics(replica: Arc<Replica>) {
         maintenance: Maintenance::new(replica.clone()),
         state: ServerState::default(),
         version: 0,
-        membership: None,
+        memberships: [None; 2],
         members: BTreeMap::new(),
         voters: BTreeSet::new(),
         was_member: false,
@@ -283,11 +283,11 @@ impl Watch {
         if !replica.is_dependent() {
             replica.clocks.note_membership(id.index);
         }
-        let version = replica.consensus.machine.version();
-        if (self.version, self.membership) == (version, Some(*id)) {
+        let current = (replica.consensus.machine.version(), [Some(*id), *metrics.committed_membership_config.log_id()]);
+        if (self.version, self.memberships) == current {
             return;
         }
-        (self.version, self.membership) = (version, Some(*id));
+        (self.version, self.memberships) = current;
         let effective = metrics.membership_config.membership();
         let members: BTreeMap<MemberId, Member> = effective.nodes().map(owned).collect();
         let voters: BTreeSet<MemberId> = effective.voter_ids().collect();

@@ -219,8 +219,7 @@ pub async fn tend(run: Arc<Run>, machine: Arc<Machine>) {
     machine.under_repair.store(false, Relaxed);
 }
 
-/// True if the leader reports that the group has removed this member. The member itself may never learn of it, because
-/// no peer contacts it.
+/// True if the leader reports that the group has removed this member.
 async fn is_forgotten(run: &Run, machine: &Arc<Machine>) -> bool {
     let Some(id) = machine.member_id() else { return false };
     for asked in run.machines().into_iter().filter(|other| other.number != machine.number) {
@@ -242,7 +241,7 @@ async fn look_after(run: &Run, machine: &Arc<Machine>) {
         }
         if machine.is_on() {
             if round % 10 == 0 && is_forgotten(run, machine).await {
-                machine.record(Kind::Fault, "removed before it had joined: the operator lets it join again");
+                machine.record(Kind::Fault, "removed: the operator lets it join again");
                 machine.kill(true);
                 machine.empty_disk();
                 machine.start();

@@ -619,6 +619,9 @@ pub const ROWS: &[MutantSpec] = &[
     scripted(Mutant::Inside(Inside::NewLeaderEvictsAgain), "a new leader evicts for a member that lags", |plan| {
         play(plan, "a_new_leader_does_not_evict_again");
     }),
+    scripted(Mutant::Inside(Inside::RemovalNotRecorded), "a removed member may still connect", |plan| {
+        play(plan, "an_interrupted_removal_reaches_the_member");
+    }),
     scripted(Mutant::Inside(Inside::LinkPositionIgnored), "a link applies commands of its source twice", follow),
     scripted(
         Mutant::Inside(Inside::PartRepeatedAfterResume),

@@ -1,8 +1,10 @@
 //! Members that join, leave, and return under a new id.
 
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use quorate::cluster::api::Request;
+use tokio::time::sleep;
 
 use crate::record::history::{Act, Outcome};
 use crate::world::process;
@@ -144,6 +146,34 @@ pub async fn two_that_are_to_join_do_not_wait_for_each_other(s: Stage) -> Scenar
         s.client(number).must_find(NOTES, std::slice::from_ref(&kept)).await?;
     }
     Ok(())
+}
+
+/// The leader dies just after it has written the removal of a member that is down. That member learns of it when it returns.
+pub async fn an_interrupted_removal_reaches_the_member(s: Stage) -> ScenarioResult {
+    s.hand_over(1).await?;
+    let (id, removed, follower) = (s.id(3)?, s.machine(3)?, s.machine(2)?.group().ok_or("it does not run")?);
+    s.kill(3)?;
+
+    let written = async {
+        while follower.members().len() > 2 {
+            sleep(Duration::from_micros(100)).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        () = written => s.kill(1)?,
+        reply = s.admin(1, Request::Remove { id }) => return Err(format!("the removal ended too early: {reply:?}")),
+    }
+    s.start(1)?;
+    s.leader_besides(3).await?;
+    s.client(2).write(NOTES).await?;
+
+    s.start(3)?;
+    s.until("it learns of its removal", || removed.group().is_some_and(|group| group.is_removed())).await?;
+    s.cut_power(3)?;
+    removed.empty_disk();
+    s.start(3)?;
+    s.serves(3).await
 }
 
 /// The leader itself is removed: another member leads, and the old leader acknowledges nothing more.

@@ -150,6 +150,7 @@ pub const ALL: &[Scenario] = &[
     scenario!(members::a_machine_that_comes_first_waits_for_the_group),
     scenario!(members::machines_with_one_command_line_form_one_group, |plan| plan.tuning.forms = true),
     scenario!(members::two_that_are_to_join_do_not_wait_for_each_other, |plan| plan.machines = 5),
+    scenario!(members::an_interrupted_removal_reaches_the_member),
     scenario!(members::a_removed_leader_acknowledges_nothing_more),
     scenario!(members::an_empty_disk_under_an_old_id_is_not_counted),
     scenario!(members::half_of_an_even_group_is_no_majority, |plan| plan.machines = 4),

@@ -402,7 +402,7 @@ impl Machine {
     /// True if the machine has committed its role: voter, or intended learner. Until then the old voters may still be
     /// needed, and one of them may lose its disk next.
     pub async fn is_settled(&self) -> bool {
-        let Some(group) = self.group() else { return false };
+        let Some(group) = self.group().filter(|group| !group.is_removed()) else { return false };
         let status = group.status().await;
         let content = |voter: bool| voter || self.learner.load(Relaxed);
         !status.membership_changing && status.members.iter().any(|m| m.id == status.id && content(m.voter))
