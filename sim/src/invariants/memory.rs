@@ -1,7 +1,7 @@
 //! Eviction keeps the data near the smallest voter's `maxmemory`, and no write gets `-OOM` (`docs/memory.md`, "Eviction").
 //!
-//! A simulated member's memory is the estimated size of its data. The keys that the policy protects never fill the limit, so there
-//! is always a key to evict.
+//! A simulated member's memory is what its data has allocated, including the stored replies of idempotent writes. What the policy
+//! protects never fills the limit, so there is always a key to evict.
 
 use crate::plan::LEAST_MAXMEMORY;
 use crate::record::history::{Op, Outcome};

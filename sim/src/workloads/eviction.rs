@@ -38,7 +38,7 @@ pub async fn close(run: &Run) {
     sleep(Duration::from_secs(1)).await;
     for machine in run.machines().into_iter().filter(|machine| machine.votes()) {
         let engine = machine.engine.lock().upgrade().expect("a voter runs");
-        memory::fits(machine.number, engine.current().footprint(), run.plan.maxmemory(machine.number), &run.trace);
+        memory::fits(machine.number, engine.current().heap_bytes(), run.plan.maxmemory(machine.number), &run.trace);
     }
     if run.oracles.memory.lock().was_full {
         run.cover(coverage::FULL);

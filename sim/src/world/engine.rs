@@ -48,7 +48,7 @@ impl CheckedEngine {
         if self.replica.applied(oracles.states.lock().entry(self.shard.clone()).or_default(), entry) {
             queue_entries::read_entry(&mut oracles.queues.lock(), trace.now_ns(), entry);
             if plan.eviction.is_some() {
-                oracles.memory.lock().applied(self.engine.current().footprint(), trace);
+                oracles.memory.lock().applied(self.engine.current().heap_bytes(), trace);
             }
             if plan.has_sites {
                 let after = self.engine.current();
