@@ -320,6 +320,8 @@ fn estimates_follow_the_parsed_options() {
     // A sparse value can be longer than a dense one.
     member.run(&format!("SET h \"HYLL\\x01{}\"", "x".repeat(20_000)));
     let many = format!("PFADD h{}", members(100, ""));
+    member.run("BF.RESERVE present 0.01 10");
+    let filters = ["present", "new"].map(|key| format!("BF.MADD {key}{}", members(1000, "")));
     for (line, least) in [
         ("ZMPOP 1 count MIN COUNT 1000", 1000),
         ("BZMPOP 0 1 z MIN COUNT 1000", 1000),
@@ -327,6 +329,8 @@ fn estimates_follow_the_parsed_options() {
         ("ZSCAN z 0 MATCH count COUNT 1000", 1000),
         ("SORT l BY w_* GET a_* GET b_*", 3000),
         (many.as_str(), 1000),
+        (filters[0].as_str(), 50_000),
+        (filters[1].as_str(), 50_000),
     ] {
         let words = crate::common::words(line);
         let args: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();

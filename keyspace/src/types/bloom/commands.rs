@@ -149,13 +149,16 @@ fn add_items(
     out: &mut ReplyBuf,
 ) -> Done<Vec<Done<bool>>> {
     let (line, mut results) = (args.all(), Vec::new());
-    let present = writable(cx, line[1])?.map(|filter| filter.header().clone());
-    let (is_new, header) = (present.is_none(), present.map_or_else(|| options.ok_or(NOT_FOUND)?.header(), Ok)?);
+    let items = args.remaining() as u64;
+    let (steps, new) = match writable(cx, line[1])? {
+        Some(filter) => (filter.header().steps_to_add(items), None),
+        None => options.ok_or(NOT_FOUND)?.header().map(|header| (header.steps_to_add(items), Some(header)))?,
+    };
 
-    let steps = header.steps_to_add(args.remaining() as u64);
     out.meter().charge_each(steps as usize, cost::VISIT)?;
     cx.reserve_work(steps, out.meter())?;
-    if is_new {
+    let is_new = new.is_some();
+    if let Some(header) = new {
         create(cx, line[1], header, out)?;
     }
 
@@ -308,25 +311,33 @@ fn loadchunk(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> D
     cx.edit(key, Event::NONE, |filter: &mut Bloom| filter.0.bits.write(start, chunk, revision)).map(|_| out.ok())
 }
 
-/// The steps for the items of a call, and for a layer that they may add.
-fn steps_of_items(view: &View, db: u16, args: &[&[u8]]) -> u64 {
-    let Some(header) = view.value(db, args[1]).and_then(Bloom::from_ref).map(Bloom::header) else {
-        return 8 * args.len() as u64;
-    };
-    let next = (header.room() < args.len() as u64).then(|| header.next_layer()).flatten();
-    ((args.len() - 2) * header.probes()) as u64 + next.map_or(0, |layer| layer.bytes / STEP_BYTES as u64)
+fn header_of<'v>(view: &'v View, db: u16, key: &[u8]) -> Option<&'v Header> {
+    view.value(db, key).and_then(Bloom::from_ref).map(Bloom::header)
+}
+
+fn steps_to_test(view: &View, db: u16, args: &[&[u8]]) -> u64 {
+    ((args.len() - 2) * header_of(view, db, args[1]).map_or(1, Header::probes)) as u64
 }
 
 fn steps_to_create(header: Option<Header>) -> u64 {
     header.map_or(0, |header| header.bytes() / STEP_BYTES) as u64
 }
 
-fn steps_of_insert(view: &View, db: u16, args: &[&[u8]]) -> u64 {
-    let options =
-        Options::of_insert(&mut Args::new(args, 2)).ok().flatten().filter(|_| view.value(db, args[1]).is_none());
-    let new = options.and_then(|options| options.header().ok());
-    let items = new.as_ref().map_or_else(|| steps_of_items(view, db, args), |new| new.steps_to_add(args.len() as u64));
-    items + steps_to_create(new)
+/// The steps for the items of a call, and for a filter or a layer that they may create.
+fn steps_to_add(view: &View, db: u16, args: &[&[u8]], options: Option<Options>) -> u64 {
+    let items = args.len() as u64 - 2;
+    let steps = |header: &Header| {
+        let next = (header.room() < items).then(|| header.next_layer()).flatten();
+        header.steps_to_add(items) + next.map_or(0, |layer| layer.bytes / STEP_BYTES as u64)
+    };
+
+    header_of(view, db, args[1]).map_or_else(
+        || {
+            let new = options.and_then(|options| options.header().ok());
+            new.as_ref().map_or(0, steps) + steps_to_create(new)
+        },
+        steps,
+    )
 }
 
 const KEY: Arg = Arg::key("key", 0);
@@ -348,17 +359,23 @@ const FACTS: Meta = Meta {
 const INFO: Meta = Meta { args: &[KEY, Arg::string("fact").optional()], ..FACTS };
 const EXISTS: Meta = Meta {
     complexity: "O(K) for each item, with the K hashes of all layers",
-    work: Work::Of(steps_of_items),
+    work: Work::Of(steps_to_test),
     keys: &[KeySpec::one(key::RO | key::ACCESS)],
     args: &[KEY, ITEM],
     ..FACTS
 };
 const SCANDUMP: Meta =
     Meta { complexity: "O(N) for N bytes", work: Work::Values, flags: 0, args: &[KEY, Arg::int("cursor")], ..EXISTS };
-const ADD: Meta =
-    Meta { flags: flag::DENYOOM | flag::REPEATABLE, keys: &[KeySpec::one(key::RW | key::INSERT)], ..EXISTS };
+const ADD: Meta = Meta {
+    work: Work::Of(|view, db, args| steps_to_add(view, db, args, Some(Options::DEFAULT))),
+    flags: flag::DENYOOM | flag::REPEATABLE,
+    keys: &[KeySpec::one(key::RW | key::INSERT)],
+    ..EXISTS
+};
 const INSERT: Meta = Meta {
-    work: Work::Of(steps_of_insert),
+    work: Work::Of(|view, db, args| {
+        steps_to_add(view, db, args, Options::of_insert(&mut Args::new(args, 2)).ok().flatten())
+    }),
     args: &[
         KEY,
         Arg::int("capacity").token("CAPACITY").optional(),
