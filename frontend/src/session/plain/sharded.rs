@@ -61,13 +61,18 @@ struct Ticket {
 #[derive(Default)]
 struct Queue {
     waiting: Vec<Ticket>,
-    /// The units under way, and when the last one left for another member.
+    /// The units under way.
     units: usize,
-    forwarded_at: Option<Instant>,
-    /// The commands of that unit.
-    forwarded: usize,
+    /// When the last one left for another member, and with how many commands.
+    forwarded: Option<(Instant, usize)>,
     /// Since when it waits for other queues.
     held_since: Option<Instant>,
+}
+
+impl Queue {
+    fn forwarded_commands(&self) -> usize {
+        self.forwarded.map_or(0, |(_, commands)| commands)
+    }
 }
 
 /// The result of a unit.
@@ -209,13 +214,13 @@ impl Sharded {
 
         // A shard that is hot or has stalled must not hold the others back.
         let is_usual = |queue: &&Queue| {
-            queue.waiting.len() + queue.forwarded < long
-                && queue.forwarded_at.is_none_or(|at| now < at + 2 * LONGEST_WAIT)
+            queue.waiting.len() + queue.forwarded_commands() < long
+                && queue.forwarded.is_none_or(|(at, _)| now < at + 2 * LONGEST_WAIT)
         };
         let (mut waiting, mut forwarded, mut longest) = (0, 0, 0);
         for queue in self.queues.values().filter(is_usual) {
             waiting += queue.waiting.len();
-            forwarded += queue.forwarded;
+            forwarded += queue.forwarded_commands();
             longest = queue.waiting.len().max(longest);
         }
 
@@ -236,7 +241,7 @@ impl Sharded {
         let (now, mut due) = (Instant::now(), SmallVec::<[_; 16]>::new());
         let wanted = if self.server.shard().group().is_under_pressure() { self.wanted_length(now) } else { 0 };
         for (id, queue) in self.queues.iter_mut().filter(|(_, queue)| !queue.waiting.is_empty()) {
-            let is_free = queue.forwarded_at.is_none_or(|at| now >= at + LONGEST_WAIT);
+            let is_free = queue.forwarded.is_none_or(|(at, _)| now >= at + LONGEST_WAIT);
             let is_held = queue.waiting.len() < wanted && now < *queue.held_since.get_or_insert(now) + LONGEST_WAIT;
             if queue.waiting.len() >= READ_COMMANDS || is_free && !is_held {
                 queue.held_since = None;
@@ -252,8 +257,7 @@ impl Sharded {
             let shard = routes.as_ref().and_then(|routes| self.ready_shard(routes, id));
             let queue = self.queues.entry(id).or_default();
             queue.units += 1;
-            queue.forwarded_at = shard.as_ref().filter(|shard| !shard.group().is_leader()).map(|_| now);
-            queue.forwarded = queue.forwarded_at.map_or(0, |_| tickets.len());
+            queue.forwarded = shard.as_ref().filter(|shard| !shard.group().is_leader()).map(|_| (now, tickets.len()));
 
             let commands = tickets.len();
             self.units.push(match shard.and_then(|shard| Some((shard, self.unit_of(&tickets)?))) {
@@ -300,7 +304,7 @@ impl Sharded {
         let ended = self.free.len();
         while let Some(Answer { queue: id, tickets, replies }) = self.answers.pop() {
             let queue = self.queues.entry(id).or_default();
-            (queue.units, queue.forwarded_at, queue.forwarded) = (queue.units - 1, None, 0);
+            (queue.units, queue.forwarded) = (queue.units - 1, None);
             if queue.units == 0 && queue.waiting.is_empty() {
                 self.queues.remove(&id);
             }
