@@ -67,6 +67,9 @@ fn common_metrics(page: &mut Page, tenant: &Tenant, rows: &[Row]) {
         kinds.into_iter().zip(tenant.hub.totals().map(|count| count as f64)),
     );
     let Some(Row { executor, totals, .. }) = rows.first() else { return };
+    let pressure = f64::from(executor.group().is_under_pressure());
+    page.gauge("quorate_cpu_pressure", "1 while this member lacks CPU time, and waits for larger batches.", pressure);
+
     let (now, node) = (executor.engine().now_ms(), executor.node());
     let databases = (0..totals.databases()).map(|db| (db, totals.keyspace_info(db, now)));
     let databases: Vec<_> = databases.filter(|(_, info)| info.keys > 0).collect();
