@@ -247,6 +247,9 @@ def main() -> None:
     options.out.mkdir(parents=True, exist_ok=True)
     with group(options.binary, options.port, options.out) as members:
         counts = count(members, options.workload or list(WORKLOADS), 1 if options.once else RUNS, options.out)
+
+    # The size of a follower's batches depends on the machine, so these counts compare only side by side.
+    counts = {name: roles for name, roles in counts.items() if WORKLOADS[name].member == 0}
     recorded = json.loads(RECORDED.read_text())
     if options.record:
         RECORDED.write_text(json.dumps(recorded | counts, indent=2) + "\n")
