@@ -52,6 +52,8 @@ const WINDOW_BYTES: usize = 16 << 20;
 /// The pauses after failed requests.
 const FIRST_BACKOFF: Duration = Duration::from_millis(10);
 const LONGEST_BACKOFF: Duration = Duration::from_millis(200);
+/// How long entries wait for a connection. After each failure, every group tries again at once, but only then can it purge them.
+const CONNECTION_WAIT: Duration = Duration::from_millis(500);
 /// Longer than a follower forwards its reads after one has waited in vain.
 const CLIENTS_STAY: Duration = Duration::from_millis(500);
 /// Why a stream ends after [`Followers::cut_stream`].
@@ -282,7 +284,8 @@ impl RaftNetworkV2<TypeConfig> for Client {
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
         Box::pin(async move {
-            let opened = self.peer.open(self.network.group, option.soft_ttl()).await;
+            let wait = if self.lane == Lane::Log { CONNECTION_WAIT } else { option.soft_ttl() };
+            let opened = self.peer.open(self.network.group, wait).await;
             let mut exchange = opened.map_err(|error| unreachable(&error))?;
             exchange.at_end(Some(Kind::AppendEnd));
             let stream = AppendStream {
