@@ -22,7 +22,7 @@ from pathlib import Path
 MEMBERS = (1, 2, 3)
 SECRET = "only-for-this-benchmark"
 # Until the promises from before a restart have ended, and leaders have spread again.
-SETTLE_SECONDS = 3
+SETTLE_SECONDS = 6
 TIMEOUT_SECONDS = 60
 
 
@@ -53,12 +53,17 @@ def start(binary: str, folder: str, member: int) -> subprocess.Popen[bytes]:
     return subprocess.Popen(["ip", "netns", "exec", f"m{member}", *serve], stderr=subprocess.DEVNULL)
 
 
+def admin(member: int, path: str, body: dict[str, str] | None = None) -> dict[str, str]:
+    headers = {"Authorization": f"Bearer {SECRET}", "Content-Type": "application/json"}
+    data = json.dumps(body).encode() if body else None
+    request = urllib.request.Request(f"http://{host(member)}:8001{path}", data, headers)
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=5) as response:
+        return json.load(response)
+
+
 def role(member: int) -> str | None:
-    request = urllib.request.Request(f"http://{host(member)}:8001/v1/status")
-    request.add_header("Authorization", f"Bearer {SECRET}")
     try:
-        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=5) as response:
-            return json.load(response)["role"]
+        return admin(member, "/v1/status")["role"]
     except OSError:
         return None
 
@@ -85,12 +90,19 @@ def run_on_all(writers: list[socket.socket], command: str) -> float:
     return time.monotonic() - began
 
 
+def connect(args: argparse.Namespace, survivors: list[str]) -> list[socket.socket]:
+    """Connects one writer for each tenant, or six for each shard."""
+    count = args.tenants or 6 * args.shards
+    writers = [socket.create_connection((survivors[n % 2], 7001), TIMEOUT_SECONDS) for n in range(count)]
+    run_on_all(writers, f"AUTH t#.default {SECRET}" if args.tenants else f"AUTH {SECRET}")
+    return writers
+
+
 def measure(args: argparse.Namespace, folder: str, processes: dict[int, subprocess.Popen[bytes]]) -> float:
     leader = settled_leader()
-    survivors = [host(member) for member in MEMBERS if member != leader]
-    writers = [socket.create_connection((one, 7001), TIMEOUT_SECONDS) for one in survivors * (3 * args.shards)]
-    run_on_all(writers, f"AUTH {SECRET}")
-    run_on_all(writers, "SET key:# before")
+    writers = connect(args, [host(member) for member in MEMBERS if member != leader])
+    calm = run_on_all(writers, "SET key:# before")
+    time.sleep(args.idle)
 
     if args.fault == "silence":
         ip(f"link set v{leader} nomaster")
@@ -103,7 +115,7 @@ def measure(args: argparse.Namespace, folder: str, processes: dict[int, subproce
     if args.fault == "kill":
         processes[leader].wait()
         processes[leader] = start(args.binary, folder, leader)
-    print(f"member {leader}: {pause:.3f} s", file=sys.stderr)
+    print(f"member {leader}: {pause:.3f} s, and {calm:.3f} s without a fault", file=sys.stderr)
     return pause
 
 
@@ -113,6 +125,8 @@ def main() -> None:
     parser.add_argument("fault", choices=["kill", "silence", "stall"])
     parser.add_argument("--runs", type=int, default=20)
     parser.add_argument("--shards", type=int, default=1)
+    parser.add_argument("--tenants", type=int, default=0, help="write to this many tenants instead of default")
+    parser.add_argument("--idle", type=float, default=0, help="seconds without requests before the fault")
     parser.add_argument("--unshared", action="store_true", help=argparse.SUPPRESS)
     args = parser.parse_args()
     if not args.unshared:
@@ -122,9 +136,13 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as folder:
         processes = {member: start(args.binary, folder, member) for member in MEMBERS}
         try:
+            leader = settled_leader()
             if args.shards > 1:
-                admin = f"--admin {host(settled_leader())}:8001 --token {SECRET}"
-                subprocess.run([args.binary, *f"tenant set default --shards {args.shards} {admin}".split()], check=True)
+                flags = f"--shards {args.shards} --admin {host(leader)}:8001 --token {SECRET}"
+                subprocess.run([args.binary, *f"tenant set default {flags}".split()], check=True)
+            for number in range(args.tenants):
+                admin(leader, "/v1/tenants", {"name": f"t{number}", "password": SECRET})
+
             pauses = [measure(args, folder, processes) for _ in range(args.runs)]
         finally:
             for process in processes.values():
