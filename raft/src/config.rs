@@ -44,10 +44,24 @@ pub struct RaftTimings {
     pub election_max: Duration,
 }
 
-impl RaftTimings {
+/// When a leader sends heartbeats. Invariant: the two times together are shorter than `election_min`.
+pub(crate) struct Heartbeats {
+    pub(crate) interval: Duration,
     /// For how long an answer of a member replaces its heartbeats.
-    pub(crate) fn heartbeat_spared(&self) -> Duration {
-        (self.election_min.saturating_sub(self.heartbeat) / 8).min(4 * self.heartbeat)
+    pub(crate) spared: Duration,
+}
+
+impl RaftTimings {
+    pub(crate) fn main_heartbeats(&self) -> Heartbeats {
+        let spared = (self.election_min.saturating_sub(self.heartbeat) / 8).min(4 * self.heartbeat);
+        Heartbeats { interval: self.heartbeat, spared }
+    }
+
+    /// The followers of a dependent group watch their leader's process, and reads renew the lease. So its heartbeats only keep openraft
+    /// accepting writes, which takes an answer in each `election_max`. With hundreds of groups awake, they cost more than the writes.
+    pub(crate) fn dependent_heartbeats(&self) -> Heartbeats {
+        let interval = (self.election_min * 3 / 5).clamp(self.heartbeat, 3 * self.heartbeat);
+        Heartbeats { interval, spared: (self.election_min.saturating_sub(interval) / 2).min(interval) }
     }
 }
 

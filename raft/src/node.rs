@@ -138,7 +138,7 @@ impl Node {
         if config.limits.unit_bytes + (1 << 20) > config.limits.frame_bytes {
             return Err(NodeError::Config("a unit at its limit must fit into a frame, with 1 MiB to spare".into()));
         }
-        raft_config(&config.timings)?;
+        raft_config(&config.timings, config.timings.main_heartbeats())?;
         let promises = Promises::open(&config).await;
         let directory = Directory::new(config.identity);
         let security = Security { secret: config.secret.clone(), tls: config.tls.clone() };

@@ -219,7 +219,7 @@ settings! {
          a site";
     WriteTimeout "write-timeout", Kind::Millis(1, INT_MAX), "5s", NONE,
         "Maximum time that a command waits for a leader and a quorum";
-    HeartbeatMs "heartbeat-ms", Kind::Int(1, 60_000), "50", PINNED | MILLISECONDS, "Milliseconds between heartbeats of the leader; a member that has answered lately gets none";
+    HeartbeatMs "heartbeat-ms", Kind::Int(1, 60_000), "50", PINNED | MILLISECONDS, "Milliseconds between heartbeats of the cluster's leader; a member that has answered lately gets none, and further tenants and shards send fewer";
     ElectionTimeoutMs "election-timeout-ms", Kind::Int(10, 600_000), "250", PINNED | MILLISECONDS,
         "Base time of elections in milliseconds: a dead leader is replaced after a quarter of it, and one that stalls after 2.5 to 3 times it";
     FastFailover "fast-failover", Kind::Bool, "yes", PINNED,

@@ -43,7 +43,7 @@ use tokio::sync::broadcast;
 
 use crate::api::StateMachine;
 use crate::codec::manifest::decode_manifest;
-use crate::config::{NodeConfig, RaftTimings};
+use crate::config::{Heartbeats, NodeConfig, RaftTimings};
 use crate::consensus::activity::Activity;
 use crate::consensus::barrier::Barrier;
 use crate::consensus::catch_up::CatchUp;
@@ -154,7 +154,8 @@ impl Consensus {
             snapshot_rate: limits.snapshot_rate,
         };
         adapter.begin_replay(log.bytes_after(adapter.applied_index()), config.progress.clone());
-        let raft_config = Arc::new(raft_config(timings)?);
+        let heartbeats = if is_dependent { timings.dependent_heartbeats() } else { timings.main_heartbeats() };
+        let raft_config = Arc::new(raft_config(timings, heartbeats)?);
         let applying = adapter.applying(log_store.clone());
         let start = |log_store| RaftHandle::new(me, raft_config.clone(), network.clone(), log_store, applying.clone());
         let raft = match start(log_store.clone()).await {
@@ -341,12 +342,12 @@ fn check_directory(
 }
 
 /// Translates the timings into openraft's configuration, and validates them.
-pub(crate) fn raft_config(timings: &RaftTimings) -> Result<openraft::Config, NodeError> {
+pub(crate) fn raft_config(timings: &RaftTimings, heartbeats: Heartbeats) -> Result<openraft::Config, NodeError> {
     let ms = |d: Duration| d.as_millis() as u64;
     openraft::Config {
-        heartbeat_interval: ms(timings.heartbeat),
+        heartbeat_interval: ms(heartbeats.interval),
         // A member that has answered lately needs none. So entries replace heartbeats, and long timeouts need fewer.
-        heartbeat_min_interval: Some(ms(timings.heartbeat_spared())),
+        heartbeat_min_interval: Some(ms(heartbeats.spared)),
         election_timeout_min: ms(timings.election_min),
         election_timeout_max: ms(timings.election_max),
         // This crate triggers checkpoints and purges, by bytes and not by number of entries.

@@ -48,9 +48,8 @@ impl Sleep {
         if facts.leads {
             self.lead(replica, now, facts.own_applied && missing.is_none());
         } else {
-            if self.gate.take().is_some() {
-                consensus.raft.runtime_config().tick(true);
-            }
+            self.gate = None;
+            self.resume_timers(replica);
             // Without a majority, elections would only cost time.
             replica.allow_elections(!follows && missing.is_none() && facts.votes && replica.is_listed(now));
         }
@@ -72,6 +71,9 @@ impl Sleep {
     }
 
     fn lead(&mut self, replica: &Arc<Replica>, metrics: &Metrics, may_sleep: bool) {
+        // Not in the call that wakes the group: the barrier sends a heartbeat then, and would wait behind the timer's.
+        self.resume_timers(replica);
+
         let consensus = &replica.consensus;
         let position = (metrics.last_log_index, metrics.last_applied.map(|id| id.index()));
         let has_moved = std::mem::replace(&mut self.position, position) != position;
@@ -82,7 +84,6 @@ impl Sleep {
         if consensus.activity.take_request(is_idle) || is_busy {
             self.active_at = Instant::now();
             if let Some(gate) = self.gate.take() {
-                consensus.raft.runtime_config().tick(true);
                 let replica = replica.clone();
                 spawn(async move {
                     let _ = replica.consensus.barrier.wait().await;
@@ -99,6 +100,13 @@ impl Sleep {
         #[cfg(madsim)]
         if mutants::on(Mutant::LeaseWhileAsleep) {
             consensus.lease.freeze(self.gate.is_some());
+        }
+    }
+
+    fn resume_timers(&self, replica: &Replica) {
+        let config = replica.consensus.raft.runtime_config();
+        if self.gate.is_none() && !config.is_tick_enabled() {
+            config.tick(true);
         }
     }
 }

@@ -28,7 +28,9 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(3);
 const STEADY_LOOKS: u32 = 16;
 /// Maximum time between two looks.
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The same for a dependent group that needs no lease.
+/// Time between two looks at a busy follower of a dependent group. Only maintenance needs them.
+const FOLLOWER_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Maximum time between two looks at a dependent group that needs no lease.
 const ASLEEP_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 struct Watch {
@@ -160,11 +162,16 @@ async fn follow_metrics(replica: Arc<Replica>) {
             return;
         }
         // The metrics of an idle member change less often, so that it saves this timer.
-        let interval = if roles.last.lock().1.elapsed() < MAX_POLL_INTERVAL { MIN_POLL_INTERVAL } else { steady };
+        let interval = match () {
+            () if roles.last.lock().1.elapsed() < MAX_POLL_INTERVAL => MIN_POLL_INTERVAL,
+            () if replica.is_dependent() && seen.state.is_follower() => FOLLOWER_POLL_INTERVAL,
+            () => steady,
+        };
         let rest = interval.saturating_sub(looked.elapsed());
         if !rest.is_zero() {
             tokio::select! {
                 biased;
+                () = replica.stop.notified() => return,
                 () = new_roles => {}
                 () = replica.consensus.activity.look.notified(), if replica.is_dependent() => watch.maintenance.run_soon(),
                 () = tokio::time::sleep(rest) => {}
