@@ -33,6 +33,20 @@ pub async fn a_follower_that_restarts_keeps_what_is_committed(s: Stage) -> Scena
     Ok(())
 }
 
+/// Kills a follower, and writes until the leader has purged entries that the follower lacks.
+async fn leave_behind(s: &Stage, leader: usize, behind: usize, kept: &mut Vec<String>) -> ScenarioResult {
+    let group = s.machine(leader)?.group().ok_or("the leader does not serve")?;
+    s.kill(behind)?;
+
+    let (last, deadline) = (group.status().await.last_log, s.deadline());
+    while group.status().await.purged <= last {
+        expect(s.run.trace.now() < deadline, "the leader does not purge its log")?;
+        kept.push(s.client(leader).write(NOTES).await?);
+        s.wait(60).await;
+    }
+    Ok(())
+}
+
 /// Entries arrive while a snapshot is transferred and installed; none may be missing after it.
 pub async fn entries_behind_an_installed_snapshot_leave_no_gap(s: Stage) -> ScenarioResult {
     let mut kept = Vec::new();
@@ -40,11 +54,7 @@ pub async fn entries_behind_an_installed_snapshot_leave_no_gap(s: Stage) -> Scen
         let leader = s.leader().await?;
         let behind = s.others(leader)[round % 2];
         let installed = s.count_events(behind, "installed a snapshot");
-        s.kill(behind)?;
-        for _ in 0..25 {
-            kept.push(s.client(leader).write(NOTES).await?);
-            s.wait(60).await;
-        }
+        leave_behind(&s, leader, behind, &mut kept).await?;
         s.start(behind)?;
         s.until("it installs a snapshot", || s.count_events(behind, "installed a snapshot") > installed).await?;
         kept.push(s.client(leader).write(NOTES).await?);
@@ -133,13 +143,7 @@ pub async fn a_power_cut_while_a_snapshot_is_installed_loses_nothing(s: Stage) -
         let leader = s.leader().await?;
         let behind = s.others(leader)[step as usize % 2];
         let machine = s.machine(behind)?;
-        s.kill(behind)?;
-        let checkpoints = s.count_events(leader, "checkpoint up to");
-        for _ in 0..12 {
-            kept.push(s.client(leader).write(NOTES).await?);
-            s.wait(60).await;
-        }
-        s.until("the log is cut", || s.count_events(leader, "checkpoint up to") >= checkpoints + 2).await?;
+        leave_behind(&s, leader, behind, &mut kept).await?;
         let installed = s.count_events(behind, "installed a snapshot");
         machine.rows.lock().cut_power_after(step * 3);
         s.start(behind)?;
