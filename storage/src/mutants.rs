@@ -31,6 +31,8 @@ pub enum Mutant {
     NewLeaderEvictsAgain,
     /// Members refuse a removed one only after a further entry, which its leader may never write.
     RemovalNotRecorded,
+    /// A candidate ignores a vote that takes longer than an election timeout.
+    LateVoteIgnored,
     /// Slow work runs in place: reads under the lock, entries on the consensus thread.
     SlowWorkInline,
     /// A follower reads before it has applied the leader's index.

@@ -20,6 +20,8 @@ use openraft::network::{Backoff, RPCOption, RaftNetworkFactory};
 use openraft::raft::{
     AppendEntriesRequest, AppendError, SnapshotResponse, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
+#[cfg(madsim)]
+use quorate_storage::mutants::{self, Mutant};
 use quorate_storage::wal::{GroupLog, SyncPolicy};
 
 use crate::codec::entry::payload_bytes;
@@ -54,6 +56,8 @@ const FIRST_BACKOFF: Duration = Duration::from_millis(10);
 const LONGEST_BACKOFF: Duration = Duration::from_millis(200);
 /// How long entries wait for a connection. After each failure, every group tries again at once, but only then can it purge them.
 const CONNECTION_WAIT: Duration = Duration::from_millis(500);
+/// A vote may take this many election timeouts, because the voter syncs it first. openraft ignores votes for an earlier term.
+const VOTE_TIMEOUTS: u32 = 4;
 /// Longer than a follower forwards its reads after one has waited in vain.
 const CLIENTS_STAY: Duration = Duration::from_millis(500);
 /// Why a stream ends after [`Followers::cut_stream`].
@@ -323,7 +327,10 @@ impl RaftNetworkV2<TypeConfig> for Client {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
-        self.ask_vote(Kind::Vote, &rpc, &option).await
+        let timeout = option.hard_ttl() * VOTE_TIMEOUTS;
+        #[cfg(madsim)]
+        let timeout = if mutants::on(Mutant::LateVoteIgnored) { option.hard_ttl() } else { timeout };
+        self.ask_vote(Kind::Vote, &rpc, timeout).await
     }
 
     async fn pre_vote(
@@ -339,7 +346,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
         if stand_back.withholds_request(rpc.vote.leader_id().term, backlog, Instant::now()) {
             return Err(RPCError::Network(NetworkError::from_string("this member lets the others try first")));
         }
-        self.ask_vote(Kind::PreVote, &rpc, &option).await
+        self.ask_vote(Kind::PreVote, &rpc, option.hard_ttl()).await
     }
 
     async fn full_snapshot(
@@ -416,11 +423,11 @@ impl Client {
         &self,
         kind: Kind,
         request: &VoteRequest<TypeConfig>,
-        option: &RPCOption,
+        timeout: Duration,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
         let body: Bytes = self
             .peer
-            .ask(Lane::Urgent, kind, self.network.group, option.hard_ttl(), |out| put_vote_request(out, request))
+            .ask(Lane::Urgent, kind, self.network.group, timeout, |out| put_vote_request(out, request))
             .await
             .map_err(|error| unreachable(&error))?;
         read_vote_response(body).map_err(|e| malformed(&e))

@@ -39,7 +39,9 @@ impl Siblings<Handle> {
         while self.is_needed() {
             let has_changed = self.round(&main.state, last_round);
             let version = main.with(|main| main.consensus.machine.version());
-            let (connections, is_removed) = (main.transport.connection_changes(), main.removed.load(SeqCst));
+            // The end of a connection is no news yet: the member soon connects again or counts as dead. Until then, the groups
+            // that it led need the CPU time for their elections.
+            let (connections, is_removed) = (main.transport.connections_begun(), main.removed.load(SeqCst));
             let now = Some((version, connections, is_removed));
             if has_changed || seen != now {
                 // A member that is back needs the commit index of each group.

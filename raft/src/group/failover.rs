@@ -59,7 +59,8 @@ impl Replica {
             if self.suspects(leader) {
                 #[cfg(madsim)]
                 self.consensus.requests.promise.forget_if(Mutant::RefusalTakenAsProof);
-                Box::pin(self.campaign(leader)).await;
+                let has_stood = Box::pin(self.campaign(leader)).await.is_some();
+                tracing::debug!(group = self.id, %leader, has_stood, "the leader seemed to be gone");
             }
         }
     }
@@ -144,7 +145,6 @@ impl Replica {
         let raft = &self.consensus.raft;
         let elect = async {
             self.support(leader).await?;
-            tracing::debug!(group = self.id, "the leader seems to be gone: starting an election");
             raft.trigger().elect(false).await.ok()
         };
         self.consensus.requests.promise.withdrawn(raft, elect).await

@@ -303,8 +303,8 @@ impl Group {
     }
 
     /// Signals that [`Group::leader`], [`Group::transfers`], [`Group::cut_off`], [`Group::is_removed`], the placement or
-    /// this member's replica may have changed. A dependent group also signals changes of its members, their health and their
-    /// connections.
+    /// this member's replica may have changed. A dependent group also signals changes of its members and their health, and new
+    /// connections to them.
     pub fn leadership(&self) -> &Signal {
         &self.handle.leader_changed
     }

@@ -40,6 +40,7 @@ impl NewConnection {
         let Self { peer, connection, queues } = self;
         let running = Running::new(&shared);
         shared.connection_changes.fetch_add(1, SeqCst);
+        shared.connections_begun.fetch_add(1, SeqCst);
         let (reader, writer) = tokio::io::split(stream);
         let ended = tokio::select! {
             biased;

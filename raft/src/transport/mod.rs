@@ -219,6 +219,10 @@ impl Transport {
         self.shared.connection_changes.load(SeqCst)
     }
 
+    pub(crate) fn connections_begun(&self) -> u64 {
+        self.shared.connections_begun.load(SeqCst)
+    }
+
     /// Returns whether anything arrived from a member within this time.
     pub(crate) fn was_active_within(&self, id: MemberId, time: Duration) -> bool {
         let connection = self.shared.peer(id).and_then(|peer| peer.connection());

@@ -59,6 +59,7 @@ pub(crate) struct Shared {
     pub(super) running: AtomicUsize,
     /// How often a connection began or ended.
     pub(super) connection_changes: AtomicU64,
+    pub(super) connections_begun: AtomicU64,
     /// Notified when a peer becomes suspect.
     pub(super) suspicion: Signal,
     pub(super) on_refused: Mutex<Vec<OnRefused>>,
@@ -82,6 +83,7 @@ impl Shared {
             last_accepted: Mutex::default(),
             running: AtomicUsize::new(0),
             connection_changes: AtomicU64::new(0),
+            connections_begun: AtomicU64::new(0),
             suspicion: Signal::default(),
             on_refused: Mutex::default(),
             rejections: Mutex::default(),

@@ -622,6 +622,9 @@ pub const ROWS: &[MutantSpec] = &[
     scripted(Mutant::Inside(Inside::RemovalNotRecorded), "a removed member may still connect", |plan| {
         play(plan, "an_interrupted_removal_reaches_the_member");
     }),
+    scripted(Mutant::Inside(Inside::LateVoteIgnored), "a candidate ignores the vote of a slow disk", |plan| {
+        play(plan, "slow_disks_cause_few_elections");
+    }),
     scripted(Mutant::Inside(Inside::LinkPositionIgnored), "a link applies commands of its source twice", follow),
     scripted(
         Mutant::Inside(Inside::PartRepeatedAfterResume),

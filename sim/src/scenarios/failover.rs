@@ -1,8 +1,10 @@
 //! A failover is fast, and never faster than the lease allows.
 
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use super::script::{NOTES, ScenarioResult, Stage, expect, text_of};
+use super::tenants::{create, leader_of};
 use crate::faults::network::{reset, set_links};
 use crate::record::history::{Act, Outcome};
 
@@ -88,4 +90,48 @@ pub async fn doubts_unseat_no_leader(s: Stage) -> ScenarioResult {
 
     expect(group.is_leader() && group.term() == term, "there was an election")?;
     s.mend()
+}
+
+/// A voter syncs its vote before it answers, and half of the syncs take longer than an election timeout here. A pre-vote can still
+/// overtake a vote, which costs a term.
+pub async fn slow_disks_cause_few_elections(s: Stage) -> ScenarioResult {
+    const FAILOVERS: u64 = 40;
+    let term_of = |number| Ok::<_, String>(s.machine(number)?.group().ok_or("it does not serve")?.term());
+    let set_syncs = |us| s.run.machines().iter().for_each(|machine| machine.sync_us.store(us, Relaxed));
+
+    let mut terms = 0;
+    for _ in 0..FAILOVERS {
+        s.wait(SETTLE_MS).await;
+        let old = s.leader().await?;
+        let before = term_of(old)?;
+
+        set_syncs(s.run.plan.tuning.election_ms * 2000);
+        s.kill(old)?;
+        terms += term_of(s.leader_besides(old).await?)? - before;
+        set_syncs(s.run.plan.tuning.sync_us);
+        s.start(old)?;
+    }
+
+    let outcome = format!("{FAILOVERS} failovers have taken {terms} terms");
+    s.note(&outcome);
+    expect(terms < 3 * FAILOVERS, outcome)
+}
+
+/// The tenants that a dead member has led need the CPU time.
+pub async fn a_lost_follower_wakes_no_tenant(s: Stage) -> ScenarioResult {
+    create(&s, "a").await?;
+    s.wait(SETTLE_MS).await;
+    let leader = leader_of(&s, "a", 0).await?;
+    s.hand_over(leader).await?;
+    let tenant = s.machine(leader)?.tenant("a").ok_or("it is gone")?;
+    s.wait(SETTLE_MS).await;
+
+    let follower = s.others(leader)[0];
+    s.kill(follower)?;
+    s.wait(SETTLE_MS).await;
+    let quiet = tenant.group().status().await.quorum_ack_age;
+    expect(quiet > Some(Duration::from_millis(SETTLE_MS)), format!("the last heartbeat was {quiet:?} ago"))?;
+
+    s.start(follower)?;
+    s.serves(follower).await
 }

@@ -108,6 +108,8 @@ pub const ALL: &[Scenario] = &[
     scenario!(failover::a_lost_leader_is_replaced_within_one_election_timeout, |plan| plan.tuning.election_ms = 600),
     scenario!(failover::a_rejected_leader_serves_no_stale_read, |plan| plan.tuning.election_ms = 2400),
     scenario!(failover::doubts_unseat_no_leader),
+    scenario!(failover::slow_disks_cause_few_elections),
+    scenario!(failover::a_lost_follower_wakes_no_tenant),
     scenario!(eviction::a_new_leader_does_not_evict_again),
     scenario!(reads::a_leader_with_a_longer_timeout_serves_no_stale_read),
     scenario!(reads::a_voter_that_restarts_with_a_shorter_timeout_keeps_its_promise, |plan| plan
