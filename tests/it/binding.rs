@@ -3,7 +3,7 @@
 use crate::BINARY;
 use quorate_testkit::ports::PortBlock;
 use quorate_testkit::process::Process;
-use quorate_testkit::{Cluster, ClusterOptions, Conn, TIMEOUT, Value, http};
+use quorate_testkit::{Cluster, ClusterOptions, Conn, TIMEOUT, Value, http, wait_until};
 use serde_json::json;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -89,6 +89,7 @@ fn protected_mode_serves_only_this_machine_until_there_is_a_password() {
     let mut inside = cluster.members[0].conn();
     assert_eq!(inside.cmd("PING").unwrap(), Value::Simple("PONG".into()));
     let sentinel = SocketAddr::from((address, cluster.sentinels()[0].port()));
+    wait_until("the Sentinel port is open", || Conn::open(sentinel).ok());
     let is_denied = |port| {
         let answer = Conn::open(port).expect("it listens there").read_to_end().expect("it closes");
         assert!(answer.starts_with(b"-DENIED "), "{}", String::from_utf8_lossy(&answer));

@@ -208,6 +208,7 @@ fn the_sentinel_port_can_require_tls() {
     member.command_mut().extend(files(&ours.certificate("server"), &ours));
     member.start();
     member.wait_ready();
+    wait_until("the Sentinel port is open", || TcpStream::connect(addr).ok());
     let ask = "SENTINEL GET-MASTER-ADDR-BY-NAME mymaster";
     let master = |own: Option<&Certificate>| Secure::open(addr, &ours.file, own).and_then(|mut conn| conn.cmd(ask));
     assert_eq!(

@@ -101,7 +101,8 @@ fn sentinel_and_cluster_clients_find_the_leader() {
     let cluster = start(ClusterOptions::new(BINARY).sentinels().args("--follower-mode redirect"));
     let leader = cluster.members[cluster.leader()].client;
 
-    let mut sentinel = Conn::open(cluster.sentinels()[cluster.follower()]).unwrap();
+    let port = cluster.sentinels()[cluster.follower()];
+    let mut sentinel = wait_until("the Sentinel port is open", || Conn::open(port).ok());
     eventually(&mut sentinel, "SENTINEL GET-MASTER-ADDR-BY-NAME mymaster", &format!("127.0.0.1 {}", leader.port()));
 
     let moved = cluster.members[cluster.follower()].conn().cmd("SET a 1").unwrap();
