@@ -31,6 +31,12 @@ pub fn record(binary: &Path, release: &Path) {
                 assert_eq!(conn.cmd("SAVE").unwrap(), Value::ok());
                 continue;
             }
+            "unloaded" => {
+                wait_until("the tenant has data on flash", || {
+                    (crate::flash::figure(&mut conn, "data_bytes") > 0).then_some(())
+                });
+                continue;
+            }
             "quorate" => {
                 let words: Vec<&str> = rest.split(' ').collect();
                 succeed(binary, &[&words[..], &["--admin", &leader.admin_url()]].concat());
@@ -147,6 +153,8 @@ fn contents(conn: &mut Conn, reads: Vec<Vec<Vec<u8>>>) -> Vec<u8> {
                 "set" => &["SMEMBERS key"],
                 "zset" => &["ZRANGE key 0 -1 WITHSCORES"],
                 "stream" => &["XINFO STREAM key FULL COUNT 0"],
+                "ReJSON-RL" => &["JSON.GET key"],
+                "MBbloom--" => &["BF.INFO key", "BF.SCANDUMP key 1"],
                 other => panic!("add a command that reads a {other}"),
             };
             for line in lines.iter().chain(&["PEXPIRETIME key", "OBJECT ENCODING key"]) {
