@@ -229,3 +229,29 @@ fn clients_that_share_the_unit_of_a_shard_keep_their_own_replies_and_limits() {
         assert!(lengths.iter().map(|reply| reply.as_text().unwrap().len()).eq(100_000..100_008));
     }
 }
+
+#[test]
+fn large_reads_on_shards_count_one_hit_each() {
+    let cluster = one_member("");
+    reshard(&cluster.members[0], "default 4");
+    let mut conn = cluster.members[0].conn();
+    let mut observer = cluster.members[0].conn();
+    ok(&mut observer, "CONFIG SET pipeline-order key");
+
+    // Each key is in another shard. The last value needs a long read.
+    let value = |key: &str| key.repeat(if key == "c" { 600_000 } else { 100_000 });
+    for key in ["a", "b", "c"] {
+        assert_eq!(observer.call(&["SET", key, &value(key)]).unwrap(), Value::ok());
+    }
+
+    for keys in [["a", "a"], ["a", "b"], ["c", "a"]] {
+        pool(&mut conn, &mut observer);
+        ok(&mut observer, "CONFIG RESETSTAT");
+        let keys = keys.repeat(10);
+        conn.send_bytes(&Vec::from_iter(keys.iter().flat_map(|key| encode(&["GET", key])))).unwrap();
+        for key in &keys {
+            assert!(conn.read().unwrap() == Value::bulk(value(key)), "the reply to GET {key}");
+        }
+        assert_eq!(observer.info("stats", "keyspace_hits"), "20", "{keys:?}");
+    }
+}

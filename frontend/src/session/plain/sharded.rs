@@ -5,7 +5,7 @@
 //! lacks CPU time, the queues also wait for each other.
 //!
 //! Invariant: writes whose order matters are never under way together. So any of them can fail alone, and its session repeats it.
-//! Such reads share one unit, and those after a failed one are repeated, too.
+//! Reads whose order matters share one unit, which ends at the first that it cannot answer. So no read that has run is repeated.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -331,17 +331,14 @@ impl Sharded {
 
     fn accept(&mut self, ticket: Ticket, reply: &[u8]) {
         let job = self.job(ticket);
-        job.is_stopped |= job.replies.len() >= FLUSH_BYTES;
-        if job.is_stopped && job.kind == Kind::Reads {
-            return;
-        }
-
         job.places[ticket.at] = job.replies.len()..job.replies.len() + reply.len();
         job.replies.extend_from_slice(reply);
         if job.replies.len() >= CHARGED_BATCH_BYTES {
             job.request.connection.client.charge(Part::Replies, job.replies.capacity());
         }
 
+        // The session sends large replies as they come. Until it takes over, each shard adds at most the replies of one unit.
+        job.is_stopped |= job.replies.len() >= FLUSH_BYTES;
         let is_next_due = job.strict.is_some() && ticket.at + 1 < job.commands.len();
         if is_next_due && !job.is_stopped && !job.request.connection.client.must_leave() {
             self.enqueue(Ticket { at: ticket.at + 1, ..ticket });
@@ -372,7 +369,7 @@ impl Job {
         request.connection.history.has_written |= kind == Kind::Writes;
 
         let (now, answered) = (Instant::now(), places.iter().take_while(|place| !place.is_empty()).count());
-        if kind == Kind::Reads || places[answered..].iter().all(Range::is_empty) {
+        if places[answered..].iter().all(Range::is_empty) {
             if answered == 0 {
                 return request.give_back();
             }
@@ -387,9 +384,13 @@ impl Job {
             }
         }
 
-        let (replies, mut partial) = (Bytes::from(replies), Vec::new());
-        for (at, (command, place)) in commands.into_iter().zip(places).enumerate() {
-            if place.is_empty() || kind == Kind::Reads && at > answered {
+        // These replies wait in the session until the client has read the earlier ones.
+        let mut replies = Bytes::from(replies);
+        server.shared.metrics.local.charge_pieces(std::slice::from_mut(&mut replies));
+
+        let mut partial = Vec::new();
+        for (command, place) in commands.into_iter().zip(places) {
+            if place.is_empty() {
                 partial.push(Progress::NotRun(command.request));
                 continue;
             }
