@@ -167,7 +167,9 @@ fn read_unit(unit: Unit<'_>) -> Result<UnitFacts, Corrupt> {
             Step::Colocate(rules) => format!("set the colocation rules {rules:?}"),
             Step::Stage(id, [from, _], _) => format!("transaction {id:032x}: stage keys of group {from}"),
             Step::Drop(number) => format!("move {number}: drop the released buckets"),
-            Step::TakeLock(id, ShardLock { slots, .. }, _) | Step::Lock(id, Lock { slots, .. }, _) => match slots {
+            Step::TakeLock(id, ShardLock { slots, .. }, _)
+            | Step::TakeLockIfSmall { id, lock: ShardLock { slots, .. }, .. }
+            | Step::Lock(id, Lock { slots, .. }, _) => match slots {
                 Some(slots) => format!("transaction {id:032x}: lock {} slots", slots.len()),
                 None => format!("transaction {id:032x}: lock the shard"),
             },

@@ -82,7 +82,7 @@ pub use portable::Portable;
 pub use quorate_lua::cache::{Account as CodeAccount, CodeCache};
 pub use quorate_lua::{LocalFailure, check_memory as check_script_memory};
 pub use read::{Budget, NEEDS_LOG, ReadRun, WRITES};
-pub use scripts::{SERVER_COMMANDS, categories_in_scripts};
+pub use scripts::{CodeLoad, SERVER_COMMANDS, categories_in_scripts};
 pub use snapshot::Restore;
 pub use state::blocking::waiters::{CallId, CallOwner};
 pub use state::garbage::Garbage;

@@ -7,6 +7,7 @@
 //! From [`level::MEASURED_WORK`] on, a call costs the work that it did ([`crate::base::meter`]). Below that level, it costs
 //! its estimate ([`crate::work`]).
 
+mod code_load;
 mod scope;
 mod server_commands;
 
@@ -16,6 +17,7 @@ use std::sync::Arc;
 use bytes::BytesMut;
 use quorate_lua::{Call, Flags, Function, Halt, Host, Library, Program, Stop, declared_flags};
 
+pub use self::code_load::CodeLoad;
 use self::scope::Scope;
 pub use self::server_commands::{SERVER_COMMANDS, categories_in_scripts};
 use crate::acl::Request;

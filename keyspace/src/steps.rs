@@ -40,6 +40,18 @@ pub enum Step<'a> {
     Drop(u64),
     /// Takes a lock, and returns the values of these keys in all databases.
     TakeLock(TransactionId, ShardLock<'a>, Vec<&'a [u8]>),
+    /// [`Step::TakeLock`], unless the values are large. Then the shard only replies [`StepReply::TooLarge`]. Needs
+    /// [`level::SIZED_LOCKS`](crate::level::SIZED_LOCKS).
+    TakeLockIfSmall {
+        /// The transaction.
+        id: TransactionId,
+        /// Its lock, which gathers whole values.
+        lock: ShardLock<'a>,
+        /// The keys whose values the shard returns.
+        keys: Vec<&'a [u8]>,
+        /// The maximum size of these values, as a quota counts it.
+        max_bytes: u64,
+    },
     /// [`Step::TakeLock`] as version 0.3.0 has it. Both have the same bytes, so no step is decoded as this one.
     Lock(TransactionId, Lock<'a>, Vec<&'a [u8]>),
     /// On the coordinator: commits a transaction if it still has its lock. Holds the values of the other shards.
@@ -122,6 +134,12 @@ impl<'a> Step<'a> {
                 lock.put(&mut out);
                 keys.iter().for_each(|key| wire::put_bytes(&mut out, key));
             }
+            Self::TakeLockIfSmall { id, lock, keys, max_bytes } => {
+                begin(14, Some(id));
+                wire::put_u64(&mut out, *max_bytes);
+                lock.put(&mut out);
+                keys.iter().for_each(|key| wire::put_bytes(&mut out, key));
+            }
             Self::Lock(id, lock, keys) => return Self::TakeLock(*id, lock.clone().into(), keys.clone()).encode(),
             Self::Decide(id, decision, values) => {
                 begin(5, Some(id));
@@ -179,6 +197,12 @@ impl<'a> Step<'a> {
             11 => Self::Collect { relayed: from.u64()?, bytes: from.u64()? },
             12 => Self::Append(Append::read(from)?),
             13 => Self::Stage(from.u128_le()?, [from.u64()?, from.u64()?], from.bytes()?),
+            14 => Self::TakeLockIfSmall {
+                id: from.u128_le()?,
+                max_bytes: from.u64()?,
+                lock: ShardLock::read(from)?,
+                keys: from.rest(Reader::bytes)?,
+            },
             _ => return Err(from.corrupt("unknown step of a shard")),
         };
         reader.end().map(|()| step)
@@ -218,12 +242,15 @@ pub enum StepReply {
     Unknown,
     /// The lock was not taken, and this is the transaction's reply: a watched key has changed, or a link refuses the step.
     Refused(Bytes),
+    /// [`Step::TakeLockIfSmall`] has taken no lock, because the values have this size.
+    TooLarge(u64),
 }
 
 // No reply of a command begins with these.
 const GRANTED: u8 = b'G';
 const COMMITTED: u8 = b'C';
 const UNKNOWN: u8 = b'U';
+const TOO_LARGE: u8 = b'L';
 
 impl StepReply {
     pub(crate) fn encode(&self) -> Vec<u8> {
@@ -241,6 +268,11 @@ impl StepReply {
             }
             Self::Unknown => &[UNKNOWN],
             Self::Refused(reply) => reply,
+            Self::TooLarge(bytes) => {
+                out.push(TOO_LARGE);
+                wire::put_u64(&mut out, *bytes);
+                &[]
+            }
         };
         out.extend_from_slice(rest);
         out
@@ -259,6 +291,7 @@ impl StepReply {
                 }
                 COMMITTED => Self::Committed(Decision::read(&mut reader)?, rest(&reader)),
                 UNKNOWN => Self::Unknown,
+                TOO_LARGE => Self::TooLarge(reader.u64()?),
                 _ => Self::Refused(bytes.clone()),
             })
         };

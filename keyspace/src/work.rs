@@ -269,11 +269,15 @@ impl KeyspaceState {
         };
         match step {
             // It may record whole keys.
-            Step::TakeLock(_, lock, _) if lock.gathers && self.shadow_state.unrecorded.is_some() => u64::MAX,
+            Step::TakeLock(_, lock, _) | Step::TakeLockIfSmall { lock, .. }
+                if lock.gathers && self.shadow_state.unrecorded.is_some() =>
+            {
+                u64::MAX
+            }
             Step::TakeLock(_, ShardLock { list_ends: Some(ends), .. }, keys) => {
                 20 * u64::from(*ends) * keys.len() as u64
             }
-            Step::TakeLock(_, lock, keys) => {
+            Step::TakeLock(_, lock, keys) | Step::TakeLockIfSmall { lock, keys, .. } => {
                 keys.iter().copied().map(of_key).sum::<u64>() + lock.part.len() as u64 / 16
             }
             // Commands can do much more with a value than to decode it.

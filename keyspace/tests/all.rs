@@ -40,6 +40,7 @@ mod sites;
 mod sites_large;
 mod sites_shards;
 mod sites_ttls;
+mod sized_locks;
 mod snapshot;
 mod state_machine;
 mod streams;

@@ -2,7 +2,7 @@
 //! entries, and the header and chunks of a view.
 
 #[path = "../../tests/formats/mod.rs"]
-mod golden;
+pub mod golden;
 
 use crate::common::{Member, admitted_unit, fingerprint, user_unit};
 use bytes::{Bytes, BytesMut};

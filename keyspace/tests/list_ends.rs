@@ -5,7 +5,7 @@ use quorate_keyspace::{Decision, ShardLock, UnitKind, slot_of};
 
 use crate::common::Member;
 
-fn step(shard: &mut Member, step: &Step<'_>) -> StepReply {
+pub fn step(shard: &mut Member, step: &Step<'_>) -> StepReply {
     let entry = shard.entry(&[step.encode()]);
     StepReply::decode(shard.keyspace.apply(&entry, true).unwrap().remove(0))
 }

@@ -95,6 +95,8 @@ pub enum Mutant {
     CatalogDeletesReplica,
     /// A read across shards does not check that its keys have stayed the same.
     NoSecondRound,
+    /// KEYS, DBSIZE and SCAN do not wait for the transactions that have locks in a shard.
+    ListingsIgnoreLocks,
     /// A coordinator deletes its decision before the other shards have followed it.
     DecisionForgottenEarly,
     /// A shard commits a transaction although its coordinator has aborted it.

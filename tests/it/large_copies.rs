@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use quorate_testkit::{Cluster, ClusterOptions, Conn, Member, Value};
 
 use crate::shards::{one_member, reshard};
+use crate::slow_commands::peak;
 use crate::tenants::{create, log_in, run, try_run};
 use crate::{BINARY, ok};
 
@@ -131,4 +132,32 @@ fn a_large_result_can_still_be_stored_in_the_first_shard() {
         conn.call(&["SADD", KEYS[number % 2], &format!("{number}{}", "x".repeat(1 << 20))]).unwrap();
     }
     assert_eq!(conn.call(&["SUNIONSTORE", "union:{b}", KEYS[0], KEYS[1]]).unwrap(), Value::Int(19));
+}
+
+#[test]
+fn the_first_scripts_after_a_restart_copy_no_large_value() {
+    const MEGABYTES: usize = 15;
+    let mut cluster = one_member();
+    let member = &mut cluster.members[0];
+    reshard(member, "default 4");
+    let [large, small] = KEYS;
+    grow(&mut member.conn(), large, MEGABYTES);
+    push_both(&mut member.conn(), [large, "{a}other"]);
+
+    assert!(member.stop().success());
+    member.start();
+    member.wait_ready();
+    // This script stays in one shard, and starts the interpreter. The number 5 then resets the peak.
+    assert_eq!(push_both(&mut member.conn(), [large, "{a}other"]), Value::Int(2));
+    let pid: u32 = member.conn().info("server", "process_id").parse().unwrap();
+    std::fs::write(format!("/proc/{pid}/clear_refs"), "5").unwrap();
+    let before = peak(pid);
+
+    std::thread::scope(|scope| {
+        for mut conn in (0..9).map(|_| member.conn()) {
+            scope.spawn(move || assert_eq!(push_both(&mut conn, [large, small]).error(), None));
+        }
+    });
+    let growth = peak(pid).saturating_sub(before) as usize >> 20;
+    assert!(growth < MEGABYTES, "the member has grown by {growth} MB");
 }

@@ -7,6 +7,7 @@
 
 use std::sync::Arc;
 
+use quorate_common::config::ReadMode;
 use quorate_keyspace::args::Args;
 use quorate_keyspace::base::buckets::slot_ranges;
 use quorate_keyspace::commands::slots::cluster_scan;
@@ -378,9 +379,18 @@ pub(super) static SCAN: &[Command<ServerHandler>] = &[Command {
         sharding: Sharding::TaggedCursor,
         ..Meta::BASE
     },
-    handler: ServerHandler::Later(Place::Leader, |cx, args, out| Box::pin(read(cx, cluster_scan, args, 1, out))),
+    handler: ServerHandler::Later(Place::Leader, |cx, args, out| Box::pin(scan(cx, args, out))),
     subcommands: &[],
 }];
+
+/// CLUSTERSCAN, on the leader of the cursor's shard.
+async fn scan(cx: &ServerCx<'_>, args: &[&[u8]], out: &mut ReplyBuf) -> Result<(), CmdError> {
+    let shard = cx.executor()?;
+    if shard.group().is_leader() && shard.engine().with(View::has_locks) {
+        shard.prepare_listing(ReadMode::Lease).await?;
+    }
+    read(cx, cluster_scan, args, 1, out).await
+}
 
 pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
     meta: Meta {

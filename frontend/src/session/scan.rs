@@ -5,16 +5,19 @@ use quorate_common::config::ReadMode;
 use quorate_common::hub::Take;
 use quorate_keyspace::args::is;
 use quorate_keyspace::base::buckets::slot_ranges;
+use quorate_keyspace::commands::Reach;
 use quorate_keyspace::commands::scan::{DEFAULT_COUNT, cursor};
 use quorate_keyspace::entry::{UnitHead, UnitKind, encode_admitted_unit};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::number::parse_int;
-use quorate_keyspace::{ALL_BUCKETS, Buckets, ReplyBuf};
+use quorate_keyspace::{ALL_BUCKETS, Buckets, Proto, ReplyBuf};
 use quorate_raft::Pieces;
 use quorate_shard::shard::executor::{ExecError, Executor, Unit};
 use quorate_shard::tenant::Routes;
 
 use super::Session;
+use super::routing::reach_of;
+use crate::dispatch::Permit;
 
 /// Maximum size of a page that is joined from several shards. Joining copies it.
 const JOINED_BYTES: usize = 16 << 20;
@@ -67,6 +70,19 @@ impl Session {
             head.array(found);
             self.answer(vec![head.take(), keys.into()]).await;
         }
+    }
+
+    /// A transaction locks only the slot at which a SCAN begins. This waits for the earlier locks on the rest of that shard.
+    pub(super) async fn prepare_scan_in_transaction(
+        &mut self,
+        scan: Permit<'_>,
+        notices: Option<(Proto, Take)>,
+    ) -> Result<(), ExecError> {
+        let Some(routes) = self.route.routes.clone() else { return Ok(()) };
+        let (Reach::Around(slot), _) = reach_of(routes.colocation(), &scan) else { return Ok(()) };
+
+        let mode = self.read_mode();
+        self.socket.meanwhile(notices, routes.of_slot(slot).prepare_listing(mode)).await
     }
 
     /// The next cursor, the number of keys, and their encoding. `None` if it has passed on an error or a huge page instead.

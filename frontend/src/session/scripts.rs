@@ -4,7 +4,6 @@
 //! When it calls a write, it stops before anything has changed, and runs again through the log. From then on, it runs
 //! through the log at once.
 
-use futures_util::future::join_all;
 use quorate_common::config::ReadMode;
 use quorate_common::hub::Take;
 use quorate_keyspace::spec::Group;
@@ -63,22 +62,11 @@ impl Session {
     pub(super) async fn spread_scripts<'c>(&mut self, calls: impl Iterator<Item = Permit<'c>>) {
         for call in calls.filter(|call| call.entry.runs_script).collect::<Vec<_>>() {
             let (Some(routes), args) = (self.route.routes.clone(), slices(call.request)) else { return };
-            let (primary, groups) = (routes.primary(), routes.with_metadata());
-            let source = uncached_script(primary, call, &args);
-            let Some(unit) = source.filter(|_| self.read_mode() != ReadMode::Local).map(encode_script_unit) else {
-                continue;
-            };
-            // If one fails, EVALSHA returns NOSCRIPT there. The primary shard comes last, because it says that the others have the script.
-            let spread = async {
-                join_all(
-                    groups[1..].iter().map(|group| group.commit(Unit::of_member(unit.clone()))).collect::<Vec<_>>(),
-                )
-                .await;
-                let _ = primary.commit(Unit::of_member(unit.clone())).await;
-                primary.until_applied(primary.acknowledged()).await;
-            };
+            let uncached = || uncached_script(routes.primary(), call, &args);
+            let Some(source) = uncached().filter(|_| self.read_mode() != ReadMode::Local) else { continue };
+
             let notices = self.may_notify(Take::Nothing);
-            self.socket.meanwhile(notices, spread).await;
+            self.socket.meanwhile(notices, routes.cache_script(source, || uncached().is_none())).await;
         }
     }
 

@@ -16,7 +16,7 @@ use quorate_keyspace::args::Args;
 use quorate_keyspace::entry::{UnitHead, UnitKind, Watch};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
-use quorate_keyspace::spec::flag;
+use quorate_keyspace::spec::{Sharding, flag};
 use quorate_raft::Pieces;
 use quorate_shard::shard::executor::{ExecError, Unit};
 use quorate_shard::tenant::Router;
@@ -234,6 +234,9 @@ impl Session {
             self.refusal_of_shard(permits()).map_or(Ok(()), Err)?;
             // Boxed, to keep the future of every session small.
             Box::pin(self.spread_scripts(permits())).await;
+            for scan in permits().filter(|permit| permit.entry.meta.sharding == Sharding::Cursor).collect::<Vec<_>>() {
+                Box::pin(self.prepare_scan_in_transaction(scan, plan.notices)).await?;
+            }
         }
         if self.route.target == Target::CrossShard {
             let reply =

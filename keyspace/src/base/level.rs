@@ -177,3 +177,9 @@ pub const DOCUMENTS: Level = 6;
 
 /// The catalog can hold the permit to stop a member, which an earlier leader would drop.
 pub const STOP_PERMITS: Level = 6;
+
+/// From this level on, a shard can report the size of large values instead of locking and copying them.
+pub const SIZED_LOCKS: Level = 7;
+
+/// From this level on, requests that load scripts or functions share their locks of whole shards. It changes no result.
+pub const SHARED_LOADS: Level = 7;

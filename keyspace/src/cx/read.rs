@@ -401,7 +401,8 @@ impl<'a> ReadCx<'a> {
         }
     }
 
-    /// Call this before a look at the whole database.
+    /// Call this before a look at the whole database. Under a probe, the look ignores locks, because a busy shard always has some.
+    /// The leader has then waited for the locks that it found when the read arrived ([`Claim::is_listing`](crate::Claim::is_listing)).
     pub(crate) fn enter_all(&self) {
         if let Some(moment) = self.moment.filter(|moment| self.view.has_obstacles() && moment.probe.get().is_none()) {
             moment.obstacle.update(|first| first.or_else(|| self.view.obstacle_to_all()));
@@ -500,6 +501,11 @@ impl<'a> ReadCx<'a> {
     pub(crate) fn scan_page(&self, cursor: u64, count: usize, mut each: impl FnMut(Cow<'a, Item>)) -> u64 {
         let Some(slot) = u16::try_from(cursor >> 32).ok().filter(|slot| usize::from(*slot) < SLOTS) else { return 0 };
         self.enter(slot, None);
+        if !self.view.layout.is_sharded() {
+            // A lock can outlast the merge of the last two shards.
+            self.enter_all();
+        }
+
         // Another shard continues at the first bucket that this one does not own.
         let bucket = u32::from(slot / BUCKET_SLOTS);
         let end = (bucket + (self.view.layout.buckets >> bucket).trailing_ones()) as usize * usize::from(BUCKET_SLOTS);

@@ -463,6 +463,14 @@ impl<'a> Commands<'a> {
         reader.count(1)
     }
 
+    /// The name of the next command, whose other arguments stay unread. `None` at the end, or if the unit is malformed.
+    pub(crate) fn next_name(&mut self) -> Option<&'a [u8]> {
+        self.next_arguments().ok().filter(|arguments| *arguments > 0)?;
+
+        let mut reader = self.reader.clone();
+        reader.u16().and_then(|_| reader.count(1)).and_then(|_| reader.bytes()).ok()
+    }
+
     /// Reads the arguments of the next command into `args`. Returns its database, or `None` at the end.
     #[inline]
     pub(crate) fn next_command(&mut self, args: &mut Vec<&'a [u8]>) -> Result<Option<u16>, Corrupt> {

@@ -3,12 +3,13 @@
 //! `plan` divides a request into a part for each shard, and joins their replies. `read` runs the parts without the log, and `commit`
 //! runs them as a transaction, which `batches` lets several requests share. `pipeline` does both for the commands of a pipeline.
 //! `recovery` ends the transactions of members that have died. `blocking` waits for keys of several slots. `link` sends the commands of a link.
-//! `rules` changes the colocation rules.
+//! `rules` changes the colocation rules. `loads` avoids repeated loads of scripts and functions.
 
 mod batches;
 mod blocking;
 mod commit;
 mod link;
+mod loads;
 mod pipeline;
 mod plan;
 mod read;
@@ -22,7 +23,7 @@ use quorate_common::config::ReadMode;
 use quorate_keyspace::entry::{UnitHead, encode_ping_unit};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::steps::TOO_MUCH_TO_GATHER;
-use quorate_keyspace::{Admission, Buckets, Rejection};
+use quorate_keyspace::{Admission, Buckets, CodeLoad, Rejection};
 use quorate_raft::{GroupId, Pieces};
 
 use self::batches::Request;
@@ -69,6 +70,28 @@ impl Routes {
     /// # Errors
     /// Like [`Executor::commit`](crate::shard::executor::Executor::commit). After [`ExecError::MOVED`], get the routes again.
     pub async fn run<'a, P: Permitted<'a>>(
+        &self,
+        request: CrossShardRequest<'a, P>,
+    ) -> Result<CrossShardReply, ExecError> {
+        let load = match &request.commands[..] {
+            [(_, only)] if request.head.watches.is_empty() => CodeLoad::of(only.args()),
+            _ => None,
+        };
+
+        let mut _first_load = None;
+        if let Some(load) = load {
+            _first_load = self.begin_load(load.source()).await;
+            // Boxed, to keep the future of other requests small.
+            if let Some(reply) = Box::pin(self.reply_to_repeated_load(&load, &request.admission)).await? {
+                let reply = Bytes::from([b"*1\r\n", &reply[..]].concat());
+                return Ok(CrossShardReply { reply, revisions: Vec::new(), has_gathered: false });
+            }
+        }
+
+        self.plan_and_run(request).await
+    }
+
+    async fn plan_and_run<'a, P: Permitted<'a>>(
         &self,
         mut request: CrossShardRequest<'a, P>,
     ) -> Result<CrossShardReply, ExecError> {

@@ -1,6 +1,6 @@
 //! Remembers which slots have large values, so that a request with remote reads runs beside them and copies only the small ones.
 //!
-//! The sizes come from the values that locks return. Only speed depends on them.
+//! The sizes come from the replies to locks. Only speed depends on them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use quorate_keyspace::steps::GATHERED_BYTES;
 use tokio::time::Instant;
 
 /// Smaller values cost less to copy than another attempt. The simulator has only small ones.
-const LARGE_BYTES: usize = if cfg!(madsim) { 160 } else { 64 << 10 };
+pub(super) const LARGE_BYTES: usize = if cfg!(madsim) { 160 } else { 64 << 10 };
 /// A coordinator returns no values, so its own may have shrunk unseen. After this time, its size no longer outweighs a new one.
 const TRUSTED_FOR: Duration = Duration::from_secs(10);
 
@@ -23,6 +23,12 @@ impl LargeSlots {
     pub(super) fn bytes(&self, slots: &[u16]) -> usize {
         let sizes = self.0.lock();
         slots.iter().filter_map(|slot| Some(sizes.get(slot)?.0)).max().unwrap_or(0)
+    }
+
+    /// Whether a lock has recently found large values in one of these slots.
+    pub(super) fn has_recent_size(&self, slots: &[u16]) -> bool {
+        let sizes = self.0.lock();
+        slots.iter().filter_map(|slot| sizes.get(slot)).any(|(_, at)| at.elapsed() < TRUSTED_FOR)
     }
 
     /// Records what the lock of a participant has returned. Returns whether that shard would be a better coordinator.

@@ -142,6 +142,8 @@ pub struct Plan {
     pub retriers: usize,
     /// Number of further clients, which change users.
     pub admins: usize,
+    /// Number of further clients, which create keys in several shards and list them: 0 or 2.
+    pub listers: usize,
     /// The clients work on the tenant [`TENANT`], and the oracles watch its state. Otherwise both use `default`.
     pub has_tenant: bool,
     /// An operator keeps changing the number of that tenant's shards.
@@ -238,7 +240,14 @@ impl Plan {
     /// Number of all clients. They are numbered in this order.
     pub fn all_clients(&self) -> usize {
         let fillers = usize::from(self.eviction.is_some());
-        self.clients + self.workers + self.caches + self.messengers + self.retriers + self.admins + fillers
+        self.clients
+            + self.workers
+            + self.caches
+            + self.messengers
+            + self.retriers
+            + self.admins
+            + self.listers
+            + fillers
     }
 
     /// The `maxmemory` of that machine; 0 is unlimited.
@@ -370,6 +379,10 @@ impl Plan {
         if is_plain && Chance::new(seed.rotate_left(44)).one_in(5) {
             if Chance::new(seed.rotate_left(30)).one_in(2) { plan.use_sharded_sites() } else { plan.use_sites() }
         }
+        // A member that redirects lists only its own keys.
+        if plan.has_shards && !plan.has_sites && plan.tuning.follower_mode == "proxy" {
+            plan.listers = 2;
+        }
         // Each entry then waits for another thread, which is too slow for the checks of a calm run and of memory.
         if !plan.faults.is_empty() && plan.eviction.is_none() && Chance::new(seed.rotate_left(52)).one_in(6) {
             plan.flash_budgets = MIXED_BUDGETS;
@@ -443,6 +456,7 @@ impl Plan {
             retriers: *more.pick(&[0, 2]),
             // After a change of the users, a member that is cut off rejects nearly everything.
             admins: *more.pick(&[0, 0, 0, 2]),
+            listers: 0,
             has_tenant: false,
             has_shards: false,
             databases: 1,

@@ -31,6 +31,7 @@ pub const DENIED: &str = "commands after a revocation";
 pub const TENANT_LEADERS: &str = "leaders of a tenant";
 pub const MOVES: &str = "moves of buckets";
 pub const LONG_PIPELINES: &str = "pipelines for several shards";
+pub const LISTINGS: &str = "listings after a transaction across shards";
 pub const SITE_INCREMENTS: &str = "increments at sites";
 pub const SITES_LEFT: &str = "sites that left";
 pub const SITE_MOVES: &str = "moves of buckets at sites";
@@ -54,6 +55,7 @@ const CHIEF: &[(u64, &str)] = &[
     (40, TENANT_LEADERS),
     (80, MOVES),
     (80, LONG_PIPELINES),
+    (100, LISTINGS),
     (30, REPEATED),
     (60, DOCUMENTS),
     (50, DENIED),

@@ -22,7 +22,7 @@ use crate::workloads::caller::Caller;
 use crate::workloads::client::{self, Client};
 use crate::workloads::messages::{self, Messenger};
 use crate::workloads::queues::{self, Worker};
-use crate::workloads::{eviction, retries, tenant, users};
+use crate::workloads::{eviction, listings, retries, tenant, users};
 use crate::world::context::Context;
 use crate::world::process;
 use crate::world::run::Run;
@@ -115,6 +115,8 @@ async fn whole(plan: Plan, kept: Arc<Mutex<Option<Arc<Run>>>>) -> (Figures, Vec<
             node.spawn(retries::work(Caller::new(number, run.clone())))
         } else if number <= messengers + run.plan.retriers + run.plan.admins {
             node.spawn(users::work(Caller::new(number, run.clone())))
+        } else if number <= messengers + run.plan.retriers + run.plan.admins + run.plan.listers {
+            node.spawn(listings::work(Caller::new(number, run.clone())))
         } else {
             node.spawn(eviction::work(Caller::new(number, run.clone())))
         });

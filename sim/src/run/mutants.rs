@@ -13,7 +13,7 @@ use crate::plan::mutant::{InKeyspace, Inside, Mutant};
 use crate::plan::{Fault, LONG_STEP_US, Plan, Tuning};
 use crate::run::director::NO_PANIC;
 use crate::scenarios;
-use crate::workloads::{retries, users};
+use crate::workloads::{listings, retries, users};
 
 /// A deliberate fault, and how it is detected.
 #[derive(Debug)]
@@ -665,6 +665,12 @@ pub const ROWS: &[MutantSpec] = &[
         play(plan, "a_sleeping_leader_that_is_cut_off_serves_no_old_value");
     }),
     scripted(Mutant::Inside(Inside::NoSecondRound), "a read of several shards asks each only once", blackouts),
+    MutantSpec {
+        oracles: &[listings::NAME],
+        ..scripted(Mutant::Inside(Inside::ListingsIgnoreLocks), "KEYS, DBSIZE and SCAN ignore locks", |plan| {
+            play(plan, "listings_include_the_transactions_that_a_client_has_seen");
+        })
+    },
     // In about half of the seeds, the commit that follows survives all blackouts.
     MutantSpec {
         within: 6,

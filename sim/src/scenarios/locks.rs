@@ -137,3 +137,17 @@ pub async fn requests_that_share_a_transaction_keep_their_users(s: Stage) -> Sce
     let runs = number_in(&run(&mut admin, "GET a").await?);
     expect(runs == Some(CLIENTS * TURNS), format!("the script has run {runs:?} times"))
 }
+
+/// The clients of `workloads/listings.rs` check their own replies. Slow disks keep the locks of the other shards for longer.
+pub async fn listings_include_the_transactions_that_a_client_has_seen(s: Stage) -> ScenarioResult {
+    reshard(&s, TENANT, 4).await?;
+    s.run.until_placed().await?;
+    s.run.machines().iter().for_each(|machine| machine.sync_us.store(30_000, Relaxed));
+
+    let count = || s.run.seen.lock().counts().get(coverage::LISTINGS).copied().unwrap_or(0);
+    for _ in 0..40 {
+        let before = count();
+        s.until("a client has listed keys", || count() > before).await?;
+    }
+    Ok(())
+}

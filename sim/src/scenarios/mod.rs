@@ -233,6 +233,10 @@ pub const ALL: &[Scenario] = &[
     scenario!(locks::a_transaction_waits_out_the_lifetime_of_a_lock, |plan| {
         (plan.has_tenant, plan.tuning.write_timeout_ms) = (true, 5000);
     }),
+    scenario!(locks::listings_include_the_transactions_that_a_client_has_seen, |plan| {
+        plan.use_tenant();
+        plan.listers = 2;
+    }),
     scenario!(locks::requests_that_share_a_transaction_keep_their_users, |plan| plan.has_tenant = true),
     scenario!(upgrades::shards_use_new_locks_only_after_the_last_upgrade, |plan| {
         (plan.has_tenant, plan.has_shards, plan.clients, plan.tuning.known_level) = (true, true, 4, level::SHARDS);

@@ -4,6 +4,7 @@ pub mod caches;
 pub mod caller;
 pub mod client;
 pub mod eviction;
+pub mod listings;
 pub mod messages;
 pub mod operations;
 pub mod queues;

@@ -105,7 +105,8 @@ impl KeyspaceState {
                 }
             }
             Unit::Step(step) => match &*step {
-                Step::TakeLock(_, lock, keys) => {
+                Step::TakeLockIfSmall { keys, max_bytes, .. } if self.stored_bytes_of_keys(keys) > *max_bytes => {}
+                Step::TakeLock(_, lock, keys) | Step::TakeLockIfSmall { lock, keys, .. } => {
                     keys.iter()
                         .for_each(|key| (0..self.databases()).for_each(|db| self.look_at_key(db, key, |_| true)));
                     self.look_at_lock(lock)?;

@@ -9,9 +9,10 @@ use crate::base::colocation::Colocation;
 use crate::base::error::Corrupt;
 use crate::commands::{self, Reach};
 use crate::cx::PROBE;
-use crate::entry::{Commands, Unit};
+use crate::entry::{Commands, Unit, open_commands};
 use crate::sites;
 use crate::sites::page::keys_of_page;
+use crate::spec::Sharding;
 use crate::state::shards::locks::TransactionId;
 use crate::state::view::View;
 use crate::steps::Step;
@@ -44,7 +45,7 @@ impl Claim {
         let (slots, coordinator) = match Unit::read_with_origin(unit).ok()?.1 {
             Unit::Commands(commands) => (slots_of(colocation, commands).ok()?, None),
             Unit::Step(step) => match *step {
-                Step::TakeLock(id, lock, _) => {
+                Step::TakeLock(id, lock, _) | Step::TakeLockIfSmall { id, lock, .. } => {
                     (whole, is_parallel) = (lock.slots.is_none().then_some(id), lock.is_parallel);
                     (lock.slots.unwrap_or_default(), Some(lock.coordinator))
                 }
@@ -60,6 +61,19 @@ impl Claim {
         };
         let buckets = slots.iter().fold(0, |all, slot| all | bucket_of(*slot));
         Some(Self { slots, buckets, coordinator, whole, is_parallel })
+    }
+
+    /// Whether a unit of reads begins with a *listing*: KEYS, DBSIZE, RANDOMKEY or SCAN. A listing names no keys, so any lock of
+    /// the shard may hide one of its results.
+    pub fn is_listing(unit: &[u8]) -> bool {
+        let Ok(mut reads) = open_commands(unit.strip_prefix(&[PROBE]).unwrap_or(unit)) else { return false };
+        if reads.watches() > 0 {
+            // A session sends a listing without watched keys, of which there could be millions to skip.
+            return false;
+        }
+
+        let first = reads.next_name().and_then(commands::lookup);
+        first.is_some_and(|command| matches!(command.meta.sharding, Sharding::Database(_) | Sharding::Cursor))
     }
 
     /// If it takes a lock: the coordinator of the transaction, which is the first shard that it locks.

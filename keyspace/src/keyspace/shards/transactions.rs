@@ -76,6 +76,9 @@ impl KeyspaceState {
             Step::Append(append) => return self.append_records(&append, out),
             Step::Drop(number) => self.drop_released(number),
             Step::TakeLock(id, lock, keys) => return self.lock(id, &lock, &keys, out),
+            Step::TakeLockIfSmall { id, lock, keys, max_bytes } => {
+                return self.lock_if_small(id, &lock, &keys, max_bytes, out);
+            }
             Step::Lock(id, lock, keys) => return self.lock(id, &lock.into(), &keys, out),
             Step::Decide(id, decision, values) => {
                 return self.end_lock(id, Some((decision, Some(&values))), sender, out);
@@ -86,6 +89,32 @@ impl KeyspaceState {
         }
         out.ok();
         Ok(())
+    }
+
+    fn lock_if_small(
+        &mut self,
+        id: TransactionId,
+        lock: &ShardLock<'_>,
+        keys: &[&[u8]],
+        max_bytes: u64,
+        out: &mut ReplyBuf,
+    ) -> Result<(), Corrupt> {
+        if self.level < level::SIZED_LOCKS {
+            return Err(Corrupt::Bytes { what: "lock", why: "it needs a higher feature level" });
+        }
+
+        let bytes = self.stored_bytes_of_keys(keys);
+        let is_repeated = self.item_of_lock(id).is_some();
+        if bytes <= max_bytes || is_repeated {
+            return self.lock(id, lock, keys, out);
+        }
+        out.raw(&StepReply::TooLarge(bytes).encode());
+        Ok(())
+    }
+
+    /// The size of these keys in all databases. It needs no value from flash.
+    pub(crate) fn stored_bytes_of_keys(&self, keys: &[&[u8]]) -> u64 {
+        keys.iter().flat_map(|key| self.items_named(key)).map(|(_, item)| item.stored_bytes()).sum()
     }
 
     fn lock(

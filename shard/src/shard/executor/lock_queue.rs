@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use quorate_keyspace::entry::is_step;
 use quorate_keyspace::{Claim, View};
 use quorate_raft::{GroupId, Signal};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::Executor;
@@ -76,6 +76,11 @@ pub(super) struct Place<'a> {
 }
 
 impl LockQueue {
+    /// Counts a read that waits for locks. Returns `None` if too many wait already.
+    pub(super) fn try_add_reader(&self) -> Option<SemaphorePermit<'_>> {
+        self.readers.try_acquire().ok()
+    }
+
     fn enter(&self, claim: Claim) -> Option<Place<'_>> {
         let (mut waiters, waiter) = (
             self.waiters.lock(),
@@ -155,7 +160,7 @@ impl Executor {
     pub(super) async fn until_readable(&self, unit: &[u8]) {
         if self.may_queue(unit)
             && let Some(claim) = Claim::under(&self.engine.colocation(), unit)
-            && let Ok(_waiting) = self.lock_queue.readers.try_acquire()
+            && let Some(_place) = self.lock_queue.try_add_reader()
         {
             let is_free = || !self.engine.with(|view| view.delays(&claim));
             let _ = timeout(self.longest_wait(), self.engine.unlocked().until(is_free)).await;

@@ -15,6 +15,7 @@ mod follower_reads;
 mod lag;
 mod level;
 mod link;
+mod listings;
 mod lock_queue;
 mod long_reads;
 mod peers;

@@ -13,6 +13,7 @@ use quorate_raft::{BoxFuture, CallError, Chain, MemberId};
 use tokio::time::Instant;
 
 use super::error::{ExecError, Refusal};
+use super::listings::AwaitedLocks;
 use super::reads::{Reads, reads_of_unit};
 use super::wire::{self, Encoded, Request, Response};
 use super::{Attempt, Executor, OnLock, ReadReplies};
@@ -163,11 +164,20 @@ impl Executor {
                 if self.engine.level() >= SCRIPTS { response.at(self.revision()) } else { response }
             }
             Request::Read { unit, quorum, revision, no_memory } => {
-                Box::pin(self.until_readable(&unit)).await;
+                let mode = if quorum { ReadMode::Quorum } else { ReadMode::Lease };
+                let awaited_locks = AwaitedLocks::of(mode, &unit);
+                if awaited_locks == AwaitedLocks::OfKeys {
+                    Box::pin(self.until_readable(&unit)).await;
+                }
+
                 let seen = if revision { self.revision() } else { 0 };
                 let mut out = ReplyBuf::new(Proto::Resp2);
-                let mode = if quorum { ReadMode::Quorum } else { ReadMode::Lease };
-                let mut reads = Reads { mode, deadline: Some(deadline), ..reads_of_unit(&unit, !no_memory, &mut out) };
+                let mut reads = Reads {
+                    mode,
+                    awaited_locks,
+                    deadline: Some(deadline),
+                    ..reads_of_unit(&unit, !no_memory, &mut out)
+                };
                 let attempt = Box::pin(self.read_here(&mut reads)).await;
                 drop(reads);
                 respond(attempt, |ReadReplies { commands, replies, .. }| {

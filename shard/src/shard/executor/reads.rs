@@ -20,6 +20,7 @@ use quorate_raft::{MemberId, ReadError};
 use tokio::time::Instant;
 
 use super::error::{ExecError, Refusal};
+use super::listings::AwaitedLocks;
 use super::unit::Unit;
 use super::wire::Request;
 use super::{ANSWER_BYTES, Attempt, Executor, NO_GRACE, ReadReplies};
@@ -41,11 +42,22 @@ pub(super) struct Reads<'a, R, U> {
     pub(super) misses: Option<Box<Misses>>,
     /// Set when the reads first meet a lock: when to give up waiting for it.
     pub(super) lock_deadline: Option<Instant>,
+    pub(super) awaited_locks: AwaitedLocks,
 }
 
 impl<'a, R, U> Reads<'a, R, U> {
     pub(super) fn new(mode: ReadMode, may_need_memory: bool, out: &'a mut ReplyBuf, run: R, unit: U) -> Self {
-        Self { mode, may_need_memory, out, run, unit, deadline: None, misses: None, lock_deadline: None }
+        Self {
+            mode,
+            may_need_memory,
+            out,
+            run,
+            unit,
+            deadline: None,
+            misses: None,
+            lock_deadline: None,
+            awaited_locks: AwaitedLocks::OfKeys,
+        }
     }
 }
 
@@ -90,7 +102,8 @@ impl Executor {
     pub async fn read_unit(&self, mode: ReadMode, unit: Unit) -> Result<ReadReplies, ExecError> {
         let (mut out, bytes) = (ReplyBuf::new(Proto::Resp2), unit.bytes.joined());
         let run = reads_of_bytes(&bytes);
-        let mut answer = self.read(mode, &mut out, run, || unit.clone()).await?;
+        let awaited_locks = AwaitedLocks::of(mode, &bytes);
+        let mut answer = self.read_after(awaited_locks, mode, &mut out, run, || unit.clone()).await?;
         if answer.replies.is_empty() {
             answer.replies.push(out.take());
         }
@@ -102,8 +115,21 @@ impl Executor {
     /// `run` gets the keyspace, the moment and a budget, writes replies, and returns their number, or 0 if the first
     /// read exceeds the budget. It runs again if the first result may have been stale. `unit` encodes the same reads
     /// for the leader and for the threads of long reads.
-    pub async fn read(
+    #[inline]
+    pub fn read(
         &self,
+        mode: ReadMode,
+        out: &mut ReplyBuf,
+        run: impl FnMut(&View, &Moment, Budget, &mut ReplyBuf) -> u32,
+        unit: impl Fn() -> Unit,
+    ) -> impl Future<Output = Result<ReadReplies, ExecError>> {
+        self.read_after(AwaitedLocks::OfKeys, mode, out, run, unit)
+    }
+
+    /// [`Executor::read`] with a choice of the locks to wait for.
+    async fn read_after(
+        &self,
+        awaited_locks: AwaitedLocks,
         mode: ReadMode,
         out: &mut ReplyBuf,
         run: impl FnMut(&View, &Moment, Budget, &mut ReplyBuf) -> u32,
@@ -119,6 +145,7 @@ impl Executor {
         // The rare paths are boxed, to keep the future of every session small.
         let (mark, start) = (out.mark(), out.bytes().len());
         let mut reads = Reads::new(mode, self.engine.has_memory(), out, run, unit);
+        reads.awaited_locks = awaited_locks;
         loop {
             // Without a replica, even a local read needs the leader. Later ones must not see an older state than that.
             let is_fed = self.engine.is_fed();
@@ -173,7 +200,9 @@ impl Executor {
     {
         let is_fed = self.engine.is_fed();
         let reading = self.follower_reads.enter();
-        let may_share = reads.mode == ReadMode::Lease && !reading.is_alone && reads.lock_deadline.is_none();
+        // The leader lets a read wait for locks only if that arrives alone.
+        let waits_for_locks = reads.lock_deadline.is_some() || reads.awaited_locks == AwaitedLocks::AllPresent;
+        let may_share = reads.mode == ReadMode::Lease && !reading.is_alone && !waits_for_locks;
 
         if may_share && !is_fed && self.catch_up_for_read(leader).await {
             let is_whole = |moment: &Moment| moment.hidden() == 0 && !self.engine.is_fed();
@@ -275,6 +304,16 @@ impl Executor {
         R: FnMut(&View, &Moment, Budget, &mut ReplyBuf) -> u32,
         U: Fn() -> Unit,
     {
+        if reads.awaited_locks == AwaitedLocks::AllPresent {
+            let failure = match self.deadline_of(reads) {
+                Ok(deadline) => Box::pin(self.pass_present_locks(reads.mode, deadline)).await,
+                Err(error) => Some(Attempt::Done(Err(error))),
+            };
+            if let Some(failure) = failure {
+                return failure;
+            }
+        }
+
         let (mode, mark) = (reads.mode, reads.out.mark());
         let is_current = |moment: &Moment| mode == ReadMode::Local || self.is_leased(moment);
         let is_quorum = mode == ReadMode::Quorum;

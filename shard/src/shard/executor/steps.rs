@@ -27,8 +27,14 @@ impl Executor {
     pub(crate) async fn step_of(&self, client: Option<u64>, step: &Step<'_>) -> Result<StepReply, ExecError> {
         let lock_timeout = match step {
             // The transaction has other locks. From level 5 on, the leader's queue decides whether it may wait for longer.
-            Step::TakeLock(_, lock, _) if lock.slots.is_some() && lock.coordinator != self.group.id() => {
-                if lock.lifetime_ms.is_some() { BRIEF_WAIT } else { self.longest_wait() }
+            Step::TakeLock(_, lock, _) | Step::TakeLockIfSmall { lock, .. }
+                if lock.slots.is_some() && lock.coordinator != self.group.id() =>
+            {
+                if lock.lifetime_ms.is_some() {
+                    BRIEF_WAIT
+                } else {
+                    self.longest_wait()
+                }
             }
             Step::Lock(_, lock, _) if lock.slots.is_some() && lock.coordinator != self.group.id() => {
                 self.longest_wait()

@@ -5,6 +5,7 @@
 //! transactions apart, so any request may also run alone.
 //!
 //! A pipeline also waits for the previous batch of pipelines, because a few large transactions cost far less than many small ones.
+//! Changes of scripts and functions form batches of their own, because each of their transactions stops all shards.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,13 +15,13 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_keyspace::CmdError;
 use quorate_keyspace::base::hasher::SLOTS;
-use quorate_keyspace::level::SHARED_TRANSACTIONS;
+use quorate_keyspace::level::{Level, SHARED_LOADS, SHARED_TRANSACTIONS};
 use quorate_keyspace::steps::{TOO_MUCH_TO_GATHER, batch_replies, encode_batch};
 use quorate_raft::GroupId;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
-use super::commit::{BATCH_BYTES, Ended, LOST_REPLY, Transaction};
+use super::commit::{BATCH_BYTES, Ended, LOST_REPLY, RELOCATE, Transaction};
 use super::plan::{Part, Plan};
 use crate::shard::executor::ExecError;
 use crate::tenant::router::Routes;
@@ -29,6 +30,8 @@ use crate::tenant::router::Routes;
 const BATCH_REQUESTS: usize = 64;
 /// How long a batch of pipelines holds back those with other slots. It may wait for a shard that they do not need.
 const HOLD_PIPELINES: Duration = Duration::from_millis(100);
+/// In this queue, requests that lock whole shards want this slot, which no key has. So they wait only for each other.
+const WHOLE_SHARDS: u16 = SLOTS as u16;
 
 /// What a client wants to commit.
 #[derive(Clone)]
@@ -40,7 +43,7 @@ pub(super) struct Request {
 
 impl Request {
     fn slots(&self) -> impl Iterator<Item = u16> {
-        self.plan.parts.iter().flat_map(|part| part.slots.iter().flatten().copied())
+        self.plan.parts.iter().flat_map(|part| part.slots.as_deref().unwrap_or(&[WHOLE_SHARDS])).copied()
     }
 
     fn bytes(&self) -> usize {
@@ -48,15 +51,20 @@ impl Request {
     }
 
     /// Whether it may be in any batch. One that needs a shard without a leader would delay the others.
-    fn may_share(&self) -> bool {
-        !self.plan.runs_alone
-            && self.bytes() <= BATCH_BYTES
-            && self.plan.parts.iter().all(|part| part.slots.is_some() && part.shard.group().leader().is_some())
+    fn may_share(&self, level: Level) -> bool {
+        let plan = &self.plan;
+        let can_share_locks = match plan.is_whole {
+            true => level >= SHARED_LOADS && plan.only_changes_code,
+            false => level >= SHARED_TRANSACTIONS,
+        };
+        let has_leaders = plan.parts.iter().all(|part| part.shard.group().leader().is_some());
+        can_share_locks && has_leaders && !plan.runs_alone && self.bytes() <= BATCH_BYTES
     }
 
     /// Whether the same locks suit both.
     fn is_like(&self, other: &Self) -> bool {
-        let kind = |plan: &Plan| (plan.reads_remotely, plan.list_ends.is_some(), plan.parts[0].colocation);
+        let kind =
+            |plan: &Plan| (plan.is_whole, plan.reads_remotely, plan.list_ends.is_some(), plan.parts[0].colocation);
         kind(&self.plan) == kind(&other.plan) && self.anchor() == other.anchor()
     }
 
@@ -67,7 +75,7 @@ impl Request {
 }
 
 #[derive(Clone)]
-struct SlotSet([u64; SLOTS / 64]);
+struct SlotSet([u64; WHOLE_SHARDS as usize / 64 + 1]);
 
 impl Default for SlotSet {
     fn default() -> Self {
@@ -232,7 +240,7 @@ impl Routes {
     /// Runs the parts of a plan as a transaction, or within one.
     pub(super) async fn commit(&self, request: Request) -> Result<Ended, ExecError> {
         let deadline = self.primary().deadline();
-        let turn = match self.level() >= SHARED_TRANSACTIONS && request.may_share() {
+        let turn = match request.may_share(self.level()) {
             true => {
                 let batches = self.primary().attachments.get_or_default::<Batches>();
                 batches.turn_of(&request, self.primary().write_timeout() / 2).await
@@ -256,6 +264,10 @@ impl Routes {
         if request.plan.is_pipeline {
             return Ok(self.commit_batch(&[request], deadline).await?.remove(0));
         }
+        if request.plan.should_relocate(self) {
+            return Ok(Ended::Refused(Bytes::from_static(RELOCATE)));
+        }
+
         let Plan { ref parts, reads_remotely, list_ends, may_relocate, .. } = *request.plan;
         Transaction { reads_remotely, list_ends, may_relocate, client: request.client, ..Transaction::new(self, parts) }
             .run(deadline)
@@ -339,7 +351,7 @@ fn merge(requests: &[Request]) -> Vec<Part> {
         Part {
             shard: own[0].1.shard.clone(),
             unit,
-            slots: Some(slots),
+            slots: (!requests[0].plan.is_whole).then_some(slots),
             colocation: own[0].1.colocation,
             buckets: parts().fold(0, |all, part| all | part.buckets),
             keys: parts().filter(|_| reads_remotely).flat_map(|part| part.keys.iter().cloned()).collect(),

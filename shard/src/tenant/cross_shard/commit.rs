@@ -13,7 +13,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_common::metrics::cross_slot::{LARGE_COPY_BYTES, common_rule};
 use quorate_keyspace::colocation::advice::quoted;
-use quorate_keyspace::level::SHARED_TRANSACTIONS;
+use quorate_keyspace::level::{SHARED_TRANSACTIONS, SIZED_LOCKS};
 use quorate_keyspace::steps::{GATHERED_BYTES, Step, StepReply, TOO_MUCH_TO_GATHER};
 use quorate_keyspace::{ALL_BUCKETS, CmdError, Decision, Level, ShardLock, TransactionId};
 #[cfg(madsim)]
@@ -22,6 +22,7 @@ use tokio::time::Instant;
 
 use super::plan::Part;
 use crate::shard::executor::{ExecError, Executor, Refusal};
+use crate::tenant::large_slots::LARGE_BYTES;
 use crate::tenant::router::Routes;
 
 /// The lifetime of locks without any allowance, and of those that state none. If their member dies, their keys wait this long.
@@ -195,6 +196,11 @@ impl<'a> Transaction<'a> {
                 let (now_ms, buckets, values) = match reply? {
                     StepReply::Granted { clocks: [_, now_ms], buckets, values } => (now_ms, buckets, values),
                     StepReply::Refused(reply) => return Ok(Locking::Refused(reply)),
+                    StepReply::TooLarge(bytes) => {
+                        // This size is an estimate. Only a copy shows that the values exceed the limit.
+                        self.note_size(part, bytes.min(GATHERED_BYTES as u64) as usize);
+                        return Ok(Locking::Refused(Bytes::from_static(RELOCATE)));
+                    }
                     _ => return Err(ExecError::invalid("a shard has sent a malformed reply")),
                 };
                 locked.now_ms = locked.now_ms.max(now_ms);
@@ -278,7 +284,9 @@ impl<'a> Transaction<'a> {
             let revision = match reply {
                 Ok(StepReply::Granted { clocks: [revision, _], .. }) => *revision,
                 // A whole shard may have been promised.
-                Ok(StepReply::Refused(_)) | Err(ExecError::NotDone(_)) if !self.is_whole() => continue,
+                Ok(StepReply::Refused(_) | StepReply::TooLarge(_)) | Err(ExecError::NotDone(_)) if !self.is_whole() => {
+                    continue;
+                }
                 _ => 0,
             };
             locked.shards.push((part.shard.clone(), revision));
@@ -307,7 +315,26 @@ impl<'a> Transaction<'a> {
         };
         let wanted = part.keys.iter().filter(|_| gathers && part.id() != coordinator);
         let keys: BTreeSet<&[u8]> = wanted.map(|(_, key)| &key[..]).collect();
-        part.shard.step(&Step::TakeLock(id, lock, keys.into_iter().collect())).await
+        let keys = Vec::from_iter(keys);
+
+        let max_bytes = if keys.is_empty() { None } else { self.largest_useful_copy() };
+        let step = match max_bytes {
+            Some(max_bytes) => Step::TakeLockIfSmall { id, lock, keys, max_bytes: max_bytes as u64 },
+            None => Step::TakeLock(id, lock, keys),
+        };
+        part.shard.step(&step).await
+    }
+
+    /// The size of a participant's values above which this transaction would start over, and discard their copy.
+    fn largest_useful_copy(&self) -> Option<usize> {
+        let copies_whole_values = self.list_ends.is_none();
+        let coordinator_is_large = self.routes.large_slots.has_recent_size(self.parts[0].slots.as_ref()?);
+        if self.level < SIZED_LOCKS || !copies_whole_values || coordinator_is_large {
+            return None;
+        }
+
+        // The requests of a batch start over alone.
+        if self.is_batch { Some(BATCH_BYTES) } else { self.may_relocate.then_some(LARGE_BYTES) }
     }
 }
 

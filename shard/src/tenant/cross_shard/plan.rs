@@ -71,6 +71,8 @@ pub(super) struct Plan {
     pub(super) is_pipeline: bool,
     /// It shares its transaction with no other request.
     pub(super) runs_alone: bool,
+    /// All commands change scripts or functions.
+    pub(super) only_changes_code: bool,
     is_one_command: bool,
     /// A command may look at keys that it does not name.
     looks_around: bool,
@@ -118,6 +120,12 @@ impl Plan {
     /// Whether the parts can run without locks, if they only read.
     pub(super) fn may_read(&self) -> bool {
         !self.reads_remotely && !self.looks_around && (!self.is_whole || self.is_one_command)
+    }
+
+    /// Whether the member has learned since the planning that another shard has larger values than the coordinator.
+    pub(super) fn should_relocate(&self, routes: &Routes) -> bool {
+        let bytes = |part: &Part| routes.large_slots.bytes(part.slots.as_deref().unwrap_or_default());
+        self.may_relocate && self.parts[1..].iter().any(|part| bytes(part) > bytes(&self.parts[0]))
     }
 
     /// The reply to the whole transaction, from those to the parts.

@@ -8,7 +8,7 @@ use quorate_keyspace::commands::{Reach, SORT_SPANS_SLOTS, lookup_full};
 use quorate_keyspace::entry::{UnitHead, UnitKind, Watch, encode_admitted_unit};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::level::SHARED_TRANSACTIONS;
-use quorate_keyspace::spec::{Find, Handler, Join, Sharding};
+use quorate_keyspace::spec::{Find, Group, Handler, Join, Sharding};
 use quorate_keyspace::{Admission, Buckets, bucket_of};
 use quorate_raft::GroupId;
 use smallvec::{SmallVec, smallvec};
@@ -65,6 +65,7 @@ impl<'r, 'a> Planner<'r, 'a> {
             is_pipeline: kind == UnitKind::Batch,
             runs_alone: has_watches,
             is_one_command: request.commands.len() == 1 && !has_watches,
+            only_changes_code: true,
             looks_around: false,
             joins: Vec::with_capacity(request.commands.len()),
             proto: request.head.proto,
@@ -107,6 +108,7 @@ impl<'r, 'a> Planner<'r, 'a> {
         let looks_around = matches!(reach, Reach::Around(_));
         let is_splittable = matches!(sharding, Sharding::Split(..));
         self.plan.is_whole |= is_whole;
+        self.plan.only_changes_code &= reach == Reach::Everything && command.meta.group == Group::Scripting;
         self.plan.looks_around |= looks_around || matches!(command.handler, Handler::Script(_));
         self.plan.reads_remotely |= reach == Reach::Slots && groups.len() > 1 && !is_splittable;
         self.cannot_read_remotely |= is_whole || looks_around;

@@ -1,0 +1,71 @@
+//! Lets *listings* (KEYS, DBSIZE, RANDOMKEY and SCAN) include the transactions across shards that clients have already seen.
+//!
+//! A client can see one part of a transaction while the other shards still hold their locks, and have not run their parts. A read of
+//! a key waits until its slot is free. A listing cannot wait until all slots are free, because a busy shard always has locks.
+//!
+//! Invariant: a transaction has locked all its shards before any part runs. So it is enough that the leader waits for the locks that
+//! it finds when the listing arrives. Buckets move only without locks, so a move in between hides nothing.
+
+use quorate_common::config::ReadMode;
+use quorate_keyspace::entry::{UnitHead, UnitKind, encode_admitted_unit};
+use quorate_keyspace::{Admission, Claim, Probe, Proto, View};
+use tokio::time::{Instant, timeout};
+
+use super::{Attempt, ExecError, Executor, Refusal, Unit};
+
+/// The locks for which reads wait.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum AwaitedLocks {
+    /// The locks on the keys that the reads name.
+    OfKeys,
+    /// Also all locks that the leader finds when the reads arrive.
+    AllPresent,
+}
+
+impl AwaitedLocks {
+    pub(super) fn of(mode: ReadMode, unit: &[u8]) -> Self {
+        #[cfg(madsim)]
+        if quorate_storage::mutants::on(quorate_storage::mutants::Mutant::ListingsIgnoreLocks) {
+            return Self::OfKeys;
+        }
+
+        let may_be_stale = mode == ReadMode::Local;
+        if !may_be_stale && Claim::is_listing(unit) { Self::AllPresent } else { Self::OfKeys }
+    }
+}
+
+impl Executor {
+    /// Waits until this shard has run its part of each transaction that a client has seen. Call this before a listing that does not
+    /// pass [`Executor::read_unit`].
+    ///
+    /// # Errors
+    /// Like [`Executor::read`].
+    pub async fn prepare_listing(&self, mode: ReadMode) -> Result<(), ExecError> {
+        // DBSIZE is the cheapest listing.
+        let head = UnitHead { kind: UnitKind::Batch, proto: Proto::Resp2, watches: &[] };
+        let dbsize = encode_admitted_unit(head, &Admission::MEMBER, std::iter::once((0, &["DBSIZE"][..])));
+        self.read_unit(mode, Unit::of_member(Probe::unit(&dbsize))).await.map(drop)
+    }
+
+    /// On the leader: waits for the locks that exist now. Returns the result of the attempt if that fails, otherwise `None`.
+    pub(super) async fn pass_present_locks<T>(&self, mode: ReadMode, deadline: Instant) -> Option<Attempt<T>> {
+        // A new or deposed leader may not have applied all locks.
+        let failure = match mode {
+            ReadMode::Quorum => self.barrier(deadline).await,
+            _ => self.lease_or_barrier(deadline).await,
+        };
+        if failure.is_some() || !self.engine.with(View::has_locks) {
+            return failure;
+        }
+
+        let Some(_place) = self.lock_queue.try_add_reader() else { return Some(Attempt::Again) };
+        tokio::select! {
+            biased;
+            () = self.group.leadership().until(|| !self.group.is_leader()) => Some(Attempt::Again),
+            // The client's member must get the refusal before its own timeout.
+            waited = timeout(self.write_timeout() * 9 / 10, self.end_of_present_locks()) => {
+                waited.is_err().then_some(Attempt::Done(Err(ExecError::NotDone(Refusal::Locked))))
+            }
+        }
+    }
+}
