@@ -239,15 +239,16 @@ fn large_reads_on_shards_count_one_hit_each() {
     ok(&mut observer, "CONFIG SET pipeline-order key");
 
     // Each key is in another shard. The last value needs a long read.
-    let value = |key: &str| key.repeat(if key == "c" { 600_000 } else { 100_000 });
+    let value = |key: &str| key.repeat(if key == "c" { 2_000_000 } else { 100_000 });
     for key in ["a", "b", "c"] {
         assert_eq!(observer.call(&["SET", key, &value(key)]).unwrap(), Value::ok());
     }
 
-    for keys in [["a", "a"], ["a", "b"], ["c", "a"]] {
+    for first in ["a", "b", "c"] {
         pool(&mut conn, &mut observer);
         ok(&mut observer, "CONFIG RESETSTAT");
-        let keys = keys.repeat(10);
+        let mut keys = ["a"; 20];
+        keys[0] = first;
         conn.send_bytes(&Vec::from_iter(keys.iter().flat_map(|key| encode(&["GET", key])))).unwrap();
         for key in &keys {
             assert!(conn.read().unwrap() == Value::bulk(value(key)), "the reply to GET {key}");
