@@ -159,7 +159,22 @@ fn a_script_may_use_all_keys_under_its_rule() {
         assert_eq!(obstacle_to(&mut source, &script("'get', 'q:a:1'", keys)), Some(Obstacle::Moved(1)));
     }
     let error = target.run(&script("'get', 'q:b:1'", "1 q:a:meta"));
-    assert!(error.contains(r"run: quorate tenant set TENANT --colocate \'q:\' --shards N"), "{error}");
+    assert!(error.contains(r"run: quorate tenant set TENANT --colocate \'q:\'"), "{error}");
+}
+
+#[test]
+fn the_error_of_a_script_advises_a_merge_only_below_level_7() {
+    let with_merge =
+        r"merge the shards with --shards 1 and then run: quorate tenant set TENANT --colocate \'q:*:\' --shards N";
+    let without_merge = r"run: quorate tenant set TENANT --colocate \'q:*:\'";
+
+    for (level, advice) in [(5, with_merge), (6, with_merge), (7, without_merge)] {
+        let mut target = split(&mut Member::at_level(level), "q:a:meta");
+        target.run("EVAL \"redis.call('set', KEYS[1], redis.pcall('get', 'q:a:1').err)\" 1 q:a:meta");
+
+        let stored = target.run("GET q:a:meta");
+        assert!(stored.ends_with(&format!(r"Declare each key, or {advice}\r\n")), "level {level}: {stored}");
+    }
 }
 
 #[test]

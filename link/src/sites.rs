@@ -323,8 +323,8 @@ impl Links {
             let (own, list, rules) = self.enlist(&new, token.as_bytes()).await?;
             if self.router.routes().is_some() && self.router.colocation().rules() != rules {
                 let error = Error::Fatal(format!(
-                    "the sites have the colocation rules {rules:?}, and a tenant with several shards cannot change its own: join \
-                     with one shard, or create the tenant with these rules"
+                    "the sites have the colocation rules {rules:?}, and a tenant with several shards must have them before it \
+                     joins: set them with 'quorate tenant set NAME --colocate RULE', and join again"
                 ));
                 let list = Vec::from_iter(
                     list.into_iter().map(|site| Site { is_removed: site.is_removed || site.id == own, ..site }),

@@ -149,6 +149,19 @@ fn shards_with_other_colocation_rules_cannot_join_and_leave_no_peer_behind() {
 }
 
 #[test]
+fn shards_join_once_they_have_the_colocation_rules_of_the_sites() {
+    let (eu, us) = (Site::start("eu", ""), sharded("us", 2));
+    run(eu.member(), "tenant set default --colocate cart:*:");
+    let token = eu.create();
+    us.refuses(&us.join_line(&eu, &token), "quorate tenant set NAME --colocate RULE");
+
+    run(us.member(), "tenant set default --colocate cart:*:");
+    us.join(&eu, &token);
+    ok(&mut us.conn(), "MSET cart:1:a 1 cart:2:a 2");
+    eventually(&mut eu.conn(), "MGET cart:1:a cart:2:a", "1 2");
+}
+
+#[test]
 fn shards_on_other_members_get_new_credentials_and_report_their_errors() {
     let ((cluster, proxy, host), other) = (with_proxy(""), one_member(""));
     create(&other.members[0], "shop");

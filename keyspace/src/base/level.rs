@@ -183,3 +183,6 @@ pub const SIZED_LOCKS: Level = 7;
 
 /// From this level on, requests that load scripts or functions share their locks of whole shards. It changes no result.
 pub const SHARED_LOADS: Level = 7;
+
+/// From this level on, the error for a script's undeclared key suggests a colocation rule without a merge of the shards.
+pub(crate) const ADVICE_WITHOUT_MERGE: Level = 7;

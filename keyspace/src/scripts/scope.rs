@@ -84,6 +84,12 @@ impl<'a> Scope<'a> {
 pub(super) fn refusal(view: &View, prefix: &[u8]) -> CmdError {
     let is_useful = view.level() >= level::COLOCATION && !view.colocation().covers(prefix);
     let Some(rule) = advice::rule_for(prefix).filter(|_| is_useful) else { return UNDECLARED };
-    let command = advice::command("TENANT", &[rule], view.colocation().rules(), "N");
-    CmdError::new(format!("{UNDECLARED}, or merge the shards with --shards 1 and then run: {command}"))
+    let command = advice::command_for_rules("TENANT", &[rule], view.colocation().rules());
+
+    // A script can catch and store the error, so old entries keep their text.
+    CmdError::new(if view.level() >= level::ADVICE_WITHOUT_MERGE {
+        format!("{UNDECLARED}, or run: {command}")
+    } else {
+        format!("{UNDECLARED}, or merge the shards with --shards 1 and then run: {command} --shards N")
+    })
 }

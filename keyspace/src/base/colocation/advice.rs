@@ -22,8 +22,13 @@ pub fn rule_for(prefix: &[u8]) -> Option<String> {
     Some(name.to_owned() + &"*:".repeat(further))
 }
 
-/// The command that adds rules to the `present` ones. It leaves out each rule that a shorter one covers.
+/// The command that adds rules to the `present` ones, and sets the number of shards.
 pub fn command(tenant: &str, added: &[String], present: &[String], shards: &str) -> String {
+    format!("{} --shards {shards}", command_for_rules(tenant, added, present))
+}
+
+/// The command that adds rules to the `present` ones. It leaves out each rule that a shorter one covers.
+pub(crate) fn command_for_rules(tenant: &str, added: &[String], present: &[String]) -> String {
     let all: Vec<&String> = added.iter().chain(present).collect();
     let mut command = format!("quorate tenant set {tenant}");
     for (at, rule) in all.iter().enumerate() {
@@ -34,7 +39,7 @@ pub fn command(tenant: &str, added: &[String], present: &[String], shards: &str)
             command += &format!(" --colocate {}", quoted(rule));
         }
     }
-    format!("{command} --shards {shards}")
+    command
 }
 
 /// A rule as one word of a shell.
