@@ -551,7 +551,8 @@ impl AdminService {
             ApiError::ADDRESS_IN_USE,
             format!("member {} already has the peer address {}", known.id, add.peer),
             format!(
-                "if its disk is lost, remove it (quorate member remove {}) and join again under a new id",
+                "nothing was changed: give the new member its own 'advertise-peer'. Only if member {0} has lost its disk, remove \
+                 it (quorate member remove {0}) and join again under a new id",
                 known.id
             ),
         ))

@@ -74,8 +74,8 @@ pub enum LeaveError {
     },
     /// The member is running.
     #[error(
-        "member {id} at {peer} is still running as another process: stop that process, or use other addresses for this \
-         member"
+        "member {id} is running at {peer}, so this process cannot take its place; nothing was changed. If you have copied \
+         its settings or its data, give this process its own 'advertise-peer' and an empty data directory"
     )]
     Alive {
         /// The old member.

@@ -185,3 +185,22 @@ fn a_member_that_expects_a_group_stays_out_of_others() {
     fs::remove_dir_all(&founder.dir).expect("the disk is lost");
     refuses(founder, "this process creates no cluster");
 }
+
+#[test]
+fn a_copy_of_the_leaders_peer_address_is_blamed_on_the_new_member() {
+    let mut cluster = with_one_command_line();
+    let copied = ["--advertise-peer".to_owned(), cluster.members[0].peer.to_string()];
+    cluster.members[1].command_mut().extend(copied.clone());
+    cluster.members.iter_mut().for_each(Member::start);
+
+    wait_reported(&cluster, 1, "give this process its own 'advertise-peer'");
+    let log = cluster.members[1].output();
+    assert!(!log.contains("stop that process"), "{log}");
+
+    let joining = cluster.add_member();
+    cluster.members[joining].command_mut().extend(copied);
+    cluster.members[joining].start();
+    assert!(!cluster.members[joining].wait_end().success());
+    let log = cluster.members[joining].output();
+    assert!(log.contains("give the new member its own 'advertise-peer'"), "{log}");
+}

@@ -162,8 +162,8 @@ impl Replica {
                 || metrics.heartbeat.as_ref().and_then(|h| h.get(id).cloned().flatten()).is_some();
             if voters.contains(id) || contacted {
                 return Err(ChangeError::Refused(format!(
-                    "member {id} has the peer address {} already; if its disk is lost, remove member {id} first, \
-                     then let the machine join as a new member",
+                    "member {id} has the peer address {} already: give the new member its own 'advertise-peer'. Only if \
+                     member {id} has lost its disk, remove it first, then let the machine join as a new member",
                     new.peer
                 )));
             }

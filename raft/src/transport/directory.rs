@@ -91,7 +91,13 @@ impl Directory {
             ));
         }
         if hello.to != me.member {
-            return Err((Refusal::NotMe, format!("this is member {}, not member {}", me.member, hello.to)));
+            return Err((
+                Refusal::NotMe,
+                format!(
+                    "this is member {}, not member {}: check that each has its own 'advertise-peer'",
+                    me.member, hello.to
+                ),
+            ));
         }
         if hello.to_incarnation != me.incarnation && !hello.to_incarnation.is_nil() {
             return Err((

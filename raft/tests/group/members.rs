@@ -75,7 +75,7 @@ async fn a_repeated_join_gets_the_same_answer_and_a_used_address_is_refused() {
     assert_eq!((first.id, first.incarnation), (again.id, again.incarnation));
     let taken = Member { peer: cluster.homes[&1].member.peer.clone(), ..addresses() };
     let error = group.add_member(taken, true, || true).await.unwrap_err();
-    assert!(error.to_string().contains("remove member 1 first"), "{error}");
+    assert!(error.to_string().contains("member 1 has lost its disk, remove it first"), "{error}");
     let taken = Member { client: cluster.homes[&1].member.client.clone(), ..addresses() };
     assert!(matches!(group.add_member(taken, true, || true).await, Err(ChangeError::Refused(_))));
 }
