@@ -87,6 +87,7 @@ fn a_checkpoint_with_a_part_of_a_write_needs_consent() {
     let stalled = stall(member, |member| drop(run(member, "snapshot")));
     let error = recover(member, &["--accept-data-loss"]);
     assert!(error.contains(&format!("shard {stalled} lacks")) && error.contains("shard 1 cannot"), "{error}");
+    assert!(error.contains(&format!("Shard {stalled} was on member 1 ({})", member.peer)), "{error}");
     assert!(!member.dir.join("before-recovery-1").exists());
     let report = recover(member, &["--accept-data-loss", "--allow-partial"]);
     assert!(report.contains("Created") && report.contains("may be in some shards only"), "{report}");
@@ -180,4 +181,25 @@ fn a_split_is_recovered_although_its_new_shard_has_no_data() {
     reshard(member, "default 2");
     assert_eq!(member.conn().cmd("DBSIZE").unwrap(), Value::Int(100));
     assert!(run(member, &format!("import {file} --replace")).contains("100 keys"));
+}
+
+#[test]
+fn a_missing_shard_or_tenant_is_named_with_the_members_that_held_it() {
+    let mut cluster = Cluster::start(ClusterOptions::new(BINARY).members(2));
+    create(&cluster.members[0], "shop --shards 2");
+    let holders = format!("member 1 ({}), member 2 ({})", cluster.members[0].peer, cluster.members[1].peer);
+    cluster.members.iter_mut().for_each(Member::kill);
+    let member = &cluster.members[0];
+
+    fs::remove_dir_all(member.dir.join("tenants/3")).unwrap();
+    let error = recover(member, &[]);
+    assert_eq!(
+        Vec::from_iter(error.lines().skip(1)),
+        [format!("  shard 3 is missing; it was on {holders}")],
+        "{error}"
+    );
+
+    fs::remove_dir_all(member.dir.join("tenants")).unwrap();
+    let report = recover(member, &[]);
+    assert!(report.contains(&format!("no directory has the tenant shop, which was on {holders}")), "{report}");
 }

@@ -52,16 +52,6 @@ pub(crate) struct Recovery {
     pub(super) warnings: Vec<String>,
 }
 
-fn incomplete(tenant: &TenantRecord) -> String {
-    let name = &tenant.name;
-    let or_without =
-        if name == DEFAULT_TENANT { String::new() } else { format!(" leave it out with --without {name},") };
-    format!(
-        "the tenant {name} has several shards, and one of them or a part of a move is missing; nothing was changed: add the \
-         directories of other members with --dir,{or_without} or restore a backup"
-    )
-}
-
 fn has_each_bucket_once(shards: impl IntoIterator<Item = Buckets>) -> bool {
     shards.into_iter().try_fold(0, |all, more| (all & more == 0).then_some(all | more)) == Some(ALL_BUCKETS)
 }
@@ -177,14 +167,68 @@ impl Recovery {
         // A shard without data is missed only if it had buckets.
         let is_lost = own.iter().all(|id| self.chosen(*id).is_none());
         self.replicas.retain(|id, found| !own.contains(id) || !found.is_empty() || Some(*id) == target && !is_lost);
-        ensure!(is_lost || self.is_whole(primary, tenant), incomplete(tenant));
+        ensure!(is_lost || self.is_whole(primary, tenant), self.describe_incomplete(primary, tenant));
+        if is_lost {
+            self.warnings.push(format!(
+                "no directory has the tenant {}, which was on {}",
+                tenant.name,
+                self.holders_of(&own)
+            ));
+        }
         if let Some(open) = tenant.sharding.moving.as_ref().filter(|open| self.chosen(open.to).is_none())
             && self.chosen(open.from).is_some_and(|source| source.outline.layout().released().is_some())
         {
             let name = &self.records[&open.to].name;
-            self.warnings.push(format!("no directory has {name}, so its keys return to the moment of their move"));
+            let holders = self.holders_of(&[open.to]);
+            self.warnings.push(format!(
+                "no directory has {name}, so its keys return to the moment of their move; it was on {holders}"
+            ));
         }
         if self.groups_of(primary).len() > 1 { self.reconcile(primary, tenant, consent) } else { Ok(()) }
+    }
+
+    /// The members on which the catalog has placed these groups, with their peer addresses.
+    fn holders_of(&self, groups: &[GroupId]) -> String {
+        let members = self.chosen(META_GROUP).into_iter().flat_map(|meta| &meta.survey.members);
+        let addresses = BTreeMap::from_iter(members.map(|(id, member, _)| (*id, &member.peer)));
+
+        let placements = groups.iter().filter_map(|id| self.records.get(id)).flat_map(|record| &record.placement);
+        let mut holders = BTreeSet::from_iter(placements.map(|(member, _)| *member));
+        if groups.contains(&META_GROUP) {
+            holders.extend(addresses.keys());
+        }
+
+        let name = |id| format!("member {id} ({})", addresses.get(&id).map_or("removed", |peer| peer.as_str()));
+        Vec::from_iter(holders.into_iter().map(name)).join(", ")
+    }
+
+    /// The error for a tenant that is not whole. It has a line for each shard for which another directory could help.
+    fn describe_incomplete(&self, primary: GroupId, tenant: &TenantRecord) -> String {
+        let name = &tenant.name;
+        let or_without =
+            if name == DEFAULT_TENANT { String::new() } else { format!(" leave it out with --without {name},") };
+        let mut text = format!(
+            "the directories have only a part of the tenant {name}; nothing was changed: add the directories of other members \
+             with --dir,{or_without} or restore a backup"
+        );
+
+        let moving = Vec::from_iter(tenant.sharding.moving.iter().flat_map(|open| [open.from, open.to]));
+        let mut needed = tenant.sharding.buckets(primary);
+        for id in moving.iter().chain([&primary]) {
+            needed.entry(*id).or_default();
+        }
+
+        for (id, buckets) in needed {
+            let problem = match self.chosen(id).map(|replica| replica.outline.layout()) {
+                None => "is missing",
+                Some(_) if moving.contains(&id) => "may lack its part of a move",
+                Some(layout) if layout.moves > tenant.sharding.moves => "has a move that the catalog lacks",
+                Some(layout) if layout.buckets != buckets => "lacks its part of a move",
+                Some(_) => continue,
+            };
+            text += &format!("\n  shard {id} {problem}; it was on {}", self.holders_of(&[id]));
+        }
+        text
     }
 
     /// Whether each bucket is in exactly one shard. Each has its own log, so they may end on both sides of a move.
@@ -255,11 +299,12 @@ impl Recovery {
                  member, or restore a backup",
                 tenant.name
             ),
-            Err(gap) => bail!(
+            Err(gap @ (Gap::Between(_, behind) | Gap::BeforeMerge(behind))) => bail!(
                 "in the tenant {}, {}; nothing was changed: add the directory of another member, restore a backup, or accept \
-                 partial writes with --allow-partial",
+                 partial writes with --allow-partial. Shard {behind} was on {}",
                 tenant.name,
-                describe(gap)
+                describe(gap),
+                self.holders_of(&[behind])
             ),
         }
         Ok(())
