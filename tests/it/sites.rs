@@ -348,6 +348,17 @@ fn a_site_that_cannot_deliver_its_writes_stays_and_accepts_writes_again() {
 }
 
 #[test]
+fn dev_cuts_the_network_only_after_the_sites_have_joined() {
+    let dev = Dev::spawn(BINARY.as_ref(), "--sites 2 --members 1 --site-delay 200ms");
+    wait_until("the first member listens", || Conn::open(dev.client(0, 0)).ok());
+    dev.run("dev --cut");
+
+    let said = dev.process.output();
+    let (before_cut, _) = said.split_once("is cut").expect(&said);
+    assert!(before_cut.contains("All 2 sites are connected."), "{said}");
+}
+
+#[test]
 fn dev_cuts_and_heals_the_network_as_the_readme_shows() {
     let section = include_str!("../../README.md").split("\n## Write in several regions\n").nth(1).unwrap();
     let blocks: Vec<&str> = section.split("```").collect();

@@ -62,7 +62,7 @@ pub(super) struct Dev {
     /// Round-trip time of the network between the sites, such as 100ms
     #[arg(long, value_name = "TIME", value_parser = sites::parse_delay)]
     site_delay: Option<Duration>,
-    /// Cut the network between the sites that already run in --dir, and exit
+    /// Cut the network between the sites that already run in --dir, and exit. Waits until they have joined
     #[arg(long, conflicts_with_all = ["heal", "sites", "site_delay", "fresh"])]
     cut: bool,
     /// Undo --cut, and exit

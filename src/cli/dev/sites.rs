@@ -2,6 +2,8 @@
 //!
 //! A thread observes each group. The sites reach each other only through the relays of [`Network`].
 
+use std::fs::{File, TryLockError};
+use std::io::Write;
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::Path;
 use std::sync::mpsc::{Receiver, channel};
@@ -23,6 +25,8 @@ const RELAY_OFFSET: u16 = 5;
 /// `--cut` and `--heal` create these files, and the running process deletes them when it has obeyed.
 const CUT: &str = "cut-requested";
 const HEAL: &str = "heal-requested";
+/// The running process locks this file while it connects the sites. If that fails, it writes the reason into the file.
+const JOINING: &str = "sites-joining";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Parses `100ms` or `2s`.
@@ -39,16 +43,50 @@ pub(super) fn request(dir: &Path, cuts: bool) -> anyhow::Result<()> {
     if !dir.join(format!("site-{}", site_name(0))).is_dir() {
         bail!(nobody());
     }
-    let (file, began) = (dir.join(if cuts { CUT } else { HEAL }), Instant::now());
+    // The wait comes first, so that an interrupted command leaves no request behind.
+    wait_for_join(dir)?;
+
+    let file = dir.join(if cuts { CUT } else { HEAL });
     std::fs::write(&file, "").with_context(|| format!("cannot write {}", file.display()))?;
+    let mut began = Instant::now();
     while file.exists() {
+        // The process may have started only after this command.
+        if wait_for_join(dir)? {
+            began = Instant::now();
+        }
         if began.elapsed() > REQUEST_TIMEOUT && std::fs::remove_file(&file).is_ok() {
             bail!(nobody());
         }
         thread::sleep(TICK / 5);
     }
+
+    let problem = std::fs::read_to_string(dir.join(JOINING)).unwrap_or_default();
+    if !problem.is_empty() {
+        eprintln!("warning: the sites did not connect at their start: {problem}");
+    }
     say(format_args!("{}", network_state(cuts)));
     Ok(())
+}
+
+/// Waits while a process connects the sites in this directory. Returns whether it had to wait.
+fn wait_for_join(dir: &Path) -> anyhow::Result<bool> {
+    let path = dir.join(JOINING);
+    let Ok(file) = File::open(&path) else { return Ok(false) };
+
+    let is_joining = matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock));
+    if is_joining {
+        say(format_args!("Waiting until the sites have joined."));
+        file.lock_shared().with_context(|| format!("cannot lock {}", path.display()))?;
+    }
+    Ok(is_joining)
+}
+
+/// Makes `--cut` and `--heal` wait until the returned file is closed.
+fn begin_join(dir: &Path) -> anyhow::Result<File> {
+    let path = dir.join(JOINING);
+    let file = File::create(&path).with_context(|| format!("cannot create {}", path.display()))?;
+    file.lock().with_context(|| format!("cannot lock {}", path.display()))?;
+    Ok(file)
 }
 
 fn network_state(is_cut: bool) -> &'static str {
@@ -60,6 +98,7 @@ pub(super) fn run(options: &Dev, root: &DevDir, count: u16, signals: &Receiver<M
     if root.slots().len() > RELAY_OFFSET.into() {
         bail!("a site of 'quorate dev' has at most {RELAY_OFFSET} members: lower --members");
     }
+    let mut joining = Some(begin_join(&options.dir)?);
     let dirs = (0..count).map(|index| root.site(index)).collect::<anyhow::Result<Vec<_>>>()?;
     let slots: Vec<Vec<Slot>> = dirs.iter().map(DevDir::slots).collect();
     let network = Network::new(options.site_delay.unwrap_or_default());
@@ -100,16 +139,22 @@ pub(super) fn run(options: &Dev, root: &DevDir, count: u16, signals: &Receiver<M
                 connecting = Some(thread::spawn(move || connect(&slots, password)));
             }
         }
-        if let Some(Ok(connected)) = connecting.take_if(|thread| thread.is_finished()).map(JoinHandle::join) {
+        if let Some(Ok(connected)) = connecting.take_if(|thread| thread.is_finished()).map(JoinHandle::join)
+            && let Some(mut lock) = joining.take()
+        {
             match connected {
                 Ok(()) => say(format_args!("All {count} sites are connected.")),
-                Err(problem) => say(format_args!("The sites are not connected: {problem}")),
+                Err(problem) => {
+                    say(format_args!("The sites are not connected: {problem}"));
+                    let _ = write!(lock, "{problem}");
+                }
             }
             tables.sort();
             introduce(options, &slots, &tables);
         }
         for (file, cuts) in [(CUT, true), (HEAL, false)].map(|(name, cuts)| (options.dir.join(name), cuts)) {
-            if file.exists() {
+            // An earlier cut would keep the sites from joining.
+            if joining.is_none() && file.exists() {
                 (if cuts { Network::cut } else { Network::heal })(&network);
                 say(format_args!("{}", network_state(cuts)));
                 let _ = std::fs::remove_file(file);

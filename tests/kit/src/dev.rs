@@ -30,6 +30,17 @@ impl Dev {
     /// If it ends instead, or takes too long.
     #[must_use]
     pub fn start(binary: &Path, args: &str) -> Dev {
+        let mut dev = Dev::spawn(binary, args);
+        dev.wait_started();
+        dev
+    }
+
+    /// Starts it like [`Dev::start`], but does not wait.
+    ///
+    /// # Panics
+    /// If the binary cannot run.
+    #[must_use]
+    pub fn spawn(binary: &Path, args: &str) -> Dev {
         let ports = if args.contains("--sites") { PortBlock::take_sites_base() } else { PortBlock::take_base() };
         let dir = tempfile::tempdir().expect("a temporary folder");
         // It runs in its own directory.
@@ -43,6 +54,15 @@ impl Dev {
     /// As [`Dev::start`].
     pub fn restart(&mut self, args: &str) {
         self.process = launch(&self.binary, &self.ports, self.dir.path(), args);
+        self.wait_started();
+    }
+
+    /// Until then, the death of a member counts as a failed start, which stops the others.
+    fn wait_started(&mut self) {
+        wait_until("`dev` has started", || {
+            assert_eq!(self.process.ended(), None, "the supervisor has ended");
+            self.process.output().contains("Stop:").then_some(())
+        });
     }
 
     /// The client address of a member. Sites and members count from 0.
@@ -85,12 +105,5 @@ fn launch(binary: &Path, ports: &PortBlock, dir: &Path, args: &str) -> Process {
     let mut command = Command::new(binary);
     command.args(["dev", "--base-port", &ports.first().to_string()]).args(args.split_whitespace()).current_dir(dir);
     let output = (1..).map(|start| dir.join(format!("output-{start}"))).find(|path| !path.exists()).expect("a name");
-    let mut process = Process::spawn_group(command, &output).expect("it starts");
-
-    // Until then, the death of a member counts as a failed start, which stops the others.
-    wait_until("`dev` has started", || {
-        assert_eq!(process.ended(), None, "the supervisor has ended");
-        process.output().contains("Stop:").then_some(())
-    });
-    process
+    Process::spawn_group(command, &output).expect("it starts")
 }
