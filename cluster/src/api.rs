@@ -74,7 +74,7 @@ impl ApiError {
             504,
             "unknown_outcome",
             message,
-            "the change may have taken effect: list the members before you try again",
+            "the change may have taken effect: list the members or the tenants before you try again",
         )
     }
 }

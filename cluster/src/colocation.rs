@@ -13,6 +13,7 @@ use tokio::time::timeout;
 
 use crate::api::{ApiError, TenantOptions};
 use crate::cluster::Cluster;
+use crate::rule_change::RuleFailure;
 
 /// How long the leader waits for a tenant's group to start, and to reach the feature level of the cluster.
 const START_TIMEOUT: Duration = Duration::from_secs(12);
@@ -48,6 +49,11 @@ impl Cluster {
             let message = format!("cannot change the colocation rules of {name}: {why}");
             ApiError::new(status, code, message, format!("nothing was changed: {hint}"))
         };
+        let unknown = || {
+            let message = format!("the colocation rules of {name} may or may not have changed");
+            ApiError::new(504, "unknown_outcome", message, "repeat the request")
+        };
+
         let started = async {
             member.tenants.until_followed(meta.group().catalog().version, "").await;
             let primary = member.tenants.get(name)?.router()?.primary().clone();
@@ -59,23 +65,28 @@ impl Cluster {
 
         let mut outcome = primary.step(&Step::Colocate(rules.clone())).await;
         if outcome == Ok(StepReply::Refused(Colocation::HAS_SHARDS.to_reply()))
-            && let Some(routes) = member.tenants.get(name).and_then(|tenant| tenant.router()?.routes())
-            && routes.level() >= level::SHARDED_RULES
+            && let Some(router) = member.tenants.get(name).and_then(|tenant| tenant.router().cloned())
+            && router.routes().is_some_and(|routes| routes.level() >= level::SHARDED_RULES)
         {
-            let committed = self.change_rules(name, &routes, rules).await;
-            let hint = "try again when that has changed, or restore a backup with --colocate";
-            outcome = committed
-                .map_err(|error| not_changed(409, "refused", &error.message, hint))?
-                .map(|()| StepReply::Unknown);
+            self.change_rules(name, &router, rules).await.map_err(|failure| match failure {
+                RuleFailure::Refused(why) => not_changed(
+                    409,
+                    "refused",
+                    &why,
+                    "try again when that has changed, or restore a backup with --colocate",
+                ),
+                RuleFailure::Interrupted(why) => {
+                    not_changed(409, "refused", &why, "check the shards with 'quorate status', and try again")
+                }
+                RuleFailure::Unknown => unknown(),
+            })?;
+            outcome = Ok(StepReply::Unknown);
         }
 
         let reply = match outcome {
             Ok(reply) => reply,
             Err(ExecError::NotDone(why)) => return Err(not_changed(503, "refused", &why.to_string(), "try again")),
-            Err(ExecError::Unknown(_)) => {
-                let message = format!("the colocation rules of {name} may or may not have changed");
-                return Err(ApiError::new(504, "unknown_outcome", message, "repeat the request"));
-            }
+            Err(ExecError::Unknown(_)) => return Err(unknown()),
         };
         if let StepReply::Refused(reply) = reply
             && let Some(error) = CmdError::of_reply(&reply)

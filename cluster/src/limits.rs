@@ -12,6 +12,8 @@ use crate::cluster::Cluster;
 
 /// The number of tenants that a warning names.
 const NAMED: usize = 5;
+/// A smaller quota has probably lost its unit.
+const PLAUSIBLE_QUOTA_BYTES: u64 = 1 << 20;
 
 type Records = BTreeMap<GroupId, TenantRecord>;
 
@@ -48,6 +50,17 @@ fn excess_warning(records: &Records, limits: impl Iterator<Item = (MemberId, u64
         format_size(sum),
         format_size(limit)
     ))
+}
+
+fn tiny_quota_warning(tenant: &TenantRecord) -> Option<String> {
+    let TenantRecord { name, maxmemory, .. } = tenant;
+    (1..PLAUSIBLE_QUOTA_BYTES).contains(maxmemory).then(|| {
+        format!(
+            "the quota of {name} is only {}, and a size without a unit means bytes: to raise it, run 'quorate tenant set \
+             {name} --maxmemory SIZE' with a size such as 512mb or 8gb",
+            format_size(*maxmemory)
+        )
+    })
 }
 
 fn unenforced_warning(records: &Records) -> Option<String> {
@@ -88,11 +101,12 @@ impl Cluster {
         excess_warning(&records, members.iter().map(limit_of)).into_iter().chain(unenforced).collect()
     }
 
-    /// The warning for the response to a change, if the quotas exceed the memory of a member.
-    pub(crate) async fn quota_warning(&self) -> Option<String> {
+    /// The warning for the response to a change of this tenant: its quota is tiny, or all quotas exceed the memory of a member.
+    pub(crate) async fn quota_warning(&self, tenant: &TenantRecord) -> Option<String> {
         let meta = self.meta().ok()?;
         let members = self.member.roster.list(meta, &meta.group().status().await);
-        excess_warning(&TenantRecord::all(&meta.group().catalog()), members.iter().map(limit_of))
+        let excess = excess_warning(&TenantRecord::all(&meta.group().catalog()), members.iter().map(limit_of));
+        tiny_quota_warning(tenant).into_iter().chain(excess).reduce(|first, second| format!("{first}; {second}"))
     }
 }
 

@@ -360,7 +360,11 @@ impl Cluster {
 
         // The rules come before the catalog, because they cannot change once buckets move.
         self.colocate(name, options).await?;
-        if let Err(error) = self.change_catalog(change).await {
+
+        // The catalog has no rules. A needless write to it could fail while the members are still busy with the moved keys.
+        let other_options = TenantOptions { colocate: None, ..options.clone() };
+        let has_only_rules = options.colocate.is_some() && other_options == TenantOptions::default();
+        if !has_only_rules && let Err(error) = self.change_catalog(change).await {
             let hint = "the colocation rules were set, but the other options may not be: repeat the request".to_owned();
             return Err(if options.colocate.is_some() { ApiError { hint, ..error } } else { error });
         }
@@ -496,7 +500,7 @@ impl Cluster {
                 return Err(ChangeError::Busy.into());
             }
             founders.retain(|_| restoring_on.is_none());
-            // Rules can be set only while it has one shard.
+            // Rules cannot change while buckets move, so the split follows them.
             let sharding = if options.colocate.is_some() { Sharding::default() } else { tenant.sharding.clone() };
             Ok(CatalogChange::Create(TenantRecord { founders, placement, sharding, ..tenant.clone() }.encode()))
         });
@@ -580,7 +584,7 @@ impl Cluster {
         self.until_members_follow(name).await?;
         let (member, meta) = (&self.member, self.meta()?);
         let (id, tenant) = find_for(&meta.group().catalog(), meta.group().id(), name, &TenantOptions::default())?;
-        let warning = self.quota_warning().await;
+        let warning = self.quota_warning(&tenant).await;
         Ok(json!({ "tenant": view(member, id, tenant), "password": password, "warning": warning }))
     }
 }

@@ -1,10 +1,14 @@
 //! Colocation rules: the command line, the check before a split, Cluster clients, and files.
 
 use std::collections::BTreeSet;
+use std::thread;
+use std::time::Duration;
 
+use quorate_testkit::cluster::index_of;
 use quorate_testkit::{Cluster, ClusterOptions, Conn, Member, Value, wait_until};
 use serde_json::{Value as Json, json};
 
+use crate::backup::{quorate, said};
 use crate::shards::reshard;
 use crate::tenants::{create, has, log_in, log_in_with, run, shown, try_run};
 use crate::{BINARY, fails, ok};
@@ -89,7 +93,9 @@ fn the_check_before_a_split_prints_the_command_that_scripts_need() {
     run(member, "tenant set default --no-colocate --shards 2 --force");
     has(&mut conn, "bull:a:3", "job");
     let error = add_job(&mut conn, "a");
-    assert!(error.error().unwrap().contains("tenant set TENANT --colocate 'bull:*:' --shards N"), "{error:?}");
+    assert!(error.error().unwrap().contains("or run: quorate tenant set TENANT --colocate 'bull:*:'"), "{error:?}");
+    run(member, "tenant set default --colocate bull:*:");
+    assert!(add_job(&mut conn, "a").as_int().is_some());
 }
 
 #[test]
@@ -137,7 +143,7 @@ fn rules_change_while_a_tenant_has_shards() {
         ok(&mut watching, &format!("WATCH bull:{queue}:lock"));
     }
     let keys = scan(&mut conn);
-    let popped = std::thread::spawn(move || shown(&mut waiting, "BLPOP bull:a:marker bull:b:marker 0"));
+    let popped = thread::spawn(move || shown(&mut waiting, "BLPOP bull:a:marker bull:b:marker 0"));
 
     for rules in ["--colocate bull:*:", "--no-colocate", "--colocate bull:"] {
         run(&cluster.members[0], &format!("tenant set shop {rules}"));
@@ -160,4 +166,69 @@ fn rules_change_while_a_tenant_has_shards() {
         let list = conn.cmd(&format!("LRANGE bull:{queue}:wait 0 -1")).unwrap().items();
         assert!(list.len() == 60 && list.iter().all(|one| one.as_text().unwrap() == element));
     }
+}
+
+/// Changes the rules of `default`, and calls `disturb` with the attempt's timeout once the shards are locked. Each change must succeed.
+/// The keys may have moved before the disturbance, so this repeats until the leader has logged a retry.
+fn disturb_changes(cluster: &mut Cluster, disturb: impl Fn(&mut Cluster, Duration)) {
+    const KEYS: i64 = 3000;
+    wait_for_level(&cluster.members[0]);
+    let fill = "for number = 0, ARGV[1] - 1 do redis.call('set', 'job:' .. number, string.rep('v', 2000)) end";
+    assert_eq!(cluster.members[0].conn().call(&["EVAL", fill, "0", &KEYS.to_string()]).unwrap().error(), None);
+    run(&cluster.members[0], "tenant set default --shards 3 --force");
+
+    for rule in ["job:", "other:"].repeat(10) {
+        cluster.wait_settled();
+        let leader = cluster.leader();
+        let url = cluster.members[leader].admin_url();
+        let log_start = cluster.members[leader].output().len();
+        let change = thread::spawn(move || quorate(&["tenant", "set", "default", "--colocate", rule, "--admin", &url]));
+
+        let timeout_s = wait_until("the shards are locked", || {
+            let log = cluster.members[leader].output();
+            log[log_start..].split_once("timeout_s=")?.1.split_whitespace().next()?.parse().ok()
+        });
+        disturb(cluster, Duration::from_secs(timeout_s));
+
+        let output = change.join().unwrap();
+        let has_hit_commit = said(&output).contains("may or may not have changed");
+        assert!(output.status.success() || has_hit_commit, "{}", said(&output));
+
+        let member = &cluster.members[leader];
+        if output.status.success() && member.output()[log_start..].contains("retrying with more time") {
+            assert_eq!(rules_of(member, "default"), json!([rule]));
+            let keys = String::from_iter((0..KEYS).map(|number| format!(" job:{number}")));
+            assert_eq!(member.conn().cmd(&format!("EXISTS{keys}")).unwrap().as_int(), Some(KEYS));
+            assert_eq!(member.conn().cmd("DBSIZE").unwrap().as_int(), Some(KEYS));
+            return;
+        }
+        wait_until("the rule is set", || try_run(member, &format!("tenant set default --colocate {rule}")).ok());
+    }
+    panic!("no change was disturbed");
+}
+
+#[test]
+fn a_change_of_rules_that_times_out_is_retried() {
+    let mut cluster = Cluster::start(ClusterOptions::new(BINARY).members(1));
+    disturb_changes(&mut cluster, |cluster, timeout| {
+        cluster.members[0].pause();
+        thread::sleep(timeout + Duration::from_secs(1));
+        cluster.members[0].resume();
+    });
+}
+
+#[test]
+fn a_change_of_rules_is_retried_after_the_death_of_a_source() {
+    let mut cluster = Cluster::start(ClusterOptions::new(BINARY));
+    disturb_changes(&mut cluster, |cluster, _| {
+        let leader = cluster.leader();
+        let other_leader = |shards: &[Json]| {
+            shards.iter().map(|shard| &shard["leader"]).filter(|id| id.is_u64()).map(index_of).find(|at| *at != leader)
+        };
+        let shards = cluster.members[leader].wait_shards(|_, shards| other_leader(shards).is_some());
+
+        let source = &mut cluster.members[other_leader(&shards).unwrap()];
+        source.kill();
+        source.start();
+    });
 }
