@@ -78,6 +78,7 @@ impl Snapshot {
 ///
 /// Its password is then each member's requirepass, or none if that is not set. All other users stay as they are.
 #[derive(Debug, Args)]
+#[command(mut_arg("tenant", |arg| arg.hide(true)))]
 pub(super) struct ResetDefaultUser {
     #[command(flatten)]
     pub(super) target: Target,
@@ -85,7 +86,8 @@ pub(super) struct ResetDefaultUser {
 
 impl ResetDefaultUser {
     pub(super) fn run(&self) -> Result<(), Problem> {
-        let answer = self.target.client()?.post("/v1/users/default/reset", &json!({}))?;
+        let advice = "to reset the user of another tenant than 'default', run 'quorate tenant set NAME --password-file FILE' instead";
+        let answer = self.target.client_for_cluster(advice)?.post("/v1/users/default/reset", &json!({}))?;
         if self.target.json {
             http::print_json(&answer);
         } else {
@@ -141,16 +143,9 @@ impl Check {
         )))
     }
 
-    /// The same member, for requests about a tenant or a shard, or about the whole cluster.
-    fn target_for(&self, tenant: Option<&str>) -> Target {
-        let mut target = self.target.clone();
-        target.access.tenant = tenant.map(str::to_owned);
-        target
-    }
-
     /// Compares the replicas of one group. Returns the response, and whether they are the same.
     fn compare(&self, group: Option<&str>, what: &str) -> Result<(Value, bool), Problem> {
-        let client = self.target_for(group).client_for_long_requests()?;
+        let client = self.target.with_tenant(group).client_for_long_requests()?;
         let answer = client.post("/v1/check", &json!({}))?;
         let view: CheckView = http::view(&client, answer.clone())?;
         if !self.target.json {
@@ -165,7 +160,7 @@ impl Check {
 
     /// The names of the tenant's groups, except the first.
     fn further_shards(&self) -> Result<Vec<String>, Problem> {
-        let client = self.target_for(None).client()?;
+        let client = self.target.with_tenant(None).client()?;
         let view: ShardsView = match client.get("/v1/shards") {
             // Some member runs a version without shards.
             Err(Problem::Refused(error)) if matches!(&*error.code, "not_found" | "too_old") => return Ok(Vec::new()),

@@ -72,7 +72,7 @@ impl Backup {
     }
 
     fn dir_of_member(&self) -> Result<PathBuf, Problem> {
-        let overview = self.target.client()?.get("/v1/overview")?;
+        let overview = self.target.client_for_cluster("automatic backups hold all tenants")?.get("/v1/overview")?;
         let own =
             overview["reports"].as_array().into_iter().flatten().find(|one| one["status"]["id"] == overview["id"]);
         let dir = own.and_then(|report| report["activity"]["backups"]["dir"].as_str());

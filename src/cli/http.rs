@@ -23,20 +23,28 @@ const CONNECT: Duration = Duration::from_secs(3);
 const JSON: &str = "application/json";
 const ANSWER_BYTES: u64 = 64 << 20;
 
+/// The section of the help with the flags that say how to reach a member.
+pub(super) const CONNECTION_HEADING: &str = "Connection";
+/// The position of a shared flag in the help. By default, clap interleaves such flags with those of the subcommand.
+pub(super) const AFTER_OWN_FLAGS: usize = 900;
+
 /// How this program and a member authenticate each other, and which tenant the requests concern.
 #[derive(Clone, Debug, Default, Args)]
 pub(super) struct Access {
     /// Bearer token for admin HTTP
     #[arg(long, value_name = "TOKEN", env = "QUORATE_ADMIN_TOKEN", hide_env_values = true, global = true)]
+    #[arg(help_heading = CONNECTION_HEADING)]
     pub(super) token: Option<String>,
     /// File with the admin token, if --token is not given
     #[arg(long, value_name = "FILE", env = "QUORATE_ADMIN_TOKEN_FILE", global = true)]
+    #[arg(help_heading = CONNECTION_HEADING)]
     pub(super) token_file: Option<PathBuf>,
     /// Certificate authority of the members, for https:// (PEM)
     #[arg(long, value_name = "FILE", env = "QUORATE_CACERT", global = true)]
+    #[arg(help_heading = CONNECTION_HEADING)]
     pub(super) cacert: Option<PathBuf>,
     /// Work on this tenant instead of 'default' or the whole cluster
-    #[arg(long, value_name = "NAME", global = true, value_parser = parse_tenant)]
+    #[arg(long, value_name = "NAME", global = true, value_parser = parse_tenant, display_order = AFTER_OWN_FLAGS)]
     pub(super) tenant: Option<String>,
 }
 

@@ -161,7 +161,10 @@ impl MemberCommand {
     }
 
     pub(super) fn run(&self) -> Result<(), Problem> {
-        let client = self.target.client()?;
+        let client = match self.action {
+            Action::List(_) => self.target.client()?,
+            _ => self.target.client_for_cluster("the command then affects the member in all tenants")?,
+        };
         let json = self.target.json;
         match &self.action {
             Action::List(_) => {

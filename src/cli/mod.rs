@@ -83,17 +83,34 @@ enum Command {
 struct Target {
     /// Admin address of any member
     #[arg(long, value_name = "URL", env = "QUORATE_ADMIN", default_value = "http://127.0.0.1:8001", global = true)]
+    #[arg(help_heading = http::CONNECTION_HEADING)]
     admin: String,
     #[command(flatten)]
     access: http::Access,
     /// Print JSON
-    #[arg(long, global = true)]
+    #[arg(long, global = true, display_order = http::AFTER_OWN_FLAGS)]
     json: bool,
 }
 
 impl Target {
     fn client(&self) -> Result<http::Client, http::Problem> {
         http::Client::new(&self.admin, &self.access, http::TIMEOUT)
+    }
+
+    /// A client for a command that has no form for one tenant. `advice` continues the hint to omit `--tenant`.
+    fn client_for_cluster(&self, advice: &str) -> Result<http::Client, http::Problem> {
+        if self.access.tenant.is_some() {
+            let hint = format!("nothing was changed: omit --tenant; {advice}");
+            return Err(http::refused("not_found", "--tenant does not apply to this command".to_owned(), &hint));
+        }
+        self.client()
+    }
+
+    /// The same member, for requests about a tenant or a shard, or about the whole cluster.
+    fn with_tenant(&self, tenant: Option<&str>) -> Self {
+        let mut target = self.clone();
+        target.access.tenant = tenant.map(str::to_owned);
+        target
     }
 
     /// A client with a long timeout, for requests whose duration depends on the amount of data.
@@ -106,7 +123,7 @@ impl Target {
 #[derive(Clone, Copy, Debug, Default, Args)]
 struct ShardChoice {
     /// Work on this shard of the tenant; 'quorate shard list' shows the numbers
-    #[arg(long, value_name = "NUMBER", global = true)]
+    #[arg(long, value_name = "NUMBER", global = true, display_order = http::AFTER_OWN_FLAGS)]
     shard: Option<u64>,
 }
 

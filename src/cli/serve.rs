@@ -89,6 +89,7 @@ impl Serve {
         warnings.extend(settings.warnings());
         warnings.extend(check::overridden_password(&settings));
         warnings.extend(check::mistaken_folder(&settings));
+        warnings.extend(check::tiny_maxmemory(&settings));
         warnings.extend(secrets_in_flags());
         // An upgrade must not stop a member.
         let has_data = settings.dir().join(IDENTITY_FILE).exists();

@@ -17,6 +17,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(250);
 
 /// Show where the replicas of tenants are
 #[derive(Debug, Args)]
+#[command(mut_arg("tenant", |arg| arg.hide(true)))]
 pub(super) struct ShardCommand {
     #[command(flatten)]
     pub(super) target: Target,
@@ -32,7 +33,8 @@ enum Action {
 
 impl ShardCommand {
     pub(super) fn run(&self) -> Result<(), Problem> {
-        let (Action::List, client) = (&self.action, self.target.client()?);
+        let Action::List = self.action;
+        let client = self.target.client_for_cluster("the list has the shards of all tenants")?;
         let answer = client.get("/v1/shards")?;
         if self.target.json {
             http::print_json(&answer);

@@ -46,7 +46,7 @@ impl Status {
             println!("FAILED: {}\n  hint: {}\n", error.message, error.hint);
         }
         let leader = status.leader.map_or("unknown".to_owned(), |id| format!("member {id}"));
-        println!("Cluster {}, term {}, leader: {leader}\n", status.group, status.term);
+        println!("{}, term {}, leader: {leader}\n", self.subject(&status)?, status.term);
         let totals = of_cluster.map(Summary::totals).unwrap_or_default();
         let lines = totals + &summary.as_ref().map(Summary::troubles).unwrap_or_default();
         if !lines.is_empty() {
@@ -78,6 +78,19 @@ impl Status {
             println!("  FAILED      {failed}");
         }
         Ok(code)
+    }
+
+    /// Names the cluster, and the tenant or shard to which the term and the leader belong.
+    fn subject(&self, status: &StatusView) -> Result<String, Problem> {
+        let Some(name) = &self.target.access.tenant else { return Ok(format!("Cluster {}", status.group)) };
+
+        // Operators copy this UUID into `expected-group`, and the status of a tenant has another one.
+        let client = self.target.with_tenant(None).client()?;
+        let cluster: StatusView = http::view(&client, client.get("/v1/status")?)?;
+        Ok(match name.split_once(':') {
+            Some((tenant, shard)) => format!("Cluster {}, tenant {tenant}, shard {shard}", cluster.group),
+            None => format!("Cluster {}, tenant {name}", cluster.group),
+        })
     }
 }
 

@@ -24,6 +24,7 @@ use super::tenant_restore::{self, query_of};
 /// A tenant is a complete Redis with a Raft group of its own. Clients reach it on its port, or on any client port with
 /// 'AUTH NAME.USER PASSWORD'. Most other commands work on one tenant if you pass --tenant NAME.
 #[derive(Debug, Args)]
+#[command(mut_arg("tenant", |arg| arg.hide(true)))]
 pub(super) struct TenantCommand {
     #[command(flatten)]
     pub(super) target: Target,
@@ -98,9 +99,10 @@ struct Change {
     #[arg(long, requires = "shards")]
     force: bool,
     /// Move buckets from large shards to small ones, as for a new tenant
-    #[arg(long, value_name = "yes|no", num_args = 0..=1, default_missing_value = "yes", value_parser = BoolishValueParser::new())]
+    #[arg(long, value_name = "yes|no", num_args = 0..=1, default_missing_value = "yes")]
+    #[arg(value_parser = BoolishValueParser::new(), hide_possible_values = true)]
     rebalance: Option<bool>,
-    /// Keep keys with this prefix in one slot, such as 'bull:*:'; repeat it for each rule. Replaces all rules, and needs one shard
+    /// Keep keys with this prefix in one slot, such as 'bull:*:'; repeat it for each rule. Replaces all rules; requests wait while keys move
     #[arg(long, value_name = "RULE")]
     colocate: Vec<String>,
     /// Remove all colocation rules
@@ -121,7 +123,8 @@ struct Limits {
     #[arg(long, value_name = "SIZE", value_parser = size)]
     local_memory: Option<u64>,
     /// Enforce both limits, as for a new tenant; otherwise the quota limits only its keys
-    #[arg(long, value_name = "yes|no", num_args = 0..=1, default_missing_value = "yes", value_parser = BoolishValueParser::new())]
+    #[arg(long, value_name = "yes|no", num_args = 0..=1, default_missing_value = "yes")]
+    #[arg(value_parser = BoolishValueParser::new(), hide_possible_values = true)]
     enforce: Option<bool>,
     /// Limit for each member's copy of its change log; its archive gets four times as much. 0 means four quotas, but at least 64mb
     #[arg(long, value_name = "SIZE", value_parser = size)]
@@ -142,10 +145,12 @@ struct Limits {
     #[arg(long)]
     port: Option<u16>,
     /// Require TLS on that port
-    #[arg(long, value_name = "yes|no", num_args = 0..=1, default_missing_value = "yes", value_parser = BoolishValueParser::new())]
+    #[arg(long, value_name = "yes|no", num_args = 0..=1, default_missing_value = "yes")]
+    #[arg(value_parser = BoolishValueParser::new(), hide_possible_values = true)]
     tls: Option<bool>,
     /// Let its users run MIGRATE, which connects to any address
-    #[arg(long, value_name = "yes|no", num_args = 0..=1, default_missing_value = "yes", value_parser = BoolishValueParser::new())]
+    #[arg(long, value_name = "yes|no", num_args = 0..=1, default_missing_value = "yes")]
+    #[arg(value_parser = BoolishValueParser::new(), hide_possible_values = true)]
     allow_migrate: Option<bool>,
 }
 
@@ -183,7 +188,10 @@ impl Change {
 
 impl TenantCommand {
     pub(super) fn run(&self) -> Result<(), Problem> {
-        let client = self.target.client()?;
+        let client = self.target.client_for_cluster(match self.action {
+            Action::List => "the list has all tenants",
+            _ => "the argument NAME selects the tenant",
+        })?;
         let (answer, done) = match &self.action {
             Action::List => (client.get("/v1/tenants")?, String::new()),
             Action::Create(change) => {

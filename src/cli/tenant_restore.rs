@@ -39,8 +39,7 @@ pub(super) fn restore(
     let fill = || {
         follow_resharding(&client, &created, shards)?;
         follow_placement(&client, name)?;
-        let mut target = target.clone();
-        target.access.tenant = Some(name.to_owned());
+        let target = target.with_tenant(Some(name));
         upload(&target, "replace", move |sink| input.send(sink, false).map_err(|error| with_causes(&error)))
     };
     if let Err(problem) = fill() {

@@ -8,12 +8,16 @@ use std::path::{Path, PathBuf};
 use quorate_common::acl::{DEFAULT, digest};
 use quorate_common::config::Settings;
 use quorate_common::errors::with_causes;
+use quorate_common::metrics::process::format_size;
 use quorate_keyspace::acl::Passwords;
 use quorate_shard::objects;
 use quorate_storage::disk::OsDisk;
 use rustix::fs::{Access, access};
 
 use super::{Start, identity, ports};
+
+/// A smaller `maxmemory` has probably lost its unit.
+const PLAUSIBLE_MAXMEMORY_BYTES: u64 = 1 << 20;
 
 /// The problems of valid settings on this machine. Changes nothing, and accepts that the member runs already.
 pub fn problems(settings: &Settings, start: &Start) -> Vec<String> {
@@ -50,6 +54,15 @@ pub(crate) fn overridden_password(settings: &Settings) -> Option<String> {
         "the line 'user default' in {place} overrides 'requirepass' in a new cluster and after ACL LOAD, and it \
          {result}: delete that line, or give it the password as '>PASSWORD'"
     ))
+}
+
+/// A warning if `maxmemory` leaves no room for data.
+pub(crate) fn tiny_maxmemory(settings: &Settings) -> Option<String> {
+    let bytes = settings.maxmemory();
+    (1..PLAUSIBLE_MAXMEMORY_BYTES).contains(&bytes).then(|| {
+        let size = format_size(bytes);
+        format!("'maxmemory' is only {size}, and a size without a unit means bytes: set a size such as 512mb or 8gb")
+    })
 }
 
 /// Why `backup-dir` is a URL that cannot work.

@@ -48,7 +48,8 @@ fn the_directory_of_a_running_member_is_refused() {
     for tool in ["dump", "verify"] {
         let ran = quorate(&["log", tool], &dir);
         assert_eq!(ran.code, Some(2), "{} {}", ran.out, ran.err);
-        assert!(ran.err.contains("in use by another process") && ran.err.contains("stop the member"), "{}", ran.err);
+        assert!(ran.err.contains("in use by another process"), "{}", ran.err);
+        assert_eq!(ran.err.matches("stop the member").count(), 1, "{}", ran.err);
         let nowhere = quorate(&["log", tool], &dir.join("nowhere"));
         assert_eq!(nowhere.code, Some(2));
         assert!(nowhere.err.contains("belongs to no member"), "{}", nowhere.err);

@@ -12,6 +12,7 @@ mod changes;
 mod check;
 mod clients;
 mod colocation;
+mod command_line;
 mod compat;
 mod cross_slot_calls;
 mod disabled_commands;

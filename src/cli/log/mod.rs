@@ -13,7 +13,7 @@ use clap::{Args, Subcommand};
 use quorate_common::errors::with_causes;
 use quorate_raft::inspect as raft;
 use quorate_storage::disk::OsDisk;
-use quorate_storage::identity::{DataDir, IdentityError};
+use quorate_storage::identity::DataDir;
 use quorate_storage::wal::{Inspection, RecoveredGroup};
 
 use crate::node::{META_GROUP, replica_dir};
@@ -75,10 +75,7 @@ impl LogCommand {
 
 /// Locks the directory.
 fn open(dir: &Path) -> anyhow::Result<DataDir> {
-    DataDir::open_existing(Arc::new(OsDisk), dir).map_err(|error| match error {
-        IdentityError::Locked { .. } => anyhow::anyhow!("{error}: stop the member first"),
-        error => error.into(),
-    })
+    Ok(DataDir::open_existing(Arc::new(OsDisk), dir)?)
 }
 
 fn read_log(dir: &DataDir) -> anyhow::Result<Inspection> {
