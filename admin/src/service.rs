@@ -444,6 +444,7 @@ impl AdminService {
                     tenant.member().metrics.backups.warnings(self.cluster.is_none().then(|| tenant.name()))
                 }))
                 .chain(self.cluster.iter().filter_map(|cluster| cluster.member.metrics.floor_warning()))
+                .chain(self.cluster.iter().filter_map(|cluster| cluster.member.metrics.process_limit_warning()))
                 .chain(status.disk_hangs.map(disk_hangs))
                 .chain(self.cluster.iter().filter_map(|cluster| flash::warning(&cluster.member)))
                 .chain(mixed_sync_policies(&profiles))

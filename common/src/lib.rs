@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`config`] | settings |
 //! | [`metrics`] | counters for INFO and `/metrics` |
+//! | `headroom` | the member's memory limit |
 //! | [`acl`] | users |
 //! | [`hub`] | notices to listening clients |
 //! | [`resp`] | the client protocol |
@@ -20,6 +21,7 @@ pub mod background;
 pub mod config;
 pub mod env;
 pub mod errors;
+mod headroom;
 pub mod hub;
 pub mod log_limit;
 pub mod metrics;

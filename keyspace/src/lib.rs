@@ -79,7 +79,7 @@ pub use keyspace::{
     SweepBatch, SweepGoal, SweepPlan, Sweeper,
 };
 pub use portable::Portable;
-pub use quorate_lua::cache::{Account as CodeAccount, CodeCache};
+pub use quorate_lua::cache::{Account as CodeAccount, CodeCache, limit_code_of_threads};
 pub use quorate_lua::{LocalFailure, check_memory as check_script_memory};
 pub use read::{Budget, NEEDS_LOG, ReadRun, WRITES};
 pub use scripts::{CodeLoad, SERVER_COMMANDS, categories_in_scripts};

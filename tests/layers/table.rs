@@ -81,7 +81,13 @@ pub const CRATES: &[Crate] = &[
         name: "quorate_common",
         root: "common/src/lib.rs",
         crates: &["quorate_storage", "quorate_keyspace", "quorate_raft"],
-        layers: &["background env errors log_limit metrics offload rates resp stop wire", "config", "acl tls", "hub"],
+        layers: &[
+            "headroom",
+            "background env errors log_limit metrics offload rates resp stop wire",
+            "config",
+            "acl tls",
+            "hub",
+        ],
     },
     Crate {
         name: "quorate_shard",

@@ -158,7 +158,9 @@ settings! {
 
     ["Memory"]
     Maxmemory "maxmemory", Kind::Memory(0, ANY), "0", NONE,
-        "Evict keys, or reject commands that need more memory, while more than this is allocated; 0: no limit";
+        "Evict keys, or reject commands that need more memory, while more than this is allocated; 0: only memory-limit applies";
+    MemoryLimit "memory-limit", Kind::Memory(0, ANY), "0", NONE,
+        "Memory that the whole process may take; 0: the limit of its control group, or else the machine's memory";
     MaxmemoryPolicy "maxmemory-policy", Kind::Enum(POLICIES), "noeviction", REPLICATED,
         "Keys to evict when a voter reaches its maxmemory";
     MaxmemorySamples "maxmemory-samples", Kind::Int(1, INT_MAX), "5", REPLICATED,

@@ -451,6 +451,11 @@ impl Settings {
         self.natural(Id::Maxmemory)
     }
 
+    /// `memory-limit`; 0: the member detects it.
+    pub fn memory_limit(&self) -> u64 {
+        self.natural(Id::MemoryLimit)
+    }
+
     /// `appendfsync`.
     pub fn appendfsync(&self) -> Appendfsync {
         match self.number(Id::Appendfsync) {

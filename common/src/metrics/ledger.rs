@@ -16,9 +16,10 @@ use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering::Relaxed, Or
 
 use parking_lot::Mutex;
 
+use super::Metrics;
 use super::local::Purpose;
+use super::process_limit::touched_bytes;
 use super::shard_sizes::ShardSizes;
-use super::{Metrics, allocator};
 
 /// Clients and unexplained bytes may take one of this many parts of a cache's room.
 const BUFFER_PARTS: u64 = 5;
@@ -184,7 +185,7 @@ impl Metrics {
         if !self.has_allocator() {
             return self.all_allocated_bytes();
         }
-        allocator::live_bytes().saturating_sub(quorate_storage::checkpoint::untouched_bytes())
+        touched_bytes()
     }
 
     /// The same without [`Metrics::overhead`].

@@ -26,6 +26,8 @@ use tokio::sync::Notify;
 
 pub use self::work::Purpose;
 use self::work::Work;
+use super::process_limit::touched_bytes;
+use crate::headroom::Headroom;
 
 /// Charges are rounded down to a multiple of this, so that ordinary requests do not change the account.
 pub const STEP_BYTES: usize = 512;
@@ -48,6 +50,8 @@ pub struct LocalAccount {
     /// In the account of `default`: the sum of the other tenants' accounts.
     of_tenants: AtomicU64,
     work: Work,
+    /// Only the account of `default` uses it, for the whole member.
+    headroom: Headroom,
 }
 
 #[derive(Debug, Default)]
@@ -99,6 +103,17 @@ impl LocalAccount {
     /// The bytes that are left for growth that can be rejected.
     pub fn room(&self) -> usize {
         self.limit().map_or(usize::MAX, |limit| (limit - limit / 4).saturating_sub(self.bytes()))
+    }
+
+    /// The headroom that all tenants of the member share.
+    #[inline]
+    pub(super) fn headroom(&self) -> &Headroom {
+        self.member.get().map_or(&self.headroom, |member| &member.headroom)
+    }
+
+    /// Whether the member can allocate this many bytes for work that may fail, and stay clear of its `memory-limit`.
+    pub fn has_headroom_for(&self, bytes: usize) -> bool {
+        bytes as u64 <= self.headroom().free_bytes(touched_bytes())
     }
 
     /// If connections must be closed: the bytes that the remaining ones may hold.

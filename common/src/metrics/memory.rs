@@ -310,7 +310,9 @@ impl Metrics {
     }
 
     fn exceeds_limits(&self) -> bool {
-        self.exceeds_maxmemory() || self.beyond_flash_limit() > 0 && !self.has_evictable_keys()
+        self.exceeds_maxmemory()
+            || self.is_process_full()
+            || self.beyond_flash_limit() > 0 && !self.has_evictable_keys()
     }
 
     fn exceeds_maxmemory(&self) -> bool {
@@ -344,7 +346,7 @@ impl Metrics {
 
     /// A warning for operators, if this member is at or near `maxmemory`.
     pub fn memory_warning(&self) -> Option<String> {
-        self.limit_warning().or_else(|| self.floor_warning())
+        self.limit_warning().or_else(|| self.floor_warning()).or_else(|| self.process_limit_warning())
     }
 
     fn limit_warning(&self) -> Option<String> {
@@ -366,6 +368,7 @@ impl Metrics {
         let used = self.counted_memory(self.refresh_memory());
         if self.measures_process() {
             self.note_unexplained();
+            self.note_resident();
             if self.member_exceeds(SWEEP_PERCENT) {
                 self.accounting.pressure.notify();
             }

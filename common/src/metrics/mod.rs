@@ -16,6 +16,7 @@ mod ledger;
 pub mod local;
 pub mod memory;
 pub mod process;
+mod process_limit;
 mod quota;
 pub mod sampler;
 pub mod shard_sizes;
@@ -404,6 +405,11 @@ impl Metrics {
                 self.counted_memory(used),
             ),
             ("quorate_memory_limit_bytes", "The setting maxmemory; 0: no limit.", self.memory_limit.get()),
+            (
+                "quorate_memory_process_limit_bytes",
+                "The setting memory-limit, or the detected limit.",
+                self.process_limit(),
+            ),
             (
                 "quorate_memory_unexplained_bytes",
                 "Allocated memory that belongs to no account.",

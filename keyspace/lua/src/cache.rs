@@ -1,21 +1,64 @@
 //! Keeps compiled code: images of the interpreter, and the programs and libraries of its callers.
 //!
-//! Each thread has a cache. Within the [scope](CodeCache::enter) of a [`CodeCache`], that one takes its place: it serves all
+//! Each thread has a cache, and all of them share one budget.
+//! Within the [scope](CodeCache::enter) of a [`CodeCache`], that one takes its place: it serves all
 //! threads, and charges its memory to an [`Account`].
 //!
 //! Invariant: a script gives the same result whether its code is here or not.
 
 use std::any::Any;
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::fmt;
 use std::marker::PhantomData;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// The bytes that a thread or a scope keeps: at least two libraries. The images of BullMQ's 64 scripts take 4 MB.
 const THREAD_BYTES: usize = 48 << 20;
 /// What an entry takes in addition to its code.
 const ENTRY_BYTES: usize = 256;
+/// A thread may keep this much even if the others have used up the budget, because it cannot empty their caches.
+const LEAST_THREAD_BYTES: usize = 4 << 20;
+
+/// The bytes in the caches of all threads, and their limit.
+static BYTES_OF_THREADS: AtomicUsize = AtomicUsize::new(0);
+static BUDGET_OF_THREADS: AtomicUsize = AtomicUsize::new(usize::MAX);
+
+/// Limits the caches of all threads together. A thread above its part shrinks when it next adds code.
+pub fn limit_code_of_threads(bytes: usize) {
+    BUDGET_OF_THREADS.store(bytes, Relaxed);
+}
+
+/// Lets this thread keep the code of its running request beyond the budget. A request pays only once for loading the same code, so
+/// it must not have to load that again and again.
+#[inline]
+pub fn keep_for_request(bytes: usize) {
+    REQUEST_BYTES.set(bytes);
+}
+
+/// Counts an entry of a thread's cache in [`BYTES_OF_THREADS`], until it is dropped.
+struct ThreadCharge(usize);
+
+impl ThreadCharge {
+    fn new(bytes: usize) -> Self {
+        BYTES_OF_THREADS.fetch_add(bytes, Relaxed);
+        Self(bytes)
+    }
+}
+
+impl Drop for ThreadCharge {
+    fn drop(&mut self) {
+        BYTES_OF_THREADS.fetch_sub(self.0, Relaxed);
+    }
+}
+
+/// The limit for the cache of a thread that has `own_bytes` now.
+fn limit_of_thread(own_bytes: usize) -> usize {
+    let of_others = BYTES_OF_THREADS.load(Relaxed).saturating_sub(own_bytes);
+    let left = BUDGET_OF_THREADS.load(Relaxed).saturating_sub(of_others);
+    left.max(REQUEST_BYTES.get()).clamp(LEAST_THREAD_BYTES, THREAD_BYTES)
+}
 
 /// Pays for the memory of a [`CodeCache`].
 pub trait Account: Send + Sync {
@@ -29,7 +72,7 @@ struct Entry {
     key: u64,
     bytes: usize,
     value: Box<dyn Any + Send + Sync>,
-    _charge: Option<Box<dyn Send + Sync>>,
+    _charge: Box<dyn Send + Sync>,
 }
 
 #[derive(Default)]
@@ -88,6 +131,8 @@ struct Current {
 
 thread_local! {
     static CURRENT: RefCell<Current> = RefCell::default();
+    /// See [`keep_for_request`].
+    static REQUEST_BYTES: Cell<usize> = const { Cell::new(0) };
 }
 
 /// See [`CodeCache::enter`].
@@ -143,13 +188,16 @@ pub fn find<T: Any + Clone>(key: u64, fits: impl Fn(&T) -> bool) -> Option<T> {
 pub fn add<T: Any + Send + Sync>(key: u64, value: T, bytes: usize) {
     CURRENT.with_borrow_mut(|Current { owner, entries }| {
         let bytes = bytes + ENTRY_BYTES;
-        let charge = owner.as_ref().map(|owner| owner.account.charge(bytes));
-        let entry = Arc::new(Entry { key, bytes, value: Box::new(value), _charge: charge });
-        if let Some(owner) = owner {
-            let limit = owner.account.limit();
-            if bytes <= limit {
-                owner.entries().add(entry.clone(), limit);
-            }
+        let Some(owner) = owner else {
+            let limit = limit_of_thread(entries.bytes);
+            let charge = Box::new(ThreadCharge::new(bytes));
+            return entries.add(Arc::new(Entry { key, bytes, value: Box::new(value), _charge: charge }), limit);
+        };
+
+        let entry = Arc::new(Entry { key, bytes, value: Box::new(value), _charge: owner.account.charge(bytes) });
+        let limit = owner.account.limit();
+        if bytes <= limit {
+            owner.entries().add(entry.clone(), limit);
         }
         entries.add(entry, THREAD_BYTES);
     });

@@ -74,7 +74,7 @@ impl CmdError {
 
     /// The member has no memory for the reply of a read.
     pub const NO_MEMORY_FOR_REPLY: Self = Self::fixed(
-        "OOM other long replies use the available memory (reply-memory-limit): try again later, or read less data",
+        "OOM the reply exceeds the available memory (reply-memory-limit, memory-limit): try again later, or read less data",
     );
 
     /// Wrong number of arguments. `name` is the command in Redis' notation (`get`, `object|encoding`).

@@ -69,6 +69,14 @@ impl Member {
         commands: Vec<String>,
     ) -> Arc<Self> {
         let (wall, metrics) = (env.clone(), Arc::new(Metrics::new(commands)));
+
+        let limited = Arc::downgrade(&metrics);
+        settings.follow(&[Id::MemoryLimit, Id::Maxmemory], move |settings| {
+            if let Some(metrics) = limited.upgrade() {
+                metrics.set_process_limit(settings.memory_limit(), settings.maxmemory());
+            }
+        });
+
         Arc::new(Self {
             clock: Arc::new(GroupClock::new(move || wall.wall_us())),
             flash: FlashDevice::of_member(&settings, env.clone(), metrics.clone()),

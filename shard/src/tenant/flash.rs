@@ -1,6 +1,6 @@
 //! Reads, checks and changes a tenant's `flash-ram`.
 
-use quorate_common::metrics::process::{format_size, machine_bytes};
+use quorate_common::metrics::process::format_size;
 use quorate_keyspace::{CmdError, MIN_FLASH_BUDGET, Setting, View, encode_setting_unit, level};
 
 use super::Tenant;
@@ -52,12 +52,12 @@ impl Tenant {
         }
         if bytes == 0 {
             let stats = self.flash_stats();
-            let (more, machine) = (stats.on_flash.saturating_sub(stats.cached), machine_bytes());
-            if self.metrics.has_room_for(more) && (machine == 0 || stats.memory() + more <= machine) {
+            let more = stats.on_flash.saturating_sub(stats.cached);
+            if self.metrics.has_room_for(more) && (more == 0 || self.metrics.local.has_headroom_for(more as usize)) {
                 return Ok(());
             }
             return Err(format!(
-                "without flash, this member needs {} more memory, which exceeds its maxmemory or its machine; nothing was \
+                "without flash, this member needs {} more memory, which exceeds its maxmemory or its memory-limit; nothing was \
                  changed. Delete keys, or add memory",
                 format_size(more)
             ));

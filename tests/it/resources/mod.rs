@@ -3,6 +3,7 @@
 mod bulk;
 mod floor;
 mod greed;
+mod limit;
 mod sites;
 
 use std::ops::Range;

@@ -132,5 +132,8 @@ impl Loads {
             *self = Self { work: self.work, ..Self::default() };
         }
         self.bytes += bytes;
+
+        // The margin allows for the error in these estimates.
+        quorate_lua::cache::keep_for_request(self.bytes + self.bytes / 2);
     }
 }

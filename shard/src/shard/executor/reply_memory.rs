@@ -1,7 +1,8 @@
 //! Memory for long replies. All long replies that are being built, or that wait for a client or another member, share
 //! one limit. A tenant with a limit of local memory shares it with no other tenant, and its replies must also fit into its account.
 //!
-//! A read that would exceed it gets an error. Short replies are not counted, because a connection holds few of them.
+//! A read gets an error if it would exceed that limit, or the member's headroom.
+//! Short replies are not counted, because a connection holds few of them.
 //! Replies to writes are never rejected, because the write has already taken effect.
 
 use std::sync::Arc;
@@ -63,7 +64,7 @@ impl ReplyMemory {
     fn take(&self, bytes: usize, account: &LocalAccount) -> bool {
         let (limit, room) = (self.limit.load(Relaxed).min(account.limit().unwrap_or(usize::MAX)), account.room());
         let more = |used: usize| used.checked_add(bytes).filter(|used| *used <= limit && bytes <= room);
-        let has_taken = self.used.fetch_update(Relaxed, Relaxed, more).is_ok();
+        let has_taken = account.has_headroom_for(bytes) && self.used.fetch_update(Relaxed, Relaxed, more).is_ok();
         self.refused.fetch_add(u64::from(!has_taken), Relaxed);
         has_taken
     }

@@ -1,0 +1,65 @@
+//! Compares the member's memory with its `memory-limit`. `crate::headroom` has the rules.
+
+use super::process::{format_size, machine_bytes, resident_bytes};
+use super::{Metrics, allocator};
+use crate::headroom::{code_budget, detect_limit, fitting_maxmemory};
+
+/// The bytes that the process has allocated, without those that are known to take no memory.
+pub(super) fn touched_bytes() -> u64 {
+    allocator::live_bytes().saturating_sub(quorate_storage::checkpoint::untouched_bytes())
+}
+
+impl Metrics {
+    /// Applies a member's `memory-limit` and `maxmemory`, and warns if they do not fit together. A limit of 0 is detected.
+    pub fn set_process_limit(&self, configured: u64, maxmemory: u64) {
+        // Simulated members share one process, and must not depend on the machine.
+        let limit = if configured > 0 || cfg!(madsim) { configured } else { detect_limit(machine_bytes()) };
+        self.local.headroom().configure(limit, maxmemory);
+        if limit == 0 {
+            return;
+        }
+
+        quorate_keyspace::limit_code_of_threads(usize::try_from(code_budget(limit)).unwrap_or(usize::MAX));
+        if maxmemory > fitting_maxmemory(limit) {
+            tracing::warn!(
+                "maxmemory ({}) does not fit into memory-limit ({}), so the kernel may kill this member. Lower maxmemory to {} or \
+                 less, or add memory",
+                format_size(maxmemory),
+                format_size(limit),
+                format_size(fitting_maxmemory(limit))
+            );
+        }
+    }
+
+    /// The member's `memory-limit`, as it is set or was detected; 0: none.
+    pub fn process_limit(&self) -> u64 {
+        self.local.headroom().limit()
+    }
+
+    /// Samples the resident memory of the process.
+    pub(super) fn note_resident(&self) {
+        if !cfg!(madsim) {
+            self.local.headroom().note_resident(resident_bytes(), touched_bytes());
+        }
+    }
+
+    /// Whether the member has no `maxmemory`, and as much data as its limit allows.
+    #[inline]
+    pub(super) fn is_process_full(&self) -> bool {
+        let member = self.of_member();
+        // The allocator's total is cheaper than the count, and usually far below the limit.
+        let is_reached = |limit: u64| allocator::live_bytes() > limit && member.counted_bytes() > limit;
+        member.local.headroom().data_limit().is_some_and(is_reached)
+    }
+
+    /// A warning for operators, while the member rejects writes because of `memory-limit`.
+    pub fn process_limit_warning(&self) -> Option<String> {
+        self.is_process_full().then(|| {
+            format!(
+                "this member has as much data as its memory-limit ({}) allows, and rejects commands that need memory. Reads and \
+                 deletions work. Delete keys, add memory, or set maxmemory",
+                format_size(self.process_limit())
+            )
+        })
+    }
+}

@@ -1,0 +1,75 @@
+//! A member stays below its `memory-limit`. These tests check the resident peak, so they need no control group.
+
+use quorate_testkit::{Conn, Value, wait_until};
+
+use super::{MB, figure, try_write, write};
+use crate::ok;
+use crate::slow_commands::peak;
+use crate::tenants::{create, group, log_in};
+
+#[track_caller]
+fn assert_peak_below_limit(conn: &mut Conn) {
+    let peak = peak(figure(conn, "process_id") as u32);
+    let limit = figure(conn, "memory_limit");
+    assert!(peak < limit, "the peak is {} MB, and the limit {} MB", peak / MB, limit / MB);
+}
+
+#[test]
+fn a_member_detects_its_limit_and_warns_if_maxmemory_does_not_fit() {
+    let cluster = group(1, "--maxmemory 300mb");
+    let mut conn = cluster.members[0].conn();
+    assert!((1..=figure(&mut conn, "total_system_memory")).contains(&figure(&mut conn, "memory_limit")));
+    ok(&mut conn, "CONFIG SET memory-limit 525mb");
+    assert_eq!(figure(&mut conn, "memory_limit"), 525 * MB);
+    assert!(!cluster.members[0].output().contains("does not fit"));
+
+    let cluster = group(1, "--maxmemory 300mb --memory-limit 429mb");
+    wait_until("the warning", || cluster.members[0].output().find("does not fit into memory-limit"));
+}
+
+#[test]
+fn without_maxmemory_a_member_rejects_writes_before_its_limit() {
+    let cluster = group(1, "--memory-limit 400mb --appendfsync no");
+    let member = &cluster.members[0];
+    create(member, "shop");
+    let mut conn = member.conn();
+    let mut shop = log_in(member, "shop");
+    write(&mut conn, "key", 0..100);
+
+    // All tenants share the limit.
+    let refusal = (0..300).find_map(|n| try_write(&mut shop, &format!("key{n}")).err()).unwrap();
+    assert!(refusal.contains("OOM"), "{refusal}");
+    wait_until("status warns", || {
+        let _ = try_write(&mut conn, &format!("more{}", super::keys(&mut member.conn())));
+        member.status()?["warnings"].to_string().find("memory-limit")
+    });
+    assert_peak_below_limit(&mut conn);
+
+    ok(&mut conn, "FLUSHALL");
+    write(&mut shop, "after", 0..1);
+}
+
+#[test]
+fn a_reply_that_exceeds_the_headroom_gets_an_error() {
+    let cluster = group(1, "--maxmemory 300mb --memory-limit 525mb --maxmemory-policy allkeys-lru --appendfsync no");
+    let mut conn = cluster.members[0].conn();
+    write(&mut conn, "key", 0..320);
+    let mut read = |megabytes: usize| conn.call(&[vec!["MGET"], vec!["key319:0"; 100 * megabytes]].concat()).unwrap();
+
+    assert_eq!(read(20).items().len(), 2000);
+    assert!(read(250).error().is_some_and(|error| error.starts_with("OOM") && error.contains("memory-limit")));
+    assert_peak_below_limit(&mut conn);
+}
+
+#[test]
+fn generated_scripts_stay_within_the_headroom() {
+    let cluster = group(1, "--maxmemory 50mb --memory-limit 213mb --maxmemory-policy allkeys-lru --appendfsync no");
+    let mut conn = cluster.members[0].conn();
+    write(&mut conn, "key", 0..55);
+
+    for n in 0..4000 {
+        let script = format!("redis.call('set', KEYS[1], {n}) return {n}");
+        assert_eq!(conn.call(&["EVAL", &script, "1", "counter"]).unwrap(), Value::Int(n));
+    }
+    assert_peak_below_limit(&mut conn);
+}
