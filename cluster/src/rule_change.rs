@@ -30,6 +30,8 @@ const VISITS: u32 = 3;
 const MEGABYTE_TIME: Duration = Duration::from_millis(200);
 /// Maximum number of attempts.
 const ATTEMPTS: u32 = 4;
+/// The most that a retry adds to the time of the first attempt. If this member dies, the tenant stays locked until the time has passed.
+const MOST_EXTRA_TIME: Duration = Duration::from_secs(60);
 /// The pause between two attempts, in which the waiting requests run and a shard can elect a leader.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// No attempt begins after this time, because the operator's request would time out before its end.
@@ -128,7 +130,8 @@ impl Cluster {
         }
         self.check_arrivals(&arriving).await?;
 
-        let time = (BASE_TIME + visit * VISITS + MEGABYTE_TIME * (bytes >> 20) as u32) * time_factor;
+        let usual_time = BASE_TIME + visit * VISITS + MEGABYTE_TIME * (bytes >> 20) as u32;
+        let time = (usual_time * time_factor).min(usual_time + MOST_EXTRA_TIME);
         let change = routes.lock_for_rules(rules, time).await.map_err(|error| RuleFailure::of_step(&error))?;
         let timeout_s = time.as_secs();
         tracing::info!(
