@@ -5,7 +5,7 @@
 
 mod control_group;
 
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
 /// What a member needs beside its data: this much, and a quarter of the data.
 const FIXED_BYTES: u64 = 150 << 20;
@@ -40,6 +40,8 @@ pub(crate) struct Headroom {
     data_limit: AtomicU64,
     /// The resident bytes that were not allocated at the last sample: code, stacks, interpreters, and gaps between keys.
     unallocated: AtomicU64,
+    /// The log has reported that the data is near its limit.
+    pub(crate) has_warned: AtomicBool,
 }
 
 impl Headroom {

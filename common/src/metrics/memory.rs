@@ -18,7 +18,7 @@ use super::process::format_size;
 use super::shard_sizes::ShardSizes;
 
 /// A member that uses more than this percentage of `maxmemory` is near its limit.
-const NEAR_PERCENT: u64 = 90;
+pub(super) const NEAR_PERCENT: u64 = 90;
 /// Above this percentage of `maxmemory`, replicas with flash unload keys even within their budgets.
 pub const SWEEP_PERCENT: u64 = 85;
 
@@ -177,13 +177,13 @@ impl Metrics {
     /// Whether the member could allocate this many more bytes below `maxmemory`.
     pub fn has_room_for(&self, bytes: u64) -> bool {
         let member = self.of_member();
-        bytes == 0 || !(1..member.allocated_bytes() + bytes).contains(&member.memory_limit.get())
+        bytes == 0 || !(1..member.allocated_bytes() + bytes).contains(&member.effective_maxmemory())
     }
 
     /// Whether the member uses more than this percentage of its `maxmemory`.
     pub fn member_exceeds(&self, percent: u64) -> bool {
         let member = self.of_member();
-        let limit = member.memory_limit.get();
+        let limit = member.effective_maxmemory();
         limit > 0 && member.counted_bytes() > limit / 100 * percent
     }
 
@@ -368,7 +368,7 @@ impl Metrics {
         let used = self.counted_memory(self.refresh_memory());
         if self.measures_process() {
             self.note_unexplained();
-            self.note_resident();
+            self.watch_process_limit();
             if self.member_exceeds(SWEEP_PERCENT) {
                 self.accounting.pressure.notify();
             }

@@ -1,5 +1,8 @@
 //! Compares the member's memory with its `memory-limit`. `crate::headroom` has the rules.
 
+use std::sync::atomic::Ordering::Relaxed;
+
+use super::memory::NEAR_PERCENT;
 use super::process::{format_size, machine_bytes, resident_bytes};
 use super::{Metrics, allocator};
 use crate::headroom::{code_budget, detect_limit, fitting_maxmemory};
@@ -36,10 +39,22 @@ impl Metrics {
         self.local.headroom().limit()
     }
 
-    /// Samples the resident memory of the process.
-    pub(super) fn note_resident(&self) {
+    /// For a member: `maxmemory`, or else the data that fits into its limit. 0: neither is known.
+    pub(super) fn effective_maxmemory(&self) -> u64 {
+        self.local.headroom().data_limit().unwrap_or_else(|| self.memory_limit.get())
+    }
+
+    /// Samples the resident memory of the process, and logs when the member gets near its limit.
+    pub(super) fn watch_process_limit(&self) {
+        let headroom = self.local.headroom();
         if !cfg!(madsim) {
-            self.local.headroom().note_resident(resident_bytes(), touched_bytes());
+            headroom.note_resident(resident_bytes(), touched_bytes());
+        }
+
+        let warning = self.process_limit_warning();
+        let has_warned = headroom.has_warned.swap(warning.is_some(), Relaxed);
+        if let Some(warning) = warning.filter(|_| !has_warned && self.client_lines.admits()) {
+            tracing::warn!("{warning}");
         }
     }
 
@@ -52,14 +67,15 @@ impl Metrics {
         member.local.headroom().data_limit().is_some_and(is_reached)
     }
 
-    /// A warning for operators, while the member rejects writes because of `memory-limit`.
+    /// A warning for operators, if the member has no `maxmemory`, and nearly as much data as its limit allows.
     pub fn process_limit_warning(&self) -> Option<String> {
-        self.is_process_full().then(|| {
-            format!(
-                "this member has as much data as its memory-limit ({}) allows, and rejects commands that need memory. Reads and \
-                 deletions work. Delete keys, add memory, or set maxmemory",
-                format_size(self.process_limit())
-            )
-        })
+        let data_limit = self.local.headroom().data_limit().filter(|_| self.member_exceeds(NEAR_PERCENT))?;
+        Some(format!(
+            "this member uses {}. From {}, it rejects commands that need memory, because of its memory-limit ({}). Delete keys, add \
+             memory, or set maxmemory",
+            format_size(self.of_member().counted_bytes()),
+            format_size(data_limit),
+            format_size(self.process_limit())
+        ))
     }
 }

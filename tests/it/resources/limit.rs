@@ -39,10 +39,8 @@ fn without_maxmemory_a_member_rejects_writes_before_its_limit() {
     // All tenants share the limit.
     let refusal = (0..300).find_map(|n| try_write(&mut shop, &format!("key{n}")).err()).unwrap();
     assert!(refusal.contains("OOM"), "{refusal}");
-    wait_until("status warns", || {
-        let _ = try_write(&mut conn, &format!("more{}", super::keys(&mut member.conn())));
-        member.status()?["warnings"].to_string().find("memory-limit")
-    });
+    assert!(member.status().unwrap()["warnings"].to_string().contains("memory-limit"));
+    wait_until("the log has the warning", || member.output().find("because of its memory-limit"));
     assert_peak_below_limit(&mut conn);
 
     ok(&mut conn, "FLUSHALL");

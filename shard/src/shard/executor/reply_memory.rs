@@ -51,7 +51,7 @@ impl ReplyMemory {
             return Some(replies);
         }
         let reservation = self.begin(account);
-        let fits = reservation.grow(bytes);
+        let fits = reservation.count(bytes, Allocation::Done);
         reservation.hand_over();
         fits.then(|| reservation.with_all(replies))
     }
@@ -61,15 +61,29 @@ impl ReplyMemory {
         self.refused.load(Relaxed)
     }
 
-    fn take(&self, bytes: usize, account: &LocalAccount) -> bool {
-        let (limit, room) = (self.limit.load(Relaxed).min(account.limit().unwrap_or(usize::MAX)), account.room());
+    fn take(&self, bytes: usize, allocation: Allocation, account: &LocalAccount) -> bool {
+        // Bytes that are allocated already need only that some headroom is left.
+        let has_headroom = account.has_headroom_for(if allocation == Allocation::Pending { bytes } else { 1 });
+        let own_limit = self.limit.load(Relaxed).min(account.limit().unwrap_or(usize::MAX));
+        let limit = if has_headroom { own_limit } else { own_limit.min(BYTES_WITHOUT_HEADROOM) };
+
+        let room = account.room();
         let more = |used: usize| used.checked_add(bytes).filter(|used| *used <= limit && bytes <= room);
-        let has_taken = account.has_headroom_for(bytes) && self.used.fetch_update(Relaxed, Relaxed, more).is_ok();
+        let has_taken = self.used.fetch_update(Relaxed, Relaxed, more).is_ok();
         self.refused.fetch_add(u64::from(!has_taken), Relaxed);
         has_taken
     }
 }
 
+/// Whether the memory of a reply exists when it is counted.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Allocation {
+    Pending,
+    Done,
+}
+
+/// Replies may take this much of the member's reserve. Otherwise gaps between keys could make every long read fail.
+const BYTES_WITHOUT_HEADROOM: usize = 8 << 20;
 /// Memory is reserved in steps of this size.
 const STEP: usize = 1 << 20;
 /// Replies up to this size are not counted.
@@ -90,11 +104,15 @@ pub(super) struct Reservation {
 impl Reservation {
     /// Reserves more. Returns false if that exceeds the limit. Only one thread at a time may build the reply.
     pub(super) fn grow(&self, bytes: usize) -> bool {
+        self.count(bytes, Allocation::Pending)
+    }
+
+    fn count(&self, bytes: usize, allocation: Allocation) -> bool {
         let wanted = self.bytes.load(Relaxed).saturating_add(bytes);
         let counted = self.counted.load(Relaxed);
         if wanted > counted + FREE {
             let more = (wanted - FREE - counted).next_multiple_of(STEP);
-            if !self.memory.take(more, &self.account) {
+            if !self.memory.take(more, allocation, &self.account) {
                 return false;
             }
             self.counted.store(counted + more, Relaxed);
