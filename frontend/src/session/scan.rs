@@ -78,11 +78,12 @@ impl Session {
         scan: Permit<'_>,
         notices: Option<(Proto, Take)>,
     ) -> Result<(), ExecError> {
-        let Some(routes) = self.route.routes.clone() else { return Ok(()) };
-        let (Reach::Around(slot), _) = reach_of(routes.colocation(), &scan) else { return Ok(()) };
+        let router = self.shared.groups();
+        let (Reach::Around(slot), _) = reach_of(&router.colocation(), &scan) else { return Ok(()) };
 
+        let shard = router.of_slot(slot);
         let mode = self.read_mode();
-        self.socket.meanwhile(notices, routes.of_slot(slot).prepare_listing(mode)).await
+        self.socket.meanwhile(notices, shard.prepare_listing(mode)).await
     }
 
     /// The next cursor, the number of keys, and their encoding. `None` if it has passed on an error or a huge page instead.

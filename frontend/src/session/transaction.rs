@@ -234,6 +234,9 @@ impl Session {
             self.refusal_of_shard(permits()).map_or(Ok(()), Err)?;
             // Boxed, to keep the future of every session small.
             Box::pin(self.spread_scripts(permits())).await;
+        }
+        // A lock can outlast the merge of the last two shards.
+        if self.route.routes.is_some() || self.shared.groups().primary().engine().moves() > 0 {
             for scan in permits().filter(|permit| permit.entry.meta.sharding == Sharding::Cursor).collect::<Vec<_>>() {
                 Box::pin(self.prepare_scan_in_transaction(scan, plan.notices)).await?;
             }

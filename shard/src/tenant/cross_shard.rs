@@ -131,7 +131,11 @@ impl Routes {
         client: Option<u64>,
         plan_again: impl Fn() -> Result<Plan, ExecError>,
     ) -> Result<Bytes, ExecError> {
-        let (mut relocations_left, mut has_fallen_back, mut plan) = (plan.parts.len(), false, Arc::new(plan));
+        // The first relocation may follow an estimate. After it, each shard can still turn out to have larger values.
+        let mut relocations_left = 1 + plan.parts.len();
+        let mut has_fallen_back = false;
+        let mut plan = Arc::new(plan);
+
         loop {
             let reply = match self.commit(Request { plan: plan.clone(), client }).await? {
                 Ended::Committed(replies) => plan.join(&replies.into_iter().collect::<Result<Vec<_>, _>>()?),

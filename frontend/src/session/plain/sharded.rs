@@ -313,8 +313,10 @@ impl Sharded {
             let mut replies = split_replies(&whole);
             for ticket in tickets {
                 match replies.next() {
-                    // Other clients may have used up the limit.
-                    Some(reply) if CmdError::of_reply(reply) != Some(CmdError::TOO_MUCH_MEMORY) => {
+                    // Other clients may have used up the limit of a unit of writes.
+                    Some(reply)
+                        if id.1 == Kind::Reads || CmdError::of_reply(reply) != Some(CmdError::TOO_MUCH_MEMORY) =>
+                    {
                         self.accept(ticket, reply)
                     }
                     // The reads before it have used up the budget.

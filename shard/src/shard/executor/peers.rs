@@ -165,19 +165,16 @@ impl Executor {
             }
             Request::Read { unit, quorum, revision, no_memory } => {
                 let mode = if quorum { ReadMode::Quorum } else { ReadMode::Lease };
-                let awaited_locks = AwaitedLocks::of(mode, &unit);
-                if awaited_locks == AwaitedLocks::OfKeys {
-                    Box::pin(self.until_readable(&unit)).await;
+                if AwaitedLocks::of(mode, &unit) == AwaitedLocks::AllPresent
+                    && let Some(failure) = Box::pin(self.pass_present_locks(mode, deadline)).await
+                {
+                    return respond(failure, Response::done);
                 }
+                Box::pin(self.until_readable(&unit)).await;
 
                 let seen = if revision { self.revision() } else { 0 };
                 let mut out = ReplyBuf::new(Proto::Resp2);
-                let mut reads = Reads {
-                    mode,
-                    awaited_locks,
-                    deadline: Some(deadline),
-                    ..reads_of_unit(&unit, !no_memory, &mut out)
-                };
+                let mut reads = Reads { mode, deadline: Some(deadline), ..reads_of_unit(&unit, !no_memory, &mut out) };
                 let attempt = Box::pin(self.read_here(&mut reads)).await;
                 drop(reads);
                 respond(attempt, |ReadReplies { commands, replies, .. }| {

@@ -312,6 +312,8 @@ impl Executor {
             if let Some(failure) = failure {
                 return failure;
             }
+            // Further attempts need not wait for later locks.
+            reads.awaited_locks = AwaitedLocks::OfKeys;
         }
 
         let (mode, mark) = (reads.mode, reads.out.mark());

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 
 use super::plan::Part;
 use crate::shard::executor::{ExecError, Executor, Refusal};
-use crate::tenant::large_slots::LARGE_BYTES;
+use crate::tenant::large_slots::{LARGE_BYTES, least_copy_bytes};
 use crate::tenant::router::Routes;
 
 /// The lifetime of locks without any allowance, and of those that state none. If their member dies, their keys wait this long.
@@ -197,8 +197,7 @@ impl<'a> Transaction<'a> {
                     StepReply::Granted { clocks: [_, now_ms], buckets, values } => (now_ms, buckets, values),
                     StepReply::Refused(reply) => return Ok(Locking::Refused(reply)),
                     StepReply::TooLarge(bytes) => {
-                        // This size is an estimate. Only a copy shows that the values exceed the limit.
-                        self.note_size(part, bytes.min(GATHERED_BYTES as u64) as usize);
+                        self.note_size(part, least_copy_bytes(bytes));
                         return Ok(Locking::Refused(Bytes::from_static(RELOCATE)));
                     }
                     _ => return Err(ExecError::invalid("a shard has sent a malformed reply")),
