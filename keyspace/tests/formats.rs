@@ -34,6 +34,7 @@ const SITES_V7: &str = include_str!("../../tests/formats/sites-v7.hex");
 const DESCRIPTORS_V1: &str = include_str!("../../tests/formats/descriptors-v1.hex");
 const VIEW_V8_MODULES: &str = include_str!("../../tests/formats/view-v8-modules.hex");
 const SITES_V8: &str = include_str!("../../tests/formats/sites-v8.hex");
+const SITES_V9: &str = include_str!("../../tests/formats/sites-v9.hex");
 const SITES_V7_STREAMS: &str = include_str!("../../tests/formats/sites-v7-streams.hex");
 const LINK_V6: &str = include_str!("../../tests/formats/link-v6.hex");
 const USERS_V6: &str = include_str!("../../tests/formats/users-v6.hex");
@@ -581,6 +582,26 @@ fn sites_have_the_bytes_of_version_7() {
 fn sites_have_the_bytes_of_version_8() {
     let many = format!("SADD deleted{}", crate::sites::numbered("", 130));
     golden::check("sites", SITES_V8, &files_of_sites(6, &["XADD q * f v", "XADD q * f v", &many]));
+}
+
+#[test]
+fn sites_have_the_bytes_of_version_9() {
+    let timed = ["HINCRBY h f 1", "HINCRBY h g 1", "SADD deleted a", "SADD deleted b"];
+    golden::check("sites", SITES_V9, &files_of_sites(7, &timed));
+}
+
+#[test]
+fn a_site_of_level_6_gets_the_same_page_from_a_newer_one() {
+    let [old, new] = [6, LEVEL].map(|level| {
+        let mut eu = crate::sites::create(Member::at_level(level));
+        let mut us = crate::sites::join_at(&mut eu, 2, 6);
+        crate::sites::run_all(
+            &mut eu,
+            "HINCRBY h f 1; HINCRBY h f 1; SADD s a; SADD s b; EXPIRE s 9; INCR n; INCR n; DEL n",
+        );
+        crate::sites::pages(&eu, &mut us, usize::MAX)
+    });
+    assert_eq!(old, new);
 }
 
 /// A page, and the state of the site that merges it. With more commands, that site then deletes a key and marks its peer.

@@ -220,8 +220,8 @@ fn random_units(rng: &mut Rng, focus: usize, member: &Member, peer: &Member) -> 
 fn sites_and_their_replicas_converge_after_random_commands_and_restarts() {
     for seed in 0..21 {
         let ([mut first, mut second], mut rng) = (sites(), Rng::new(seed));
-        // Sites of the last release must converge with the others.
-        let third = join_at(&mut first, 3, if seed % 3 == 0 { 5 } else { LEVEL });
+        // Sites of earlier releases must converge with the others.
+        let third = join_at(&mut first, 3, [5, 6, LEVEL][seed as usize % 3]);
         step(&mut second, &Step::Hello { from: 1, list: first.keyspace.sites().unwrap().list().to_vec() });
         determinism::lower_limits(&mut first);
         let mut all = [first, second, third];
@@ -237,7 +237,7 @@ fn sites_and_their_replicas_converge_after_random_commands_and_restarts() {
             let (replica, checkpoint) = &mut replicas[at];
             member.now_ms += rng.below(120);
             let mut units = random_units(&mut rng, seed as usize, member, peer);
-            // The last release takes no page with a document.
+            // Level 5 takes no page with a document.
             units.retain(|unit| seed % 3 != 0 || !unit.windows(5).any(|name| name == b"json."));
             // Some entries find the site full, so that commands roll back.
             let bytes = member.keyspace.stored_bytes();
@@ -571,7 +571,7 @@ fn invalid_pages_are_rejected_and_change_nothing() {
     let cases = [
         (changed(page.len() - 12, 0xee), "wrong checksum"),
         (sealed(page[..page.len() - 3].to_vec()), "damaged"),
-        (sealed(changed(0, 3)), "SITEVERSION"),
+        (sealed(changed(0, 4)), "SITEVERSION"),
         (sealed(changed(key + 4, 99)), "SITEVERSION"),
         (sealed(changed(1, !page[1])), "another site"),
         (sealed(changed(9, !page[9])), "colocation rules"),

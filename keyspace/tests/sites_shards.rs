@@ -112,6 +112,24 @@ fn a_command_across_shards_merges_as_on_one_shard() {
 }
 
 #[test]
+fn a_late_write_survives_on_a_copy_and_through_a_move() {
+    for (before_move, across) in [("RPUSH b new", "COPY b a"), ("RPUSH a new", "LMOVE a b LEFT RIGHT")] {
+        let [mut eu, mut us] = sites();
+        run_all(&mut eu, "RPUSH b 1 2 3 4 5 6 7");
+        send(&eu, &mut us);
+        run_all(&mut us, "PEXPIRE b 200");
+        eu.now_ms += 900;
+        us.now_ms += 900;
+
+        run_all(&mut eu, before_move);
+        let mut shards = split(eu);
+        run_across(&mut shards, across, |_| ());
+        shards.iter().for_each(|shard| send(shard, &mut us));
+        us.expect("LRANGE b 0 -1", "*1\r\n$3\r\nnew\r\n");
+    }
+}
+
+#[test]
 fn a_key_is_recorded_before_it_is_copied() {
     let mut plain = Member::newest();
     run_all(&mut plain, "RPUSH b 1 2 3 4 5 6 7");

@@ -1,12 +1,18 @@
 //! TTLs at sites lose no data and revive none. Convergence alone would show neither.
 
+use std::collections::BTreeSet;
+
 use quorate_keyspace::base::hasher::Rng;
 use quorate_keyspace::effects::event;
-use quorate_keyspace::sites::{PAGE_BYTES, Step};
-use quorate_keyspace::{ApplyOptions, Effect, Interests, LinkStep};
+use quorate_keyspace::sites::compare::{Position, Query};
+use quorate_keyspace::sites::{PAGE_BYTES, Reply, Step};
+use quorate_keyspace::{ApplyOptions, Effect, Interests, LEVEL, LinkStep, encode_level_unit};
 
 use crate::common::Member;
-use crate::sites::{AllKeys, contents, create, join, join_at, pages, run_all, send, settle, sites, unexpired};
+use crate::sites::{
+    AllKeys, contents, create, join, join_at, numbered, pages, probe, run_all, send, settle, sites, sites_at, step,
+    unexpired,
+};
 use crate::{determinism, effects, links};
 
 /// What `a` and `b` do during a cut, and a command with its reply afterwards. A number lets that many milliseconds pass.
@@ -33,6 +39,29 @@ const CUTS: &[(&str, &str, &str)] = &[
     ("b HSETEX h EX 10 FIELDS 1 f t; a HSET h f x; a>b; a HDEL h f", "HTTL h FIELDS 1 f", ":10"),
     ("b HSETEX k PX 100 FIELDS 1 f temp; 200; a SET k other EX 9", "TTL k", ":9"),
     ("b SADD s temp; b PEXPIRE s 500; 600; a SADD s other", "SMEMBERS s", "other"),
+    // A write after a deadline that its site did not know.
+    ("a SADD k old; sync; a PEXPIRE k 200; 200; b SADD k new", "SMEMBERS k", "new"),
+    ("a SADD k old new; sync; a SADD k unseen; a PEXPIRE k 200; 900; b SADD k new", "SCARD k", ":1"),
+    ("a SADD k old; a EXPIRE k 10; sync; a PEXPIRE k 200; 1000; b SADD k new", "TTL k", ":9"),
+    ("a SADD k old; sync; a PEXPIRE k 200; 900; b SADD k new; a SADD k newer", "SCARD k", ":2"),
+    ("a ZADD k 5 m; sync; a PEXPIRE k 200; 900; b ZINCRBY k 1 m", "ZSCORE k m", "1"),
+    ("a HSET k old 1; sync; a PEXPIRE k 200; 900; b HSET k new 1", "HKEYS k", "new"),
+    ("a RPUSH k old; sync; a PEXPIRE k 200; 900; b RPUSH k new", "LRANGE k 0 -1", "new"),
+    ("a XADD k 1 f old; sync; a PEXPIRE k 200; 900; b XADD k 2 f new", "XRANGE k - +", "new"),
+    ("b INCRBY k 5; sync; a PEXPIRE k 200; 900; b INCR k", "GET k", "1"),
+    ("a SET k old; sync; a SET k short PX 200; 900; b APPEND k er", "GET k", "older"),
+    ("a HSET h f 5; sync; a HPEXPIRE h 200 FIELDS 1 f; 900; b HINCRBY h f 1", "HGET h f", "1"),
+    (
+        "b HINCRBY h f 5; a HSET h g 1; sync; a HPEXPIRE h 200 FIELDS 1 f; 900; b HINCRBYFLOAT h f 1.5",
+        "HGET h f",
+        "1.5",
+    ),
+    ("a HSETEX h EX 9 FIELDS 1 f 5; sync; a HEXPIRE h 1 FIELDS 1 f; 2000; b HINCRBY h f 1", "HTTL h FIELDS 1 f", ":7"),
+    ("a HSET h f 5; sync; a HPEXPIRE h 100 FIELDS 1 f; a PEXPIRE h 200; 900; b HINCRBY h f 1", "HGET h f", "1"),
+    // These are no such writes.
+    ("a SADD k old; sync; a PEXPIRE k 200; 199; b SADD k new; 900", "EXISTS k", ":0"),
+    ("a SADD k x y; sync; a PEXPIRE k 200; b SADD k new; 900; b SREM k x", "EXISTS k", ":0"),
+    ("a HSET h f 5; sync; a HPEXPIRE h 200 FIELDS 1 f; b HINCRBY h f 1; 900; b HINCRBY h g 1", "HKEYS h", "g"),
 ];
 
 /// The text of a reply with one value.
@@ -53,8 +82,8 @@ fn play(both: &mut [Member; 2], script: &str) {
     }
 }
 
-fn pass(both: &mut [Member; 2], ms: u64) {
-    for member in both {
+fn pass(all: &mut [Member], ms: u64) {
+    for member in all {
         member.now_ms += ms;
         member.run("DEL nothing");
     }
@@ -84,12 +113,144 @@ fn a_cut_loses_no_data_and_revives_none() {
 }
 
 #[test]
-fn each_cut_converges_with_a_site_of_the_last_release() {
-    for ((script, ..), is_swapped) in CUTS.iter().flat_map(|cut| [(cut, false), (cut, true)]) {
-        let mut new = create(Member::newest());
-        let old = join_at(&mut new, 2, 5);
-        let mut both = if is_swapped { [old, new] } else { [new, old] };
-        play(&mut both, &format!("{script}; sync"));
+fn each_cut_converges_with_a_site_of_an_earlier_release() {
+    for (script, ..) in CUTS {
+        for [level_of_a, level_of_b] in [[5, LEVEL], [LEVEL, 5], [6, LEVEL], [LEVEL, 6]] {
+            let mut a = create(Member::at_level(level_of_a));
+            let b = join_at(&mut a, 2, level_of_b);
+            let mut both = [a, b];
+            play(&mut both, &format!("{script}; sync"));
+            assert_eq!(hashes(&both[0]), hashes(&both[1]), "{script}");
+        }
+    }
+}
+
+/// What `quorate site verify` compares.
+fn hashes(member: &Member) -> BTreeSet<u64> {
+    let segments = member.keyspace.compare(&Query::Scan(Position::default())).unwrap().segments;
+    let answer = member.keyspace.compare(&Query::Digests { peer: 0, in_detail: true, segments }).unwrap();
+    answer.digests.into_iter().flat_map(|digest| digest.hashes).collect()
+}
+
+#[test]
+fn late_writes_survive_once_both_sites_have_level_7() {
+    let cut = "a SADD k old; sync; a PEXPIRE k 200; 900; b SADD k new; sync";
+    let mut both = sites_at(6);
+    for upgraded in [1, 0] {
+        play(&mut both, cut);
+        assert_eq!(value(&both[0].run("SCARD k")), ":0");
+
+        let [a, b] = &mut both;
+        assert!(probe(b, a).may_upgrade(LEVEL));
+        both[upgraded].apply(encode_level_unit(LEVEL));
+    }
+
+    play(&mut both, cut);
+    let [a, b] = &mut both;
+    assert_eq!(value(&a.run("SMEMBERS k")), "new");
+    assert!(!probe(b, a).may_upgrade(LEVEL));
+}
+
+#[test]
+fn each_late_write_survives_an_expiry_as_it_survives_a_delete() {
+    let writes = effects::EVENTS.iter().map(|(line, _)| *line).filter(|line| !line.starts_with("BF."));
+    for (nth, line) in writes.enumerate() {
+        let mut written = AllKeys::new();
+        let [deleted, expired] = [0, 100].map(|ttl_ms| {
+            let mut eu = create(effects::filled());
+            let mut us = join(&mut eu, 2);
+            send(&eu, &mut us, PAGE_BYTES);
+
+            let start_ms = eu.now_ms;
+            expire_all(&mut eu, start_ms + ttl_ms);
+            us.now_ms = start_ms + 100;
+            us.run(line);
+            written = unexpired(&us);
+            settled(if nth % 2 == 0 { [eu, us] } else { [us, eu] })
+        });
+
+        // An increment that also sets a TTL keeps the old sum, because the longest TTL wins.
+        let extends_ttl = ["INCREX s UBOUND 1 SATURATE EX 10", "INCREX s PERSIST", "INCREX t PERSIST"].contains(&line);
+        for (key, survivor) in &deleted {
+            let expected = if extends_ttl { &written[key] } else { survivor };
+            assert_eq!(expired.get(key), Some(expected), "{line}");
+        }
+    }
+}
+
+#[test]
+fn late_writes_of_a_large_key_survive_an_expiry_between_their_pages() {
+    let mut both = sites();
+    let old = numbered("old", 500);
+    let new = numbered("new", 400);
+    play(&mut both, &format!("a SADD k{old}; sync; a PEXPIRE k 200; 900; b SADD k{new}"));
+
+    let [a, b] = &mut both;
+    let pages = pages(&b.restored(), a, 500);
+    assert!(pages.len() > 5);
+    for page in pages {
+        assert_eq!(crate::sites::merge(a, &page), Reply::Done);
+        a.expire_due(10);
+        send(&a.restored(), b, 500);
+        b.expire_due(10);
+    }
+
+    settle(&mut both);
+    assert_eq!(value(&both[0].run("SCARD k")), ":400");
+}
+
+#[test]
+fn a_page_of_version_2_cannot_have_times() {
+    for script in ["a SADD k x; a SADD k y", "a HINCRBY h f 1"] {
+        let mut both = sites();
+        play(&mut both, script);
+
+        let [a, b] = &mut both;
+        let page = pages(a, b, PAGE_BYTES).remove(0);
+        let mut older = [&[2], &page[1..page.len() - 8]].concat();
+        older.extend(xxhash_rust::xxh3::xxh3_64(&older).to_le_bytes());
+        assert!(b.keyspace.check_page(&older).unwrap_err().text().contains("an invalid cell"), "{script}");
+    }
+}
+
+/// The oracle knows no TTLs of fields.
+#[test]
+fn a_late_increment_of_a_field_survives_any_order_of_delivery() {
+    for seed in 0..100 {
+        let mut rng = Rng::new(seed);
+        let [mut first, mut second] = sites();
+        let third = join(&mut first, 3);
+        step(&mut second, &Step::Hello { from: 1, list: first.keyspace.sites().unwrap().list().to_vec() });
+        let mut all = [first, second, third];
+
+        let starts = ["HSET h f 10", "HINCRBY h f 10", "HSETEX h EX 90 FIELDS 1 f 10", "HSET h f 10 g 1"];
+        run_all(&mut all[rng.below(3) as usize], starts[rng.below(4) as usize]);
+        settle(&mut all);
+
+        let others =
+            ["HPEXPIRE h 50 FIELDS 1 f", "HINCRBY h f 10", "HDEL h f", "PEXPIRE h 70", "HSETEX h PX 9 FIELDS 1 f 20"];
+        run_all(&mut all[0], "HPEXPIRE h 100 FIELDS 1 f");
+        for _ in 0..rng.below(4) {
+            run_all(&mut all[rng.below(2) as usize], others[rng.below(5) as usize]);
+        }
+        pass(&mut all, 100);
+        run_all(&mut all[2], "HINCRBY h f 1");
+
+        let mut in_flight = Vec::new();
+        for _ in 0..12 {
+            let from = rng.below(3) as usize;
+            let to = (from + 1 + rng.below(2) as usize) % 3;
+            let [sender, receiver] = all.get_disjoint_mut([from, to]).unwrap();
+            in_flight.push((to, pages(sender, receiver, PAGE_BYTES).remove(0)));
+
+            let (to, page) = &in_flight[rng.below(in_flight.len() as u64) as usize];
+            crate::sites::merge(&mut all[*to], page);
+            all[*to].expire_due(10);
+        }
+
+        settle(&mut all);
+        let reply = all[0].run("HGET h f");
+        assert_eq!(value(&reply).parse().map(|sum: u64| sum % 10), Ok(1), "seed {seed}: {reply}");
     }
 }
 

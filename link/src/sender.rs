@@ -278,7 +278,7 @@ impl Sender<'_> {
             let began = Instant::now();
             let has_changed = engine.with(View::cells_changed_at) > sent;
             let view = self.synced_view().await?;
-            let may_upgrade = !progress.is_v2() && view.level() >= level::SITES_V2 && began > probed_at + UPGRADE_PACE;
+            let may_upgrade = progress.may_upgrade(view.level()) && began > probed_at + UPGRADE_PACE;
             if view.layout().moves != moves || may_upgrade {
                 return Ok(());
             }

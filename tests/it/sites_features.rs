@@ -100,6 +100,42 @@ fn an_expired_key_stays_in_memory_until_no_site_can_extend_its_ttl() {
 }
 
 #[test]
+fn a_write_survives_a_deadline_that_its_site_did_not_know() {
+    let sites = two_sites();
+    let [mut eu, mut us] = sites.each_ref().map(Site::conn);
+    run_all(&mut eu, ["SADD cart old", "RPUSH log old", "SET visits 5", "JSON.SET doc $ [1]", "HSET user logins 5"]);
+    run_all(&mut eu, ["SET untouched 1"]);
+    settle(&sites);
+
+    partition(&sites);
+    run_all(&mut eu, ["PEXPIRE cart 200", "PEXPIRE log 200", "PEXPIRE visits 200", "PEXPIRE doc 200"]);
+    run_all(&mut eu, ["HPEXPIRE user 200 FIELDS 1 logins", "PEXPIRE untouched 200", "SET clock 1 EX 1000"]);
+
+    // Each site has its own clock, and both must pass the last deadline.
+    let start_ms = text(&eu.cmd("PEXPIRETIME clock").unwrap()).parse::<u64>().unwrap() - 1_000_000;
+    for conn in [&mut eu, &mut us] {
+        ok(conn, &format!("SET clock 1 PXAT {}", start_ms + 500));
+        eventually(conn, "EXISTS clock", "0");
+    }
+    run_all(
+        &mut us,
+        ["SADD cart new", "RPUSH log new", "INCR visits", "JSON.ARRAPPEND doc $ 2", "HINCRBY user logins 1"],
+    );
+
+    heal(&sites);
+    settle(&sites);
+    for conn in [&mut eu, &mut us] {
+        eventually(conn, "SMEMBERS cart", "new");
+        eventually(conn, "TTL cart", "-1");
+        eventually(conn, "LRANGE log 0 -1", "new");
+        eventually(conn, "GET visits", "1");
+        eventually(conn, "JSON.GET doc", "[1,2]");
+        eventually(conn, "HGET user logins", "1");
+        eventually(conn, "DBSIZE", "5");
+    }
+}
+
+#[test]
 fn a_named_tenant_is_a_site_through_a_member_without_a_replica_and_its_evictions_travel() {
     let ((cluster, proxy, _), other) = (with_proxy("--maxmemory 1mb --maxmemory-policy allkeys-lru"), one_member(""));
     create(&other.members[0], "shop");

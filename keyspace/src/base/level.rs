@@ -155,6 +155,10 @@ pub const RESOURCE_LIMITS: Level = 6;
 /// also has `site-pubsub`, and remembers whether it has its first copy and which sites were rolled back.
 pub const SITES_V2: Level = 6;
 
+/// From this level on, a site records the times of its writes, and merges pages of version 3. So a write survives a deadline that had
+/// passed without its site knowing it.
+pub(crate) const LATE_WRITES: Level = 7;
+
 /// From this level on, no member returns to a version that cannot read [descriptors](crate::snapshot::Description), so the checkpoints of
 /// replicas with flash have them. It changes no result.
 pub const DESCRIPTORS: Level = 6;

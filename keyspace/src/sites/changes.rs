@@ -15,7 +15,7 @@ use crate::sequence::Page as _;
 use crate::state::sites::shadow::complete_cell;
 use crate::state::sites::shadows::cells_of;
 use crate::trie::Keyed;
-use crate::types::cells::{CellPage, Cells, Deletion, Kind, Record, Share, put_shares};
+use crate::types::cells::{Cell, CellPage, Cells, Deletion, Kind, Record, Share, put_shares};
 
 /// A field with a longer name travels without its TTL, or its page could exceed a unit.
 const PAIRED_NAME_BYTES: usize = 1 << 20;
@@ -37,6 +37,8 @@ pub(super) struct Changes {
     peer: u16,
     version: Version,
     has_field_ttls: bool,
+    /// Whether the head has the key's TTL. It lacks one that has only shares which the peer cannot read.
+    has_ttl_in_head: bool,
     /// What precedes the first piece in each page.
     pub(super) head: Vec<u8>,
     pages: std::vec::IntoIter<Arc<CellPage>>,
@@ -57,16 +59,32 @@ impl Changes {
         let (deletion, mut head) = (cells.deletion(), Vec::with_capacity(shadow.key().len() + 48));
         wire::put_u64(&mut head, db.into());
         wire::put_bytes(&mut head, shadow.key());
-        if version == Version::Two {
+        let mut has_ttl_in_head = false;
+        if version >= Version::Two {
+            let ttl = in_version(version, Kind::Expiry, cells.cell(Kind::Expiry, &[]));
+            has_ttl_in_head = !ttl.shares.is_empty();
             wire::put_u64(&mut head, visible.as_ref().map_or(0, |item| item.last_element_expiry().wrapping_add(2)));
-            put_cell(Kind::Expiry as u8, &[], &cells.cell(Kind::Expiry, &[]).shares, &mut head);
+            put_cell(Kind::Expiry as u8, &[], &ttl.shares, &mut head);
         }
 
         let is_deleted_since = deletion.is_some_and(|deletion| deletion.revision > starts.lowest);
         let pages = cells.records().changed_pages(if is_deleted_since { 0 } else { starts.lowest }).into_iter();
-        let has_field_ttls = version == Version::Two && cells.has_field_ttls();
+        let has_field_ttls = version >= Version::Two && cells.has_field_ttls();
         let (paths, pieces) = Default::default();
-        Self { cells, visible, deletion, starts, peer, version, has_field_ttls, head, pages, paths, pieces }
+        Self {
+            cells,
+            visible,
+            deletion,
+            starts,
+            peer,
+            version,
+            has_field_ttls,
+            has_ttl_in_head,
+            head,
+            pages,
+            paths,
+            pieces,
+        }
     }
 
     /// Whether this is the removal of a key that takes several pages anyway.
@@ -103,8 +121,7 @@ impl Changes {
     pub(super) fn next_piece(&mut self) -> Option<Piece> {
         while self.pieces.is_empty() {
             match self.next_path()? {
-                // The head has this cell.
-                (Kind::Expiry, place) if self.version == Version::Two => {
+                (Kind::Expiry, place) if self.has_ttl_in_head => {
                     return Some(Piece { place, bytes: Vec::new() });
                 }
                 (kind @ (Kind::Hash | Kind::FieldExpiry), place) if self.has_field_ttls => self.add_field(kind, place),
@@ -143,6 +160,7 @@ impl Changes {
     /// Adds a cell as one piece, or as one for each share if it exceeds a page.
     fn add_cell(&mut self, kind: Kind, mark: u8, place: CellPlace) {
         let (cell, _) = complete_cell(&self.cells, self.visible.as_ref(), kind, &place.name);
+        let cell = in_version(self.version, kind, cell);
         let encode = |mark: u8, shares: &[Share]| {
             let mut bytes = Vec::new();
             put_cell(
@@ -157,13 +175,18 @@ impl Changes {
         let whole = encode(mark, &cell.shares);
         let ttl_bytes = if self.has_field_ttls { place.name.len() + 1024 } else { 0 };
         if cell.shares.len() > 1 && self.head.len() + whole.len() + ttl_bytes >= PAGE_BYTES {
-            let mark = if self.version == Version::Two { PARTIAL } else { 0 };
+            let mark = if self.version >= Version::Two { PARTIAL } else { 0 };
             let pieces = cell.shares.chunks(1).map(|share| Piece { place: place.clone(), bytes: encode(mark, share) });
             self.pieces.extend(pieces);
         } else if !whole.is_empty() {
             self.pieces.push_back(Piece { place, bytes: whole });
         }
     }
+}
+
+/// What a page of this version can hold of a cell.
+fn in_version(version: Version, kind: Kind, cell: Cell) -> Cell {
+    if version >= Version::Three { cell } else { cell.without_times(kind) }
 }
 
 /// A cell without shares is never sent.

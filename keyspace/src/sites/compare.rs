@@ -283,7 +283,8 @@ fn hash_cells(item: Option<&Item>, cells: &Cells, positions: std::ops::Range<usi
     let (mut bytes, mut hashes) = (Vec::new(), Vec::with_capacity(positions.len()));
     for record in cells.records().range(positions) {
         let (cell, _) = complete_cell(cells, item, record.kind(), &record.name);
-        for part in cell.shares.into_iter().flat_map(Share::live_parts) {
+        // Older sites lack these times.
+        for part in cell.without_times(record.kind()).shares.into_iter().flat_map(Share::live_parts) {
             bytes.clear();
             bytes.push(record.kind() as u8);
             wire::put_bytes(&mut bytes, &record.name);

@@ -47,7 +47,7 @@ impl View {
     fn shadow_bytes(&self, item: &Item) -> [u64; 2] {
         let author = Author { site: u16::MAX, revision: self.revision + 1, now_ms: self.now_ms };
         let mut cells = Cells::new(author.revision);
-        let rules = Rules { hasher: self.hasher, encoding: Encoding::at(self.level), is_copy: false };
+        let rules = Rules { hasher: self.hasher, level: self.level, is_copy: false };
         Shadow::new(&mut cells, author, rules, &|_, _| true).record(Some(item), &Touched::WHOLE, false);
 
         let sizes = Item::object(Head::new(item.key(), author.revision, NEVER, 0, 0), item.key(), cells.into()).sizes();

@@ -22,18 +22,34 @@ pub(crate) enum Version {
     One = 1,
     /// Each key and field travels with its TTL, so that the receiver can [correct](crate::types::cells::ttl) the merge.
     Two,
+    /// Shares have the times that show late writes.
+    Three,
 }
 
 impl Version {
     /// The newest one at a feature level.
     pub(crate) fn at(level: Level) -> Self {
-        if level >= level::SITES_V2 { Self::Two } else { Self::One }
+        match level {
+            level::LATE_WRITES.. => Self::Three,
+            level::SITES_V2.. => Self::Two,
+            _ => Self::One,
+        }
+    }
+
+    /// The newest one that does not exceed the number that a peer has stated.
+    pub(super) fn up_to(number: u64) -> Self {
+        match number {
+            0 | 1 => Self::One,
+            2 => Self::Two,
+            _ => Self::Three,
+        }
     }
 
     fn read(reader: &mut Reader<'_>) -> Result<Self, Corrupt> {
         match reader.u8()? {
             1 => Ok(Self::One),
             2 => Ok(Self::Two),
+            3 => Ok(Self::Three),
             _ => Err(reader.corrupt("unknown version")),
         }
     }
@@ -43,7 +59,7 @@ impl Version {
 pub const PAGE_BYTES: usize = 4 << 20;
 /// Ends the cells of a key, in place of a kind.
 pub(super) const END: u8 = 0;
-/// Stands for [`Kind::Json`], whose own code would end the key. Only pages of version 2 can have it.
+/// Stands for [`Kind::Json`], whose own code would end the key. Pages of version 1 cannot have it.
 pub(super) const JSON: u8 = 9;
 /// Added to the kind of a field's cell, or of its TTL, that travels without the other or without some of its shares.
 pub(super) const PARTIAL: u8 = 0x80;
@@ -106,7 +122,7 @@ impl Destination {
 
 /// Whether the receiver must sync a page before it replies. Its sender does not repeat it, not even on a new connection.
 pub fn needs_sync(page: &[u8]) -> bool {
-    skim(page).is_ok_and(|(head, _)| head.version == Version::Two && !head.is_last)
+    skim(page).is_ok_and(|(head, _)| head.version >= Version::Two && !head.is_last)
 }
 
 /// The keys of a page, as far as it can be read. This validates nothing.
@@ -147,7 +163,7 @@ impl Head {
 
     /// The newest version that the sender of a probe can send.
     pub(crate) fn offer(&self) -> Version {
-        if self.revision == 0 && self.time_ms >= Version::Two as u64 { Version::Two } else { Version::One }
+        if self.revision == 0 { Version::up_to(self.time_ms) } else { Version::One }
     }
 }
 
@@ -196,7 +212,7 @@ impl View {
             .into_iter()
             .for_each(|field| wire::put_u64(&mut out, field));
         put_runs(&head.rows, &mut out);
-        out.extend((head.version == Version::Two).then_some(u8::from(head.is_joining)));
+        out.extend((head.version >= Version::Two).then_some(u8::from(head.is_joining)));
         out.extend_from_slice(body);
         out.extend_from_slice(&xxh3_64(&out).to_le_bytes());
         out
@@ -268,7 +284,8 @@ impl View {
                 }
                 let is_possible = shares.iter().all(|share| {
                     let is_early = share.site != sender || share.revision() <= head.revision;
-                    share.content != Content::Visible && sites.get(share.site).is_some() && is_early
+                    let fits_version = version >= Version::Three || !share.has_times(*kind);
+                    share.content != Content::Visible && sites.get(share.site).is_some() && is_early && fits_version
                 });
                 let has_room = *kind != Kind::List || position::has_room(name);
                 if shares.is_empty() || !is_possible || !has_room || !kind.allows(name, &shares) {
@@ -308,13 +325,13 @@ fn read_route<'a>(reader: &mut Reader<'a>) -> Result<(u64, u64, u16, u16, &'a [u
 
 fn read_head(reader: &mut Reader<'_>, version: Version) -> Result<Head, Corrupt> {
     let (buckets, packed, revision, time_ms) = (reader.u128_le()?, reader.u64()?, reader.u64()?, reader.u64()?);
-    let (rows, is_joining) = (read_runs(reader)?, version == Version::Two && reader.u8()? != 0);
+    let (rows, is_joining) = (read_runs(reader)?, version >= Version::Two && reader.u8()? != 0);
     Ok(Head { version, is_joining, buckets, is_last: packed & 1 == 1, elsewhere: packed >> 1, revision, time_ms, rows })
 }
 
 /// `None` if a cell has an unknown kind.
 fn read_key<'a>(reader: &mut Reader<'a>, version: Version) -> Result<Option<PageKey<'a>>, Corrupt> {
-    let (db, key, state) = (reader.u16()?, reader.bytes()?, if version == Version::Two { reader.u64()? } else { 0 });
+    let (db, key, state) = (reader.u16()?, reader.bytes()?, if version >= Version::Two { reader.u64()? } else { 0 });
     let data_ends_ms = (state > 0).then(|| state.wrapping_sub(2));
     let mut key = PageKey { db, key, cells: Vec::new(), data_ends_ms, partial: BTreeSet::new() };
     loop {
@@ -324,9 +341,9 @@ fn read_key<'a>(reader: &mut Reader<'a>, version: Version) -> Result<Option<Page
             return Ok(Some(key));
         }
 
-        let mark = if version == Version::Two { code & PARTIAL } else { 0 };
+        let mark = if version >= Version::Two { code & PARTIAL } else { 0 };
         let kind = match code - mark {
-            JSON if version == Version::Two => Some(Kind::Json),
+            JSON if version >= Version::Two => Some(Kind::Json),
             code => Kind::of_code(code).filter(|_| code != END),
         };
         let Some(kind) = kind else { return Ok(None) };

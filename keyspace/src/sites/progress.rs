@@ -3,6 +3,7 @@
 use super::page::Version;
 use crate::base::buckets::Buckets;
 use crate::base::error::Corrupt;
+use crate::base::level::Level;
 use crate::base::wire::Reader;
 use crate::state::sites::peers::{BUCKETS, Sites, indexes, put_runs, read_runs};
 
@@ -32,9 +33,14 @@ impl Progress {
         Self { version, ..self }
     }
 
-    /// Whether both sites use the pages of [`level::SITES_V2`](crate::level::SITES_V2).
+    /// Whether both sites use the pages of [`level::SITES_V2`](crate::level::SITES_V2), or newer ones.
     pub fn is_v2(&self) -> bool {
-        self.version == Version::Two
+        self.version >= Version::Two
+    }
+
+    /// Whether a sender at this level has newer pages than the sites have agreed on. Another probe would offer them.
+    pub fn may_upgrade(&self, level: Level) -> bool {
+        self.version < Version::at(level)
     }
 
     /// Whether the peer has lost changes that it has acknowledged. `sites` must be older than the reply to the probe.
@@ -83,6 +89,7 @@ impl Progress {
         while reader.left() > 1 {
             progress.add(&Self::of(reader.u128_le()?, revisions));
         }
-        Ok(progress.with_version(if reader.left() == 0 { Version::One } else { Version::Two }))
+        let version = if reader.left() == 0 { Version::One } else { Version::up_to(reader.u8()?.into()) };
+        Ok(progress.with_version(version))
     }
 }

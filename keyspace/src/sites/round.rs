@@ -64,7 +64,12 @@ impl View {
     pub fn probe(&self, peer: u16) -> Option<Bytes> {
         let sites = self.sites().filter(|sites| sites.cursors(peer).is_some())?;
         let (buckets, rows) = (self.layout.buckets, [[0; 2]; BUCKETS]);
-        let (version, time_ms) = (Version::One, if Version::at(self.level) == Version::Two { 2 } else { 0 });
+        // Every peer reads version 1. The time offers a newer one.
+        let version = Version::One;
+        let time_ms = match Version::at(self.level) {
+            Version::One => 0,
+            newer => newer as u64,
+        };
         let head =
             Head { version, is_joining: false, buckets, is_last: false, elsewhere: 0, revision: 0, time_ms, rows };
         Some(self.encode_page(sites, peer, &head, &[]).into())
@@ -150,7 +155,7 @@ impl Round {
                 buckets,
                 is_last,
                 is_large: !is_last || body.len() > self.page_bytes,
-                end: self.bookmark().filter(|_| !is_last && version == Version::Two),
+                end: self.bookmark().filter(|_| !is_last && version >= Version::Two),
             },
         })
     }
@@ -173,7 +178,7 @@ impl Round {
         let version = self.since.version;
         let changed = || {
             let mut keys = Vec::from_iter(view.changed_shadows(bucket, since).map(|(db, item)| (db, item.clone())));
-            if version == Version::Two {
+            if version >= Version::Two {
                 keys.sort_unstable_by(|(db, one), (other_db, other)| (db, one.key()).cmp(&(other_db, other.key())));
             }
             keys

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 
 use crate::base::level::Level;
 use crate::item::{Item, NEVER};
+use crate::sites::page::{Head, Version};
 use crate::sites::value_of;
 use crate::state::sites::shadow::{Difference, complete_cell, element};
-use crate::types::cells::ttl::{Side, TtlMerge, cancel_unknown};
+use crate::types::cells::ttl::{Side, TtlMerge, cancel_known, cancel_unknown};
 use crate::types::cells::{Author, Cell, Cells, Kind, Share, join_at};
 use crate::types::stream::commands::merge::FormerGroups;
 use crate::types::stream::sites::Part;
@@ -98,24 +99,42 @@ impl KeyMerge {
         self.correct(kind, name, |shares| cancel_unknown(shares, &known));
     }
 
-    /// Corrects the TTL of the key, which has data after the merge.
+    /// Corrects the TTL of the key.
     pub(super) fn correct_ttl(&mut self, mut ttls: TtlMerge) {
-        ttls.keep_surviving(self.author);
+        let has_data = !self.live_kinds().is_empty();
+        // The data of a late write can follow its trace in another page.
+        if !has_data && !ttls.has_late_write() {
+            return;
+        }
+
+        if has_data {
+            ttls.keep_surviving(self.author);
+        }
+        ttls.keep_late_write(self.author);
         self.correct(Kind::Expiry, &[], |shares| *shares = ttls.joined.shares);
     }
 
-    /// Corrects a field and its TTL. These are all their shares at the sender, whose clock shows this time.
-    pub(super) fn correct_field(&mut self, name: &[u8], [field, ttl]: [Cell; 2], their_now_ms: u64) {
+    /// Corrects a field and its TTL. These are all their shares at the sender of the page with this head.
+    pub(super) fn correct_field(&mut self, name: &[u8], [field, ttl]: [Cell; 2], head: &Head) {
         let ours = self.cells.cell(Kind::Hash, name);
         let our_ttl = self.cells.cell(Kind::FieldExpiry, name);
         if !our_ttl.is_live() && !ttl.is_live() {
             return;
         }
         let our_side = Side::of_field(&ours, our_ttl, self.author.now_ms);
-        let mut ttls = TtlMerge::new(Kind::FieldExpiry, our_side, Side::of_field(&field, ttl, their_now_ms));
+        let mut ttls = TtlMerge::new(Kind::FieldExpiry, our_side, Side::of_field(&field, ttl, head.time_ms));
         ttls.add_implied(&ours.shares, &field.shares);
+        if head.version >= Version::Three {
+            ttls.find_late_increment(&ours.shares, &field.shares, &self.current(Kind::Hash, name).shares);
+        }
 
-        if ttls.has_ours_lapsed() {
+        // Setting a field cancels the old value that both sides had. A late increment leaves that to the merge.
+        let has_old_value = ttls.has_write_after_expiry();
+        if has_old_value && ttls.has_ours_lapsed() {
+            self.correct(Kind::Hash, name, |shares| cancel_known(shares, ours));
+        } else if has_old_value && ttls.has_theirs_lapsed() {
+            self.correct(Kind::Hash, name, |shares| cancel_known(shares, field));
+        } else if ttls.has_ours_lapsed() {
             self.correct(Kind::Hash, name, |shares| cancel_unknown(shares, &field.shares));
         } else if ttls.has_theirs_lapsed() {
             self.reject(Kind::Hash, name);
@@ -125,12 +144,13 @@ impl KeyMerge {
         if merged.is_live() {
             ttls.drop_implied(&merged.shares);
             ttls.keep_surviving(self.author);
+            ttls.keep_late_write(self.author);
             self.correct(Kind::FieldExpiry, name, |shares| *shares = ttls.joined.shares);
         }
     }
 
     /// The types that have live cells after the merge.
-    pub(super) fn live_kinds(&self) -> Vec<Kind> {
+    fn live_kinds(&self) -> Vec<Kind> {
         let is_live = |kind: &Kind| {
             let count = |test: fn(&Merged) -> bool| self.of_kind(*kind).filter(|(_, merged)| test(merged)).count();
             let (now, before) = (count(|merged| merged.cell.is_live()), count(|merged| merged.was_live));

@@ -90,26 +90,31 @@ impl KeyspaceState {
         Ok(Reply::Done)
     }
 
-    /// Prepares the merge of a key's TTL. Removes the key if it had expired before the sender has created its own.
+    /// Prepares the merge of a key's TTL. Removes the key if it had expired before the sender has created or written its own.
     fn begin_ttl_merge(&mut self, place: Place<'_>, head: &Head, incoming: &PageKey<'_>) -> TtlMerge {
         let ttl = cells_of(self.shadow(incoming.db, place)).cell(Kind::Expiry, &[]);
         let data_ends_ms = self.dbs[usize::from(incoming.db)].get(place).map(Item::last_element_expiry);
-        let ours = Side { ttl, data_ends_ms, now_ms: self.now_ms };
+        let ours = Side::new(ttl, data_ends_ms, self.now_ms);
         let ttl = incoming.cells.iter().find(|(kind, ..)| *kind == Kind::Expiry).map(|(.., shares)| cell_of(shares));
-        let theirs = Side { ttl: ttl.unwrap_or_default(), data_ends_ms: incoming.data_ends_ms, now_ms: head.time_ms };
+        let theirs = Side::new(ttl.unwrap_or_default(), incoming.data_ends_ms, head.time_ms);
 
         let mut ttls = TtlMerge::new(Kind::Expiry, ours, theirs);
+        // An older sender cancels no traces, so they would also override the deadlines that it has set knowingly.
+        if head.version >= Version::Three {
+            ttls.find_late_write();
+        }
+
         if ttls.has_ours_lapsed() {
             self.revision += 1;
             self.remove_expired(incoming.db, place);
-            ttls.ours.data_ends_ms = None;
+            ttls.note_our_removal();
         }
         ttls
     }
 
     fn merge_key(&mut self, sites: &Sites, (sender, head): (u16, &Head), incoming: &PageKey<'_>, has_horizon: bool) {
         let (db, place) = (incoming.db, self.place(incoming.key));
-        let ttls = (head.version == Version::Two).then(|| self.begin_ttl_merge(place, head, incoming));
+        let ttls = (head.version >= Version::Two).then(|| self.begin_ttl_merge(place, head, incoming));
 
         let has_seen = |share: &Share| match sites.cursors(share.site) {
             _ if mutant!(TombstonesAlwaysStored) => false,
@@ -126,7 +131,7 @@ impl KeyspaceState {
         }
 
         if let Some(ttls) = ttls.filter(|_| merge.has_news) {
-            correct_ttls(&mut merge, ttls, incoming);
+            correct_ttls(&mut merge, ttls, head, incoming);
         }
         if !merge.merged.is_empty() {
             self.apply_merge(db, place, merge);
@@ -187,7 +192,7 @@ fn cell_of(shares: &[u8]) -> Cell {
 }
 
 /// Applies the [rules for TTLs](crate::types::cells::ttl) to the joined cells.
-fn correct_ttls(merge: &mut KeyMerge, mut ttls: TtlMerge, incoming: &PageKey<'_>) {
+fn correct_ttls(merge: &mut KeyMerge, mut ttls: TtlMerge, head: &Head, incoming: &PageKey<'_>) {
     let has_lapsed = ttls.has_theirs_lapsed();
     if has_lapsed {
         ttls.theirs.data_ends_ms = None;
@@ -209,11 +214,9 @@ fn correct_ttls(merge: &mut KeyMerge, mut ttls: TtlMerge, incoming: &PageKey<'_>
             if has_lapsed {
                 field.cancel(0);
             }
-            merge.correct_field(name, [field, ttl], ttls.theirs.now_ms);
+            merge.correct_field(name, [field, ttl], head);
         }
     }
 
-    if !merge.live_kinds().is_empty() {
-        merge.correct_ttl(ttls);
-    }
+    merge.correct_ttl(ttls);
 }

@@ -1,11 +1,13 @@
 //! Runs scripts of [steps](world) against the oracle: fixed examples, one for each deliberate fault, and random ones.
 
 mod groups;
+mod late_writes;
 mod oracle;
 mod world;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use self::oracle::Corrections;
 use self::world::{Member, World, site};
 use crate::base::hasher::Rng;
 use crate::base::mutants::{self, Mutant};
@@ -47,6 +49,14 @@ const EXAMPLES: &[&str] = &[
     "2 INCRBY k 5; 2 EXPIRE k 1; 1 tick; 2 tick; 1 INCRBY k 1; 2 > 1; 1 GET k 1; all GET k 1",
     "1 SADD k a; 1 EXPIRE k 1; all; 2 SADD k b; all tick; 1 SADD k c; all GET k c",
     "2 SADD k a; 2 EXPIRE k 1; 2 send 1 9 cursor; 2 EXPIRE k 9; 1 tick; 2 tick; 1 SADD k b; page 0 0; all GET k a b",
+    // To a write after a deadline that its site did not know, the expiry is a delete. An earlier write expires.
+    "1 SADD k a; all; 1 EXPIRE k 1; 1 tick; 2 tick; 3 tick; 2 SADD k b; all; all GET k b; all TTL k -1",
+    "1 SETEX k 5 9; all; 1 EXPIRE k 1; 1 tick; 2 tick; 3 tick; 2 INCRBY k 1; 2 > 3; 3 > 1; 1 GET k 1; all TTL k 8",
+    "1 SADD k a; all; 1 EXPIRE k 1; 2 SADD k b; 1 tick; 2 tick; 3 tick; all; all GET k",
+    // A deadline applies to the writes that its site has seen, even if their clock was ahead.
+    "1 SADD k a; all; 2 tick; 2 tick; 2 SADD k b; 2 > 1; 1 EXPIRE k 1; all; all; 1 TTL k 1",
+    // A deadline that its site has lifted in time removes nothing.
+    "1 SADD k a; all; 1 EXPIRE k 1; 1 send 2 9 cursor; 1 PERSIST k; 1 tick; 2 tick; 2 SADD k b; page 0 0; all GET k a b",
     // A hidden type gets its bytes back, and reappears.
     "1 HSET k f text; 2 RPUSH k a; 2 > 1; 1 GET k a; 2 LPOP k; all GET k f=text",
 ];
@@ -100,6 +110,7 @@ const FAMILIES: &[&str] = &[
     "INCRBY k 1; EXPIRE k 2; DEL k; tick",
     "SET k $; SADD k a; SREM k a",
     "SADD k $; EXPIRE k 1; EXPIRE k 3; DEL k; tick; tick",
+    "SADD k $; SADD k $; EXPIRE k 1; PERSIST k; tick; tick",
     "XADD k * $; XADD k * $; XTRIM k 1; XCREATE k g; XDESTROY k g",
     "XADD k 3 $; XADD k 5 $; XDEL k 5; XSETID k 4; DEL k",
 ];
@@ -129,7 +140,7 @@ fn the_oracle_finds_each_deliberate_fault() {
         // The corrections of newer pages hide some faults.
         let world = match mutant {
             Mutant::DeleteCancelsTtl | Mutant::LiveTtlDropped | Mutant::UnstableTtlCancelled => {
-                World::new(3).with_old_pages()
+                World::new(3).with(Corrections::None)
             }
             _ => World::new(3),
         };
@@ -181,7 +192,11 @@ fn random_script(seed: u64) -> (u16, String) {
 #[test]
 fn random_sites_equal_the_oracle() {
     for (seed, (count, script)) in (0..400).map(random_script).enumerate() {
-        let world = if seed % 4 == 0 { World::new(count).with_old_pages() } else { World::new(count) };
+        let world = World::new(count).with(match seed % 8 {
+            0 | 4 => Corrections::None,
+            1 => Corrections::WithoutLateWrites,
+            _ => Corrections::All,
+        });
         assert!(passes(world, &script), "seed {seed}, {count} sites: {script}");
     }
 }

@@ -28,6 +28,9 @@ pub const TTL: u8 = 7;
 /// The expiry of a key without a TTL.
 pub const NEVER: u64 = u64::MAX;
 
+/// The name of the path that has the time of each site's last write. Its kind is [`TTL`], because it travels with the TTL.
+const TRACES: &[u8] = b"traces";
+
 /// A kind, and a field, a member or a list position.
 pub type Path = (u8, Vec<u8>);
 /// The operations that a site has seen: their numbers for each key and path.
@@ -77,13 +80,31 @@ struct Op {
     seen: BTreeSet<usize>,
 }
 
+/// What merges do about TTLs.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub enum Corrections {
+    /// Nothing, as with a site of version 0.4.0.
+    None,
+    /// They keep no write that has followed a deadline, as with a site of version 0.5.0.
+    WithoutLateWrites,
+    #[default]
+    All,
+}
+
+/// A side of a merge that has written after the merged TTL had ended.
+#[derive(Clone, Copy)]
+struct LateWrite {
+    time_ms: u64,
+    born_ms: u64,
+    expiry: u64,
+}
+
 /// All operations of all sites.
 #[derive(Clone, Default)]
 pub struct Oracle {
     ops: Vec<Op>,
     seen: BTreeMap<u16, Seen>,
-    /// Merges correct no TTL, as with a site of version 0.4.0.
-    pub only_joins: bool,
+    pub corrections: Corrections,
 }
 
 impl Oracle {
@@ -105,8 +126,13 @@ impl Oracle {
 
     fn merge(&mut self, at: Place, key: &str, (theirs, sent_ms): (&Paths, u64), covered: &Paths) {
         let mut ours = self.paths_of(at.site, key);
-        let born_ms = birth(&self.ttls(&joined(&ours, covered)));
-        let are_live = !self.only_joins && self.has_data(&ours) && self.has_data(theirs);
+        let only_joins = self.corrections == Corrections::None;
+        let are_live = !only_joins && self.has_data(&ours) && self.has_data(theirs);
+
+        // A late write counts as a new key.
+        let both = joined(&ours, covered);
+        let rebirth = self.late_write(&both, [&ours, theirs]).filter(|_| are_live);
+        let born_ms = rebirth.map_or_else(|| birth(&self.ttls(&both)), |late| late.time_ms);
         let has_lapsed = |paths: &Paths, now_ms: u64| are_live && expiry(&self.ttls(paths)) <= born_ms.min(now_ms);
         let (is_ours_lapsed, is_theirs_lapsed) = (has_lapsed(&ours, at.now_ms), has_lapsed(theirs, sent_ms));
         if is_ours_lapsed {
@@ -117,7 +143,7 @@ impl Oracle {
         let merged = joined(&ours, covered);
         self.seen.entry(at.site).or_default().insert(key.into(), merged.clone());
         let live = |paths: &Paths| Vec::from_iter(self.survivors(paths).into_values().flatten().map(|op| op.number));
-        if self.only_joins || live(&merged) == live(&ours) {
+        if only_joins || live(&merged) == live(&ours) {
             return;
         }
 
@@ -135,6 +161,46 @@ impl Oracle {
         if self.expected(at.site, key).is_some() {
             self.keep_surviving_ttl(at, key, [&ours, theirs]);
         }
+
+        if let Some(late) = rebirth {
+            self.write_ttl(at, key, late.time_ms, late.expiry);
+        } else if let Some(late) = self.late_write(&self.paths_of(at.site, key), [&ours, theirs]) {
+            self.write_ttl(at, key, late.born_ms, late.expiry);
+        }
+    }
+
+    fn late_write(&self, merged: &Paths, sides: [&Paths; 2]) -> Option<LateWrite> {
+        let path = (TTL, TRACES.to_vec());
+        let survivors = self.survivors(merged);
+        let traces = survivors.get(&path)?;
+        let deadline = survivors.get(&(TTL, Vec::new()))?.iter().map(|op| op.expiry()).max()?;
+
+        let of_side = |side: &Paths| {
+            let known = side.get(&path)?;
+            let times = traces.iter().filter(|op| known.contains(&op.number)).map(|op| op.time_ms);
+            let time_ms = times.max().filter(|time_ms| *time_ms >= deadline)?;
+            let ttls = self.ttls(side);
+            Some(LateWrite { time_ms, born_ms: birth(&ttls), expiry: expiry(&ttls) })
+        };
+        let late = sides.into_iter().filter_map(of_side).filter(|late| late.time_ms < late.expiry);
+        late.max_by_key(|late| (late.expiry, late.time_ms))
+    }
+
+    /// The traces that count at a site.
+    fn traces(&self, site: u16, key: &str) -> Vec<&Op> {
+        self.surviving(site, key).remove(&(TTL, TRACES.to_vec())).unwrap_or_default()
+    }
+
+    /// A trace replaces only the one of its own site.
+    fn leave_trace(&mut self, at: Place, key: &str) {
+        self.push(at, key, (TTL, TRACES.to_vec()), Some(Datum::Int(0)), false);
+        let (trace, earlier) = self.ops.split_last_mut().expect("pushed above");
+        trace.seen.retain(|number| earlier[*number].site == at.site);
+    }
+
+    fn cancel_traces(&mut self, at: Place, key: &str) {
+        let traces = self.traces(at.site, key).iter().map(|op| op.number).collect();
+        self.cancel(at, key, (TTL, TRACES.to_vec()), traces);
     }
 
     /// The TTL of a side without data does not lengthen the life of the other side's.
@@ -245,12 +311,16 @@ impl Oracle {
     /// A site has removed a key, even if it had expired: by expiry, eviction or a flush.
     pub fn remove(&mut self, at: Place, key: &str) {
         let data = Vec::from_iter(self.surviving(at.site, key).into_keys().filter(|path| path.0 != TTL));
+        if !data.is_empty() {
+            self.cancel_traces(at, key);
+        }
         data.into_iter().for_each(|path| self.push(at, key, path, None, false));
     }
 
     /// Collection has cancelled the TTL of a key without data.
     pub fn cancel_ttl(&mut self, at: Place, key: &str) {
         self.push(at, key, (TTL, Vec::new()), None, false);
+        self.cancel_traces(at, key);
     }
 
     /// A site has run a command. Omit a `PFADD` that has changed no register.
@@ -266,17 +336,25 @@ impl Oracle {
                 self.push(at, key, path, None, false);
             }
         }
+        let mut has_written = false;
         for (element, value) in changes {
             let written = || self.surviving(at.site, key).get(&(kind, element.clone())).map(|ops| combine(ops));
             if matches!(value, Some(Datum::LastId(_))) && value == written() {
                 continue;
             }
+            has_written |= value.is_some();
             self.push(at, key, (kind, element), value, name.ends_with("INCRBY"));
         }
 
         expiry = expiry.or(old.is_none().then_some(NEVER));
         let born_ms = if old.is_some() { birth(&self.ttls(&self.paths_of(at.site, key))) } else { at.now_ms };
         expiry.into_iter().for_each(|expiry| self.write_ttl(at, key, born_ms.min(at.now_ms), expiry));
+
+        if expiry.is_some() || self.expected(at.site, key).is_none() {
+            self.cancel_traces(at, key);
+        } else if has_written && self.corrections == Corrections::All {
+            self.leave_trace(at, key);
+        }
     }
 }
 

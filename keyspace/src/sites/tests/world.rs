@@ -15,11 +15,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Bytes, BytesMut};
 
-use super::oracle::{self, Datum, Oracle, Path, Place, Seen};
+use super::oracle::{self, Corrections, Datum, Oracle, Path, Place, Seen};
 use crate::rdb::Encodings;
 use crate::sites::page::Version;
 use crate::sites::{Contents, Kind, Page, Progress, Reply, Site, Step};
 use crate::state::hidden::SHADOWS;
+use crate::state::sites::shadows::cells_of;
 use crate::types::string::commands::hyperloglog;
 use crate::{ALL_BUCKETS, Keyspace, LEVEL, Proto, Stamp, UnitHead, UnitKind, View, bucket_of, entry, slot_of};
 
@@ -63,6 +64,13 @@ impl Member {
 
     fn has_live_ttl(&self, key: &str) -> bool {
         self.keyspace.paths(0, real(key).as_bytes()).contains(&(Kind::Expiry, Vec::new(), true))
+    }
+
+    /// A trace alone also keeps the cell of the TTL live.
+    fn has_written_ttl(&self, key: &str) -> bool {
+        let key = real(key);
+        let shadow = self.keyspace.shadow(0, self.keyspace.place(key.as_bytes()));
+        cells_of(shadow).cell(Kind::Expiry, &[]).latest().is_some()
     }
 
     fn list(&self) -> Vec<Site> {
@@ -111,9 +119,9 @@ impl World {
         world
     }
 
-    /// The sites exchange pages of version 1.
-    pub(super) fn with_old_pages(mut self) -> Self {
-        self.oracle.only_joins = true;
+    /// The sites exchange pages of the version that has these corrections.
+    pub(super) fn with(mut self, corrections: Corrections) -> Self {
+        self.oracle.corrections = corrections;
         self
     }
 
@@ -123,7 +131,7 @@ impl World {
         self.sites.insert(own, member);
     }
 
-    fn member(&mut self, id: u16) -> &mut Member {
+    pub(super) fn member(&mut self, id: u16) -> &mut Member {
         self.sites.get_mut(&id).unwrap()
     }
 
@@ -213,7 +221,11 @@ impl World {
     }
 
     fn round(&self, from: u16, to: u16, since: &Progress, page_bytes: usize) -> Option<SentRound> {
-        let version = if self.oracle.only_joins { Version::One } else { Version::Two };
+        let version = match self.oracle.corrections {
+            Corrections::None => Version::One,
+            Corrections::WithoutLateWrites => Version::Two,
+            Corrections::All => Version::Three,
+        };
         let round = self.sites[&from].keyspace.round(to, &since.clone().with_version(version), page_bytes)?;
         let (next, seen) = (round.progress(), self.oracle.seen(from, &KEYS));
         Some(SentRound {
@@ -242,7 +254,9 @@ impl World {
         let (buckets, paths) = self.sites[&round.to].keyspace.paths_of_page(bytes).unwrap();
         self.oracle.deliver(self.place(round.to), (&round.seen, round.time_ms), |key: &str, (kind, name): &Path| {
             let key = real(key).into_bytes();
-            let is_listed = paths.iter().any(|path| (path.1, path.2 as u8, path.3) == (&key[..], *kind, &name[..]));
+            // The cell of the TTL also holds the traces.
+            let name = if *kind == oracle::TTL { &[] } else { &name[..] };
+            let is_listed = paths.iter().any(|path| (path.1, path.2 as u8, path.3) == (&key[..], *kind, name));
             is_listed || buckets & bucket_of(slot_of(&key)) != 0
         });
         self.compare(round.to);
@@ -288,7 +302,7 @@ impl World {
         self.compare(id);
     }
 
-    fn shown(&mut self, id: u16, key: &str) -> Vec<String> {
+    pub(super) fn shown(&mut self, id: u16, key: &str) -> Vec<String> {
         let elements = self.sites[&id].contents(key).map(|contents| contents.elements).unwrap_or_default();
         let show = |(name, value, _): (Vec<u8>, Vec<u8>, u64)| {
             let value = match value.starts_with(b"HYLL") {
@@ -393,8 +407,9 @@ impl World {
             let value = first.contents(key);
             let is_equal = |id: &u16| self.oracle.expected(*id, key) == self.oracle.expected(members[0], key);
             assert!(members.iter().all(is_equal), "sites differ in {key}");
-            let is_together = first.has_live_ttl(key) == value.is_some() || value.is_some() && !removed.is_empty();
+            let is_together = first.has_written_ttl(key) == value.is_some() || value.is_some() && !removed.is_empty();
             assert!(is_together, "a key and its TTL were separated");
+            assert!(value.is_some() || !first.has_live_ttl(key), "a trace has outlived its key");
         }
     }
 }

@@ -8,6 +8,7 @@ use std::mem::take;
 use std::ops::Range;
 
 use crate::base::hasher::Hasher;
+use crate::base::level::{self, Level};
 use crate::base::longdouble::LongDouble;
 use crate::base::mutant;
 use crate::item::{Item, NEVER};
@@ -83,7 +84,7 @@ impl Difference {
 #[derive(Clone, Copy)]
 pub(crate) struct Rules {
     pub(crate) hasher: Hasher,
-    pub(crate) encoding: Encoding,
+    pub(crate) level: Level,
     /// Whether the key belongs to another shard, which gets only the changed cells back.
     pub(crate) is_copy: bool,
 }
@@ -95,6 +96,10 @@ pub(crate) struct Shadow<'a> {
     pub(super) hasher: Hasher,
     encoding: Encoding,
     is_copy: bool,
+    /// Whether writes leave traces, and the increments of fields have times.
+    keeps_times: bool,
+    /// Whether a cell with data was written or incremented.
+    has_written: bool,
     /// Whether the key has all writes of a site up to one of its revisions.
     pub(super) has_all_before: &'a dyn Fn(u16, u64) -> bool,
     /// No cell can be collected before this revision is stable. The shadow's item keeps it as its expiry.
@@ -114,13 +119,15 @@ impl<'a> Shadow<'a> {
         rules: Rules,
         has_all_before: &'a dyn Fn(u16, u64) -> bool,
     ) -> Self {
-        let Rules { hasher, encoding, is_copy } = rules;
+        let Rules { hasher, level, is_copy } = rules;
         Self {
             cells,
             author,
             hasher,
-            encoding,
+            encoding: Encoding::at(level),
             is_copy,
+            keeps_times: level >= level::LATE_WRITES,
+            has_written: false,
             has_all_before,
             due: NEVER,
             work: 0,
@@ -154,6 +161,7 @@ impl<'a> Shadow<'a> {
     pub(super) fn write(&mut self, kind: Kind, name: &[u8], content: Content) {
         let author = self.author;
         self.update(kind, name, |cell| cell.write(kind, author, content));
+        self.has_written |= kind < Kind::Expiry;
     }
 
     fn write_expiry(&mut self, kind: Kind, name: &[u8], at_ms: u64) {
@@ -216,6 +224,9 @@ impl<'a> Shadow<'a> {
         let Some((item, kind)) = item.and_then(|item| Some((item, kind_of(item.value())?))) else {
             // TTLs stay, for the writes that survive the removal.
             self.cancel(0..data);
+            if !is_new && self.keeps_times {
+                self.cancel_traces();
+            }
             if mutant!(DeleteCancelsTtl) {
                 self.remove(Kind::Expiry, &[]);
             }
@@ -234,16 +245,35 @@ impl<'a> Shadow<'a> {
         } else if is_new || touched.has_expiry {
             self.write_expiry(Kind::Expiry, &[], at_ms);
         }
+
+        let mut difference = None;
         if is_whole {
             self.write_all(kind, value);
-            return None;
-        }
-        if let Some(stream) = Stream::from_ref(value) {
+        } else if let Some(stream) = Stream::from_ref(value) {
             self.record_stream(stream, &touched.touches);
-            return None;
+        } else {
+            difference = self.record_elements(kind, value, &touched.touches);
         }
+
+        // A write with a TTL of its own needs no trace, because the longest TTL wins.
+        let has_own_ttl = is_new || touched.has_expiry;
+        if self.keeps_times && self.has_written && !has_own_ttl {
+            self.update(Kind::Expiry, &[], |cell| cell.leave_trace(author));
+        }
+        difference
+    }
+
+    /// The writes of a removed key must not protect the data of other sites from a deadline.
+    fn cancel_traces(&mut self) {
+        let revision = self.author.revision;
+        if self.cells.find_live(Kind::Expiry, &[]).is_some_and(|ttl| ttl.cell().has_traces()) {
+            self.update(Kind::Expiry, &[], |cell| cell.cancel_traces(revision));
+        }
+    }
+
+    fn record_elements(&mut self, kind: Kind, value: ValueRef<'_>, touches: &[Touch]) -> Option<Difference> {
         let mut difference = None;
-        for touch in &touched.touches {
+        for touch in touches {
             match touch {
                 Touch::Element(name) => self.write_element(kind, name, element(value, name, 0)),
                 Touch::FieldExpiry(name) => match element(value, name, 0) {
@@ -289,6 +319,7 @@ impl<'a> Shadow<'a> {
             (&name[..], cell)
         });
         self.cells.prepend(kind, cells);
+        self.has_written = true;
         true
     }
 
@@ -332,6 +363,7 @@ impl<'a> Shadow<'a> {
             self.remove(kind, name);
         }
 
+        let needs_time = self.keeps_times && kind == Kind::Hash;
         let (mut was_live, mut sum) = (false, None);
         self.update(kind, name, |cell| {
             was_live = cell.is_live();
@@ -341,9 +373,13 @@ impl<'a> Shadow<'a> {
             };
             if !amount.is_some_and(|(int, float)| cell.add(author, int, float)) {
                 cell.write(kind, author, Content::of_visible(kind, &new));
+            } else if needs_time {
+                cell.time_increment(author);
             }
             sum = cell.sum(kind);
         });
+        self.has_written = true;
+
         if kind == Kind::Hash && !was_live {
             self.set_field_expiry(name, end);
         }

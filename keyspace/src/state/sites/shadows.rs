@@ -18,7 +18,7 @@ use crate::state::sites::shadow::{Difference, ELEMENT_BYTES, Rules, Shadow, elem
 use crate::state::sites::touches::{Touch, Touched};
 use crate::state::view::View;
 use crate::trie::Keyed;
-use crate::types::cells::{Author, Cells, Encoding};
+use crate::types::cells::{Author, Cells};
 use crate::types::traits::Collection;
 use crate::types::value::Variant;
 
@@ -76,8 +76,7 @@ impl KeyspaceState {
         let (hasher, sites, bucket) = (self.hasher, self.sites.clone(), usize::from(place.slot / BUCKET_SLOTS));
         let has_all_before =
             &|site, revision| sites.as_ref().is_some_and(|sites| sites.has_all(site, bucket, revision));
-        let rules =
-            Rules { hasher, encoding: Encoding::at(self.level), is_copy: self.layout.buckets >> bucket & 1 == 0 };
+        let rules = Rules { hasher, level: self.level, is_copy: self.layout.buckets >> bucket & 1 == 0 };
         let run = |cells: &mut Cells, due: u64| {
             let mut shadow = Shadow::new(cells, author, rules, has_all_before);
             shadow.due = due;

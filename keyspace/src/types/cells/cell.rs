@@ -59,7 +59,8 @@ impl Kind {
     /// Whether a cell of this kind can have this name and these shares.
     pub(crate) fn allows(self, name: &[u8], shares: &[Share]) -> bool {
         let allows_share = |share: &Share| {
-            let has_sums = matches!(self, Self::ZSet | Self::Hash | Self::String);
+            let has_sums = matches!(self, Self::ZSet | Self::Hash | Self::String | Self::Expiry);
+            let has_times = matches!(self, Self::Hash | Self::Expiry);
             let allows_content = match (&share.content, self) {
                 (Content::Cancelled, _) | (_, Self::List | Self::Hash | Self::String) => true,
                 (Content::Visible, Self::Json) => true,
@@ -72,7 +73,7 @@ impl Kind {
                 (Content::Bytes(bytes), Self::ZSet) => bytes.len() <= 8 && !score_of(bytes).is_nan(),
                 (Content::Bytes(bytes), Self::Expiry | Self::FieldExpiry) => bytes.len() <= 8,
             };
-            allows_content && (has_sums || share.run == 0)
+            allows_content && (has_sums || share.run == 0) && (has_times || share.added_ms == 0)
         };
         let allows_name = match self {
             Self::Stream => Part::of(name).is_some(),
@@ -136,6 +137,8 @@ pub(crate) struct Share {
     pub(super) total: Sum,
     /// The total that was cancelled.
     pub(super) reset: Sum,
+    /// The time of the last increment, which shows [late writes](super::late). It is 0 if unknown, or if that increment is cancelled.
+    pub(super) added_ms: u64,
 }
 
 impl Share {
@@ -153,9 +156,9 @@ impl Share {
 
     /// Its write and its increments as separate shares, as far as they are live.
     pub(crate) fn live_parts(self) -> impl Iterator<Item = Self> {
-        let Self { site, written, time_ms, content, run, total, reset } = self;
+        let Self { site, written, time_ms, content, run, total, reset, added_ms } = self;
         let write = Self { site, written, time_ms, content, ..Self::default() };
-        [write, Self { site, run, total, reset, ..Self::default() }].into_iter().filter(Self::is_live)
+        [write, Self { site, run, total, reset, added_ms, ..Self::default() }].into_iter().filter(Self::is_live)
     }
 
     /// The revision of the site's last write or increment.
@@ -167,6 +170,11 @@ impl Share {
         (self.content, self.time_ms) = (Content::Cancelled, 0);
     }
 
+    pub(super) fn cancel_increments(&mut self) {
+        self.reset = self.total;
+        self.added_ms = 0;
+    }
+
     fn join(&mut self, other: &Self) {
         // An implied "no TTL" is empty. It gives way to the TTL of the same write, which a later page can bring.
         let rank = |share: &Self| (share.written, !share.has_write(), share.content != Content::Bytes(Vec::new()));
@@ -174,6 +182,9 @@ impl Share {
         if rank(other) > rank(self) && !is_tie {
             (self.written, self.time_ms, self.content) = (other.written, other.time_ms, other.content.clone());
         }
+
+        // An increment that an older site has relayed lacks its time.
+        let (_, added_ms) = (self.total.revision, self.added_ms).max((other.total.revision, other.added_ms));
         let later = |own: Sum, other: Sum| if other.revision > own.revision { other } else { own };
         match other.run.cmp(&self.run) {
             Ordering::Less => {}
@@ -182,11 +193,12 @@ impl Share {
             }
             Ordering::Greater => (self.run, self.total, self.reset) = (other.run, other.total, other.reset),
         }
+        self.added_ms = if self.has_increments() { added_ms } else { 0 };
     }
 }
 
 /// The share of a site, which is added if it is missing. Shares ascend by site.
-fn share_of(shares: &mut Vec<Share>, site: u16) -> &mut Share {
+pub(super) fn share_of(shares: &mut Vec<Share>, site: u16) -> &mut Share {
     let at = shares.partition_point(|share| share.site < site);
     if shares.get(at).is_none_or(|share| share.site != site) {
         shares.insert(at, Share { site, ..Share::default() });
@@ -258,7 +270,7 @@ impl Cell {
     pub(crate) fn cancel(&mut self, revision: u64) {
         for share in &mut self.shares {
             share.cancel_write();
-            share.reset = share.total;
+            share.cancel_increments();
         }
         (self.changed, self.source) = (revision, 0);
     }
@@ -418,7 +430,11 @@ mod tests {
             match rng.below(6) {
                 0 => cell.cancel(revision),
                 1 => cell.write(Kind::String, author, Content::Bytes(amount.to_string().into_bytes())),
-                2 => assert!(cell.add(author, amount, LongDouble::ZERO)),
+                2 => {
+                    assert!(cell.add(author, amount, LongDouble::ZERO));
+                    states.push(cell.shares.clone());
+                    cell.time_increment(author);
+                }
                 3 => assert!(cell.add(author, 0, LongDouble::from_f64(amount as f64 / 3.0).unwrap())),
                 _ => cell.shares = join(&cell.shares, &states[rng.below(states.len() as u64) as usize]),
             }

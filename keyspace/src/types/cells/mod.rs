@@ -5,6 +5,7 @@
 mod cell;
 pub(crate) mod commands;
 mod encoding;
+mod late;
 mod page;
 pub(crate) mod position;
 mod record;

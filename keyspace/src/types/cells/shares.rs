@@ -5,11 +5,12 @@ use crate::base::error::Corrupt;
 use crate::base::longdouble::LongDouble;
 use crate::base::wire::{self, Reader};
 
-/// The flags of a share: the content of its write, and which sums follow.
+/// The flags of a share: the content of its write, which sums follow, and whether the time of the last increment does.
 const BYTES: u8 = 1;
 const VISIBLE: u8 = 2;
 const TOTAL: u8 = 4;
 const RESET: u8 = 8;
+const ADDED: u8 = 16;
 
 /// The numbers of a cell that are often close to those of its neighbours. The last three belong to its first share.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -47,7 +48,8 @@ impl Cell {
         let stamp = Stamp { changed: self.changed, source: self.source, ..Stamp::default() };
         let Some((first, others)) = self.shares.split_first() else { return stamp };
 
-        let stamp = Stamp { site: first.site, revision: first.revision(), time_ms: first.time_ms, ..stamp };
+        let time_ms = if first.has_write() { first.time_ms } else { first.added_ms };
+        let stamp = Stamp { site: first.site, revision: first.revision(), time_ms, ..stamp };
         put_share(first, Some(stamp), rest);
         put_shares(others, rest);
         stamp
@@ -71,10 +73,11 @@ fn put_share(share: &Share, stamp: Option<Stamp>, out: &mut Vec<u8>) {
         Content::Visible => VISIBLE,
     };
     let [total, reset] = [share.total, share.reset].map(|sum| u8::from(sum.revision > 0));
+    let added = u8::from(share.added_ms > 0);
     if stamp.is_none() {
         out.extend_from_slice(&share.site.to_le_bytes());
     }
-    out.push(content + total * TOTAL + reset * RESET);
+    out.push(content + total * TOTAL + reset * RESET + added * ADDED);
 
     wire::put_u64(out, relative(share.written, stamp));
     if share.has_write() && stamp.is_none() {
@@ -94,6 +97,9 @@ fn put_share(share: &Share, stamp: Option<Stamp>, out: &mut Vec<u8>) {
         }
         LongDouble::put(sum.float, out);
     }
+    if share.added_ms > 0 {
+        wire::put_u64(out, share.added_ms.wrapping_sub(stamp.unwrap_or_default().time_ms));
+    }
 }
 
 fn read_sum(reader: &mut Reader<'_>, stamp: Option<Stamp>) -> Result<Sum, Corrupt> {
@@ -112,7 +118,7 @@ fn read_share(reader: &mut Reader<'_>, stamp: Option<Stamp>) -> Result<Share, Co
 
     let mut share = Share { site, written: relative(reader.u64()?, stamp), ..Share::default() };
     let time = |reader: &mut Reader<'_>| stamp.map_or_else(|| reader.u64(), |stamp| Ok(stamp.time_ms));
-    match flags & !(TOTAL | RESET) {
+    match flags & !(TOTAL | RESET | ADDED) {
         0 => {}
         BYTES => (share.time_ms, share.content) = (time(reader)?, Content::Bytes(reader.bytes()?.to_vec())),
         VISIBLE => (share.time_ms, share.content) = (time(reader)?, Content::Visible),
@@ -124,6 +130,12 @@ fn read_share(reader: &mut Reader<'_>, stamp: Option<Stamp>) -> Result<Share, Co
     }
     if flags & RESET != 0 {
         share.reset = read_sum(reader, stamp)?;
+    }
+    if flags & ADDED != 0 {
+        share.added_ms = reader.u64()?.wrapping_add(stamp.unwrap_or_default().time_ms);
+        if share.added_ms == 0 || !share.has_increments() {
+            return Err(reader.corrupt("flags of a share"));
+        }
     }
 
     let Share { written, run, total, reset, .. } = share;
