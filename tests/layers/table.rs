@@ -47,7 +47,7 @@ pub const CRATES: &[Crate] = &[
         name: "quorate_json",
         root: "keyspace/json/src/lib.rs",
         crates: &[],
-        layers: &["error number", "parse", "cbor path text", "document", "edit select"],
+        layers: &["error number", "parse rules", "cbor text", "document", "pattern", "path", "edit select"],
     },
     Crate {
         name: "quorate_keyspace",

@@ -8,21 +8,13 @@ use std::ops::Range;
 
 use crate::error::{MAX_DEPTH, Result};
 use crate::number::Number;
+use crate::rules::{Limit, Prices, Rules};
 use crate::text::{Text, string_bytes, structure};
 
-/// The work that a command may spend on any document, and for each byte of the document and of its arguments.
-const BASE_WORK: usize = 4 << 20;
-const BYTE_WORK: usize = 200;
-/// The work of a look at a value, of a page that is passed, and of a byte that is copied.
-pub(crate) const VALUE_WORK: usize = 30;
-const PAGE_WORK: usize = 10;
-const COPY_WORK: usize = 8;
 /// A text that a command builds has at most this size, plus this many times that of its document.
 const BASE_COPY_BYTES: usize = 8 << 20;
 const COPIES: usize = 4;
 
-pub(crate) const TOO_MUCH_WORK: &str =
-    "ERR the path needs too much work on this document; nothing was changed. Use a narrower path";
 pub(crate) const TOO_DEEP: &str = "ERR recursion limit exceeded";
 
 /// The type of a value.
@@ -51,6 +43,11 @@ impl Node {
     /// The whole document.
     pub const ROOT: Self = Self { at: 0, name_bytes: 0, depth: 0 };
 
+    /// Whether its parent is an array.
+    pub fn is_element(self) -> bool {
+        self.depth > 0 && self.name_bytes == 0
+    }
+
     /// Where it begins, with its name.
     pub(crate) fn start(self) -> usize {
         self.at - self.name_bytes as usize
@@ -75,17 +72,42 @@ pub struct Document<'a> {
     page: Cell<(usize, &'a [u8])>,
     work: Cell<usize>,
     limit: usize,
+    /// The total size of the texts that the command has built.
+    built_bytes: Cell<usize>,
+    rules: Rules,
+    pub(crate) prices: &'static Prices,
 }
 
 impl<'a> Document<'a> {
-    /// `limit` is the work that may be spent.
+    /// Like [`Document::with_rules`], with [`Rules::Original`].
     pub fn new(text: &'a dyn Text, limit: usize) -> Self {
-        Self { text, page: Cell::new((0, &[])), work: Cell::new(0), limit }
+        Self::with_rules(text, limit, Rules::Original)
     }
 
-    /// The limit for a command whose documents and arguments have this size.
+    /// `limit` is the work that may be spent.
+    pub fn with_rules(text: &'a dyn Text, limit: usize, rules: Rules) -> Self {
+        Self {
+            text,
+            page: Cell::new((0, &[])),
+            work: Cell::new(0),
+            limit,
+            built_bytes: Cell::new(0),
+            rules,
+            prices: rules.prices(),
+        }
+    }
+
+    /// The [`Rules::work_limit`] of [`Rules::Original`].
     pub fn limit_for(bytes: usize) -> usize {
-        BASE_WORK + BYTE_WORK * bytes
+        Rules::Original.work_limit(bytes)
+    }
+
+    pub(crate) fn rules(&self) -> Rules {
+        self.rules
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.text.bytes()
     }
 
     /// The work so far.
@@ -96,13 +118,25 @@ impl<'a> Document<'a> {
     /// Counts work.
     pub fn spend(&self, work: usize) -> Result<()> {
         self.work.set(self.work.get().saturating_add(work));
-        if self.work.get() > self.limit { Err(TOO_MUCH_WORK.into()) } else { Ok(()) }
+        if self.work.get() > self.limit { Err(self.rules.exceeded(Limit::Work)) } else { Ok(()) }
     }
 
     /// Counts bytes that are about to be appended.
     fn spend_copy(&self, bytes: usize, out: &[u8]) -> Result<()> {
-        let fits = out.len() + bytes <= BASE_COPY_BYTES + COPIES * self.text.bytes();
-        if fits { self.spend(COPY_WORK * bytes) } else { Err(TOO_MUCH_WORK.into()) }
+        let most = BASE_COPY_BYTES + COPIES * self.text.bytes();
+        if out.len() + bytes > most {
+            return Err(self.rules.exceeded(Limit::ResultBytes(most)));
+        }
+
+        self.count_built(bytes, 0)?;
+        self.spend(self.prices.copy * bytes)
+    }
+
+    /// Counts bytes that the command builds from the document, and from an argument of `argument_bytes`.
+    pub(crate) fn count_built(&self, bytes: usize, argument_bytes: usize) -> Result<()> {
+        let most = self.rules.build_limit(self.text.bytes() + argument_bytes);
+        self.built_bytes.set(self.built_bytes.get() + bytes);
+        if self.built_bytes.get() > most { Err(self.rules.exceeded(Limit::ResultBytes(most))) } else { Ok(()) }
     }
 
     /// The text from an offset to the end of its page.
@@ -131,13 +165,15 @@ impl<'a> Document<'a> {
         let (mut depth, mut commas) = (0_i64, 0);
         loop {
             let rest = self.rest(at);
+            let mut marks = 0;
             let found = structure(rest).find(|(_, change)| {
+                marks += 1;
                 depth += i64::from(*change);
                 commas += usize::from(*change == 0 && depth == 0);
                 depth < 0 || commas == wanted
             });
             let read = found.map_or(rest.len(), |(offset, _)| offset);
-            self.spend(VALUE_WORK + read)?;
+            self.spend(self.prices.scan + marks * self.prices.mark + read)?;
             at += read;
             if found.is_some() || at >= self.text.bytes() {
                 return Ok((at, commas));
@@ -153,7 +189,7 @@ impl<'a> Document<'a> {
                 }
                 passes
             });
-            self.spend(pages * PAGE_WORK)?;
+            self.spend(pages * self.prices.page)?;
         }
     }
 
@@ -250,7 +286,8 @@ impl<'a> Document<'a> {
     }
 
     pub(crate) fn members(&self, object: Node) -> Result<BTreeMap<&'a [u8], Node>> {
-        self.children(object, 0).map(|member| member.map(|member| (self.name(member), member))).collect()
+        let named = |member: Node| self.spend(self.prices.member).map(|()| (self.name(member), member));
+        self.children(object, 0).map(|member| named(member?)).collect()
     }
 
     /// Whether two values are equal, whatever the order of their members. An integer equals no float.

@@ -84,7 +84,7 @@ impl Document<'_> {
         let Some((Step::Names(names), parents)) = path.steps.split_last() else {
             return Err("ERR array index out of range".into());
         };
-        let Some(parent) = self.follow(parents, Node::ROOT)?.pop().filter(|node| self.kind(*node) == Kind::Object)
+        let Some(parent) = self.select_steps(path, parents)?.pop().filter(|node| self.kind(*node) == Kind::Object)
         else {
             return Ok(Vec::new());
         };
@@ -166,18 +166,23 @@ impl Document<'_> {
             }
 
             let text = splice(self, range.clone(), &inner);
-            let draft = Document::new(&text, usize::MAX);
+            let draft = Document::with_rules(&text, usize::MAX, self.rules());
             all.push(Edit::new(range, splice(&draft, 0..text.len(), &draft.merge(Node::ROOT, patch)?)));
             self.spend(draft.work() + text.len())?;
+            self.count_built(patch.text.len(), patch.text.len())?;
         }
         all.reverse();
         Ok(all)
     }
 
     fn merge(&self, node: Node, patch: &Canonical) -> Result<Vec<Edit<'static>>> {
-        let (patch, mut edits) = (Document::new(&patch.text, usize::MAX), Vec::new());
+        let patch = Document::with_rules(&patch.text, usize::MAX, self.rules());
+        let mut edits = Vec::new();
         self.merge_value(node, &patch, Node::ROOT, &mut edits)?;
         Edit::settle(&mut edits);
+
+        let built = edits.iter().map(|edit| size_of::<Range<u64>>() + edit.text.len()).sum();
+        self.count_built(built, patch.bytes())?;
         self.spend(patch.work()).map(|()| edits)
     }
 

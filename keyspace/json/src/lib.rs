@@ -9,6 +9,8 @@
 //! | `text` | scans that text, and cuts it into pages |
 //! | `document` | finds and reads values, and counts the work |
 //! | `path`, `select` | parse and evaluate paths |
+//! | `pattern` | compiles and runs regular expressions |
+//! | `rules` | the prices and limits of each feature level |
 //! | `edit` | computes the edits of changes |
 
 mod cbor;
@@ -18,6 +20,8 @@ mod error;
 mod number;
 mod parse;
 mod path;
+mod pattern;
+mod rules;
 mod select;
 mod text;
 
@@ -28,4 +32,5 @@ pub use error::Error;
 pub use number::{Number, Precision};
 pub use parse::{Canonical, parse, quote, unquote};
 pub use path::Path;
+pub use rules::Rules;
 pub use text::{Shape, Text, cut};

@@ -1,10 +1,12 @@
 //! Parses paths as RedisJSON 8.8 does, which is not RFC 9535: a link replays its writes.
 
-use std::cell::OnceCell;
+use std::cell::RefCell;
 
 use crate::error::{Error, Result};
 use crate::number::Number;
-use crate::parse::quote;
+use crate::parse::{quote, unquote};
+use crate::pattern::Pattern;
+use crate::rules::Rules;
 
 /// Limits of a path: its length, its regular expressions, and the levels of its filters and parentheses. They bound its memory.
 const MAX_BYTES: usize = 64 << 10;
@@ -16,6 +18,19 @@ pub struct Path {
     pub(crate) steps: Vec<Step>,
     /// A command returns one value or an error for it, and not a list.
     pub is_legacy: bool,
+    /// One for each `=~`.
+    pub(crate) patterns: Vec<PatternSlot>,
+    /// The number of operands that begin at the root.
+    pub(crate) absolute_operands: usize,
+    is_portable: bool,
+}
+
+/// Keeps the pattern of a `=~` compiled while the command runs.
+pub(crate) struct PatternSlot {
+    /// The canonical text of the pattern, unless it comes from the document.
+    pub(crate) literal: Option<Vec<u8>>,
+    /// The pattern that was used last, with its text.
+    pub(crate) compiled: RefCell<Option<(Vec<u8>, Pattern)>>,
 }
 
 pub(crate) enum Step {
@@ -38,35 +53,47 @@ pub(crate) enum Filter {
     All(Vec<Filter>),
     Exists(Operand),
     Compare(Operand, &'static str, Operand),
-    /// A literal pattern is compiled once.
-    Matches(Operand, Operand, OnceCell<Option<(regex_lite::Regex, usize)>>),
+    /// The subject, the pattern, and its index in [`Path::patterns`].
+    Matches(Operand, Operand, usize),
 }
 
 pub(crate) enum Operand {
     /// Its canonical text.
     Literal(Vec<u8>),
     Relative(Vec<Step>),
-    Absolute(Vec<Step>),
+    /// With its number among the absolute operands of the path.
+    Absolute(Vec<Step>, usize),
 }
 
 impl Path {
-    /// Parses either kind.
+    /// Like [`Path::parse_with`], with [`Rules::Original`].
     ///
     /// # Errors
     /// If it is malformed.
     pub fn parse(path: &[u8]) -> Result<Self> {
+        Self::parse_with(path, Rules::Original)
+    }
+
+    /// Parses either kind, for documents with the same rules.
+    ///
+    /// # Errors
+    /// If it is malformed.
+    pub fn parse_with(path: &[u8], rules: Rules) -> Result<Self> {
         let is_legacy = !matches!(path, b"$" | [b'$', b'.' | b'[', ..]);
+        let root = Self { steps: Vec::new(), is_legacy, patterns: Vec::new(), absolute_operands: 0, is_portable: true };
         if matches!(path, b"$" | b".") {
-            return Ok(Self { steps: Vec::new(), is_legacy });
+            return Ok(root);
         }
         if path.len() > MAX_BYTES || std::str::from_utf8(path).is_err() {
             return Err("ERR a path must be UTF-8, and have at most 64 KB".into());
         }
 
-        let mut parser = Parser { rest: &path[usize::from(!is_legacy)..], nesting: 0, patterns: 0 };
+        let mut parser = Parser { rest: &path[usize::from(!is_legacy)..], nesting: 0, rules, path: root };
         match parser.steps() {
-            _ if parser.patterns > MAX_PATTERNS => Err("ERR a path can have at most 16 regular expressions".into()),
-            Some(steps) if parser.rest.is_empty() && !steps.is_empty() => Ok(Self { steps, is_legacy }),
+            _ if parser.path.patterns.len() > MAX_PATTERNS => {
+                Err("ERR a path can have at most 16 regular expressions".into())
+            }
+            Some(steps) if parser.rest.is_empty() && !steps.is_empty() => Ok(Self { steps, ..parser.path }),
             _ => Err(Error(format!(
                 "Error occurred at position {}: the path is malformed",
                 path.len() - parser.rest.len()
@@ -78,12 +105,39 @@ impl Path {
     pub fn is_root(&self) -> bool {
         self.steps.is_empty()
     }
+
+    /// Whether it has the same matches under all [`Rules`].
+    pub fn is_portable(&self) -> bool {
+        self.is_portable
+    }
+
+    /// A portable path to one value that contains all matches.
+    pub fn enclosing(&self) -> Vec<u8> {
+        // A write can remove the value at `[-0]`, so a path that is not portable leaves out its last step.
+        let steps = &self.steps[..self.steps.len() - usize::from(!self.is_portable)];
+
+        let mut text = b"$".to_vec();
+        for step in steps {
+            let selector = match step {
+                Step::Names(names) if names.len() == 1 && !names[0].contains(&b'\\') => names[0].clone(),
+                Step::Indexes(indexes) if indexes.len() == 1 && indexes[0] >= 0 => indexes[0].to_string().into_bytes(),
+                _ => break,
+            };
+            if text.len() + selector.len() + 2 > MAX_BYTES {
+                break;
+            }
+            text.extend([b"[", &selector[..], b"]"].concat());
+        }
+        text
+    }
 }
 
 struct Parser<'a> {
     rest: &'a [u8],
     nesting: usize,
-    patterns: usize,
+    rules: Rules,
+    /// The result so far, without its steps.
+    path: Path,
 }
 
 impl<'a> Parser<'a> {
@@ -163,11 +217,20 @@ impl<'a> Parser<'a> {
 
     fn int(&mut self) -> Option<i64> {
         let before = self.rest;
-        if let Number::Int(int) = self.number()? {
-            return Some(int);
+        let number = self.number()?;
+        let has_fraction = before[..before.len() - self.rest.len()].contains(&b'.');
+        match number {
+            Number::Int(int) => Some(int),
+            // Redis accepts `-0`, and takes the nearest `i64` for a larger integer.
+            Number::Float(float) if !has_fraction && !self.rules.has_original_paths() => {
+                self.path.is_portable = false;
+                Some(float as i64)
+            }
+            Number::Float(_) => {
+                self.rest = before;
+                None
+            }
         }
-        self.rest = before;
-        None
     }
 
     /// Returns it with its escapes, and without.
@@ -198,27 +261,48 @@ impl<'a> Parser<'a> {
 
         let left = self.operand()?;
         Some(match ["=~", "==", "!=", "<=", ">=", "<", ">"].into_iter().find(|operator| self.takes(operator)) {
-            Some("=~") => {
-                self.patterns += 1;
-                Filter::Matches(left, self.operand()?, OnceCell::new())
-            }
+            Some("=~") => self.pattern(left)?,
             Some(operator) => Filter::Compare(left, operator, self.operand()?),
             None => Filter::Exists(left),
         })
+    }
+
+    fn pattern(&mut self, subject: Operand) -> Option<Filter> {
+        // The slot counts towards the limit even if the operand is malformed.
+        let slot = self.path.patterns.len();
+        self.path.patterns.push(PatternSlot { literal: None, compiled: RefCell::new(None) });
+        self.path.is_portable = false;
+
+        let pattern = self.operand()?;
+        if let Operand::Literal(text) = &pattern
+            && text.starts_with(b"\"")
+        {
+            let needs_escapes = unquote(text).iter().any(|byte| b"\"'\\".contains(byte));
+            if needs_escapes && self.rules == Rules::ReplayOlderRedis {
+                return Some(Filter::Any(Vec::new()));
+            }
+            self.path.patterns[slot].literal = Some(text.clone());
+        }
+        Some(Filter::Matches(subject, pattern, slot))
     }
 
     fn operand(&mut self) -> Option<Operand> {
         if self.takes("@") {
             return self.steps().map(Operand::Relative);
         } else if self.takes("$") {
-            return self.steps().map(Operand::Absolute);
+            let number = self.path.absolute_operands;
+            self.path.absolute_operands += 1;
+            return Some(Operand::Absolute(self.steps()?, number));
         }
 
         let mut text = Vec::new();
         match ["true", "false", "null"].into_iter().find(|word| self.takes(word)) {
             Some(word) => text.extend(word.bytes()),
-            // Redis keeps the backslashes here.
-            None if b"\"'".contains(&self.ahead()?) => text = quote(self.string()?.0),
+            None if b"\"'".contains(&self.ahead()?) => {
+                let (escaped, plain) = self.string()?;
+                self.path.is_portable &= escaped == plain;
+                text = quote(if self.rules.has_original_paths() { escaped } else { &plain });
+            }
             None => self.number()?.put(&mut text),
         }
         Some(Operand::Literal(text))
