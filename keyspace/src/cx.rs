@@ -13,6 +13,7 @@ pub(crate) use self::probe::PROBE;
 pub use self::probe::Probe;
 pub use self::read::{Moment, ReadCx, ScriptSwitch};
 pub(crate) use self::touches::{NOT_FOR_SITES, TOO_LARGE_FOR_SITES};
+use crate::base::dialect::Dialect;
 use crate::base::error::CmdError;
 use crate::base::eviction::Frequency;
 use crate::base::hasher::Rng;
@@ -118,6 +119,11 @@ impl<'a> WriteCx<'a> {
     /// Whether the command comes from the source of a link.
     pub(crate) fn in_link(&self) -> bool {
         self.state.in_link
+    }
+
+    /// How the source of a link has run the command. `None` for a client's command, and below [`level::DIALECTS`].
+    pub(crate) fn dialect(&self) -> Option<Dialect> {
+        self.state.dialect.filter(|_| self.state.level >= level::DIALECTS)
     }
 
     /// Whether the change log is on.

@@ -57,6 +57,7 @@ pub use base::buckets::{ALL_BUCKETS, Buckets, Obstacle, bucket_of};
 pub use base::buffer::block_bytes;
 pub use base::ceiling::Ceiling;
 pub use base::colocation::Colocation;
+pub use base::dialect::Dialect;
 pub use base::error::{CmdError, Corrupt};
 pub use base::hasher::{SLOTS, slot_of};
 pub use base::level::{LEVEL, Level};

@@ -8,6 +8,8 @@ mod colocation;
 mod common;
 mod cuts;
 mod determinism;
+mod dialects;
+mod document_rules;
 mod documents;
 mod effects;
 mod eviction;

@@ -163,7 +163,7 @@ fn what_is_too_deep_or_explodes_is_refused_and_changes_nothing() {
         format!("JSON.DEL d ${}", "..*".repeat(20)),
         format!("JSON.GET d ${}", "[0,0]".repeat(60)),
         format!("JSON.GET d ${}{}", "[?(@".repeat(10_000), ")]".repeat(10_000)),
-        format!(r#"JSON.DEL d $[?"a"=~"{}"]"#, "()".repeat(500)),
+        format!(r#"JSON.DEL d $[?"a"=~"{}"]"#, "()".repeat(10_000)),
         format!(r#"JSON.DEL d $[?@{}]"#, r#"||@=~"a""#.repeat(17)),
         format!("JSON.DEL d $[?@{}]", "||@a".repeat(20_000)),
         format!("JSON.GET d INDENT {}", "x".repeat(100_000)),

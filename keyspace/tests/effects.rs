@@ -237,6 +237,7 @@ pub const EVENTS: &[(&str, &str)] = &[
     ("JSON.ARRAPPEND j $.a 1", "json.arrappend j"),
     ("JSON.ARRINSERT j $.a 0 1", "json.arrinsert j"),
     ("JSON.ARRPOP j $.a", "json.arrpop j"),
+    ("JSON.ARRPOP j $.e", ""),
     ("JSON.ARRTRIM j $.a 1 0", "json.arrtrim j"),
     ("BF.RESERVE new 0.1 10", "~new"),
     ("BF.ADD new a", "~new"),
@@ -267,7 +268,7 @@ fn filled_with(prefix: &str) -> Member {
         "XREADGROUP GROUP g c COUNT 1 STREAMS q >",
         "SET t ~1 EX 100",
         "HSETEX x EX 100 FIELDS 1 f ~1",
-        r#"JSON.SET j $ {"a":["~"],"n":2,"b":true}"#,
+        r#"JSON.SET j $ {"a":["~"],"e":[],"n":2,"b":true}"#,
     ];
     lines.iter().for_each(|line| drop(member.run(&line.replace('~', prefix))));
     member

@@ -36,6 +36,7 @@ const VIEW_V8_MODULES: &str = include_str!("../../tests/formats/view-v8-modules.
 const SITES_V8: &str = include_str!("../../tests/formats/sites-v8.hex");
 const SITES_V9: &str = include_str!("../../tests/formats/sites-v9.hex");
 const SITES_V7_STREAMS: &str = include_str!("../../tests/formats/sites-v7-streams.hex");
+const DIALECTS_V9: &str = include_str!("../../tests/formats/dialects-v9.hex");
 const LINK_V6: &str = include_str!("../../tests/formats/link-v6.hex");
 const USERS_V6: &str = include_str!("../../tests/formats/users-v6.hex");
 const VIEW_V5_WAITING: &str = include_str!("../../tests/formats/view-v5-waiting.hex");
@@ -399,6 +400,15 @@ fn the_routed_commands_of_a_link_are_written_unchanged() {
         LinkRoute { buckets: 3, from: 4, to: LinkPosition { offset: 5, db: 6 }, progress: 8, needs_trial: true };
     let unit = encode_link_unit(7, 1, &LinkStep::Routed { shard: 2, route, bytes: b"\n" });
     golden::check("routed commands", ROUTED_V7, &[("unit".to_owned(), unit.to_vec())]);
+}
+
+#[test]
+fn the_dialects_of_a_link_are_written_unchanged() {
+    use quorate_keyspace::{Dialect, Link, LinkStep, entry::encode_link_unit};
+    let mut link = Link { description: Link::REPLACES_ALL.to_vec(), ..Link::default() };
+    link.set_dialects([Dialect::Quorate, Dialect::Redis7, Dialect::Redis8, Dialect::Redis8_4, Dialect::Redis8_10]);
+    let unit = encode_link_unit(7, 1, &LinkStep::Set(link));
+    golden::check("dialects", DIALECTS_V9, &[("unit".to_owned(), unit.to_vec())]);
 }
 
 #[test]

@@ -11,7 +11,7 @@ use futures_util::StreamExt;
 use futures_util::future::try_join_all;
 use futures_util::stream::FuturesUnordered;
 use quorate_keyspace::base::resp::put_command;
-use quorate_keyspace::{Link, LinkPosition, LinkStep, level};
+use quorate_keyspace::{Dialect, Link, LinkPosition, LinkStep, level};
 use tokio::time::sleep;
 
 use crate::address::Credentials;
@@ -123,6 +123,7 @@ async fn report(links: &Links, error: Error) {
 struct Sync {
     input: Input<Spool>,
     history: String,
+    dialect: Dialect,
     /// The offset at which the stream begins, if an RDB file comes first.
     full_from: Option<u64>,
 }
@@ -185,6 +186,9 @@ async fn replicate(links: &Links) -> Result<Infallible> {
     }
     description.shards.iter_mut().zip(&syncs).for_each(|(shard, sync)| shard.history.clone_from(&sync.history));
     link.description = description.encode();
+    if links.router.level() >= level::DIALECTS {
+        link.set_dialects(syncs.iter().map(|sync| sync.dialect));
+    }
     writer.step(&if full > 0 { LinkStep::Commit(link.clone()) } else { LinkStep::Set(link.clone()) }).await?;
     tracing::info!(
         source = description.shards[0].nodes[0],
@@ -248,7 +252,8 @@ async fn psync(
     let settings = &links.tenant.settings;
     let limit = if cfg!(madsim) { 0 } else { settings.link_spool_bytes() };
     let input = Spool::start(connection, settings.dir().join(format!("link-spool-{nth}")), limit);
-    Ok(Sync { input, history: history.to_owned(), full_from })
+    let dialect = if info.is_quorate() { Dialect::Quorate } else { Dialect::of_redis(info.get("redis_version")) };
+    Ok(Sync { input, history: history.to_owned(), dialect, full_from })
 }
 
 /// Loads the files of all shards into the staged databases, and prepares the link for their commit.
@@ -330,6 +335,9 @@ async fn stream(writer: &mut Writer<'_>, link: Link, syncs: Vec<Sync>, guards: V
         batches.push(Feed { nth, input, guard: guards.next() }.receive());
     }
     while let Some((Some(batch), feed)) = batches.next().await.transpose()? {
+        if writer.router.level() >= level::DIALECTS && link.dialect(feed.nth).is_none() {
+            return Err(Error::Temporary("the members were upgraded, so the link connects again".into()));
+        }
         writer.shard = feed.nth;
         writer.send(&batch.commands).await?;
         let counters = &feed.input.source.counters;

@@ -7,6 +7,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use quorate_keyspace::Dialect;
 use quorate_keyspace::base::resp::put_command;
 use quorate_keyspace::number::parse_int;
 use quorate_keyspace::rdb::{
@@ -340,6 +341,8 @@ impl<S: Source, K: Sink> Reader<'_, S, K> {
     async fn property(&mut self) -> Step {
         match (&self.string().await?[..], &self.string().await?[..]) {
             (b"aof-base" | b"aof-preamble", b"1") => self.options.now_ms = None,
+            (b"redis-ver", version) => self.out.extend(Dialect::of_redis(&shown(version)).announcement()),
+            (b"valkey-ver", _) => self.out.extend(Dialect::Redis7.announcement()),
             (b"repl-stream-db", db) => self.summary.stream_db = shown(db).parse().unwrap_or(0),
             // Servers before 7.0 may name such a script in the commands that follow.
             (b"lua", script) if self.options.now_ms.is_none() => self.command(&[b"SCRIPT", b"LOAD", script]).await?,

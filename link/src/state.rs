@@ -73,7 +73,7 @@ impl Description {
     }
 
     pub(crate) fn of(link: &Link) -> Self {
-        serde_json::from_slice(&link.description).unwrap_or_default()
+        serde_json::from_slice(link.description_text()).unwrap_or_default()
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use clap::Args;
 use quorate_common::errors::with_causes;
+use quorate_keyspace::Dialect;
 use quorate_link::import::read_file;
 use quorate_link::input::{Input, Sink};
 use quorate_link::rdb::{Options, Summary};
@@ -95,6 +96,7 @@ impl BackupInput {
         if replaces {
             runtime.block_on(sink.send(b"*2\r\n$8\r\nFUNCTION\r\n$5\r\nFLUSH\r\n"))?;
         }
+        runtime.block_on(sink.send(&Dialect::Quorate.announcement()))?;
         // The commit still rejects a change of a library, unless the import may replace it.
         let options = Options { replaces_functions: true, ..Options::default() };
         let mut send = |file: &mut Vec<u8>| {

@@ -15,6 +15,7 @@ use flate2::bufread::MultiGzDecoder;
 use quorate_cluster::api::MembersView;
 use quorate_common::env::{Env, SystemEnv};
 use quorate_common::errors::with_causes;
+use quorate_keyspace::Dialect;
 use quorate_link::Error;
 use quorate_link::import::{files_of_manifest, read_file};
 use quorate_link::input::{Input, Sink, Source};
@@ -220,6 +221,8 @@ fn read_all(
     let runtime = tokio::runtime::Builder::new_current_thread().build().map_err(|error| error.to_string())?;
     let mut summary = Summary::default();
     for (nth, files) in inputs.iter().enumerate() {
+        // Since 7.0, Redis begins its append-only files with an RDB file, whose version then replaces this one.
+        runtime.block_on(sink.send(&Dialect::Redis7.announcement())).map_err(|error| error.to_string())?;
         for path in files {
             let read =
                 async { read_file(&mut Input::new(open(path)?), &mut sink, (options, nth == 0), &mut summary).await };

@@ -69,3 +69,39 @@ fn an_export_for_valkey_leaves_filters_out_only_on_request() {
     run(member, &format!("import {file}"));
     assert_eq!(["EXISTS document", "EXISTS seen"].map(|line| conn.cmd(line).unwrap().as_int()), [Some(1), Some(0)]);
 }
+
+#[test]
+fn the_settings_of_filters_reach_all_members_and_shards() {
+    let cluster = group(3, "");
+    create(&cluster.members[0], "shop --shards 2");
+    let mut conn = log_in(&cluster.members[0], "shop");
+    for invalid in ["bf-error-rate 1", "bf-error-rate nan", "bf-initial-size 0", "bf-expansion-factor 32769"] {
+        fails(&mut conn, &format!("CONFIG SET {invalid}"), "ERR CONFIG SET failed");
+    }
+    ok(&mut conn, "CONFIG SET bf-error-rate 0.002 bf-initial-size 500 bf-expansion-factor 4");
+
+    let mut other = log_in(&cluster.members[1], "shop");
+    for key in ["a", "b"] {
+        other.call(&["BF.ADD", key, "item"]).unwrap();
+        assert!(shown(&mut other, &format!("BF.DEBUG {key}")).contains("capacity:500 size:1 ratio:0.001"));
+    }
+    assert!(shown(&mut conn, "CONFIG GET bf-error-rate").contains("0.002"));
+    assert!(shown(&mut cluster.members[0].conn(), "CONFIG GET bf-error-rate").contains("0.01"));
+}
+
+#[test]
+fn a_link_learns_the_dialect_of_its_source() {
+    let source = group(1, "--change-log yes");
+    let copy = group(1, "--bf-error-rate 0.2");
+    run(&copy.members[0], &format!("follow start {}", source.members[0].client));
+    quorate_testkit::wait_until("it follows", || {
+        run(&copy.members[0], "follow status").contains("following").then_some(())
+    });
+
+    // In any other dialect, the copy would use its own setting.
+    let mut there = source.members[0].conn();
+    let mut here = copy.members[0].conn();
+    there.cmd("BF.ADD seen x").unwrap();
+    quorate_testkit::wait_until("the filter arrives", || here.cmd("EXISTS seen").unwrap().as_int().filter(|n| *n == 1));
+    assert_eq!(shown(&mut here, "BF.DEBUG seen"), shown(&mut there, "BF.DEBUG seen"));
+}

@@ -181,3 +181,24 @@ fn a_repeated_step_with_a_command_across_shards_runs_once() {
     }
     assert_eq!(member.conn().cmd("LRANGE b 0 -1").unwrap().items(), [Value::bulk("2")]);
 }
+
+#[test]
+fn an_emptied_document_stays_if_it_did_at_the_source() {
+    let cluster = alone();
+    crate::tenants::create(&cluster.members[0], "shop --shards 4");
+    let lines = [r#"JSON.SET c $ {"a":1}"#, "JSON.DEL c $.a", "COPY c a", "COPY c b"];
+    let commands = lines.map(|line| encode(&Vec::from_iter(line.split(' ')))).concat();
+
+    for (preamble, kept) in [
+        (file(12, &[b"\xfa\x09redis-ver\x057.4.0"]), 3),
+        (file(12, &[b"\xfa\x09redis-ver\x058.0.0"]), 0),
+        (file(11, &[b"\xfa\x0avalkey-ver\x058.1.0"]), 3),
+        (Vec::new(), 3),
+    ] {
+        let sharded = crate::tenants::log_in(&cluster.members[0], "shop");
+        for (mut conn, flags) in [(cluster.members[0].conn(), ""), (sharded, " --tenant shop")] {
+            import(&cluster, &[&[&preamble[..], &commands].concat()], flags).unwrap();
+            assert_eq!(conn.cmd("DEL a b c").unwrap(), Value::Int(kept), "{}{flags}", preamble.escape_ascii());
+        }
+    }
+}

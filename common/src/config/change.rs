@@ -10,6 +10,8 @@ use super::table::Id;
 pub(crate) const EVENTS: &str = "notify-keyspace-events";
 /// Invariant: tenants store the positions of these letters.
 const EVENT_LETTERS: &str = "Ag$lshzxetdanocKEm";
+/// The one replicated setting that is a fraction. Tenants store the bits of its double.
+const ERROR_RATE: &str = "bf-error-rate";
 
 /// Why CONFIG SET fails; the texts are Redis'.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -166,7 +168,12 @@ impl Settings {
                     .fold(1, |all, (letter, bit)| all | i64::from(value.contains(letter)) << bit),
             );
         }
-        Some(self.spec_at(self.index(name)?).kind.read(value, value).ok()?.number)
+
+        let value = self.spec_at(self.index(name)?).kind.read(value, value).ok()?;
+        if name == ERROR_RATE {
+            return Some(value.text.parse::<f64>().ok()?.to_bits().cast_signed());
+        }
+        Some(value.number)
     }
 
     /// The reverse of [`Settings::replicated_number`].
@@ -179,6 +186,10 @@ impl Settings {
                 .map(|(letter, _)| letter)
                 .collect();
         }
+        if name == ERROR_RATE {
+            return f64::from_bits(number.cast_unsigned()).to_string();
+        }
+
         let word = self.index(name).and_then(|index| match self.spec_at(index).kind {
             Kind::Enum(words) => words.get(usize::try_from(number).ok()?),
             Kind::Bool => Some(if number == 0 { &"no" } else { &"yes" }),

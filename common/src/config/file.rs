@@ -155,6 +155,7 @@ pub(super) fn settings_of(path: &Path, document: &DocumentMut) -> Vec<Result<Giv
         let value = item.as_value().and_then(|value| joined(value, separator(key))).ok_or_else(shape)?;
         let is_converted = match item.as_value() {
             Some(TomlValue::Integer(number)) => number.display_repr() != value,
+            Some(TomlValue::Float(number)) => number.display_repr() != value,
             Some(TomlValue::Boolean(_)) => true,
             _ => false,
         };
@@ -167,6 +168,7 @@ fn joined(value: &TomlValue, separator: &str) -> Option<String> {
     match value {
         TomlValue::String(text) => Some(text.value().clone()),
         TomlValue::Integer(number) => Some(number.value().to_string()),
+        TomlValue::Float(number) => Some(number.value().to_string()),
         TomlValue::Boolean(truth) => Some(if *truth.value() { "yes" } else { "no" }.to_owned()),
         TomlValue::Array(values) => {
             let words: Option<Vec<String>> = values.iter().map(|value| joined(value, " ")).collect();

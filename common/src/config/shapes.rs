@@ -145,6 +145,14 @@ pub(super) fn save_points(_: &str, wished: &str) -> Result<String, String> {
     }
 }
 
+/// A number between 0 and 1. Like Redis, it lowers a rate above 0.25 to that.
+pub(super) fn error_rate(_: &str, wished: &str) -> Result<String, String> {
+    match wished.parse::<f64>() {
+        Ok(rate) if rate > 0.0 && rate < 1.0 => Ok(rate.min(0.25).to_string()),
+        _ => Err("argument must be a number above 0 and below 1".into()),
+    }
+}
+
 /// Numbers between 0 and 100.
 pub(super) fn percentiles(_: &str, wished: &str) -> Result<String, String> {
     let mut kept = Vec::new();

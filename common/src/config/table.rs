@@ -325,4 +325,10 @@ settings! {
         "Maximum size of a stream node";
     StreamNodeMaxEntries "stream-node-max-entries", Kind::Int(0, ANY), "100", REPLICATED,
         "Maximum number of entries in a stream node";
+    BfErrorRate "bf-error-rate", Kind::Shaped(shapes::error_rate), "0.01", REPLICATED,
+        "Rate of false positives of a new Bloom filter, unless its command names one; at most 0.25";
+    BfInitialSize "bf-initial-size", Kind::Int(1, 1 << 30), "100", REPLICATED,
+        "Capacity of a new Bloom filter, unless its command names one";
+    BfExpansionFactor "bf-expansion-factor", Kind::Int(0, 32768), "2", REPLICATED,
+        "Factor by which a new Bloom filter grows when it is full, unless its command names one; 0: new filters never grow";
 }

@@ -179,6 +179,13 @@ pub const VALKEY: Level = 6;
 /// JSON documents and Bloom filters.
 pub const DOCUMENTS: Level = 6;
 
+/// From this level on, filters in JSON paths unescape their strings and know Unicode, and integers stay exact up to `u64`. Documents
+/// and Bloom filters have higher limits of work and other charges, and a tenant has the settings `bf-*`.
+pub(crate) const REVISED_DOCUMENTS: Level = 7;
+
+/// From this level on, a link runs commands in the [`Dialect`](crate::Dialect) of their source.
+pub const DIALECTS: Level = 7;
+
 /// The catalog can hold the permit to stop a member, which an earlier leader would drop.
 pub const STOP_PERMITS: Level = 6;
 

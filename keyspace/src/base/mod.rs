@@ -7,6 +7,7 @@ pub(crate) mod buffer;
 pub(crate) mod ceiling;
 pub mod colocation;
 pub mod deferred;
+pub(crate) mod dialect;
 pub mod error;
 pub mod eviction;
 pub(crate) mod flags;

@@ -27,7 +27,7 @@ const fn since(level: Level, spec: Spec) -> Spec {
 }
 
 /// In the order of [`Setting`].
-static SPECS: [Spec; 29] = [
+static SPECS: [Spec; 32] = [
     spec("hash-max-listpack-entries", "hash-max-ziplist-entries", 512),
     spec("hash-max-listpack-value", "hash-max-ziplist-value", 64),
     spec("list-max-listpack-size", "list-max-ziplist-size", -2),
@@ -63,6 +63,10 @@ static SPECS: [Spec; 29] = [
     since(level::SITES_V2, spec("site-pubsub", "", 0)),
     // 0 leaves it to each member. Otherwise bit 0 is set, and each further one is a letter.
     since(level::STORED_EVENTS, spec("notify-keyspace-events", "", 0)),
+    // The bits of a double.
+    since(level::REVISED_DOCUMENTS, spec("bf-error-rate", "", 0.01_f64.to_bits().cast_signed())),
+    since(level::REVISED_DOCUMENTS, spec("bf-initial-size", "", 100)),
+    since(level::REVISED_DOCUMENTS, spec("bf-expansion-factor", "", 2)),
 ];
 
 /// The settings by name.
@@ -98,6 +102,9 @@ pub enum Setting {
     FlashRam,
     SitePubsub,
     NotifyKeyspaceEvents,
+    BfErrorRate,
+    BfInitialSize,
+    BfExpansionFactor,
 }
 
 /// The values of all settings.

@@ -18,6 +18,7 @@ pub use self::batch::{Batch, Cut, Division, Part, ROUTED_BYTES, prefix_len, tran
 pub use self::queries::{KeyPage, KeySummary, LinkState, Need, Query};
 use crate::base::args::{Args, is};
 use crate::base::buckets::bucket_of;
+use crate::base::dialect::Dialect;
 use crate::base::error::{CmdError, Corrupt};
 use crate::base::level;
 use crate::base::number::parse_int;
@@ -308,6 +309,7 @@ impl KeyspaceState {
         self.swap_staged(link.is_loading);
         let (start, mut args) = (self.effects.recorder.begin_atomic(), Vec::new());
         self.in_link = true;
+        self.dialect = Some(link.dialect(shard).unwrap_or_default());
         // Each command has the limits of a unit. Together they may use them once more, so that a few bytes cannot stop the group.
         let (limit, mut memory, mut work) = (self.settings.limit(Setting::WriteMemoryLimit) as u64, 0, 0);
         while !rest.is_empty() && link.error.is_empty() && memory < limit && work < self.script_work_limit() {
@@ -318,6 +320,13 @@ impl KeyspaceState {
                 link.error = "the source has sent something else than a command".into();
                 break;
             };
+            if link.is_loading
+                && self.level >= level::DIALECTS
+                && let Some(dialect) = Dialect::announced_by(&args)
+            {
+                link.set_dialects([dialect]);
+                self.dialect = Some(dialect);
+            }
             let skips = link.failed_shard == shard as u64 + 1 && take(&mut link.skips);
             let position = &mut link.positions[shard];
             // The shards of a cluster have the same functions.
@@ -334,6 +343,7 @@ impl KeyspaceState {
         }
         link.failed_shard *= u64::from(!self.layout.is_sharded());
         self.in_link = false;
+        self.dialect = None;
         self.effects.recorder.end_atomic(start);
         self.swap_staged(link.is_loading);
         if let Some((effects, waiters)) = staging {
@@ -488,7 +498,7 @@ impl KeyspaceState {
         }
         self.revision += 1;
         for (db, flags) in (0..self.databases()).zip(self.use_of_databases()) {
-            if link.follows || link.description == Link::REPLACES_ALL || flags & HAS_STAGED != 0 {
+            if link.follows || link.description_text() == Link::REPLACES_ALL || flags & HAS_STAGED != 0 {
                 let (view, at) = (&mut self.view, usize::from(db));
                 view.staged[at] = replace(&mut view.dbs[at], take(&mut view.staged[at]));
                 swap(&mut self.due[at], &mut self.staged_due[at]);

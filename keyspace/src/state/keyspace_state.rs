@@ -3,6 +3,7 @@
 use std::ops::{Deref, DerefMut};
 
 use crate::base::ceiling::Room;
+use crate::base::dialect::Dialect;
 use crate::base::eviction::Frequency;
 use crate::base::hasher::Rng;
 use crate::base::level;
@@ -43,6 +44,8 @@ pub(crate) struct KeyspaceState {
     pub(crate) outbox_index: OutboxIndex,
     /// The commands that run are those of a link, or of a merge: they may write, and for them nothing has expired.
     pub(crate) in_link: bool,
+    /// The dialect of the source, while the commands of a link run.
+    pub(crate) dialect: Option<Dialect>,
     /// The commands that run put popped elements back.
     pub(crate) puts_back: bool,
     pub(crate) touches: Touches,
@@ -124,6 +127,7 @@ impl KeyspaceState {
             unlocks: 0,
             record_index,
             in_link: false,
+            dialect: None,
             puts_back: false,
             touches: Touches::default(),
             rng: Rng::new(0),

@@ -9,6 +9,7 @@
 //! For a link's commands nothing has expired, because a renewal may be on its way (`WriteCx::cutoff_ms`).
 
 use crate::base::buckets::Buckets;
+use crate::base::dialect::Dialect;
 use crate::base::error::Corrupt;
 use crate::base::wire::{self, Reader};
 
@@ -40,7 +41,7 @@ pub struct Link {
     pub skips: bool,
     /// One for each shard of the source.
     pub positions: Vec<LinkPosition>,
-    /// What else the member that runs the link needs to know.
+    /// What else the member that runs the link needs to know, as text. A zero byte and the dialect of each position may follow.
     pub description: Vec<u8>,
 }
 
@@ -103,6 +104,23 @@ impl Link {
 
     /// In [`Link::failed_shard`]: all shards of the tenant have stopped at the same position, for another reason than a command.
     pub const BETWEEN_COMMANDS: u64 = u64::MAX;
+
+    /// The description without the dialects.
+    pub fn description_text(&self) -> &[u8] {
+        self.description.split(|byte| *byte == 0).next().unwrap_or_default()
+    }
+
+    /// Sets the dialect of each position. Needs [`level::DIALECTS`](crate::level::DIALECTS).
+    pub fn set_dialects(&mut self, dialects: impl IntoIterator<Item = Dialect>) {
+        self.description.truncate(self.description_text().len());
+        self.description.push(0);
+        self.description.extend(dialects.into_iter().map(|dialect| dialect as u8));
+    }
+
+    /// The dialect of the commands at a position, if it was set.
+    pub fn dialect(&self, shard: usize) -> Option<Dialect> {
+        Dialect::of_number(*self.description.get(self.description_text().len() + 1 + shard)?)
+    }
 
     /// In a tenant with several shards: whether these may have stopped at different commands. Only a load repairs that.
     pub(crate) fn is_torn(&self) -> bool {

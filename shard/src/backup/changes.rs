@@ -9,8 +9,8 @@ use quorate_keyspace::entry::{encode_level_unit, encode_link_unit};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::steps::Step;
 use quorate_keyspace::{
-    ChangePosition, Keyspace, Link, LinkPosition, LinkStep, Setting, Stamp, View, encode_entry_at, encode_setting_unit,
-    level,
+    ChangePosition, Dialect, Keyspace, Link, LinkPosition, LinkStep, Setting, Stamp, View, encode_entry_at,
+    encode_setting_unit, level,
 };
 
 use super::segments::Segments;
@@ -147,8 +147,12 @@ pub fn replay(
 ) -> anyhow::Result<(View, u64)> {
     let changes = Changes::open(dir, &view, index, until)?;
     let mut keyspace = Keyspace::from_view(&without_link(view)?);
-    let link =
+    // The cluster may have been upgraded after the backup, so its changes may need the commands and limits of a later level.
+    apply_unit(&mut keyspace, 0, encode_level_unit(level::LEVEL))?;
+
+    let mut link =
         Link { id: 1, follows: true, has_loaded: true, positions: vec![LinkPosition::default()], ..Link::default() };
+    link.set_dialects([Dialect::Quorate]);
     apply(&mut keyspace, 0, &LinkStep::Set(link))?;
     let former = LIMITS.map(|name| (name, keyspace.get_setting(name).unwrap_or(0)));
     LIMITS.iter().try_for_each(|name| apply_unit(&mut keyspace, 0, encode_setting_unit(name, i64::MAX)))?;

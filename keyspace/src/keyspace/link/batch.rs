@@ -15,6 +15,7 @@ use super::{CACHE, failure, is_ignored};
 use crate::base::args::is;
 use crate::base::buckets::{Buckets, bucket_of};
 use crate::base::colocation::Colocation;
+use crate::base::dialect::Dialect;
 use crate::base::error::{CmdError, Corrupt};
 use crate::base::number::parse_int;
 use crate::base::resp::{put_command, read_command};
@@ -150,7 +151,7 @@ impl Batch {
                 .map_or_else(too_large, |call| Ok(Division::Cut(self.ending_by(call.at))));
         }
         let (mut parts, mut effect_bytes) = (vec![Part::default(); self.owners.len()], 0);
-        let mut copies = Copies::of(answers)?;
+        let mut copies = Copies::of(answers, self.link.dialect(self.shard).unwrap_or_default())?;
         for call in &calls {
             match call.target {
                 Target::Owner(owner) => parts[owner].add(call),
@@ -212,7 +213,8 @@ impl Batch {
             let (at, mut args) = (end, Vec::new());
             end += read_command(&self.commands[at..], &mut args)
                 .map_err(|_| Cut::before(at, "the source has sent something else than a command".into()))?;
-            if is_ignored(&args) || at == 0 && self.link.skips_next(self.shard) {
+            let sets_dialect = self.link.is_loading && Dialect::announced_by(&args).is_some();
+            if is_ignored(&args) && !sets_dialect || at == 0 && self.link.skips_next(self.shard) {
                 continue;
             }
             let new = |args, row, keys, target| Call { at, db, args, row, keys, target, runs_on_copies: false };
@@ -224,6 +226,7 @@ impl Batch {
                     [b"LOAD" | b"EXTEND", key, ..] => {
                         calls.push(new(args, None, vec![key], Target::Owner(self.owner(key))))
                     }
+                    _ if sets_dialect => calls.push(new(args, None, Vec::new(), Target::All)),
                     // The primary shard reports the error.
                     _ => calls.push(new(args, None, Vec::new(), Target::Owner(0))),
                 }

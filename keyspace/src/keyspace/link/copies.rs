@@ -10,6 +10,7 @@ use bytes::Bytes;
 use super::call::{Call, Target};
 use super::queries::{EXISTENCE, Extent, Need, WHOLE};
 use crate::base::args::{Args, is};
+use crate::base::dialect::Dialect;
 use crate::base::error::{CmdError, Corrupt};
 use crate::base::number::parse_int;
 use crate::base::reply::{Proto, ReplyBuf};
@@ -111,7 +112,7 @@ pub(super) struct Copies(KeyspaceState);
 
 impl Copies {
     /// Joins the answers to [`Query::Copies`](super::Query::Copies), if there are any.
-    pub(super) fn of(answers: &[Bytes]) -> Result<Option<Self>, Corrupt> {
+    pub(super) fn of(answers: &[Bytes], dialect: Dialect) -> Result<Option<Self>, Corrupt> {
         let mut joined = None;
         for answer in answers {
             let mut reader = Reader::new("copies", answer);
@@ -119,6 +120,7 @@ impl Copies {
             let state = joined.get_or_insert_with(|| KeyspaceState::of(&view));
             let revision = state.revision.max(view.revision);
             (state.revision, state.in_link) = (revision, true);
+            state.dialect = Some(dialect);
             for (db, item) in view.items() {
                 let place = state.place(item.key());
                 state.database(db).upsert(place, revision, |_| Some(item.clone()));
@@ -132,6 +134,9 @@ impl Copies {
 
     /// Takes each call of the batch, in order. Only those across shards have effects, or an error.
     pub(super) fn run<'a>(&mut self, call: &Call<'a>, is_loading: bool) -> Result<KeyEffects<'a>, CmdError> {
+        if let Some(dialect) = Dialect::announced_by(&call.args) {
+            self.0.dialect = Some(dialect);
+        }
         if !call.runs_on_copies {
             return Ok(Vec::new());
         }

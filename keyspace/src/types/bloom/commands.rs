@@ -1,12 +1,15 @@
 //! The `BF` commands of RedisBloom 8.8, with its errors. Like there, they cause no events of their own.
 
+use super::budget::Budget;
 use super::value::{Bloom, Hashes, Header, Layer, NON_SCALING, USUAL};
 use crate::base::args::{Args, is};
+use crate::base::dialect::Dialect;
 use crate::base::error::CmdError;
 use crate::base::level;
 use crate::base::meter::cost;
 use crate::base::number::{parse_double, parse_int};
 use crate::base::reply::{Proto, ReplyBuf};
+use crate::base::settings::{Setting, Settings};
 use crate::commands::record::record_key;
 use crate::cx::{NOT_FOR_SITES, ReadCx, Ttl, WriteCx};
 use crate::effects::Event;
@@ -23,7 +26,7 @@ const BAD_DATA: CmdError = CmdError::fixed("ERR received bad data");
 const CHUNK_BYTES: usize = 16 << 20;
 
 /// What a new filter is like.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq)]
 struct Options {
     error: f64,
     capacity: i64,
@@ -33,6 +36,22 @@ struct Options {
 
 impl Options {
     const DEFAULT: Self = Self { error: 0.01, capacity: 100, expansion: 2, scales: true };
+
+    fn of_settings(settings: &Settings) -> Self {
+        let expansion = settings.get(Setting::BfExpansionFactor);
+        Self {
+            error: f64::from_bits(settings.get(Setting::BfErrorRate).cast_unsigned()),
+            capacity: settings.get(Setting::BfInitialSize),
+            expansion,
+            scales: expansion > 0,
+        }
+    }
+
+    /// The options that a write does not name. Those in Quorate's change log never depend on settings.
+    fn defaults(cx: &WriteCx<'_>) -> Self {
+        let has_settings = cx.group().level >= level::REVISED_DOCUMENTS && cx.dialect() != Some(Dialect::Quorate);
+        if has_settings { Self::of_settings(cx.settings()) } else { Self::DEFAULT }
+    }
 
     fn check(self) -> Result<Self, &'static str> {
         match self {
@@ -45,11 +64,10 @@ impl Options {
         }
     }
 
-    fn of_reserve(args: &[&[u8]]) -> Result<Self, &'static str> {
-        let mut options =
-            Self { error: parse_double(args[2]).ok_or("ERR bad error rate")?, ..Self::DEFAULT }.check()?;
+    fn with_reserve(self, args: &[&[u8]]) -> Result<Self, &'static str> {
+        let mut options = Self { error: parse_double(args[2]).ok_or("ERR bad error rate")?, ..self }.check()?;
         options.capacity = parse_int(args[3]).ok_or("ERR bad capacity")?;
-        options.scales = !args[4..].iter().any(|arg| is(arg, "nonscaling"));
+        options.scales &= !args[4..].iter().any(|arg| is(arg, "nonscaling"));
 
         if let Some(at) = args[4..].iter().position(|arg| is(arg, "expansion")) {
             options.expansion = parse_int(args.get(at + 5).ok_or("ERR no expansion")?).ok_or("ERR bad expansion")?;
@@ -61,8 +79,8 @@ impl Options {
     }
 
     /// Takes the arguments up to ITEMS. `None` with NOCREATE.
-    fn of_insert(args: &mut Args<'_>) -> Done<Option<Self>> {
-        let (mut options, mut creates) = (Self::DEFAULT, true);
+    fn with_insert(self, args: &mut Args<'_>) -> Done<Option<Self>> {
+        let (mut options, mut creates) = (self, true);
         while args.remaining() < 2 || !args.keyword("items") {
             let name = args.optional().filter(|_| !args.is_empty()).ok_or_else(|| CmdError::arity("bf.insert"))?;
             creates &= !is(name, "nocreate");
@@ -107,8 +125,16 @@ fn reserve_bits(cx: &mut WriteCx<'_>, present: usize, added: usize, out: &mut Re
     cx.reserve(added)
 }
 
+/// Whether the change log needs the header of a new filter, because its readers do not know the tenant's settings.
+fn records_header(cx: &WriteCx<'_>) -> bool {
+    cx.is_recording() && Options::defaults(cx) != Options::DEFAULT
+}
+
 fn create(cx: &mut WriteCx<'_>, key: &[u8], header: Header, out: &mut ReplyBuf) -> Done {
     reserve_bits(cx, 0, header.bytes(), out)?;
+    if records_header(cx) {
+        cx.record(&[b"BF.LOADCHUNK", key, b"1", &header.encode()]);
+    }
     cx.set_value(key, Bloom::new(header, cx.group().revision), Ttl::Clear, Event::NONE);
     Ok(())
 }
@@ -117,7 +143,7 @@ fn reserve(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Don
     if args.remaining() > 6 {
         return Err(CmdError::arity("bf.reserve"));
     }
-    let (key, options) = (args.next()?, Options::of_reserve(args.all()).map_err(CmdError::fixed)?);
+    let (key, options) = (args.next()?, Options::defaults(cx).with_reserve(args.all()).map_err(CmdError::fixed)?);
     if writable(cx, key)?.is_some() {
         return Err(CmdError::fixed("ERR item exists"));
     }
@@ -125,11 +151,21 @@ fn reserve(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Don
 }
 
 /// Returns whether the item is new.
-fn add_item(cx: &mut WriteCx<'_>, key: &[u8], item: &[u8], out: &mut ReplyBuf) -> Done<bool> {
+fn add_item(
+    cx: &mut WriteCx<'_>,
+    key: &[u8],
+    item: &[u8],
+    budget: Option<&mut Budget>,
+    out: &mut ReplyBuf,
+) -> Done<bool> {
     let (filter, item) = (writable(cx, key)?.ok_or(NOT_FOUND)?, Hashes::of(item));
     let (header, revision) = (filter.header(), cx.group().revision);
+    let is_known = match budget {
+        Some(budget) => budget.test(filter, item, out.meter())?,
+        None => filter.contains(item),
+    };
     let new = match header.room() {
-        _ if filter.contains(item) => return Ok(false),
+        _ if is_known => return Ok(false),
         0 if header.options & NON_SCALING != 0 => return Err(CmdError::fixed("ERR non scaling filter is full")),
         0 => Some(header.next_layer().ok_or(CmdError::fixed("ERR problem inserting into filter"))?),
         _ => None,
@@ -141,6 +177,27 @@ fn add_item(cx: &mut WriteCx<'_>, key: &[u8], item: &[u8], out: &mut ReplyBuf) -
     cx.edit(key, Event::NONE, |filter: &mut Bloom| filter.add(item, new, revision)).map(|_| true)
 }
 
+/// Pays for new items before anything changes. Feature level 6 pays for the worst case, and so needs no budget.
+fn pay_to_add(
+    cx: &mut WriteCx<'_>,
+    key: &[u8],
+    new: Option<&Header>,
+    items: usize,
+    out: &mut ReplyBuf,
+) -> Done<Option<Budget>> {
+    let header = new.or(writable(cx, key)?.map(Bloom::header)).ok_or(NOT_FOUND)?;
+    if cx.group().level < level::REVISED_DOCUMENTS {
+        let steps = header.steps_to_add(items as u64);
+        out.meter().charge_each(steps as usize, cost::VISIT)?;
+        return cx.reserve_work(steps, out.meter()).map(|()| None);
+    }
+
+    let mut budget = if cx.in_link() { Budget::of_link(items) } else { Budget::of_client(items) };
+    budget.pay_to_add(header, out.meter())?;
+    cx.reserve_work(budget.excess_steps(), out.meter())?;
+    Ok(Some(budget))
+}
+
 /// Adds the remaining arguments, up to the first that fails.
 fn add_items(
     cx: &mut WriteCx<'_>,
@@ -149,21 +206,19 @@ fn add_items(
     out: &mut ReplyBuf,
 ) -> Done<Vec<Done<bool>>> {
     let (line, mut results) = (args.all(), Vec::new());
-    let items = args.remaining() as u64;
-    let (steps, new) = match writable(cx, line[1])? {
-        Some(filter) => (filter.header().steps_to_add(items), None),
-        None => options.ok_or(NOT_FOUND)?.header().map(|header| (header.steps_to_add(items), Some(header)))?,
+    let new = match writable(cx, line[1])? {
+        Some(_) => None,
+        None => Some(options.ok_or(NOT_FOUND)?.header()?),
     };
 
-    out.meter().charge_each(steps as usize, cost::VISIT)?;
-    cx.reserve_work(steps, out.meter())?;
+    let mut budget = pay_to_add(cx, line[1], new.as_ref(), args.remaining(), out)?;
     let is_new = new.is_some();
     if let Some(header) = new {
         create(cx, line[1], header, out)?;
     }
 
     for (nth, item) in args.rest().iter().enumerate() {
-        results.push(add_item(cx, line[1], item, out));
+        results.push(add_item(cx, line[1], item, budget.as_mut(), out));
         if results[nth].is_ok() {
             continue;
         }
@@ -173,7 +228,12 @@ fn add_items(
             1.. if cx.is_recording() => cx.record(&line[..line.len() - args.remaining() + nth]),
             _ => {}
         }
-        break;
+        return Ok(results);
+    }
+
+    // The header has taken the place of the command.
+    if is_new && records_header(cx) {
+        cx.record(line);
     }
     Ok(results)
 }
@@ -189,7 +249,7 @@ fn reply_each(results: Vec<Done<bool>>, out: &mut ReplyBuf) {
 
 fn add(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Done {
     args.next()?;
-    add_items(cx, args, Some(Options::DEFAULT), out).map(|results| reply_each(results, out))
+    add_items(cx, args, Some(Options::defaults(cx)), out).map(|results| reply_each(results, out))
 }
 
 fn insert_with(cx: &mut WriteCx<'_>, args: &Args<'_>, options: Option<Options>, out: &mut ReplyBuf) -> Done {
@@ -201,19 +261,28 @@ fn insert_with(cx: &mut WriteCx<'_>, args: &Args<'_>, options: Option<Options>, 
 
 fn madd(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Done {
     args.next()?;
-    insert_with(cx, args, Some(Options::DEFAULT), out)
+    insert_with(cx, args, Some(Options::defaults(cx)), out)
 }
 
 fn insert(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Done {
-    let (_, options) = (args.next()?, Options::of_insert(args)?);
+    let (_, options) = (args.next()?, Options::defaults(cx).with_insert(args)?);
     insert_with(cx, args, options, out)
 }
 
 /// A key of another type has no items.
 fn exists(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Done {
-    /// A filter whose header was made up can take a million for each item.
+    /// The limit of feature level 6. A filter whose header was made up can take a million for each item.
     const MAX_PROBES: usize = 1 << 24;
     let filter = cx.collection::<Bloom>(args.next()?).ok().flatten();
+    if let Some(filter) = filter.filter(|_| cx.group().level >= level::REVISED_DOCUMENTS) {
+        let mut budget = Budget::of_client(args.remaining());
+        for item in args.rest() {
+            let is_found = budget.test(filter, Hashes::of(item), out.meter())?;
+            out.bool(is_found);
+        }
+        return Ok(());
+    }
+
     let probes =
         Some(args.remaining() * filter.map_or(0, |filter| filter.header().probes())).filter(|all| *all <= MAX_PROBES);
     out.meter().charge_each(
@@ -367,14 +436,19 @@ const EXISTS: Meta = Meta {
 const SCANDUMP: Meta =
     Meta { complexity: "O(N) for N bytes", work: Work::Values, flags: 0, args: &[KEY, Arg::int("cursor")], ..EXISTS };
 const ADD: Meta = Meta {
-    work: Work::Of(|view, db, args| steps_to_add(view, db, args, Some(Options::DEFAULT))),
+    work: Work::Of(|view, db, args| steps_to_add(view, db, args, Some(Options::of_settings(view.settings())))),
     flags: flag::DENYOOM | flag::REPEATABLE,
     keys: &[KeySpec::one(key::RW | key::INSERT)],
     ..EXISTS
 };
 const INSERT: Meta = Meta {
     work: Work::Of(|view, db, args| {
-        steps_to_add(view, db, args, Options::of_insert(&mut Args::new(args, 2)).ok().flatten())
+        steps_to_add(
+            view,
+            db,
+            args,
+            Options::of_settings(view.settings()).with_insert(&mut Args::new(args, 2)).ok().flatten(),
+        )
     }),
     args: &[
         KEY,
@@ -390,7 +464,7 @@ const INSERT: Meta = Meta {
 const RESERVE: Meta = Meta {
     complexity: "O(N) for N bytes",
     work: Work::Creates(|args| {
-        steps_to_create(Options::of_reserve(args).ok().and_then(|options| options.header().ok()))
+        steps_to_create(Options::DEFAULT.with_reserve(args).ok().and_then(|options| options.header().ok()))
     }),
     args: &[KEY, Arg::double("error"), Arg::int("capacity"), EXPANSION, NONSCALING],
     ..ADD

@@ -93,17 +93,27 @@ impl Header {
     }
 
     /// The most steps that this many new items take, with the layers that they add. A step looks at a bit.
-    pub(super) fn steps_to_add(&self, mut items: u64) -> u64 {
+    pub(super) fn steps_to_add(&self, items: u64) -> u64 {
         const STEPS_TO_SET: u64 = 8;
-        let (mut header, mut steps) = (Cow::Borrowed(self), 0);
+        self.sum_over_additions(items, |header| header.probes() as u64 + STEPS_TO_SET * header.last_hashes())
+    }
+
+    /// The number of bits that a new item sets.
+    pub(super) fn last_hashes(&self) -> u64 {
+        self.layers.last().map_or(0, |last| last.hashes.into())
+    }
+
+    /// Adds up the cost of this many new items. `cost` gets the header with the layers that an item finds.
+    pub(super) fn sum_over_additions(&self, mut items: u64, cost: impl Fn(&Self) -> u64) -> u64 {
+        let mut header = Cow::Borrowed(self);
+        let mut sum = 0;
         loop {
             let grows = items > header.room() && self.options & NON_SCALING == 0;
             let next = grows.then(|| header.next_layer()).flatten();
             let here = if next.is_some() { header.room() } else { items };
-            let hashes = header.layers.last().map_or(0, |last| u64::from(last.hashes));
-            steps += here * (header.probes() as u64 + STEPS_TO_SET * hashes);
+            sum += here * cost(&header);
 
-            let Some(next) = next else { return steps };
+            let Some(next) = next else { return sum };
             header.to_mut().layers.push(next);
             items -= here;
         }
@@ -155,7 +165,15 @@ impl Bloom {
     }
 
     pub(super) fn contains(&self, item: Hashes) -> bool {
-        let is_set = |at, mask| self.bits().byte(at).is_some_and(|byte| byte & mask != 0);
+        self.search(item, &mut 0)
+    }
+
+    /// Like [`Bloom::contains`], and counts the bits that it reads.
+    pub(super) fn search(&self, item: Hashes, probes: &mut u64) -> bool {
+        let mut is_set = |at, mask| {
+            *probes += 1;
+            self.bits().byte(at).is_some_and(|byte| byte & mask != 0)
+        };
         self.header()
             .placed()
             .any(|(layer, place)| layer.bits_of(item).all(|(at, mask)| is_set(place.start + at, mask)))

@@ -1,12 +1,14 @@
 //! What the handlers share: they look at a document within a limit of work, plan all edits, and only then make them.
 
-use quorate_json::{Canonical, Document, Edit, Error, Path, Precision, Text, parse};
+use quorate_json::{Canonical, Document, Edit, Error, Path, Precision, Rules, Text, parse};
 
 use crate::base::args::Args;
+use crate::base::dialect::Dialect;
 use crate::base::error::CmdError;
+use crate::base::level;
 use crate::base::number::parse_int;
 use crate::base::reply::ReplyBuf;
-use crate::cx::{TOO_LARGE_FOR_SITES, Touch, WriteCx};
+use crate::cx::{ReadCx, TOO_LARGE_FOR_SITES, Touch, WriteCx};
 use crate::effects::{Event, event};
 use crate::item::Item;
 use crate::state::sites::shadow::ELEMENT_BYTES;
@@ -23,6 +25,31 @@ pub(super) const NO_PATH: CmdError = CmdError::fixed("ERR Path does not exist");
 /// The work of parsing a byte, and of one that FPHA rounds.
 pub(super) const PARSE_WORK: usize = 4;
 pub(super) const ROUND_WORK: usize = 100;
+/// The memory of a match, with its edit and its outcome.
+pub(super) const MATCH_BYTES: usize = 100;
+
+/// A context that decides the rules of its command.
+pub(super) trait HasRules {
+    fn rules(&self) -> Rules;
+}
+
+impl HasRules for ReadCx<'_> {
+    fn rules(&self) -> Rules {
+        if self.group().level < level::REVISED_DOCUMENTS { Rules::Original } else { Rules::Revised }
+    }
+}
+
+impl HasRules for WriteCx<'_> {
+    fn rules(&self) -> Rules {
+        match self.dialect() {
+            _ if self.group().level < level::REVISED_DOCUMENTS => Rules::Original,
+            None => Rules::Revised,
+            Some(Dialect::Quorate) => Rules::ReplayOriginal,
+            Some(Dialect::Redis7 | Dialect::Redis8 | Dialect::Redis8_4) => Rules::ReplayOlderRedis,
+            Some(Dialect::Redis8_10) => Rules::ReplayRedis,
+        }
+    }
+}
 
 impl From<Error> for CmdError {
     fn from(error: Error) -> Self {
@@ -44,8 +71,8 @@ pub(super) fn json_of(item: Option<&Item>) -> Done<Option<JsonRef<'_>>> {
 }
 
 /// Takes a key and a path, which is the root by default.
-pub(super) fn key_and_path<'a>(args: &mut Args<'a>) -> Done<(&'a [u8], Path)> {
-    Ok((args.next()?, Path::parse(args.optional().unwrap_or(b"."))?))
+pub(super) fn key_and_path<'a>(cx: &impl HasRules, args: &mut Args<'a>) -> Done<(&'a [u8], Path)> {
+    Ok((args.next()?, Path::parse_with(args.optional().unwrap_or(b"."), cx.rules())?))
 }
 
 pub(super) fn index(arg: &[u8]) -> Done<i64> {
@@ -64,12 +91,17 @@ pub(super) fn operand(arg: &[u8], out: &mut ReplyBuf) -> Done<Canonical> {
 }
 
 /// The work that a command may still spend.
-pub(super) struct Allowance(usize);
+pub(super) struct Allowance {
+    work: usize,
+    rules: Rules,
+}
 
 impl Allowance {
     /// For a command whose documents have this size.
-    pub(super) fn new(bytes: usize, args: &Args<'_>) -> Self {
-        Self(Document::limit_for(args.all().iter().fold(bytes, |bytes, arg| bytes + arg.len())))
+    pub(super) fn new(cx: &impl HasRules, bytes: usize, args: &Args<'_>) -> Self {
+        let rules = cx.rules();
+        let bytes = args.all().iter().fold(bytes, |bytes, arg| bytes + arg.len());
+        Self { work: rules.work_limit(bytes), rules }
     }
 
     /// Lets `read` look at a document. A script also pays for a look that fails.
@@ -79,22 +111,23 @@ impl Allowance {
         out: &mut ReplyBuf,
         read: impl FnOnce(&Document<'_>, &mut ReplyBuf) -> Done<T>,
     ) -> Done<T> {
-        let document = Document::new(&json, self.0);
+        let document = Document::with_rules(&json, self.work, self.rules);
         let result = read(&document, out);
-        let spent = document.work().min(self.0);
-        self.0 -= spent;
+        let spent = document.work().min(self.work);
+        self.work -= spent;
         out.meter().charge(spent as u64).and(result)
     }
 }
 
 /// The only look of a command.
 pub(super) fn look<T>(
+    cx: &impl HasRules,
     json: JsonRef<'_>,
     args: &Args<'_>,
     out: &mut ReplyBuf,
     read: impl FnOnce(&Document<'_>, &mut ReplyBuf) -> Done<T>,
 ) -> Done<T> {
-    Allowance::new(json.bytes(), args).look(json, out, read)
+    Allowance::new(cx, json.bytes(), args).look(json, out, read)
 }
 
 /// Checks the new size of a document.

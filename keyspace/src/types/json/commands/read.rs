@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_json::{Document, Kind, Layout, Node, Number, Path, Text, quote, unquote};
 
 use super::access::{
-    Allowance, Done, NO_KEY, NO_PATH, expected, index, json_of, key_and_path, look, no_path_to, operand,
+    Allowance, Done, HasRules, NO_KEY, NO_PATH, expected, index, json_of, key_and_path, look, no_path_to, operand,
 };
 use crate::base::args::{Args, is};
 use crate::base::error::CmdError;
@@ -52,7 +52,7 @@ pub(super) fn get(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> D
             _ if is(arg, "noescape") => {}
             _ if is(arg, "format") => return Err(CmdError::fixed("ERR FORMAT argument is not supported")),
             _ => {
-                last = Path::parse(arg)?;
+                last = Path::parse_with(arg, cx.rules())?;
                 is_legacy &= last.is_legacy;
                 paths.push(arg);
             }
@@ -60,7 +60,7 @@ pub(super) fn get(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> D
     }
 
     let Some(json) = json_of(cx.get(key))? else { return null_unless(None, out) };
-    look(json, args, out, |document, out| {
+    look(cx, json, args, out, |document, out| {
         let mut text = Vec::new();
         match &paths[..] {
             [] | [_] if layout == Layout::default() => return reply_matches(document, &last, out),
@@ -69,7 +69,12 @@ pub(super) fn get(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> D
                 let mut seen = BTreeSet::new();
                 for name in several.iter().filter(|name| seen.insert(**name)) {
                     text.extend([if text.is_empty() { b"{" } else { b"," }, &quote(name)[..], b":"].concat());
-                    put_matches(document, &document.select(&Path::parse(name)?)?, is_legacy, &mut text)?;
+                    put_matches(
+                        document,
+                        &document.select(&Path::parse_with(name, cx.rules())?)?,
+                        is_legacy,
+                        &mut text,
+                    )?;
                 }
                 text.push(b'}');
             }
@@ -81,11 +86,13 @@ pub(super) fn get(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> D
 
 pub(super) fn mget(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Done {
     let (path, keys) = args.rest().split_last().ok_or(CmdError::SYNTAX)?;
-    let (path, found) =
-        (Path::parse(path).ok(), Vec::from_iter(keys.iter().map(|key| json_of(cx.get(key)).ok().flatten())));
+    let (path, found) = (
+        Path::parse_with(path, cx.rules()).ok(),
+        Vec::from_iter(keys.iter().map(|key| json_of(cx.get(key)).ok().flatten())),
+    );
     let sizes =
         BTreeMap::from_iter(keys.iter().zip(&found).filter_map(|(key, json)| Some((key, json.as_ref()?.bytes()))));
-    let mut allowance = Allowance::new(sizes.values().sum(), args);
+    let mut allowance = Allowance::new(cx, sizes.values().sum(), args);
 
     out.array(keys.len());
     for json in found {
@@ -116,12 +123,12 @@ struct Question {
 
 impl Question {
     fn ask(self, cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf, answer: &Answer<'_>) -> Done {
-        let (key, path) = key_and_path(args)?;
+        let (key, path) = key_and_path(cx, args)?;
         let Some(json) = json_of(cx.get(key))? else {
             return null_unless(self.no_key[usize::from(path.is_legacy)].clone(), out);
         };
 
-        look(json, args, out, |document, out| {
+        look(cx, json, args, out, |document, out| {
             let mut nodes = document.select(&path)?;
             match path.is_legacy {
                 true if nodes.is_empty() => return null_unless(self.no_match, out),
@@ -264,7 +271,7 @@ pub(super) fn resp(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> 
 }
 
 pub(super) fn memory(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Done {
-    let (key, path) = key_and_path(&mut args.clone())?;
+    let (key, path) = key_and_path(cx, &mut args.clone())?;
     if cx.peek(key).is_none() {
         if path.is_legacy {
             out.int(0)

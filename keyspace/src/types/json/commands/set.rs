@@ -1,11 +1,16 @@
 //! The commands that set, merge and delete values of any type.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_json::{Canonical, Document, Edit, Kind, Node, Path, Precision, Text};
+use quorate_json::{Canonical, Document, Edit, Kind, Node, Path, Precision, Rules, Text};
 
-use super::access::{Allowance, Done, NO_KEY, check, check_size, commit, json_of, key_and_path, look, value};
+use super::access::{
+    Allowance, Checked, Done, HasRules, MATCH_BYTES, NO_KEY, check, check_size, commit, json_of, key_and_path, look,
+    value,
+};
+use super::record::{record_result, records_results};
 use crate::base::args::{Args, is};
+use crate::base::dialect::Dialect;
 use crate::base::error::CmdError;
 use crate::base::reply::ReplyBuf;
 use crate::commands::record::record_key;
@@ -53,21 +58,26 @@ fn change<'v>(
     args: &Args<'_>,
     out: &mut ReplyBuf,
     event: &'static str,
+    path: &Path,
     plan: impl FnOnce(&Document<'_>) -> Done<Vec<Edit<'v>>>,
 ) -> Done<bool> {
     let key = args.all()[1];
     let json = json_of(cx.get(key))?.ok_or(NO_KEY)?;
-    let (bytes, edits) = (json.bytes(), look(json, args, out, |document, _| plan(document))?);
+    let (bytes, edits) = (json.bytes(), look(cx, json, args, out, |document, _| plan(document))?);
     if edits.is_empty() {
         return Ok(false);
     }
 
     let edits = check(cx, bytes, edits, out)?;
-    commit(cx, key, event, &[edits]).map(|()| true)
+    commit(cx, key, event, &[edits])?;
+    if !path.is_portable() {
+        record_result(cx, key, path, out)?;
+    }
+    Ok(true)
 }
 
 pub(super) fn set(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Done {
-    let ((key, path), text) = (key_and_path(args)?, args.next()?);
+    let ((key, path), text) = (key_and_path(cx, args)?, args.next()?);
     let (mut condition, mut precision) = (Condition::Any, None);
     while let Some(option) = args.optional() {
         match condition {
@@ -85,7 +95,7 @@ pub(super) fn set(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf)
     let (exists, value) = (json_of(cx.get(key))?.is_some(), value(text, precision, out)?);
     let is_set = match (exists, condition) {
         (true, _) if !path.is_root() => {
-            change(cx, args, out, "json.set", |document| plan(document, &path, &value, condition))?
+            change(cx, args, out, "json.set", &path, |document| plan(document, &path, &value, condition))?
         }
         (false, Condition::Existing) | (true, Condition::New) => false,
         _ if path.is_root() => return set_root(cx, key, value, "json.set", out),
@@ -104,7 +114,7 @@ pub(super) fn mset(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf
     let (triples, []) = args.rest().as_chunks::<3>() else { return Err(CmdError::arity("json.mset")) };
     let (mut drafts, mut writes) = (BTreeMap::new(), Vec::new());
     for [key, path, text] in triples {
-        let (json, is_root) = (json_of(cx.get(key))?, Path::parse(path)?.is_root());
+        let (json, is_root) = (json_of(cx.get(key))?, Path::parse_with(path, cx.rules())?.is_root());
         if json.is_none() && !is_root {
             return Err(NO_ROOT);
         }
@@ -112,11 +122,15 @@ pub(super) fn mset(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf
         writes.push((key, path, value(text, None, out)?));
     }
 
-    let mut allowance = Allowance::new(drafts.values().map(|(draft, _)| draft.as_ref().bytes()).sum(), args);
+    let mut allowance = Allowance::new(cx, drafts.values().map(|(draft, _)| draft.as_ref().bytes()).sum(), args);
     let (mut planned, mut growth) = (Vec::new(), 0);
+    let is_revised = cx.rules() != Rules::Original;
+    let mut is_portable = true;
+    let mut matches = 0;
     for (key, path, value) in &writes {
         // A parsed path is far larger than its text, so only one is kept.
-        let path = &Path::parse(path)?;
+        let path = &Path::parse_with(path, cx.rules())?;
+        is_portable &= path.is_portable();
         let before = |document: &Document<'_>, _: &mut ReplyBuf| {
             let edits = plan(document, path, value, Condition::Any)?;
             Ok(edits.first().map(|edit| if edit.range.is_empty() { Condition::New } else { Condition::Existing }))
@@ -126,10 +140,17 @@ pub(super) fn mset(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf
         let Some((condition, (draft, uses))) = condition.zip(drafts.get_mut(key)) else { continue };
 
         let bytes = draft.as_ref().bytes();
+        // An edit copies a flat document, but scans the pages that it rewrites.
+        let edit_work = if is_revised && bytes > LONG { LONG } else { bytes.min(LONG) / 8 };
         let edits = allowance.look(draft.as_ref(), out, |document, _| {
-            document.spend(bytes.min(LONG) / 8)?;
+            document.spend(edit_work)?;
             plan(document, path, value, condition)
         })?;
+        matches += edits.len();
+        if is_revised && matches * MATCH_BYTES > cx.memory_left() {
+            return Err(CmdError::TOO_MUCH_MEMORY);
+        }
+
         let edits = check(cx, bytes, edits, out)?;
         growth += bytes_after(bytes, &edits.0).saturating_sub(bytes);
         cx.reserve_room(growth as u64)?;
@@ -141,19 +162,24 @@ pub(super) fn mset(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf
 
     drop(drafts);
     planned.iter().try_for_each(|(key, edits)| commit(cx, key, "json.mset", edits))?;
+    if !is_portable {
+        for key in BTreeSet::from_iter(planned.iter().map(|(key, _)| key)) {
+            record_result(cx, key, &Path::parse(b"$")?, out)?;
+        }
+    }
     out.ok();
     Ok(())
 }
 
 pub(super) fn merge(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Done {
-    let ((key, path), text) = (key_and_path(args)?, args.next()?);
+    let ((key, path), text) = (key_and_path(cx, args)?, args.next()?);
     args.end()?;
     let (exists, patch) = (json_of(cx.get(key))?.is_some(), value(text, None, out)?);
     if !exists {
         return if path.is_root() { set_root(cx, key, patch, "json.merge", out) } else { Err(NO_ROOT) };
     }
 
-    let is_merged = change(cx, args, out, "json.merge", |document| match document.select(&path)? {
+    let is_merged = change(cx, args, out, "json.merge", &path, |document| match document.select(&path)? {
         nodes if nodes.is_empty() => Ok(document.create(&path, &patch)?),
         nodes => Ok(document.merge_all(nodes, &patch)?),
     })?;
@@ -165,36 +191,55 @@ pub(super) fn merge(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBu
     Ok(())
 }
 
-/// As in Redis, the key goes with the last child of its root.
+/// As in Redis 8, the key goes with the last child of its root, and further arguments are ignored.
 pub(super) fn del(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Done {
-    let ((key, path), mut count) = (key_and_path(args)?, 0);
-    args.end()?;
-    let mut is_gone = path.is_root();
+    let (key, path) = key_and_path(cx, args)?;
+    if cx.rules() == Rules::Original {
+        args.end()?;
+    }
+
+    let mut count = 0;
+    let mut is_emptied = false;
     match json_of(cx.get(key))?.map(|json| json.bytes()) {
         None => {}
-        Some(_) if is_gone => count = 1,
+        Some(_) if path.is_root() => count = 1,
         Some(bytes) => {
-            change(cx, args, out, "json.del", |document| {
+            change(cx, args, out, "json.del", &path, |document| {
                 let mut edits = Vec::new();
                 count = document.remove(document.select(&path)?, &mut edits)?;
-                is_gone = edits.pop_if(|edit| edit.range == (1..bytes - 1)).is_some();
+                is_emptied = edits.pop_if(|edit| edit.range == (1..bytes - 1)).is_some();
                 Ok(edits)
             })?;
+
+            if is_emptied && cx.dialect() == Some(Dialect::Redis7) {
+                commit(cx, key, "json.del", &[Checked(vec![Edit::new(1..bytes - 1, &[])])])?;
+                out.len(count);
+                return record_result(cx, key, &Path::parse(b"$")?, out);
+            }
         }
     }
 
-    if is_gone {
+    if is_emptied || path.is_root() {
         cx.remove_with(key, Event::new(event::MODULE, "json.del"));
+    }
+
+    // Redis Stack and Valkey would keep an emptied document, and feature level 6 rejects further arguments.
+    if count > 0 && records_results(cx) {
+        if is_emptied {
+            cx.record(&[b"JSON.DEL", key]);
+        } else if path.is_portable() && !args.is_empty() {
+            cx.record(&args.all()[..3]);
+        }
     }
     out.len(count);
     Ok(())
 }
 
 pub(super) fn clear(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Done {
-    let ((_, path), mut count) = (key_and_path(args)?, 0);
+    let ((_, path), mut count) = (key_and_path(cx, args)?, 0);
     args.end().map_err(|_| CmdError::arity("json.clear"))?;
 
-    change(cx, args, out, "json.clear", |document| {
+    change(cx, args, out, "json.clear", &path, |document| {
         let cleared = |node: Node| -> Done<Option<Edit<'static>>> {
             let is_set = document.has_children(node) || document.number(node)?.is_some_and(|one| one.to_float() != 0.0);
             let empty: &[u8] = match document.kind(node) {

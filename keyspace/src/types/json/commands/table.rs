@@ -14,13 +14,21 @@ use crate::types::traits::STEP_BYTES;
 /// The work in a step.
 const STEP_WORK: usize = 100;
 
-/// The steps for a path. One that branches several times, or has a filter, may reach the limit.
+/// The steps for a path. One that branches several times may take long even in a small document.
 fn steps_of_path(view: &View, db: u16, key: &[u8], path: &[u8]) -> u64 {
+    /// A filter can repeat its work for each this many bytes of its text.
+    const CONDITION_BYTES: usize = 16;
+
     let bytes = view.steps_of_value(db, key) as usize * STEP_BYTES;
-    let branches = path.windows(2).filter(|pair| matches!(*pair, b".." | [_, b',' | b'*' | b':' | b'?' | b'$' | b'~']));
-    let work = match branches.take(3).count() {
+    let weights = path.windows(2).map(|pair| match pair {
+        // A pattern, or an operand from the root, multiplies the work of its filter. A descent multiplies that of another one.
+        b"=~" | b".." | [_, b'$'] => 2,
+        [_, b',' | b'*' | b':' | b'?'] => 1,
+        _ => 0,
+    });
+    let work = match weights.filter(|weight| *weight > 0).take(3).sum::<usize>() {
         0 => bytes,
-        1 | 2 => 20 * bytes,
+        1 | 2 => 20 * (bytes + path.len() / CONDITION_BYTES * bytes.max(STEP_BYTES)),
         _ => Document::limit_for(bytes + path.len()),
     };
     (work / STEP_WORK) as u64

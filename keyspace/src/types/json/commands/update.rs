@@ -1,11 +1,16 @@
 //! The commands that change each match of one type: numbers, booleans, strings and arrays.
 
-use quorate_json::{Canonical, Document, Edit, Kind, Node, Number, Path, Text, unquote};
+use std::cell::Cell;
+
+use quorate_json::{Canonical, Document, Edit, Kind, Node, Number, Path, Rules, Text, unquote};
 
 use super::access::{
-    Allowance, Done, NO_KEY, check, commit, expected, index, json_of, key_and_path, no_path_to, operand, value,
+    Allowance, Done, HasRules, MATCH_BYTES, NO_KEY, check, commit, expected, index, json_of, key_and_path, no_path_to,
+    operand, value,
 };
+use super::arithmetic::{Exactness, Operator, is_wide};
 use super::read::reply_number;
+use super::record::record_result;
 use crate::base::args::Args;
 use crate::base::error::CmdError;
 use crate::base::reply::{Proto, ReplyBuf};
@@ -16,8 +21,6 @@ use crate::types::traits::Collection;
 
 /// The work of a further round.
 const ROUND_WORK: usize = 20_000;
-/// The memory of a match, with its edit and its outcome.
-const MATCH_BYTES: usize = 100;
 
 /// The result for one match.
 #[derive(Clone)]
@@ -47,7 +50,7 @@ impl Update<'_> {
     ) -> Done<Vec<Option<Outcome>>> {
         let key = args.all()[1];
         let json = json_of(cx.get(key))?.ok_or(NO_KEY)?;
-        let (before, mut allowance) = (json.bytes(), Allowance::new(json.bytes(), args));
+        let (before, mut allowance) = (json.bytes(), Allowance::new(cx, json.bytes(), args));
         let nodes = allowance.look(json, out, |document, _| Ok(document.select(self.path)?))?;
         if nodes.len() * MATCH_BYTES > cx.memory_left() {
             return Err(CmdError::TOO_MUCH_MEMORY);
@@ -80,8 +83,15 @@ impl Update<'_> {
 
         let texts = outcomes.iter().map(|one| if let Some(Outcome::Text(Some(text))) = one { text.len() } else { 0 });
         cx.reserve_strings(outcomes.len(), texts.sum())?;
-        if outcomes.iter().any(Option::is_some) {
+
+        // For Redis, a pop from an empty array is a write only with a legacy path.
+        let empty_pop_writes = self.path.is_legacy || cx.rules() == Rules::Original;
+        let is_write = |outcome: &Outcome| empty_pop_writes || !matches!(outcome, Outcome::Text(None));
+        if outcomes.iter().flatten().any(is_write) {
             commit(cx, key, self.event, &rounds)?;
+            if !self.path.is_portable() {
+                record_result(cx, key, self.path, out)?;
+            }
         }
         Ok(outcomes)
     }
@@ -111,33 +121,36 @@ impl Update<'_> {
     }
 }
 
-/// An operation on two integers, and on floats.
-type Arithmetic = (fn(i64, i64) -> Option<i64>, fn(f64, f64) -> f64);
-
 fn calculate(
     cx: &mut WriteCx<'_>,
     args: &mut Args<'_>,
     out: &mut ReplyBuf,
     event: &'static str,
-    (ints, floats): Arithmetic,
+    operator: Operator,
 ) -> Done {
-    let (_, path) = key_and_path(args)?;
-    let by = operand(args.next()?, out).and_then(|by| Number::of(&by.text).ok_or(CmdError::fixed("bad input number")));
+    let (key, path) = key_and_path(cx, args)?;
+    let as_number = |by: Canonical| Number::of(&by.text).map(|_| by.text).ok_or(CmdError::fixed("bad input number"));
+    let by = operand(args.next()?, out).and_then(as_number);
+    let exactness = Exactness::of(cx);
+    let has_wide_integer = Cell::new(false);
 
     let update = Update { event, path: &path, kind: Kind::Number };
     let outcomes = update.run(cx, args, out, &|document, node, edits| {
-        let result = match (document.number(node)?.ok_or(CmdError::SYNTAX)?, by.clone()?) {
-            (Number::Int(old), Number::Int(by)) => ints(old, by).map(Number::Int).ok_or("ERR numeric overflow"),
-            (old, by) => {
-                let float = floats(old.to_float(), by.to_float());
-                float.is_finite().then_some(Number::Float(float)).ok_or("ERR result is not a number")
-            }
-        };
-        let mut text = Vec::new();
-        result.map_err(CmdError::fixed)?.put(&mut text);
-        edits.push(Edit::new(document.range(node)?, text.clone()));
-        Ok(Outcome::Text(Some(text)))
+        let old = document.scalar(node)?;
+        let by = by.as_deref().map_err(CmdError::clone)?;
+        let new = operator.apply(node, old, by, exactness)?;
+        if [old, by, &new].into_iter().any(is_wide) {
+            has_wide_integer.set(true);
+        }
+
+        edits.push(Edit::new(document.range(node)?, new.clone()));
+        Ok(Outcome::Text(Some(new)))
     })?;
+
+    // With any other path, the update has recorded its result already.
+    if has_wide_integer.get() && path.is_portable() {
+        record_result(cx, key, &path, out)?;
+    }
 
     let texts = outcomes.iter().map(|one| if let Some(Outcome::Text(Some(text))) = one { &text[..] } else { b"null" });
     match out.proto() {
@@ -152,19 +165,19 @@ fn calculate(
 }
 
 pub(super) fn numincrby(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Done {
-    calculate(cx, args, out, "json.numincrby", (i64::checked_add, |old, by| old + by))
+    calculate(cx, args, out, "json.numincrby", Operator::Add)
 }
 
 pub(super) fn nummultby(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Done {
-    calculate(cx, args, out, "json.nummultby", (i64::checked_mul, |old, by| old * by))
+    calculate(cx, args, out, "json.nummultby", Operator::Multiply)
 }
 
 pub(super) fn numpowby(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Done {
-    calculate(cx, args, out, "json.numpowby", (|old, by| old.checked_pow(by as u32), libm::pow))
+    calculate(cx, args, out, "json.numpowby", Operator::Power)
 }
 
 pub(super) fn toggle(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Done {
-    let update = Update { event: "json.toggle", path: &key_and_path(args)?.1, kind: Kind::Boolean };
+    let update = Update { event: "json.toggle", path: &key_and_path(cx, args)?.1, kind: Kind::Boolean };
     let outcomes = update.run(cx, args, out, &|document, node, edits| {
         let new = document.scalar(node)? != b"true";
         edits.push(Edit::new(document.range(node)?, new.to_string().into_bytes()));
@@ -177,7 +190,7 @@ pub(super) fn strappend(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut Rep
     let (path, text) = if let [_, path, text, ..] = *args.rest() { (path, text) } else { (&b"."[..], args.rest()[1]) };
     let added = operand(text, out).map(|added| (unquote(&added.text).len(), added.text));
 
-    let update = Update { event: "json.strappend", path: &Path::parse(path)?, kind: Kind::String };
+    let update = Update { event: "json.strappend", path: &Path::parse_with(path, cx.rules())?, kind: Kind::String };
     let outcomes = update.run(cx, args, out, &|document, node, edits| {
         let (len, text) = added.as_ref().map_err(CmdError::clone)?;
         let end = document.range(node)?.end;
@@ -202,12 +215,12 @@ fn insert(
 }
 
 pub(super) fn arrappend(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Done {
-    let update = Update { event: "json.arrappend", path: &key_and_path(args)?.1, kind: Kind::Array };
+    let update = Update { event: "json.arrappend", path: &key_and_path(cx, args)?.1, kind: Kind::Array };
     update.reply(insert(cx, args, out, &update, None)?, out)
 }
 
 pub(super) fn arrinsert(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Done {
-    let update = Update { event: "json.arrinsert", path: &key_and_path(args)?.1, kind: Kind::Array };
+    let update = Update { event: "json.arrinsert", path: &key_and_path(cx, args)?.1, kind: Kind::Array };
     let at = index(args.next()?)?;
     update.reply(insert(cx, args, out, &update, Some(at))?, out)
 }
@@ -218,7 +231,7 @@ fn clamped(index: i64, len: usize) -> usize {
 }
 
 pub(super) fn arrpop(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Done {
-    let update = Update { event: "json.arrpop", path: &key_and_path(args)?.1, kind: Kind::Array };
+    let update = Update { event: "json.arrpop", path: &key_and_path(cx, args)?.1, kind: Kind::Array };
     let at = args.optional().and_then(|at| index(at).ok()).unwrap_or(-1);
 
     let outcomes = update.run(cx, args, out, &|document, node, edits| {
@@ -234,7 +247,7 @@ pub(super) fn arrpop(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyB
 }
 
 pub(super) fn arrtrim(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Done {
-    let update = Update { event: "json.arrtrim", path: &key_and_path(args)?.1, kind: Kind::Array };
+    let update = Update { event: "json.arrtrim", path: &key_and_path(cx, args)?.1, kind: Kind::Array };
     let (start, stop) = (index(args.next()?)?, index(args.next()?)?);
 
     let outcomes = update.run(cx, args, out, &|document, node, edits| {
