@@ -6,6 +6,8 @@
 //!
 //! Invariant: a script gives the same result whether its code is here or not.
 
+#![expect(clippy::disallowed_types, reason = "the threads share the budget of their caches, which decides no result")]
+
 use std::any::Any;
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
