@@ -120,3 +120,12 @@ fn a_copy_of_a_filter_does_not_depend_on_the_settings_of_either_side() {
         }
     }
 }
+
+#[test]
+fn a_link_without_a_dialect_keeps_the_results_of_level_6() {
+    for (document, line) in WRITES {
+        let mut reader = Member::newest();
+        step(&mut reader, &LinkStep::Set(following()));
+        assert_copies(Member::at_level(DOCUMENTS), &[&format!("JSON.SET d $ {document}"), line], [reader]);
+    }
+}

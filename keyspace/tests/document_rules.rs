@@ -190,3 +190,16 @@ fn settings_supply_the_options_of_new_filters() {
     member.set("bf-expansion-factor", 0);
     assert!(member.run("BF.INSERT f CAPACITY 1 ITEMS a b").contains("non scaling filter is full"));
 }
+
+#[test]
+fn the_writes_of_a_unit_share_a_limit_for_costly_paths() {
+    let mut member = Member::newest();
+    member.set("write-memory-limit", 1 << 20);
+    run(&mut member, &format!(r#"JSON.SET d $ ["{}"]"#, "a".repeat(2000)));
+
+    let lines = [r#"JSON.DEL d "$[?@=~'a{2000}b']""#; 20];
+    let unit = member.unit(quorate_keyspace::UnitKind::Batch, &[], &lines);
+    let entry = member.entry(&[unit]);
+    let replies = shown(&member.keyspace.apply(&entry, true).unwrap()[0]);
+    assert!(replies.starts_with(":0") && replies.matches("write-memory-limit").count() > 10, "{replies}");
+}

@@ -57,11 +57,19 @@ pub(super) struct Import {
     /// Accept an append-only file that ends within a command, as after a crash
     #[arg(long)]
     allow_truncated: bool,
+    /// Version of the Redis that wrote append-only files without an RDB part; some JSON commands depend on it
+    #[arg(long, value_name = "VERSION", default_value = "7.4", value_parser = parse_dialect)]
+    redis_version: Dialect,
     /// The tenant to take from the backup of a cluster [default: the one that imports]
     #[arg(long, value_name = "NAME", value_parser = parse_tenant)]
     from: Option<String>,
     #[command(flatten)]
     point: PointInTime,
+}
+
+fn parse_dialect(version: &str) -> Result<Dialect, &'static str> {
+    let is_version = version.split('.').all(|number| number.parse::<u32>().is_ok());
+    is_version.then(|| Dialect::of_redis(version)).ok_or("expected a version such as 8.2")
 }
 
 fn failed(why: String) -> Problem {
@@ -130,8 +138,9 @@ impl Import {
             replaces_functions: self.replace,
         };
         let allows_truncated = self.allow_truncated;
+        let dialect = self.redis_version;
         let first = if self.replace { "replace" } else { "begin" };
-        upload(&self.target, first, move |sink| read_all(&inputs, options, allows_truncated, sink))
+        upload(&self.target, first, move |sink| read_all(&inputs, options, dialect, allows_truncated, sink))
     }
 
     fn show(&self, summary: &Summary, took: Duration) {
@@ -215,6 +224,7 @@ fn open(path: &Path) -> io::Result<Blocking> {
 fn read_all(
     inputs: &[Vec<PathBuf>],
     options: Options,
+    dialect: Dialect,
     allows_truncated: bool,
     mut sink: Batches,
 ) -> Result<Summary, String> {
@@ -222,7 +232,7 @@ fn read_all(
     let mut summary = Summary::default();
     for (nth, files) in inputs.iter().enumerate() {
         // Since 7.0, Redis begins its append-only files with an RDB file, whose version then replaces this one.
-        runtime.block_on(sink.send(&Dialect::Redis7.announcement())).map_err(|error| error.to_string())?;
+        runtime.block_on(sink.send(&dialect.announcement())).map_err(|error| error.to_string())?;
         for path in files {
             let read =
                 async { read_file(&mut Input::new(open(path)?), &mut sink, (options, nth == 0), &mut summary).await };

@@ -201,4 +201,7 @@ fn an_emptied_document_stays_if_it_did_at_the_source() {
             assert_eq!(conn.cmd("DEL a b c").unwrap(), Value::Int(kept), "{}{flags}", preamble.escape_ascii());
         }
     }
+
+    import(&cluster, &[&commands], " --redis-version 8.2").unwrap();
+    assert_eq!(cluster.members[0].conn().cmd("DEL a b c").unwrap(), Value::Int(0));
 }

@@ -66,7 +66,7 @@ impl Rules {
     pub(crate) fn match_limit(self, bytes: usize) -> usize {
         let further = match self {
             Self::Original => 0,
-            Self::Revised => bytes / 8,
+            Self::Revised => (bytes / 8).min(4 << 20),
             // No document has more values.
             _ => bytes / 2,
         };

@@ -10,13 +10,14 @@ use crate::base::resp::put_command;
 #[non_exhaustive]
 pub enum Dialect {
     /// Quorate's change log. Its commands mean what they did at feature level 6: where a later level differs, it records the result.
+    /// A link that began at that level has no dialect, and keeps this meaning.
+    #[default]
     Quorate = 1,
     /// Redis before 8.0, and Valkey: `JSON.DEL` keeps a document that it has emptied.
     Redis7 = 2,
     /// Redis 8.0 and 8.2.
     Redis8 = 3,
     /// Redis 8.4 to 8.8: arithmetic in arrays is exact up to `u64`.
-    #[default]
     Redis8_4 = 4,
     /// Redis 8.10 and later: a regular expression can have escapes.
     Redis8_10 = 5,

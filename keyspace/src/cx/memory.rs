@@ -99,6 +99,18 @@ impl WriteCx<'_> {
         self.charge(usize::try_from(steps).unwrap_or(usize::MAX).saturating_mul(BYTES_PER_STEP))
     }
 
+    /// Charges steps that a command has spent, and could not know in advance. They limit only the later commands of its unit.
+    pub(crate) fn charge_spent_work(&mut self, steps: u64, meter: &Meter) {
+        if !meter.is_limited() {
+            self.charge_created(steps.saturating_mul(BYTES_PER_STEP as u64));
+        }
+    }
+
+    /// Charges bytes that a command has created after its change, when it can no longer fail.
+    pub(crate) fn charge_created(&mut self, bytes: u64) {
+        self.state.memory_left = self.state.memory_left.saturating_sub(bytes);
+    }
+
     /// The bytes that the command may still create.
     pub(crate) fn memory_left(&self) -> usize {
         let largest = self.state.room.ceiling.map_or(u64::MAX, Ceiling::largest);

@@ -27,6 +27,8 @@ pub(super) const PARSE_WORK: usize = 4;
 pub(super) const ROUND_WORK: usize = 100;
 /// The memory of a match, with its edit and its outcome.
 pub(super) const MATCH_BYTES: usize = 100;
+/// This much excess work counts as one step of a unit. The default `write-memory-limit` then allows about ten seconds.
+const WORK_OF_SHARED_STEP: u64 = 150;
 
 /// A context that decides the rules of its command.
 pub(super) trait HasRules {
@@ -93,6 +95,8 @@ pub(super) fn operand(arg: &[u8], out: &mut ReplyBuf) -> Done<Canonical> {
 /// The work that a command may still spend.
 pub(super) struct Allowance {
     work: usize,
+    /// The size of its documents and arguments.
+    bytes: usize,
     rules: Rules,
 }
 
@@ -101,7 +105,30 @@ impl Allowance {
     pub(super) fn new(cx: &impl HasRules, bytes: usize, args: &Args<'_>) -> Self {
         let rules = cx.rules();
         let bytes = args.all().iter().fold(bytes, |bytes, arg| bytes + arg.len());
-        Self { work: rules.work_limit(bytes), rules }
+        Self { work: rules.work_limit(bytes), bytes, rules }
+    }
+
+    /// Runs a write whose documents have this size. The commands of a unit share a limit for the work that their sizes do not
+    /// explain. Otherwise a short pipeline could stop its shard for minutes.
+    pub(super) fn for_write<T>(
+        cx: &mut WriteCx<'_>,
+        bytes: usize,
+        args: &Args<'_>,
+        out: &mut ReplyBuf,
+        write: impl FnOnce(&mut Self, &mut WriteCx<'_>, &mut ReplyBuf) -> Done<T>,
+    ) -> Done<T> {
+        let mut allowance = Self::new(cx, bytes, args);
+        if allowance.rules != Rules::Original && cx.memory_left() == 0 {
+            return Err(CmdError::TOO_MUCH_MEMORY);
+        }
+
+        let granted = allowance.work;
+        let result = write(&mut allowance, cx, out);
+
+        // The limit of feature level 6 is proportional to the size, so no command of that level has any excess.
+        let excess = (granted - allowance.work).saturating_sub(Rules::Original.work_limit(allowance.bytes));
+        cx.charge_spent_work(excess as u64 / WORK_OF_SHARED_STEP, out.meter());
+        result
     }
 
     /// Lets `read` look at a document. A script also pays for a look that fails.

@@ -30,5 +30,6 @@ pub(super) fn record_result(cx: &mut WriteCx<'_>, key: &[u8], path: &Path, out: 
     }
 
     cx.record(&[b"JSON.SET", key, &enclosing, &text]);
+    cx.charge_created(text.len() as u64);
     out.meter().charge(text.len() as u64)
 }

@@ -5,8 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_json::{Canonical, Document, Edit, Kind, Node, Path, Precision, Rules, Text};
 
 use super::access::{
-    Allowance, Checked, Done, HasRules, MATCH_BYTES, NO_KEY, check, check_size, commit, json_of, key_and_path, look,
-    value,
+    Allowance, Checked, Done, HasRules, MATCH_BYTES, NO_KEY, check, check_size, commit, json_of, key_and_path, value,
 };
 use super::record::{record_result, records_results};
 use crate::base::args::{Args, is};
@@ -62,18 +61,21 @@ fn change<'v>(
     plan: impl FnOnce(&Document<'_>) -> Done<Vec<Edit<'v>>>,
 ) -> Done<bool> {
     let key = args.all()[1];
-    let json = json_of(cx.get(key))?.ok_or(NO_KEY)?;
-    let (bytes, edits) = (json.bytes(), look(cx, json, args, out, |document, _| plan(document))?);
-    if edits.is_empty() {
-        return Ok(false);
-    }
+    let bytes = json_of(cx.get(key))?.ok_or(NO_KEY)?.bytes();
+    Allowance::for_write(cx, bytes, args, out, |allowance, cx, out| {
+        let json = json_of(cx.get(key))?.ok_or(NO_KEY)?;
+        let edits = allowance.look(json, out, |document, _| plan(document))?;
+        if edits.is_empty() {
+            return Ok(false);
+        }
 
-    let edits = check(cx, bytes, edits, out)?;
-    commit(cx, key, event, &[edits])?;
-    if !path.is_portable() {
-        record_result(cx, key, path, out)?;
-    }
-    Ok(true)
+        let edits = check(cx, bytes, edits, out)?;
+        commit(cx, key, event, &[edits])?;
+        if !path.is_portable() {
+            record_result(cx, key, path, out)?;
+        }
+        Ok(true)
+    })
 }
 
 pub(super) fn set(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Done {
@@ -113,7 +115,7 @@ pub(super) fn set(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf)
 pub(super) fn mset(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Done {
     let (triples, []) = args.rest().as_chunks::<3>() else { return Err(CmdError::arity("json.mset")) };
     let (mut drafts, mut writes) = (BTreeMap::new(), Vec::new());
-    for [key, path, text] in triples {
+    for &[key, path, text] in triples {
         let (json, is_root) = (json_of(cx.get(key))?, Path::parse_with(path, cx.rules())?.is_root());
         if json.is_none() && !is_root {
             return Err(NO_ROOT);
@@ -122,12 +124,24 @@ pub(super) fn mset(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf
         writes.push((key, path, value(text, None, out)?));
     }
 
-    let mut allowance = Allowance::new(cx, drafts.values().map(|(draft, _)| draft.as_ref().bytes()).sum(), args);
+    let bytes = drafts.values().map(|(draft, _)| draft.as_ref().bytes()).sum();
+    Allowance::for_write(cx, bytes, args, out, |allowance, cx, out| set_all(cx, allowance, drafts, &writes, out))
+}
+
+/// Plans and makes the writes of JSON.MSET, each with its key, path and value. `drafts` has a copy of each document, and the number
+/// of its writes.
+fn set_all<'k>(
+    cx: &mut WriteCx<'_>,
+    allowance: &mut Allowance,
+    mut drafts: BTreeMap<&'k [u8], (Json, usize)>,
+    writes: &[(&'k [u8], &[u8], Canonical)],
+    out: &mut ReplyBuf,
+) -> Done {
     let (mut planned, mut growth) = (Vec::new(), 0);
     let is_revised = cx.rules() != Rules::Original;
     let mut is_portable = true;
     let mut matches = 0;
-    for (key, path, value) in &writes {
+    for (key, path, value) in writes {
         // A parsed path is far larger than its text, so only one is kept.
         let path = &Path::parse_with(path, cx.rules())?;
         is_portable &= path.is_portable();

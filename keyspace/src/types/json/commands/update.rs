@@ -49,8 +49,22 @@ impl Update<'_> {
         operation: &Operation<'_, '_>,
     ) -> Done<Vec<Option<Outcome>>> {
         let key = args.all()[1];
+        let bytes = json_of(cx.get(key))?.ok_or(NO_KEY)?.bytes();
+        Allowance::for_write(cx, bytes, args, out, |allowance, cx, out| {
+            self.run_rounds(cx, allowance, key, out, operation)
+        })
+    }
+
+    fn run_rounds(
+        &self,
+        cx: &mut WriteCx<'_>,
+        allowance: &mut Allowance,
+        key: &[u8],
+        out: &mut ReplyBuf,
+        operation: &Operation<'_, '_>,
+    ) -> Done<Vec<Option<Outcome>>> {
         let json = json_of(cx.get(key))?.ok_or(NO_KEY)?;
-        let (before, mut allowance) = (json.bytes(), Allowance::new(cx, json.bytes(), args));
+        let before = json.bytes();
         let nodes = allowance.look(json, out, |document, _| Ok(document.select(self.path)?))?;
         if nodes.len() * MATCH_BYTES > cx.memory_left() {
             return Err(CmdError::TOO_MUCH_MEMORY);
