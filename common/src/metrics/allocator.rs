@@ -131,6 +131,11 @@ pub fn live_bytes() -> u64 {
     TOTAL.load(Relaxed).max(0) as u64
 }
 
+/// The allocated bytes, without those that are known to take no memory.
+pub(super) fn touched_bytes() -> u64 {
+    live_bytes().saturating_sub(quorate_storage::checkpoint::untouched_bytes())
+}
+
 /// Measures what a thread allocates, less what it frees.
 #[derive(Clone, Copy)]
 pub struct ThreadMeter(isize);

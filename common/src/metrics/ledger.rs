@@ -17,8 +17,8 @@ use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering::Relaxed, Or
 use parking_lot::Mutex;
 
 use super::Metrics;
+use super::allocator::touched_bytes;
 use super::local::Purpose;
-use super::process_limit::touched_bytes;
 use super::shard_sizes::ShardSizes;
 
 /// Clients and unexplained bytes may take one of this many parts of a cache's room.

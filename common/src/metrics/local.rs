@@ -26,7 +26,7 @@ use tokio::sync::Notify;
 
 pub use self::work::Purpose;
 use self::work::Work;
-use super::process_limit::touched_bytes;
+use super::allocator::touched_bytes;
 use crate::headroom::Headroom;
 
 /// Charges are rounded down to a multiple of this, so that ordinary requests do not change the account.

@@ -7,11 +7,6 @@ use super::process::{format_size, machine_bytes, resident_bytes};
 use super::{Metrics, allocator};
 use crate::headroom::{code_budget, detect_limit, fitting_maxmemory};
 
-/// The bytes that the process has allocated, without those that are known to take no memory.
-pub(super) fn touched_bytes() -> u64 {
-    allocator::live_bytes().saturating_sub(quorate_storage::checkpoint::untouched_bytes())
-}
-
 impl Metrics {
     /// Applies a member's `memory-limit` and `maxmemory`, and warns if they do not fit together. A limit of 0 is detected.
     pub fn set_process_limit(&self, configured: u64, maxmemory: u64) {
@@ -48,7 +43,7 @@ impl Metrics {
     pub(super) fn watch_process_limit(&self) {
         let headroom = self.local.headroom();
         if !cfg!(madsim) {
-            headroom.note_resident(resident_bytes(), touched_bytes());
+            headroom.note_resident(resident_bytes(), allocator::touched_bytes());
         }
 
         let warning = self.process_limit_warning();
