@@ -9,14 +9,14 @@ use crate::base::meter::{Meter, cost};
 
 /// The limit of a command, and its increase for each item.
 const BASE_LIMIT: u64 = 1_000_000_000;
-const ITEM_LIMIT: u64 = 10_000;
+const ITEM_LIMIT: u64 = 20_000;
 /// A link's command has already succeeded at its source, so its limit is this many times higher.
 const LINK_FACTOR: u64 = 16;
 
-/// The work to hash an item and to reply, to test a bit, and to set one.
+/// The work to hash an item and to reply, to test a bit, and to set one. Each bit takes a search for its page.
 const ITEM_WORK: u64 = 100;
-const PROBE_WORK: u64 = 25;
-const SET_WORK: u64 = 80;
+const PROBE_WORK: u64 = 100;
+const SET_WORK: u64 = 250;
 /// The usual number of bits that a test reads in a layer without the item.
 const USUAL_PROBES: u64 = 2;
 
