@@ -96,6 +96,8 @@ fn a_group_of_a_release_is_upgraded_member_by_member_under_writes() {
     const COLD_KEYS: usize = 20_000;
     let mut cluster = Cluster::start(ClusterOptions::new(released_binary()).members(3));
     create(&cluster.members[0], "shop --shards 2 --ram 32mb --colocate job:*:");
+    // In strict order, an unoptimized release takes minutes for these writes.
+    ok(&mut log_in(&cluster.members[0], "shop"), "CONFIG SET pipeline-order key");
     flash::fill(&mut log_in(&cluster.members[0], "shop"), 0..COLD_KEYS);
     ok(&mut log_in(&cluster.members[0], "shop"), "CONFIG SET change-log yes");
     let level = |cluster: &Cluster| cluster.members[2].status().unwrap()["feature_level"].clone();
