@@ -61,9 +61,26 @@ impl Checkpoint {
                 self.chunks.insert(id, bytes);
             }
         }
+        self.accept_undone_changes(view, &book);
         assert_eq!(self.book, book, "what is said to have changed is all that has");
         (self.revision, self.header) = (Some(view.revision()), view.header());
         cost
+    }
+
+    /// A rollback gives the chunks that it restores the revision before the script, which can be that of the last
+    /// checkpoint. The view does not report such chunks, so they must still have the bytes of that checkpoint.
+    fn accept_undone_changes(&mut self, view: &View, present: &BTreeMap<u128, u64>) {
+        let Some(last_revision) = self.revision else { return };
+
+        for (id, stored_revision) in &mut self.book {
+            let is_restamped = *stored_revision < last_revision && present.get(id) == Some(&last_revision);
+            if is_restamped {
+                let mut bytes = Vec::new();
+                view.encode(*id, &mut bytes);
+                assert!(bytes == self.chunks[id], "chunk {id:x} has changed, but the view does not report it");
+                *stored_revision = last_revision;
+            }
+        }
     }
 
     pub fn load(&self) -> Result<View, quorate_keyspace::Corrupt> {

@@ -226,6 +226,26 @@ proptest! {
 }
 
 #[test]
+fn a_script_that_is_undone_right_after_a_checkpoint_leaves_the_next_one_whole() {
+    let mut tiered = Tiered::new();
+    let mut checkpoint = Checkpoint::default();
+    tiered.run("SET counter 1");
+    tiered.run("SET other 1");
+    checkpoint.take(&tiered.member.keyspace);
+
+    let endless = ["EVAL", "redis.call('INCR', 'counter') while true do end", "0"];
+    tiered.apply(unit_of(&endless.map(Vec::from)));
+    checkpoint.take(&tiered.member.keyspace);
+    // The script is stored by now, so its second run takes no revision before the rollback.
+    tiered.run("SET other 2");
+    checkpoint.take(&tiered.member.keyspace);
+    tiered.apply(unit_of(&endless.map(Vec::from)));
+    checkpoint.take(&tiered.member.keyspace);
+
+    assert!(fingerprint(&checkpoint.load().unwrap()) == fingerprint(&tiered.member.keyspace));
+}
+
+#[test]
 fn only_a_look_at_a_split_value_loads_it() {
     let mut tiered = Tiered::new();
     tiered.add_split_values();
