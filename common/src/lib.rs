@@ -4,7 +4,7 @@
 //! |---|---|
 //! | [`config`] | settings |
 //! | [`metrics`] | counters for INFO and `/metrics` |
-//! | `headroom` | the member's memory limit |
+//! | [`allocator`], [`headroom`] | the member's memory, and its limit |
 //! | [`acl`] | users |
 //! | [`hub`] | notices to listening clients |
 //! | [`resp`] | the client protocol |
@@ -16,12 +16,13 @@
 //! | [`errors`] | text of errors for people |
 
 pub mod acl;
+pub mod allocator;
 #[cfg(not(madsim))]
 pub mod background;
 pub mod config;
 pub mod env;
 pub mod errors;
-mod headroom;
+pub mod headroom;
 pub mod hub;
 pub mod log_limit;
 pub mod metrics;

@@ -82,6 +82,7 @@ pub const CRATES: &[Crate] = &[
         root: "common/src/lib.rs",
         crates: &["quorate_storage", "quorate_keyspace", "quorate_raft"],
         layers: &[
+            "allocator",
             "headroom",
             "background env errors log_limit metrics offload rates resp stop wire",
             "config",

@@ -17,9 +17,9 @@ use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering::Relaxed, Or
 use parking_lot::Mutex;
 
 use super::Metrics;
-use super::allocator::touched_bytes;
 use super::local::Purpose;
 use super::shard_sizes::ShardSizes;
+use crate::allocator::touched_bytes;
 
 /// Clients and unexplained bytes may take one of this many parts of a cache's room.
 const BUFFER_PARTS: u64 = 5;

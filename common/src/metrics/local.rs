@@ -26,7 +26,6 @@ use tokio::sync::Notify;
 
 pub use self::work::Purpose;
 use self::work::Work;
-use super::allocator::touched_bytes;
 use crate::headroom::Headroom;
 
 /// Charges are rounded down to a multiple of this, so that ordinary requests do not change the account.
@@ -51,7 +50,7 @@ pub struct LocalAccount {
     of_tenants: AtomicU64,
     work: Work,
     /// Only the account of `default` uses it, for the whole member.
-    headroom: Headroom,
+    headroom: Arc<Headroom>,
 }
 
 #[derive(Debug, Default)]
@@ -107,13 +106,13 @@ impl LocalAccount {
 
     /// The headroom that all tenants of the member share.
     #[inline]
-    pub(super) fn headroom(&self) -> &Headroom {
+    pub fn headroom(&self) -> &Arc<Headroom> {
         self.member.get().map_or(&self.headroom, |member| &member.headroom)
     }
 
     /// Whether the member can allocate this many bytes for work that may fail, and stay clear of its `memory-limit`.
     pub fn has_headroom_for(&self, bytes: usize) -> bool {
-        bytes as u64 <= self.headroom().free_bytes(touched_bytes())
+        bytes as u64 <= self.headroom().free_bytes()
     }
 
     /// If connections must be closed: the bytes that the remaining ones may hold.

@@ -4,7 +4,6 @@
 //! can run many members. Recording never waits for a reader.
 
 mod accounts;
-pub mod allocator;
 pub mod backups;
 mod code;
 pub mod commands;
@@ -25,6 +24,7 @@ pub mod text;
 pub mod usage;
 
 pub use self::quota::Fit;
+pub use crate::allocator;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -2,10 +2,11 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
+use super::Metrics;
 use super::memory::NEAR_PERCENT;
 use super::process::{format_size, machine_bytes, resident_bytes};
-use super::{Metrics, allocator};
-use crate::headroom::{code_budget, detect_limit, fitting_maxmemory};
+use crate::allocator;
+use crate::headroom::{detect_limit, fitting_maxmemory};
 
 impl Metrics {
     /// Applies a member's `memory-limit` and `maxmemory`, and warns if they do not fit together. A limit of 0 is detected.
@@ -17,7 +18,7 @@ impl Metrics {
             return;
         }
 
-        quorate_keyspace::limit_code_of_threads(usize::try_from(code_budget(limit)).unwrap_or(usize::MAX));
+        quorate_keyspace::limit_code_of_threads(self.local.headroom().share());
         if maxmemory > fitting_maxmemory(limit) {
             tracing::warn!(
                 "maxmemory ({}) does not fit into memory-limit ({}), so the kernel may kill this member. Lower maxmemory to {} or \
@@ -43,7 +44,7 @@ impl Metrics {
     pub(super) fn watch_process_limit(&self) {
         let headroom = self.local.headroom();
         if !cfg!(madsim) {
-            headroom.note_resident(resident_bytes(), allocator::touched_bytes());
+            headroom.note_resident(resident_bytes());
         }
 
         let warning = self.process_limit_warning();

@@ -1,18 +1,10 @@
 //! A member stays below its `memory-limit`. These tests check the resident peak, so they need no control group.
 
-use quorate_testkit::{Conn, Value, wait_until};
+use quorate_testkit::{Value, wait_until};
 
-use super::{MB, figure, try_write, write};
+use super::{MB, assert_peak_below_limit, figure, try_write, write};
 use crate::ok;
-use crate::slow_commands::peak;
 use crate::tenants::{create, group, log_in};
-
-#[track_caller]
-fn assert_peak_below_limit(conn: &mut Conn) {
-    let peak = peak(figure(conn, "process_id") as u32);
-    let limit = figure(conn, "memory_limit");
-    assert!(peak < limit, "the peak is {} MB, and the limit {} MB", peak / MB, limit / MB);
-}
 
 #[test]
 fn a_member_detects_its_limit_and_warns_if_maxmemory_does_not_fit() {

@@ -15,6 +15,7 @@ use quorate_testkit::resp::encode_into;
 use quorate_testkit::{Conn, Member, Value, wait_until};
 
 use crate::ok;
+use crate::slow_commands::peak;
 use crate::tenants::{create, log_in};
 
 const MB: u64 = 1 << 20;
@@ -30,6 +31,14 @@ static VALUE: LazyLock<String> = LazyLock::new(|| {
 
 fn figure(conn: &mut Conn, name: &str) -> u64 {
     conn.info("all", name).parse().unwrap()
+}
+
+#[track_caller]
+fn assert_peak_below_limit(conn: &mut Conn) {
+    let peak = peak(figure(conn, "process_id") as u32);
+    let limit = figure(conn, "memory_limit");
+    eprintln!("the peak is {} MB, and the limit {} MB", peak / MB, limit / MB);
+    assert!(peak < limit);
 }
 
 fn keys(conn: &mut Conn) -> u64 {

@@ -65,9 +65,10 @@ impl LocalAccount {
         self.charge(Holder::Work(purpose))
     }
 
-    /// The limit for reservations of one purpose: half of the local limit, but between 16 and 64 MB.
+    /// The limit for reservations of one purpose: half of the local limit, but between 16 and 64 MB. A small headroom lowers it too.
     pub fn work_limit(&self) -> usize {
-        self.limit().map_or(LARGEST_LIMIT, |limit| (limit / 2).clamp(LEAST_LIMIT, LARGEST_LIMIT))
+        let of_tenant = self.limit().map_or(usize::MAX, |limit| limit / 2);
+        of_tenant.min(self.headroom().share()).clamp(LEAST_LIMIT, LARGEST_LIMIT)
     }
 
     /// Waits until these bytes fit below the limit, or nothing else is charged, and charges them. Callers continue in their order.

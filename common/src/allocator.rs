@@ -132,7 +132,7 @@ pub fn live_bytes() -> u64 {
 }
 
 /// The allocated bytes, without those that are known to take no memory.
-pub(super) fn touched_bytes() -> u64 {
+pub(crate) fn touched_bytes() -> u64 {
     live_bytes().saturating_sub(quorate_storage::checkpoint::untouched_bytes())
 }
 
