@@ -49,7 +49,7 @@ pub(crate) struct Host {
     pub(crate) lacks_disk: bool,
     /// Its disk has no room for the log, or for the checkpoint that ends a move of buckets.
     pub(crate) is_disk_full: bool,
-    /// The memory that eviction cannot free, and `maxmemory`.
+    /// The memory that eviction cannot free, and `maxmemory`, or else the data that fits into `memory-limit`.
     pub(crate) used: u64,
     pub(crate) limit: u64,
     /// The memory that eviction can free: the keys of the first group of `default`.

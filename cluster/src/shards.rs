@@ -210,7 +210,7 @@ impl Cluster {
             loaded,
             used: member.metrics.all_allocated_bytes().saturating_sub(evictable),
             evictable,
-            limit: member.settings.maxmemory(),
+            limit: member.metrics.effective_maxmemory(),
             priority: member.settings.leader_priority(),
             flash: device.data_bytes,
             flash_limit: device.max_bytes,

@@ -236,6 +236,26 @@ fn replicas_spread_over_zones_and_leave_members_that_are_drained_or_lost() {
 }
 
 #[test]
+fn a_member_without_maxmemory_gets_no_replica_that_its_limit_cannot_hold() {
+    let (cluster, spare, drained) = with_proxy("");
+    let member = &cluster.members[drained];
+    // 75 MB of data fit into this limit, and placement fills only 70 % of that.
+    ok(&mut cluster.members[spare].conn(), "CONFIG SET memory-limit 150mb");
+    let mut shop = log_in(member, "shop");
+    let value = "x".repeat(1 << 20);
+    for n in 0..60 {
+        assert_eq!(shop.call(&["SET", &format!("key{n}"), &value]).unwrap(), Value::ok());
+    }
+
+    try_run(member, &format!("member drain {} --wait 1", drained + 1)).unwrap_err();
+    wait_until("the drain waits", || try_run(member, "shard list").ok()?.find("no other member has enough room"));
+
+    ok(&mut cluster.members[spare].conn(), "CONFIG SET memory-limit 1gb");
+    let shards = cluster.wait_placed(drained, |members, _| members[drained]["state"] == "drained");
+    assert!(hosts_of(&shards[0]).contains(&spare));
+}
+
+#[test]
 fn a_drain_shows_what_moves_and_why_it_waits() {
     let mut cluster =
         Cluster::start(ClusterOptions::new(BINARY).members(4).args("--keep-log-bytes 0 --snapshot-rate 1mb"));

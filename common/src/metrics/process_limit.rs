@@ -36,7 +36,7 @@ impl Metrics {
     }
 
     /// For a member: `maxmemory`, or else the data that fits into its limit. 0: neither is known.
-    pub(super) fn effective_maxmemory(&self) -> u64 {
+    pub fn effective_maxmemory(&self) -> u64 {
         self.local.headroom().data_limit().unwrap_or_else(|| self.memory_limit.get())
     }
 
