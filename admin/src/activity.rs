@@ -5,6 +5,7 @@ use std::cmp::Reverse;
 use quorate_cluster::api::TenantView;
 use quorate_common::acl::User;
 use quorate_common::metrics::Metrics;
+use quorate_common::metrics::process::resident_bytes;
 use quorate_common::metrics::slowlog::SlowEntry;
 use quorate_shard::member::Member;
 use serde_json::{Value, json};
@@ -65,6 +66,18 @@ fn memory(metrics: &Metrics) -> Value {
     metrics.memory_accounts().into_iter().chain([("unexplained", metrics.unexplained_bytes())]).collect()
 }
 
+/// The resident memory of the member's process, and its limits.
+fn process(member: &Member) -> Value {
+    // Simulated members share one process, and the size of their messages must not depend on it.
+    let resident = if cfg!(madsim) { 0 } else { resident_bytes() };
+    json!({
+        "resident_bytes": resident,
+        "memory_limit": member.metrics.process_limit(),
+        "maxmemory": member.settings.maxmemory(),
+        "data_limit": member.metrics.effective_maxmemory(),
+    })
+}
+
 /// Raises the local memory of each tenant to what another member has reported as its activity.
 pub(crate) fn raise_local_bytes(tenants: &mut [TenantView], activity: &Value) {
     for TenantView { name, local_bytes, .. } in tenants.iter_mut().filter(|tenant| tenant.local_bytes.is_some()) {
@@ -85,6 +98,7 @@ impl Activity {
             "slow": slow_commands(&tenants),
             "local_bytes": local_bytes(&tenants),
             "memory": memory(&member.metrics),
+            "process": process(member),
             "flash": flash::report(member, &tenants),
             "clients": tenants.iter().map(|tenant| tenant.metrics.clients.get()).sum::<u64>(),
             "backups": member.settings.backup_dir().map(|dir| json!({

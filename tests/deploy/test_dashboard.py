@@ -89,6 +89,40 @@ class Dashboard(Case):
         self.assertEqual([url for url in self.urls if TOKEN in url or not url.startswith(f"http://{here}:8001/")], [])
         self.assertEqual(self.errors, [])
 
+    def test_memory_against_the_limit(self):
+        here, without_maxmemory, third = self.hosts[:3]
+        for host in self.hosts[:3]:
+            self.serve(host, "--memory-limit", "650mb", "--maxmemory", "0" if host == without_maxmemory else "325mb")
+        members = self.healthy()
+        page = self.open(here)
+
+        meter = self.row(here).get_by_role("meter", name="Resident memory")
+        expect(meter).to_have_attribute("aria-valuetext", re.compile(r"^[\d.]+ MB of 650 MB; maxmemory 325 MB$"))
+        expect(meter.locator(".mark")).to_have_attribute("d", "M50 0V2")
+        expect(self.row(without_maxmemory)).to_contain_text("data limit 400 MB")
+
+        # One member seems nearly full, and one seems to run 0.5.0.
+        overview = self.request("GET", "overview")
+        activities = {report["status"]["id"]: report["activity"] for report in overview["reports"]}
+        activities[members[here]["id"]]["process"]["resident_bytes"] = 611 * 2**20
+        older = activities[members[third]["id"]]
+        del older["process"]
+        older["samples"] = [{"at_ms": overview["now_ms"], "commands": 0, "writes": 0, "write_us": 0, "memory": 2**27}]
+        page.route("**/v1/overview*", lambda route: route.fulfill(json=overview))
+
+        expect(meter).to_have_attribute("aria-valuenow", "94")
+        expect(meter).to_contain_text("611 MB of 650 MB, near the limit")
+        expect(self.row(third)).to_contain_text("128 MB allocated")
+        expect(self.row(third).get_by_role("meter")).to_have_count(0)
+        self.shoot("memory")
+
+        page.emulate_media(color_scheme="dark")
+        for width in [960, 360]:
+            page.set_viewport_size({"width": width, "height": 740})
+            self.shoot(f"memory-{width}")
+            self.assertEqual(page.evaluate("document.documentElement.scrollWidth"), width)
+        self.assertEqual(self.errors, [])
+
     def test_membership_and_download_without_a_token(self):
         here, learner = self.hosts[0], self.hosts[3]
         for host in self.hosts[:3]:

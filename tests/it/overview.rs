@@ -131,6 +131,24 @@ fn commands_work_on_one_shard() {
 }
 
 #[test]
+fn the_overview_has_the_resident_memory_and_its_limits() {
+    let cluster = Cluster::start(ClusterOptions::new(BINARY).members(1));
+    let member = &cluster.members[0];
+    let megabytes = |name: &str| {
+        let overview = member.ask("/v1/overview").unwrap().json();
+        overview["reports"][0]["activity"]["process"][name].as_u64().unwrap() >> 20
+    };
+    let limits = ["memory_limit", "maxmemory", "data_limit"];
+
+    ok(&mut member.conn(), "CONFIG SET memory-limit 650mb");
+    assert_eq!(limits.map(megabytes), [650, 0, 400]);
+    assert!((1..650).contains(&megabytes("resident_bytes")));
+
+    ok(&mut member.conn(), "CONFIG SET maxmemory 300mb");
+    assert_eq!(limits.map(megabytes), [650, 300, 300]);
+}
+
+#[test]
 fn the_overview_has_the_load_and_the_events_of_all_tenants() {
     let mut cluster = Cluster::start(ClusterOptions::new(BINARY).members(1));
     let activity = |member: &Member, query: &str| {

@@ -7,10 +7,11 @@
  * @typedef {{id: number, version: string, keys: number, warnings?: string[], failed?: string}} Status
  * @typedef {{at_ms: number, commands: number, writes: number, write_us: number, memory: number, p99_us?: number}} Sample
  * @typedef {{dir: string, last_ms: number, last_bytes: number, running: boolean, failed: boolean}} Backups
+ * @typedef {{resident_bytes: number, memory_limit: number, maxmemory: number, data_limit: number}} Process
  * @typedef {{db: number, key: string, amount: number}} RankedKey
  * @typedef {{samples: Sample[], events: {at_ms: number, text: string, shard?: ?number}[], clients: number, backups?: ?Backups,
  *   tenant_events?: {at_ms: number, tenant: string, text: string}[], rates?: Record<string, number>,
- *   latencies?: Record<string, [number, number][]>, memory?: Record<string, number>,
+ *   latencies?: Record<string, [number, number][]>, memory?: Record<string, number>, process?: Process,
  *   day?: Sample[], largest?: RankedKey[], busiest?: RankedKey[], users?: {name: string, rules: string}[], user_count?: number,
  *   client_kinds?: ?[{host: string, user: string, name: string}, number][], access?: {tls: boolean, password: boolean, port: ?number},
  *   slow: {at_ms: number, took_us: number, command: string, client: string, tenant?: string}[]}} Activity

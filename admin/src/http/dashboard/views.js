@@ -3,6 +3,7 @@
 import { charts, commandsPerSecond, series } from './charts.js';
 import { byId, bytes, cell, code, count, duration, element, plural, update } from './dom.js';
 import { accounts, backups, events, link, slowCommands } from './lists.js';
+import { memoryCell } from './memory.js';
 import { sites } from './sites.js';
 import { latencyRows, localMemory, shardTable, shardsOf, stored, tenantLink, tenantOf, tenantTable } from './tenants.js';
 import { usage } from './usage.js';
@@ -217,6 +218,7 @@ function row(member, overview) {
   const held = placement?.shards.filter(({ replicas }) => replicas.some((replica) => replica.member === id));
   // Every member holds 'default'.
   const tenants = held ? new Set(['default', ...held.map(tenantOf)]).size : overview.cluster?.tenants === 1 ? 1 : null;
+  const report = reports.find(({ status }) => status.id === id);
   const role = health === 'unreachable' && member.voter ? 'voter' : member.role;
   const snapshot = progress ? ` (snapshot: ${bytes(progress.bytes)} of ${bytes(progress.total)})` : '';
   return element(
@@ -229,7 +231,8 @@ function row(member, overview) {
     cell('Tenants', tenants === null ? null : `${tenants}${isDrained ? ` (${host?.state})` : ''}`),
     cell('Lag', lag === null ? null : `${count(lag)} ${lag === 1 ? 'entry' : 'entries'}`),
     cell('Clock offset', clock_skew_ms === null ? null : duration(clock_skew_ms)),
-    cell('Version', reports.find(({ status }) => status.id === id)?.status.version),
+    cell('Version', report?.status.version),
+    memoryCell(report?.activity),
     element('td', {}, element('div', { class: 'buttons' }, ...(canChange ? buttons : []))),
   );
 }
