@@ -54,18 +54,25 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} hangs"
       - alert: QuorateMemoryNearLimit
-        expr: quorate_memory_counted_bytes / (quorate_memory_limit_bytes > 0) > 0.9
+        # Members before 0.6.0 report only maxmemory.
+        expr: quorate_memory_counted_bytes / (quorate_memory_data_limit_bytes > 0 or quorate_memory_limit_bytes > 0) > 0.9
           unless increase(quorate_evicted_keys_total[1h]) > 0
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of maxmemory"
+          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of the memory for its data"
       - alert: QuorateMemoryBeyondFloor
         expr: quorate_memory_beyond_floor_bytes > 0
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} exceeds maxmemory, and eviction has stopped at its floor"
+      - alert: QuorateProcessNearLimit
+        expr: process_resident_memory_bytes / (quorate_memory_process_limit_bytes > 0) > 0.9
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The process of {{ $labels.instance }} takes {{ $value | humanizePercentage }} of its memory-limit"
       - alert: QuorateDataDiffers
         expr: increase(quorate_check_differences_total[1h]) + increase(quorate_checks_undecided_total[1h]) > 0
         labels: { severity: critical }

@@ -45,6 +45,12 @@ class Monitoring(Case):
         def flash(**figures):
             return {f"quorate_flash_{name}": f"{value}x60" for name, value in figures.items()}
 
+        def memory(**figures):
+            return {f"quorate_memory_{name}_bytes": f"{value}x60" for name, value in figures.items()}
+
+        def process(resident, **figures):
+            return {"process_resident_memory_bytes": resident} | memory(**figures)
+
         def archive(size, limit):
             return {f"quorate_archive_bytes{shop}": f"{size}x60", f"quorate_archive_limit_bytes{shop}": f"{limit}x60"}
 
@@ -54,6 +60,16 @@ class Monitoring(Case):
         step, pending = f"quorate_tenant_resharding_step_seconds{shop}", f"quorate_shard_placement_pending{shop}"
         connected, tombstones = 'quorate_site_peer_connected{peer="us"}', f"quorate_site_tombstones{shop}"
         cases = [
+            ("QuorateMemoryNearLimit", memory(counted=95, limit=100, data_limit=100), True),
+            ("QuorateMemoryNearLimit", memory(counted=95, limit=0, data_limit=100), True),
+            ("QuorateMemoryNearLimit", memory(counted=85, limit=0, data_limit=100), False),
+            ("QuorateMemoryNearLimit", memory(counted=95, limit=0, data_limit=0), False),
+            ("QuorateMemoryNearLimit", memory(counted=95, limit=100), True),
+            ("QuorateProcessNearLimit", process("95x60", process_limit=100), True),
+            ("QuorateProcessNearLimit", process("85x60", process_limit=100), False),
+            ("QuorateProcessNearLimit", process("85x37 95x22", process_limit=100), False),
+            ("QuorateProcessNearLimit", process("95x60", process_limit=0), False),
+            ("QuorateProcessNearLimit", process("95x60"), False),
             ("QuorateMemoryBeyondFloor", {"quorate_memory_beyond_floor_bytes": "0x30 400000000x30"}, True),
             ("QuorateMemoryBeyondFloor", {"quorate_memory_beyond_floor_bytes": "0x38 400000000x22"}, False),
             ("QuorateBackupTooOld", {"quorate_backup_due_time_seconds": "60x60"}, True),

@@ -406,6 +406,11 @@ impl Metrics {
             ),
             ("quorate_memory_limit_bytes", "The setting maxmemory; 0: no limit.", self.memory_limit.get()),
             (
+                "quorate_memory_data_limit_bytes",
+                "The setting maxmemory, or else the data that fits into memory-limit.",
+                self.effective_maxmemory(),
+            ),
+            (
                 "quorate_memory_process_limit_bytes",
                 "The setting memory-limit, or the detected limit.",
                 self.process_limit(),
