@@ -10,11 +10,13 @@ resources:
   cpu: "1"
   # In Mi or Gi.
   memory: 4Gi
-  # Also make `memory` the limit, and this share of it `maxmemory`. 0: set neither.
-  maxmemoryPercent: 70
+  # `memory` is also the limit, and must be at least 1.25 × `maxmemory` + 150 MB. auto: the largest `maxmemory` that fits.
+  # A number: this share of `memory`. 0: set neither the limit nor `maxmemory`.
+  maxmemoryPercent: auto
 
 # Kubernetes allows no later change of these.
 storage:
+  # For a full member, allow three times `maxmemory`, and 1Gi for the log (docs/deploy.md).
   size: 10Gi
   className: ""
 

@@ -43,6 +43,29 @@ class Chart(Case):
             with self.assertRaisesRegex(AssertionError, "schema"):
                 run("helm", "template", CHART, "--set", wrong)
 
+    def test_maxmemory_fits_the_limit_unless_the_values_choose_it(self):
+        cases = [
+            ("resources.maxmemoryPercent=auto", "4Gi", "3156mb"),
+            ("resources.memory=1430Mi", "1430Mi", "1024mb"),
+            ("resources.memory=2048Gi", "2048Gi", "1677601mb"),
+            ("resources.memory=128Mi", "128Mi", "64mb"),
+            ("resources.maxmemoryPercent=70", "4Gi", "2867mb"),
+            ("resources.maxmemoryPercent=0", None, None),
+            ("resources.maxmemoryPercent=null", None, None),
+            ("settings.maxmemory=1gb", "4Gi", "1gb"),
+        ]
+        for value, limit, maxmemory in cases:
+            objects = yaml.safe_load_all(output("helm", "template", "db", CHART, "--set", value))
+            members = next(one for one in objects if one["kind"] == "StatefulSet")
+            container = members["spec"]["template"]["spec"]["containers"][0]
+            flags = dict(word.split("=", 1) for word in container["args"] if "=" in word)
+            self.assertEqual(container["resources"].get("limits", {}).get("memory"), limit, value)
+            self.assertEqual(flags.get("--maxmemory"), maxmemory, value)
+
+        for wrong in ["91", "most"]:
+            with self.assertRaisesRegex(AssertionError, "schema"):
+                run("helm", "template", CHART, "--set", f"resources.maxmemoryPercent={wrong}")
+
     def helm(self, release, *values):
         common = ["tls.existingSecret=tls", "backups.existingSecret=store", f"backups.endpoint=http://{GATEWAY}:9000"]
         common += ["settings.election-timeout-ms=2000", "settings.shutdown-timeout=2", "settings.segment-bytes=8mb"]
@@ -117,7 +140,7 @@ class Chart(Case):
         self.helm("db", *values)
         secrets, first = secret("db"), self.pods()
         shown = {pod: (member["zone"], member["maxmemory"]) for pod, member in self.voters().items()}
-        self.assertEqual(shown, {f"db-{n}": (f"zone-{n}", 2867 * 2**20) for n in range(3)})
+        self.assertEqual(shown, {f"db-{n}": (f"zone-{n}", 3156 * 2**20) for n in range(3)})
         self.admin("tenants", "POST", {"name": "shop", "password": "shop", "shards": 2})
         acknowledged, done = [], threading.Event()
         writer = kubelets.start(lambda: self.write(acknowledged, done))

@@ -40,7 +40,8 @@ class Packages(Case):
             for name in service["secrets"]:
                 (secrets / name).write_text(f"{TOKEN}\n")
             environment = {name: self.local(value, host) for name, value in service["environment"].items()}
-            arguments = shlex.split(self.local(service["command"], host).replace("${GROUP:-}", ""))
+            with_defaults = re.sub(r"\$\{\w+:-(.*?)\}", r"\1", service["command"])
+            arguments = shlex.split(self.local(with_defaults, host))
             self.spawn(host, BINARY, *arguments, **environment)
         self.assert_group_works(password=TOKEN)
         run(BINARY, *service["healthcheck"]["test"][2:], "--admin", f"{host}:8001", env=environment)

@@ -78,6 +78,17 @@ volumeMounts:
   {{- end }}
 {{- end }}
 
+{{- /* The `maxmemory` for these resources, in MB. `auto` follows `fitting_maxmemory` in common/src/headroom. */}}
+{{- define "quorate.maxmemory" }}
+{{- $limit := mul (regexFind "[0-9]+" .memory) (ternary 1024 1 (hasSuffix "Gi" .memory)) }}
+{{- if eq (toString .maxmemoryPercent) "auto" }}
+{{- $byFormula := div (mul (sub $limit 150) 4) 5 }}
+{{- max $byFormula (div $limit 2) }}
+{{- else }}
+{{- div (mul $limit .maxmemoryPercent) 100 }}
+{{- end }}
+{{- end }}
+
 {{- /* The settings of a member, as a list of flags. */}}
 {{- define "quorate.flags" }}
 {{- $all := dict "dir" "/data/quorate" "bind" "0.0.0.0" "peer" "0.0.0.0:17001" "admin" "0.0.0.0:8001" }}
@@ -86,8 +97,7 @@ volumeMounts:
 {{- if .Values.plainManifest }}{{ $all = set $all "expected-group" "$(GROUP)" }}{{ end }}
 
 {{- with .Values.resources }}{{ if .maxmemoryPercent }}
-{{- $megabytes := mul (regexFind "[0-9]+" .memory) (ternary 1024 1 (hasSuffix "Gi" .memory)) }}
-{{- $all = set $all "maxmemory" (printf "%dmb" (div (mul $megabytes .maxmemoryPercent) 100)) }}
+{{- $all = set $all "maxmemory" (printf "%smb" (include "quorate.maxmemory" .)) }}
 {{- end }}{{ end }}
 
 {{- if include "quorate.tls" . }}
