@@ -12,6 +12,7 @@
 //! | [`checkpoint`] | the state of each group as rows keyed by chunk and epoch |
 //! | [`segments`] | the durable blocks of a replica whose keys do not fit in memory |
 //! | [`flash`] | swap space for blocks to which no checkpoint refers |
+//! | [`scratch`] | temporary files for chunks that do not fit in memory |
 //! | [`backup`] | the backup file format |
 //! | [`codec`] | versioned, size-limited, checksummed encoding of structs |
 //! | [`identity`] | the lock and the identity of a data directory |
@@ -27,6 +28,7 @@ pub mod identity;
 pub mod memdisk;
 #[cfg(madsim)]
 pub mod mutants;
+pub mod scratch;
 pub mod segments;
 mod splitmix;
 pub mod wal;

@@ -23,7 +23,7 @@ pub const CRATES: &[Crate] = &[
         crates: &[],
         layers: &[
             "codec disk histogram mutants splitmix",
-            "backup changes flash identity checkpoint memdisk wal",
+            "backup changes flash identity checkpoint memdisk scratch wal",
             "segments",
         ],
     },
@@ -32,7 +32,7 @@ pub const CRATES: &[Crate] = &[
         root: "keyspace/lua/src/lib.rs",
         crates: &[],
         layers: &[
-            "api cache numbers sanitizer stack",
+            "api cache numbers sanitizer stack turns",
             "arena",
             "frame",
             "base convert libs",
@@ -108,7 +108,7 @@ pub const CRATES: &[Crate] = &[
             "backup::segments catalog tenant::large_slots",
             "tenant::router",
             "tenant::cross_shard tenant::relay",
-            "backup::changes backup::file backup::rdb backup::remote backup::shards backup::source backup::state",
+            "backup::changes backup::exported backup::file backup::rdb backup::remote backup::shards backup::source backup::state",
             "backup::peer_changes backup::scan",
             "backup::archive",
             "tenant",
