@@ -81,7 +81,7 @@ pub use keyspace::{
 };
 pub use portable::Portable;
 pub use quorate_lua::cache::{Account as CodeAccount, CodeCache, limit_code_of_threads};
-pub use quorate_lua::{LocalFailure, check_memory as check_script_memory};
+pub use quorate_lua::{LocalFailure, check_memory as check_script_memory, limit_large_scripts};
 pub use read::{Budget, NEEDS_LOG, ReadRun, WRITES};
 pub use scripts::{CodeLoad, SERVER_COMMANDS, categories_in_scripts};
 pub use snapshot::Restore;

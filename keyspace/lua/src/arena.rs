@@ -23,6 +23,7 @@ use rustix::mm::{MapFlags, ProtFlags, mmap_anonymous, munmap};
 
 use crate::api::LocalFailure;
 use crate::sanitizer::{self, GAP, Poisoned};
+use crate::turns;
 
 /// The region's start is a multiple of this.
 const ALIGN: usize = 1 << 32;
@@ -214,6 +215,9 @@ pub unsafe extern "C-unwind" fn allocate(data: *mut c_void, block: *mut c_void, 
         }
         if end > header.mapped as usize {
             assert!(end <= REGION, "`Frame` keeps room for every step of a native function");
+            if end > turns::SMALL_BYTES && !header.has_ended() {
+                turns::take();
+            }
             grow(data.cast(), &mut header.mapped, end).unwrap_or_else(|failure| LocalFailure::raise(failure.0));
         }
         let place = if first == 0 { header.top } else { first };

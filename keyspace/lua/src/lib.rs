@@ -26,6 +26,7 @@ mod stack;
 mod state;
 #[cfg(test)]
 mod stock;
+mod turns;
 #[cfg(test)]
 mod vulnerabilities;
 
@@ -33,3 +34,4 @@ pub use api::{Call, Error, Flags, Function, Halt, Host, LocalFailure, Rules, Sto
 pub use program::{Library, Program, check_memory, run, run_function};
 pub use redis::sha1;
 pub use shebang::declared_flags;
+pub use turns::limit_large_scripts;

@@ -134,6 +134,7 @@ pub fn with_interpreter<T>(run: impl FnOnce(&mut Interpreter) -> T) -> T {
     thread_local! {
         static IDLE: Cell<Option<Box<Interpreter>>> = const { Cell::new(None) };
     }
+    let _end_of_turn = crate::turns::EndOfTurn;
     // A host that runs a script itself gets another one.
     let mut interpreter = IDLE.take().unwrap_or_else(|| Box::new(Interpreter::new()));
     let result = run(&mut interpreter);
