@@ -239,6 +239,13 @@ pub(crate) fn read_entry(index: u64, bytes: Bytes) -> io::Result<Entry> {
     }
 }
 
+fn without_data(entry: Entry) -> Entry {
+    match entry.payload {
+        Payload::Normal(Data::App(_)) => Entry { payload: LEFT_OUT, ..entry },
+        _ => entry,
+    }
+}
+
 fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     let from = match range.start_bound() {
         Bound::Included(n) => *n,
@@ -254,12 +261,23 @@ fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
 }
 
 impl RaftLogReader<TypeConfig> for LogStore {
+    /// openraft calls this while it starts, for 64 entries at a time, whatever their size. So those after the first
+    /// [`READ_BYTES`] come without their data, until [`LogStore::complete`].
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
     ) -> io::Result<Vec<Entry>> {
         let (from, to) = bounds(&range);
-        self.entries(from, to, u64::MAX)
+        let mut entries = self.entries(from, to, READ_BYTES)?;
+
+        while let Some(next) = entries.last().map(|last| last.log_id.index() + 1).filter(|next| *next < to) {
+            let more = self.entries(next, to, READ_BYTES)?;
+            if more.is_empty() {
+                break;
+            }
+            entries.extend(more.into_iter().map(without_data));
+        }
+        Ok(entries)
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
