@@ -123,6 +123,57 @@ pub trait StateMachine: Send + Sync + 'static {
     fn install_at(&self, _index: u64, view: Arc<dyn View>) {
         self.install(view);
     }
+
+    /// Returns what keeps the group's work within the member's memory. Without it, a snapshot needs room for two states.
+    fn memory_limit(&self) -> Option<&dyn MemoryLimit> {
+        None
+    }
+}
+
+/// The part of a [`StateMachine`] that keeps entries, checkpoints and snapshots within the member's memory.
+pub trait MemoryLimit: Send + Sync {
+    /// Returns what an entry or some chunks of this size have to wait for, if memory is short.
+    ///
+    /// Invariant: that is only a [`Relief`]. openraft has one queue for entries and snapshots, so waiting for either would deadlock.
+    fn wait_for(&self, bytes: usize) -> Option<BoxFuture<()>>;
+
+    /// Announces work that holds a view, and that needs only this member's disk and processors to end.
+    fn begin_relief(&self) -> Box<dyn Relief>;
+
+    /// Prepares a view for a reader that cannot be hurried. The result may move its chunks to the disk.
+    fn for_slow_reader(&self, view: Arc<dyn View>) -> Arc<dyn View>;
+
+    /// Returns whether a snapshot must wait on the disk, instead of being built beside the present state.
+    fn needs_staging(&self, progress: Arrival) -> bool;
+
+    /// Begins to keep a snapshot on the disk. Blocks.
+    fn stage(&self, header: &[u8]) -> Result<Box<dyn Staging>, ApplyError>;
+
+    /// Frees the present state, to make room for a staged snapshot. Only [`StateMachine::install_at`] may follow. Blocks.
+    fn vacate(&self);
+}
+
+/// How far a snapshot has arrived.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Arrival {
+    /// Only its header is there.
+    Beginning,
+    /// Some of it is in memory already.
+    Partial,
+}
+
+/// Work that gives memory back, until this is dropped.
+pub trait Relief: Send + Sync {
+    /// Returns whether memory is short, so that the work must not pause.
+    fn is_urgent(&self) -> bool;
+}
+
+/// The chunks of a snapshot on the disk. Both methods block.
+pub trait Staging: Send {
+    /// Checks and stores the next chunks.
+    fn add(&mut self, chunks: &[(u128, Vec<u8>)]) -> Result<(), ApplyError>;
+    /// Returns the chunks one by one, in the same order.
+    fn next_chunk(&mut self) -> std::io::Result<Option<(u128, Vec<u8>)>>;
 }
 
 /// A range of chunk ids in which chunks may have changed, with all chunks that are in it now.
@@ -169,6 +220,11 @@ pub trait View: Send + Sync {
     fn read_ahead(&self, _chunks: &[u128]) {}
     /// Appends the bytes of a chunk.
     fn encode(&self, chunk: u128, out: &mut Vec<u8>);
+    /// Returns why a view of [`MemoryLimit::for_slow_reader`] has lost chunks. Its reader must check this before it uses what
+    /// the other methods have returned.
+    fn failure(&self) -> Option<String> {
+        None
+    }
     /// Returns a digest of a chunk's bytes. It is the same on all members with the same data. Leaves the bytes in
     /// `buffer`.
     fn digest(&self, chunk: u128, buffer: &mut Vec<u8>) -> u128;

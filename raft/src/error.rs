@@ -113,6 +113,16 @@ pub enum CallError {
     Unknown(String),
 }
 
+pub(crate) const NO_MEMORY_FOR_ANSWER: &str = "this member has no memory for the response";
+
+impl CallError {
+    /// Returns whether this member has dropped the answer, because it did not fit in its memory.
+    #[must_use]
+    pub fn lacks_memory(&self) -> bool {
+        matches!(self, Self::Unknown(why) if why == NO_MEMORY_FOR_ANSWER)
+    }
+}
+
 /// Why a node or group did not start.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {

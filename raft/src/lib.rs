@@ -43,8 +43,8 @@ mod types;
 mod unauthenticated;
 
 pub use api::{
-    ApplyError, BoxFuture, Change, CheckpointFiles, Pieces, READ_AHEAD_CHUNKS, Restore, Service, ServiceId,
-    StateMachine, View,
+    ApplyError, Arrival, BoxFuture, Change, CheckpointFiles, MemoryLimit, Pieces, READ_AHEAD_CHUNKS, Relief, Restore,
+    Service, ServiceId, Staging, StateMachine, View,
 };
 pub use backoff::Backoff;
 pub use chain::Chain;

@@ -376,6 +376,11 @@ impl Node {
         let _ = self.inner.other_file.set(Box::new(pending));
     }
 
+    /// Ends each call whose long answer grows to a size that no longer `fits`. See [`CallError::lacks_memory`].
+    pub fn limit_answers(&self, fits: impl Fn(usize) -> bool + Send + Sync + 'static) {
+        self.inner.transport.limit_answers(fits);
+    }
+
     /// Resolves once the disk hangs, but not at once: the log and that file may be on different disks.
     pub fn until_disk_hangs(&self) -> BoxFuture<'_, ()> {
         Box::pin(self.inner.disk.until_it_hangs(disk_watch::LOOK_EVERY))
@@ -434,7 +439,7 @@ impl Node {
         self.inner.transport.call_unless(to, service, body, timeout, over)
     }
 
-    /// Returns the maximum size of a call, in bytes. Answers have no limit.
+    /// Returns the maximum size of a call, in bytes. Only [`Node::limit_answers`] limits answers.
     pub fn largest_call(&self) -> usize {
         self.inner.transport.largest_call()
     }

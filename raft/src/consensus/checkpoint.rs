@@ -4,7 +4,8 @@
 //! Each step writes a few chunks on a thread of low priority, and between steps nothing runs. The writer releases the
 //! parts of the view that are written, so that entries applied meanwhile don't have to keep them in memory.
 //!
-//! A checkpoint must never delay others: an arriving snapshot ends it, and a caller that waits for it speeds it up.
+//! A checkpoint must never delay others: an arriving snapshot ends it, and it speeds up if a caller waits for it, or if the
+//! member needs the memory of its view.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,7 +17,7 @@ use bytes::Bytes;
 use quorate_storage::checkpoint::{CheckpointError, CheckpointStore, Writer};
 use tokio::sync::{Notify, OwnedMutexGuard, Semaphore};
 
-use crate::api::{Change, READ_AHEAD_CHUNKS, View};
+use crate::api::{Change, READ_AHEAD_CHUNKS, Relief, View};
 use crate::codec::manifest::encode_manifest;
 use crate::codec::system::SystemState;
 use crate::config::{CHECKPOINT_STEP_BYTES, Limits};
@@ -250,7 +251,7 @@ impl Job {
     }
 
     /// Writes it at its pace.
-    pub(crate) async fn run(mut self) -> io::Result<Result<Outcome, CheckpointError>> {
+    pub(crate) async fn run(mut self, relief: Option<&dyn Relief>) -> io::Result<Result<Outcome, CheckpointError>> {
         let checkpoints = self.checkpoints.clone();
         // A thread for this checkpoint alone: the memory that it has freed goes back to the system when it ends.
         let background = Background::start().ok();
@@ -259,7 +260,7 @@ impl Job {
                 let committed = matches!(self.stage, Stage::Sweep | Stage::Discard | Stage::Done);
                 return Ok(Ok(if committed { Outcome::Written } else { Outcome::Abandoned }));
             }
-            let next = self.next();
+            let next = if relief.is_some_and(Relief::is_urgent) { Pace::Urgent } else { self.next() };
             if next == Pace::Pause {
                 tokio::time::sleep(pace::PAUSE).await;
                 continue;
@@ -444,12 +445,15 @@ pub(crate) struct Builder {
     pub(crate) applied: Applied,
     /// See [`StateMachine::wants_checkpoint`](crate::StateMachine::wants_checkpoint).
     pub(crate) is_wanted: bool,
+    /// Ends with the checkpoint.
+    pub(crate) relief: Option<Box<dyn Relief>>,
 }
 
 impl Builder {
     pub(crate) async fn build(&mut self) -> io::Result<SnapshotMeta> {
         let checkpoints = self.checkpoints.clone();
         let view = self.view.take().ok_or_else(|| io::Error::other("a checkpoint is built once"))?;
+        let relief = self.relief.take();
         let contents = checkpoints.contents.clone().lock_owned().await;
         // A snapshot may have been installed since the view was taken; it is newer.
         let before = contents.meta.clone();
@@ -461,7 +465,9 @@ impl Builder {
         let meta = self.applied.meta();
         checkpoints.counters.checkpoint_since.store(start.as_nanos(), Relaxed);
         let outcome = match is_needed {
-            true => Some(Job::new(checkpoints.clone(), view, contents, &self.applied, false).run().await?),
+            true => {
+                Some(Job::new(checkpoints.clone(), view, contents, &self.applied, false).run(relief.as_deref()).await?)
+            }
             false => None,
         };
         checkpoints.counters.checkpoint_since.store(0, Relaxed);

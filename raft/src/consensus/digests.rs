@@ -11,7 +11,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
 
-use crate::api::{READ_AHEAD_CHUNKS, View};
+use crate::api::{MemoryLimit, READ_AHEAD_CHUNKS, Relief, StateMachine, View};
 use crate::consensus::health::Health;
 use crate::runtime::{self, Instant, spawn};
 
@@ -56,11 +56,13 @@ pub(crate) enum DigestAt {
 
 impl Digests {
     /// Digests the state at a marked position in the background. `hurry`: reads every chunk again, without pauses.
-    pub(crate) fn mark(self: &Arc<Self>, index: u64, view: Arc<dyn View>, hurry: bool, health: Arc<Health>) {
+    pub(crate) fn mark(self: &Arc<Self>, index: u64, machine: &dyn StateMachine, hurry: bool, health: Arc<Health>) {
+        let view = machine.view();
+        let relief = machine.memory_limit().map(MemoryLimit::begin_relief);
         self.state.lock().running = Some(index);
         let digests = self.clone();
         spawn(async move {
-            if let Err(reason) = digests.compute(index, view, hurry).await {
+            if let Err(reason) = digests.compute(index, view, hurry, relief).await {
                 health.report_damage(reason).await;
             }
         });
@@ -87,7 +89,13 @@ impl Digests {
         self.state.lock().work
     }
 
-    async fn compute(&self, index: u64, mut view: Arc<dyn View>, hurry: bool) -> Result<(), String> {
+    async fn compute(
+        &self,
+        index: u64,
+        mut view: Arc<dyn View>,
+        hurry: bool,
+        relief: Option<Box<dyn Relief>>,
+    ) -> Result<(), String> {
         let (mut old, round) = {
             let mut state = self.state.lock();
             state.round += 1;
@@ -135,7 +143,8 @@ impl Digests {
                 read.insert(*id, (*revision, *digest));
             }
             rest = &rest[digests.len()..];
-            if !hurry && bytes > 0 {
+            let is_urgent = hurry || relief.as_deref().is_some_and(Relief::is_urgent);
+            if !is_urgent && bytes > 0 {
                 tokio::time::sleep(STEP_PAUSE).await;
             }
         }

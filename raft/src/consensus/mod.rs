@@ -27,6 +27,7 @@ pub(crate) mod proposer;
 pub(crate) mod receive_snapshot;
 pub(crate) mod requests;
 pub(crate) mod send_snapshot;
+mod staged;
 pub(crate) mod stand_back;
 pub(crate) mod state_machine;
 pub(crate) mod successor;

@@ -3,9 +3,12 @@
 //! The receiver answers each piece, and builds the new state while pieces arrive. The state counts only when the end
 //! has come, the totals are right, and openraft has accepted it. If the connection breaks, the complete chunks are kept
 //! for a while, and the sender resumes from there.
+//!
+//! A member without the memory for two states keeps the chunks on its disk instead (`staged.rs`). If it finds that out only on
+//! the way, it rejects the snapshot, and stages the next one.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes};
@@ -16,10 +19,12 @@ use quorate_storage::mutants::{self, Mutant};
 use quorate_storage::wal::GroupLog;
 use tokio::sync::mpsc;
 
-use crate::api::{Restore, StateMachine, View};
+use crate::api::{Arrival, Restore, StateMachine};
 use crate::codec::rpc::Append;
 use crate::codec::snapshot::{Begin, Resume, read_end, read_piece};
+use crate::codec::system::SystemState;
 use crate::codec::wire::put_vote;
+use crate::consensus::staged::StagedSnapshot;
 use crate::consensus::state_machine::{RaftHandle, SnapshotData};
 use crate::counters::Counters;
 use crate::error::plain;
@@ -38,16 +43,22 @@ const DESCRIPTION_PARTS: u64 = 6;
 /// How long a partial snapshot is kept after its connection broke.
 const KEEP_PARTIAL: Duration = Duration::from_secs(60);
 
+/// Where the chunks of a snapshot go.
+enum Destination {
+    Memory(Box<dyn Restore>),
+    Disk(StagedSnapshot),
+}
+
 /// A snapshot of which the first chunks have arrived.
 struct Partial {
-    restore: Box<dyn Restore>,
+    destination: Destination,
     chunks: u64,
     total: u64,
     /// [`StateMachine::file_bytes`] at its start.
     file_bytes: u64,
     /// The last complete chunk.
     before: Option<u128>,
-    /// Chunks that wait for a restore that may block, and their size.
+    /// Chunks that wait for a destination that may block, and their size.
     pending: Vec<(u128, Vec<u8>)>,
     pending_bytes: usize,
 }
@@ -56,9 +67,15 @@ impl Partial {
     /// Chunks of this size go to another thread together.
     const BATCH_BYTES: usize = 256 << 10;
 
+    fn new(destination: Destination, file_bytes: u64) -> Self {
+        Self { destination, chunks: 0, total: 0, file_bytes, before: None, pending: Vec::new(), pending_bytes: 0 }
+    }
+
     async fn add(mut self, id: u128, bytes: &[u8]) -> Result<Self, String> {
-        if !self.restore.may_block() {
-            self.restore.add(id, bytes).map_err(|e| e.to_string())?;
+        if let Destination::Memory(restore) = &mut self.destination
+            && !restore.may_block()
+        {
+            restore.add(id, bytes).map_err(|e| e.to_string())?;
             return Ok(self);
         }
         self.pending.push((id, bytes.to_vec()));
@@ -70,15 +87,28 @@ impl Partial {
     }
 
     fn add_pending(mut self) -> Result<Self, String> {
-        for (id, bytes) in std::mem::take(&mut self.pending) {
-            self.restore.add(id, &bytes).map_err(|e| e.to_string())?;
-        }
+        let pending = std::mem::take(&mut self.pending);
+        let added = match &mut self.destination {
+            Destination::Memory(restore) => pending.iter().try_for_each(|(id, bytes)| restore.add(*id, bytes)),
+            Destination::Disk(staged) => staged.chunks.add(&pending),
+        };
+        added.map_err(|e| e.to_string())?;
         Ok(Self { pending_bytes: 0, ..self })
     }
 
-    async fn finish(self) -> Result<Arc<dyn View>, String> {
-        let may_block = self.restore.may_block();
-        let finish = move || self.add_pending()?.restore.finish().map_err(|e| e.to_string());
+    async fn finish(self, system: SystemState) -> Result<SnapshotData, String> {
+        let may_block = match &self.destination {
+            Destination::Memory(restore) => restore.may_block(),
+            Destination::Disk(_) => true,
+        };
+
+        let bytes = self.total;
+        let finish = move || match self.add_pending()?.destination {
+            Destination::Memory(restore) => {
+                Ok(SnapshotData::received(restore.finish().map_err(|e| e.to_string())?, system, bytes))
+            }
+            Destination::Disk(staged) => Ok(SnapshotData::staged(staged, system, bytes)),
+        };
         if may_block { crate::runtime::blocking(finish).await.map_err(|e| e.to_string())? } else { finish() }
     }
 }
@@ -145,6 +175,8 @@ pub(crate) struct SnapshotReceiver {
     counters: Arc<Counters>,
     /// The known size of the last snapshot that was rejected because the disk was full.
     wanted_bytes: AtomicU64,
+    /// The last snapshot was rejected because it did not fit beside the state.
+    lacked_memory: AtomicBool,
     partial: PartialStore,
     /// Each snapshot that is arriving or being installed holds a clone.
     receiving: Arc<()>,
@@ -160,7 +192,18 @@ impl SnapshotReceiver {
         counters: Arc<Counters>,
     ) -> Self {
         let (wanted_bytes, partial) = (AtomicU64::new(0), PartialStore::default());
-        Self { group, raft, machine, log, store, counters, wanted_bytes, partial, receiving: Arc::default() }
+        Self {
+            group,
+            raft,
+            machine,
+            log,
+            store,
+            counters,
+            wanted_bytes,
+            lacked_memory: AtomicBool::new(false),
+            partial,
+            receiving: Arc::default(),
+        }
     }
 
     /// Whether a snapshot is arriving or being installed.
@@ -204,19 +247,7 @@ impl SnapshotReceiver {
                 tracing::info!(group = self.group, chunks, bytes, "resuming a snapshot");
                 partial
             }
-            None => {
-                let restore = self.machine.restore(&begin.header, false).map_err(|e| e.to_string())?;
-                let file_bytes = self.machine.file_bytes();
-                Partial {
-                    restore,
-                    chunks: 0,
-                    total: 0,
-                    file_bytes,
-                    before: None,
-                    pending: Vec::new(),
-                    pending_bytes: 0,
-                }
-            }
+            None => Partial::new(self.destination_for(&begin).await?, self.machine.file_bytes()),
         };
         let from = partial.before.map_or(0, |before| before + 1);
         answers.reply(|out| Resume { from, chunks: partial.chunks, bytes: partial.total }.put(out));
@@ -238,6 +269,7 @@ impl SnapshotReceiver {
             if total >= checked_at + CHECK_ROOM_EVERY {
                 checked_at = total;
                 self.check_room_for(&partial, total)?;
+                self.check_memory_for(&partial)?;
             }
             if let Some((id, whole)) = assemble(&mut open, chunk, last, bytes)? {
                 if partial.before.is_some_and(|before| before >= id) {
@@ -257,25 +289,56 @@ impl SnapshotReceiver {
         Ok(None)
     }
 
+    fn needs_staging(&self, progress: Arrival) -> bool {
+        self.machine.memory_limit().is_some_and(|limit| limit.needs_staging(progress))
+    }
+
+    async fn destination_for(&self, begin: &Begin) -> Result<Destination, String> {
+        if !self.lacked_memory.load(Relaxed) && !self.needs_staging(Arrival::Beginning) {
+            return self.machine.restore(&begin.header, false).map(Destination::Memory).map_err(|e| e.to_string());
+        }
+
+        tracing::info!(
+            group = self.group,
+            "staging a snapshot on the disk, because two copies of the data do not fit in memory"
+        );
+        let machine = self.machine.clone();
+        let header = Bytes::copy_from_slice(&begin.header);
+        let stage = move || {
+            let limit = machine.memory_limit().ok_or("the state machine has no memory limit")?;
+            let chunks = limit.stage(&header).map_err(|e| e.to_string())?;
+            Ok(Destination::Disk(StagedSnapshot { header, chunks }))
+        };
+        crate::runtime::blocking(stage).await.map_err(|e| e.to_string())?
+    }
+
+    fn check_memory_for(&self, partial: &Partial) -> Result<(), String> {
+        if matches!(partial.destination, Destination::Memory(_)) && self.needs_staging(Arrival::Partial) {
+            self.lacked_memory.store(true, Relaxed);
+            return Err("it does not fit in memory beside the present data; the next one is staged on the disk".into());
+        }
+        Ok(())
+    }
+
     async fn install(&self, begin: Begin, partial: Partial, total: u64) -> Result<Vote, Rejected> {
         if let Some(vote) = self.already_held(&begin).await? {
             return Ok(vote);
         }
         self.check_room_for(&partial, total)?;
-        let view = partial.finish().await?;
+        let snapshot = partial.finish(begin.system).await?;
         self.counters.snapshot_bytes_received.fetch_add(total, Relaxed);
         let last_membership = begin.membership;
         #[cfg(madsim)]
         let last_membership =
             if mutants::on(Mutant::SnapshotWithoutMembership) { StoredMembership::default() } else { last_membership };
         let meta = SnapshotMeta { last_log_id: begin.last_log_id, last_membership };
-        let snapshot = SnapshotData::received(view, begin.system, total);
         let installed = self
             .raft
             .install_full_snapshot(begin.vote, openraft::storage::Snapshot { meta, snapshot })
             .await
             .map_err(|fatal: openraft::errors::Fatal<TypeConfig>| plain(&fatal))?;
         self.wanted_bytes.store(0, Relaxed);
+        self.lacked_memory.store(false, Relaxed);
         Ok(installed.vote)
     }
 
@@ -362,7 +425,6 @@ mod tests {
 
     use super::*;
     use crate::codec::snapshot::{put_begin, put_end};
-    use crate::codec::system::SystemState;
     use crate::suite_tests::{LEADER, Nothing, entries, in_memory};
     use crate::types::{LogId, Member};
     use crate::{Start, View};
@@ -370,19 +432,7 @@ mod tests {
     #[test]
     fn a_partial_snapshot_is_kept_for_the_full_time_after_each_interruption() {
         let (kept, begin) = (PartialStore::default(), Bytes::from_static(b"beginning"));
-        let restore = Box::new(Nothing);
-        let first = kept.put(
-            begin.clone(),
-            Partial {
-                file_bytes: 0,
-                restore,
-                chunks: 1,
-                total: 1,
-                before: Some(0),
-                pending: Vec::new(),
-                pending_bytes: 0,
-            },
-        );
+        let first = kept.put(begin.clone(), Partial::new(Destination::Memory(Box::new(Nothing)), 0));
         let partial = kept.take(&begin).unwrap();
         let second = kept.put(begin.clone(), partial);
         kept.expire(first);

@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use openraft::raft::SnapshotResponse;
 
-use crate::api::{READ_AHEAD_CHUNKS, View};
+use crate::api::{MemoryLimit, READ_AHEAD_CHUNKS, View};
 use crate::codec::snapshot::{Resume, put_begin, put_end, put_piece};
 use crate::codec::system::SystemState;
 use crate::codec::wire::Reader;
@@ -26,6 +26,8 @@ use crate::types::{SnapshotMeta, TypeConfig, Vote};
 
 /// Maximum number of pieces without an answer. The receiver allows more.
 const PIECES: usize = 6;
+/// No further chunk is encoded in advance from this size on.
+const ENCODED_BYTES: usize = 2 << 20;
 /// An interrupted snapshot is resumed after this pause, and abandoned when it makes no progress for this time.
 const RESUME_PAUSE: Duration = Duration::from_millis(200);
 const RESUME_TIMEOUT: Duration = Duration::from_secs(30);
@@ -46,15 +48,43 @@ struct Outgoing {
 }
 
 impl Outgoing {
-    async fn new(snapshot: Snapshot) -> Option<Self> {
+    async fn new(snapshot: Snapshot, memory_limit: Option<&dyn MemoryLimit>) -> Option<Self> {
         let view = snapshot.snapshot.view?;
         let listed = runtime::blocking(move || {
             let ids = view.chunks().map(|(id, _)| id).collect();
             (view, ids)
         });
         let (view, ids) = listed.await.ok()?;
+        let view = match memory_limit {
+            Some(limit) => limit.for_slow_reader(view),
+            None => view,
+        };
+
         let (meta, system) = (snapshot.meta, snapshot.snapshot.system);
         Some(Self { meta, system, header: view.header(), view, ids, released: None, unreleased: 0 })
+    }
+
+    /// Encodes the chunk at this position, and some after it. That takes another thread, because they may be on the disk.
+    async fn encode_from(&self, first: usize) -> Result<VecDeque<Vec<u8>>, String> {
+        let ids: Vec<u128> = self.ids[first..].iter().take(READ_AHEAD_CHUNKS).copied().collect();
+        let view = self.view.clone();
+
+        let encode = move || {
+            view.read_ahead(&ids);
+            let mut chunks = VecDeque::new();
+            let mut total = 0;
+            for id in ids {
+                let mut bytes = Vec::new();
+                view.encode(id, &mut bytes);
+                total += bytes.len();
+                chunks.push_back(bytes);
+                if total >= ENCODED_BYTES {
+                    break;
+                }
+            }
+            view.failure().map_or(Ok(chunks), Err)
+        };
+        runtime::blocking(encode).await.map_err(|error| error.to_string())?
     }
 
     /// Records that the receiver has this piece, and releases the part of the view that was sent.
@@ -86,7 +116,7 @@ impl Client {
         snapshot: Snapshot,
         sent: &AtomicU64,
     ) -> Result<SnapshotResponse<TypeConfig>, RequestError> {
-        let Some(mut outgoing) = Outgoing::new(snapshot).await else {
+        let Some(mut outgoing) = Outgoing::new(snapshot, self.network.machine.memory_limit()).await else {
             return Err(RequestError::Rejected(0, "there is no data to send yet".into()));
         };
         let (mut moved, mut before) = (Instant::now(), 0);
@@ -144,18 +174,14 @@ impl Client {
         let mut progress = SnapshotProgress { chunks_done: resume.chunks, chunks_total, bytes_sent: resume.bytes };
         let mut limit = RateLimit::new(self.network.snapshot_rate);
         let mut open: VecDeque<Piece> = VecDeque::new();
-        let mut bytes = Vec::new();
         let first = outgoing.ids.partition_point(|id| *id < resume.from);
+        let mut encoded = VecDeque::new();
         for at in first..outgoing.ids.len() {
             let id = outgoing.ids[at];
-            if (at - first).is_multiple_of(READ_AHEAD_CHUNKS) && outgoing.view.is_paged() {
-                let next: Vec<u128> = outgoing.ids[at..].iter().take(READ_AHEAD_CHUNKS).copied().collect();
-                let view = outgoing.view.clone();
-                let read = runtime::blocking(move || view.read_ahead(&next)).await;
-                read.map_err(|error| RequestError::Rejected(0, error.to_string()))?;
+            if encoded.is_empty() {
+                encoded = outgoing.encode_from(at).await.map_err(|why| RequestError::Rejected(0, why))?;
             }
-            bytes.clear();
-            outgoing.view.encode(id, &mut bytes);
+            let bytes = encoded.pop_front().unwrap_or_default();
             let mut rest = &bytes[..];
             loop {
                 let (piece, after) = rest.split_at(rest.len().min(self.network.piece_bytes));

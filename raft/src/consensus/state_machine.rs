@@ -18,7 +18,7 @@ use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use parking_lot::Mutex;
 use quorate_storage::checkpoint::CheckpointError;
 
-use crate::api::{ApplyError, BoxFuture, StateMachine, View};
+use crate::api::{ApplyError, BoxFuture, MemoryLimit, StateMachine, View};
 use crate::codec::manifest::decode_manifest;
 use crate::codec::system::{SystemCommand, SystemState};
 use crate::codec::wire::Malformed;
@@ -28,6 +28,7 @@ use crate::consensus::digests::{DigestAt, Digests};
 use crate::consensus::health::Health;
 use crate::consensus::log_store::LogStore;
 use crate::consensus::panics::Panics;
+use crate::consensus::staged::StagedSnapshot;
 use crate::runtime::{self, Instant};
 use crate::signal::Signal;
 use crate::skips::Skips;
@@ -49,10 +50,12 @@ const LONGEST_TURN: Duration = Duration::from_millis(5);
 pub(crate) type RaftHandle = openraft::Raft<TypeConfig, StateMachineAdapter>;
 pub(crate) type Snapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotData>;
 
-/// A snapshot in memory.
+/// The contents of a snapshot. The default has none: openraft often asks only for the position.
+#[derive(Default)]
 pub(crate) struct SnapshotData {
-    /// `None` where openraft only asks for the position.
     pub(crate) view: Option<Arc<dyn View>>,
+    /// Takes the place of the view.
+    staged: Option<StagedSnapshot>,
     pub(crate) system: SystemState,
     /// Its size, if it came from another member.
     received_bytes: Option<u64>,
@@ -60,7 +63,11 @@ pub(crate) struct SnapshotData {
 
 impl SnapshotData {
     pub(crate) fn received(view: Arc<dyn View>, system: SystemState, bytes: u64) -> Self {
-        Self { view: Some(view), system, received_bytes: Some(bytes) }
+        Self { view: Some(view), staged: None, system, received_bytes: Some(bytes) }
+    }
+
+    pub(super) fn staged(staged: StagedSnapshot, system: SystemState, bytes: u64) -> Self {
+        Self { view: None, staged: Some(staged), system, received_bytes: Some(bytes) }
     }
 }
 
@@ -285,6 +292,11 @@ impl StateMachineAdapter {
         self.shared.machine.wants_checkpoint()
     }
 
+    /// See [`StateMachine::memory_limit`].
+    pub(crate) fn memory_limit(&self) -> Option<&dyn MemoryLimit> {
+        self.shared.machine.memory_limit()
+    }
+
     /// Returns the CPU time that the last digest of the state took.
     pub(crate) fn digest_work(&self) -> Duration {
         self.shared.digests.work()
@@ -293,6 +305,20 @@ impl StateMachineAdapter {
     /// Returns the digest of this member's state at a position.
     pub(crate) fn digest_at(&self, index: u64) -> DigestAt {
         self.shared.digests.at(index, self.applied_index())
+    }
+
+    /// Builds the state of a snapshot in place of the present one. An error stops the member, but is no damage.
+    async fn load_staged(&self, staged: StagedSnapshot) -> io::Result<Arc<dyn View>> {
+        let shared = &*self.shared;
+        // A digest and a checkpoint would keep the present state in memory.
+        shared.digests.reset();
+        drop(shared.checkpoints.contents.lock().await);
+
+        tracing::info!(group = shared.checkpoints.group, "replacing the data with a staged snapshot");
+        let loaded = staged.load(&shared.machine, || shared.is_deleted.load(SeqCst)).await;
+        loaded.map_err(|error| {
+            io::Error::other(format!("cannot load a snapshot: {error}; the log and the last checkpoint are intact"))
+        })
     }
 
     /// Makes the state of a snapshot durable. If the disk has filled up meanwhile, this waits for room: openraft would
@@ -329,10 +355,13 @@ impl StateMachineAdapter {
 
     /// Applies an entry without delaying heartbeats: an entry that takes long is applied on another thread.
     async fn apply_entry(&self, payload: Payload, log_id: LogId, want_replies: bool) -> io::Result<Replies> {
-        if let Payload::Normal(Data::App(bytes)) = &payload
-            && let Some(preparation) = self.shared.machine.prepare(bytes)
-        {
-            self.prepare(preparation).await?;
+        if let Payload::Normal(Data::App(bytes)) = &payload {
+            if let Some(relieved) = self.memory_limit().and_then(|limit| limit.wait_for(bytes.len())) {
+                relieved.await;
+            }
+            if let Some(preparation) = self.shared.machine.prepare(bytes) {
+                self.prepare(preparation).await?;
+            }
         }
         if !self.shared.panics.needs_guard(log_id.index()) {
             let quickly = |bytes: &Bytes| self.shared.machine.apply_quickly(bytes, want_replies);
@@ -427,7 +456,7 @@ impl StateMachineAdapter {
                 let command = SystemCommand::decode(bytes.clone()).map_err(corrupt)?;
                 // Replayed positions are not compared.
                 if let (SystemCommand::Check { hurry }, Some(health)) = (&command, shared.health.get()) {
-                    shared.digests.mark(log_id.index(), shared.machine.view(), *hurry, health.clone());
+                    shared.digests.mark(log_id.index(), &*shared.machine, *hurry, health.clone());
                 }
                 let answer = shared.applied.lock().system.apply(&command);
                 shared.version.fetch_add(1, SeqCst);
@@ -456,8 +485,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let meta = self.build().await?;
         // openraft keeps only the position. A member that needs the state gets a fresh view.
-        let snapshot = SnapshotData { view: None, system: SystemState::default(), received_bytes: None };
-        Ok(Snapshot { meta, snapshot })
+        Ok(Snapshot { meta, snapshot: SnapshotData::default() })
     }
 }
 
@@ -502,15 +530,19 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
             view: Some(self.shared.machine.for_checkpoint(self.shared.machine.view())),
             applied: self.applied(),
             is_wanted: self.wants_checkpoint(),
+            relief: self.memory_limit().map(MemoryLimit::begin_relief),
         }
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> io::Result<()> {
-        let view = snapshot.view.ok_or_else(|| corrupt("a snapshot without a state"))?;
         let applied =
             Applied { last: meta.last_log_id, membership: meta.last_membership.clone(), system: snapshot.system };
         // A checkpoint that is being written is older than the snapshot and ends here.
         self.shared.checkpoints.installing.store(true, SeqCst);
+        let view = match snapshot.staged {
+            Some(staged) => self.load_staged(staged).await?,
+            None => snapshot.view.ok_or_else(|| corrupt("a snapshot without a state"))?,
+        };
         let written = self.write_installed(&view, &applied).await;
         self.shared.checkpoints.installing.store(false, SeqCst);
         let mut contents = written?;
@@ -540,10 +572,7 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
         if self.shared.health.get().is_none() {
             // While it starts, openraft purges the log up to this position: it must be durable.
             let meta = self.shared.checkpoints.contents.lock().await.meta.clone();
-            return Ok(meta.map(|meta| Snapshot {
-                meta,
-                snapshot: SnapshotData { view: None, system: SystemState::default(), received_bytes: None },
-            }));
+            return Ok(meta.map(|meta| Snapshot { meta, snapshot: SnapshotData::default() }));
         }
         let applied = self.applied();
         if applied.last.is_none() {
@@ -551,6 +580,6 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
         }
         let meta = applied.meta();
         let view = Some(self.shared.machine.view());
-        Ok(Some(Snapshot { meta, snapshot: SnapshotData { view, system: applied.system, received_bytes: None } }))
+        Ok(Some(Snapshot { meta, snapshot: SnapshotData { view, system: applied.system, ..SnapshotData::default() } }))
     }
 }

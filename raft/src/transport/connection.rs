@@ -60,7 +60,8 @@ type Part = Result<(Bytes, bool), RequestError>;
 
 enum Waiting {
     Once(oneshot::Sender<Answer>, Arc<AtomicBool>),
-    Parts(mpsc::Sender<Part>, Arc<AtomicBool>),
+    /// The number is the size of the parts so far.
+    Parts(mpsc::Sender<Part>, Arc<AtomicBool>, usize),
     Many(mpsc::Sender<Answer>),
 }
 
@@ -125,7 +126,7 @@ impl Connection {
         for (_, one) in waiting.into_iter().flatten() {
             match one {
                 Waiting::Once(tx, taken) => drop(tx.send(Err(error(&taken)))),
-                Waiting::Parts(tx, taken) => _ = tx.push(Err(error(&taken))),
+                Waiting::Parts(tx, taken, _) => _ = tx.push(Err(error(&taken))),
                 Waiting::Many(tx) => _ = tx.push(Err(RequestError::Unknown(why.to_owned()))),
             }
         }
@@ -252,7 +253,7 @@ impl Connection {
         };
         let (tx, mut parts) = mpsc::unbounded();
         let taken = Arc::new(AtomicBool::new(false));
-        self.wait_for(request, Waiting::Parts(tx, taken.clone()))?;
+        self.wait_for(request, Waiting::Parts(tx, taken.clone(), 0))?;
         let _guard = Forget { connection: self, request };
         self.push(Lane::Bulk, Outgoing { taken: Some(taken.clone()), permit, ..outgoing })?;
         let first = tokio::select! {
@@ -287,6 +288,19 @@ impl Connection {
         Ok(Exchange { connection: self, group, request, answers, end: None })
     }
 
+    /// Counts a part of a long answer, and ends its call unless an answer of that size `fits`.
+    pub(super) fn count_part(&self, part: &Frame, fits: impl FnOnce(usize) -> bool) {
+        let mut waiting = self.waiting.lock();
+        let Some(waiting) = waiting.as_mut() else { return };
+        let Some(Waiting::Parts(tx, _, bytes)) = waiting.get_mut(&part.request) else { return };
+
+        *bytes += part.body.len();
+        if !fits(*bytes) {
+            tx.push(Err(RequestError::Unknown(crate::error::NO_MEMORY_FOR_ANSWER.into())));
+            waiting.remove(&part.request);
+        }
+    }
+
     /// Hands an answer to the request that waits for it. If there is none, the caller has given up.
     pub(super) fn answered(&self, frame: Frame) {
         let last = frame.kind != Kind::Part;
@@ -302,7 +316,7 @@ impl Connection {
             Some(Waiting::Many(tx)) => {
                 tx.push(answer);
             }
-            Some(Waiting::Parts(tx, _)) => {
+            Some(Waiting::Parts(tx, ..)) => {
                 tx.push(answer.map(|piece| (piece, last)));
                 if last {
                     waiting.remove(&frame.request);

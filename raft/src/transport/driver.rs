@@ -79,7 +79,11 @@ async fn read<R: AsyncRead + Unpin>(
         for _ in 0..TURN {
             let Some(frame) = frames.next().await? else { return Ok(()) };
             match frame.kind {
-                Kind::Reply | Kind::Failure | Kind::Part => connection.answered(frame),
+                Kind::Reply | Kind::Failure => connection.answered(frame),
+                Kind::Part => {
+                    connection.count_part(&frame, |bytes| shared.answer_fits.get().is_none_or(|fits| fits(bytes)));
+                    connection.answered(frame);
+                }
                 Kind::Goodbye => {
                     // The other side waits for the answers that this node owes it, and then closes.
                     let (code, reason) = read_failure(&frame.body);

@@ -165,6 +165,10 @@ impl Transport {
         self.shared.services.lock().insert(service.into(), (Spawner::current(), handler));
     }
 
+    pub(crate) fn limit_answers(&self, fits: impl Fn(usize) -> bool + Send + Sync + 'static) {
+        let _ = self.shared.answer_fits.set(Box::new(fits));
+    }
+
     /// Returns a peer, and dials it from now on.
     pub(crate) fn peer(&self, id: MemberId, member: &Member) -> Arc<Peer> {
         let mut peers = self.shared.peers.lock();

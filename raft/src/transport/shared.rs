@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::SeqCst};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -43,6 +43,8 @@ pub(crate) struct Shared {
     pub(super) directory: Directory,
     pub(super) security: Security,
     pub(super) frame_limit: usize,
+    /// See [`Node::limit_answers`](crate::Node::limit_answers).
+    pub(super) answer_fits: OnceLock<Box<dyn Fn(usize) -> bool + Send + Sync>>,
     /// Identifies this run of the process.
     pub(super) run_id: u128,
     /// The runtime on which connections run.
@@ -74,6 +76,7 @@ impl Shared {
             directory,
             security,
             frame_limit,
+            answer_fits: OnceLock::new(),
             run_id: new_run_id(),
             home: Spawner::current(),
             groups: Mutex::default(),
