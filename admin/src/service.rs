@@ -445,6 +445,7 @@ impl AdminService {
                 }))
                 .chain(self.cluster.iter().filter_map(|cluster| cluster.member.metrics.floor_warning()))
                 .chain(self.cluster.iter().filter_map(|cluster| cluster.member.metrics.process_limit_warning()))
+                .chain(self.cluster.iter().flat_map(|cluster| cluster.member.peer_capacity_warnings()))
                 .chain(status.disk_hangs.map(disk_hangs))
                 .chain(self.cluster.iter().filter_map(|cluster| flash::warning(&cluster.member)))
                 .chain(mixed_sync_policies(&profiles))

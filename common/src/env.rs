@@ -34,6 +34,11 @@ pub trait Env: Send + Sync + 'static {
     #[cfg(madsim)]
     fn map_script_memory(&self) {}
 
+    /// The resident memory of the process in bytes.
+    fn resident_bytes(&self) -> u64 {
+        crate::metrics::process::resident_bytes()
+    }
+
     /// Wall clock in milliseconds since 1970.
     fn wall_ms(&self) -> u64 {
         self.wall_us() / 1000

@@ -24,6 +24,8 @@ pub const LOADING: CmdError = CmdError::fixed("LOADING Redis is loading the data
 
 /// The time that closed connections get to free their memory, before all connections are measured again.
 const EVICTION_PAUSE: Duration = Duration::from_millis(5);
+/// A connection with only small requests and replies takes less.
+const ORDINARY_BYTES: usize = 32 << 10;
 
 /// What the ports of some sessions lead to.
 pub(crate) enum Port {
@@ -187,7 +189,23 @@ impl Shared {
         closed + over_budget > 0
     }
 
-    /// Counts and logs connections that were closed because of the local account.
+    /// Closes the largest connections of some tenants, until the others take at most this much. Ordinary ones stay.
+    pub fn close_largest(tenants: &[Arc<Self>], most_bytes: usize) {
+        let open = tenants.iter().flat_map(|tenant| tenant.clients.list()).filter(|client| !client.is_killed());
+        let mut sizes = Vec::from_iter(open.map(|client| (client.charged_bytes().0, client)));
+        sizes.retain(|(bytes, _)| *bytes > ORDINARY_BYTES);
+        sizes.sort_by_key(|(bytes, _)| *bytes);
+
+        let mut total: usize = sizes.iter().map(|(bytes, _)| bytes).sum();
+        while total > most_bytes
+            && let Some((bytes, client)) = sizes.pop()
+        {
+            client.close_for_memory();
+            total -= bytes;
+        }
+    }
+
+    /// Counts and logs connections that were closed because of the local account, or of the member's limit.
     pub(crate) fn report_local_limit(&self, closed: u64) {
         self.metrics.evicted_clients.add(closed);
         if closed > 0 && self.metrics.client_lines.admits() {
@@ -195,7 +213,8 @@ impl Shared {
                 tenant = self.name(),
                 closed,
                 limit = self.metrics.local_limit(),
-                "closed the largest connections, because the tenant has reached its limit of local memory"
+                "closed the largest connections, because the tenant has reached its limit of local memory, or the member its \
+                 memory-limit"
             );
         }
     }

@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::base::buckets::{ALL_BUCKETS, Buckets};
+use crate::base::buckets::{ALL_BUCKETS, BUCKET_SLOTS, Buckets, bucket_of};
 use crate::base::level::LEVEL;
 use crate::commands::object::Restored;
 use crate::cx::ReadCx;
@@ -84,13 +84,19 @@ impl<'a> Export<'a> {
     /// Looks at all keys.
     pub fn contents(&self) -> Contents {
         let has_functions = ReadCx::new(self.view, 0, 0, 0).libraries().into_iter().next().is_some();
-        let mut kinds = Contents::FUNCTIONS * u8::from(has_functions);
-        for item in self.view.dbs.iter().flat_map(|slots| slots.scan_buckets(self.buckets)) {
+        let of_functions = Contents::FUNCTIONS * u8::from(has_functions);
+        Contents(self.databases().fold(of_functions, |kinds, db| kinds | self.kinds_in(db)))
+    }
+
+    /// The bits of [`Contents`] for the keys of a database.
+    fn kinds_in(&self, db: usize) -> u8 {
+        let mut kinds = 0;
+        for item in self.view.dbs[db].scan_buckets(self.buckets) {
             kinds |= Contents::STREAMS * u8::from(matches!(item.event_class(), event::STREAM | event::MODULE));
             kinds |= Contents::FIELD_TTLS * u8::from(item.next_element_expiry() != NEVER);
             kinds |= Contents::UNFIT * u8::from(!item.value().exchange().fits(self.target));
         }
-        Contents(kinds)
+        kinds
     }
 
     /// What the file lacks, because the target cannot hold it.
@@ -116,20 +122,58 @@ impl<'a> Export<'a> {
         part.flow()
     }
 
+    /// Passes the same bytes as [`Export::write_part`] to `sink`, and frees the keys of each bucket once they are written. Returns
+    /// the [contents](Export::contents).
+    pub fn drain_part(view: &mut View, target: Target, buckets: Buckets, sink: Sink<'_>) -> ControlFlow<(), Contents> {
+        let mut part = Dump::unchecked(sink);
+        let mut contents = Export::of_shard(view, target, 0).contents();
+        let whole = Export::of_shard(view, target, buckets);
+        whole.write_functions(&mut part);
+
+        for db in Vec::from_iter(whole.databases()) {
+            select_database(db, &mut part);
+            for last_slot in (1..=Buckets::BITS as u16).map(|count| count * BUCKET_SLOTS - 1) {
+                let bucket = Export::of_shard(view, target, buckets & bucket_of(last_slot));
+                contents.0 |= bucket.kinds_in(db);
+                bucket.write_keys(db, &mut part)?;
+                view.dbs[db].release(last_slot);
+            }
+        }
+
+        part.flush();
+        part.flow()?;
+        ControlFlow::Continue(contents)
+    }
+
     fn write_data(&self, file: &mut Dump<'_>) -> ControlFlow<()> {
+        self.write_functions(file);
+        for db in self.databases() {
+            select_database(db, file);
+            self.write_keys(db, file)?;
+        }
+        ControlFlow::Continue(())
+    }
+
+    /// The databases that the file has.
+    fn databases(&self) -> impl Iterator<Item = usize> {
+        (0..self.view.dbs.len()).filter(|db| self.buckets != 0 && self.view.dbs[*db].len() > 0)
+    }
+
+    fn write_functions(&self, file: &mut Dump<'_>) {
         if self.has_functions && self.target != Target::Redis6 {
             for source in ReadCx::new(self.view, 0, 0, 0).libraries() {
                 file.byte(245);
                 file.string(&source);
             }
         }
-        for (db, slots) in self.view.dbs.iter().enumerate().filter(|(_, slots)| self.buckets != 0 && slots.len() > 0) {
-            file.byte(254);
-            file.length(db);
-            for item in slots.scan_buckets(self.buckets).filter(|item| item.value().exchange().fits(self.target)) {
-                self.write_key(&item, file);
-                file.flow()?;
-            }
+    }
+
+    fn write_keys(&self, db: usize, file: &mut Dump<'_>) -> ControlFlow<()> {
+        for item in
+            self.view.dbs[db].scan_buckets(self.buckets).filter(|item| item.value().exchange().fits(self.target))
+        {
+            self.write_key(&item, file);
+            file.flow()?;
         }
         ControlFlow::Continue(())
     }
@@ -145,6 +189,11 @@ impl<'a> Export<'a> {
         file.string(item.key());
         value.exchange().export(rdb_type, self.view.now_ms, file);
     }
+}
+
+fn select_database(db: usize, file: &mut Dump<'_>) {
+    file.byte(254);
+    file.length(db);
 }
 
 /// A key, to compare it with that of another server. Only a digest or a comparison reads a split value from flash, and

@@ -13,7 +13,7 @@ use quorate_common::metrics::local::Purpose;
 use quorate_keyspace::sites::{Page, Progress, Reply, Round, Site, Sites, Step};
 use quorate_keyspace::{Buckets, Layout, View, level, steps};
 use quorate_raft::Backoff;
-use quorate_shard::shard::engine::until_revoked;
+use quorate_shard::shard::engine::{until_revoked, until_too_costly};
 use quorate_shard::shard::executor::Executor;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -285,7 +285,8 @@ impl Sender<'_> {
             let page_bytes = window.page_bytes.min(self.largest_page(view.layout().buckets));
             let mut round =
                 view.round(self.peer.id, &progress, page_bytes).ok_or_else(no_peer)?.after(&window.bookmarks);
-            let revoked = until_revoked(&view);
+            let revoked =
+                futures_util::future::select(Box::pin(until_revoked(&view)), Box::pin(until_too_costly(&view)));
             sent = view.revision();
             drop(view);
             if has_changed && began < heartbeat_at {
@@ -298,7 +299,7 @@ impl Sender<'_> {
             self.update(|status| status.observe(cursor));
             let changed_bytes = tokio::select! {
                 biased;
-                () = revoked => Err(Error::Temporary("the round has kept too much old data; the next one continues".into())),
+                _ = revoked => Err(Error::Temporary("the round has kept too much old data; the next one continues".into())),
                 sent = self.send_pages(peer, round, window) => sent,
             }?;
             if window.is_rejected {

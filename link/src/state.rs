@@ -111,7 +111,9 @@ impl<'a> Writer<'a> {
         if is_full(self.router.primary()) || has_full_shard {
             let has_quota = self.router.primary().engine().memory().shard_sizes().is_some();
             let or_quota = if has_quota { ", or the tenant's with 'quorate tenant set'" } else { "" };
-            return Err(Error::Fatal(format!("the group has reached maxmemory: raise it on all members{or_quota}")));
+            return Err(Error::Fatal(format!(
+                "the group has reached maxmemory or memory-limit: raise it on all members{or_quota}"
+            )));
         }
         Ok(())
     }

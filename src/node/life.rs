@@ -29,6 +29,7 @@ use quorate_storage::changes::Store;
 use quorate_storage::checkpoint::CheckpointConfig;
 use quorate_storage::disk::Disk;
 use quorate_storage::identity::DataDir;
+use quorate_storage::scratch::ScratchDir;
 use quorate_storage::wal::{SyncPolicy, WalConfig};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -38,7 +39,7 @@ use super::ports::Ports;
 use super::replicas::Replicas;
 use super::services::{OpeningTenant, ServedShard};
 use super::tenants::{Failure, OpenTenant, Tenants};
-use super::{META_GROUP, Start, services, users};
+use super::{META_GROUP, Start, memory, services, users};
 
 /// A member from the moment its ports are bound.
 struct Bound {
@@ -79,6 +80,7 @@ pub(super) async fn bring_up<'a>(
     let dir = DataDir::open(environment.disk(), &settings.dir())?;
     let member = Member::new(settings.clone(), environment.env(), environment.tls(), stop.clone(), catalog().names());
     member.flash.use_disk(environment.disk());
+    member.metrics.local.headroom().set_scratch_dir(ScratchDir::new(environment.disk(), settings.dir()));
     let default = Shared::new(member.add_tenant(META_GROUP, TenantRecord::of_default(&Catalog::default())));
     users::prepare(&default, &dir)?;
     // Before the member joins or creates a group.
@@ -124,6 +126,8 @@ impl Bound {
         let node = self.open_node(&found, opening.skips.clone(), environment).await?;
         let flash = self.member.flash.clone();
         node.watch_file(move || flash.pending_transfer());
+        let headroom = self.member.metrics.local.headroom().clone();
+        node.limit_answers(move |bytes| bytes <= headroom.share() || !headroom.is_exhausted());
         let group = node.main_group(META_GROUP);
         if found.has_run_before() {
             node.preview(&group).await;
@@ -225,6 +229,7 @@ impl Bound {
         let mut tasks = vec![
             Task::start(users::mark_later(self.default.tenant().clone(), &self.dir)),
             Task::start(services::sample_metrics(self.member.clone())),
+            Task::start(memory::relieve_pressure(self.member.clone())),
             Task::start(self.member.clone().enforce_caps()),
         ];
         if let Some(sentinel) = &self.ports.sentinel {

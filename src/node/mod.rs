@@ -9,6 +9,7 @@ pub mod check;
 mod environment;
 mod identity;
 mod life;
+mod memory;
 pub mod offline;
 mod ports;
 #[cfg(not(madsim))]

@@ -153,7 +153,9 @@ fn serve_admin(ServedShard { shard, admin, .. }: &ServedShard) -> Task<()> {
 pub(super) async fn sample_metrics(member: Arc<Member>) {
     let mut inherited = member.settings.generation();
     let mut sampled_traffic = BTreeMap::<String, u64>::new();
+    let mut has_full_peer = false;
     for tick in 0_u64.. {
+        super::memory::sample(&member);
         if std::mem::replace(&mut inherited, member.settings.generation()) != inherited {
             member.share_settings();
         }
@@ -161,6 +163,9 @@ pub(super) async fn sample_metrics(member: Arc<Member>) {
         let is_round_of_all = tick % IDLE_TICKS == 0;
         if is_round_of_all {
             sampled_traffic.clear();
+        }
+        if is_round_of_all || has_full_peer {
+            has_full_peer = member.follow_peer_capacities();
         }
         for tenant in member.tenants.all() {
             // The memory of the whole process also changes without clients.

@@ -121,6 +121,8 @@ pub enum Mutant {
     PromiseAfterWithdrawal,
     /// A member forgets its promise when the leader's port refuses a connection.
     RefusalTakenAsProof,
+    /// A member reads its own replica after that has freed its data for a snapshot.
+    VacantReplicaServes,
 }
 
 thread_local!(static HERE: Cell<Option<Mutant>> = const { Cell::new(None) });

@@ -5,24 +5,28 @@
 //!
 //! * Each cache and each kind of buffer takes at most a [share](Headroom::share) of the headroom.
 //! * Work that can fail asks for the [free bytes](Headroom::free_bytes) first.
-//! * All other work reacts to the [`Pressure`], which follows the measured memory of the process.
+//! * All other work reacts to the [`Pressure`], which follows the measured memory of the process. It frees memory as a
+//!   [`Relief`], or it waits for one.
 
 mod control_group;
+mod marks;
+mod relief;
+mod requests;
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
 
+use parking_lot::Mutex;
 use quorate_raft::Signal;
+use quorate_storage::scratch::ScratchDir;
 
+use self::marks::Marks;
+pub(crate) use self::marks::fitting_maxmemory;
+pub use self::relief::Relief;
+use self::relief::Reliefs;
+use self::requests::LargeRequests;
+pub use self::requests::{LargeRequest, no_room_for_request};
 use crate::allocator::touched_bytes;
-
-/// What a member needs beside its data: this much, and a quarter of the data.
-const FIXED_BYTES: u64 = 150 << 20;
-/// The *reserve* is for the kernel's buffers, and for work that can neither fail nor wait. It is one of this many parts of the limit.
-const RESERVE_PARTS: u64 = 10;
-const LEAST_RESERVE_BYTES: u64 = 40 << 20;
-/// See [`Headroom::share`].
-const SHARE_PARTS: u64 = 12;
 
 /// The limit of the process's control group, or the machine's memory if that is less. 0 if both are unknown.
 pub(crate) fn detect_limit(machine_bytes: u64) -> u64 {
@@ -30,26 +34,25 @@ pub(crate) fn detect_limit(machine_bytes: u64) -> u64 {
     of_group.map_or(machine_bytes, |limit| limit.min(machine_bytes))
 }
 
-/// The largest `maxmemory` that suits a limit. A very small container still gets half of its memory for data.
-pub(crate) fn fitting_maxmemory(limit: u64) -> u64 {
-    let by_formula = limit.saturating_sub(FIXED_BYTES) / 5 * 4;
-    by_formula.max(limit / 2)
-}
-
-fn reserve_bytes(limit: u64) -> u64 {
-    let least = LEAST_RESERVE_BYTES.min(limit / 5);
-    least.max(limit / RESERVE_PARTS)
-}
-
-/// How near a member is to its limit.
+/// How near a member is to its limit. `marks.rs` has the boundaries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Pressure {
     /// Nothing has to change.
     Low,
-    /// Less than half of the reserve's size is free. Work that gives memory back begins, and runs without pauses.
+    /// Work that gives memory back begins, and runs without pauses.
     High,
-    /// The member uses its reserve. Work that needs memory waits or fails.
+    /// Work that needs memory waits or fails.
     Critical,
+}
+
+impl Pressure {
+    fn of(bytes: u64, high: u64, critical: u64) -> Self {
+        match bytes {
+            _ if bytes < high => Self::Low,
+            _ if bytes < critical => Self::High,
+            _ => Self::Critical,
+        }
+    }
 }
 
 /// A member's limit, and what it knows about its resident memory.
@@ -57,12 +60,14 @@ pub enum Pressure {
 pub struct Headroom {
     /// 0: none.
     limit: AtomicU64,
-    /// The data at which a member without `maxmemory` rejects growing writes. 0 if it has `maxmemory`, or no limit.
+    maxmemory: AtomicU64,
+    /// See [`Headroom::data_limit`]; 0: none.
     data_limit: AtomicU64,
     /// The resident bytes that were not allocated at the last sample: code, stacks, interpreters, and gaps between keys.
     unallocated: AtomicU64,
-    /// The number of [`Relief`]s.
-    reliefs: AtomicU64,
+    reliefs: Mutex<Reliefs>,
+    requests: LargeRequests,
+    scratch_dir: OnceLock<Arc<ScratchDir>>,
     /// Notified when the pressure may have changed, and when a [`Relief`] ends.
     changed: Signal,
     /// The log has reported that the data is near its limit.
@@ -72,74 +77,107 @@ pub struct Headroom {
 impl Headroom {
     pub(crate) fn configure(&self, limit: u64, maxmemory: u64) {
         self.limit.store(limit, Relaxed);
-        self.data_limit.store(if maxmemory == 0 { fitting_maxmemory(limit) } else { 0 }, Relaxed);
+        self.maxmemory.store(maxmemory, Relaxed);
+
+        let data_limit = |marks: Marks| if maxmemory == 0 { fitting_maxmemory(limit) } else { marks.overfull() };
+        self.data_limit.store(self.marks().map_or(0, data_limit), Relaxed);
+    }
+
+    #[inline]
+    fn marks(&self) -> Option<Marks> {
+        Some(Marks { limit: self.limit(), maxmemory: self.maxmemory.load(Relaxed) }).filter(|marks| marks.limit > 0)
     }
 
     /// The limit in bytes; 0: none.
+    #[inline]
     pub(crate) fn limit(&self) -> u64 {
         self.limit.load(Relaxed)
     }
 
-    /// The limit that takes the place of `maxmemory`, if that is not set.
+    /// The data from which the member rejects growing writes, whatever the tenants' policies are. Without `maxmemory`, it takes the
+    /// place of that setting.
     #[inline]
     pub(crate) fn data_limit(&self) -> Option<u64> {
         Some(self.data_limit.load(Relaxed)).filter(|limit| *limit > 0)
     }
 
-    /// The most that one cache, or the buffers of one kind of work, should take.
-    pub fn share(&self) -> usize {
-        match self.limit() {
-            0 => usize::MAX,
-            limit => usize::try_from((limit - fitting_maxmemory(limit)) / SHARE_PARTS).unwrap_or(usize::MAX),
-        }
+    /// The most data that other members and sites should give this member.
+    pub fn capacity(&self) -> Option<u64> {
+        self.marks().map(Marks::capacity)
     }
 
-    /// Records a sample. Asking the kernel is too slow for each request, so the allocator's count shows the growth since then.
-    pub(crate) fn note_resident(&self, resident: u64) {
-        self.unallocated.store(resident.saturating_sub(touched_bytes()), Relaxed);
+    /// Whether the member could load this much data, and still work.
+    pub fn can_hold(&self, data_bytes: u64) -> bool {
+        self.marks().is_none_or(|marks| data_bytes <= marks.overfull().max(marks.critical_allocation()))
+    }
+
+    /// The most that one cache, or the buffers of one kind of work, should take.
+    pub fn share(&self) -> usize {
+        self.marks().and_then(|marks| usize::try_from(marks.share()).ok()).unwrap_or(usize::MAX)
+    }
+
+    /// Sets where work keeps the data that does not fit in memory.
+    pub fn set_scratch_dir(&self, dir: Arc<ScratchDir>) {
+        self.scratch_dir.get_or_init(|| dir);
+    }
+
+    /// That directory, if the member has a limit.
+    pub fn scratch_dir(&self) -> Option<&Arc<ScratchDir>> {
+        self.scratch_dir.get().filter(|_| self.limit() > 0)
+    }
+
+    /// Records a sample, and returns the part of it that is not allocated. Asking the kernel is too slow for each request, so the
+    /// allocator's count shows the growth since then.
+    pub fn note_resident(&self, resident: u64) -> u64 {
+        let unallocated = resident.saturating_sub(allocated_bytes());
+        self.unallocated.store(unallocated, Relaxed);
         self.changed.notify();
+        unallocated
+    }
+
+    #[inline]
+    fn resident_bytes(&self) -> u64 {
+        allocated_bytes() + self.unallocated.load(Relaxed)
     }
 
     /// The bytes that are left for work that can fail.
     #[inline]
     pub fn free_bytes(&self) -> u64 {
-        match self.limit() {
-            0 => u64::MAX,
-            limit => (limit - reserve_bytes(limit)).saturating_sub(touched_bytes() + self.unallocated.load(Relaxed)),
-        }
+        self.marks().map_or(u64::MAX, |marks| marks.critical().saturating_sub(self.resident_bytes()))
     }
 
     /// The present pressure.
     #[inline]
     pub fn pressure(&self) -> Pressure {
-        match self.free_bytes() {
-            0 => Pressure::Critical,
-            free if free < reserve_bytes(self.limit()) / 2 => Pressure::High,
-            _ => Pressure::Low,
-        }
+        self.marks().map_or(Pressure::Low, |marks| Pressure::of(self.resident_bytes(), marks.high(), marks.critical()))
+    }
+
+    /// The pressure by the allocated bytes alone, which has lower marks.
+    #[inline]
+    pub(crate) fn allocation_pressure(&self) -> Pressure {
+        let pressure =
+            |marks: Marks| Pressure::of(allocated_bytes(), marks.high_allocation(), marks.critical_allocation());
+        self.marks().map_or(Pressure::Low, pressure)
+    }
+
+    /// Whether half of the reserve is used. The member then gives up work that it has accepted, and closes large connections.
+    pub fn is_exhausted(&self) -> bool {
+        self.marks().is_some_and(|marks| self.resident_bytes() >= marks.exhausted())
+    }
+
+    /// Signals that the pressure may have changed.
+    pub fn changed(&self) -> &Signal {
+        &self.changed
     }
 
     /// Waits until the pressure is high or critical.
     pub async fn until_pressed(&self) {
         self.changed.until(|| self.pressure() > Pressure::Low).await;
     }
-
-    /// Announces work that will give memory back. Under critical pressure, entries wait for it.
-    ///
-    /// Invariant: that work ends by itself. It waits for no entry, client or other member.
-    pub fn begin_relief(self: &Arc<Self>) -> Relief {
-        self.reliefs.fetch_add(1, Relaxed);
-        Relief(self.clone())
-    }
 }
 
-/// See [`Headroom::begin_relief`]. The work ends when this is dropped.
-#[derive(Debug)]
-pub struct Relief(Arc<Headroom>);
-
-impl Drop for Relief {
-    fn drop(&mut self) {
-        self.0.reliefs.fetch_sub(1, Relaxed);
-        self.0.changed.notify();
-    }
+/// Simulated members share one allocator, so they have only their samples.
+#[inline]
+fn allocated_bytes() -> u64 {
+    if cfg!(madsim) { 0 } else { touched_bytes() }
 }

@@ -145,6 +145,11 @@ impl Metrics {
         if self.measures_process() { self.ledger.data.total() } else { self.own_data() }
     }
 
+    /// The data of all replicas on the member.
+    pub fn member_data(&self) -> u64 {
+        self.of_member().data()
+    }
+
     /// Records what the member needs besides data and clients. Under a policy, that is its [overhead](Metrics::overhead).
     pub fn note_needs(&self, bytes: u64) {
         self.ledger.needs.store(bytes, Relaxed);

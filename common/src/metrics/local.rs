@@ -34,6 +34,8 @@ pub const STEP_BYTES: usize = 512;
 pub(crate) const SMALL_BYTES: usize = 256 << 10;
 /// Each log may take one of this many parts of the limit.
 const LOG_PARTS: usize = 32;
+/// For [`Charge::share`], a tenant without a limit has this many shares of the member's headroom.
+const HEADROOM_SHARES: usize = 4;
 
 /// See the module's documentation.
 #[derive(Debug, Default)]
@@ -104,6 +106,18 @@ impl LocalAccount {
         self.limit().map_or(usize::MAX, |limit| (limit - limit / 4).saturating_sub(self.bytes()))
     }
 
+    /// What the member's headroom leaves for such growth. Each tenant can have a share of it.
+    pub fn room_in_headroom(&self) -> usize {
+        let headroom = self.headroom();
+        let free = usize::try_from(headroom.free_bytes()).unwrap_or(usize::MAX);
+        free.max(headroom.share().saturating_sub(self.bytes()))
+    }
+
+    /// The bytes that both the account and the headroom have left.
+    pub fn room_on_member(&self) -> usize {
+        self.room().min(self.room_in_headroom())
+    }
+
     /// The headroom that all tenants of the member share.
     #[inline]
     pub fn headroom(&self) -> &Arc<Headroom> {
@@ -127,9 +141,14 @@ impl LocalAccount {
         self.used.lock().messages
     }
 
-    /// Whether the account exceeds its limit.
+    /// Whether the account exceeds its limit, or the member's.
     pub(crate) fn is_overdrawn(&self) -> bool {
-        self.limit().is_some_and(|limit| self.bytes() > limit)
+        self.limit().is_some_and(|limit| self.bytes() > limit) || self.exhausts_member()
+    }
+
+    /// Whether the member is about to reach its limit, and this account has more than its share.
+    fn exhausts_member(&self) -> bool {
+        self.headroom().is_exhausted() && self.bytes() > self.headroom().share()
     }
 
     /// Waits until connections may have to be closed.
@@ -204,12 +223,15 @@ impl Charge {
         self.bytes.load(Relaxed)
     }
 
-    /// One of this many parts of the account's limit; `usize::MAX` without a limit.
+    /// One of this many parts of the account's limit. Without one, the member's headroom decides.
     pub fn share(&self, parts: usize) -> usize {
-        self.account.as_ref().and_then(|account| account.limit()).map_or(usize::MAX, |limit| limit / parts)
+        let limit_of = |account: &LocalAccount| {
+            account.limit().or_else(|| account.headroom().share().checked_mul(HEADROOM_SHARES))
+        };
+        self.account.as_deref().and_then(limit_of).map_or(usize::MAX, |limit| limit / parts)
     }
 
-    /// Records the present size. Returns false if the holder is large, and has grown beyond the account's limit.
+    /// Records the present size. Returns false if the holder is large, and has grown beyond the account's limit or the member's.
     #[inline]
     pub fn set(&self, bytes: usize) -> bool {
         let bytes = bytes - bytes % STEP_BYTES;
@@ -240,7 +262,9 @@ impl Charge {
             Holder::Tenant => used.shared = used.shared - before + bytes,
         }
         account.publish(&used);
-        bytes <= before.max(SMALL_BYTES) || account.limit().is_none_or(|limit| used.all <= limit)
+
+        let is_within_limits = || account.limit().is_none_or(|limit| used.all <= limit) && !account.exhausts_member();
+        bytes <= before.max(SMALL_BYTES) || is_within_limits()
     }
 }
 

@@ -86,6 +86,8 @@ pub(super) struct Accounting {
     flash_data: Summed,
     /// For a member: `flash-max-bytes`.
     flash_limit: AtomicU64,
+    /// See [`Metrics::set_peer_limit`]; 0: none.
+    peer_limit: AtomicU64,
     /// See [`Metrics::memory_pressure`].
     pressure: Signal,
 }
@@ -225,6 +227,20 @@ impl Metrics {
         }
     }
 
+    /// Sets how much data this replica may have, so that the other members with a replica can hold theirs.
+    pub fn set_peer_limit(&self, bytes: Option<u64>) {
+        self.accounting.peer_limit.store(bytes.map_or(0, |bytes| bytes.max(1)), Relaxed);
+    }
+
+    /// The bytes beyond that limit, or beyond `flash-max-bytes`.
+    #[inline]
+    fn beyond_other_limits(&self) -> u64 {
+        match self.accounting.peer_limit.load(Relaxed) {
+            0 => self.beyond_flash_limit(),
+            limit => self.own_data().saturating_sub(limit).max(self.beyond_flash_limit()),
+        }
+    }
+
     /// Records whether this member votes.
     pub fn set_voter(&self, votes: bool) {
         self.accounting.is_learner.store(!votes, Relaxed);
@@ -240,7 +256,16 @@ impl Metrics {
     fn beyond_limit(&self) -> u64 {
         match self.beyond_limit_with_deferred() {
             0 => 0,
-            bytes => bytes.saturating_sub(self.deferred_bytes()),
+            bytes => bytes.saturating_sub(self.deferred_bytes().min(self.most_deferred_bytes())),
+        }
+    }
+
+    /// A site defers eviction only as far as its member can hold the data.
+    fn most_deferred_bytes(&self) -> u64 {
+        let Some(capacity) = self.local.headroom().capacity() else { return u64::MAX };
+        match self.shard_sizes() {
+            None => capacity.saturating_sub(self.of_member().memory_limit.get()),
+            Some(_) => self.deferred_bytes().saturating_sub(self.member_data().saturating_sub(capacity)),
         }
     }
 
@@ -271,7 +296,7 @@ impl Metrics {
 
     /// The bytes that eviction should free; 0 if there is room, or no key to evict.
     pub fn excess_memory(&self) -> u64 {
-        let beyond = if self.evicts() { self.beyond_limit().max(self.beyond_flash_limit()) } else { 0 };
+        let beyond = if self.evicts() { self.beyond_limit().max(self.beyond_other_limits()) } else { 0 };
         let shards = self.limiting_member().map_or(1, |member| member.accounting.evictable_shards.load(Relaxed).max(1));
         if beyond == 0 { 0 } else { (beyond + self.own_limit() / AHEAD_PARTS).div_ceil(shards) }
     }
@@ -280,7 +305,7 @@ impl Metrics {
     #[inline]
     pub fn is_eviction_behind(&self) -> bool {
         let is_behind =
-            || self.evicts() && self.beyond_limit().max(self.beyond_flash_limit()) > self.own_limit() / SLACK_PARTS;
+            || self.evicts() && self.beyond_limit().max(self.beyond_other_limits()) > self.own_limit() / SLACK_PARTS;
         self.fed_room().map_or_else(is_behind, |room| room == Room::Evicting)
     }
 
@@ -312,7 +337,7 @@ impl Metrics {
     fn exceeds_limits(&self) -> bool {
         self.exceeds_maxmemory()
             || self.is_process_full()
-            || self.beyond_flash_limit() > 0 && !self.has_evictable_keys()
+            || self.beyond_other_limits() > 0 && !self.has_evictable_keys()
     }
 
     fn exceeds_maxmemory(&self) -> bool {

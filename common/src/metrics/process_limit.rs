@@ -4,9 +4,9 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use super::Metrics;
 use super::memory::NEAR_PERCENT;
-use super::process::{format_size, machine_bytes, resident_bytes};
+use super::process::{format_size, machine_bytes};
 use crate::allocator;
-use crate::headroom::{detect_limit, fitting_maxmemory};
+use crate::headroom::{Pressure, detect_limit, fitting_maxmemory};
 
 impl Metrics {
     /// Applies a member's `memory-limit` and `maxmemory`, and warns if they do not fit together. A limit of 0 is detected.
@@ -18,7 +18,9 @@ impl Metrics {
             return;
         }
 
-        quorate_keyspace::limit_code_of_threads(self.local.headroom().share());
+        if !cfg!(madsim) {
+            quorate_keyspace::limit_code_of_threads(self.local.headroom().share());
+        }
         if maxmemory > fitting_maxmemory(limit) {
             tracing::warn!(
                 "maxmemory ({}) does not fit into memory-limit ({}), so the kernel may kill this member. Lower maxmemory to {} or \
@@ -37,16 +39,27 @@ impl Metrics {
 
     /// For a member: `maxmemory`, or else the data that fits into its limit. 0: neither is known.
     pub fn effective_maxmemory(&self) -> u64 {
-        self.local.headroom().data_limit().unwrap_or_else(|| self.memory_limit.get())
+        match self.memory_limit.get() {
+            0 => self.local.headroom().data_limit().unwrap_or(0),
+            maxmemory => maxmemory,
+        }
     }
 
-    /// Samples the resident memory of the process, and logs when the member gets near its limit.
+    /// The pressure for the views and the deleted values of the member, and for the entries that make them keep more.
+    ///
+    /// What they free mostly becomes gaps, which later entries fill, but which stay resident. So the allocated bytes decide before the
+    /// resident ones do, and entries continue as soon as a view has released a part.
+    #[inline]
+    pub fn pressure_on_views(&self) -> Pressure {
+        let headroom = self.local.headroom();
+        let by_allocation = headroom.allocation_pressure();
+        let is_caused_by_views = by_allocation > Pressure::Low && self.held_bytes() > headroom.share() as u64;
+        if is_caused_by_views { by_allocation.max(headroom.pressure()) } else { headroom.pressure() }
+    }
+
+    /// Logs when the member gets near its limit.
     pub(super) fn watch_process_limit(&self) {
         let headroom = self.local.headroom();
-        if !cfg!(madsim) {
-            headroom.note_resident(resident_bytes());
-        }
-
         let warning = self.process_limit_warning();
         let has_warned = headroom.has_warned.swap(warning.is_some(), Relaxed);
         if let Some(warning) = warning.filter(|_| !has_warned && self.client_lines.admits()) {
@@ -54,18 +67,26 @@ impl Metrics {
         }
     }
 
-    /// Whether the member has no `maxmemory`, and as much data as its limit allows.
+    /// Whether the member has as much data as its limit allows. With `maxmemory`, that happens only if eviction fails or lags.
     #[inline]
     pub(super) fn is_process_full(&self) -> bool {
         let member = self.of_member();
-        // The allocator's total is cheaper than the count, and usually far below the limit.
+        // The allocator's total is cheaper than the count, and usually below the limit.
         let is_reached = |limit: u64| allocator::live_bytes() > limit && member.counted_bytes() > limit;
         member.local.headroom().data_limit().is_some_and(is_reached)
+            && (member.memory_limit.get() == 0 || member.is_overfull())
+    }
+
+    /// Whether the member must reject even the data that may exceed `maxmemory`, such as that of other sites.
+    pub fn is_overfull(&self) -> bool {
+        let headroom = self.local.headroom();
+        headroom.pressure() > Pressure::Low && !headroom.can_hold(self.of_member().counted_bytes())
     }
 
     /// A warning for operators, if the member has no `maxmemory`, and nearly as much data as its limit allows.
     pub fn process_limit_warning(&self) -> Option<String> {
-        let data_limit = self.local.headroom().data_limit().filter(|_| self.member_exceeds(NEAR_PERCENT))?;
+        let is_near = self.of_member().memory_limit.get() == 0 && self.member_exceeds(NEAR_PERCENT);
+        let data_limit = self.local.headroom().data_limit().filter(|_| is_near)?;
         Some(format!(
             "this member uses {}. From {}, it rejects commands that need memory, because of its memory-limit ({}). Delete keys, add \
              memory, or set maxmemory",

@@ -289,7 +289,7 @@ impl Client {
     }
 
     /// Its part of the tenant's local account: with the messages that also wait for other clients, and without them.
-    fn charged_bytes(&self) -> (usize, usize) {
+    pub(crate) fn charged_bytes(&self) -> (usize, usize) {
         let own = self.memory.bytes();
         (own + self.mailbox.size().1 as usize, own + self.mailbox.charged_bytes())
     }
@@ -297,7 +297,15 @@ impl Client {
     /// Records how much memory the connection needs for a purpose. Closes it if the tenant's local account cannot hold that.
     #[inline]
     pub(crate) fn charge(&self, part: Part, bytes: usize) {
-        if !self.memory.set(part, bytes) && !self.is_killed() {
+        if !self.memory.set(part, bytes) {
+            self.close_for_memory();
+        }
+    }
+
+    /// Closes the connection, because its tenant or its member has no memory for it.
+    #[cold]
+    pub(crate) fn close_for_memory(&self) {
+        if !self.is_killed() {
             self.has_overdrawn.store(true, Ordering::Relaxed);
             self.kill();
         }
@@ -316,7 +324,7 @@ impl Client {
         self.memory.release();
     }
 
-    /// Whether [`Client::charge`] has closed the connection.
+    /// Whether [`Client::close_for_memory`] has closed the connection.
     pub(crate) fn has_overdrawn(&self) -> bool {
         self.has_overdrawn.load(Ordering::Relaxed)
     }

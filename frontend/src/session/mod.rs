@@ -48,6 +48,7 @@ use std::sync::Arc;
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use quorate_common::config::ReadMode;
+use quorate_common::headroom::LargeRequest;
 use quorate_common::hub::Take;
 use quorate_common::offload::LONG_STEPS;
 use quorate_common::resp::{Command, Limits, Parser};
@@ -128,6 +129,8 @@ struct Session {
     unanswered: usize,
     /// That of the open transaction, if there is one.
     queue_memory: QueueMemory,
+    /// Exists while a large request arrives or runs.
+    large_request: Option<LargeRequest>,
     lending: Lending,
 }
 
@@ -164,6 +167,7 @@ impl Session {
             queued_steps: 0,
             unanswered: 0,
             queue_memory: QueueMemory::default(),
+            large_request: None,
             lending: Lending::default(),
         };
         session.log_in(login);
@@ -215,7 +219,7 @@ impl Session {
                 let mut refusal = None;
                 if batch.is_empty()
                     && broken.is_none()
-                    && let Some((beginning, error)) = self.check_size(&mut parser)
+                    && let Some((beginning, error)) = self.check_size(&mut parser).await
                 {
                     batch.push(beginning);
                     (refusal, self.unread.after_batch) = (Some(error), self.socket.stream.input.len());
@@ -379,6 +383,7 @@ impl Session {
             }
         }
 
+        self.large_request = None;
         self.end_batch(&calls);
         let began_with_read = calls[0].as_ref().is_ok_and(|call| call.entry.class == Class::Read);
         if began_with_read || self.socket.stream.placement.has_moved() {
@@ -886,7 +891,7 @@ impl Session {
     /// Limits the next reply, because some commands have a long one to each argument or connection. Returns the limit.
     fn bound_reply(&mut self, entry: &Entry) -> usize {
         let limit = if entry.is_sub && self.shared.is_anonymous(&self.client) { SENTINEL_REPLY_BYTES } else { LARGEST };
-        let limit = limit.min(self.shared.metrics.local.room().max(FLUSH_BYTES));
+        let limit = limit.min(self.shared.metrics.local.room_on_member().max(FLUSH_BYTES));
         self.out.bound(self.out.written().saturating_add(limit));
         limit
     }

@@ -81,6 +81,13 @@ impl BufferedStream {
                 if has_ended || self.input.len() >= most {
                     return Poll::Pending;
                 }
+                // A full buffer is copied into one of twice its size.
+                let grows =
+                    self.input.len() > KEEP_INPUT_BYTES && self.input.capacity() - self.input.len() < READ_BYTES;
+                if grows && self.input.len() > shared.metrics.local.room_in_headroom() {
+                    client.close_for_memory();
+                    return Poll::Ready(Err(std::io::ErrorKind::OutOfMemory.into()));
+                }
                 // A subscriber sends nothing, and needs no larger buffer.
                 let room = if self.input.is_empty() { IDLE_READ_BYTES } else { READ_BYTES };
                 // A client that has closed its side can still take replies.

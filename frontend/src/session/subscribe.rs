@@ -78,7 +78,7 @@ impl Session {
                 "ERR no event of the Sentinel port has so long a name; nothing was subscribed",
             ));
         }
-        if Hub::bytes_to_subscribe(names) > self.shared.metrics.local.room() {
+        if Hub::bytes_to_subscribe(names) > self.shared.metrics.local.room_on_member() {
             return Err(NO_MEMORY);
         }
         let mut shared = None;

@@ -5,7 +5,7 @@
 //! | `source` | encodes a view into a backup stream, as fast as the receiver reads it |
 //! | `cluster` | takes views of all tenants at one instant |
 //! | `remote` | holds the view of a tenant for a member that has no replica of it |
-//! | `rdb` | encodes the part of an RDB file that one view has |
+//! | `rdb`, `exported` | encodes the part of an RDB file that one view has, and spills it if memory is short |
 //! | `schedule`, `turn` | periodic backups by the member itself, or by one of those that share a store |
 //! | `retention`, `list` | their files |
 //! | `archives`, `archive`, `segments` | each tenant's change log beside these backups |
@@ -23,6 +23,7 @@ mod archives;
 pub mod changes;
 mod cluster;
 mod compat;
+pub(crate) mod exported;
 mod file;
 #[cfg(not(madsim))]
 mod list;

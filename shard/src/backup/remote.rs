@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use futures_util::future::{BoxFuture, FutureExt, pending};
+use futures_util::future::OptionFuture;
 use parking_lot::Mutex;
 use quorate_common::metrics::memory::Hold;
 use quorate_common::wire::{get_bytes, put_bytes};
@@ -18,9 +18,11 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
+use super::exported::ExportedState;
 use super::rdb::Job;
 use super::source::{Label, Puller, Source, next_id};
-use crate::shard::engine::{keyspace_of, state_of, until_revoked};
+use crate::shard::engine::spill::spilling;
+use crate::shard::engine::{PinWatch, keyspace_of, state_of};
 use crate::shard::executor::Executor;
 
 /// How long a member may take to apply what a leader has.
@@ -97,13 +99,18 @@ pub(super) fn is_partial(view: &View) -> bool {
 
 async fn hold(state: Capture, mut asked: mpsc::Receiver<Asked>) -> Option<()> {
     let (mut state, mut source, mut ids, mut pieces) = (Some(state), None, None, None);
-    // Only an export can be revoked.
-    let mut revoked: BoxFuture<'static, ()> = pending().boxed();
+    let mut exported: Option<ExportedState> = None;
     loop {
+        let watch = state.as_ref().and_then(|state| keyspace_of(&*state.view)).and_then(PinWatch::of);
         let (request, done) = tokio::select! {
             biased;
-            () = &mut revoked => return None,
+            Some(()) = OptionFuture::from(exported.as_ref().map(ExportedState::until_lost)) => return None,
             asked = timeout(HELD_FOR, asked.recv()) => asked.ok()??,
+            // An export would have begun by now, so this state waits for its place in a backup.
+            Some(()) = OptionFuture::from(watch.as_ref().map(PinWatch::until_spill_is_due)) => {
+                state = state.map(|state| Capture { view: spilling(state.view), ..state });
+                continue;
+            }
         };
         let mut piece = None;
         match request {
@@ -121,10 +128,15 @@ async fn hold(state: Capture, mut asked: mpsc::Receiver<Asked>) -> Option<()> {
                     .await
                     .ok()
                     .map(|(piece, rest)| (Some(piece), Some(rest)))?;
+                if state.as_ref()?.view.failure().is_some() {
+                    return None;
+                }
             }
             Request::Export(job) => {
-                let view = &state.as_ref()?.view;
-                (pieces, revoked) = (Some(job.start(view.clone())), until_revoked(keyspace_of(&**view)?).boxed());
+                if let Some(state) = state.take() {
+                    exported = ExportedState::new(state.view, job);
+                }
+                pieces = Some(exported.as_ref()?.start(job));
             }
             Request::Piece => {
                 if let Ok(next) = timeout(KEEP_EVERY, pieces.as_mut()?.recv()).await {

@@ -11,10 +11,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::catalog::TenantRecord;
-use crate::shard::engine;
-
-/// The number of chunks whose ids a source lists at once.
-const LISTED_CHUNKS: usize = 4096;
+use crate::shard::engine::spill::{chunks_after, keys_by_database, spilling};
 
 /// Who takes a backup, and when.
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -42,7 +39,7 @@ pub(super) enum Part {
 }
 
 /// An iterator over the encoded backup. It holds the remaining chunks of the view, plus one block and one encoded
-/// chunk. It blocks while another member encodes a tenant, and ends early if that member fails.
+/// chunk. It blocks while another member encodes a tenant, and ends early if that member fails, or a spill does.
 pub struct Source {
     head: Option<Head>,
     encoder: Option<Encoder>,
@@ -72,14 +69,14 @@ impl Source {
             leader,
             index,
             taken_ms,
-            databases: engine::keys_by_database(&*view),
+            databases: keys_by_database(&*view),
             chunks: view.chunks().count() as u64,
             state: view.header(),
         };
         Self {
             head: Some(head),
             encoder: None,
-            view,
+            view: spilling(view),
             chunks: Default::default(),
             last: None,
             chunk: Vec::new(),
@@ -100,11 +97,7 @@ impl Source {
 
     fn next_chunk(&mut self) -> Option<u128> {
         if self.chunks.as_slice().is_empty() {
-            let ids = match engine::keyspace_of(&*self.view) {
-                Some(view) => view.next_chunks(self.last, LISTED_CHUNKS),
-                None => self.view.chunks().map(|(id, _)| id).filter(|id| Some(*id) > self.last).collect(),
-            };
-            self.chunks = ids.into_iter();
+            self.chunks = chunks_after(&*self.view, self.last).into_iter();
         }
         self.last = next_id(&*self.view, &mut self.chunks);
         self.last
@@ -166,12 +159,18 @@ impl Iterator for Source {
         }
         let mut encoder = self.encoder.take()?;
         while out.len() < PIECE_BYTES {
-            let Some(id) = self.next_chunk() else {
+            let id = self.next_chunk();
+            self.chunk.clear();
+            id.inspect(|id| self.view.encode(*id, &mut self.chunk));
+            if self.view.failure().is_some() {
+                self.others.clear();
+                return None;
+            }
+
+            let Some(id) = id else {
                 let _ = encoder.end(&mut out);
                 return Some(out.into());
             };
-            self.chunk.clear();
-            self.view.encode(id, &mut self.chunk);
             encoder.chunk(id, &self.chunk, &mut out);
         }
         // Release each chunk after it is encoded, so that concurrent writes do not keep the whole old state in memory.

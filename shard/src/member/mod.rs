@@ -5,6 +5,7 @@
 
 mod caps;
 mod descriptors;
+mod peer_limits;
 mod tenants;
 
 use std::sync::Arc;
@@ -24,6 +25,7 @@ pub use self::descriptors::Descriptor;
 pub(crate) use self::tenants::Planted;
 pub use self::tenants::{Seed, Tenants};
 use crate::catalog::{DEFAULT_TENANT, TenantRecord};
+use crate::shard::engine::hurry_under_pressure;
 use crate::shard::executor::{Executor, LongReads};
 use crate::shard::flash::FlashDevice;
 use crate::shard::log_share::{LogShare, Writers};
@@ -70,6 +72,7 @@ impl Member {
     ) -> Arc<Self> {
         let (wall, metrics) = (env.clone(), Arc::new(Metrics::new(commands)));
 
+        hurry_under_pressure(&metrics);
         let limited = Arc::downgrade(&metrics);
         settings.follow(&[Id::MemoryLimit, Id::Maxmemory], move |settings| {
             if let Some(metrics) = limited.upgrade() {

@@ -264,7 +264,9 @@ impl ChangeLog {
                 .until(|| Some(self.recent.lock()).is_some_and(|recent| recent.written != recent.end.index))
                 .await;
             let log = self.clone();
+            let relief = self.metrics.local.headroom().begin_relief();
             let _ = blocking(move || log.flush(false)).await;
+            drop(relief);
             tokio::time::sleep(WRITE_EVERY).await;
         }
     }

@@ -1,6 +1,6 @@
 //! The keyspace as the group's state machine, with its lock, its clock and the random seeds of its entries.
 //!
-//! Applying an entry needs no clock, because the entry contains the time. This module uses no socket or file.
+//! Applying an entry needs no clock, because the entry contains the time. This module uses no socket.
 //!
 //! The lock is held only briefly, except for a long entry. A separate thread applies such an entry, and reads see the
 //! previous state, or that before one of its scripts, until it is done. This is linearizable, because no client has received a reply to the entry yet.
@@ -11,11 +11,14 @@ mod flash;
 mod freeing;
 #[cfg(not(madsim))]
 mod loader;
+mod memory_limit;
 mod moves;
 mod pins;
 mod scripts;
 mod site_eviction;
 mod sizes;
+pub(crate) mod spill;
+mod staging;
 #[cfg(test)]
 mod tests;
 mod uses;
@@ -40,14 +43,17 @@ use quorate_raft::{Applying, GroupClock, Signal};
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 
+pub(crate) use self::freeing::hurry_under_pressure;
+pub(crate) use self::pins::PinWatch;
 use self::pins::Pins;
-pub use self::pins::until_revoked;
+pub use self::pins::{until_revoked, until_too_costly};
 pub use self::scripts::RunningScripts;
 use self::site_eviction::SiteEviction;
 use self::sizes::DataSize;
+pub use self::spill::keys_by_database;
 pub(super) use self::uses::USES_AT_ONCE;
 pub use self::uses::Uses;
-pub use self::views::{keys_by_database, keyspace_of, state_of};
+pub use self::views::{keyspace_of, state_of};
 use super::calls::Calls;
 use super::changes::ChangeLog;
 use super::feed::{Feed, Position};
@@ -446,8 +452,7 @@ impl Engine {
         let engine = self.clone();
         // A long entry may still hold the lock.
         let _ = quorate_raft::blocking(move || {
-            let empty = Keyspace::new(engine.with(keyspace_view::View::databases), [0, 0]);
-            engine.replace(engine.adapt(empty));
+            engine.replace(engine.empty_keyspace());
             drop(engine.restart_history(Position::default()));
             engine.note_data(DataSize::default());
             engine.memory.note_excess(0);
@@ -456,16 +461,27 @@ impl Engine {
         .await;
     }
 
+    fn empty_keyspace(&self) -> Keyspace {
+        self.adapt(Keyspace::new(self.with(keyspace_view::View::databases), [0, 0]))
+    }
+
     /// Frees the old keyspace in the background, because that takes a while for millions of keys.
-    fn replace(&self, mut new: Keyspace) {
+    fn replace(&self, new: Keyspace) {
+        let _hold = Hold::default();
+        freeing::free(self.exchange(new));
+    }
+
+    /// Replaces the keyspace, and returns the old one.
+    fn exchange(&self, mut new: Keyspace) -> Keyspace {
         self.pins.attach(&mut new);
         let (mut keyspace, size) = (self.keyspace.write(), self.memory.own_data());
         if self.pins.renew(&mut keyspace, size) {
             self.pins.add(size.cast_signed());
         }
-        freeing::free(std::mem::replace(&mut *keyspace, new));
+        let old = std::mem::replace(&mut *keyspace, new);
         self.hold_released(&keyspace);
         self.note_flash(&keyspace, true);
+        old
     }
 
     /// See [`Keyspace::damage`]. It may wait for flash.

@@ -120,7 +120,7 @@ impl Shard {
         let engine = engine.with_flash(resources.flash.clone()).sharing_floor(resources.floor.clone());
         let engine = Arc::new(engine.sharing_history_limit(metrics.feed_bytes().clone()));
         engine.share_log(resources.log_share.clone());
-        engine.begin_fed();
+        engine.begin_fed(group.member_id());
         engine.report_to(hub.clone(), group.incarnation().as_u128());
 
         let executor = Executor::sharing(node.clone(), group, engine, statistics.clone(), long_reads.clone());
@@ -166,7 +166,7 @@ impl Shard {
     pub async fn unload(&self, id: ReplicaId) -> Result<(), NodeError> {
         let (executor, node) = (&self.executor, self.executor.node().clone());
         let deleted = Task::on(&self.consensus, async move { node.delete_replica(id).await }).opened().await?;
-        executor.leave_replica();
+        executor.engine().leave_replica();
         executor.update_collection();
         executor.engine().discard().await;
         deleted

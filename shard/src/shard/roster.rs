@@ -1,7 +1,7 @@
 //! What members know about each other without the log: zones, priorities, Sentinel ports and planned stops.
 //!
 //! Each member sends its [`Profile`] to the others when it changes, and after either side has restarted
-//! (`tasks/profiles.rs`). Profiles only steer clients and leadership; no guarantee depends on them.
+//! (`tasks/profiles.rs`). Profiles only steer clients, leadership and memory; consistency does not depend on them.
 //!
 //! Each group has its own exchange, because a member may catch up or transfer leadership in only one of them.
 
@@ -69,6 +69,16 @@ impl Default for Profile {
     }
 }
 
+/// What members send to each other.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Announcement {
+    #[serde(flatten)]
+    pub(crate) profile: Profile,
+    /// Only in the meta group: the most data that its `memory-limit` allows.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) capacity: Option<u64>,
+}
+
 /// Whether clients should use a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Presence {
@@ -103,13 +113,21 @@ pub struct Roster {
     settings: Settings,
     /// Each with the run of the process that has sent it.
     others: Mutex<BTreeMap<MemberId, (Option<u128>, Profile)>>,
+    /// The last [`Announcement::capacity`] of each member, also while it is down.
+    capacities: Mutex<BTreeMap<MemberId, Option<u64>>>,
     is_stopping: AtomicBool,
     changed: Signal,
 }
 
 impl Roster {
     pub(crate) fn new(settings: Settings) -> Self {
-        Self { settings, others: Mutex::default(), is_stopping: AtomicBool::new(false), changed: Signal::default() }
+        Self {
+            settings,
+            others: Mutex::default(),
+            capacities: Mutex::default(),
+            is_stopping: AtomicBool::new(false),
+            changed: Signal::default(),
+        }
     }
 
     /// Announces that this member stops.
@@ -128,7 +146,8 @@ impl Roster {
         self.changed.notify();
     }
 
-    pub(crate) fn receive(&self, group: &Group, from: MemberId, profile: Profile) {
+    pub(crate) fn receive(&self, group: &Group, from: MemberId, Announcement { profile, capacity }: Announcement) {
+        self.capacities.lock().insert(from, capacity);
         group.set_stands_back(from, profile.priority == 0);
         let members = group.members();
         let mut others = self.others.lock();
@@ -138,6 +157,11 @@ impl Roster {
         others.insert(from, (group.connected_run(from), profile));
         drop(others);
         self.changed.notify();
+    }
+
+    /// The most data that other members can hold, as far as it is known. It may include members that were removed.
+    pub(crate) fn capacities(&self) -> BTreeMap<MemberId, u64> {
+        self.capacities.lock().iter().filter_map(|(id, capacity)| Some((*id, (*capacity)?))).collect()
     }
 
     /// The `tenant-port-offset` of another member, as far as it is known.

@@ -18,9 +18,10 @@ use quorate_raft::{Capture, blocking, spawn};
 use tokio::sync::{Mutex, mpsc};
 
 use super::router::Router;
+use crate::backup::exported::ExportedState;
 use crate::backup::rdb::{Job, stream};
-use crate::backup::{State, states};
-use crate::shard::engine::{keyspace_of, state_of, until_revoked};
+use crate::backup::{HeldState, State, states};
+use crate::shard::engine::{keyspace_of, state_of};
 use crate::shard::executor::{ExecError, Executor, ExportTurn, LARGE_BYTES, Portable};
 
 /// The name under which clients know a series of the change log, as a replication id of Redis. It includes the group's UUID,
@@ -41,7 +42,7 @@ pub struct Export {
 
 struct File {
     /// Of each shard, the primary one first.
-    states: Vec<State>,
+    parts: Vec<Part>,
     target: Target,
     buckets: Buckets,
     contents: OnceLock<Contents>,
@@ -50,29 +51,52 @@ struct File {
     _turn: ExportTurn,
 }
 
-impl File {
-    fn start(&self, state: &State, is_survey: bool) -> mpsc::Receiver<Bytes> {
-        let job = Job { target: self.target, buckets: self.buckets, is_survey };
+/// The state of one shard.
+enum Part {
+    Here(ExportedState),
+    Elsewhere(HeldState),
+}
+
+impl Part {
+    fn of(state: State, job: Job) -> Option<Self> {
         match state {
-            State::Here(state) => job.start(state.view.clone()),
-            State::Elsewhere(held) => held.export(job),
+            State::Here(state) => ExportedState::new(state.view, job).map(Self::Here),
+            State::Elsewhere(held) => Some(Self::Elsewhere(held)),
+        }
+    }
+}
+
+impl File {
+    fn start(&self, part: &Part, is_survey: bool) -> mpsc::Receiver<Bytes> {
+        let job = Job { target: self.target, buckets: self.buckets, is_survey };
+        match part {
+            Part::Here(state) => state.start(job),
+            Part::Elsewhere(held) => held.export(job),
         }
     }
 
-    /// Ends when this member revokes one of its views.
-    async fn until_revoked(&self) {
-        let views = self.states.iter().filter_map(|state| match state {
-            State::Here(state) => keyspace_of(&*state.view),
-            State::Elsewhere(_) => None,
+    /// Ends when this member gives up one of its states.
+    async fn until_lost(&self) {
+        let losses = self.parts.iter().map(|part| match part {
+            Part::Here(state) => state.until_lost().boxed(),
+            Part::Elsewhere(_) => pending().boxed(),
         });
-        let revocations: Vec<_> = views.map(|view| until_revoked(view).boxed()).chain([pending().boxed()]).collect();
-        select_all(revocations).await;
+        select_all(Vec::from_iter(losses)).await;
     }
 
     async fn contents(&self) -> Option<Contents> {
-        let (_reading, mut all) = (self.reading.lock().await, Contents::default());
-        for state in self.states.iter().filter(|_| self.contents.get().is_none()) {
-            let mut survey = self.start(state, true);
+        let _reading = self.reading.lock().await;
+        if let Some(known) = self.contents.get() {
+            return Some(*known);
+        }
+
+        // Other members must learn at once that their states are for an export, because they may have to spill them.
+        let start_elsewhere = |part: &Part| matches!(part, Part::Elsewhere(_)).then(|| self.start(part, true));
+        let begun = Vec::from_iter(self.parts.iter().map(start_elsewhere));
+
+        let mut all = Contents::default();
+        for (part, begun) in self.parts.iter().zip(begun) {
+            let mut survey = begun.unwrap_or_else(|| self.start(part, true));
             all.0 |= survey.recv().await?.first()?;
             survey.recv().await?;
         }
@@ -84,8 +108,8 @@ impl File {
         let header = self.contents().await?.header(self.target);
         let (_reading, mut crc) = (self.reading.lock().await, crc64_after(0, header));
         out.send(header.into()).await.ok()?;
-        for state in &self.states {
-            let mut pieces = self.start(state, false);
+        for part in &self.parts {
+            let mut pieces = self.start(part, false);
             while let Some(piece) = Some(pieces.recv().await?).filter(|piece| !piece.is_empty()) {
                 out.send(piece.clone()).await.ok()?;
                 crc = blocking(move || crc64_after(crc, &piece)).await.ok()?;
@@ -162,7 +186,10 @@ impl Export {
             State::Elsewhere(held) => held.position,
         };
         let (buckets, contents, reading) = (if has_keys { buckets } else { 0 }, OnceLock::new(), Mutex::new(()));
-        let file = Arc::new(File { states: parts, target, buckets, contents, reading, _turn });
+        let job = Job { target, buckets, is_survey: false };
+        let parts: Option<Vec<Part>> = parts.into_iter().map(|state| Part::of(state, job)).collect();
+        let parts = parts.ok_or_else(|| ExecError::invalid("a shard's state has no keyspace"))?;
+        let file = Arc::new(File { parts, target, buckets, contents, reading, _turn });
         Ok(Self { file, position, has_failed: Arc::default() })
     }
 
@@ -189,7 +216,7 @@ impl Export {
             let crc = tokio::select! {
                 biased;
                 () = sender.closed() => None,
-                () = self.file.until_revoked() => None,
+                () = self.file.until_lost() => None,
                 crc = self.file.send(&sender) => crc,
             };
             match crc {
@@ -202,7 +229,8 @@ impl Export {
 
     /// Returns a function that fails if the losses, the size or the pieces were incomplete.
     pub fn outcome(&self) -> impl Fn() -> io::Result<()> + Send + use<> {
-        const FAILED: &str = "the member with a shard has failed, or several slow exports have kept too much old data";
+        const FAILED: &str = "the member with a shard has failed, has neither memory nor disk space for the export, or several \
+                              slow exports have kept too much old data";
         let has_failed = self.has_failed.clone();
         move || if has_failed.load(SeqCst) { Err(io::Error::other(FAILED)) } else { Ok(()) }
     }

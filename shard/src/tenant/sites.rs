@@ -8,11 +8,17 @@ use quorate_raft::spawn;
 use tokio::time::timeout;
 
 use super::router::Router;
-use crate::shard::executor::{ExecError, Executor, Unit};
+use crate::shard::executor::{ExecError, Executor, Refusal, Unit};
 
 /// Held while this member changes the list. The senders of all shards bring the same news at once, and only the first needs the log.
 #[derive(Default)]
 struct ListChange(tokio::sync::Mutex<()>);
+
+/// Merges may exceed `maxmemory`, but not the limit of the process.
+const OVERFULL: CmdError = CmdError::fixed(
+    "OOM the receiving member has as much data as its memory-limit allows; nothing was changed. Delete keys at that site, or add \
+     memory",
+);
 
 impl Router {
     /// Commits a step in all shards at once, and returns its [`Reply`] in RESP.
@@ -49,6 +55,9 @@ impl Router {
         let destination = Destination::of(page).ok_or_else(|| ExecError::invalid("the page is damaged"))?;
         self.through_moves(|| async {
             match destination {
+                Destination::Slot(_) if self.primary().engine().memory().is_overfull() => {
+                    Err(ExecError::NotDone(Refusal::of(&OVERFULL)))
+                }
                 Destination::Slot(slot) => merge(&self.of_slot(slot), page).await,
                 Destination::Owners(buckets) => self.probe(buckets, page).await,
             }

@@ -1,11 +1,13 @@
 //! Every feature that moves bulk data, in a full cache and in a small tenant beside one. A new feature adds its row to [`FEATURES`].
+//!
+//! The member has the smallest `memory-limit` that suits its cache.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
 use quorate_testkit::{Conn, Member, Value, wait_until};
 
-use super::{CACHE, MB, OVERFULL, Watch, end_of_change_log, figure, fill_cache, write};
+use super::{CACHE, MB, OVERFULL, Watch, assert_peak_below_limit, end_of_change_log, figure, fill_cache, write};
 use crate::flash::wait_for_level;
 use crate::ok;
 use crate::relay::Relay;
@@ -226,7 +228,8 @@ fn monitor(stage: &mut Stage) {
 fn run_all(tenant: &'static str, megabytes: u64) {
     let wanted = std::env::var("QUORATE_TEST_CASE").unwrap_or_default();
     for (name, feature) in FEATURES.into_iter().filter(|(name, _)| name.contains(&wanted)) {
-        let cluster = one_member(&format!("{CACHE} --keep-log-bytes 0 --checkpoint-log-bytes 32mb"));
+        let cluster =
+            one_member(&format!("{CACHE} --memory-limit 230mb --keep-log-bytes 0 --checkpoint-log-bytes 32mb"));
         let mut watch = Watch::new(&cluster.members[0]);
         if tenant != "default" {
             create(&cluster.members[0], &format!("{tenant} --maxmemory 40mb"));
@@ -248,6 +251,7 @@ fn run_all(tenant: &'static str, megabytes: u64) {
         }
         let loaded = if name == "flash" { LOADED_BYTES } else { 0 };
         assert!(extremes.unexplained <= UNEXPLAINED_BYTES + loaded, "{name}: {extremes:?}");
+        assert_peak_below_limit(&mut stage.member().conn());
     }
 }
 

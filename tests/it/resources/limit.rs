@@ -2,7 +2,7 @@
 
 use quorate_testkit::{Value, wait_until};
 
-use super::{MB, assert_peak_below_limit, figure, try_write, write};
+use super::{MB, TIGHT_CACHE, TIGHT_OVERFULL, assert_peak_below_limit, figure, try_write, write};
 use crate::ok;
 use crate::tenants::{create, group, log_in};
 
@@ -41,12 +41,14 @@ fn without_maxmemory_a_member_rejects_writes_before_its_limit() {
 
 #[test]
 fn a_reply_that_exceeds_the_headroom_gets_an_error() {
-    let cluster = group(1, "--maxmemory 300mb --memory-limit 525mb --maxmemory-policy allkeys-lru --appendfsync no");
+    let cluster = group(1, TIGHT_CACHE);
     let mut conn = cluster.members[0].conn();
-    write(&mut conn, "key", 0..320);
+    write(&mut conn, "key", 0..TIGHT_OVERFULL);
     let mut read = |megabytes: usize| conn.call(&[vec!["MGET"], vec!["key319:0"; 100 * megabytes]].concat()).unwrap();
 
     assert_eq!(read(20).items().len(), 2000);
+    // This one may fit or not.
+    read(150);
     assert!(read(250).error().is_some_and(|error| error.starts_with("OOM") && error.contains("memory-limit")));
     assert_peak_below_limit(&mut conn);
 }

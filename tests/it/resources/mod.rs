@@ -1,10 +1,13 @@
 //! No buffer evicts a key below the floor, and no tenant stops a member or fails a neighbour.
 
 mod bulk;
+mod catch_up;
+mod crowds;
 mod floor;
 mod greed;
 mod limit;
 mod sites;
+mod spills;
 
 use std::ops::Range;
 use std::sync::LazyLock;
@@ -23,6 +26,10 @@ const MB: u64 = 1 << 20;
 const CACHE: &str = "--maxmemory 64mb --maxmemory-policy allkeys-lru --appendfsync no --enable-debug-command yes";
 /// This many megabytes overfill it.
 const OVERFULL: u64 = 72;
+/// A larger cache in the smallest container that suits it. A second copy of its data does not fit.
+const TIGHT_CACHE: &str = "--maxmemory 300mb --memory-limit 525mb --maxmemory-policy allkeys-lru --appendfsync no";
+/// This many megabytes overfill it.
+const TIGHT_OVERFULL: u64 = 320;
 /// 10 KB that exports cannot compress.
 static VALUE: LazyLock<String> = LazyLock::new(|| {
     let numbers = std::iter::successors(Some(1_u64), |last| Some(last.wrapping_mul(6_364_136_223_846_793_005)));

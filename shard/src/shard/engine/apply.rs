@@ -14,7 +14,7 @@ use quorate_keyspace::work::EntryWork;
 use quorate_keyspace::{
     Applied, ApplyOptions, ChangePosition, Corrupt, Effect, Interests, Keyspace, LocalFailure, Settings,
 };
-use quorate_raft::{ApplyError, BoxFuture, Chain, Restore, StateMachine, View};
+use quorate_raft::{ApplyError, BoxFuture, Chain, MemoryLimit, Restore, StateMachine, View};
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 use tokio::time::Instant;
@@ -486,6 +486,10 @@ impl StateMachine for Engine {
         }
         let _ = fast;
         Ok(Box::new(KeyspaceRestore(FreedInBackground::new(restore), has_flash)))
+    }
+
+    fn memory_limit(&self) -> Option<&dyn MemoryLimit> {
+        Some(self)
     }
 
     fn install(&self, view: Arc<dyn View>) {

@@ -2,11 +2,12 @@
 //!
 //! Freeing millions of elements takes seconds of CPU time, on all members at once. Much of this cost falls on the
 //! threads that allocated the memory: their next allocation reclaims everything that another thread has freed. So one
-//! `DEL` could delay consensus by hundreds of milliseconds. Small steps with pauses spread the work.
+//! `DEL` could delay consensus by hundreds of milliseconds. Small steps with pauses spread the work, unless the member
+//! is short of memory.
 
 use std::ops::{Deref, DerefMut};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
 
 use quorate_common::metrics::Metrics;
 use quorate_common::metrics::memory::Hold;
@@ -16,6 +17,16 @@ use quorate_keyspace::{Garbage, View};
 static PENDING: AtomicU32 = AtomicU32::new(0);
 /// With this much, the thread makes no pauses and still does not keep up.
 const BEHIND: u32 = 8;
+
+/// The statistics of the member. Global, like the thread.
+static MEMBER: OnceLock<Arc<Metrics>> = OnceLock::new();
+
+/// Makes the freeing follow the memory of this member.
+pub(crate) fn hurry_under_pressure(member: &Arc<Metrics>) {
+    if !cfg!(madsim) {
+        MEMBER.get_or_init(|| member.clone());
+    }
+}
 
 /// Frees the state before a long entry, which owns the nodes that the entry has copied. If the thread is behind, the caller does
 /// it, which costs about as much as the copying did. So a series of long entries cannot pile up old states.
@@ -48,6 +59,7 @@ fn free_then(mut garbage: Garbage, done: impl FnOnce() + Send + 'static) {
     use std::time::Instant;
 
     use quorate_common::background::BackgroundThreads;
+    use quorate_common::headroom::Pressure;
 
     /// Elements per step. A step takes about 0.2 ms.
     const STEP: usize = 1000;
@@ -57,14 +69,17 @@ fn free_then(mut garbage: Garbage, done: impl FnOnce() + Send + 'static) {
 
     PENDING.fetch_add(1, Relaxed);
     let hold = Hold::default();
+    let relief = MEMBER.get().map(|member| member.local.headroom().begin_relief());
     THREAD.spawn(move || {
         let mut began = Instant::now();
         while garbage.free(STEP) {
+            let is_pressed = MEMBER.get().is_some_and(|member| member.pressure_on_views() > Pressure::Low);
             // The more garbage waits, the shorter the pauses, so that memory does not pile up.
-            std::thread::sleep(began.elapsed() * (PAUSE / PENDING.load(Relaxed).max(1)));
+            let pause = if is_pressed { 0 } else { PAUSE / PENDING.load(Relaxed).max(1) };
+            std::thread::sleep(began.elapsed() * pause);
             began = Instant::now();
         }
-        drop((garbage, hold));
+        drop((garbage, hold, relief));
         PENDING.fetch_sub(1, Relaxed);
         done();
     });

@@ -7,18 +7,24 @@
 //! What a change allocates without adding it to the data is old data that it could not free. That is charged to the newest open pin,
 //! because older views can share only what the newest has. Once the views that can be revoked keep more than one copy of the data
 //! together, the oldest is revoked. So a single one never is.
+//!
+//! A member that is short of memory cannot wait that long. Then the owners of views spill them (`spill.rs`), or give them up.
 
 use std::any::Any;
 use std::panic::RefUnwindSafe;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
+use quorate_common::headroom::{Headroom, Pressure};
 use quorate_common::metrics::Metrics;
 use quorate_common::metrics::local::{Charge, Purpose};
 use quorate_common::metrics::memory::Hold;
 use quorate_keyspace::{Keyspace, View};
 use quorate_raft::Signal;
+
+/// Under high pressure, a view is spilled once it keeps one of this many parts of a share of the headroom.
+const SPILL_PARTS: u64 = 4;
 
 /// The open pins of a replica.
 pub(super) struct Pins {
@@ -78,6 +84,58 @@ fn pin_of(view: &View) -> Option<&Pin> {
 pub fn until_revoked(view: &View) -> impl Future<Output = ()> + Send + use<> {
     let revocation = pin_of(view).map(|pin| pin.revocation.clone()).unwrap_or_default();
     async move { revocation.revoked.until(|| revocation.is_revoked.load(SeqCst)).await }
+}
+
+/// Ends when the member is short of memory, and this view keeps a share of its headroom. It is for an owner that can continue with a
+/// newer view. The future does not keep the view.
+pub fn until_too_costly(view: &View) -> impl Future<Output = ()> + Send + use<> {
+    let watch = PinWatch::of(view);
+    async move {
+        let Some(watch) = watch else { return std::future::pending().await };
+        watch.until(|_, kept_bytes| kept_bytes > watch.headroom().share() as u64).await;
+    }
+}
+
+/// Follows what a view costs, without keeping it.
+pub(crate) struct PinWatch {
+    pins: Arc<Pins>,
+    /// Identifies the pin.
+    revocation: Weak<Revocation>,
+}
+
+impl PinWatch {
+    /// `None` unless the view belongs to a member with a limit.
+    pub(crate) fn of(view: &View) -> Option<Self> {
+        let pin = pin_of(view)?;
+        let watch = Self { pins: pin.pins.clone(), revocation: Arc::downgrade(&pin.revocation) };
+        watch.headroom().scratch_dir().is_some().then_some(watch)
+    }
+
+    pub(crate) fn headroom(&self) -> &Arc<Headroom> {
+        self.pins.metrics.local.headroom()
+    }
+
+    /// Ends when the rest of the view has to move to the disk.
+    pub(crate) async fn until_spill_is_due(&self) {
+        let is_much = |kept_bytes: u64| kept_bytes > self.headroom().share() as u64 / SPILL_PARTS;
+        self.until(|pressure, kept_bytes| pressure == Pressure::Critical || is_much(kept_bytes)).await;
+    }
+
+    /// Waits until there is some pressure, the keyspace has changed, and a condition holds.
+    async fn until(&self, holds: impl Fn(Pressure, u64) -> bool) {
+        let is_due = || {
+            let pressure = self.pins.metrics.pressure_on_views();
+            pressure > Pressure::Low && self.kept_bytes().is_some_and(|bytes| holds(pressure, bytes))
+        };
+        self.headroom().changed().until(is_due).await;
+    }
+
+    /// The most old data that the view keeps. `None` if its pin is not open.
+    fn kept_bytes(&self) -> Option<u64> {
+        let open = self.pins.open.lock();
+        let at = open.iter().position(|pin| Arc::as_ptr(&pin.revocation) == self.revocation.as_ptr())?;
+        Some(open[at..].iter().map(|pin| pin.bytes).sum::<u64>().min(open[at].size))
+    }
 }
 
 impl Pins {

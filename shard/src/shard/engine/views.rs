@@ -20,11 +20,6 @@ pub fn state_of(view: keyspace_view::View) -> Arc<dyn View> {
     Arc::new(KeyspaceView::new(view))
 }
 
-/// The number of keys in each database of an engine's view.
-pub fn keys_by_database(view: &dyn View) -> Vec<u64> {
-    keyspace_of(view).map_or_else(Vec::new, |view| view.keys_by_database().collect())
-}
-
 /// The keyspace in an engine's view.
 pub fn keyspace_of(view: &dyn View) -> Option<&keyspace_view::View> {
     view.as_any().downcast_ref::<KeyspaceView>().map(|view| &*view.0)

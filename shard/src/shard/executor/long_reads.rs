@@ -53,6 +53,8 @@ fn read(
     memory: Arc<Reservation>,
 ) -> Option<Read> {
     let (moment, term) = (engine.moment().with_switch(engine.scripts().begin()), group.leading_term());
+    // The view keeps what entries replace meanwhile.
+    let _relief = engine.memory().local.headroom().begin_relief();
     let view = engine.current();
     if !confirmed && !group.lease_ready() {
         return None;

@@ -38,6 +38,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_common::headroom::no_room_for_request;
 use quorate_common::metrics::Metrics;
 use quorate_keyspace::base::deferred;
 use quorate_keyspace::entry::{encode_floor, is_step};
@@ -424,8 +425,13 @@ impl Executor {
         deadline: Instant,
     ) -> Attempt<Bytes> {
         let mut unit: Chain = unit.into();
-        if unit.size() >= eviction::LARGE_WRITE_BYTES && !Box::pin(self.evict_before(unit.size(), deadline)).await {
-            return Attempt::Again;
+        if unit.size() >= eviction::LARGE_WRITE_BYTES {
+            if !Box::pin(self.evict_before(unit.size(), deadline)).await {
+                return Attempt::Again;
+            }
+            if let Err(error) = Box::pin(self.check_headroom(&unit)).await {
+                return Attempt::Done(Err(error));
+            }
         }
         let mut turn = Ok(None);
         if on_lock == OnLock::Wait && self.may_queue(&unit.first) {
@@ -445,6 +451,16 @@ impl Executor {
 
         self.follow_connections();
         self.propose(self.group.propose_chain(unit), deadline).await
+    }
+
+    /// Rejects a unit whose copies in the log and in the data would not fit in memory. Its session has checked only single commands,
+    /// and maybe on another member. A step belongs to work that has begun.
+    async fn check_headroom(&self, unit: &Chain) -> Result<(), ExecError> {
+        let bytes = 2 * unit.size() as u64;
+        if is_step(&unit.first) || self.metrics.local.headroom().make_room_for(bytes).await {
+            return Ok(());
+        }
+        Err(ExecError::NotDone(Refusal::of(&no_room_for_request(bytes))))
     }
 
     /// Waits for the tenant's earlier large units while other tenants write, but only for half of the time that is left.

@@ -98,6 +98,7 @@ impl Executor {
             },
             Err(CallError::NotSent(_)) => Attempt::Again,
             Err(CallError::Unknown(why)) if is_write => Attempt::Done(Err(ExecError::unknown(&why))),
+            Err(error) if error.lacks_memory() => Attempt::Done(Err(ExecError::NotDone(Refusal::NoMemory))),
             Err(CallError::Unknown(_)) => Attempt::Again,
         }
     }

@@ -65,7 +65,8 @@ impl ReplyMemory {
         // Bytes that are allocated already need only that some headroom is left.
         let has_headroom = account.has_headroom_for(if allocation == Allocation::Pending { bytes } else { 1 });
         let own_limit = self.limit.load(Relaxed).min(account.limit().unwrap_or(usize::MAX));
-        let limit = if has_headroom { own_limit } else { own_limit.min(BYTES_WITHOUT_HEADROOM) };
+        // Replies may take a part of the reserve. Otherwise gaps between keys could make every long read fail.
+        let limit = if has_headroom { own_limit } else { own_limit.min(account.headroom().share()) };
 
         let room = account.room();
         let more = |used: usize| used.checked_add(bytes).filter(|used| *used <= limit && bytes <= room);
@@ -82,8 +83,6 @@ enum Allocation {
     Done,
 }
 
-/// Replies may take this much of the member's reserve. Otherwise gaps between keys could make every long read fail.
-const BYTES_WITHOUT_HEADROOM: usize = 8 << 20;
 /// Memory is reserved in steps of this size.
 const STEP: usize = 1 << 20;
 /// Replies up to this size are not counted.

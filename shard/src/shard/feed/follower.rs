@@ -44,21 +44,26 @@ impl Executor {
                 tokio::select! {
                     biased;
                     () = group.leadership().until(|| !group.keeps_replica()) => {}
+                    () = engine.reconfigured().until(|| engine.is_fed()) => {}
                     () = self.catch_up_with_reads() => {}
                 }
-                self.leave_replica();
+                engine.leave_replica();
                 self.follower().reads_changed.notify();
             }
+            self.update_collection();
+
             let from = engine.fed_up_to();
             let catch_up = || async {
                 group.leadership().until(|| group.keeps_replica()).await;
+                engine.reconfigured().until(|| !engine.is_vacant()).await;
                 if let Some(from) = from {
                     group.until_applied(from.index).await;
                 }
             };
             let lag = || {
                 let applied = group.applied_index().unwrap_or(0);
-                group.keeps_replica().then(|| from.map_or(0, |from| from.index.saturating_sub(applied)))
+                let has_state = group.keeps_replica() && !engine.is_vacant();
+                has_state.then(|| from.map_or(0, |from| from.index.saturating_sub(applied)))
             };
             if lag().is_some_and(|lag| lag < NEARLY_CAUGHT_UP) {
                 let _ = timeout(CATCH_UP_TIMEOUT, catch_up()).await;
@@ -84,14 +89,6 @@ impl Executor {
                 _ = engine.demand().find(|| engine.demanded()), if at.is_none() => {}
                 () = self.follower().interested.until(|| !interests.covers(engine.interests())) => {}
             }
-        }
-    }
-
-    /// Stops relying on this member's replica.
-    pub(crate) fn leave_replica(&self) {
-        if !self.engine.is_fed() {
-            self.follower().confirmed.store(self.engine.interests().bits(), SeqCst);
-            self.engine.leave_replica(self.group.member_id());
         }
     }
 

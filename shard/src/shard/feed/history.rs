@@ -9,12 +9,13 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_common::headroom::Headroom;
 use quorate_keyspace::{Effect, Interests, Outcome};
 use tokio::time::Instant;
 
 /// How long a record stays.
 pub(crate) const KEPT_FOR: Duration = Duration::from_secs(10);
-/// Maximum size of the records of all groups in a process. Recent ones may take as much again.
+/// Maximum size of the records of all groups in a process, unless its headroom is small. Recent ones may take as much again.
 const PROCESS_BYTES: usize = 64 << 20;
 /// A member that is connected has fetched a record after this time.
 const RECENT: Duration = Duration::from_secs(2);
@@ -52,10 +53,12 @@ pub(crate) struct History {
     changes_since: u64,
     pub(crate) last: Position,
     process_bytes: Arc<AtomicUsize>,
+    headroom: Option<Arc<Headroom>>,
 }
 
 impl History {
-    pub(crate) fn share_limit(&mut self, process_bytes: Arc<AtomicUsize>) {
+    pub(crate) fn share_limit(&mut self, process_bytes: Arc<AtomicUsize>, headroom: Arc<Headroom>) {
+        self.headroom = Some(headroom);
         self.process_bytes = process_bytes;
     }
 
@@ -86,9 +89,10 @@ impl History {
     }
 
     fn trim_at(&mut self, now: Instant) {
+        let most = self.headroom.as_ref().map_or(PROCESS_BYTES, |headroom| PROCESS_BYTES.min(headroom.share() / 2));
         self.trim(|history, oldest| {
             let (age, own, all) = (now - oldest.applied_at, history.bytes(), history.process_bytes.load(Relaxed));
-            let limit = if age < RECENT && own < PROCESS_BYTES { 2 * PROCESS_BYTES } else { PROCESS_BYTES };
+            let limit = if age < RECENT && own < most { 2 * most } else { most };
             own > OWN_BYTES && all > limit || age > KEPT_FOR
         });
     }
@@ -189,8 +193,8 @@ mod tests {
     #[test]
     fn a_busy_group_loses_its_oldest_records_and_leaves_those_of_others() {
         let (mut busy, mut calm, shared) = (History::default(), History::default(), Arc::<AtomicUsize>::default());
-        busy.share_limit(shared.clone());
-        calm.share_limit(shared.clone());
+        busy.share_limit(shared.clone(), Arc::default());
+        calm.share_limit(shared.clone(), Arc::default());
         (1..=100).for_each(|index| add(&mut busy, index, 1 << 20));
         (1..=100).for_each(|index| add(&mut calm, index, 1000));
         add(&mut calm, 101, 2 << 20);

@@ -1,6 +1,7 @@
 //! Where this member's clients get the effects of entries: from its replica, or from the *feed* of another member's replica.
 //!
-//! A member is *fed* while it has no replica, or one that loads or is about to go. It then keeps an outline of the state, and its
+//! A member is *fed* while it has no replica, or one that loads, makes room for a snapshot, or is about to go.
+//! It then keeps an outline of the state, and its
 //! replica reports nothing. Invariant: listeners get each entry's effects once and in order, unless a restart announces a gap. So
 //! the source changes only at a position that both sources have, and only under the lock that each report holds.
 //!
@@ -57,6 +58,10 @@ pub(crate) struct Feed {
     /// While this member is fed: how far its listeners have got. `None` before the first update.
     position: Mutex<Option<Position>>,
     is_fed: AtomicBool,
+    /// The replica has freed its state for a snapshot. Changes only under the lock of the position.
+    is_vacant: AtomicBool,
+    /// The id of this member.
+    me: AtomicU64,
     /// The leader at the time of the last update.
     leader: AtomicU64,
     summary: RwLock<Option<Summary>>,

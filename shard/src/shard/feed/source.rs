@@ -106,16 +106,38 @@ impl Engine {
     }
 
     /// Makes a new engine wait for a feed, or for [`Engine::return_to_replica`].
-    pub(crate) fn begin_fed(&self) {
+    pub(crate) fn begin_fed(&self, me: MemberId) {
+        self.feed.me.store(me, SeqCst);
         self.feed.is_fed.store(true, SeqCst);
     }
 
+    /// Continues with a feed until the replica's state is replaced. Call it before that state is freed.
+    pub(in crate::shard) fn begin_vacancy(&self) {
+        #[cfg(madsim)]
+        if quorate_storage::mutants::on(quorate_storage::mutants::Mutant::VacantReplicaServes) {
+            return;
+        }
+        let position = self.feed.position.lock();
+        self.feed.is_vacant.store(true, SeqCst);
+        drop(position);
+
+        self.leave_replica();
+        self.reconfigured.notify();
+    }
+
+    /// Whether the replica has freed its state for a snapshot.
+    pub(in crate::shard) fn is_vacant(&self) -> bool {
+        self.feed.is_vacant.load(SeqCst)
+    }
+
     /// Continues with a feed, where the replica is now.
-    pub(crate) fn leave_replica(&self, me: MemberId) {
+    pub(crate) fn leave_replica(&self) {
         let mut position = self.feed.position.lock();
         if self.is_fed() {
             return;
         }
+        let me = self.feed.me.load(SeqCst);
+        self.feed.follower.confirmed.store(self.interests().bits(), SeqCst);
         *position = Some(self.feed.history.lock().last);
         let (owner, subscriber_report) = (self.own_epoch(), self.subscriber_report(me).1);
         let summary = Summary { outline: self.with(View::outline), owner, subscriber_report, room: self.memory.room() };
@@ -131,6 +153,9 @@ impl Engine {
         let (mut position, wanted) = (self.feed.position.lock(), self.interests());
         if !self.is_fed() {
             return true;
+        }
+        if self.is_vacant() {
+            return false;
         }
         let history = self.history(applied);
         let last = history.last;
@@ -253,6 +278,7 @@ impl Engine {
     /// Begins the history anew, after the replica's state was replaced.
     pub(in crate::shard) fn restart_history(&self, at: Position) -> Source<'_> {
         let position = self.feed.position.lock();
+        self.feed.is_vacant.store(false, SeqCst);
         self.feed.history.lock().restart(at);
         self.feed.urgent.notify();
         position
@@ -261,7 +287,7 @@ impl Engine {
     /// Shares the limit for the histories of a process.
     #[must_use]
     pub(crate) fn sharing_history_limit(self, process_bytes: Arc<AtomicUsize>) -> Self {
-        self.feed.history.lock().share_limit(process_bytes);
+        self.feed.history.lock().share_limit(process_bytes, self.memory.local.headroom().clone());
         self
     }
 }

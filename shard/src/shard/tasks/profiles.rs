@@ -10,7 +10,7 @@ use quorate_raft::{BoxFuture, Group, MemberId, Pieces, Service};
 use tokio::time::{Instant, timeout};
 
 use crate::shard::executor::Executor;
-use crate::shard::roster::Roster;
+use crate::shard::roster::{Announcement, Roster};
 
 /// The number of this service between peers.
 const SERVICE: u8 = quorate_raft::services::PROFILES;
@@ -33,7 +33,7 @@ struct Receiver(Arc<Roster>, Group);
 impl Service for Receiver {
     fn call(&self, from: MemberId, body: Bytes) -> BoxFuture<Pieces> {
         match serde_json::from_slice(&body) {
-            Ok(profile) => self.0.receive(&self.1, from, profile),
+            Ok(announcement) => self.0.receive(&self.1, from, announcement),
             Err(error) => tracing::warn!(from, %error, "ignored the profile of another member"),
         }
         Box::pin(std::future::ready(Vec::new()))
@@ -48,7 +48,8 @@ pub(super) async fn exchange(roster: Arc<Roster>, executor: Arc<Executor>) {
     loop {
         let changed = roster.next_change(group);
         let status = group.status().await;
-        let own = roster.own(group, &status);
+        let capacity = executor.engine().memory().local.headroom().capacity().filter(|_| !group.is_dependent());
+        let own = Announcement { profile: roster.own(group, &status), capacity };
         let runs = group.members().into_iter().filter_map(|(id, ..)| Some((id, group.connected_run(id)?)));
         let runs: Vec<(MemberId, u128)> = runs.filter(|(id, _)| *id != status.id).collect();
         confirmed.retain(|run, profile| runs.contains(run) && *profile == own);

@@ -1,0 +1,100 @@
+//! Divides a member's `memory-limit`.
+//!
+//! ```text
+//! 0                  maxmemory                      high      critical   exhausted   limit
+//! |--- data ------------|--- overhead, gaps, work ---|-----------|-----------|----------|
+//!                       |--- headroom --------------------------------------------------|
+//!                                                                |--- reserve ----------|
+//! ```
+//!
+//! The *reserve* is for the kernel's buffers, and for work that can neither fail nor wait. The last three marks are half a reserve apart.
+
+/// What a member needs beside its data: this much, and a quarter of the data.
+const FIXED_BYTES: u64 = 150 << 20;
+/// The reserve is one of this many parts of the limit, and at least this size.
+const RESERVE_PARTS: u64 = 10;
+const LEAST_RESERVE_BYTES: u64 = 40 << 20;
+/// A share is one of this many parts of the headroom.
+const SHARE_PARTS: u64 = 12;
+/// Eviction and the rejection of writes lag. So the data may exceed its limit by one of this many parts.
+const OVERSHOOT_PARTS: u64 = 20;
+/// The resident memory that the allocator does not count, apart from gaps: the program, stacks and interpreters.
+const PROGRAM_BYTES: u64 = 32 << 20;
+
+/// The largest `maxmemory` that suits a limit. A very small container still gets half of its memory for data.
+pub(crate) fn fitting_maxmemory(limit: u64) -> u64 {
+    let by_formula = limit.saturating_sub(FIXED_BYTES) / 5 * 4;
+    by_formula.max(limit / 2)
+}
+
+/// A member's limit and its `maxmemory`, from which all marks follow.
+#[derive(Clone, Copy)]
+pub(super) struct Marks {
+    pub(super) limit: u64,
+    /// 0: none.
+    pub(super) maxmemory: u64,
+}
+
+impl Marks {
+    fn reserve(self) -> u64 {
+        let least = LEAST_RESERVE_BYTES.min(self.limit / 5);
+        least.max(self.limit / RESERVE_PARTS)
+    }
+
+    pub(super) fn high(self) -> u64 {
+        self.critical() - self.reserve() / 2
+    }
+
+    pub(super) fn critical(self) -> u64 {
+        self.limit - self.reserve()
+    }
+
+    pub(super) fn exhausted(self) -> u64 {
+        self.limit - self.reserve() / 2
+    }
+
+    /// The allocated bytes at which the resident memory reaches the high mark, even without gaps.
+    pub(super) fn critical_allocation(self) -> u64 {
+        self.high().saturating_sub(PROGRAM_BYTES)
+    }
+
+    pub(super) fn high_allocation(self) -> u64 {
+        self.critical_allocation().saturating_sub(self.reserve() / 3)
+    }
+
+    pub(super) fn share(self) -> u64 {
+        let fitting = fitting_maxmemory(self.limit);
+        let data = if self.maxmemory == 0 { fitting } else { self.maxmemory.min(fitting) };
+        (self.limit - data) / SHARE_PARTS
+    }
+
+    /// The most data that the member can hold. A `maxmemory` that does not fit is the operator's decision.
+    pub(super) fn capacity(self) -> u64 {
+        with_overshoot(fitting_maxmemory(self.limit).max(self.maxmemory))
+    }
+
+    /// The data at which all that should keep the member at its capacity has failed.
+    pub(super) fn overfull(self) -> u64 {
+        with_overshoot(self.capacity())
+    }
+}
+
+fn with_overshoot(bytes: u64) -> u64 {
+    bytes.saturating_add(bytes / OVERSHOOT_PARTS)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_member_of_any_size_rests_below_all_marks() {
+        for maxmemory in [50 << 20, 300 << 20, 1 << 30, 100 << 30] {
+            let marks = Marks { limit: maxmemory / 4 * 5 + FIXED_BYTES, maxmemory };
+            let overhead = 40 << 20;
+
+            assert!(fitting_maxmemory(marks.limit) >= maxmemory);
+            assert!([maxmemory + overhead, marks.high_allocation(), marks.high(), marks.exhausted()].is_sorted());
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! Work that gives memory back: a checkpoint, a spill, the freeing of deleted values. Entries can wait for such work, and for nothing else.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::Headroom;
+
+/// The numbers of the running reliefs.
+#[derive(Debug, Default)]
+pub(super) struct Reliefs {
+    running: BTreeSet<u64>,
+    next: u64,
+    /// Each caller of [`Headroom::until_relieved`] has a clone.
+    waiters: Arc<()>,
+}
+
+/// See [`Headroom::begin_relief`]. The work ends when this is dropped.
+#[derive(Debug)]
+pub struct Relief {
+    headroom: Arc<Headroom>,
+    number: u64,
+}
+
+impl Headroom {
+    /// Announces work that will give memory back. Under critical pressure, entries wait for it.
+    ///
+    /// Invariant: that work ends by itself. It waits for no entry, client or other member.
+    pub fn begin_relief(self: &Arc<Self>) -> Relief {
+        let mut reliefs = self.reliefs.lock();
+        let number = reliefs.next;
+        reliefs.next += 1;
+        reliefs.running.insert(number);
+        Relief { headroom: self.clone(), number }
+    }
+
+    /// Waits while memory `is_short`, but only for the reliefs that run now. So a series of them cannot stop the caller for good.
+    pub async fn until_relieved(&self, is_short: impl Fn() -> bool) {
+        let _waiting = self.reliefs.lock().waiters.clone();
+        // Work that reacts to the pressure should not wait for the next sample.
+        self.changed.notify();
+
+        let first_later = self.reliefs.lock().next;
+        let is_running = || self.reliefs.lock().running.first().is_some_and(|oldest| *oldest < first_later);
+        self.changed.until(|| !is_running() || !is_short()).await;
+    }
+
+    /// Whether something waits for the reliefs. A large entry does that even under low pressure.
+    pub fn has_waiters(&self) -> bool {
+        Arc::strong_count(&self.reliefs.lock().waiters) > 1
+    }
+}
+
+impl Drop for Relief {
+    fn drop(&mut self) {
+        self.headroom.reliefs.lock().running.remove(&self.number);
+        self.headroom.changed.notify();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::task::{Context, Waker};
+
+    use super::*;
+
+    #[test]
+    fn a_caller_waits_only_for_the_reliefs_that_it_finds() {
+        let headroom = Arc::<Headroom>::default();
+        let cx = &mut Context::from_waker(Waker::noop());
+        assert!(pin!(headroom.until_relieved(|| true)).poll(cx).is_ready());
+
+        let earlier = headroom.begin_relief();
+        assert!(pin!(headroom.until_relieved(|| false)).poll(cx).is_ready());
+        let mut waiting = pin!(headroom.until_relieved(|| true));
+        assert!(waiting.as_mut().poll(cx).is_pending());
+
+        let _later = headroom.begin_relief();
+        drop(earlier);
+        assert!(waiting.poll(cx).is_ready());
+    }
+}

@@ -1,0 +1,111 @@
+//! Keeps this member's clients from storing more than another member can hold.
+//!
+//! A replica applies all entries, whatever its own limit is. So each member announces its *capacity*, and the others add up the shards
+//! that it has. If these reach the capacity, they count as full: they evict keys, or reject growing writes. That needs no message
+//! from the full member, so it also protects a learner, a member that lags, and one that is down.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use quorate_common::metrics::process::format_size;
+use quorate_keyspace::{Setting, View};
+use quorate_raft::MemberId;
+
+use super::Member;
+use crate::shard::Shard;
+
+/// The memory that each replica of a shard needs.
+struct ShardSize {
+    shard: Arc<Shard>,
+    bytes: u64,
+    /// The members with a replica.
+    holders: BTreeSet<MemberId>,
+}
+
+/// A member that may run out of memory before this one.
+struct Peer {
+    id: MemberId,
+    capacity: u64,
+    data_bytes: u64,
+}
+
+impl Peer {
+    /// How large one of its shards may be. Each may grow into all the room, and has to free its part of an excess.
+    fn limit_for(&self, shard_bytes: u64) -> u64 {
+        match self.capacity.checked_sub(self.data_bytes) {
+            Some(room) => shard_bytes + room,
+            None => (u128::from(shard_bytes) * u128::from(self.capacity) / u128::from(self.data_bytes)) as u64,
+        }
+    }
+
+    fn is_nearly_full(&self) -> bool {
+        self.data_bytes > self.capacity - self.capacity / 50
+    }
+}
+
+fn replica_bytes(shard: &Shard) -> u64 {
+    let engine = shard.executor().engine();
+    if !engine.is_fed() {
+        return engine.memory().own_data();
+    }
+
+    // A replica with flash makes room by itself.
+    engine.known(|outline: &View| if outline.settings().get(Setting::FlashRam) > 0 { 0 } else { outline.footprint() })
+}
+
+impl Member {
+    /// Gives each replica the limit that follows from the other members' capacities. Returns whether any of them is half full, so that
+    /// the next call should follow soon.
+    pub fn follow_peer_capacities(&self) -> bool {
+        let shards = self.shard_sizes();
+        let peers = self.endangered_peers(&shards);
+
+        for ShardSize { shard, bytes, holders } in &shards {
+            let engine = shard.executor().engine();
+            let limits = peers.iter().filter(|peer| holders.contains(&peer.id)).map(|peer| peer.limit_for(*bytes));
+            let limit = limits.min().filter(|_| !engine.is_fed() && !engine.uses_flash());
+            engine.memory().set_peer_limit(limit);
+            if limit.is_some_and(|limit| *bytes > limit) {
+                shard.executor().want_room();
+            }
+        }
+        peers.iter().any(|peer| peer.data_bytes > peer.capacity / 2)
+    }
+
+    /// A warning for each other member whose capacity limits the data.
+    pub fn peer_capacity_warnings(&self) -> Vec<String> {
+        let warning = |Peer { id, capacity, .. }: Peer| {
+            format!(
+                "the memory-limit of member {id} allows only {} of data, so its shards evict keys or reject commands that need \
+                 memory. Give it more memory, delete keys, or remove it",
+                format_size(capacity)
+            )
+        };
+        self.endangered_peers(&self.shard_sizes()).into_iter().filter(Peer::is_nearly_full).map(warning).collect()
+    }
+
+    fn shard_sizes(&self) -> Vec<ShardSize> {
+        let size_of = |shard: Arc<Shard>| {
+            let group = shard.group();
+            let holders = match group.is_dependent() {
+                true => group.placement().replicas.into_keys().collect(),
+                false => group.members().into_iter().map(|(id, ..)| id).collect(),
+            };
+            ShardSize { bytes: replica_bytes(&shard), holders, shard }
+        };
+        self.tenants.all().iter().flat_map(|tenant| tenant.shards()).map(size_of).collect()
+    }
+
+    /// The members with less capacity or more data than this one. Its own limits protect the others.
+    fn endangered_peers(&self, shards: &[ShardSize]) -> Vec<Peer> {
+        let data_of = |id: MemberId| -> u64 {
+            shards.iter().filter(|shard| shard.holders.contains(&id)).map(|shard| shard.bytes).sum()
+        };
+        let own_capacity = self.metrics.local.headroom().capacity().unwrap_or(u64::MAX);
+        let own_data = data_of(self.id());
+
+        let peers =
+            self.roster.capacities().into_iter().map(|(id, capacity)| Peer { id, capacity, data_bytes: data_of(id) });
+        peers.filter(|peer| peer.capacity < own_capacity || peer.data_bytes > own_data).collect()
+    }
+}

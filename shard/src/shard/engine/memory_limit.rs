@@ -1,0 +1,84 @@
+//! Connects the entries, checkpoints and snapshots of a replica with its member's [headroom](quorate_common::headroom).
+
+use std::sync::Arc;
+
+use quorate_common::headroom::{Pressure, Relief};
+use quorate_common::metrics::Metrics;
+use quorate_keyspace::{Restore, level};
+use quorate_raft::{ApplyError, Arrival, BoxFuture, MemoryLimit, Staging, View};
+
+use super::Engine;
+use super::sizes::DataSize;
+use super::spill::spilling;
+use super::staging::StagedChunks;
+use super::views::failed;
+
+/// A snapshot is built in memory if this many copies of the present data fit, because the data may have grown.
+const SNAPSHOT_COPIES: u64 = 2;
+
+/// A checkpoint or a digest.
+struct ViewRelief {
+    metrics: Arc<Metrics>,
+    _relief: Relief,
+}
+
+impl quorate_raft::Relief for ViewRelief {
+    fn is_urgent(&self) -> bool {
+        self.metrics.pressure_on_views() > Pressure::Low || self.metrics.local.headroom().has_waiters()
+    }
+}
+
+#[inline]
+fn is_short_of(metrics: &Metrics, bytes: usize) -> bool {
+    !metrics.local.has_headroom_for(bytes) || metrics.pressure_on_views() == Pressure::Critical
+}
+
+impl MemoryLimit for Engine {
+    fn wait_for(&self, bytes: usize) -> Option<BoxFuture<()>> {
+        let metrics = is_short_of(&self.metrics, bytes).then(|| self.metrics.clone())?;
+        Some(Box::pin(async move { metrics.local.headroom().until_relieved(|| is_short_of(&metrics, bytes)).await }))
+    }
+
+    fn begin_relief(&self) -> Box<dyn quorate_raft::Relief> {
+        Box::new(ViewRelief { metrics: self.metrics.clone(), _relief: self.metrics.local.headroom().begin_relief() })
+    }
+
+    fn for_slow_reader(&self, view: Arc<dyn View>) -> Arc<dyn View> {
+        spilling(view)
+    }
+
+    fn needs_staging(&self, progress: Arrival) -> bool {
+        let headroom = self.metrics.local.headroom();
+        let is_short = match progress {
+            Arrival::Beginning => headroom.free_bytes() < SNAPSHOT_COPIES * self.memory.own_data(),
+            Arrival::Partial => headroom.pressure() == Pressure::Critical,
+        };
+
+        // A member is fed while it has no state, and an older leader cannot feed it. A new member has nothing to free.
+        let can_vacate = self.level() >= level::TENANTS || self.is_empty();
+        is_short && can_vacate && headroom.scratch_dir().is_some()
+    }
+
+    fn stage(&self, header: &[u8]) -> Result<Box<dyn Staging>, ApplyError> {
+        let restore = Restore::with_known_level(self.known_level, header).map_err(failed)?;
+        Ok(Box::new(StagedChunks::new(&restore, self.memory.clone())?))
+    }
+
+    fn vacate(&self) {
+        if self.is_empty() {
+            return;
+        }
+
+        self.begin_vacancy();
+        // Not in the background, because the snapshot needs this memory now.
+        drop(self.exchange(self.empty_keyspace()));
+        self.note_data(DataSize::default());
+    }
+}
+
+impl Engine {
+    /// Whether the replica has applied nothing yet.
+    fn is_empty(&self) -> bool {
+        self.with(|view| view.revision() == 0)
+    }
+}

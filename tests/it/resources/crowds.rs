@@ -1,0 +1,77 @@
+//! Many clients, each of which needs only a part of the headroom, keep a member below its `memory-limit` together.
+
+use quorate_testkit::{Cluster, Conn, Member, Value};
+
+use super::{CACHE, MB, assert_peak_below_limit, figure, fill_cache};
+use crate::ok;
+use crate::tenants::{create, group, log_in};
+
+fn full_cache() -> Cluster {
+    let cluster = group(1, &format!("{CACHE} --memory-limit 230mb --write-timeout 30s"));
+    fill_cache(&cluster.members[0], "key");
+    cluster
+}
+
+fn all_at_once(conns: impl Iterator<Item = Conn>, client: impl Fn(usize, Conn) + Sync) {
+    let conns = Vec::from_iter(conns);
+    std::thread::scope(|scope| {
+        for (number, conn) in conns.into_iter().enumerate() {
+            let client = &client;
+            scope.spawn(move || client(number, conn));
+        }
+    });
+}
+
+fn connections(member: &Member, count: usize) -> impl Iterator<Item = Conn> {
+    (0..count).map(|_| member.conn())
+}
+
+#[test]
+fn large_writes_take_turns_and_only_an_oversized_one_is_rejected() {
+    let cluster = full_cache();
+    let member = &cluster.members[0];
+    let value = "v".repeat(4 * MB as usize);
+
+    all_at_once(connections(member, 60), |number, mut conn| {
+        assert_eq!(conn.call(&["SET", &format!("large{number}"), &value]).unwrap(), Value::ok());
+    });
+
+    let mut conn = member.conn();
+    let reply = conn.call(&["SET", "oversized", &value.repeat(15)]).unwrap();
+    assert!(reply.error().is_some_and(|error| error.starts_with("OOM the request")), "{reply:?}");
+    assert_eq!(conn.cmd("EXISTS oversized").unwrap(), Value::Int(0));
+    assert_peak_below_limit(&mut conn);
+}
+
+#[test]
+fn open_transactions_that_fill_the_member_are_closed() {
+    let cluster = full_cache();
+    let member = &cluster.members[0];
+    let mut bystander = member.conn();
+    let value = "v".repeat(10_000);
+
+    all_at_once(connections(member, 8), |_, mut conn| {
+        ok(&mut conn, "MULTI");
+        let _ = (0..5000).try_for_each(|_| conn.call(&["SET", "key", &value]).map(drop));
+    });
+
+    assert!(figure(&mut bystander, "evicted_clients") > 0);
+    ok(&mut bystander, "SET key value");
+    assert_peak_below_limit(&mut bystander);
+}
+
+#[test]
+fn scripts_of_several_tenants_that_need_much_memory_take_turns() {
+    const SCRIPT: &str = "local all = {} for i = 1, 400 do all[i] = string.rep('x', 1e5) .. i end \
+                          for i = 1, 5e6 do end return #all";
+    let cluster = full_cache();
+    let member = &cluster.members[0];
+    let names = ["a", "b", "c", "d", "e", "f"];
+    names.iter().for_each(|name| create(member, name));
+
+    all_at_once(names.iter().map(|name| log_in(member, name)), |_, mut conn| {
+        assert_eq!(conn.call(&["EVAL_RO", SCRIPT, "0"]).unwrap(), Value::Int(400));
+    });
+
+    assert_peak_below_limit(&mut member.conn());
+}
