@@ -157,6 +157,8 @@ pub struct Plan {
     pub eviction: Option<&'static str>,
     /// The values of `flash-test-budget` that machines take in turn, also at each start. Empty in a run without flash.
     pub flash_budgets: &'static [i64],
+    /// The members are often near their `memory-limit`; in a scenario, always.
+    pub has_little_headroom: bool,
     /// Whether clients also send operations as scripts.
     pub scripts: bool,
     /// Mean time between two operations of a producer.
@@ -372,7 +374,7 @@ impl Plan {
     }
 
     /// The plan of a random run. Some of the seeds without a tenant, an upgrade or eviction run sites instead. Some
-    /// seeds use flash.
+    /// seeds use flash, and some have little headroom.
     pub fn random(seed: u64) -> Self {
         let mut plan = Self::of(seed);
         let is_plain = !plan.has_tenant && plan.tuning.known_level == LEVEL && plan.eviction.is_none();
@@ -386,6 +388,10 @@ impl Plan {
         // Each entry then waits for another thread, which is too slow for the checks of a calm run and of memory.
         if !plan.faults.is_empty() && plan.eviction.is_none() && Chance::new(seed.rotate_left(52)).one_in(6) {
             plan.flash_budgets = MIXED_BUDGETS;
+        }
+        if !plan.faults.is_empty() && Chance::new(seed.rotate_left(22)).one_in(4) {
+            plan.has_little_headroom = true;
+            plan.use_small_log();
         }
         plan
     }
@@ -465,6 +471,7 @@ impl Plan {
             site: 0,
             eviction: None,
             flash_budgets: &[],
+            has_little_headroom: false,
             scripts: scripts && is_upgraded,
             push_every: Chance::new(seed.rotate_left(48)).millis(10, 150),
             tuning,

@@ -40,6 +40,8 @@ pub const SITE_JOBS: &str = "reads of consumer groups at sites";
 pub const SITE_CONFIRMATIONS: &str = "writes that WAITSITES confirmed";
 pub const SITE_COMPARISONS: &str = "comparisons of sites";
 pub const SITE_EVICTIONS: &str = "evictions at sites";
+pub const TEMPORARY_FILES: &str = "uses of spilled or staged snapshots";
+pub const KILLS_AT_TEMPORARY_FILES: &str = "kills while a snapshot is spilled, staged or loaded";
 pub const FULL: &str = "runs that reached maxmemory";
 
 /// Events that a swarm with at least this many seeds must cause. By chance alone, none would be missing in a thousand
@@ -60,6 +62,8 @@ const CHIEF: &[(u64, &str)] = &[
     (60, DOCUMENTS),
     (50, DENIED),
     (200, FULL),
+    (100, TEMPORARY_FILES),
+    (200, KILLS_AT_TEMPORARY_FILES),
     (150, SITE_INCREMENTS),
     (150, SITE_JOBS),
     (150, SITE_CONFIRMATIONS),

@@ -616,6 +616,14 @@ pub const ROWS: &[MutantSpec] = &[
             (plan.clients, plan.padding, plan.preload) = (2, 0, 0);
         },
     },
+    MutantSpec {
+        mutant: Mutant::Inside(Inside::VacantReplicaServes),
+        words: "a member serves local reads after it has freed its data for a snapshot",
+        within: 10,
+        oracles: &[scenarios::NAME],
+        faults: &[],
+        needs: |plan| play(plan, "local_reads_never_go_back_while_a_staged_snapshot_loads"),
+    },
     scripted(Mutant::Inside(Inside::NewLeaderEvictsAgain), "a new leader evicts for a member that lags", |plan| {
         play(plan, "a_new_leader_does_not_evict_again");
     }),

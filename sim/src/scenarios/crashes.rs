@@ -34,7 +34,7 @@ pub async fn a_follower_that_restarts_keeps_what_is_committed(s: Stage) -> Scena
 }
 
 /// Kills a follower, and writes until the leader has purged entries that the follower lacks.
-async fn leave_behind(s: &Stage, leader: usize, behind: usize, kept: &mut Vec<String>) -> ScenarioResult {
+pub(super) async fn leave_behind(s: &Stage, leader: usize, behind: usize, kept: &mut Vec<String>) -> ScenarioResult {
     let group = s.machine(leader)?.group().ok_or("the leader does not serve")?;
     s.kill(behind)?;
 

@@ -14,6 +14,7 @@ mod disks;
 mod eviction;
 mod failover;
 mod flash;
+mod headroom;
 mod leaders;
 mod links;
 mod locks;
@@ -128,6 +129,22 @@ pub const ALL: &[Scenario] = &[
     scenario!(clocks::a_tenant_that_returns_before_the_majority_knows_the_time, Plan::use_tenant),
     scenario!(clocks::keys_past_due_by_the_groups_time_alone_hold_nobody_up),
     scenario!(reads::local_reads_never_go_back_while_a_snapshot_comes, with_snapshots),
+    scenario!(headroom::a_kill_while_a_snapshot_is_spilled_or_loaded_loses_nothing, |plan| {
+        with_little_headroom(plan);
+        plan.preload = 200;
+        plan.tuning.snapshot_rate = 128 << 10;
+    }),
+    scenario!(headroom::local_reads_never_go_back_while_a_staged_snapshot_loads, with_little_headroom),
+    scenario!(headroom::blocked_clients_get_their_elements_through_a_staged_snapshot, |plan| {
+        with_little_headroom(plan);
+        plan.clients = 0;
+        plan.preload = 24;
+        plan.tuning.snapshot_rate = 8 << 10;
+    }),
+    scenario!(headroom::changes_continue_an_export_with_little_headroom, |plan| {
+        (named("changes_continue_an_export_through_moves").tune)(plan);
+        plan.has_little_headroom = true;
+    }),
     scenario!(crashes::a_follower_that_restarts_keeps_what_is_committed, |plan| plan.clients = 4),
     scenario!(crashes::entries_behind_an_installed_snapshot_leave_no_gap, with_snapshots),
     scenario!(crashes::a_snapshot_slower_than_any_timeout_arrives, |plan| {
@@ -329,6 +346,11 @@ fn with_snapshots(plan: &mut Plan) {
     plan.use_small_log();
     plan.tuning.segment_bytes = 32 << 10;
     plan.tuning.snapshot_frame_bytes = 1 << 10;
+}
+
+fn with_little_headroom(plan: &mut Plan) {
+    with_snapshots(plan);
+    plan.has_little_headroom = true;
 }
 
 /// The plan of the seed, with few clients, a short log, and always the most common faults.

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use quorate::env::Env;
 use quorate::shard::engine::Engine;
 use quorate_keyspace::inspect::{UnitFacts, read_entry};
-use quorate_raft::{ApplyError, Restore, StateMachine, View};
+use quorate_raft::{ApplyError, MemoryLimit, Restore, StateMachine, View};
 
 use crate::invariants::queue_entries;
 use crate::invariants::state_machine::Replica;
@@ -172,6 +172,10 @@ impl StateMachine for CheckedEngine {
             time.take_while(|byte| **byte >= 0x80).for_each(|byte| *byte = 0x80);
         }
         self.engine.restore(&header, fast)
+    }
+
+    fn memory_limit(&self) -> Option<&dyn MemoryLimit> {
+        self.engine.memory_limit()
     }
 
     fn install(&self, view: Arc<dyn View>) {

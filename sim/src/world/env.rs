@@ -13,6 +13,7 @@ use crate::plan::mutant::Mutant;
 use crate::record::coverage;
 use crate::record::trace::Kind;
 use crate::world::machine::Machine;
+use crate::world::memory;
 
 pub struct SimEnv(pub Arc<Machine>);
 
@@ -47,6 +48,10 @@ impl Env for SimEnv {
             survival::stopped(self.0.number, reason, &self.0.context.trace);
         }
         restart_after(&self.0, Duration::from_millis(300));
+    }
+
+    fn resident_bytes(&self) -> u64 {
+        memory::resident_bytes(&self.0)
     }
 
     fn map_script_memory(&self) {

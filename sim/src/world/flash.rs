@@ -12,8 +12,9 @@ use quorate_storage::disk::{Disk, DiskFile, LockGuard, read_file};
 use crate::plan::mutant::Mutant;
 use crate::world::flash_faults::NEEDLE;
 use crate::world::machine::Machine;
+use crate::world::memory::{TemporaryFile, is_temporary};
 
-/// A machine's disk, with the flash file beside it.
+/// A machine's disk, with the flash file and the temporary files beside it.
 pub struct WithFlash(pub Arc<dyn Disk>, pub Weak<Machine>);
 
 /// Oracles keep views, and so this file, beyond the end of a process. So it must not keep its machine alive. For the same
@@ -38,7 +39,7 @@ impl Disk for WithFlash {
     }
 
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        self.0.create(path)
+        if is_temporary(path) { Ok(Arc::new(TemporaryFile::new(self.1.clone()))) } else { self.0.create(path) }
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -46,7 +47,7 @@ impl Disk for WithFlash {
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        self.0.remove(path)
+        if is_temporary(path) { Ok(()) } else { self.0.remove(path) }
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {

@@ -10,5 +10,6 @@ pub mod flash_faults;
 pub mod lying_disk;
 pub mod machine;
 pub mod member;
+pub mod memory;
 pub mod process;
 pub mod run;
