@@ -76,13 +76,13 @@ impl Session {
     pub(super) async fn prepare_scan_in_transaction(
         &mut self,
         scan: Permit<'_>,
+        mode: ReadMode,
         notices: Option<(Proto, Take)>,
     ) -> Result<(), ExecError> {
         let router = self.shared.groups();
         let (Reach::Around(slot), _) = reach_of(&router.colocation(), &scan) else { return Ok(()) };
 
         let shard = router.of_slot(slot);
-        let mode = self.read_mode();
         self.socket.meanwhile(notices, shard.prepare_listing(mode)).await
     }
 

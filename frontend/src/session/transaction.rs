@@ -235,10 +235,16 @@ impl Session {
             // Boxed, to keep the future of every session small.
             Box::pin(self.spread_scripts(permits())).await;
         }
+
+        let needs_log = plan
+            .keyspace()
+            .any(|(_, permit)| permit.entry.class != Class::Read || permit.entry.runs_script && self.tracks_scripts());
         // A lock can outlast the merge of the last two shards.
         if self.route.routes.is_some() || self.shared.groups().primary().engine().moves() > 0 {
+            // READONLY does not apply to a transaction that writes.
+            let mode = if needs_log { self.shared.settings.read_mode() } else { self.read_mode() };
             for scan in permits().filter(|permit| permit.entry.meta.sharding == Sharding::Cursor).collect::<Vec<_>>() {
-                Box::pin(self.prepare_scan_in_transaction(scan, plan.notices)).await?;
+                Box::pin(self.prepare_scan_in_transaction(scan, mode, plan.notices)).await?;
             }
         }
         if self.route.target == Target::CrossShard {
@@ -247,9 +253,6 @@ impl Session {
             return Ok(vec![reply]);
         }
         let group = &self.route.group(&self.shared).clone();
-        let needs_log = plan
-            .keyspace()
-            .any(|(_, permit)| permit.entry.class != Class::Read || permit.entry.runs_script && self.tracks_scripts());
         if needs_log {
             if plan.keyspace().any(|(_, permit)| permit.entry.has(flag::MAY_REPLICATE)) {
                 self.state.has_published = true;
