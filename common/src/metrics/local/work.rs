@@ -12,7 +12,7 @@ use super::{Charge, Holder, LocalAccount};
 const LEAST_LIMIT: usize = 16 << 20;
 const LARGEST_LIMIT: usize = 64 << 20;
 
-/// What work needs memory for. `docs/memory.md` has the limit of each.
+/// What work needs memory for. `docs/memory-reference.md` has the limit of each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Purpose {
