@@ -137,6 +137,9 @@ pub trait MemoryLimit: Send + Sync {
     /// Invariant: that is only a [`Relief`]. openraft has one queue for entries and snapshots, so waiting for either would deadlock.
     fn wait_for(&self, bytes: usize) -> Option<BoxFuture<()>>;
 
+    /// Returns how many bytes of entries may wait for the disk of a follower, if memory is short.
+    fn most_queued_bytes(&self) -> Option<usize>;
+
     /// Announces work that holds a view, and that needs only this member's disk and processors to end.
     fn begin_relief(&self) -> Box<dyn Relief>;
 
@@ -168,7 +171,7 @@ pub trait Relief: Send + Sync {
     fn is_urgent(&self) -> bool;
 }
 
-/// The chunks of a snapshot on the disk. Both methods block.
+/// The chunks of a snapshot on the disk. It is dropped once their state is installed. Both methods block.
 pub trait Staging: Send {
     /// Checks and stores the next chunks.
     fn add(&mut self, chunks: &[(u128, Vec<u8>)]) -> Result<(), ApplyError>;

@@ -675,6 +675,12 @@ impl GroupLog {
         self.has_room() || !self.handle.shared.nearly_full.load(Relaxed)
     }
 
+    /// The bytes of all groups that wait to be written.
+    #[must_use]
+    pub fn queued_bytes(&self) -> usize {
+        self.handle.shared.state.lock().queue_bytes
+    }
+
     /// Syncs all earlier operations whatever the policy, then calls `done`.
     pub fn sync(&self, done: Done) {
         self.submit(done, |state, done| {

@@ -12,6 +12,7 @@ use axum::http::HeaderMap;
 use axum::middleware::Next;
 use axum::response::Response;
 use futures_util::StreamExt;
+use quorate_common::headroom::Pressure;
 use quorate_common::metrics::Metrics;
 use quorate_keyspace::acl::{DEFAULT, Passwords};
 use quorate_keyspace::{Setting, View, level};
@@ -174,6 +175,9 @@ impl Read for Upload {
         while self.piece.is_empty() {
             if self.metrics.exceeds_limit_without_cache() {
                 return Err(io::Error::other("this member has reached its maxmemory"));
+            }
+            if self.metrics.local.headroom().pressure() == Pressure::Critical {
+                return Err(io::Error::other("this member is near its memory-limit"));
             }
             let next = self.runtime.block_on(async { tokio::time::timeout(READ_TIMEOUT, self.pieces.next()).await })?;
             let Some(piece) = next else { return Ok(0) };

@@ -22,8 +22,8 @@ use quorate_storage::scratch::ScratchDir;
 
 use self::marks::Marks;
 pub(crate) use self::marks::fitting_maxmemory;
-pub use self::relief::Relief;
 use self::relief::Reliefs;
+pub use self::relief::{Frees, Relief};
 use self::requests::LargeRequests;
 pub use self::requests::{LargeRequest, no_room_for_request};
 use crate::allocator::touched_bytes;
@@ -65,6 +65,8 @@ pub struct Headroom {
     data_limit: AtomicU64,
     /// The resident bytes that were not allocated at the last sample: code, stacks, interpreters, and gaps between keys.
     unallocated: AtomicU64,
+    /// See [`Headroom::announce_data`].
+    announced_data: AtomicU64,
     reliefs: Mutex<Reliefs>,
     requests: LargeRequests,
     scratch_dir: OnceLock<Arc<ScratchDir>>,
@@ -109,6 +111,12 @@ impl Headroom {
     /// Whether the member could load this much data, and still work.
     pub fn can_hold(&self, data_bytes: u64) -> bool {
         self.marks().is_none_or(|marks| data_bytes <= marks.overfull().max(marks.critical_allocation()))
+    }
+
+    /// Changes the data that a staged snapshot will add. Returns the sum for all snapshots.
+    pub fn announce_data(&self, before: u64, after: u64) -> u64 {
+        let change = after.wrapping_sub(before);
+        self.announced_data.fetch_add(change, Relaxed).wrapping_add(change)
     }
 
     /// The most that one cache, or the buffers of one kind of work, should take.

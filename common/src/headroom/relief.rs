@@ -1,14 +1,23 @@
 //! Work that gives memory back: a checkpoint, a spill, the freeing of deleted values. Entries can wait for such work, and for nothing else.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::Headroom;
 
-/// The numbers of the running reliefs.
+/// What a relief gives back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Frees {
+    /// The old data that its view keeps. That is little unless many entries were applied meanwhile.
+    View,
+    /// Other memory.
+    Other,
+}
+
+/// The running reliefs, by their numbers.
 #[derive(Debug, Default)]
 pub(super) struct Reliefs {
-    running: BTreeSet<u64>,
+    running: BTreeMap<u64, Frees>,
     next: u64,
     /// Each caller of [`Headroom::until_relieved`] has a clone.
     waiters: Arc<()>,
@@ -26,22 +35,31 @@ impl Headroom {
     ///
     /// Invariant: that work ends by itself. It waits for no entry, client or other member.
     pub fn begin_relief(self: &Arc<Self>) -> Relief {
+        self.register(Frees::Other)
+    }
+
+    /// Like [`Headroom::begin_relief`], for work that reads a view.
+    pub fn begin_view_relief(self: &Arc<Self>) -> Relief {
+        self.register(Frees::View)
+    }
+
+    fn register(self: &Arc<Self>, frees: Frees) -> Relief {
         let mut reliefs = self.reliefs.lock();
         let number = reliefs.next;
         reliefs.next += 1;
-        reliefs.running.insert(number);
+        reliefs.running.insert(number, frees);
         Relief { headroom: self.clone(), number }
     }
 
-    /// Waits while memory `is_short`, but only for the reliefs that run now. So a series of them cannot stop the caller for good.
-    pub async fn until_relieved(&self, is_short: impl Fn() -> bool) {
+    /// Waits while the caller `needs` what a relief frees. Later reliefs do not count, so a series of them cannot stop it for good.
+    pub async fn until_relieved(&self, needs: impl Fn(Frees) -> bool) {
         let _waiting = self.reliefs.lock().waiters.clone();
         // Work that reacts to the pressure should not wait for the next sample.
         self.changed.notify();
 
         let first_later = self.reliefs.lock().next;
-        let is_running = || self.reliefs.lock().running.first().is_some_and(|oldest| *oldest < first_later);
-        self.changed.until(|| !is_running() || !is_short()).await;
+        let must_wait = || self.reliefs.lock().running.range(..first_later).any(|(_, frees)| needs(*frees));
+        self.changed.until(|| !must_wait()).await;
     }
 
     /// Whether something waits for the reliefs. A large entry does that even under low pressure.
@@ -68,11 +86,11 @@ mod tests {
     fn a_caller_waits_only_for_the_reliefs_that_it_finds() {
         let headroom = Arc::<Headroom>::default();
         let cx = &mut Context::from_waker(Waker::noop());
-        assert!(pin!(headroom.until_relieved(|| true)).poll(cx).is_ready());
+        assert!(pin!(headroom.until_relieved(|_| true)).poll(cx).is_ready());
 
         let earlier = headroom.begin_relief();
-        assert!(pin!(headroom.until_relieved(|| false)).poll(cx).is_ready());
-        let mut waiting = pin!(headroom.until_relieved(|| true));
+        assert!(pin!(headroom.until_relieved(|frees| frees == Frees::View)).poll(cx).is_ready());
+        let mut waiting = pin!(headroom.until_relieved(|_| true));
         assert!(waiting.as_mut().poll(cx).is_pending());
 
         let _later = headroom.begin_relief();

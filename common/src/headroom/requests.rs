@@ -4,20 +4,19 @@
 //! in parallel. Otherwise they take turns, and TCP holds back those that wait. Only a request that does not fit alone is rejected.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quorate_keyspace::CmdError;
 use quorate_raft::Signal;
 use tokio::time::timeout;
 
 use super::Headroom;
 
-/// A slow client loses its turn to the next one after this time.
+/// A request waits this long for earlier ones. Then their claims lapse, because their clients may have stalled.
 const LONGEST_TURN: Duration = Duration::from_secs(1);
 /// How long freed memory may take to show in the samples.
 const SETTLE_TIME: Duration = Duration::from_millis(500);
-const NOBODY: u64 = 0;
 
 /// The reply to a request for which these bytes are missing.
 pub fn no_room_for_request(bytes: u64) -> CmdError {
@@ -31,35 +30,41 @@ pub fn no_room_for_request(bytes: u64) -> CmdError {
 /// The large requests of a member.
 #[derive(Debug, Default)]
 pub(super) struct LargeRequests {
-    /// The sum of their claims.
-    claimed: AtomicU64,
-    last_number: AtomicU64,
-    /// The number of the request that has the turn.
-    turn: AtomicU64,
+    claims: Mutex<Claims>,
     /// Held by the request that gets the next turn.
     queue: tokio::sync::Mutex<()>,
     ended: Signal,
+}
+
+#[derive(Debug, Default)]
+struct Claims {
+    /// Only the claims of this round count.
+    round: u64,
+    bytes: u64,
 }
 
 /// A large request, from its first bytes until it has run.
 #[derive(Debug)]
 pub struct LargeRequest {
     headroom: Arc<Headroom>,
-    number: u64,
     /// The bytes that it was allowed to allocate, and has not allocated yet.
     claim: u64,
+    round: u64,
 }
 
 impl Headroom {
     /// Registers a large request that has begun to arrive.
     pub fn begin_request(self: &Arc<Self>) -> LargeRequest {
-        let number = self.requests.last_number.fetch_add(1, SeqCst) + 1;
-        LargeRequest { headroom: self.clone(), number, claim: 0 }
+        LargeRequest { headroom: self.clone(), claim: 0, round: 0 }
     }
 
     /// The bytes that requests may allocate. They get a share of the reserve, so that a full member still accepts deletions.
     fn room_for_requests(&self) -> u64 {
         if self.is_exhausted() { 0 } else { self.free_bytes().max(self.share() as u64) }
+    }
+
+    fn could_ever_hold(&self, bytes: u64) -> bool {
+        self.marks().is_none_or(|marks| bytes < marks.critical())
     }
 
     /// Waits for the work that could make room for a request, and returns whether these bytes fit then.
@@ -69,7 +74,7 @@ impl Headroom {
             return true;
         }
 
-        self.until_relieved(|| !fits()).await;
+        self.until_relieved(|_| !fits()).await;
         timeout(SETTLE_TIME, self.changed.until(fits)).await.is_ok()
     }
 }
@@ -77,43 +82,54 @@ impl Headroom {
 impl LargeRequest {
     /// Waits until the request may allocate this many more bytes. Returns false if the member cannot hold them.
     pub async fn admit(&mut self, bytes: u64) -> bool {
-        self.set_claim(0);
-
-        let has_turn = self.headroom.requests.turn.load(SeqCst) == self.number;
-        if !has_turn && !self.fits_beside_others(bytes) {
-            self.wait_in_queue(bytes).await;
+        let headroom = self.headroom.clone();
+        let requests = &headroom.requests;
+        let is_admitted = self.release() >= bytes;
+        if !is_admitted && !headroom.could_ever_hold(bytes) {
+            return false;
         }
 
-        let fits = self.headroom.make_room_for(bytes).await;
-        self.set_claim(if fits { bytes } else { 0 });
+        let fits_beside_others = || requests.claims.lock().bytes.saturating_add(bytes) <= headroom.room_for_requests();
+        if is_admitted || fits_beside_others() {
+            self.claim(bytes);
+            return true;
+        }
+
+        requests.ended.notify();
+        let _first = requests.queue.lock().await;
+        let is_alone = || requests.claims.lock().bytes == 0;
+        if timeout(LONGEST_TURN, requests.ended.until(|| is_alone() || fits_beside_others())).await.is_err() {
+            let mut claims = requests.claims.lock();
+            *claims = Claims { round: claims.round + 1, bytes: 0 };
+        }
+
+        let fits = headroom.make_room_for(bytes).await;
+        if fits {
+            self.claim(bytes);
+        }
         fits
     }
 
-    fn fits_beside_others(&self, bytes: u64) -> bool {
-        self.headroom.requests.claimed.load(SeqCst).saturating_add(bytes) <= self.headroom.room_for_requests()
+    fn claim(&mut self, bytes: u64) {
+        let mut claims = self.headroom.requests.claims.lock();
+        claims.bytes += bytes;
+        self.claim = bytes;
+        self.round = claims.round;
     }
 
-    async fn wait_in_queue(&self, bytes: u64) {
-        let requests = &self.headroom.requests;
-        let _first = requests.queue.lock().await;
-
-        let may_continue = || requests.claimed.load(SeqCst) == 0 || self.fits_beside_others(bytes);
-        let is_turn_free = || requests.turn.load(SeqCst) == NOBODY && bytes <= self.headroom.share() as u64;
-        let _ = timeout(LONGEST_TURN, requests.ended.until(|| may_continue() || is_turn_free())).await;
-        requests.turn.store(self.number, SeqCst);
-    }
-
-    fn set_claim(&mut self, bytes: u64) {
-        let before = std::mem::replace(&mut self.claim, bytes);
-        self.headroom.requests.claimed.fetch_add(bytes.wrapping_sub(before), SeqCst);
+    /// Gives up the claim. Returns its size, unless it has lapsed.
+    fn release(&mut self) -> u64 {
+        let mut claims = self.headroom.requests.claims.lock();
+        let claim = std::mem::take(&mut self.claim);
+        let counted = if claims.round == self.round { claim } else { 0 };
+        claims.bytes -= counted;
+        counted
     }
 }
 
 impl Drop for LargeRequest {
     fn drop(&mut self) {
-        self.set_claim(0);
-        let requests = &self.headroom.requests;
-        let _ = requests.turn.compare_exchange(self.number, NOBODY, SeqCst, SeqCst);
-        requests.ended.notify();
+        self.release();
+        self.headroom.requests.ended.notify();
     }
 }

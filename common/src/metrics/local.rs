@@ -34,7 +34,7 @@ pub const STEP_BYTES: usize = 512;
 pub(crate) const SMALL_BYTES: usize = 256 << 10;
 /// Each log may take one of this many parts of the limit.
 const LOG_PARTS: usize = 32;
-/// For [`Charge::share`], a tenant without a limit has this many shares of the member's headroom.
+/// For [`Charge::share`], a tenant without a limit has the free headroom, and at least this many shares of it.
 const HEADROOM_SHARES: usize = 4;
 
 /// See the module's documentation.
@@ -225,10 +225,9 @@ impl Charge {
 
     /// One of this many parts of the account's limit. Without one, the member's headroom decides.
     pub fn share(&self, parts: usize) -> usize {
-        let limit_of = |account: &LocalAccount| {
-            account.limit().or_else(|| account.headroom().share().checked_mul(HEADROOM_SHARES))
-        };
-        self.account.as_deref().and_then(limit_of).map_or(usize::MAX, |limit| limit / parts)
+        let Some(account) = &self.account else { return usize::MAX };
+        let of_headroom = || account.headroom().share().saturating_mul(HEADROOM_SHARES).max(account.room_in_headroom());
+        account.limit().unwrap_or_else(of_headroom) / parts
     }
 
     /// Records the present size. Returns false if the holder is large, and has grown beyond the account's limit or the member's.

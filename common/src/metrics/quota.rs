@@ -27,9 +27,9 @@ pub enum Fit {
 }
 
 impl Metrics {
-    /// Whether this tenant has a quota, or its member a `maxmemory`.
+    /// Whether this tenant has a quota, or its member a `maxmemory` or a `memory-limit`.
     pub fn has_any_limit(&self) -> bool {
-        self.memory_limit.get() > 0 || self.of_member().memory_limit.get() > 0
+        self.memory_limit.get() > 0 || self.of_member().effective_maxmemory() > 0
     }
 
     /// For a tenant that would store this much in all its shards, and take this much more memory on this member.
@@ -38,7 +38,7 @@ impl Metrics {
         let beyond = |bytes: u64, limit: u64| if limit == 0 { 0 } else { bytes.saturating_sub(limit) };
         let member = self.of_member();
         let of_quota = self.shard_sizes().map_or(0, |_| beyond(stored_bytes, self.memory_limit.get()));
-        let of_member = beyond(member.counted_bytes() + added_heap_bytes, member.memory_limit.get());
+        let of_member = beyond(member.counted_bytes() + added_heap_bytes, member.effective_maxmemory());
 
         match of_quota.max(of_member) {
             0 => Fit::Fits,

@@ -182,6 +182,7 @@ impl Consensus {
             activity: activity.clone(),
             raft: raft.clone(),
             log: log.clone(),
+            machine: machine.clone(),
             disk: disk.clone(),
             promise,
             lease: lease.clone(),

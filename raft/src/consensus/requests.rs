@@ -10,7 +10,7 @@ use quorate_storage::mutants::{self, Mutant};
 use quorate_storage::wal::{GroupLog, SyncPolicy};
 use tokio::sync::mpsc;
 
-use crate::api::BoxFuture;
+use crate::api::{BoxFuture, MemoryLimit, StateMachine};
 use crate::codec::rpc::{Append, AppendAnswer, Terms, put_append_answer, put_vote_response};
 use crate::codec::snapshot::Begin;
 use crate::consensus::activity::Activity;
@@ -35,6 +35,7 @@ const SNAPSHOT_GRACE: Duration = Duration::from_secs(10);
 pub(crate) struct Requests {
     pub(crate) raft: RaftHandle,
     pub(crate) log: GroupLog,
+    pub(crate) machine: Arc<dyn StateMachine>,
     pub(crate) disk: Arc<DiskWatch>,
     pub(crate) promise: Arc<Promise>,
     pub(crate) lease: Arc<Lease>,
@@ -97,8 +98,8 @@ impl Requests {
         {
             return;
         }
-        let state = (first, requests, self.log.clone(), answers.clone());
-        let input = futures_util::stream::unfold(state, |(first, mut requests, log, answers)| async move {
+        let state = (first, requests, self.log.clone(), self.machine.clone(), answers.clone());
+        let input = futures_util::stream::unfold(state, |(first, mut requests, log, machine, answers)| async move {
             let request = match first {
                 Some(request) => request,
                 None => requests.recv().await?,
@@ -109,10 +110,16 @@ impl Requests {
                 answers.fail(code::NO_ROOM, "the disk of this member has no room for the log");
                 return None;
             }
+            // Each group has its own window, so together they could queue more than the member holds.
+            let most_queued = machine.memory_limit().and_then(MemoryLimit::most_queued_bytes);
+            if !request.entries.is_empty() && most_queued.is_some_and(|most| log.queued_bytes() > most) {
+                answers.fail(code::BUSY, "this member is short of memory, and its disk is behind");
+                return None;
+            }
             if let Some(Payload::Normal(Data::App(data))) = request.entries.last().map(|entry| &entry.payload) {
                 write_ahead(&log, data).await;
             }
-            Some((request, (None, requests, log, answers)))
+            Some((request, (None, requests, log, machine, answers)))
         });
         let mut output = std::pin::pin!(self.raft.stream_append(input));
         while let Some(next) = output.next().await {

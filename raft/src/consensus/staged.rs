@@ -21,6 +21,13 @@ pub(crate) struct StagedSnapshot {
     pub(crate) chunks: Box<dyn Staging>,
 }
 
+/// The state of a snapshot, until it is installed.
+pub(crate) struct Loaded {
+    pub(crate) view: Arc<dyn View>,
+    /// Keeps the memory of that state reserved.
+    pub(crate) _staging: Option<Box<dyn Staging>>,
+}
+
 struct Loading {
     chunks: Box<dyn Staging>,
     restore: Box<dyn Restore>,
@@ -45,7 +52,7 @@ impl StagedSnapshot {
         self,
         machine: &Arc<dyn StateMachine>,
         is_deleted: impl Fn() -> bool,
-    ) -> io::Result<Arc<dyn View>> {
+    ) -> io::Result<Loaded> {
         let check_group = || if is_deleted() { Err(io::Error::other("the group was deleted")) } else { Ok(()) };
 
         check_group()?;
@@ -63,11 +70,7 @@ impl StagedSnapshot {
             check_group()?;
         }
 
-        blocking(move || {
-            // Closing a large file takes a while.
-            drop(loading.chunks);
-            loading.restore.finish().map_err(io::Error::other)
-        })
-        .await?
+        let view = blocking(move || loading.restore.finish()).await?.map_err(io::Error::other)?;
+        Ok(Loaded { view, _staging: Some(loading.chunks) })
     }
 }

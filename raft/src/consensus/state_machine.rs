@@ -28,7 +28,7 @@ use crate::consensus::digests::{DigestAt, Digests};
 use crate::consensus::health::Health;
 use crate::consensus::log_store::LogStore;
 use crate::consensus::panics::Panics;
-use crate::consensus::staged::StagedSnapshot;
+use crate::consensus::staged::{Loaded, StagedSnapshot};
 use crate::runtime::{self, Instant};
 use crate::signal::Signal;
 use crate::skips::Skips;
@@ -308,7 +308,7 @@ impl StateMachineAdapter {
     }
 
     /// Builds the state of a snapshot in place of the present one. An error stops the member, but is no damage.
-    async fn load_staged(&self, staged: StagedSnapshot) -> io::Result<Arc<dyn View>> {
+    async fn load_staged(&self, staged: StagedSnapshot) -> io::Result<Loaded> {
         let shared = &*self.shared;
         // A digest and a checkpoint would keep the present state in memory.
         shared.digests.reset();
@@ -539,9 +539,11 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
             Applied { last: meta.last_log_id, membership: meta.last_membership.clone(), system: snapshot.system };
         // A checkpoint that is being written is older than the snapshot and ends here.
         self.shared.checkpoints.installing.store(true, SeqCst);
-        let view = match snapshot.staged {
+        let Loaded { view, _staging } = match snapshot.staged {
             Some(staged) => self.load_staged(staged).await?,
-            None => snapshot.view.ok_or_else(|| corrupt("a snapshot without a state"))?,
+            None => {
+                Loaded { view: snapshot.view.ok_or_else(|| corrupt("a snapshot without a state"))?, _staging: None }
+            }
         };
         let written = self.write_installed(&view, &applied).await;
         self.shared.checkpoints.installing.store(false, SeqCst);

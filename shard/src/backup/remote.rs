@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures_util::future::OptionFuture;
 use parking_lot::Mutex;
+use quorate_common::headroom::Pressure;
 use quorate_common::metrics::memory::Hold;
 use quorate_common::wire::{get_bytes, put_bytes};
 use quorate_keyspace::flash::Flash;
@@ -235,8 +236,21 @@ impl HeldState {
         if let Some(flash) = flash {
             restore = restore.with_flash(flash);
         }
+
+        let headroom = self.holder.executor.engine().memory().local.headroom();
+        let mut copied_bytes = 0;
         loop {
+            let is_short = || copied_bytes > headroom.share() && headroom.pressure() == Pressure::Critical;
+            headroom.until_relieved(|_| is_short()).await;
+            if is_short() {
+                tracing::warn!(
+                    "a copy of another member's keys does not fit into memory-limit. If this repeats, add memory"
+                );
+                return None;
+            }
+
             let mut piece = next().await?;
+            copied_bytes += piece.len();
             if piece.is_empty() {
                 return blocking(move || restore.finish().ok()).await.ok()?;
             }

@@ -18,6 +18,8 @@ use crate::shard::Shard;
 struct ShardSize {
     shard: Arc<Shard>,
     bytes: u64,
+    /// It belongs to `default`, and can evict keys. So it makes room for all others.
+    is_cache: bool,
     /// The members with a replica.
     holders: BTreeSet<MemberId>,
 }
@@ -27,14 +29,20 @@ struct Peer {
     id: MemberId,
     capacity: u64,
     data_bytes: u64,
+    /// The part of the data in shards that are caches.
+    cache_bytes: u64,
 }
 
 impl Peer {
     /// How large one of its shards may be. Each may grow into all the room, and has to free its part of an excess.
-    fn limit_for(&self, shard_bytes: u64) -> u64 {
-        match self.capacity.checked_sub(self.data_bytes) {
-            Some(room) => shard_bytes + room,
-            None => (u128::from(shard_bytes) * u128::from(self.capacity) / u128::from(self.data_bytes)) as u64,
+    fn limit_for(&self, shard: &ShardSize) -> u64 {
+        let other_bytes = self.data_bytes - self.cache_bytes;
+        let used = if shard.is_cache { self.cache_bytes } else { other_bytes };
+        let available = if shard.is_cache { self.capacity.saturating_sub(other_bytes) } else { self.capacity };
+
+        match available.checked_sub(used) {
+            Some(room) => shard.bytes + room,
+            None => (u128::from(shard.bytes) * u128::from(available) / u128::from(used)) as u64,
         }
     }
 
@@ -60,9 +68,9 @@ impl Member {
         let shards = self.shard_sizes();
         let peers = self.endangered_peers(&shards);
 
-        for ShardSize { shard, bytes, holders } in &shards {
+        for size @ ShardSize { shard, bytes, holders, .. } in &shards {
             let engine = shard.executor().engine();
-            let limits = peers.iter().filter(|peer| holders.contains(&peer.id)).map(|peer| peer.limit_for(*bytes));
+            let limits = peers.iter().filter(|peer| holders.contains(&peer.id)).map(|peer| peer.limit_for(size));
             let limit = limits.min().filter(|_| !engine.is_fed() && !engine.uses_flash());
             engine.memory().set_peer_limit(limit);
             if limit.is_some_and(|limit| *bytes > limit) {
@@ -91,21 +99,25 @@ impl Member {
                 true => group.placement().replicas.into_keys().collect(),
                 false => group.members().into_iter().map(|(id, ..)| id).collect(),
             };
-            ShardSize { bytes: replica_bytes(&shard), holders, shard }
+            let engine = shard.executor().engine();
+            let is_cache = engine.memory().shard_sizes().is_none() && engine.known(View::policy_covers_keys);
+            ShardSize { bytes: replica_bytes(&shard), is_cache, holders, shard }
         };
         self.tenants.all().iter().flat_map(|tenant| tenant.shards()).map(size_of).collect()
     }
 
     /// The members with less capacity or more data than this one. Its own limits protect the others.
     fn endangered_peers(&self, shards: &[ShardSize]) -> Vec<Peer> {
-        let data_of = |id: MemberId| -> u64 {
-            shards.iter().filter(|shard| shard.holders.contains(&id)).map(|shard| shard.bytes).sum()
-        };
+        let held_by = |id: MemberId| shards.iter().filter(move |shard| shard.holders.contains(&id));
         let own_capacity = self.metrics.local.headroom().capacity().unwrap_or(u64::MAX);
-        let own_data = data_of(self.id());
+        let own_data: u64 = held_by(self.id()).map(|shard| shard.bytes).sum();
 
-        let peers =
-            self.roster.capacities().into_iter().map(|(id, capacity)| Peer { id, capacity, data_bytes: data_of(id) });
+        let peers = self.roster.capacities().into_iter().map(|(id, capacity)| Peer {
+            id,
+            capacity,
+            data_bytes: held_by(id).map(|shard| shard.bytes).sum(),
+            cache_bytes: held_by(id).filter(|shard| shard.is_cache).map(|shard| shard.bytes).sum(),
+        });
         peers.filter(|peer| peer.capacity < own_capacity || peer.data_bytes > own_data).collect()
     }
 }

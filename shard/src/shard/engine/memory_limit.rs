@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_common::headroom::{Pressure, Relief};
+use quorate_common::headroom::{Frees, Pressure, Relief};
 use quorate_common::metrics::Metrics;
 use quorate_keyspace::{Restore, level};
 use quorate_raft::{ApplyError, Arrival, BoxFuture, MemoryLimit, Staging, View};
@@ -36,11 +36,26 @@ fn is_short_of(metrics: &Metrics, bytes: usize) -> bool {
 impl MemoryLimit for Engine {
     fn wait_for(&self, bytes: usize) -> Option<BoxFuture<()>> {
         let metrics = is_short_of(&self.metrics, bytes).then(|| self.metrics.clone())?;
-        Some(Box::pin(async move { metrics.local.headroom().until_relieved(|| is_short_of(&metrics, bytes)).await }))
+        Some(Box::pin(async move {
+            let headroom = metrics.local.headroom();
+            // A member that is always near its limit must not stop its writes for each checkpoint. Simulated views have no size.
+            let views_keep_much = || cfg!(madsim) || metrics.held_bytes() > headroom.share() as u64 / 2;
+            headroom
+                .until_relieved(|frees| is_short_of(&metrics, bytes) && (frees == Frees::Other || views_keep_much()))
+                .await;
+        }))
+    }
+
+    fn most_queued_bytes(&self) -> Option<usize> {
+        let headroom = self.metrics.local.headroom();
+        (headroom.pressure() == Pressure::Critical).then(|| headroom.share())
     }
 
     fn begin_relief(&self) -> Box<dyn quorate_raft::Relief> {
-        Box::new(ViewRelief { metrics: self.metrics.clone(), _relief: self.metrics.local.headroom().begin_relief() })
+        Box::new(ViewRelief {
+            metrics: self.metrics.clone(),
+            _relief: self.metrics.local.headroom().begin_view_relief(),
+        })
     }
 
     fn for_slow_reader(&self, view: Arc<dyn View>) -> Arc<dyn View> {

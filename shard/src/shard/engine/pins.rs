@@ -25,6 +25,8 @@ use quorate_raft::Signal;
 
 /// Under high pressure, a view is spilled once it keeps one of this many parts of a share of the headroom.
 const SPILL_PARTS: u64 = 4;
+/// Under critical pressure, it is enough that it keeps one of this many parts of what the spill would write.
+const WORTHWHILE_PARTS: u64 = 64;
 
 /// The open pins of a replica.
 pub(super) struct Pins {
@@ -101,13 +103,16 @@ pub(crate) struct PinWatch {
     pins: Arc<Pins>,
     /// Identifies the pin.
     revocation: Weak<Revocation>,
+    /// The size of the view, including what is on flash.
+    data_bytes: u64,
 }
 
 impl PinWatch {
     /// `None` unless the view belongs to a member with a limit.
     pub(crate) fn of(view: &View) -> Option<Self> {
         let pin = pin_of(view)?;
-        let watch = Self { pins: pin.pins.clone(), revocation: Arc::downgrade(&pin.revocation) };
+        let watch =
+            Self { pins: pin.pins.clone(), revocation: Arc::downgrade(&pin.revocation), data_bytes: view.footprint() };
         watch.headroom().scratch_dir().is_some().then_some(watch)
     }
 
@@ -118,7 +123,9 @@ impl PinWatch {
     /// Ends when the rest of the view has to move to the disk.
     pub(crate) async fn until_spill_is_due(&self) {
         let is_much = |kept_bytes: u64| kept_bytes > self.headroom().share() as u64 / SPILL_PARTS;
-        self.until(|pressure, kept_bytes| pressure == Pressure::Critical || is_much(kept_bytes)).await;
+        // The simulator does not measure what views keep.
+        let is_worthwhile = |kept_bytes: u64| cfg!(madsim) || kept_bytes > self.data_bytes / WORTHWHILE_PARTS;
+        self.until(|pressure, kept| is_much(kept) || pressure == Pressure::Critical && is_worthwhile(kept)).await;
     }
 
     /// Waits until there is some pressure, the keyspace has changed, and a condition holds.

@@ -18,12 +18,15 @@ use super::spill::create_file;
 use super::views::failed;
 
 pub(super) struct StagedChunks {
-    file: ChunkFile,
+    /// `None` once all chunks were read.
+    file: Option<ChunkFile>,
     decoder: Decoder,
     /// Accounts for the replica's present data.
     memory: Arc<Metrics>,
     /// The memory that the chunks so far will take. `None` if they go to flash.
     needed_bytes: Option<u64>,
+    /// The part of it that exceeds the present data, as other snapshots know it.
+    announced_bytes: u64,
     /// [`Staging::next_chunk`] continues at this id.
     next_id: u128,
 }
@@ -37,14 +40,20 @@ impl StagedChunks {
     pub(super) fn new(restore: &Restore, memory: Arc<Metrics>) -> Result<Self, ApplyError> {
         let file = create_file(memory.local.headroom()).map_err(disk_failed)?;
         let needed_bytes = (restore.settings().get(Setting::FlashRam) == 0).then_some(0);
-        Ok(Self { file, decoder: restore.decoder(), memory, needed_bytes, next_id: 0 })
+        Ok(Self { file: Some(file), decoder: restore.decoder(), memory, needed_bytes, announced_bytes: 0, next_id: 0 })
     }
 
-    fn check_memory(&self) -> Result<(), ApplyError> {
+    /// Tells other snapshots how much this one adds. Returns the data that the member has once all are installed.
+    fn announce(&mut self) -> u64 {
+        let growth = self.needed_bytes.unwrap_or(0).saturating_sub(self.memory.own_data());
+        let before = std::mem::replace(&mut self.announced_bytes, growth);
+        self.memory.member_data() + self.memory.local.headroom().announce_data(before, growth)
+    }
+
+    fn check_memory(&mut self) -> Result<(), ApplyError> {
         let needed = self.needed_bytes.unwrap_or(0);
-        let present = self.memory.own_data();
-        let of_other_replicas = self.memory.member_data().saturating_sub(present);
-        if needed <= present || self.memory.local.headroom().can_hold(of_other_replicas + needed) {
+        let total = self.announce();
+        if self.announced_bytes == 0 || self.memory.local.headroom().can_hold(total) {
             return Ok(());
         }
 
@@ -53,7 +62,7 @@ impl StagedChunks {
              that member more memory, or delete keys",
             format_size(needed),
             format_size(self.memory.process_limit()),
-            format_size(of_other_replicas)
+            format_size(total.saturating_sub(needed))
         )))
     }
 }
@@ -70,12 +79,25 @@ impl Staging for StagedChunks {
         }
 
         self.check_memory()?;
-        self.file.append(&batch).map_err(disk_failed)
+        self.file.iter().try_for_each(|file| file.append(&batch)).map_err(disk_failed)
     }
 
     fn next_chunk(&mut self) -> io::Result<Option<(u128, Vec<u8>)>> {
-        let Some(id) = self.file.id_from(self.next_id) else { return Ok(None) };
+        // The present data is gone by now.
+        self.announce();
+
+        let Some(file) = &self.file else { return Ok(None) };
+        let Some(id) = file.id_from(self.next_id) else {
+            self.file = None;
+            return Ok(None);
+        };
         self.next_id = id + 1;
-        Ok(Some((id, self.file.read(id)?)))
+        Ok(Some((id, file.read(id)?)))
+    }
+}
+
+impl Drop for StagedChunks {
+    fn drop(&mut self) {
+        self.memory.local.headroom().announce_data(self.announced_bytes, 0);
     }
 }

@@ -54,7 +54,7 @@ fn read(
 ) -> Option<Read> {
     let (moment, term) = (engine.moment().with_switch(engine.scripts().begin()), group.leading_term());
     // The view keeps what entries replace meanwhile.
-    let _relief = engine.memory().local.headroom().begin_relief();
+    let _relief = engine.memory().local.headroom().begin_view_relief();
     let view = engine.current();
     if !confirmed && !group.lease_ready() {
         return None;

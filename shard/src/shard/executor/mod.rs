@@ -81,6 +81,8 @@ pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(10);
 /// Maximum number of forwarded requests in flight. The leader accepts 1024 calls of a member, and some must be left for
 /// [`Request::Position`].
 const FORWARDED: usize = 1000;
+/// The leader accepts a smaller unit however little memory it has.
+const CHECKED_UNIT_BYTES: usize = 8 << 10;
 
 /// Connects commands with consensus. One per shard.
 pub struct Executor {
@@ -425,14 +427,15 @@ impl Executor {
         deadline: Instant,
     ) -> Attempt<Bytes> {
         let mut unit: Chain = unit.into();
-        if unit.size() >= eviction::LARGE_WRITE_BYTES {
-            if !Box::pin(self.evict_before(unit.size(), deadline)).await {
-                return Attempt::Again;
-            }
-            if let Err(error) = Box::pin(self.check_headroom(&unit)).await {
-                return Attempt::Done(Err(error));
-            }
+        if unit.size() >= eviction::LARGE_WRITE_BYTES && !Box::pin(self.evict_before(unit.size(), deadline)).await {
+            return Attempt::Again;
         }
+        if unit.size() >= CHECKED_UNIT_BYTES
+            && let Err(error) = Box::pin(self.check_headroom(&unit)).await
+        {
+            return Attempt::Done(Err(error));
+        }
+
         let mut turn = Ok(None);
         if on_lock == OnLock::Wait && self.may_queue(&unit.first) {
             unit = unit.joined().into();
