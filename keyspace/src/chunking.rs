@@ -14,6 +14,7 @@ use std::ops::RangeInclusive;
 
 use crate::base::error::Corrupt;
 use crate::base::hasher::{Hasher, SLOTS};
+use crate::base::relocate::{Census, Mover, Position, Relocate};
 use crate::base::wire::{self, Reader};
 use crate::flash::pages::Paged;
 use crate::trie::parts::{DiffRange, PART_WEIGHT, Part, Subtree};
@@ -379,5 +380,15 @@ impl<I: ElementItems> Elements for Chunked<I> {
             self.trie = trie;
         }
         whole
+    }
+}
+
+impl<I: Items + Relocate> Relocate for Chunked<I> {
+    fn survey(&self, at: Position, census: &mut Census<'_>) -> Option<Position> {
+        self.trie.survey(at, census)
+    }
+
+    fn relocate(&mut self, at: Position, mover: &mut Mover<'_>) -> Option<Position> {
+        self.trie.relocate(at, mover)
     }
 }

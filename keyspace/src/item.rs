@@ -3,6 +3,7 @@
 //!
 //! Views share items, so only the methods here change them: they copy what is shared.
 
+mod relocate;
 mod unloaded;
 
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
@@ -36,6 +37,7 @@ pub struct Item(ThinArc<Fixed, u8>);
 const _: () = assert!(size_of::<Item>() == 8);
 
 /// The part of an item that is always there.
+#[derive(Default)]
 struct Fixed {
     revision: u64,
     value: Option<Box<Value>>,

@@ -4,6 +4,7 @@
 //! time never goes back. Reads hide expired keys at once; only entries remove them.
 
 mod blocking;
+mod defrag;
 mod eviction;
 mod flash;
 mod idempotency;
@@ -22,6 +23,7 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 
+pub use self::defrag::DefragCursor;
 pub use self::eviction::{EvictionSample, Evictor};
 pub use self::flash::sweep::{FlashUsage, MIN_FLASH_BUDGET, SweepBatch, SweepGoal, SweepPlan, Sweeper};
 pub use self::shards::claims::Claim;

@@ -62,6 +62,7 @@ pub use base::error::{CmdError, Corrupt};
 pub use base::hasher::{SLOTS, slot_of};
 pub use base::level::{LEVEL, Level};
 pub use base::rejection::Rejection;
+pub use base::relocate::{Allocation, MoveCounts, MovePlan};
 pub use base::reply::{Proto, ReplyBuf};
 pub use base::settings::{Setting, Settings};
 pub use base::{args, colocation, error, eviction, glob, level, number, reply, settings};
@@ -76,8 +77,8 @@ pub use entry::{
     encode_waiting_call_unit,
 };
 pub use keyspace::{
-    Applied, ApplyOptions, Claim, Departures, EvictionSample, Evictor, FlashUsage, Keyspace, MIN_FLASH_BUDGET, Parcel,
-    SweepBatch, SweepGoal, SweepPlan, Sweeper,
+    Applied, ApplyOptions, Claim, DefragCursor, Departures, EvictionSample, Evictor, FlashUsage, Keyspace,
+    MIN_FLASH_BUDGET, Parcel, SweepBatch, SweepGoal, SweepPlan, Sweeper,
 };
 pub use portable::Portable;
 pub use quorate_lua::cache::{Account as CodeAccount, CodeCache, limit_code_of_threads};

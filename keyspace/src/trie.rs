@@ -24,6 +24,7 @@ mod packed;
 pub mod parts;
 mod positions;
 mod range;
+mod relocate;
 mod search;
 mod totals;
 

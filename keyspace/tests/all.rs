@@ -7,6 +7,7 @@ mod chunking;
 mod colocation;
 mod common;
 mod cuts;
+mod defrag;
 mod determinism;
 mod dialects;
 mod document_rules;

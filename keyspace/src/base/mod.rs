@@ -21,6 +21,7 @@ pub(crate) mod meter;
 pub mod mutants;
 pub mod number;
 pub(crate) mod rejection;
+pub(crate) mod relocate;
 pub mod reply;
 pub mod resp;
 pub mod settings;

@@ -82,6 +82,11 @@ impl ColdPage {
         self.0.cache.get()
     }
 
+    /// The cached page, to defragment it. `None` if the handle is shared.
+    pub(crate) fn unshared_cache(&mut self) -> Option<&mut AnyPage> {
+        Arc::get_mut(&mut self.0)?.cache.get_mut()
+    }
+
     pub(crate) fn extent(&self) -> &Arc<Extent> {
         &self.0.extent
     }

@@ -12,6 +12,7 @@ use super::misses::{self, Miss};
 use super::store::{Extent, ReadAhead, decoded};
 use crate::base::error::Corrupt;
 use crate::base::hasher::Hasher;
+use crate::base::relocate::{Census, Mover, Position, Relocate};
 
 /// What stays in memory of such a value.
 #[derive(Clone)]
@@ -160,5 +161,15 @@ impl<V: Assemble> Miss for Unloaded<V> {
         self.0.is_used.store(true, Relaxed);
         self.put(decoded(V::assemble(self.stored(), blocks, &self.0.charge.account.hasher)));
         self.stored().tier_bytes()
+    }
+}
+
+impl<V: Relocate> Relocate for Unloaded<V> {
+    fn survey(&self, at: Position, census: &mut Census<'_>) -> Option<Position> {
+        self.0.cache.survey(at, census)
+    }
+
+    fn relocate(&mut self, at: Position, mover: &mut Mover<'_>) -> Option<Position> {
+        mover.unshared(&mut self.0)?.cache.relocate(at, mover)
     }
 }

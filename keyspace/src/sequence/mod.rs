@@ -19,6 +19,7 @@ mod cold;
 mod page;
 mod pages;
 mod range;
+mod relocate;
 mod rules;
 mod single_page;
 mod strings;

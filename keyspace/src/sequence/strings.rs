@@ -6,6 +6,7 @@ use super::page::{Page, StoredPage};
 use super::rules::PAGE_WEIGHT;
 use crate::base::buffer;
 use crate::base::number::INT_LEN;
+use crate::base::relocate::relocate_field;
 use crate::rdb::Text;
 
 /// A page of byte strings, in the encoding of listpacks.
@@ -26,6 +27,8 @@ pub struct Strings {
     /// Size of the complete elements.
     weight: usize,
 }
+
+relocate_field!(Strings: Self { bytes, .. } => bytes);
 
 /// A page looks for a common prefix when it reaches this weight. Lighter pages would save too little.
 const COMPRESS_FROM: usize = PAGE_WEIGHT / 3;

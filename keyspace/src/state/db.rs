@@ -4,6 +4,7 @@
 //! A view is one clone of the root; the first write to a slot after that copies the root's and the branch's pointers
 //! and the path within the slot, nothing else. Nothing here knows the time: the caller decides what has expired.
 
+mod relocate;
 mod scans;
 mod tier;
 

@@ -1,8 +1,11 @@
 //! The index of the keys that expire, or of which an element does. It is derived from the keys, and no part of a view.
 
+mod relocate;
+
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap};
 
+pub(crate) use self::relocate::ExpiryRun;
 use crate::base::buckets::{BUCKET_SLOTS, Buckets};
 use crate::trie::FreeInSteps;
 

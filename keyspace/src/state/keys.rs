@@ -4,6 +4,7 @@ use std::mem::take;
 
 use triomphe::Arc;
 
+use crate::base::relocate::{Allocation, Census, Mover, Position, Relocate, relocate_field};
 use crate::item::Item;
 use crate::state::flash::block::{Block, Stub};
 use crate::trie::{self, FreeInSteps, Items, Keyed, Trie};
@@ -96,6 +97,8 @@ pub(crate) enum KeyItems {
     /// With at least one stub.
     Mixed(Box<Mixed>),
 }
+
+relocate_field!(KeyItems: Self::Resident(items) => items, Self::Mixed(mixed) => mixed);
 
 /// A tenant without flash pays no memory for it.
 const _: () = assert!(size_of::<KeyItems>() == size_of::<Vec<Item>>());
@@ -192,7 +195,7 @@ impl KeyItems {
     }
 
     #[inline]
-    fn item_mut(&mut self, at: usize) -> &mut Item {
+    pub(crate) fn item_mut(&mut self, at: usize) -> &mut Item {
         match self {
             Self::Resident(items) => &mut items[at],
             Self::Mixed(mixed) => {
@@ -345,5 +348,27 @@ impl Keys {
         let mut found = Vec::new();
         self.each_split(|key| found.extend(key.resident()));
         found
+    }
+}
+
+impl Relocate for Mixed {
+    fn survey(&self, at: Position, census: &mut Census<'_>) -> Option<Position> {
+        census(Allocation::of_vec(&self.stubs));
+        census(Allocation::of_vec(&self.blocks));
+        for block in &self.blocks {
+            census(Allocation::of_arc(block));
+            block.survey(at, census);
+        }
+        self.resident.survey(at, census)
+    }
+
+    fn relocate(&mut self, at: Position, mover: &mut Mover<'_>) -> Option<Position> {
+        mover.vec(&mut self.stubs);
+        mover.vec(&mut self.blocks);
+        for index in 0..self.blocks.len() {
+            let block = self.blocks.remove(index);
+            self.blocks.insert(index, Block::relocated(block, mover));
+        }
+        self.resident.relocate(at, mover)
     }
 }

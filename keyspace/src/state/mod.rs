@@ -2,7 +2,7 @@
 
 pub(crate) mod blocking;
 pub(crate) mod db;
-mod expiries;
+pub(crate) mod expiries;
 pub(crate) mod flash;
 pub(crate) mod garbage;
 pub(crate) mod hidden;

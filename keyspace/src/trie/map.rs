@@ -13,7 +13,7 @@ pub struct Trie<I: Items> {
 
 /// The leaf in which a look-up ends, before it is read.
 pub(crate) struct LeafAhead<'a, I> {
-    leaf: &'a Leaf<I>,
+    pub(super) leaf: &'a Leaf<I>,
     shift: u32,
 }
 

@@ -22,7 +22,7 @@ pub(super) enum Node<I: Items> {
 }
 
 /// Tags and items stand apart: a search reads 4 bytes per item, and nothing is lost to padding.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(super) struct Leaf<I> {
     pub(super) tags: Vec<u32>,
     pub(super) items: I,

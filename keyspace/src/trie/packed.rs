@@ -13,6 +13,7 @@ use super::items::{self, Items};
 use super::map::Trie;
 use super::totals::{Keyed, Summary};
 use crate::base::buffer;
+use crate::base::relocate::{Allocation, Census, Mover, Position, Relocate, relocate_field};
 
 /// How items are written in a packed leaf.
 pub trait Packing: 'static {
@@ -50,6 +51,8 @@ pub struct Packed<P> {
 
 #[derive(Clone, Default)]
 struct Long(Vec<Lone>);
+
+relocate_field!(Long: Self(items) => items);
 
 impl<P> Default for Packed<P> {
     fn default() -> Self {
@@ -233,6 +236,20 @@ impl<P: Packing> Trie<Packed<P>> {
             }
             false
         })
+    }
+}
+
+impl<P> Relocate for Packed<P> {
+    fn survey(&self, at: Position, census: &mut Census<'_>) -> Option<Position> {
+        census(Allocation::of_vec(&self.ends));
+        census(Allocation::of_vec(&self.bytes));
+        self.long.as_ref()?.survey(at, census)
+    }
+
+    fn relocate(&mut self, at: Position, mover: &mut Mover<'_>) -> Option<Position> {
+        mover.vec(&mut self.ends);
+        mover.vec(&mut self.bytes);
+        self.long.as_mut()?.relocate(at, mover)
     }
 }
 

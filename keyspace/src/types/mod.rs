@@ -4,7 +4,8 @@
 //! # How to add a type
 //! `hash` is the example. Add a folder with four modules:
 //! 1. `value`: the data structure. It does not depend on keys. Store elements that may become many in a
-//!    [`Chunked`](crate::chunking::Chunked) collection, so that a change rewrites one chunk.
+//!    [`Chunked`](crate::chunking::Chunked) collection, so that a change rewrites one chunk. `relocate_field!` names
+//!    the field with its allocations, for defragmenting.
 //! 2. `encoding`: `impl ValueType` and `impl Collection` (`traits.rs`). They hold everything that the rest of the crate asks
 //!    of a type: chunks, DUMP and RESTORE, OBJECT ENCODING, MEMORY USAGE. `docs/internals/formats.md` lists the codes in chunks.
 //! 3. `exchange`: `impl Exchange`, for exports and sites. Sites also need a `cells::Kind`, and a function in `cells/commands.rs`.

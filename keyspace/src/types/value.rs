@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use crate::base::error::Corrupt;
 use crate::base::hasher::Hasher;
 use crate::base::mutant;
+use crate::base::relocate::relocate_field;
 use crate::base::wire::Reader;
 use crate::chunking::{self, Address, AnyPart, Elements, PartReader};
 use crate::flash::store::ReadAhead;
@@ -35,6 +36,12 @@ macro_rules! define_value {
             /// A split value on flash. A look at it loads it into a cache, and a change replaces the handle.
             Unloaded(Unloaded<Value>),
         }
+
+        relocate_field!(Value:
+            Self::String(string) => string,
+            $(Self::$Type(value) => value,)*
+            Self::Unloaded(handle) => handle
+        );
 
         /// A read-only reference to a value. It dereferences to the interface that all types share.
         #[derive(Clone, Copy)]

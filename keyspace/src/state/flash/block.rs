@@ -5,6 +5,8 @@
 //!
 //! Invariant: a handle belongs to one live leaf. A split gives each new leaf its own handle of the same block.
 
+mod relocate;
+
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 

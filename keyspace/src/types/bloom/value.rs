@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::ops::Range;
 
 use crate::base::hasher::murmur;
+use crate::base::relocate::relocate_field;
 use crate::types::string::{PAGE, Str, StringValue};
 
 /// RedisBloom's options: sizes that are not rounded to a power of two, hashes of 64 bits, and a single layer.
@@ -132,8 +133,12 @@ pub(super) struct Parts {
     pub(super) bits: StringValue,
 }
 
+relocate_field!(Parts: Self { bits, .. } => bits);
+
 #[derive(Clone)]
 pub(crate) struct Bloom(pub(super) Box<Parts>);
+
+relocate_field!(Bloom: Self(parts) => parts);
 
 impl Default for Bloom {
     fn default() -> Self {

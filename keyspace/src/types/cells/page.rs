@@ -5,6 +5,7 @@ use std::cmp::Reverse;
 
 use super::record::{Order, Record};
 use crate::base::buffer;
+use crate::base::relocate::relocate_field;
 use crate::base::wire::Reader;
 use crate::sequence::{PAGE_WEIGHT, Page, StoredPage};
 
@@ -21,6 +22,8 @@ pub(crate) struct CellPage {
     len: usize,
     load: usize,
 }
+
+relocate_field!(CellPage: Self { bytes, .. } => bytes);
 
 /// Iterates over the records of a page.
 #[derive(Clone)]

@@ -10,11 +10,14 @@ use std::ops::Range;
 use super::cell::{Cell, Kind, join};
 use super::page::{CellPage, sort_key};
 use super::record::{DEAD, DELETION, Encoding, Order, Record};
+use crate::base::relocate::relocate_field;
 use crate::sequence::{Page, Sequence};
 
 /// The cells of a key.
 #[derive(Clone)]
 pub(crate) struct Cells(pub(super) Sequence<CellPage>);
+
+relocate_field!(Cells: Self(pages) => pages);
 
 /// The record that ends the present generation, if an earlier one follows it.
 #[derive(Clone, Copy)]

@@ -2,6 +2,7 @@
 
 use super::field::{Entry, ExpiryRange};
 use crate::base::error::Corrupt;
+use crate::base::relocate::relocate_field;
 use crate::base::wire::{self, Reader};
 use crate::trie::Summary;
 use crate::types::traits::NEVER;
@@ -16,6 +17,8 @@ pub(super) struct Packed {
     len: u32,
     timed: bool,
 }
+
+relocate_field!(Packed: Self { bytes, .. } => bytes);
 
 const HEAD: usize = 16;
 

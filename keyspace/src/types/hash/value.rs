@@ -10,6 +10,7 @@ use super::packed::{Entries, Packed, PackedRef};
 use crate::base::error::Corrupt;
 use crate::base::hasher::Hasher;
 use crate::base::level;
+use crate::base::relocate::relocate_field;
 use crate::base::settings::Setting;
 use crate::base::wire::Reader;
 use crate::chunking::{Chunked, Elements};
@@ -46,6 +47,8 @@ impl HashLimits {
 #[derive(Clone)]
 pub struct Hash(Repr);
 
+relocate_field!(Hash: Self(Repr::Packed(packed)) => packed, Self(Repr::Table(table)) => table);
+
 #[derive(Clone)]
 enum Repr {
     Packed(Packed),
@@ -67,6 +70,8 @@ struct Table {
     fields: Chunked<PackedFields>,
     hasher: Hasher,
 }
+
+relocate_field!(Table: Self { fields, .. } => fields);
 
 impl Table {
     fn trie(&self) -> &Trie<PackedFields> {

@@ -4,11 +4,14 @@ use std::borrow::Cow;
 
 use quorate_json::Shape;
 
+use crate::base::relocate::relocate_field;
 use crate::sequence::{Page, StoredPage};
 
 /// Only [`quorate_json::cut`] may decide where a page ends.
 #[derive(Clone, Default)]
 pub(crate) struct TextPage(pub(super) Vec<u8>);
+
+relocate_field!(TextPage: Self(bytes) => bytes);
 
 impl Page for TextPage {
     type Element<'a> = u8;

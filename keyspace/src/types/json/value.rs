@@ -6,6 +6,7 @@ use std::ops::Range;
 use quorate_json::{Document, Edit, Shape, Text, cut, splice};
 
 use super::page::TextPage;
+use crate::base::relocate::relocate_field;
 use crate::chunking::Elements;
 use crate::sequence::{PAGE_WEIGHT, Sequence};
 use crate::types::string::LONG;
@@ -15,6 +16,8 @@ pub(crate) enum Json {
     Flat(Vec<u8>),
     Paged(Box<Sequence<TextPage>>),
 }
+
+relocate_field!(Json: Self::Flat(bytes) => bytes, Self::Paged(pages) => pages);
 
 /// A read-only reference to a document.
 #[derive(Clone, Copy)]

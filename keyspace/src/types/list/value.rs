@@ -3,6 +3,7 @@
 use std::ops::{Range, RangeBounds};
 
 use super::small::{self, Small};
+use crate::base::relocate::relocate_field;
 use crate::base::settings::Setting;
 use crate::sequence::{self, Sequence, Strings, Text};
 use crate::types::traits::{GroupState, STEP_BYTES};
@@ -53,6 +54,8 @@ impl ListLimits {
 #[derive(Clone)]
 pub struct List(Box<Large>);
 
+relocate_field!(List: Self(large) => large);
+
 #[derive(Clone)]
 struct Large {
     elements: Sequence<Strings>,
@@ -60,6 +63,8 @@ struct Large {
     /// are stored does not depend on it.
     is_quicklist: bool,
 }
+
+relocate_field!(Large: Self { elements, .. } => elements);
 
 /// A read-only reference to a list.
 #[derive(Clone, Copy)]

@@ -3,6 +3,7 @@
 use super::member::Member;
 use crate::base::error::Corrupt;
 use crate::base::number::parse_int;
+use crate::base::relocate::relocate_field;
 use crate::base::wire::{self, Reader, bytes_at, int_le};
 
 /// The members of a small set.
@@ -14,6 +15,8 @@ pub(super) struct Small {
     len: u16,
     bytes: Box<[u8]>,
 }
+
+relocate_field!(Small: Self { bytes, .. } => bytes);
 
 /// A read-only reference to a small set.
 #[derive(Clone, Copy)]

@@ -7,6 +7,7 @@ use super::small::{self, Small, SmallRef};
 use crate::base::error::Corrupt;
 use crate::base::hasher::Hasher;
 use crate::base::number::parse_int;
+use crate::base::relocate::relocate_field;
 use crate::base::settings::Setting;
 use crate::base::wire::Reader;
 use crate::chunking::{Chunked, Elements};
@@ -58,6 +59,8 @@ impl SetLimits {
 #[derive(Clone)]
 pub(crate) struct Set(Repr);
 
+relocate_field!(Set: Self(Repr::Small(small)) => small, Self(Repr::Table(table)) => table);
+
 #[derive(Clone)]
 enum Repr {
     Small(Small),
@@ -82,6 +85,8 @@ struct Table {
     members: Chunked<PackedMembers>,
     hasher: Hasher,
 }
+
+relocate_field!(Table: Self { members, .. } => members);
 
 impl Table {
     fn trie(&self) -> &Trie<PackedMembers> {

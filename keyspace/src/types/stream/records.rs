@@ -10,6 +10,7 @@ use std::borrow::Cow;
 use std::ops::Range;
 
 use super::id::Id;
+use crate::base::relocate::relocate_field;
 use crate::base::{buffer, wire};
 use crate::sequence::{Page, StoredPage};
 
@@ -214,6 +215,8 @@ pub struct Records {
     last: Key,
     names: Range<usize>,
 }
+
+relocate_field!(Records: Self { bytes, .. } => bytes);
 
 impl Records {
     fn cursor(&self) -> Cursor<'_> {

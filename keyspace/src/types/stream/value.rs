@@ -13,6 +13,7 @@ use super::records::{Key, Record, RecordKind, Records, string_size};
 use crate::base::error::Corrupt;
 use crate::base::hasher::Hasher;
 use crate::base::level::{self, Level};
+use crate::base::relocate::relocate_field;
 use crate::base::wire::{self, Reader};
 use crate::chunking::Elements;
 use crate::sequence::{self, Sequence};
@@ -21,6 +22,8 @@ use crate::types::traits::STEP_BYTES;
 /// Entries and consumer groups.
 #[derive(Clone)]
 pub struct Stream(Box<Parts>);
+
+relocate_field!(Stream: Self(parts) => parts);
 
 #[derive(Clone)]
 struct Parts {
@@ -31,6 +34,8 @@ struct Parts {
     /// `None` until a command changes the stream at [`level::NEWER_OPTIONS`] or later.
     marks: Option<Marks>,
 }
+
+relocate_field!(Parts: Self { records, .. } => records);
 
 /// Where the first node of the stream began, and which changes WATCH ignores.
 #[derive(Clone, Copy, Debug, Default)]

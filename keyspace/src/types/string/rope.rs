@@ -10,6 +10,7 @@ use triomphe::Arc;
 
 use crate::base::error::{CmdError, Corrupt};
 use crate::base::hasher::Hasher;
+use crate::base::relocate::relocate_field;
 use crate::base::wire::{self, Reader};
 use crate::chunking::{Chunked, Element, Elements};
 use crate::trie::parts::PART_WEIGHT;
@@ -32,6 +33,8 @@ const NUMBERED: usize = PAGE << 32;
 /// [`PAGE`] bytes of a long string. Bytes that are missing at the end are zeros.
 #[derive(Clone)]
 pub(crate) struct Page(Arc<Vec<u8>>);
+
+relocate_field!(Page: Self(bytes) => bytes);
 
 impl Keyed for Page {
     type Summary = ();
@@ -70,6 +73,8 @@ pub struct Rope {
     pages: Chunked<Vec<Page>>,
     len: usize,
 }
+
+relocate_field!(Rope: Self { pages, .. } => pages);
 
 impl Rope {
     /// A rope of these bytes, written at this revision.

@@ -4,6 +4,7 @@ use super::rope::{LONG, Page, Rope, Str};
 use crate::base::error::Corrupt;
 use crate::base::hasher::Hasher;
 use crate::base::number;
+use crate::base::relocate::relocate_field;
 use crate::base::reply::ReplyBuf;
 use crate::base::wire::{self, Reader};
 use crate::chunking::{Elements, PartReader};
@@ -35,6 +36,8 @@ pub(crate) enum StringValue {
     /// For strings longer than [`LONG`].
     Rope(Box<Rope>),
 }
+
+relocate_field!(StringValue: Self::Flat(bytes) => bytes, Self::Rope(rope) => rope);
 
 impl StringValue {
     /// A long string that is set as a whole.

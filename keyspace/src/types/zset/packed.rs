@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use super::score::{self, Entry, SIZES, place};
 use crate::base::error::Corrupt;
+use crate::base::relocate::relocate_field;
 use crate::base::wire::{self, Reader};
 
 /// The entries one after the other. A change allocates the buffer anew, so it never has unused space.
@@ -12,6 +13,8 @@ pub(super) struct Packed {
     bytes: Box<[u8]>,
     len: u32,
 }
+
+relocate_field!(Packed: Self { bytes, .. } => bytes);
 
 /// Splits off the first entry.
 fn split_first(bytes: &[u8]) -> (Entry<'_>, &[u8]) {

@@ -3,6 +3,8 @@
 //! Only the trie is stored and compared between members of the group. The order follows from it: a restore sorts the members
 //! again. Both refer to the same allocations, so the order takes some twenty bytes for each member.
 
+mod relocate;
+
 use std::ops::Range;
 
 use triomphe::ThinArc;

@@ -9,6 +9,7 @@ use super::score::{Entry, ascending, place};
 use super::table::{Ref, Refs, Table};
 use crate::base::error::Corrupt;
 use crate::base::hasher::Hasher;
+use crate::base::relocate::relocate_field;
 use crate::base::settings::Setting;
 use crate::base::wire::Reader;
 use crate::chunking::Elements;
@@ -49,6 +50,8 @@ impl ZSetLimits {
 /// Members with scores, ordered by score and then by member.
 #[derive(Clone)]
 pub struct ZSet(Repr);
+
+relocate_field!(ZSet: Self(Repr::Packed(packed)) => packed, Self(Repr::Table(table)) => table);
 
 #[derive(Clone)]
 enum Repr {
