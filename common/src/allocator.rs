@@ -167,6 +167,7 @@ unsafe extern "C" {
     safe fn mi_malloc(size: usize) -> *mut u8;
     safe fn mi_zalloc(size: usize) -> *mut u8;
     unsafe fn mi_realloc(block: *mut u8, size: usize) -> *mut u8;
+    safe fn mi_good_size(size: usize) -> usize;
     safe fn mi_collect(force: bool);
     safe fn mi_option_get(option: c_int) -> c_long;
     safe fn mi_option_set(option: c_int, value: c_long);
@@ -214,6 +215,45 @@ impl Drop for EagerPurge {
 /// `purge`, also returns its unused pages to the system, and those that belong to no thread.
 pub fn collect(purge: bool) {
     mi_collect(purge);
+}
+
+/// A page of mimalloc: a range of addresses with blocks of one size. It returns to the system only when all of them are free.
+///
+/// This is computed from an address, and assumes that a page is aligned to its size. If a larger page is not, this describes the
+/// parts of two pages, which only makes defragmenting less exact.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Page {
+    start: usize,
+    block_bytes: u32,
+    bytes: u32,
+}
+
+impl Page {
+    /// The size of the pages for small blocks.
+    pub const SMALLEST_BYTES: usize = 64 << 10;
+    /// The most that a page needs for its header and for alignment.
+    const HEAD_BYTES: u32 = 4 << 10;
+
+    /// The page of an allocation. `None` if that is empty, or so large that it has its own page.
+    pub fn of(address: usize, size: usize) -> Option<Self> {
+        let bytes = match size.div_ceil(1 << 10) {
+            1..=10 => Self::SMALLEST_BYTES,
+            11..=80 => 512 << 10,
+            81..=512 => 4 << 20,
+            _ => return None,
+        };
+        Some(Self { start: address & !(bytes - 1), block_bytes: mi_good_size(size) as u32, bytes: bytes as u32 })
+    }
+
+    /// The size of each block.
+    pub fn block_bytes(self) -> u64 {
+        self.block_bytes.into()
+    }
+
+    /// The blocks of a full page have at least this size together.
+    pub fn usable_bytes(self) -> u64 {
+        u64::from((self.bytes - Self::HEAD_BYTES) / self.block_bytes) * self.block_bytes()
+    }
 }
 
 #[cfg(test)]

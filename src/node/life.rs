@@ -236,6 +236,9 @@ impl Bound {
             tasks.push(Task::start(announce::sentinel_events(sentinel.clone())));
             tasks.push(Task::start(revocation::follow_users(sentinel.clone())));
         }
+        // Simulated members share one allocator, and must not depend on addresses.
+        #[cfg(not(madsim))]
+        tasks.push(Task::start(self.member.clone().defragment()));
         // Only the dashboard needs it, and the simulator has none.
         if !cfg!(madsim) {
             let admin = admin.clone();

@@ -169,6 +169,18 @@ settings! {
         "With higher values, the access count of a key grows more slowly";
     LfuDecayTime "lfu-decay-time", Kind::Int(0, INT_MAX), "1", REPLICATED,
         "Minutes after which the access count of an unused key falls by one; 0: never";
+    Activedefrag "activedefrag", Kind::Bool, "no", NONE,
+        "Close the gaps between keys also while memory is plentiful; near maxmemory or memory-limit, a member always does";
+    ActiveDefragIgnoreBytes "active-defrag-ignore-bytes", Kind::Memory(1, ANY), "100mb", NONE,
+        "Minimum size of the gaps for activedefrag to start";
+    ActiveDefragThresholdLower "active-defrag-threshold-lower", Kind::Int(0, 1000), "10", NONE,
+        "Minimum gaps for activedefrag to start, in percent of the allocated memory";
+    ActiveDefragThresholdUpper "active-defrag-threshold-upper", Kind::Int(0, 1000), "100", NONE,
+        "Gaps at which activedefrag works hardest, in percent of the allocated memory";
+    ActiveDefragCycleMin "active-defrag-cycle-min", Kind::Int(1, 99), "1", NONE,
+        "Percentage of a core that activedefrag takes at the lower threshold";
+    ActiveDefragCycleMax "active-defrag-cycle-max", Kind::Int(1, 99), "25", NONE,
+        "Percentage of a core that activedefrag takes at the upper threshold";
     ReadOnly "read-only", Kind::Bool, "no", REPLICATED,
         "Whether the tenant rejects all writes of clients with -READONLY";
     WriteMemoryLimit "write-memory-limit", Kind::Memory(1 << 20, 4 << 30), "512mb", REPLICATED,

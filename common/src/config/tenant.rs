@@ -5,7 +5,7 @@ use super::spec::{INERT, REPLICATED, Value};
 use super::table::Id;
 
 /// Settings of a member that each tenant has for itself. They start with the member's values.
-const OWN: [Id; 13] = [
+const OWN: [Id; 19] = [
     Id::AclPubsubDefault,
     Id::AcllogMaxLen,
     Id::CommandlogRequestLargerThan,
@@ -19,6 +19,13 @@ const OWN: [Id; 13] = [
     Id::SlowlogLogSlowerThan,
     Id::SlowlogMaxLen,
     Id::Timeout,
+    // Tools set these, so a tenant may too. Only the member's values have an effect.
+    Id::Activedefrag,
+    Id::ActiveDefragIgnoreBytes,
+    Id::ActiveDefragThresholdLower,
+    Id::ActiveDefragThresholdUpper,
+    Id::ActiveDefragCycleMin,
+    Id::ActiveDefragCycleMax,
 ];
 /// Settings whose values for a tenant are never the member's.
 const ASSIGNED: [Id; 9] = [

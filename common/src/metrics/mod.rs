@@ -8,6 +8,7 @@ pub mod backups;
 mod code;
 pub mod commands;
 pub mod cross_slot;
+pub mod defrag;
 pub mod histogram;
 pub mod history;
 pub mod latency;
@@ -74,6 +75,8 @@ pub struct Metrics {
     pub latency: LatencyMonitor,
     /// The requests that several shards would refuse.
     pub cross_slot: cross_slot::CrossSlot,
+    /// What defragmenting has done.
+    pub defrag: defrag::DefragStats,
     /// Clients and keys, for the dashboard.
     pub usage: usage::Usage,
     /// The memory that the tenant's clients cause on this member.
@@ -229,6 +232,7 @@ impl Metrics {
             apply: Histogram::new(),
             barrier: Histogram::new(),
             move_pause: Histogram::with_bounds(&MOVE_PAUSE_BOUNDS_US),
+            defrag: defrag::DefragStats::default(),
             backups: Backups::new(),
             memory_at_start: Gauge::new(),
             memory: Gauge::new(),
@@ -324,6 +328,7 @@ impl Metrics {
     /// CONFIG RESETSTAT.
     pub fn reset(&self) {
         self.commands.reset();
+        self.defrag.reset();
         for counter in [
             &self.connections,
             &self.connections_rejected,

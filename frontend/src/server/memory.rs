@@ -35,6 +35,8 @@ fn usage<'a>(cx: &'a ServerCx<'_>, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) 
 pub(super) struct MemoryUse {
     /// Allocated bytes.
     pub(super) total: u64,
+    /// The same with all that `used_memory` leaves out, such as the overhead and the accounts for work.
+    pub(super) allocated: u64,
     /// The part of `total` that does not count towards `maxmemory`.
     pub(super) not_counted: u64,
     /// Resident memory of the process.
@@ -64,6 +66,7 @@ impl MemoryUse {
             total,
             not_counted: total - metrics.counted_memory(total),
             resident,
+            allocated: if cx.controls_member() { metrics.process_bytes().max(total) } else { total },
             heap,
             peak: metrics.memory_peak.get().max(total),
             startup: metrics.memory_at_start.get().saturating_sub(metrics.overhead.get()).min(total),
@@ -100,7 +103,7 @@ impl MemoryUse {
 
     /// The heap, compared with the allocated bytes.
     pub(super) fn allocator_fragmentation(&self) -> Excess {
-        Excess::of(self.heap, self.total)
+        Excess::of(self.heap, self.allocated)
     }
 
     /// The allocator's resident pages, compared with its active ones. mimalloc does not count active pages, so both are
@@ -145,8 +148,8 @@ fn doctor(cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result
     let unused = memory.allocator_fragmentation();
     if unused.ratio > 1.5 && unused.bytes > NOTABLE_BYTES {
         findings.push(format!(
-            "The process holds {} of unused memory, usually gaps that deleted keys have left. New keys fill them, and \
-             a restart removes them. They do not count towards maxmemory.",
+            "The process holds {} of unused memory, usually gaps that deleted keys have left. The member closes them \
+             near its limits, or after CONFIG SET activedefrag yes. They do not count towards maxmemory.",
             format_size(unused.bytes.cast_unsigned())
         ));
     }
@@ -180,7 +183,7 @@ fn stats(cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<
         ("keys.count", keys),
         ("keys.bytes-per-key", (memory.total - memory.startup).checked_div(keys).unwrap_or(0)),
         ("dataset.bytes", memory.dataset()),
-        ("allocator.allocated", memory.total),
+        ("allocator.allocated", memory.allocated),
         ("allocator.active", memory.heap),
         ("allocator.resident", memory.heap),
     ];

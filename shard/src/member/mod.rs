@@ -4,6 +4,8 @@
 //! statistics and identity, and its users control the member.
 
 mod caps;
+#[cfg(not(madsim))]
+mod defrag;
 mod descriptors;
 mod peer_limits;
 mod tenants;

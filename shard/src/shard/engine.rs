@@ -7,6 +7,8 @@
 
 mod apply;
 mod colocation;
+#[cfg(not(madsim))]
+mod defrag;
 mod flash;
 mod freeing;
 #[cfg(not(madsim))]

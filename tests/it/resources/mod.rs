@@ -4,6 +4,7 @@ mod bulk;
 mod catch_up;
 mod crowds;
 mod floor;
+mod gaps;
 mod greed;
 mod limit;
 mod sites;

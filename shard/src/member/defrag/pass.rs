@@ -1,0 +1,143 @@
+//! One pass through the replicas of all tenants. It blocks its thread.
+//!
+//! Invariant: a pass ends by itself, because entries may wait for it. Each wait for a lock, a view or a purge has a deadline.
+
+use std::sync::Arc;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use quorate_common::allocator;
+use quorate_common::headroom::{Pressure, Relief};
+use quorate_keyspace::{DefragCursor, MoveCounts};
+
+use super::plan::{Census, Plan};
+use super::policy::{FULL_SPEED, Memory, Outcome};
+use crate::member::Member;
+use crate::shard::engine::Engine;
+
+/// A smaller gain is not worth a walk, and cannot be told from noise.
+const LEAST_GAIN_BYTES: u64 = 1 << 20;
+/// A step that takes longer has waited for the lock or for a core, which needs no pause in return.
+const LONGEST_STEP: Duration = Duration::from_millis(1);
+/// How long a pass retries the data that views share, and the pause before each retry. A checkpoint releases its view bit by bit.
+const RETRY_TIME: Duration = Duration::from_secs(2);
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// How often a pass checks whether the emptied pages have returned to the system, and the pause before each check.
+const PURGE_CHECKS: u32 = 10;
+const PURGE_PAUSE: Duration = Duration::from_millis(25);
+
+pub(super) struct Pass<'a> {
+    member: &'a Member,
+    start: Instant,
+    /// The memory at the start. The copies of a pass change the gaps, which must not change its speed.
+    memory: Memory,
+    /// The sum of the pauses that limit its share of a core.
+    paused: Duration,
+    relief: Option<Relief>,
+}
+
+impl<'a> Pass<'a> {
+    pub(super) fn run(member: &'a Member) -> Outcome {
+        let memory = Memory::of(member);
+        let mut pass = Self { member, start: Instant::now(), memory, paused: Duration::ZERO, relief: None };
+
+        let mut plan = pass.survey();
+        let mut has_gained = false;
+        if plan.gap_bytes >= LEAST_GAIN_BYTES {
+            let gaps_before = Memory::of(member).gaps;
+            pass.carry_out(&mut plan);
+            has_gained = pass.purge(gaps_before.saturating_sub(plan.gap_bytes / 2)) + LEAST_GAIN_BYTES <= gaps_before;
+        }
+
+        let duration = pass.start.elapsed();
+        let stats = &member.metrics.defrag;
+        stats.cpu_percent.set(0);
+        stats.current_ms.set(0);
+        stats.ended_ms.add(duration.as_millis() as u64);
+
+        let gaps = Memory::of(member).gaps;
+        tracing::debug!(gaps_before = memory.gaps, expected_gain = plan.gap_bytes, gaps, ?duration, "defragmented");
+        Outcome { has_gained, gaps, pinned: memory.pinned, work: duration.saturating_sub(pass.paused) }
+    }
+
+    fn survey(&mut self) -> Plan {
+        let mut census = Census::for_bytes(self.memory.allocated + self.memory.gaps);
+        self.walk(|engine, cursor| engine.survey(cursor, &mut |allocation| census.count(allocation)));
+
+        // With plenty of headroom, the copies still should not double the resident memory.
+        let headroom = self.member.metrics.local.headroom();
+        let room = (headroom.free_bytes() / 2).max(headroom.share() as u64);
+        census.plan(room.min(self.memory.allocated / 4))
+    }
+
+    fn carry_out(&mut self, plan: &mut Plan) {
+        let stats = &self.member.metrics.defrag;
+        let start = Instant::now();
+
+        loop {
+            let mut has_skipped = false;
+            self.walk(|engine, cursor| {
+                let mut counts = MoveCounts::default();
+                let next = engine.defragment(cursor, plan, &mut counts);
+                stats.add(counts);
+                has_skipped |= counts.shared > 0;
+                next
+            });
+
+            if !has_skipped || plan.is_done() || start.elapsed() >= RETRY_TIME {
+                return;
+            }
+            sleep(RETRY_PAUSE);
+        }
+    }
+
+    /// Returns the emptied pages to the system, which only the threads that own them can do. Waits a little for the gaps to reach
+    /// `goal`, and returns them.
+    fn purge(&self, goal: u64) -> u64 {
+        allocator::collect(true);
+        allocator::PURGE_REQUESTS.notify_one();
+
+        for _ in 0..PURGE_CHECKS {
+            sleep(PURGE_PAUSE);
+            if Memory::of(self.member).gaps <= goal {
+                break;
+            }
+        }
+        Memory::of(self.member).gaps
+    }
+
+    /// Takes steps through all replicas. Ends early if a changed setting makes the pass unnecessary.
+    fn walk(&mut self, mut step: impl FnMut(&Engine, DefragCursor) -> Option<DefragCursor>) {
+        // A slow pass must not keep the data of a deleted tenant.
+        let shards = self.member.tenants.all().into_iter().flat_map(|tenant| tenant.shards());
+        let engines = Vec::from_iter(shards.map(|shard| Arc::downgrade(shard.executor().engine())));
+
+        for engine in engines {
+            let mut next = Some(DefragCursor::default());
+            while let Some(cursor) = next {
+                let Some(percent) = self.adjust_speed() else { return };
+                let start = Instant::now();
+                next = engine.upgrade().and_then(|engine| step(&engine, cursor));
+
+                let pause = start.elapsed().min(LONGEST_STEP) * (FULL_SPEED - percent) / percent;
+                sleep(pause);
+                self.paused += pause;
+            }
+        }
+    }
+
+    /// Returns the share of a core for the next step. Once the member is under pressure, the rest of the pass runs at full speed.
+    fn adjust_speed(&mut self) -> Option<u32> {
+        let headroom = self.member.metrics.local.headroom();
+        if self.relief.is_none() && headroom.pressure() > Pressure::Low {
+            self.relief = Some(headroom.begin_relief());
+        }
+        let percent =
+            if self.relief.is_some() { FULL_SPEED } else { self.memory.cpu_percent(&self.member.settings)? };
+
+        let stats = &self.member.metrics.defrag;
+        stats.cpu_percent.set(percent.into());
+        stats.current_ms.set(self.start.elapsed().as_millis() as u64);
+        Some(percent)
+    }
+}
