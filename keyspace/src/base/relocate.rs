@@ -67,8 +67,6 @@ pub struct MoveCounts {
     pub key_hits: u64,
     /// The other keys.
     pub key_misses: u64,
-    /// Parts that were skipped, because a view or another key shares them.
-    pub shared: u64,
 }
 
 /// Carries out a [`MovePlan`].
@@ -94,16 +92,10 @@ impl Mover<'_> {
         self.plan.note_copy(copy);
     }
 
-    /// The content of an `Arc` that has no other owner.
-    pub(crate) fn unshared<'t, T>(&mut self, arc: &'t mut Arc<T>) -> Option<&'t mut T> {
-        self.counts.shared += u64::from(!arc.is_unique());
-        Arc::get_mut(arc)
-    }
-
-    /// Like [`Mover::unshared`], and moves the allocation if the plan includes it. `take` returns the content for the new one.
+    /// Moves an `Arc` if the plan includes it, and returns its content. `None` if it is shared. `take` fills the new allocation.
     pub(crate) fn arc<'t, T>(&mut self, arc: &'t mut Arc<T>, take: impl FnOnce(&mut T) -> T) -> Option<&'t mut T> {
         let allocation = Allocation::of_arc(arc);
-        let content = self.unshared(arc)?;
+        let content = Arc::get_mut(arc)?;
         if self.wants(allocation) {
             *arc = Arc::new(take(content));
             self.moved(Allocation::of_arc(arc));
@@ -217,9 +209,7 @@ impl Relocate for ThinArc<(), u8> {
     }
 
     fn relocate(&mut self, _at: Position, mover: &mut Mover<'_>) -> Option<Position> {
-        if Self::strong_count(self) > 1 {
-            mover.counts.shared += 1;
-        } else if mover.wants(Allocation::of_thin_arc(self)) {
+        if Self::strong_count(self) == 1 && mover.wants(Allocation::of_thin_arc(self)) {
             *self = Self::from_header_and_slice((), &self.slice);
             mover.moved(Allocation::of_thin_arc(self));
         }

@@ -170,6 +170,6 @@ impl<V: Relocate> Relocate for Unloaded<V> {
     }
 
     fn relocate(&mut self, at: Position, mover: &mut Mover<'_>) -> Option<Position> {
-        mover.unshared(&mut self.0)?.cache.relocate(at, mover)
+        Arc::get_mut(&mut self.0)?.cache.relocate(at, mover)
     }
 }

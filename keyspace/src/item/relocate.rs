@@ -25,7 +25,6 @@ impl Item {
 
     /// [`Relocate::relocate`] for such a value.
     pub(crate) fn relocate_value(&mut self, at: Position, mover: &mut Mover<'_>) -> Option<Position> {
-        mover.counts.shared += u64::from(self.is_shared());
         self.edit_unshared(|fixed| fixed.value.as_deref_mut()?.relocate(at, mover))?
     }
 }
@@ -42,7 +41,6 @@ impl Relocate for Item {
 
     fn relocate(&mut self, _at: Position, mover: &mut Mover<'_>) -> Option<Position> {
         if self.is_shared() {
-            mover.counts.shared += 1;
             return None;
         }
 

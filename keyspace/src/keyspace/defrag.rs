@@ -119,7 +119,7 @@ fn expiries_mut(state: &mut KeyspaceState, nth: usize) -> Option<&mut Expiries> 
 }
 
 fn relocate_value(view: &mut View, key: KeyPlace, at: Position, mover: &mut Mover<'_>) -> Option<Position> {
-    let (tags, items) = view.slots_mut(key.db)?.unshared_slot(key.slot, mover)?.unshared_leaf(key.tag)?;
+    let (tags, items) = view.slots_mut(key.db)?.unshared_slot(key.slot)?.unshared_leaf(key.tag)?;
     let index = key.index(tags);
     items.iter_from(index).next()?.resident()?;
     items.item_mut(index).relocate_value(at, mover)
@@ -170,7 +170,7 @@ impl Keyspace {
                 Piece::from_slot(view, db, 0)
             }
             Piece::Keys(first) => {
-                let keys = view.slots_mut(first.db).and_then(|slots| slots.unshared_slot(first.slot, mover));
+                let keys = view.slots_mut(first.db).and_then(|slots| slots.unshared_slot(first.slot));
                 let next_leaf = keys.and_then(|keys| keys.relocate(first.tag.into(), mover));
                 Piece::from_key(view, first, next_leaf)
             }

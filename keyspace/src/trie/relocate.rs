@@ -45,7 +45,7 @@ impl<I: Items + Relocate> Relocate for Trie<I> {
 
         while let Node::Branch(branch) = node {
             let unshared =
-                if begins_node(tag, shift) { mover.arc(branch, |old| old.clone()) } else { mover.unshared(branch) };
+                if begins_node(tag, shift) { mover.arc(branch, |old| old.clone()) } else { Arc::get_mut(branch) };
             let Some(branch) = unshared else { return after_node(tag, shift) };
             shift -= BITS;
             node = &mut branch.children[child_of(tag, shift)];

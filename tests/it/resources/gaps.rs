@@ -1,7 +1,9 @@
 //! A member closes the gaps that removed data leaves between the remaining data.
 
+use std::time::Duration;
+
 use quorate_testkit::resp::encode_into;
-use quorate_testkit::{Conn, wait_until};
+use quorate_testkit::{Cluster, Conn, wait_until};
 
 use super::{MB, assert_peak_below_limit, figure};
 use crate::ok;
@@ -9,6 +11,13 @@ use crate::tenants::{create, group, log_in};
 
 /// One of this many old values stays.
 const KEPT: usize = 20;
+
+/// Starts a member. Writes wait for checkpoints near its limit, and these take long in a build without optimizations.
+fn start(args: &str) -> (Cluster, Conn) {
+    let cluster = group(1, &format!("{args} --appendfsync no --write-timeout 5m"));
+    let conn = Conn::open_with(cluster.members[0].client, Duration::from_secs(300)).unwrap();
+    (cluster, conn)
+}
 
 /// The memory that is resident, but not allocated.
 fn gaps(conn: &mut Conn) -> u64 {
@@ -43,8 +52,7 @@ fn not_kept(count: usize) -> impl Iterator<Item = usize> {
 #[test]
 fn a_cache_whose_values_change_their_size_stays_below_its_limit() {
     const SMALL_KEYS: usize = 120_000;
-    let cluster = group(1, "--maxmemory 300mb --memory-limit 525mb --maxmemory-policy allkeys-lru --appendfsync no");
-    let mut conn = cluster.members[0].conn();
+    let (_cluster, mut conn) = start("--maxmemory 300mb --memory-limit 525mb --maxmemory-policy allkeys-lru");
     run_each(&mut conn, "SET small:# %", 2048, 0..SMALL_KEYS);
 
     let in_use = (0..SMALL_KEYS).step_by(KEPT).map(|number| format!(" small:{number}"));
@@ -61,10 +69,9 @@ fn a_cache_whose_values_change_their_size_stays_below_its_limit() {
 #[test]
 fn the_elements_of_large_values_of_all_tenants_move() {
     const ELEMENTS: usize = 24_000;
-    let cluster = group(1, "--maxmemory 250mb --memory-limit 463mb --appendfsync no");
+    let (cluster, mut conn) = start("--maxmemory 250mb --memory-limit 463mb");
     let member = &cluster.members[0];
     create(member, "shop");
-    let mut conn = member.conn();
     let mut shop = log_in(member, "shop");
 
     run_each(&mut conn, "HSET hash # %", 2048, 0..ELEMENTS);
@@ -85,9 +92,8 @@ fn the_elements_of_large_values_of_all_tenants_move() {
 #[test]
 fn with_plenty_of_memory_only_activedefrag_closes_gaps() {
     const KEYS: usize = 40_000;
-    let cluster = group(1, "--memory-limit 8gb --appendfsync no --enable-debug-command yes");
+    let (cluster, mut conn) = start("--memory-limit 8gb --enable-debug-command yes");
     let member = &cluster.members[0];
-    let mut conn = member.conn();
     ok(&mut conn, "CONFIG SET active-defrag-ignore-bytes 10mb active-defrag-cycle-min 25");
 
     // A tenant may set it, but that does not control the member.

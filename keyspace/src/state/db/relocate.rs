@@ -1,5 +1,7 @@
 //! Defragments the rows of a database, and finds the slots that no view shares ([`crate::base::relocate`]).
 
+use triomphe::Arc;
+
 use super::{Slots, WIDTH};
 use crate::base::hasher::SLOTS;
 use crate::base::relocate::{Allocation, Census, Mover};
@@ -14,10 +16,10 @@ impl Slots {
         slots.find(|slot| self.slot(*slot).is_some_and(|keys| !keys.is_empty()))
     }
 
-    pub(crate) fn unshared_slot(&mut self, slot: u16, mover: &mut Mover<'_>) -> Option<&mut Keys> {
+    pub(crate) fn unshared_slot(&mut self, slot: u16) -> Option<&mut Keys> {
         let slot = usize::from(slot);
-        let row = mover.unshared(&mut self.root)?.rows[slot / WIDTH].as_mut()?;
-        Some(&mut mover.unshared(row)?.slots[slot % WIDTH])
+        let row = Arc::get_mut(&mut self.root)?.rows[slot / WIDTH].as_mut()?;
+        Some(&mut Arc::get_mut(row)?.slots[slot % WIDTH])
     }
 
     pub(crate) fn survey_rows(&self, census: &mut Census<'_>) {
@@ -25,12 +27,7 @@ impl Slots {
     }
 
     pub(crate) fn relocate_rows(&mut self, mover: &mut Mover<'_>) {
-        // Databases that were never used share one root.
-        if self.row_bytes == 0 {
-            return;
-        }
-
-        let Some(root) = mover.unshared(&mut self.root) else { return };
+        let Some(root) = Arc::get_mut(&mut self.root) else { return };
         for row in root.rows.iter_mut().flatten() {
             mover.arc(row, |old| old.clone());
         }

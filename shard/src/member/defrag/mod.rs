@@ -7,6 +7,7 @@
 mod pass;
 mod plan;
 mod policy;
+mod replicas;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,11 +16,13 @@ use quorate_common::headroom::Pressure;
 
 use self::pass::Pass;
 use self::policy::{Backoff, Memory};
+use self::replicas::Replicas;
 use super::Member;
 
-/// The time between two checks of the gaps, without and with pressure.
+/// The time between two checks of the gaps.
 const INTERVAL: Duration = Duration::from_secs(1);
-const PRESSED_INTERVAL: Duration = Duration::from_millis(50);
+/// The same under pressure, and while a pass waits for a view. The next checkpoint may follow soon.
+const SHORT_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Member {
     /// Defragments the data whenever that is necessary. Never returns.
@@ -30,16 +33,19 @@ impl Member {
         loop {
             let memory = Memory::of(&self);
             let is_needed = memory.cpu_percent(&self.settings).is_some();
+            let replicas = if is_needed { Replicas::of(&self) } else { Replicas::default() };
+            let shared_bytes = replicas.shared.data_bytes;
+            let is_due = last_pass.elapsed() >= backoff.delay(&memory, shared_bytes);
 
-            if is_needed && last_pass.elapsed() >= backoff.delay(&memory) {
+            if is_due && replicas.movable.data_bytes > 0 {
                 let member = self.clone();
-                let outcome = quorate_raft::blocking(move || Pass::run(&member)).await;
+                let outcome = quorate_raft::blocking(move || Pass::run(&member, &replicas)).await;
                 backoff.record(&outcome.unwrap_or_default());
                 last_pass = Instant::now();
-            } else if memory.pressure == Pressure::Low {
-                let _ = tokio::time::timeout(INTERVAL, self.metrics.local.headroom().until_pressed()).await;
+            } else if memory.pressure > Pressure::Low || shared_bytes > 0 {
+                tokio::time::sleep(SHORT_INTERVAL).await;
             } else {
-                tokio::time::sleep(PRESSED_INTERVAL).await;
+                let _ = tokio::time::timeout(INTERVAL, self.metrics.local.headroom().until_pressed()).await;
             }
         }
     }

@@ -2,7 +2,6 @@
 //!
 //! Invariant: a pass ends by itself, because entries may wait for it. Each wait for a lock, a view or a purge has a deadline.
 
-use std::sync::Arc;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -12,6 +11,7 @@ use quorate_keyspace::{DefragCursor, MoveCounts};
 
 use super::plan::{Census, Plan};
 use super::policy::{FULL_SPEED, Memory, Outcome};
+use super::replicas::{ReplicaSet, Replicas};
 use crate::member::Member;
 use crate::shard::engine::Engine;
 
@@ -19,9 +19,10 @@ use crate::shard::engine::Engine;
 const LEAST_GAIN_BYTES: u64 = 1 << 20;
 /// A step that takes longer has waited for the lock or for a core, which needs no pause in return.
 const LONGEST_STEP: Duration = Duration::from_millis(1);
-/// How long a pass retries the data that views share, and the pause before each retry. A checkpoint releases its view bit by bit.
-const RETRY_TIME: Duration = Duration::from_secs(2);
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// How long a pass waits for a view that has begun meanwhile, and the pause between its checks. Under pressure, that time is for all
+/// views together.
+const VIEW_PATIENCE: Duration = Duration::from_secs(1);
+const VIEW_PAUSE: Duration = Duration::from_millis(2);
 /// How often a pass checks whether the emptied pages have returned to the system, and the pause before each check.
 const PURGE_CHECKS: u32 = 10;
 const PURGE_PAUSE: Duration = Duration::from_millis(25);
@@ -37,16 +38,17 @@ pub(super) struct Pass<'a> {
 }
 
 impl<'a> Pass<'a> {
-    pub(super) fn run(member: &'a Member) -> Outcome {
+    pub(super) fn run(member: &'a Member, replicas: &Replicas) -> Outcome {
         let memory = Memory::of(member);
         let mut pass = Self { member, start: Instant::now(), memory, paused: Duration::ZERO, relief: None };
 
-        let mut plan = pass.survey();
+        let mut plan = pass.survey(replicas);
         let mut has_gained = false;
         if plan.gap_bytes >= LEAST_GAIN_BYTES {
             let gaps_before = Memory::of(member).gaps;
-            pass.carry_out(&mut plan);
-            has_gained = pass.purge(gaps_before.saturating_sub(plan.gap_bytes / 2)) + LEAST_GAIN_BYTES <= gaps_before;
+            pass.carry_out(&mut plan, &replicas.movable);
+            let gaps_after = pass.purge(gaps_before.saturating_sub(plan.gap_bytes / 2));
+            has_gained = gaps_after + LEAST_GAIN_BYTES <= gaps_before;
         }
 
         let duration = pass.start.elapsed();
@@ -57,38 +59,51 @@ impl<'a> Pass<'a> {
 
         let gaps = Memory::of(member).gaps;
         tracing::debug!(gaps_before = memory.gaps, expected_gain = plan.gap_bytes, gaps, ?duration, "defragmented");
-        Outcome { has_gained, gaps, pinned: memory.pinned, work: duration.saturating_sub(pass.paused) }
+        Outcome {
+            has_gained,
+            gaps,
+            shared_bytes: replicas.shared.data_bytes.max(Replicas::of(member).shared.data_bytes),
+            was_critical: memory.pressure == Pressure::Critical,
+            work: duration.saturating_sub(pass.paused),
+        }
     }
 
-    fn survey(&mut self) -> Plan {
+    fn survey(&mut self, replicas: &Replicas) -> Plan {
         let mut census = Census::for_bytes(self.memory.allocated + self.memory.gaps);
-        self.walk(|engine, cursor| engine.survey(cursor, &mut |allocation| census.count(allocation)));
+        self.walk(&replicas.movable, |engine, cursor| engine.survey(cursor, &mut |found| census.count(found)));
+        self.walk(&replicas.shared, |engine, cursor| engine.survey(cursor, &mut |found| census.exclude(found)));
+        census.plan(self.budget())
+    }
+
+    /// The most bytes to copy. Without free bytes, they come from the reserve.
+    fn budget(&self) -> u64 {
+        let headroom = self.member.metrics.local.headroom();
+        let from_reserve = headroom.share() as u64 / if headroom.is_exhausted() { 4 } else { 2 };
+        let room = from_reserve.max(headroom.free_bytes() / 2);
 
         // With plenty of headroom, the copies still should not double the resident memory.
-        let headroom = self.member.metrics.local.headroom();
-        let room = (headroom.free_bytes() / 2).max(headroom.share() as u64);
-        census.plan(room.min(self.memory.allocated / 4))
+        room.min(self.memory.allocated / 4)
     }
 
-    fn carry_out(&mut self, plan: &mut Plan) {
-        let stats = &self.member.metrics.defrag;
-        let start = Instant::now();
+    fn carry_out(&mut self, plan: &mut Plan, replicas: &ReplicaSet) {
+        let metrics = &self.member.metrics;
+        let mut waited = Duration::ZERO;
 
-        loop {
-            let mut has_skipped = false;
-            self.walk(|engine, cursor| {
-                let mut counts = MoveCounts::default();
-                let next = engine.defragment(cursor, plan, &mut counts);
-                stats.add(counts);
-                has_skipped |= counts.shared > 0;
-                next
-            });
-
-            if !has_skipped || plan.is_done() || start.elapsed() >= RETRY_TIME {
-                return;
+        self.walk(replicas, |engine, cursor| {
+            if engine.has_views() {
+                sleep(VIEW_PAUSE);
+                waited += VIEW_PAUSE;
+                return (waited < VIEW_PATIENCE).then_some(cursor);
             }
-            sleep(RETRY_PAUSE);
-        }
+            if metrics.local.headroom().pressure() == Pressure::Low {
+                waited = Duration::ZERO;
+            }
+
+            let mut counts = MoveCounts::default();
+            let next = engine.defragment(cursor, plan, &mut counts);
+            metrics.defrag.add(counts);
+            next
+        });
     }
 
     /// Returns the emptied pages to the system, which only the threads that own them can do. Waits a little for the gaps to reach
@@ -106,13 +121,9 @@ impl<'a> Pass<'a> {
         Memory::of(self.member).gaps
     }
 
-    /// Takes steps through all replicas. Ends early if a changed setting makes the pass unnecessary.
-    fn walk(&mut self, mut step: impl FnMut(&Engine, DefragCursor) -> Option<DefragCursor>) {
-        // A slow pass must not keep the data of a deleted tenant.
-        let shards = self.member.tenants.all().into_iter().flat_map(|tenant| tenant.shards());
-        let engines = Vec::from_iter(shards.map(|shard| Arc::downgrade(shard.executor().engine())));
-
-        for engine in engines {
+    /// Takes steps through some replicas. Ends early if a changed setting makes the pass unnecessary.
+    fn walk(&mut self, replicas: &ReplicaSet, mut step: impl FnMut(&Engine, DefragCursor) -> Option<DefragCursor>) {
+        for engine in &replicas.engines {
             let mut next = Some(DefragCursor::default());
             while let Some(cursor) = next {
                 let Some(percent) = self.adjust_speed() else { return };

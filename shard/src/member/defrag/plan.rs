@@ -3,7 +3,7 @@
 //! mimalloc can tell how full a page is only to the thread that owns it. Nor can a caller choose the page of a copy. But mimalloc fills
 //! one page before it takes another. So a chosen page that receives a copy is about to become full, and leaves the plan.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use quorate_common::allocator::Page;
 use quorate_keyspace::{Allocation, MovePlan};
@@ -30,6 +30,13 @@ impl Census {
         }
     }
 
+    /// Leaves out the page of an allocation that cannot move. Call it after all counts.
+    pub(super) fn exclude(&mut self, allocation: Allocation) {
+        if let Some(page) = page_of(allocation) {
+            self.0.remove(&page);
+        }
+    }
+
     /// Chooses the sparsest pages, with up to `budget` bytes of data. A page is free only once its last block has moved, so all
     /// copies may need new memory first.
     pub(super) fn plan(self, budget: u64) -> Plan {
@@ -43,12 +50,13 @@ impl Census {
         sparse.sort_unstable_by_key(|(page, used)| used * 1000 / page.usable_bytes());
 
         let mut plan = Plan::default();
+        let mut data_bytes = 0;
         for (page, used) in sparse {
-            if plan.data_bytes + used > budget {
+            data_bytes += used;
+            if data_bytes > budget {
                 break;
             }
-            plan.pages.insert(page, used);
-            plan.data_bytes += used;
+            plan.pages.insert(page);
             plan.gap_bytes += page.usable_bytes() - used;
         }
         plan
@@ -58,29 +66,19 @@ impl Census {
 /// The pages to empty.
 #[derive(Default)]
 pub(super) struct Plan {
-    /// With their bytes of data at the census.
-    pages: HashMap<Page, u64>,
-    /// The data that has yet to move.
-    data_bytes: u64,
+    pages: HashSet<Page>,
     /// The expected gain.
     pub(super) gap_bytes: u64,
 }
 
-impl Plan {
-    pub(super) fn is_done(&self) -> bool {
-        self.data_bytes == 0
-    }
-}
-
 impl MovePlan for Plan {
     fn includes(&self, allocation: Allocation) -> bool {
-        page_of(allocation).is_some_and(|page| self.pages.contains_key(&page))
+        page_of(allocation).is_some_and(|page| self.pages.contains(&page))
     }
 
     fn note_copy(&mut self, copy: Allocation) {
         if let Some(page) = page_of(copy) {
-            let staying = self.pages.remove(&page).unwrap_or(0);
-            self.data_bytes = self.data_bytes.saturating_sub(page.block_bytes() + staying);
+            self.pages.remove(&page);
         }
     }
 }
@@ -99,12 +97,14 @@ mod tests {
         for page in 1..64 {
             (0..page).for_each(|nth| census.count(block(page, nth)));
         }
+        census.exclude(block(9, 20));
         census.plan(budget)
     }
 
     #[test]
     fn a_plan_has_the_sparsest_pages_that_fit_its_budget_and_receive_no_copy() {
         assert!(!plan(u64::MAX).includes(block(63, 0)), "a full page stays");
+        assert!(!plan(u64::MAX).includes(block(9, 0)), "a page with a shared block stays");
 
         let mut plan = plan(7 * 1024);
         plan.note_copy(block(2, 5));

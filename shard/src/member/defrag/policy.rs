@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use quorate_common::config::{Id, Settings};
 use quorate_common::headroom::Pressure;
-use quorate_common::metrics::local::Purpose;
 use quorate_common::metrics::process;
 
 use crate::member::Member;
@@ -29,8 +28,6 @@ pub(super) struct Memory {
     pub(super) allocated: u64,
     /// Resident, but not allocated. That includes memory that no pass can free, such as the interpreters of scripts.
     pub(super) gaps: u64,
-    /// The old data that views keep.
-    pub(super) pinned: u64,
     /// `memory-limit`; 0: none.
     limit: u64,
     pub(super) pressure: Pressure,
@@ -44,7 +41,6 @@ impl Memory {
         Self {
             allocated,
             gaps,
-            pinned: member.metrics.local.work_bytes(Purpose::Views),
             limit: member.metrics.process_limit(),
             pressure: member.metrics.local.headroom().pressure(),
         }
@@ -96,8 +92,10 @@ pub(super) struct Outcome {
     pub(super) has_gained: bool,
     /// The gaps at its end.
     pub(super) gaps: u64,
-    /// The old data that views kept at its start.
-    pub(super) pinned: u64,
+    /// The data that it has left out because of views.
+    pub(super) shared_bytes: u64,
+    /// Whether the pressure was critical at its start. Otherwise new gaps from entries may have hidden its gain.
+    pub(super) was_critical: bool,
     /// Its duration without the pauses that limit its share of a core.
     pub(super) work: Duration,
 }
@@ -122,10 +120,11 @@ impl Backoff {
     }
 
     /// The time from the end of the last pass to the next one.
-    pub(super) fn delay(&self, memory: &Memory) -> Duration {
+    pub(super) fn delay(&self, memory: &Memory, shared_bytes: u64) -> Duration {
         let has_new_gaps = memory.gaps > self.gaps + LEAST_GAP_BYTES.max(self.gaps / 8);
-        let has_view_ended = memory.pinned + LEAST_GAP_BYTES <= self.last.pinned;
-        if self.failures == 0 || has_new_gaps || has_view_ended {
+        let has_view_ended = shared_bytes + LEAST_GAP_BYTES <= self.last.shared_bytes;
+        let has_become_critical = memory.pressure == Pressure::Critical && !self.last.was_critical;
+        if self.failures == 0 || has_new_gaps || has_view_ended || has_become_critical {
             return Duration::ZERO;
         }
 
@@ -141,7 +140,7 @@ mod tests {
     const MB: u64 = 1 << 20;
 
     fn with_gaps(megabytes: u64) -> Memory {
-        Memory { allocated: 1000 * MB, gaps: megabytes * MB, pinned: 0, limit: 100_000 * MB, pressure: Pressure::Low }
+        Memory { allocated: 1000 * MB, gaps: megabytes * MB, limit: 100_000 * MB, pressure: Pressure::Low }
     }
 
     #[test]
@@ -158,20 +157,21 @@ mod tests {
     }
 
     #[test]
-    fn passes_without_gain_become_rare_until_new_gaps_appear() {
+    fn passes_without_gain_become_rare_until_something_changes() {
         let mut backoff = Backoff::default();
-        let failure = Outcome { has_gained: false, gaps: 100 * MB, pinned: 0, work: Duration::from_secs(1) };
+        let failure = Outcome { gaps: 100 * MB, work: Duration::from_secs(1), ..Outcome::default() };
+        let critical = Memory { pressure: Pressure::Critical, ..with_gaps(105) };
+
         (0..50).for_each(|_| backoff.record(&failure));
+        assert_eq!(backoff.delay(&with_gaps(105), 0).as_secs(), 512);
+        assert!(backoff.delay(&with_gaps(120), 0).is_zero());
+        assert!(backoff.delay(&critical, 0).is_zero());
 
-        assert_eq!(backoff.delay(&with_gaps(105)).as_secs(), 512);
-        assert_eq!(backoff.delay(&Memory { pressure: Pressure::Critical, ..with_gaps(105) }).as_secs(), 16);
-        assert!(backoff.delay(&with_gaps(120)).is_zero());
-
-        backoff.record(&Outcome { pinned: 50 * MB, ..failure });
-        assert!(!backoff.delay(&Memory { pinned: 60 * MB, ..with_gaps(105) }).is_zero());
-        assert!(backoff.delay(&with_gaps(105)).is_zero(), "the view has ended");
+        backoff.record(&Outcome { was_critical: true, shared_bytes: 50 * MB, ..failure });
+        assert_eq!(backoff.delay(&critical, 50 * MB).as_secs(), 16);
+        assert!(backoff.delay(&critical, 0).is_zero(), "the view has ended");
 
         backoff.record(&Outcome { has_gained: true, ..failure });
-        assert!(backoff.delay(&with_gaps(105)).is_zero());
+        assert!(backoff.delay(&with_gaps(105), 0).is_zero());
     }
 }

@@ -1,5 +1,6 @@
 //! The steps in which the member defragments a replica. Each holds the keyspace's lock briefly.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::{RwLockReadGuard, RwLockWriteGuard};
@@ -24,6 +25,12 @@ fn step(mut cursor: DefragCursor, mut visit: impl FnMut(DefragCursor) -> Option<
 }
 
 impl Engine {
+    /// Whether a view shares the replica's data. It does not wait for the lock, because an entry opens the pin of such a view.
+    pub(crate) fn has_views(&self) -> bool {
+        let owners = self.keyspace.try_read().and_then(|keyspace| keyspace.pin().map(Arc::strong_count));
+        owners.is_some_and(|owners| owners > 1) || self.pins.has_open()
+    }
+
     /// Reports some allocations, and returns where to continue. It blocks the thread.
     pub(crate) fn survey(&self, cursor: DefragCursor, census: &mut dyn FnMut(Allocation)) -> Option<DefragCursor> {
         let keyspace = self.keyspace.try_read_for(PATIENCE)?;

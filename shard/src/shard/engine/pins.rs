@@ -156,6 +156,12 @@ impl Pins {
         self.charge.bytes() as u64
     }
 
+    /// Whether a view of an earlier state exists.
+    #[cfg(not(madsim))]
+    pub(super) fn has_open(&self) -> bool {
+        self.has_open.load(SeqCst)
+    }
+
     /// Gives the keyspace a new pin.
     pub(super) fn attach(self: &Arc<Self>, keyspace: &mut Keyspace) {
         keyspace.set_pin(Arc::new(Pin { pins: self.clone(), revocation: Arc::default() }));

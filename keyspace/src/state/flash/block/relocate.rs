@@ -8,7 +8,7 @@ use crate::base::relocate::{Allocation, Census, Mover, Position, Relocate};
 impl Block {
     /// Moves a handle with all that it owns, as far as the plan includes it. It takes the handle, because a charge has no copy.
     pub(crate) fn relocated(mut handle: Arc<Self>, mover: &mut Mover<'_>) -> Arc<Self> {
-        let Some(block) = mover.unshared(&mut handle) else { return handle };
+        let Some(block) = Arc::get_mut(&mut handle) else { return handle };
         block.relocate(0, mover);
 
         if mover.wants(Allocation::of_arc(&handle)) {

@@ -39,7 +39,6 @@ fn relocate_member(member: &mut Member, order: &mut Sequence<Refs>, mover: &mut 
     }
 
     let Some(in_order) = unshared_ref(member, order) else {
-        mover.counts.shared += 1;
         return;
     };
     *member = Member::new(member.entry());
