@@ -231,8 +231,8 @@ pub struct Page {
 impl Page {
     /// The size of the pages for small blocks.
     pub const SMALLEST_BYTES: usize = 64 << 10;
-    /// The most that a page needs for its header and for alignment.
-    const HEAD_BYTES: u32 = 4 << 10;
+    /// A page may leave its first block unused, if its blocks have at most this size.
+    const OFFSET_BYTES: u32 = 512;
 
     /// The page of an allocation. `None` if that is empty, or so large that it has its own page.
     pub fn of(address: usize, size: usize) -> Option<Self> {
@@ -252,7 +252,8 @@ impl Page {
 
     /// The blocks of a full page have at least this size together.
     pub fn usable_bytes(self) -> u64 {
-        u64::from((self.bytes - Self::HEAD_BYTES) / self.block_bytes) * self.block_bytes()
+        let unused = u32::from(self.block_bytes <= Self::OFFSET_BYTES);
+        u64::from(self.bytes / self.block_bytes - unused) * self.block_bytes()
     }
 }
 

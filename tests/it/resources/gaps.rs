@@ -11,6 +11,9 @@ use crate::tenants::{create, group, log_in};
 
 /// One of this many old values stays.
 const KEPT: usize = 20;
+/// After a checkpoint, `allocator_frag_bytes` shows this much even if no value has changed its size: stacks, the spare pages of
+/// threads, and gaps in the cache of the checkpoint store.
+const OTHER_GAPS: u64 = 20 * MB;
 
 /// Starts a member. Writes wait for checkpoints near its limit, and these take long in a build without optimizations.
 fn start(args: &str) -> (Cluster, Conn) {
@@ -62,7 +65,7 @@ fn a_cache_whose_values_change_their_size_stays_below_its_limit() {
         run_each(&mut conn, &format!("SET large:{round}:# %"), 100_000, 0..200);
     }
 
-    wait_for_gaps_below(&mut conn, 30 * MB);
+    wait_for_gaps_below(&mut conn, 30 * MB + OTHER_GAPS);
     assert_peak_below_limit(&mut conn);
 }
 
@@ -84,7 +87,7 @@ fn the_elements_of_large_values_of_all_tenants_move() {
     run_each(&mut shop, "HDEL hash #", 0, not_kept(ELEMENTS / 5));
     run_each(&mut conn, "SET large:# %", 100_000, 0..2000);
 
-    wait_for_gaps_below(&mut conn, 25 * MB);
+    wait_for_gaps_below(&mut conn, 25 * MB + OTHER_GAPS);
     assert_peak_below_limit(&mut conn);
     assert_eq!(shop.cmd("ZCARD zset").unwrap().as_int(), Some((ELEMENTS / 2 / KEPT) as i64));
 }

@@ -10,6 +10,12 @@ use quorate_keyspace::{Allocation, MovePlan};
 
 /// Each size of blocks has some pages that threads are just filling. Gaps of this many pages are normal.
 const OPEN_PAGES: u64 = 2;
+/// A page is worth emptying if more than one of this many parts is unused.
+const SPARSE_PARTS: u64 = 32;
+
+fn is_sparse(page: Page, used_bytes: u64) -> bool {
+    page.usable_bytes().saturating_sub(used_bytes) > page.usable_bytes() / SPARSE_PARTS
+}
 
 fn page_of(allocation: Allocation) -> Option<Page> {
     Page::of(allocation.address, allocation.bytes)
@@ -40,7 +46,7 @@ impl Census {
     /// Chooses the sparsest pages, with up to `budget` bytes of data. A page is free only once its last block has moved, so all
     /// copies may need new memory first.
     pub(super) fn plan(self, budget: u64) -> Plan {
-        let mut sparse = Vec::from_iter(self.0.into_iter().filter(|(page, used)| *used < page.usable_bytes()));
+        let mut sparse = Vec::from_iter(self.0.into_iter().filter(|(page, used)| is_sparse(*page, *used)));
         let mut gaps_by_size = BTreeMap::<u64, u64>::new();
         for (page, used) in &sparse {
             *gaps_by_size.entry(page.block_bytes()).or_default() += page.usable_bytes() - used;
@@ -94,7 +100,7 @@ mod tests {
     /// Page n has n blocks.
     fn plan(budget: u64) -> Plan {
         let mut census = Census::for_bytes(0);
-        for page in 1..64 {
+        for page in 1..=64 {
             (0..page).for_each(|nth| census.count(block(page, nth)));
         }
         census.exclude(block(9, 20));
@@ -103,7 +109,7 @@ mod tests {
 
     #[test]
     fn a_plan_has_the_sparsest_pages_that_fit_its_budget_and_receive_no_copy() {
-        assert!(!plan(u64::MAX).includes(block(63, 0)), "a full page stays");
+        assert!(!plan(u64::MAX).includes(block(64, 0)), "a full page stays");
         assert!(!plan(u64::MAX).includes(block(9, 0)), "a page with a shared block stays");
 
         let mut plan = plan(7 * 1024);
