@@ -29,14 +29,14 @@ fn shard_metrics(page: &mut Page, tenants: &[OpenTenant]) {
             shard.group().is_leader().then(|| shard.engine().known(View::keys))
         }),
         ("quorate_shard_data_bytes", "Estimated size of a shard's data. Only its leader reports it.", |shard| {
-            shard.group().is_leader().then(|| shard.engine().known(View::footprint))
+            shard.group().is_leader().then(|| shard.engine().known(View::data_bytes))
         }),
         ("quorate_shard_is_leader", "1 if this member leads a shard.", |shard| Some(shard.group().is_leader().into())),
         ("quorate_shard_has_leader", "1 if a shard's leader is known and reachable.", |shard| {
             Some((shard.group().leader().is_some() && shard.group().cut_off().is_none()).into())
         }),
         ("quorate_replica_data_bytes", "Estimated size of this member's replica of a shard.", |shard| {
-            shard.group().replica_number().map(|_| shard.engine().with(View::footprint))
+            shard.group().replica_number().map(|_| shard.engine().with(View::data_bytes))
         }),
     ];
     for (name, help, value) in gauges {

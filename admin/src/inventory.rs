@@ -39,7 +39,7 @@ impl OpenTenant {
 
     /// The estimated size of its data, wherever its shards are.
     pub(crate) fn data_bytes(&self) -> u64 {
-        self.1.totals().footprint()
+        self.1.totals().data_bytes()
     }
 
     /// Whether it makes room by eviction when it reaches its limit.

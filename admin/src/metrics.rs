@@ -121,7 +121,7 @@ fn tenant_metrics(page: &mut Page, rows: &[Row]) {
         (
             "quorate_tenant_data_bytes",
             "Estimated size of a tenant's data. For sums, use quorate_shard_data_bytes.",
-            |row| row.totals.footprint(),
+            |row| row.totals.data_bytes(),
         ),
         ("quorate_tenant_quota_bytes", "The quota of a tenant; 0: none.", |row| row.quota),
         ("quorate_tenant_clients", "Open connections of a tenant.", |row| row.metrics.clients.get()),

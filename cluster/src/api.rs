@@ -790,7 +790,8 @@ pub struct TenantView {
     pub local_bytes: Option<u64>,
     /// The limit of `local_bytes`.
     pub local_memory: Option<u64>,
-    /// Whether both limits are enforced. Otherwise the quota limits only `used_memory`.
+    /// Whether both limits are enforced. Otherwise the quota limits only `used_memory`, without the contents of large hashes, sets
+    /// and sorted sets.
     #[serde(default)]
     pub enforced: bool,
     /// Whether its shards are balanced by size.

@@ -115,7 +115,7 @@ pub(crate) struct Survey {
 
 /// The memory that a replica with flash needs: its budget, unless its data needs less or its index needs more.
 fn ram_of(executor: &Executor) -> Option<u64> {
-    let (stats, bytes) = (executor.engine().flash_stats(), executor.engine().with(View::footprint));
+    let (stats, bytes) = (executor.engine().flash_stats(), executor.engine().with(View::data_bytes));
     (stats.budget > 0).then(|| stats.budget.min(bytes).max(stats.index + stats.fixed))
 }
 
@@ -135,7 +135,7 @@ async fn lead_of(executor: &Executor, with_sizes: bool) -> Option<Lead> {
     (status.role == Role::Leader).then(|| Lead {
         group: executor.group().id(),
         term: status.term,
-        bytes: executor.engine().with(View::footprint),
+        bytes: executor.engine().with(View::data_bytes),
         ram: ram_of(executor),
         is_changing: status.membership_changing,
         ownership: executor.engine().with(|view| ownership_of(view, with_sizes)),
@@ -199,7 +199,7 @@ impl Cluster {
         let with_policy = meta.filter(|meta| meta.engine().has_policy());
         let evictable = with_policy.map_or(0, |meta| match meta.engine().uses_flash() {
             true => meta.engine().flash_stats().memory(),
-            false => meta.engine().with(View::footprint),
+            false => meta.engine().with(View::data_bytes),
         });
         let device = member.flash.stats();
         Report {

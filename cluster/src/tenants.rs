@@ -221,7 +221,7 @@ fn view(member: &Member, id: GroupId, tenant: TenantRecord) -> TenantView {
         keys: total(View::keys),
         shards: tenant.sharding.wanted,
         colocate: router.map(|router| router.colocation().rules().to_vec()).unwrap_or_default(),
-        used_memory: total(View::footprint),
+        used_memory: total(View::data_bytes),
         maxmemory: Some(tenant.maxmemory).filter(|bytes| *bytes > 0),
         stored_bytes: accounts.map(|metrics| metrics.stored_bytes()),
         local_bytes: accounts.map(|metrics| metrics.local_bytes()),

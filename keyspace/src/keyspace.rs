@@ -233,6 +233,7 @@ impl Keyspace {
             }
         }
         self.replies = out.into_inner();
+        state.rounds = None;
         if state.effects.recorder.has_cuts() {
             // Before the shard loses buckets: a record counts those in which its commands have run.
             state.store_records();
@@ -568,6 +569,11 @@ impl KeyspaceState {
         out: &mut ReplyBuf,
         may_wait: bool,
     ) -> Result<(), CmdError> {
+        // A script has prepared its call before it has computed the price.
+        if self.rounds.is_some() && !self.account.in_script {
+            self.prepare_command(db, command, args.all());
+        }
+
         match command.handler {
             Handler::Write(run) | Handler::Publish(run) => {
                 // The unit's account covers the reply, except in a group of earlier builds.
@@ -647,6 +653,7 @@ impl KeyspaceState {
             if db >= self.databases() {
                 continue;
             }
+            self.prepare_key(db, key);
             let place = self.place(key);
             let Some(item) = self.dbs[usize::from(db)].get(place).filter(|item| item.due_at() <= now_ms) else {
                 continue;

@@ -69,6 +69,7 @@ impl KeyspaceState {
                     guard,
                     account: self.account.renewed(),
                     evicted: self.evicted,
+                    rounds: self.rounds.take(),
                     parcel: self.parcel.take(),
                     memory_left,
                     calls_memory_left,

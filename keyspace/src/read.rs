@@ -16,12 +16,14 @@ use crate::commands;
 use crate::cx::{Moment, PROBE, Probe, ReadCx};
 use crate::effects::ScriptCalls;
 use crate::entry::{self, Watch};
+use crate::flash::LoadLimits;
 use crate::item::Item;
 use crate::panics;
 use crate::portable::Portable;
 use crate::scripts::{End, Invocation, NO_SCRIPT, Runner, STEPS_PER_UNIT};
 use crate::spec::{Command, Handler, Script, flag};
 use crate::state::db::Place;
+use crate::state::flash::rounds::ReadRounds;
 use crate::state::prefetch::{self, Prefetch};
 use crate::state::scripts::account::{Loads, SLOW_CODE};
 use crate::state::scripts::programs::LONG_SOURCE;
@@ -127,6 +129,35 @@ impl View {
         budget: Budget,
         out: &mut ReplyBuf,
     ) -> Result<u32, Corrupt> {
+        self.read_probed(None, moment, unit, budget, out)
+    }
+
+    /// Like [`View::read_unit_into`], but it drops keys from flash between the commands. Before a command loads keys beyond the shared
+    /// bytes, `reserve` gets the memory that the read then holds. If it returns false, the command fails with `-OOM`.
+    pub fn read_unit_within(
+        &self,
+        limits: LoadLimits,
+        reserve: &dyn Fn(u64) -> bool,
+        moment: &Moment,
+        unit: &[u8],
+        budget: Budget,
+        out: &mut ReplyBuf,
+    ) -> Result<u32, Corrupt> {
+        let mut rounds = ReadRounds::new(self, limits, reserve);
+        let answered = self.read_probed(Some(&mut rounds), moment, unit, budget, out);
+        rounds.end_round();
+        answered
+    }
+
+    /// Runs a unit of reads, which may ask for a [`Probe`].
+    fn read_probed(
+        &self,
+        rounds: Option<&mut ReadRounds<'_>>,
+        moment: &Moment,
+        unit: &[u8],
+        budget: Budget,
+        out: &mut ReplyBuf,
+    ) -> Result<u32, Corrupt> {
         let (mark, probed) = (out.mark(), unit.strip_prefix(&[PROBE]));
         moment.probe.set(probed.map(|_| Probe {
             buckets: self.layout.buckets,
@@ -135,7 +166,7 @@ impl View {
             changed_at: self.loaded_at,
             due_ms: u64::MAX,
         }));
-        let answered = self.read_commands(moment, probed.unwrap_or(unit), budget, out)?;
+        let answered = self.read_commands(rounds, moment, probed.unwrap_or(unit), budget, out)?;
         if moment.is_obstructed(mark, out) {
             return Ok(1);
         }
@@ -145,7 +176,14 @@ impl View {
         Ok(answered)
     }
 
-    fn read_commands(&self, moment: &Moment, unit: &[u8], budget: Budget, out: &mut ReplyBuf) -> Result<u32, Corrupt> {
+    fn read_commands(
+        &self,
+        mut rounds: Option<&mut ReadRounds<'_>>,
+        moment: &Moment,
+        unit: &[u8],
+        budget: Budget,
+        out: &mut ReplyBuf,
+    ) -> Result<u32, Corrupt> {
         let mut commands = entry::open_commands(unit)?;
         out.set_proto(commands.proto);
         if !self.admit(moment, &commands.admission, out) {
@@ -178,7 +216,10 @@ impl View {
             let Some(Decoded { db, args, place }) = next_decoded(&mut commands, &mut batch, &mut args)? else { break };
 
             let done = match commands::lookup_full(args) {
-                Ok((command, at)) => run.read_knowing(self, moment, (db, place), command, Args::new(args, at), out),
+                Ok((command, at)) => match &mut rounds {
+                    Some(rounds) => run.read_in_round(rounds, moment, db, command, Args::new(args, at), out),
+                    None => run.read_knowing(self, moment, (db, place), command, Args::new(args, at), out),
+                },
                 Err(error) => {
                     out.fail(&error);
                     run.answered += 1;
@@ -233,7 +274,9 @@ impl View {
     /// The revision of a key for WATCH; 0 if it does not exist.
     pub fn revision_of(&self, moment: &Moment, db: u16, key: &[u8]) -> u64 {
         let Some(item) = self.peek(moment, db, key) else { return 0 };
-        match Stream::from_ref(item.value()).filter(|_| self.level() >= level::NEWER_OPTIONS) {
+        // The type is known without loading the value from flash.
+        let ignores_groups = self.level() >= level::NEWER_OPTIONS && item.type_name() == "stream";
+        match ignores_groups.then(|| item.value()).and_then(Stream::from_ref) {
             Some(stream) => stream.watched_revision(item.revision()) | WITHOUT_GROUPS,
             None => item.revision(),
         }
@@ -364,6 +407,41 @@ impl ReadRun {
         }
     }
 
+    /// Like [`ReadRun::read`], for a long read with flash.
+    fn read_in_round(
+        &mut self,
+        rounds: &mut ReadRounds<'_>,
+        moment: &Moment,
+        db: u16,
+        command: &Command<Handler>,
+        args: Args<'_>,
+        out: &mut ReplyBuf,
+    ) -> bool {
+        if let Handler::Script(script) = command.handler {
+            return self.read_script(Source::Rounds(rounds), moment, db, script, args, out);
+        }
+
+        let mark = out.mark();
+        let counts = moment.counts();
+        if rounds.prepare_command(db, command, args.all())
+            && let Some(is_answered) = rounds.run(|view| self.read(view, moment, db, command, args, out))
+        {
+            return is_answered;
+        }
+
+        // The member lacks the memory for its keys, and it may have stopped halfway.
+        out.take_overflow();
+        out.truncate(mark);
+        moment.reset(counts);
+        if !self.must() {
+            return false;
+        }
+
+        out.replace(mark, &CmdError::NO_MEMORY_FOR_LOAD);
+        self.answered += 1;
+        true
+    }
+
     fn read_knowing(
         &mut self,
         view: &View,
@@ -374,7 +452,7 @@ impl ReadRun {
         out: &mut ReplyBuf,
     ) -> bool {
         if let Handler::Script(script) = command.handler {
-            return self.read_script(view, moment, db, script, args, out);
+            return self.read_script(Source::View(view), moment, db, script, args, out);
         }
         let arguments = args.all().len();
         if !self.allows(arguments) {
@@ -399,7 +477,7 @@ impl ReadRun {
     /// Runs a script as a read. One that may write is only tried: see [`WRITES`] and [`NEEDS_LOG`].
     fn read_script(
         &mut self,
-        view: &View,
+        source: Source<'_, '_>,
         moment: &Moment,
         db: u16,
         script: Script,
@@ -409,7 +487,8 @@ impl ReadRun {
         let first = self.answered == 0 || self.whole;
         let must = self.must();
         let bytes = if first { self.budget.first_bytes } else { self.budget.bytes };
-        let (limit, left) = (view.script_work_limit(), self.budget.steps.saturating_sub(self.steps) / STEPS_PER_UNIT);
+        let limit = source.view().script_work_limit();
+        let left = self.budget.steps.saturating_sub(self.steps) / STEPS_PER_UNIT;
         let units = if must { limit } else { limit.min(left) };
         let is_long = args.all().get(1).is_some_and(|named| named.len() > LONG_SOURCE);
         if !must && (is_long || units == 0 || out.written() - self.begin >= bytes) {
@@ -420,12 +499,12 @@ impl ReadRun {
         let seed = moment.seed.wrapping_add(self.answered.into());
         let has_no_memory = !self.budget.may_need_memory;
         let mut reader =
-            Reader { view, moment, seed, has_no_memory, calls: moment.begin_script(), is_trial: units < limit };
+            Reader { source, moment, seed, has_no_memory, calls: moment.begin_script(), is_trial: units < limit };
         let mut reply = Vec::new();
         let scope = moment.enter_code_cache();
         // A tenant can make its small cache miss on every call.
         let mut loads = Loads::new(!must && scope.is_some());
-        let ended = match Invocation::new(view, script, &mut args, &mut loads) {
+        let ended = match Invocation::new(reader.view(), script, &mut args, &mut loads) {
             Err(error) if error == SLOW_CODE => return false,
             Err(error) if error == NO_SCRIPT && !self.whole => Ok((NEEDS_LOG, 0)),
             Err(error) => {
@@ -508,9 +587,24 @@ impl ReadRun {
     }
 }
 
+/// Where a script that only reads finds its keys.
+enum Source<'v, 'r> {
+    View(&'v View),
+    Rounds(&'v mut ReadRounds<'r>),
+}
+
+impl Source<'_, '_> {
+    fn view(&self) -> &View {
+        match self {
+            Self::View(view) => view,
+            Self::Rounds(rounds) => rounds.view(),
+        }
+    }
+}
+
 /// Runs the commands of a script that only reads.
-struct Reader<'v> {
-    view: &'v View,
+struct Reader<'v, 'r> {
+    source: Source<'v, 'r>,
     moment: &'v Moment,
     seed: u64,
     has_no_memory: bool,
@@ -518,9 +612,9 @@ struct Reader<'v> {
     is_trial: bool,
 }
 
-impl Runner for Reader<'_> {
+impl Runner for Reader<'_, '_> {
     fn view(&self) -> &View {
-        self.view
+        self.source.view()
     }
 
     fn user(&self) -> Option<Arc<StoredUser>> {
@@ -528,7 +622,7 @@ impl Runner for Reader<'_> {
     }
 
     fn now_us(&self) -> u64 {
-        (self.moment.now_ms.max(self.view.now_ms) * 1000).max(self.view.script_us)
+        (self.moment.now_ms.max(self.view().now_ms) * 1000).max(self.view().script_us)
     }
 
     fn calls(&mut self) -> &mut ScriptCalls {
@@ -547,6 +641,11 @@ impl Runner for Reader<'_> {
         self.moment.switch.as_ref().is_some_and(|switch| switch.is_stopped())
     }
 
+    fn prepare(&mut self, db: u16, command: &Command<Handler>, args: &[&[u8]]) -> Result<(), End> {
+        let Source::Rounds(rounds) = &mut self.source else { return Ok(()) };
+        if rounds.prepare_command(db, command, args) { Ok(()) } else { Err(End::Headroom) }
+    }
+
     fn run(
         &mut self,
         db: u16,
@@ -559,7 +658,13 @@ impl Runner for Reader<'_> {
         }
         self.seed = self.seed.wrapping_add(1);
         out.bound(LARGEST);
-        self.view.read_cx(self.moment, self.seed, db, command).called_by_script(true).run(command, args, out);
+        let run = |view: &View| {
+            view.read_cx(self.moment, self.seed, db, command).called_by_script(true).run(command, args, out)
+        };
+        match &self.source {
+            Source::View(view) => run(view),
+            Source::Rounds(rounds) => rounds.run(run).ok_or(End::Headroom)?,
+        }
         if out.take_overflow().is_some() { Err(End::Memory) } else { Ok(()) }
     }
 }

@@ -56,6 +56,8 @@ pub(crate) enum End {
     Budget,
     /// The script exceeded a memory limit.
     Memory,
+    /// The script ran as a read, and the member lacks the memory to load its keys.
+    Headroom,
     /// The script exceeded the ceiling of its tenant.
     Quota,
     /// The script ran as a read, and called a write command.
@@ -71,6 +73,7 @@ impl From<End> for CmdError {
                 "ERR the script was stopped and changed nothing: it exceeds the work limit (script-work-limit)"
             }
             End::Memory => "ERR the script was stopped and changed nothing: it needs too much memory",
+            End::Headroom => return Self::NO_MEMORY_FOR_LOAD,
             End::Quota => return Self::OVER_QUOTA,
             End::Killed => "ERR Script killed by user with SCRIPT KILL.",
             End::Writes => "ERR the script was stopped and changed nothing: it writes",
@@ -246,6 +249,8 @@ pub(crate) trait Runner {
     fn is_killed(&self) -> bool {
         false
     }
+    /// Makes room for the keys that a command loads from flash, before anything looks at them.
+    fn prepare(&mut self, db: u16, command: &Command<Handler>, args: &[&[u8]]) -> Result<(), End>;
     /// Runs a command and writes its reply, also that of a command that fails.
     fn run(
         &mut self,
@@ -380,6 +385,8 @@ impl<R: Runner> ScriptHost<'_, R> {
                 return Err(error.into());
             }
         };
+        self.runner.prepare(self.db, command, args).map_err(Refusal::End)?;
+
         let is_measured = level >= level::MEASURED_WORK;
         // A trial does not start what may take long: some commands notice late that their meter is exhausted.
         let is_estimated = !is_measured || self.runner.is_trial();

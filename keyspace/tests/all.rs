@@ -17,6 +17,7 @@ mod eviction;
 mod flash;
 mod flash_blocks;
 mod flash_index;
+mod flash_loads;
 mod formats;
 mod geo;
 mod hash_expiry;

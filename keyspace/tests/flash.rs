@@ -49,7 +49,7 @@ impl Tiered {
     }
 
     /// The effects include the charges of the calls of scripts.
-    fn apply(&mut self, unit: Bytes) -> Applied {
+    pub fn apply(&mut self, unit: Bytes) -> Applied {
         let effects = Interests::events(event::ALL).and(Interests::CHANGES);
         let entry = self.member.entry(&[unit]);
         self.member.keyspace.apply_with(&entry, ApplyOptions { replies: true, effects, ..Default::default() }).unwrap()

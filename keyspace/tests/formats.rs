@@ -36,6 +36,7 @@ const VIEW_V8_MODULES: &str = include_str!("../../tests/formats/view-v8-modules.
 const SITES_V8: &str = include_str!("../../tests/formats/sites-v8.hex");
 const SITES_V9: &str = include_str!("../../tests/formats/sites-v9.hex");
 const SITES_V7_STREAMS: &str = include_str!("../../tests/formats/sites-v7-streams.hex");
+const OUTLINE_V9: &str = include_str!("../../tests/formats/outline-v9.hex");
 const DIALECTS_V9: &str = include_str!("../../tests/formats/dialects-v9.hex");
 const LINK_V6: &str = include_str!("../../tests/formats/link-v6.hex");
 const USERS_V6: &str = include_str!("../../tests/formats/users-v6.hex");
@@ -409,6 +410,19 @@ fn the_dialects_of_a_link_are_written_unchanged() {
     link.set_dialects([Dialect::Quorate, Dialect::Redis7, Dialect::Redis8, Dialect::Redis8_4, Dialect::Redis8_10]);
     let unit = encode_link_unit(7, 1, &LinkStep::Set(link));
     golden::check("dialects", DIALECTS_V9, &[("unit".to_owned(), unit.to_vec())]);
+}
+
+#[test]
+fn an_outline_with_the_size_of_the_data_is_written_unchanged() {
+    let mut member = Member::at_level(7);
+    for field in 0..30 {
+        member.run(&format!("HSET hash {field} {}", "v".repeat(2000)));
+    }
+    let view = member.keyspace.view();
+    golden::check("outline", OUTLINE_V9, &[("outline".to_owned(), view.encode_outline(0))]);
+
+    let outline = view.outline().next_outline(&golden::parse(OUTLINE_V9)[0].1).unwrap();
+    assert_eq!(outline.data_bytes(), view.data_bytes());
 }
 
 #[test]

@@ -51,7 +51,8 @@ fn an_idle_large_value_does_not_make_the_active_key_thrash() {
         (0..150).for_each(|_| assert_eq!(conn.cmd(&push).unwrap().error(), None));
         assert!(figure(&mut conn, "block_writes") - writes < 1000, "{idle}");
 
-        // A hash loads as a whole, so a large one stays in memory.
+        // A hash loads as a whole, so a large one stays in memory while it is used.
+        assert_eq!(conn.cmd(idle).unwrap().error(), None);
         let is_named = run(&cluster.members[0], "status").contains("TROUBLE     default: its index takes");
         assert_eq!(is_named, idle.starts_with("HSET"));
     }

@@ -16,6 +16,7 @@ pub use super::ledger::Hold;
 use super::ledger::Summed;
 use super::process::format_size;
 use super::shard_sizes::ShardSizes;
+use crate::headroom::Pressure;
 
 /// A member that uses more than this percentage of `maxmemory` is near its limit.
 pub(super) const NEAR_PERCENT: u64 = 90;
@@ -394,7 +395,7 @@ impl Metrics {
         if self.measures_process() {
             self.note_unexplained();
             self.watch_process_limit();
-            if self.member_exceeds(SWEEP_PERCENT) {
+            if self.member_exceeds(SWEEP_PERCENT) || self.local.headroom().pressure() > Pressure::Low {
                 self.accounting.pressure.notify();
             }
         }

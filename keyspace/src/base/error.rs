@@ -77,6 +77,12 @@ impl CmdError {
         "OOM the reply exceeds the available memory (reply-memory-limit, memory-limit): try again later, or read less data",
     );
 
+    /// A read needs more keys from flash than the member has room for.
+    pub(crate) const NO_MEMORY_FOR_LOAD: Self = Self::fixed(
+        "OOM the command has to load more from flash than fits into memory-limit; nothing was changed. Try again later, read \
+         less data, or raise the limit",
+    );
+
     /// Wrong number of arguments. `name` is the command in Redis' notation (`get`, `object|encoding`).
     pub fn arity(name: &str) -> Self {
         Self::new(format!("ERR wrong number of arguments for '{name}' command"))

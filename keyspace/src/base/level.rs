@@ -163,6 +163,9 @@ pub(crate) const LATE_WRITES: Level = 7;
 /// replicas with flash have them. It changes no result.
 pub const DESCRIPTORS: Level = 6;
 
+/// From this level on, an outline has the [size of the data](crate::View::data_bytes). It changes no result.
+pub(crate) const OUTLINED_DATA: Level = 7;
+
 /// From this level on, a leader accepts writes that must not wait for locks, so pools also serve several shards. It changes no result.
 pub const SHARED_UNITS: Level = 6;
 

@@ -8,17 +8,22 @@ use triomphe::Arc;
 
 use crate::base::hasher::Hasher;
 
+/// A larger value that loads as a whole stays in memory while it is in use, unless the member is short of memory.
+pub(crate) const LARGE_VALUE: u64 = 16 << 20;
+
 /// The memory of a bucket's live handles. A count can be negative for a moment, while a load races with the sweep.
 pub(crate) struct Account {
     /// Decoding needs it, and a handle has no other way to its view.
     pub(crate) hasher: Hasher,
     index: AtomicI64,
+    /// The caches, without those of large values.
     cached: AtomicI64,
+    large: AtomicI64,
 }
 
 impl Account {
     pub(crate) fn new(hasher: Hasher) -> Arc<Self> {
-        Arc::new(Self { hasher, index: AtomicI64::new(0), cached: AtomicI64::new(0) })
+        Arc::new(Self { hasher, index: AtomicI64::new(0), cached: AtomicI64::new(0), large: AtomicI64::new(0) })
     }
 
     pub(crate) fn index_bytes(&self) -> u64 {
@@ -27,6 +32,17 @@ impl Account {
 
     pub(crate) fn cached_bytes(&self) -> u64 {
         self.cached.load(Relaxed).max(0).unsigned_abs()
+    }
+
+    pub(crate) fn large_bytes(&self) -> u64 {
+        self.large.load(Relaxed).max(0).unsigned_abs()
+    }
+
+    /// Records that the cache of a handle has changed its size.
+    fn resize_cache(&self, before: u32, after: u32) {
+        let count_of = |bytes: u32| if u64::from(bytes) > LARGE_VALUE { &self.large } else { &self.cached };
+        count_of(after).fetch_add(after.into(), Relaxed);
+        count_of(before).fetch_sub(before.into(), Relaxed);
     }
 }
 
@@ -56,8 +72,8 @@ impl Charge {
     pub(crate) fn add_cached(&self, bytes: u64) {
         let bytes = bytes as u32;
         // The sum overflows if the charge is retired.
-        if self.cached.fetch_update(Relaxed, Relaxed, |cached| cached.checked_add(bytes)).is_ok() {
-            self.account.cached.fetch_add(bytes.into(), Relaxed);
+        if let Ok(before) = self.cached.fetch_update(Relaxed, Relaxed, |cached| cached.checked_add(bytes)) {
+            self.account.resize_cache(before, before + bytes);
         }
     }
 
@@ -66,15 +82,15 @@ impl Charge {
         let cached = self.cached.get_mut();
         if *cached != RETIRED {
             let bytes = bytes.min(u64::from(*cached)) as u32;
+            self.account.resize_cache(*cached, *cached - bytes);
             *cached -= bytes;
-            self.account.cached.fetch_sub(bytes.into(), Relaxed);
         }
     }
 
     pub(crate) fn retire(&self) {
         let cached = self.cached.swap(RETIRED, Relaxed);
         if cached != RETIRED {
-            self.account.cached.fetch_sub(cached.into(), Relaxed);
+            self.account.resize_cache(cached, 0);
             self.account.index.fetch_sub(self.index.into(), Relaxed);
         }
     }

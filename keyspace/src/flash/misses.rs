@@ -1,24 +1,69 @@
 //! Cache misses. A thread loads a missed key at once, unless it runs within [`without_io`].
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
 use super::store::{ReadAhead, WINDOW};
 use crate::base::mutant;
 
-/// A key or a value to load. Both methods do nothing once it is cached.
+/// A key or a value to load. Nothing is read or decoded once it is cached.
 pub(crate) trait Miss: Send + Sync + 'static {
-    /// Adds the blocks that it needs.
+    /// The address of its handle, and its position in that.
+    fn id(&self) -> (usize, u8);
+    /// About the memory that it takes once it is loaded.
+    fn bytes(&self) -> u64;
+    /// Adds the blocks that it needs first.
     fn want(&self, blocks: &mut ReadAhead);
     /// Decodes it into its cache. Returns the bytes that this has added.
     fn fill(&self, blocks: &ReadAhead) -> u64;
 
     /// Waits until it is cached.
     fn load(&self) {
+        abandon_above_cap();
         let mut blocks = ReadAhead::default();
         self.want(&mut blocks);
         blocks.read();
-        self.fill(&blocks);
+        count_load(self.fill(&blocks));
+    }
+}
+
+thread_local! {
+    static LOADED_BYTES: Cell<u64> = const { Cell::new(0) };
+    static LOADED_PAGE_BYTES: Cell<u64> = const { Cell::new(0) };
+    /// The value of `LOADED_BYTES` above which [`load_at_most`] ends its look.
+    static CAP_BYTES: Cell<u64> = const { Cell::new(u64::MAX) };
+}
+
+/// The bytes that this thread has ever loaded into caches.
+pub fn loaded_bytes() -> u64 {
+    LOADED_BYTES.get()
+}
+
+/// The part of [`loaded_bytes`] in the pages of lists and streams that commands have missed.
+pub(crate) fn loaded_page_bytes() -> u64 {
+    LOADED_PAGE_BYTES.get()
+}
+
+fn count_load(bytes: u64) {
+    LOADED_BYTES.set(loaded_bytes() + bytes);
+}
+
+fn abandon_above_cap() {
+    if loaded_bytes() > CAP_BYTES.get() {
+        resume_unwind(Box::new(Abandoned));
+    }
+}
+
+/// Runs a read. Unwinds it and returns `None` if it begins another load after more than this many bytes.
+pub(crate) fn load_at_most<T>(bytes: u64, look: impl FnOnce() -> T) -> Option<T> {
+    let outer_cap = CAP_BYTES.replace(loaded_bytes().saturating_add(bytes));
+    let result = catch_unwind(AssertUnwindSafe(look));
+    CAP_BYTES.set(outer_cap);
+
+    match result {
+        Err(panic) if !panic.is::<Abandoned>() => resume_unwind(panic),
+        result => result.ok(),
     }
 }
 
@@ -32,7 +77,7 @@ pub struct Misses {
     may_abandon: bool,
 }
 
-/// Unwinds a look that cannot go on without a page.
+/// Unwinds a look that cannot go on without a page, or that has loaded too much.
 pub(crate) struct Abandoned;
 
 impl Misses {
@@ -51,20 +96,40 @@ impl Misses {
         self.has_scan
     }
 
+    /// Keeps the first keys and values, until they reach `limit` bytes. Returns the memory that their load needs.
+    pub fn truncate(&mut self, limit: u64) -> u64 {
+        /// The usual size of a block. A load holds a window of them while it decodes.
+        const BLOCK_BYTES: u64 = 16 << 10;
+
+        let mut seen = BTreeSet::new();
+        let mut bytes = 0;
+        self.list.retain(|miss| {
+            let is_kept = bytes < limit && seen.insert(miss.id());
+            if is_kept {
+                bytes += miss.bytes();
+            }
+            is_kept
+        });
+        bytes + BLOCK_BYTES * self.list.len().min(WINDOW) as u64
+    }
+
     /// Loads the keys and values into their caches, until these have grown by about `limit` bytes. It waits for the store, and
     /// needs no lock.
     pub fn load(&self, limit: u64) {
         let (mut rest, mut bytes) = (&self.list[..], 0);
         while !rest.is_empty() && bytes < limit {
             let (mut blocks, mut count) = (ReadAhead::default(), 0);
-            while count < rest.len() && blocks.count() < WINDOW {
+            let mut expected_bytes = bytes;
+            while count < rest.len() && blocks.count() < WINDOW && expected_bytes < limit {
                 rest[count].want(&mut blocks);
+                expected_bytes += rest[count].bytes();
                 count += 1;
             }
             blocks.read();
             bytes += rest[..count].iter().map(|miss| miss.fill(&blocks)).sum::<u64>();
             rest = &rest[count..];
         }
+        count_load(bytes);
     }
 }
 
@@ -118,7 +183,7 @@ pub(crate) fn assert_may_wait() {
     assert!(may_wait(), "invariant: the state never changes within `without_io`");
 }
 
-/// Loads these together, or else ends a look within [`try_without_io`].
+/// Loads these pages together, or else ends a look within [`try_without_io`].
 pub(crate) fn load_or_abandon(missed: impl Iterator<Item = impl Miss>) {
     let list = Vec::from_iter(missed.map(|miss| Box::new(miss) as Box<dyn Miss>));
     if list.is_empty() {
@@ -128,7 +193,11 @@ pub(crate) fn load_or_abandon(missed: impl Iterator<Item = impl Miss>) {
         RECORDED.with_borrow_mut(|misses| misses.as_mut().map(|misses| misses.list.extend(list)));
         resume_unwind(Box::new(Abandoned));
     }
+
+    abandon_above_cap();
+    let before = loaded_bytes();
     Misses { list, ..Misses::default() }.load(u64::MAX);
+    LOADED_PAGE_BYTES.set(loaded_page_bytes() + loaded_bytes() - before);
 }
 
 /// Records a miss if this thread must not wait. Returns whether it did.

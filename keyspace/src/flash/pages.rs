@@ -60,7 +60,7 @@ impl ColdPage {
 
     /// Returns the bytes that this has added.
     fn put(&self, page: AnyPage) -> u64 {
-        let bytes = (PAGE_BYTES + block_bytes(self.0.extent.span().len as usize)) as u64;
+        let bytes = self.bytes();
         self.0.cache.set(page).map_or(0, |()| {
             self.0.charge.add_cached(bytes);
             bytes
@@ -91,6 +91,10 @@ impl ColdPage {
         &self.0.extent
     }
 
+    pub(crate) fn account(&self) -> &Arc<Account> {
+        &self.0.charge.account
+    }
+
     /// The same for all clones, and for no other page that exists.
     pub(crate) fn identity(&self) -> usize {
         Arc::as_ptr(&self.0).addr()
@@ -116,6 +120,14 @@ impl ColdPage {
 }
 
 impl Miss for ColdPage {
+    fn id(&self) -> (usize, u8) {
+        (self.identity(), 0)
+    }
+
+    fn bytes(&self) -> u64 {
+        (PAGE_BYTES + block_bytes(self.0.extent.span().len as usize)) as u64
+    }
+
     fn want(&self, blocks: &mut ReadAhead) {
         if self.cached().is_none() {
             blocks.want(self.extent());

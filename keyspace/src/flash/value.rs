@@ -7,12 +7,15 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use triomphe::Arc;
 
-use super::account::{Account, Charge};
+use super::account::{Account, Charge, LARGE_VALUE};
 use super::misses::{self, Miss};
 use super::store::{Extent, ReadAhead, decoded};
 use crate::base::error::Corrupt;
 use crate::base::hasher::Hasher;
 use crate::base::relocate::{Census, Mover, Position, Relocate};
+
+/// A load reads this many chunks together. With all of them, it would hold the value twice.
+pub(crate) const CHUNK_WINDOW: usize = 256;
 
 /// What stays in memory of such a value.
 #[derive(Clone)]
@@ -52,7 +55,7 @@ impl StoredValue {
 
 /// The type of values, which a higher layer defines.
 pub(crate) trait Assemble: Clone + Send + Sync + 'static {
-    /// Decodes a value from its blocks.
+    /// Decodes a value. `blocks` has its first [`CHUNK_WINDOW`] chunks; this reads the others.
     fn assemble(stored: &StoredValue, blocks: &ReadAhead, hasher: &Hasher) -> Result<Self, Corrupt>;
 }
 
@@ -86,6 +89,12 @@ impl<V: Assemble> Unloaded<V> {
     /// A temporary handle, so that a scan does not fill this one's cache.
     pub(crate) fn detached(&self) -> Self {
         Self::with_charge(self.0.stored.clone(), Charge::retired(&self.0.charge.account))
+    }
+
+    /// Retires this handle, and returns one with an empty cache.
+    pub(crate) fn renewed(&self) -> Self {
+        self.retire();
+        Self::new(self.0.stored.clone(), &self.0.charge.account, None)
     }
 
     fn put(&self, value: V) {
@@ -129,6 +138,11 @@ impl<V> Unloaded<V> {
         self.0.cache.get()
     }
 
+    /// Whether its cache holds a [large value](LARGE_VALUE).
+    pub(crate) fn caches_large_value(&self) -> bool {
+        self.cached().is_some() && self.stored().tier_bytes() > LARGE_VALUE
+    }
+
     pub(crate) fn is_used(&self) -> bool {
         self.0.is_used.load(Relaxed)
     }
@@ -147,9 +161,17 @@ impl<V> Unloaded<V> {
 }
 
 impl<V: Assemble> Miss for Unloaded<V> {
+    fn id(&self) -> (usize, u8) {
+        (Arc::as_ptr(&self.0).addr(), 0)
+    }
+
+    fn bytes(&self) -> u64 {
+        self.stored().tier_bytes()
+    }
+
     fn want(&self, blocks: &mut ReadAhead) {
         if self.cached().is_none() {
-            self.stored().extents.iter().for_each(|extent| blocks.want(extent));
+            self.stored().extents.iter().take(CHUNK_WINDOW).for_each(|extent| blocks.want(extent));
         }
     }
 

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 
 use super::Item;
 use crate::chunking::ChangeCollector;
+use crate::flash::account::LARGE_VALUE;
 use crate::flash::misses;
 use crate::flash::pages::{Paged, Swap};
 use crate::flash::store::BlockWriter;
@@ -27,6 +28,12 @@ impl Item {
     /// The same if some of them are on flash.
     pub(crate) fn cold_pages(&self) -> Option<&dyn Paged> {
         self.paged().filter(|pages| pages.cold_weight() > 0)
+    }
+
+    /// Whether it holds a [large value](LARGE_VALUE), resident or cached.
+    pub(crate) fn is_large_in_memory(&self) -> bool {
+        let is_large = || self.sizes().heap > LARGE_VALUE && self.paged().is_none();
+        self.unloaded().map_or_else(is_large, Unloaded::caches_large_value)
     }
 
     /// The same item with some pages in other places.
@@ -81,6 +88,32 @@ impl Item {
         Cow::Owned(
             self.with_pages(|new| missing.for_each(|page| new.swap(page.facts.label, page.identity, Swap::Detached))),
         )
+    }
+
+    /// Like [`Item::detached`] for the live keyspace: the new handles count in place of the old ones.
+    pub(crate) fn renewed(&self) -> Self {
+        if let Some(unloaded) = self.unloaded().filter(|unloaded| unloaded.cached().is_none()) {
+            return self.with_value(Value::Unloaded(unloaded.renewed()));
+        }
+        let Some(old) = self.cold_pages() else { return self.clone() };
+        self.with_pages(|new| {
+            for page in old.pages_from(0) {
+                if let Some(cold) = page.cold.filter(|cold| cold.cached().is_none()) {
+                    new.swap(page.facts.label, page.identity, Swap::Cold(cold.extent().clone(), cold.account()));
+                }
+            }
+        })
+    }
+
+    /// Drops what it has cached of its value. Only for an item that has left the live keyspace.
+    pub(crate) fn drop_caches(&mut self) {
+        if let Some(unloaded) = self.unloaded().filter(|unloaded| unloaded.cached().is_some()) {
+            *self = self.with_value(Value::Unloaded(unloaded.detached()));
+        } else if let Some(old) = self.cold_pages() {
+            let cached = old.pages_from(0).filter(|page| page.cold.is_some_and(|cold| cold.cached().is_some()));
+            *self = self
+                .with_pages(|new| cached.for_each(|page| new.swap(page.facts.label, page.identity, Swap::Detached)));
+        }
     }
 
     /// Appends the chunks of a split value to `blocks`. The caller adds their extents to the result.

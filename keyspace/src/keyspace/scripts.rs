@@ -182,6 +182,14 @@ impl Runner for Writing<'_> {
         self.state.account.gathers
     }
 
+    #[inline]
+    fn prepare(&mut self, db: u16, command: &Command<Handler>, args: &[&[u8]]) -> Result<(), End> {
+        if self.state.rounds.is_some() {
+            self.state.prepare_command(db, command, args);
+        }
+        Ok(())
+    }
+
     fn run(
         &mut self,
         db: u16,

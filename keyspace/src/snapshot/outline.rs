@@ -50,6 +50,9 @@ impl View {
         if self.level >= level::CEILING {
             wire::put_u64(&mut out, self.stored_bytes());
         }
+        if self.level >= level::OUTLINED_DATA {
+            wire::put_u64(&mut out, self.data_bytes());
+        }
         out
     }
 
@@ -67,6 +70,9 @@ impl View {
         let stored_bytes = if reader.left() > 0 { reader.u64()? } else { next.footprint() };
         // Only the sum is known. It counts as keys, because all else would count as data that cannot move to flash.
         next.dbs[0].set_stored_bytes(stored_bytes);
+        if reader.left() > 0 {
+            next.dbs[0].set_occupied_bytes(reader.u64()?);
+        }
         reader.end()?;
         if has_scripts {
             next.scripts = self.scripts.clone();

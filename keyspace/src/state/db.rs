@@ -18,11 +18,10 @@ use crate::base::hasher::{Rng, SLOTS};
 #[cfg(madsim)]
 use crate::base::mutants::{self, Mutant};
 use crate::base::wire::{self, Reader};
-use crate::flash::account::Account;
+use crate::flash::account::{Account, LARGE_VALUE};
 use crate::item::{Item, NEVER, Sizes};
 pub(crate) use crate::state::expiries::Expiries;
 use crate::state::flash::block::Stub;
-use crate::state::flash::policy::LARGE_VALUE;
 use crate::state::keys::{Key, Keys};
 use crate::state::rollback::former_keys::FormerKeys;
 use crate::trie::{FreeInSteps, Keyed, Trie, make_mut};
@@ -193,6 +192,11 @@ impl Slots {
     /// Sets the size of an outline's database.
     pub(crate) fn set_stored_bytes(&mut self, bytes: u64) {
         self.totals.stored = bytes;
+    }
+
+    /// Sets the [occupied size](Slots::occupied_bytes) of an outline's database.
+    pub(crate) fn set_occupied_bytes(&mut self, bytes: u64) {
+        self.totals.heap = bytes;
     }
 
     pub(crate) fn bucket_bytes(&self, bucket: u8) -> u64 {
@@ -373,6 +377,11 @@ impl Slots {
     pub(crate) fn heap_bytes(&self) -> u64 {
         let Tiers { index, resident, cached, .. } = self.tiers();
         index + resident + cached + Expiries::ENTRY_BYTES * self.totals.expires
+    }
+
+    /// The memory of the resident keys and values, and the size of the others.
+    pub(crate) fn occupied_bytes(&self) -> u64 {
+        self.totals.heap + self.totals.unloaded
     }
 
     /// What all keys and values count towards a quota.

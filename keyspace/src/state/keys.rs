@@ -232,6 +232,14 @@ impl KeyItems {
         }
     }
 
+    /// Replaces the handles that other leaves share by [temporary ones](Block::detached).
+    pub(crate) fn detach_handles(&mut self) {
+        let Self::Mixed(mixed) = self else { return };
+        for block in mixed.blocks.iter_mut().filter(|block| !block.is_unique()) {
+            *block = block.detached();
+        }
+    }
+
     /// Replaces the `wanted` handles by ones that only this leaf has. They cache the items that `keeps` accepts.
     pub(crate) fn renew_handles(&mut self, wanted: impl Fn(&Arc<Block>) -> bool, keeps: impl Fn(Stub<'_>) -> bool) {
         let Self::Mixed(mixed) = self else { return };

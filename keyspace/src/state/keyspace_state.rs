@@ -8,6 +8,7 @@ use crate::base::eviction::Frequency;
 use crate::base::hasher::Rng;
 use crate::base::level;
 use crate::effects::{Effects, Event};
+use crate::flash::allowance::EntryRounds;
 use crate::item::{Head, Item, NEVER};
 use crate::state::blocking::waiters::{Wait, Waiters};
 use crate::state::db::{Database, Expiries, Place, Slot, Slots};
@@ -80,6 +81,8 @@ pub(crate) struct KeyspaceState {
     pub(crate) guard: bool,
     /// What the running script or transaction has changed.
     pub(crate) rollback: Option<RollbackPoint>,
+    /// Limits what the current entry keeps of its loads from flash. No part of the state.
+    pub(crate) rounds: Option<Box<EntryRounds>>,
     /// Shows readers the present state, unless they see an earlier one.
     pub(crate) show: Option<ShowView>,
     /// The work of the current entry's scripts so far.
@@ -148,6 +151,7 @@ impl KeyspaceState {
             wait: None,
             guard: false,
             rollback: None,
+            rounds: None,
             show: None,
             script_work: 0,
         };

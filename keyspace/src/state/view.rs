@@ -281,6 +281,14 @@ impl View {
         self.charged().map(Slots::footprint).sum()
     }
 
+    /// The estimated size of all keys and values, in memory or on flash. Unlike the [footprint](View::footprint), it includes the
+    /// contents of large hashes, sets and sorted sets. Not part of the state.
+    pub fn data_bytes(&self) -> u64 {
+        // The stored size includes the gaps of sparse strings, and the occupied size includes the allocator's overhead.
+        let occupied_bytes = self.charged().map(Slots::occupied_bytes).sum();
+        self.footprint().max(self.key_bytes().min(occupied_bytes))
+    }
+
     /// The memory that the stored data has allocated, without the [tables](View::table_bytes), if no key is on flash. The allocator
     /// counts up to a quarter more, and less for lists with common prefixes. Not part of the state.
     pub fn heap_bytes(&self) -> u64 {

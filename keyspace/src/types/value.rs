@@ -9,7 +9,7 @@ use crate::base::relocate::relocate_field;
 use crate::base::wire::Reader;
 use crate::chunking::{self, Address, AnyPart, Elements, PartReader};
 use crate::flash::store::ReadAhead;
-use crate::flash::value::{Assemble, StoredValue, Unloaded};
+use crate::flash::value::{Assemble, CHUNK_WINDOW, StoredValue, Unloaded};
 use crate::rdb::{Module, Payload};
 use crate::types::exchange::Exchange;
 use crate::types::for_each_type;
@@ -280,11 +280,25 @@ pub(crate) fn read_part(bytes: &[u8], address: Address, hasher: &Hasher, at: u64
 
 impl Assemble for Value {
     fn assemble(stored: &StoredValue, blocks: &ReadAhead, hasher: &Hasher) -> Result<Self, Corrupt> {
-        let parts = stored.chunks.iter().zip(&stored.extents).map(|(&(start, revision), extent)| {
-            let revision = if mutant!(ChunkRevisionsLost) { 1 } else { revision };
-            read_part(blocks.get(extent), Address { db: 0, slot: 0, value: Some(0), start }, hasher, revision)
-        });
-        let (parts, mut head) = (parts.collect::<Result<_, _>>()?, Reader::new("flash block", &stored.head));
+        let mut parts = Vec::with_capacity(stored.chunks.len());
+        for (chunks, extents) in stored.chunks.chunks(CHUNK_WINDOW).zip(stored.extents.chunks(CHUNK_WINDOW)) {
+            let mut later_blocks = ReadAhead::default();
+            let blocks = if parts.is_empty() {
+                blocks
+            } else {
+                extents.iter().for_each(|extent| later_blocks.want(extent));
+                later_blocks.read();
+                &later_blocks
+            };
+
+            for (&(start, revision), extent) in chunks.iter().zip(extents) {
+                let revision = if mutant!(ChunkRevisionsLost) { 1 } else { revision };
+                let address = Address { db: 0, slot: 0, value: Some(0), start };
+                parts.push(read_part(blocks.get(extent), address, hasher, revision)?);
+            }
+        }
+
+        let mut head = Reader::new("flash block", &stored.head);
         let mut value = Self::read(stored.form, &mut head, true, hasher, stored.changed_at)?;
         let is_whole = value.elements_mut().is_some_and(|elements| elements.fill(parts, stored.changed_at));
         if is_whole { Ok(value) } else { Err(head.corrupt("parts of a value are missing")) }

@@ -9,7 +9,7 @@ use std::sync::{Arc, LazyLock};
 use bytes::{Bytes, BytesMut};
 use quorate_keyspace::acl::{Definition, Named, Vocabulary};
 use quorate_keyspace::entry::{encode_admitted_unit, encode_users_unit};
-use quorate_keyspace::flash::{Flash, MemoryStore};
+use quorate_keyspace::flash::{Flash, LoadLimits, MemoryStore};
 use quorate_keyspace::spec::Handler;
 use quorate_keyspace::{
     Admission, Args, Keyspace, LEVEL, Moment, Proto, ReplyBuf, Stamp, SweepGoal, Sweeper, UnitHead, UnitKind,
@@ -155,6 +155,9 @@ impl Member {
     /// Applies a unit and returns its replies.
     pub fn apply(&mut self, unit: Bytes) -> String {
         let entry = self.entry(&[unit]);
+        if let Some(flash) = &*FLASH {
+            self.keyspace.limit_loads(flash.clone(), LoadLimits::default());
+        }
         let replies = self.keyspace.apply(&entry, true).expect("an entry of ours");
         if let Some(flash) = &*FLASH {
             self.keyspace.sweep(&mut Sweeper::new(flash.clone()), SweepGoal::UnloadAll);

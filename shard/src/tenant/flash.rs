@@ -69,7 +69,7 @@ impl Tenant {
         let shards = router.groups();
         let new =
             shards.iter().filter(|shard| shard.group().replica_number().is_some() && !shard.engine().uses_flash());
-        let added: u64 = new.map(|shard| shard.engine().with(View::footprint)).sum();
+        let added: u64 = new.map(|shard| shard.engine().with(View::data_bytes)).sum();
         let (held, limit) = self.metrics.flash_data();
         if added > 0 && (1..held + added).contains(&limit) {
             return Err(format!(

@@ -3,6 +3,7 @@
 mod bulk;
 mod catch_up;
 mod crowds;
+mod flash;
 mod floor;
 mod gaps;
 mod greed;

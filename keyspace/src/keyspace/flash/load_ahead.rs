@@ -14,11 +14,17 @@ use crate::flash::{Misses, misses, without_io};
 use crate::item::Item;
 use crate::keyspace::Keyspace;
 use crate::sites;
-use crate::spec::{Group, key, keys_of};
+use crate::spec::{Group, Meta, key, keys_of};
 use crate::state::keyspace_state::KeyspaceState;
 use crate::state::link::LinkStep;
 use crate::state::shards::locks::ShardLock;
 use crate::steps::Step;
+
+/// Whether a command looks at the values of its keys.
+pub(super) fn uses_values(meta: &Meta) -> bool {
+    meta.group != Group::Generic
+        || matches!(meta.name, "rename" | "renamenx" | "move" | "copy" | "dump" | "sort" | "sort_ro")
+}
 
 impl Keyspace {
     /// The keys and values that an entry names and that are not in memory. It does no IO. They [have a
@@ -55,9 +61,7 @@ impl KeyspaceState {
             misses::record_scan();
         }
         // A site records the value of each key that it keeps.
-        let uses_values = command.meta.group != Group::Generic
-            || matches!(command.meta.name, "rename" | "renamenx" | "move" | "copy" | "dump" | "sort" | "sort_ro")
-            || self.sites.is_some();
+        let uses_values = uses_values(&command.meta) || self.sites.is_some();
         for (at, flags) in keys_of(&command.meta, args).unwrap_or_default() {
             self.look_at_key(db, args[at], |_| uses_values && flags & (key::OW | key::RM) == 0);
         }
@@ -77,7 +81,7 @@ impl KeyspaceState {
         match unit {
             Unit::Commands(mut commands) | Unit::Call(_, mut commands) => {
                 while let Some((db, key, _)) = commands.next_watch()? {
-                    self.look_at_key(db, key, |_| true);
+                    self.look_at_key(db, key, |item| item.type_name() == "stream");
                 }
                 while let Some(db) = commands.next_command(&mut args)? {
                     self.look_at_command(db, &args);

@@ -3,4 +3,5 @@
 //! [`crate::flash`] explains the tier. Start at [`sweep`].
 
 mod load_ahead;
+mod load_limits;
 pub(super) mod sweep;

@@ -38,13 +38,13 @@ pub const MIN_FLASH_BUDGET: u64 = 16 << 20;
 pub struct FlashUsage {
     /// Tags, stubs and handles, the tables of slots, and the index of expiries.
     pub index: u64,
-    /// Data that is only in memory.
+    /// Data that is only in memory, and all of `large`.
     pub resident: u64,
     /// The part of `resident` that does not move to flash: shadows, idempotency records, scripts, users, waiting calls, and `large`.
     pub fixed: u64,
-    /// Values above 16 MB, except lists and streams. The sweep moves them only if [`Sweeper::take_large_values`] allows it.
+    /// Values above 16 MB in memory, except lists and streams. The sweep moves them only if [`Sweeper::take_large_values`] allows it.
     pub large: u64,
-    /// Data on flash that is in memory, too.
+    /// Data on flash that is in memory, too, without `large`.
     pub cached: u64,
     /// Data on flash, as a quota counts it but without the gaps of sparse strings. The store needs more, for whole pages and
     /// outdated keys.
@@ -91,10 +91,19 @@ pub enum SweepGoal {
     LoadAll,
 }
 
+/// Which values a sweep moves.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Values {
+    Small,
+    All,
+    /// It visits only the leaves with [large values](FlashUsage::large).
+    Large,
+}
+
 /// The position of a replica's sweep.
 pub struct Sweeper {
     flash: Flash,
-    takes_large_values: bool,
+    values: Values,
     /// The number of a database, and a cursor in it.
     db: u16,
     cursor: u64,
@@ -116,7 +125,12 @@ pub struct SweepPlan {
 impl Sweeper {
     /// A sweep that begins with the first key.
     pub fn new(flash: Flash) -> Self {
-        Self { flash, takes_large_values: false, db: 0, cursor: 0, bucket: None, since: 0, entered: BTreeMap::new() }
+        Self { flash, values: Values::Small, db: 0, cursor: 0, bucket: None, since: 0, entered: BTreeMap::new() }
+    }
+
+    /// A sweep that visits only the leaves with [large values](FlashUsage::large).
+    pub fn of_large_values(flash: Flash) -> Self {
+        Self { values: Values::Large, ..Self::new(flash) }
     }
 
     /// Writes to this store from now on.
@@ -126,7 +140,7 @@ impl Sweeper {
 
     /// Sets whether [large values](FlashUsage::large) move, too.
     pub fn take_large_values(&mut self, takes: bool) {
-        self.takes_large_values = takes;
+        self.values = if takes { Values::All } else { Values::Small };
     }
 
     /// Chooses the next leaves: at most 64, among about a thousand. It does no IO.
@@ -150,7 +164,8 @@ impl Sweeper {
 
     fn plan_for(&mut self, view: &View, unload: Option<Unload>) -> SweepPlan {
         let policy = unload.map(|unload| Policy::new(self.flash.clone(), unload, view.now_ms));
-        let policy = policy.map(|policy| if self.takes_large_values { policy.with_large_values() } else { policy });
+        let policy =
+            policy.map(|policy| if self.values == Values::Small { policy } else { policy.with_large_values() });
         let mut visits = Vec::new();
         let ends_circle = self.advance(view, policy, &mut visits);
         SweepPlan { flash: self.flash.clone(), visits, misses: Misses::default(), ends_circle }
@@ -174,7 +189,7 @@ impl Sweeper {
                 let is_done = match policy.as_mut().map(|policy| &mut policy.unload) {
                     Some(Unload::Unused(since)) => {
                         *since = self.since;
-                        false
+                        self.values == Values::Large && tiers.large == 0
                     }
                     Some(Unload::All) => tiers.resident + tiers.cached == 0,
                     _ => tiers.unloaded == 0,
@@ -190,12 +205,16 @@ impl Sweeper {
                     .filter(|item| item.paged().is_some())
                     .map(|item| item.stored_bytes() >> 14)
                     .sum::<u64>() as usize;
+                if self.values == Values::Large && !values().any(Item::is_large_in_memory) {
+                    continue;
+                }
+
                 if policy.as_ref().map_or_else(|| unload::has_unloaded(items), |policy| policy.changes(items)) {
                     bytes += values().map(Item::tier_bytes).sum::<u64>();
                     let unload = policy.clone().map(|policy| (Scope::Leaf { pages: PAGES }, policy));
                     visits.push(Visit { db, slot, leaf, unload });
-                } else if policy.as_ref().is_some_and(Policy::trims) {
-                    unload::clear_uses(items);
+                } else if let Some(policy) = policy.as_ref().filter(|policy| policy.trims()) {
+                    unload::clear_uses(items, policy);
                 }
             }
         }

@@ -56,7 +56,10 @@ impl KeyspaceState {
             self.keep_changes();
         }
         let has_horizon = sites.horizon_ms(self.now_ms) > 0;
-        keys.iter().for_each(|key| self.merge_key(&sites, (sender, &head), key, has_horizon));
+        for key in &keys {
+            self.prepare_key(key.db, key.key);
+            self.merge_key(&sites, (sender, &head), key, has_horizon);
+        }
         // Only complete rounds let a full site expire keys, so it must hold the data of all sites for a while.
         // Each rejects writes at its own limit. One more share covers differences in their overhead.
         let shares = sites.peers().count() as u64 + 2;

@@ -17,7 +17,7 @@ use crate::trie::{Keyed, SharedLeaf};
 pub(crate) struct Tiers {
     pub(crate) index: u64,
     pub(crate) resident: u64,
-    /// The part of `resident` in values that are too large for flash.
+    /// The part of `resident` in large values. Both include the cached ones.
     pub(crate) large: u64,
     pub(crate) cached: u64,
     pub(crate) unloaded: u64,
@@ -36,6 +36,10 @@ impl Slots {
         for account in rows.filter_map(|row| row.account.as_ref()) {
             tiers.index += account.index_bytes();
             tiers.cached += account.cached_bytes();
+
+            let large_bytes = account.large_bytes();
+            tiers.resident += large_bytes;
+            tiers.large += large_bytes;
         }
         tiers
     }

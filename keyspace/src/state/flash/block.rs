@@ -157,6 +157,23 @@ impl Block {
         Self::new(block.stored.clone(), &block.charge.account, first, &keys)
     }
 
+    /// A temporary handle with the same cached items, so that a long read does not fill this one's cache.
+    pub(crate) fn detached(&self) -> Arc<Self> {
+        let copy = |group: &Group| Group {
+            weights: group.weights,
+            states: group.states.each_ref().map(|state| AtomicU32::new(state.load(Relaxed))),
+            cache: group.cache.clone(),
+        };
+        Arc::new(Self {
+            stored: self.stored.clone(),
+            charge: Charge::retired(&self.charge.account),
+            groups: self.groups.iter().map(copy).collect(),
+            facts: self.facts.clone(),
+            columns: self.columns,
+            first: self.first,
+        })
+    }
+
     /// Returns an item that becomes resident. It leaves the cache, unless a view shares that.
     pub(crate) fn take(block: &mut Arc<Self>, at: u8) -> Item {
         let item = Stub { block, at }.loaded().clone();
@@ -232,6 +249,11 @@ impl<'a> Stub<'a> {
         let (own, mut all) = (&facts[usize::from(self.at - first) * columns.count_ones() as usize..], Facts::default());
         columns_of(*columns).zip(own).for_each(|(column, fact)| all.0[column] = *fact);
         all
+    }
+
+    /// See [`Item::tier_bytes`].
+    pub(crate) fn tier_bytes(self) -> u64 {
+        self.facts().sizes(self.weight()).1
     }
 
     pub(crate) fn is_used(self) -> bool {
@@ -337,6 +359,14 @@ impl OwnedStub {
 }
 
 impl Miss for OwnedStub {
+    fn id(&self) -> (usize, u8) {
+        (Arc::as_ptr(&self.block).addr(), self.at)
+    }
+
+    fn bytes(&self) -> u64 {
+        self.stub().tier_bytes()
+    }
+
     fn want(&self, blocks: &mut ReadAhead) {
         if self.stub().cached().is_none() {
             blocks.want(self.block.extent());

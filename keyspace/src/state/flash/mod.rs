@@ -5,5 +5,6 @@
 pub(crate) mod batch;
 pub(crate) mod block;
 pub(crate) mod policy;
+pub(crate) mod rounds;
 pub(crate) mod scan;
 pub(crate) mod unload;

@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use crate::base::eviction::Access;
+use crate::flash::account::LARGE_VALUE;
 use crate::flash::pages::{ColdPage, PageView, Paged};
 use crate::flash::store::{Extent, Flash};
 use crate::flash::value::Unloaded;
@@ -13,9 +14,7 @@ use crate::state::keys::{Key, KeyItems};
 use crate::trie::Items;
 use crate::types::value::Value;
 
-/// A larger value that loads as a whole stays in memory, unless the member is short of that.
-pub(crate) const LARGE_VALUE: u64 = 16 << 20;
-/// A still larger one always stays.
+/// A larger value that loads as a whole always stays in memory.
 const LARGEST_VALUE: u64 = 2 << 30;
 /// A list or a stream moves page by page from this multiple of [`BlockStore::least_block`](crate::flash::BlockStore::least_block) on.
 const PAGED_BLOCKS: u64 = 320;
@@ -169,8 +168,18 @@ impl Policy {
         may_move && item.split().is_some_and(|split| !split.is_unfilled()) && item.sizes().heap <= self.largest_value
     }
 
+    /// Whether the visit leaves the cache of a value and the record of its use as they are.
+    pub(crate) fn spares(&self, value: &Unloaded<Value>) -> bool {
+        self.largest_value == LARGE_VALUE && value.caches_large_value()
+    }
+
+    /// Whether a cached value stays so.
+    pub(crate) fn keeps_value(&self, value: &Unloaded<Value>) -> bool {
+        self.spares(value) || self.keeps(value.is_used())
+    }
+
     pub(crate) fn renews_value(&self, value: &Unloaded<Value>) -> bool {
-        self.trims() && (value.is_retired() || value.cached().is_some() && !self.keeps(value.is_used()))
+        self.trims() && (value.is_retired() || value.cached().is_some() && !self.keeps_value(value))
     }
 
     /// Whether a visit has anything to do in a leaf.

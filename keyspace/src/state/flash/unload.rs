@@ -173,9 +173,10 @@ fn push_pages<'a>(
 }
 
 /// Begins a new period for the items of a leaf.
-pub(crate) fn clear_uses(leaf: &KeyItems) {
+pub(crate) fn clear_uses(leaf: &KeyItems, policy: &Policy) {
     leaf.keys().filter_map(Key::stub).for_each(|stub| _ = stub.take_use());
-    leaf.resident().iter().filter_map(Item::unloaded).for_each(Unloaded::clear_use);
+    let values = leaf.resident().iter().filter_map(Item::unloaded);
+    values.filter(|value| !policy.spares(value)).for_each(Unloaded::clear_use);
     let pages = leaf.resident().iter().filter_map(Item::cold_pages).flat_map(|pages| pages.pages_from(0));
     pages.filter_map(|page| page.cold).for_each(|page| page.clear_use());
 }
@@ -238,7 +239,7 @@ pub(crate) fn swapped(
     if policy.trims() {
         let is_old = |other: &Arc<Block>| block.as_ref().is_none_or(|(block, _)| !Arc::ptr_eq(block, other));
         new.renew_handles(|old| is_old(old) && (old.is_retired() || old.cached() > 0), |stub| policy.keeps_key(stub));
-        clear_uses(&new);
+        clear_uses(&new, policy);
     }
     new
 }
@@ -247,7 +248,7 @@ fn with_handle(item: &Item, stored: Arc<StoredValue>, account: &Arc<Account>, po
     let cached = match item.unloaded() {
         Some(old) => {
             old.retire();
-            old.cached().filter(|_| policy.keeps(old.is_used())).cloned()
+            old.cached().filter(|_| policy.keeps_value(old)).cloned()
         }
         None => policy.caches(item).then(|| item.value().to_value()),
     };
@@ -293,7 +294,8 @@ pub(crate) fn loaded(old: &KeyItems) -> KeyItems {
 
 /// Unloads leaves that no reader sees yet, each with its account. They stay as they are if the store rejects a block.
 pub(crate) fn unload_now(flash: &Flash, leaves: Vec<(&mut KeyItems, Arc<Account>)>) {
-    let (policy, scope) = (Policy::new(flash.clone(), Unload::All, 0), Scope::Leaf { pages: usize::MAX });
+    let policy = Policy::new(flash.clone(), Unload::All, 0).with_large_values();
+    let scope = Scope::Leaf { pages: usize::MAX };
     let written = write(flash, &Vec::from_iter(leaves.iter().map(|(leaf, _)| (&**leaf, scope, &policy))));
     for ((leaf, account), written) in leaves.into_iter().zip(written.unwrap_or_default()) {
         let tags = Vec::from_iter(0..leaf.len() as u32);

@@ -36,6 +36,11 @@ impl FormerKeys {
         }
     }
 
+    /// See [`Item::drop_caches`].
+    pub(super) fn drop_caches(&mut self) {
+        self.few.iter_mut().chain(self.items.values_mut()).flatten().for_each(Item::drop_caches);
+    }
+
     /// In the order of the keys.
     pub(super) fn into_items(mut self) -> impl Iterator<Item = (Box<[u8]>, Option<Item>)> {
         self.items.extend(self.few.into_iter().flatten().map(|item| (item.key().into(), Some(item))));

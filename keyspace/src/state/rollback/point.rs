@@ -43,6 +43,11 @@ impl RollbackPoint {
         &mut self.dbs[at]
     }
 
+    /// Keeps only the handles of the former values that are on flash.
+    pub(in crate::state) fn drop_caches(&mut self) {
+        self.dbs.iter_mut().for_each(|former| former.keys.drop_caches());
+    }
+
     /// Where to keep the keys of a database before they change.
     pub(in crate::state) fn keys(&mut self, db: u16, slots: &Slots) -> Option<&mut FormerKeys> {
         let former = self.database(db, slots);

@@ -159,8 +159,7 @@ impl Engine {
         if thread == Thread::Slow {
             Self::show_readers(&mut keyspace, &mut options);
         }
-        // Damaged bytes are reported when they are applied.
-        let work = keyspace.work_of_entry(entry, options).unwrap_or_default();
+        let work = self.plan_entry(&mut keyspace, entry, options);
         let estimate = self.estimate(entry, work);
         if thread == Thread::Consensus && estimate.whole > LONG_ENTRY {
             return None;

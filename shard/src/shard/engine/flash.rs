@@ -4,6 +4,9 @@
 
 mod checkpoints;
 mod cleaning;
+mod large_values;
+mod loads;
+mod relief;
 #[cfg(test)]
 mod tests;
 
@@ -15,6 +18,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
+use quorate_common::headroom::Pressure;
 use quorate_common::metrics::allocator;
 use quorate_common::metrics::local::{Charge, Purpose};
 use quorate_common::metrics::memory::SWEEP_PERCENT;
@@ -23,16 +27,13 @@ use quorate_keyspace::{
     Evictor, FlashUsage, Level, LocalFailure, Moment, Setting, Settings, SweepBatch, SweepGoal, Sweeper, View, level,
 };
 use quorate_raft::blocking;
-use tokio::sync::Notify;
-use tokio::time::timeout;
+use tokio::sync::{Notify, Semaphore};
 
 use self::checkpoints::Durable;
+use self::relief::SweepRelief;
 use super::Engine;
 use crate::shard::flash::{FlashStats, TenantFlash, budget};
 
-/// Maximum size of the keys that an entry loads in advance. A quick read loads at most one of this many parts of the budget.
-const LOAD_BYTES: u64 = 64 << 20;
-const LOAD_PARTS: u64 = 16;
 /// The keys in use may take one of this many parts of the budget, however much cannot move. Otherwise each write would unload its key.
 const WORKING_PARTS: u64 = 8;
 /// One of this many parts of the budget is left for the allocator's unused space, and for buffers.
@@ -43,10 +44,6 @@ const INDEX_SPARE_PARTS: u64 = 5;
 const VIEW_PARTS: u64 = 16;
 /// An entry or a load waits at most this long for a checkpoint to make room. The simulator has no other thread meanwhile.
 const CHECKPOINT_WAIT: Duration = Duration::from_millis(if cfg!(madsim) { 0 } else { 50 });
-/// What a read reserves for each key that it loads: about a block.
-const MISS_BYTES: usize = 16 << 10;
-/// A read loads its keys after this time even if the sweep has not made room, because that may wait for a failing disk.
-const LONGEST_WAIT: Duration = Duration::from_secs(1);
 /// Maximum number of batches that an entry or a load waits for.
 const BACKPRESSURE_BATCHES: usize = 64;
 /// Entries wait for the sweep above this percentage of `maxmemory`.
@@ -81,6 +78,10 @@ pub(super) struct Tier {
     /// The cached keys above the budget, while the sweep is removing them.
     excess: Charge,
     wake: Notify,
+    /// Wakes the sweep of large values.
+    has_large_values: Notify,
+    /// The room for the loads of quick reads, in [parts](loads::ROOM_PARTS).
+    load_room: Arc<Semaphore>,
     /// Held while keys load that other members' clients have read.
     warming: tokio::sync::Mutex<()>,
 }
@@ -94,6 +95,8 @@ struct State {
     pinned_bytes: u64,
     /// The part of [`movable`] that stayed after a circle that unloaded everything, such as the keys of very small leaves.
     stuck_bytes: u64,
+    /// What reads have loaded since `usage` was recorded. It grows while a long entry holds the lock.
+    unrecorded_bytes: u64,
     idle_circles: u8,
     /// Whether the current circle has made progress.
     has_progress: bool,
@@ -119,7 +122,12 @@ impl State {
         self.usable(budget).saturating_sub(self.pinned_bytes).max(least)
     }
 
-    /// What the sweep should do now. `is_short`: the member is near `maxmemory`.
+    /// Whether the sweep is behind.
+    fn is_full(&self) -> bool {
+        self.budget.is_some_and(|budget| self.usage.needs_backpressure(self.target(budget)))
+    }
+
+    /// What the sweep should do now. `is_short`: see [`Engine::is_short`].
     fn goal(&self, is_short: bool) -> Option<SweepGoal> {
         match self.budget {
             _ if self.is_paused => None,
@@ -211,6 +219,8 @@ impl Engine {
             has_changed: Notify::new(),
             excess: self.metrics.local.work_charge(Purpose::Flash),
             wake: Notify::new(),
+            has_large_values: Notify::new(),
+            load_room: Arc::new(Semaphore::new(loads::ROOM_PARTS as usize)),
             warming: tokio::sync::Mutex::new(()),
         };
         Self { tier: Some(tier), ..self }
@@ -243,6 +253,15 @@ impl Engine {
         }
     }
 
+    fn is_pressed(&self) -> bool {
+        self.metrics.local.headroom().pressure() > Pressure::Low
+    }
+
+    /// Whether the member exceeds this percentage of `maxmemory`, or is near its `memory-limit`.
+    fn is_short(&self, percent: u64) -> bool {
+        self.memory.member_exceeds(percent) || self.is_pressed()
+    }
+
     fn used_tier(&self) -> Option<&Tier> {
         self.tier.as_ref().filter(|_| self.uses_flash())
     }
@@ -261,7 +280,7 @@ impl Engine {
     #[inline]
     pub(super) fn note_share(&self, view: &View) {
         let has_ram = view.settings().get(Setting::FlashRam) > 0;
-        let part = if has_ram { (view.footprint(), view.layout().buckets.count_ones().into()) } else { (0, 0) };
+        let part = if has_ram { (view.data_bytes(), view.layout().buckets.count_ones().into()) } else { (0, 0) };
         let is_new = |tier: &Tier| (tier.data.load(Relaxed), tier.buckets.load(Relaxed)) != part;
         if self.tier.as_ref().is_some_and(|tier| is_new(tier) && tier.note_data(part)) {
             self.memory.memory_pressure().notify();
@@ -281,7 +300,7 @@ impl Engine {
 
     fn note_usage(&self, tier: &Tier, keyspace: &View) {
         let (usage, data, ram) =
-            (keyspace.flash_usage(), keyspace.footprint(), keyspace.settings().get(Setting::FlashRam));
+            (keyspace.flash_usage(), keyspace.data_bytes(), keyspace.settings().get(Setting::FlashRam));
         // A feed knows the size better than a replica that still replays its log.
         if !self.is_fed() || !self.is_informed() {
             self.note_share(keyspace);
@@ -296,6 +315,7 @@ impl Engine {
 
         let mut state = tier.state.lock();
         (state.usage, state.budget, state.stuck_bytes) = (usage, budget, state.stuck_bytes.min(movable(&usage)));
+        state.unrecorded_bytes = 0;
         // A view frees what it has passed, which only the allocator knows.
         state.pinned_bytes =
             Some(self.pins.bytes()).filter(|bytes| *bytes > 0).map_or(0, |bytes| bytes.min(self.metrics.held_bytes()));
@@ -306,7 +326,10 @@ impl Engine {
         self.memory.note_data(self.memory_with(keyspace, is_used.then_some(usage)).saturating_sub(excess));
 
         tier.has_changed.notify_one();
-        let is_short = self.memory.member_exceeds(SWEEP_PERCENT);
+        if state.has_excess_large_values() {
+            tier.has_large_values.notify_one();
+        }
+        let is_short = self.is_short(SWEEP_PERCENT);
         if state.goal(is_short).is_some() {
             tier.wake.notify_one();
         } else {
@@ -323,7 +346,7 @@ impl Engine {
     }
 
     /// Call this after reads may have filled caches. An entry that holds the lock records the usage itself.
-    pub(in crate::shard) fn note_loads(&self) {
+    fn note_loads(&self) {
         if let Some(keyspace) = self.keyspace.try_read() {
             self.note_flash(&keyspace, false);
         }
@@ -374,28 +397,15 @@ impl Engine {
             // The thread keeps the turn, also if the client stops waiting.
             let _turn = turn;
             engine.make_room();
-            let done = work();
-            engine.note_loads();
-            done
+            engine.recording_loads(work)
         })
         .await
-    }
-
-    /// Loads what a read has missed. Returns whether another attempt can succeed without IO.
-    pub(in crate::shard) async fn load(self: &Arc<Self>, misses: Misses) -> bool {
-        if misses.has_scan() {
-            return false;
-        }
-        let most = (self.flash_stats().budget / LOAD_PARTS).clamp(LOAD_BYTES / 64, LOAD_BYTES);
-        let bytes = (misses.len() * MISS_BYTES).min(most as usize);
-        let reserved = timeout(LONGEST_WAIT, self.metrics.local.reserve(Purpose::Flash, bytes)).await;
-        self.read_off_thread(move || (misses.load(most), reserved)).await.is_some()
     }
 
     /// Loads keys that other members' clients read, unless earlier ones are still loading.
     pub(in crate::shard) async fn warm(self: &Arc<Self>, misses: Misses) {
         let turn = self.tier.as_ref().filter(|_| !misses.is_empty()).and_then(|tier| tier.warming.try_lock().ok());
-        if turn.is_some() {
+        if turn.is_some() && self.may_fill_caches() {
             self.load(misses).await;
         }
     }
@@ -450,19 +460,18 @@ impl Engine {
     /// Helps the sweep while it is behind, which slows whatever fills the memory. It waits for the disk.
     fn make_room(&self) {
         let Some(tier) = self.used_tier() else { return };
-        let is_full =
-            |state: &mut State| state.budget.is_some_and(|budget| state.usage.needs_backpressure(state.target(budget)));
         if !CHECKPOINT_WAIT.is_zero() {
             tier.saved.wait_while_for(
                 &mut tier.state.lock(),
-                |state| state.is_saving && is_full(state),
+                |state| state.is_saving && state.is_full(),
                 CHECKPOINT_WAIT,
             );
         }
 
         for _ in 0..BACKPRESSURE_BATCHES {
-            let (is_short, mut state) = (self.memory.member_exceeds(BACKPRESSURE_PERCENT), tier.state.lock());
-            let is_behind = is_short && state.budget.is_some() || is_full(&mut state);
+            let is_short = self.is_short(BACKPRESSURE_PERCENT);
+            let state = tier.state.lock();
+            let is_behind = is_short && state.budget.is_some() || state.is_full();
             let Some(goal) = state.goal(is_short).filter(|_| is_behind) else { break };
             drop(state);
             self.install_swept(tier, self.sweep_batch(tier, &tier.sweeper, goal));
@@ -481,7 +490,7 @@ impl Engine {
         if misses.is_empty() {
             return false;
         }
-        misses.load(LOAD_BYTES);
+        misses.load(self.bytes_to_load_ahead());
         !self.keyspace.read().misses_of_entry(entry).is_empty()
     }
 
@@ -500,7 +509,7 @@ impl Engine {
     fn sweep_batch(&self, tier: &Tier, sweeper: &Mutex<Sweeper>, goal: SweepGoal) -> Swept {
         let (mut sweeper, keyspace) = (sweeper.lock(), self.keyspace.read());
         sweeper.set_flash(tier.flash_at(keyspace.level()));
-        sweeper.take_large_values(self.memory.member_exceeds(SWEEP_PERCENT));
+        sweeper.take_large_values(self.is_short(SWEEP_PERCENT));
         let plan = sweeper.plan(&keyspace, goal);
         drop((sweeper, keyspace));
         Swept { goal, ends_circle: plan.ends_circle(), batch: (!plan.is_empty()).then(|| plan.run()) }
@@ -539,18 +548,26 @@ impl Engine {
     /// Keeps the replica within its budget, and loads all keys once flash is off. Runs until the shard closes.
     pub(in crate::shard) async fn sweep_flash(self: Arc<Self>) {
         if let Some(tier) = &self.tier {
-            futures_util::future::join(self.keep_budget(tier), self.keep_clean(tier)).await;
+            futures_util::future::join3(self.keep_budget(tier), self.keep_clean(tier), self.unload_large_values(tier))
+                .await;
         }
     }
 
     async fn keep_budget(self: &Arc<Self>, tier: &Tier) {
+        let mut relief = SweepRelief::default();
         loop {
             let pressure = self.memory.memory_pressure().next();
-            let is_short = self.uses_flash() && self.memory.member_exceeds(SWEEP_PERCENT);
+            let is_short = self.uses_flash() && self.is_short(SWEEP_PERCENT);
             let (goal, is_paused) = {
                 let state = tier.state.lock();
                 (state.goal(is_short), state.is_paused)
             };
+            if goal.is_some() && self.is_pressed() {
+                relief.before_batch(self.metrics.local.headroom(), self.flash_stats().memory());
+            } else {
+                relief = SweepRelief::default();
+            }
+
             if let Some(goal) = goal {
                 if self.sweep_off_thread(goal).await.is_none() {
                     tier.state.lock().is_paused = true;

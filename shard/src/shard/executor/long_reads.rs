@@ -67,7 +67,7 @@ fn read(
     let budget = Budget { steps, bytes, first_bytes, must: true, may_need_memory };
     let mut out = ReplyBuf::asking(memory.grant());
     let malformed = |corrupt| ExecError::invalid(format!("a malformed request from another member: {corrupt}"));
-    let answered = view.read_unit_into(&moment, unit, budget, &mut out).map_err(malformed);
+    let answered = engine.read_long_unit(&view, &moment, unit, budget, &mut out).map_err(malformed);
     let answered =
         answered.map(|commands| ReadReplies { commands, replies: memory.with_all(out.take_pieces()), revision: None });
     Some(Read { answered, moment, term })
@@ -117,11 +117,7 @@ impl Executor {
             let (engine, group, unit) = (self.engine.clone(), self.group.clone(), unit.clone());
             let reservation = self.reply_memory().begin(&self.metrics.local);
             let memory = reservation.clone();
-            let run = move || {
-                let done = engine.or_stop(|| read(&engine, &group, &unit, confirmed, may_need_memory, memory));
-                engine.note_loads();
-                done
-            };
+            let run = move || engine.or_stop(|| read(&engine, &group, &unit, confirmed, may_need_memory, memory));
             let failed = || ExecError::invalid("the command failed on this member; see its log");
             let done = self.unless_disk_hangs(self.long_reads.run(run)).await;
             let done = match done.and_then(|done| done.flatten().ok_or_else(failed)) {

@@ -208,7 +208,7 @@ impl Executor {
             let is_whole = |moment: &Moment| moment.hidden() == 0 && !self.engine.is_fed();
             let mut quick = self.read_quickly(reads, is_whole);
             if let Some(misses) = reads.misses.take()
-                && Box::pin(self.unless_disk_hangs(self.engine.load(*misses))).await == Ok(true)
+                && Box::pin(self.load_misses(*misses, reads)).await == Ok(true)
             {
                 quick = self.read_quickly(reads, is_whole);
             }
@@ -362,7 +362,7 @@ impl Executor {
                 }
 
                 let Some(misses) = reads.misses.take().filter(|_| std::mem::take(&mut may_load)) else { break };
-                match self.unless_disk_hangs(self.engine.load(*misses)).await {
+                match self.load_misses(*misses, reads).await {
                     Ok(true) => {}
                     Ok(false) => break,
                     Err(error) => return Attempt::Done(Err(error)),
@@ -376,6 +376,18 @@ impl Executor {
             self.read_long(mode, (reads.unit)().bytes.joined(), reads.may_need_memory, deadline).await
         })
         .await
+    }
+
+    /// Loads what reads have missed. Returns whether another quick attempt may succeed.
+    async fn load_misses<R, U>(&self, misses: Misses, reads: &mut Reads<'_, R, U>) -> Result<bool, ExecError>
+    where
+        R: FnMut(&View, &Moment, Budget, &mut ReplyBuf) -> u32,
+    {
+        let look_again = || {
+            self.read_quickly(reads, |_| false);
+            reads.misses.take().map(|misses| *misses)
+        };
+        self.unless_disk_hangs(self.engine.load_for_read(misses, look_again)).await
     }
 
     /// Waits for work that may read flash, until the disk hangs.

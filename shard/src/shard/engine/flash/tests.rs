@@ -110,7 +110,7 @@ fn an_idle_shard_follows_its_siblings_once_flash_is_on() {
     assert!((&mut task).now_or_never().is_none());
     replica.apply(&[quorate_keyspace::encode_setting_unit("flash-ram", RAM.cast_signed())]);
     assert!((&mut task).now_or_never().is_none() && engine.flash_stats().budget == RAM);
-    tenant.data.fetch_add(engine.current().footprint(), Relaxed);
+    tenant.data.fetch_add(engine.current().data_bytes(), Relaxed);
     engine.memory().memory_pressure().notify();
     assert!((&mut task).now_or_never().is_none());
     assert_eq!(engine.flash_stats().budget, RAM / 2);
