@@ -143,6 +143,9 @@ pub trait MemoryLimit: Send + Sync {
     /// Announces work that holds a view, and that needs only this member's disk and processors to end.
     fn begin_relief(&self) -> Box<dyn Relief>;
 
+    /// Waits until a checkpoint has the memory to open its store. It keeps the result until it ends.
+    fn store_turn(&self) -> BoxFuture<Box<dyn Send>>;
+
     /// Prepares a view for a reader that cannot be hurried. The result may move its chunks to the disk.
     fn for_slow_reader(&self, view: Arc<dyn View>) -> Arc<dyn View>;
 

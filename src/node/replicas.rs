@@ -48,7 +48,8 @@ pub(super) struct Replicas<'a> {
 
 impl<'a> Replicas<'a> {
     pub(super) fn new(environment: &'a dyn MemberEnvironment, member: Arc<Member>, meta: Arc<Executor>) -> Self {
-        Self { environment, member, meta, loads: Semaphore::new(LOADS) }
+        let loads = Semaphore::new(LOADS.min(member.metrics.local.headroom().parallel_loads()));
+        Self { environment, member, meta, loads }
     }
 
     pub(super) fn node(&self) -> &Node {

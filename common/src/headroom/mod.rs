@@ -12,6 +12,7 @@ mod control_group;
 mod marks;
 mod relief;
 mod requests;
+mod stores;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
@@ -26,6 +27,8 @@ use self::relief::Reliefs;
 pub use self::relief::{Frees, Relief};
 use self::requests::LargeRequests;
 pub use self::requests::{LargeRequest, no_room_for_request};
+pub use self::stores::StoreTurn;
+use self::stores::Stores;
 use crate::allocator::touched_bytes;
 
 /// The limit of the process's control group, or the machine's memory if that is less. 0 if both are unknown.
@@ -69,6 +72,7 @@ pub struct Headroom {
     announced_data: AtomicU64,
     reliefs: Mutex<Reliefs>,
     requests: LargeRequests,
+    stores: Stores,
     scratch_dir: OnceLock<Arc<ScratchDir>>,
     /// Notified when the pressure may have changed, and when a [`Relief`] ends.
     changed: Signal,

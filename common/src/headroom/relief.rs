@@ -19,7 +19,7 @@ pub enum Frees {
 pub(super) struct Reliefs {
     running: BTreeMap<u64, Frees>,
     next: u64,
-    /// Each caller of [`Headroom::until_relieved`] has a clone.
+    /// Each task that waits for one has a clone.
     waiters: Arc<()>,
 }
 
@@ -53,13 +53,18 @@ impl Headroom {
 
     /// Waits while the caller `needs` what a relief frees. Later reliefs do not count, so a series of them cannot stop it for good.
     pub async fn until_relieved(&self, needs: impl Fn(Frees) -> bool) {
-        let _waiting = self.reliefs.lock().waiters.clone();
+        let _waiting = self.count_as_waiter();
         // Work that reacts to the pressure should not wait for the next sample.
         self.changed.notify();
 
         let first_later = self.reliefs.lock().next;
         let must_wait = || self.reliefs.lock().running.range(..first_later).any(|(_, frees)| needs(*frees));
         self.changed.until(|| !must_wait()).await;
+    }
+
+    /// Makes the reliefs hurry, until the result is dropped.
+    pub(super) fn count_as_waiter(&self) -> Arc<()> {
+        self.reliefs.lock().waiters.clone()
     }
 
     /// Whether something waits for the reliefs. A large entry does that even under low pressure.

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use quorate_storage::checkpoint::{CheckpointError, CheckpointStore, Writer};
 use tokio::sync::{Notify, OwnedMutexGuard, Semaphore};
 
-use crate::api::{Change, READ_AHEAD_CHUNKS, Relief, View};
+use crate::api::{Change, READ_AHEAD_CHUNKS, Relief, StateMachine, View};
 use crate::codec::manifest::encode_manifest;
 use crate::codec::system::SystemState;
 use crate::config::{CHECKPOINT_STEP_BYTES, Limits};
@@ -437,6 +437,11 @@ impl Job {
     }
 }
 
+/// See [`MemoryLimit::store_turn`](crate::MemoryLimit::store_turn).
+pub(crate) async fn store_turn(machine: &dyn StateMachine) -> Option<Box<dyn Send>> {
+    Some(machine.memory_limit()?.store_turn().await)
+}
+
 /// A checkpoint that openraft has asked for: the view, and its position in the log.
 pub(crate) struct Builder {
     pub(crate) checkpoints: Arc<Checkpoints>,
@@ -445,15 +450,14 @@ pub(crate) struct Builder {
     pub(crate) applied: Applied,
     /// See [`StateMachine::wants_checkpoint`](crate::StateMachine::wants_checkpoint).
     pub(crate) is_wanted: bool,
-    /// Ends with the checkpoint.
-    pub(crate) relief: Option<Box<dyn Relief>>,
+    pub(crate) machine: Arc<dyn StateMachine>,
 }
 
 impl Builder {
     pub(crate) async fn build(&mut self) -> io::Result<SnapshotMeta> {
         let checkpoints = self.checkpoints.clone();
         let view = self.view.take().ok_or_else(|| io::Error::other("a checkpoint is built once"))?;
-        let relief = self.relief.take();
+        let relief = self.machine.memory_limit().map(|limit| limit.begin_relief());
         let contents = checkpoints.contents.clone().lock_owned().await;
         // A snapshot may have been installed since the view was taken; it is newer.
         let before = contents.meta.clone();
@@ -464,6 +468,7 @@ impl Builder {
         let start = Instant::now();
         let meta = self.applied.meta();
         checkpoints.counters.checkpoint_since.store(start.as_nanos(), Relaxed);
+        let _turn = if is_needed { store_turn(&*self.machine).await } else { None };
         let outcome = match is_needed {
             true => {
                 Some(Job::new(checkpoints.clone(), view, contents, &self.applied, false).run(relief.as_deref()).await?)

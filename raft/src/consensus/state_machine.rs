@@ -23,7 +23,7 @@ use crate::codec::manifest::decode_manifest;
 use crate::codec::system::{SystemCommand, SystemState};
 use crate::codec::wire::Malformed;
 use crate::config::LoadProgress;
-use crate::consensus::checkpoint::{Applied, Builder, Checkpoints, Contents, Job, corrupt};
+use crate::consensus::checkpoint::{Applied, Builder, Checkpoints, Contents, Job, corrupt, store_turn};
 use crate::consensus::digests::{DigestAt, Digests};
 use crate::consensus::health::Health;
 use crate::consensus::log_store::LogStore;
@@ -343,7 +343,11 @@ impl StateMachineAdapter {
                 applied,
                 true,
             );
-            match runtime::blocking(move || job.run_now()).await? {
+            let store_turn = store_turn(&*self.shared.machine).await;
+            let written = runtime::blocking(move || job.run_now()).await?;
+            drop(store_turn);
+
+            match written {
                 Err(error @ CheckpointError::NoRoom(_)) if may_wait() => {
                     checkpoints.counters.snapshot_refused(checkpoints.group, &error);
                     tokio::time::sleep(ROOM_EVERY).await;
@@ -530,7 +534,7 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
             view: Some(self.shared.machine.for_checkpoint(self.shared.machine.view())),
             applied: self.applied(),
             is_wanted: self.wants_checkpoint(),
-            relief: self.memory_limit().map(MemoryLimit::begin_relief),
+            machine: self.shared.machine.clone(),
         }
     }
 

@@ -58,7 +58,7 @@ fn replica_bytes(shard: &Shard) -> u64 {
     }
 
     // A replica with flash makes room by itself.
-    engine.known(|outline: &View| if outline.settings().get(Setting::FlashRam) > 0 { 0 } else { outline.footprint() })
+    engine.known(|outline: &View| if outline.settings().get(Setting::FlashRam) > 0 { 0 } else { outline.data_bytes() })
 }
 
 impl Member {

@@ -46,6 +46,8 @@ pub(super) struct SledRows {
     new_bytes: AtomicU64,
     /// Value of the row [`SUSPENSIONS`].
     suspensions: AtomicU64,
+    /// This is the store of a full checkpoint, which writes all rows in order.
+    is_filled_in_order: AtomicBool,
 }
 
 /// Key of the last row written before each suspension; its value counts them, as a big-endian `u64`. sled loses the
@@ -69,6 +71,9 @@ const LOCK_PAUSE: Duration = Duration::from_millis(10);
 /// sled evicts from a cache shard only after 64 accesses to that shard, and there are 256 shards: 128 MB of rows that
 /// are written once would stay in memory, and 2 GB of those that a scan reads. So each row is read this many more times.
 const EXTRA_READS: usize = 8;
+/// An incremental checkpoint often changes only one row of a page. Then that row has to cause all these accesses, or each shard
+/// would keep seven pages.
+const SCATTERED_READS: usize = 64;
 
 /// sled allocates 41 histograms of 512 KB when it first opens, and keeps them. It writes to only a few of their pages.
 const HISTOGRAM_BYTES: u64 = 41 << 19;
@@ -202,8 +207,8 @@ fn is_damage(error: &sled::Error) -> bool {
 }
 
 /// Makes sled evict older pages after an access to this row: see [`EXTRA_READS`].
-fn evict(db: &sled::Db, key: &[u8]) -> sled::Result<()> {
-    (0..EXTRA_READS).try_for_each(|_| db.get(key).map(drop))
+fn evict(db: &sled::Db, key: &[u8], reads: usize) -> sled::Result<()> {
+    (0..reads).try_for_each(|_| db.get(key).map(drop))
 }
 
 /// Calls sled for a read, and records damage.
@@ -310,6 +315,7 @@ impl SledRows {
             health: AtomicU8::new(HEALTHY),
             damaged: Arc::default(),
             next: Mutex::default(),
+            is_filled_in_order: AtomicBool::new(false),
             new_bytes: AtomicU64::new(0),
             suspensions: AtomicU64::new(suspensions),
         };
@@ -403,7 +409,7 @@ impl SledRows {
         self.write(|db| {
             // A failure here is the first one; errors of the reads below follow from it.
             let before = call(db)?;
-            evict(db, key)?;
+            evict(db, key, if self.is_filled_in_order.load(Relaxed) { EXTRA_READS } else { SCATTERED_READS })?;
             Ok(before)
         })
     }
@@ -442,6 +448,7 @@ impl Rows for SledRows {
     }
 
     fn reserve(&self, key: &[u8]) -> Result<(), String> {
+        self.is_filled_in_order.store(true, Relaxed);
         self.write(|db| db.insert(key, &[]))
     }
 
@@ -461,7 +468,7 @@ impl Rows for SledRows {
         Box::new(std::iter::from_fn(move || {
             let next = || {
                 let Some((key, value)) = rows.next().transpose()? else { return Ok(None) };
-                evict(&db, &key)?;
+                evict(&db, &key, EXTRA_READS)?;
                 Ok(Some((key.to_vec(), value.to_vec())))
             };
             read(&damaged, next).transpose()

@@ -33,16 +33,20 @@ fn is_short_of(metrics: &Metrics, bytes: usize) -> bool {
     !metrics.local.has_headroom_for(bytes) || metrics.pressure_on_views() == Pressure::Critical
 }
 
+/// A member that is always near its limit must not stop its writes for each checkpoint. But even a view that keeps nothing delays the
+/// defragmenting. The simulator does not measure what views keep.
+fn views_matter(metrics: &Metrics) -> bool {
+    let headroom = metrics.local.headroom();
+    cfg!(madsim) || metrics.held_bytes() > headroom.share() as u64 / 2 || headroom.is_exhausted()
+}
+
 impl MemoryLimit for Engine {
     fn wait_for(&self, bytes: usize) -> Option<BoxFuture<()>> {
         let metrics = is_short_of(&self.metrics, bytes).then(|| self.metrics.clone())?;
         Some(Box::pin(async move {
-            let headroom = metrics.local.headroom();
-            // A member that is always near its limit must not stop its writes for each checkpoint. Simulated views have no size.
-            let views_keep_much = || cfg!(madsim) || metrics.held_bytes() > headroom.share() as u64 / 2;
-            headroom
-                .until_relieved(|frees| is_short_of(&metrics, bytes) && (frees == Frees::Other || views_keep_much()))
-                .await;
+            let needs =
+                |frees: Frees| is_short_of(&metrics, bytes) && (frees == Frees::Other || views_matter(&metrics));
+            metrics.local.headroom().until_relieved(needs).await;
         }))
     }
 
@@ -56,6 +60,11 @@ impl MemoryLimit for Engine {
             metrics: self.metrics.clone(),
             _relief: self.metrics.local.headroom().begin_view_relief(),
         })
+    }
+
+    fn store_turn(&self) -> BoxFuture<Box<dyn Send>> {
+        let headroom = self.metrics.local.headroom().clone();
+        Box::pin(async move { Box::new(headroom.store_turn().await) as Box<dyn Send> })
     }
 
     fn for_slow_reader(&self, view: Arc<dyn View>) -> Arc<dyn View> {

@@ -112,7 +112,7 @@ impl PinWatch {
     pub(crate) fn of(view: &View) -> Option<Self> {
         let pin = pin_of(view)?;
         let watch =
-            Self { pins: pin.pins.clone(), revocation: Arc::downgrade(&pin.revocation), data_bytes: view.footprint() };
+            Self { pins: pin.pins.clone(), revocation: Arc::downgrade(&pin.revocation), data_bytes: view.data_bytes() };
         watch.headroom().scratch_dir().is_some().then_some(watch)
     }
 
@@ -123,8 +123,10 @@ impl PinWatch {
     /// Ends when the rest of the view has to move to the disk.
     pub(crate) async fn until_spill_is_due(&self) {
         let is_much = |kept_bytes: u64| kept_bytes > self.headroom().share() as u64 / SPILL_PARTS;
-        // The simulator does not measure what views keep.
-        let is_worthwhile = |kept_bytes: u64| cfg!(madsim) || kept_bytes > self.data_bytes / WORTHWHILE_PARTS;
+        // Even a view that keeps nothing delays the defragmenting. The simulator does not measure what views keep.
+        let is_worthwhile = |kept_bytes: u64| {
+            cfg!(madsim) || self.headroom().is_exhausted() || kept_bytes > self.data_bytes / WORTHWHILE_PARTS
+        };
         self.until(|pressure, kept| is_much(kept) || pressure == Pressure::Critical && is_worthwhile(kept)).await;
     }
 
