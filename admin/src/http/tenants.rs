@@ -176,7 +176,10 @@ impl Read for Upload {
             if self.metrics.exceeds_limit_without_cache() {
                 return Err(io::Error::other("this member has reached its maxmemory"));
             }
-            if self.metrics.local.headroom().pressure() == Pressure::Critical {
+            let headroom = self.metrics.local.headroom();
+            let is_short = || headroom.pressure() == Pressure::Critical;
+            self.runtime.block_on(headroom.until_relieved(|_| is_short()));
+            if is_short() {
                 return Err(io::Error::other("this member is near its memory-limit"));
             }
             let next = self.runtime.block_on(async { tokio::time::timeout(READ_TIMEOUT, self.pieces.next()).await })?;

@@ -63,10 +63,6 @@ impl Headroom {
         if self.is_exhausted() { 0 } else { self.free_bytes().max(self.share() as u64) }
     }
 
-    fn could_ever_hold(&self, bytes: u64) -> bool {
-        self.marks().is_none_or(|marks| bytes < marks.critical())
-    }
-
     /// Waits for the work that could make room for a request, and returns whether these bytes fit then.
     pub async fn make_room_for(&self, bytes: u64) -> bool {
         let fits = || bytes <= self.room_for_requests();
@@ -85,9 +81,6 @@ impl LargeRequest {
         let headroom = self.headroom.clone();
         let requests = &headroom.requests;
         let is_admitted = self.release() >= bytes;
-        if !is_admitted && !headroom.could_ever_hold(bytes) {
-            return false;
-        }
 
         let fits_beside_others = || requests.claims.lock().bytes.saturating_add(bytes) <= headroom.room_for_requests();
         if is_admitted || fits_beside_others() {
@@ -96,8 +89,15 @@ impl LargeRequest {
         }
 
         requests.ended.notify();
-        let _first = requests.queue.lock().await;
         let is_alone = || requests.claims.lock().bytes == 0;
+
+        // A hopeless request must not hold up the queue. Those with a claim free about as much when they end.
+        let beyond_claims = bytes.saturating_sub(requests.claims.lock().bytes);
+        if !headroom.make_room_for(beyond_claims).await {
+            return false;
+        }
+
+        let _first = requests.queue.lock().await;
         if timeout(LONGEST_TURN, requests.ended.until(|| is_alone() || fits_beside_others())).await.is_err() {
             let mut claims = requests.claims.lock();
             *claims = Claims { round: claims.round + 1, bytes: 0 };

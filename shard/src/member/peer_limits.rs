@@ -18,7 +18,7 @@ use crate::shard::Shard;
 struct ShardSize {
     shard: Arc<Shard>,
     bytes: u64,
-    /// It belongs to `default`, and can evict keys. So it makes room for all others.
+    /// It belongs to `default`, and can evict all its keys. So it makes room for all others.
     is_cache: bool,
     /// The members with a replica.
     holders: BTreeSet<MemberId>,
@@ -49,6 +49,10 @@ impl Peer {
     fn is_nearly_full(&self) -> bool {
         self.data_bytes > self.capacity - self.capacity / 50
     }
+}
+
+fn can_evict_all_keys(view: &View) -> bool {
+    view.policy_covers_keys() && view.settings().policy().is_some_and(|policy| !policy.is_volatile)
 }
 
 fn replica_bytes(shard: &Shard) -> u64 {
@@ -100,7 +104,7 @@ impl Member {
                 false => group.members().into_iter().map(|(id, ..)| id).collect(),
             };
             let engine = shard.executor().engine();
-            let is_cache = engine.memory().shard_sizes().is_none() && engine.known(View::policy_covers_keys);
+            let is_cache = engine.memory().shard_sizes().is_none() && engine.known(can_evict_all_keys);
             ShardSize { bytes: replica_bytes(&shard), is_cache, holders, shard }
         };
         self.tenants.all().iter().flat_map(|tenant| tenant.shards()).map(size_of).collect()

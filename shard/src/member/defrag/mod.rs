@@ -33,7 +33,9 @@ impl Member {
         loop {
             let memory = Memory::of(&self);
             let is_needed = memory.cpu_percent(&self.settings).is_some();
-            let replicas = if is_needed { Replicas::of(&self) } else { Replicas::default() };
+            // The delay is shortest without views. Before that, an idle member need not visit its shards.
+            let may_be_due = is_needed && last_pass.elapsed() >= backoff.delay(&memory, 0);
+            let replicas = if may_be_due { Replicas::of(&self) } else { Replicas::default() };
             let shared_bytes = replicas.shared.data_bytes;
             let is_due = last_pass.elapsed() >= backoff.delay(&memory, shared_bytes);
 

@@ -140,7 +140,9 @@ impl<'a> Pass<'a> {
     /// Returns the share of a core for the next step. Once the member is under pressure, the rest of the pass runs at full speed.
     fn adjust_speed(&mut self) -> Option<u32> {
         let headroom = self.member.metrics.local.headroom();
-        if self.relief.is_none() && headroom.pressure() > Pressure::Low {
+        // Entries wait for a relief, which is in vain if the gaps are a small part of the memory.
+        let may_relieve = self.memory.gaps > headroom.share() as u64;
+        if self.relief.is_none() && may_relieve && headroom.pressure() > Pressure::Low {
             self.relief = Some(headroom.begin_relief());
         }
         let percent =

@@ -81,8 +81,10 @@ pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(10);
 /// Maximum number of forwarded requests in flight. The leader accepts 1024 calls of a member, and some must be left for
 /// [`Request::Position`].
 const FORWARDED: usize = 1000;
-/// The leader accepts a smaller unit however little memory it has.
-const CHECKED_UNIT_BYTES: usize = 8 << 10;
+/// The leader accepts a smaller unit however little memory it has, so that deletions always work.
+const CHECKED_UNIT_BYTES: usize = 24 << 10;
+/// A unit is copied into the log, and into the data.
+const UNIT_COPIES: usize = 2;
 
 /// Connects commands with consensus. One per shard.
 pub struct Executor {
@@ -431,6 +433,7 @@ impl Executor {
             return Attempt::Again;
         }
         if unit.size() >= CHECKED_UNIT_BYTES
+            && !self.metrics.local.has_headroom_for(UNIT_COPIES * unit.size())
             && let Err(error) = Box::pin(self.check_headroom(&unit)).await
         {
             return Attempt::Done(Err(error));
@@ -459,7 +462,7 @@ impl Executor {
     /// Rejects a unit whose copies in the log and in the data would not fit in memory. Its session has checked only single commands,
     /// and maybe on another member. A step belongs to work that has begun.
     async fn check_headroom(&self, unit: &Chain) -> Result<(), ExecError> {
-        let bytes = 2 * unit.size() as u64;
+        let bytes = (UNIT_COPIES * unit.size()) as u64;
         if is_step(&unit.first) || self.metrics.local.headroom().make_room_for(bytes).await {
             return Ok(());
         }
