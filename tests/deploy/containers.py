@@ -159,7 +159,7 @@ class Containers(Case):
             self.fail_with_logs(f"a backup of {host} has failed")
         return figures["backups_total"]
 
-    def run_round(self, number):
+    def run_round(self, number, end):
         """Clients replace the data with values of another size, during one backup and the absence of one follower."""
         followers = [host for host in self.members if host != self.leader]
         victim = followers.pop(number % 2)
@@ -186,7 +186,10 @@ class Containers(Case):
             self.force_snapshot(victim)
             self.watch_until("the backup is complete", lambda: self.completed_backups(saver) > backups)
             load.counts["backups"] += 1
-            self.watch_until("the values are replaced", lambda: load.counts["MB written"] >= enough_mb)
+            self.watch_until(
+                "the values are replaced, or the time is over",
+                lambda: load.counts["MB written"] >= enough_mb or time.monotonic() >= end,
+            )
 
         # The next round needs this member for its majority.
         self.catch_up(victim)
@@ -211,7 +214,7 @@ class Containers(Case):
 
         end = time.monotonic() + SECONDS
         for number in itertools.count():
-            self.run_round(number)
+            self.run_round(number, end)
             if time.monotonic() >= end:
                 break
 

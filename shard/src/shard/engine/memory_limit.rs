@@ -1,11 +1,13 @@
 //! Connects the entries, checkpoints and snapshots of a replica with its member's [headroom](quorate_common::headroom).
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate_common::headroom::{Frees, Pressure, Relief};
 use quorate_common::metrics::Metrics;
 use quorate_keyspace::{Restore, level};
 use quorate_raft::{ApplyError, Arrival, BoxFuture, MemoryLimit, Staging, View};
+use tokio::time::timeout;
 
 use super::Engine;
 use super::sizes::DataSize;
@@ -15,6 +17,8 @@ use super::views::failed;
 
 /// A snapshot is built in memory if this many copies of the present data fit, because the data may have grown.
 const SNAPSHOT_COPIES: u64 = 2;
+/// Under high pressure, entries are applied at the rate at which they would fill the free memory in this time.
+const FREE_MEMORY_LASTS_MS: u64 = 4000;
 
 /// A checkpoint or a digest.
 struct ViewRelief {
@@ -40,14 +44,32 @@ fn views_matter(metrics: &Metrics) -> bool {
     cfg!(madsim) || metrics.held_bytes() > headroom.share() as u64 / 2 || headroom.is_exhausted()
 }
 
+/// Slows large entries down under high pressure. So the free memory lasts longer, and small writes continue until a relief ends.
+#[inline]
+fn delay_for(metrics: &Metrics, bytes: usize) -> Duration {
+    let headroom = metrics.local.headroom();
+    if headroom.pressure() != Pressure::High {
+        return Duration::ZERO;
+    }
+    Duration::from_millis(bytes as u64 * FREE_MEMORY_LASTS_MS / headroom.free_bytes().max(1))
+}
+
+async fn await_reliefs(metrics: Arc<Metrics>, bytes: usize) {
+    let headroom = metrics.local.headroom();
+    let helps = |frees: Frees| frees == Frees::Other || views_matter(&metrics);
+
+    let delay = delay_for(&metrics, bytes);
+    if !delay.is_zero() {
+        let _ =
+            timeout(delay, headroom.until_relieved(|frees| headroom.pressure() > Pressure::Low && helps(frees))).await;
+    }
+    headroom.until_relieved(|frees| is_short_of(&metrics, bytes) && helps(frees)).await;
+}
+
 impl MemoryLimit for Engine {
     fn wait_for(&self, bytes: usize) -> Option<BoxFuture<()>> {
-        let metrics = is_short_of(&self.metrics, bytes).then(|| self.metrics.clone())?;
-        Some(Box::pin(async move {
-            let needs =
-                |frees: Frees| is_short_of(&metrics, bytes) && (frees == Frees::Other || views_matter(&metrics));
-            metrics.local.headroom().until_relieved(needs).await;
-        }))
+        let may_wait = is_short_of(&self.metrics, bytes) || !delay_for(&self.metrics, bytes).is_zero();
+        may_wait.then(|| -> BoxFuture<()> { Box::pin(await_reliefs(self.metrics.clone(), bytes)) })
     }
 
     fn most_queued_bytes(&self) -> Option<usize> {
