@@ -13,9 +13,10 @@ pub async fn a_kill_while_a_snapshot_is_spilled_or_loaded_loses_nothing(s: Stage
         let leader = s.leader().await?;
         let behind = s.others(leader)[0];
         let victim = [behind, leader][round % 2];
-        leave_behind(&s, leader, behind, &mut kept).await?;
 
+        // The leader may spill its snapshot while the receiver is still down.
         let before = s.count_events(victim, event);
+        leave_behind(&s, leader, behind, &mut kept).await?;
         s.start(behind)?;
         s.until(event, || s.count_events(victim, event) > before).await?;
         s.cut_power(victim)?;
