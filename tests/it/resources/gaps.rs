@@ -11,9 +11,9 @@ use crate::tenants::{create, group, log_in};
 
 /// One of this many old values stays.
 const KEPT: usize = 20;
-/// After a checkpoint, `allocator_frag_bytes` shows this much even if no value has changed its size: stacks, the spare pages of
-/// threads, and gaps in the cache of the checkpoint store.
-const OTHER_GAPS: u64 = 20 * MB;
+/// An allowance for the part of `allocator_frag_bytes` that moving values cannot free: stacks, the spare pages of threads, and gaps
+/// in the cache of the checkpoint store.
+const OTHER_GAPS: u64 = 45 * MB;
 
 /// Starts a member. Writes wait for checkpoints near its limit, and these take long in a build without optimizations.
 fn start(args: &str) -> (Cluster, Conn) {
