@@ -12,7 +12,7 @@ mod replicas;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorate_common::headroom::Pressure;
+use quorate_common::headroom::{Frees, Pressure};
 
 use self::pass::Pass;
 use self::policy::{Backoff, Memory};
@@ -23,6 +23,8 @@ use super::Member;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The same under pressure, and while a pass waits for a view. The next checkpoint may follow soon.
 const SHORT_INTERVAL: Duration = Duration::from_millis(20);
+/// Gaps of this many shares of the headroom make checkpoints hurry.
+const URGENT_SHARES: u64 = 2;
 
 impl Member {
     /// Defragments the data whenever that is necessary. Never returns.
@@ -45,10 +47,19 @@ impl Member {
                 backoff.record(&outcome.unwrap_or_default());
                 last_pass = Instant::now();
             } else if memory.pressure > Pressure::Low || shared_bytes > 0 {
+                self.hurry_views_for(memory.gaps).await;
                 tokio::time::sleep(SHORT_INTERVAL).await;
             } else {
                 let _ = tokio::time::timeout(INTERVAL, self.metrics.local.headroom().until_pressed()).await;
             }
+        }
+    }
+
+    /// Without writes, a checkpoint keeps its view for minutes. It runs at full speed while something waits for it.
+    async fn hurry_views_for(&self, gap_bytes: u64) {
+        let headroom = self.metrics.local.headroom();
+        if gap_bytes / URGENT_SHARES > headroom.share() as u64 {
+            let _ = tokio::time::timeout(INTERVAL, headroom.until_relieved(|frees| frees == Frees::View)).await;
         }
     }
 }
