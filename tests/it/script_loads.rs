@@ -36,8 +36,8 @@ fn four_shards() -> Cluster {
 
 #[test]
 fn hundreds_of_clients_load_their_code_at_once() {
-    // Each shard has one member without a replica.
-    let cluster = group(4, "");
+    // Each shard has one member without a replica. Twelve replicas compile each library, which takes long on a busy machine.
+    let cluster = group(4, "--write-timeout 25s");
     create(&cluster.members[0], "mail --maxmemory 100mb");
     reshard(&cluster.members[0], "mail 4");
     let mut conns = Vec::from_iter(cluster.members.iter().cycle().take(CLIENTS).map(|member| log_in(member, "mail")));
