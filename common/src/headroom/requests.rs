@@ -17,6 +17,8 @@ use super::Headroom;
 const LONGEST_TURN: Duration = Duration::from_secs(1);
 /// How long freed memory may take to show in the samples.
 const SETTLE_TIME: Duration = Duration::from_millis(500);
+/// How long a request that fits into a share waits for a member to recover from exhaustion.
+const RECOVERY_TIME: Duration = Duration::from_secs(5);
 
 /// The reply to a request for which these bytes are missing.
 pub fn no_room_for_request(bytes: u64) -> CmdError {
@@ -71,7 +73,15 @@ impl Headroom {
         }
 
         self.until_relieved(|_| !fits()).await;
-        timeout(SETTLE_TIME, self.changed.until(fits)).await.is_ok()
+        let fits_into_share = bytes <= self.share() as u64;
+        let patience = if fits_into_share { RECOVERY_TIME } else { SETTLE_TIME };
+        if timeout(patience, self.changed.until(fits)).await.is_ok() {
+            return true;
+        }
+
+        // One relief can lead to another: defragmenting only begins when a checkpoint has dropped its view.
+        self.until_relieved(|_| !fits()).await;
+        fits()
     }
 }
 
