@@ -35,6 +35,8 @@ const ROW_BYTES: usize = 8 << 10;
 const RESERVED_BYTES: usize = 256;
 /// The encoding buffer keeps this capacity. Few chunks need more.
 const BUFFER_BYTES: usize = 64 << 10;
+/// While the member is short of memory, this many steps share one hand-over to another thread.
+const URGENT_STEPS: usize = 64;
 /// Bytes of an obsolete file that are given back in one step.
 const DISCARD_BYTES: u64 = 1 << 20;
 
@@ -260,13 +262,16 @@ impl Job {
                 let committed = matches!(self.stage, Stage::Sweep | Stage::Discard | Stage::Done);
                 return Ok(Ok(if committed { Outcome::Written } else { Outcome::Abandoned }));
             }
-            let next = if relief.is_some_and(Relief::is_urgent) { Pace::Urgent } else { self.next() };
+            let lacks_memory = relief.is_some_and(Relief::is_urgent);
+            let next = if lacks_memory { Pace::Urgent } else { self.next() };
             if next == Pace::Pause {
                 tokio::time::sleep(pace::PAUSE).await;
                 continue;
             }
+
+            let steps = if lacks_memory { URGENT_STEPS } else { 1 };
             let work = move || {
-                let outcome = self.step();
+                let outcome = (0..steps).try_for_each(|_| self.step());
                 (self, outcome)
             };
             let (back, outcome) = match &background {
