@@ -210,6 +210,12 @@ impl HeldState {
         Self::ask(executor, Request::HoldReleased(number)).await
     }
 
+    /// Tells the holder that the state is for an export. If it ran short of memory before the first job, it would spill a backup.
+    pub(crate) async fn announce_export(&self, job: Job) {
+        // The first job reports a failure.
+        self.holder.ask(Request::Export(job)).await;
+    }
+
     /// Like [`Job::start`] on the member that holds the state. It ends an earlier job.
     pub(crate) fn export(&self, job: Job) -> mpsc::Receiver<Bytes> {
         let ((sender, pieces), holder) = (mpsc::channel(1), self.holder.clone());

@@ -187,6 +187,12 @@ impl Export {
         };
         let (buckets, contents, reading) = (if has_keys { buckets } else { 0 }, OnceLock::new(), Mutex::new(()));
         let job = Job { target, buckets, is_survey: false };
+        for part in &parts {
+            if let State::Elsewhere(held) = part {
+                held.announce_export(job).await;
+            }
+        }
+
         let parts: Option<Vec<Part>> = parts.into_iter().map(|state| Part::of(state, job)).collect();
         let parts = parts.ok_or_else(|| ExecError::invalid("a shard's state has no keyspace"))?;
         let file = Arc::new(File { parts, target, buckets, contents, reading, _turn });
