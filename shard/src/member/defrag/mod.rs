@@ -2,7 +2,7 @@
 //!
 //! A page holds blocks of one size, and stays resident while one of them is in use. So if the sizes of values change, a few old keys
 //! can keep all their memory. All tenants and shards share the pages, so one task of the member watches the gaps (`policy`). A *pass*
-//! (`pass`) walks through all replicas to find the sparse pages (`plan`), and walks again to move their data.
+//! (`pass`) scans all replicas to find the sparse pages (`plan`), and scans them again to move their data.
 
 mod pass;
 mod plan;
@@ -19,10 +19,8 @@ use self::policy::{Backoff, Memory};
 use self::replicas::Replicas;
 use super::Member;
 
-/// The time between two checks of the gaps.
+/// The time between two checks of the gaps, unless there is pressure or a pass waits for a view.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// The same under pressure, and while a pass waits for a view. The next checkpoint may follow soon.
-const SHORT_INTERVAL: Duration = Duration::from_millis(20);
 /// Gaps of this many shares of the headroom make checkpoints hurry.
 const URGENT_SHARES: u64 = 2;
 
@@ -48,7 +46,8 @@ impl Member {
                 last_pass = Instant::now();
             } else if memory.pressure > Pressure::Low || shared_bytes > 0 {
                 self.hurry_views_for(memory.gaps).await;
-                tokio::time::sleep(SHORT_INTERVAL).await;
+                // Each sample of the memory signals this, and so does the end of a checkpoint.
+                self.metrics.local.headroom().changed().next().await;
             } else {
                 let _ = tokio::time::timeout(INTERVAL, self.metrics.local.headroom().until_pressed()).await;
             }
