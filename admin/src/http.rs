@@ -25,9 +25,10 @@ use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodFilter, MethodRouter, delete, get, patch, post};
 use quorate_common::acl::Attempts;
+use quorate_common::headroom::BackupTurn;
 use quorate_common::tls::Tls;
 use quorate_link::state::UNIT_BYTES;
-use quorate_raft::{Throttle, Unauthenticated, blocking};
+use quorate_raft::{ChangeError, Throttle, Unauthenticated, blocking};
 use quorate_shard::backup::ClusterCut;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -541,6 +542,11 @@ async fn backup(
         },
         None => None,
     };
+    let turn = match backup_turn(&app) {
+        Ok(turn) => turn,
+        Err(error) => return refuse(error.into()),
+    };
+
     let take = async {
         let Some(router) = app.service.router()? else { return app.service.backend().backup(after).await };
         let (group, mut cut) = (router.primary().group(), None);
@@ -565,17 +571,27 @@ async fn backup(
         Ok(source) => source,
         Err(error) => return refuse(error.into()),
     };
-    let body = Body::from_stream(futures_util::stream::unfold(source, move |mut source| {
+    let body = Body::from_stream(futures_util::stream::unfold((source, turn), move |(mut source, turn)| {
         let connection = connection.clone();
         async move {
             // Encoding takes CPU time and must not delay other tasks.
             let (piece, source) = blocking(move || source.next().map(|piece| (piece, source))).await.ok()??;
             connection.pieces.fetch_add(1, Relaxed);
-            Some((Ok::<_, std::io::Error>(piece), source))
+            Some((Ok::<_, std::io::Error>(piece), (source, turn)))
         }
     }));
     let kind = [(header::CONTENT_TYPE, "application/octet-stream"), (header::CACHE_CONTROL, "no-store")];
     (StatusCode::OK, kind, body).into_response()
+}
+
+/// Reserves the memory that a slow download keeps. A service without a member has no limit.
+fn backup_turn(app: &App) -> Result<Option<BackupTurn>, ChangeError> {
+    let Some(router) = app.service.router()? else { return Ok(None) };
+    let memory = router.primary().engine().memory();
+    let refusal = "memory-limit leaves no room for another backup; try again when one has ended, or ask another member";
+
+    let turn = memory.local.headroom().backup_turn(memory.member_data());
+    turn.map(Some).ok_or_else(|| ChangeError::Refused(refusal.into()))
 }
 
 async fn promote(Extension(app): Extension<App>, Path(id): Path<String>) -> Response {

@@ -115,7 +115,8 @@ pub(crate) struct Survey {
 
 /// The memory that a replica with flash needs: its budget, unless its data needs less or its index needs more.
 fn ram_of(executor: &Executor) -> Option<u64> {
-    let (stats, bytes) = (executor.engine().flash_stats(), executor.engine().with(View::data_bytes));
+    let stats = executor.engine().flash_stats();
+    let bytes = executor.engine().with(View::data_bytes);
     (stats.budget > 0).then(|| stats.budget.min(bytes).max(stats.index + stats.fixed))
 }
 

@@ -505,12 +505,12 @@ pub fn encode_entry_at(level: Level, stamp: Stamp, units: &[Bytes], out: &mut By
     encode_limited_entry(level, stamp, None, units, out);
 }
 
-/// The same with a ceiling, unless the level is too low for that.
+/// Encodes an entry with a ceiling, unless the level is too low for that.
 pub fn encode_limited_entry(level: Level, stamp: Stamp, ceiling: Option<Ceiling>, units: &[Bytes], out: &mut BytesMut) {
     encode_bounded_entry(level, stamp, ceiling.map(|ceiling| (ceiling, 0)), units, out);
 }
 
-/// The same with the most bytes that the entry may record for the change log; 0: as many as any entry.
+/// Encodes an entry with a ceiling, and with the most bytes that it may record for the change log; 0: as many as any entry.
 pub fn encode_bounded_entry(
     level: Level,
     stamp: Stamp,
@@ -518,15 +518,41 @@ pub fn encode_bounded_entry(
     units: &[Bytes],
     out: &mut BytesMut,
 ) {
-    let limits = limits.filter(|_| level >= level::CEILING);
+    encode_entry_within(level, stamp, EntryLimits::new(limits, 0), units, out);
+}
+
+/// The limits that a leader gives an entry.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct EntryLimits {
+    /// See [`encode_bounded_entry`].
+    pub quota: Option<(Ceiling, u64)>,
+    /// The memory that its clients' commands may create together, with their replies; 0: any amount.
+    pub budget: u64,
+}
+
+impl EntryLimits {
+    /// Creates them from their fields.
+    pub fn new(quota: Option<(Ceiling, u64)>, budget: u64) -> Self {
+        Self { quota, budget }
+    }
+}
+
+/// Encodes an entry with all the limits that its level knows.
+pub fn encode_entry_within(level: Level, stamp: Stamp, limits: EntryLimits, units: &[Bytes], out: &mut BytesMut) {
+    let quota = limits.quota.filter(|_| level >= level::CEILING);
     // An older member must also reject the entry that raises the level.
     let raised = units.iter().filter_map(|unit| if let [LEVEL, level] = unit[..] { Some(level) } else { None });
     let level = raised.fold(level, Level::max);
-    out.reserve(56 + units.iter().map(|unit| unit.len() + 5).sum::<usize>());
+
+    out.reserve(66 + units.iter().map(|unit| unit.len() + 5).sum::<usize>());
     out.put_u8(VERSION + level);
     out.put_u64_le(stamp.time_ms);
     out.put_u64_le(stamp.seed);
-    if let Some((Ceiling { bytes, quota }, record_limit)) = limits {
+    if level >= level::ENTRY_BUDGET {
+        wire::put_u64(out, limits.budget);
+    }
+    if let Some((Ceiling { bytes, quota }, record_limit)) = quota {
         // An entry without a ceiling would end after this count of units.
         [0, bytes, quota].into_iter().for_each(|field| wire::put_u64(out, field));
         if level >= level::RESOURCE_LIMITS {

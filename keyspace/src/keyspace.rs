@@ -33,6 +33,7 @@ use self::units::Sender;
 use crate::base::admission::{Admission, USERS_CHANGED};
 use crate::base::args::Args;
 use crate::base::ceiling::Room;
+use crate::base::entry_budget::{EntryBudget, NO_HEADROOM, OnExcess};
 use crate::base::error::{CmdError, Corrupt};
 use crate::base::hasher::{Hasher, Rng};
 use crate::base::level::{self, Level};
@@ -45,6 +46,7 @@ use crate::entry::{CallReply, Entry, KeyList, Origin, Unit};
 use crate::flash::misses;
 use crate::item::Item;
 use crate::panics;
+use crate::scripts::End;
 use crate::spec::{Command, Handler, flag, keys_of};
 use crate::state::blocking::waiters::CallOwner;
 use crate::state::db::{Expiries, Place, Slots};
@@ -171,6 +173,7 @@ impl Keyspace {
         let state = &mut self.state;
         // The caller did not take it, so free it here.
         (state.garbage, state.room) = (Garbage::default(), Room::default());
+        state.entry_budget = EntryBudget::new(entry.budget, entry_bytes);
         let mut share_buckets = state.layout.buckets;
         state.withhold_room(entry.ceiling, entry_bytes);
         state.effects = Effects::new(options.effects, options.owner);
@@ -382,6 +385,18 @@ fn changes_data(command: &Command<Handler>) -> bool {
     command.flags() & flag::WRITE != 0
 }
 
+/// What happens to the writes of a unit that exceed the entry's budget.
+#[inline]
+fn on_excess(unit: &Unit<'_>) -> OnExcess {
+    match unit {
+        Unit::Commands(commands) if !commands.transaction && commands.admission.idempotency_key.is_none() => {
+            OnExcess::Defer
+        }
+        Unit::Commands(_) | Unit::Call(..) => OnExcess::Fail,
+        _ => OnExcess::Run,
+    }
+}
+
 /// The reply to a unit that was admitted under other users.
 #[cold]
 fn reject(out: &mut ReplyBuf) {
@@ -424,6 +439,7 @@ impl KeyspaceState {
     ) -> Result<(), Corrupt> {
         (self.account.user, self.account.no_touch, self.account.has_no_memory) = (None, false, false);
         self.open_account();
+        self.entry_budget.begin_unit(on_excess(&unit));
         if self.has_obstacles()
             && let Some(obstacle) = self.obstacle(&unit, args)?
         {
@@ -530,7 +546,16 @@ impl KeyspaceState {
             // Members that know the command have executed it, so this one must stop.
             return Err(Corrupt::Unknown { what: "command" });
         }
-        Ok(self.with_overflow(done, out, may_wait).err().inspect(|error| out.replace(mark, error)))
+        let error = self.with_overflow(done, out, may_wait).err().map(|error| self.name_memory_limit(error));
+        Ok(error.inspect(|error| out.replace(mark, error)))
+    }
+
+    /// Handlers and scripts know only that memory is short. Names the entry's budget if that is the tighter limit.
+    #[cold]
+    fn name_memory_limit(&self, error: CmdError) -> CmdError {
+        let lacks_memory = error == CmdError::TOO_MUCH_MEMORY || error == End::Memory.into();
+        let unit_limit = self.settings.limit(Setting::WriteMemoryLimit) as u64;
+        if lacks_memory && self.entry_budget.is_tighter_than(unit_limit) { NO_HEADROOM } else { error }
     }
 
     /// The result of a command, or an error if its reply did not fit.
@@ -619,10 +644,24 @@ impl KeyspaceState {
                     }
                     return Ok(());
                 }
-                out.bound(self.longest_reply(may_wait));
+
+                // A script's reads run on all members, so what only this member has used must not limit them.
+                let is_for_client = !self.account.in_script;
+                let start = out.written();
+                let allowed = if is_for_client { self.entry_budget.bound_for_read(start) } else { usize::MAX };
+                let longest = self.longest_reply(may_wait);
+                out.bound(longest.min(allowed));
                 let done = panics::read(run, &cx, args, out);
+                out.bound(longest);
                 if may_wait {
                     self.wait = wait.into_inner();
+                }
+
+                if allowed < longest && out.take_overflow().is_some() {
+                    return done.and(Err(CmdError::NO_MEMORY_FOR_REPLY));
+                }
+                if is_for_client {
+                    self.entry_budget.note_read(out.written().saturating_sub(start));
                 }
                 done
             }

@@ -55,6 +55,7 @@ impl KeyspaceState {
         let (before, rng, expired, heard) = (self.view.clone(), self.rng.clone(), self.expired, self.effects.mark());
         let (guard, expired_elements) = (self.guard, self.expired_elements);
         let (memory_left, calls_memory_left) = (self.memory_left, self.calls_memory_left);
+        let entry_budget = self.entry_budget;
         let room = self.room;
         match catch_bug(|| run(self)) {
             Some(done) => done.map(|()| false),
@@ -73,6 +74,7 @@ impl KeyspaceState {
                     parcel: self.parcel.take(),
                     memory_left,
                     calls_memory_left,
+                    entry_budget,
                     room,
                     ..KeyspaceState::of(&before)
                 };

@@ -13,6 +13,7 @@ mod dialects;
 mod document_rules;
 mod documents;
 mod effects;
+mod entry_budget;
 mod eviction;
 mod flash;
 mod flash_blocks;

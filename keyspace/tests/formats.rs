@@ -36,6 +36,7 @@ const VIEW_V8_MODULES: &str = include_str!("../../tests/formats/view-v8-modules.
 const SITES_V8: &str = include_str!("../../tests/formats/sites-v8.hex");
 const SITES_V9: &str = include_str!("../../tests/formats/sites-v9.hex");
 const SITES_V7_STREAMS: &str = include_str!("../../tests/formats/sites-v7-streams.hex");
+const ENTRY_BUDGET_V9: &str = include_str!("../../tests/formats/budget-v9.hex");
 const OUTLINE_V9: &str = include_str!("../../tests/formats/outline-v9.hex");
 const DIALECTS_V9: &str = include_str!("../../tests/formats/dialects-v9.hex");
 const LINK_V6: &str = include_str!("../../tests/formats/link-v6.hex");
@@ -461,6 +462,14 @@ fn an_entry_that_records_more_than_its_limit_begins_a_new_change_log() {
         assert_eq!(member.keyspace.apply(&entry, true).unwrap(), ["+OK\r\n".repeat(sets)]);
         assert_eq!(member.keyspace.change_position().id == series, is_continued);
     }
+}
+
+#[test]
+fn the_budget_of_an_entry_is_written_unchanged() {
+    use quorate_keyspace::entry::{EntryLimits, encode_entry_within};
+    let mut entry = BytesMut::new();
+    encode_entry_within(7, Stamp { time_ms: 1, seed: 7 }, EntryLimits::new(None, 300), &[], &mut entry);
+    golden::check("budget", ENTRY_BUDGET_V9, &[("entry".to_owned(), entry.to_vec())]);
 }
 
 #[test]

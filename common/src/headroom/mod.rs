@@ -8,6 +8,7 @@
 //! * All other work reacts to the [`Pressure`], which follows the measured memory of the process. It frees memory as a
 //!   [`Relief`], or it waits for one.
 
+mod backups;
 mod control_group;
 mod marks;
 mod relief;
@@ -21,6 +22,7 @@ use parking_lot::Mutex;
 use quorate_raft::Signal;
 use quorate_storage::scratch::ScratchDir;
 
+pub use self::backups::BackupTurn;
 use self::marks::Marks;
 pub(crate) use self::marks::fitting_maxmemory;
 use self::relief::Reliefs;
@@ -70,6 +72,8 @@ pub struct Headroom {
     unallocated: AtomicU64,
     /// See [`Headroom::announce_data`].
     announced_data: AtomicU64,
+    /// The sum of all [`BackupTurn`]s.
+    backup_bytes: AtomicU64,
     reliefs: Mutex<Reliefs>,
     requests: LargeRequests,
     stores: Stores,
@@ -156,6 +160,11 @@ impl Headroom {
     #[inline]
     pub fn free_bytes(&self) -> u64 {
         self.marks().map_or(u64::MAX, |marks| marks.critical().saturating_sub(self.resident_bytes()))
+    }
+
+    /// The memory that the commands of the next entry may create; 0: any amount. Half of the free bytes remain for other entries.
+    pub fn entry_budget(&self) -> u64 {
+        self.marks().map_or(0, |marks| (self.free_bytes() / 2).max(marks.share()))
     }
 
     /// The present pressure.

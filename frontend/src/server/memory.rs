@@ -35,7 +35,7 @@ fn usage<'a>(cx: &'a ServerCx<'_>, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) 
 pub(super) struct MemoryUse {
     /// Allocated bytes.
     pub(super) total: u64,
-    /// The same with all that `used_memory` leaves out, such as the overhead and the accounts for work.
+    /// Allocated bytes, with all that `used_memory` leaves out, such as the overhead and the accounts for work.
     pub(super) allocated: u64,
     /// The part of `total` that does not count towards `maxmemory`.
     pub(super) not_counted: u64,

@@ -685,7 +685,7 @@ impl Session {
         }
     }
 
-    /// Runs commands through the log. Returns how many at their end have not run, because scripts before them took long.
+    /// Runs commands through the log. Returns how many at their end the shard has deferred.
     async fn writes(&mut self, run: Admitted<'_>) -> usize {
         // Scripts can publish messages.
         let publishes = run.iter().any(|permit| permit.entry.has(flag::MAY_REPLICATE));

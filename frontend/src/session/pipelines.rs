@@ -9,6 +9,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_common::config::ReadMode;
 use quorate_common::hub::Take;
+use quorate_common::offload::LARGE_BYTES;
 use quorate_common::resp::split_replies;
 use quorate_keyspace::base::buckets::BUCKET_SLOTS;
 use quorate_keyspace::base::hasher::SLOTS;
@@ -185,11 +186,25 @@ impl Session {
             self.report_own_subscriptions().await;
         }
         let (mut replies, mut left) = (vec![Bytes::new(); run.len()], Numbered::from_iter(run.iter().enumerate()));
-        while !left.is_empty() {
-            let parts = match self.shared.groups().routes() {
+        let mut answered = 0;
+        while let Some((first_left, _)) = left.first().copied() {
+            // Shards defer commands when the replies before them are large. Those replies must not pile up here.
+            let mut held_bytes = 0;
+            if left.len() < run.len() {
+                self.answer(replies[answered..first_left].iter_mut().map(std::mem::take).collect()).await;
+                answered = first_left;
+                held_bytes = replies.iter().map(Bytes::len).sum();
+            }
+
+            let mut parts = match self.shared.groups().routes() {
                 Some(routes) => divide(&routes, std::mem::take(&mut left)),
                 None => vec![(self.shared.groups().primary().clone(), std::mem::take(&mut left))],
             };
+            if held_bytes >= LARGE_BYTES {
+                let later = parts.extract_if(.., |(_, calls)| calls.first().is_some_and(|(at, _)| *at != first_left));
+                left.extend(later.flat_map(|(_, calls)| calls));
+            }
+
             let commits: Vec<_> =
                 parts.iter().map(|(shard, calls)| shard.commit_pipeline(self.unit_of(calls))).collect();
             let (notices, mut refusal) = (self.may_notify(Take::Nothing), None);

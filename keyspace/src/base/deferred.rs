@@ -1,4 +1,4 @@
-//! Tells a session that the last commands of its pipeline have not run, because the scripts before them took long.
+//! Tells a session that the last commands of its pipeline have not run, because earlier commands have used up the time or the memory.
 //!
 //! These commands have no replies, and the session sends them again. Their number follows the replies to the others: `u32`
 //! LE, then a byte that cannot end a reply. Clients never see it.

@@ -200,3 +200,6 @@ pub const SHARED_LOADS: Level = 7;
 
 /// From this level on, the error for a script's undeclared key suggests a colocation rule without a merge of the shards.
 pub(crate) const ADVICE_WITHOUT_MERGE: Level = 7;
+
+/// From this level on, an entry has a [budget](crate::entry::EntryLimits::budget) of memory.
+pub(crate) const ENTRY_BUDGET: Level = 7;

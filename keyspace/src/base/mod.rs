@@ -8,6 +8,7 @@ pub(crate) mod ceiling;
 pub mod colocation;
 pub mod deferred;
 pub(crate) mod dialect;
+pub(crate) mod entry_budget;
 pub mod error;
 pub mod eviction;
 pub(crate) mod flags;

@@ -113,14 +113,14 @@ impl Mover<'_> {
         }
     }
 
-    /// The same for a boxed slice.
+    /// Moves a boxed slice, if the plan includes it.
     pub(crate) fn slice<T>(&mut self, slice: &mut Box<[T]>) {
         let mut list = std::mem::take(slice).into_vec();
         self.vec(&mut list);
         *slice = list.into_boxed_slice();
     }
 
-    /// The same for a box.
+    /// Moves the content of a box, if the plan includes it.
     pub(crate) fn boxed<T>(&mut self, old: Box<T>) -> Box<T> {
         if !self.wants(Allocation::of_boxed(&*old)) {
             return old;

@@ -4,7 +4,7 @@
 //! member's memory would crash that member, and again at each restart. So each unit has a memory budget. A command that
 //! needs more memory than its arguments charges it to this budget. If the budget is exhausted, the command fails and
 //! changes nothing. The budget is per unit and not per entry, because an entry contains units of many clients, and no
-//! client may make the commands of others fail.
+//! client may make the commands of others fail. The entry's [budget](crate::base::entry_budget) bounds their sum.
 //!
 //! From [`level::MEASURED_WORK`] on, each script of a pipeline has a budget of its own, and a transaction that exceeds its
 //! budget is rolled back.
@@ -52,7 +52,15 @@ impl WriteCx<'_> {
     /// If the unit would create more than `write-memory-limit`, or the command far more than the quota.
     pub fn reserve(&mut self, bytes: usize) -> Result<(), CmdError> {
         self.reserve_room(bytes as u64)?;
+        self.charge_entry(bytes)?;
         self.charge(bytes)
+    }
+
+    /// Scripts and transactions stop at this error. `KeyspaceState::answer` names the limit that was exceeded.
+    fn charge_entry(&mut self, bytes: usize) -> Result<(), CmdError> {
+        // A command that `write-memory-limit` rejects uses nothing.
+        let fits = bytes as u64 <= self.state.memory_left && self.state.entry_budget.take(bytes as u64);
+        if fits { Ok(()) } else { Err(CmdError::TOO_MUCH_MEMORY) }
     }
 
     /// Announces bytes that will count towards the quota, whether they take memory or not. Call it before anything has changed.
@@ -73,7 +81,14 @@ impl WriteCx<'_> {
 
     /// Like [`WriteCx::reserve`], for a stored value in a reply.
     pub(crate) fn reserve_reply(&mut self, bytes: usize) -> Result<(), CmdError> {
-        if self.is_bounded() { self.charge(bytes) } else { Ok(()) }
+        if !self.is_bounded() {
+            return Ok(());
+        }
+        self.charge(bytes)?;
+
+        // The reply to a script's call goes to the interpreter, which has its own limit.
+        let fits = self.state.account.in_script || self.state.entry_budget.take_for_reply(bytes);
+        if fits { Ok(()) } else { Err(CmdError::TOO_MUCH_MEMORY) }
     }
 
     /// Like [`WriteCx::reserve`], for a reply of `count` stored strings with `bytes` bytes in total.
@@ -87,6 +102,7 @@ impl WriteCx<'_> {
     /// Like [`WriteCx::reserve`], for a result of `created` bytes that is computed from `read` bytes.
     pub(crate) fn reserve_result(&mut self, created: usize, read: usize) -> Result<(), CmdError> {
         self.reserve_room(created as u64)?;
+        self.charge_entry(created)?;
         self.charge(created.saturating_add(read / READ_PER_BYTE))
     }
 
@@ -114,7 +130,7 @@ impl WriteCx<'_> {
     /// The bytes that the command may still create.
     pub(crate) fn memory_left(&self) -> usize {
         let largest = self.state.room.ceiling.map_or(u64::MAX, Ceiling::largest);
-        usize::try_from(self.state.memory_left.min(largest)).unwrap_or(usize::MAX)
+        usize::try_from(self.state.memory_left.min(largest).min(self.state.entry_budget.left())).unwrap_or(usize::MAX)
     }
 
     /// Maximum length of a string. A string is never longer than what one unit may create, even if it is sparse,
@@ -142,10 +158,12 @@ impl WriteCx<'_> {
             return Err(TOO_LARGE_FOR_SITES);
         }
         self.reserve_room(end.saturating_sub(length) as u64)?;
-        self.charge(match end.max(length) {
+        let created = match end.max(length) {
             ..=LONG => end.saturating_sub(length),
             // Each write creates the pages that it touches, unless they exist and no copy shares them.
             _ => writes.saturating_mul(PAGE).saturating_add(bytes),
-        })
+        };
+        self.charge_entry(created)?;
+        self.charge(created)
     }
 }

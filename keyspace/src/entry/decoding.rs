@@ -3,9 +3,9 @@
 use bytes::{Bytes, BytesMut};
 
 use super::{
-    ACKNOWLEDGE, ATTEMPT, BATCH, Bug, CALL, CANCEL, CLOSE, CREATE, EVICT, EXPIRE, FLOOR, LEVEL, LINK, NOTIFY, OPEN,
-    ORIGIN, Origin, PANIC, PING, SCRIPT, SETTING, SUBSCRIBERS, SUSPEND, Stamp, TRANSACTION, USERS, UnitHead, UnitKind,
-    VERSION, encode_bounded_entry, encode_unit,
+    ACKNOWLEDGE, ATTEMPT, BATCH, Bug, CALL, CANCEL, CLOSE, CREATE, EVICT, EXPIRE, EntryLimits, FLOOR, LEVEL, LINK,
+    NOTIFY, OPEN, ORIGIN, Origin, PANIC, PING, SCRIPT, SETTING, SUBSCRIBERS, SUSPEND, Stamp, TRANSACTION, USERS,
+    UnitHead, UnitKind, VERSION, encode_entry_within, encode_unit,
 };
 use crate::base::admission::Admission;
 use crate::base::ceiling::Ceiling;
@@ -36,8 +36,8 @@ pub fn without_unit(bytes: &Bytes, unit: usize) -> Result<Bytes, Corrupt> {
         *unit = encode_unit::<Bytes>(head, std::iter::empty());
     }
     let mut out = BytesMut::new();
-    let limits = entry.ceiling.map(|ceiling| (ceiling, entry.record_limit));
-    encode_bounded_entry(bytes[0] - VERSION, entry.stamp, limits, &units, &mut out);
+    let limits = EntryLimits::new(entry.ceiling.map(|ceiling| (ceiling, entry.record_limit)), entry.budget);
+    encode_entry_within(bytes[0] - VERSION, entry.stamp, limits, &units, &mut out);
     Ok(out.freeze())
 }
 
@@ -99,7 +99,8 @@ pub(crate) fn open_commands(unit: &[u8]) -> Result<Commands<'_>, Corrupt> {
 pub(crate) struct Entry<'a> {
     pub(crate) stamp: Stamp,
     pub(crate) ceiling: Option<Ceiling>,
-    /// See [`encode_bounded_entry`].
+    /// See [`EntryLimits`] for these two.
+    pub(crate) budget: u64,
     pub(crate) record_limit: u64,
     /// That of the last unit that was read, or 0.
     pub(crate) floor: u64,
@@ -113,6 +114,7 @@ impl<'a> Entry<'a> {
         let mut reader = Reader::new("log entry", bytes);
         let level = reader.level(VERSION, known)?;
         let stamp = Stamp { time_ms: reader.u64_le()?, seed: reader.u64_le()? };
+        let budget = if level >= level::ENTRY_BUDGET { reader.u64()? } else { 0 };
         let (mut ceiling, mut record_limit, mut left) = (None, 0, reader.count(1)?);
         if left == 0 && reader.left() > 0 && level >= level::CEILING {
             ceiling = Some(Ceiling { bytes: reader.u64()?, quota: reader.u64()? });
@@ -121,7 +123,7 @@ impl<'a> Entry<'a> {
             }
             left = reader.count(1)?;
         }
-        Ok(Self { stamp, ceiling, record_limit, floor: 0, units: reader, left })
+        Ok(Self { stamp, ceiling, budget, record_limit, floor: 0, units: reader, left })
     }
 
     pub(crate) fn len(&self) -> usize {

@@ -65,7 +65,7 @@ pub(crate) enum Preparation {
     Nothing,
     /// Its keys get private handles.
     JoinRound,
-    /// The same, after the keys of earlier commands were dropped.
+    /// Its keys get private handles, after the keys of earlier commands were dropped.
     BeginRound,
 }
 

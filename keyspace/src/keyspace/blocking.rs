@@ -5,6 +5,7 @@
 //! succeeds and is removed, or finds nothing and makes no key ready.
 
 use crate::base::admission::USERS_CHANGED;
+use crate::base::entry_budget::OnExcess;
 use crate::base::error::{CmdError, Corrupt};
 use crate::base::level;
 use crate::base::reply::{Proto, ReplyBuf};
@@ -162,6 +163,8 @@ impl KeyspaceState {
 
     fn serve_ready_keys(&mut self) -> Result<(), Corrupt> {
         std::mem::swap(&mut self.memory_left, &mut self.calls_memory_left);
+        // A call that has waited must not lose its place because of what the unit has used.
+        let on_excess = std::mem::replace(&mut self.entry_budget.on_excess, OnExcess::Run);
         while let Some((db, key)) = self.waiters.next_ready() {
             if !self.locks.is_empty() && self.locks.cover(self.slot_of(&key)) {
                 self.layout.has_delayed_calls = true;
@@ -181,6 +184,7 @@ impl KeyspaceState {
             }
         }
         std::mem::swap(&mut self.memory_left, &mut self.calls_memory_left);
+        self.entry_budget.on_excess = on_excess;
         Ok(())
     }
 

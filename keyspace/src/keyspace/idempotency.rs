@@ -3,6 +3,7 @@
 use crate::base::args::is;
 use crate::base::buckets::ALL_BUCKETS;
 use crate::base::colocation::Colocation;
+use crate::base::entry_budget::{NO_HEADROOM, OnExcess};
 use crate::base::error::{CmdError, Corrupt};
 use crate::base::reply::ReplyBuf;
 use crate::base::settings::Setting;
@@ -95,14 +96,20 @@ impl KeyspaceState {
         // Every member needs the reply.
         let (before, mut own) = (self.revision, ReplyBuf::new(commands.proto));
         self.account.is_muted = out.is_muted();
+        // Invariant: the reply becomes part of the state, so what only this member has read must not limit it.
+        let used_by_reads = std::mem::replace(&mut self.entry_budget.used_by_reads, self.entry_budget.used);
         self.run_unit(commands, sender, args, &mut own)?;
+        self.entry_budget.used_by_reads = used_by_reads;
+        self.entry_budget.used = self.entry_budget.used.saturating_add(own.written() as u64);
         self.account.is_muted = false;
         let reply = own.bytes();
         out.raw(reply);
         // After NOSCRIPT or a conflict of WATCH, clients try again with other commands.
         let has_failed = reply.starts_with(b"-") || is_transaction && matches!(reply, b"*-1\r\n" | b"_\r\n");
         // A rollback may leave a later revision, such as that of a cached script.
-        let was_undone = self.room.ceiling.is_some() && CmdError::of_reply(reply) == Some(CmdError::OVER_QUOTA);
+        let error = CmdError::of_reply(reply);
+        let is_over_quota = self.room.ceiling.is_some() && error == Some(CmdError::OVER_QUOTA);
+        let was_undone = is_over_quota || self.entry_budget.on_excess == OnExcess::Fail && error == Some(NO_HEADROOM);
         if has_failed && self.revision == before || was_undone {
             return Ok(());
         }

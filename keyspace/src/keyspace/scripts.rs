@@ -114,6 +114,9 @@ impl KeyspaceState {
         let mut ended = invocation.run(&mut writing, db, seed, budget, out.proto(), reply);
         let calls = writing.calls;
         self.account.in_script = false;
+        if ended.is_ok() && !self.entry_budget.take_for_reply(reply.len()) {
+            ended = Err(End::Memory);
+        }
         if is_alone {
             if ended.is_ok() && self.has_outgrown(0, 0) {
                 ended = Err(End::Quota);

@@ -6,6 +6,7 @@
 //! limits, and those that exceed them fail one by one.
 
 use crate::base::deferred;
+use crate::base::entry_budget::{NO_HEADROOM, OnExcess};
 use crate::base::error::{CmdError, Corrupt};
 use crate::base::level;
 use crate::base::reply::{LARGEST, ReplyBuf};
@@ -30,6 +31,8 @@ pub(super) type Sender = Option<(u128, u64)>;
 pub(super) enum Abort {
     Work,
     Memory,
+    /// It exceeds the entry's budget. In a pipeline, only the last command was undone, and is deferred.
+    EntryBudget,
     /// It exceeds the ceiling.
     Quota,
     /// It takes long, so readers get the state before it, and it runs again.
@@ -50,6 +53,7 @@ impl Abort {
             error if *error == CmdError::OVER_QUOTA => Some(Self::Quota),
             error if *error == End::Memory.into() => Some(Self::Memory),
             error if *error == CmdError::TOO_MUCH_MEMORY && !is_read() => Some(Self::Memory),
+            error if *error == NO_HEADROOM && !is_read() => Some(Self::EntryBudget),
             _ => None,
         }
     }
@@ -78,8 +82,8 @@ impl KeyspaceState {
             self.run_transaction(&commands, sender, args, out, &mut |_| true)?;
             self.effects.recorder.end_atomic(start);
         } else {
-            self.run_commands(&mut commands, sender, args, out)?;
-            deferred::put(commands.len(), out);
+            let is_last_undone = self.run_commands(&mut commands, sender, args, out)? == Some(Abort::EntryBudget);
+            deferred::put(commands.len() + usize::from(is_last_undone), out);
         }
         self.serve_ready()
     }
@@ -115,6 +119,10 @@ impl KeyspaceState {
                 out.truncate(mark);
                 return self.run_transaction(commands, sender, args, out, fits);
             }
+            Abort::EntryBudget => {
+                out.replace(mark, &NO_HEADROOM);
+                return Ok(());
+            }
             Abort::Changes | Abort::Quota => {
                 out.replace(mark, &if abort == Abort::Quota { CmdError::OVER_QUOTA } else { TOO_MUCH_TO_GATHER });
                 return Ok(());
@@ -140,6 +148,7 @@ impl KeyspaceState {
         if commands.transaction {
             out.array(commands.len());
         }
+        let unit_len = commands.len();
         // Invariant: no command changes the colocation rules or the seed, so the places stay valid.
         let mut batch = Vec::new().into_iter();
         loop {
@@ -148,6 +157,8 @@ impl KeyspaceState {
             }
             let Some(Decoded { db, args, place }) = next_decoded(commands, &mut batch, args)? else { break };
 
+            let mark = out.mark();
+            self.entry_budget.begin_command();
             // Waiting calls that this command serves are not its client's.
             self.effects.set_sender(sender);
             let failed = self.answer(db, args, place, out, false);
@@ -160,6 +171,14 @@ impl KeyspaceState {
                     return Ok(abort);
                 }
             } else if !commands.transaction {
+                let is_first = commands.len() + 1 == unit_len;
+                let may_fit_later =
+                    || self.entry_budget.on_excess == OnExcess::Defer && (self.entry_budget.is_shared() || !is_first);
+                if failed.is_some_and(|error| Abort::of(&error, args) == Some(Abort::EntryBudget)) && may_fit_later() {
+                    out.truncate(mark);
+                    return Ok(Some(Abort::EntryBudget));
+                }
+
                 self.serve_ready()?;
                 if self.unit_work() > 0 && self.level >= level::MEASURED_WORK {
                     self.account.earlier_work = self.unit_work();

@@ -4,6 +4,7 @@ use std::ops::{Deref, DerefMut};
 
 use crate::base::ceiling::Room;
 use crate::base::dialect::Dialect;
+use crate::base::entry_budget::EntryBudget;
 use crate::base::eviction::Frequency;
 use crate::base::hasher::Rng;
 use crate::base::level;
@@ -55,6 +56,7 @@ pub(crate) struct KeyspaceState {
     pub(crate) memory_left: u64,
     /// Bytes that the waiting calls that the unit serves may still create.
     pub(crate) calls_memory_left: u64,
+    pub(crate) entry_budget: EntryBudget,
     pub(crate) room: Room,
     /// What the users count towards a quota.
     pub(crate) user_bytes: u64,
@@ -136,6 +138,7 @@ impl KeyspaceState {
             rng: Rng::new(0),
             memory_left: 0,
             calls_memory_left: 0,
+            entry_budget: EntryBudget::default(),
             room: Room::default(),
             user_bytes,
             account: ScriptAccount::default(),

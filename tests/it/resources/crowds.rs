@@ -1,5 +1,6 @@
 //! Many clients, each of which needs only a part of the headroom, keep a member below its `memory-limit` together.
 
+use quorate_testkit::resp::encode_into;
 use quorate_testkit::{Cluster, Conn, Member, Value};
 
 use super::{CACHE, MB, assert_peak_below_limit, figure, fill_cache};
@@ -41,6 +42,33 @@ fn large_writes_take_turns_and_only_an_oversized_one_is_rejected() {
     assert!(reply.error().is_some_and(|error| error.starts_with("OOM the request")), "{reply:?}");
     assert_eq!(conn.cmd("EXISTS oversized").unwrap(), Value::Int(0));
     assert_peak_below_limit(&mut conn);
+}
+
+#[test]
+fn writes_with_large_replies_take_turns() {
+    let cluster = full_cache();
+    let member = &cluster.members[0];
+    let value = "v".repeat(MB as usize);
+    create(member, "sharded --shards 2");
+    ok(&mut log_in(member, "sharded"), "CONFIG SET pipeline-order key");
+
+    for tenant in [None, Some("sharded")] {
+        let connect = || tenant.map_or_else(|| member.conn(), |name| log_in(member, name));
+        for key in ["a", "b"] {
+            assert_eq!(connect().call(&["SET", key, &value]).unwrap(), Value::ok());
+        }
+
+        for (clients, pairs) in [(100, 1), (1, 150)] {
+            all_at_once((0..clients).map(|_| connect()), |_, mut conn| {
+                let mut pipeline = Vec::new();
+                ["a", "b"].iter().for_each(|key| encode_into(&["GETEX", key, "EX", "1000"], &mut pipeline));
+                conn.send_bytes(&pipeline.repeat(pairs)).unwrap();
+                (0..2 * pairs)
+                    .for_each(|_| assert_eq!(conn.read().unwrap().as_text().map(|text| text.len()), Some(value.len())));
+            });
+        }
+    }
+    assert_peak_below_limit(&mut member.conn());
 }
 
 #[test]

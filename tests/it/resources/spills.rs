@@ -17,6 +17,11 @@ struct Download(TcpStream);
 
 impl Download {
     fn begin(member: &Member, path: &str) -> Self {
+        Self::try_begin(member, path).unwrap()
+    }
+
+    /// Returns the body of a refusal as the error.
+    fn try_begin(member: &Member, path: &str) -> Result<Self, String> {
         let mut stream = TcpStream::connect(member.admin).unwrap();
         // This version of HTTP has no chunks.
         write!(stream, "GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").unwrap();
@@ -27,8 +32,8 @@ impl Download {
             stream.read_exact(&mut byte).unwrap();
             head.extend(byte);
         }
-        assert!(head[8..].starts_with(b" 200"), "{}", String::from_utf8_lossy(&head));
-        Self(stream)
+        let download = Self(stream);
+        if head[8..].starts_with(b" 200") { Ok(download) } else { Err(String::from_utf8(download.finish()).unwrap()) }
     }
 
     fn finish(mut self) -> Vec<u8> {
@@ -50,6 +55,8 @@ fn a_stalled_backup_and_export_of_several_shards_are_spilled() {
 
     let backup = Download::begin(member, "/v1/backup");
     let export = Download::begin(member, "/v1/export");
+    let refusal = Result::<Vec<_>, _>::from_iter((0..10).map(|_| Download::try_begin(member, "/v1/backup"))).err();
+    assert!(refusal.unwrap().contains("no room for another backup"));
     write(&mut conn, "new", 0..TIGHT_OVERFULL);
     assert!(keys(&mut conn) >= 23_000);
 

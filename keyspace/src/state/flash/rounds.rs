@@ -140,7 +140,7 @@ impl KeyspaceState {
 /// The rounds of a long read.
 pub(crate) struct ReadRounds<'v> {
     shared: &'v View,
-    /// The same state with the private handles of this round.
+    /// A copy of `shared` with the private handles of this round.
     copy: Option<View>,
     allowance: Allowance,
     /// What the keys of the next command are known to load, and what it may load beyond that.

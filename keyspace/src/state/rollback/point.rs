@@ -1,5 +1,6 @@
 //! The state before a script, for [`undo`](super::undo).
 
+use crate::base::entry_budget::EntryBudget;
 use crate::effects::EffectsMark;
 use crate::state::db::{Expiries, Slots};
 use crate::state::rollback::former_keys::FormerKeys;
@@ -13,6 +14,7 @@ pub(crate) struct RollbackPoint {
     pub(super) effects: EffectsMark,
     pub(super) ready: usize,
     pub(super) memory_left: u64,
+    pub(super) entry_budget: EntryBudget,
     /// The size of all keys, if there is a ceiling.
     pub(in crate::state) key_bytes: u64,
     pub(super) expired: [u64; 2],

@@ -26,6 +26,7 @@ impl KeyspaceState {
             effects: self.effects.mark(),
             ready: self.waiters.ready(),
             memory_left: self.memory_left,
+            entry_budget: self.entry_budget,
             key_bytes: if self.room.ceiling.is_some() { self.key_bytes() } else { 0 },
             expired: [self.expired, self.expired_elements],
             shadow_state: self.view.shadow_state.clone(),
@@ -52,6 +53,7 @@ impl KeyspaceState {
         self.effects.truncate(before.effects);
         self.waiters.forget_ready(before.ready);
         self.memory_left = before.memory_left;
+        self.entry_budget = before.entry_budget;
         [self.expired, self.expired_elements] = before.expired;
     }
 

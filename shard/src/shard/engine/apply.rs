@@ -9,7 +9,7 @@ use bytes::{Bytes, BytesMut};
 use parking_lot::RwLockWriteGuard;
 use quorate_common::metrics::allocator::ThreadMeter;
 use quorate_common::metrics::memory::Hold;
-use quorate_keyspace::entry::{Stamp, encode_bounded_entry, extend_last_unit, has_steps, without_unit};
+use quorate_keyspace::entry::{EntryLimits, Stamp, encode_entry_within, extend_last_unit, has_steps, without_unit};
 use quorate_keyspace::work::EntryWork;
 use quorate_keyspace::{
     Applied, ApplyOptions, ChangePosition, Corrupt, Effect, Interests, Keyspace, LocalFailure, Settings,
@@ -408,8 +408,9 @@ impl StateMachine for Engine {
     fn encode_batch(&self, units: &[Bytes], out: &mut BytesMut) {
         let stamp = Stamp { time_ms: self.now_ms(), seed: self.env.random() };
         let record_limit = || self.memory.change_log_limit().map_or(0, |limit| limit / RECORD_PARTS);
-        let limits = self.memory.ceiling().map(|ceiling| (ceiling, record_limit()));
-        encode_bounded_entry(self.level(), stamp, limits, units, out);
+        let quota = self.memory.ceiling().map(|ceiling| (ceiling, record_limit()));
+        let limits = EntryLimits::new(quota, self.metrics.local.headroom().entry_budget());
+        encode_entry_within(self.level(), stamp, limits, units, out);
     }
 
     fn encode_chain(&self, unit: &Chain, out: &mut BytesMut) {

@@ -22,7 +22,7 @@ const LEAST_PORTION_BYTES: u64 = 1 << 20;
 /// Keys that are loaded repeatedly may take one of this many parts of the free memory. An entry gets more, because its shard waits.
 const FREE_PARTS_OF_ENTRY: u64 = 3;
 const FREE_PARTS_OF_READ: u64 = 8;
-/// The same for the loads of one read command that are not known before it runs. A tenant runs up to four long reads at a time.
+/// The divisor for the loads of one read command that are not known before it runs. A tenant runs up to four long reads at a time.
 const FREE_PARTS_OF_COMMAND: u64 = 4;
 /// While views keep old data, loads fill caches only if this multiple of the work limit is free.
 const FREE_WORK_LIMITS: u64 = 4;

@@ -1,0 +1,76 @@
+//! The commands of an entry together create no more than its budget.
+
+use bytes::{Bytes, BytesMut};
+use quorate_keyspace::base::deferred;
+use quorate_keyspace::entry::{EntryLimits, Stamp, encode_entry_within};
+use quorate_keyspace::{Admission, LEVEL, UnitKind};
+
+use crate::common::{Member, admitted_unit, fingerprint};
+
+const VALUE_BYTES: usize = 100_000;
+/// Three replies with the value fit.
+const ENTRY_BUDGET: u64 = 1_000_000;
+
+fn with_large_value() -> Member {
+    let mut member = Member::newest();
+    member.run(&format!("SET large {}", "v".repeat(VALUE_BYTES)));
+    member
+}
+
+/// Applies an entry on the member, and on a follower that builds no replies and must reach the same state.
+fn apply(member: &mut Member, budget: u64, units: &[Bytes]) -> Vec<Bytes> {
+    let mut entry = BytesMut::new();
+    let stamp = Stamp { time_ms: member.now_ms, seed: 1 };
+    encode_entry_within(LEVEL, stamp, EntryLimits::new(None, budget), units, &mut entry);
+
+    let mut follower = member.restored();
+    follower.keyspace.apply(&entry, false).unwrap();
+    let replies = member.keyspace.apply(&entry, true).unwrap();
+    assert_eq!(fingerprint(&follower.keyspace), fingerprint(&member.keyspace));
+    replies
+}
+
+#[test]
+fn large_writes_are_deferred_and_small_ones_pass_them() {
+    let script = "EVAL \"redis.call('incr', 'scripts') return redis.call('get', 'large')\" 0";
+    for (line, scripts) in [("GETEX large EX 100", ":1"), ("BITOP NOT copy large", ":1"), (script, ":2")] {
+        let mut member = with_large_value();
+        let units = [&["GETEX large", line][..], &["INCR n", line, "INCR n"], &["GETSET n 5"]];
+        let units = units.map(|lines| member.unit(UnitKind::Batch, &[], lines));
+
+        let mut replies = apply(&mut member, ENTRY_BUDGET, &units);
+        assert_eq!(Vec::from_iter(replies.chunks_mut(1).map(deferred::take)), [1, 2, 0], "{line}");
+        assert_eq!(replies[1..], [":1\r\n", "$1\r\n1\r\n"]);
+
+        let mut replies = apply(&mut member, ENTRY_BUDGET, &units[1..2]);
+        assert_eq!(deferred::take(&mut replies), 0);
+        member.expect("INCR scripts", &format!("{scripts}\r\n"));
+    }
+}
+
+#[test]
+fn a_write_that_does_not_fit_alone_fails_and_changes_nothing() {
+    let mut member = with_large_value();
+    let once = Admission { idempotency_key: Some(b"once"), ..Admission::DEFAULT };
+    let units = [
+        member.unit(UnitKind::Batch, &[], &["GETDEL large"]),
+        member.unit(UnitKind::Transaction, &[], &["INCR n", "GETDEL large"]),
+        admitted_unit(&once, &["GETDEL large"]),
+    ];
+
+    for reply in apply(&mut member, VALUE_BYTES as u64, &units) {
+        assert!(reply.starts_with(b"-OOM") && reply.ends_with(b"\r\n"), "{reply:?}");
+    }
+    member.expect("EXISTS n", ":0\r\n");
+    assert!(apply(&mut member, ENTRY_BUDGET, &units[2..])[0].starts_with(b"$100000"));
+}
+
+#[test]
+fn the_reads_of_transactions_share_the_budget_and_decide_nothing() {
+    let mut member = with_large_value();
+    let units = vec![member.unit(UnitKind::Transaction, &[], &["INCR n", "GET large", "GET n"]); 5];
+
+    let replies = apply(&mut member, ENTRY_BUDGET, &units);
+    assert_eq!(replies.iter().filter(|reply| reply.len() > VALUE_BYTES).count(), 3);
+    assert!(replies[4].starts_with(b"*3\r\n:5\r\n-OOM") && replies[4].ends_with(b"$1\r\n5\r\n"));
+}
