@@ -72,5 +72,7 @@ pub use signal::Signal;
 pub use skips::{Applying, SkipStatus, SkipStep, Skips, UnitId};
 pub use stream::{Binding, Duplex, PeerTls, Stream};
 pub use throttle::{RejectionThrottle, Throttle};
+#[cfg(madsim)]
+pub use transport::outages::drop_packets;
 pub use types::{GroupId, Member, MemberId};
 pub use unauthenticated::{Pending, Unauthenticated, network_of};

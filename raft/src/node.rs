@@ -427,7 +427,7 @@ impl Node {
         self.inner.transport.call_unless(to, service, body, timeout, over).await
     }
 
-    /// Like [`Self::call_unless`], for a body in pieces.
+    /// Like [`Self::call_unless`], for a client's request, whose body may be in pieces. The member should react at once.
     pub fn call_with_chain(
         &self,
         to: MemberId,
@@ -436,6 +436,7 @@ impl Node {
         timeout: Duration,
         over: impl Future<Output = String>,
     ) -> impl Future<Output = Result<Pieces, CallError>> {
+        self.inner.transport.await_answer(to);
         self.inner.transport.call_unless(to, service, body, timeout, over)
     }
 

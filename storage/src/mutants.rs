@@ -121,6 +121,18 @@ pub enum Mutant {
     PromiseAfterWithdrawal,
     /// A member forgets its promise when the leader's port refuses a connection.
     RefusalTakenAsProof,
+    /// A probe sends a single SYN.
+    SingleKnock,
+    /// After an outage, members wait for TCP's retransmission.
+    RetransmissionAwaited,
+    /// A deposed leader never learns that its entries are lost.
+    DiscardedStaysUnknown,
+    /// A voter's log grows between a canvass and its vote.
+    SupporterTakesEntries,
+    /// A canvass waits for a stalled voter.
+    CanvassAwaitsAll,
+    /// A restarted leader counts as alive.
+    RestartClearsSuspicion,
     /// A member reads its own replica after that has freed its data for a snapshot.
     VacantReplicaServes,
 }

@@ -2,7 +2,10 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
+
+use crate::types::Vote;
 
 /// Shared by the requests of one group and its watching task.
 #[derive(Default)]
@@ -13,6 +16,8 @@ pub(crate) struct Activity {
     may_sleep: AtomicBool,
     heard_term: AtomicU64,
     has_leader: AtomicBool,
+    /// The latest leader that has contacted this process, and the run of its own process.
+    leader_run: Mutex<Option<(Vote, u128)>>,
 }
 
 impl Activity {
@@ -41,6 +46,18 @@ impl Activity {
     /// The last term in which a leader has contacted this process.
     pub(crate) fn heard_term(&self) -> u64 {
         self.heard_term.load(SeqCst)
+    }
+
+    pub(crate) fn set_run_of(&self, leader: Vote, run: u128) {
+        let mut known = self.leader_run.lock();
+        if known.is_none_or(|(earlier, _)| earlier < leader) {
+            *known = Some((leader, run));
+        }
+    }
+
+    /// The run of the process that has won this leadership. No later run continues it.
+    pub(crate) fn run_of(&self, leader: Vote) -> Option<u128> {
+        self.leader_run.lock().filter(|(known, _)| *known == leader).map(|(_, run)| run)
     }
 
     pub(crate) fn set_has_leader(&self, has_leader: bool) {

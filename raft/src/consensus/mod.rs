@@ -3,6 +3,8 @@
 //! A write takes this path: `proposer` combines all waiting units into one entry, openraft appends it to `log_store`
 //! and sends it through `network`, and `state_machine` applies it once a majority has it. `lease` and `barrier` decide
 //! whether a read is current. `requests` answers the other members.
+//!
+//! `docs/internals/consensus.md` explains why leases and the fast failover are safe.
 
 pub(crate) mod activity;
 mod backlog;
@@ -11,9 +13,11 @@ pub(crate) mod catch_up;
 pub(crate) mod checkpoint;
 pub(crate) mod consistency;
 pub(crate) mod digests;
+mod discarded;
 pub(crate) mod disk_watch;
 pub(crate) mod followers;
 pub(crate) mod health;
+mod held_log;
 pub(crate) mod lease;
 pub(crate) mod log_store;
 pub(crate) mod marker;
@@ -185,6 +189,7 @@ impl Consensus {
             machine: machine.clone(),
             disk: disk.clone(),
             promise,
+            held_log: Arc::default(),
             lease: lease.clone(),
             round_trips: transport.round_trips(),
             catch_up: catch_up.clone(),
@@ -194,7 +199,15 @@ impl Consensus {
         Ok(Self {
             group,
             me,
-            proposer: Proposer::start(raft.clone(), machine, log.clone(), limits, interval, counters.clone()),
+            proposer: Proposer::start(
+                raft.clone(),
+                machine,
+                adapter.clone(),
+                log.clone(),
+                limits,
+                interval,
+                counters.clone(),
+            ),
             barrier: Barrier::start(raft.clone(), me, last_contact.clone(), barrier_timeout),
             activity,
             raft,

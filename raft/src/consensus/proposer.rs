@@ -2,28 +2,31 @@
 //! `backlog.rs` decides when the next one leaves.
 //!
 //! Only this file decides which result a caller gets. openraft answers `ForwardToLeader` only before it appends
-//! anything, so this answer proves that nothing happened. If an entry was discarded, has no answer, or the group
-//! stopped, the outcome is unknown.
+//! anything, so this answer proves that nothing happened. The log can prove that for a discarded entry (`discarded.rs`).
+//! If it does not, if an entry has no answer, or if the group stopped, the outcome is unknown.
 
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed, Ordering::SeqCst};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use bytes::{Bytes, BytesMut};
 use futures_util::FutureExt;
 use futures_util::task::AtomicWaker;
-use openraft::errors::ClientWriteError;
+use openraft::errors::{ClientWriteError, ForwardToLeader};
 use openraft::impls::ProgressResponder;
 use openraft::type_config::alias::OneshotReceiverOf;
+#[cfg(madsim)]
+use quorate_storage::mutants::{self, Mutant};
 use quorate_storage::wal::GroupLog;
 
-use crate::api::StateMachine;
+use crate::api::{BoxFuture, StateMachine};
 use crate::chain::Chain;
 use crate::config::Limits;
 use crate::consensus::backlog::{Backlog, Outcome, Proposal, Sent};
+use crate::consensus::discarded::last_possible_index;
 use crate::consensus::log_store::write_ahead;
-use crate::consensus::state_machine::RaftHandle;
+use crate::consensus::state_machine::{RaftHandle, StateMachineAdapter};
 use crate::counters::Counters;
 use crate::error::ProposeError;
 use crate::pressure::EntryInterval;
@@ -107,13 +110,14 @@ impl Proposer {
     pub(crate) fn start(
         raft: RaftHandle,
         machine: Arc<dyn StateMachine>,
+        adapter: StateMachineAdapter,
         log: GroupLog,
         limits: &Limits,
         interval: Arc<EntryInterval>,
         counters: Arc<Counters>,
     ) -> Self {
         let (gate, backlog) = (Arc::new(Gate::default()), Backlog::new(limits, interval));
-        spawn(Worker { raft, machine, log, counters, gate: gate.clone(), backlog: backlog.clone() }.run());
+        spawn(Worker { raft, machine, adapter, log, counters, gate: gate.clone(), backlog: backlog.clone() }.run());
         Self { backlog, gate }
     }
 
@@ -148,6 +152,7 @@ impl Drop for Proposer {
 struct Worker {
     raft: RaftHandle,
     machine: Arc<dyn StateMachine>,
+    adapter: StateMachineAdapter,
     log: GroupLog,
     counters: Arc<Counters>,
     gate: Arc<Gate>,
@@ -160,13 +165,38 @@ impl Drop for Worker {
     }
 }
 
-/// An entry that openraft has not answered yet.
+/// An entry whose callers have no answer yet.
 struct Proposed {
     batch: Vec<Proposal>,
     answer: OneshotReceiverOf<TypeConfig, Answer>,
     /// [`Gate::abandoned`] when it left.
     abandoned: u64,
+    /// An applied index before the entry's own, which openraft does not report.
+    follows: u64,
+    /// The search in the log, once openraft has discarded the entry.
+    search: Option<BoxFuture<Option<u64>>>,
     _counted: (Sent, InFlight),
+}
+
+impl Proposed {
+    /// Polls openraft's answer. A discarded entry that can never be committed counts as refused.
+    fn poll_answer(&mut self, raft: &RaftHandle, cx: &mut Context<'_>) -> Poll<Option<Answer>> {
+        let search = match &mut self.search {
+            Some(search) => search,
+            None => match ready!(self.answer.poll_unpin(cx)).ok() {
+                Some(Err(ClientWriteError::LogEntryDiscarded(_))) => {
+                    self.search.insert(Box::pin(last_possible_index(raft.clone(), self.follows)))
+                }
+                answer => return Poll::Ready(answer),
+            },
+        };
+
+        let is_lost = ready!(search.poll_unpin(cx)).is_some_and(|last| last <= self.follows);
+        #[cfg(madsim)]
+        let is_lost = is_lost && !mutants::on(Mutant::DiscardedStaysUnknown);
+        let error = if is_lost { ClientWriteError::ForwardToLeader } else { ClientWriteError::LogEntryDiscarded };
+        Poll::Ready(Some(Err(error(ForwardToLeader::empty()))))
+    }
 }
 
 impl Worker {
@@ -198,11 +228,13 @@ impl Worker {
             self.counters.proposals.fetch_add(batch.len() as u64, Relaxed);
             let (abandoned, (responder, answer)) =
                 (self.gate.abandoned.load(SeqCst), ProgressResponder::complete_only());
-            if let Some(entry) = self.encode(&mut batch).await
+            let entry = self.encode(&mut batch).await;
+            let follows = self.adapter.applied_index().unwrap_or(0);
+            if let Some(entry) = entry
                 && self.raft.client_write_ff(Data::App(entry), Some(responder)).await.is_ok()
             {
                 self.counters.in_flight.fetch_add(1, Relaxed);
-                return Some(Proposed { batch, answer, abandoned, _counted: (sent, in_flight) });
+                return Some(Proposed { batch, answer, abandoned, follows, search: None, _counted: (sent, in_flight) });
             }
             // openraft or the runtime has stopped, and nothing was appended.
             batch.into_iter().for_each(|waiting| drop(waiting.tx.send(Err(ProposeError::Stopped))));
@@ -214,8 +246,14 @@ impl Worker {
     fn poll_answers(&self, proposed: &mut Vec<Proposed>, cx: &mut Context<'_>) -> Poll<()> {
         self.gate.on_abandon.register(cx.waker());
         let abandoned = self.gate.abandoned.load(SeqCst);
+        let mut applied = 0;
         proposed.retain_mut(|entry| {
-            let answer = entry.answer.poll_unpin(cx);
+            entry.follows = entry.follows.max(applied);
+            let answer = entry.poll_answer(&self.raft, cx);
+            if let Poll::Ready(Some(Ok(response))) = &answer {
+                applied = response.log_id.index;
+            }
+
             if answer.is_pending() && entry.abandoned == abandoned {
                 return true;
             }
@@ -227,9 +265,9 @@ impl Worker {
                     // Each reply from this thread would take a system call to wake the other one.
                     Some(runtime) => {
                         let counters = self.counters.clone();
-                        runtime.spawn(async move { settle(batch, answer.ok(), &counters) });
+                        runtime.spawn(async move { settle(batch, answer, &counters) });
                     }
-                    None => settle(batch, answer.ok(), &self.counters),
+                    None => settle(batch, answer, &self.counters),
                 },
             }
             false
@@ -309,7 +347,6 @@ fn settle(batch: Vec<Proposal>, answer: Option<Answer>, counters: &Counters) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use openraft::errors::ForwardToLeader;
     use openraft::raft::ClientWriteResponse;
     use tokio::sync::oneshot;
 

@@ -16,6 +16,7 @@ use crate::codec::snapshot::Begin;
 use crate::consensus::activity::Activity;
 use crate::consensus::catch_up::CatchUp;
 use crate::consensus::disk_watch::{DiskWatch, HANGS};
+use crate::consensus::held_log::HeldLog;
 use crate::consensus::lease::Lease;
 use crate::consensus::log_store::write_ahead;
 use crate::consensus::promise::{BOUND, Promise};
@@ -38,6 +39,7 @@ pub(crate) struct Requests {
     pub(crate) machine: Arc<dyn StateMachine>,
     pub(crate) disk: Arc<DiskWatch>,
     pub(crate) promise: Arc<Promise>,
+    pub(crate) held_log: Arc<HeldLog>,
     pub(crate) lease: Arc<Lease>,
     pub(crate) round_trips: RoundTrips,
     pub(crate) activity: Arc<Activity>,
@@ -98,8 +100,9 @@ impl Requests {
         {
             return;
         }
-        let state = (first, requests, self.log.clone(), self.machine.clone(), answers.clone());
-        let input = futures_util::stream::unfold(state, |(first, mut requests, log, machine, answers)| async move {
+        let state = (first, requests, self.log.clone(), self.machine.clone(), self.held_log.clone(), answers.clone());
+        let input = futures_util::stream::unfold(state, |state| async move {
+            let (first, mut requests, log, machine, held_log, answers) = state;
             let request = match first {
                 Some(request) => request,
                 None => requests.recv().await?,
@@ -119,7 +122,10 @@ impl Requests {
             if let Some(Payload::Normal(Data::App(data))) = request.entries.last().map(|entry| &entry.payload) {
                 write_ahead(&log, data).await;
             }
-            Some((request, (None, requests, log, machine, answers)))
+            if !request.entries.is_empty() {
+                held_log.admit(request.vote).await;
+            }
+            Some((request, (None, requests, log, machine, held_log, answers)))
         });
         let mut output = std::pin::pin!(self.raft.stream_append(input));
         while let Some(next) = output.next().await {
@@ -164,6 +170,10 @@ impl RequestHandler for Requests {
         }
         self.activity.hear(request.vote.leader_id().term);
         self.catch_up.leader_committed(&request.vote, request.leader_commit.as_ref());
+    }
+
+    fn stream_opened(&self, first: &Append, run: u128) {
+        self.activity.set_run_of(first.vote, run);
     }
 
     fn append(self: Arc<Self>, requests: mpsc::Receiver<Append>, answers: Answers) -> BoxFuture<()> {

@@ -94,7 +94,7 @@ impl Siblings<Handle> {
                 (peer.run, peer.leads, has_changed) = (run, Leads::default(), true);
             }
             main.transport.ping_if_quiet(id, timings.election_min / QUIET_PARTS);
-            main.transport.check_silence(id, main.silence);
+            main.transport.check_silence(id, timings, main.silence);
             if run.is_some() && !std::mem::replace(&mut peer.is_asked, true) {
                 spawn(self.clone().poll(main.clone(), id, run, peer.leads.version));
             }

@@ -196,7 +196,7 @@ impl Watch {
         if !replica.is_dependent() {
             let leader = metrics.current_leader.filter(|leader| *leader != replica.me.member);
             self.quorum.check(&replica, &facts, leader);
-            leader.inspect(|leader| replica.transport.check_silence(*leader, replica.silence));
+            leader.inspect(|leader| replica.transport.check_silence(*leader, &replica.timings, replica.silence));
         }
         self.announce_commit(metrics);
         self.follow_leader(metrics);

@@ -13,6 +13,7 @@ use openraft_rt::MpscReceiver;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 
+use super::arrivals::Arrivals;
 use super::frame::{self, Frame, Kind, read_failure};
 use super::handshake::{FRAGMENTS, Refusal, Remote};
 use super::lanes::{Lane, Lanes, Outgoing, Queues};
@@ -77,7 +78,7 @@ pub(crate) struct Connection {
     budget: Arc<Semaphore>,
     waiting: Mutex<Option<BTreeMap<u64, Waiting>>>,
     next_request: AtomicU64,
-    last_received_at: AtomicU64,
+    pub(super) arrivals: Mutex<Arrivals>,
     /// No more requests can be sent.
     closed: AtomicBool,
     close: Notify,
@@ -101,7 +102,7 @@ impl Connection {
             budget: Arc::new(Semaphore::new(BUDGET_KIB)),
             waiting: Mutex::new(Some(BTreeMap::new())),
             next_request: AtomicU64::new(1),
-            last_received_at: AtomicU64::new(Instant::now().as_nanos()),
+            arrivals: Mutex::new(Arrivals::new(Instant::now())),
             closed: AtomicBool::new(false),
             close: Notify::new(),
             leaving: AtomicBool::new(false),
@@ -343,12 +344,12 @@ impl Connection {
 
     /// Records that data has arrived, if only a part of a frame.
     pub(super) fn record_received(&self) {
-        self.last_received_at.store(Instant::now().as_nanos(), Relaxed);
+        self.arrivals.lock().record(Instant::now());
     }
 
     /// Returns how long ago the last data arrived.
     pub(super) fn quiet_for(&self) -> Duration {
-        Duration::from_nanos(Instant::now().as_nanos().saturating_sub(self.last_received_at.load(Relaxed)))
+        self.arrivals.lock().last().elapsed()
     }
 
     /// Returns when the other side is silent for too long. If a connection works in one direction only, the side that
@@ -367,6 +368,7 @@ impl Connection {
         if self.quiet_for() >= time {
             let ping = frame::encode(Kind::Ping, 0, self.next_request.fetch_add(1, Relaxed), |_| {});
             self.lanes.push(Lane::Urgent, Outgoing::plain(ping));
+            self.arrivals.lock().await_answer();
         }
     }
 }

@@ -75,6 +75,8 @@ async fn dial(peer: &Peer, shared: &Shared, address: &str) -> Result<(Stream, Re
     let (me, to) = (shared.directory.me(), shared.directory.incarnation_of(peer.id));
     // Before anything else: what it accepts from here on crosses this dial.
     let hello = Hello::new(me, shared.run_id, peer.id, to, shared.last_accepted(peer.id));
+    #[cfg(madsim)]
+    super::outages::deliver_syn(address).await;
     let stream = TcpStream::connect(address).await?;
     stream::prepare(&stream);
     let security = &shared.security;

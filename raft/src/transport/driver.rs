@@ -41,7 +41,16 @@ impl NewConnection {
         let running = Running::new(&shared);
         shared.connection_changes.fetch_add(1, SeqCst);
         shared.connections_begun.fetch_add(1, SeqCst);
+
+        let run = connection.remote.run_id;
+        let has_restarted = peer.last_run.lock().replace(run).is_some_and(|before| before != run);
+        if has_restarted {
+            shared.suspicion.notify();
+        }
+
         let (reader, writer) = tokio::io::split(stream);
+        #[cfg(madsim)]
+        let reader = super::outages::LossyReader::new(reader, peer.address.lock().clone().unwrap_or_default());
         let ended = tokio::select! {
             biased;
             () = rare(connection.closed()) => Err(io::Error::other("this member closed it")),
@@ -74,7 +83,7 @@ async fn read<R: AsyncRead + Unpin>(
     shared: &Arc<Shared>,
 ) -> io::Result<()> {
     let mut frames = FrameReader::new(reader, shared.frame_limit, || connection.record_received());
-    let mut requests = Requests::new(peer.id, connection.remote.revision(), shared.clone(), connection.lanes.clone());
+    let mut requests = Requests::new(peer.id, connection.remote, shared.clone(), connection.lanes.clone());
     loop {
         for _ in 0..TURN {
             let Some(frame) = frames.next().await? else { return Ok(()) };

@@ -19,6 +19,9 @@ pub(crate) trait RequestHandler: Send + Sync + 'static {
     /// Called for each append request when it arrives, while earlier ones of its stream may still wait.
     fn append_arrived(&self, request: &Append, answers: &Answers);
 
+    /// Called with the first request of each append stream, and the run of the process that has sent it.
+    fn stream_opened(&self, _first: &Append, _run: u128) {}
+
     /// Answers the append requests of one stream in order. The first error ends the stream.
     fn append(self: Arc<Self>, requests: mpsc::Receiver<Append>, answers: Answers) -> BoxFuture<()>;
 

@@ -9,6 +9,7 @@
 //! around a broken link, and `suspicion` guesses which peers are gone.
 
 mod accept;
+mod arrivals;
 mod connection;
 mod dial;
 mod directory;
@@ -17,6 +18,8 @@ pub(crate) mod frame;
 mod handler;
 mod handshake;
 mod lanes;
+#[cfg(madsim)]
+pub(crate) mod outages;
 mod parts;
 mod peer;
 mod relay;
@@ -47,6 +50,7 @@ pub(crate) use self::shared::Security;
 use self::shared::{OnRefused, Shared};
 use crate::api::{Pieces, Service, ServiceId};
 use crate::chain::Chain;
+use crate::config::RaftTimings;
 use crate::error::CallError;
 use crate::runtime::{Instant, Spawner, spawn};
 use crate::services::{RELAY, service_fn};
@@ -238,10 +242,27 @@ impl Transport {
         self.shared.peer(id).and_then(|peer| peer.connection()).inspect(|connection| connection.ping_if_quiet(time));
     }
 
-    /// Call this regularly for a member that should keep sending. It becomes suspect if its machine is silent for `limit`.
-    pub(crate) fn check_silence(&self, id: MemberId, limit: Option<Duration>) {
-        if let Some((peer, limit)) = self.shared.peer(id).zip(limit) {
-            suspicion::check(&self.shared, peer, limit);
+    /// Call this regularly for a member that should keep sending. It becomes suspect if its machine is silent for `silence`.
+    pub(crate) fn check_silence(&self, id: MemberId, timings: &RaftTimings, silence: Option<Duration>) {
+        if let Some(peer) = self.shared.peer(id) {
+            suspicion::check(&self.shared, peer, timings, silence);
+        }
+    }
+
+    /// Records that a client waits for a member, so that a silence counts from now at the latest.
+    pub(crate) fn await_answer(&self, id: MemberId) {
+        if let Some(connection) = self.shared.peer(id).and_then(|peer| peer.connection()) {
+            connection.arrivals.lock().await_answer();
+        }
+    }
+
+    /// Records that another voter suspects a member. That voter has measured the outage, so the silence here counts from the last data.
+    pub(crate) fn share_suspicion(&self, id: MemberId) {
+        if let Some(peer) = self.shared.peer(id).filter(|peer| !peer.is_suspected())
+            && let Some(connection) = peer.connection()
+        {
+            connection.arrivals.lock().excuse_no_pause();
+            peer.changed.notify_waiters();
         }
     }
 
@@ -250,7 +271,7 @@ impl Transport {
         self.shared.peer(id).is_some_and(|peer| peer.is_suspected())
     }
 
-    /// Signals that a member has become suspect.
+    /// Signals that a member has become suspect, or has restarted.
     pub(crate) fn suspicion(&self) -> &Signal {
         &self.shared.suspicion
     }

@@ -67,6 +67,8 @@ pub(crate) struct Peer {
     pub(super) backoff: Mutex<DialBackoff>,
     /// When the last connection ended, or when this node first knew the peer.
     disconnected_since: Mutex<Instant>,
+    /// The run of its process on the last connection.
+    pub(super) last_run: Mutex<Option<u128>>,
     /// These two belong to `suspicion.rs`.
     pub(super) suspected_at: Mutex<Option<Instant>>,
     pub(super) is_probed: AtomicBool,
@@ -93,6 +95,7 @@ impl Peer {
                 pauses: Backoff::new(FIRST_PAUSE, LONGEST_PAUSE),
             }),
             disconnected_since: Mutex::new(Instant::now()),
+            last_run: Mutex::default(),
             suspected_at: Mutex::default(),
             is_probed: AtomicBool::new(false),
             round_trip: Mutex::default(),

@@ -11,6 +11,7 @@ use tokio::sync::{Semaphore, mpsc};
 
 use super::frame::{Frame, Kind, code};
 use super::handler::{Answers, Election, RequestHandler};
+use super::handshake::Remote;
 use super::lanes::Lanes;
 use super::parts;
 use super::shared::Shared;
@@ -29,8 +30,7 @@ const CALLS: usize = 1024;
 /// The requests that a peer has open on one connection.
 pub(super) struct Requests {
     from: MemberId,
-    /// The revision of the protocol that the peer supports.
-    revision: u8,
+    remote: Remote,
     shared: Arc<Shared>,
     lanes: Lanes,
     streams: BTreeMap<u64, mpsc::Sender<Append>>,
@@ -41,14 +41,14 @@ pub(super) struct Requests {
 }
 
 impl Requests {
-    pub(super) fn new(from: MemberId, revision: u8, shared: Arc<Shared>, lanes: Lanes) -> Self {
+    pub(super) fn new(from: MemberId, remote: Remote, shared: Arc<Shared>, lanes: Lanes) -> Self {
         let calls = BTreeMap::new();
         let room = Arc::new(Semaphore::new(parts::WAITING));
-        Self { from, revision, shared, lanes, streams: BTreeMap::new(), snapshots: BTreeMap::new(), calls, room }
+        Self { from, remote, shared, lanes, streams: BTreeMap::new(), snapshots: BTreeMap::new(), calls, room }
     }
 
     fn answers(&self, frame: &Frame) -> Answers {
-        Answers::new(self.lanes.clone(), self.revision, frame.group, frame.request)
+        Answers::new(self.lanes.clone(), self.remote.revision(), frame.group, frame.request)
     }
 
     /// Starts what a frame asks for. An error ends the connection.
@@ -108,6 +108,7 @@ impl Requests {
         if self.streams.len() >= OPEN_STREAMS {
             return Err("too many append streams are open");
         }
+        handler.stream_opened(&request, self.remote.run_id);
         let (tx, requests) = mpsc::channel(STREAM_DEPTH);
         let _ = tx.try_send(request);
         self.streams.insert(stream, tx);

@@ -62,7 +62,7 @@ pub(crate) struct Shared {
     /// How often a connection began or ended.
     pub(super) connection_changes: AtomicU64,
     pub(super) connections_begun: AtomicU64,
-    /// Notified when a peer becomes suspect.
+    /// Notified when a peer becomes suspect, or has restarted.
     pub(super) suspicion: Signal,
     pub(super) on_refused: Mutex<Vec<OnRefused>>,
     pub(super) rejections: Mutex<RejectionThrottle>,
@@ -100,6 +100,7 @@ impl Shared {
         if !peer.is_suspected() {
             *peer.suspected_at.lock() = Some(Instant::now());
             self.suspicion.notify();
+            peer.changed.notify_waiters();
         }
     }
 

@@ -1,40 +1,198 @@
-//! Guesses quickly whether a peer is gone: its port refuses connections, or its machine has fallen silent.
+//! Probes a peer that has fallen quiet, to tell a lost machine from a stalled process and from a short outage of the network.
+//!
+//! A probe sends a ping, and *knocks* until that is answered: it opens connections to the peer's port, and closes them again. Each knock is a
+//! new connection, because the kernel repeats a lost SYN only after a second.
+//!
+//! | the knocks | so | the probe |
+//! |---|---|---|
+//! | connect | the process stalls | waits, because an election would only add to the load |
+//! | fail for the whole silence | the machine seems to be gone | suspects the peer |
+//! | fail, and then connect | an outage has ended | replaces the connection, unless TCP resumes it soon |
+//!
+//! `dial.rs` also suspects a peer whose port refuses connections.
 //!
 //! Invariant: a suspicion decides only when an election is tried. Firewalls and proxies cause the same signs while the peer serves.
 
+use std::future::pending;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
-use tokio::net::TcpStream;
-use tokio::time::{sleep, timeout};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
+#[cfg(madsim)]
+use quorate_storage::mutants::{self, Mutant};
+use tokio::net::{TcpStream, lookup_host};
+use tokio::time::timeout;
 
+use super::connection::{Connection, SILENCE};
+use super::frame::Kind;
+use super::lanes::Lane;
 use super::peer::Peer;
 use super::shared::Shared;
-use crate::runtime::Instant;
+use crate::config::RaftTimings;
+use crate::runtime::{Instant, sleep};
 
 /// A silence lasts for at least this many round trips.
 const ROUND_TRIPS: u32 = 8;
+/// The knocks in each [`Probe::period`].
+const KNOCKS: u32 = 4;
+/// This many failed knocks in a row show an outage, and not just a lost packet.
+const KNOCKS_OF_OUTAGE: u32 = 2;
+/// The last knock leaves this long before the silence ends, so that its answer arrives in time on a local network.
+const LAST_KNOCK_LEAD: Duration = Duration::from_millis(3);
+/// Linux has repeated a lost segment once after this time and a round trip. The next attempt takes twice as long again.
+const FIRST_RETRANSMISSION: Duration = Duration::from_millis(220);
 
-/// Probes a peer that should have sent something by now. `limit` is the least silence that makes it suspect.
-pub(super) fn check(shared: &Arc<Shared>, peer: Arc<Peer>, limit: Duration) {
-    let limit = limit.max(ROUND_TRIPS * peer.round_trip());
-    if peer.quiet_for() >= limit / 2 && !peer.is_suspected() && !peer.is_probed.swap(true, SeqCst) {
-        shared.home.spawn(probe(shared.clone(), peer, limit));
+/// Probes a peer that should have sent something by now. Without a `silence`, the probe never suspects it.
+pub(super) fn check(shared: &Arc<Shared>, peer: Arc<Peer>, timings: &RaftTimings, silence: Option<Duration>) {
+    let least = ROUND_TRIPS * peer.round_trip();
+    let silence = silence.map(|silence| silence.max(least));
+    // However long the silence, a connection must resume before the election timeouts end.
+    let tolerable = timings.election_min.max(3 * timings.heartbeat).max(least);
+    let period = silence.unwrap_or(tolerable).min(tolerable) / 2;
+
+    if peer.quiet_for() >= period && !peer.is_suspected() && !peer.is_probed.swap(true, SeqCst) {
+        let probe = Probe { shared: shared.clone(), connection: peer.connection(), peer, period, silence };
+        shared.home.spawn(probe.run());
     }
 }
 
-/// The kernel accepts a connection even while the process stalls. An election would only add to its load.
-async fn probe(shared: Arc<Shared>, peer: Arc<Peer>, limit: Duration) {
-    let (began, time) = (Instant::now(), limit.saturating_sub(peer.quiet_for()).max(limit / 4));
-    peer.connection().inspect(|connection| connection.ping_if_quiet(Duration::ZERO));
+struct Probe {
+    shared: Arc<Shared>,
+    peer: Arc<Peer>,
+    connection: Option<Arc<Connection>>,
+    /// How long a peer may be quiet before a probe, and after a knock that has connected.
+    period: Duration,
+    silence: Option<Duration>,
+}
 
-    let address = peer.address.lock().clone().unwrap_or_default();
-    let has_answered = matches!(timeout(time, TcpStream::connect(address)).await, Ok(Ok(_)));
-    sleep(time.saturating_sub(began.elapsed())).await;
-
-    if !has_answered && peer.quiet_for() >= began.elapsed() {
-        shared.suspect(&peer);
+impl Probe {
+    async fn run(self) {
+        tokio::select! {
+            biased;
+            () = self.until_obsolete() => {}
+            () = self.examine() => {}
+        }
+        self.peer.is_probed.store(false, SeqCst);
     }
-    peer.is_probed.store(false, SeqCst);
+
+    /// Only the answer to a ping shows that both directions have resumed.
+    async fn until_obsolete(&self) {
+        match &self.connection {
+            Some(connection) => _ = connection.ask(Lane::Urgent, Kind::Ping, 0, Instant::now() + SILENCE, |_| {}).await,
+            None => self.peer.until(|peer| peer.is_connected() || peer.is_stopped() || peer.is_suspected()).await,
+        }
+    }
+
+    async fn examine(&self) {
+        let began = Instant::now();
+        let mut failed_knocks = self.knock_or_suspect(|| self.overdue_since().min(began)).await;
+
+        while failed_knocks < KNOCKS_OF_OUTAGE || self.connection.is_none() {
+            sleep(self.period).await;
+            let resumed = Instant::now();
+            failed_knocks = self.knock_or_suspect(|| resumed).await;
+        }
+
+        // The requests on a replaced connection fail, so TCP gets its first chance to deliver the ping.
+        sleep(began + FIRST_RETRANSMISSION + 2 * self.peer.round_trip() - Instant::now()).await;
+        #[cfg(madsim)]
+        if mutants::on(Mutant::RetransmissionAwaited) {
+            return;
+        }
+        if let Some(connection) = &self.connection {
+            tracing::info!(peer = self.peer.id, "replacing a connection that has not resumed after a network outage");
+            self.peer.backoff.lock().pauses.reset();
+            connection.break_off("a network outage has stalled the connection");
+        }
+    }
+
+    fn overdue_since(&self) -> Instant {
+        match &self.connection {
+            Some(connection) => connection.arrivals.lock().next_due(),
+            None => Instant::now() - self.peer.quiet_for(),
+        }
+    }
+
+    /// Knocks until the peer's machine answers, and suspects it when the silence has passed. Returns how many knocks have failed.
+    async fn knock_or_suspect(&self, silent_since: impl Fn() -> Instant) -> u32 {
+        let address = self.peer.address.lock().clone().unwrap_or_default();
+        // One lookup serves all knocks, because each takes a thread.
+        let resolved = resolve(address).boxed().shared();
+        let mut knocks = FuturesUnordered::new();
+        let mut sent = 0;
+
+        loop {
+            let number = sent;
+            sent += 1;
+            let knock = timeout(2 * self.period, resolved.clone().then(knock));
+            knocks.push(async move { knock.await.unwrap_or(false).then_some(number) });
+            #[cfg(madsim)]
+            if mutants::on(Mutant::SingleKnock) && number > 0 && !self.peer.is_suspected() {
+                knocks.clear();
+            }
+
+            let connected = async {
+                while let Some(knock) = knocks.next().await {
+                    if let Some(number) = knock {
+                        return number;
+                    }
+                }
+                pending().await
+            };
+            tokio::select! {
+                biased;
+                failed = connected => {
+                    if self.connection.is_some() {
+                        *self.peer.suspected_at.lock() = None;
+                    }
+                    return failed;
+                }
+                () = self.pause_or_suspect(&silent_since) => {}
+            }
+        }
+    }
+
+    /// Waits until the next knock is due. After the knock at the end of the silence, suspects the peer instead.
+    async fn pause_or_suspect(&self, silent_since: &impl Fn() -> Instant) {
+        let until_last_knock = || {
+            let silent_for = silent_since().elapsed().min(self.peer.quiet_for());
+            let silence = self.silence.filter(|_| !self.peer.is_suspected());
+            silence.map_or(Duration::MAX, |silence| silence.saturating_sub(silent_for + LAST_KNOCK_LEAD))
+        };
+
+        if until_last_knock().is_zero() {
+            sleep(LAST_KNOCK_LEAD.max(2 * self.peer.round_trip())).await;
+            if until_last_knock().is_zero() {
+                self.shared.suspect(&self.peer);
+            }
+            return;
+        }
+
+        // The suspicion of another member can move the start of the silence.
+        let since = silent_since();
+        tokio::select! {
+            biased;
+            () = sleep(until_last_knock().min(self.period / KNOCKS)) => {}
+            () = self.peer.until(|_| self.connection.is_some() && silent_since() < since) => {}
+        }
+    }
+}
+
+async fn resolve(address: String) -> Vec<SocketAddr> {
+    lookup_host(address).await.map(Iterator::collect).unwrap_or_default()
+}
+
+/// Returns whether a kernel accepts a connection, which it does even while the process stalls.
+async fn knock(addresses: Vec<SocketAddr>) -> bool {
+    for address in addresses {
+        #[cfg(madsim)]
+        super::outages::deliver_syn(&address.to_string()).await;
+        if TcpStream::connect(address).await.is_ok() {
+            return true;
+        }
+    }
+    false
 }

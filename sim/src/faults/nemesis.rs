@@ -43,6 +43,10 @@ async fn strike(run: &Arc<Run>, fault: Fault, chance: &mut Chance) {
         Fault::Partition => network::partition(run, chance),
         Fault::Reject => network::reject(run, &machine, chance),
         Fault::Reset => network::reset_some(run, &machine, chance),
+        Fault::Loss if chance.one_in(2) => {
+            let election_ms = run.plan.tuning.election_ms;
+            network::outage(run, &machine, chance.millis(election_ms / 2, 2 * election_ms));
+        }
         Fault::Loss => network::slow_network(run, chance),
         Fault::Kill => processes::down_for_a_while(&machine, chance),
         Fault::PowerCut => disks::power_cut(vec![machine], chance),

@@ -10,7 +10,7 @@ use tokio::time::sleep;
 use crate::faults::processes::later;
 use crate::plan::chance::Chance;
 use crate::record::trace::{Impairment, Lane};
-use crate::world::machine::Machine;
+use crate::world::machine::{Machine, PEER_PORT};
 use crate::world::run::{CLIENTS, Run};
 
 pub fn set_link(from: NodeId, to: NodeId, cut: bool) {
@@ -114,6 +114,14 @@ pub fn partition(run: &Arc<Run>, chance: &mut Chance) {
         }
         run.record_fault(format!("network: end of {shape}"));
     });
+}
+
+/// Drops all packets between a machine and the other members. Unlike after a cut, TCP then resumes as late as on Linux.
+pub fn outage(run: &Run, machine: &Machine, time: Duration) {
+    let Some(node) = machine.built() else { return };
+    run.record_fault(format!("network: the link of machine {} is down for {time:?}", machine.number));
+    machine.mark_impairment(Impairment::Network, time, "its link is down");
+    quorate_raft::drop_packets(node, machine.address(PEER_PORT), time);
 }
 
 /// Resets the connection between two machines. Only `one` notices that at once.

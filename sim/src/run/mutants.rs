@@ -812,6 +812,36 @@ pub const ROWS: &[MutantSpec] = &[
     scripted(Mutant::InKeyspace(InKeyspace::BlockChecksumIgnored), "a block's checksum is ignored", |plan| {
         play(plan, "a_flipped_bit_in_flash_stops_only_its_member");
     }),
+    scripted(Mutant::Inside(Inside::SingleKnock), "a probe sends a single SYN", |plan| {
+        play(plan, "an_outage_below_the_silence_causes_no_election");
+    }),
+    scripted(
+        Mutant::Inside(Inside::RetransmissionAwaited),
+        "after an outage, members wait for TCP's retransmission",
+        |plan| {
+            play(plan, "an_outage_of_the_leader_costs_no_client_an_error");
+        },
+    ),
+    scripted(
+        Mutant::Inside(Inside::DiscardedStaysUnknown),
+        "a deposed leader never learns that its entries are lost",
+        |plan| {
+            play(plan, "an_outage_of_the_leader_costs_no_client_an_error");
+        },
+    ),
+    scripted(
+        Mutant::Inside(Inside::SupporterTakesEntries),
+        "a voter's log grows between a canvass and its vote",
+        |plan| {
+            play(plan, "a_candidate_that_raises_the_term_wins");
+        },
+    ),
+    scripted(Mutant::Inside(Inside::CanvassAwaitsAll), "a canvass waits for a stalled voter", |plan| {
+        play(plan, "a_stalled_voter_delays_no_failover");
+    }),
+    scripted(Mutant::Inside(Inside::RestartClearsSuspicion), "a restarted leader counts as alive", |plan| {
+        play(plan, "a_leader_that_restarts_at_once_delays_no_failover");
+    }),
     scripted(Mutant::Inside(Inside::VoteBeforePromiseEnds), "a member votes before its promise has ended", rejections),
     scripted(Mutant::Inside(Inside::PromiseAfterWithdrawal), "a member promises again after a withdrawal", rejections),
     scripted(Mutant::Inside(Inside::RefusalTakenAsProof), "a refused connection ends a promise", rejections),

@@ -9,7 +9,7 @@ use crate::faults::network::{reset, set_links};
 use crate::record::history::{Act, Outcome};
 
 /// Until the connections have lasted, and the promises from before a restart have ended.
-const SETTLE_MS: u64 = 4000;
+pub(super) const SETTLE_MS: u64 = 4000;
 
 /// Clients wait for the promise after a kill, and for the silence after a cut.
 pub async fn a_lost_leader_is_replaced_within_one_election_timeout(s: Stage) -> ScenarioResult {

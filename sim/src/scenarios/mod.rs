@@ -15,6 +15,7 @@ mod eviction;
 mod failover;
 mod flash;
 mod headroom;
+mod hiccups;
 mod leaders;
 mod links;
 mod locks;
@@ -111,6 +112,21 @@ pub const ALL: &[Scenario] = &[
     scenario!(failover::doubts_unseat_no_leader),
     scenario!(failover::slow_disks_cause_few_elections),
     scenario!(failover::a_lost_follower_wakes_no_tenant),
+    scenario!(hiccups::an_outage_of_the_leader_costs_no_client_an_error, hiccups::with_default_timeouts),
+    scenario!(hiccups::an_outage_below_the_silence_causes_no_election, hiccups::with_default_timeouts),
+    scenario!(hiccups::an_outage_without_fast_failover_causes_no_election, |plan| {
+        hiccups::with_default_timeouts(plan);
+        plan.tuning.fails_over_fast = false;
+    }),
+    scenario!(hiccups::a_candidate_that_raises_the_term_wins, |plan| {
+        hiccups::with_default_timeouts(plan);
+        plan.tuning.election_ms = 230;
+    }),
+    scenario!(hiccups::a_stalled_voter_delays_no_failover, |plan| {
+        hiccups::with_default_timeouts(plan);
+        plan.machines = 5;
+    }),
+    scenario!(hiccups::a_leader_that_restarts_at_once_delays_no_failover, |plan| plan.tuning.election_ms = 10_000),
     scenario!(eviction::a_new_leader_does_not_evict_again),
     scenario!(reads::a_leader_with_a_longer_timeout_serves_no_stale_read),
     scenario!(reads::a_voter_that_restarts_with_a_shorter_timeout_keeps_its_promise, |plan| plan
