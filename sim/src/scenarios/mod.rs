@@ -20,6 +20,7 @@ mod leaders;
 mod links;
 mod locks;
 mod members;
+mod outcomes;
 mod panics;
 mod partitions;
 mod placement;
@@ -319,6 +320,10 @@ pub const ALL: &[Scenario] = &[
     scenario!(tenants::a_slow_write_does_not_delay_the_reads_of_its_tenant, Plan::use_tenant),
     scenario!(tenants::an_idle_tenant_does_not_keep_the_log_from_shrinking, |plan| plan.tuning.checkpoint_log_bytes =
         64 << 10),
+    scenario!(outcomes::a_write_gets_its_outcome_after_its_follower_was_paused, outcomes::tune),
+    scenario!(outcomes::a_write_gets_its_outcome_after_its_follower_was_cut_off, outcomes::tune),
+    scenario!(outcomes::a_write_gets_its_outcome_if_its_follower_lags_and_the_leader_dies, outcomes::tune),
+    scenario!(outcomes::a_write_gets_its_outcome_if_the_majority_is_late, outcomes::tune),
     scenario!(placement::replicas_move_back_and_forth_and_no_client_notices, |plan| {
         plan.use_tenant();
         plan.use_small_log();

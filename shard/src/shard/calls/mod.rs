@@ -33,9 +33,10 @@ use quorate_keyspace::{CallId, Effect, Level, Outcome, is_pop};
 use quorate_raft::{Pieces, Signal};
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::Notify;
 
 use connections::Connections;
+use writes::AwaitedWrite;
 pub use writes::{Fate, SentWrite};
 
 /// Pause before a member retries a proposal for its clients.
@@ -171,9 +172,13 @@ struct State {
     unacknowledged: usize,
     /// The group holds elements for a client until the next acknowledgement.
     is_held: bool,
-    /// The writes that this member has not applied yet, each with its epoch.
-    writes: BTreeMap<u64, (u64, oneshot::Sender<Fate>)>,
-    /// This member has not applied its next epoch in time, so writes do not wait for it.
+    /// The writes that this member has not applied yet.
+    writes: BTreeMap<u64, AwaitedWrite>,
+    /// The last epoch of this process that a leader has confirmed.
+    confirmed_epoch: u64,
+    /// The last epoch of this process that the log or a report has shown.
+    reached_epoch: u64,
+    /// The group rejects the epochs that this member knows, so writes go without one.
     is_behind: bool,
 }
 
@@ -185,6 +190,7 @@ impl State {
         if let Some(epoch) = self.epoch {
             self.is_behind &= before == self.epoch;
             self.has_begun = true;
+            self.reached_epoch = self.reached_epoch.max(epoch);
             self.proposed = self.proposed.split_off(&(epoch + 1));
         }
     }
@@ -201,6 +207,7 @@ pub struct Calls {
     owner: OnceLock<u128>,
     state: Mutex<State>,
     on_epoch: Notify,
+    on_confirmation: Signal,
     on_cancel: Notify,
     on_undelivered: Notify,
     on_outcome: Notify,
@@ -234,14 +241,14 @@ impl Calls {
         state.epoch == Some(epoch) || state.proposed.contains(&epoch)
     }
 
-    /// Waits until this member has applied an epoch that is not `seen`. Returns false after `timeout`.
+    /// Waits until this member has applied an epoch after `seen`. Returns false after `timeout`.
     pub async fn epoch_after(&self, seen: Option<u64>, timeout: Duration) -> bool {
         let opened = async {
             loop {
                 let changed = self.on_epoch.notified();
                 tokio::pin!(changed);
                 changed.as_mut().enable();
-                if self.epoch().is_some_and(|epoch| Some(epoch) != seen) {
+                if self.epoch() > seen {
                     return;
                 }
                 changed.await;
@@ -291,11 +298,11 @@ impl Calls {
                 Effect::Call { number, outcome } if is_new => self.settle(state, *number, outcome),
                 Effect::Reply { number, reply } => state.replied(*number, reply),
                 Effect::Epoch(epoch) if is_new => {
-                    state.settle_writes(u64::MAX, &Fate::NotDone);
+                    state.end_epochs_before(epoch.unwrap_or(u64::MAX));
                     self.open(state, *epoch);
                 }
                 // A report has shown a later epoch, in which writes may be on their way.
-                Effect::Epoch(Some(epoch)) => state.settle_writes(*epoch, &Fate::NotDone),
+                Effect::Epoch(Some(epoch)) => state.end_epochs_before(*epoch),
                 _ => {}
             }
         }
@@ -458,7 +465,7 @@ impl Calls {
                 _ => {}
             }
         }
-        state.settle_writes(u64::MAX, &Fate::Missed);
+        state.settle_writes(|_| true, &Fate::Missed);
         self.open(&mut state, None);
     }
 

@@ -112,10 +112,14 @@ impl Executor {
         let deadline = self.begin()?;
         // One epoch serves all clients that wait for one.
         let _opening = self.within_timeout(calls.opening_epoch.lock()).await.ok_or_else(|| self.too_late())?;
-        while calls.epoch().is_none_or(|epoch| Some(epoch) == seen) {
+        while calls.epoch() <= seen {
             let (epoch, keep) = self.engine.next_epoch();
             let unit = encode_open_unit(owner, epoch, keep);
             let opened = self.write_idempotent(&unit, deadline).await;
+            // Before its feed has begun, a member would miss the entries of its writes without noticing.
+            if opened.is_ok() && self.engine.is_informed() {
+                calls.confirm_epoch(epoch);
+            }
             // Opening a second epoch is harmless.
             let applied = async {
                 match opened {

@@ -25,7 +25,7 @@ impl Calls {
         let fate = Fate::Missed;
         #[cfg(madsim)]
         let fate = if mutants::on(Mutant::GapMeansNotRun) { Fate::NotDone } else { fate };
-        self.state.lock().settle_writes(u64::MAX, &fate);
+        self.state.lock().settle_writes(|write| !write.follows(report), &fate);
         self.catch_up(report, level);
     }
 

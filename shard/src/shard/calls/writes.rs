@@ -2,10 +2,15 @@
 //!
 //! Usually the leader's response brings the reply. If that is lost, the log shows whether the write has run. For this, each
 //! write carries a number and the epoch in which it was sent ([`Origin::once`](quorate_keyspace::Origin::once)).
+//!
+//! A member that lags may use an epoch as soon as the leader has confirmed it. Invariant: no entry before that epoch settles such
+//! a write. These entries may belong to the previous process, which has used the same numbers.
 
+use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use quorate_keyspace::snapshot::CallReport;
 use tokio::sync::oneshot;
 
 use super::{Calls, State};
@@ -31,6 +36,21 @@ pub struct SentWrite {
     fate: oneshot::Receiver<Fate>,
 }
 
+/// The other end of a [`SentWrite`].
+pub(super) struct AwaitedWrite {
+    epoch: u64,
+    /// A revision that the group had reached before the write was sent.
+    after_revision: u64,
+    fate: oneshot::Sender<Fate>,
+}
+
+impl AwaitedWrite {
+    /// Whether the entries after a report still show the outcome.
+    pub(super) fn follows(&self, report: &CallReport) -> bool {
+        report.revision < self.after_revision && report.epoch <= Some(self.epoch)
+    }
+}
+
 impl SentWrite {
     /// Waits until the log shows whether the write has run. This is certain once this member has applied its next
     /// epoch.
@@ -48,13 +68,35 @@ impl Drop for SentWrite {
 impl Calls {
     /// Begins a write. Returns `None` if this member has no epoch, or [is behind](Self::is_behind).
     pub fn begin_write(self: &Arc<Self>) -> Option<SentWrite> {
+        self.begin_write_after(0)
+    }
+
+    /// Like [`Calls::begin_write`], if the group is known to have reached a revision.
+    pub(super) fn begin_write_after(self: &Arc<Self>, after_revision: u64) -> Option<SentWrite> {
         let mut state = self.state.lock();
-        let epoch = state.epoch.filter(|_| !state.is_behind)?;
+        let epoch = state.latest_epoch().filter(|_| !state.is_behind)?;
         let (shown, fate) = oneshot::channel();
         state.last_number += 1;
         let number = state.last_number;
-        state.writes.insert(number, (epoch, shown));
+        state.writes.insert(number, AwaitedWrite { epoch, after_revision, fate: shown });
         Some(SentWrite { calls: self.clone(), epoch, number, fate })
+    }
+
+    /// Records that the entry of an epoch is committed.
+    pub(super) fn confirm_epoch(&self, epoch: u64) {
+        let mut state = self.state.lock();
+        // Otherwise a higher epoch could precede this one in the log.
+        if epoch == state.last_epoch {
+            state.confirmed_epoch = epoch;
+            state.is_behind = false;
+        }
+        drop(state);
+        self.on_confirmation.notify();
+    }
+
+    /// The epoch for the next write. This member may not have applied it yet.
+    pub(super) fn latest_epoch(&self) -> Option<u64> {
+        self.state.lock().latest_epoch()
     }
 
     /// Records that this member did not apply an epoch after `seen` in time.
@@ -63,7 +105,7 @@ impl Calls {
         state.is_behind |= state.epoch == seen;
     }
 
-    /// Whether this member lags so far that it did not apply its next epoch in time. Reset when it has applied one.
+    /// Whether this member lags so far that it did not apply its next epoch in time. Reset when it knows another one.
     pub fn is_behind(&self) -> bool {
         self.state.lock().is_behind
     }
@@ -80,21 +122,31 @@ impl Calls {
 }
 
 impl State {
+    fn latest_epoch(&self) -> Option<u64> {
+        if self.confirmed_epoch > self.reached_epoch { Some(self.confirmed_epoch) } else { self.epoch }
+    }
+
     /// Delivers the reply of an applied write.
     pub(super) fn replied(&mut self, number: u64, reply: &Bytes) {
-        if let Some((_, shown)) = self.writes.remove(&number) {
-            let _ = shown.send(Fate::Done(reply.clone()));
+        if let Entry::Occupied(write) = self.writes.entry(number)
+            && write.get().epoch <= self.reached_epoch
+        {
+            let _ = write.remove().fate.send(Fate::Done(reply.clone()));
         }
     }
 
-    /// Settles the writes that were sent before an epoch and were not applied.
-    pub(super) fn settle_writes(&mut self, before: u64, fate: &Fate) {
-        for (number, (epoch, shown)) in std::mem::take(&mut self.writes) {
-            if epoch < before {
-                let _ = shown.send(fate.clone());
-            } else {
-                self.writes.insert(number, (epoch, shown));
-            }
+    /// Handles an epoch in the log: the writes of the epochs that it ends can never run.
+    pub(super) fn end_epochs_before(&mut self, epoch: u64) {
+        if self.proposed.contains(&epoch) {
+            self.reached_epoch = self.reached_epoch.max(epoch);
+        }
+        let reached = self.reached_epoch;
+        self.settle_writes(|write| write.epoch < epoch && write.epoch <= reached, &Fate::NotDone);
+    }
+
+    pub(super) fn settle_writes(&mut self, is_settled: impl Fn(&AwaitedWrite) -> bool, fate: &Fate) {
+        for (_, write) in self.writes.extract_if(.., |_, write| is_settled(write)) {
+            let _ = write.fate.send(fate.clone());
         }
     }
 }
@@ -137,6 +189,21 @@ mod tests {
         next_epoch(&calls);
         assert_eq!((ran.fate().await, lost.fate().await), (Fate::Done(Bytes::from_static(b"+OK\r\n")), Fate::NotDone));
         assert!(calls.begin_write().unwrap().epoch > lost.epoch);
+    }
+
+    #[tokio::test]
+    async fn nothing_before_its_epoch_settles_the_write_of_a_member_that_lags() {
+        let calls = Arc::new(Calls::default());
+        calls.begin(7);
+        let (epoch, _) = calls.next_epoch(10);
+        calls.confirm_epoch(epoch);
+        let mut write = calls.begin_write_after(1000).unwrap();
+
+        calls.replaced(&snapshot(&[]), quorate_keyspace::LEVEL);
+        let of_previous_process = Effect::Reply { number: write.number, reply: Bytes::from_static(b":1\r\n") };
+        calls.applied(&[Effect::Epoch(Some(epoch + 5)), of_previous_process, Effect::Epoch(None)]);
+        calls.applied(&[Effect::Epoch(Some(epoch)), reply(&write)]);
+        assert_eq!(write.fate().await, Fate::Done(Bytes::from_static(b"+OK\r\n")));
     }
 
     #[test]

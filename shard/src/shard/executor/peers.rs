@@ -63,19 +63,17 @@ impl Executor {
             ))));
         }
         self.metrics.proxied.inc();
-        let lost = async {
-            let why = self.group.lost(leader).await;
+        let mut over = std::pin::pin!(async {
+            let why = tokio::select! {
+                biased;
+                why = self.group.lost(leader) => why,
+                () = self.overdue(deadline) => "no response in time".to_owned(),
+            };
+            // Also after a timeout: if this member was paused, the response may be waiting in its socket.
             if let Some(response_grace) = response_grace {
                 response_grace.await;
             }
             why
-        };
-        let mut over = std::pin::pin!(async {
-            tokio::select! {
-                biased;
-                why = lost => why,
-                () = self.overdue(deadline) => "no response in time".to_owned(),
-            }
         });
         let _turn = tokio::select! {
             biased;
