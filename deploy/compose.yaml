@@ -20,21 +20,21 @@ services:
   db1:
     <<: *member
     command: >-
-      serve --dir=/data --bind=0.0.0.0 --peer=0.0.0.0:17001 --admin=0.0.0.0:8001 --advertise-peer=db1:17001
+      serve --rebuild --dir=/data --bind=0.0.0.0 --peer=0.0.0.0:17001 --admin=0.0.0.0:8001 --advertise-peer=db1:17001
       --initial-members=db1:8001,db2:8001,db3:8001 --expected-group=${GROUP:-} --maxmemory=${MAXMEMORY:-0}
     volumes: ["db1:/data"]
     ports: ["127.0.0.1:7001:7001", "127.0.0.1:8001:8001"]
   db2:
     <<: *member
     command: >-
-      serve --dir=/data --bind=0.0.0.0 --peer=0.0.0.0:17001 --admin=0.0.0.0:8001 --advertise-peer=db2:17001
+      serve --rebuild --dir=/data --bind=0.0.0.0 --peer=0.0.0.0:17001 --admin=0.0.0.0:8001 --advertise-peer=db2:17001
       --initial-members=db1:8001,db2:8001,db3:8001 --expected-group=${GROUP:-} --maxmemory=${MAXMEMORY:-0}
     volumes: ["db2:/data"]
     ports: ["127.0.0.1:7002:7001", "127.0.0.1:8002:8001"]
   db3:
     <<: *member
     command: >-
-      serve --dir=/data --bind=0.0.0.0 --peer=0.0.0.0:17001 --admin=0.0.0.0:8001 --advertise-peer=db3:17001
+      serve --rebuild --dir=/data --bind=0.0.0.0 --peer=0.0.0.0:17001 --admin=0.0.0.0:8001 --advertise-peer=db3:17001
       --initial-members=db1:8001,db2:8001,db3:8001 --expected-group=${GROUP:-} --maxmemory=${MAXMEMORY:-0}
     volumes: ["db3:/data"]
     ports: ["127.0.0.1:7003:7001", "127.0.0.1:8003:8001"]

@@ -112,6 +112,7 @@ spec:
             - { name: data, mountPath: /data }
           args:
             - serve
+            - --rebuild
             - "--admin=0.0.0.0:8001"
             - "--advertise-peer=$(POD).quorate:17001"
             - "--bind=0.0.0.0"

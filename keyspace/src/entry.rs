@@ -4,11 +4,13 @@
 //! the group's level rejects its entries.
 
 mod decoding;
+mod growth;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
 pub(crate) use self::decoding::{Commands, Entry, KeyList, NO_COMMAND, Unit, open_commands};
 pub use self::decoding::{adoptions_of, has_steps, is_definition, is_step, without_unit};
+pub use self::growth::Growth;
 use crate::base::admission::Admission;
 use crate::base::ceiling::Ceiling;
 use crate::base::error::Corrupt;

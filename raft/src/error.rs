@@ -20,7 +20,7 @@ pub enum ProposeError {
     /// Too many units are waiting. Certainly not appended.
     #[error("too many proposals are waiting")]
     Overloaded,
-    /// This member leads, and its disk is full for the log. Certainly not appended.
+    /// This member leads, and its disk is full, or the disks of too many followers are. Certainly not appended.
     #[error("the disk has no room for the log")]
     NoRoom,
     /// The unit is too large. Certainly not appended.

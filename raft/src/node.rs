@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt, join_all};
 use quorate_storage::checkpoint::{CheckpointConfig, CheckpointError, CheckpointStore};
+use quorate_storage::space::{Loan, Reserve};
 use quorate_storage::wal::{SyncPolicy, Wal, WalError, WalStats};
 
 use crate::api::{Pieces, Service, ServiceId, StateMachine};
@@ -369,6 +370,17 @@ impl Node {
     /// Returns false if the disk has no room for the log. Reject writes then.
     pub fn has_room(&self) -> bool {
         self.inner.wal.has_room()
+    }
+
+    /// Keeps a reserve of disk space for checkpoints, and rejects writes before the disk is completely full. Call it before any
+    /// group starts.
+    pub fn keep_reserve(&self, reserve: Arc<Reserve>) {
+        self.inner.wal.keep_reserve(reserve);
+    }
+
+    /// Frees that reserve for a while, if the disk is full.
+    pub async fn borrow_reserve(&self) -> Option<Loan> {
+        crate::consensus::checkpoint::borrow(self.inner.wal.reserve()).await
     }
 
     /// Treats a hang of the state machines' file like one of the log. `pending` identifies its oldest operation in progress.

@@ -55,7 +55,7 @@ pub(super) struct Serve {
     #[arg(long, conflicts_with_all = ["initial-members", "join", "rebuild"])]
     bootstrap: bool,
     /// If the log or the checkpoint is damaged, remove this member from the cluster, set its data aside and join as a
-    /// new member; needs 'initial-members' or 'join'
+    /// new member; has no effect without 'initial-members' or 'join'
     #[arg(long)]
     rebuild: bool,
     /// Shut down cleanly at the end of standard input
@@ -86,6 +86,11 @@ impl Serve {
         refuse(problems).inspect_err(|_| warnings.iter().for_each(|warning| eprintln!("warning: {warning}")))?;
         let start = self.start(&settings)?;
         let mut reach = Reach::check(&settings, &start);
+        if self.rebuild && start == Start::Resume {
+            warnings.push(
+                "--rebuild has no effect without the cluster's addresses: set 'initial-members' or 'join'".into(),
+            );
+        }
         warnings.extend(settings.warnings());
         warnings.extend(check::overridden_password(&settings));
         warnings.extend(check::mistaken_folder(&settings));
@@ -159,9 +164,6 @@ impl Serve {
             (false, true) => Start::Form { members, rebuild: self.rebuild },
             (true, false) if self.rebuild => Start::Rebuild(join),
             (true, false) => Start::Join(join),
-            (true, true) if self.rebuild && !self.has_flag("join") && !self.has_flag("initial-members") => {
-                bail!("--rebuild needs the cluster's addresses: set --initial-members or --join")
-            }
             (true, true) => Start::Resume,
         })
     }

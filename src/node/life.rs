@@ -30,6 +30,7 @@ use quorate_storage::checkpoint::CheckpointConfig;
 use quorate_storage::disk::Disk;
 use quorate_storage::identity::DataDir;
 use quorate_storage::scratch::ScratchDir;
+use quorate_storage::space::Reserve;
 use quorate_storage::wal::{SyncPolicy, WalConfig};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -49,6 +50,7 @@ struct Bound {
     ports: Ports,
     /// Locked while the member runs: a second process would corrupt it.
     dir: DataDir,
+    reserve: Arc<Reserve>,
 }
 
 /// A member that has loaded its data.
@@ -78,6 +80,9 @@ pub(super) async fn bring_up<'a>(
         MIN_FLASH_BUDGET >> 20
     );
     let dir = DataDir::open(environment.disk(), &settings.dir())?;
+    let reserve = Reserve::open(environment.disk(), settings.dir());
+    // Even opening a checkpoint store writes to the disk.
+    let _loan = reserve.lend();
     let member = Member::new(settings.clone(), environment.env(), environment.tls(), stop.clone(), catalog().names());
     member.flash.use_disk(environment.disk());
     member.metrics.local.headroom().set_scratch_dir(ScratchDir::new(environment.disk(), settings.dir()));
@@ -85,7 +90,7 @@ pub(super) async fn bring_up<'a>(
     users::prepare(&default, &dir)?;
     // Before the member joins or creates a group.
     let ports = Ports::bind(default.clone()).await?;
-    let mut bound = Bound { member, default, ports, dir };
+    let mut bound = Bound { member, default, ports, dir, reserve };
     let started = tokio::select! {
         biased;
         () = stop.requested() => return Ok(None),
@@ -124,6 +129,7 @@ impl Bound {
             users::mark_seeding(&self.default, &self.dir)?;
         }
         let node = self.open_node(&found, opening.skips.clone(), environment).await?;
+        node.keep_reserve(self.reserve.clone());
         let flash = self.member.flash.clone();
         node.watch_file(move || flash.pending_transfer());
         let headroom = self.member.metrics.local.headroom().clone();

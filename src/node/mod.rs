@@ -132,7 +132,8 @@ pub async fn serve(
 ) -> anyhow::Result<()> {
     let mut tries = 0;
     let up = loop {
-        let error = match life::bring_up(&settings, start.clone(), environment, stop.clone()).await {
+        let attempt = rebuild::without_founding(&start, &settings.dir());
+        let error = match life::bring_up(&settings, attempt, environment, stop.clone()).await {
             Ok(up) => break up,
             Err(error) => error,
         };

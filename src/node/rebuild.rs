@@ -5,7 +5,8 @@
 //! member first. Then its data is set aside, and the directory joins as if it were empty.
 //!
 //! After an interruption, the next start with `--rebuild` continues. Invariants: it never changes an intact directory,
-//! nor one whose member the group needs for a majority.
+//! nor one whose member the group needs for a majority. It deletes nothing. A directory with data that was set aside never creates a
+//! cluster. So a supervisor may always pass the flag.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -22,11 +23,12 @@ use quorate_raft::NodeError;
 use quorate_shard::shard::flash::BLOCKS_DIR;
 use quorate_storage::codec::CodecError;
 use quorate_storage::disk::{Disk, OsDisk};
-use quorate_storage::identity::{DataDir, IdentityError};
+use quorate_storage::identity::{DataDir, IDENTITY_FILE, IdentityError};
+use quorate_storage::space::Reserve;
 use tokio::net::TcpListener;
 
 use super::identity::{self, LOG_DIR};
-use super::{MemberEnvironment, TENANTS};
+use super::{MemberEnvironment, Start, TENANTS};
 
 /// The parts to set aside, in this order. While the identity is in place, missing parts count as damage. Without the
 /// identity, a leftover log would be taken for that of the new member.
@@ -42,6 +44,9 @@ const PARTS: [&str; 10] = [
     "group-1.skipped",
     "IDENTITY",
 ];
+
+/// The name of a folder with data that was set aside, before its number.
+const ASIDE: &str = "damaged-";
 
 /// Advice for operators whose member stops because of damaged data.
 const ADVICE: &str = "To rebuild this member from the others, start it with --rebuild --join http://HOST:ADMIN-PORT of \
@@ -78,6 +83,22 @@ pub(super) fn advise_stopped(reason: &str) -> anyhow::Error {
     if disk { anyhow::anyhow!("{words}. {ADVICE}") } else { anyhow::anyhow!(words) }
 }
 
+/// Turns forming into joining, if a rebuild has emptied the directory. Its cluster may live on in members that are not listed, so
+/// even if all listed ones are empty, they must not create another.
+pub(super) fn without_founding(start: &Start, dir: &Path) -> Start {
+    let Start::Form { members, rebuild: true } = start else { return start.clone() };
+    let is_aside = |entry: fs::DirEntry| entry.file_name().to_string_lossy().starts_with(ASIDE);
+    let was_rebuilt = fs::read_dir(dir).into_iter().flatten().flatten().any(is_aside);
+    if !was_rebuilt || dir.join(IDENTITY_FILE).exists() {
+        return start.clone();
+    }
+
+    tracing::info!(
+        "this directory holds damaged data of a cluster, so the process only joins: to create a cluster, empty it"
+    );
+    Start::Rebuild(members.clone())
+}
+
 /// Makes the group remove the old member, then sets its data aside. Meanwhile the process answers on `admin_port`.
 pub(super) async fn rebuild(
     settings: &Settings,
@@ -90,7 +111,12 @@ pub(super) async fn rebuild(
     let dir = DataDir::open(Arc::new(OsDisk), &path)?;
     let old = identity::read(&dir).ok().flatten().map(|found| (found.cluster.to_string(), found.member));
     let id = old.as_ref().map(|(_, id)| id);
-    tracing::warn!(member = id, reason = why, "this member's data is damaged: rebuilding it from the other members");
+    tracing::warn!(
+        member = id,
+        reason = why,
+        "this member's data is damaged: rebuilding it from the other members. That needs a majority of intact members; \
+         without one, use 'quorate recover' or restore a backup"
+    );
     let access = Access::new(settings, environment.tls());
     let run = environment.env().random();
     let former = FormerSelf { identity: old, peer: settings.advertise_peer(), run };
@@ -101,7 +127,10 @@ pub(super) async fn rebuild(
         never = waiting::answer(&admin_port, environment.tls(), &waiting) => match never {},
     };
     removed.context("cannot rebuild this member; its data directory was not changed")?;
-    if let Some(aside) = set_aside(&path, why)? {
+    let loan = Reserve::open(Arc::new(OsDisk), path.clone()).lend();
+    let aside = set_aside(&path, why)?;
+    drop(loan);
+    if let Some(aside) = aside {
         tracing::warn!(aside = %aside.display(), "the damaged data was set aside: delete it when you no longer need it");
     }
     drop(dir);
@@ -113,7 +142,7 @@ fn set_aside(dir: &Path, why: &str) -> anyhow::Result<Option<PathBuf>> {
     if parts.is_empty() {
         return Ok(None);
     }
-    let mut names = (1..).map(|n| dir.join(format!("damaged-{n}")));
+    let mut names = (1..).map(|n| dir.join(format!("{ASIDE}{n}")));
     let free = |aside: &PathBuf| parts.iter().all(|part| !aside.join(part).exists());
     let aside = names.find(free).context("no free directory name is left")?;
     fs::create_dir_all(&aside).with_context(|| format!("cannot create {}", aside.display()))?;

@@ -143,6 +143,7 @@ impl<'a> Replicas<'a> {
             // An interrupted restore may have left a checkpoint without a log.
             environment.remove_dir(dir.clone()).await?;
         }
+        let _loan = self.node().borrow_reserve().await;
         environment.disk().create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
         let dependent = Dependent {
             number: id.number,

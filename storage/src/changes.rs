@@ -10,6 +10,7 @@ use std::sync::Arc;
 use bytes::{Buf, BufMut, Bytes};
 
 use crate::disk::{Disk, DiskFile};
+use crate::space::Leave;
 
 /// The first bytes of a segment, with the version of the format.
 const MAGIC: &[u8] = b"QCHANGES\x01";
@@ -222,6 +223,7 @@ impl Store {
         let step = if self.end == Some((first.series, first.previous)) { 1 } else { 2 };
         let number = self.segments.iter().map(|segment| segment.number + step).max().unwrap_or(1);
         self.disk.create_dir_all(&self.dir)?;
+        Leave::LastBytes.check(&*self.disk, &self.dir, first.commands.len() as u64)?;
         let first = Record { commands: Bytes::new(), ..first.clone() };
         Ok((Segment { number, first, bytes: 0, last: None }, self.disk.create(&self.path(number))?))
     }
@@ -239,6 +241,7 @@ impl Store {
     fn write(&mut self, pending: &mut Vec<u8>) -> io::Result<()> {
         // After an error, the next record begins another segment.
         if let (Some(file), Some(last)) = (self.file.take_if(|_| !pending.is_empty()), self.segments.last_mut()) {
+            Leave::LastBytes.check(&*self.disk, &self.dir, pending.len() as u64)?;
             file.write_at(pending, last.bytes)?;
             last.bytes += std::mem::take(pending).len() as u64;
             self.file = Some(file);

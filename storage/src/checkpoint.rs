@@ -58,8 +58,12 @@ pub use write::Writer;
 /// Maximum chunk bytes per row; most chunks fit into one. While sled rewrites a page it needs several times a row's
 /// size in memory and on disk: rows of 32 KB cost a gigabyte when measured.
 const PART_BYTES: usize = 12_000;
-/// Free disk space that checkpoints leave to the log.
+/// Free disk space that every checkpoint leaves, because a store that runs into a full disk fails.
 const RESERVED_BYTES: u64 = 4 << 20;
+/// Free disk space that a checkpoint leaves if the store grows. So a later one that shrinks the store always fits.
+const GROWTH_RESERVED_BYTES: u64 = 10 << 20;
+/// A full checkpoint may exceed the last one by this much without counting as growth: even an empty state has some chunks.
+const NO_GROWTH_BYTES: u64 = 64 << 10;
 const MANIFEST_VERSION: u8 = 2;
 const MAX_MANIFEST_BYTES: usize = 64 << 20;
 /// Format version of the epoch file.
@@ -177,10 +181,15 @@ impl Key {
     }
 }
 
-/// Checks that the disk has room for chunks of `bytes` in addition to the existing data.
-fn check_room(rows: &dyn Rows, bytes: u64) -> Result<(), CheckpointError> {
+/// The disk space that a full checkpoint of `bytes` leaves free, if it replaces one of `replaced_bytes`.
+fn reserved_by_full(bytes: u64, replaced_bytes: u64) -> u64 {
+    if bytes > replaced_bytes + NO_GROWTH_BYTES { GROWTH_RESERVED_BYTES } else { RESERVED_BYTES }
+}
+
+/// Checks that the disk has room for chunks of `bytes` in addition to the existing data, and `reserved_bytes` more.
+fn check_room(rows: &dyn Rows, bytes: u64, reserved_bytes: u64) -> Result<(), CheckpointError> {
     // Rows have headers, and pages are never quite full.
-    let wanted = RESERVED_BYTES + bytes + bytes / 2;
+    let wanted = reserved_bytes + bytes + bytes / 2;
     match rows.free_bytes() {
         Some(free) if free < wanted => Err(CheckpointError::NoRoom(free)),
         _ => Ok(()),
@@ -370,9 +379,9 @@ impl Group {
         })
     }
 
-    /// A store that runs into a full disk must be reopened, so check before writing.
-    fn check_room(&self) -> Result<(), CheckpointError> {
-        check_room(&*self.rows, 0)
+    /// The size of the chunks of the current checkpoint.
+    fn bytes(&self) -> u64 {
+        self.state.lock().directory.as_ref().map_or(0, |directory| directory.bytes)
     }
 
     /// Removes the rows of an abandoned checkpoint, which would count under the next epoch. Returns the current epoch.
@@ -518,7 +527,7 @@ impl CheckpointStore {
         if failed || self.rows.is_broken() {
             return self.begin_full(group);
         }
-        found.check_room()?;
+        check_room(&*self.rows, 0, GROWTH_RESERVED_BYTES)?;
         let mut writer = Writer::enter(self, &found, false)?;
         // Check that everything that this process has read or written is still there.
         let there = self.rows.resume().map_err(|error| found.write_error(error)).and_then(|()| match known {
@@ -556,7 +565,7 @@ impl CheckpointStore {
         if self.rows.disk_failed() || matches!(failed, Some(CheckpointError::Disk(_))) {
             return Err(failed.unwrap_or_else(|| found.write_error("an earlier write or sync failed".to_owned())));
         }
-        found.check_room()?;
+        check_room(&*self.rows, 0, RESERVED_BYTES)?;
         let epoch = found.committed()?.unwrap_or(0).max(known) + 1;
         if self.rows.is_damaged() {
             tracing::error!(
@@ -581,8 +590,6 @@ impl CheckpointStore {
     /// it removes others: most chunks change, or the store takes much more disk space than the data that remains.
     #[must_use]
     pub fn should_be_full_without(&self, group: u64, news: usize, chunks: usize, removed: &[u128]) -> bool {
-        let groups: Vec<_> = self.groups.lock().values().cloned().collect();
-        let held = |group: &Arc<Group>| group.state.lock().directory.as_ref().map_or(0, |directory| directory.bytes);
         let own = self.group(group);
         let freed: u64 = own.state.lock().directory.as_ref().map_or(0, |directory| {
             removed.iter().filter_map(|chunk| directory.chunks.get(chunk)).map(|chunk| chunk.bytes).sum()
@@ -590,8 +597,21 @@ impl CheckpointStore {
         // An incremental checkpoint writes each new row three times, and must remove each old one.
         let changed = news + removed.len();
         let mostly_changed = changed > 0 && changed * 2 >= chunks;
-        (mostly_changed || self.rows.has_outgrown(groups.iter().map(held).sum::<u64>().saturating_sub(freed)))
-            && self.check_room(held(&own).saturating_sub(freed)).is_ok()
+
+        // Only a new store gives space back for certain, so a nearly full disk tolerates less waste.
+        let live = self.bytes().saturating_sub(freed);
+        let needs_space = self.rows.free_bytes().is_some_and(|free| {
+            let stored = self.rows.disk_bytes();
+            free < GROWTH_RESERVED_BYTES || stored > free.max(2 * live)
+        });
+        (mostly_changed || needs_space || self.rows.has_outgrown(live))
+            && self.check_room(own.bytes().saturating_sub(freed)).is_ok()
+    }
+
+    /// The size of the chunks of all groups.
+    fn bytes(&self) -> u64 {
+        let groups: Vec<_> = self.groups.lock().values().cloned().collect();
+        groups.iter().map(|group| group.bytes()).sum()
     }
 
     /// Reads the last checkpoint to build its index.
@@ -661,7 +681,9 @@ impl CheckpointStore {
     /// # Errors
     /// [`CheckpointError::NoRoom`].
     pub fn check_room(&self, bytes: u64) -> Result<(), CheckpointError> {
-        check_room(&*self.rows, bytes)
+        // The size of the store needs locks, which a running checkpoint may hold.
+        check_room(&*self.rows, bytes, GROWTH_RESERVED_BYTES)
+            .or_else(|_| check_room(&*self.rows, bytes, reserved_by_full(bytes, self.bytes())))
     }
 
     /// Number of replaced rows of a group that are not yet removed.

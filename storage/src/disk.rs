@@ -45,6 +45,10 @@ pub trait Disk: Send + Sync + 'static {
     fn free_bytes(&self, _dir: &Path) -> Option<u64> {
         None
     }
+    /// The size of a directory's file system, if it is known.
+    fn total_bytes(&self, _dir: &Path) -> Option<u64> {
+        None
+    }
     /// Renames a file, replacing the destination.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// Removes a file.
@@ -121,6 +125,10 @@ fn direct(file: File) -> Arc<dyn DiskFile> {
 }
 
 impl Disk for OsDisk {
+    fn total_bytes(&self, dir: &Path) -> Option<u64> {
+        rustix::fs::statvfs(dir).ok().map(|facts| facts.f_blocks * facts.f_frsize)
+    }
+
     fn free_bytes(&self, dir: &Path) -> Option<u64> {
         rustix::fs::statvfs(dir).ok().map(|facts| facts.f_bavail * facts.f_frsize)
     }

@@ -13,6 +13,7 @@
 //! | [`segments`] | the durable blocks of a replica whose keys do not fit in memory |
 //! | [`flash`] | swap space for blocks to which no checkpoint refers |
 //! | [`scratch`] | temporary files for chunks that do not fit in memory |
+//! | [`space`] | which writers may use the last free bytes of a disk |
 //! | [`backup`] | the backup file format |
 //! | [`codec`] | versioned, size-limited, checksummed encoding of structs |
 //! | [`identity`] | the lock and the identity of a data directory |
@@ -30,5 +31,6 @@ pub mod memdisk;
 pub mod mutants;
 pub mod scratch;
 pub mod segments;
+pub mod space;
 mod splitmix;
 pub mod wal;

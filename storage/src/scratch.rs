@@ -10,10 +10,11 @@ use std::{fmt, io};
 use parking_lot::Mutex;
 
 use crate::disk::{Disk, DiskFile};
+use crate::space::Leave;
 
 /// A file has this name for a moment. A crash can leave it behind empty, and the next file replaces it.
 const NAME: &str = "scratch.tmp";
-/// Free disk space that these files leave to the log and the checkpoints.
+/// Free disk space that these files leave to the log and the checkpoints, even where the margin is smaller.
 const RESERVED_BYTES: u64 = 128 << 20;
 /// A container's memory includes the pages that are not written yet. So a file is synced after this many bytes.
 const SYNC_BYTES: u64 = 16 << 20;
@@ -54,7 +55,7 @@ impl ScratchDir {
                 let why = format!("only {} MB are free in {}", free >> 20, self.path.display());
                 Err(io::Error::new(io::ErrorKind::StorageFull, why))
             }
-            _ => Ok(()),
+            _ => Leave::Margin.check(&*self.disk, &self.path, bytes),
         }
     }
 }

@@ -21,6 +21,7 @@ use parking_lot::Mutex;
 
 use crate::disk::{Disk, DiskFile};
 use crate::flash::{PAGE, Pages};
+use crate::space::Leave;
 use crate::splitmix::mix;
 
 const SUFFIX: &str = ".blocks";
@@ -289,13 +290,49 @@ impl Segments {
         (1..=percent).rfind(|percent| copied(*percent).sum::<u64>() <= room).unwrap_or(0)
     }
 
+    /// Whether the disk has no more free space than its [margin](Leave::Margin).
+    pub fn is_disk_full(&self) -> bool {
+        Leave::Margin.check(&*self.disk, &self.config.dir, 0).is_err()
+    }
+
+    /// The space that cleaning may fill on a full disk, if the next checkpoint takes `checkpoint_bytes`.
+    pub fn last_room(&self, checkpoint_bytes: u64) -> u64 {
+        Leave::LastBytes.usable_bytes(&*self.disk, &self.config.dir).saturating_sub(checkpoint_bytes)
+    }
+
+    /// Like [`Segments::emptier_than`], but only the segments with the fewest blocks in use, as many as fit into `room`.
+    pub fn emptiest(&self, percent: u64, mut room: u64) -> Vec<Range<u64>> {
+        let mut found = self.emptier_than(percent);
+        let state = self.state.lock();
+        let used =
+            |addresses: &Range<u64>| state.segments.get(&id_of(addresses.start)).map_or(0, |segment| segment.used);
+
+        found.sort_by_key(used);
+        found.retain(|addresses| {
+            let fits = (1..=room).contains(&used(addresses));
+            room = room.saturating_sub(used(addresses));
+            fits
+        });
+        found.sort_by_key(|addresses| addresses.start);
+        found
+    }
+
+    /// The mirror may share its disk with the log.
+    fn check_mirror_room(&self, bytes: u64) -> io::Result<()> {
+        self.config.mirror.as_ref().map_or(Ok(()), |dir| Leave::Margin.check(&*self.disk, dir, bytes))
+    }
+
     /// Appends blocks, and returns their addresses. After an error, none of them is in use.
     pub fn write(&self, blocks: &[Vec<u8>]) -> io::Result<Vec<u64>> {
         let used: usize = blocks.iter().map(Vec::len).sum();
         let bytes = used.max(1).next_multiple_of(PAGE);
         let (first, file, mirror) = self.reserve(used as u64, bytes as u64)?;
-        let written = write_blocks(&*file, offset_of(first), blocks, bytes);
-        let is_mirrored = mirror.is_some_and(|mirror| write_blocks(&*mirror, offset_of(first), blocks, bytes).is_ok());
+        let written = Leave::LastBytes
+            .check(&*self.disk, &self.config.dir, bytes as u64)
+            .and_then(|()| write_blocks(&*file, offset_of(first), blocks, bytes));
+        let is_mirrored = mirror
+            .filter(|_| self.check_mirror_room(bytes as u64).is_ok())
+            .is_some_and(|mirror| write_blocks(&*mirror, offset_of(first), blocks, bytes).is_ok());
 
         let mut state = self.state.lock();
         state.written += bytes as u64;
@@ -374,6 +411,7 @@ impl Segments {
             for offset in (0..size).step_by(TRANSFER_BYTES) {
                 let buffer = &mut pages.aligned()[..TRANSFER_BYTES.min((size - offset) as usize)];
                 file.read_at(buffer, offset)?;
+                self.check_mirror_room(buffer.len() as u64)?;
                 mirror.write_at(buffer, offset)?;
             }
             self.state.lock().segments.entry(id).and_modify(|segment| segment.mirror = Some(mirror));

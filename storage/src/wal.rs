@@ -35,6 +35,7 @@ mod driver;
 mod error;
 mod format;
 mod inspect;
+mod margin;
 mod payload;
 mod recovery;
 mod segment;
@@ -140,11 +141,18 @@ struct Shared {
     no_room: AtomicBool,
     /// True if, in addition, little is left of the current segment.
     nearly_full: AtomicBool,
+    /// The unused part of the current segment.
+    left_bytes: AtomicU64,
+    margin: margin::Margin,
     /// Counts the beginning and the end of the work on each batch, so it is odd in between.
     steps: AtomicU64,
 }
 
 impl Shared {
+    fn has_room(&self) -> bool {
+        !self.no_room.load(Relaxed) && !self.margin.is_reached()
+    }
+
     /// Ends the log. Returns the error for all later callers.
     fn fail(&self, error: WalError) -> WalError {
         let mut state = self.state.lock();
@@ -258,6 +266,8 @@ fn prepare(
         ahead: ahead::Ahead::default(),
         no_room: AtomicBool::new(false),
         nearly_full: AtomicBool::new(false),
+        left_bytes: AtomicU64::new(0),
+        margin: margin::Margin::default(),
         steps: AtomicU64::new(0),
         config,
     };
@@ -326,12 +336,13 @@ impl Wal {
         self.handle.shared.state.lock().failed.clone()
     }
 
-    /// False if the disk had no room for the next segment at the last attempt: the caller should reject new proposals.
+    /// False if the disk had no room for the next segment at the last attempt, or only its [margin](Wal::keep_reserve) is left:
+    /// the caller should reject proposals that add data.
     /// The log keeps retrying. Meanwhile accepted operations go to the rest of the current segment, and then wait in
     /// the queue; none fails.
     #[must_use]
     pub fn has_room(&self) -> bool {
-        !self.handle.shared.no_room.load(Relaxed)
+        self.handle.shared.has_room()
     }
 
     /// A number for the batch that callers wait for, if any. It stays the same while the disk hangs. A full disk does not count.
@@ -339,7 +350,7 @@ impl Wal {
     pub fn pending_batch(&self) -> Option<u64> {
         let shared = &self.handle.shared;
         let steps = shared.steps.load(Relaxed);
-        (steps % 2 == 1 || self.has_room() && shared.state.lock().urgent > 0).then_some(steps)
+        (steps % 2 == 1 || !shared.no_room.load(Relaxed) && shared.state.lock().urgent > 0).then_some(steps)
     }
 
     /// Changes the sync policy. Entries acknowledged under a looser policy are synced soon.
@@ -665,14 +676,14 @@ impl GroupLog {
     /// As [`Wal::has_room`].
     #[must_use]
     pub fn has_room(&self) -> bool {
-        !self.handle.shared.no_room.load(Relaxed)
+        self.handle.shared.has_room()
     }
 
-    /// True if the log has room, or if more than a quarter of the current segment is left. That is enough for small
+    /// True if the log can grow, or if more than a quarter of the current segment is left. That is enough for small
     /// entries that must continue; the rest is reserved for votes and marks.
     #[must_use]
     pub fn has_reserve(&self) -> bool {
-        self.has_room() || !self.handle.shared.nearly_full.load(Relaxed)
+        !self.handle.shared.no_room.load(Relaxed) || !self.handle.shared.nearly_full.load(Relaxed)
     }
 
     /// The bytes of all groups that wait to be written.

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import yaml
 
-from common import BINARY, DEPLOY, ROOT, TOKEN, Case, run
+from common import BINARY, DEPLOY, ROOT, TOKEN, Case, get, run
 
 TOOLS = Path(sys.executable).parent
 
@@ -25,6 +25,35 @@ class Packages(Case):
         self.healthy()
         self.client(self.hosts[1], **client).set("greeting", "hello")
         self.assertEqual(self.client(self.hosts[2], **client).get("greeting"), b"hello")
+
+    def damage_log(self, host):
+        """Kills a member, and changes an entry that it has acknowledged. Returns its data directory."""
+        self.kill(host)
+        segment = min((self.dir / host).glob("**/quorate/wal/*.wal"))
+        place = segment.read_bytes().index(b"greeting")
+        with open(segment, "r+b") as file:
+            file.seek(place)
+            file.write(b"G")
+        return segment.parents[1]
+
+    def restart(self, host, **environment):
+        self.spawn(host, *self.processes[host].args, **environment)
+
+    def wait_logged(self, host, words):
+        self.wait(f"{host} logs '{words}'", lambda: words in (self.dir / f"{host}.log").read_text())
+
+    def assert_rebuilds(self, host, environment, **client):
+        # Damage at the very end of a log counts as an interrupted write.
+        writer = self.client(self.hosts[0], **client)
+        for number in range(3):
+            writer.set("later", number)
+            self.assertEqual(writer.wait(2, 0), 2)
+
+        data = self.damage_log(host)
+        self.restart(host, **environment)
+        self.wait("it is a new member", lambda: self.healthy()[host]["id"] > 3)
+        self.assertTrue((data / "damaged-1/wal").is_dir())
+        self.assertEqual(self.client(host, **client).get("greeting"), b"hello")
 
     def test_dockerfile(self):
         linter = ROOT / "tests/clients/node_modules/.bin/dockerfile-utils"
@@ -63,6 +92,29 @@ class Packages(Case):
             line = self.local(arguments.replace("$(POD)", f"quorate-{pod}"), host)
             self.spawn(host, BINARY, *line.split(), **secrets)
         self.assert_group_works(password=TOKEN)
+        self.assert_rebuilds(self.hosts[2], secrets, password=TOKEN)
+
+        # Without an intact majority, the damaged members keep their data.
+        damaged = {host: self.damage_log(host) for host in self.hosts[:2]}
+        for host, data in damaged.items():
+            self.restart(host, **secrets)
+            self.wait_logged(host, "cannot remove the old member yet")
+            self.assertFalse((data / "damaged-1").exists())
+
+        # Members that were interrupted after they had set their data aside create no second cluster.
+        for host in self.hosts[:3]:
+            self.kill(host)
+            data = self.dir / host / "data/quorate"
+            aside = data.rename(data.with_name("aside"))
+            data.mkdir()
+            aside.rename(data / "damaged-1")
+            (self.dir / f"{host}.log").unlink()
+        for host in self.hosts[:3]:
+            self.restart(host, **secrets)
+        for host in self.hosts[:3]:
+            self.wait_logged(host, "so the process only joins")
+            self.wait_logged(host, "cannot join the cluster yet")
+        self.assertEqual(list(self.dir.glob("*/data/quorate/IDENTITY")), [])
 
     def test_archive(self):
         archive = run(DEPLOY / "archive.sh", BINARY, cwd=self.dir).splitlines()[0]
@@ -88,6 +140,15 @@ class Packages(Case):
             unit = (root / "usr/lib/systemd/system/quorate.service").read_text()
             self.spawn(host, *self.local(re.search(r"^ExecStart=(.*)", unit, re.M)[1], host).split())
         self.assert_group_works(port=6379)
+        self.assert_rebuilds(host, {}, port=6379)
+
+        # The unit also starts a member whose file names no others.
+        self.kill(host)
+        (files / "quorate.conf").write_text(re.sub(r"(?m)^initial-members.*", "", (files / "quorate.conf").read_text()))
+        self.restart(host)
+        self.wait_logged(host, "--rebuild has no effect")
+        self.wait("it serves", lambda: get(f"http://{host}:8001/v1/status")["applied"])
+        self.healthy()
 
         self.client(host, 6379).config_set("timeout", 77)
         self.client(host, 6379).config_rewrite()

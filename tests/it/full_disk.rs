@@ -1,11 +1,12 @@
-//! A full disk: writes get a definite error, reads continue, and service resumes once there is room. A leader with a
-//! full disk hands leadership to a member that has room.
+//! A full disk: writes get a definite error, reads and deletions continue, and service resumes once there is room. A
+//! leader with a full disk hands leadership to a member that has room.
 //!
 //! The disk is a small tmpfs where this process may mount one. Otherwise a limit on the file size has nearly the same
 //! effect on one process: the log cannot create its next file.
 
 use crate::BINARY;
 use crate::shards::reshard;
+use crate::tenants::try_run;
 use quorate_testkit::{Cluster, ClusterOptions, Conn, Member, TIMEOUT, Value, http, wait_until};
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use serde_json::json;
@@ -30,7 +31,7 @@ impl SmallDisk {
     fn for_member(member: &mut Member) -> SmallDisk {
         fs::create_dir_all(&member.dir).expect("its directory");
         let mut mount = Command::new("mount");
-        mount.args(["-t", "tmpfs", "-o", "size=48m", "quorate-test"]).arg(&member.dir);
+        mount.args(["-t", "tmpfs", "-o", "size=96m", "quorate-test"]).arg(&member.dir);
         if mount.output().is_ok_and(|output| output.status.success()) {
             return SmallDisk::Mounted(member.dir.clone());
         }
@@ -42,7 +43,7 @@ impl SmallDisk {
     fn fill(&self, member: &mut Member) {
         match self {
             SmallDisk::Mounted(path) => {
-                let mut ballast = File::create(path.join("ballast")).expect("a file");
+                let mut ballast = File::options().create(true).append(true).open(path.join("ballast")).expect("a file");
                 let mut piece = 1 << 20;
                 while piece > 0 {
                     if ballast.write_all(&vec![1; piece]).is_err() {
@@ -144,23 +145,11 @@ fn writes_are_rejected_while_the_disk_is_full() {
     let Value::Error(text) = conn.cmd("INCR counter").unwrap() else { panic!("taken on a full disk") };
     assert!(text.starts_with("MISCONF "), "{text}");
 
-    // The member also starts on the full disk and serves its data. If it needs a little room itself, it says so.
+    // The member also starts on the full disk and serves its data.
     if matches!(disk, SmallDisk::Mounted(_)) {
         cluster.members[0].kill();
         cluster.members[0].start();
-        let serves = wait_until("it serves or ends", || {
-            let member = &mut cluster.members[0];
-            member.process().ended().map(|_| false).or_else(|| member.is_ready().then_some(true))
-        });
-        if !serves {
-            let said = cluster.members[0].output();
-            assert!(said.contains("No space left on device"), "{said}");
-            disk.make_room(&mut cluster.members[0]);
-            cluster.members[0].kill();
-            cluster.members[0].start();
-            cluster.members[0].wait_ready();
-            disk.fill(&mut cluster.members[0]);
-        }
+        cluster.members[0].wait_ready();
         conn = cluster.members[0].conn();
         check(&mut conn, 0..refused);
         refused = write_until_refused(&cluster.members[0], &mut conn, refused);
@@ -266,6 +255,8 @@ fn a_follower_without_room_for_a_snapshot_waits_for_it() {
     let mut conn = cluster.members[leader].conn();
     assert_eq!(conn.cmd("SET a b").unwrap(), Value::ok());
     cluster.wait_caught_up();
+    // As if the disk had been too full for the reserve from the beginning.
+    File::create(cluster.members[at].dir.join("reserve")).expect("the reserve");
     disk.fill(&mut cluster.members[at]);
 
     // Requests for a checkpoint or for the health there fail at once with the reason.
@@ -289,7 +280,7 @@ fn a_follower_without_room_for_a_snapshot_waits_for_it() {
         let id = cluster.members[at].id();
         members.iter().any(|member| member["id"].as_u64() == Some(id) && member["health"] == "disk full")
     };
-    // Room for part of the log but not for a snapshot; then for the beginning of one.
+    // No room for a snapshot; then for the beginning of one.
     let refused = |cluster: &Cluster| cluster.members[leader].output().contains("to accept the snapshot");
     shrink_ballast(&cluster.members[at], 4 << 20);
     wait_until("it is told what is wrong", || (full(&cluster) && refused(&cluster)).then_some(()));
@@ -330,9 +321,89 @@ fn a_move_that_waits_for_a_full_disk_says_so() {
     assert!(merge.unwrap().is_ok());
     wait_until("the move names the disk", || {
         let view = member.ask("/v1/shards").ok()?.json();
-        view["resharding"][0]["state"].as_str()?.ends_with("has a checkpoint; member 1 has a full disk").then_some(())
+        view["resharding"][0]["state"].as_str()?.ends_with("member 1 has a full disk").then_some(())
     });
     disk.make_room(member);
     reshard(member, "default 1");
     check(&mut member.conn(), 0..10);
+}
+
+/// Starts members on mounted disks. `None` if this process may not mount any.
+fn on_small_disks(members: usize, args: &str) -> Option<(Cluster, Vec<SmallDisk>)> {
+    let mut cluster = Cluster::prepare(ClusterOptions::new(BINARY).members(members).args(args).args(PATIENT));
+    let mut disks = Vec::new();
+    for at in 0..members {
+        if at > 0 {
+            cluster.add_member();
+        }
+        disks.push(SmallDisk::for_member(&mut cluster.members[at]));
+        if matches!(disks[at], SmallDisk::Limited) {
+            eprintln!("skipped: this process may not mount a disk of its own");
+            return None;
+        }
+        cluster.members[at].start();
+        cluster.members[at].wait_ready();
+    }
+    cluster.wait_settled();
+    Some((cluster, disks))
+}
+
+#[test]
+fn a_member_that_flash_has_filled_starts_deletes_and_frees_the_space() {
+    let args = "--segment-bytes 2mb --keep-log-bytes 1mb --flash-ram 32mb --flash-max-bytes 1gb";
+    let Some((mut cluster, disks)) = on_small_disks(1, args) else { return };
+    let member = &mut cluster.members[0];
+    reshard(member, "default 2");
+    let mut conn = member.conn();
+    // Checkpoints keep the log short, so that blocks fill the disk.
+    let mut written = 0;
+    while is_accepted(&mut conn, written) {
+        written += 1;
+        if written % 400 == 0 {
+            assert_eq!(conn.cmd("SAVE").unwrap(), Value::ok());
+        }
+    }
+    assert_eq!(conn.cmd("SAVE").unwrap(), Value::ok());
+
+    let backup = try_run(member, &format!("backup {}", member.dir.join("backup").display())).unwrap_err();
+    assert!(backup.contains("the rest is reserved"), "{backup}");
+
+    // Another program takes all that is free, before and after the start.
+    member.kill();
+    disks[0].fill(member);
+    member.start();
+    member.wait_ready();
+    disks[0].fill(member);
+    let mut conn = member.conn();
+    check(&mut conn, 0..written);
+    assert!(!is_accepted(&mut conn, written));
+
+    assert_eq!(conn.cmd("DEL key:0").unwrap(), Value::Int(1));
+    assert_eq!(conn.cmd("DEL key:1 key:2 key:3 key:4 key:5 key:6").unwrap(), Value::Int(6));
+    assert_eq!(conn.cmd("SAVE").unwrap(), Value::ok());
+    assert_eq!(conn.cmd("FLUSHALL").unwrap(), Value::ok());
+    assert_eq!(conn.cmd("SAVE").unwrap(), Value::ok());
+    wait_until("writes resume beside the ballast", || is_accepted(&mut conn, 0).then_some(()));
+}
+
+#[test]
+fn a_leader_keeps_the_logs_of_a_full_majority_for_deletions() {
+    let Some((mut cluster, disks)) = on_small_disks(3, "--segment-bytes 8mb") else { return };
+    let leader = cluster.leader();
+    let mut conn = cluster.members[cluster.follower()].conn();
+    (0..1400).for_each(|number| assert_eq!(set(&mut conn, number), Value::ok()));
+    cluster.wait_caught_up();
+    for at in (0..3).filter(|at| *at != leader) {
+        disks[at].fill(&mut cluster.members[at]);
+    }
+
+    let mut next = 1400;
+    wait_until("the leader rejects writes", || {
+        next += 1;
+        (!is_accepted(&mut conn, next)).then_some(())
+    });
+    assert!(has_room(&cluster.members[leader]));
+    assert_eq!(conn.cmd("DEL key:0").unwrap(), Value::Int(1));
+    assert_eq!(conn.cmd("FLUSHALL").unwrap(), Value::ok());
+    wait_until("the followers free the space by themselves", || is_accepted(&mut conn, 0).then_some(()));
 }

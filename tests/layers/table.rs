@@ -23,6 +23,7 @@ pub const CRATES: &[Crate] = &[
         crates: &[],
         layers: &[
             "codec disk histogram mutants splitmix",
+            "space",
             "backup changes flash identity checkpoint memdisk scratch wal",
             "segments",
         ],

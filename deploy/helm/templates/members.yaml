@@ -108,6 +108,7 @@ spec:
           {{- include "quorate.memberContainer" . | nindent 10 }}
           args:
             - serve
+            - --rebuild
             {{- include "quorate.flags" . | trim | nindent 12 }}
           ports:
             - { containerPort: 7001 }

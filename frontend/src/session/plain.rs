@@ -387,7 +387,9 @@ impl Server {
         requests.iter().for_each(|request| request.connection.client.charge(Part::Batch, 0));
         let WriteReplies { replies, deferred } = match written {
             Ok(written) => written,
-            Err(error) if error.is_outdated() => return requests.into_iter().for_each(Request::give_back),
+            Err(error) if error.is_outdated() || error.is_disk_full() => {
+                return requests.into_iter().for_each(Request::give_back);
+            }
             Err(error) => {
                 let errors = CmdError::from(error).to_reply().repeat(run.len());
                 WriteReplies { replies: vec![errors.into()], deferred: 0 }

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_storage::checkpoint::{CheckpointError, CheckpointStore, Writer};
+use quorate_storage::space::{Loan, Reserve};
 use tokio::sync::{Notify, OwnedMutexGuard, Semaphore};
 
 use crate::api::{Change, READ_AHEAD_CHUNKS, Relief, StateMachine, View};
@@ -94,6 +95,8 @@ pub(crate) struct Checkpoints {
     pub(crate) installing: AtomicBool,
     /// Limits how many groups write a snapshot at the same time.
     pub(crate) install_turn: OnceLock<Arc<Semaphore>>,
+    /// The disk space that a checkpoint may borrow.
+    reserve: Option<Arc<Reserve>>,
     written: Notify,
     /// Signals the end of a checkpoint, whatever its outcome.
     pub(crate) ended: Signal,
@@ -113,10 +116,15 @@ impl Checkpoints {
             ends_move: AtomicBool::new(false),
             installing: AtomicBool::new(false),
             install_turn: OnceLock::new(),
+            reserve: None,
             written: Notify::new(),
             ended: Signal::default(),
             counters,
         }
+    }
+
+    pub(crate) fn with_reserve(self, reserve: Option<Arc<Reserve>>) -> Self {
+        Self { reserve, ..self }
     }
 
     /// Writes checkpoints at the pace of these limits from now on.
@@ -167,6 +175,8 @@ pub(crate) struct Job {
     /// When this stage began, and `log_bytes` at that time.
     begun: Instant,
     log_then: u64,
+    /// The last field, so that an abandoned store is deleted before the reserve takes its space back.
+    loan: Option<Loan>,
 }
 
 enum Stage {
@@ -249,6 +259,7 @@ impl Job {
             buffer: Vec::new(),
             begun: Instant::now(),
             log_then,
+            loan: None,
         }
     }
 
@@ -298,7 +309,8 @@ impl Job {
 
     fn next(&self) -> Pace {
         let Some(limits) = self.checkpoints.limits.get() else { return Pace::Urgent };
-        if self.checkpoints.hurry.load(SeqCst) || self.view.files().is_some_and(|files| files.is_urgent()) {
+        let is_awaited = self.checkpoints.hurry.load(SeqCst) || self.loan.is_some();
+        if is_awaited || self.view.files().is_some_and(|files| files.is_urgent()) {
             return Pace::Urgent;
         }
         let speed = if self.checkpoints.ends_move.load(SeqCst) { pace::MOVE_SPEED } else { 1 };
@@ -344,6 +356,10 @@ impl Job {
                 if !self.checkpoints.store.discard(DISCARD_BYTES) {
                     // As long as sled is open, it keeps in memory what it has read and written.
                     self.checkpoints.store.suspend();
+                    if let Some(reserve) = &self.checkpoints.reserve {
+                        reserve.cover_store(self.checkpoints.store.disk_bytes());
+                    }
+                    self.loan = None;
                     self.stage = Stage::Done;
                 }
                 Ok(())
@@ -358,6 +374,7 @@ impl Job {
 
     fn begin(&mut self, full: bool) -> Result<(), CheckpointError> {
         let (store, group) = (&self.checkpoints.store, self.checkpoints.group);
+        self.loan = self.checkpoints.reserve.as_ref().and_then(Reserve::lend);
         self.view.before_checkpoint();
         let full = self.view.files().is_some_and(|files| files.begin()) || full;
         let mut changes = Changes::of(&*self.view, &self.contents, full);
@@ -440,6 +457,12 @@ impl Job {
         self.enter("remove replaced rows", Stage::Sweep, checkpoints.store.replaced_rows(checkpoints.group) as u64);
         Ok(())
     }
+}
+
+/// [`Reserve::lend`] without blocking this thread.
+pub(crate) async fn borrow(reserve: Option<&Arc<Reserve>>) -> Option<Loan> {
+    let reserve = reserve?.clone();
+    runtime::blocking(move || reserve.lend()).await.ok()?
 }
 
 /// See [`MemoryLimit::store_turn`](crate::MemoryLimit::store_turn).

@@ -35,6 +35,7 @@ mod staged;
 pub(crate) mod stand_back;
 pub(crate) mod state_machine;
 pub(crate) mod successor;
+mod wanted_room;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
@@ -125,6 +126,7 @@ impl Consensus {
         let (me, timings, limits) = (config.identity.member, &config.timings, &config.limits);
         let (group, durable, counters) = (log.id(), Durable::default(), Arc::new(Counters::sending_to(events)));
         let checkpoints = Checkpoints::new(group, store.clone(), durable.clone(), counters.clone());
+        let checkpoints = checkpoints.with_reserve(log.reserve().cloned());
         let skips = config.skips.as_ref().map(|(skips, _)| skips.clone());
         let log_store = LogStore::new(log.clone(), durable.clone()).skipping(skips.clone(), machine.clone());
         pause_for_skips(group, config, &store, &log_store, transport).await?;

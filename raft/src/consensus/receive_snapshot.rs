@@ -8,7 +8,7 @@
 //! the way, it rejects the snapshot, and stages the next one.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes};
@@ -26,6 +26,7 @@ use crate::codec::system::SystemState;
 use crate::codec::wire::put_vote;
 use crate::consensus::staged::StagedSnapshot;
 use crate::consensus::state_machine::{RaftHandle, SnapshotData};
+use crate::consensus::wanted_room::WantedRoom;
 use crate::counters::Counters;
 use crate::error::plain;
 use crate::transport::{Answers, Frame, Kind, code};
@@ -174,7 +175,7 @@ pub(crate) struct SnapshotReceiver {
     store: CheckpointStore,
     counters: Arc<Counters>,
     /// The known size of the last snapshot that was rejected because the disk was full.
-    wanted_bytes: AtomicU64,
+    wanted_room: WantedRoom,
     /// The last snapshot was rejected because it did not fit beside the state.
     lacked_memory: AtomicBool,
     partial: PartialStore,
@@ -191,7 +192,7 @@ impl SnapshotReceiver {
         store: CheckpointStore,
         counters: Arc<Counters>,
     ) -> Self {
-        let (wanted_bytes, partial) = (AtomicU64::new(0), PartialStore::default());
+        let partial = PartialStore::default();
         Self {
             group,
             raft,
@@ -199,7 +200,7 @@ impl SnapshotReceiver {
             log,
             store,
             counters,
-            wanted_bytes,
+            wanted_room: WantedRoom::default(),
             lacked_memory: AtomicBool::new(false),
             partial,
             receiving: Arc::default(),
@@ -213,6 +214,7 @@ impl SnapshotReceiver {
 
     /// Receives one snapshot and hands it to openraft.
     pub(crate) async fn receive(&self, begin: Begin, mut frames: mpsc::Receiver<Frame>, answers: Answers) {
+        let _loan = super::checkpoint::borrow(self.log.reserve()).await;
         let done = match self.check_log_and_room() {
             Ok(()) => self.run(begin, &mut frames, &answers).await,
             Err(rejected) => Err(rejected),
@@ -337,7 +339,7 @@ impl SnapshotReceiver {
             .install_full_snapshot(begin.vote, openraft::storage::Snapshot { meta, snapshot })
             .await
             .map_err(|fatal: openraft::errors::Fatal<TypeConfig>| plain(&fatal))?;
-        self.wanted_bytes.store(0, Relaxed);
+        self.wanted_room.set(0);
         self.lacked_memory.store(false, Relaxed);
         Ok(installed.vote)
     }
@@ -364,15 +366,20 @@ impl SnapshotReceiver {
 
     /// Checks that the disk has room for the log, and for the last snapshot that was rejected.
     fn check_log_and_room(&self) -> Result<(), Rejected> {
-        self.check_room(self.wanted_bytes.load(Relaxed))?;
-        if self.log.has_room() { Ok(()) } else { Err(self.no_room(&CheckpointError::NoRoom(0))) }
+        self.store.check_room(self.wanted_room.bytes()).map_err(|error| self.no_room(&error))?;
+        // A snapshot replaces the log, and may be the only way to learn of deletions. But it needs the reserve for that.
+        if self.log.has_room() || self.log.reserve().is_some() {
+            Ok(())
+        } else {
+            Err(self.no_room(&CheckpointError::NoRoom(0)))
+        }
     }
 
     /// Checks that the disk has room for a snapshot of at least this size. If not, the next one needs that room to
     /// begin.
     fn check_room(&self, bytes: u64) -> Result<(), Rejected> {
         self.store.check_room(bytes).map_err(|error| {
-            self.wanted_bytes.fetch_max(bytes, Relaxed);
+            self.wanted_room.set(bytes);
             self.no_room(&error)
         })
     }

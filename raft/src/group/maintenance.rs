@@ -147,6 +147,7 @@ impl Maintenance {
         }
         self.set_extra_log_bytes(self.paged_log_bytes().saturating_sub(self.replica.limits.checkpoint_log_bytes));
         self.probe_disk();
+        self.replica.watch_voter_disks(metrics);
         self.mark();
         self.checkpoint(metrics);
         self.purge(metrics);
@@ -265,7 +266,8 @@ impl Maintenance {
         } else {
             (limits.keep_log_bytes, SNAPSHOT_LOG_BYTES.max(self.paged_log_bytes()))
         };
-        let pins_log = self.pins_log();
+        // On a full disk, even a single entry may keep the segment that the log needs.
+        let pins_log = self.pins_log() || self.is_full();
         let keep_bytes = if pins_log { 0 } else { keep_bytes };
         let all_but = |bytes: u64| durable.min(last.saturating_sub(bytes / average));
         let upto = all_but(keep_bytes);

@@ -24,6 +24,7 @@ pub(crate) mod messages;
 mod pause;
 mod preview;
 pub(crate) mod replica;
+mod room;
 pub(crate) mod service;
 pub(crate) mod siblings;
 mod sleep;
@@ -40,7 +41,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use openraft::async_runtime::WatchReceiver;
-use quorate_storage::wal::GroupLog;
 use uuid::Uuid;
 
 use self::replica::{Handle, Replica};
@@ -122,18 +122,18 @@ impl Group {
 
     /// Like [`Group::propose`], for a unit in pieces.
     pub fn propose_chain(&self, unit: Chain) -> impl Future<Output = Result<Bytes, ProposeError>> {
-        self.hand_in(unit, GroupLog::has_room)
+        self.hand_in(unit, Replica::has_room_for)
     }
 
     /// Like [`Group::propose`], for small units that even reads depend on. A full disk accepts them as long as the log
     /// has a reserve.
     pub async fn propose_upkeep(&self, unit: Bytes) -> Result<Bytes, ProposeError> {
-        self.hand_in(unit.into(), GroupLog::has_reserve).await
+        self.hand_in(unit.into(), |replica, _| replica.consensus.log.has_reserve()).await
     }
 
-    async fn hand_in(&self, unit: Chain, fits: fn(&GroupLog) -> bool) -> Result<Bytes, ProposeError> {
+    async fn hand_in(&self, unit: Chain, fits: fn(&Replica, usize) -> bool) -> Result<Bytes, ProposeError> {
         if let Some(replica) = self.handle.replica() {
-            if !fits(&replica.consensus.log) && replica.consensus.raft.is_leader() {
+            if !fits(&replica, unit.size()) && replica.consensus.raft.is_leader() {
                 return Err(ProposeError::NoRoom);
             }
             replica.wake();

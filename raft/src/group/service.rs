@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 
 use super::Group;
 use super::messages::{NOT_OPEN, Request, outcome};
+use super::room::DISK_IS_FULL;
 use crate::consensus::digests::DigestAt;
 use crate::error::ChangeError;
 use crate::types::{GroupId, MemberId};
@@ -24,7 +25,7 @@ pub(crate) async fn answer(groups: Weak<Groups>, from: MemberId, body: Bytes) ->
     };
     let done = match request {
         Request::Remove(id) => replica.remove(id).await,
-        Request::Fit(_) if !replica.consensus.log.has_room() => Err(ChangeError::Refused("its disk is full".into())),
+        Request::Fit(_) if !replica.consensus.log.has_room() => Err(ChangeError::Refused(DISK_IS_FULL.into())),
         Request::Fit(_) if replica.consensus.disk.hangs() => Err(ChangeError::Refused("its disk hangs".into())),
         Request::Fit(0) => Ok(()),
         Request::Fit(index) => {

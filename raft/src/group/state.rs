@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use tokio::sync::broadcast;
 
 use super::cut_off::CutOff;
+use super::room::VoterDisks;
 use crate::codec::catalog::Catalog;
 use crate::config::{ClientAddress, Identity, NodeConfig, RaftTimings};
 use crate::consensus::stand_back::StandBack;
@@ -40,6 +41,7 @@ pub(crate) struct GroupState {
     pub(crate) events: broadcast::Sender<Event>,
     /// See [`super::Group::transfers`].
     pub(crate) transfers: AtomicU64,
+    pub(crate) voter_disks: VoterDisks,
     pub(crate) removed: AtomicBool,
     /// Held during each change of the membership or the leadership, so that there is one at a time.
     pub(crate) changing: tokio::sync::Mutex<()>,
@@ -78,6 +80,7 @@ impl GroupState {
             stand_back: Arc::new(StandBack::new(config.identity.member, config.timings.election_max)),
             events: event_channel(),
             transfers: 0.into(),
+            voter_disks: VoterDisks::default(),
             removed: AtomicBool::new(false),
             changing: tokio::sync::Mutex::default(),
             refused: Mutex::new(None),

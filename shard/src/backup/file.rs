@@ -12,6 +12,8 @@ use std::process::{Child, Command, Output, Stdio};
 
 use quorate_keyspace::{Keyspace, Layout, Restore, View};
 use quorate_storage::backup::{BackupError, Head, Reader};
+use quorate_storage::disk::OsDisk;
+use quorate_storage::space::Leave;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -534,10 +536,27 @@ pub fn save(path: &Path, input: impl Read, mut progress: impl FnMut(u64, u64, u6
     std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
     let file = options.open(&part).map_err(io_error("write", &part))?;
     let guard = Unfinished(&part);
-    let (facts, starts) = copy(path, input, (&mut &file, &part), &mut progress)?;
+    let (facts, starts) = copy(path, input, (&mut BackupOutput { file: &file, path: &part }, &part), &mut progress)?;
     file.sync_all().map_err(io_error("sync", &part))?;
     std::mem::forget(guard);
     Ok(Saved { remote: None, part, path: path.to_owned(), facts, starts, named: false })
+}
+
+/// A file that fails before its disk is full, because a member may use the same disk.
+struct BackupOutput<'a> {
+    file: &'a File,
+    path: &'a Path,
+}
+
+impl Write for BackupOutput<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        Leave::Margin.check(&OsDisk, self.path, bytes.len() as u64)?;
+        self.file.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.file.flush()
+    }
 }
 
 /// Verifies the backup `path` while it copies it to an output with its own name.

@@ -23,11 +23,12 @@ use quorate_keyspace::{ALL_BUCKETS, Corrupt, MIN_FLASH_BUDGET, Restore, SLOTS, S
 use quorate_storage::disk::{Disk, OsDisk};
 use quorate_storage::flash::{FlashFile, Run, RunBuffer, Transfers};
 use quorate_storage::segments::Segments;
+use quorate_storage::space::Leave;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 pub use self::home::BLOCKS_DIR;
-pub(super) use self::home::Home;
+pub(super) use self::home::{Home, Leaving};
 
 /// The threads that transfer the runs of a batch in parallel.
 #[cfg(not(madsim))]
@@ -300,13 +301,17 @@ impl FlashDevice {
     }
 
     fn write(&self, blocks: &[Vec<u8>]) -> Vec<Option<u64>> {
-        let runs = match self.open() {
+        let dir = self.mirror_dir().unwrap_or(&self.data_dir);
+        let disk = self.disk.lock().clone();
+        let bytes = blocks.iter().map(|block| block.len() as u64).sum();
+
+        let runs = match Leave::LastBytes.check(&*disk, dir, bytes).and_then(|()| self.open()) {
             Ok(file) => self.transfer(&file, file.allocate(blocks), FlashFile::write),
             Err(error) => vec![(vec![None; blocks.len()], Err(error))],
         };
         let addresses: Vec<_> = runs.iter().flat_map(|(addresses, _)| addresses).copied().collect();
         let error = runs.iter().find_map(|(_, written)| written.as_ref().err());
-        self.note_write(self.mirror_dir().unwrap_or(&self.data_dir), &addresses, error);
+        self.note_write(dir, &addresses, error);
         addresses
     }
 

@@ -90,7 +90,7 @@ fn a_checkpoint_does_not_begin_on_a_full_disk_and_is_abandoned_when_it_fills() {
     rows.free.store(RESERVED_BYTES - 1, SeqCst);
     assert!(matches!(store.begin(1).map(drop), Err(CheckpointError::NoRoom(_))));
 
-    rows.free.store(RESERVED_BYTES + (1 << 20), SeqCst);
+    rows.free.store(GROWTH_RESERVED_BYTES + (1 << 20), SeqCst);
     let mut writer = store.begin(1).unwrap();
     let error = (2..100).find_map(|chunk| writer.put(chunk, &vec![1; 300_000]).err());
     assert!(matches!(error, Some(CheckpointError::NoRoom(_))), "{error:?}");
@@ -107,7 +107,7 @@ fn a_checkpoint_does_not_begin_on_a_full_disk_and_is_abandoned_when_it_fills() {
 
 #[test]
 fn a_full_checkpoint_checks_the_room_for_all_its_data() {
-    let rows = Tight::new(RESERVED_BYTES + (3 << 20));
+    let rows = Tight::new(GROWTH_RESERVED_BYTES + (3 << 20));
     let store = CheckpointStore::over(Arc::new(rows.clone()));
     assert!(store.check_room(0).is_ok() && store.check_room(2 << 20).is_ok());
     assert!(matches!(store.check_room((2 << 20) + 2), Err(CheckpointError::NoRoom(_))));
@@ -154,4 +154,22 @@ fn a_full_checkpoint_needs_no_room_for_the_chunks_that_it_removes() {
     assert!(!store.should_be_full(7, 100, 100), "there is no room for a second copy");
     assert!(!store.should_be_full_without(7, 1, 100, &chunks[..10]), "most chunks stay");
     assert!(store.should_be_full_without(7, 1, 100, &chunks[..98]));
+}
+
+#[test]
+fn only_a_checkpoint_that_does_not_grow_takes_the_last_bytes() {
+    let rows = Tight::new(64 << 20);
+    let store = CheckpointStore::over(Arc::new(rows.clone()));
+    let mut writer = store.begin(1).unwrap();
+    writer.put(1, &vec![1; 200_000]).unwrap();
+    writer.commit(b"").unwrap();
+
+    rows.free.store(GROWTH_RESERVED_BYTES - 1, SeqCst);
+    assert!(matches!(store.begin(1).map(drop), Err(CheckpointError::NoRoom(_))));
+    assert!(matches!(store.begin_full(1).unwrap().put(1, &vec![2; 300_000]), Err(CheckpointError::NoRoom(_))));
+
+    assert!(store.should_be_full(1, 0, 1));
+    let mut writer = store.begin_full(1).unwrap();
+    writer.put(1, &vec![3; 100_000]).unwrap();
+    writer.commit(b"").unwrap();
 }

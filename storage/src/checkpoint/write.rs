@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::{
-    CheckpointError, CheckpointStore, Chunk, Directory, Group, Key, MANIFEST_VERSION, Manifest, PART_BYTES, Rows,
-    WITNESS_VERSION, check_room, encode_row, manifest_key,
+    CheckpointError, CheckpointStore, Chunk, Directory, GROWTH_RESERVED_BYTES, Group, Key, MANIFEST_VERSION, Manifest,
+    PART_BYTES, Rows, WITNESS_VERSION, check_room, encode_row, manifest_key, reserved_by_full,
 };
 use crate::codec;
 
@@ -29,6 +29,9 @@ pub struct Writer {
     committed: bool,
     /// Bytes written since the last check of the free disk space.
     written: u64,
+    /// The size of all chunks put, and of those of the last checkpoint.
+    bytes: u64,
+    last_bytes: u64,
 }
 
 impl Writer {
@@ -45,6 +48,8 @@ impl Writer {
             reserved: Vec::new(),
             committed: false,
             written: 0,
+            bytes: 0,
+            last_bytes: group.bytes(),
         })
     }
 
@@ -125,12 +130,7 @@ impl Writer {
         // Record the chunk first, so that a failure below leaves no unknown rows.
         let noted = Chunk { epoch: self.epoch, parts: parts.max(before), bytes: data.len() as u64, hash: 0 };
         self.changes.insert(chunk, Some(noted));
-        self.written += data.len() as u64;
-        if self.written >= CHECK_ROOM_EVERY_BYTES {
-            self.written = 0;
-            check_room(&*self.rows, 0)?;
-            self.rows.write_back().map_err(|error| self.write_error(error))?;
-        }
+        self.check_room_for(data.len() as u64)?;
         let mut hash = 0_u64;
         for part in 0..parts {
             let from = part as usize * PART_BYTES;
@@ -140,6 +140,28 @@ impl Writer {
         self.remove_rows(chunk, parts, before)?;
         self.changes.insert(chunk, Some(Chunk { parts, hash, ..noted }));
         Ok(())
+    }
+
+    /// Counts a chunk, and checks the free disk space if that is due.
+    fn check_room_for(&mut self, bytes: u64) -> Result<(), CheckpointError> {
+        let reserved_before = self.reserved_bytes();
+        self.bytes += bytes;
+        self.written += bytes;
+
+        let is_step_over = self.written >= CHECK_ROOM_EVERY_BYTES;
+        if is_step_over || self.reserved_bytes() > reserved_before {
+            check_room(&*self.rows, bytes, self.reserved_bytes())?;
+        }
+        if is_step_over {
+            self.written = 0;
+            self.rows.write_back().map_err(|error| self.write_error(error))?;
+        }
+        Ok(())
+    }
+
+    /// The disk space that this checkpoint must leave free.
+    fn reserved_bytes(&self) -> u64 {
+        if self.whole { reserved_by_full(self.bytes, self.last_bytes) } else { GROWTH_RESERVED_BYTES }
     }
 
     /// Removes a chunk, if it exists.

@@ -150,9 +150,10 @@ impl WalDriver {
     pub fn idle(&mut self) {
         // Sync first: after a failure here nothing may be written, least of all that proof.
         self.sync_acknowledged(true);
+        self.shared.margin.update(0);
         // A log with pauses has the time to create its segments, so it need not hold disk space for them.
         let are_spares_old = self.freed_at.elapsed() >= self.shared.config.keep_spares;
-        if are_spares_old && self.at.next.is_some() && !self.at.free.is_empty() {
+        if (are_spares_old || self.shared.margin.is_reached()) && self.at.next.is_some() && !self.at.free.is_empty() {
             self.drop_excess(0);
             self.count();
         }
@@ -216,7 +217,9 @@ impl WalDriver {
     /// True if [`WalDriver::idle`] has nothing to do.
     pub(super) fn is_idle(&self) -> bool {
         let has_no_jobs = self.syncer.busy_since().is_none() && self.shared.ahead.expire();
-        self.is_sealed() && self.at.next.is_some() && self.at.free.is_empty() && has_no_jobs
+        // Nothing signals that a disk has room again.
+        let has_room = self.at.next.is_some() && !self.shared.margin.is_reached();
+        self.is_sealed() && has_room && self.at.free.is_empty() && has_no_jobs
     }
 
     /// True if `idle` has nothing to write; the next segment may still be missing.
@@ -314,6 +317,7 @@ impl WalDriver {
         self.sealed = ops.is_empty() || ops.iter().all(|op| !op.is_urgent());
         self.shared.counters.wrote(self.at.end - start, ops.len() as u64);
         self.note(ops, &offsets);
+        self.shared.margin.update(self.at.end - start);
         Ok(())
     }
 
@@ -573,7 +577,12 @@ impl WalDriver {
         }
         drop(state);
         self.freed_at = Instant::now();
-        self.drop_excess(self.shared.config.spare_segments);
+        // A full disk needs the space, except that of the next segment.
+        let spares = match self.shared.margin.is_reached() {
+            true => usize::from(self.at.next.is_none()),
+            false => self.shared.config.spare_segments,
+        };
+        self.drop_excess(spares);
         Ok(())
     }
 
@@ -617,6 +626,7 @@ impl WalDriver {
         let at = &self.at;
         let counters = &self.shared.counters;
         let left = at.active.bytes.saturating_sub(at.end);
+        self.shared.left_bytes.store(left, Relaxed);
         self.shared.nearly_full.store(at.next.is_none() && left < at.active.bytes / 4, Relaxed);
         self.count_unsynced_batches();
         counters.live_segments.store(at.live.len() as u64, Relaxed);

@@ -10,6 +10,7 @@ use super::WalError;
 use super::background::{Background, Work};
 use super::format::{self, BLOCK_BYTES};
 use crate::disk::{Disk, DiskFile};
+use crate::space::Leave;
 
 /// Bytes of zeros between two syncs while a file is filled, so that syncs of the log do not wait long.
 const FILL_BYTES: usize = 1 << 20;
@@ -62,6 +63,7 @@ impl Job {
             self.disk.rename(&old.path, path).map_err(io("rename a segment to"))?;
             Arc::clone(&old.file)
         } else {
+            Leave::LastBytes.check(&*self.disk, &self.dir, self.bytes).map_err(io("allocate"))?;
             let file = self.disk.create(path).map_err(io("create"))?;
             file.allocate(self.bytes).map_err(io("allocate"))?;
             fill(&*file, BLOCK_BYTES, self.bytes).map_err(io("fill"))?;

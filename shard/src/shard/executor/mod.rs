@@ -12,6 +12,7 @@ mod backlog;
 mod error;
 mod eviction;
 mod follower_reads;
+mod full_disk;
 mod lag;
 mod level;
 mod link;
@@ -456,6 +457,9 @@ impl Executor {
         let _log_turn = if waits { Box::pin(self.log_turn(unit.size(), deadline)).await } else { None };
 
         self.follow_connections();
+        if self.group.lacks_room_for(unit.size()) {
+            return Box::pin(self.propose(self.propose_on_full_disk(unit), deadline)).await;
+        }
         self.propose(self.group.propose_chain(unit), deadline).await
     }
 

@@ -29,6 +29,7 @@ impl Executor {
                 Ok(joined(replies))
             }
             Err(error) if error.is_outdated() || error == ExecError::NotDone(Refusal::Locked) => Ok(Bytes::new()),
+            Err(error) if error.is_disk_full() => Ok(Bytes::new()),
             Err(error) => Err(error),
         }
     }

@@ -4,8 +4,9 @@ use std::io;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
+use parking_lot::Mutex;
 use quorate_keyspace::flash::{BlockStore, Flash, Span};
 use quorate_storage::flash::Transfers;
 use quorate_storage::segments::{Read, SegmentConfig, Segments};
@@ -27,9 +28,17 @@ pub(in crate::shard) struct Home {
 struct HomeStore {
     tenant: Arc<Store>,
     segments: Arc<Segments>,
-    /// Cleaning empties the segments of which less than this percentage is in use.
-    leaving_percent: AtomicU64,
+    leaving: Mutex<Leaving>,
     is_inspected: bool,
+}
+
+/// The segments that cleaning empties.
+#[derive(Clone)]
+pub(in crate::shard) enum Leaving {
+    /// All segments of which less than this percentage is in use.
+    EmptierThan(u64),
+    /// The segments with these addresses, in ascending order.
+    Only(Vec<Range<u64>>),
 }
 
 impl Home {
@@ -60,7 +69,7 @@ impl Home {
         let store = Arc::new(HomeStore {
             tenant: tenant.store.clone(),
             segments,
-            leaving_percent: AtomicU64::new(0),
+            leaving: Mutex::new(Leaving::EmptierThan(0)),
             is_inspected,
         });
         Ok(Self { flash: tenant.flash.beside(store.clone()), store, is_restored: AtomicBool::new(false) })
@@ -70,9 +79,8 @@ impl Home {
         &self.store.segments
     }
 
-    /// Makes cleaning empty the segments of which less than this percentage is in use.
-    pub(in crate::shard) fn set_leaving(&self, percent: u64) {
-        self.store.leaving_percent.store(percent, Relaxed);
+    pub(in crate::shard) fn set_leaving(&self, leaving: Leaving) {
+        *self.store.leaving.lock() = leaving;
     }
 
     /// Call this once the checkpoint has loaded. It deletes the segments of interrupted work, and fills the mirror.
@@ -162,7 +170,11 @@ impl BlockStore for HomeStore {
     }
 
     fn leaving(&self) -> Vec<Range<u64>> {
-        self.segments.emptier_than(self.leaving_percent.load(Relaxed))
+        let leaving = self.leaving.lock().clone();
+        match leaving {
+            Leaving::EmptierThan(percent) => self.segments.emptier_than(percent),
+            Leaving::Only(addresses) => addresses,
+        }
     }
 
     fn least_block(&self) -> u64 {

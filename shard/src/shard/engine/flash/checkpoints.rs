@@ -6,6 +6,7 @@ use std::any::Any;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
@@ -28,6 +29,8 @@ pub(super) struct Durable {
     pub(super) home: Home,
     engine: Weak<Engine>,
     last: Mutex<Form>,
+    /// Whether the disk was full when cleaning last measured it.
+    pub(super) is_disk_full: AtomicBool,
 }
 
 /// The form of a checkpoint.
@@ -95,8 +98,12 @@ impl Engine {
 
     fn set_home(self: &Arc<Self>, tier: &Tier, home: Home) {
         self.close_blocks();
-        *tier.durable.lock() =
-            Some(Arc::new(Durable { home, engine: Arc::downgrade(self), last: Mutex::new(Form::Chunks) }));
+        *tier.durable.lock() = Some(Arc::new(Durable {
+            home,
+            engine: Arc::downgrade(self),
+            last: Mutex::new(Form::Chunks),
+            is_disk_full: AtomicBool::new(false),
+        }));
     }
 
     fn durable(&self) -> Option<Arc<Durable>> {
@@ -169,6 +176,7 @@ impl Engine {
         let (sizes, is_copy) = (durable.home.segments().sizes(), *durable.last.lock() == Form::Chunks);
         let has_flash = || self.tier.as_ref().is_some_and(|tier| tier.state.lock().budget.is_some());
         sizes.held > sizes.used / HELD_PARTS + sizes.segment / 2
+            || sizes.held > 0 && durable.is_disk_full.load(Relaxed)
             || is_copy && sizes.used > 4 * sizes.segment && has_flash()
     }
 }
@@ -209,6 +217,7 @@ impl CheckpointFiles for Saved {
         let sizes = segments.sizes();
         last != if self.has_descriptors { Form::Descriptors } else { Form::Chunks }
             || sizes.held > sizes.used / (4 * HELD_PARTS)
+            || sizes.held > 0 && segments.is_disk_full()
     }
 
     fn write(&self, chunks: &[u128]) -> bool {

@@ -1,0 +1,92 @@
+//! Decides which units a leader accepts while disks are full.
+//!
+//! A follower cannot choose among its entries. If the leader accepted writes while a majority had full disks, these would use up
+//! the rest of their logs, and no deletion could commit any more. So the leader asks the voters while its log grows.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+
+use super::Group;
+use super::messages::Request;
+use super::replica::Replica;
+use crate::chain::Chain;
+use crate::error::ProposeError;
+use crate::runtime::spawn;
+use crate::services::GROUPS;
+use crate::types::{MemberId, Metrics};
+
+/// The reason with which a member answers [`Request::Fit`]. All versions use these words.
+pub(super) const DISK_IS_FULL: &str = "its disk is full";
+/// The leader asks again once the log has grown by this much, at most once in a round of maintenance.
+const ASK_EVERY_BYTES: u64 = 256 << 10;
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// What a leader knows about the disks of the other voters.
+#[derive(Default)]
+pub(crate) struct VoterDisks {
+    /// No majority is possible without a voter whose disk is full.
+    are_full: AtomicBool,
+    is_asking: AtomicBool,
+    /// The size of all applied entries at the last question.
+    asked_at_bytes: AtomicU64,
+}
+
+impl Group {
+    /// Like [`Group::propose_chain`], for a unit that adds no data. A full disk accepts it while the log has room to delete.
+    pub async fn propose_deletion(&self, unit: Chain) -> Result<Bytes, ProposeError> {
+        self.hand_in(unit, |replica, bytes| replica.consensus.log.has_room_to_delete(bytes)).await
+    }
+
+    /// Whether this member leads, and would reject a unit of this size that adds data.
+    pub fn lacks_room_for(&self, bytes: usize) -> bool {
+        self.handle.with(|replica| !replica.has_room_for(bytes) && replica.consensus.raft.is_leader()) == Some(true)
+    }
+}
+
+impl Replica {
+    pub(super) fn has_room_for(&self, bytes: usize) -> bool {
+        self.consensus.log.has_room_for(bytes) && !self.voter_disks.are_full.load(Relaxed)
+    }
+
+    /// Asks the other voters about their disks in the background, if that is due.
+    pub(super) fn watch_voter_disks(self: &Arc<Self>, metrics: &Metrics) {
+        let disks = &self.voter_disks;
+        if !self.consensus.raft.is_leader() {
+            return disks.are_full.store(false, Relaxed);
+        }
+
+        let log_bytes = self.consensus.machine.checkpoints().log_bytes.load(Relaxed);
+        let has_grown = log_bytes.abs_diff(disks.asked_at_bytes.load(Relaxed)) >= ASK_EVERY_BYTES;
+        let is_due = has_grown || disks.are_full.load(Relaxed);
+        if !is_due || disks.is_asking.swap(true, Relaxed) {
+            return;
+        }
+        disks.asked_at_bytes.store(log_bytes, Relaxed);
+
+        let replica = self.clone();
+        let voters = Vec::from_iter(metrics.membership_config.voter_ids());
+        spawn(async move {
+            let are_full = replica.needs_a_full_disk(&voters).await;
+            replica.voter_disks.are_full.store(are_full, Relaxed);
+            replica.voter_disks.is_asking.store(false, Relaxed);
+        });
+    }
+
+    /// Whether each majority of the connected voters includes a follower whose disk is full.
+    async fn needs_a_full_disk(&self, voters: &[MemberId]) -> bool {
+        let is_full = async |id: &MemberId| {
+            let answer = self.transport.call(*id, GROUPS, Request::Fit(0).encode(self.id), ANSWER_TIMEOUT).await;
+            answer.is_ok_and(|answer| answer.ends_with(DISK_IS_FULL.as_bytes()))
+        };
+        let followers = voters.iter().filter(|id| **id != self.me.member && self.transport.is_connected(**id));
+        let answers = join_all(followers.map(is_full).collect::<Vec<_>>()).await;
+
+        let full = answers.iter().filter(|is_full| **is_full).count();
+        let with_room = 1 + answers.len() - full;
+        full > 0 && with_room <= voters.len() / 2
+    }
+}
