@@ -109,6 +109,7 @@ impl AdminService {
         shard_metrics(page, &tenants);
         tenant_metrics(page, &tenants);
         crate::flash::metrics(page, member, &tenants);
+        crate::repairs::metrics(page, member);
         certificate_metrics(page, member);
 
         let (leads, mut shards) = (meta.group().is_leader(), Vec::new());

@@ -23,6 +23,7 @@ mod load;
 mod local;
 mod metrics;
 mod overview;
+mod repairs;
 pub mod service;
 mod site;
 pub mod skip;

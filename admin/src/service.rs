@@ -438,6 +438,7 @@ impl AdminService {
             time_ahead_ms: status.time_ahead.as_millis() as u64,
             warnings: (self.cluster.iter().flat_map(|cluster| cluster.member.tenants.problems()))
                 .chain(self.cluster.iter().flat_map(Cluster::large_copies))
+                .chain(self.cluster.iter().flat_map(|cluster| crate::repairs::warnings(&cluster.member)))
                 .chain(local.unapplied_settings())
                 .chain(self.links.get().and_then(|links| links.warning()))
                 .chain(local.process().into_iter().flat_map(|tenant| {

@@ -9,6 +9,7 @@ use quorate_shard::member::Member;
 use serde::{Deserialize, Serialize};
 
 use crate::inventory::open_tenants;
+pub use crate::repairs::REPAIR_WARNING;
 use crate::service::AdminService;
 use quorate_cluster::api::{ShardView, ShardsView, TenantView};
 

@@ -474,7 +474,7 @@ pub struct TransferTo {
 pub struct CheckedMemberView {
     /// Its id.
     pub id: u64,
-    /// `same`, `differs` (it was asked to stop), `undecided` (no majority agrees), or `unknown`.
+    /// `same`, `differs` (it was asked to repair itself), `undecided` (no majority agrees), or `unknown`.
     pub result: String,
     /// Why the result is unknown.
     #[serde(skip_serializing_if = "Option::is_none", default)]

@@ -121,6 +121,7 @@ fn ram_of(executor: &Executor) -> Option<u64> {
 }
 
 async fn lead_of(executor: &Executor, with_sizes: bool) -> Option<Lead> {
+    let trust = executor.engine().integrity().trust();
     let status = executor.group().is_leader().then(|| executor.group().status())?.await;
     let listed = |member: &quorate_raft::MemberStatus| Listed {
         member: member.id,
@@ -133,7 +134,7 @@ async fn lead_of(executor: &Executor, with_sizes: bool) -> Option<Lead> {
             && member.snapshot.is_none(),
         progress: member.snapshot.map(Into::into),
     };
-    (status.role == Role::Leader).then(|| Lead {
+    let lead = (status.role == Role::Leader).then(|| Lead {
         group: executor.group().id(),
         term: status.term,
         bytes: executor.engine().with(View::data_bytes),
@@ -141,7 +142,8 @@ async fn lead_of(executor: &Executor, with_sizes: bool) -> Option<Lead> {
         is_changing: status.membership_changing,
         ownership: executor.engine().with(|view| ownership_of(view, with_sizes)),
         replicas: status.members.iter().map(listed).collect(),
-    })
+    });
+    lead.filter(|_| executor.engine().integrity().holds(trust))
 }
 
 impl Cluster {

@@ -78,6 +78,20 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} has found that members hold different data"
+      - alert: QuorateReplicaRepaired
+        # A repair at the start can end before the first scrape.
+        expr: >-
+          increase(quorate_replica_repairs_total[1h]) > 0
+          or (quorate_replica_repairs_total > 0 unless quorate_replica_repairs_total offset 1h)
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has repaired a damaged replica"
+      - alert: QuorateDamagePersists
+        expr: quorate_replicas_damaged > 0 or increase(quorate_replica_repairs_total[1d]) > 2.5
+        for: 15m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} cannot repair a replica, or keeps finding damage"
       - alert: QuorateCheckpointFails
         expr: increase(quorate_checkpoint_failures_total[15m]) > 0
         labels: { severity: warning }

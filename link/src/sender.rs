@@ -244,7 +244,13 @@ impl Sender<'_> {
         let ids = [self.peer.id, before.own()];
         let marked = ids.into_iter().find(|id| before.is_rolled_back(*id));
         let Reply::Resume(progress) = reply else { return marked };
-        let is_beyond = || self.shard.engine().with(|view| progress.is_beyond(view.layout().buckets, view.revision()));
+        let engine = self.shard.engine();
+        // A replica that has dropped its damaged state looks like one that went back.
+        let is_beyond = || {
+            engine.with(|view| {
+                progress.is_beyond(view.layout().buckets, view.revision()) && !engine.integrity().is_damaged()
+            })
+        };
         marked.or(progress.is_behind_acks(before, ids[0]).then_some(ids[0])).or_else(|| is_beyond().then_some(ids[1]))
     }
 

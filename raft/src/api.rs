@@ -8,6 +8,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 
 use crate::chain::Chain;
+use crate::integrity::Integrity;
 use crate::types::{GroupId, MemberId};
 
 /// A boxed future, for traits that must stay object safe.
@@ -28,10 +29,23 @@ pub struct ApplyError {
 }
 
 impl ApplyError {
+    const DAMAGED_STATE: &str = "an entry needs a part of the data that is unreadable";
+
     /// An error about damaged data.
     #[must_use]
     pub fn new(words: impl Into<String>) -> Self {
         Self { words: words.into(), of_other_version: false, panicked: false }
+    }
+
+    /// The entry needs a part of the state that is damaged. For a [`Repairable`] state machine, this does not stop the member.
+    #[must_use]
+    pub fn damaged_state() -> Self {
+        Self::new(Self::DAMAGED_STATE)
+    }
+
+    /// Returns whether this is an [`ApplyError::damaged_state`].
+    pub fn is_damaged_state(&self) -> bool {
+        self.words == Self::DAMAGED_STATE
     }
 
     /// A panic of the state machine.
@@ -128,6 +142,23 @@ pub trait StateMachine: Send + Sync + 'static {
     fn memory_limit(&self) -> Option<&dyn MemoryLimit> {
         None
     }
+
+    /// Returns what lets the group replace a damaged state with that of another replica. Without it, damage stops the member.
+    fn repairable(&self) -> Option<&dyn Repairable> {
+        None
+    }
+}
+
+/// The part of a [`StateMachine`] that lets it run without a state for a while.
+pub trait Repairable: Send + Sync {
+    /// Returns where both sides report damage.
+    fn integrity(&self) -> &Arc<Integrity>;
+
+    /// Frees the damaged state. No entry is applied before the next [`StateMachine::install_at`]. Blocks.
+    fn drop_state(&self);
+
+    /// Learns that the new state is durable, so that nothing needs the files of the damaged one. Blocks.
+    fn end_repair(&self);
 }
 
 /// The part of a [`StateMachine`] that keeps entries, checkpoints and snapshots within the member's memory.

@@ -26,6 +26,7 @@ mod events;
 mod gather;
 mod group;
 pub mod inspect;
+mod integrity;
 mod node;
 mod offline;
 mod placement;
@@ -43,8 +44,8 @@ mod types;
 mod unauthenticated;
 
 pub use api::{
-    ApplyError, Arrival, BoxFuture, Change, CheckpointFiles, MemoryLimit, Pieces, READ_AHEAD_CHUNKS, Relief, Restore,
-    Service, ServiceId, Staging, StateMachine, View,
+    ApplyError, Arrival, BoxFuture, Change, CheckpointFiles, MemoryLimit, Pieces, READ_AHEAD_CHUNKS, Relief,
+    Repairable, Restore, Service, ServiceId, Staging, StateMachine, View,
 };
 pub use backoff::Backoff;
 pub use chain::Chain;
@@ -59,6 +60,7 @@ pub use group::comparison::{CheckReport, Comparison};
 pub use group::membership::Joined;
 pub use group::status::{CheckStatus, GroupStatus, MemberStatus, Role};
 pub use group::{Capture, Group};
+pub use integrity::{Integrity, NO_INTACT_REPLICA, RepairStatus, Trust};
 pub use node::{Node, Stores};
 pub use offline::{NewGroup, NewNode, NodeDir, Survey, Surveyor, begin_group, has_begun, survey};
 pub use placement::{Placement, ReplicaId};
@@ -67,7 +69,7 @@ pub use quorate_storage::histogram::{Histogram, HistogramSnapshot};
 pub use runtime::lower_priority;
 pub use runtime::{Spawner, blocking, spawn};
 #[cfg(madsim)]
-pub use runtime::{delay_blocking_work, run_openrafts_suite, set_clock_rate};
+pub use runtime::{delay_blocking_work, run_openrafts_suite, set_clock_rate, unless_unwound};
 pub use signal::Signal;
 pub use skips::{Applying, SkipStatus, SkipStep, Skips, UnitId};
 pub use stream::{Binding, Duplex, PeerTls, Stream};

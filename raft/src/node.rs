@@ -119,10 +119,17 @@ impl Node {
         Self::listen(config, wal, checkpoints, manifests).await
     }
 
-    /// Opens the checkpoint store in a directory. Blocks.
+    /// Opens the checkpoint store in a directory. Its group reports damage when it opens. Blocks.
     pub fn open_checkpoints(dir: &Path, config: CheckpointConfig) -> Result<CheckpointStore, NodeError> {
         let path = dir.join(CHECKPOINT_DIR);
-        CheckpointStore::open(&path, config).map_err(|error| checkpoint_error(&path, &error))
+        let opened = match CheckpointStore::open(&path, config.clone()) {
+            Err(error) if error.is_damage() => {
+                tracing::error!(dir = %path.display(), %error, "cannot open a checkpoint");
+                CheckpointStore::open_damaged(&path, config)
+            }
+            opened => opened,
+        };
+        opened.map_err(|error| checkpoint_error(&path, &error))
     }
 
     /// Like [`Node::open`], over a log and checkpoints that the caller has opened.

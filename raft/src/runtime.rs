@@ -158,7 +158,7 @@ where
     T: Send + 'static,
 {
     #[cfg(madsim)]
-    return spawn(taking_its_time(work)).await.map_err(io::Error::other);
+    return spawn(taking_its_time(|| unless_unwound(work))).await.map_err(io::Error::other)?;
     #[cfg(not(madsim))]
     {
         let done = spawn_erased(Box::new(|| Box::new(work()))).await.map_err(io::Error::other)?;
@@ -192,6 +192,15 @@ pub(crate) async fn copying<S: Clone + Send + 'static, T: Send + 'static>(
         blocking(move || work(&state)).await
     })
     .await
+}
+
+/// Returns an error if the work unwinds on purpose, as a real thread does. A panic with a message is a bug, and ends the simulation.
+#[cfg(madsim)]
+pub fn unless_unwound<T>(work: impl FnOnce() -> T) -> io::Result<T> {
+    match std::panic::catch_unwind(std::panic::AssertUnwindSafe(work)) {
+        Err(panic) if panic.is::<String>() || panic.is::<&str>() => std::panic::resume_unwind(panic),
+        done => done.map_err(|_| io::Error::other("the work has unwound")),
+    }
 }
 
 /// The simulator has one thread, but blocking work takes time there too: usually a little, sometimes a lot. It runs as

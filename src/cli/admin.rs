@@ -113,7 +113,7 @@ pub(super) struct Check {
 
 impl Check {
     pub(super) fn run(&self) -> Result<(), Problem> {
-        // First, because a member that differs stops.
+        // First, because a member that differs may stop.
         let shards = self.further_shards()?;
         let (mut answer, mut are_same) = self.compare(self.target.access.tenant.as_deref(), "the data")?;
         for shard in shards {
@@ -138,7 +138,7 @@ impl Check {
             0,
             "not_the_same",
             "some members have different data, or did not report a digest",
-            "a member that differs stops: remove it from the cluster, empty its data directory and let it join again; \
+            "a member that differs repairs itself: see 'quorate status', and test its memory; \
              if a result is unknown, run the check again",
         )))
     }

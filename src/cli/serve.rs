@@ -54,7 +54,7 @@ pub(super) struct Serve {
     /// Create a new cluster with this member as its only member, if the data directory is empty
     #[arg(long, conflicts_with_all = ["initial-members", "join", "rebuild"])]
     bootstrap: bool,
-    /// If the log or the checkpoint is damaged, remove this member from the cluster, set its data aside and join as a
+    /// If the log is damaged, remove this member from the cluster, set its data aside and join as a
     /// new member; has no effect without 'initial-members' or 'join'
     #[arg(long)]
     rebuild: bool,

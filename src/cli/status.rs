@@ -48,7 +48,8 @@ impl Status {
         let leader = status.leader.map_or("unknown".to_owned(), |id| format!("member {id}"));
         println!("{}, term {}, leader: {leader}\n", self.subject(&status)?, status.term);
         let totals = of_cluster.map(Summary::totals).unwrap_or_default();
-        let lines = totals + &summary.as_ref().map(Summary::troubles).unwrap_or_default();
+        let repairs = summary.as_ref().map(Summary::repairs).unwrap_or_default();
+        let lines = totals + &repairs + &summary.as_ref().map(Summary::troubles).unwrap_or_default();
         if !lines.is_empty() {
             println!("{lines}");
         }

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use quorate_admin::summary::{ClusterView, TroubleView};
-use quorate_cluster::api::{MembersView, ShardsView};
+use quorate_admin::summary::{ClusterView, REPAIR_WARNING, TroubleView};
+use quorate_cluster::api::{MembersView, ShardsView, StatusView};
 use serde::Deserialize;
 
 use super::Target;
@@ -19,6 +19,14 @@ pub(super) struct Summary {
     pub(super) cluster: ClusterView,
     group: MembersView,
     placement: Option<ShardsView>,
+    #[serde(default)]
+    reports: Vec<Report>,
+}
+
+/// What one member reports.
+#[derive(Deserialize)]
+struct Report {
+    status: StatusView,
 }
 
 fn counted(count: usize, noun: &str) -> String {
@@ -39,7 +47,7 @@ impl Summary {
 
     /// The totals and the moves, one per line.
     pub(super) fn totals(&self) -> String {
-        let Self { cluster, group, placement } = self;
+        let Self { cluster, group, placement, .. } = self;
         let healthy = group.members.iter().filter(|member| member.health == "ok").count();
         let mut moves: Vec<String> = placement.iter().flat_map(|view| &view.resharding).map(resharding_text).collect();
         if cluster.moving_shards > 0 {
@@ -56,6 +64,17 @@ impl Summary {
             ("moves", if moves.is_empty() { "none".to_owned() } else { moves.join("\n              ") }),
         ];
         lines.map(|(label, text)| format!("  {label:<12}{text}\n")).concat()
+    }
+
+    /// One line for each damaged or repaired replica of any member.
+    pub(super) fn repairs(&self) -> String {
+        let mut lines = String::new();
+        for Report { status } in &self.reports {
+            for warning in status.warnings.iter().filter(|warning| warning.starts_with(REPAIR_WARNING)) {
+                lines += &format!("  REPAIR      member {}: {warning}\n", status.id);
+            }
+        }
+        lines
     }
 
     /// One line for each problem, with the tenants that have it.

@@ -1,4 +1,4 @@
-//! `--rebuild`: a member whose log or checkpoint is damaged starts again as a new member with the data of the others.
+//! `--rebuild`: a member whose log is damaged starts again as a new member with the data of the others.
 //!
 //! It cannot keep its id. The damaged log held its votes, and acknowledged entries that the other members rely on. A
 //! member that has forgotten some of them could make the group lose acknowledged writes. So the group removes the old
@@ -19,7 +19,7 @@ use quorate_cluster::leave::{self, FormerSelf};
 use quorate_cluster::waiting::{self, Waiting};
 use quorate_common::config::Settings;
 use quorate_common::errors::with_causes;
-use quorate_raft::NodeError;
+use quorate_raft::{NO_INTACT_REPLICA, NodeError};
 use quorate_shard::shard::flash::BLOCKS_DIR;
 use quorate_storage::codec::CodecError;
 use quorate_storage::disk::{Disk, OsDisk};
@@ -32,7 +32,7 @@ use super::{MemberEnvironment, Start, TENANTS};
 
 /// The parts to set aside, in this order. While the identity is in place, missing parts count as damage. Without the
 /// identity, a leftover log would be taken for that of the new member.
-const PARTS: [&str; 10] = [
+const PARTS: [&str; 11] = [
     LOG_DIR,
     TENANTS,
     "checkpoint",
@@ -40,6 +40,7 @@ const PARTS: [&str; 10] = [
     "group-1.begun",
     "group-1.damaged",
     "group-1.panicked",
+    "group-1.position",
     "group-1.stuck",
     "group-1.skipped",
     "IDENTITY",
@@ -73,14 +74,19 @@ pub(super) fn is_forgotten(error: &anyhow::Error) -> bool {
 
 /// Adds the advice to an error about damage.
 pub(super) fn advise(error: anyhow::Error) -> anyhow::Error {
-    if is_damage(&error) { anyhow::anyhow!("{}. {ADVICE}", with_causes(&error)) } else { error }
+    let can_rebuild = is_damage(&error) && !with_causes(&error).contains(NO_INTACT_REPLICA);
+    if can_rebuild { anyhow::anyhow!("{}. {ADVICE}", with_causes(&error)) } else { error }
 }
 
 /// The error when a member stops itself. The next start finds out whether its disk is damaged.
 pub(super) fn advise_stopped(reason: &str) -> anyhow::Error {
     let words = format!("this member stopped itself: {reason}");
     let disk = ["corrupt", "damaged", "does not read back"].iter().any(|word| reason.contains(word));
-    if disk { anyhow::anyhow!("{words}. {ADVICE}") } else { anyhow::anyhow!(words) }
+    if disk && !reason.contains(NO_INTACT_REPLICA) {
+        anyhow::anyhow!("{words}. {ADVICE}")
+    } else {
+        anyhow::anyhow!(words)
+    }
 }
 
 /// Turns forming into joining, if a rebuild has emptied the directory. Its cluster may live on in members that are not listed, so

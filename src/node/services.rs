@@ -188,7 +188,7 @@ pub(super) async fn sample_metrics(member: Arc<Member>) {
     }
 }
 
-/// Compares the members soon after a command has panicked: a member with a different result must stop.
+/// Compares the members soon after a command has panicked: a member with a different result needs a repair.
 async fn compare_after_panics(tenant: Arc<Tenant>, shard: Arc<Executor>, admin: Arc<AdminService>) {
     let (mut rounds, mut seen) = (Rounds::new(&shard, COMPARE_EVERY), 0);
     loop {

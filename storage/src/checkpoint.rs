@@ -74,7 +74,7 @@ const KEY_BYTES: usize = 37;
 /// Why a checkpoint cannot be written or read.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum CheckpointError {
-    /// A row or a manifest is damaged or missing. The member must stop, or be rebuilt from the others.
+    /// A row or a manifest is damaged or missing. The replica needs the data of another one.
     #[error("the checkpoint of group {group} is corrupt: {what}")]
     Corrupt {
         /// The group.
@@ -95,7 +95,7 @@ pub enum CheckpointError {
         /// Version that this program reads.
         known: u8,
     },
-    /// The underlying store cannot read its own files. The member must stop, or be rebuilt from the others.
+    /// The underlying store cannot read its own files. The replica needs the data of another one.
     #[error("the checkpoint store is damaged: {0}")]
     Damaged(String),
     /// The underlying store failed; a retry may succeed.
@@ -460,6 +460,13 @@ impl CheckpointStore {
         Ok(Self::over(Arc::new(rows)))
     }
 
+    /// Stands for a store that [`CheckpointStore::open`] has found to be damaged. Nothing can be read from it, and its files stay
+    /// until a full checkpoint replaces them.
+    pub fn open_damaged(path: &Path, config: CheckpointConfig) -> Result<Self, CheckpointError> {
+        let rows = sled_rows::SledRows::damaged(path, config)?;
+        Ok(Self::over(Arc::new(rows)))
+    }
+
     /// The caller's manifests by group, without opening the store. Only a large store reveals them. Damage and interrupted
     /// commits hide them, and [`CheckpointStore::open`] deals with both.
     #[must_use]
@@ -566,7 +573,12 @@ impl CheckpointStore {
             return Err(failed.unwrap_or_else(|| found.write_error("an earlier write or sync failed".to_owned())));
         }
         check_room(&*self.rows, 0, RESERVED_BYTES)?;
-        let epoch = found.committed()?.unwrap_or(0).max(known) + 1;
+        let committed = match found.committed() {
+            // The new store gets its own epoch file.
+            Err(error) if error.is_damage() => None,
+            committed => committed?,
+        };
+        let epoch = committed.unwrap_or(0).max(known) + 1;
         if self.rows.is_damaged() {
             tracing::error!(
                 "the checkpoint store is damaged: the next checkpoint writes a complete new store from memory"

@@ -135,6 +135,10 @@ pub enum Mutant {
     RestartClearsSuspicion,
     /// A member reads its own replica after that has freed its data for a snapshot.
     VacantReplicaServes,
+    /// A replica keeps serving its state after it has found damage.
+    DamagedStateServes,
+    /// A repair resets the vote together with the state.
+    RepairForgetsVote,
 }
 
 thread_local!(static HERE: Cell<Option<Mutant>> = const { Cell::new(None) });

@@ -1,9 +1,9 @@
-//! Members compare their data: a member with damaged memory stops, and the others continue.
+//! Members compare their data: a member with damaged memory repairs itself, and the others continue.
 
 use crate::backup::{quorate, said};
 use crate::{BINARY, three_members};
 use quorate_testkit::load::Load;
-use quorate_testkit::{Cluster, ClusterOptions, Value, http, wait_until};
+use quorate_testkit::{Cluster, ClusterOptions, Member, Value, http, wait_until};
 use serde_json::json;
 
 fn check(cluster: &Cluster, at: usize) -> serde_json::Value {
@@ -21,6 +21,25 @@ fn debuggable(args: &str) -> Cluster {
     conn.cmd("HSET hash field value").unwrap();
     cluster.wait_caught_up();
     cluster
+}
+
+/// Waits until a member has completed this many repairs since its start, and has no damaged replica.
+pub fn wait_repaired(member: &Member, repairs: u64) {
+    let wanted = [format!("quorate_replica_repairs_total {repairs}"), "quorate_replicas_damaged 0".to_owned()];
+    wait_until("it has repaired itself", || {
+        let page = member.ask("/metrics").ok()?.body;
+        wanted.iter().all(|wanted| page.lines().any(|line| line == wanted)).then_some(())
+    });
+}
+
+fn is_repaired(cluster: &Cluster, odd: usize) {
+    wait_repaired(&cluster.members[odd], 1);
+    assert!(!cluster.members[odd].dir.join("group-1.damaged").exists());
+    cluster.wait_settled();
+
+    let mut conn = cluster.members[odd].conn();
+    assert_eq!(conn.cmd("READONLY").unwrap(), Value::ok());
+    assert_eq!(conn.cmd("GET key:7").unwrap(), Value::bulk("value:7"));
 }
 
 /// Checks that the member at `odd` stops with an error that gives the reason, and does not start again, while the
@@ -77,7 +96,7 @@ fn under_load_and_after_restarts_and_snapshots_all_members_hold_the_same() {
 }
 
 #[test]
-fn a_follower_whose_memory_was_damaged_stops_and_the_others_go_on() {
+fn a_follower_whose_memory_was_damaged_is_repaired_once_and_then_stops() {
     let mut cluster = debuggable("");
     assert_eq!(check(&cluster, 0)["same"], true);
     let odd = cluster.follower();
@@ -88,22 +107,28 @@ fn a_follower_whose_memory_was_damaged_stops_and_the_others_go_on() {
     let told = quorate(&["check", "--admin", &url]);
     assert!(!told.status.success(), "{}", said(&told));
     assert!(said(&told).contains(&format!("member {id}  ")), "{}", said(&told));
+    is_repaired(&cluster, odd);
+    assert_eq!(check(&cluster, leader)["same"], true);
+
+    assert_eq!(cluster.members[odd].conn().cmd("DEBUG DAMAGE-MEMORY key:7").unwrap(), Value::ok());
+    assert_eq!(check(&cluster, leader)["same"], false);
     stops(&mut cluster, odd);
 }
 
 #[test]
-fn a_leader_whose_memory_was_damaged_stops_and_the_others_go_on() {
-    let mut cluster = debuggable("");
+fn a_leader_whose_memory_was_damaged_is_repaired() {
+    let cluster = debuggable("");
     let odd = cluster.leader();
     // Without an earlier comparison, the damaged member learns from the others that it differs.
     assert_eq!(cluster.members[odd].conn().cmd("DEBUG DAMAGE-MEMORY key:7").unwrap(), Value::ok());
     let _ = http::post(cluster.members[odd].admin, "/v1/check", &json!({}));
-    stops(&mut cluster, odd);
+    is_repaired(&cluster, odd);
+    assert_eq!(check(&cluster, odd)["same"], true);
 }
 
 #[test]
 fn members_are_compared_automatically() {
-    let mut cluster = debuggable("--check-interval 1s");
+    let cluster = debuggable("--check-interval 1s");
     let good = |cluster: &Cluster| {
         let leader = cluster.find_leader()?;
         let page = cluster.members[leader].ask("/metrics").ok()?.body;
@@ -115,7 +140,7 @@ fn members_are_compared_automatically() {
     assert_eq!(cluster.members[odd].conn().cmd("DEBUG DAMAGE-MEMORY key:7").unwrap(), Value::ok());
     // An unchanged chunk is verified only now and then; this write makes the next comparison read it.
     cluster.members[odd].conn().cmd("SET {key:7}other value").unwrap();
-    stops(&mut cluster, odd);
+    is_repaired(&cluster, odd);
 }
 
 #[test]
@@ -127,7 +152,7 @@ fn one_of_two_that_differ_cannot_be_said_to_be_wrong() {
     let view = check(&cluster, 0);
     assert_eq!(view["same"], false, "{view}");
     assert_eq!(view["members"][0]["result"], "undecided", "{view}");
-    assert!(cluster.members.iter().all(quorate_testkit::Member::is_ready), "nobody stops");
+    assert!(cluster.members.iter().all(Member::is_ready), "nobody stops");
 }
 
 #[test]

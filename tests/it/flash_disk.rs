@@ -7,9 +7,9 @@ use quorate_testkit::process::Process;
 use quorate_testkit::{Cluster, ClusterOptions, Member, Value, wait_until};
 
 use crate::backup::{quorate, said};
+use crate::check::wait_repaired;
 use crate::flash::{UNLOAD_ALL, VALUE_BYTES, check, figure, fill, refuses, value, wait_for_level, wait_unloaded};
 use crate::full_disk::limit;
-use crate::rebuild::tell_to_rebuild;
 use crate::sites::one_member;
 use crate::tenants::run;
 use crate::{BINARY, fails, ok};
@@ -90,50 +90,78 @@ fn with_cold_keys(args: &str) -> (Cluster, usize) {
     (cluster, at)
 }
 
-/// Damages all blocks of a member, and reads until it has stopped.
-fn damage(member: &mut Member) {
+/// Damages all blocks of a member.
+fn damage(member: &Member) {
     segments_of(member).iter().for_each(|file| zero(file));
-    let mut conn = member.conn();
-    for number in 0..100 {
-        let Ok(reply) = conn.cmd(&format!("GET key:{number}")) else { break };
-        assert!(reply.error().is_some() || reply == Value::bulk(value(number)), "{reply:?}");
+}
+
+#[test]
+fn two_of_three_replicas_repair_their_blocks_and_no_client_gets_an_error() {
+    let (mut cluster, leader) = with_cold_keys("");
+    let follower = (leader + 1) % 3;
+    let damaged = [leader, follower];
+    let ids = damaged.map(|at| cluster.members[at].id());
+    cluster.wait_caught_up();
+    for at in damaged {
+        run(&cluster.members[at], "snapshot");
+        damage(&cluster.members[at]);
     }
-    assert!(!member.wait_end().success());
-    let output = member.output();
-    assert!(output.contains("cannot read the flash file") && !output.contains("(ulimit, cgroup)"), "{output}");
-}
 
-#[test]
-fn a_member_that_cannot_read_its_flash_stops_and_restarts_whole() {
-    let (mut cluster, at) = with_cold_keys("");
-    damage(&mut cluster.members[at]);
+    // Both meet the damage in the middle of this entry.
+    let mut conn = cluster.members[leader].conn();
+    let script = "redis.call('INCR','writes')return(redis.call('GET','key:7'))";
+    assert_eq!(conn.call(&["EVAL", script, "0"]).unwrap(), Value::bulk(value(7)));
+    fill(&mut conn, 100..200);
+    check(&mut cluster.members[follower].conn(), 0..200);
 
-    let mut other = cluster.members[cluster.leader()].conn();
-    fill(&mut other, 100..200);
-    cluster.members[at].start();
+    for (at, id) in damaged.into_iter().zip(ids) {
+        wait_repaired(&cluster.members[at], 1);
+        let line = format!("REPAIR      member {id}: the replica of tenant default, shard 1, was repaired");
+        wait_until("any member reports it", || run(&cluster.members[0], "status").contains(&line).then_some(()));
+    }
+
+    // The repair is durable.
+    cluster.members[leader].kill();
+    cluster.members[leader].start();
     cluster.wait_settled();
-    cluster.transfer_leader(Some(at));
-    check(&mut cluster.members[at].conn(), 0..200);
-    run(&cluster.members[at], "check");
+    cluster.transfer_leader(Some(leader));
+    let mut conn = cluster.members[leader].conn();
+    check(&mut conn, 0..200);
+    assert_eq!(conn.cmd("GET writes").unwrap(), Value::bulk("1"));
+    wait_repaired(&cluster.members[leader], 0);
+    run(&cluster.members[leader], "check");
 }
 
 #[test]
-fn a_damaged_block_of_a_checkpoint_needs_a_rebuild() {
-    let (mut cluster, at) = with_cold_keys("");
-    run(&cluster.members[at], "snapshot");
-    damage(&mut cluster.members[at]);
-    let verified = quorate(&["log", "verify", "--dir", cluster.members[at].dir.to_str().unwrap()]);
+fn the_only_replica_restarts_whole_unless_its_checkpoint_needs_the_damaged_block() {
+    let mut cluster = Cluster::start(ClusterOptions::new(BINARY).members(1).args(UNLOAD_ALL));
+    let member = &mut cluster.members[0];
+    wait_for_level(member);
+    fill(&mut member.conn(), 0..100);
+    let stops_at_damage = |member: &mut Member| {
+        // Each entry moves all keys to flash.
+        ok(&mut member.conn(), "SET other key");
+        damage(member);
+        let reply = member.conn().cmd("GET key:7");
+        assert!(!reply.as_ref().is_ok_and(|reply| reply.error().is_none()), "{reply:?}");
+        assert!(!member.wait_end().success());
+    };
+
+    stops_at_damage(member);
+    assert!(member.output().contains("restore a backup"), "{}", member.output());
+    member.start();
+    member.wait_ready();
+    check(&mut member.conn(), 0..100);
+
+    run(member, "snapshot");
+    stops_at_damage(member);
+    let verified = quorate(&["log", "verify", "--dir", member.dir.to_str().unwrap()]);
     assert!(!verified.status.success() && said(&verified).contains("wrong checksum"), "{}", said(&verified));
 
-    cluster.members[at].start();
-    assert!(
-        !cluster.members[at].wait_end().success() && cluster.members[at].output().contains("To rebuild this member")
-    );
-    tell_to_rebuild(&mut cluster, at);
-    cluster.members[at].start();
-    cluster.wait_settled();
-    cluster.transfer_leader(Some(at));
-    check(&mut cluster.members[at].conn(), 0..100);
+    member.start();
+    assert!(!member.wait_end().success());
+    let output = member.output();
+    assert!(output.contains("Restore a backup") && !output.contains("--rebuild"), "{output}");
 }
 
 #[test]

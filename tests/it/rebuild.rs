@@ -1,6 +1,7 @@
 //! `--rebuild`: a damaged member returns under a new id with the data of the others, and only if the group can spare
 //! the old member.
 
+use crate::check::wait_repaired;
 use crate::log_tools::{find, flip};
 use crate::{BINARY, three_members};
 use quorate_testkit::load::Load;
@@ -81,7 +82,7 @@ fn a_member_with_a_damaged_log_rebuilds_itself_on_request() {
 }
 
 #[test]
-fn a_member_with_a_damaged_checkpoint_or_without_anything_is_rebuilt_too() {
+fn a_damaged_checkpoint_is_repaired_and_a_member_without_anything_is_rebuilt() {
     let mut cluster = three_members();
     let mut conn = cluster.members[0].conn();
     for number in 0..200 {
@@ -100,7 +101,21 @@ fn a_member_with_a_damaged_checkpoint_or_without_anything_is_rebuilt_too() {
     flip(&store, at);
     tell_to_rebuild(&mut cluster, follower);
     cluster.members[follower].start();
-    is_rebuilt(&mut cluster, follower, old);
+    wait_repaired(&cluster.members[follower], 1);
+
+    // The store cannot be opened, its epoch is unreadable, and a repair was interrupted.
+    for (file, text) in [
+        ("checkpoint/conf", "no settings of a store"),
+        ("checkpoint/epoch-0000000000000001", "no number"),
+        ("group-1.damaged", "repairing: its digest differs"),
+    ] {
+        cluster.members[follower].kill();
+        fs::write(cluster.members[follower].dir.join(file), text).unwrap();
+        cluster.members[follower].start();
+        wait_repaired(&cluster.members[follower], 1);
+    }
+    cluster.wait_settled();
+    assert_eq!(cluster.members[follower].id(), old);
 
     // The whole disk is lost.
     let old = cluster.members[follower].id();
@@ -109,7 +124,7 @@ fn a_member_with_a_damaged_checkpoint_or_without_anything_is_rebuilt_too() {
     cluster.members[follower].start();
     is_rebuilt(&mut cluster, follower, old);
 
-    // As if the others had found different data on it, which it records.
+    // As if the others had found different data on it twice, which it records.
     let old = cluster.members[follower].id();
     cluster.members[follower].kill();
     fs::write(cluster.members[follower].dir.join("group-1.damaged"), "the data of this member is damaged\n").unwrap();

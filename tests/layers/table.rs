@@ -70,7 +70,7 @@ pub const CRATES: &[Crate] = &[
         root: "raft/src/lib.rs",
         crates: &["quorate_storage"],
         layers: &[
-            "api backoff chain clock config counters error events gather placement pressure runtime signal skips stream throttle types unauthenticated",
+            "api backoff chain clock config counters error events gather integrity placement pressure runtime signal skips stream throttle types unauthenticated",
             "codec services",
             "transport",
             "consensus",
@@ -184,7 +184,7 @@ pub const CRATES: &[Crate] = &[
         ],
         layers: &[
             "inventory tenant_events",
-            "flash largest load",
+            "flash largest load repairs",
             "activity link metrics site skip",
             "backend local",
             "service",

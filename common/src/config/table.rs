@@ -245,7 +245,7 @@ settings! {
     ReplaceAfter "replace-after", Kind::Millis(0, INT_MAX), "10m", NONE,
         "Time after which a silent member's replicas of tenants are copied to others; the leader's value counts; 0: never";
     CheckInterval "check-interval", Kind::Millis(0, INT_MAX), "10m", PINNED,
-        "Time between comparisons of the members' data; a member that differs from the majority stops; 0: never";
+        "Time between comparisons of the members' data; a member that differs from the majority repairs itself; 0: never";
 
     ["Storage"]
     Dir "dir", Kind::Text, "./quorate-data", PROTECTED | PATH, "Data directory";

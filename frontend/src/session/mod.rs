@@ -791,8 +791,11 @@ impl Session {
 
     /// Whether commands that read keys outside of a unit run on the leader.
     fn asks_leader(&self) -> bool {
-        self.read_mode() != ReadMode::Local
-            || self.shared.is_loaded() && self.route.group(&self.shared).engine().is_fed()
+        let lacks_state = || {
+            let engine = self.route.group(&self.shared).engine();
+            engine.is_fed() || engine.integrity().is_damaged()
+        };
+        self.read_mode() != ReadMode::Local || self.shared.is_loaded() && lacks_state()
     }
 
     fn read_mode(&self) -> ReadMode {
@@ -856,20 +859,38 @@ impl Session {
     }
 
     async fn server_command(&mut self, permit: Permit<'_>) -> Result<(), CmdError> {
-        if permit.place() == Place::Leader && self.shared.is_loaded() && self.asks_leader() {
-            let (proto, db) = (self.state.proto, self.state.db);
-            match self.route.group(&self.shared).run_on_leader(proto, db, permit.request.args()).await {
-                Ok(None) => {}
-                Ok(Some(reply)) => {
-                    if let Some(ErrorCode::TryAgain(_)) = CmdError::of_reply(&reply).as_ref().map(CmdError::code) {
-                        return Err(CmdError::KEYS_MOVING);
-                    }
-                    self.out.raw(&reply);
-                    return Ok(());
-                }
-                Err(error) => return Err(error.into()),
+        let reads_keys = permit.place() == Place::Leader && self.shared.is_loaded();
+        loop {
+            let engine = reads_keys.then(|| self.route.group(&self.shared).engine().clone());
+            let intact = engine.map(|engine| (engine.integrity().trust(), engine));
+            let mark = self.out.mark();
+            if reads_keys && self.asks_leader() && self.ask_leader(permit).await? {
+                return Ok(());
             }
+
+            let done = self.server_command_here(permit).await;
+            if intact.is_none_or(|(trust, engine)| engine.integrity().holds(trust)) {
+                return done;
+            }
+            // The replica was damaged meanwhile, so another member has to answer.
+            self.out.truncate(mark);
         }
+    }
+
+    /// Returns false if this member leads, and has to run the command itself.
+    async fn ask_leader(&mut self, permit: Permit<'_>) -> Result<bool, CmdError> {
+        let (proto, db) = (self.state.proto, self.state.db);
+        let Some(reply) = self.route.group(&self.shared).run_on_leader(proto, db, permit.request.args()).await? else {
+            return Ok(false);
+        };
+        if let Some(ErrorCode::TryAgain(_)) = CmdError::of_reply(&reply).as_ref().map(CmdError::code) {
+            return Err(CmdError::KEYS_MOVING);
+        }
+        self.out.raw(&reply);
+        Ok(true)
+    }
+
+    async fn server_command_here(&mut self, permit: Permit<'_>) -> Result<(), CmdError> {
         // INFO and others report this member's state, which must include the writes of all its clients.
         if self.shared.is_loaded() && !permit.entry.has(flag::FAST) {
             for group in self.shared.groups().groups() {

@@ -14,6 +14,7 @@ use uuid::Uuid;
 use crate::codec::catalog::CatalogChange;
 use crate::codec::entry::{decode_entry, decode_log_id, encode_entry};
 use crate::codec::manifest::{decode_manifest, encode_manifest};
+use crate::codec::repair::{self, Condition, Offer, RepairRequest};
 use crate::codec::snapshot;
 use crate::codec::system::{SystemCommand, SystemState};
 use crate::codec::wire::{Reader, put_log_id, put_maybe_log_id, put_vote};
@@ -22,6 +23,7 @@ use crate::types::{Data, Entry, LeaderId, LogId, Member, Membership, Payload, Sn
 
 const RAFT_V1: &str = include_str!("../../../tests/formats/raft-v1.hex");
 const CATALOG_V1: &str = include_str!("../../../tests/formats/catalog-v1.hex");
+const REPAIR_V1: &str = include_str!("../../../tests/formats/repair-v1.hex");
 const SNAPSHOT_V2: &str = include_str!("../../../tests/formats/snapshot-v2.hex");
 
 fn log_id(index: u64) -> LogId {
@@ -131,6 +133,40 @@ fn the_catalog_is_read_and_written_unchanged() {
     files.push(("catalog".to_owned(), catalog.to_vec()));
     golden::check("the catalog", CATALOG_V1, &files);
     assert_eq!(decode_manifest(encode_manifest(&meta(), &system, b"header")).unwrap().1, system);
+}
+
+#[test]
+fn the_messages_of_a_repair_and_the_position_keep_their_bytes() {
+    let mut files = Files::new();
+    let mut add = |name: &str, put: &dyn Fn(&mut BytesMut)| {
+        let mut out = BytesMut::new();
+        put(&mut out);
+        files.push((name.to_owned(), out.to_vec()));
+        out.freeze()
+    };
+
+    let next = RepairRequest::Chunks { index: 9, first: 64 };
+    for (name, request) in [("condition", RepairRequest::Condition), ("hold", RepairRequest::Hold), ("next", next)] {
+        assert_eq!(RepairRequest::read(&mut Reader(add(name, &|out| request.put(out)))).unwrap(), request);
+    }
+
+    let intact = Condition::Intact { applied: 9, last_log: 11 };
+    let damaged = Condition::Damaged { purged: 5 };
+    for (name, condition) in [("intact", intact), ("damaged", damaged), ("receiving", Condition::Receiving)] {
+        assert_eq!(Condition::read(add(name, &|out| condition.put(out))).unwrap(), condition);
+    }
+
+    let offer = Offer { index: 9, chunks: 65, header: "header".into() };
+    assert_eq!(Offer::read(add("offer", &|out| offer.put(out))).unwrap(), offer);
+    let chunks = add("chunks", &|out| repair::put_chunk(out, 7, b"chunk"));
+    assert_eq!(repair::read_chunks(chunks).unwrap(), [(7, "chunk".into())]);
+
+    let mut position = repair::encode_position(&meta(), &SystemState::default());
+    assert_eq!(repair::decode_position(add("position", &|out| out.extend(&position))).unwrap().0, meta());
+    position[20] ^= 1;
+    assert!(repair::decode_position(position.into()).is_err());
+
+    golden::check("a repair", REPAIR_V1, &files);
 }
 
 fn snapshot_files() -> Files {

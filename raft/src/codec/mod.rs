@@ -5,6 +5,7 @@ pub(crate) mod entry;
 #[cfg(test)]
 mod format_tests;
 pub(crate) mod manifest;
+pub(crate) mod repair;
 pub(crate) mod rpc;
 pub(crate) mod snapshot;
 pub(crate) mod system;

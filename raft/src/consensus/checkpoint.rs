@@ -20,12 +20,15 @@ use tokio::sync::{Notify, OwnedMutexGuard, Semaphore};
 
 use crate::api::{Change, READ_AHEAD_CHUNKS, Relief, StateMachine, View};
 use crate::codec::manifest::encode_manifest;
+use crate::codec::repair::encode_position;
 use crate::codec::system::SystemState;
 use crate::config::{CHECKPOINT_STEP_BYTES, Limits};
 use crate::consensus::log_store::Durable;
+use crate::consensus::marker::Marker;
 use crate::consensus::pace::{self, Pace, Progress};
 use crate::counters::Counters;
 use crate::events::Event;
+use crate::integrity::{Integrity, Trust};
 use crate::runtime::{self, Background, Instant};
 use crate::signal::Signal;
 use crate::types::{GroupId, LogId, SnapshotMeta, StoredMembership};
@@ -54,6 +57,10 @@ pub(crate) struct Applied {
 }
 
 impl Applied {
+    pub(crate) fn index(&self) -> Option<u64> {
+        self.last.as_ref().map(LogId::index)
+    }
+
     pub(crate) fn meta(&self) -> SnapshotMeta {
         SnapshotMeta { last_log_id: self.last, last_membership: self.membership.clone() }
     }
@@ -101,6 +108,10 @@ pub(crate) struct Checkpoints {
     /// Signals the end of a checkpoint, whatever its outcome.
     pub(crate) ended: Signal,
     pub(crate) counters: Arc<Counters>,
+    /// A damaged state gets no checkpoint.
+    pub(crate) integrity: Arc<Integrity>,
+    /// See [`Marker::position`]. `None` if the replica cannot be repaired.
+    position: Option<Marker>,
 }
 
 impl Checkpoints {
@@ -120,6 +131,33 @@ impl Checkpoints {
             written: Notify::new(),
             ended: Signal::default(),
             counters,
+            integrity: Arc::default(),
+            position: None,
+        }
+    }
+
+    pub(crate) fn with_repairs(self, integrity: Arc<Integrity>, position: Marker) -> Self {
+        Self { integrity, position: Some(position), ..self }
+    }
+
+    pub(crate) fn is_repairable(&self) -> bool {
+        self.position.is_some()
+    }
+
+    /// Copies the position of a durable checkpoint to its own file. Blocks.
+    ///
+    /// A failure must not keep the log from being purged, which frees a full disk. A start recognizes an outdated copy.
+    pub(crate) fn save_position(&self, applied: &Applied) {
+        let Some(file) = &self.position else { return };
+        let bytes = encode_position(&applied.meta(), &applied.system);
+        if file.read_bytes().as_ref() != Some(&bytes)
+            && let Err(error) = file.write_bytes(&bytes)
+        {
+            tracing::warn!(
+                group = self.group,
+                %error,
+                "cannot copy the position of a checkpoint: until the next one, damage to it may need --rebuild"
+            );
         }
     }
 
@@ -160,7 +198,7 @@ pub(crate) struct Job {
     checkpoints: Arc<Checkpoints>,
     view: Arc<dyn View>,
     contents: OwnedMutexGuard<Contents>,
-    meta: SnapshotMeta,
+    applied: Applied,
     manifest: Bytes,
     /// The revision of the view, and its number of chunks.
     revision: u64,
@@ -227,7 +265,7 @@ impl Changes {
 /// How a checkpoint ended.
 pub(crate) enum Outcome {
     Written,
-    /// A snapshot arrived, which is newer.
+    /// A snapshot arrived, which is newer, or the state is damaged.
     Abandoned,
 }
 
@@ -247,7 +285,7 @@ impl Job {
             checkpoints,
             view,
             contents,
-            meta,
+            applied: applied.clone(),
             manifest,
             revision: 0,
             chunks: 0,
@@ -269,7 +307,7 @@ impl Job {
         // A thread for this checkpoint alone: the memory that it has freed goes back to the system when it ends.
         let background = Background::start().ok();
         loop {
-            if checkpoints.installing.load(SeqCst) {
+            if checkpoints.installing.load(SeqCst) || checkpoints.integrity.needs_repair() {
                 let committed = matches!(self.stage, Stage::Sweep | Stage::Discard | Stage::Done);
                 return Ok(Ok(if committed { Outcome::Written } else { Outcome::Abandoned }));
             }
@@ -448,8 +486,9 @@ impl Job {
         files.inspect(|files| files.end(changes.full));
         let checkpoints = self.checkpoints.clone();
         changes.apply(&mut self.contents);
-        (self.contents.meta, self.contents.revision) = (Some(self.meta.clone()), self.revision);
-        if let Some(last) = &self.meta.last_log_id {
+        (self.contents.meta, self.contents.revision) = (Some(self.applied.meta()), self.revision);
+        if let Some(last) = &self.applied.last {
+            checkpoints.save_position(&self.applied);
             checkpoints.durable.raise(last.index());
             checkpoints.counters.emit(Event::Checkpoint { index: last.index(), writes: self.view.writes() });
         }
@@ -476,6 +515,8 @@ pub(crate) struct Builder {
     /// Taken when the checkpoint is written.
     pub(crate) view: Option<Arc<dyn View>>,
     pub(crate) applied: Applied,
+    /// Taken before the view.
+    pub(crate) trust: Trust,
     /// See [`StateMachine::wants_checkpoint`](crate::StateMachine::wants_checkpoint).
     pub(crate) is_wanted: bool,
     pub(crate) machine: Arc<dyn StateMachine>,
@@ -493,13 +534,20 @@ impl Builder {
         // Without changes there is nothing to write, unless the store has lost the last checkpoint.
         let is_same = before.as_ref().is_some_and(|old| old.last_log_id == self.applied.last);
         let is_needed = is_newer || is_same && self.is_wanted || checkpoints.store.is_damaged();
+        let is_intact = || checkpoints.integrity.holds(self.trust);
+        let is_needed = is_needed && is_intact();
         let start = Instant::now();
         let meta = self.applied.meta();
         checkpoints.counters.checkpoint_since.store(start.as_nanos(), Relaxed);
         let _turn = if is_needed { store_turn(&*self.machine).await } else { None };
         let outcome = match is_needed {
             true => {
-                Some(Job::new(checkpoints.clone(), view, contents, &self.applied, false).run(relief.as_deref()).await?)
+                let job = Job::new(checkpoints.clone(), view, contents, &self.applied, false);
+                match job.run(relief.as_deref()).await {
+                    // An unreadable block unwinds a step, or makes it fail as on a full disk.
+                    Err(_) | Ok(Err(CheckpointError::NoRoom(_))) if !is_intact() => Some(Ok(Outcome::Abandoned)),
+                    outcome => Some(outcome?),
+                }
             }
             false => None,
         };
@@ -511,6 +559,10 @@ impl Builder {
             Some(Ok(Outcome::Written)) => {
                 checkpoints.counters.checkpointed(start.elapsed());
                 Ok(meta)
+            }
+            Some(Err(error)) if error.is_damage() && checkpoints.is_repairable() => {
+                checkpoints.integrity.report(&error.to_string());
+                Ok(before.unwrap_or_default())
             }
             Some(Err(error)) if error.is_damage() => Err(corrupt(format!("the checkpoint store is corrupt: {error}"))),
             // The store writes nothing more, and the log would grow without end.

@@ -41,8 +41,16 @@ struct State {
     /// The revision and the digest of each chunk when it was last read.
     chunks: BTreeMap<u128, (u64, u128)>,
     round: u64,
+    /// How often the state was replaced.
+    resets: u64,
     /// CPU time of the last digest.
     work: Duration,
+}
+
+/// Why a state has no digest.
+enum Finding {
+    Unreadable,
+    Changed(String),
 }
 
 /// This member's answer when it is asked for the digest at a position.
@@ -60,10 +68,15 @@ impl Digests {
         let view = machine.view();
         let relief = machine.memory_limit().map(MemoryLimit::begin_relief);
         self.state.lock().running = Some(index);
+        let resets = self.state.lock().resets;
         let digests = self.clone();
         spawn(async move {
-            if let Err(reason) = digests.compute(index, view, hurry, relief).await {
-                health.report_damage(reason).await;
+            match digests.compute(index, view, hurry, relief).await {
+                Ok(()) => {}
+                // The finding concerns a state that is gone.
+                Err(_) if digests.state.lock().resets != resets => {}
+                Err(Finding::Unreadable) => health.report_unreadable("a comparison could not read the data".into()),
+                Err(Finding::Changed(reason)) => health.report_damage(reason).await,
             }
         });
     }
@@ -71,7 +84,7 @@ impl Digests {
     /// Forgets everything, because a snapshot has replaced the state.
     pub(crate) fn reset(&self) {
         let mut state = self.state.lock();
-        *state = State { round: state.round, ..State::default() };
+        *state = State { round: state.round, resets: state.resets + 1, ..State::default() };
     }
 
     /// Returns the digest at a position, for a member that has applied the log up to `applied`.
@@ -95,7 +108,7 @@ impl Digests {
         mut view: Arc<dyn View>,
         hurry: bool,
         relief: Option<Box<dyn Relief>>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Finding> {
         let (mut old, round) = {
             let mut state = self.state.lock();
             state.round += 1;
@@ -103,7 +116,7 @@ impl Digests {
         };
         let listed = view.clone();
         let chunks = runtime::blocking(move || listed.chunks().collect::<Vec<(u128, u64)>>());
-        let chunks = chunks.await.map_err(|error| error.to_string())?;
+        let chunks = chunks.await.map_err(|_| Finding::Unreadable)?;
         let mut sum = Sha256::new();
         sum.update(view.header());
         let mut read = BTreeMap::new();
@@ -125,7 +138,7 @@ impl Digests {
                 (digests, (job_old, job_view), bytes)
             })
             .await
-            .map_err(|error| error.to_string())?;
+            .map_err(|_| Finding::Unreadable)?;
             (old, view) = back;
             work += begun.elapsed();
             for ((id, revision), digest) in rest.iter().zip(&digests) {
@@ -133,10 +146,10 @@ impl Digests {
                     && before == revision
                     && known != digest
                 {
-                    return Err(format!(
+                    return Err(Finding::Changed(format!(
                         "chunk {id} of the state changed although nothing was written to it: the memory of this \
                          machine is damaged, or another program wrote into it"
-                    ));
+                    )));
                 }
                 sum.update(id.to_be_bytes());
                 sum.update(digest.to_be_bytes());

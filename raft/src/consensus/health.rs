@@ -2,24 +2,33 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed, Ordering::SeqCst};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::consensus::lease::Lease;
-use crate::consensus::marker::Marker;
+use crate::consensus::marker::{Marker, REPAIRING};
 use crate::counters::Counters;
 use crate::events::Event;
-use crate::runtime;
+use crate::integrity::Integrity;
+use crate::runtime::{self, Instant};
 use crate::types::GroupId;
+
+/// If the data differs again within this time, a bug or faulty memory is likely, and another repair would only hide that.
+const RELAPSE_WITHIN: Duration = Duration::from_secs(24 * 3600);
 
 /// Collects all failures that stop a group on this member.
 pub(crate) struct Health {
     group: GroupId,
     lease: Arc<Lease>,
     counters: Arc<Counters>,
-    /// Keeps a member with damaged data from starting again.
+    /// Keeps a member with damaged data from loading it again.
     damaged: Marker,
+    /// `None` if the state machine cannot be repaired.
+    integrity: Option<Arc<Integrity>>,
+    /// When the data last differed, and the number of repairs before that.
+    last_difference: Mutex<Option<(Instant, u64)>>,
     stopping: AtomicBool,
     failure: Mutex<Option<String>>,
     failed: Notify,
@@ -28,7 +37,22 @@ pub(crate) struct Health {
 impl Health {
     pub(crate) fn new(group: GroupId, lease: Arc<Lease>, counters: Arc<Counters>, damaged: Marker) -> Self {
         let (stopping, failure, failed) = (AtomicBool::new(false), Mutex::new(None), Notify::new());
-        Self { group, lease, counters, damaged, stopping, failure, failed }
+        Self {
+            group,
+            lease,
+            counters,
+            damaged,
+            integrity: None,
+            last_difference: Mutex::default(),
+            stopping,
+            failure,
+            failed,
+        }
+    }
+
+    /// Reports damage there, instead of stopping the member.
+    pub(crate) fn repairing(self, integrity: Option<Arc<Integrity>>) -> Self {
+        Self { integrity, ..self }
     }
 
     /// An orderly stop begins. Failures from here on are its consequence and not reported.
@@ -74,16 +98,60 @@ impl Health {
         self.failed.notify_waiters();
     }
 
-    /// Reports that this member's data differs from what the log says. The member stops, and a marker keeps it from
-    /// starting again.
+    /// Reports that a part of the state cannot be read.
+    pub(crate) fn report_unreadable(&self, reason: String) {
+        match &self.integrity {
+            Some(integrity) => integrity.report(&reason),
+            None => self.fail(reason),
+        }
+    }
+
+    /// Reports that this member's data differs from what the log says. No checksum shows that, so a marker keeps a restart from
+    /// trusting the checkpoint.
     pub(crate) async fn report_damage(&self, reason: String) {
+        let reason = match &self.integrity {
+            None => reason,
+            Some(integrity) if self.note_difference(integrity) => {
+                format!("{reason}. It has differed before within a day, so it is kept for an investigation")
+            }
+            Some(integrity) => {
+                // The marker comes first, because the end of the repair removes it.
+                self.mark_damaged(format!("{REPAIRING}{reason}")).await;
+                return integrity.report(&reason);
+            }
+        };
+
         let reason = format!("the data of this member is damaged: {reason}");
-        let (marker, text) = (self.damaged.clone(), reason.clone());
+        self.mark_damaged(reason.clone()).await;
+        self.counters.damaged.store(true, Relaxed);
+        self.fail(reason);
+    }
+
+    /// Returns whether a recent difference was repaired already. Several comparisons may report the same one.
+    fn note_difference(&self, integrity: &Integrity) -> bool {
+        let repairs = integrity.status().repairs;
+        let mut last = self.last_difference.lock();
+        let is_relapse = last.is_some_and(|(at, before)| at.elapsed() < RELAPSE_WITHIN && repairs > before);
+        if !is_relapse {
+            *last = Some((Instant::now(), repairs));
+        }
+        is_relapse
+    }
+
+    async fn mark_damaged(&self, text: String) {
+        let marker = self.damaged.clone();
         let written = runtime::blocking(move || marker.write(&text)).await;
         if let Err(error) = written.and_then(|written| written) {
             tracing::error!(group = self.group, %error, "cannot record on disk that this member's data is damaged");
         }
-        self.counters.damaged.store(true, Relaxed);
-        self.fail(reason);
+    }
+
+    /// Call this once the state of a repair is durable. Blocks.
+    pub(crate) fn remove_marker(&self) {
+        if self.damaged.read().is_some_and(|text| text.starts_with(REPAIRING))
+            && let Err(error) = self.damaged.remove()
+        {
+            tracing::warn!(group = self.group, %error, "cannot record the end of a repair: the next start repeats it");
+        }
     }
 }

@@ -8,6 +8,9 @@ use quorate_storage::disk::{Disk, read_file, write_file_atomically};
 
 use crate::types::GroupId;
 
+/// Begins the text of [`Marker::damaged`] while the replica repairs itself.
+pub(crate) const REPAIRING: &str = "repairing: ";
+
 /// A file in the data directory that records one fact about a group or the member.
 #[derive(Clone)]
 pub(crate) struct Marker {
@@ -22,9 +25,15 @@ impl Marker {
         Self { disk, path: dir.join(format!("group-{group}.begun")) }
     }
 
-    /// Records that this member's data is damaged, so that it must not start again. Contains the reason.
+    /// Records that this member's data differs from what the log says, so that its checkpoint must not be loaded. Contains the
+    /// reason. Unless that begins with [`REPAIRING`], the member does not start again.
     pub(crate) fn damaged(disk: Arc<dyn Disk>, dir: &Path, group: GroupId) -> Self {
         Self { disk, path: dir.join(format!("group-{group}.damaged")) }
+    }
+
+    /// Holds the position and the membership of the last checkpoint, so that the replica can vote without that checkpoint.
+    pub(crate) fn position(disk: Arc<dyn Disk>, dir: &Path, group: GroupId) -> Self {
+        Self { disk, path: dir.join(format!("group-{group}.position")) }
     }
 
     /// Holds the indexes of the entries on which the state machine panicked.
@@ -43,12 +52,26 @@ impl Marker {
 
     /// Returns its text.
     pub(crate) fn read(&self) -> Option<String> {
-        let bytes = read_file(&*self.disk, &self.path).ok()?;
+        let bytes = self.read_bytes()?;
         Some(String::from_utf8_lossy(&bytes).trim().to_owned())
     }
 
     /// Writes it durably. Blocks.
     pub(crate) fn write(&self, text: &str) -> io::Result<()> {
-        write_file_atomically(&*self.disk, &self.path, format!("{text}\n").as_bytes())
+        self.write_bytes(format!("{text}\n").as_bytes())
+    }
+
+    pub(crate) fn read_bytes(&self) -> Option<Vec<u8>> {
+        read_file(&*self.disk, &self.path).ok()
+    }
+
+    pub(crate) fn write_bytes(&self, bytes: &[u8]) -> io::Result<()> {
+        write_file_atomically(&*self.disk, &self.path, bytes)
+    }
+
+    /// Removes it durably. Blocks.
+    pub(crate) fn remove(&self) -> io::Result<()> {
+        self.disk.remove(&self.path)?;
+        self.path.parent().map_or(Ok(()), |dir| self.disk.sync_dir(dir))
     }
 }

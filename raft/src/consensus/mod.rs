@@ -29,12 +29,14 @@ pub(crate) mod panics;
 pub(crate) mod promise;
 pub(crate) mod proposer;
 pub(crate) mod receive_snapshot;
+mod recovery;
 pub(crate) mod requests;
 pub(crate) mod send_snapshot;
 mod staged;
 pub(crate) mod stand_back;
 pub(crate) mod state_machine;
 pub(crate) mod successor;
+pub(crate) mod supply;
 mod wanted_room;
 
 use std::sync::Arc;
@@ -54,7 +56,6 @@ use crate::consensus::activity::Activity;
 use crate::consensus::barrier::Barrier;
 use crate::consensus::catch_up::CatchUp;
 use crate::consensus::checkpoint::Checkpoints;
-use crate::consensus::consistency::{gap, lost, of_another_group};
 use crate::consensus::disk_watch::DiskWatch;
 use crate::consensus::followers::Followers;
 use crate::consensus::health::Health;
@@ -63,10 +64,10 @@ use crate::consensus::log_store::{Durable, LogStore};
 use crate::consensus::marker::Marker;
 use crate::consensus::network::Network;
 use crate::consensus::own_flush::OwnFlush;
-use crate::consensus::panics::Panics;
 use crate::consensus::promise::{Promise, Promises};
 use crate::consensus::proposer::Proposer;
 use crate::consensus::receive_snapshot::SnapshotReceiver;
+use crate::consensus::recovery::Recovery;
 use crate::consensus::requests::Requests;
 use crate::consensus::stand_back::StandBack;
 use crate::consensus::state_machine::{RaftHandle, StateMachineAdapter};
@@ -130,12 +131,14 @@ impl Consensus {
         let skips = config.skips.as_ref().map(|(skips, _)| skips.clone());
         let log_store = LogStore::new(log.clone(), durable.clone()).skipping(skips.clone(), machine.clone());
         pause_for_skips(group, config, &store, &log_store, transport).await?;
-        let adapter = recover(machine.clone(), checkpoints, config).await?;
+        let purged = log.purged().map(|(index, _)| index);
+        let recovery =
+            Recovery { machine: machine.clone(), checkpoints, log: log_store.clone(), purged, config: config.clone() };
+        let recovered = runtime::blocking(move || recovery.run()).await;
+        let adapter = recovered.map_err(|e| NodeError::Storage(format!("group {group} can't be recovered: {e}")))??;
         skips.into_iter().for_each(|skips| adapter.report_to(skips));
         let begun = Marker::begun(config.disk.clone(), &config.dir, group);
         let damaged = Marker::damaged(config.disk.clone(), &config.dir, group);
-        let purged = log.purged().map(|(index, _)| index);
-        check_directory(config, &adapter, purged, log_store.is_empty(), &begun, &damaged)?;
 
         // What this member promised before it stopped may bind it, so openraft grants no vote for one election timeout.
         let is_new = log_store.is_empty() && adapter.applied_index().is_none();
@@ -172,7 +175,8 @@ impl Consensus {
         let raft = raft.map_err(|e| NodeError::Storage(format!("group {group} can't be recovered: {}", plain(&e))))?;
         adapter.checkpoints().set_limits(limits.clone());
         let lease = Arc::new(Lease::default());
-        let health = Arc::new(Health::new(group, lease.clone(), counters.clone(), damaged));
+        let integrity = machine.repairable().map(|machine| machine.integrity().clone());
+        let health = Arc::new(Health::new(group, lease.clone(), counters.clone(), damaged).repairing(integrity));
         adapter.go_live(health.clone());
         if let Some(applied) = adapter.applied_index().filter(|index| Some(*index) > durable.index()) {
             tracing::info!(group, applied, "replayed the log after the checkpoint");
@@ -255,6 +259,18 @@ impl Consensus {
         self.catch_up.wait(self.me, &self.raft, &self.machine).await
     }
 
+    /// Returns whether nothing may be served from this replica's state.
+    #[inline]
+    pub(crate) fn is_damaged(&self) -> bool {
+        self.machine.integrity().is_damaged()
+    }
+
+    pub(crate) fn check_intact(&self) -> Result<(), ChangeError> {
+        const DAMAGED: &str =
+            "this member is repairing its data; nothing was done. Use another member, or try again later";
+        if self.is_damaged() { Err(ChangeError::Refused(DAMAGED.into())) } else { Ok(()) }
+    }
+
     /// Takes a checkpoint at full speed and waits until it is durable. Returns the last index in it.
     pub(crate) async fn checkpoint(&self, timeout: Duration) -> Result<u64, ChangeError> {
         let Some(target) = self.machine.applied_index() else {
@@ -264,6 +280,7 @@ impl Consensus {
         let failures = || self.counters.checkpoint_failures.load(SeqCst);
         let failed_before = failures();
         while checkpoints.durable.index() < Some(target) {
+            self.check_intact()?;
             checkpoints.hurry();
             // openraft ignores this while it writes another checkpoint, so the loop asks again.
             self.raft.trigger().snapshot().await.map_err(|_| ChangeError::Stopped)?;
@@ -307,55 +324,6 @@ async fn pause_for_skips(
         Ok(last.iter().flat_map(|membership| membership.nodes()).map(|(id, listed)| (*id, known(id, listed))).collect())
     };
     skips.pause_start(checkpoint, *pause, members).await.map_err(|error| NodeError::Storage(error.to_string()))
-}
-
-/// Loads the last checkpoint on a thread that may block.
-async fn recover(
-    machine: Arc<dyn StateMachine>,
-    checkpoints: Checkpoints,
-    config: &NodeConfig,
-) -> Result<StateMachineAdapter, NodeError> {
-    let (group, progress) = (checkpoints.group, config.progress.clone());
-    let panicked = Marker::panicked(config.disk.clone(), &config.dir, group);
-    let restart = config.restart.clone();
-    let load = move || StateMachineAdapter::recover(machine, checkpoints, &progress, Panics::read(panicked, restart));
-    runtime::blocking(load).await.and_then(|recovered| recovered).map_err(|e| {
-        let path = config.dir.join("checkpoint");
-        let reason = format!("{}: the checkpoint of group {group} can't be loaded: {e}", path.display());
-        if e.kind() == std::io::ErrorKind::InvalidData {
-            NodeError::Damaged(reason)
-        } else {
-            NodeError::Storage(reason)
-        }
-    })
-}
-
-/// Checks that this member may continue with the data in its directory.
-fn check_directory(
-    config: &NodeConfig,
-    adapter: &StateMachineAdapter,
-    purged: Option<u64>,
-    log_is_empty: bool,
-    begun: &Marker,
-    damaged: &Marker,
-) -> Result<(), NodeError> {
-    let (dir, member, held) = (config.dir.display(), config.identity.member, adapter.applied_index());
-    let foreign = of_another_group(adapter.applied().system.cluster, config.identity.cluster);
-    if let Some(reason) = foreign.or_else(|| gap(purged, held)) {
-        return Err(NodeError::Damaged(format!("{dir}: {reason}")));
-    }
-    if let Some(reason) = damaged.read() {
-        return Err(NodeError::Damaged(format!(
-            "{reason}. Remove member {member} from the cluster, empty {dir} and join again"
-        )));
-    }
-    if let Some(reason) = lost(log_is_empty, begun.exists(), held) {
-        return Err(NodeError::Damaged(format!(
-            "{dir}: {reason}. Member {member} must not continue under this id: remove it from the cluster, empty the \
-             directory and join again"
-        )));
-    }
-    Ok(())
 }
 
 /// Translates the timings into openraft's configuration, and validates them.

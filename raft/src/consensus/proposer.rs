@@ -316,6 +316,9 @@ fn settle(batch: Vec<Proposal>, answer: Option<Answer>, counters: &Counters) {
     match answer {
         Some(Ok(response)) => {
             let replies = response.data;
+            if replies.is_empty() {
+                return unknown(batch, "the leader's data was damaged, so it has no reply", counters);
+            }
             if replies.len() != batch.len() {
                 tracing::error!(
                     units = batch.len(),

@@ -20,6 +20,7 @@ use crate::config::CHECKPOINT_STEP_BYTES;
 use crate::consensus::followers::SnapshotProgress;
 use crate::consensus::network::Client;
 use crate::consensus::state_machine::Snapshot;
+use crate::integrity::Trust;
 use crate::runtime::{self, Instant};
 use crate::transport::{Exchange, Kind, Lane, RequestError};
 use crate::types::{SnapshotMeta, TypeConfig, Vote};
@@ -35,12 +36,12 @@ const RESUME_TIMEOUT: Duration = Duration::from_secs(30);
 const PIECE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A snapshot that is being sent. A view does not list the chunks that it has released, so their ids are kept here.
-struct Outgoing {
+pub(super) struct Outgoing {
     meta: SnapshotMeta,
     system: SystemState,
-    header: Vec<u8>,
+    pub(super) header: Vec<u8>,
     view: Arc<dyn View>,
-    ids: Vec<u128>,
+    pub(super) ids: Vec<u128>,
     /// The last chunk that was released. The receiver has it, and all before it.
     released: Option<u128>,
     /// Bytes that the receiver has confirmed since.
@@ -48,7 +49,7 @@ struct Outgoing {
 }
 
 impl Outgoing {
-    async fn new(snapshot: Snapshot, memory_limit: Option<&dyn MemoryLimit>) -> Option<Self> {
+    pub(super) async fn new(snapshot: Snapshot, memory_limit: Option<&dyn MemoryLimit>) -> Option<Self> {
         let view = snapshot.snapshot.view?;
         let listed = runtime::blocking(move || {
             let ids = view.chunks().map(|(id, _)| id).collect();
@@ -65,7 +66,7 @@ impl Outgoing {
     }
 
     /// Encodes the chunk at this position, and some after it. That takes another thread, because they may be on the disk.
-    async fn encode_from(&self, first: usize) -> Result<VecDeque<Vec<u8>>, String> {
+    pub(super) async fn encode_from(&self, first: usize) -> Result<VecDeque<Vec<u8>>, String> {
         let ids: Vec<u128> = self.ids[first..].iter().take(READ_AHEAD_CHUNKS).copied().collect();
         let view = self.view.clone();
 
@@ -88,7 +89,7 @@ impl Outgoing {
     }
 
     /// Records that the receiver has this piece, and releases the part of the view that was sent.
-    fn confirmed(&mut self, piece: Piece) {
+    pub(super) fn confirmed(&mut self, piece: Piece) {
         self.unreleased += piece.bytes;
         // Not for each small chunk: a release visits every database.
         let Some(chunk) = piece.ends.filter(|_| self.unreleased >= CHECKPOINT_STEP_BYTES) else { return };
@@ -102,10 +103,10 @@ impl Outgoing {
 
 /// A piece without an answer.
 #[derive(Clone, Copy)]
-struct Piece {
-    bytes: usize,
+pub(super) struct Piece {
+    pub(super) bytes: usize,
     /// The chunk that ends with it.
-    ends: Option<u128>,
+    pub(super) ends: Option<u128>,
 }
 
 impl Client {
@@ -116,12 +117,13 @@ impl Client {
         snapshot: Snapshot,
         sent: &AtomicU64,
     ) -> Result<SnapshotResponse<TypeConfig>, RequestError> {
+        let trust = self.network.machine.integrity().trust();
         let Some(mut outgoing) = Outgoing::new(snapshot, self.network.machine.memory_limit()).await else {
             return Err(RequestError::Rejected(0, "there is no data to send yet".into()));
         };
         let (mut moved, mut before) = (Instant::now(), 0);
         loop {
-            let error = match self.send_snapshot_once(vote, &mut outgoing, sent).await {
+            let error = match self.send_snapshot_once(vote, &mut outgoing, trust, sent).await {
                 Err(error @ (RequestError::Unknown(_) | RequestError::NotSent(_))) => error,
                 outcome => return outcome,
             };
@@ -157,6 +159,7 @@ impl Client {
         &self,
         vote: &Vote,
         outgoing: &mut Outgoing,
+        trust: Trust,
         sent: &AtomicU64,
     ) -> Result<SnapshotResponse<TypeConfig>, RequestError> {
         let (mut exchange, resume) = self.begin_snapshot(vote, outgoing).await?;
@@ -207,6 +210,9 @@ impl Client {
         while !open.is_empty() {
             confirm(&mut exchange, &mut open, outgoing).await?;
         }
+        if !self.network.machine.integrity().holds(trust) {
+            return Err(RequestError::Rejected(0, "this member's data was found to be damaged".into()));
+        }
         let (chunks, total) = (progress.chunks_done, progress.bytes_sent);
         exchange.send(Lane::Bulk, Kind::SnapshotEnd, |out| put_end(out, chunks, total)).await?;
         // No timeout: installing takes as long as the other disk needs, and the connection notices a dead peer.
@@ -231,18 +237,18 @@ async fn confirm(
 }
 
 /// Limits the bytes that are sent per second.
-struct RateLimit {
+pub(crate) struct RateLimit {
     rate: u64,
     begun: Instant,
     sent: u64,
 }
 
 impl RateLimit {
-    fn new(rate: u64) -> Self {
+    pub(crate) fn new(rate: u64) -> Self {
         Self { rate, begun: Instant::now(), sent: 0 }
     }
 
-    async fn wait(&mut self, bytes: usize) {
+    pub(crate) async fn wait(&mut self, bytes: usize) {
         self.sent += bytes as u64;
         if self.rate > 0 {
             let due = self.begun + Duration::from_secs_f64(self.sent as f64 / self.rate as f64);

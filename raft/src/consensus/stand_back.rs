@@ -1,9 +1,10 @@
-//! Members that should lead only if no other member can: those with priority 0, and those with many entries to apply.
+//! Members that should lead only if no other member can: those with priority 0, a damaged state, or many entries to apply.
 //!
 //! Such a member withholds its pre-vote requests for a while, so that any other voter that can win does so first. It
 //! votes as usual, and accepts a transfer that names it. Safety: a withheld request is the same as a lost one.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -32,11 +33,22 @@ pub(crate) struct StandBack {
     election_max: Duration,
     members: Mutex<BTreeSet<MemberId>>,
     campaign: Mutex<Option<Campaign>>,
+    is_damaged: AtomicBool,
 }
 
 impl StandBack {
     pub(crate) fn new(me: MemberId, election_max: Duration) -> Self {
-        Self { me, election_max, members: Mutex::default(), campaign: Mutex::default() }
+        Self {
+            me,
+            election_max,
+            members: Mutex::default(),
+            campaign: Mutex::default(),
+            is_damaged: AtomicBool::new(false),
+        }
+    }
+
+    pub(crate) fn set_damaged(&self, is_damaged: bool) {
+        self.is_damaged.store(is_damaged, Relaxed);
     }
 
     pub(crate) fn set(&self, id: MemberId, stands_back: bool) {
@@ -54,7 +66,7 @@ impl StandBack {
 
     /// Whether this member stands back. `backlog` counts the entries that it has not applied.
     pub(crate) fn applies(&self, backlog: u64) -> bool {
-        self.contains(self.me) || backlog > BACKLOG
+        self.contains(self.me) || backlog > BACKLOG || self.is_damaged.load(Relaxed)
     }
 
     /// Records that this member wants to request pre-votes for `term`, and returns whether it must not do so yet. `backlog`: the

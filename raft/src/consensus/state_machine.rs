@@ -3,8 +3,9 @@
 //! openraft's snapshots are our checkpoints (see `checkpoint.rs`). A member that lags gets a fresh view of the state,
 //! never a file.
 //!
-//! Damaged bytes, an entry that can't be applied, or a checkpoint that does not match the log stop the member, with the
-//! reason.
+//! An entry that can't be applied stops the member, with the reason. A damaged state is replaced instead (`damage.rs`).
+
+mod damage;
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed, Ordering::SeqCst};
@@ -29,6 +30,7 @@ use crate::consensus::health::Health;
 use crate::consensus::log_store::LogStore;
 use crate::consensus::panics::Panics;
 use crate::consensus::staged::{Loaded, StagedSnapshot};
+use crate::integrity::Integrity;
 use crate::runtime::{self, Instant};
 use crate::signal::Signal;
 use crate::skips::Skips;
@@ -90,6 +92,8 @@ struct Shared {
     strict: AtomicBool,
     is_deleted: AtomicBool,
     has_deferred: AtomicBool,
+    /// The state machine has dropped a damaged state, and has got no other one yet.
+    is_stateless: AtomicBool,
     /// Counts changes of the system state and of the membership.
     version: AtomicU64,
     /// The last entry of the state machine that was handed to it. Reads may see its effects before it counts as applied.
@@ -99,6 +103,17 @@ struct Shared {
     digests: Arc<Digests>,
     panics: Panics,
     skips: OnceLock<Arc<Skips>>,
+}
+
+/// Why an entry is applied.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Turn {
+    /// It follows the last applied entry.
+    Next,
+    /// It follows that entry, and its proposer waits for the replies.
+    Awaited,
+    /// It was passed over while the state was damaged, so the position includes it already.
+    Missed,
 }
 
 /// The progress of replaying the log.
@@ -172,6 +187,20 @@ impl StateMachineAdapter {
         progress: &LoadProgress,
         panics: Panics,
     ) -> io::Result<Self> {
+        let applied = Self::load(&*machine, &checkpoints, progress)?;
+        Ok(Self::new(machine, checkpoints, applied, panics))
+    }
+
+    /// Installs the last checkpoint, and returns its position. Blocks.
+    pub(super) fn load(
+        machine: &dyn StateMachine,
+        checkpoints: &Checkpoints,
+        progress: &LoadProgress,
+    ) -> io::Result<Applied> {
+        if checkpoints.store.is_damaged() {
+            return Err(corrupt("its store is corrupt"));
+        }
+
         let mut applied = Applied::default();
         let (group, store) = (checkpoints.group, &checkpoints.store);
         if let Some(loaded) = store.load(group).map_err(unreadable_checkpoint)? {
@@ -195,6 +224,15 @@ impl StateMachineAdapter {
             *contents.map_err(io::Error::other)? = Contents::of(meta, &*machine.view());
             store.suspend();
         }
+        Ok(applied)
+    }
+
+    pub(super) fn new(
+        machine: Arc<dyn StateMachine>,
+        checkpoints: Checkpoints,
+        applied: Applied,
+        panics: Panics,
+    ) -> Self {
         let shared = Shared {
             machine,
             checkpoints: Arc::new(checkpoints),
@@ -204,6 +242,7 @@ impl StateMachineAdapter {
             strict: AtomicBool::new(true),
             is_deleted: AtomicBool::new(false),
             has_deferred: AtomicBool::new(false),
+            is_stateless: AtomicBool::new(false),
             version: AtomicU64::new(1),
             begun: AtomicU64::new(0),
             advanced: Signal::default(),
@@ -211,14 +250,14 @@ impl StateMachineAdapter {
             panics,
             skips: OnceLock::new(),
         };
-        Ok(Self { shared: Arc::new(shared), log: None })
+        Self { shared: Arc::new(shared), log: None }
     }
 
     /// Applies all entries after the checkpoint, committed or not. Only for a node that does not run.
     pub(crate) fn replay(&self, entries: impl Iterator<Item = io::Result<Entry>>) -> io::Result<()> {
         for entry in entries {
             let entry = entry?;
-            self.apply_at_once(&entry.payload, entry.log_id, false)?;
+            self.apply_at_once(&entry.payload, entry.log_id, Turn::Next)?;
         }
         Ok(())
     }
@@ -282,6 +321,11 @@ impl StateMachineAdapter {
         &self.shared.checkpoints
     }
 
+    #[inline]
+    pub(crate) fn integrity(&self) -> &Integrity {
+        &self.shared.checkpoints.integrity
+    }
+
     /// See [`StateMachine::paged_bytes`].
     pub(crate) fn paged_bytes(&self) -> u64 {
         self.shared.machine.paged_bytes()
@@ -336,6 +380,8 @@ impl StateMachineAdapter {
         };
         loop {
             let contents = checkpoints.contents.clone().lock_owned().await;
+            self.check_not_deleted()?;
+            let reports = self.integrity().reports();
             let job = Job::new(
                 checkpoints.clone(),
                 self.shared.machine.for_checkpoint(view.clone()),
@@ -349,6 +395,8 @@ impl StateMachineAdapter {
 
             match written {
                 Err(error @ CheckpointError::NoRoom(_)) if may_wait() => {
+                    // An unreadable block causes the same error.
+                    self.check_no_damage_since(reports)?;
                     checkpoints.counters.snapshot_refused(checkpoints.group, &error);
                     tokio::time::sleep(ROOM_EVERY).await;
                 }
@@ -358,7 +406,8 @@ impl StateMachineAdapter {
     }
 
     /// Applies an entry without delaying heartbeats: an entry that takes long is applied on another thread.
-    async fn apply_entry(&self, payload: Payload, log_id: LogId, want_replies: bool) -> io::Result<Replies> {
+    async fn apply_entry(&self, payload: Payload, log_id: LogId, turn: Turn) -> io::Result<Replies> {
+        let want_replies = turn == Turn::Awaited;
         if let Payload::Normal(Data::App(bytes)) = &payload {
             if let Some(relieved) = self.memory_limit().and_then(|limit| limit.wait_for(bytes.len())) {
                 relieved.await;
@@ -369,13 +418,13 @@ impl StateMachineAdapter {
         }
         if !self.shared.panics.needs_guard(log_id.index()) {
             let quickly = |bytes: &Bytes| self.shared.machine.apply_quickly(bytes, want_replies);
-            if let Some(replies) = self.apply_one(&payload, log_id, quickly)? {
+            if let Some(replies) = self.apply_one(&payload, log_id, turn, quickly)? {
                 return Ok(replies);
             }
         }
         // Invariant: position and state change together, even if this future is dropped.
         let machine = self.clone();
-        runtime::blocking(move || machine.apply_at_once(&payload, log_id, want_replies)).await?
+        runtime::blocking(move || machine.apply_at_once(&payload, log_id, turn)).await?
     }
 
     /// Waits for what an entry needs. Before openraft has started, ends the replay instead: the data may come from a group that
@@ -385,7 +434,9 @@ impl StateMachineAdapter {
             self.shared.has_deferred.store(true, SeqCst);
             return Err(io::Error::other("the next entry needs data of another group"));
         };
+        let reports = self.integrity().reports();
         while tokio::time::timeout(STOP_EVERY, &mut preparation).await.is_err() {
+            self.check_no_damage_since(reports)?;
             if health.is_stopping() || self.shared.is_deleted.load(SeqCst) {
                 return Err(io::Error::other("the group has stopped"));
             }
@@ -404,10 +455,15 @@ impl StateMachineAdapter {
         self.shared.checkpoints.installing.store(true, SeqCst);
     }
 
+    fn check_not_deleted(&self) -> io::Result<()> {
+        if self.shared.is_deleted.load(SeqCst) { Err(io::Error::other("the group was deleted")) } else { Ok(()) }
+    }
+
     /// Applies an entry on this thread, however long it takes.
-    fn apply_at_once(&self, payload: &Payload, log_id: LogId, want_replies: bool) -> io::Result<Replies> {
+    fn apply_at_once(&self, payload: &Payload, log_id: LogId, turn: Turn) -> io::Result<Replies> {
+        let want_replies = turn == Turn::Awaited;
         let Shared { machine, panics, .. } = &*self.shared;
-        let applied = self.apply_one(payload, log_id, |bytes| {
+        let applied = self.apply_one(payload, log_id, turn, |bytes| {
             Some(if panics.needs_guard(log_id.index()) {
                 machine.apply_guarded(bytes, want_replies)
             } else {
@@ -423,14 +479,14 @@ impl StateMachineAdapter {
         &self,
         payload: &Payload,
         log_id: LogId,
+        turn: Turn,
         apply: impl FnOnce(&Bytes) -> Option<Result<Vec<Bytes>, ApplyError>>,
     ) -> io::Result<Option<Replies>> {
         let shared = &*self.shared;
-        if shared.is_deleted.load(SeqCst) {
-            return Err(io::Error::other("the group was deleted"));
-        }
+        self.check_not_deleted()?;
         let before = shared.applied.lock().last.as_ref().map(LogId::index);
-        if shared.strict.load(SeqCst) && before.is_some_and(|before| log_id.index() != before + 1) {
+        let must_follow = turn != Turn::Missed && shared.strict.load(SeqCst);
+        if must_follow && before.is_some_and(|before| log_id.index() != before + 1) {
             return Err(corrupt(format!("entry {} comes after entry {before:?}", log_id.index())));
         }
         let replies = match payload {
@@ -441,6 +497,7 @@ impl StateMachineAdapter {
                 shared.begun.store(index, SeqCst);
                 let Some(applied) = apply(bytes) else { return Ok(None) };
                 let replies = applied.map_err(|error| match error {
+                    error if error.is_damaged_state() => io::Error::other(error),
                     ApplyError { panicked: true, .. } => shared.panics.record(shared.checkpoints.group, index),
                     ApplyError { words, of_other_version, .. } => {
                         unreadable(format!("entry {index} can't be applied: {words}"), of_other_version)
@@ -459,7 +516,9 @@ impl StateMachineAdapter {
             Payload::Normal(Data::System(bytes)) => {
                 let command = SystemCommand::decode(bytes.clone()).map_err(corrupt)?;
                 // Replayed positions are not compared.
-                if let (SystemCommand::Check { hurry }, Some(health)) = (&command, shared.health.get()) {
+                if let (SystemCommand::Check { hurry }, Some(health)) = (&command, shared.health.get())
+                    && !self.integrity().needs_repair()
+                {
                     shared.digests.mark(log_id.index(), &*shared.machine, *hurry, health.clone());
                 }
                 let answer = shared.applied.lock().system.apply(&command);
@@ -477,8 +536,10 @@ impl StateMachineAdapter {
             }
             Payload::Blank => Vec::new(),
         };
-        shared.applied.lock().last = Some(log_id);
-        shared.advanced.notify();
+        if turn != Turn::Missed {
+            shared.applied.lock().last = Some(log_id);
+            shared.advanced.notify();
+        }
         Ok(Some(replies))
     }
 }
@@ -516,7 +577,8 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
             if let Some(log) = &self.log {
                 entry = log.complete(entry).await?;
             }
-            let replies = self.apply_entry(entry.payload, entry.log_id, responder.is_some()).await?;
+            let turn = if responder.is_some() { Turn::Awaited } else { Turn::Next };
+            let replies = self.apply_or_pass_over(entry, turn).await?;
             if let Some(responder) = responder {
                 responder.send(replies);
             }
@@ -531,6 +593,7 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
     async fn get_snapshot_builder(&mut self) -> Builder {
         Builder {
             checkpoints: self.shared.checkpoints.clone(),
+            trust: self.integrity().trust(),
             view: Some(self.shared.machine.for_checkpoint(self.shared.machine.view())),
             applied: self.applied(),
             is_wanted: self.wants_checkpoint(),
@@ -539,6 +602,11 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> io::Result<()> {
+        let is_repair = self.integrity().needs_repair();
+        if is_repair {
+            self.drop_damaged_state().await?;
+        }
+
         let applied =
             Applied { last: meta.last_log_id, membership: meta.last_membership.clone(), system: snapshot.system };
         // A checkpoint that is being written is older than the snapshot and ends here.
@@ -571,6 +639,9 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
         if let (Some(bytes), Some(last)) = (snapshot.received_bytes, &meta.last_log_id) {
             shared.checkpoints.counters.snapshot_installed(last.index(), bytes);
         }
+        if is_repair {
+            self.end_repair().await?;
+        }
         Ok(())
     }
 
@@ -585,7 +656,8 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
             return Ok(None);
         }
         let meta = applied.meta();
-        let view = Some(self.shared.machine.view());
+        // Without any snapshot, openraft would stop. Without a view, it tries again later.
+        let view = (!self.integrity().needs_repair()).then(|| self.shared.machine.view());
         Ok(Some(Snapshot { meta, snapshot: SnapshotData { view, system: applied.system, ..SnapshotData::default() } }))
     }
 }

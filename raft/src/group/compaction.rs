@@ -57,6 +57,9 @@ impl Replica {
             consensus.log.sync(Box::new(move |result| _ = done.send(result)));
             return matches!(synced.await, Ok(Ok(())));
         }
+        if consensus.is_damaged() {
+            return false;
+        }
         if consensus.machine.checkpoints().durable.index() >= Some(index) {
             if may_purge {
                 let _ = consensus.raft.trigger().purge_log(index).await;

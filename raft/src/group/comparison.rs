@@ -2,8 +2,8 @@
 //!
 //! The leader writes an entry that marks a position. Each member that applies it computes a digest of its state there
 //! (`consensus/digests.rs`), and the leader asks for all of them. If a majority of the voters agrees, a member that
-//! differs stops: its memory or its disk has changed the data. Without such a majority it is unknown which data is
-//! right. Then no member stops, and the leader reports it as an error.
+//! differs repairs itself: its memory or its disk has changed the data. Without such a majority it is unknown which data is
+//! right. Then nothing is repaired, and the leader reports it as an error.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
@@ -39,7 +39,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub enum Comparison {
     /// The member's data equals that of the majority.
     Same,
-    /// The member's data differs from that of the majority, so the member stops.
+    /// The member's data differs from that of the majority, so the member repairs it.
     Differs,
     /// Members differ, and no majority agrees.
     Undecided,
@@ -83,7 +83,7 @@ pub(crate) async fn watch(group: Weak<Replica>, every: Duration) {
         if Instant::now() < last + every.max(rest) || !replica.consensus.raft.is_leader() {
             continue;
         }
-        // Differences are logged and counted in there, and the members that differ stop.
+        // Differences are logged and counted in there, and the members that differ repair themselves.
         if let Err(error) = replica.compare(false).await {
             tracing::info!(group = replica.id, %error, "cannot compare the members' data");
         }
@@ -136,7 +136,7 @@ impl Replica {
         let (odd, undecided) = (of(Comparison::Differs), of(Comparison::Undecided));
         counters.check_differences.fetch_add(odd.len() as u64, Relaxed);
         if !odd.is_empty() {
-            tracing::error!(group = self.id, index, members = ?odd, "the data of these members differs from the majority's: they stop");
+            tracing::error!(group = self.id, index, members = ?odd, "the data of these members differs from the majority's: they repair it");
         } else if !undecided.is_empty() {
             counters.checks_undecided.fetch_add(1, Relaxed);
             tracing::error!(
@@ -199,7 +199,7 @@ impl Replica {
         }
     }
 
-    /// Stops this member if its data at a position differs from that of the majority.
+    /// Reports damage if this member's data at a position differs from that of the majority.
     pub(crate) async fn accept_verdict(&self, index: u64, right: Digest) {
         if let DigestAt::Known(own) = self.consensus.machine.digest_at(index)
             && own != right

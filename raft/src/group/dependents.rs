@@ -89,7 +89,7 @@ impl Group {
                 || replica.is_listed(&replica.consensus.metrics())
                     && (replica.is_wanted() || replica.consensus.raft.is_leader())
         };
-        self.handle.with(is_kept).unwrap_or(false)
+        self.handle.with(|replica| is_kept(replica) && !replica.consensus.is_damaged()).unwrap_or(false)
     }
 
     /// Waits until the leader confirms that the group does not have this member's replica with that placement number.

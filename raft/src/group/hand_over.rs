@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join;
+use futures_util::stream::{FuturesUnordered, StreamExt};
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 
@@ -176,6 +177,18 @@ impl Replica {
     /// A member's answer to [`Request::Fit`]; empty if there is none.
     async fn ask_if_fit(&self, id: MemberId, index: u64, timeout: Duration) -> Bytes {
         self.transport.call(id, GROUPS, Request::Fit(index).encode(self.id), timeout).await.unwrap_or_default()
+    }
+
+    /// Hands leadership to the first voter that reports an intact state, because this member's is damaged.
+    pub(crate) async fn hand_over_for_repair(&self) -> Result<MemberId, ChangeError> {
+        let ask = async |id| (id, self.ask_if_fit(id, 0, ROOM_TIMEOUT).await);
+        let mut answers: FuturesUnordered<_> = self.successors(&self.leading()?).into_iter().map(ask).collect();
+        while let Some((id, answer)) = answers.next().await {
+            if answer.first() == Some(&outcome::DONE) {
+                return self.hand_over(Target::Any(Some(id))).await;
+            }
+        }
+        Err(stays("no other voter is fit to lead"))
     }
 
     /// Hands leadership to a member whose disk has room, because this one's is full or hangs.

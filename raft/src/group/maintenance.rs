@@ -149,8 +149,11 @@ impl Maintenance {
         self.probe_disk();
         self.replica.watch_voter_disks(metrics);
         self.mark();
-        self.checkpoint(metrics);
-        self.purge(metrics);
+        // A repair may need all entries that the log still has.
+        if !self.replica.consensus.is_damaged() {
+            self.checkpoint(metrics);
+            self.purge(metrics);
+        }
         self.relocate(metrics);
         self.start_task(metrics, leader);
     }

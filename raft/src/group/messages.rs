@@ -2,10 +2,13 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
+use crate::codec::repair::RepairRequest;
 use crate::codec::wire::{Reader, put_member, put_vote};
 use crate::consensus::digests::Digest;
 use crate::types::{GroupId, Member, MemberId, Vote};
 
+/// The text of the answer to a request that this version does not know.
+pub(crate) const MALFORMED: &[u8] = b"the request is malformed";
 /// The text of the answer of a member without a replica.
 pub(crate) const NOT_OPEN: &[u8] = b"the group is not open on this member";
 
@@ -27,6 +30,8 @@ pub(crate) enum Request {
     Digest(u64),
     /// Tells a member that differs what the majority has at that position.
     Verdict(u64, Digest),
+    /// Asks a replica for help with the sender's damaged one.
+    Repair(RepairRequest),
     /// Asks whether a member is fit to lead: its disk has room, and it has applied this index, or soon does. Released builds ignore
     /// the index.
     Fit(u64),
@@ -63,6 +68,10 @@ impl Request {
                 out.put_u8(4);
                 out.put_u64(*index);
                 out.put_slice(digest);
+            }
+            Request::Repair(request) => {
+                out.put_u8(16);
+                request.put(&mut out);
             }
             Request::Fit(index) => {
                 out.put_u8(5);
@@ -102,6 +111,7 @@ impl Request {
             8 => Request::Lacks(reader.u64().ok()?, reader.u32().ok()),
             9 => Request::Compact(reader.u64().ok()?, reader.u32().ok()?),
             10 => Request::Replace(reader.vote().ok()?),
+            16 => Request::Repair(RepairRequest::read(&mut reader).ok()?),
             _ => return None,
         };
         Some((group, request))

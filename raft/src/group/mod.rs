@@ -4,7 +4,7 @@
 //! `state` holds what each member knows of a group, and `replica` what only one with its data has. `watch` follows
 //! openraft's metrics and runs the periodic `maintenance`;
 //! `membership`, `hand_over` and `step_down` change who belongs and who leads; `comparison` finds members whose data
-//! differs; `clocks` keeps group time. Members ask each other through `messages` and `service`.
+//! differs, and `repair` mends them; `clocks` keeps group time. Members ask each other through `messages` and `service`.
 //!
 //! A node has one *main* group, and may have many `dependents`. These `sleep` while they are idle, and rely on `siblings`.
 
@@ -23,6 +23,7 @@ pub(crate) mod membership;
 pub(crate) mod messages;
 mod pause;
 mod preview;
+mod repair;
 pub(crate) mod replica;
 mod room;
 pub(crate) mod service;
@@ -85,6 +86,11 @@ impl Group {
         replica.leading().map(|_| replica.clone())
     }
 
+    /// The replica, unless it is damaged. To clients, a member with a damaged replica is like one without any.
+    fn intact_replica(&self) -> Option<Arc<Replica>> {
+        self.handle.replica().filter(|replica| !replica.consensus.is_damaged())
+    }
+
     fn other_leader(&self) -> Option<(MemberId, Member)> {
         self.leader().filter(|(id, _)| *id != self.member_id())
     }
@@ -132,7 +138,7 @@ impl Group {
     }
 
     async fn hand_in(&self, unit: Chain, fits: fn(&Replica, usize) -> bool) -> Result<Bytes, ProposeError> {
-        if let Some(replica) = self.handle.replica() {
+        if let Some(replica) = self.intact_replica() {
             if !fits(&replica, unit.size()) && replica.consensus.raft.is_leader() {
                 return Err(ProposeError::NoRoom);
             }
@@ -190,7 +196,8 @@ impl Group {
     /// Returns whether a read that has just run on this member was current. Call it AFTER the read and before its reply
     /// leaves. It costs a few atomic loads. If it returns `false`, run the read again after [`Group::read_index`].
     pub fn lease_ready(&self) -> bool {
-        self.handle.with(|replica| replica.consensus.lease.covers_read()) == Some(true)
+        self.handle.with(|replica| replica.consensus.lease.covers_read() && !replica.consensus.is_damaged())
+            == Some(true)
     }
 
     /// Like [`Group::read_index`], but also returns as soon as this member holds the lease.
@@ -199,7 +206,7 @@ impl Group {
         let lease = &replica.consensus.lease;
         tokio::select! {
             biased;
-            () = lease.extended.until(|| lease.covers_read()) => Ok(()),
+            () = lease.extended.until(|| lease.covers_read() && !replica.consensus.is_damaged()) => Ok(()),
             passed = self.read_index() => passed,
         }
     }
@@ -213,9 +220,10 @@ impl Group {
     /// Waits until a majority has confirmed that this member leads, and until this member has applied everything that
     /// was committed before the call. Reads that run afterwards are linearizable.
     pub async fn read_index(&self) -> Result<(), ReadError> {
-        if let Some(replica) = self.handle.replica() {
+        if let Some(replica) = self.intact_replica() {
             replica.wake();
             match replica.consensus.barrier.wait().await {
+                Ok(()) if replica.consensus.is_damaged() => {}
                 Err(ReadError::NotLeader { leader: None }) => {}
                 Err(ReadError::Stopped) if self.is_dependent() && replica.is_stopping() && !self.is_removed() => {}
                 outcome => return outcome,
@@ -239,9 +247,10 @@ impl Group {
         self.handle.removed.load(SeqCst)
     }
 
-    /// Returns whether this member believes that it leads. A hint.
+    /// Returns whether this member believes that it leads. A hint. A member with a damaged state never does, because it
+    /// serves nothing.
     pub fn is_leader(&self) -> bool {
-        self.handle.with(|replica| replica.consensus.raft.is_leader()) == Some(true)
+        self.handle.with(|replica| replica.consensus.raft.is_leader() && !replica.consensus.is_damaged()) == Some(true)
     }
 
     /// Returns the latest term that this member knows.
@@ -390,7 +399,7 @@ impl Group {
     /// Returns whether this member leads, and a majority has synced all that it has committed. That is unknown once any
     /// member has acknowledged an entry before syncing it (`appendfsync`), until the next election.
     pub fn commits_synced(&self) -> bool {
-        let Some(replica) = self.handle.replica() else { return false };
+        let Some(replica) = self.intact_replica() else { return false };
         let consensus = &replica.consensus;
         let vote = consensus.raft.metrics().borrow_watched().vote;
         consensus.raft.is_leader()
@@ -457,6 +466,7 @@ impl Group {
         }
         // The snapshot comes out of the same queue as the entries, so view and position belong together.
         let snapshot = replica.consensus.raft.get_snapshot().await.map_err(|_| ChangeError::Stopped)?;
+        replica.consensus.check_intact()?;
         let found = snapshot.and_then(|s| Some((s.meta.last_log_id?, s.snapshot.view?)));
         let (at, view) = found.ok_or_else(|| ChangeError::Refused("this member has no state yet".into()))?;
         let LeaderId { term, node_id: leader } = *at.committed_leader_id();

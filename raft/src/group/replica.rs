@@ -15,6 +15,7 @@ use super::state::GroupState;
 use crate::clock::Clocks;
 use crate::config::Limits;
 use crate::consensus::Consensus;
+use crate::consensus::supply::Supplies;
 use crate::error::ChangeError;
 use crate::placement::{ReplicaId, number_of};
 use crate::signal::Signal;
@@ -111,6 +112,9 @@ pub(crate) struct Replica {
     pub(crate) clocks: Clocks,
     pub(crate) leader: Mutex<LeaderInfo>,
     pub(crate) cut_off: CutOff,
+    pub(crate) supplies: Supplies,
+    /// A repair holds a clone while it copies or installs a state.
+    pub(crate) copying: Arc<()>,
     /// Ends the task that watches openraft's metrics.
     pub(crate) stop: Notify,
 }

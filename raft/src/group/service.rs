@@ -7,7 +7,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use parking_lot::Mutex;
 
 use super::Group;
-use super::messages::{NOT_OPEN, Request, outcome};
+use super::messages::{MALFORMED, NOT_OPEN, Request, outcome};
 use super::room::DISK_IS_FULL;
 use crate::consensus::digests::DigestAt;
 use crate::error::ChangeError;
@@ -18,7 +18,7 @@ pub(crate) type Groups = Mutex<BTreeMap<GroupId, Group>>;
 
 pub(crate) async fn answer(groups: Weak<Groups>, from: MemberId, body: Bytes) -> Bytes {
     let Some((group, request)) = Request::decode(body) else {
-        return encode(outcome::REJECTED, b"the request is malformed");
+        return encode(outcome::REJECTED, MALFORMED);
     };
     let Some(replica) = groups.upgrade().and_then(|groups| groups.lock().get(&group)?.handle.replica()) else {
         return encode(outcome::REJECTED, NOT_OPEN);
@@ -27,6 +27,11 @@ pub(crate) async fn answer(groups: Weak<Groups>, from: MemberId, body: Bytes) ->
         Request::Remove(id) => replica.remove(id).await,
         Request::Fit(_) if !replica.consensus.log.has_room() => Err(ChangeError::Refused(DISK_IS_FULL.into())),
         Request::Fit(_) if replica.consensus.disk.hangs() => Err(ChangeError::Refused("its disk hangs".into())),
+        // A leader overrides a refusal for a member that was named, but not this answer. It asks again at once.
+        Request::Fit(_) if replica.consensus.is_damaged() => {
+            tokio::time::sleep(replica.timings.heartbeat).await;
+            Err(ChangeError::Busy)
+        }
         Request::Fit(0) => Ok(()),
         Request::Fit(index) => {
             let applied = replica.consensus.machine.until_applied(index);
@@ -54,6 +59,10 @@ pub(crate) async fn answer(groups: Weak<Groups>, from: MemberId, body: Bytes) ->
             replica.resumed.notify();
             Ok(())
         }
+        Request::Repair(request) => match replica.answer_repair(from, request).await {
+            Ok(answer) => return answer,
+            Err(why) => return encode(outcome::REJECTED, why.as_bytes()),
+        },
         Request::Verdict(index, right) => {
             replica.accept_verdict(index, right).await;
             Ok(())

@@ -38,6 +38,8 @@ impl Handle {
             clocks: Clocks::new(config.clock.clone()),
             leader: Mutex::new(LeaderInfo::default()),
             cut_off: CutOff::default(),
+            supplies: Default::default(),
+            copying: Arc::default(),
             stop: Notify::new(),
         });
         let memberships = replica.consensus.raft.with_raft_state(|state| {

@@ -162,7 +162,7 @@ pub struct GroupStatus {
     pub receiving_snapshot: bool,
     /// Comparisons of the members' data.
     pub check: CheckStatus,
-    /// Whether this member's data was found to differ from what the log says.
+    /// Whether this member's data is damaged, and not repaired yet.
     pub damaged: bool,
     /// Whether this member was removed from the group. Its view of the group is outdated then.
     pub removed: bool,
@@ -411,7 +411,7 @@ impl Replica {
                 undecided: counters.checks_undecided.load(Relaxed),
                 last_good: counters.check_good.load(Relaxed).checked_sub(1),
             },
-            damaged: counters.damaged.load(Relaxed),
+            damaged: counters.damaged.load(Relaxed) || consensus.is_damaged(),
             removed: self.removed.load(SeqCst),
             cut_off: self.cut_off.reason(),
             failed: consensus.health.failure(),

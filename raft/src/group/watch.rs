@@ -91,6 +91,7 @@ pub(super) async fn watch(replica: Arc<Replica>) {
     tokio::select! {
         biased;
         () = follow_metrics(replica.clone()) => {}
+        () = rare(replica.repair_damage()) => {}
         () = rare(renew_lease(&replica)) => {}
         () = rare(replica.replace_lost_leaders()) => {}
     }

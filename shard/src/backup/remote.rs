@@ -72,6 +72,7 @@ async fn answer(executor: Option<Arc<Executor>>, held: Arc<Mutex<Held>>, from: M
     let state = match request {
         Request::Hold(index) => executor?.group().capture(Some(index), APPLY_TIMEOUT).await.ok()?,
         Request::HoldReleased(number) => {
+            let executor = executor.filter(|executor| !executor.engine().integrity().is_damaged());
             let view = state_of(executor?.engine().with(|view| view.released(number))?);
             Capture { index: 0, term: 0, leader: 0, view }
         }

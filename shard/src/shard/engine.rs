@@ -7,6 +7,7 @@
 
 mod apply;
 mod colocation;
+mod damage;
 #[cfg(not(madsim))]
 mod defrag;
 mod flash;
@@ -41,7 +42,7 @@ use quorate_common::metrics::memory::Hold;
 use quorate_keyspace::effects::event;
 use quorate_keyspace::snapshot as keyspace_view;
 use quorate_keyspace::{Budget, CallOwner, Effect, Event, Evictor, Interests, Keyspace, Level, Moment, ShowView};
-use quorate_raft::{Applying, GroupClock, Signal};
+use quorate_raft::{Applying, GroupClock, Integrity, Signal};
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 
@@ -116,6 +117,7 @@ pub struct Engine {
     link_state: AtomicU64,
     pub(super) reconfigured: Signal,
     pub(super) feed: Feed,
+    integrity: Arc<Integrity>,
     /// `None` if all keys stay in memory, whatever the settings.
     tier: Option<flash::Tier>,
 }
@@ -167,6 +169,7 @@ impl Engine {
             link_state: AtomicU64::new(0),
             reconfigured: Signal::default(),
             feed: Feed::default(),
+            integrity: Arc::default(),
             tier: None,
         }
     }
@@ -353,9 +356,14 @@ impl Engine {
         &self.applying
     }
 
-    /// Reads the keyspace between two entries. `None` while a long entry is applied.
+    /// Reads the keyspace between two entries. `None` while a long entry is applied, or the state is damaged.
     fn unless_busy<T>(&self, look: impl FnOnce(&Keyspace) -> T) -> Option<T> {
-        Some(look(&*self.keyspace.try_read_for(LOCK_TIMEOUT)?))
+        if self.integrity.is_damaged() {
+            return None;
+        }
+        let keyspace = self.keyspace.try_read_for(LOCK_TIMEOUT)?;
+        // The entry that held the lock may have found damage.
+        (!self.integrity.is_damaged()).then(|| look(&keyspace))
     }
 
     /// The members with blocking calls. `None` while a long entry is applied.
@@ -474,15 +482,20 @@ impl Engine {
     }
 
     /// Replaces the keyspace, and returns the old one.
-    fn exchange(&self, mut new: Keyspace) -> Keyspace {
+    fn exchange(&self, new: Keyspace) -> Keyspace {
+        self.exchange_locked(&mut self.keyspace.write(), new)
+    }
+
+    fn exchange_locked(&self, keyspace: &mut Keyspace, mut new: Keyspace) -> Keyspace {
         self.pins.attach(&mut new);
-        let (mut keyspace, size) = (self.keyspace.write(), self.memory.own_data());
-        if self.pins.renew(&mut keyspace, size) {
+        let size = self.memory.own_data();
+        if self.pins.renew(keyspace, size) {
             self.pins.add(size.cast_signed());
         }
-        let old = std::mem::replace(&mut *keyspace, new);
-        self.hold_released(&keyspace);
-        self.note_flash(&keyspace, true);
+
+        let old = std::mem::replace(keyspace, new);
+        self.hold_released(keyspace);
+        self.note_flash(keyspace, true);
         old
     }
 

@@ -28,7 +28,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 pub use self::home::BLOCKS_DIR;
-pub(super) use self::home::{Home, Leaving};
+pub(super) use self::home::{DAMAGED_BLOCK, Home, Leaving};
 
 /// The threads that transfer the runs of a batch in parallel.
 #[cfg(not(madsim))]

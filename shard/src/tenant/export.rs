@@ -263,9 +263,8 @@ impl OutgoingKey {
     /// If no leader responds in time, or too many exports are running.
     pub async fn read(executor: &Executor, db: u16, keys: &[Bytes]) -> Result<Vec<Option<Self>>, ExecError> {
         let is_small = |view: &View, key: &Bytes| view.stored(db, key).is_none_or(|key| key.bytes() <= LARGE_BYTES);
-        let view = executor.engine().current();
-        let first_large =
-            executor.engine().when_loaded(move || keys.iter().position(|key| !is_small(&view, key))).await;
+        let find_large = |view: &View, _: &Moment| keys.iter().position(|key| !is_small(view, key));
+        let (first_large, _) = executor.engine().look_at(executor.engine().applied_moment(), find_large).await;
         if first_large == Some(0)
             && let Some(large) = Box::pin(Self::of_replica(executor, db, &keys[0])).await?
         {
@@ -288,7 +287,7 @@ impl OutgoingKey {
         let look = |view: &View, moment: &Moment| (view.portable(moment, db, key), view.revision());
         let ((found, seen), moment) = executor.engine().look_at(executor.engine().moment(), look).await;
         let is_current = seen >= revision && moment.hidden() == 0 && moment.obstacle().is_none();
-        Ok(found.filter(|_| is_current).map(|key| Self {
+        Ok(found.filter(|_| is_current && !executor.engine().integrity().is_damaged()).map(|key| Self {
             revision: key.revision(),
             left_ms: key.left_ms(),
             value: OutgoingValue::Large(Arc::new((key, turn))),
@@ -306,6 +305,10 @@ impl OutgoingKey {
             OutgoingValue::Large(large) => {
                 let (measured, sent) = (large.clone(), large.clone());
                 let size = measure(move |sink| _ = measured.0.write(sink)).await;
+                if size == 0 {
+                    // A block is damaged. Pieces beyond the announced size would reach the target as commands.
+                    return (size, mpsc::channel(1).1);
+                }
                 (size, stream(move |sink| sent.0.write(sink)))
             }
         }

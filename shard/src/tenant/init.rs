@@ -52,6 +52,10 @@ impl Initializer {
     /// start may have ended between two of the entries.
     pub(super) async fn initialize(&self, is_founder: bool, _turn: MutexGuard<'_, ()>) -> bool {
         let (users, is_new) = (&self.tenant.users, !self.shard.engine().with(View::is_created));
+        // A replica that has dropped its damaged state only looks new.
+        if self.shard.engine().integrity().is_damaged() {
+            return true;
+        }
         if !Arc::ptr_eq(&self.shard, self.router.primary()) {
             // It gets the metadata with its first buckets.
             if is_new && let Some(first) = self.router.primary().engine().known(View::founding) {
@@ -103,7 +107,8 @@ impl Initializer {
         for (name, text) in configured.iter().filter(|(name, _)| GroupSettings::level_of(name) <= level) {
             let (default, value) = (GroupSettings::default().by_name(name), settings.replicated_number(name, text));
             // Another member may have stored a client's value already.
-            let is_untouched = engine.with(|view| view.get_setting(name)) == default;
+            let is_untouched =
+                engine.with(|view| view.get_setting(name)) == default && !engine.integrity().is_damaged();
             if let Some(value) = value.filter(|_| is_untouched && value != default) {
                 self.router.change_metadata(encode_setting_unit(name, value)).await?;
             }

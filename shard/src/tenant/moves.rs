@@ -105,7 +105,7 @@ async fn deliver(router: WeakRouter, target: Weak<Executor>, number: u64, from: 
 async fn index(number: u64, view: View) -> Parcel {
     match blocking(move || Parcel::of(number, &view)).await {
         Ok(parcel) => parcel,
-        // The member stops.
+        // A block of the source is damaged, so the copy from its leader is needed. Otherwise the member stops.
         Err(_) => std::future::pending().await,
     }
 }

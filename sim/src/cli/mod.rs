@@ -44,6 +44,9 @@ struct Options {
     /// Skip the seeds whose members have plenty of memory
     #[arg(long, conflicts_with_all = ["scenarios", "mutants"])]
     only_headroom: bool,
+    /// Skip the seeds that do not damage the blocks and checkpoints of several replicas
+    #[arg(long, conflicts_with_all = ["scenarios", "mutants"])]
+    only_damage: bool,
     /// Skip the seeds that may have no documents and filters
     #[arg(long, conflicts_with_all = ["scenarios", "mutants"])]
     only_documents: bool,
@@ -95,6 +98,7 @@ impl Options {
             && (!self.only_sites || plan.has_sites)
             && (!self.only_flash || !plan.flash_budgets.is_empty())
             && (!self.only_headroom || plan.has_little_headroom)
+            && (!self.only_damage || plan.has_damage())
             && (!self.only_documents
                 || plan.retriers >= 2 && plan.tuning.known_level >= quorate_keyspace::level::DOCUMENTS)
     }
@@ -265,6 +269,7 @@ fn all(options: &Options, first: u64, count: u64) -> usize {
     flags.extend(options.only_documents.then(|| "--only-documents".to_owned()));
     flags.extend(options.only_flash.then(|| "--only-flash".to_owned()));
     flags.extend(options.only_headroom.then(|| "--only-headroom".to_owned()));
+    flags.extend(options.only_damage.then(|| "--only-damage".to_owned()));
     flags.extend(options.trace.then(|| "--trace".to_owned()));
     flags.extend(options.log.iter().map(|filter| format!("--log={filter}")));
     batches::run(&BatchOptions {

@@ -1,5 +1,6 @@
 //! Fault injection, and the operator who repairs what the group cannot repair itself.
 
+pub mod damage;
 pub mod disks;
 pub mod nemesis;
 pub mod network;

@@ -1,7 +1,7 @@
 //! The nemesis: injects the faults of the plan into machines and the network, at times chosen by the seed, and finally
 //! reverts all of them.
 //!
-//! It never exceeds what the group must survive: at most a minority of the disks is lost or damaged. The healing at the
+//! It never exceeds what the group must survive: at most a minority of the logs is lost or damaged. The healing at the
 //! end does what an operator would do about such machines.
 
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use crate::faults::{disks, network, operator, processes, schedules};
+use crate::faults::{damage, disks, network, operator, processes, schedules};
 use crate::plan::Fault;
 use crate::plan::chance::Chance;
 use crate::world::machine::Machine;
@@ -65,6 +65,7 @@ async fn strike(run: &Arc<Run>, fault: Fault, chance: &mut Chance) {
         Fault::Membership => operator::change(run, &machine, chance),
         Fault::EmptyDisk => operator::replace(run, chance).await,
         Fault::DiskTrouble => disks::trouble(run, &machine, chance).await,
+        Fault::Damage => damage::strike(run, chance),
         Fault::Drain => operator::drain(run, &machine, chance),
         Fault::Rolling => processes::rolling(run, chance),
         Fault::NoMemory => processes::no_memory(run, chance),
@@ -91,6 +92,7 @@ pub async fn heal(run: &Arc<Run>) {
         a.rows.lock().clear_faults();
         a.sync_us.store(a.tuning().sync_us, Relaxed);
         a.disk_hangs.store(false, Relaxed);
+        a.damage.flip_in_next_reads(0);
         a.resume();
         // The operator who replaces a machine also starts it.
         if !a.under_repair.load(Relaxed) {

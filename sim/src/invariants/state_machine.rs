@@ -111,6 +111,12 @@ impl Replica {
         true
     }
 
+    /// Records that the state was dropped. A repair may begin with an older one, which it shows to no client.
+    pub fn dropped(&self) {
+        self.now_ms.store(0, Relaxed);
+        self.at.lock().clear();
+    }
+
     /// Checks the state after a snapshot or checkpoint was installed.
     pub fn installed(&self, canon: &CanonicalHistory) {
         let (digest, now_ms) = digest(&self.engine);

@@ -6,9 +6,11 @@
 use crate::record::trace::Trace;
 
 pub const NAME: &str = "no data loss on a crash";
+/// No member gives up a repair while its log continues the state of an intact replica.
+pub const REPAIR: &str = "damage is repaired";
 
 /// Parts of the errors with which members reject a directory.
-const DAMAGE: [&str; 4] = ["corrupt", "is gone", "is lost", "does not read back"];
+const DAMAGE: [&str; 5] = [quorate_raft::NO_INTACT_REPLICA, "corrupt", "is gone", "is lost", "does not read back"];
 
 /// Part of the error when a machine is refused as a member; its hint also mentions lost disks.
 const REFUSED: &str = "already has the peer address";

@@ -87,6 +87,8 @@ pub enum Fault {
     Reject,
     /// Single connections between members are reset. Runs with losses draw it.
     Reset,
+    /// Bits flip in the blocks and checkpoints of all replicas but one. See [`Plan::has_damage`].
+    Damage,
 }
 
 impl Fault {
@@ -204,6 +206,9 @@ pub const LEAST_MAXMEMORY: u64 = 128 << 10;
 /// Every key on flash after each entry; the unused ones; some; and only those that `flash-ram` requires.
 pub const MIXED_BUDGETS: &[i64] = &[0, 1, 256 << 10, -1];
 
+/// A member that keeps this much of its log purges no entry in a run.
+pub const WHOLE_LOG_BYTES: u64 = 1 << 30;
+
 const POLICIES: &[&str] = &["volatile-lru", "volatile-lfu", "volatile-random", "volatile-ttl"];
 
 /// Maximum clock drift in parts per million, in either direction. Two clocks may differ by 10 %.
@@ -263,6 +268,18 @@ impl Plan {
     /// The `flash-test-budget` of a machine's nth process.
     pub fn flash_budget(&self, machine: usize, life: u64) -> Option<i64> {
         Some(self.flash_budgets[(machine + life as usize).checked_rem(self.flash_budgets.len())?])
+    }
+
+    /// Whether replicas get damage that they must repair.
+    pub fn has_damage(&self) -> bool {
+        self.faults.contains(&Fault::Damage)
+    }
+
+    /// Whether the replica that gets no damage may be removed, or fall behind the logs of all others.
+    pub fn may_lose_intact_replica(&self) -> bool {
+        const REMOVALS: [Fault; 3] = [Fault::Membership, Fault::EmptyDisk, Fault::DiskTrouble];
+        let purges = self.tuning.keep_log_bytes < WHOLE_LOG_BYTES || self.has_tenant;
+        purges || self.faults.iter().any(|fault| REMOVALS.contains(fault))
     }
 
     /// Minimum and maximum latency of a packet.
@@ -374,7 +391,7 @@ impl Plan {
     }
 
     /// The plan of a random run. Some of the seeds without a tenant, an upgrade or eviction run sites instead. Some
-    /// seeds use flash, and some have little headroom.
+    /// seeds use flash, some have little headroom, and some get damage.
     pub fn random(seed: u64) -> Self {
         let mut plan = Self::of(seed);
         let is_plain = !plan.has_tenant && plan.tuning.known_level == LEVEL && plan.eviction.is_none();
@@ -392,6 +409,13 @@ impl Plan {
         if !plan.faults.is_empty() && Chance::new(seed.rotate_left(22)).one_in(4) {
             plan.has_little_headroom = true;
             plan.use_small_log();
+        }
+        // Without flash, only checkpoints get damage. The first versions cannot serve a member that has no state.
+        let can_repair = plan.machines >= 3 && plan.tuning.known_level == LEVEL && !plan.faults.is_empty();
+        let has_flash = !plan.flash_budgets.is_empty();
+        if can_repair && Chance::new(seed.rotate_left(36)).below(12) < if has_flash { 9 } else { 1 } {
+            plan.faults.extend([Fault::Damage].repeat(plan.faults.len().div_ceil(3)));
+            plan.tuning.checkpoint_interval = plan.tuning.checkpoint_interval.min(Duration::from_secs(2));
         }
         plan
     }

@@ -11,6 +11,8 @@ pub const LOSSES: &str = "power cuts with lost data";
 pub const TORN_TAILS: &str = "torn tails";
 pub const FLIPS: &str = "flipped bits";
 pub const FLIPS_FOUND: &str = "flipped bits detected";
+pub const REPAIRS: &str = "repairs of replicas";
+pub const UNREPAIRABLE: &str = "stops without an intact replica";
 pub const SNAPSHOTS: &str = "snapshots installed";
 pub const LOADING: &str = "LOADING replies";
 pub const ADDED: &str = "members added";
@@ -76,6 +78,7 @@ const CHIEF: &[(u64, &str)] = &[
     (30, REMOVED),
     (150, TORN_TAILS),
     (200, FLIPS_FOUND),
+    (150, REPAIRS),
     (200, LOCAL_FAILURES),
 ];
 

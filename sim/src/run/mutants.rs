@@ -810,7 +810,7 @@ pub const ROWS: &[MutantSpec] = &[
     },
     with_flash(InKeyspace::MissCountsAsAbsent, "a key on flash counts as missing", LINEAR),
     scripted(Mutant::InKeyspace(InKeyspace::BlockChecksumIgnored), "a block's checksum is ignored", |plan| {
-        play(plan, "a_flipped_bit_in_flash_stops_only_its_member");
+        play(plan, "damaged_blocks_on_two_of_three_replicas_cause_no_error");
     }),
     scripted(Mutant::Inside(Inside::SingleKnock), "a probe sends a single SYN", |plan| {
         play(plan, "an_outage_below_the_silence_causes_no_election");
@@ -842,6 +842,15 @@ pub const ROWS: &[MutantSpec] = &[
     scripted(Mutant::Inside(Inside::RestartClearsSuspicion), "a restarted leader counts as alive", |plan| {
         play(plan, "a_leader_that_restarts_at_once_delays_no_failover");
     }),
+    scripted(Mutant::Inside(Inside::DamagedStateServes), "a replica serves from a damaged state", |plan| {
+        play(plan, "a_damaged_leader_serves_nothing_and_hands_its_log_over");
+    }),
+    MutantSpec {
+        oracles: &[election_safety::NAME],
+        ..scripted(Mutant::Inside(Inside::RepairForgetsVote), "a replica forgets its vote in a repair", |plan| {
+            play(plan, "a_comparison_finds_damage_on_both_followers");
+        })
+    },
     scripted(Mutant::Inside(Inside::VoteBeforePromiseEnds), "a member votes before its promise has ended", rejections),
     scripted(Mutant::Inside(Inside::PromiseAfterWithdrawal), "a member promises again after a withdrawal", rejections),
     scripted(Mutant::Inside(Inside::RefusalTakenAsProof), "a refused connection ends a promise", rejections),

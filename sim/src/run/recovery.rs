@@ -13,6 +13,7 @@ use crate::invariants::convergence;
 use crate::record::coverage;
 use crate::run::verdict;
 use crate::workloads::client::Client;
+use crate::world::damage;
 use crate::world::run::Run;
 
 /// With flash, a member can apply entries this many times more slowly than a leader without it has written them.
@@ -96,6 +97,9 @@ pub async fn converged(run: &Run) -> Result<(), String> {
                 machine.failure().unwrap_or_default()
             ));
         };
+        if damage::has_damaged_replica(&machine).await {
+            return Err(format!("machine {} has not repaired a replica", machine.number));
+        }
         let here = group.status().await.applied;
         let first = *applied.get_or_insert(here);
         if first != here {

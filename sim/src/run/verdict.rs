@@ -17,6 +17,7 @@ use crate::record::history::{Op, Outcome};
 use crate::run::report::Figures;
 use crate::workloads::caches;
 use crate::world::context::GroupOracles;
+use crate::world::damage;
 use crate::world::machine::Machine;
 use crate::world::run::Run;
 
@@ -43,6 +44,9 @@ pub async fn look(run: &Run) {
 async fn look_at(run: &Run, machine: &Machine, group: &Group, oracles: &GroupOracles) -> GroupStatus {
     let changes = machine.log(group).map(|log| oracles.logs.lock().changes(&log)).unwrap_or_default();
     let status = group.status().await;
+    if status.damaged {
+        damage::check_cause(machine, "its status reports damage");
+    }
     if let Some((committed, log)) = status.committed.zip(machine.log(group)) {
         let mut members = oracles.members.lock();
         if status.role == Role::Leader {
@@ -66,7 +70,8 @@ fn precision(run: &Run) -> Option<expiry::Precision> {
 
 /// Maximum deviation of group time. Without restarts, a minority of wrong clocks adds nothing to it.
 fn slack(run: &Run) -> Duration {
-    const STARTS: [Fault; 10] = [
+    const STARTS: [Fault; 11] = [
+        Fault::Damage,
         Fault::Kill,
         Fault::KillSome,
         Fault::PowerCut,

@@ -10,17 +10,14 @@ use super::links;
 use super::script::{NOTES, ScenarioResult, Stage, expect, say};
 use crate::plan::TENANT;
 use crate::workloads::client::Connection;
-use crate::world::flash_faults::NEEDLE;
 
-const STOPS: &str = "stops itself: cannot read the flash file";
-
-async fn run(client: &mut Connection, line: &str) -> Result<Reply, String> {
+pub(super) async fn run(client: &mut Connection, line: &str) -> Result<Reply, String> {
     let reply = say(client, &Vec::from_iter(line.split(' '))).await?;
     expect(reply.error().is_none(), format!("{line:.40} has returned {reply:?}"))?;
     Ok(reply)
 }
 
-async fn has(client: &mut Connection, key: &str, value: &str) -> ScenarioResult {
+pub(super) async fn has(client: &mut Connection, key: &str, value: &str) -> ScenarioResult {
     let found = run(client, &format!("GET {key}")).await?;
     expect(found.text() == Some(value.as_bytes()), format!("{key} is {found:?}"))
 }
@@ -45,7 +42,7 @@ fn has_read_flash(s: &Stage) -> ScenarioResult {
 }
 
 /// Returns the leader and a connection to it, once the group no longer needs every member.
-async fn begin(s: &Stage) -> Result<(usize, Connection), String> {
+pub(super) async fn begin(s: &Stage) -> Result<(usize, Connection), String> {
     s.wait(1000).await;
     let leader = s.leader().await?;
     Ok((leader, s.connection(leader).await?))
@@ -105,29 +102,6 @@ pub async fn slow_flash_reads_cause_no_election(s: Stage) -> ScenarioResult {
     set_reads(0);
     has(&mut client, "c", "34").await?;
     expect(s.run.oracles.main.elections.count() == elections, "another leader was elected")
-}
-
-/// First the leader meets it in a read, and then a follower in an entry.
-pub async fn a_flipped_bit_in_flash_stops_only_its_member(s: Stage) -> ScenarioResult {
-    let mut kept = Vec::new();
-    for (is_leader, line, after) in [(true, "GET k", NEEDLE.to_owned()), (false, "APPEND k s", format!("{NEEDLE}s"))] {
-        let (leader, mut client) = begin(&s).await?;
-        let damaged = if is_leader { leader } else { s.others(leader)[0] };
-        run(&mut client, &format!("SET k {NEEDLE}")).await?;
-        kept.push(s.client(leader).write(NOTES).await?);
-        s.wait(1000).await;
-        let stops = || Vec::from_iter(s.numbers().into_iter().map(|number| s.count_events(number, STOPS)));
-        let mut expected = stops();
-        expected[damaged - 1] += 1;
-        s.machine(damaged)?.flash.flips_needle.store(true, Relaxed);
-        let reply = say(&mut client, &Vec::from_iter(line.split(' '))).await;
-        expect(!matches!(reply, Ok(Reply::Bulk(_))), format!("the damaged block was used: {reply:?}"))?;
-        s.until("only that member stops", || stops() == expected).await?;
-        s.leads_with(damaged, &kept).await?;
-        has(&mut s.connection(damaged).await?, "k", &after).await?;
-        expect(stops() == expected, "a member has stopped again")?;
-    }
-    Ok(())
 }
 
 /// A full disk keeps the keys in memory. Turning flash off and FLUSHALL each free the whole file.

@@ -10,6 +10,7 @@ mod changes;
 mod clients;
 mod clocks;
 mod crashes;
+mod damage;
 mod disks;
 mod eviction;
 mod failover;
@@ -41,7 +42,7 @@ use std::time::Duration;
 
 use quorate_keyspace::{LEVEL, level};
 
-use crate::plan::{Fault, LONG_STEP_US, MIXED_BUDGETS, Plan, ScenarioName};
+use crate::plan::{Fault, LONG_STEP_US, MIXED_BUDGETS, Plan, ScenarioName, WHOLE_LOG_BYTES};
 use crate::world::run::Run;
 use script::{ScenarioResult, Stage};
 
@@ -293,6 +294,23 @@ pub const ALL: &[Scenario] = &[
         with_pipelines(plan);
         plan.clients = 3;
     }),
+    scenario!(damage::a_comparison_finds_damage_on_both_followers, all_on_flash),
+    scenario!(damage::damaged_blocks_on_two_of_three_replicas_cause_no_error, all_on_flash),
+    scenario!(damage::a_damaged_leader_serves_nothing_and_hands_its_log_over, all_on_flash),
+    scenario!(damage::a_replica_with_a_damaged_checkpoint_votes_through_restarts, |plan| {
+        (plan.preload, plan.tuning.keep_log_bytes, plan.tuning.snapshot_rate) = (24, 0, 8 << 10);
+    }),
+    scenario!(damage::members_without_an_intact_replica_stop_and_keep_their_files, all_on_flash),
+    scenario!(damage::damage_during_elections_is_always_repaired, |plan| {
+        with_random_faults(plan);
+        plan.use_no_extras();
+        (plan.flash_budgets, plan.tuning.keep_log_bytes) = (&[0], WHOLE_LOG_BYTES);
+        plan.faults = vec![Fault::Damage, Fault::Damage, Fault::Kill, Fault::Partition, Fault::Transfer];
+    }),
+    scenario!(damage::damage_during_moves_is_repaired, |plan| {
+        with_pipelines(plan);
+        (plan.clients, plan.flash_budgets, plan.faults) = (3, &[0], vec![Fault::Damage]);
+    }),
     scenario!(flash::replicas_on_flash_agree_through_moves_and_changes_of_ram, |plan| {
         with_pipelines(plan);
         (plan.clients, plan.flash_budgets) = (3, MIXED_BUDGETS);
@@ -310,7 +328,6 @@ pub const ALL: &[Scenario] = &[
         (plan.fault_every, plan.duration) = (Duration::from_secs(3), Duration::from_secs(20));
     }),
     scenario!(flash::slow_flash_reads_cause_no_election, all_on_flash),
-    scenario!(flash::a_flipped_bit_in_flash_stops_only_its_member, all_on_flash),
     scenario!(flash::the_flash_file_fills_and_empties, all_on_flash),
     scenario!(flash::a_checkpoint_has_the_changes_of_a_value_in_flash, |plan| {
         all_on_flash(plan);

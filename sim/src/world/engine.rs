@@ -9,13 +9,15 @@ use parking_lot::Mutex;
 use quorate::env::Env;
 use quorate::shard::engine::Engine;
 use quorate_keyspace::inspect::{UnitFacts, read_entry};
-use quorate_raft::{ApplyError, MemoryLimit, Restore, StateMachine, View};
+use quorate_raft::{ApplyError, Integrity, MemoryLimit, Repairable, Restore, StateMachine, View};
 
 use crate::invariants::queue_entries;
 use crate::invariants::state_machine::Replica;
 use crate::plan::mutant::Mutant;
 use crate::record::coverage;
+use crate::record::trace::Kind;
 use crate::world::context::Context;
+use crate::world::damage;
 use crate::world::env::SimEnv;
 use crate::world::machine::Machine;
 
@@ -178,6 +180,10 @@ impl StateMachine for CheckedEngine {
         self.engine.memory_limit()
     }
 
+    fn repairable(&self) -> Option<&dyn Repairable> {
+        Some(self)
+    }
+
     fn install(&self, view: Arc<dyn View>) {
         self.install_at(0, view);
     }
@@ -186,6 +192,26 @@ impl StateMachine for CheckedEngine {
         self.engine.install_at(index, view);
         let mut states = self.machine.context.oracles.states.lock();
         self.machine.flash.without_faults(|| self.replica.installed(states.entry(self.shard.clone()).or_default()));
+    }
+}
+
+impl Repairable for CheckedEngine {
+    fn integrity(&self) -> &Arc<Integrity> {
+        Repairable::integrity(&*self.engine)
+    }
+
+    fn drop_state(&self) {
+        let reason = self.integrity().status().reason;
+        self.machine.record(Kind::Raft, format!("{} of {}: {reason}", damage::DROPS, self.shard));
+        damage::check_cause(&self.machine, &reason);
+        self.replica.dropped();
+        self.engine.drop_state();
+    }
+
+    fn end_repair(&self) {
+        self.machine.record(Kind::Raft, format!("{} of {}", damage::REPAIRED, self.shard));
+        self.machine.context.cover(coverage::REPAIRS);
+        self.engine.end_repair();
     }
 }
 

@@ -43,10 +43,7 @@ impl Env for SimEnv {
     fn stop(&self, reason: &str) {
         self.0.record(Kind::Process, format!("stops itself: {reason}"));
         self.0.context.cover(coverage::LOCAL_FAILURES);
-        self.0.flash.flips_needle.store(false, Relaxed);
-        if !self.0.flash.has_flipped.swap(false, Relaxed) {
-            survival::stopped(self.0.number, reason, &self.0.context.trace);
-        }
+        survival::stopped(self.0.number, reason, &self.0.context.trace);
         restart_after(&self.0, Duration::from_millis(300));
     }
 

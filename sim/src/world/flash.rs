@@ -1,7 +1,7 @@
 //! The flash file and the segments of a machine. They have faults of their own.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -10,7 +10,6 @@ use parking_lot::Mutex;
 use quorate_storage::disk::{Disk, DiskFile, LockGuard, read_file};
 
 use crate::plan::mutant::Mutant;
-use crate::world::flash_faults::NEEDLE;
 use crate::world::machine::Machine;
 use crate::world::memory::{TemporaryFile, is_temporary};
 
@@ -19,7 +18,13 @@ pub struct WithFlash(pub Arc<dyn Disk>, pub Weak<Machine>);
 
 /// Oracles keep views, and so this file, beyond the end of a process. So it must not keep its machine alive. For the same
 /// reason, it has its own copy of a segment, and only writes to the one on the machine's disk.
-struct FlashFile(Mutex<Vec<u8>>, Weak<Machine>, Option<Arc<dyn DiskFile>>);
+struct FlashFile(Mutex<Vec<u8>>, Weak<Machine>, Option<Segment>);
+
+/// A segment on the machine's disk.
+struct Segment {
+    file: Arc<dyn DiskFile>,
+    path: PathBuf,
+}
 
 impl Disk for WithFlash {
     fn create_swap(&self, _path: &Path) -> io::Result<Arc<dyn DiskFile>> {
@@ -27,11 +32,19 @@ impl Disk for WithFlash {
     }
 
     fn create_direct(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        Ok(Arc::new(FlashFile(Mutex::default(), self.1.clone(), Some(self.0.create(path)?))))
+        Ok(Arc::new(FlashFile(
+            Mutex::default(),
+            self.1.clone(),
+            Some(Segment { file: self.0.create(path)?, path: path.to_owned() }),
+        )))
     }
 
     fn open_direct(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        Ok(Arc::new(FlashFile(read_file(&*self.0, path)?.into(), self.1.clone(), Some(self.0.open(path)?))))
+        Ok(Arc::new(FlashFile(
+            read_file(&*self.0, path)?.into(),
+            self.1.clone(),
+            Some(Segment { file: self.0.open(path)?, path: path.to_owned() }),
+        )))
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
@@ -78,11 +91,9 @@ impl DiskFile for FlashFile {
         if disk.reads.fetch_add(1, Relaxed) == 0 {
             machine.context.cover("machines that read from flash");
         }
-        if disk.flips_needle.load(Relaxed)
-            && let Some(at) = buf.windows(NEEDLE.len()).position(|window| window == NEEDLE.as_bytes())
-        {
-            buf[at] ^= 1;
-            disk.has_flipped.store(true, Relaxed);
+        // Oracles on other nodes read the views that they have kept.
+        if let Some(segment) = self.2.as_ref().filter(|_| machine.built() == Some(madsim::plugin::node())) {
+            machine.damage.read(&segment.path, offset, buf);
         }
         // A read on a shared thread stalls the whole member.
         let time = Duration::from_millis(disk.read_ms.load(Relaxed));
@@ -94,14 +105,14 @@ impl DiskFile for FlashFile {
 
     fn write_at(&self, data: &[u8], offset: u64) -> io::Result<()> {
         self.allocate(offset + data.len() as u64)?;
-        self.2.iter().try_for_each(|segment| segment.write_at(data, offset))?;
+        self.2.iter().try_for_each(|segment| segment.file.write_at(data, offset))?;
         self.0.lock()[offset as usize..][..data.len()].copy_from_slice(data);
         Ok(())
     }
 
     fn sync_data(&self) -> io::Result<()> {
         let is_lazy = self.1.upgrade().is_some_and(|machine| machine.has(Mutant::SegmentsNotSynced));
-        self.2.iter().filter(|_| !is_lazy).try_for_each(|segment| segment.sync_data())
+        self.2.iter().filter(|_| !is_lazy).try_for_each(|segment| segment.file.sync_data())
     }
 
     fn size(&self) -> io::Result<u64> {

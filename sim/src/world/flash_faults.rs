@@ -2,9 +2,6 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
-/// The text that [`FlashFaults::flips_needle`] damages.
-pub const NEEDLE: &str = "needle";
-
 /// The faults, and the server's use of the disk.
 #[derive(Default)]
 pub struct FlashFaults {
@@ -12,9 +9,6 @@ pub struct FlashFaults {
     pub is_full: AtomicBool,
     /// The duration of each read.
     pub read_ms: AtomicU64,
-    /// Until the process stops, each read that contains [`NEEDLE`] returns it with a flipped bit.
-    pub flips_needle: AtomicBool,
-    pub has_flipped: AtomicBool,
     /// The number of reads by the server.
     pub reads: AtomicU64,
     pub(super) is_inspected: AtomicBool,

@@ -31,6 +31,7 @@ use crate::record::coverage;
 use crate::record::trace::{Impairment, Kind, Lane, Mark};
 use crate::world::context::Context;
 use crate::world::flash_faults::FlashFaults;
+use crate::world::flipped_bits::FlippedBits;
 
 /// The ports of every machine.
 pub const CLIENT_PORT: u16 = 7001;
@@ -50,7 +51,6 @@ pub fn address(plan: &Plan, machine: usize, port: u16) -> String {
 #[derive(Clone)]
 pub struct RunningMember {
     pub group: Group,
-    #[allow(dead_code, reason = "keeps the node's handle for oracles")]
     pub node: Node,
 }
 
@@ -70,6 +70,7 @@ pub struct Machine {
     pub disk: Mutex<MemDisk>,
     pub rows: Mutex<MemRows>,
     pub flash: FlashFaults,
+    pub damage: FlippedBits,
     /// The checkpoints of the other tenants, by their directories.
     pub tenant_rows: Mutex<BTreeMap<PathBuf, MemRows>>,
     /// The member in the current process.
@@ -125,6 +126,7 @@ impl Machine {
             disk: Mutex::new(MemDisk::new()),
             rows: Mutex::new(MemRows::new()),
             flash: FlashFaults::default(),
+            damage: FlippedBits::default(),
             tenant_rows: Mutex::default(),
             member: Mutex::default(),
             engine: Mutex::default(),
@@ -383,6 +385,11 @@ impl Machine {
         self.tenant_rows.lock().clear();
     }
 
+    /// The checkpoint stores of all its replicas.
+    pub fn stores(&self) -> Vec<MemRows> {
+        self.tenant_rows.lock().values().cloned().chain([self.rows.lock().clone()]).collect()
+    }
+
     /// Bytes used on its disk.
     pub fn used_bytes(&self) -> u64 {
         let disk = self.disk.lock();
@@ -411,6 +418,6 @@ impl Machine {
     /// True if the error with which the process ended requires an empty disk and a new id.
     pub fn needs_replacement(&self, why: &str) -> bool {
         let words = ["corrupt", "is gone", "is lost", "does not read back", "in use", "already has the peer address"];
-        words.iter().any(|word| why.contains(word))
+        words.iter().any(|word| why.contains(word)) && !why.contains(quorate_raft::NO_INTACT_REPLICA)
     }
 }

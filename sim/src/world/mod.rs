@@ -2,11 +2,13 @@
 
 pub mod admin;
 pub mod context;
+pub mod damage;
 pub mod engine;
 pub mod env;
 pub mod events;
 pub mod flash;
 pub mod flash_faults;
+pub mod flipped_bits;
 pub mod lying_disk;
 pub mod machine;
 pub mod member;

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use madsim::runtime::Handle;
 use quorate::config::Settings;
 use quorate::node::{self, Start};
+use quorate_raft::NO_INTACT_REPLICA;
 
 use crate::invariants::survival;
 use crate::plan::MOST_UNEVEN;
@@ -13,6 +14,7 @@ use crate::plan::chance::Chance;
 use crate::plan::mutant::Mutant;
 use crate::record::coverage;
 use crate::record::trace::{Kind, Mark};
+use crate::world::damage;
 use crate::world::machine::{ADMIN_PORT, CLIENT_PORT, Machine, PEER_PORT, Power, address, ip};
 use crate::world::member::SimWorld;
 
@@ -67,7 +69,9 @@ async fn process(machine: Arc<Machine>) {
         Err(error) => {
             let words = format!("{error:#}");
             machine.note_failure(&words);
-            if !machine.ruined.load(Relaxed) && !machine.faulty_disk.load(Relaxed) {
+            if words.contains(NO_INTACT_REPLICA) && machine.damage.has_happened() {
+                damage::gave_up(&machine, &words);
+            } else if !machine.ruined.load(Relaxed) && !machine.faulty_disk.load(Relaxed) {
                 survival::ended(machine.number, &words, &machine.context.trace);
             }
             if survival::is_damage(&words) && machine.flipped.swap(false, Relaxed) {

@@ -308,7 +308,22 @@ impl SledRows {
     fn open_made(path: &Path, config: CheckpointConfig) -> Result<Self, CheckpointError> {
         let open = Open::new(path, config.cache_bytes)?;
         let suspensions = open.suspensions().map_err(CheckpointError::Damaged)?;
-        let rows = Self {
+        let rows = Self::new(open, path, config, suspensions);
+        rows.sync_new().map_err(CheckpointError::Store)?;
+        Ok(rows)
+    }
+
+    /// A store that sled cannot open. It can only be replaced.
+    pub(super) fn damaged(path: &Path, config: CheckpointConfig) -> Result<Self, CheckpointError> {
+        // The data file may be missing, and a damaged store is never synced.
+        let file = File::open(path).map_err(|error| CheckpointError::Store(text(error)))?;
+        let rows = Self::new(Open { db: None, file }, path, config, 0);
+        rows.first_failure(DAMAGED);
+        Ok(rows)
+    }
+
+    fn new(open: Open, path: &Path, config: CheckpointConfig, suspensions: u64) -> Self {
+        Self {
             open: RwLock::new(open),
             path: path.to_owned(),
             config,
@@ -318,9 +333,7 @@ impl SledRows {
             is_filled_in_order: AtomicBool::new(false),
             new_bytes: AtomicU64::new(0),
             suspensions: AtomicU64::new(suspensions),
-        };
-        rows.sync_new().map_err(CheckpointError::Store)?;
-        Ok(rows)
+        }
     }
 
     /// Makes durable what sled created while it opened: its settings, its directories and their names.

@@ -41,7 +41,9 @@ impl Executor {
     ) -> Attempt<Pieces> {
         let calls = self.engine.calls();
         let mut sent = calls.begin_write_after(self.acknowledged());
-        if sent.is_none() && leader.is_some() && !calls.is_behind() && self.engine.is_informed() {
+        // A leader loses its own reply if the write meets a damaged block.
+        let may_lose_reply = leader.is_some() || self.engine.uses_flash();
+        if sent.is_none() && may_lose_reply && !calls.is_behind() && self.engine.is_informed() {
             // Boxed, like all rare paths here, to keep the future of every session small.
             if let Err(error) = Box::pin(self.commit_epoch(None)).await {
                 return Attempt::Done(Err(error));

@@ -11,10 +11,8 @@ use quorate_common::metrics::allocator::ThreadMeter;
 use quorate_common::metrics::memory::Hold;
 use quorate_keyspace::entry::{EntryLimits, Stamp, encode_entry_within, extend_last_unit, has_steps, without_unit};
 use quorate_keyspace::work::EntryWork;
-use quorate_keyspace::{
-    Applied, ApplyOptions, ChangePosition, Corrupt, Effect, Interests, Keyspace, LocalFailure, Settings,
-};
-use quorate_raft::{ApplyError, BoxFuture, Chain, MemoryLimit, Restore, StateMachine, View};
+use quorate_keyspace::{Applied, ApplyOptions, ChangePosition, Corrupt, Effect, Interests, Keyspace, Settings};
+use quorate_raft::{ApplyError, BoxFuture, Chain, MemoryLimit, Repairable, Restore, StateMachine, View};
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 use tokio::time::Instant;
@@ -159,7 +157,10 @@ impl Engine {
         if thread == Thread::Slow {
             Self::show_readers(&mut keyspace, &mut options);
         }
-        let work = self.plan_entry(&mut keyspace, entry, options);
+        let work = match self.catching_failures(|| self.plan_entry(&mut keyspace, entry, options)) {
+            Ok(work) => work,
+            Err(error) => return Some(Err(self.abandon_entry(keyspace, error))),
+        };
         let estimate = self.estimate(entry, work);
         if thread == Thread::Consensus && estimate.whole > LONG_ENTRY {
             return None;
@@ -173,11 +174,7 @@ impl Engine {
         let _recording = (before.recorded.id != 0 && estimate.whole > LONG_ENTRY).then(Hold::default);
         let applied = match self.run_entry(&mut keyspace, entry, options, work) {
             Ok(applied) => applied,
-            Err(stopped) => {
-                // Never release the lock of a half-applied state: the process is about to end.
-                std::mem::forget(keyspace);
-                return Some(Err(stopped));
-            }
+            Err(error) => return Some(Err(self.abandon_entry(keyspace, error))),
         };
 
         let changed = self.note_changes(&mut keyspace, &before, applied.as_ref().ok(), options.index);
@@ -196,6 +193,18 @@ impl Engine {
         }))
     }
 
+    /// Keeps readers from a half-applied state.
+    #[cold]
+    fn abandon_entry(&self, keyspace: RwLockWriteGuard<'_, Keyspace>, error: ApplyError) -> ApplyError {
+        if error.is_damaged_state() {
+            self.drop_half_applied(keyspace);
+        } else {
+            // The lock is never released: the process is about to end.
+            std::mem::forget(keyspace);
+        }
+        error
+    }
+
     /// Lets reads see the present state until the entry is applied, unless they do already.
     fn show_readers(keyspace: &mut Keyspace, options: &mut ApplyOptions<'_>) {
         if let Some(show) = options.show.take() {
@@ -203,7 +212,7 @@ impl Engine {
         }
     }
 
-    /// Runs the units of an entry. The outer error means that they have panicked, and the member must stop.
+    /// Runs the units of an entry. The outer error means that they have unwound, and left the state half changed.
     fn run_entry(
         &self,
         keyspace: &mut Keyspace,
@@ -227,10 +236,7 @@ impl Engine {
         self.applying.end_entry(matches!(applied, Ok(Ok(_))));
 
         applied.map_err(|panic| match panic.downcast_ref() {
-            Some(LocalFailure(reason)) => {
-                self.env.stop(reason);
-                ApplyError::new(reason)
-            }
+            Some(failure) => self.handle_failure(failure),
             None => ApplyError::panicked(),
         })
     }
@@ -362,11 +368,11 @@ impl Engine {
 
     /// Applies an entry on a thread that may wait.
     fn apply_blocking(&self, thread: Thread, entry: &Bytes, asked: ApplyOptions<'_>) -> Result<Vec<Bytes>, ApplyError> {
-        let stopped = || ApplyError::new("cannot read the flash file");
-        let may_wait = self.or_stop(|| self.load_entry(entry)).ok_or_else(stopped)?;
+        let may_wait = self.catching_failures(|| self.load_entry(entry))?;
         let thread = if may_wait { Thread::Slow } else { thread };
         let replies = self.apply_within(thread, entry, asked).expect("it does not give up")?;
-        self.or_stop(|| self.unload_for_test()).ok_or_else(stopped)?;
+        // The entry is applied, whatever this finds.
+        let _ = self.catching_failures(|| self.unload_for_test());
         Ok(replies)
     }
 
@@ -489,6 +495,10 @@ impl StateMachine for Engine {
     }
 
     fn memory_limit(&self) -> Option<&dyn MemoryLimit> {
+        Some(self)
+    }
+
+    fn repairable(&self) -> Option<&dyn Repairable> {
         Some(self)
     }
 

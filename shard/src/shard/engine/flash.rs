@@ -26,7 +26,7 @@ use quorate_keyspace::flash::{Flash, Misses, try_without_io, without_io};
 use quorate_keyspace::{
     Evictor, FlashUsage, Level, LocalFailure, Moment, Setting, Settings, SweepBatch, SweepGoal, Sweeper, View, level,
 };
-use quorate_raft::blocking;
+use quorate_raft::{ApplyError, blocking};
 use tokio::sync::{Notify, Semaphore};
 
 use self::checkpoints::Durable;
@@ -362,26 +362,22 @@ impl Engine {
         self.tier.as_ref().inspect(|tier| tier.wake.notify_one());
     }
 
-    /// Runs work that may read flash. If the disk fails, this stops the member and returns `None`.
-    pub(in crate::shard) fn or_stop<T>(&self, work: impl FnOnce() -> T) -> Option<T> {
-        let panic = match catch_unwind(AssertUnwindSafe(work)) {
-            Ok(done) => return Some(done),
-            Err(panic) => panic,
-        };
-        match panic.downcast::<LocalFailure>() {
-            Ok(failure) => self.env.stop(&failure.0),
+    /// Runs work that may read flash. After an error, the replica is being repaired, or the member stops.
+    #[inline]
+    pub(in crate::shard) fn catching_failures<T>(&self, work: impl FnOnce() -> T) -> Result<T, ApplyError> {
+        catch_unwind(AssertUnwindSafe(work)).map_err(|panic| match panic.downcast::<LocalFailure>() {
+            Ok(failure) => self.handle_failure(&failure),
             Err(panic) => resume_unwind(panic),
-        }
-        None
+        })
     }
 
-    /// Runs work that may read flash on another thread. `None` if it has panicked, or the member stops.
+    /// Runs work that may read flash on another thread. `None` if it has panicked or failed.
     pub(in crate::shard) async fn off_thread<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> Option<T> {
         let engine = self.clone();
-        blocking(move || engine.or_stop(|| work(&engine))).await.ok().flatten()
+        blocking(move || engine.catching_failures(|| work(&engine)).ok()).await.ok().flatten()
     }
 
     /// The same for a client's read, which may fill caches.
@@ -412,31 +408,41 @@ impl Engine {
 
     /// Repeats `look` until all that it needs is in memory, without blocking this thread. It must read one view, whose caches
     /// only grow, and must not scan.
-    pub async fn when_loaded<T>(self: &Arc<Self>, mut look: impl FnMut() -> T) -> T {
+    ///
+    /// # Panics
+    /// If a block is damaged.
+    pub async fn when_loaded<T>(self: &Arc<Self>, look: impl FnMut() -> T) -> T {
+        self.unless_damaged(look).await.expect("the replica is intact")
+    }
+
+    async fn unless_damaged<T>(self: &Arc<Self>, mut look: impl FnMut() -> T) -> Option<T> {
+        let trust = self.integrity.trust();
         loop {
             let misses = match try_without_io(&mut look) {
-                Ok(found) => return found,
+                Ok(found) => return Some(found),
                 Err(misses) => misses,
             };
             // Boxed, to keep the future of every session small.
             if !Box::pin(self.load(misses)).await {
-                return look();
+                return self.integrity.holds(trust).then(|| self.catching_failures(look).ok())?;
             }
         }
     }
 
-    /// Reads the latest state [once its keys are loaded](Engine::when_loaded). Returns the moment of the last attempt.
+    /// Reads the latest state [once its keys are loaded](Engine::when_loaded). Returns the moment of the last attempt. A damaged
+    /// state appears to be empty, so the caller must check the [integrity](Engine::integrity).
     pub(crate) async fn look_at<T>(
         self: &Arc<Self>,
         moment: Moment,
         mut look: impl FnMut(&View, &Moment) -> T,
     ) -> (T, Moment) {
         let (view, now_ms, mut first) = (self.current(), moment.now_ms, Some(moment));
-        self.when_loaded(move || {
+        let mut attempt = move |view: &View| {
             let moment = first.take().unwrap_or_else(|| self.at(now_ms));
-            (look(&view, &moment), moment)
-        })
-        .await
+            (look(view, &moment), moment)
+        };
+        let found = self.unless_damaged(|| attempt(&view)).await;
+        found.unwrap_or_else(|| attempt(&self.empty_keyspace()))
     }
 
     /// [`Engine::due`] without blocking this thread. It may leave out keys on flash, which a later call finds.

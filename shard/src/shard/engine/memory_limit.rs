@@ -111,18 +111,21 @@ impl MemoryLimit for Engine {
     }
 
     fn vacate(&self) {
-        if self.is_empty() {
-            return;
+        if !self.is_empty() {
+            self.free_state();
         }
-
-        self.begin_vacancy();
-        // Not in the background, because the snapshot needs this memory now.
-        drop(self.exchange(self.empty_keyspace()));
-        self.note_data(DataSize::default());
     }
 }
 
 impl Engine {
+    /// Continues with a feed until another state is installed.
+    pub(super) fn free_state(&self) {
+        self.begin_vacancy();
+        // Not in the background, because the next state needs this memory now.
+        drop(self.exchange(self.empty_keyspace()));
+        self.note_data(DataSize::default());
+    }
+
     /// Whether the replica has applied nothing yet.
     fn is_empty(&self) -> bool {
         self.with(|view| view.revision() == 0)

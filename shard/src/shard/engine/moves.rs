@@ -84,7 +84,7 @@ impl Engine {
 
     /// The parcel that this replica has released in a move. The error is a view of it, if its keys have to be indexed again.
     pub(crate) fn take_parcel(&self, number: u64) -> Option<Result<Parcel, View>> {
-        let view = self.with(|view| view.released(number))?;
+        let view = self.with(|view| view.released(number)).filter(|_| !self.integrity.is_damaged())?;
         Some(
             self.keyspace.try_write_for(LOCK_TIMEOUT).and_then(|mut keyspace| keyspace.take_parcel(number)).ok_or(view),
         )

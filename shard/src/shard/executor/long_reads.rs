@@ -117,7 +117,9 @@ impl Executor {
             let (engine, group, unit) = (self.engine.clone(), self.group.clone(), unit.clone());
             let reservation = self.reply_memory().begin(&self.metrics.local);
             let memory = reservation.clone();
-            let run = move || engine.or_stop(|| read(&engine, &group, &unit, confirmed, may_need_memory, memory));
+            let run = move || {
+                engine.catching_failures(|| read(&engine, &group, &unit, confirmed, may_need_memory, memory)).ok()
+            };
             let failed = || ExecError::invalid("the command failed on this member; see its log");
             let done = self.unless_disk_hangs(self.long_reads.run(run)).await;
             let done = match done.and_then(|done| done.flatten().ok_or_else(failed)) {
@@ -217,6 +219,6 @@ impl LongReads {
     #[cfg(madsim)]
     pub(super) async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
         tokio::task::yield_now().await;
-        Some(work())
+        quorate_raft::unless_unwound(work).ok()
     }
 }

@@ -374,6 +374,11 @@ impl Executor {
     /// # Errors
     /// If it has none.
     pub fn check_replica(&self) -> Result<(), ExecError> {
+        if self.engine.integrity().is_damaged() && self.group.replica_number().is_some() {
+            return Err(ExecError::unavailable(
+                "This member is repairing its data; nothing was done. Use another member",
+            ));
+        }
         if !self.engine.is_fed() {
             return Ok(());
         }

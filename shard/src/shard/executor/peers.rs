@@ -122,6 +122,9 @@ impl Executor {
         {
             workers.next_turn().await;
         }
+        let trust = self.engine.integrity().trust();
+        let reads_state = !matches!(request, Request::Write(_) | Request::SharedWrite(_) | Request::Level);
+
         // The runner moves server commands itself.
         let mut response = if is_large && !matches!(request, Request::Server { .. }) {
             let executor = self.clone();
@@ -129,6 +132,9 @@ impl Executor {
         } else {
             self.answer(from, request, &*runner).await
         };
+        if reads_state && !self.engine.integrity().holds(trust) {
+            return Response::NotLeader;
+        }
         if let Response::Done { replies, .. } = &mut response {
             self.metrics.local.charge_pieces(replies);
         }
@@ -159,8 +165,10 @@ impl Executor {
             Request::Position => Box::pin(self.state_position()).await,
             Request::Write(unit) | Request::SharedWrite(unit) => {
                 let response = respond(self.write_here(unit, on_lock, deadline).await, Response::done);
+                // The state may have been dropped since the write.
+                let revision = self.revision().max(self.engine.applied());
                 // Members of earlier builds do not know revisions.
-                if self.engine.level() >= SCRIPTS { response.at(self.revision()) } else { response }
+                if self.engine.level() >= SCRIPTS { response.at(revision) } else { response }
             }
             Request::Read { unit, quorum, revision, no_memory } => {
                 let mode = if quorum { ReadMode::Quorum } else { ReadMode::Lease };

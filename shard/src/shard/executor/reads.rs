@@ -159,7 +159,16 @@ impl Executor {
             let unlocks = self.engine.unlocks();
             let leader = if reads.mode == ReadMode::Local { None } else { self.leader_elsewhere() };
             let attempt = match leader {
-                None => self.read_here(&mut reads).await,
+                None => {
+                    let trust = self.engine.integrity().trust();
+                    let attempt = self.read_here(&mut reads).await;
+                    if self.engine.integrity().holds(trust) {
+                        attempt
+                    } else {
+                        reads.out.truncate(mark);
+                        Attempt::Again
+                    }
+                }
                 Some(leader) => self.read_as_follower(leader, &mut reads).await?,
             };
 
@@ -285,7 +294,7 @@ impl Executor {
     {
         let (mark, mut moment) = (reads.out.mark(), self.engine.moment());
         let answered = self.run_reads(reads, &mut moment);
-        if answered > 0 && is_current(&moment) {
+        if answered > 0 && is_current(&moment) && !self.engine.integrity().is_damaged() {
             self.count(&moment);
             return Quick::Answered(answered);
         }
@@ -458,7 +467,11 @@ impl Executor {
         let deadline = self.begin()?;
         loop {
             let attempt = match self.leader_elsewhere() {
-                None => here(deadline).await,
+                None => {
+                    let trust = self.engine.integrity().trust();
+                    let attempt = here(deadline).await;
+                    if self.engine.integrity().holds(trust) { attempt } else { Attempt::Again }
+                }
                 Some(leader) => match self.ask(leader, request().encode().into(), deadline, NO_GRACE).await {
                     Attempt::Done(answer) => Attempt::Done(answer.and_then(|answer| accept(answer.joined()))),
                     Attempt::Again => Attempt::Again,

@@ -101,12 +101,13 @@ impl Executor {
 
     pub(super) async fn answer_poll(&self, from: MemberId, poll: Poll, mut replaced: oneshot::Receiver<()>) -> Bytes {
         let (engine, mut entries, mut read, mut due_at) = (&self.engine, Vec::new(), poll.after, None);
+        let trust = engine.integrity().trust();
         let (to, lacks_changes) = loop {
             let (urgent, progress) = (engine.urgent_records().next(), engine.progress().next());
             let leadership = self.group.leadership().next();
             // Another replica is asked only for what the leader lacks.
             let may_answer = self.group.is_leader() || poll.at == Some(0) && self.group.replica_number().is_some();
-            if !may_answer {
+            if !may_answer || !engine.integrity().holds(trust) {
                 return answer(code::NOT_NOW);
             }
             let after = poll.after.unwrap_or(0);
@@ -150,7 +151,8 @@ impl Executor {
         // A long entry delays only a restart. The view is taken last, so it includes the position.
         let (owners, whole) = (engine.call_owners(), poll.after.is_none().then(|| engine.between_entries()));
         let outline: View = whole.clone().flatten().unwrap_or_else(|| engine.current());
-        if matches!(whole, Some(None)) || outline.revision() < to.revision || self.group.replica_number().is_none() {
+        let has_state = self.group.replica_number().is_some() && engine.integrity().holds(trust);
+        if matches!(whole, Some(None)) || outline.revision() < to.revision || !has_state {
             return answer(code::NOT_NOW);
         }
         let restart = whole.map(|_| CallReport::of(&outline, poll.owner, poll.seen));

@@ -69,6 +69,8 @@ impl Engine {
     /// replica that has just started does not know the subscribers yet, and a feed would not notice the gap.
     pub(in crate::shard) fn collected(&self) -> Interests {
         let asked = Interests::from_bits(self.feed.collected.load(SeqCst));
+        // Any entry may meet a damaged block on another member, which then needs a feed from that entry on.
+        let asked = if self.uses_flash() && !self.is_fed() { asked.and(Interests::ALL_OWNERS) } else { asked };
         let hub = self.hub.get().filter(|_| asked.meets(Interests::ALL_OWNERS));
         hub.map_or(asked, |hub| asked.and(hub.possible_subscriptions()))
     }
@@ -76,7 +78,9 @@ impl Engine {
     /// The replica's history. `applied` returns its last applied entry, which need not have reached the engine.
     pub(crate) fn history(&self, applied: impl FnOnce() -> Option<u64>) -> MutexGuard<'_, History> {
         let mut history = self.feed.history.lock();
-        history.last.index = history.last.index.max(applied().unwrap_or(0));
+        // A damaged replica passes over entries.
+        let applied = applied().filter(|_| !self.integrity().is_damaged());
+        history.last.index = history.last.index.max(applied.unwrap_or(0));
         history
     }
 

@@ -2,12 +2,15 @@
 
 use std::io;
 use std::ops::Range;
+use std::panic::resume_unwind;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use parking_lot::Mutex;
+use quorate_keyspace::LocalFailure;
 use quorate_keyspace::flash::{BlockStore, Flash, Span};
+use quorate_raft::Integrity;
 use quorate_storage::flash::Transfers;
 use quorate_storage::segments::{Read, SegmentConfig, Segments};
 
@@ -17,6 +20,9 @@ use super::{Store, TenantFlash, assert_may_block};
 pub const BLOCKS_DIR: &str = "blocks";
 /// The least size of a full segment, and the same with `flash-test-budget`.
 const SEGMENT_BYTES: [u64; 2] = [16 << 20, 64 << 10];
+
+/// The text of the [`LocalFailure`] that ends the work on a damaged replica, and not its member.
+pub(in crate::shard) const DAMAGED_BLOCK: &str = "a block of flash is unreadable, or has a wrong checksum";
 
 /// See the module's documentation.
 pub(in crate::shard) struct Home {
@@ -29,7 +35,8 @@ struct HomeStore {
     tenant: Arc<Store>,
     segments: Arc<Segments>,
     leaving: Mutex<Leaving>,
-    is_inspected: bool,
+    /// The integrity of the replica. `None` if a tool inspects its blocks.
+    integrity: Option<Arc<Integrity>>,
 }
 
 /// The segments that cleaning empties.
@@ -43,16 +50,16 @@ pub(in crate::shard) enum Leaving {
 
 impl Home {
     /// Opens the segments of the replica in `dir`.
-    pub(in crate::shard) fn open(tenant: &TenantFlash, dir: &Path) -> io::Result<Self> {
-        Self::of(tenant, dir, false)
+    pub(in crate::shard) fn open(tenant: &TenantFlash, dir: &Path, integrity: Arc<Integrity>) -> io::Result<Self> {
+        Self::of(tenant, dir, Some(integrity))
     }
 
     /// The same for a tool. It changes nothing, and verifies each block that it claims.
     pub(in crate::shard) fn inspect(tenant: &TenantFlash, dir: &Path) -> io::Result<Self> {
-        Self::of(tenant, dir, true).inspect(|home| home.segments().close())
+        Self::of(tenant, dir, None).inspect(|home| home.segments().close())
     }
 
-    fn of(tenant: &TenantFlash, dir: &Path, is_inspected: bool) -> io::Result<Self> {
+    fn of(tenant: &TenantFlash, dir: &Path, integrity: Option<Arc<Integrity>>) -> io::Result<Self> {
         let device = &tenant.store.device;
         let config = SegmentConfig {
             dir: dir.join(BLOCKS_DIR),
@@ -70,7 +77,7 @@ impl Home {
             tenant: tenant.store.clone(),
             segments,
             leaving: Mutex::new(Leaving::EmptierThan(0)),
-            is_inspected,
+            integrity,
         });
         Ok(Self { flash: tenant.flash.beside(store.clone()), store, is_restored: AtomicBool::new(false) })
     }
@@ -85,7 +92,7 @@ impl Home {
 
     /// Call this once the checkpoint has loaded. It deletes the segments of interrupted work, and fills the mirror.
     pub(in crate::shard) fn end_restore(&self) {
-        if self.store.is_inspected || self.is_restored.swap(true, Relaxed) {
+        if self.store.is_inspected() || self.is_restored.swap(true, Relaxed) {
             return;
         }
         let segments = self.store.segments.clone();
@@ -111,6 +118,10 @@ impl Home {
 }
 
 impl HomeStore {
+    fn is_inspected(&self) -> bool {
+        self.integrity.is_none()
+    }
+
     fn remove_unused(&self) {
         let segments = self.segments.clone();
         // After an error, they only stay until the next start.
@@ -138,7 +149,8 @@ impl BlockStore for HomeStore {
             for read in device
                 .transfer(&device.transfers, reads, |transfers: &Transfers, read: Read| transfers.run(|| read.run()))
             {
-                read?.copy_to(&mut all);
+                let dir = self.segments.dir().display();
+                read.inspect_err(|error| tracing::error!(%dir, %error, "cannot read blocks"))?.copy_to(&mut all);
             }
             Ok(all)
         })
@@ -158,15 +170,20 @@ impl BlockStore for HomeStore {
         self.tenant.device.transfers.run(|| self.segments.read_again(block.address, block.len as usize)).ok()
     }
 
+    /// Starts the repair of the replica, whatever has read the block, and unwinds that reader.
     fn note_damage(&self) {
+        let Some(integrity) = &self.integrity else { return };
         if !self.segments.is_closed() {
-            // Without the mark, the member only stops again at the same block.
+            integrity.report(&format!("{}: {DAMAGED_BLOCK}", self.segments.dir().display()));
+            // Without the mark, a restart finds the damage only when it reads the same block.
             let _ = self.segments.mark_suspect();
         }
+        // Unlike a panic, this does not call the hook that stops the member.
+        resume_unwind(Box::new(LocalFailure(DAMAGED_BLOCK.to_owned())));
     }
 
     fn is_suspect(&self) -> bool {
-        self.is_inspected || self.segments.is_suspect()
+        self.is_inspected() || self.segments.is_suspect()
     }
 
     fn leaving(&self) -> Vec<Range<u64>> {

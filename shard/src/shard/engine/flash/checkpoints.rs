@@ -85,7 +85,9 @@ impl Engine {
     /// # Errors
     /// If the disk fails.
     pub fn open_blocks(self: &Arc<Self>, dir: &Path) -> io::Result<()> {
-        self.tier.as_ref().map_or(Ok(()), |tier| Home::open(&tier.tenant, dir).map(|home| self.set_home(tier, home)))
+        self.tier.as_ref().map_or(Ok(()), |tier| {
+            Home::open(&tier.tenant, dir, self.integrity.clone()).map(|home| self.set_home(tier, home))
+        })
     }
 
     /// The same for a tool, which leaves them as they are.
@@ -117,6 +119,14 @@ impl Engine {
 
     /// Call this once the checkpoint has loaded.
     pub(in crate::shard) fn end_restore(&self) {
+        // A damaged checkpoint has not claimed all its segments, and they must stay until a repair has replaced it.
+        if !self.integrity.is_damaged() {
+            self.release_found_segments();
+        }
+    }
+
+    /// Deletes the segments from before the start that no checkpoint needs.
+    pub(in crate::shard) fn release_found_segments(&self) {
         self.durable().inspect(|durable| durable.home.end_restore());
     }
 
@@ -234,7 +244,7 @@ impl CheckpointFiles for Saved {
             }
             Some(())
         };
-        engine.or_stop(write).flatten().is_some()
+        engine.catching_failures(write).ok().flatten().is_some()
     }
 
     fn is_urgent(&self) -> bool {

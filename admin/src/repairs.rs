@@ -1,0 +1,70 @@
+//! Reports the damaged replicas of this member, and their repairs.
+
+use std::time::Duration;
+
+use quorate_common::metrics::text::Page;
+use quorate_raft::{GroupId, RepairStatus};
+use quorate_shard::member::Member;
+
+use crate::inventory::open_tenants;
+
+/// Begins each warning about damage or its repair, so that `quorate status` can show those of all members.
+pub const REPAIR_WARNING: &str = "the replica of tenant";
+
+/// How long the status mentions a completed repair.
+const SHOWN_FOR: Duration = Duration::from_secs(24 * 3600);
+
+/// A shard whose replica on this member is damaged, or was repaired.
+struct Case {
+    tenant: String,
+    shard: GroupId,
+    status: RepairStatus,
+}
+
+fn cases(member: &Member) -> Vec<Case> {
+    let mut cases = Vec::new();
+    for tenant in open_tenants(member) {
+        for shard in tenant.shards() {
+            let mut status = shard.executor().engine().integrity().status();
+            // A damaged replica may have moved to another member.
+            status.is_damaged &= shard.group().replica_number().is_some();
+            if status.is_damaged || status.repairs > 0 {
+                cases.push(Case { tenant: tenant.name().to_owned(), shard: shard.id(), status });
+            }
+        }
+    }
+    cases
+}
+
+pub(crate) fn metrics(page: &mut Page, member: &Member) {
+    let cases = cases(member);
+    let damaged = cases.iter().filter(|case| case.status.is_damaged).count();
+    let repairs: u64 = cases.iter().map(|case| case.status.repairs).sum();
+
+    page.gauge(
+        "quorate_replicas_damaged",
+        "Replicas of this member that are damaged, and not repaired yet.",
+        damaged as f64,
+    );
+    page.counter("quorate_replica_repairs_total", "Completed repairs of this member's replicas.", repairs as f64);
+}
+
+/// The warnings for `quorate status`.
+pub(crate) fn warnings(member: &Member) -> Vec<String> {
+    cases(member).into_iter().filter_map(warning).collect()
+}
+
+fn warning(Case { tenant, shard, status }: Case) -> Option<String> {
+    let RepairStatus { is_damaged, reason, obstacle, repairs, since_repair, .. } = status;
+    let replica = format!("{REPAIR_WARNING} {tenant}, shard {shard},");
+
+    if is_damaged {
+        let progress = obstacle.map_or("It is being repaired".to_owned(), |why| format!("Its repair waits: {why}"));
+        return Some(format!("{replica} is damaged: {reason}. {progress}"));
+    }
+
+    let minutes = since_repair.filter(|time| *time < SHOWN_FOR)?.as_secs() / 60;
+    Some(format!(
+        "{replica} was repaired {minutes} min ago (repair {repairs} since the start): {reason}. Check this machine's disk and memory"
+    ))
+}

@@ -1,0 +1,142 @@
+//! The state machine of a replica whose state is damaged. All of this runs in openraft's queue, between two entries.
+//!
+//! The position, the membership and the system state go on as usual, so openraft notices nothing. Only the entries of the state
+//! machine are *passed over*. They stay in the log, and a repair applies those that its copy of another state lacks.
+//!
+//! Invariant: the state is dropped before the first entry is passed over. So no state ever appears newer than it is.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+
+use openraft::storage::RaftLogReader;
+#[cfg(madsim)]
+use quorate_storage::mutants::{self, Mutant};
+
+use super::{LONGEST_TURN, StateMachineAdapter, Turn};
+use crate::api::{ApplyError, View};
+use crate::runtime::{Instant, blocking};
+use crate::types::{Data, Entry, Payload, Replies};
+
+fn is_damaged_state(error: &io::Error) -> bool {
+    error.get_ref().and_then(|inner| inner.downcast_ref()).is_some_and(ApplyError::is_damaged_state)
+}
+
+fn is_for_state_machine(entry: &Entry) -> bool {
+    matches!(entry.payload, Payload::Normal(Data::App(_)))
+}
+
+impl StateMachineAdapter {
+    /// Applies the next entry. One that is passed over has no replies.
+    pub(super) async fn apply_or_pass_over(&self, entry: Entry, turn: Turn) -> io::Result<Replies> {
+        if !is_for_state_machine(&entry) || !self.integrity().needs_repair() {
+            match self.apply_entry(entry.payload, entry.log_id, turn).await {
+                Err(error) if is_damaged_state(&error) && self.checkpoints().is_repairable() => {
+                    self.integrity().report(&error.to_string());
+                }
+                applied => return applied,
+            }
+        }
+
+        self.drop_damaged_state().await?;
+        self.apply_at_once(&Payload::Blank, entry.log_id, Turn::Next)
+    }
+
+    pub(super) fn check_no_damage_since(&self, reports: u64) -> io::Result<()> {
+        if self.integrity().reports() == reports { Ok(()) } else { Err(io::Error::other(ApplyError::damaged_state())) }
+    }
+
+    /// Frees the state, if it is damaged and still there.
+    pub(crate) async fn drop_damaged_state(&self) -> io::Result<()> {
+        #[cfg(madsim)]
+        if mutants::on(Mutant::DamagedStateServes) {
+            return Ok(());
+        }
+        if !self.integrity().needs_repair() || self.shared.is_stateless.swap(true, SeqCst) {
+            return Ok(());
+        }
+
+        self.shared.digests.reset();
+        let adapter = self.clone();
+        let drop_state = move || {
+            adapter.check_not_deleted()?;
+            adapter.shared.machine.repairable().inspect(|machine| machine.drop_state());
+            Ok(())
+        };
+        blocking(drop_state).await?
+    }
+
+    /// Replaces a damaged state with that of another replica after the entry `index`, and brings it to this replica's position.
+    ///
+    /// If the new state is damaged too, or the log no longer continues it, the replica stays damaged. An error stops the member.
+    pub(crate) async fn repair_with(&self, index: u64, view: Arc<dyn View>) -> io::Result<()> {
+        // A snapshot of the leader may have come first.
+        if !self.integrity().needs_repair() {
+            return Ok(());
+        }
+        assert!(self.applied_index() >= Some(index), "invariant: a repair's state is not ahead of the position");
+
+        self.drop_damaged_state().await?;
+        self.shared.is_stateless.store(false, SeqCst);
+        match self.rebuild_from(index, view).await {
+            Ok(()) => self.end_repair().await,
+            Err(error) if is_damaged_state(&error) => self.drop_damaged_state().await,
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn rebuild_from(&self, index: u64, view: Arc<dyn View>) -> io::Result<()> {
+        // The lock waits for a checkpoint of the damaged state. The deletion of the replica waits for it in turn.
+        let contents = self.checkpoints().contents.lock().await;
+        self.check_not_deleted()?;
+        let machine = self.shared.machine.clone();
+        let reports = self.integrity().reports();
+        if let Err(unwound) = blocking(move || machine.install_at(index, view)).await {
+            return self.check_no_damage_since(reports).and(Err(unwound));
+        }
+        drop(contents);
+
+        self.apply_missed(index + 1).await?;
+
+        // A checkpoint at `index` could be older than the last one, up to which openraft may purge the log.
+        self.write_installed(&self.shared.machine.view(), &self.applied()).await.map(drop)
+    }
+
+    async fn apply_missed(&self, mut next: u64) -> io::Result<()> {
+        let mut log = self.log.clone().expect("openraft's handle has the log");
+        let end = self.applied_index().map_or(0, |index| index + 1);
+        let mut turn_began = Instant::now();
+
+        while next < end {
+            let entries = log.limited_get_log_entries(next, end).await?;
+            if entries.first().is_none_or(|first| first.log_id.index() != next) {
+                // openraft had planned this purge before the damage.
+                return Err(io::Error::other(ApplyError::damaged_state()));
+            }
+            next += entries.len() as u64;
+
+            for entry in entries.into_iter().filter(is_for_state_machine) {
+                if turn_began.elapsed() >= LONGEST_TURN {
+                    tokio::task::yield_now().await;
+                    turn_began = Instant::now();
+                }
+                self.apply_entry(entry.payload, entry.log_id, Turn::Missed).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Lets the replica serve again. Its state and its checkpoint must both be at its position.
+    pub(super) async fn end_repair(&self) -> io::Result<()> {
+        let shared = self.shared.clone();
+        let tidy = move || {
+            shared.health.get().inspect(|health| health.remove_marker());
+            shared.machine.repairable().inspect(|machine| machine.end_repair());
+        };
+        blocking(tidy).await?;
+
+        self.shared.is_stateless.store(false, SeqCst);
+        self.integrity().end_repair();
+        Ok(())
+    }
+}

@@ -1,0 +1,376 @@
+//! Repairs a damaged replica with a copy of any intact one. `docs/internals/repair.md` has the argument.
+//!
+//! The replica votes and appends as usual meanwhile. It may even have to lead, if no intact one has all committed entries. Then it
+//! serves nothing, and hands over as soon as another voter has its log.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use futures_util::future::{join, join_all};
+#[cfg(madsim)]
+use quorate_storage::mutants::{self, Mutant};
+use tokio::time::{sleep, timeout};
+
+use super::messages::{MALFORMED, Request, outcome};
+use super::replica::Replica;
+use crate::api::View;
+use crate::codec::repair::{Condition, Offer, RepairRequest, read_chunks};
+use crate::consensus::send_snapshot::RateLimit;
+use crate::integrity::NO_INTACT_REPLICA;
+use crate::runtime::{Instant, blocking};
+use crate::services::GROUPS;
+use crate::throttle::Throttle;
+use crate::types::{MemberId, Metrics};
+
+/// How long a replica may take to report its condition, and this one to reach that position.
+const CONDITION_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long it may take to hold a view, or to encode some chunks.
+const COPY_TIMEOUT: Duration = Duration::from_secs(30);
+/// The pause between two attempts.
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
+/// How long a copy waits for a broken connection, before it begins anew.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(2);
+/// A member stops this long after it has found no intact replica, so that the others can come to the same result.
+const STOP_AFTER: Duration = Duration::from_secs(3);
+
+/// The condition of each other replica, or why it is unknown.
+type Conditions = BTreeMap<MemberId, Result<Condition, String>>;
+
+/// Whether a repair is possible.
+#[derive(Debug, PartialEq, Eq)]
+enum Prospect {
+    /// Some replica has a state that a log continues, or is getting one.
+    Possible,
+    /// Only a replica that has not responded could help.
+    Unknown,
+    Impossible,
+}
+
+fn prospect(own_purged: u64, others: &Conditions) -> Prospect {
+    let known = || others.values().flatten();
+    let oldest_usable = known().fold(own_purged, |oldest, condition| match condition {
+        Condition::Damaged { purged } => oldest.min(*purged),
+        _ => oldest,
+    });
+    let helps = |condition: &Condition| match *condition {
+        Condition::Intact { applied, last_log } => applied.max(last_log) >= oldest_usable,
+        Condition::Damaged { .. } => false,
+        Condition::Receiving => true,
+    };
+
+    if known().any(helps) {
+        Prospect::Possible
+    } else if others.values().any(Result::is_err) {
+        Prospect::Unknown
+    } else {
+        Prospect::Impossible
+    }
+}
+
+fn text(error: impl std::fmt::Display) -> String {
+    error.to_string()
+}
+
+impl Replica {
+    /// Never returns.
+    pub(super) async fn repair_damage(&self) {
+        // An earlier replica of the group may have ended while it was damaged.
+        self.stand_back.set_damaged(false);
+        loop {
+            self.consensus.machine.integrity().until_damaged().await;
+            Box::pin(self.repair()).await;
+        }
+    }
+
+    async fn repair(&self) {
+        let integrity = self.consensus.machine.integrity();
+        let before = integrity.status();
+        if !before.is_damaged {
+            return;
+        }
+
+        let began = Instant::now();
+        tracing::error!(
+            group = self.id,
+            reason = before.reason,
+            "this member's replica is damaged: repairing it from another one. Its clients use the others meanwhile"
+        );
+        self.stand_back.set_damaged(true);
+        self.leader_changed.notify();
+        #[cfg(madsim)]
+        if mutants::on(Mutant::RepairForgetsVote) {
+            let mut vote = BytesMut::new();
+            crate::codec::wire::put_vote(&mut vote, &crate::types::Vote::new(0, self.me.member));
+            self.consensus.log.save_vote(vote.freeze(), Box::new(drop));
+        }
+
+        let repaired = || integrity.until_repairs_exceed(before.repairs);
+        let copy = async {
+            tokio::select! {
+                biased;
+                // A snapshot of the leader ends the repair, too.
+                () = repaired() => {}
+                never = self.keep_trying() => match never {},
+            }
+            self.stand_back.set_damaged(false);
+            self.leader_changed.notify();
+        };
+        join(copy, self.avoid_leading(repaired())).await;
+
+        let took_ms = began.elapsed().as_millis() as u64;
+        tracing::warn!(group = self.id, took_ms, "this member's replica is repaired: check its disk and its memory");
+        self.announce_checkpoint().await;
+    }
+
+    /// Hands over whenever this member leads, until the repair ends. A transfer that has begun must not be cancelled.
+    async fn avoid_leading(&self, repaired: impl Future<Output = ()>) {
+        let mut repaired = std::pin::pin!(repaired);
+        loop {
+            let turn = async {
+                self.leader_changed.until(|| self.consensus.raft.is_leader()).await;
+                self.changing.lock().await
+            };
+            let one = tokio::select! {
+                biased;
+                () = &mut repaired => return,
+                one = turn => one,
+            };
+
+            if let Err(error) = self.hand_over_for_repair().await {
+                tracing::debug!(group = self.id, %error, "a damaged leader cannot hand over yet");
+            }
+            drop(one);
+            sleep(self.timings.heartbeat).await;
+        }
+    }
+
+    /// openraft purges the log only up to the checkpoints that it has asked for, and it has not asked for that of the repair.
+    async fn announce_checkpoint(&self) {
+        let consensus = &self.consensus;
+        let durable = consensus.machine.checkpoints().durable.index();
+        let is_known = |metrics: &Metrics| metrics.snapshot.map(|id| id.index()) >= durable;
+
+        // openraft ignores the request while the checkpoint of the damaged state is ending.
+        while !is_known(&consensus.metrics())
+            && !consensus.is_damaged()
+            && consensus.raft.trigger().snapshot().await.is_ok()
+        {
+            let _ = timeout(RETRY_PAUSE, consensus.machine.integrity().until_damaged()).await;
+        }
+    }
+
+    async fn keep_trying(&self) -> Infallible {
+        let consensus = &self.consensus;
+        let integrity = consensus.machine.integrity();
+        // The copy needs the memory of the damaged state.
+        if let Ok(Err(error)) =
+            consensus.raft.with_state_machine(|machine| Box::pin(machine.drop_damaged_state())).await
+        {
+            consensus.health.fail(format!("cannot free damaged data: {error}"));
+        }
+
+        let mut impossible_since = None;
+        let mut logged = Throttle::default();
+        loop {
+            let others = self.conditions().await;
+            impossible_since = match prospect(self.purged(), &others) {
+                _ if consensus.requests.snapshots.is_receiving() => None,
+                Prospect::Possible => None,
+                // The silent members may have stopped for the same reason.
+                Prospect::Unknown => impossible_since,
+                Prospect::Impossible => impossible_since.or_else(|| Some(Instant::now())),
+            };
+            if impossible_since.is_some_and(|since| since.elapsed() >= STOP_AFTER) {
+                self.give_up();
+            }
+
+            if let Err(obstacle) = self.repair_from_any(others).await {
+                if logged.is_due(()) {
+                    tracing::warn!(group = self.id, obstacle, "cannot repair this member's replica yet, retrying");
+                }
+                integrity.set_obstacle(Some(obstacle));
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    fn give_up(&self) {
+        let reason = self.consensus.machine.integrity().status().reason;
+        self.consensus.health.fail(format!(
+            "the data of group {} is damaged, and {NO_INTACT_REPLICA} from entry {} on: {reason}. The checkpoint and the log are \
+             kept. Start the members again, which verifies their checkpoints. If they stop again, restore a backup (quorate restore)",
+            self.id,
+            self.purged()
+        ));
+    }
+
+    fn purged(&self) -> u64 {
+        self.consensus.log.purged().map_or(0, |(index, _)| index)
+    }
+
+    async fn conditions(&self) -> Conditions {
+        let ask = async |id| {
+            let answer = self.ask_for_repair(id, RepairRequest::Condition).await;
+            (id, answer.and_then(|answer| Condition::read(answer).map_err(text)))
+        };
+        let membership = self.consensus.metrics().membership_config;
+        let others: Vec<MemberId> = membership.nodes().map(|(id, _)| *id).filter(|id| *id != self.me.member).collect();
+        join_all(others.into_iter().map(ask)).await.into_iter().collect()
+    }
+
+    /// Tries each replica once. The error says why each has failed.
+    async fn repair_from_any(&self, others: Conditions) -> Result<(), String> {
+        // The leader comes last, because it has the most work.
+        let leader = self.known_leader().map(|(id, _)| id);
+        let mut others = Vec::from_iter(others);
+        others.sort_by_key(|(id, _)| Some(*id) == leader);
+
+        let mut obstacles = Vec::new();
+        for (id, condition) in others {
+            let obstacle = match condition {
+                Ok(Condition::Intact { applied, .. }) => match self.repair_from(id, applied).await {
+                    Ok(()) => return Ok(()),
+                    Err(why) => why,
+                },
+                Ok(Condition::Damaged { .. }) => "its data is damaged, too".to_owned(),
+                Ok(Condition::Receiving) => "it is still receiving its data".to_owned(),
+                Err(why) => why,
+            };
+            obstacles.push(format!("member {id}: {obstacle}"));
+        }
+        Err(if obstacles.is_empty() { "there is no other replica".to_owned() } else { obstacles.join("; ") })
+    }
+
+    async fn repair_from(&self, source: MemberId, applied: u64) -> Result<(), String> {
+        let consensus = &self.consensus;
+        if applied < self.purged() {
+            return Err("its data is older than this member's log".into());
+        }
+        // A replica that lags may get a snapshot from the leader anyway.
+        let caught_up = timeout(CONDITION_TIMEOUT, consensus.machine.until_applied(applied)).await;
+        caught_up.map_err(|_| "this member has not caught up with it")?;
+        consensus.machine.checkpoints().store.check_room(0).map_err(text)?;
+
+        let offer = Offer::read(self.ask_for_repair(source, RepairRequest::Hold).await?).map_err(text)?;
+        let _copying = self.copying.clone();
+        consensus.machine.integrity().set_obstacle(None);
+        tracing::info!(group = self.id, from = source, index = offer.index, "copying the data for a repair");
+        let view = self.copy(source, &offer).await?;
+
+        let index = offer.index;
+        consensus.machine.until_applied(index).await;
+        let repaired = consensus.raft.with_state_machine(move |machine| Box::pin(machine.repair_with(index, view)));
+        if let Err(error) = repaired.await.map_err(text)? {
+            consensus.health.fail(format!("cannot complete a repair: {error}; the next start continues it"));
+        }
+        if consensus.is_damaged() { Err("the copy of its data could not be brought up to date".into()) } else { Ok(()) }
+    }
+
+    /// Builds the state that another replica holds.
+    async fn copy(&self, source: MemberId, offer: &Offer) -> Result<Arc<dyn View>, String> {
+        let requests = &self.consensus.requests;
+        let ask = |first| self.ask_for_repair(source, RepairRequest::Chunks { index: offer.index, first });
+        let mut restore = requests.machine.restore(&offer.header, false).map_err(text)?;
+        let mut rate = RateLimit::new(self.limits.snapshot_rate);
+
+        let mut copied = 0;
+        let mut next = ask(0).await;
+        while copied < offer.chunks {
+            if requests.snapshots.is_receiving() {
+                return Err("the leader is sending a snapshot instead".into());
+            }
+
+            let answer = next?;
+            rate.wait(answer.len()).await;
+            // Views may still keep the damaged state.
+            if let Some(relieved) = requests.machine.memory_limit().and_then(|limit| limit.wait_for(answer.len())) {
+                relieved.await;
+            }
+
+            let chunks = blocking(move || read_chunks(answer)).await.map_err(text)?.map_err(text)?;
+            if chunks.is_empty() {
+                return Err("its copy has ended early".into());
+            }
+            copied += chunks.len() as u64;
+
+            // The request after the last chunk frees the view.
+            let add = move || chunks.iter().try_for_each(|(id, bytes)| restore.add(*id, bytes)).map(|()| restore);
+            let added;
+            (added, next) = join(blocking(add), ask(copied)).await;
+            restore = added.map_err(text)?.map_err(text)?;
+        }
+        blocking(move || restore.finish()).await.map_err(text)?.map_err(text)
+    }
+
+    async fn ask_for_repair(&self, id: MemberId, request: RepairRequest) -> Result<Bytes, String> {
+        let limit = if request == RepairRequest::Condition { CONDITION_TIMEOUT } else { COPY_TIMEOUT };
+        let may_resume = matches!(request, RepairRequest::Chunks { .. });
+
+        let mut failed_at = None;
+        let answer = loop {
+            match self.transport.call(id, GROUPS, Request::Repair(request).encode(self.id), limit).await {
+                Err(_) if may_resume && failed_at.get_or_insert_with(Instant::now).elapsed() < RESUME_TIMEOUT => {
+                    sleep(RETRY_PAUSE).await;
+                }
+                answer => break answer.map_err(text)?,
+            }
+        };
+
+        match answer.split_first() {
+            Some((&outcome::DONE, _)) => Ok(answer.slice(1..)),
+            Some((_, MALFORMED)) | None => Err("its version cannot supply a repair, so upgrade it".into()),
+            Some((_, why)) => Err(String::from_utf8_lossy(why).into_owned()),
+        }
+    }
+
+    /// Answers [`Request::Repair`].
+    pub(super) async fn answer_repair(&self, from: MemberId, request: RepairRequest) -> Result<Bytes, String> {
+        let consensus = &self.consensus;
+        let mut out = BytesMut::new();
+        out.put_u8(outcome::DONE);
+
+        match request {
+            RepairRequest::Condition => self.condition().put(&mut out),
+            RepairRequest::Hold => self.supplies.hold(from, &consensus.raft, &consensus.machine).await?.put(&mut out),
+            RepairRequest::Chunks { index, first } => {
+                out = self.supplies.chunks(from, index, first as usize, consensus.machine.integrity(), out).await?;
+            }
+        }
+        Ok(out.freeze())
+    }
+
+    fn condition(&self) -> Condition {
+        let consensus = &self.consensus;
+        if Arc::strong_count(&self.copying) > 1 || consensus.requests.snapshots.is_receiving() {
+            return Condition::Receiving;
+        }
+        if consensus.machine.integrity().needs_repair() {
+            return Condition::Damaged { purged: self.purged() };
+        }
+        Condition::Intact {
+            applied: consensus.machine.applied_index().unwrap_or(0),
+            last_log: consensus.log.last_index().unwrap_or(0),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_repair_is_impossible_only_if_all_replicas_have_responded_and_no_log_continues_a_state() {
+        let with = |one, other| prospect(100, &Conditions::from([(2, one), (3, other)]));
+        let damaged = |purged| Ok(Condition::Damaged { purged });
+        let intact = |last_log| Ok(Condition::Intact { applied: 10, last_log });
+
+        assert_eq!(with(damaged(50), damaged(0)), Prospect::Impossible);
+        assert_eq!(with(damaged(50), intact(49)), Prospect::Impossible);
+        assert_eq!(with(damaged(50), intact(50)), Prospect::Possible);
+        assert_eq!(with(damaged(50), Ok(Condition::Receiving)), Prospect::Possible);
+        assert_eq!(with(damaged(50), Err("down".into())), Prospect::Unknown);
+    }
+}

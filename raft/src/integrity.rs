@@ -1,0 +1,149 @@
+//! Records whether a replica's state can be trusted. `docs/internals/repair.md` describes what follows if it cannot.
+//!
+//! Invariant: damage is recorded here before the state is dropped, and stays recorded until a new state is complete and durable.
+//! So a reader that takes a [`Trust`] first, and finds that it still holds afterwards, has seen an intact state.
+
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+#[cfg(madsim)]
+use quorate_storage::mutants::{self, Mutant};
+
+use crate::runtime::Instant;
+use crate::signal::Signal;
+
+/// Part of the reason with which a member stops if no replica can repair its own.
+pub const NO_INTACT_REPLICA: &str = "no intact replica can repair it";
+
+/// The bit of [`Integrity::state`] that is set from the damage until the end of its repair.
+const DAMAGED: u64 = 1;
+/// The other bits count the reports of damage.
+const REPORT: u64 = 2;
+
+/// Whether the state of a replica is intact. Its state machine and its group share this.
+#[derive(Default)]
+pub struct Integrity {
+    /// Changes only under the lock of `record`.
+    state: AtomicU64,
+    record: Mutex<Record>,
+    changed: Signal,
+}
+
+#[derive(Default)]
+struct Record {
+    reason: String,
+    obstacle: Option<String>,
+    repairs: u64,
+    repaired_at: Option<Instant>,
+}
+
+/// The damage of a replica, and its repairs since the process started.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RepairStatus {
+    /// Whether the replica is damaged now.
+    pub is_damaged: bool,
+    /// The latest damage; empty if there was none.
+    pub reason: String,
+    /// Why the last attempt to repair it has failed.
+    pub obstacle: Option<String>,
+    /// The number of completed repairs.
+    pub repairs: u64,
+    /// The time since the last of them.
+    pub since_repair: Option<Duration>,
+}
+
+/// The integrity of a state at the start of a read.
+#[derive(Clone, Copy, Debug)]
+pub struct Trust(u64);
+
+impl Integrity {
+    /// Reports that the state is damaged. It does not block, so any thread may call it under any lock.
+    pub fn report(&self, reason: &str) {
+        let mut record = self.record.lock();
+        let before = self.state.load(SeqCst);
+        if before & DAMAGED == 0 {
+            reason.clone_into(&mut record.reason);
+        }
+        self.state.store((before + REPORT) | DAMAGED, SeqCst);
+
+        drop(record);
+        self.changed.notify();
+    }
+
+    /// Returns whether nothing may be served from the state.
+    #[inline]
+    pub fn is_damaged(&self) -> bool {
+        !self.holds(self.trust())
+    }
+
+    /// Call this before a read.
+    #[inline]
+    pub fn trust(&self) -> Trust {
+        Trust(self.state.load(SeqCst))
+    }
+
+    /// Returns whether the state has been intact ever since the trust was taken.
+    #[inline]
+    pub fn holds(&self, trust: Trust) -> bool {
+        #[cfg(madsim)]
+        if mutants::on(Mutant::DamagedStateServes) {
+            return true;
+        }
+        trust.0 & DAMAGED == 0 && self.state.load(SeqCst) == trust.0
+    }
+
+    /// Returns the damage and the repairs so far.
+    pub fn status(&self) -> RepairStatus {
+        let record = self.record.lock();
+        RepairStatus {
+            is_damaged: self.needs_repair(),
+            reason: record.reason.clone(),
+            obstacle: record.obstacle.clone(),
+            repairs: record.repairs,
+            since_repair: record.repaired_at.map(|at| at.elapsed()),
+        }
+    }
+
+    /// Equals [`Integrity::is_damaged`], except under a mutant of the simulator.
+    #[inline]
+    pub(crate) fn needs_repair(&self) -> bool {
+        self.state.load(SeqCst) & DAMAGED != 0
+    }
+
+    /// Grows with each report. So it also shows damage to the new state of a repair.
+    pub(crate) fn reports(&self) -> u64 {
+        self.state.load(SeqCst) / REPORT
+    }
+
+    pub(crate) async fn until_damaged(&self) {
+        self.changed.until(|| self.needs_repair()).await;
+    }
+
+    pub(crate) async fn until_repairs_exceed(&self, repairs: u64) {
+        self.changed.until(|| self.record.lock().repairs > repairs).await;
+    }
+
+    pub(crate) fn set_obstacle(&self, obstacle: Option<String>) {
+        self.record.lock().obstacle = obstacle;
+    }
+
+    pub(crate) fn end_repair(&self) {
+        let mut record = self.record.lock();
+        record.repairs += 1;
+        record.repaired_at = Some(Instant::now());
+        record.obstacle = None;
+        self.state.fetch_and(!DAMAGED, SeqCst);
+
+        drop(record);
+        self.changed.notify();
+    }
+
+    /// Forgets the damage of an earlier replica of the same state machine.
+    pub(crate) fn begin_replica(&self) {
+        let mut record = self.record.lock();
+        record.obstacle = None;
+        self.state.fetch_and(!DAMAGED, SeqCst);
+    }
+}

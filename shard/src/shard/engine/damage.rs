@@ -1,0 +1,58 @@
+//! The engine's part in the repair of its replica: it drops the damaged state, and is fed until it has a new one.
+//!
+//! The keyspace is empty or incomplete meanwhile. So a read counts only if the [`Integrity`] has held from its start to its end.
+
+use std::sync::Arc;
+
+use parking_lot::RwLockWriteGuard;
+use quorate_keyspace::{Keyspace, LocalFailure};
+use quorate_raft::{ApplyError, Integrity, Repairable};
+
+use super::Engine;
+use crate::shard::flash::DAMAGED_BLOCK;
+
+impl Engine {
+    /// Whether the replica's state is intact, and how often it was repaired.
+    #[inline]
+    pub fn integrity(&self) -> &Integrity {
+        &self.integrity
+    }
+
+    /// Starts a repair if the failure is a damaged block. Any other failure stops the member.
+    pub(super) fn handle_failure(&self, LocalFailure(reason): &LocalFailure) -> ApplyError {
+        if reason != DAMAGED_BLOCK {
+            self.env.stop(reason);
+            return ApplyError::new(reason);
+        }
+
+        // The store has told only its own replica. After a move, this state has blocks of the source's store.
+        self.integrity.report(reason);
+        ApplyError::damaged_state()
+    }
+
+    /// Drops a state in which an entry has met a damaged block halfway, before any reader can see its keys.
+    pub(super) fn drop_half_applied(&self, mut keyspace: RwLockWriteGuard<'_, Keyspace>) {
+        // The change to a feed reads the state, and must not wait for this lock.
+        self.before.lock().get_or_insert_with(|| keyspace.outline());
+        self.begin_vacancy();
+
+        let damaged = self.exchange_locked(&mut keyspace, self.empty_keyspace());
+        let shown = self.before.lock().take();
+        drop(keyspace);
+        drop((damaged, shown));
+    }
+}
+
+impl Repairable for Engine {
+    fn integrity(&self) -> &Arc<Integrity> {
+        &self.integrity
+    }
+
+    fn drop_state(&self) {
+        self.free_state();
+    }
+
+    fn end_repair(&self) {
+        self.release_found_segments();
+    }
+}
