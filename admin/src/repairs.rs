@@ -43,7 +43,7 @@ pub(crate) fn metrics(page: &mut Page, member: &Member) {
 
     page.gauge(
         "quorate_replicas_damaged",
-        "Replicas of this member that are damaged, and not repaired yet.",
+        "Replicas of this member that are damaged or too large for its memory, and not replaced yet.",
         damaged as f64,
     );
     page.counter("quorate_replica_repairs_total", "Completed repairs of this member's replicas.", repairs as f64);
@@ -55,9 +55,14 @@ pub(crate) fn warnings(member: &Member) -> Vec<String> {
 }
 
 fn warning(Case { tenant, shard, status }: Case) -> Option<String> {
+    let was_too_large = status.was_too_large();
     let RepairStatus { is_damaged, reason, obstacle, repairs, since_repair, .. } = status;
     let replica = format!("{REPAIR_WARNING} {tenant}, shard {shard},");
 
+    if was_too_large {
+        return is_damaged
+            .then(|| format!("{replica} is unloaded: {reason}. Give the member more memory, or delete keys"));
+    }
     if is_damaged {
         let progress = obstacle.map_or("It is being repaired".to_owned(), |why| format!("Its repair waits: {why}"));
         return Some(format!("{replica} is damaged: {reason}. {progress}"));

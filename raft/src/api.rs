@@ -188,6 +188,25 @@ pub trait MemoryLimit: Send + Sync {
 
     /// Frees the present state, to make room for a staged snapshot. Only [`StateMachine::install_at`] may follow. Blocks.
     fn vacate(&self);
+
+    /// Returns whether the member has the memory for a state. If not, a [`Repairable`] replica continues without one.
+    fn can_hold(&self, state: Residency) -> bool;
+}
+
+/// [`MemoryLimit::can_hold`] for any state machine.
+pub(crate) fn can_hold(machine: &dyn StateMachine, state: Residency) -> bool {
+    machine.memory_limit().is_none_or(|limit| limit.can_hold(state))
+}
+
+/// How much of a replica's state is in memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Residency {
+    /// The state is complete, and an entry is about to change it.
+    Loaded,
+    /// Its chunks are being loaded.
+    Loading,
+    /// Only the other replicas have it.
+    Unloaded,
 }
 
 /// How far a snapshot has arrived.

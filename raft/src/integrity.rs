@@ -12,9 +12,17 @@ use quorate_storage::mutants::{self, Mutant};
 
 use crate::runtime::Instant;
 use crate::signal::Signal;
+use crate::types::GroupId;
 
 /// Part of the reason with which a member stops if no replica can repair its own.
 pub const NO_INTACT_REPLICA: &str = "no intact replica can repair it";
+/// Why a replica has no state, although nothing is damaged.
+pub(crate) const TOO_LARGE: &str = "its data does not fit into this member's memory-limit";
+
+/// The reason with which a member stops if no other replica can serve in place of one that is too large.
+pub(crate) fn too_large_to_continue(group: GroupId) -> String {
+    format!("cannot load group {group}: {TOO_LARGE}. Nothing is lost. Start the member with more memory")
+}
 
 /// The bit of [`Integrity::state`] that is set from the damage until the end of its repair.
 const DAMAGED: u64 = 1;
@@ -52,6 +60,13 @@ pub struct RepairStatus {
     pub repairs: u64,
     /// The time since the last of them.
     pub since_repair: Option<Duration>,
+}
+
+impl RepairStatus {
+    /// Returns whether the state was dropped only because it did not fit in memory.
+    pub fn was_too_large(&self) -> bool {
+        self.reason == TOO_LARGE
+    }
 }
 
 /// The integrity of a state at the start of a read.

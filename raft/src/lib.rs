@@ -45,7 +45,7 @@ mod unauthenticated;
 
 pub use api::{
     ApplyError, Arrival, BoxFuture, Change, CheckpointFiles, MemoryLimit, Pieces, READ_AHEAD_CHUNKS, Relief,
-    Repairable, Restore, Service, ServiceId, Staging, StateMachine, View,
+    Repairable, Residency, Restore, Service, ServiceId, Staging, StateMachine, View,
 };
 pub use backoff::Backoff;
 pub use chain::Chain;

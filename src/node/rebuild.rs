@@ -53,10 +53,11 @@ const ASIDE: &str = "damaged-";
 const ADVICE: &str = "To rebuild this member from the others, start it with --rebuild --join http://HOST:ADMIN-PORT of \
                       an intact member: it joins as a new member with a new id, and its old data is kept";
 
-/// Whether a start failed because data on disk is damaged or lost. A full disk or a locked directory does not count.
+/// Whether a start failed because data on disk is damaged or lost, and other members may have it. A full disk or a locked directory
+/// does not count.
 pub(super) fn is_damage(error: &anyhow::Error) -> bool {
     error.chain().any(|cause| {
-        let node = matches!(cause.downcast_ref(), Some(NodeError::Damaged(_)));
+        let node = matches!(cause.downcast_ref(), Some(NodeError::Damaged(why)) if !why.contains(NO_INTACT_REPLICA));
         let identity = matches!(
             cause.downcast_ref(),
             Some(IdentityError::Unreadable { source, .. }) if !matches!(source, CodecError::Version { .. })
@@ -74,8 +75,7 @@ pub(super) fn is_forgotten(error: &anyhow::Error) -> bool {
 
 /// Adds the advice to an error about damage.
 pub(super) fn advise(error: anyhow::Error) -> anyhow::Error {
-    let can_rebuild = is_damage(&error) && !with_causes(&error).contains(NO_INTACT_REPLICA);
-    if can_rebuild { anyhow::anyhow!("{}. {ADVICE}", with_causes(&error)) } else { error }
+    if is_damage(&error) { anyhow::anyhow!("{}. {ADVICE}", with_causes(&error)) } else { error }
 }
 
 /// The error when a member stops itself. The next start finds out whether its disk is damaged.

@@ -186,6 +186,12 @@ impl Headroom {
         self.marks().is_some_and(|marks| self.resident_bytes() >= marks.exhausted())
     }
 
+    /// Whether the member is about to be killed, and has allocated more than any data that fits.
+    #[inline]
+    pub fn overflows(&self) -> bool {
+        self.is_exhausted() && !self.can_hold(allocated_bytes())
+    }
+
     /// Signals that the pressure may have changed.
     pub fn changed(&self) -> &Signal {
         &self.changed

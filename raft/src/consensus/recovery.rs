@@ -18,7 +18,7 @@ use crate::consensus::marker::{Marker, REPAIRING};
 use crate::consensus::panics::Panics;
 use crate::consensus::state_machine::StateMachineAdapter;
 use crate::error::NodeError;
-use crate::integrity::NO_INTACT_REPLICA;
+use crate::integrity::{NO_INTACT_REPLICA, TOO_LARGE, too_large_to_continue};
 
 /// The parts of a replica that starts.
 pub(super) struct Recovery {
@@ -34,6 +34,7 @@ pub(super) struct Recovery {
 enum Found {
     Intact(Box<Applied>),
     Damaged(String),
+    TooLarge,
 }
 
 impl Recovery {
@@ -54,6 +55,10 @@ impl Recovery {
         let applied = match found {
             Found::Intact(applied) => *applied,
             Found::Damaged(reason) => self.start_damaged(reason, &position)?,
+            // The error must not count as damage, which would start a rebuild.
+            Found::TooLarge => self
+                .start_damaged(TOO_LARGE.to_owned(), &position)
+                .map_err(|_| NodeError::Storage(too_large_to_continue(group)))?,
         };
 
         self.check_log(&applied, &Marker::begun(disk.clone(), dir, group))?;
@@ -87,6 +92,7 @@ impl Recovery {
         let dir = config.dir.display();
         let applied = match loaded {
             Ok(applied) => applied,
+            Err(error) if error.kind() == io::ErrorKind::OutOfMemory => return Ok(Found::TooLarge),
             Err(error) => {
                 let path = config.dir.join("checkpoint");
                 let group = checkpoints.group;

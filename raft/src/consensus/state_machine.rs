@@ -19,7 +19,7 @@ use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use parking_lot::Mutex;
 use quorate_storage::checkpoint::CheckpointError;
 
-use crate::api::{ApplyError, BoxFuture, MemoryLimit, StateMachine, View};
+use crate::api::{ApplyError, BoxFuture, MemoryLimit, Residency, StateMachine, View, can_hold};
 use crate::codec::manifest::decode_manifest;
 use crate::codec::system::{SystemCommand, SystemState};
 use crate::codec::wire::Malformed;
@@ -30,7 +30,7 @@ use crate::consensus::health::Health;
 use crate::consensus::log_store::LogStore;
 use crate::consensus::panics::Panics;
 use crate::consensus::staged::{Loaded, StagedSnapshot};
-use crate::integrity::Integrity;
+use crate::integrity::{Integrity, TOO_LARGE};
 use crate::runtime::{self, Instant};
 use crate::signal::Signal;
 use crate::skips::Skips;
@@ -213,6 +213,9 @@ impl StateMachineAdapter {
                 let (id, bytes) = chunk.map_err(unreadable_checkpoint)?;
                 restore.add(id, &bytes).map_err(corrupt)?;
                 reporter.loaded(bytes.len() as u64);
+                if checkpoints.is_repairable() && !can_hold(machine, Residency::Loading) {
+                    return Err(io::Error::new(io::ErrorKind::OutOfMemory, TOO_LARGE));
+                }
             }
             machine.install_at(meta.last_log_id.map_or(0, |id| id.index()), restore.finish().map_err(corrupt)?);
             reporter.done();
@@ -411,6 +414,7 @@ impl StateMachineAdapter {
         if let Payload::Normal(Data::App(bytes)) = &payload {
             if let Some(relieved) = self.memory_limit().and_then(|limit| limit.wait_for(bytes.len())) {
                 relieved.await;
+                self.check_fit(turn)?;
             }
             if let Some(preparation) = self.shared.machine.prepare(bytes) {
                 self.prepare(preparation).await?;

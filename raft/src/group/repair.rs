@@ -16,10 +16,10 @@ use tokio::time::{sleep, timeout};
 
 use super::messages::{MALFORMED, Request, outcome};
 use super::replica::Replica;
-use crate::api::View;
+use crate::api::{Residency, View, can_hold};
 use crate::codec::repair::{Condition, Offer, RepairRequest, read_chunks};
 use crate::consensus::send_snapshot::RateLimit;
-use crate::integrity::NO_INTACT_REPLICA;
+use crate::integrity::{NO_INTACT_REPLICA, TOO_LARGE, too_large_to_continue};
 use crate::runtime::{Instant, blocking};
 use crate::services::GROUPS;
 use crate::throttle::Throttle;
@@ -96,7 +96,7 @@ impl Replica {
         tracing::error!(
             group = self.id,
             reason = before.reason,
-            "this member's replica is damaged: repairing it from another one. Its clients use the others meanwhile"
+            "this member cannot use its replica: replacing it with a copy of another one. Its clients use the others meanwhile"
         );
         self.stand_back.set_damaged(true);
         self.leader_changed.notify();
@@ -121,7 +121,7 @@ impl Replica {
         join(copy, self.avoid_leading(repaired())).await;
 
         let took_ms = began.elapsed().as_millis() as u64;
-        tracing::warn!(group = self.id, took_ms, "this member's replica is repaired: check its disk and its memory");
+        tracing::warn!(group = self.id, took_ms, reason = before.reason, "this member's replica is repaired");
         self.announce_checkpoint().await;
     }
 
@@ -198,7 +198,12 @@ impl Replica {
     }
 
     fn give_up(&self) {
-        let reason = self.consensus.machine.integrity().status().reason;
+        let status = self.consensus.machine.integrity().status();
+        if status.was_too_large() {
+            return self.consensus.health.fail(too_large_to_continue(self.id));
+        }
+
+        let reason = status.reason;
         self.consensus.health.fail(format!(
             "the data of group {} is damaged, and {NO_INTACT_REPLICA} from entry {} on: {reason}. The checkpoint and the log are \
              kept. Start the members again, which verifies their checkpoints. If they stop again, restore a backup (quorate restore)",
@@ -223,6 +228,12 @@ impl Replica {
 
     /// Tries each replica once. The error says why each has failed.
     async fn repair_from_any(&self, others: Conditions) -> Result<(), String> {
+        // The size is an estimate, so it must not hold up the repair of a replica that did fit.
+        let was_too_large = self.consensus.machine.integrity().status().was_too_large();
+        if was_too_large && !can_hold(&*self.consensus.requests.machine, Residency::Unloaded) {
+            return Err(TOO_LARGE.to_owned());
+        }
+
         // The leader comes last, because it has the most work.
         let leader = self.known_leader().map(|(id, _)| id);
         let mut others = Vec::from_iter(others);
@@ -288,6 +299,9 @@ impl Replica {
             // Views may still keep the damaged state.
             if let Some(relieved) = requests.machine.memory_limit().and_then(|limit| limit.wait_for(answer.len())) {
                 relieved.await;
+            }
+            if !can_hold(&*requests.machine, Residency::Loading) {
+                return Err(TOO_LARGE.to_owned());
             }
 
             let chunks = blocking(move || read_chunks(answer)).await.map_err(text)?.map_err(text)?;

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quorate_common::metrics::process::format_size;
-use quorate_keyspace::{Setting, View};
+use quorate_keyspace::View;
 use quorate_raft::MemberId;
 
 use super::Member;
@@ -55,16 +55,6 @@ fn can_evict_all_keys(view: &View) -> bool {
     view.policy_covers_keys() && view.settings().policy().is_some_and(|policy| !policy.is_volatile)
 }
 
-fn replica_bytes(shard: &Shard) -> u64 {
-    let engine = shard.executor().engine();
-    if !engine.is_fed() {
-        return engine.memory().own_data();
-    }
-
-    // A replica with flash makes room by itself.
-    engine.known(|outline: &View| if outline.settings().get(Setting::FlashRam) > 0 { 0 } else { outline.data_bytes() })
-}
-
 impl Member {
     /// Gives each replica the limit that follows from the other members' capacities. Returns whether any of them is half full, so that
     /// the next call should follow soon.
@@ -105,7 +95,7 @@ impl Member {
             };
             let engine = shard.executor().engine();
             let is_cache = engine.memory().shard_sizes().is_none() && engine.known(can_evict_all_keys);
-            ShardSize { bytes: replica_bytes(&shard), is_cache, holders, shard }
+            ShardSize { bytes: engine.replica_bytes(), is_cache, holders, shard }
         };
         self.tenants.all().iter().flat_map(|tenant| tenant.shards()).map(size_of).collect()
     }

@@ -1,8 +1,9 @@
 //! A full member stays below its `memory-limit` while it catches up, and other members give it no more data than it can hold.
 
-use quorate_testkit::{Cluster, Value, wait_until};
+use quorate_testkit::{Cluster, Member, Value, wait_until};
 
 use super::{MB, TIGHT_CACHE, TIGHT_OVERFULL, assert_peak_below_limit, figure, keys, try_write, write};
+use crate::check::wait_repaired;
 use crate::ok;
 use crate::tenants::{create, group, log_in, run};
 
@@ -102,5 +103,35 @@ fn a_new_member_rejects_a_snapshot_that_it_cannot_hold() {
 
     ok(&mut conn, "FLUSHALL");
     small.wait_ready();
+    assert_peak_below_limit(&mut small.conn());
+}
+
+#[test]
+fn a_replica_whose_log_or_checkpoint_does_not_fit_is_unloaded_until_it_does() {
+    let mut cluster = group(2, &format!("--appendfsync no --keep-log-bytes 500mb {PATIENT}"));
+    let small = cluster.grow("--memory-limit 230mb");
+    let serves_unloaded = |member: &mut Member| {
+        member.start();
+        wait_until("it reports the cause", || member.status().ok()?["warnings"].to_string().find("is unloaded"));
+        wait_until("it forwards reads", || member.conn().cmd("GET key249:0").unwrap().error().is_none().then_some(()));
+        assert_eq!(keys(&mut member.conn()), 25_000);
+        assert_peak_below_limit(&mut member.conn());
+    };
+
+    // After a restart, the others do not know the capacity of a member that is down.
+    cluster.members.iter_mut().for_each(Member::kill);
+    cluster.members[..small].iter_mut().for_each(Member::start);
+    cluster.members[0].wait_ready();
+    write(&mut cluster.members[0].conn(), "key", 0..250);
+
+    let small = &mut cluster.members[small];
+    serves_unloaded(small);
+    ok(&mut small.conn(), "CONFIG SET memory-limit 1gb");
+    wait_repaired(small, 1);
+
+    small.kill();
+    serves_unloaded(small);
+    ok(&mut small.conn(), "FLUSHALL");
+    wait_repaired(small, 1);
     assert_peak_below_limit(&mut small.conn());
 }

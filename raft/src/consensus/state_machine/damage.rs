@@ -14,7 +14,8 @@ use openraft::storage::RaftLogReader;
 use quorate_storage::mutants::{self, Mutant};
 
 use super::{LONGEST_TURN, StateMachineAdapter, Turn};
-use crate::api::{ApplyError, View};
+use crate::api::{ApplyError, Residency, View, can_hold};
+use crate::integrity::TOO_LARGE;
 use crate::runtime::{Instant, blocking};
 use crate::types::{Data, Entry, Payload, Replies};
 
@@ -40,6 +41,17 @@ impl StateMachineAdapter {
 
         self.drop_damaged_state().await?;
         self.apply_at_once(&Payload::Blank, entry.log_id, Turn::Next)
+    }
+
+    /// Gives the state up like a damaged one, if it has outgrown the member's memory. A leader rejects writes instead.
+    pub(super) fn check_fit(&self, turn: Turn) -> io::Result<()> {
+        let may_unload = turn != Turn::Awaited && self.checkpoints().is_repairable();
+        if !may_unload || can_hold(&*self.shared.machine, Residency::Loaded) {
+            return Ok(());
+        }
+
+        self.integrity().report(TOO_LARGE);
+        Err(io::Error::other(ApplyError::damaged_state()))
     }
 
     pub(super) fn check_no_damage_since(&self, reports: u64) -> io::Result<()> {

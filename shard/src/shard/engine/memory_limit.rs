@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use quorate_common::headroom::{Frees, Pressure, Relief};
 use quorate_common::metrics::Metrics;
-use quorate_keyspace::{Restore, level};
-use quorate_raft::{ApplyError, Arrival, BoxFuture, MemoryLimit, Staging, View};
+use quorate_keyspace::{Restore, Setting, level};
+use quorate_raft::{ApplyError, Arrival, BoxFuture, MemoryLimit, Residency, Staging, View};
 use tokio::time::timeout;
 
 use super::Engine;
@@ -115,9 +115,31 @@ impl MemoryLimit for Engine {
             self.free_state();
         }
     }
+
+    fn can_hold(&self, state: Residency) -> bool {
+        let headroom = self.metrics.local.headroom();
+        match state {
+            // Work may have caused the overflow, and a replica with flash makes room by itself.
+            Residency::Loaded => {
+                !headroom.overflows() || headroom.can_hold(self.memory.member_data()) || self.uses_flash()
+            }
+            Residency::Loading => !headroom.overflows(),
+            Residency::Unloaded => headroom.can_hold(self.memory.member_data() + self.replica_bytes()),
+        }
+    }
 }
 
 impl Engine {
+    /// The memory that a replica of this shard needs, even if this member has none.
+    pub(crate) fn replica_bytes(&self) -> u64 {
+        if !self.is_fed() {
+            return self.memory.own_data();
+        }
+
+        // A replica with flash makes room by itself.
+        self.known(|outline| if outline.settings().get(Setting::FlashRam) > 0 { 0 } else { outline.data_bytes() })
+    }
+
     /// Continues with a feed until another state is installed.
     pub(super) fn free_state(&self) {
         self.begin_vacancy();
