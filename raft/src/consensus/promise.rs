@@ -7,7 +7,7 @@
 //! * The leader runs a version before 0.4.0, which assumes that its followers have its own timeout.
 //!
 //! For a fast failover, a member promises far less than openraft keeps. To vote past openraft, it first *withdraws*: it promises nothing
-//! more, and waits until all that it has promised has ended.
+//! more, and waits until all that it has promised has ended. `docs/internals/consensus.md` has the whole argument.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
@@ -161,7 +161,7 @@ impl Promise {
         self.given.lock().consent.filter(|(_, until)| Instant::now() < *until).map(|(leader, _)| leader)
     }
 
-    /// Waits until the promises so far have ended. Later ones may last.
+    /// Waits until the promises so far have ended. A promise that is given during the wait may still be valid afterwards.
     pub(crate) async fn outlast(&self) {
         let until = self.given.lock().until;
         // The clock of timers may differ from that of promises.
