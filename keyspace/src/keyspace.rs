@@ -392,6 +392,8 @@ fn on_excess(unit: &Unit<'_>) -> OnExcess {
         Unit::Commands(commands) if !commands.transaction && commands.admission.idempotency_key.is_none() => {
             OnExcess::Defer
         }
+        // A member puts back what was popped for a client that has gone.
+        Unit::Call(_, commands) if commands.admission.user.is_none() => OnExcess::Run,
         Unit::Commands(_) | Unit::Call(..) => OnExcess::Fail,
         _ => OnExcess::Run,
     }
@@ -553,9 +555,13 @@ impl KeyspaceState {
     /// Handlers and scripts know only that memory is short. Names the entry's budget if that is the tighter limit.
     #[cold]
     fn name_memory_limit(&self, error: CmdError) -> CmdError {
-        let lacks_memory = error == CmdError::TOO_MUCH_MEMORY || error == End::Memory.into();
+        let budget = &self.entry_budget;
         let unit_limit = self.settings.limit(Setting::WriteMemoryLimit) as u64;
-        if lacks_memory && self.entry_budget.is_tighter_than(unit_limit) { NO_HEADROOM } else { error }
+        let has_stopped_command = error == CmdError::TOO_MUCH_MEMORY && budget.may_have_failed(unit_limit);
+        // The interpreter has a limit of its own.
+        let has_stopped_script = error == End::Memory.into() && (budget.has_refused || budget.is_shared());
+
+        if has_stopped_command || has_stopped_script { NO_HEADROOM } else { error }
     }
 
     /// The result of a command, or an error if its reply did not fit.

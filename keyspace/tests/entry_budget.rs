@@ -3,7 +3,7 @@
 use bytes::{Bytes, BytesMut};
 use quorate_keyspace::base::deferred;
 use quorate_keyspace::entry::{EntryLimits, Stamp, encode_entry_within};
-use quorate_keyspace::{Admission, LEVEL, UnitKind};
+use quorate_keyspace::{Admission, Ceiling, LEVEL, UnitKind};
 
 use crate::common::{Member, admitted_unit, fingerprint};
 
@@ -21,7 +21,9 @@ fn with_large_value() -> Member {
 fn apply(member: &mut Member, budget: u64, units: &[Bytes]) -> Vec<Bytes> {
     let mut entry = BytesMut::new();
     let stamp = Stamp { time_ms: member.now_ms, seed: 1 };
-    encode_entry_within(LEVEL, stamp, EntryLimits::new(None, budget), units, &mut entry);
+    // No error may blame this quota.
+    let quota = Ceiling { bytes: 10 * ENTRY_BUDGET, quota: 10 * ENTRY_BUDGET };
+    encode_entry_within(LEVEL, stamp, EntryLimits::new(Some((quota, 0)), budget), units, &mut entry);
 
     let mut follower = member.restored();
     follower.keyspace.apply(&entry, false).unwrap();

@@ -31,7 +31,7 @@ pub(crate) enum OnExcess {
     #[default]
     Run,
     Fail,
-    /// Its session sends it again, unless no other command has used memory before it.
+    /// Its session sends it again, if other commands have used much of the budget.
     Defer,
 }
 
@@ -47,6 +47,8 @@ pub(crate) struct EntryBudget {
     pub(crate) used: u64,
     used_before_unit: u64,
     used_before_command: u64,
+    /// The running command has asked for more than was left.
+    pub(crate) has_refused: bool,
     /// What the replies of reads have used on this member.
     pub(crate) used_by_reads: u64,
 }
@@ -63,32 +65,40 @@ impl EntryBudget {
     pub(crate) fn begin_unit(&mut self, on_excess: OnExcess) {
         self.on_excess = if self.bytes.is_some() { on_excess } else { OnExcess::Run };
         self.used_before_unit = self.used;
+        self.has_refused = false;
     }
 
     #[inline]
     pub(crate) fn begin_command(&mut self) {
         self.used_before_command = self.used;
+        self.has_refused = false;
     }
 
     /// Whether the running command would find more room in another entry.
     pub(crate) fn is_shared(&self) -> bool {
-        self.used_before_command > 0
+        self.on_excess == OnExcess::Defer && self.used_before_command > self.shared_bytes
     }
 
     /// The bytes that the running write may still create.
     pub(crate) fn left(&self) -> u64 {
         let of_entry = match self.on_excess {
             OnExcess::Run => return u64::MAX,
-            OnExcess::Defer if self.used_before_command > self.shared_bytes => 0,
+            OnExcess::Defer if self.is_shared() => 0,
             OnExcess::Defer | OnExcess::Fail => self.bytes.unwrap_or(u64::MAX),
         };
         let of_unit = self.used_before_unit.saturating_add(UNIT_BYTES);
         of_entry.max(of_unit).saturating_sub(self.used)
     }
 
-    /// Whether the budget may have stopped a command that `write-memory-limit` leaves this many bytes.
-    pub(crate) fn is_tighter_than(&self, bytes: u64) -> bool {
-        self.left() / REPLY_COPIES < bytes
+    /// Whether the budget may have made the running command fail, if the other limits leave it this many bytes. A handler can give up
+    /// after a look at [`EntryBudget::left`], without asking for the bytes.
+    pub(crate) fn may_have_failed(&self, other_limit: u64) -> bool {
+        self.has_refused || self.left() < other_limit
+    }
+
+    /// Gives back what an undone script or transaction has used.
+    pub(crate) fn roll_back(&mut self, before: Self) {
+        *self = Self { has_refused: self.has_refused, ..before };
     }
 
     /// Uses bytes for a write. Returns false if they do not fit.
@@ -97,6 +107,7 @@ impl EntryBudget {
         if fits {
             self.used = self.used.saturating_add(bytes);
         }
+        self.has_refused |= !fits;
         fits
     }
 

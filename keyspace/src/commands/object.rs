@@ -202,7 +202,9 @@ fn restore(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Res
     let value = Restored::read(&mut payload, cx.group());
     out.meter().charge(8 * cost::bytes(payload.created()))?;
     cx.reserve(payload.created())?;
-    let value = value.ok_or(match payload.is_out_of_room() && left < longest {
+    // Not every decoder tells a lack of room from damage. The next entry will show which it was.
+    let may_lack_room = payload.is_out_of_room() || cx.may_defer();
+    let value = value.ok_or(match may_lack_room && left < longest {
         true => CmdError::TOO_MUCH_MEMORY,
         false => CmdError::fixed("ERR Bad data format"),
     })?;

@@ -127,6 +127,11 @@ impl WriteCx<'_> {
         self.state.memory_left = self.state.memory_left.saturating_sub(bytes);
     }
 
+    /// Whether a command that fails for lack of memory runs again in a later entry, with more of it.
+    pub(crate) fn may_defer(&self) -> bool {
+        self.state.entry_budget.is_shared()
+    }
+
     /// The bytes that the command may still create.
     pub(crate) fn memory_left(&self) -> usize {
         let largest = self.state.room.ceiling.map_or(u64::MAX, Ceiling::largest);

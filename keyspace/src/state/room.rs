@@ -174,7 +174,9 @@ impl KeyspaceState {
             self.stop_keeping(!is_over);
         }
         // The handler has got the smaller limit from `WriteCx::memory_left`.
-        if is_over || done == Err(CmdError::TOO_MUCH_MEMORY) && ceiling.largest() < self.memory_left {
+        let is_tightest =
+            || ceiling.largest() < self.memory_left && !self.entry_budget.may_have_failed(ceiling.largest());
+        if is_over || done == Err(CmdError::TOO_MUCH_MEMORY) && is_tightest() {
             self.wait = None;
             return Err(CmdError::OVER_QUOTA);
         }

@@ -53,7 +53,7 @@ impl KeyspaceState {
         self.effects.truncate(before.effects);
         self.waiters.forget_ready(before.ready);
         self.memory_left = before.memory_left;
-        self.entry_budget = before.entry_budget;
+        self.entry_budget.roll_back(before.entry_budget);
         [self.expired, self.expired_elements] = before.expired;
     }
 
