@@ -176,6 +176,8 @@ struct State {
     writes: BTreeMap<u64, AwaitedWrite>,
     /// The last epoch of this process that a leader has confirmed.
     confirmed_epoch: u64,
+    /// A revision that includes the entry of that epoch.
+    confirmed_revision: u64,
     /// The last epoch of this process that the log or a report has shown.
     reached_epoch: u64,
     /// The group rejects the epochs that this member knows, so writes go without one.
@@ -296,7 +298,7 @@ impl Calls {
         for effect in effects {
             match effect {
                 Effect::Call { number, outcome } if is_new => self.settle(state, *number, outcome),
-                Effect::Reply { number, reply } => state.replied(*number, reply),
+                Effect::Reply { number, reply } => state.replied(*number, reply, revision),
                 Effect::Epoch(epoch) if is_new => {
                     state.end_epochs_before(epoch.unwrap_or(u64::MAX));
                     self.open(state, *epoch);

@@ -113,17 +113,15 @@ impl Executor {
         // One epoch serves all clients that wait for one.
         let _opening = self.within_timeout(calls.opening_epoch.lock()).await.ok_or_else(|| self.too_late())?;
         while calls.epoch() <= seen {
-            let (epoch, keep) = self.engine.next_epoch();
-            let unit = encode_open_unit(owner, epoch, keep);
-            let opened = self.write_idempotent(&unit, deadline).await;
-            // Before its feed has begun, a member would miss the entries of its writes without noticing.
-            if opened.is_ok() && self.engine.is_informed() {
-                calls.confirm_epoch(epoch);
-            }
+            // Another epoch would make the writes fail that use the confirmed one.
+            let only_lags =
+                calls.latest_epoch() > seen && self.engine.applied() < calls.state.lock().confirmed_revision;
+            let opened = if only_lags { Ok(()) } else { self.propose_epoch(owner, deadline).await };
+
             // Opening a second epoch is harmless.
             let applied = async {
                 match opened {
-                    Ok(_) => Ok(calls.epoch_after(seen, APPLY_TIMEOUT).await),
+                    Ok(()) => Ok(calls.epoch_after(seen, APPLY_TIMEOUT).await),
                     Err(error @ ExecError::NotDone(_)) => Err(error),
                     Err(ExecError::Unknown(_)) => Ok(calls.epoch_after(seen, PAUSE / 4).await),
                 }
@@ -133,6 +131,17 @@ impl Executor {
                 applied = applied => applied?,
                 () = self.overdue_unless(deadline, || self.learns_outcomes()) => return Err(self.too_late()),
             };
+        }
+        Ok(())
+    }
+
+    async fn propose_epoch(&self, owner: u128, deadline: Instant) -> Result<(), ExecError> {
+        let (epoch, keep) = self.engine.next_epoch();
+        self.write_idempotent(&encode_open_unit(owner, epoch, keep), deadline).await?;
+
+        // Before its feed has begun, a member would miss the entries of its writes without noticing.
+        if self.engine.is_informed() {
+            self.engine.calls().confirm_epoch(epoch, self.acknowledged());
         }
         Ok(())
     }

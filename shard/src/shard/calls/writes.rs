@@ -82,12 +82,13 @@ impl Calls {
         Some(SentWrite { calls: self.clone(), epoch, number, fate })
     }
 
-    /// Records that the entry of an epoch is committed.
-    pub(super) fn confirm_epoch(&self, epoch: u64) {
+    /// Records that the entry of an epoch is committed, and that a revision includes it.
+    pub(super) fn confirm_epoch(&self, epoch: u64, revision: u64) {
         let mut state = self.state.lock();
         // Otherwise a higher epoch could precede this one in the log.
         if epoch == state.last_epoch {
             state.confirmed_epoch = epoch;
+            state.confirmed_revision = revision;
             state.is_behind = false;
         }
         drop(state);
@@ -127,9 +128,10 @@ impl State {
     }
 
     /// Delivers the reply of an applied write.
-    pub(super) fn replied(&mut self, number: u64, reply: &Bytes) {
+    pub(super) fn replied(&mut self, number: u64, reply: &Bytes, revision: u64) {
         if let Entry::Occupied(write) = self.writes.entry(number)
             && write.get().epoch <= self.reached_epoch
+            && write.get().after_revision <= revision
         {
             let _ = write.remove().fate.send(Fate::Done(reply.clone()));
         }
@@ -196,13 +198,13 @@ mod tests {
         let calls = Arc::new(Calls::default());
         calls.begin(7);
         let (epoch, _) = calls.next_epoch(10);
-        calls.confirm_epoch(epoch);
+        calls.confirm_epoch(epoch, 1000);
         let mut write = calls.begin_write_after(1000).unwrap();
 
         calls.replaced(&snapshot(&[]), quorate_keyspace::LEVEL);
         let of_previous_process = Effect::Reply { number: write.number, reply: Bytes::from_static(b":1\r\n") };
         calls.applied(&[Effect::Epoch(Some(epoch + 5)), of_previous_process, Effect::Epoch(None)]);
-        calls.applied(&[Effect::Epoch(Some(epoch)), reply(&write)]);
+        calls.apply(&[Effect::Epoch(Some(epoch)), reply(&write)], 1001);
         assert_eq!(write.fate().await, Fate::Done(Bytes::from_static(b"+OK\r\n")));
     }
 
