@@ -571,13 +571,14 @@ async fn backup(
         Ok(source) => source,
         Err(error) => return refuse(error.into()),
     };
-    let body = Body::from_stream(futures_util::stream::unfold((source, turn), move |(mut source, turn)| {
+    // An error breaks the connection, so that no client takes the backup for complete.
+    let body = Body::from_stream(futures_util::stream::try_unfold((source, turn), move |(mut source, turn)| {
         let connection = connection.clone();
         async move {
             // Encoding takes CPU time and must not delay other tasks.
-            let (piece, source) = blocking(move || source.next().map(|piece| (piece, source))).await.ok()??;
+            let next = blocking(move || source.next().map(|piece| (piece, (source, turn)))).await;
             connection.pieces.fetch_add(1, Relaxed);
-            Some((Ok::<_, std::io::Error>(piece), (source, turn)))
+            next
         }
     }));
     let kind = [(header::CONTENT_TYPE, "application/octet-stream"), (header::CACHE_CONTROL, "no-store")];

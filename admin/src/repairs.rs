@@ -46,7 +46,7 @@ pub(crate) fn metrics(page: &mut Page, member: &Member) {
         "Replicas of this member that are damaged or too large for its memory, and not replaced yet.",
         damaged as f64,
     );
-    page.counter("quorate_replica_repairs_total", "Completed repairs of this member's replicas.", repairs as f64);
+    page.counter("quorate_replica_repairs_total", "Completed repairs of this member's replicas.", repairs);
 }
 
 /// The warnings for `quorate status`.

@@ -50,6 +50,8 @@ struct Report {
     unsaved: Vec<GroupId>,
     /// The groups of which it has loaded a replica.
     loaded: Vec<GroupId>,
+    /// The loaded groups whose replica waits for a repair.
+    damaged: Vec<GroupId>,
     used: u64,
     evictable: u64,
     limit: u64,
@@ -99,6 +101,8 @@ pub(crate) struct Survey {
     pub(crate) catalog: Catalog,
     /// The groups that each member has loaded.
     loaded: BTreeMap<MemberId, Vec<GroupId>>,
+    /// See [`Report::damaged`].
+    damaged: BTreeMap<MemberId, Vec<GroupId>>,
     /// In milliseconds since 1970.
     pub(crate) now_ms: u64,
     /// The meta group, which is the primary group of `default`, and its record.
@@ -185,11 +189,13 @@ impl Cluster {
     async fn report_shards(&self) -> Report {
         let (member, meta, mut leads, mut unsaved) = (&self.member, self.meta().ok(), Vec::new(), Vec::new());
         let mut loaded = Vec::new();
+        let mut damaged = Vec::new();
         for tenant in member.tenants.all() {
             let TenantRecord { rebalance, sharding, .. } = tenant.record();
             for shard in tenant.shards() {
                 leads.extend(lead_of(shard.executor(), rebalance && sharding.wanted > 1).await);
                 loaded.extend(shard.group().replica_number().map(|_| shard.id()));
+                damaged.extend(shard.executor().engine().integrity().is_damaged().then(|| shard.id()));
                 if shard.group().lacks_room_for_checkpoint() {
                     unsaved.push(shard.id());
                 }
@@ -211,6 +217,7 @@ impl Cluster {
             is_disk_full: meta.is_some_and(|meta| meta.node().is_disk_full()),
             unsaved,
             loaded,
+            damaged,
             used: member.metrics.all_allocated_bytes().saturating_sub(evictable),
             evictable,
             limit: member.metrics.effective_maxmemory(),
@@ -244,6 +251,8 @@ impl Cluster {
         let (mut hosts, mut leads, mut silent) = (BTreeMap::new(), BTreeMap::<_, (_, Lead)>::new(), Vec::new());
         let listed = reports.iter().flatten().flat_map(|report| &report.leads).flat_map(|lead| &lead.replicas);
         let full: Vec<MemberId> = listed.filter(|listed| listed.lacks_disk).map(|listed| listed.member).collect();
+        let damaged =
+            voters.iter().zip(&reports).filter_map(|(id, one)| Some((*id, one.as_ref()?.damaged.clone()))).collect();
         let loaded =
             voters.iter().zip(&reports).filter_map(|(id, one)| Some((*id, one.as_ref()?.loaded.clone()))).collect();
         // It should get no replica and no leadership.
@@ -319,6 +328,7 @@ impl Cluster {
         let mut survey = Survey {
             catalog,
             loaded,
+            damaged,
             now_ms,
             meta: group.id(),
             default,
@@ -469,7 +479,8 @@ impl Survey {
             };
 
             let is_up = |id: &MemberId| {
-                self.loaded.get(id).is_some_and(|groups| groups.contains(group)) && self.hosts[id].health == Health::Up
+                let is_loaded = self.loaded.get(id).is_some_and(|groups| groups.contains(group));
+                is_loaded && !self.damaged[id].contains(group) && self.hosts[id].health == Health::Up
             };
             let voters = || lead.replicas.iter().filter(|listed| listed.votes);
             let sound = voters().filter(|listed| listed.is_sound).map(|listed| listed.member).filter(is_up).collect();

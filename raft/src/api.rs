@@ -203,8 +203,8 @@ pub(crate) fn can_hold(machine: &dyn StateMachine, state: Residency) -> bool {
 pub enum Residency {
     /// The state is complete, and an entry is about to change it.
     Loaded,
-    /// Its chunks are being loaded.
-    Loading,
+    /// Chunks of this many bytes have been loaded.
+    Loading(u64),
     /// Only the other replicas have it.
     Unloaded,
 }

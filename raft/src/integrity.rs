@@ -16,6 +16,8 @@ use crate::types::GroupId;
 
 /// Part of the reason with which a member stops if no replica can repair its own.
 pub const NO_INTACT_REPLICA: &str = "no intact replica can repair it";
+/// Part of the reason with which a member stops if its data differs again soon after a repair.
+pub const KEPT_AS_EVIDENCE: &str = "it is kept for an investigation";
 /// Why a replica has no state, although nothing is damaged.
 pub(crate) const TOO_LARGE: &str = "its data does not fit into this member's memory-limit";
 
@@ -132,7 +134,8 @@ impl Integrity {
         self.state.load(SeqCst) / REPORT
     }
 
-    pub(crate) async fn until_damaged(&self) {
+    /// Waits until the state is damaged.
+    pub async fn until_damaged(&self) {
         self.changed.until(|| self.needs_repair()).await;
     }
 

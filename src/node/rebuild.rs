@@ -19,7 +19,7 @@ use quorate_cluster::leave::{self, FormerSelf};
 use quorate_cluster::waiting::{self, Waiting};
 use quorate_common::config::Settings;
 use quorate_common::errors::with_causes;
-use quorate_raft::{NO_INTACT_REPLICA, NodeError};
+use quorate_raft::{KEPT_AS_EVIDENCE, NO_INTACT_REPLICA, NodeError};
 use quorate_shard::shard::flash::BLOCKS_DIR;
 use quorate_storage::codec::CodecError;
 use quorate_storage::disk::{Disk, OsDisk};
@@ -53,17 +53,22 @@ const ASIDE: &str = "damaged-";
 const ADVICE: &str = "To rebuild this member from the others, start it with --rebuild --join http://HOST:ADMIN-PORT of \
                       an intact member: it joins as a new member with a new id, and its old data is kept";
 
-/// Whether a start failed because data on disk is damaged or lost, and other members may have it. A full disk or a locked directory
+/// Whether a start failed because data on disk is damaged or lost, and a rebuild would help. A full disk or a locked directory
 /// does not count.
 pub(super) fn is_damage(error: &anyhow::Error) -> bool {
     error.chain().any(|cause| {
-        let node = matches!(cause.downcast_ref(), Some(NodeError::Damaged(why)) if !why.contains(NO_INTACT_REPLICA));
+        let node = matches!(cause.downcast_ref(), Some(NodeError::Damaged(why)) if would_help(why));
         let identity = matches!(
             cause.downcast_ref(),
             Some(IdentityError::Unreadable { source, .. }) if !matches!(source, CodecError::Version { .. })
         );
         node || identity
     })
+}
+
+/// A rebuild needs an intact replica. It would also hide faulty memory or a bug, which only an operator can mend.
+fn would_help(damage: &str) -> bool {
+    !damage.contains(NO_INTACT_REPLICA) && !damage.contains(KEPT_AS_EVIDENCE)
 }
 
 /// Whether the group rejected the start because another member has this member's addresses.
@@ -82,11 +87,7 @@ pub(super) fn advise(error: anyhow::Error) -> anyhow::Error {
 pub(super) fn advise_stopped(reason: &str) -> anyhow::Error {
     let words = format!("this member stopped itself: {reason}");
     let disk = ["corrupt", "damaged", "does not read back"].iter().any(|word| reason.contains(word));
-    if disk && !reason.contains(NO_INTACT_REPLICA) {
-        anyhow::anyhow!("{words}. {ADVICE}")
-    } else {
-        anyhow::anyhow!(words)
-    }
+    if disk && would_help(reason) { anyhow::anyhow!("{words}. {ADVICE}") } else { anyhow::anyhow!(words) }
 }
 
 /// Turns forming into joining, if a rebuild has emptied the directory. Its cluster may live on in members that are not listed, so

@@ -121,6 +121,8 @@ pub enum Mutant {
     PromiseAfterWithdrawal,
     /// A member forgets its promise when the leader's port refuses a connection.
     RefusalTakenAsProof,
+    /// A leader that a higher term has deposed lets its lease run out.
+    DeposedLeaderKeepsLease,
     /// A probe sends a single SYN.
     SingleKnock,
     /// After an outage, members wait for TCP's retransmission.

@@ -13,6 +13,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
 use parking_lot::Mutex;
 
@@ -87,6 +88,8 @@ pub struct Reserve {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     state: Mutex<State>,
+    /// Grows only under the lock of `state`.
+    loans: AtomicUsize,
 }
 
 struct State {
@@ -94,7 +97,6 @@ struct State {
     file: Option<Arc<dyn DiskFile>>,
     held_bytes: u64,
     wanted_bytes: u64,
-    loans: usize,
 }
 
 /// While a loan exists, the space of the reserve is free.
@@ -105,8 +107,8 @@ impl Reserve {
     pub fn open(disk: Arc<dyn Disk>, dir: PathBuf) -> Arc<Self> {
         let file = disk.open(&dir.join(RESERVE_FILE)).ok();
         let held_bytes = file.as_ref().and_then(|file| file.size().ok()).unwrap_or(0);
-        let state = State { file, held_bytes, wanted_bytes: held_bytes.max(RESERVE_BYTES), loans: 0 };
-        Arc::new(Self { disk, dir, state: Mutex::new(state) })
+        let state = State { file, held_bytes, wanted_bytes: held_bytes.max(RESERVE_BYTES) };
+        Arc::new(Self { disk, dir, state: Mutex::new(state), loans: AtomicUsize::new(0) })
     }
 
     /// Frees the space of the reserve. Returns `None` if the disk has enough without it.
@@ -114,18 +116,19 @@ impl Reserve {
     pub fn lend(self: &Arc<Self>) -> Option<Loan> {
         let space = Space::of(&*self.disk, &self.dir)?;
         let mut state = self.state.lock();
-        if state.loans == 0 && space.free_bytes >= space.margin_bytes.max(state.wanted_bytes) {
+        let free_beside_reserve = (space.free_bytes + state.held_bytes).saturating_sub(state.wanted_bytes);
+        if free_beside_reserve >= space.margin_bytes.max(state.wanted_bytes) {
             return None;
         }
 
-        if let Some(file) = state.file.clone().filter(|_| state.loans == 0) {
+        if let Some(file) = state.file.clone().filter(|_| self.loans.load(SeqCst) == 0) {
             // A journaling file system reuses blocks only once their release is durable.
             if let Err(error) = file.set_len(0).and_then(|()| file.sync_data()) {
                 tracing::warn!(%error, "cannot free the reserved disk space");
             }
             state.held_bytes = file.size().unwrap_or(0);
         }
-        state.loans += 1;
+        self.loans.fetch_add(1, SeqCst);
         Some(Loan(self.clone()))
     }
 
@@ -136,18 +139,21 @@ impl Reserve {
         state.wanted_bytes = state.wanted_bytes.max(RESERVE_BYTES + index_bytes);
     }
 
-    /// Whether the margin would remain after `bytes` more. A loan does not change the result.
-    pub(crate) fn leaves_margin(&self, bytes: u64) -> bool {
+    /// The free space above the margin. A loan does not change the result.
+    pub(crate) fn spare_bytes(&self) -> u64 {
         let state = self.state.lock();
+        let Some(space) = Space::of(&*self.disk, &self.dir) else { return u64::MAX };
         let for_index = state.wanted_bytes - RESERVE_BYTES;
-        Space::of(&*self.disk, &self.dir)
-            .is_none_or(|space| space.free_bytes + state.held_bytes >= space.margin_bytes + for_index + bytes)
+        (space.free_bytes + state.held_bytes).saturating_sub(space.margin_bytes + for_index)
     }
 
     /// Takes as much of the missing space as the disk has, unless it is lent. After an error, the next call tries again.
     pub(crate) fn fill(&self) {
         let mut state = self.state.lock();
-        if state.loans > 0 || state.held_bytes >= state.wanted_bytes || Space::of(&*self.disk, &self.dir).is_none() {
+        if self.loans.load(SeqCst) > 0
+            || state.held_bytes >= state.wanted_bytes
+            || Space::of(&*self.disk, &self.dir).is_none()
+        {
             return;
         }
 
@@ -164,9 +170,18 @@ impl Reserve {
     }
 }
 
+impl Loan {
+    /// Ends the loan, and fills the reserve at once. Blocks.
+    pub fn repay(self) {
+        let reserve = self.0.clone();
+        drop(self);
+        reserve.fill();
+    }
+}
+
+/// This never waits for the disk. The log's writer fills the reserve soon afterwards.
 impl Drop for Loan {
     fn drop(&mut self) {
-        self.0.state.lock().loans -= 1;
-        self.0.fill();
+        self.0.loans.fetch_sub(1, SeqCst);
     }
 }

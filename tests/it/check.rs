@@ -32,7 +32,7 @@ pub fn wait_repaired(member: &Member, repairs: u64) {
     });
 }
 
-fn is_repaired(cluster: &Cluster, odd: usize) {
+fn is_repaired(cluster: &mut Cluster, odd: usize) {
     wait_repaired(&cluster.members[odd], 1);
     assert!(!cluster.members[odd].dir.join("group-1.damaged").exists());
     cluster.wait_settled();
@@ -107,7 +107,7 @@ fn a_follower_whose_memory_was_damaged_is_repaired_once_and_then_stops() {
     let told = quorate(&["check", "--admin", &url]);
     assert!(!told.status.success(), "{}", said(&told));
     assert!(said(&told).contains(&format!("member {id}  ")), "{}", said(&told));
-    is_repaired(&cluster, odd);
+    is_repaired(&mut cluster, odd);
     assert_eq!(check(&cluster, leader)["same"], true);
 
     assert_eq!(cluster.members[odd].conn().cmd("DEBUG DAMAGE-MEMORY key:7").unwrap(), Value::ok());
@@ -117,18 +117,18 @@ fn a_follower_whose_memory_was_damaged_is_repaired_once_and_then_stops() {
 
 #[test]
 fn a_leader_whose_memory_was_damaged_is_repaired() {
-    let cluster = debuggable("");
+    let mut cluster = debuggable("");
     let odd = cluster.leader();
     // Without an earlier comparison, the damaged member learns from the others that it differs.
     assert_eq!(cluster.members[odd].conn().cmd("DEBUG DAMAGE-MEMORY key:7").unwrap(), Value::ok());
     let _ = http::post(cluster.members[odd].admin, "/v1/check", &json!({}));
-    is_repaired(&cluster, odd);
+    is_repaired(&mut cluster, odd);
     assert_eq!(check(&cluster, odd)["same"], true);
 }
 
 #[test]
 fn members_are_compared_automatically() {
-    let cluster = debuggable("--check-interval 1s");
+    let mut cluster = debuggable("--check-interval 1s");
     let good = |cluster: &Cluster| {
         let leader = cluster.find_leader()?;
         let page = cluster.members[leader].ask("/metrics").ok()?.body;
@@ -140,7 +140,7 @@ fn members_are_compared_automatically() {
     assert_eq!(cluster.members[odd].conn().cmd("DEBUG DAMAGE-MEMORY key:7").unwrap(), Value::ok());
     // An unchanged chunk is verified only now and then; this write makes the next comparison read it.
     cluster.members[odd].conn().cmd("SET {key:7}other value").unwrap();
-    is_repaired(&cluster, odd);
+    is_repaired(&mut cluster, odd);
 }
 
 #[test]

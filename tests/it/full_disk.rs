@@ -373,6 +373,8 @@ fn a_member_that_flash_has_filled_starts_deletes_and_frees_the_space() {
     disks[0].fill(member);
     member.start();
     member.wait_ready();
+    let reserve = member.dir.join("reserve");
+    wait_until("it has taken the reserve back", || (reserve.metadata().ok()?.len() > 12 << 20).then_some(()));
     disks[0].fill(member);
     let mut conn = member.conn();
     check(&mut conn, 0..written);

@@ -76,7 +76,11 @@ fn changes<'a>(
         }
         if let Some(ms) = block_ms.filter(|_| cx.caller.is_some_and(|client| client.blocking.is_blocked())) {
             let limit = Duration::from_millis(if ms == 0 { u64::from(u32::MAX) * 100 } else { ms });
-            let _ = tokio::time::timeout(limit, log.until_after(series, cursor)).await;
+            tokio::select! {
+                biased;
+                _ = tokio::time::timeout(limit, log.until_after(series, cursor)) => {}
+                () = executor.engine().integrity().until_damaged() => executor.check_replica()?,
+            }
         }
         let records = log.read(series, cursor).await.map_err(|_| TRIMMED)?;
         // The user may have changed while the command waited. The next call is checked again.

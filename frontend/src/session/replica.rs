@@ -215,7 +215,8 @@ impl Session {
 
             let changed = async {
                 if timeout(PING_AFTER, log.until_after(series, Cursor::Offset(offset))).await.is_err() {
-                    // Without a majority, the replica should look for another member.
+                    // Without data or a majority here, the replica should look for another member.
+                    executor.check_replica().map_err(io::Error::other)?;
                     executor.commit(Unit::of_member(encode_ping_unit())).await.map_err(io::Error::other)?;
                 }
                 io::Result::Ok(())

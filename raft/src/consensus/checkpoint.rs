@@ -102,6 +102,8 @@ pub(crate) struct Checkpoints {
     pub(crate) installing: AtomicBool,
     /// Limits how many groups write a snapshot at the same time.
     pub(crate) install_turn: OnceLock<Arc<Semaphore>>,
+    /// The disk is full, and the last checkpoint has shown that a new store would be smaller.
+    pub(crate) wants_rewrite: AtomicBool,
     /// The disk space that a checkpoint may borrow.
     reserve: Option<Arc<Reserve>>,
     written: Notify,
@@ -127,6 +129,7 @@ impl Checkpoints {
             ends_move: AtomicBool::new(false),
             installing: AtomicBool::new(false),
             install_turn: OnceLock::new(),
+            wants_rewrite: AtomicBool::new(false),
             reserve: None,
             written: Notify::new(),
             ended: Signal::default(),
@@ -159,6 +162,19 @@ impl Checkpoints {
                 "cannot copy the position of a checkpoint: until the next one, damage to it may need --rebuild"
             );
         }
+    }
+
+    /// Makes only the position durable, so that a replica without a state can purge its log. Blocks.
+    pub(crate) fn advance_without_state(&self, contents: &mut Contents, applied: &Applied) -> io::Result<()> {
+        let (Some(file), Some(index)) = (&self.position, applied.index()) else { return Ok(()) };
+        if !self.integrity.needs_repair() || self.durable.index() >= Some(index) {
+            return Ok(());
+        }
+
+        file.write_bytes(&encode_position(&applied.meta(), &applied.system))?;
+        *contents = Contents { meta: Some(applied.meta()), ..Contents::default() };
+        self.durable.raise(index);
+        Ok(())
     }
 
     pub(crate) fn with_reserve(self, reserve: Option<Arc<Reserve>>) -> Self {
@@ -397,7 +413,7 @@ impl Job {
                     if let Some(reserve) = &self.checkpoints.reserve {
                         reserve.cover_store(self.checkpoints.store.disk_bytes());
                     }
-                    self.loan = None;
+                    self.loan.take().into_iter().for_each(Loan::repay);
                     self.stage = Stage::Done;
                 }
                 Ok(())
@@ -485,6 +501,10 @@ impl Job {
         writer.commit_only(&self.manifest)?;
         files.inspect(|files| files.end(changes.full));
         let checkpoints = self.checkpoints.clone();
+        let may_shrink = self.loan.is_some() && !changes.full;
+        checkpoints
+            .wants_rewrite
+            .store(may_shrink && checkpoints.store.should_be_full(checkpoints.group, 0, 1), SeqCst);
         changes.apply(&mut self.contents);
         (self.contents.meta, self.contents.revision) = (Some(self.applied.meta()), self.revision);
         if let Some(last) = &self.applied.last {

@@ -11,7 +11,7 @@ use crate::consensus::lease::Lease;
 use crate::consensus::marker::{Marker, REPAIRING};
 use crate::counters::Counters;
 use crate::events::Event;
-use crate::integrity::Integrity;
+use crate::integrity::{Integrity, KEPT_AS_EVIDENCE};
 use crate::runtime::{self, Instant};
 use crate::types::GroupId;
 
@@ -112,7 +112,7 @@ impl Health {
         let reason = match &self.integrity {
             None => reason,
             Some(integrity) if self.note_difference(integrity) => {
-                format!("{reason}. It has differed before within a day, so it is kept for an investigation")
+                format!("{reason}. It has differed before within a day, so {KEPT_AS_EVIDENCE}")
             }
             Some(integrity) => {
                 // The marker comes first, because the end of the repair removes it.

@@ -149,7 +149,7 @@ impl Lease {
     /// Ends the lease for good, in this term and all earlier ones.
     pub(crate) fn revoke(&self, term: u64) {
         #[cfg(madsim)]
-        if mutants::on(Mutant::LeaseDuringTransfer) {
+        if mutants::on(Mutant::LeaseDuringTransfer) || mutants::on(Mutant::DeposedLeaderKeepsLease) {
             return;
         }
         self.revoked.fetch_max(term + 1, SeqCst);
@@ -169,6 +169,10 @@ impl Lease {
 
     /// Extends or ends the lease.
     pub(crate) fn update(&self, metrics: &LeaseFacts) {
+        #[cfg(madsim)]
+        if mutants::on(Mutant::DeposedLeaderKeepsLease) && !metrics.leads {
+            return;
+        }
         let until = metrics.until();
         #[cfg(madsim)]
         let until = if mutants::on(Mutant::StaleLeaseCheck) {

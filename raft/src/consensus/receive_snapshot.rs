@@ -296,7 +296,9 @@ impl SnapshotReceiver {
     }
 
     async fn destination_for(&self, begin: &Begin) -> Result<Destination, String> {
-        if !self.lacked_memory.load(Relaxed) && !self.needs_staging(Arrival::Beginning) {
+        let should_stage = self.lacked_memory.load(Relaxed) || self.needs_staging(Arrival::Beginning);
+        // A full disk can stage nothing, but the snapshot may be small, and free it.
+        if !should_stage || !self.log.has_room() {
             return self.machine.restore(&begin.header, false).map(Destination::Memory).map_err(|e| e.to_string());
         }
 

@@ -209,11 +209,14 @@ impl StateMachineAdapter {
                 manifest.map_err(|e| unreadable(&e, matches!(e, Malformed::Version { .. })))?;
             let mut restore = machine.restore(&header, true).map_err(|e| unreadable(&e, e.of_other_version))?;
             let mut reporter = LoadReporter::new(group, loaded.bytes, progress);
+            let mut loaded_bytes = 0;
             for chunk in loaded.chunks {
                 let (id, bytes) = chunk.map_err(unreadable_checkpoint)?;
                 restore.add(id, &bytes).map_err(corrupt)?;
                 reporter.loaded(bytes.len() as u64);
-                if checkpoints.is_repairable() && !can_hold(machine, Residency::Loading) {
+
+                loaded_bytes += bytes.len() as u64;
+                if checkpoints.is_repairable() && !can_hold(machine, Residency::Loading(loaded_bytes)) {
                     return Err(io::Error::new(io::ErrorKind::OutOfMemory, TOO_LARGE));
                 }
             }
@@ -336,7 +339,7 @@ impl StateMachineAdapter {
 
     /// See [`StateMachine::wants_checkpoint`].
     pub(crate) fn wants_checkpoint(&self) -> bool {
-        self.shared.machine.wants_checkpoint()
+        self.shared.machine.wants_checkpoint() || self.checkpoints().wants_rewrite.load(SeqCst)
     }
 
     /// See [`StateMachine::memory_limit`].

@@ -29,6 +29,8 @@ use crate::types::{LogId, MemberId, Metrics, Vote};
 const ROUNDS: usize = 3;
 /// A voter counts as stalled if it answers no ping within this part of the election timeout and two round trips.
 const STALLED_PARTS: u32 = 20;
+/// If the leader returns and no election follows, its writes wait for the held logs.
+const LONGEST_HOLD: Duration = Duration::from_secs(1);
 
 /// The result of one round.
 struct Canvass {
@@ -96,7 +98,7 @@ impl Replica {
 
     /// For how long a supporter holds its log. The canvass may use the first half, and leaves the rest for the vote.
     fn hold_time(&self) -> Duration {
-        self.timings.election_min
+        self.timings.election_min.min(LONGEST_HOLD)
     }
 
     /// How much later than this member another one may suspect the leader.

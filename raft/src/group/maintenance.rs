@@ -149,7 +149,7 @@ impl Maintenance {
         self.probe_disk();
         self.replica.watch_voter_disks(metrics);
         self.mark();
-        // A repair may need all entries that the log still has.
+        // A repair decides by itself which entries it still needs.
         if !self.replica.consensus.is_damaged() {
             self.checkpoint(metrics);
             self.purge(metrics);

@@ -205,6 +205,11 @@ impl Replica {
 
     /// Changes the membership. One voter comes or goes in a single entry; earlier versions may have left a joint configuration.
     pub(crate) async fn change(&self, changes: Changes, retain: bool) -> Result<(), ChangeError> {
+        // A damaged leader could remove the last intact replica. It may need a new address to reach that one.
+        if !matches!(changes, ChangeMembers::SetNodes(_)) {
+            self.consensus.check_intact()?;
+        }
+
         let deadline = Instant::now() + TIMEOUT;
         loop {
             self.wake();

@@ -512,4 +512,11 @@ impl Group {
         let named = openraft::raft::TransferLeaderRequest::new(consensus.metrics().vote, self.member_id(), None);
         let _ = consensus.raft.handle_transfer_leader(named).await;
     }
+
+    /// For the simulator: starts an election without a pre-vote, as a candidate does after its canvass.
+    #[cfg(madsim)]
+    pub async fn stand_for_election(&self) {
+        let Some(replica) = self.handle.replica() else { return };
+        let _ = replica.consensus.raft.trigger().elect(false).await;
+    }
 }

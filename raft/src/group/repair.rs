@@ -14,6 +14,7 @@ use futures_util::future::{join, join_all};
 use quorate_storage::mutants::{self, Mutant};
 use tokio::time::{sleep, timeout};
 
+use super::majority::no_majority;
 use super::messages::{MALFORMED, Request, outcome};
 use super::replica::Replica;
 use crate::api::{Residency, View, can_hold};
@@ -31,6 +32,8 @@ const CONDITION_TIMEOUT: Duration = Duration::from_secs(1);
 const COPY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pause between two attempts.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
+/// After a copy that did not fit in memory, the pause is this many times as long as the attempt.
+const PAUSE_AFTER_OVERFLOW: u32 = 10;
 /// How long a copy waits for a broken connection, before it begins anew.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(2);
 /// A member stops this long after it has found no intact replica, so that the others can come to the same result.
@@ -187,14 +190,58 @@ impl Replica {
                 self.give_up();
             }
 
-            if let Err(obstacle) = self.repair_from_any(others).await {
+            let began = Instant::now();
+            let mut pause = RETRY_PAUSE;
+            if let Err(obstacle) = self.repair_from_any(others.clone()).await {
                 if logged.is_due(()) {
                     tracing::warn!(group = self.id, obstacle, "cannot repair this member's replica yet, retrying");
                 }
+                if obstacle.contains(TOO_LARGE) {
+                    pause += PAUSE_AFTER_OVERFLOW * began.elapsed();
+                }
                 integrity.set_obstacle(Some(obstacle));
+                self.shorten_log(&others).await;
             }
-            sleep(RETRY_PAUSE).await;
+            sleep(pause).await;
         }
+    }
+
+    /// Keeps a repair that waits from filling the disk. Invariant: a majority of the voters has all purged entries in intact states.
+    async fn shorten_log(&self, others: &Conditions) {
+        let consensus = &self.consensus;
+        let usual_bytes = self.limits.checkpoint_log_bytes + self.limits.keep_log_bytes;
+        let is_long =
+            consensus.log.bytes().max(consensus.log.pinned_bytes()) > usual_bytes || !consensus.log.has_room();
+        let Some(index) = self.applied_by_majority(others).filter(|index| is_long && *index > self.purged()) else {
+            return;
+        };
+
+        let machine = consensus.machine.clone();
+        let mut contents = machine.checkpoints().contents.clone().lock_owned().await;
+        let advance = move || machine.checkpoints().advance_without_state(&mut contents, &machine.applied());
+        if let Err(error) = blocking(advance).await.flatten() {
+            return tracing::debug!(group = self.id, %error, "cannot save the position of a damaged replica");
+        }
+
+        // openraft purges only up to the last checkpoint that it has asked for, so the next call may purge more.
+        let _ = consensus.raft.trigger().snapshot().await;
+        let _ = consensus.raft.trigger().purge_log(index).await;
+    }
+
+    /// The last entry that a majority of the voters has applied to intact states.
+    fn applied_by_majority(&self, others: &Conditions) -> Option<u64> {
+        let metrics = self.consensus.metrics();
+        let intact = || {
+            others.iter().filter_map(|(id, condition)| match condition {
+                Ok(Condition::Intact { applied, .. }) => Some((*id, *applied)),
+                _ => None,
+            })
+        };
+        let has_majority = |index: &u64| {
+            let holders = intact().filter(|(_, applied)| applied >= index).map(|(id, _)| id);
+            no_majority(&metrics, &holders.collect()).is_none()
+        };
+        intact().map(|(_, applied)| applied).filter(has_majority).max()
     }
 
     fn give_up(&self) {
@@ -288,6 +335,7 @@ impl Replica {
         let mut rate = RateLimit::new(self.limits.snapshot_rate);
 
         let mut copied = 0;
+        let mut bytes = 0;
         let mut next = ask(0).await;
         while copied < offer.chunks {
             if requests.snapshots.is_receiving() {
@@ -300,7 +348,8 @@ impl Replica {
             if let Some(relieved) = requests.machine.memory_limit().and_then(|limit| limit.wait_for(answer.len())) {
                 relieved.await;
             }
-            if !can_hold(&*requests.machine, Residency::Loading) {
+            bytes += answer.len() as u64;
+            if !can_hold(&*requests.machine, Residency::Loading(bytes)) {
                 return Err(TOO_LARGE.to_owned());
             }
 

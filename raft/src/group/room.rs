@@ -21,6 +21,8 @@ use crate::types::{MemberId, Metrics};
 
 /// The reason with which a member answers [`Request::Fit`]. All versions use these words.
 pub(super) const DISK_IS_FULL: &str = "its disk is full";
+/// The reason if even deletions could use up its log. It ends with [`DISK_IS_FULL`].
+pub(super) const LOG_IS_FULL: &str = "its log cannot grow, and its disk is full";
 /// The leader asks again once the log has grown by this much, at most once in a round of maintenance.
 const ASK_EVERY_BYTES: u64 = 256 << 10;
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
@@ -30,6 +32,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 pub(crate) struct VoterDisks {
     /// No majority is possible without a voter whose disk is full.
     are_full: AtomicBool,
+    /// No majority is possible without a voter that has no room to delete.
+    are_logs_full: AtomicBool,
     is_asking: AtomicBool,
     /// The size of all applied entries at the last question.
     asked_at_bytes: AtomicU64,
@@ -38,7 +42,7 @@ pub(crate) struct VoterDisks {
 impl Group {
     /// Like [`Group::propose_chain`], for a unit that adds no data. A full disk accepts it while the log has room to delete.
     pub async fn propose_deletion(&self, unit: Chain) -> Result<Bytes, ProposeError> {
-        self.hand_in(unit, |replica, bytes| replica.consensus.log.has_room_to_delete(bytes)).await
+        self.hand_in(unit, Replica::has_room_to_delete).await
     }
 
     /// Whether this member leads, and would reject a unit of this size that adds data.
@@ -52,10 +56,15 @@ impl Replica {
         self.consensus.log.has_room_for(bytes) && !self.voter_disks.are_full.load(Relaxed)
     }
 
+    fn has_room_to_delete(&self, bytes: usize) -> bool {
+        self.consensus.log.has_room_to_delete(bytes) && !self.voter_disks.are_logs_full.load(Relaxed)
+    }
+
     /// Asks the other voters about their disks in the background, if that is due.
     pub(super) fn watch_voter_disks(self: &Arc<Self>, metrics: &Metrics) {
         let disks = &self.voter_disks;
         if !self.consensus.raft.is_leader() {
+            disks.are_logs_full.store(false, Relaxed);
             return disks.are_full.store(false, Relaxed);
         }
 
@@ -70,23 +79,27 @@ impl Replica {
         let replica = self.clone();
         let voters = Vec::from_iter(metrics.membership_config.voter_ids());
         spawn(async move {
-            let are_full = replica.needs_a_full_disk(&voters).await;
-            replica.voter_disks.are_full.store(are_full, Relaxed);
-            replica.voter_disks.is_asking.store(false, Relaxed);
+            let answers = replica.ask_followers(&voters).await;
+            let disks = &replica.voter_disks;
+            disks.are_full.store(prevents_majority(DISK_IS_FULL, &answers, voters.len()), Relaxed);
+            disks.are_logs_full.store(prevents_majority(LOG_IS_FULL, &answers, voters.len()), Relaxed);
+            disks.is_asking.store(false, Relaxed);
         });
     }
 
-    /// Whether each majority of the connected voters includes a follower whose disk is full.
-    async fn needs_a_full_disk(&self, voters: &[MemberId]) -> bool {
-        let is_full = async |id: &MemberId| {
-            let answer = self.transport.call(*id, GROUPS, Request::Fit(0).encode(self.id), ANSWER_TIMEOUT).await;
-            answer.is_ok_and(|answer| answer.ends_with(DISK_IS_FULL.as_bytes()))
+    /// Asks the other connected voters whether they are fit. A missing answer is empty.
+    async fn ask_followers(&self, voters: &[MemberId]) -> Vec<Bytes> {
+        let ask = async |id: &MemberId| {
+            self.transport.call(*id, GROUPS, Request::Fit(0).encode(self.id), ANSWER_TIMEOUT).await.unwrap_or_default()
         };
         let followers = voters.iter().filter(|id| **id != self.me.member && self.transport.is_connected(**id));
-        let answers = join_all(followers.map(is_full).collect::<Vec<_>>()).await;
-
-        let full = answers.iter().filter(|is_full| **is_full).count();
-        let with_room = 1 + answers.len() - full;
-        full > 0 && with_room <= voters.len() / 2
+        join_all(followers.map(ask).collect::<Vec<_>>()).await
     }
+}
+
+/// Whether the leader needs a follower that has answered with this reason for its majority.
+fn prevents_majority(reason: &str, answers: &[Bytes], voters: usize) -> bool {
+    let full = answers.iter().filter(|answer| answer.ends_with(reason.as_bytes())).count();
+    let with_room = 1 + answers.len() - full;
+    full > 0 && with_room <= voters / 2
 }

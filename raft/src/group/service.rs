@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use super::Group;
 use super::messages::{MALFORMED, NOT_OPEN, Request, outcome};
-use super::room::DISK_IS_FULL;
+use super::room::{DISK_IS_FULL, LOG_IS_FULL};
 use crate::consensus::digests::DigestAt;
 use crate::error::ChangeError;
 use crate::types::{GroupId, MemberId};
@@ -25,6 +25,9 @@ pub(crate) async fn answer(groups: Weak<Groups>, from: MemberId, body: Bytes) ->
     };
     let done = match request {
         Request::Remove(id) => replica.remove(id).await,
+        Request::Fit(_) if !replica.consensus.log.has_room_to_delete(0) => {
+            Err(ChangeError::Refused(LOG_IS_FULL.into()))
+        }
         Request::Fit(_) if !replica.consensus.log.has_room() => Err(ChangeError::Refused(DISK_IS_FULL.into())),
         Request::Fit(_) if replica.consensus.disk.hangs() => Err(ChangeError::Refused("its disk hangs".into())),
         // A leader overrides a refusal for a member that was named, but not this answer. It asks again at once.

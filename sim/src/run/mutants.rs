@@ -812,6 +812,9 @@ pub const ROWS: &[MutantSpec] = &[
     scripted(Mutant::InKeyspace(InKeyspace::BlockChecksumIgnored), "a block's checksum is ignored", |plan| {
         play(plan, "damaged_blocks_on_two_of_three_replicas_cause_no_error");
     }),
+    scripted(Mutant::Inside(Inside::DeposedLeaderKeepsLease), "a deposed leader keeps its lease", |plan| {
+        play(plan, "a_deposed_leader_ends_its_lease_before_it_votes");
+    }),
     scripted(Mutant::Inside(Inside::SingleKnock), "a probe sends a single SYN", |plan| {
         play(plan, "an_outage_below_the_silence_causes_no_election");
     }),

@@ -77,7 +77,7 @@ pub async fn damaged_blocks_on_two_of_three_replicas_cause_no_error(s: Stage) ->
             }
 
             let reply = run(&mut s.connection(damaged[through]).await?, line).await?;
-            let is_right = expected.as_ref().map_or(reply != Reply::Nil, |expected| reply == *expected);
+            let is_right = expected.as_ref().map_or(reply != Reply::Null, |expected| reply == *expected);
             expect(is_right, format!("{line} has returned {reply:?}"))?;
 
             // A read may not have met the damage of the follower.

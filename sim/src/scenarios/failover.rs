@@ -135,3 +135,20 @@ pub async fn a_lost_follower_wakes_no_tenant(s: Stage) -> ScenarioResult {
     s.start(follower)?;
     s.serves(follower).await
 }
+
+/// The lease rests on the leader itself and one follower. The other follower deposes the leader, and wins with its vote.
+pub async fn a_deposed_leader_ends_its_lease_before_it_votes(s: Stage) -> ScenarioResult {
+    s.wait(SETTLE_MS).await;
+    let leader = s.leader().await?;
+    let old = s.machine(leader)?.group().ok_or("the leader does not serve")?;
+    let new = s.machine(s.others(leader)[0])?.group().ok_or("the follower does not serve")?;
+    s.client(leader).write(NOTES).await?;
+    s.wait(100).await;
+    s.until("the leader has its lease", || old.lease_ready()).await?;
+
+    new.stand_for_election().await;
+    s.until("the higher term deposes the leader", || !old.is_leader()).await?;
+    new.stand_for_election().await;
+    s.until("the follower wins", || new.is_leader()).await?;
+    expect(!old.lease_ready(), "the former leader still has its lease")
+}

@@ -111,6 +111,7 @@ pub const ALL: &[Scenario] = &[
     ) = (600, false)),
     scenario!(failover::a_lost_leader_is_replaced_within_one_election_timeout, |plan| plan.tuning.election_ms = 600),
     scenario!(failover::a_rejected_leader_serves_no_stale_read, |plan| plan.tuning.election_ms = 2400),
+    scenario!(failover::a_deposed_leader_ends_its_lease_before_it_votes, |plan| plan.tuning.election_ms = 2000),
     scenario!(failover::doubts_unseat_no_leader),
     scenario!(failover::slow_disks_cause_few_elections),
     scenario!(failover::a_lost_follower_wakes_no_tenant),

@@ -1,6 +1,6 @@
 //! Watches the [margin](crate::space) of the disk. The log's writer does that, because it sees all growth, and sleeps without any.
 
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -19,6 +19,8 @@ const LARGE_ENTRY_BYTES: usize = 4 << 20;
 pub(super) struct Margin {
     reserve: OnceLock<Arc<Reserve>>,
     is_reached: AtomicBool,
+    /// [`Reserve::spare_bytes`] at the last measurement.
+    spare_bytes: AtomicU64,
     last: Mutex<Measurement>,
 }
 
@@ -44,7 +46,10 @@ impl Margin {
         *last = Measurement { at: Some(Instant::now()), bytes_since: 0 };
 
         reserve.fill();
-        let is_reached = !reserve.leaves_margin(0);
+        let spare_bytes = reserve.spare_bytes();
+        self.spare_bytes.store(spare_bytes, Relaxed);
+
+        let is_reached = spare_bytes == 0;
         match (self.is_reached.swap(is_reached, Relaxed), is_reached) {
             (false, true) => {
                 tracing::error!("the disk is full: rejecting writes that add data. Free disk space, or delete keys")
@@ -83,8 +88,10 @@ impl GroupLog {
     /// Whether the log [has room](Wal::has_room) for an entry of this size. An entry that waits for room delays all later ones.
     #[must_use]
     pub fn has_room_for(&self, bytes: usize) -> bool {
-        let fits = || self.reserve().is_none_or(|reserve| reserve.leaves_margin(bytes as u64));
-        self.has_room() && (bytes < LARGE_ENTRY_BYTES || fits())
+        let has_fitted = || self.handle.shared.margin.spare_bytes.load(Relaxed) >= bytes as u64;
+        // An idle log measures nothing, so a refusal needs a new measurement.
+        let fits = || self.reserve().is_none_or(|reserve| reserve.spare_bytes() >= bytes as u64);
+        self.has_room() && (bytes < LARGE_ENTRY_BYTES || has_fitted() || fits())
     }
 
     /// Whether an entry that deletes data fits into the segments that exist. It leaves half of the last one, so that the

@@ -2,7 +2,7 @@
 
 use quorate_testkit::{Cluster, Member, Value, wait_until};
 
-use super::{MB, TIGHT_CACHE, TIGHT_OVERFULL, assert_peak_below_limit, figure, keys, try_write, write};
+use super::{MB, TIGHT_CACHE, TIGHT_OVERFULL, assert_peak_below_limit, figure, keys, try_write, wait_metric, write};
 use crate::check::wait_repaired;
 use crate::ok;
 use crate::tenants::{create, group, log_in, run};
@@ -109,10 +109,10 @@ fn a_new_member_rejects_a_snapshot_that_it_cannot_hold() {
 #[test]
 fn a_replica_whose_log_or_checkpoint_does_not_fit_is_unloaded_until_it_does() {
     let mut cluster = group(2, &format!("--appendfsync no --keep-log-bytes 500mb {PATIENT}"));
-    let small = cluster.grow("--memory-limit 230mb");
+    let small = cluster.grow("--memory-limit 230mb --keep-log-bytes 1mb --checkpoint-log-bytes 100mb");
     let serves_unloaded = |member: &mut Member| {
         member.start();
-        wait_until("it reports the cause", || member.status().ok()?["warnings"].to_string().find("is unloaded"));
+        wait_until("it reports the cause", || member.status()?["warnings"].to_string().find("is unloaded"));
         wait_until("it forwards reads", || member.conn().cmd("GET key249:0").unwrap().error().is_none().then_some(()));
         assert_eq!(keys(&mut member.conn()), 25_000);
         assert_peak_below_limit(&mut member.conn());
@@ -126,6 +126,7 @@ fn a_replica_whose_log_or_checkpoint_does_not_fit_is_unloaded_until_it_does() {
 
     let small = &mut cluster.members[small];
     serves_unloaded(small);
+    wait_metric(small, "quorate_log_bytes", |bytes| bytes < (120 * MB) as f64);
     ok(&mut small.conn(), "CONFIG SET memory-limit 1gb");
     wait_repaired(small, 1);
 

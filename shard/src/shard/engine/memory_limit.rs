@@ -19,6 +19,8 @@ use super::views::failed;
 const SNAPSHOT_COPIES: u64 = 2;
 /// Under high pressure, entries are applied at the rate at which they would fill the free memory in this time.
 const FREE_MEMORY_LASTS_MS: u64 = 4000;
+/// Unloading a smaller replica would not save its member.
+const LEAST_UNLOADED_BYTES: u64 = 1 << 20;
 
 /// A checkpoint or a digest.
 struct ViewRelief {
@@ -119,11 +121,11 @@ impl MemoryLimit for Engine {
     fn can_hold(&self, state: Residency) -> bool {
         let headroom = self.metrics.local.headroom();
         match state {
-            // Work may have caused the overflow, and a replica with flash makes room by itself.
-            Residency::Loaded => {
-                !headroom.overflows() || headroom.can_hold(self.memory.member_data()) || self.uses_flash()
-            }
-            Residency::Loading => !headroom.overflows(),
+            // A replica with flash makes room by itself.
+            Residency::Loaded if self.uses_flash() || self.memory.own_data() < LEAST_UNLOADED_BYTES => true,
+            // Work may have caused the overflow.
+            Residency::Loaded => !headroom.overflows() || headroom.can_hold(self.memory.member_data()),
+            Residency::Loading(bytes) => bytes < LEAST_UNLOADED_BYTES || !headroom.overflows(),
             Residency::Unloaded => headroom.can_hold(self.memory.member_data() + self.replica_bytes()),
         }
     }
