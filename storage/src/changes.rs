@@ -135,6 +135,8 @@ pub struct Store {
     segments: Vec<Segment>,
     /// The last segment, if this process has written all of it.
     file: Option<Arc<dyn DiskFile>>,
+    /// The last segment of an earlier process, which may have been killed before it could sync.
+    inherited: Option<Arc<dyn DiskFile>>,
     /// The series and the index of the last record.
     end: Option<(u64, u64)>,
 }
@@ -146,7 +148,7 @@ impl Store {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             names => names?,
         };
-        let mut store = Self { disk, dir, segments: Vec::new(), file: None, end: None };
+        let mut store = Self { disk, dir, segments: Vec::new(), file: None, inherited: None, end: None };
         for number in names.iter().filter_map(|name| name.strip_suffix(SUFFIX)?.parse().ok()) {
             let (file, mut start) = (store.disk.open(&store.path(number))?, [0; MAGIC.len() + HEAD_BYTES]);
             let head = file.read_at(&mut start, 0).ok().and_then(|()| Record::head(start.strip_prefix(MAGIC)?));
@@ -156,6 +158,7 @@ impl Store {
         for segment in store.segments.iter().rev() {
             if let Some(last) = store.records_of(segment)?.pop() {
                 store.end = Some((last.series, last.index));
+                store.inherited = Some(store.disk.open(&store.path(segment.number))?);
                 break;
             }
         }
@@ -251,6 +254,7 @@ impl Store {
 
     /// Makes all records durable.
     pub fn sync(&mut self) -> io::Result<()> {
+        self.inherited.take().map_or(Ok(()), |file| file.sync_data())?;
         self.file.as_ref().map_or(Ok(()), |file| file.sync_data()).inspect_err(|_| self.file = None)
     }
 
@@ -338,6 +342,7 @@ impl Store {
 mod tests {
     use super::*;
     use crate::disk::OsDisk;
+    use crate::memdisk::MemDisk;
 
     fn record(series: u64, index: u64) -> Record {
         let commands = vec![index as u8; 1 << 20].into();
@@ -374,6 +379,19 @@ mod tests {
         assert_eq!((gaps(&mut store), after(&open(), 7, 0)), (vec![], Vec::from_iter(1..=12)));
         OsDisk.remove(&store.path(1)).unwrap();
         assert_eq!(gaps(&mut open()), [(1, 6)]);
+    }
+
+    #[test]
+    fn a_sync_covers_the_records_of_a_killed_process() {
+        let open = |disk: &MemDisk| Store::open(Arc::new(disk.clone()), "/changes".into()).unwrap();
+        for seed in 0..5 {
+            let disk = MemDisk::new();
+            open(&disk).append(&[record(7, 1)]).unwrap();
+
+            let disk = disk.restart();
+            open(&disk).sync().unwrap();
+            assert_eq!(after(&open(&disk.crash(seed)), 7, 0), [1]);
+        }
     }
 
     #[test]
