@@ -365,9 +365,6 @@ fn a_member_that_flash_has_filled_starts_deletes_and_frees_the_space() {
     }
     assert_eq!(conn.cmd("SAVE").unwrap(), Value::ok());
 
-    let backup = try_run(member, &format!("backup {}", member.dir.join("backup").display())).unwrap_err();
-    assert!(backup.contains("the rest is reserved"), "{backup}");
-
     // Another program takes all that is free, before and after the start.
     member.kill();
     disks[0].fill(member);
@@ -379,6 +376,11 @@ fn a_member_that_flash_has_filled_starts_deletes_and_frees_the_space() {
     let mut conn = member.conn();
     check(&mut conn, 0..written);
     assert!(!is_accepted(&mut conn, written));
+
+    let back_up = |path: PathBuf| try_run(member, &format!("backup {}", path.display()));
+    let refusal = back_up(member.dir.join("backup")).unwrap_err();
+    assert!(refusal.contains("the rest is reserved"), "{refusal}");
+    back_up(member.dir.with_file_name("backup")).unwrap();
 
     assert_eq!(conn.cmd("DEL key:0").unwrap(), Value::Int(1));
     assert_eq!(conn.cmd("DEL key:1 key:2 key:3 key:4 key:5 key:6").unwrap(), Value::Int(6));

@@ -31,6 +31,8 @@ impl Growth {
             Unit::Commands(commands) | Unit::Call(_, commands) => Self::of_commands(commands)?,
             Unit::Step(step) => Self::of_step(&step)?,
             Unit::Expire(_) | Unit::Evict(..) | Unit::Notify(..) => Self::Deletion,
+            // A backup of several shards locks them with a ping.
+            Unit::Ping => Self::Deletion,
             Unit::Open { .. }
             | Unit::Close { .. }
             | Unit::Cancel { .. }

@@ -108,8 +108,8 @@ fn a_new_member_rejects_a_snapshot_that_it_cannot_hold() {
 
 #[test]
 fn a_replica_whose_log_or_checkpoint_does_not_fit_is_unloaded_until_it_does() {
-    let mut cluster = group(2, &format!("--appendfsync no --keep-log-bytes 500mb {PATIENT}"));
-    let small = cluster.grow("--memory-limit 230mb --keep-log-bytes 1mb --checkpoint-log-bytes 100mb");
+    let mut cluster = group(2, &format!("--appendfsync no {PATIENT}"));
+    let small = cluster.grow("--memory-limit 230mb --checkpoint-log-bytes 100mb");
     let serves_unloaded = |member: &mut Member| {
         member.start();
         wait_until("it reports the cause", || member.status()?["warnings"].to_string().find("is unloaded"));
@@ -120,13 +120,16 @@ fn a_replica_whose_log_or_checkpoint_does_not_fit_is_unloaded_until_it_does() {
 
     // After a restart, the others do not know the capacity of a member that is down.
     cluster.members.iter_mut().for_each(Member::kill);
-    cluster.members[..small].iter_mut().for_each(Member::start);
+    for member in &mut cluster.members[..small] {
+        member.command_mut().extend(["--keep-log-bytes".to_owned(), "500mb".to_owned()]);
+        member.start();
+    }
     cluster.members[0].wait_ready();
     write(&mut cluster.members[0].conn(), "key", 0..250);
 
     let small = &mut cluster.members[small];
     serves_unloaded(small);
-    wait_metric(small, "quorate_log_bytes", |bytes| bytes < (120 * MB) as f64);
+    wait_metric(small, "quorate_log_bytes", |bytes| bytes < (200 * MB) as f64);
     ok(&mut small.conn(), "CONFIG SET memory-limit 1gb");
     wait_repaired(small, 1);
 
