@@ -50,7 +50,7 @@ impl NewConnection {
 
         let (reader, writer) = tokio::io::split(stream);
         #[cfg(madsim)]
-        let reader = super::outages::LossyReader::new(reader, peer.address.lock().clone().unwrap_or_default());
+        let reader = super::outages::LossyReader::new(reader, peer.clone());
         let ended = tokio::select! {
             biased;
             () = rare(connection.closed()) => Err(io::Error::other("this member closed it")),

@@ -7,6 +7,7 @@ use std::cell::RefCell;
 use std::io;
 use std::ops::Range;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -14,6 +15,8 @@ use bytes::Bytes;
 use madsim::task::NodeId;
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
+
+use super::peer::Peer;
 
 const SYN_TIMEOUT: Duration = Duration::from_secs(1);
 const DATA_TIMEOUT: Duration = Duration::from_millis(204);
@@ -57,14 +60,15 @@ pub(super) async fn deliver_syn(peer_address: &str) {
 /// Delays the data that arrives during an outage until its retransmission. Later data waits behind it.
 pub(super) struct LossyReader<R> {
     reader: R,
-    peer_address: String,
+    /// A member that joins learns its address only after the connection has begun.
+    peer: Arc<Peer>,
     lost: Bytes,
     retransmission: Option<Pin<Box<Sleep>>>,
 }
 
 impl<R> LossyReader<R> {
-    pub(super) fn new(reader: R, peer_address: String) -> Self {
-        Self { reader, peer_address, lost: Bytes::new(), retransmission: None }
+    pub(super) fn new(reader: R, peer: Arc<Peer>) -> Self {
+        Self { reader, peer, lost: Bytes::new(), retransmission: None }
     }
 }
 
@@ -74,7 +78,8 @@ impl<R: AsyncRead + Unpin> AsyncRead for LossyReader<R> {
         if this.lost.is_empty() && this.retransmission.is_none() {
             let before = buf.filled().len();
             ready!(Pin::new(&mut this.reader).poll_read(cx, buf))?;
-            let Some(delay) = delay(&this.peer_address, DATA_TIMEOUT) else { return Poll::Ready(Ok(())) };
+            let address = this.peer.address.lock().clone().unwrap_or_default();
+            let Some(delay) = delay(&address, DATA_TIMEOUT) else { return Poll::Ready(Ok(())) };
 
             this.lost = Bytes::copy_from_slice(&buf.filled()[before..]);
             this.retransmission = Some(Box::pin(sleep(delay)));

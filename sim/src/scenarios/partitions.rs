@@ -146,18 +146,19 @@ pub async fn a_leader_that_is_cut_off_answers_its_clients(s: Stage) -> ScenarioR
     Ok(())
 }
 
-/// An isolated follower knows only the leader that it cannot reach. Its clients learn that soon.
+/// An isolated follower knows only the leader that it cannot reach. It soon rejects requests. A write that it has forwarded
+/// waits until its timeout, because the log may still show the outcome.
 pub async fn a_follower_that_is_cut_off_answers_its_clients(s: Stage) -> ScenarioResult {
     for round in 0..4 {
         let leader = s.leader().await?;
         let lonely = s.others(leader)[round % 2];
         let mut kept = vec![s.client(lonely).write(NOTES).await?];
         s.cut(&[lonely], &s.others(lonely))?;
-        let began = s.run.trace.now();
-        let (_, first) = s.client(lonely).try_write(NOTES).await;
-        let took = s.run.trace.now() - began;
-        expect(!matches!(first, Outcome::Done(_)), "a follower alone acknowledged a write")?;
-        expect(took < Duration::from_millis(1000), format!("the answer took {took:?}"))?;
+        let timeout_at = s.run.trace.now() + Duration::from_millis(s.run.plan.tuning.write_timeout_ms + 200);
+        let mut writer = s.client(lonely);
+        let forwarded = tokio::spawn(async move { writer.try_write(NOTES).await });
+
+        s.wait(1000).await;
         let began = s.run.trace.now();
         let (_, write) = s.client(lonely).try_write(NOTES).await;
         let read = s.client(lonely).ask(NOTES, Act::Get).await;
@@ -165,6 +166,10 @@ pub async fn a_follower_that_is_cut_off_answers_its_clients(s: Stage) -> Scenari
         let refused = |outcome: &Outcome| matches!(outcome, Outcome::Failed(_));
         expect(refused(&write) && refused(&read), format!("a new write answered {write}, a read {read}"))?;
         expect(took < Duration::from_millis(60), format!("both answers took {took:?}"))?;
+
+        let (_, first) = forwarded.await.map_err(|error| error.to_string())?;
+        expect(!matches!(first, Outcome::Done(_)), "a follower alone acknowledged a write")?;
+        expect(s.run.trace.now() < timeout_at, "the forwarded write has waited beyond its timeout")?;
         kept.push(s.client(leader).write(NOTES).await?);
         s.mend()?;
         s.client(lonely).must_find(NOTES, &kept).await?;
