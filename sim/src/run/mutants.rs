@@ -822,7 +822,7 @@ pub const ROWS: &[MutantSpec] = &[
         Mutant::Inside(Inside::RetransmissionAwaited),
         "after an outage, members wait for TCP's retransmission",
         |plan| {
-            play(plan, "an_outage_of_the_leader_costs_no_client_an_error");
+            play(plan, "an_outage_without_fast_failover_causes_no_election");
         },
     ),
     scripted(
