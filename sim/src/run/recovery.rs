@@ -23,7 +23,10 @@ const FLASH_SLOWDOWN: u32 = 5;
 /// take as long as the run that wrote the log, or longer. The time in which some member gets on with that does not count.
 fn recovery_deadline(run: &Arc<Run>) -> impl Fn() -> Duration + Clone + Send + use<> {
     const SAMPLE: Duration = Duration::from_millis(100);
-    let (end, samples) = (run.trace.now() + convergence::BACK, Arc::new(AtomicU32::new(0)));
+    // A repair learns that its source has restarted only after the pause for its last piece, which may be the whole small state.
+    let copies = if run.plan.has_damage() { 2 } else { 1 };
+    let end = run.trace.now() + convergence::BACK * copies;
+    let samples = Arc::new(AtomicU32::new(0));
     let (run, replayed) = (run.clone(), samples.clone());
     let has_flash = !run.plan.flash_budgets.is_empty();
     if run.plan.scripts || has_flash {
