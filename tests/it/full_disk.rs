@@ -348,6 +348,12 @@ fn on_small_disks(members: usize, args: &str) -> Option<(Cluster, Vec<SmallDisk>
     Some((cluster, disks))
 }
 
+/// A start or a checkpoint frees the reserve, and another program could take its space meanwhile.
+fn wait_for_reserve(member: &Member) {
+    let reserve = member.dir.join("reserve");
+    wait_until("it has taken the reserve back", || (reserve.metadata().ok()?.len() > 12 << 20).then_some(()));
+}
+
 #[test]
 fn a_member_that_flash_has_filled_starts_deletes_and_frees_the_space() {
     let args = "--segment-bytes 2mb --keep-log-bytes 1mb --flash-ram 32mb --flash-max-bytes 1gb";
@@ -366,12 +372,12 @@ fn a_member_that_flash_has_filled_starts_deletes_and_frees_the_space() {
     assert_eq!(conn.cmd("SAVE").unwrap(), Value::ok());
 
     // Another program takes all that is free, before and after the start.
+    wait_for_reserve(member);
     member.kill();
     disks[0].fill(member);
     member.start();
     member.wait_ready();
-    let reserve = member.dir.join("reserve");
-    wait_until("it has taken the reserve back", || (reserve.metadata().ok()?.len() > 12 << 20).then_some(()));
+    wait_for_reserve(member);
     disks[0].fill(member);
     let mut conn = member.conn();
     check(&mut conn, 0..written);

@@ -4,7 +4,7 @@
 //! the rest of their logs, and no deletion could commit any more. So the leader asks the voters while its log grows.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -26,18 +26,6 @@ pub(super) const LOG_IS_FULL: &str = "its log cannot grow, and its disk is full"
 /// The leader asks again once the log has grown by this much, at most once in a round of maintenance.
 const ASK_EVERY_BYTES: u64 = 256 << 10;
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// What a leader knows about the disks of the other voters.
-#[derive(Default)]
-pub(crate) struct VoterDisks {
-    /// No majority is possible without a voter whose disk is full.
-    are_full: AtomicBool,
-    /// No majority is possible without a voter that has no room to delete.
-    are_logs_full: AtomicBool,
-    is_asking: AtomicBool,
-    /// The size of all applied entries at the last question.
-    asked_at_bytes: AtomicU64,
-}
 
 impl Group {
     /// Like [`Group::propose_chain`], for a unit that adds no data. A full disk accepts it while the log has room to delete.

@@ -8,7 +8,6 @@ use parking_lot::Mutex;
 use tokio::sync::broadcast;
 
 use super::cut_off::CutOff;
-use super::room::VoterDisks;
 use crate::codec::catalog::Catalog;
 use crate::config::{ClientAddress, Identity, NodeConfig, RaftTimings};
 use crate::consensus::stand_back::StandBack;
@@ -56,6 +55,18 @@ pub(crate) struct LeaderHint {
     /// The highest term in which another member has claimed to lead.
     pub(crate) term: AtomicU64,
     pub(crate) cut_off: CutOff,
+}
+
+/// What a leader knows about the disks of the other voters (`room.rs`).
+#[derive(Default)]
+pub(crate) struct VoterDisks {
+    /// No majority is possible without a voter whose disk is full.
+    pub(super) are_full: AtomicBool,
+    /// No majority is possible without a voter that has no room to delete.
+    pub(super) are_logs_full: AtomicBool,
+    pub(super) is_asking: AtomicBool,
+    /// The size of all applied entries at the last question.
+    pub(super) asked_at_bytes: AtomicU64,
 }
 
 impl GroupState {

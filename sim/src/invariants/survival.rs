@@ -10,7 +10,7 @@ pub const NAME: &str = "no data loss on a crash";
 pub const REPAIR: &str = "damage is repaired";
 
 /// Parts of the errors with which members reject a directory.
-const DAMAGE: [&str; 5] = [quorate_raft::NO_INTACT_REPLICA, "corrupt", "is gone", "is lost", "does not read back"];
+const DAMAGE: [&str; 5] = ["no intact replica", "corrupt", "is gone", "is lost", "does not read back"];
 
 /// Part of the error when a machine is refused as a member; its hint also mentions lost disks.
 const REFUSED: &str = "already has the peer address";
