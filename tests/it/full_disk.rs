@@ -348,10 +348,16 @@ fn on_small_disks(members: usize, args: &str) -> Option<(Cluster, Vec<SmallDisk>
     Some((cluster, disks))
 }
 
-/// A start or a checkpoint frees the reserve, and another program could take its space meanwhile.
-fn wait_for_reserve(member: &Member) {
+/// Pauses a member while it holds its reserve. During a start or a checkpoint, another program could take that space.
+fn pause_with_reserve(member: &mut Member) {
     let reserve = member.dir.join("reserve");
-    wait_until("it has taken the reserve back", || (reserve.metadata().ok()?.len() > 12 << 20).then_some(()));
+    wait_until("it has taken the reserve back", || {
+        member.resume();
+        let is_held = || reserve.metadata().is_ok_and(|file| file.len() > 12 << 20).then_some(());
+        is_held()?;
+        member.pause();
+        is_held()
+    });
 }
 
 #[test]
@@ -372,16 +378,17 @@ fn a_member_that_flash_has_filled_starts_deletes_and_frees_the_space() {
     assert_eq!(conn.cmd("SAVE").unwrap(), Value::ok());
 
     // Another program takes all that is free, before and after the start.
-    wait_for_reserve(member);
+    pause_with_reserve(member);
     member.kill();
     disks[0].fill(member);
     member.start();
     member.wait_ready();
-    wait_for_reserve(member);
+    pause_with_reserve(member);
     disks[0].fill(member);
+    member.resume();
     let mut conn = member.conn();
     check(&mut conn, 0..written);
-    assert!(!is_accepted(&mut conn, written));
+    wait_until("a write shows that the disk is full", || (!is_accepted(&mut conn, written)).then_some(()));
 
     let back_up = |path: PathBuf| try_run(member, &format!("backup {}", path.display()));
     let refusal = back_up(member.dir.join("backup")).unwrap_err();
