@@ -72,7 +72,7 @@ pub struct Checkpoints {
 
 pub fn measure(name: &'static str, mut side: Side, options: &Options) -> anyhow::Result<Checkpoints> {
     side.preload(options.checkpoint_keys)?;
-    let data = side.memory().used.unwrap_or(0);
+    let data = side.used_memory().unwrap_or(0);
     let (mut without, mut during, mut took, mut kept) = (Window::new()?, Window::new()?, Vec::new(), Vec::new());
     let warm = Duration::from_secs_f64(options.seconds.min(1.0));
     // Overwrite every key once, so that the memory effect of overwriting is not attributed to the checkpoint.

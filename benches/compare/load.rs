@@ -5,8 +5,9 @@
 //! command that waits for a replica), reads all replies, records the time, and sends the next round.
 //!
 //! Requests are templates such as `SET key:# @`, encoded once. In a template, `#` is the number of one of the workload's
-//! keys, `+` a number that rises with each request and `?` a scrambled one, all with twelve digits; `@` pads its word
-//! to [`VALUE_BYTES`], or to the number of bytes that follows it.
+//! keys, `+` a number that rises with each request and `?` a scrambled one, all with twelve digits. If a [`Server`] has its
+//! own keys, `#` is one of those, and `%` the workload's number. `@` pads its word to [`VALUE_BYTES`], or to the number of bytes
+//! that follows it.
 
 use hdrhistogram::Histogram;
 use mio::net::TcpStream;
@@ -20,7 +21,7 @@ pub const VALUE_BYTES: usize = 100;
 /// Commands that change nothing, so that no `WAIT` follows them.
 const READS: [&str; 4] = ["GET", "JSON.GET", "ZRANGE", "PUBLISH"];
 const DIGITS: usize = 12;
-const NUMBERS: [char; 3] = ['#', '+', '?'];
+const NUMBERS: [char; 4] = ['#', '%', '+', '?'];
 
 pub const SET: Mix = Mix::only("SET key:# @");
 pub const GET: Mix = Mix::only("GET key:#");
@@ -135,8 +136,9 @@ impl Request {
             let mut text = start.replace(NUMBERS, &zeros);
             text.extend((0..bytes.saturating_sub(text.len())).map(|at| char::from(b'a' + (at * 7 % 26) as u8)));
             request.bytes.extend(format!("${}\r\n", text.len()).into_bytes());
-            if let Some(at) = word.find(NUMBERS) {
-                request.numbers.push((request.bytes.len() + at, word.as_bytes()[at]));
+            for (earlier, (at, _)) in word.match_indices(NUMBERS).enumerate() {
+                let place = request.bytes.len() + at + earlier * (DIGITS - 1);
+                request.numbers.push((place, word.as_bytes()[at]));
             }
             request.bytes.extend(text.into_bytes());
             request.bytes.extend(b"\r\n");
@@ -144,12 +146,13 @@ impl Request {
         request
     }
 
-    fn push(&self, out: &mut Vec<u8>, key: u64, rising: u64) {
+    fn push(&self, out: &mut Vec<u8>, key: u64, number: u64, rising: u64) {
         let start = out.len();
         out.extend_from_slice(&self.bytes);
         for (at, sign) in &self.numbers {
             let mut rest = match sign {
                 b'#' => key,
+                b'%' => number,
                 b'+' => rising,
                 _ => rising.wrapping_mul(0x9E37_79B9_7F4A_7C15),
             };
@@ -333,14 +336,14 @@ impl Client {
         self.requests = 0;
         let mut writes = false;
         for _ in 0..shared.plan.pipeline {
-            let Some(key) = shared.key() else { break };
-            let key = (key as usize).checked_rem(self.keys.len()).map_or(key, |at| self.keys[at]);
+            let Some(number) = shared.key() else { break };
+            let key = (number as usize).checked_rem(self.keys.len()).map_or(number, |at| self.keys[at]);
             let first = match shared.plan.mix.first_percent {
                 100 => true,
                 percent => (shared.random() >> 32) % 100 < percent,
             };
             let request = &shared.mix[usize::from(!first)];
-            request.push(&mut self.out, key, shared.sent);
+            request.push(&mut self.out, key, number, shared.sent);
             writes |= request.writes;
             shared.sent += 1;
             self.requests += 1;

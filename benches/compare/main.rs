@@ -8,6 +8,7 @@ mod backups;
 mod bullmq;
 mod change_log;
 mod checkpoint;
+mod cores;
 mod cpu_quota;
 mod eviction;
 mod failover;
@@ -54,12 +55,7 @@ fn main() -> anyhow::Result<()> {
         report.load = rounds::run(&options)?;
     }
     if options.wants("memory") {
-        if options.wants_side("redis") {
-            report.memory.push(memory::measure(Side::start_redis, &options)?);
-        }
-        if options.wants_side("ours") {
-            report.memory.push(memory::measure(|| Side::start_ours(&options.binary), &options)?);
-        }
+        report.memory = memory::measure(&options)?;
     }
     if options.wants("restart") {
         if options.wants_side("redis") {
@@ -111,6 +107,9 @@ fn main() -> anyhow::Result<()> {
     }
     if options.only.iter().any(|part| part == "scaling") {
         report.tenants += &scaling::measure(&options)?;
+    }
+    if options.only.iter().any(|part| part == "cores") {
+        report.tenants += &cores::measure(&options)?;
     }
     if options.only.iter().any(|part| part == "change-log") {
         report.tenants += &change_log::measure(&options)?;

@@ -1,109 +1,96 @@
-//! Memory for each type of value: fills an empty group and compares with its memory before.
+//! Memory for each type of value: the growth of a follower's resident memory while an empty group is filled.
+//!
+//! The leader is left out, because replication buffers distort the figure of Redis' master.
 
-use crate::load;
-use crate::options::Options;
-use crate::sides::{Memory, Side};
 use std::fmt::Write as _;
 use std::thread::sleep;
 use std::time::Duration;
+
+use anyhow::Result;
+
+use crate::load;
+use crate::options::Options;
+use crate::sides::Side;
 
 /// What fills the group.
 struct Content {
     name: &'static str,
     template: &'static str,
+    /// The number of elements that the template adds.
+    elements: u64,
     /// How often the template is sent for each key.
     rounds: u64,
 }
 
-const fn once(name: &'static str, template: &'static str) -> Content {
-    Content { name, template, rounds: 1 }
+const fn each(name: &'static str, template: &'static str) -> Content {
+    Content { name, template, elements: 1, rounds: 1 }
 }
 
-const CONTENTS: [Content; 12] = [
-    once("strings of 100 bytes", load::SET.first),
-    once("lists of 10", "RPUSH list:# item:0 item:1 item:2 item:3 item:4 item:5 item:6 item:7 item:8 item:9"),
-    once("sets of 10", "SADD set:# item:0 item:1 item:2 item:3 item:4 item:5 item:6 item:7 item:8 item:9"),
-    once(
-        "sorted sets of 10",
-        "ZADD zset:# 0 item:0 1 item:1 2 item:2 3 item:3 4 item:4 5 item:5 6 item:6 7 item:7 8 item:8 9 item:9",
-    ),
-    once("hashes of 10", "HSET hash:# f:0 v:0 f:1 v:1 f:2 v:2 f:3 v:3 f:4 v:4 f:5 v:5 f:6 v:6 f:7 v:7 f:8 v:8 f:9 v:9"),
-    Content { name: "streams of 10", template: "XADD stream:# * field value", rounds: 10 },
-    once("elements of one list", "RPUSH list item:#"),
-    once("elements of one list, no common prefix", "RPUSH list ?:item"),
-    once("elements of one set", "SADD set item:#"),
-    once("elements of one sorted set", "ZADD zset # item:#"),
-    once("fields of one hash", "HSET hash field:# value"),
-    once("entries of one stream", "XADD stream * field value"),
+const HASH_OF_10: &str = "HSET user:# field0 ?@20 field1 ?@20 field2 ?@20 field3 ?@20 field4 ?@20 field5 ?@20 field6 ?@20 \
+    field7 ?@20 field8 ?@20 field9 ?@20";
+const SET_OF_10: &str = "SADD set:# item:0 item:1 item:2 item:3 item:4 item:5 item:6 item:7 item:8 item:9";
+const SORTED_SET_OF_10: &str =
+    "ZADD zset:# 0 item:0 1 item:1 2 item:2 3 item:3 4 item:4 5 item:5 6 item:6 7 item:7 8 item:8 9 item:9";
+
+const CONTENTS: [Content; 11] = [
+    each("strings of 100 bytes", load::SET.first),
+    each("counters", "INCR hits:#"),
+    Content { elements: 10, ..each("fields in hashes of 10", HASH_OF_10) },
+    Content { elements: 10, ..each("members in sets of 10", SET_OF_10) },
+    Content { elements: 10, ..each("members in sorted sets of 10", SORTED_SET_OF_10) },
+    Content { rounds: 100, ..each("elements in lists of 100", "RPUSH list:# ?@50") },
+    each("elements of one list", "RPUSH list ?:item"),
+    each("members of one set", "SADD set item:#"),
+    each("members of one sorted set", "ZADD zset ? item:#"),
+    each("fields of one hash", "HSET hash field:# value"),
+    each("entries of one stream", "XADD stream * field value"),
 ];
 
-/// Bytes for each key or element.
-#[derive(Debug)]
-pub struct Row {
-    content: usize,
-    used: f64,
-    leader_resident: f64,
-    other_resident: f64,
-}
-
-/// Measures all contents, each on servers of its own, so that no memory is left from another one.
-pub fn measure(start: impl Fn() -> Side, options: &Options) -> anyhow::Result<Vec<Row>> {
-    let wanted = |content: &Content| {
+/// Returns a table with a column for each peer, each baseline and this build.
+pub fn measure(options: &Options) -> Result<String> {
+    let is_wanted = |content: &&Content| {
         options.workload.is_empty() || options.workload.iter().any(|wanted| content.name.contains(wanted))
     };
-    let chosen = CONTENTS.iter().enumerate().filter(|(_, content)| wanted(content));
-    chosen.map(|(number, content)| one(start(), number, content, options)).collect()
+    let peers = options.peers.iter().filter(|_| options.wants_side("redis"));
+    let builds = options.baseline.iter().chain([&options.binary]).filter(|_| options.wants_side("ours"));
+
+    let mut names = Vec::new();
+    let mut rows = String::new();
+    for content in CONTENTS.iter().filter(is_wanted) {
+        // Each content gets new servers, so that no memory is left from another one. Syncs would only slow the filling.
+        let of_peers = peers.clone().map(|peer| Side::start_peer(peer, "no"));
+        let of_builds = builds.clone().map(|binary| Side::start_ours_with(binary, "--appendfsync no"));
+
+        names.clear();
+        let mut row = format!("| {} |", content.name);
+        for side in of_peers.chain(of_builds) {
+            names.push(side.name());
+            write!(row, " {:.1} |", bytes_for_each(side, content, options)?)?;
+        }
+        println!("  {row}");
+        writeln!(rows, "{row}")?;
+    }
+
+    let head = format!("| resident bytes for each of {} | {} |", options.memory_keys, names.join(" | "));
+    Ok(format!("\n{head}\n|---|{}\n{rows}", "---:|".repeat(names.len())))
 }
 
-fn one(mut side: Side, number: usize, content: &Content, options: &Options) -> anyhow::Result<Row> {
+fn bytes_for_each(mut side: Side, content: &Content, options: &Options) -> Result<f64> {
+    let settled_bytes = |side: &mut Side| -> Result<u64> {
+        side.await_replicas()?;
+        sleep(Duration::from_secs(if options.quick { 1 } else { 2 }));
+        Ok(side.follower_resident_bytes())
+    };
+
     // Overwrite one key until the caches and buffers of replication have their full size: they do not grow with the data.
-    side.fill("SET warm-up @", 200_000)?;
-    let settle = Duration::from_secs(if options.quick { 1 } else { 2 });
-    side.await_replicas()?;
-    sleep(settle);
-    let before = side.memory();
-    let keys = options.memory_keys;
+    side.fill("SET warm-up @1000", 20_000)?;
+    let before = settled_bytes(&mut side)?;
+
+    let keys = options.memory_keys / content.elements / content.rounds;
     for _ in 0..content.rounds {
         side.fill(content.template, keys)?;
     }
-    side.await_replicas()?;
-    sleep(settle);
-    let after = side.memory();
-    let per_key = |of: fn(&Memory) -> u64| of(&after).saturating_sub(of(&before)) as f64 / keys as f64;
-    let row = Row {
-        content: number,
-        used: per_key(|memory| memory.used.unwrap_or(0)),
-        leader_resident: per_key(|memory| memory.leader_resident),
-        other_resident: per_key(|memory| memory.other_resident),
-    };
-    println!("  memory of {}: {row:?}", content.name);
-    Ok(row)
-}
+    let after = settled_bytes(&mut side)?;
 
-/// `sides` holds the rows of Redis and ours.
-pub fn table(sides: &[Vec<Row>], keys: u64, out: &mut String) {
-    let [redis, ours] = sides else { return };
-    let _ = writeln!(
-        out,
-        "\n| bytes for each of {keys} | `used_memory`: Redis | Quorate | ratio | resident, leader: Redis | Quorate | ratio \
-         | resident, other: Redis | Quorate | ratio |"
-    );
-    out.push_str("|---|---:|---:|---:|---:|---:|---:|---:|---:|---:|\n");
-    for (redis, ours) in redis.iter().zip(ours) {
-        let _ = writeln!(
-            out,
-            "| {} | {:.1} | {:.1} | {:.2} × | {:.1} | {:.1} | {:.2} × | {:.1} | {:.1} | {:.2} × |",
-            CONTENTS[ours.content].name,
-            redis.used,
-            ours.used,
-            ours.used / redis.used,
-            redis.leader_resident,
-            ours.leader_resident,
-            ours.leader_resident / redis.leader_resident,
-            redis.other_resident,
-            ours.other_resident,
-            ours.other_resident / redis.other_resident,
-        );
-    }
-    out.push_str("\nTarget: at most 1.0 ×.\n");
+    Ok(after.saturating_sub(before) as f64 / (keys * content.elements * content.rounds) as f64)
 }

@@ -13,7 +13,7 @@ pub struct Options {
     /// Seconds to measure in each round, after a warm-up; three times as long for neighbours, four for checkpoints and slow commands
     #[arg(long, default_value_t = 1.0)]
     pub seconds: f64,
-    /// Binaries of Redis or Valkey for the workloads; the last one also runs with everysec
+    /// Binaries of Redis or Valkey for the workloads and the memory usage; the last one also runs with everysec
     #[arg(long, value_delimiter = ',', default_value = "redis-server", env = "QUORATE_TEST_REDIS_SERVER")]
     pub peers: Vec<PathBuf>,
     /// Other quorate binaries, which take the place of the peers in the workloads
@@ -28,7 +28,7 @@ pub struct Options {
     /// Number of planned leadership transfers
     #[arg(long, default_value_t = 20)]
     pub hand_overs: usize,
-    /// Number of keys for the memory usage
+    /// Number of keys or elements for the memory usage
     #[arg(long, default_value_t = 1_000_000)]
     pub memory_keys: u64,
     /// Number of keys for the restart
@@ -93,10 +93,10 @@ pub struct Options {
     pub kvrocks: PathBuf,
     /// Run only these parts: load, memory, restart, checkpoint, slow, eviction, kill, handover; only if listed: change-log, soak, tenants,
     /// neighbours (a part of tenants), placement, shards, sharded-apps (the part of shards that compares four with one), sites,
-    /// scaling, site-types, flash, flash-peak, backups
+    /// scaling, cores, site-types, flash, flash-peak, backups
     #[arg(long, value_delimiter = ',')]
     pub only: Vec<String>,
-    /// Run only the workload with this name, or the memory contents and rows of neighbours, scaling or flash-peak whose name contains it; repeatable
+    /// Run only the workload with this name, or the memory contents and rows of neighbours, scaling, cores or flash-peak whose name contains it; repeatable
     #[arg(long)]
     pub workload: Vec<String>,
     /// Run only one side, redis or ours, for profiling

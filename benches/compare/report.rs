@@ -3,7 +3,6 @@
 use crate::checkpoint::{self, Checkpoints};
 use crate::eviction;
 use crate::failover::Gaps;
-use crate::memory;
 use crate::options::Options;
 use crate::plot;
 use crate::restart::{self, Restart};
@@ -19,13 +18,11 @@ use std::time::{Duration, Instant};
 pub struct Report {
     pub machine: String,
     settings: String,
-    memory_keys: u64,
     restart_keys: u64,
     /// Redis, then ours.
     pub restarts: Vec<Restart>,
     pub load: Vec<Row>,
-    /// Redis, then ours.
-    pub memory: Vec<Vec<memory::Row>>,
+    pub memory: String,
     /// Redis, then ours.
     pub checkpoints: Vec<Checkpoints>,
     checkpoint_keys: u64,
@@ -47,11 +44,10 @@ impl Report {
         Report {
             machine: machine(),
             settings: format!("{binary}, {rounds} rounds of {seconds} s, {keys} keys of 16 bytes, values of 100 bytes"),
-            memory_keys: options.memory_keys,
             restart_keys: options.restart_keys,
             restarts: Vec::new(),
             load: Vec::new(),
-            memory: Vec::new(),
+            memory: String::new(),
             checkpoints: Vec::new(),
             checkpoint_keys: options.checkpoint_keys,
             soak: Vec::new(),
@@ -69,7 +65,7 @@ impl Report {
     pub fn markdown(&self) -> String {
         let mut out = format!("Machine: {}.\nSettings: {}.\n", self.machine, self.settings);
         self.load_table(&mut out);
-        memory::table(&self.memory, self.memory_keys, &mut out);
+        out.push_str(&self.memory);
         restart::table(&self.restarts, self.restart_keys, &mut out);
         checkpoint::table(&self.checkpoints, self.checkpoint_keys, &mut out);
         soak::table(&self.soak, &mut out);

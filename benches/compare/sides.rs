@@ -161,30 +161,23 @@ impl Side {
         }
     }
 
-    /// Memory as the leader reports it, and resident memory of the leader and of one other server.
-    pub fn memory(&mut self) -> Memory {
-        let used = Conn::open(self.leader()).ok().and_then(|mut conn| conn.cmd("INFO memory").ok());
-        let used = used.and_then(|info| info_field(&info.as_text()?, "used_memory"));
-        let (leader, other) = match self {
-            Side::Redis { primary, replicas, .. } => {
-                (primary.process.resident_bytes(), replicas[0].process.resident_bytes())
-            }
+    /// `used_memory` of the leader.
+    pub fn used_memory(&self) -> Option<u64> {
+        let info = Conn::open(self.leader()).ok()?.cmd("INFO memory").ok()?;
+        info_field(&info.as_text()?, "used_memory")
+    }
+
+    /// Resident memory of a follower or replica.
+    pub fn follower_resident_bytes(&mut self) -> u64 {
+        let resident = match self {
+            Side::Redis { replicas, .. } => replicas[0].process.resident_bytes(),
             Side::Ours(cluster) => {
-                let (leader, follower) = (cluster.leader(), cluster.follower());
-                let mut resident = |at: usize| cluster.members[at].process().resident_bytes();
-                (resident(leader), resident(follower))
+                let follower = cluster.follower();
+                cluster.members[follower].process().resident_bytes()
             }
         };
-        Memory { used, leader_resident: leader.unwrap_or(0), other_resident: other.unwrap_or(0) }
+        resident.unwrap_or(0)
     }
-}
-
-/// Bytes of memory at one moment.
-#[derive(Debug, Clone, Copy)]
-pub struct Memory {
-    pub used: Option<u64>,
-    pub leader_resident: u64,
-    pub other_resident: u64,
 }
 
 fn info_field(info: &str, name: &str) -> Option<u64> {
