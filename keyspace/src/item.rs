@@ -8,9 +8,8 @@ mod unloaded;
 
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
-use triomphe::{Arc, ThinArc};
-
 use crate::base::buffer::block_bytes;
+use crate::base::compact_arc::CompactArc;
 use crate::base::error::Corrupt;
 use crate::base::eviction::{Access, Frequency};
 use crate::base::hasher::Hasher;
@@ -29,9 +28,9 @@ use crate::types::value::{Value, ValueRef};
 /// A key and its value.
 ///
 /// The bytes after the metadata are the expiry if the key has one, the length of a long key, the key, and the value unless
-/// it has its own allocation. A small collection is written as the number of its elements, and the bytes that `Packed` names.
+/// it has its own allocation, which is then the box. A small collection is written as the number of its elements, and the bytes that `Packed` names.
 #[derive(Clone)]
-pub struct Item(ThinArc<Fixed, u8>);
+pub struct Item(CompactArc<Fixed, Value>);
 
 /// Every key pays for a larger one.
 const _: () = assert!(size_of::<Item>() == 8);
@@ -40,7 +39,6 @@ const _: () = assert!(size_of::<Item>() == 8);
 #[derive(Default)]
 struct Fixed {
     revision: u64,
-    value: Option<Box<Value>>,
     /// The length of the key or [`LONG_KEY`], [`TIMED`], and above them the [`Access`], which reads change.
     shape: AtomicU32,
     /// The note of the [`Head`]. A small collection has [`PACKED`] and its form in place of the flags.
@@ -112,33 +110,40 @@ impl Item {
 
     /// Stores a key with the parts of the value that follow it inline.
     fn new(head: Head, key: &[u8], value: Option<Box<Value>>, parts: [&[u8]; 2]) -> Self {
-        /// Up to this size, the parts are joined on the stack.
-        const ON_STACK: usize = 256;
-        let end = head.expire_at.to_le_bytes();
-        let (end, expires) = if head.expire_at == NEVER { (&[][..], 0) } else { (&end[..], TIMED) };
-        let shape = AtomicU32::new(head.key_len.min(LONG_KEY) | expires);
-        let (fixed, len) =
-            (Fixed { revision: head.revision, value, shape, note: head.note }, head.key_len.to_le_bytes());
-        let parts = [end, if head.key_len < LONG_KEY { &[] } else { &len }, key, parts[0], parts[1]];
-        if parts.iter().map(|part| part.len()).sum::<usize>() > ON_STACK {
-            return Self(ThinArc::from_header_and_slice(fixed, &parts.concat()));
+        let is_timed = head.expire_at != NEVER;
+        let shape = head.key_len.min(LONG_KEY) | if is_timed { TIMED } else { 0 };
+        let fixed = Fixed { revision: head.revision, shape: AtomicU32::new(shape), note: head.note };
+
+        // Most keys have neither of the two fields before the key, and each piece costs a copy.
+        let is_long_key = head.key_len >= LONG_KEY;
+        if !is_timed && !is_long_key {
+            return Self(CompactArc::new(fixed, value, &[key, parts[0], parts[1]]));
         }
-        let (mut all, mut len) = ([0; ON_STACK], 0);
-        for part in parts {
-            all[len..len + part.len()].copy_from_slice(part);
-            len += part.len();
-        }
-        Self(ThinArc::from_header_and_slice(fixed, &all[..len]))
+
+        let end: &[u8] = if is_timed { &head.expire_at.to_le_bytes() } else { &[] };
+        let key_len: &[u8] = if is_long_key { &head.key_len.to_le_bytes() } else { &[] };
+        Self(CompactArc::new(fixed, value, &[end, key_len, key, parts[0], parts[1]]))
     }
 
     fn fixed(&self) -> &Fixed {
-        &self.0.header.header
+        self.0.header()
+    }
+
+    /// The value, unless it is stored inline.
+    #[inline]
+    fn own_value(&self) -> Option<&Value> {
+        self.0.boxed()
+    }
+
+    /// The value, unless it is stored inline or a view shares the item.
+    fn unshared_value(&mut self) -> Option<&mut Value> {
+        self.0.get_mut()?.boxed?.as_deref_mut()
     }
 
     /// The key, and the bytes after it.
     fn parts(&self) -> (&[u8], &[u8]) {
         let shape = self.fixed().shape.load(Relaxed);
-        let bytes = &self.0.slice[if shape & TIMED == 0 { 0 } else { END_BYTES }..];
+        let bytes = &self.0.bytes()[if shape & TIMED == 0 { 0 } else { END_BYTES }..];
         if shape & LONG_KEY == LONG_KEY
             && let Some((len, bytes)) = bytes.split_first_chunk()
         {
@@ -148,7 +153,7 @@ impl Item {
     }
 
     fn end(&self) -> u64 {
-        let bytes = self.0.slice.first_chunk().filter(|_| self.fixed().is_timed());
+        let bytes = self.0.bytes().first_chunk().filter(|_| self.fixed().is_timed());
         bytes.map_or(NEVER, |bytes| u64::from_le_bytes(*bytes))
     }
 
@@ -187,7 +192,7 @@ impl Item {
     /// When the last of its elements expires. It loads nothing from flash.
     #[inline]
     pub(crate) fn last_element_expiry(&self) -> u64 {
-        self.fixed().value.as_ref().map_or(NEVER, |value| value.last_expiry())
+        self.own_value().map_or(NEVER, Value::last_expiry)
     }
 
     /// When the key or the next of its elements expires.
@@ -244,12 +249,11 @@ impl Item {
 
     /// Its value.
     pub(crate) fn value(&self) -> ValueRef<'_> {
-        let fixed = self.fixed();
-        if let Some(value) = &fixed.value {
+        if let Some(value) = self.own_value() {
             return Value::as_ref(value);
         }
         let bytes = self.parts().1;
-        if !fixed.is_packed() {
+        if !self.fixed().is_packed() {
             return ValueRef::String(Str::Flat(bytes));
         }
         let (mut len, mut bytes) = (usize::from(bytes[0]), &bytes[1..]);
@@ -315,7 +319,7 @@ impl Item {
             let spare = if let Value::String(string) = value { string.spare_bytes() } else { 0 };
             size_of::<Value>() + value.as_ref().memory_bytes() + spare
         };
-        HEAD + self.0.slice.len() + self.fixed().value.as_ref().map_or(0, |value| of_value(value))
+        HEAD + self.0.bytes().len() + self.own_value().map_or(0, of_value)
     }
 
     /// A rougher estimate than [`Item::memory_bytes`], which takes no samples and is cheap enough for every write. It omits
@@ -338,17 +342,16 @@ impl Item {
         const HEAD: usize = 56;
         /// The most that an element of a table takes in addition to its weight.
         const ELEMENT: usize = 48;
-        /// The counter and the length in an item's block, and its share of a leaf.
-        const BLOCK_HEAD: usize = 16 + size_of::<Fixed>();
+        /// An item's share of a leaf.
         const IN_LEAF: usize = 16;
 
         // The expiry does not count towards a quota, so that a tenant without room can set one.
-        let inline = || self.0.slice.len() - if self.fixed().is_timed() { END_BYTES } else { 0 };
+        let inline = || self.0.bytes().len() - if self.fixed().is_timed() { END_BYTES } else { 0 };
         let with_own_blocks = |stored: usize| {
             let footprint = self.memory_bytes();
-            (footprint, stored, footprint - HEAD - self.0.slice.len())
+            (footprint, stored, footprint - HEAD - self.0.bytes().len())
         };
-        let (footprint, stored, of_value) = match self.fixed().value.as_deref() {
+        let (footprint, stored, of_value) = match self.own_value() {
             None if self.fixed().is_packed() => (self.memory_bytes(), self.key().len() + self.value().weight(), 0),
             None => (self.memory_bytes(), inline(), 0),
             Some(Value::Unloaded(value)) => {
@@ -363,7 +366,7 @@ impl Item {
                 let stored = self.key().len() + weight + parts;
                 if let Some(overhead) = own.table_overhead() {
                     let (len, content) = (own.as_ref().len(), size_of::<Value>() + weight + parts);
-                    let footprint = size_of::<Value>() + self.0.slice.len() + weight + len * ELEMENT;
+                    let footprint = size_of::<Value>() + self.0.bytes().len() + weight + len * ELEMENT;
                     match elements {
                         Some(_) => (footprint, stored + len * ELEMENT, content + content / 32 + len * overhead),
                         None => (footprint, stored, content),
@@ -386,7 +389,7 @@ impl Item {
             }
         };
 
-        let heap = block_bytes(BLOCK_HEAD + self.0.slice.len()) + IN_LEAF + of_value;
+        let heap = block_bytes(self.0.allocation().bytes) + IN_LEAF + of_value;
         Sizes { footprint: footprint as u64, stored: (HEAD + stored) as u64, heap: heap as u64, unloaded: 0 }
     }
 
@@ -395,35 +398,41 @@ impl Item {
         if let Some(value) = self.unloaded() {
             return value.stored().dense_bytes;
         }
-        let elements = self.fixed().value.as_deref().and_then(Value::elements);
+        let elements = self.own_value().and_then(Value::elements);
         let bytes = self.as_str().map(Str::len).or(elements.map(|elements| elements.full_weight()));
         self.footprint().max(bytes.unwrap_or(0) as u64)
     }
 
     /// Takes the value out of its own allocation, or copies it if a view shares it. [`Item::store`] puts it back.
     fn take_value(&mut self) -> Option<Box<Value>> {
-        let taken = self.0.with_arc_mut(|arc| Arc::get_mut(arc)?.header_mut().value.take());
-        taken.or_else(|| self.fixed().value.clone())
+        match self.0.get_mut() {
+            Some(unshared) => unshared.boxed?.take(),
+            None => self.own_value().cloned().map(Box::new),
+        }
     }
 
     /// Stores the metadata, and the value that was taken out. Copies the rest if a view shares it, or if it needs another size.
-    fn store(&mut self, head: Head, mut value: Option<Box<Value>>) {
-        let (expires, note) = (head.expire_at != NEVER, head.note | self.form());
-        let in_place = self.0.with_arc_mut(|arc| {
-            let Some(parts) = Arc::get_mut(arc).filter(|parts| parts.header().is_timed() == expires) else {
-                return false;
-            };
-            let fixed = parts.header_mut();
-            (fixed.revision, fixed.note, fixed.value) = (head.revision, note, value.take());
-            if expires {
-                parts.slice_mut()[..END_BYTES].copy_from_slice(&head.expire_at.to_le_bytes());
+    fn store(&mut self, head: Head, value: Option<Box<Value>>) {
+        let is_timed = head.expire_at != NEVER;
+        let note = head.note | self.form();
+
+        if let Some(unshared) = self.0.get_mut()
+            && unshared.header.is_timed() == is_timed
+            && unshared.boxed.is_some() == value.is_some()
+        {
+            unshared.header.revision = head.revision;
+            unshared.header.note = note;
+            if let Some(room) = unshared.boxed {
+                *room = value;
             }
-            true
-        });
-        if !in_place {
-            let (key, bytes) = self.parts();
-            *self = Self::new(Head { note, ..head }, key, value, [bytes, &[]]);
+            if is_timed {
+                unshared.bytes[..END_BYTES].copy_from_slice(&head.expire_at.to_le_bytes());
+            }
+            return;
         }
+
+        let (key, bytes) = self.parts();
+        *self = Self::new(Head { note, ..head }, key, value, [bytes, &[]]);
     }
 
     fn edit_head(&mut self, change: impl FnOnce(&mut Head)) {
@@ -449,23 +458,19 @@ impl Item {
 
     /// Overwrites a string in place, if no view shares it and the length stays. Returns whether it did.
     pub(crate) fn set_in_place(&mut self, head: Head, value: &[u8]) -> bool {
-        let (fixed, expires) = (self.fixed(), head.expire_at != NEVER);
-        let fits = fixed.value.is_none() && !fixed.is_packed() && fixed.is_timed() == expires;
-        if !fits || self.parts().1.len() != value.len() {
-            return false;
+        let is_timed = head.expire_at != NEVER;
+        let is_inline_string = self.own_value().is_none() && !self.fixed().is_packed();
+        let fits = is_inline_string && self.fixed().is_timed() == is_timed && self.parts().1.len() == value.len();
+        let Some(unshared) = self.0.get_mut().filter(|_| fits) else { return false };
+
+        unshared.header.revision = head.revision;
+        unshared.header.note = head.note;
+        if is_timed {
+            unshared.bytes[..END_BYTES].copy_from_slice(&head.expire_at.to_le_bytes());
         }
-        self.0.with_arc_mut(|arc| {
-            let Some(parts) = Arc::get_mut(arc) else { return false };
-            let fixed = parts.header_mut();
-            (fixed.revision, fixed.note) = (head.revision, head.note);
-            let bytes = parts.slice_mut();
-            if expires {
-                bytes[..END_BYTES].copy_from_slice(&head.expire_at.to_le_bytes());
-            }
-            let at = bytes.len() - value.len();
-            bytes[at..].copy_from_slice(value);
-            true
-        })
+        let at = unshared.bytes.len() - value.len();
+        unshared.bytes[at..].copy_from_slice(value);
+        true
     }
 
     /// Changes the value, and stores this head with it.
@@ -523,7 +528,7 @@ impl Item {
     /// The work to free the value; 0 if it is in one piece.
     pub(crate) fn work_to_free(&self) -> usize {
         let of_value = |value: &Value| value.elements().map_or(0, |elements| elements.work_to_free());
-        match self.fixed().value.as_deref() {
+        match self.own_value() {
             None => 0,
             Some(Value::Unloaded(value)) => value.stored().chunks.len() + value.cached().map_or(0, of_value),
             Some(value) => of_value(value),
@@ -532,7 +537,7 @@ impl Item {
 
     /// The elements, if they have chunks of their own. It loads them from flash, unlike [`Keyed::is_split`].
     pub(crate) fn split(&self) -> Option<&dyn Elements> {
-        self.fixed().value.as_ref()?.elements().filter(|elements| elements.is_split())
+        self.own_value()?.elements().filter(|elements| elements.is_split())
     }
 
     /// Adds the parts of a split value that is being loaded. Returns false if parts are missing or belong to another value.
@@ -550,7 +555,7 @@ impl Item {
         let mut head = Head { expire_at, ..self.head() };
         head.key_len = u32::try_from(key.len()).unwrap_or(u32::MAX);
         head.touch(revision, now_ms);
-        let copy = match &self.fixed().value {
+        let copy = match self.own_value() {
             Some(_) if self.unloaded().is_some() => Self::object(head, key, self.value().to_value()),
             Some(value) => Self::object(head, key, Value::clone(value)),
             None => Self::new(Head { note: head.note | self.form(), ..head }, key, None, [self.parts().1, &[]]),
@@ -570,7 +575,7 @@ impl Keyed for Item {
     #[inline]
     fn weight(&self) -> usize {
         let (key, bytes) = self.parts();
-        let value = match self.fixed().value.as_deref() {
+        let value = match self.own_value() {
             Some(value) => value.weight(),
             None if self.fixed().is_packed() => self.value().weight(),
             None => bytes.len(),
@@ -586,10 +591,8 @@ impl Keyed for Item {
         if self.unloaded().is_some() {
             return None;
         }
-        self.0.with_arc_mut(|arc| {
-            let elements = Arc::get_mut(arc)?.header_mut().value.as_mut()?.elements_mut()?;
-            elements.is_split().then(|| elements.take_content())
-        })
+        let elements = self.unshared_value()?.elements_mut()?;
+        elements.is_split().then(|| elements.take_content())
     }
 }
 
@@ -630,8 +633,8 @@ impl Element for Item {
     }
 
     fn touch(&self) -> u8 {
-        let last = self.0.slice.len().saturating_sub(1);
-        [0, 64, 128, 192].iter().filter_map(|at| self.0.slice.get(last.min(*at))).fold(0, |seen, byte| seen ^ byte)
+        let last = self.0.bytes().len().saturating_sub(1);
+        [0, 64, 128, 192].iter().filter_map(|at| self.0.bytes().get(last.min(*at))).fold(0, |seen, byte| seen ^ byte)
     }
 
     fn read(reader: &mut Reader<'_>, hasher: &Hasher) -> Result<(u32, Self), Corrupt> {

@@ -6,6 +6,7 @@ pub mod buckets;
 pub(crate) mod buffer;
 pub(crate) mod ceiling;
 pub mod colocation;
+pub(crate) mod compact_arc;
 pub mod deferred;
 pub(crate) mod dialect;
 pub(crate) mod entry_budget;

@@ -2,37 +2,27 @@
 //!
 //! An item is a single piece. That leaves out a split value, which can have any size; the pass visits its pieces separately.
 
-use triomphe::{Arc, ThinArc};
-
-use super::{Fixed, Item};
+use super::Item;
+use crate::base::compact_arc::CompactArc;
 use crate::base::relocate::{Allocation, Census, Mover, Position, Relocate, each_piece};
 use crate::trie::Keyed;
 
 impl Item {
-    fn is_shared(&self) -> bool {
-        ThinArc::strong_count(&self.0) > 1
-    }
-
-    /// Changes the fixed part in place, unless a view shares it.
-    fn edit_unshared<R>(&mut self, edit: impl FnOnce(&mut Fixed) -> R) -> Option<R> {
-        self.0.with_arc_mut(|arc| Arc::get_mut(arc).map(|parts| edit(parts.header_mut())))
-    }
-
     /// [`Relocate::survey`] for a value that is not stored inline.
     pub(crate) fn survey_value(&self, at: Position, census: &mut Census<'_>) -> Option<Position> {
-        self.fixed().value.as_deref()?.survey(at, census)
+        self.own_value()?.survey(at, census)
     }
 
     /// [`Relocate::relocate`] for such a value.
     pub(crate) fn relocate_value(&mut self, at: Position, mover: &mut Mover<'_>) -> Option<Position> {
-        self.edit_unshared(|fixed| fixed.value.as_deref_mut()?.relocate(at, mover))?
+        self.unshared_value()?.relocate(at, mover)
     }
 }
 
 impl Relocate for Item {
     fn survey(&self, _at: Position, census: &mut Census<'_>) -> Option<Position> {
-        census(Allocation::of_thin_arc(&self.0));
-        census(Allocation::of_boxed(self.fixed().value.as_deref()?));
+        census(self.0.allocation());
+        census(Allocation::of_boxed(self.own_value()?));
         if !self.is_split() {
             each_piece(|at| self.survey_value(at, census));
         }
@@ -40,19 +30,19 @@ impl Relocate for Item {
     }
 
     fn relocate(&mut self, _at: Position, mover: &mut Mover<'_>) -> Option<Position> {
-        if self.is_shared() {
-            return None;
-        }
+        let allocation = self.0.allocation();
+        let unshared = self.0.get_mut()?;
 
         let hits_before = mover.counts.hits;
-        if mover.wants(Allocation::of_thin_arc(&self.0)) {
-            let fixed = self.edit_unshared(std::mem::take)?;
-            self.0 = ThinArc::from_header_and_slice(fixed, &self.0.slice);
-            mover.moved(Allocation::of_thin_arc(&self.0));
+        if mover.wants(allocation) {
+            let fixed = std::mem::take(unshared.header);
+            let value = unshared.boxed.and_then(Option::take);
+            self.0 = CompactArc::new(fixed, value, &[&*unshared.bytes]);
+            mover.moved(self.0.allocation());
         }
 
-        if self.fixed().value.is_some() {
-            self.edit_unshared(|fixed| fixed.value = fixed.value.take().map(|value| mover.boxed(value)));
+        if let Some(room) = self.0.get_mut()?.boxed {
+            *room = room.take().map(|value| mover.boxed(value));
             if !self.is_split() {
                 each_piece(|at| self.relocate_value(at, mover));
             }

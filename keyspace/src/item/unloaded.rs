@@ -17,12 +17,12 @@ impl Item {
     /// The handle of its value, if that is on flash.
     #[inline]
     pub(crate) fn unloaded(&self) -> Option<&Unloaded<Value>> {
-        if let Some(Value::Unloaded(unloaded)) = self.fixed().value.as_deref() { Some(unloaded) } else { None }
+        if let Some(Value::Unloaded(unloaded)) = self.own_value() { Some(unloaded) } else { None }
     }
 
     /// The pages of a split list or stream, unless it is on flash as a whole.
     pub(crate) fn paged(&self) -> Option<&dyn Paged> {
-        self.fixed().value.as_deref().filter(|_| self.unloaded().is_none())?.elements()?.paged()
+        self.own_value().filter(|_| self.unloaded().is_none())?.elements()?.paged()
     }
 
     /// Like [`Self::paged`], but only if some of the pages are on flash.
@@ -45,7 +45,7 @@ impl Item {
 
     /// Whether both are the same allocation.
     pub(crate) fn is(&self, other: &Self) -> bool {
-        std::ptr::eq(self.fixed(), other.fixed())
+        self.0.is(&other.0)
     }
 
     /// What it counts in memory and on flash: [`Item::stored_bytes`] without the gaps of a sparse string.
@@ -57,7 +57,7 @@ impl Item {
 
     #[inline]
     pub(crate) fn gap_bytes(&self) -> u64 {
-        match self.fixed().value.as_deref() {
+        match self.own_value() {
             Some(Value::String(string @ StringValue::Rope(rope))) => {
                 string.as_str().len().min(u32::MAX as usize).saturating_sub(rope.memory_bytes()) as u64
             }
@@ -76,7 +76,7 @@ impl Item {
     /// The item for a scan, which must not fill caches.
     #[inline]
     pub(crate) fn detached(&self) -> Cow<'_, Self> {
-        if self.fixed().value.is_none() { Cow::Borrowed(self) } else { self.detached_value() }
+        if self.own_value().is_none() { Cow::Borrowed(self) } else { self.detached_value() }
     }
 
     fn detached_value(&self) -> Cow<'_, Self> {
@@ -162,6 +162,6 @@ impl Item {
     /// When the next of its elements expires.
     #[inline]
     pub(crate) fn next_element_expiry(&self) -> u64 {
-        self.fixed().value.as_ref().map_or(super::NEVER, |value| value.next_expiry())
+        self.own_value().map_or(super::NEVER, Value::next_expiry)
     }
 }

@@ -90,7 +90,7 @@ impl Collection for ZSet {
     const LEVEL: Level = level::COLLECTIONS;
     const LENGTH_COMMAND: (&'static str, &'static str) = ("zset", "ZCARD");
     /// Each member has its own block, and a place in the order.
-    const TABLE_OVERHEAD: Option<usize> = Some(56);
+    const TABLE_OVERHEAD: Option<usize> = Some(48);
     const FORMS: &'static [u8] = &[PACKED, TABLE];
     const PARTS: &'static [PartReader] = &[PartReader::of::<Vec<Member>>()];
     const RDB_TYPES: &'static [u8] = &[RDB_ZSET, RDB_ZSET_2, RDB_ZIPLIST, RDB_LISTPACK];

@@ -7,9 +7,8 @@ mod relocate;
 
 use std::ops::Range;
 
-use triomphe::ThinArc;
-
 use super::score::{self, Entry, place};
+use crate::base::compact_arc::CompactArc;
 use crate::base::error::Corrupt;
 use crate::base::hasher::Hasher;
 use crate::base::wire::Reader;
@@ -19,15 +18,15 @@ use crate::trie::{FreeInSteps, Keyed, Trie};
 
 /// A member and its score in one allocation.
 #[derive(Clone)]
-pub(crate) struct Member(ThinArc<f64, u8>);
+pub(crate) struct Member(CompactArc<f64>);
 
 impl Member {
     fn new((member, score): Entry<'_>) -> Self {
-        Self(ThinArc::from_header_and_slice(score, member))
+        Self(CompactArc::new(score, None, &[member]))
     }
 
     pub(super) fn entry(&self) -> Entry<'_> {
-        (&self.0.slice, self.0.header.header)
+        (self.0.bytes(), *self.0.header())
     }
 
     fn place(&self) -> (u64, &[u8]) {
@@ -42,11 +41,11 @@ impl Keyed for Member {
     type Summary = ();
 
     fn key(&self) -> &[u8] {
-        &self.0.slice
+        self.0.bytes()
     }
 
     fn weight(&self) -> usize {
-        self.0.slice.len() + MEMBER_HEAD
+        self.0.bytes().len() + MEMBER_HEAD
     }
 }
 
@@ -58,7 +57,7 @@ impl Element for Member {
     }
 
     fn touch(&self) -> u8 {
-        self.0.slice.first().copied().unwrap_or_default()
+        self.0.bytes().first().copied().unwrap_or_default()
     }
 
     fn read(reader: &mut Reader<'_>, hasher: &Hasher) -> Result<(u32, Self), Corrupt> {

@@ -1,7 +1,5 @@
 //! Defragments a large sorted set ([`crate::base::relocate`]): first the trie with the members, and then the order.
 
-use triomphe::ThinArc;
-
 use super::{Member, Ref, Refs, Table};
 use crate::base::relocate::{Allocation, Census, Mover, Position, Relocate};
 use crate::sequence::Sequence;
@@ -9,7 +7,7 @@ use crate::sequence::Sequence;
 /// The positions of the order follow those of the trie.
 const ORDER: Position = 1 << u32::BITS;
 /// The trie and the order each refer to a member. A further reference belongs to a view or to another key.
-const OWN_REFERENCES: usize = 2;
+const OWN_REFERENCES: u32 = 2;
 
 impl Relocate for Table {
     fn survey(&self, at: Position, census: &mut Census<'_>) -> Option<Position> {
@@ -34,7 +32,7 @@ impl Relocate for Table {
 }
 
 fn relocate_member(member: &mut Member, order: &mut Sequence<Refs>, mover: &mut Mover<'_>) {
-    if !mover.wants(Allocation::of_thin_arc(&member.0)) {
+    if !mover.wants(member.0.allocation()) {
         return;
     }
 
@@ -43,23 +41,23 @@ fn relocate_member(member: &mut Member, order: &mut Sequence<Refs>, mover: &mut 
     };
     *member = Member::new(member.entry());
     in_order.member = member.clone();
-    mover.moved(Allocation::of_thin_arc(&member.0));
+    mover.moved(member.0.allocation());
 }
 
 /// The order's reference to a member, unless the member or its page is shared.
 fn unshared_ref<'a>(member: &Member, order: &'a mut Sequence<Refs>) -> Option<&'a mut Ref> {
-    if ThinArc::strong_count(&member.0) > OWN_REFERENCES {
+    if member.0.references() > OWN_REFERENCES {
         return None;
     }
 
     let place = member.place();
     let page = order.unshared_page(place.0, |other| other.precedes(place, true))?;
-    page.0.iter_mut().find(|other| other.member.0.heap_ptr() == member.0.heap_ptr())
+    page.0.iter_mut().find(|other| other.member.0.is(&member.0))
 }
 
 impl Relocate for Member {
     fn survey(&self, _at: Position, census: &mut Census<'_>) -> Option<Position> {
-        census(Allocation::of_thin_arc(&self.0));
+        census(self.0.allocation());
         None
     }
 
