@@ -208,6 +208,20 @@ impl ValueType for Str<'_> {
     }
 }
 
+/// Finds several pieces before it returns the first of them. Each page of a rope has its own allocations, and their cache misses then
+/// overlap.
+fn prefetched<'a>(mut pieces: impl Iterator<Item = &'a [u8]>) -> impl Iterator<Item = &'a [u8]> {
+    const AT_ONCE: usize = 16;
+
+    let next_batch = move || {
+        let batch: [Option<&[u8]>; AT_ONCE] = std::array::from_fn(|_| pieces.next());
+        let first_bytes = batch.iter().flatten().filter_map(|piece| piece.first());
+        std::hint::black_box(first_bytes.fold(0, |seen, byte| seen ^ byte));
+        batch[0].map(|_| batch)
+    };
+    std::iter::from_fn(next_batch).flatten().flatten()
+}
+
 impl ReplyBuf {
     /// Replies with a string.
     pub fn string(&mut self, string: Str<'_>) {
@@ -219,7 +233,7 @@ impl ReplyBuf {
 
     /// Replies with the bytes from `from` to before `to`, which must exist.
     pub fn bulk_of(&mut self, string: Str<'_>, from: usize, to: usize) {
-        self.bulk_pieces(to - from, string.pieces(from, to));
+        self.bulk_pieces(to - from, prefetched(string.pieces(from, to)));
     }
 
     /// Replies with a string, or null.
