@@ -2,8 +2,8 @@
 //! of many clients by shard, and sends them together.
 //!
 //! 1. [`Sharded::add`] makes a [`Plan`] for each pipeline. Usually the pipeline becomes a *job* (`job.rs`), and its commands wait as
-//!    *tickets* in *queues* (`queue.rs`): one for the reads of each shard, and one for its writes.
-//! 2. At the end of a round, [`Sharded::send`] turns each queue that is due into one unit.
+//!    *tickets* in *queues*: one for the reads of each shard, and one for its writes.
+//! 2. At the end of a round, [`Sharded::send`] turns each queue into one unit.
 //! 3. [`Sharded::poll_answers`] drives the units, within the pool's task.
 //! 4. Before the next round, [`Sharded::settle`] hands their replies to the jobs. A job ends when its last ticket returns.
 //!
@@ -17,11 +17,9 @@
 //! read that has run is repeated.
 
 mod job;
-mod queue;
 
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
@@ -36,10 +34,8 @@ use quorate_raft::{BoxFuture, GroupId};
 use quorate_shard::shard::executor::{Executor, Unit};
 use quorate_shard::tenant::Routes;
 use smallvec::SmallVec;
-use tokio::time::{Instant, Sleep, sleep};
 
 use self::job::{Job, Jobs, Shards, Ticket};
-use self::queue::{Forwarded, LONGEST_WAIT, Queue, QueueId, wanted_length};
 use super::conditions::wants_redirects;
 use super::{Bundle, CONNECTION_STEPS, Kind, Parsed, Pipeline, PoolServer, Received, give_back_all, spawn};
 use crate::dispatch::Class;
@@ -52,6 +48,13 @@ const ROUND_UNITS: usize = 16;
 
 /// The slot of each command of a pipeline.
 type Slots = SmallVec<[u16; 16]>;
+
+/// Names a queue. Each shard has one for reads and one for writes.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct QueueId {
+    shard: GroupId,
+    kind: Kind,
+}
 
 /// How a pipeline runs.
 enum Plan {
@@ -78,14 +81,12 @@ struct Answer {
 pub(super) struct Sharded {
     server: Arc<PoolServer>,
     jobs: Jobs,
-    /// Only the queues that have waiting commands or a unit under way.
-    queues: BTreeMap<QueueId, Queue>,
+    /// The commands for the units of this round, in the order of their arrival.
+    queues: BTreeMap<QueueId, Vec<Ticket>>,
     /// The units under way.
     units: FuturesUnordered<BoxFuture<Answer>>,
     /// The answers that are not settled yet.
     answers: Vec<Answer>,
-    /// Runs while a queue is held back, and causes a round even if nothing else happens.
-    timer: Option<Pin<Box<Sleep>>>,
 }
 
 impl Sharded {
@@ -96,7 +97,6 @@ impl Sharded {
             queues: BTreeMap::new(),
             units: FuturesUnordered::new(),
             answers: Vec::new(),
-            timer: None,
         }
     }
 
@@ -182,7 +182,7 @@ impl Sharded {
         job.open_tickets += 1;
 
         let id = QueueId { shard: job.shards[ticket.at], kind: job.kind };
-        self.queues.entry(id).or_default().waiting.push(ticket);
+        self.queues.entry(id).or_default().push(ticket);
     }
 
     /// The shard of a queue, unless its commands need their sessions: for a redirect, or to wait for a leader or for memory.
@@ -197,39 +197,16 @@ impl Sharded {
         Some(shard.clone())
     }
 
-    /// Starts a unit for each queue that is due.
+    /// Starts a unit for each queue.
     pub(super) fn send(&mut self) {
         if self.queues.is_empty() {
             return;
         }
 
-        // If the member lacks CPU time, short queues wait, because fewer and larger units cost less.
-        let now = Instant::now();
-        let is_under_pressure = self.server.primary().group().is_under_pressure();
-        let wanted = if is_under_pressure { wanted_length(&self.queues, &self.jobs, now) } else { 0 };
-
-        let mut due = SmallVec::<[_; 16]>::new();
-        for (id, queue) in self.queues.iter_mut().filter(|(_, queue)| !queue.waiting.is_empty()) {
-            if let Some(tickets) = queue.take_if_due(now, wanted) {
-                due.push((*id, tickets));
-            } else if self.timer.is_none() {
-                self.timer = Some(Box::pin(sleep(LONGEST_WAIT)));
-            }
-        }
-        if due.is_empty() {
-            return;
-        }
-
-        // The tenant may have changed while the commands waited. Without routes, no shard is ready, and all of them go back.
+        // The tenant may have changed since a job has begun. Without routes, no shard is ready, and all commands go back.
         let routes = if self.server.is_usual() { self.server.shared.groups().routes() } else { None };
-        for (id, tickets) in due {
+        while let Some((id, tickets)) = self.queues.pop_first() {
             let shard = routes.as_ref().and_then(|routes| self.ready_shard(routes, id));
-            let is_forwarded = shard.as_ref().is_some_and(|shard| !shard.group().is_leader());
-
-            let queue = self.queues.entry(id).or_default();
-            queue.units += 1;
-            queue.forwarded = is_forwarded.then_some(Forwarded { at: now, commands: tickets.len() });
-
             self.units.push(self.run_unit(id, shard, tickets));
         }
     }
@@ -262,7 +239,7 @@ impl Sharded {
         Some(unit_of(state.proto, state.db, &state.admission(), run))
     }
 
-    /// Drives the units, and collects their answers. Ready if the pool needs a round: to settle answers, or to send a held queue.
+    /// Drives the units, and collects their answers. Ready if the pool needs a round to settle some.
     pub(super) fn poll_answers(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let workers = self.server.shared.long_reads.workers();
         while !self.units.is_empty() {
@@ -276,12 +253,7 @@ impl Sharded {
             self.answers.push(answer);
         }
 
-        let has_timer_ended = self.timer.as_mut().is_some_and(|timer| timer.poll_unpin(cx).is_ready());
-        if has_timer_ended {
-            self.timer = None;
-        }
-
-        if has_timer_ended || !self.answers.is_empty() { Poll::Ready(()) } else { Poll::Pending }
+        if self.answers.is_empty() { Poll::Pending } else { Poll::Ready(()) }
     }
 
     /// Hands the collected answers to their jobs, and replies to the clients of the jobs that end. Returns the steps of sending
@@ -289,25 +261,12 @@ impl Sharded {
     pub(super) fn settle(&mut self) -> u64 {
         let jobs_before = self.jobs.count();
         while let Some(answer) = self.answers.pop() {
-            self.end_unit(answer.queue);
             self.distribute(answer);
         }
 
         // Each job that has ended has made one of a connection's two system calls.
         let ended_jobs = jobs_before - self.jobs.count();
         ended_jobs as u64 * CONNECTION_STEPS / 2
-    }
-
-    /// Notes that a unit of a queue has returned, so that the queue may send the next one.
-    #[inline]
-    fn end_unit(&mut self, id: QueueId) {
-        let queue = self.queues.entry(id).or_default();
-        queue.units -= 1;
-        queue.forwarded = None;
-
-        if queue.units == 0 && queue.waiting.is_empty() {
-            self.queues.remove(&id);
-        }
     }
 
     /// Gives each command of a unit its reply, queues it again, or leaves it to its session.

@@ -172,8 +172,6 @@ impl Job {
 pub(super) struct Jobs {
     by_number: Vec<Option<Job>>,
     free_numbers: Vec<usize>,
-    /// The sum of [`Job::width`].
-    total_width: usize,
 }
 
 impl Jobs {
@@ -183,16 +181,9 @@ impl Jobs {
         self.by_number.len() - self.free_numbers.len()
     }
 
-    /// How many commands all jobs can have under way together.
-    #[inline]
-    pub(super) fn total_width(&self) -> usize {
-        self.total_width
-    }
-
     /// Adds a job, and returns its number.
     #[inline]
     pub(super) fn insert(&mut self, job: Job) -> usize {
-        self.total_width += job.width();
         match self.free_numbers.pop() {
             Some(number) => {
                 self.by_number[number] = Some(job);
@@ -224,7 +215,6 @@ impl Jobs {
         let job = self.by_number[ticket.job].take_if(|job| job.open_tickets == 0)?;
 
         self.free_numbers.push(ticket.job);
-        self.total_width -= job.width();
         Some(job)
     }
 }
