@@ -1,11 +1,8 @@
 //! Runs units that have the commands of several clients. No client may delay the others, so these units wait neither for a lock
 //! nor for a long read. The caller runs their commands separately then.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use quorate_keyspace::Rejection;
-use quorate_keyspace::base::deferred;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
 
 use super::reads::reads_of_bytes;
@@ -23,11 +20,8 @@ impl Executor {
     /// # Errors
     /// If all of them fail.
     pub async fn commit_shared(&self, unit: Unit) -> Result<Bytes, ExecError> {
-        match self.commit_within(Unit { on_lock: OnLock::Reject, ..unit }, Duration::ZERO).await {
-            Ok(mut replies) => {
-                deferred::take(&mut replies);
-                Ok(joined(replies))
-            }
+        match self.commit_bundle(Unit { on_lock: OnLock::Reject, ..unit }).await {
+            Ok(written) => Ok(joined(written.replies)),
             Err(error) if error.is_outdated() || error == ExecError::NotDone(Refusal::Locked) => Ok(Bytes::new()),
             Err(error) if error.is_disk_full() => Ok(Bytes::new()),
             Err(error) => Err(error),

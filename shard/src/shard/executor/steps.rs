@@ -7,6 +7,7 @@ use quorate_raft::Signal;
 use tokio::time::sleep;
 
 use super::lock_queue::BRIEF_WAIT;
+use super::writes::Resend;
 use super::{ExecError, Executor, Unit};
 use crate::shard::calls::PAUSE;
 
@@ -41,7 +42,8 @@ impl Executor {
             }
             _ => self.write_timeout(),
         };
-        let reply = self.commit_within(Unit::of_member(step.encode()).sent_by(client), lock_timeout).await?;
+        let reply =
+            self.commit_with(Unit::of_member(step.encode()).sent_by(client), Resend::Within(lock_timeout)).await?;
         Ok(StepReply::decode(if let [whole] = &reply[..] { whole.clone() } else { reply.concat().into() }))
     }
 

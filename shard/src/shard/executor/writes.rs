@@ -43,29 +43,43 @@ pub struct WriteReplies {
     pub deferred: usize,
 }
 
+impl WriteReplies {
+    /// Takes the number of deferred commands from the end of a unit's replies.
+    fn of(mut replies: Pieces) -> Self {
+        let deferred = deferred::take(&mut replies);
+        Self { replies, deferred }
+    }
+}
+
+/// What happens to a unit that has not run, because its keys are locked or it has exceeded the budget of its entry.
+#[derive(Clone, Copy)]
+pub(super) enum Resend {
+    /// It is sent again: after a lock for at most this time, and after an exceeded budget for [`BUDGET_PATIENCE`].
+    Within(Duration),
+    /// It has the commands of several clients, which must not wait for each other. It fails with [`Refusal::Locked`] in both cases,
+    /// so that the caller runs the commands separately.
+    Never,
+}
+
 impl Executor {
     /// Proposes a unit to this shard, and returns the replies of its commands once it is applied.
     pub fn commit(&self, unit: Unit) -> impl Future<Output = Result<Pieces, ExecError>> {
-        self.commit_within(unit, self.write_timeout())
+        self.commit_with(unit, Resend::Within(self.write_timeout()))
     }
 
     /// Like [`Executor::commit`], for a pipeline of clients' commands, which the shard may end early.
     pub async fn commit_pipeline(&self, unit: Unit) -> Result<WriteReplies, ExecError> {
-        let mut replies = self.commit(unit).await?;
-        let deferred = deferred::take(&mut replies);
-        Ok(WriteReplies { replies, deferred })
+        self.commit(unit).await.map(WriteReplies::of)
     }
 
     /// Like [`Executor::commit_pipeline`], for the commands of several clients, none of which may delay the others. Fails with
     /// [`Refusal::Locked`] instead of sending the unit again.
     pub async fn commit_bundle(&self, unit: Unit) -> Result<WriteReplies, ExecError> {
-        let mut replies = self.commit_within(unit, Duration::ZERO).await?;
-        let deferred = deferred::take(&mut replies);
-        Ok(WriteReplies { replies, deferred })
+        self.commit_with(unit, Resend::Never).await.map(WriteReplies::of)
     }
 
-    /// Like [`Executor::commit`], but sends a unit whose keys are locked again only until `lock_timeout` has passed.
-    pub(super) async fn commit_within(&self, unit: Unit, lock_timeout: Duration) -> Result<Pieces, ExecError> {
+    /// Like [`Executor::commit`], with the caller's rule for a unit that has not run.
+    pub(super) async fn commit_with(&self, unit: Unit, resend: Resend) -> Result<Pieces, ExecError> {
         let began = Instant::now();
         let mut deadline = self.begin()?;
         let origin = self.origin_of(&unit);
@@ -93,8 +107,7 @@ impl Executor {
 
             // The budget of an entry is small while many others are in flight. The replies to other kinds of units may end in any byte.
             if is_commands(&unit.bytes.first) && deferred::take_over_budget(&mut replies) {
-                // A shared unit must not wait. Like after a lock, its caller runs the commands separately.
-                if lock_timeout.is_zero() {
+                if matches!(resend, Resend::Never) {
                     return Err(Rejection::Locked.into());
                 }
                 // A full member would not admit the unit again.
@@ -107,6 +120,10 @@ impl Executor {
 
             // A shard that cannot run the unit sends a rejection in place of the replies.
             let Some(rejection) = Rejection::of_pieces(&replies) else { return Ok(replies) };
+            let lock_timeout = match resend {
+                Resend::Within(timeout) => timeout,
+                Resend::Never => Duration::ZERO,
+            };
             Box::pin(self.wait_after(rejection, unlocks, began + lock_timeout, lock_timeout)).await?;
 
             // The leader has answered, and may let the next attempt wait in its queue. So that attempt gets a new deadline.
