@@ -74,7 +74,9 @@ pub(in crate::backup) fn read_tenants<S, E: From<FileError>>(
     let mut content = unpack(path, &mut stored)?;
     let reader = Reader::open(BufReader::with_capacity(1 << 20, &mut content as &mut dyn Read)).map_err(broken)?;
 
-    let (mut shards, mut first, mut wants) = (Vec::new(), None, false);
+    let mut shards = Vec::new();
+    let mut first = None;
+    let mut wants = false;
     let facts = read_files(
         reader,
         |source| broken(source).into(),
@@ -158,7 +160,9 @@ pub(super) fn read_files<R: Read, E>(
         is_last: tenants.get(next).is_none_or(|next| next.shard_of.is_none()),
     };
     read(&mut reader, listed(None, 0))?;
-    let (mut all, mut rest, mut name) = (facts(&reader), tenants.iter().zip(1..), None);
+    let mut all = facts(&reader);
+    let mut rest = tenants.iter().zip(1..);
+    let mut name = None;
     loop {
         match (reader.next_file().map_err(&broken)?, rest.next()) {
             (false, None) => return Ok(Facts { bytes: reader.position(), ..all }),

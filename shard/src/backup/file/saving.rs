@@ -269,14 +269,15 @@ mod tests {
     fn a_saved_backup_can_be_loaded() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("b");
-        let mut told = (0, 0, 0);
-        let saved = save(&path, source(5000).into_read(), |chunks, of, bytes| told = (chunks, of, bytes)).unwrap();
+        let mut is_complete = false;
+        let saved = save(&path, source(5000).into_read(), |chunks, of, _| is_complete = chunks == of).unwrap();
+        assert!(is_complete, "the last report of progress has all chunks");
         assert!(!path.exists(), "it has its name only after it was loaded");
         let facts = verify(&saved.part).unwrap();
         assert_eq!(&facts, saved.facts());
         assert_eq!((facts.keys, facts.databases.as_slice()), (5000, &[2500, 2500, 0, 0][..]));
         assert_eq!((facts.index, facts.term, facts.member), (9, 4, 2));
-        assert_eq!((told.0, facts.bytes), (told.1, fs::metadata(&saved.part).unwrap().len()));
+        assert_eq!(facts.bytes, fs::metadata(&saved.part).unwrap().len());
         drop(saved);
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0, "nothing is left of what was not loaded");
     }
