@@ -15,6 +15,7 @@ use crate::inventory::{OpenTenant, open_tenants};
 use crate::largest::largest_keys;
 use crate::load::{Load, used_buckets};
 use crate::tenant_events::TenantEvents;
+use crate::threads::Saturation;
 
 const SLOW_COMMANDS: usize = 10;
 const USERS: usize = 50;
@@ -24,6 +25,7 @@ const USERS: usize = 50;
 pub(crate) struct Activity {
     pub(crate) load: Load,
     pub(crate) tenant_events: TenantEvents,
+    pub(crate) saturation: Saturation,
 }
 
 /// The newest slow commands of these tenants.

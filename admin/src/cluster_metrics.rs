@@ -110,6 +110,7 @@ impl AdminService {
         tenant_metrics(page, &tenants);
         crate::flash::metrics(page, member, &tenants);
         crate::repairs::metrics(page, member);
+        crate::threads::metrics(page, meta.node(), &tenants);
         certificate_metrics(page, member);
 
         let (leads, mut shards) = (meta.group().is_leader(), Vec::new());

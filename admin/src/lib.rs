@@ -31,6 +31,7 @@ mod site;
 pub mod skip;
 pub mod summary;
 mod tenant_events;
+mod threads;
 
 pub use backend::{Backend, LiveBackend, Local};
 #[doc(hidden)]

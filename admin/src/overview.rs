@@ -33,7 +33,12 @@ impl AdminService {
     pub async fn record_activity(&self) {
         let Ok(Cluster { member, .. }) = self.cluster() else { return };
         let Some(meta) = member.meta() else { return };
-        tokio::join!(self.activity.load.sample(member), self.activity.tenant_events.follow(member, meta));
+        let activity = &self.activity;
+        tokio::join!(
+            activity.load.sample(member),
+            activity.tenant_events.follow(member, meta),
+            activity.saturation.sample(member)
+        );
     }
 
     /// `GET /v1/overview`.

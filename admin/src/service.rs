@@ -449,6 +449,7 @@ impl AdminService {
                 .chain(self.cluster.iter().flat_map(|cluster| cluster.member.peer_capacity_warnings()))
                 .chain(status.disk_hangs.map(disk_hangs))
                 .chain(self.cluster.iter().filter_map(|cluster| flash::warning(&cluster.member)))
+                .chain(self.activity.saturation.advice())
                 .chain(mixed_sync_policies(&profiles))
                 .chain(self.cluster.iter().flat_map(|cluster| cluster.limit_warnings(&profiles)))
                 .collect(),

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::inventory::open_tenants;
 pub use crate::repairs::REPAIR_WARNING;
 use crate::service::AdminService;
+pub use crate::threads::SHARD_ADVICE;
 use quorate_cluster::api::{ShardView, ShardsView, TenantView};
 
 /// A tenant that cannot evict is in trouble above this percentage of its quota.

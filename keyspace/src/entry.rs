@@ -9,7 +9,7 @@ mod disk_use;
 use bytes::{BufMut, Bytes, BytesMut};
 
 pub(crate) use self::decoding::{Commands, Entry, KeyList, NO_COMMAND, Unit, open_commands};
-pub use self::decoding::{adoptions_of, has_steps, is_definition, is_step, without_unit};
+pub use self::decoding::{adoptions_of, has_steps, is_commands, is_definition, is_step, without_unit};
 pub use self::disk_use::DiskUse;
 use crate::base::admission::Admission;
 use crate::base::ceiling::Ceiling;
@@ -208,11 +208,6 @@ pub struct Origin {
     pub once: Option<(u64, u64)>,
     /// The client, if the changes that the unit makes have to name it: see [`Effect::Changed`](crate::Effect::Changed).
     pub client: Option<u64>,
-}
-
-/// Whether a unit is a pipeline or a transaction. Only the replies to these may have a [trailer](crate::base::deferred).
-pub fn is_commands(unit: &[u8]) -> bool {
-    matches!(unit.first(), Some(&(BATCH | TRANSACTION)))
 }
 
 impl Origin {

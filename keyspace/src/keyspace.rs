@@ -61,6 +61,8 @@ pub struct Keyspace {
     known_level: Level,
     /// The unused part of the last entry's reply buffer. The next entry continues in it, which saves an allocation.
     replies: BytesMut,
+    /// See [`Keyspace::set_room_for_reads`].
+    room_for_reads: u64,
 }
 
 /// Lets the caller free the keys and expiry indexes of a discarded keyspace on another thread.
@@ -90,7 +92,7 @@ impl Keyspace {
 
     /// Restores the state of a view. Visits all keys to index their expiries, so do not call it under a contended lock.
     pub fn from_view(view: &View) -> Self {
-        Self { state: KeyspaceState::of(view), known_level: level::LEVEL, replies: BytesMut::new() }
+        Self { state: KeyspaceState::of(view), known_level: level::LEVEL, replies: BytesMut::new(), room_for_reads: 0 }
     }
 
     /// A consistent, immutable view of everything, created in about a microsecond. It shares its data with the keyspace, which copies a

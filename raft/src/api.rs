@@ -60,7 +60,8 @@ impl ApplyError {
 /// The replicated state of a group.
 ///
 /// Contract: `apply` is deterministic. Equal entries in the same order produce the same state on every member, with
-/// or without `want_replies`. `apply`, `apply_quickly`, `view` and `install` are called by one task, one at a time.
+/// or without `want_replies`. `apply`, `apply_quickly`, `view` and `install` are called one at a time, but not always on
+/// the same thread.
 pub trait StateMachine: Send + Sync + 'static {
     /// Appends to `out` one entry with these units. Called on the leader only. This may read the clock and draw random
     /// numbers, and writes them into the entry.
@@ -88,7 +89,7 @@ pub trait StateMachine: Send + Sync + 'static {
     }
 
     /// Returns what has to happen before an entry can be applied, if it needs data from elsewhere. The group waits for it as long as
-    /// it takes, but not while it opens.
+    /// it takes, but not while it opens. The future may be dropped without a poll.
     fn prepare(&self, _entry: &Bytes) -> Option<BoxFuture<()>> {
         None
     }
@@ -353,6 +354,7 @@ pub trait Service: Send + Sync + 'static {
     fn call(&self, from: MemberId, body: Bytes) -> BoxFuture<Pieces>;
 
     /// Whether a call takes so little work that the consensus thread may answer it. That saves two changes of threads.
+    /// A member whose apply threads are active does not ask.
     fn is_light(&self, _body: &[u8]) -> bool {
         false
     }

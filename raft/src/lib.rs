@@ -14,6 +14,7 @@
 //! them together.
 
 mod api;
+mod apply_threads;
 mod backoff;
 mod chain;
 mod clock;
@@ -47,6 +48,7 @@ pub use api::{
     ApplyError, Arrival, BoxFuture, Change, CheckpointFiles, MemoryLimit, Pieces, READ_AHEAD_CHUNKS, Relief,
     Repairable, Residency, Restore, Service, ServiceId, Staging, StateMachine, View,
 };
+pub use apply_threads::{Activation, ApplyThreads};
 pub use backoff::Backoff;
 pub use chain::Chain;
 pub use clock::GroupClock;
@@ -67,7 +69,7 @@ pub use placement::{Placement, ReplicaId};
 pub use quorate_storage::histogram::{Histogram, HistogramSnapshot};
 #[cfg(not(madsim))]
 pub use runtime::lower_priority;
-pub use runtime::{Spawner, blocking, spawn};
+pub use runtime::{Spawner, ThreadLoad, blocking, spawn};
 #[cfg(madsim)]
 pub use runtime::{delay_blocking_work, run_openrafts_suite, set_clock_rate, unless_unwound};
 pub use signal::Signal;

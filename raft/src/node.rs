@@ -14,6 +14,7 @@ use quorate_storage::space::{Borrower, Loan, Reserve};
 use quorate_storage::wal::{SyncPolicy, Wal, WalError, WalStats};
 
 use crate::api::{Pieces, Service, ServiceId, StateMachine};
+use crate::apply_threads::ApplyThreads;
 use crate::chain::Chain;
 use crate::config::{ClientAddress, Dependent, NodeConfig, Start};
 use crate::consensus::disk_watch::{self, DiskWatch};
@@ -28,7 +29,7 @@ use crate::group::state::GroupState;
 use crate::group::{Group, clocks};
 use crate::offline::{NewGroup, chunks_of, write_group};
 use crate::placement::ReplicaId;
-use crate::runtime::{self, Instant, Spawner, spawn};
+use crate::runtime::{self, Instant, Spawner, ThreadLoad, spawn};
 use crate::services::{self, service_fn};
 use crate::transport::{Directory, Security, Transport};
 use crate::types::{GroupId, Member, MemberId};
@@ -288,7 +289,9 @@ impl Node {
         let (stand_back, events) = (handle.stand_back.clone(), handle.events.clone());
         let (promises, disk, log) = (node.promises.clone(), node.disk.clone(), node.wal.group(id.key()));
         let pressure = if handle.is_dependent() { handle.siblings.pressure.clone() } else { Arc::default() };
-        let host = Host { is_dependent: handle.is_dependent(), stand_back, events, promises, pressure, disk };
+        let apply_threads = self.apply_threads().clone();
+        let host =
+            Host { is_dependent: handle.is_dependent(), stand_back, events, promises, pressure, disk, apply_threads };
         Consensus::open(host, machine, config, log, checkpoints, &node.transport).await
     }
 
@@ -354,6 +357,21 @@ impl Node {
     /// Returns the counters of the log.
     pub fn wal_stats(&self) -> WalStats {
         self.inner.wal.stats()
+    }
+
+    /// Returns the threads that apply entries beside consensus.
+    pub fn apply_threads(&self) -> &Arc<ApplyThreads> {
+        self.inner.transport.apply_threads()
+    }
+
+    /// Returns the load of the runtime on which consensus runs.
+    pub fn consensus_load(&self) -> ThreadLoad {
+        self.inner.consensus.load()
+    }
+
+    /// Returns the load of the thread that writes the log. That includes its waits for the disk.
+    pub fn log_load(&self) -> ThreadLoad {
+        ThreadLoad::new(1, self.inner.wal.busy_time())
     }
 
     /// Returns the number that all files of this log contain, and no files of another log.

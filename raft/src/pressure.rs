@@ -94,11 +94,20 @@ impl EntryInterval {
         self.commit_us.store(sum_us / AVERAGED_COMMITS, Relaxed);
     }
 
+    /// If most entries have a single unit, there is probably one client. Waiting would slow it, and enlarge no message.
+    fn has_several_senders(&self) -> bool {
+        self.had_several_units.load(Relaxed).count_ones() >= u8::BITS / 2
+    }
+
+    /// Returns the time in which the group's entries follow each other without any pacing: that of a commit, because its senders wait
+    /// for that. Zero for a single client.
+    pub(crate) fn unpaced(&self) -> Duration {
+        if self.has_several_senders() { Duration::from_micros(self.commit_us.load(Relaxed)) } else { Duration::ZERO }
+    }
+
     /// Returns how long the next entry should wait after the last one. Zero without pressure.
     pub(crate) fn get(&self) -> Duration {
-        // If most entries have a single unit, there is probably one client. Waiting would slow it, and enlarge no entry.
-        let has_several_senders = self.had_several_units.load(Relaxed).count_ones() >= u8::BITS / 2;
-        if !has_several_senders {
+        if !self.has_several_senders() {
             return Duration::ZERO;
         }
 
@@ -133,8 +142,9 @@ mod tests {
         assert_eq!(after(200, 10, 50_000), LONGEST_INTERVAL);
 
         send(1);
-        assert!(interval.get().is_zero(), "one sender");
+        assert!(interval.get().is_zero() && interval.unpaced().is_zero(), "one sender");
         send(10);
         assert!(after(40, 1, 50_000).is_zero(), "two seconds without pressure");
+        assert!(interval.unpaced() > LONGEST_INTERVAL / 2, "commits are still slow");
     }
 }

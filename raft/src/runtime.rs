@@ -149,6 +149,36 @@ impl Spawner {
         #[cfg(not(madsim))]
         self.handle.spawn(task.boxed())
     }
+
+    /// Returns the load of that runtime's threads, without those for blocking work.
+    #[cfg(not(madsim))]
+    pub fn load(&self) -> ThreadLoad {
+        let metrics = self.handle.metrics();
+        let threads = metrics.num_workers();
+        ThreadLoad::new(threads, (0..threads).map(|worker| metrics.worker_total_busy_duration(worker)).sum())
+    }
+
+    /// In the simulator, tasks take no time.
+    #[cfg(madsim)]
+    pub fn load(&self) -> ThreadLoad {
+        ThreadLoad::new(1, Duration::ZERO)
+    }
+}
+
+/// How busy the threads of one kind are.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct ThreadLoad {
+    /// The greatest number of threads.
+    pub threads: usize,
+    /// The time for which they had work, added up since the start. That includes waits for a processor.
+    pub busy: Duration,
+}
+
+impl ThreadLoad {
+    pub(crate) fn new(threads: usize, busy: Duration) -> Self {
+        Self { threads, busy }
+    }
 }
 
 /// Runs work that blocks (disk, large encodings) on another thread.

@@ -50,7 +50,9 @@ impl Status {
         let totals = of_cluster.map(Summary::totals).unwrap_or_default();
         let repairs = summary.as_ref().map(Summary::repairs).unwrap_or_default();
         let backups = of_cluster.map(|summary| summary.backup_problems(status.id)).unwrap_or_default();
-        let lines = totals + &repairs + &backups + &summary.as_ref().map(Summary::troubles).unwrap_or_default();
+        let advice = of_cluster.map(|summary| summary.shard_advice(status.id)).unwrap_or_default();
+        let lines =
+            totals + &repairs + &backups + &advice + &summary.as_ref().map(Summary::troubles).unwrap_or_default();
         if !lines.is_empty() {
             println!("{lines}");
         }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_admin::summary::{ClusterView, REPAIR_WARNING, TroubleView};
+use quorate_admin::summary::{ClusterView, REPAIR_WARNING, SHARD_ADVICE, TroubleView};
 use quorate_cluster::api::{MembersView, ShardsView, StatusView};
 use quorate_common::metrics::backups::BACKUP_WARNING;
 use serde::Deserialize;
@@ -84,6 +84,17 @@ impl Summary {
         for Report { status } in self.reports.iter().filter(|report| report.status.id != asked) {
             for problem in status.warnings.iter().filter_map(|warning| warning.strip_prefix(BACKUP_WARNING)) {
                 lines += &format!("  BACKUPS     member {}: {problem}\n", status.id);
+            }
+        }
+        lines
+    }
+
+    /// One line for each saturated shard whose leader is not `asked`, whose own warnings are shown anyway.
+    pub(super) fn shard_advice(&self, asked: u64) -> String {
+        let mut lines = String::new();
+        for Report { status } in self.reports.iter().filter(|report| report.status.id != asked) {
+            for advice in status.warnings.iter().filter(|warning| warning.starts_with(SHARD_ADVICE)) {
+                lines += &format!("  WARNING     member {}: {advice}\n", status.id);
             }
         }
         lines

@@ -158,6 +158,10 @@ impl MemberEnvironment for Process {
         super::watchdog::start(skips, timeout)
     }
 
+    fn up(&self, node: &Node, _group: &Group) {
+        super::threads::include_in_purges(node.apply_threads());
+    }
+
     fn start_cluster_backups(&self, _executor: &Executor, default: &Arc<Tenant>) {
         quorate_shard::backup::schedule::start_for_cluster(default);
     }

@@ -130,6 +130,7 @@ impl Bound {
         }
         let node = self.open_node(&found, opening.skips.clone(), environment).await?;
         node.keep_reserve(self.reserve.clone());
+        self.configure_apply_threads(&node);
         let flash = self.member.flash.clone();
         node.watch_file(move || flash.pending_transfer());
         let headroom = self.member.metrics.local.headroom().clone();
@@ -229,6 +230,14 @@ impl Bound {
         let progress = self.default.progress.clone();
         let config = NodeConfig { skips, progress, ..node_config(&self.member, found, environment) };
         Ok(Task::on(&environment.consensus(), environment.open(config)).opened().await??)
+    }
+
+    /// Makes the apply threads follow their settings.
+    fn configure_apply_threads(&self, node: &Node) {
+        let threads = node.apply_threads().clone();
+        self.member.settings.follow(&[Id::ApplyThreads, Id::ApplyThreadsAlwaysActive], move |settings| {
+            threads.configure(settings.apply_threads(), settings.apply_activation());
+        });
     }
 
     /// Starts the tasks that the process has once.

@@ -6,9 +6,10 @@
 //!
 //! A session with long work continues on a thread of its tenant (`common/src/offload.rs`).
 //!
-//! Consensus also answers the light requests of pools, whose hand-over would cost it more. It applies only short entries itself.
-//! Large entries are built and read on other threads
-//! (`runtime::copying`). Long messages between members travel in fragments, with heartbeats between them (`raft/src/transport/lanes.rs`).
+//! Consensus also applies short entries, and answers the light requests of pools, because a hand-over would cost more. A busy member with
+//! more than two cores moves both away: entries to the apply threads (`raft/src/apply_threads.rs`), and requests to the IO threads.
+//!
+//! Large entries are built and read on other threads (`runtime::copying`). Long messages between members travel in fragments, with heartbeats between them (`raft/src/transport/lanes.rs`).
 
 mod purge;
 
@@ -21,6 +22,8 @@ use quorate_common::background::KEEP_ALIVE;
 use quorate_raft::Spawner;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Notify;
+
+pub(super) use self::purge::include_in_purges;
 
 /// How long the process waits at its end for a task in a blocking call.
 const TIMEOUT: Duration = Duration::from_millis(200);

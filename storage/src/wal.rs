@@ -401,4 +401,10 @@ impl Wal {
             ..stats
         }
     }
+
+    /// The time that the log's thread has spent on batches, including its waits for the disk.
+    #[must_use]
+    pub fn busy_time(&self) -> Duration {
+        Duration::from_nanos(self.handle.shared.counters.busy_ns.load(Relaxed))
+    }
 }

@@ -70,7 +70,7 @@ pub const CRATES: &[Crate] = &[
         root: "raft/src/lib.rs",
         crates: &["quorate_storage"],
         layers: &[
-            "api backoff chain clock config counters error events gather integrity placement pressure runtime signal skips stream throttle types unauthenticated",
+            "api apply_threads backoff chain clock config counters error events gather integrity placement pressure runtime signal skips stream throttle types unauthenticated",
             "codec services",
             "transport",
             "consensus",
@@ -185,7 +185,7 @@ pub const CRATES: &[Crate] = &[
         ],
         layers: &[
             "inventory tenant_events",
-            "flash largest load repairs",
+            "flash largest load repairs threads",
             "activity link metrics site skip",
             "backend local",
             "service",

@@ -10,6 +10,7 @@
 mod accepted;
 mod change;
 mod check;
+mod cores;
 mod file;
 mod load;
 #[cfg(test)]
@@ -26,6 +27,7 @@ mod typed;
 
 pub(crate) use change::EVENTS;
 pub use change::{Change, SetError};
+pub use cores::usable_cores;
 pub use file::FileError;
 pub(crate) use file::wide_encoding;
 pub use load::{LoadError, read_secret};

@@ -316,6 +316,11 @@ settings! {
     ["Process"]
     IoThreads "io-threads", Kind::Int(0, 256), "0", FIXED,
         "Number of threads that serve clients and peers; 0: the number of cores minus one";
+    ApplyThreads "apply-threads", Kind::Int(-1, 64), "-1", NONE,
+        "Maximum number of threads that apply the writes of different shards and tenants while the member is busy; \
+         -1: the number of cores minus two";
+    ApplyThreadsAlwaysActive "apply-threads-always-active", Kind::Bool, "no", NONE,
+        "For tests and benchmarks: use the apply threads on an idle member too";
     ShutdownTimeout "shutdown-timeout", Kind::Int(0, INT_MAX), "10", SECONDS,
         "Seconds that clients have to move to other members after a signal; the whole stop takes at most twice as long";
 

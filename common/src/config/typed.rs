@@ -3,7 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_raft::Activation;
+
 use super::check::{is_loopback, is_wildcard};
+use super::cores::{apply_threads_for, io_threads_for, usable_cores};
 use super::settings::Settings;
 use super::shapes::{self, BufferLimit};
 use super::table::Id;
@@ -663,9 +666,19 @@ impl Settings {
     /// `io-threads`, or one thread per core except the core that consensus needs.
     pub fn io_threads(&self) -> usize {
         match self.size(Id::IoThreads) {
-            0 => std::thread::available_parallelism().map_or(1, |cores| (cores.get() - 1).max(1)),
+            0 => io_threads_for(usable_cores()),
             threads => threads,
         }
+    }
+
+    /// `apply-threads`, or the number that suits the cores.
+    pub fn apply_threads(&self) -> usize {
+        usize::try_from(self.number(Id::ApplyThreads)).unwrap_or_else(|_| apply_threads_for(usable_cores()))
+    }
+
+    /// `apply-threads-always-active`.
+    pub fn apply_activation(&self) -> Activation {
+        if self.yes(Id::ApplyThreadsAlwaysActive) { Activation::Always } else { Activation::UnderLoad }
     }
 
     /// The longest time for which this member may miss a change that concerns cached values or users. An election usually ends

@@ -71,6 +71,11 @@ fn step_in(unit: &[u8]) -> Option<Reader<'_>> {
     (reader.u8().ok()? == STEP).then_some(reader)
 }
 
+/// Whether a unit is a pipeline or a transaction. Only the replies to these may have a [trailer](crate::base::deferred).
+pub fn is_commands(unit: &[u8]) -> bool {
+    matches!(unit.first(), Some(&(BATCH | TRANSACTION)))
+}
+
 /// Whether a unit is a [step](Step).
 pub fn is_step(unit: &[u8]) -> bool {
     step_in(unit).is_some()

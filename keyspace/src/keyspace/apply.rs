@@ -49,8 +49,6 @@ pub struct ApplyOptions<'a> {
     pub replies: bool,
     /// Which effects to collect, such as keyspace events and changed keys.
     pub effects: Interests,
-    /// The memory that this member can spare for the replies of reads. They get the entry's budget, if that is more.
-    pub room_for_reads: u64,
     /// Whether to roll back units that panic. That costs a view per unit, so a running member asks for it only after a panic.
     pub guard: bool,
     /// The incarnation of this member. The effects contain the outcomes of the blocking calls that it owns.
@@ -107,6 +105,12 @@ impl Keyspace {
         self.apply_with(entry, ApplyOptions { replies, ..ApplyOptions::default() }).map(|applied| applied.replies)
     }
 
+    /// Sets the memory that this member can spare for the replies of the reads in each later entry. They get the entry's budget, if
+    /// that is more.
+    pub fn set_room_for_reads(&mut self, bytes: u64) {
+        self.room_for_reads = bytes;
+    }
+
     /// Applies a log entry. An error means that the bytes are damaged, and the member must stop.
     ///
     /// # Panics
@@ -118,6 +122,7 @@ impl Keyspace {
 
         let entry_bytes = entry.len();
         let entry = Entry::open(entry, self.known_level)?;
+        self.state.entry_budget = EntryBudget::new(entry.budget, entry_bytes, self.room_for_reads);
         let mut run = EntryRun::begin(&mut self.state, entry, entry_bytes, options, take(&mut self.replies));
 
         for position in 0.. {
@@ -172,7 +177,6 @@ impl<'a, 'e> EntryRun<'a, 'e> {
         // The *room* is the free space below the ceiling. All shards of a tenant may see the same room at once, and could fill it several
         // times over. So each shard takes only a share, which grows with its number of buckets.
         state.room = Room::default();
-        state.entry_budget = EntryBudget::new(entry.budget, entry_bytes, options.room_for_reads);
         let buckets_of_share = state.layout.buckets;
         state.withhold_room(entry.ceiling, entry_bytes);
 

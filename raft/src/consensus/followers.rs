@@ -70,7 +70,8 @@ struct NeededLog {
 /// The members that this member replicates to.
 #[derive(Default)]
 pub(crate) struct Followers {
-    /// The last request lacked the commit of entries that the leader had yet to apply.
+    /// A request to some follower has lacked the commit of entries that the leader had yet to apply. The streams only set this, because
+    /// one does not know what the others have sent. The group's watch clears it, and sends heartbeats.
     pub(crate) lack_commit: AtomicBool,
     matched: Mutex<BTreeMap<MemberId, Matched>>,
     disks: Mutex<BTreeMap<MemberId, DiskReport>>,

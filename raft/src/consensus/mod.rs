@@ -51,6 +51,7 @@ use quorate_storage::wal::GroupLog;
 use tokio::sync::broadcast;
 
 use crate::api::StateMachine;
+use crate::apply_threads::ApplyThreads;
 use crate::codec::manifest::decode_manifest;
 use crate::config::{Heartbeats, NodeConfig, RaftTimings};
 use crate::consensus::activity::Activity;
@@ -113,12 +114,13 @@ pub(crate) struct Host {
     pub(crate) promises: Arc<Promises>,
     pub(crate) pressure: Arc<Pressure>,
     pub(crate) disk: Arc<DiskWatch>,
+    pub(crate) apply_threads: Arc<ApplyThreads>,
 }
 
 impl Consensus {
     /// Recovers a replica from its checkpoint and its log, and starts openraft.
     pub(crate) async fn open(
-        Host { is_dependent, stand_back, events, promises, pressure, disk }: Host,
+        Host { is_dependent, stand_back, events, promises, pressure, disk, apply_threads }: Host,
         machine: Arc<dyn StateMachine>,
         config: &NodeConfig,
         log: GroupLog,
@@ -142,6 +144,7 @@ impl Consensus {
         let recovered = runtime::blocking(move || recovery.run()).await;
         let adapter = recovered.map_err(|e| NodeError::Storage(format!("group {group} can't be recovered: {e}")))??;
         skips.into_iter().for_each(|skips| adapter.report_to(skips));
+        adapter.offload_to(apply_threads);
         let begun = Marker::begun(config.disk.clone(), &config.dir, group);
         let damaged = Marker::damaged(config.disk.clone(), &config.dir, group);
 

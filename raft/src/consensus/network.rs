@@ -88,9 +88,15 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    /// Zero for a member whose clients wait for it to apply entries.
+    /// The time between entries, by which the pauses of a member's stream grow (`paced_input.rs`). Zero for a member whose clients wait
+    /// for it to apply entries.
     fn interval_for(&self, member: MemberId) -> Duration {
-        let interval = self.interval.get();
+        // Beside apply threads, the consensus thread limits the writes of all groups, and most of its work is for messages.
+        let mut interval = self.interval.get();
+        if self.transport.apply_threads().are_active() {
+            interval = interval.max(self.interval.unpaced());
+        }
+
         if interval.is_zero() || self.followers.has_served_within(member, CLIENTS_STAY) {
             Duration::ZERO
         } else {
@@ -199,10 +205,9 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendStream<S>
         // Invariant: a follower never applies an entry before the leader. Otherwise a client that has seen its effect on
         // the follower could miss it in the next read, which the leader serves. The next message reports the rest.
         let applied = self.network.machine.last_applied();
-        self.network
-            .followers
-            .lack_commit
-            .store(applied < request.leader_commit && request.entries.is_empty(), Relaxed);
+        if applied < request.leader_commit && request.entries.is_empty() {
+            self.network.followers.lack_commit.store(true, Relaxed);
+        }
         request.leader_commit = request.leader_commit.min(applied);
         let bytes = request.entries.iter().map(payload_bytes).sum();
         let began = Instant::now();

@@ -10,6 +10,7 @@
 //! |---|---|
 //! | `load.rs` | loads the last checkpoint at the start, and reports the progress of the log's replay |
 //! | `apply.rs` | applies one entry |
+//! | `offload.rs` | hands series of entries to an apply thread, on a busy member |
 //! | `install.rs` | replaces the state with a snapshot of the leader |
 //! | `damage.rs` | *passes over* entries while the state is damaged, which advances only the position; installs a repair |
 //!
@@ -20,19 +21,21 @@ mod apply;
 mod damage;
 mod install;
 mod load;
+mod offload;
 
 use std::io;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt};
 use openraft::OptionalSend;
-use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
+use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use parking_lot::Mutex;
 
 use self::load::Replay;
 use crate::api::{MemoryLimit, StateMachine, View};
+use crate::apply_threads::ApplyThreads;
 use crate::codec::system::SystemState;
 use crate::consensus::checkpoint::{Applied, Builder, Checkpoints};
 use crate::consensus::digests::{DigestAt, Digests};
@@ -41,7 +44,7 @@ use crate::consensus::log_store::LogStore;
 use crate::consensus::panics::Panics;
 use crate::consensus::staged::StagedSnapshot;
 use crate::integrity::Integrity;
-use crate::runtime::Instant;
+use crate::runtime::{Instant, blocking};
 use crate::signal::Signal;
 use crate::skips::Skips;
 use crate::types::{LogId, SnapshotMeta, StoredMembership, TypeConfig};
@@ -51,6 +54,8 @@ const LONGEST_TURN: Duration = Duration::from_millis(5);
 
 /// The handle on openraft's core.
 pub(crate) type RaftHandle = openraft::Raft<TypeConfig, StateMachineAdapter>;
+/// A committed entry. It has a responder if this member has proposed it, and waits for its replies.
+type Committed = EntryResponder<TypeConfig>;
 /// A snapshot as openraft sees it: a position, and its contents.
 pub(crate) type Snapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotData>;
 
@@ -100,6 +105,8 @@ struct Shared {
     strict: AtomicBool,
     /// The replica is being deleted from this member, so nothing may change its state or its files any more.
     is_deleted: AtomicBool,
+    /// Held while an entry is applied outside of openraft's task, which a deletion does not stop.
+    entry_in_progress: Mutex<()>,
     /// See [`StateMachineAdapter::has_deferred`].
     has_deferred: AtomicBool,
     /// The state machine has dropped a damaged state, and has no replacement yet.
@@ -116,6 +123,10 @@ struct Shared {
     panics: Panics,
     /// Records which entry is being applied, so that an operator can skip a unit that crashes or hangs the member.
     skips: OnceLock<Arc<Skips>>,
+    /// The member's apply threads. Empty in tools that replay a log.
+    apply_threads: OnceLock<Arc<ApplyThreads>>,
+    /// The number of the apply thread that this group has used last.
+    last_thread: AtomicUsize,
 }
 
 /// Why an entry is applied.
@@ -127,6 +138,32 @@ enum ApplyReason {
     Awaited,
     /// The entry was passed over while the state was damaged, so the position includes it already.
     Missed,
+}
+
+impl ApplyReason {
+    /// The reason for the entry after the last applied one.
+    fn of_next(responder: Option<&ApplyResponder<TypeConfig>>) -> Self {
+        if responder.is_some() { Self::Awaited } else { Self::Next }
+    }
+}
+
+/// Keeps a long series of entries from starving the other tasks of its thread, such as heartbeats.
+struct Turn {
+    began: Instant,
+}
+
+impl Turn {
+    fn begin() -> Self {
+        Self { began: Instant::now() }
+    }
+
+    /// Call this before each entry.
+    async fn yield_if_over(&mut self) {
+        if self.began.elapsed() >= LONGEST_TURN {
+            tokio::task::yield_now().await;
+            *self = Self::begin();
+        }
+    }
 }
 
 impl StateMachineAdapter {
@@ -145,6 +182,7 @@ impl StateMachineAdapter {
             health: OnceLock::new(),
             strict: AtomicBool::new(true),
             is_deleted: AtomicBool::new(false),
+            entry_in_progress: Mutex::new(()),
             has_deferred: AtomicBool::new(false),
             is_stateless: AtomicBool::new(false),
             version: AtomicU64::new(1),
@@ -153,6 +191,8 @@ impl StateMachineAdapter {
             digests: Arc::default(),
             panics,
             skips: OnceLock::new(),
+            apply_threads: OnceLock::new(),
+            last_thread: AtomicUsize::new(0),
         };
         Self { shared: Arc::new(shared), log: None }
     }
@@ -160,6 +200,11 @@ impl StateMachineAdapter {
     /// Reports each entry that is applied from now on to `skips`.
     pub(crate) fn report_to(&self, skips: Arc<Skips>) {
         let _ = self.shared.skips.set(skips);
+    }
+
+    /// Lets these threads apply entries from now on, while they are active.
+    pub(crate) fn offload_to(&self, threads: Arc<ApplyThreads>) {
+        let _ = self.shared.apply_threads.set(threads);
     }
 
     /// Returns a handle for openraft, which applies the entries of this log.
@@ -261,9 +306,36 @@ impl StateMachineAdapter {
         self.shared.checkpoints.installing.store(true, SeqCst);
     }
 
+    /// Waits for an entry that another thread has begun before [`StateMachineAdapter::mark_deleted`]. The application may reuse its
+    /// state machine for a new replica, which that entry must not change.
+    pub(crate) async fn until_last_entry_ends(&self) {
+        if self.shared.entry_in_progress.try_lock().is_some() {
+            return;
+        }
+
+        // The work fails only if the process is ending.
+        let shared = self.shared.clone();
+        let _ = blocking(move || drop(shared.entry_in_progress.lock())).await;
+    }
+
     /// Fails after [`StateMachineAdapter::mark_deleted`].
     fn check_not_deleted(&self) -> io::Result<()> {
         if self.shared.is_deleted.load(SeqCst) { Err(io::Error::other("the group was deleted")) } else { Ok(()) }
+    }
+
+    /// Reads the data of an entry if it lacks that. To save memory, the log gives openraft most entries of a long series without it.
+    async fn with_data(&self, (entry, responder): Committed) -> io::Result<Committed> {
+        let Some(log) = &self.log else { return Ok((entry, responder)) };
+        Ok((log.complete(entry).await?, responder))
+    }
+
+    /// Applies the next entry without an apply thread, and hands its replies to the proposer if that waits for them.
+    async fn apply_and_respond(&self, (entry, responder): Committed) -> io::Result<()> {
+        let replies = self.apply_or_pass_over(entry, ApplyReason::of_next(responder.as_ref())).await?;
+        if let Some(responder) = responder {
+            responder.send(replies);
+        }
+        Ok(())
     }
 }
 
@@ -287,29 +359,21 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
         Ok((applied.last, applied.membership.clone()))
     }
 
-    /// Applies committed entries in order. An entry has a responder if this member has proposed it.
+    /// Applies committed entries in order.
     async fn apply<Strm>(&mut self, mut entries: Strm) -> io::Result<()>
     where
         Strm: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
-        let mut turn_began = Instant::now();
+        let mut turn = Turn::begin();
         while let Some(item) = entries.next().await {
-            // Other tasks of this thread, such as heartbeats, must not starve behind a long series of entries.
-            if turn_began.elapsed() >= LONGEST_TURN {
-                tokio::task::yield_now().await;
-                turn_began = Instant::now();
-            }
+            turn.yield_if_over().await;
 
-            // To save memory, the log gives openraft most entries of a long series without their data. `complete` reads that now.
-            let (mut entry, responder) = item?;
-            if let Some(log) = &self.log {
-                entry = log.complete(entry).await?;
-            }
-
-            let apply_reason = if responder.is_some() { ApplyReason::Awaited } else { ApplyReason::Next };
-            let replies = self.apply_or_pass_over(entry, apply_reason).await?;
-            if let Some(responder) = responder {
-                responder.send(replies);
+            let committed = self.with_data(item?).await?;
+            if self.should_offload() {
+                // Boxed, because openraft moves this future for each call.
+                Box::pin(self.offload(committed, &mut entries, &mut turn)).await?;
+            } else {
+                self.apply_and_respond(committed).await?;
             }
         }
         Ok(())

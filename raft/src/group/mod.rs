@@ -370,7 +370,13 @@ impl Group {
         membership.nodes().find(|(_, member)| is_it(member)).map(|(id, _)| *id)
     }
 
-    /// Returns whether this member lacks CPU time, so that larger batches are worth a wait.
+    /// Returns the time that this member's replica has spent on applying entries since it opened. Only one thread at a time does that.
+    pub fn apply_time(&self) -> Option<Duration> {
+        let replica = self.handle.replica()?;
+        Some(Duration::from_micros(replica.consensus.counters.apply_us.sum()))
+    }
+
+    /// Returns whether this member lacks CPU time, so that its entries wait to grow.
     pub fn is_under_pressure(&self) -> bool {
         self.handle.siblings.pressure.level() > 0
     }

@@ -84,6 +84,7 @@ impl Handle {
         self.leader_changed.notify();
         replica.consensus.machine.mark_deleted();
         let _ = replica.consensus.raft.shutdown().await;
+        replica.consensus.machine.until_last_entry_ends().await;
         drop(replica.consensus.machine.checkpoints().contents.lock().await);
     }
 }

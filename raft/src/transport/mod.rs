@@ -49,6 +49,7 @@ use self::peer::Peer;
 pub(crate) use self::shared::Security;
 use self::shared::{OnRefused, Shared};
 use crate::api::{Pieces, Service, ServiceId};
+use crate::apply_threads::ApplyThreads;
 use crate::chain::Chain;
 use crate::config::RaftTimings;
 use crate::error::CallError;
@@ -167,6 +168,10 @@ impl Transport {
 
     pub(crate) fn serve(&self, service: impl Into<ServiceId>, handler: Arc<dyn Service>) {
         self.shared.services.lock().insert(service.into(), (Spawner::current(), handler));
+    }
+
+    pub(crate) fn apply_threads(&self) -> &Arc<ApplyThreads> {
+        &self.shared.apply_threads
     }
 
     pub(crate) fn limit_answers(&self, fits: impl Fn(usize) -> bool + Send + Sync + 'static) {

@@ -14,6 +14,7 @@ use super::handler::RequestHandler;
 use super::handshake::{Refusal, new_run_id};
 use super::peer::Peer;
 use crate::api::{Service, ServiceId};
+use crate::apply_threads::ApplyThreads;
 use crate::runtime::{Instant, Spawner};
 use crate::signal::Signal;
 use crate::stream::PeerTls;
@@ -49,6 +50,8 @@ pub(crate) struct Shared {
     pub(super) run_id: u128,
     /// The runtime on which connections run.
     pub(super) home: Spawner,
+    /// While these work, that runtime answers no call itself.
+    pub(super) apply_threads: Arc<ApplyThreads>,
     pub(super) groups: Mutex<BTreeMap<GroupId, Arc<dyn RequestHandler>>>,
     pub(super) services: Mutex<BTreeMap<ServiceId, RunningService>>,
     /// All members, and other peers that are connected or held.
@@ -82,6 +85,7 @@ impl Shared {
             answer_fits: OnceLock::new(),
             run_id: new_run_id(),
             home: Spawner::current(),
+            apply_threads: Arc::default(),
             groups: Mutex::default(),
             services: Mutex::default(),
             peers: Mutex::default(),

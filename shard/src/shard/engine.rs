@@ -2,7 +2,7 @@
 //!
 //! Applying an entry needs no clock, because the entry contains the time. This module uses no socket.
 //!
-//! The lock is held only briefly, except for a long entry. A separate thread applies such an entry, and reads see the
+//! An entry holds the lock only briefly, unless it is long. A separate thread applies such an entry, and reads see the
 //! previous state, or that before one of its scripts, until it is done. This is linearizable, because no client has received a reply to the entry yet.
 
 mod announcements;
@@ -364,7 +364,13 @@ impl Engine {
         if self.integrity.is_damaged() {
             return None;
         }
-        let keyspace = self.keyspace.try_read_for(LOCK_TIMEOUT)?;
+
+        // On a saturated shard, one short entry follows another. Expiry and eviction must still get their turn, so this outwaits an
+        // entry unless that is known to be long.
+        let is_long_entry = self.before.lock().is_some();
+        let timeout = if is_long_entry { LOCK_TIMEOUT } else { LOCK_TIMEOUT + apply::LONG_ENTRY };
+        let keyspace = self.keyspace.try_read_for(timeout)?;
+
         // The entry that held the lock may have found damage.
         (!self.integrity.is_damaged()).then(|| look(&keyspace))
     }

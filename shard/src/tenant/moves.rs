@@ -56,9 +56,10 @@ pub(super) async fn hand_over_buckets(router: Router, shard: Arc<Executor>) {
 pub(super) fn supply(router: &Router, shard: &Arc<Executor>) {
     let (router, target, runtime) = (router.downgrade(), Arc::downgrade(shard), Spawner::current());
     shard.engine().supply_parcels_with(Box::new(move |number, from| {
-        // Not on the thread of consensus.
-        let task = Task::on(&runtime, deliver(router.clone(), target.clone(), number, from));
-        Box::pin(async move { _ = task.opened().await })
+        let delivery = deliver(router.clone(), target.clone(), number, from);
+        let runtime = runtime.clone();
+        // The delivery does not run on the thread of consensus, and not before consensus awaits it.
+        Box::pin(async move { _ = Task::on(&runtime, delivery).opened().await })
     }));
 }
 

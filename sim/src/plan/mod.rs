@@ -159,6 +159,8 @@ pub struct Plan {
     pub eviction: Option<&'static str>,
     /// The values of `flash-test-budget` that machines take in turn, also at each start. Empty in a run without flash.
     pub flash_budgets: &'static [i64],
+    /// Most processes hand their entries to apply threads. See [`Plan::apply_threads`].
+    pub has_apply_threads: bool,
     /// The members are often near their `memory-limit`; in a scenario, always.
     pub has_little_headroom: bool,
     /// Whether clients also send operations as scripts.
@@ -270,6 +272,17 @@ impl Plan {
         Some(self.flash_budgets[(machine + life as usize).checked_rem(self.flash_budgets.len())?])
     }
 
+    /// The `apply-threads` of a machine's nth process. The groups of a member with one thread often find it claimed.
+    pub fn apply_threads(&self, machine: usize, life: u64) -> usize {
+        const IN_TURN: [usize; 4] = [8, 1, 8, 0];
+        if self.has_apply_threads { IN_TURN[(machine + life as usize) % IN_TURN.len()] } else { 0 }
+    }
+
+    /// Whether entries that are no scripts run on the simulator's slow threads too.
+    pub fn applies_slowly(&self) -> bool {
+        self.has_apply_threads || !self.flash_budgets.is_empty()
+    }
+
     /// Whether replicas get damage that they must repair.
     pub fn has_damage(&self) -> bool {
         self.faults.contains(&Fault::Damage)
@@ -331,7 +344,7 @@ impl Plan {
 
     /// Whether the sites are full caches, which evict keys that have a TTL. All sites of a run agree.
     pub fn evicts_at_sites(&self) -> bool {
-        let is_plain = self.has_sites && self.scenario.is_none() && !self.has_tenant && self.flash_budgets.is_empty();
+        let is_plain = self.has_sites && self.scenario.is_none() && !self.has_tenant && !self.applies_slowly();
         is_plain && Chance::new((self.seed ^ (self.site as u64) << 40).rotate_left(14)).one_in(2)
     }
 
@@ -391,7 +404,7 @@ impl Plan {
     }
 
     /// The plan of a random run. Some of the seeds without a tenant, an upgrade or eviction run sites instead. Some
-    /// seeds use flash, some have little headroom, and some get damage.
+    /// seeds use flash or apply threads, some have little headroom, and some get damage.
     pub fn random(seed: u64) -> Self {
         let mut plan = Self::of(seed);
         let is_plain = !plan.has_tenant && plan.tuning.known_level == LEVEL && plan.eviction.is_none();
@@ -403,9 +416,11 @@ impl Plan {
             plan.listers = 2;
         }
         // Each entry then waits for another thread, which is too slow for the checks of a calm run and of memory.
-        if !plan.faults.is_empty() && plan.eviction.is_none() && Chance::new(seed.rotate_left(52)).one_in(6) {
+        let may_apply_slowly = !plan.faults.is_empty() && plan.eviction.is_none();
+        if may_apply_slowly && Chance::new(seed.rotate_left(52)).one_in(6) {
             plan.flash_budgets = MIXED_BUDGETS;
         }
+        plan.has_apply_threads = may_apply_slowly && Chance::new(seed.rotate_left(58)).one_in(3);
         if !plan.faults.is_empty() && Chance::new(seed.rotate_left(22)).one_in(4) {
             plan.has_little_headroom = true;
             plan.use_small_log();
@@ -495,6 +510,7 @@ impl Plan {
             site: 0,
             eviction: None,
             flash_budgets: &[],
+            has_apply_threads: false,
             has_little_headroom: false,
             scripts: scripts && is_upgraded,
             push_every: Chance::new(seed.rotate_left(48)).millis(10, 150),

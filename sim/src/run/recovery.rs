@@ -16,10 +16,10 @@ use crate::workloads::client::Client;
 use crate::world::damage;
 use crate::world::run::Run;
 
-/// With flash, a member can apply entries this many times more slowly than a leader without it has written them.
-const FLASH_SLOWDOWN: u32 = 5;
+/// With flash or apply threads, a member can apply entries this many times more slowly than a leader without them has written them.
+const SLOWDOWN: u32 = 5;
 
-/// When the members must have recovered. Scripts, and all entries with flash, run on the simulator's slow threads. So a replay can
+/// When the members must have recovered. Scripts, and all entries with flash or apply threads, run on the simulator's slow threads. So a replay can
 /// take as long as the run that wrote the log, or longer. The time in which some member gets on with that does not count.
 fn recovery_deadline(run: &Arc<Run>) -> impl Fn() -> Duration + Clone + Send + use<> {
     const SAMPLE: Duration = Duration::from_millis(100);
@@ -28,10 +28,10 @@ fn recovery_deadline(run: &Arc<Run>) -> impl Fn() -> Duration + Clone + Send + u
     let end = run.trace.now() + convergence::BACK * copies;
     let samples = Arc::new(AtomicU32::new(0));
     let (run, replayed) = (run.clone(), samples.clone());
-    let has_flash = !run.plan.flash_budgets.is_empty();
-    if run.plan.scripts || has_flash {
+    let applies_slowly = run.plan.applies_slowly();
+    if run.plan.scripts || applies_slowly {
         tokio::spawn(async move {
-            let longest = run.plan.duration * if has_flash { FLASH_SLOWDOWN } else { 1 };
+            let longest = run.plan.duration * if applies_slowly { SLOWDOWN } else { 1 };
             let applied = || run.machines().iter().map(|machine| machine.entries_applied.load(Relaxed)).sum::<u64>();
             while SAMPLE * replayed.load(Relaxed) < longest {
                 let before = applied();

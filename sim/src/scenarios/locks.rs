@@ -36,7 +36,7 @@ pub async fn pipelines_keep_the_order_of_each_key_through_moves_and_failovers(s:
     pipelines_keep_their_order_through_moves_and_failovers(s).await
 }
 
-/// Pipelines keep their order while a CPU limit stops each member for most of the time, so that batches wait for each other.
+/// Pipelines keep their order while a CPU limit stops each member for most of the time, so that entries wait to grow.
 pub async fn pipelines_keep_their_order_on_members_that_lack_cpu_time(s: Stage) -> ScenarioResult {
     reshard(&s, TENANT, 4).await?;
     let limit = async {

@@ -114,6 +114,9 @@ fn settings(machine: &Machine) -> Settings {
         ("write-timeout", (tuning.write_timeout_ms + (factor - 1) * tuning.election_ms).to_string()),
         ("read-mode", if machine.has(Mutant::LocalReads) { "local" } else { read_mode }.to_owned()),
         ("follower-mode", tuning.follower_mode.to_owned()),
+        ("apply-threads", plan.apply_threads(machine.number, machine.life()).to_string()),
+        // Applying takes no simulated time, so no load would activate them.
+        ("apply-threads-always-active", "yes".into()),
         ("shutdown-timeout", "2".into()),
         ("enable-debug-command", "yes".into()),
         ("notify-keyspace-events", "KA".into()),

@@ -3,9 +3,12 @@
 //! mimalloc does that only while a thread allocates, and only for the memory of that thread. After a large deletion,
 //! nothing may ever allocate enough. So this task watches the unused memory, and makes each thread collect its own.
 
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quorate_common::metrics::{allocator, process};
+use quorate_raft::ApplyThreads;
 use tokio::runtime::Handle;
 
 /// Time between two looks at the unused memory.
@@ -17,6 +20,14 @@ const LEAST_PART: i64 = 32;
 const ROUNDS: u32 = 3;
 /// How long a task occupies a worker, so that the other workers wake up and take the other tasks.
 const OCCUPY: Duration = Duration::from_millis(1);
+
+/// The apply threads of this process's member, once that is up. They belong to its node, which opens after the purges have begun.
+static APPLY_THREADS: Mutex<Weak<ApplyThreads>> = Mutex::new(Weak::new());
+
+/// Makes these threads take part in all later purges.
+pub(in crate::node) fn include_in_purges(threads: &Arc<ApplyThreads>) {
+    *APPLY_THREADS.lock() = Arc::downgrade(threads);
+}
 
 /// Runs for the rest of the process, on the runtime of the sessions.
 pub(super) async fn run(consensus: quorate_raft::Spawner) {
@@ -44,8 +55,9 @@ fn unused_bytes() -> i64 {
 }
 
 async fn purge(consensus: &quorate_raft::Spawner) {
-    // Returning a gigabyte takes long. So the consensus thread first only gives up the allocator's empty segments, and a thread for
-    // blocking work returns them. That leaves the gaps in the other segments.
+    // Returning a gigabyte takes long. So the threads for which writes wait first only give up the allocator's empty segments, and a
+    // thread for blocking work returns them. That leaves the gaps in the other segments.
+    on_apply_threads(|| allocator::collect(false));
     let _ = consensus
         .spawn(async {
             allocator::collect(false);
@@ -53,6 +65,8 @@ async fn purge(consensus: &quorate_raft::Spawner) {
             allocator::collect(true);
         })
         .await;
+    on_apply_threads(|| allocator::collect(true));
+
     let workers = Handle::current().metrics().num_workers();
     if workers == 1 {
         // This is the main thread. A purge there would adopt the heap segments of all ended threads, and consensus could no
@@ -64,5 +78,13 @@ async fn purge(consensus: &quorate_raft::Spawner) {
             allocator::collect(true);
             std::thread::sleep(OCCUPY);
         });
+    }
+}
+
+/// Does not wait, because an apply thread may be in a long entry. The next round covers what it frees too late for this one.
+fn on_apply_threads(work: fn()) {
+    let threads = APPLY_THREADS.lock().upgrade();
+    if let Some(threads) = threads {
+        threads.run_on_each(work);
     }
 }

@@ -71,6 +71,8 @@ pub(crate) struct Counters {
     pub(crate) recycled: AtomicU64,
     pub(crate) cache_hits: AtomicU64,
     pub(crate) cache_misses: AtomicU64,
+    /// The time that the log's thread has spent on batches.
+    pub(crate) busy_ns: AtomicU64,
 }
 
 impl Counters {
@@ -90,6 +92,7 @@ impl Counters {
             recycled: zero(),
             cache_hits: zero(),
             cache_misses: zero(),
+            busy_ns: zero(),
         }
     }
 

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::thread::{self, JoinHandle, ThreadId};
 use std::time::{Duration, Instant};
 
@@ -96,7 +97,11 @@ fn run(shared: &Shared, driver: &mut WalDriver) {
             shared.fail_queue();
             return;
         }
-        if !driver.run_once() && driver.is_out_of_room() {
+
+        let began = Instant::now();
+        let has_worked = driver.run_once();
+        shared.counters.busy_ns.fetch_add(began.elapsed().as_nanos() as u64, Relaxed);
+        if !has_worked && driver.is_out_of_room() {
             wait_for_room(shared);
         }
     }

@@ -1,5 +1,6 @@
 //! What a group promises while its members form it, join, leave and fail: no lost write, and no stale read.
 
+mod apply_threads;
 mod durability;
 mod forming;
 mod identity;

@@ -1,4 +1,6 @@
 //! A group of real `quorate serve` processes in temporary directories.
+//!
+//! `QUORATE_TEST_SETTINGS` has flags with their values that all members get, unless their test sets the same flag.
 
 use crate::http::{self, Answer};
 use crate::ports::PortBlock;
@@ -123,9 +125,11 @@ impl Member {
         command.extend(["--admin".to_owned(), admin.to_string()]);
         // Each start fills its segments with zeros, which at the default size takes most of a short test. And a stop waits
         // for the connections that a test keeps open.
-        for (flag, value) in [("--segment-bytes", "4mb"), ("--shutdown-timeout", "5")] {
+        let for_short_tests = "--segment-bytes 4mb --shutdown-timeout 5";
+        let defaults = format!("{for_short_tests} {}", std::env::var("QUORATE_TEST_SETTINGS").unwrap_or_default());
+        for [flag, value] in Vec::from_iter(defaults.split_whitespace()).as_chunks().0 {
             if !origin.iter().chain(args).any(|arg| arg == flag) {
-                command.extend([flag, value].map(str::to_owned));
+                command.extend([*flag, *value].map(str::to_owned));
             }
         }
         command.extend(origin.iter().cloned());

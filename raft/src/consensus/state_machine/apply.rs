@@ -1,7 +1,8 @@
 //! Applies one committed entry, and advances the position.
 //!
 //! An entry belongs to the application, to this crate's system state or to the membership, or it is blank. The application's entries
-//! run on openraft's thread if they are short, and on another thread if they would delay heartbeats.
+//! run on openraft's thread if they are short, and on another thread if they would delay heartbeats. On a busy member, `offload.rs`
+//! takes most of them instead.
 //!
 //! Invariant: the position advances entry by entry, without a gap or a repetition. A repair applies the entries that were passed over
 //! with [`ApplyReason::Missed`], which leaves the position as it is.
@@ -36,6 +37,7 @@ impl StateMachineAdapter {
         let want_replies = apply_reason == ApplyReason::Awaited;
 
         if let Payload::Normal(Data::App(bytes)) = &payload {
+            // `is_ready` in `offload.rs` must know each of these waits.
             // If memory is short, wait for work that frees some. If the state still does not fit, `check_fit` may treat it as damaged.
             if let Some(relieved) = self.memory_limit().and_then(|limit| limit.wait_for(bytes.len())) {
                 relieved.await;
@@ -85,7 +87,8 @@ impl StateMachineAdapter {
         apply_reason: ApplyReason,
     ) -> io::Result<Replies> {
         let want_replies = apply_reason == ApplyReason::Awaited;
-        let Shared { machine, panics, .. } = &*self.shared;
+        let Shared { machine, panics, entry_in_progress, .. } = &*self.shared;
+        let _in_progress = entry_in_progress.lock();
 
         // An entry that has panicked before would stop this member at each start. So it runs *guarded*: a unit that panics again has no
         // effect, and gets an error as its reply.
@@ -171,7 +174,12 @@ impl StateMachineAdapter {
             skips.after_entry(index);
         }
 
-        shared.checkpoints.counters.apply_us.record(start.elapsed().as_micros() as u64);
+        let took = start.elapsed();
+        shared.checkpoints.counters.apply_us.record(took.as_micros() as u64);
+        if let Some(threads) = shared.apply_threads.get() {
+            threads.note_applied(took);
+        }
+
         // The growth of the log decides when checkpoints begin, and how fast they are written.
         shared.checkpoints.log_bytes.fetch_add(bytes.len() as u64 + ENTRY_HEAD_BYTES, Relaxed);
         let is_starting = shared.health.get().is_none();

@@ -13,10 +13,10 @@ use openraft::storage::RaftLogReader;
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 
-use super::{ApplyReason, LONGEST_TURN, StateMachineAdapter};
+use super::{ApplyReason, StateMachineAdapter, Turn};
 use crate::api::{ApplyError, Residency, View, can_hold};
 use crate::integrity::TOO_LARGE;
-use crate::runtime::{Instant, blocking};
+use crate::runtime::blocking;
 use crate::types::{Data, Entry, Payload, Replies};
 
 fn is_damaged_state(error: &io::Error) -> bool {
@@ -32,15 +32,24 @@ impl StateMachineAdapter {
     pub(super) async fn apply_or_pass_over(&self, entry: Entry, apply_reason: ApplyReason) -> io::Result<Replies> {
         if !is_for_state_machine(&entry) || !self.integrity().needs_repair() {
             match self.apply_entry(entry.payload, entry.log_id, apply_reason).await {
-                Err(error) if is_damaged_state(&error) && self.checkpoints().is_repairable() => {
-                    self.integrity().report(&error.to_string());
-                }
-                applied => return applied,
+                Ok(replies) => return Ok(replies),
+                Err(error) => self.report_if_repairable(error)?,
             }
         }
 
         self.drop_damaged_state().await?;
         self.apply_at_once(&Payload::Blank, entry.log_id, ApplyReason::Next)
+    }
+
+    /// Reports the damage on which an entry has failed, so that the replica repairs itself. Returns any other error.
+    pub(super) fn report_if_repairable(&self, error: io::Error) -> io::Result<()> {
+        let is_repairable = is_damaged_state(&error) && self.checkpoints().is_repairable();
+        if !is_repairable {
+            return Err(error);
+        }
+
+        self.integrity().report(&error.to_string());
+        Ok(())
     }
 
     /// Treats the state as damaged if it has outgrown the member's memory, so that the replica drops it. A leader rejects writes instead.
@@ -117,7 +126,7 @@ impl StateMachineAdapter {
     async fn apply_missed(&self, mut next: u64) -> io::Result<()> {
         let mut log = self.log.clone().expect("openraft's handle has the log");
         let end = self.applied_index().map_or(0, |index| index + 1);
-        let mut turn_began = Instant::now();
+        let mut turn = Turn::begin();
 
         while next < end {
             let entries = log.limited_get_log_entries(next, end).await?;
@@ -128,10 +137,7 @@ impl StateMachineAdapter {
             next += entries.len() as u64;
 
             for entry in entries.into_iter().filter(is_for_state_machine) {
-                if turn_began.elapsed() >= LONGEST_TURN {
-                    tokio::task::yield_now().await;
-                    turn_began = Instant::now();
-                }
+                turn.yield_if_over().await;
                 self.apply_entry(entry.payload, entry.log_id, ApplyReason::Missed).await?;
             }
         }

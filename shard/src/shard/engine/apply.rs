@@ -1,7 +1,8 @@
 //! Applies a committed entry to the keyspace. Consensus calls this through `state_machine.rs`, for one entry at a time.
 //!
-//! The consensus thread tries first, which saves waking another thread. It also sends heartbeats, so it gives up on a *long* entry
-//! before anything has changed, and a thread that may block takes over. [`Engine::apply_within`] has the steps:
+//! Unless the member's apply threads are active, the consensus thread tries first, which saves waking another thread. It also sends
+//! heartbeats, so it gives up on a *long* entry before anything has changed, and a thread that may block takes over.
+//! [`Engine::apply_within`] has the steps:
 //!
 //! 1. Lock the keyspace, and estimate the work.
 //! 2. If reads would wait long for the lock, *show* them a view of the state before the entry.
@@ -27,7 +28,7 @@ use super::views::failed;
 use super::{Engine, LOCK_TIMEOUT};
 
 /// An entry estimated to take longer is not applied on the consensus thread, which also sends heartbeats.
-const LONG_ENTRY: Duration = Duration::from_millis(3);
+pub(super) const LONG_ENTRY: Duration = Duration::from_millis(3);
 /// Cost of an argument, in addition to the estimated steps.
 const ARGUMENT_NS: u64 = 170;
 /// Cost of a kilobyte of an entry. It may be part of a key, which a command hashes several times.
@@ -38,7 +39,7 @@ const KILOBYTE_NS: u64 = 8000;
 pub(super) enum Thread {
     /// The thread that also sends heartbeats. It takes no long entry, and waits only briefly for the lock.
     Consensus,
-    /// A thread that may take long.
+    /// A thread that may take long, such as an apply thread.
     Blocking,
     /// A thread that may take long, and may even stand still while it holds the lock: the entry needs keys that are on flash, or the
     /// thread has a low priority.
@@ -76,13 +77,13 @@ impl Engine {
     ) -> Option<Result<Vec<Bytes>, ApplyError>> {
         let began = Instant::now();
         let mut keyspace = self.lock_for_entry(thread, entry)?;
+        keyspace.set_room_for_reads(self.metrics.local.headroom().room_for_reads());
 
         // The keyspace collects only the effects that have listeners: on this member, or on members that this replica feeds.
         // (`and` is the union of two sets.) The effects also include the replies that this member's numbered writes await.
         let wanted_here = self.interests();
         let awaits = |number| self.calls.awaits(number);
         let mut options = ApplyOptions {
-            room_for_reads: self.metrics.local.headroom().room_for_reads(),
             effects: wanted_here.and(self.collected()),
             owner: self.calls.owner(),
             awaits: Some(&awaits),
@@ -234,7 +235,7 @@ impl Engine {
     }
 
     /// Applies an entry on a thread of low priority, and waits for it. Returns `None` and changes nothing unless the tenant's scripts
-    /// keep the processors from other tenants.
+    /// keep the processors from other tenants. Even then, a short entry keeps its priority, and is applied on this thread.
     #[cfg(not(madsim))]
     pub(super) fn apply_in_background(&self, entry: &Bytes, replies: bool) -> Option<Result<Vec<Bytes>, ApplyError>> {
         let (share, this) = self.log_share.get()?;
@@ -242,10 +243,15 @@ impl Engine {
             return None;
         }
 
+        // An apply thread gets all entries, not only those that the consensus thread has declined. So this asks as that thread does.
+        let options = move || ApplyOptions { replies, ..ApplyOptions::default() };
+        if let Some(applied) = self.apply_within(Thread::Consensus, entry, options()) {
+            return Some(applied);
+        }
+
         let engine = this.upgrade()?;
         let entry = entry.clone();
-        let apply =
-            move || engine.apply_blocking(Thread::Slow, &entry, ApplyOptions { replies, ..ApplyOptions::default() });
+        let apply = move || engine.apply_blocking(Thread::Slow, &entry, options());
         Some(share.in_background(apply).unwrap_or_else(|| Err(ApplyError::panicked())))
     }
 
