@@ -11,12 +11,12 @@ pub struct Options {
     #[arg(long, default_value_t = 7, value_parser = clap::value_parser!(u16).range(1..))]
     pub rounds: u16,
     /// Seconds to measure in each round, after a warm-up; three times as long for neighbours, four for checkpoints and slow commands
-    #[arg(long, default_value_t = 1.0)]
+    #[arg(long, default_value_t = 2.0)]
     pub seconds: f64,
     /// Binaries of Redis or Valkey for the workloads and the memory usage; the last one also runs with everysec
     #[arg(long, value_delimiter = ',', default_value = "redis-server", env = "QUORATE_TEST_REDIS_SERVER")]
     pub peers: Vec<PathBuf>,
-    /// Other quorate binaries, which take the place of the peers in the workloads
+    /// Other quorate binaries, which take turns with this one; add '--side ours' to leave out the peers
     #[arg(long, value_delimiter = ',')]
     pub baseline: Vec<PathBuf>,
     /// Run one short round with little data, to check that the benchmark works
@@ -99,7 +99,7 @@ pub struct Options {
     /// Run only the workload with this name, or the memory contents and rows of neighbours, scaling, cores or flash-peak whose name contains it; repeatable
     #[arg(long)]
     pub workload: Vec<String>,
-    /// Run only one side, redis or ours, for profiling
+    /// Run only one side: redis or ours
     #[arg(long)]
     pub side: Option<String>,
     /// Directory for the report (compare.md, compare.svg)

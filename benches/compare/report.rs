@@ -99,9 +99,9 @@ impl Report {
         let names: Vec<_> = names.map(|column| &column.name[..]).collect();
         let _ = writeln!(
             out,
-            "\n| thousands a second | {} | through a follower | ratio (quartiles) | goal | p99 ms: peer, Quorate | CPU µs: peer, Quorate | of these, the leader |\n|---|{}",
+            "\n| thousands a second | {} | through a follower | ratio (quartiles) | goal | ratio to the baseline | p99 ms: peer, Quorate | CPU µs: peer, Quorate | of these, the leader |\n|---|{}",
             names.join(" | "),
-            "---:|".repeat(names.len() + 6)
+            "---:|".repeat(names.len() + 7)
         );
         for row in &self.load {
             let direct = names.iter().map(|name| row.columns.iter().find(|column| column.name == *name));
@@ -111,9 +111,12 @@ impl Report {
                 let ([low, ratio, high], goal) = (ours.ratio_to(peer), row.workload.goal);
                 let bold = if ratio < goal { "**" } else { "" };
                 let _ = write!(out, " {ratio:.2} ({low:.2} to {high:.2}) | {bold}{goal:?}{bold} |");
+                let _ = write!(out, " {} |", baseline_ratio(row));
                 for figure in [Column::p99_ms, Column::cpu_us, Column::leader_cpu_us] {
                     let _ = write!(out, " {:.1}, {:.1} |", figure(peer), figure(ours));
                 }
+            } else {
+                let _ = write!(out, " | | {} |", baseline_ratio(row));
             }
             out.push('\n');
         }
@@ -153,6 +156,13 @@ impl Report {
             }
         }
     }
+}
+
+/// The throughput relative to the fastest other build, with its quartiles. Empty without one.
+fn baseline_ratio(row: &Row) -> String {
+    let Some((baseline, ours)) = row.best(Role::Baseline).zip(row.best(Role::Ours)) else { return String::new() };
+    let [low, ratio, high] = ours.ratio_to(baseline);
+    format!("{ratio:.2} ({low:.2} to {high:.2})")
 }
 
 /// Describes the machine in one line.

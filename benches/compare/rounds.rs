@@ -116,8 +116,10 @@ const WORKLOADS: [Workload; 29] = [
 /// What a column of the table stands for.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Role {
-    /// Redis or Valkey with the promise that is closest to ours, or another build of Quorate.
+    /// Redis or Valkey with the promise that is closest to ours.
     Peer,
+    /// Another build of Quorate.
+    Baseline,
     /// Redis or Valkey with `everysec`, and without waiting for a replica.
     Relaxed,
     Ours,
@@ -227,9 +229,9 @@ fn start_sides(workload: &Workload, options: &Options) -> Vec<(Role, String, Sid
     let appendfsync = if workload.syncs_later { "everysec" } else { "always" };
     let start_ours = |binary: &PathBuf| Side::start_ours_with(binary, &format!("--appendfsync {appendfsync}"));
     let named = |role: Role, side: Side, suffix: &str| (role, side.name() + suffix, side);
-    let build = |path: &PathBuf| named(Role::Peer, start_ours(path), &format!(" {}", path.display()));
+    let build = |path: &PathBuf| named(Role::Baseline, start_ours(path), &format!(" {}", path.display()));
     let mut sides: Vec<_> = options.baseline.iter().map(build).collect();
-    if sides.is_empty() && options.wants_side("redis") {
+    if options.wants_side("redis") {
         sides.extend(options.peers.iter().map(|peer| named(Role::Peer, Side::start_peer(peer, appendfsync), "")));
         let relaxed = |peer: &PathBuf| named(Role::Relaxed, Side::start_peer(peer, "everysec"), ", no wait");
         sides.extend(options.peers.last().map(relaxed));
@@ -286,6 +288,9 @@ fn compare(workload: &'static Workload, options: &Options) -> anyhow::Result<Row
             column.cpu_us(),
             column.leader_cpu_us(),
         );
+    }
+    if let Some((baseline, ours)) = row.best(Role::Baseline).zip(row.best(Role::Ours)) {
+        println!("  ratio to the baseline {:.2?}", ours.ratio_to(baseline));
     }
     Ok(row)
 }
