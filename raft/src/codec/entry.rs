@@ -9,7 +9,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use openraft::entry::RaftEntry;
 
-use crate::chain::SHARED_BYTES;
+use crate::chain::COPIED_BYTES;
 use crate::codec::wire::{Malformed, Reader, put_log_id, put_membership};
 use crate::types::{Data, Entry, LogId, Payload};
 
@@ -55,11 +55,11 @@ pub(crate) fn encode_entry(entry: &Entry) -> Bytes {
     out.freeze()
 }
 
-/// Encodes a large entry without a copy: returns its header, and the data that follows. `None` for other entries.
+/// Encodes an entry without a copy: returns its header, and the data that follows. `None` if a copy would cost less.
 pub(crate) fn split_entry(entry: &Entry) -> Option<(Bytes, Bytes)> {
     let Payload::Normal(Data::App(data)) = &entry.payload else { return None };
     let header = || encode_entry(&Entry::new(entry.log_id, Payload::Normal(Data::App(Bytes::new()))));
-    (data.len() >= SHARED_BYTES).then(|| (header(), data.clone()))
+    (data.len() > COPIED_BYTES).then(|| (header(), data.clone()))
 }
 
 /// Decodes an entry.

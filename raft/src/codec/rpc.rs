@@ -8,6 +8,7 @@ use openraft::raft::{
 };
 
 use crate::api::Pieces;
+use crate::chain::COPIED_BYTES;
 use crate::codec::entry::{HEADER_BYTES, decode_entry, payload_bytes, put_entry, split_entry};
 use crate::codec::wire::{Malformed, Reader, put_bool, put_log_id, put_maybe_log_id, put_vote};
 use crate::types::{TypeConfig, Vote};
@@ -24,27 +25,42 @@ pub(crate) struct Terms {
     pub(crate) syncs: bool,
 }
 
-/// If the last entry is large, returns its data, which must follow `out`. A request has no other entry beside a large one.
+/// Writes the beginning of a request to `out`, and returns the pieces that follow. Only short entries are copied.
 pub(crate) fn put_append(out: &mut BytesMut, request: &Append) -> Pieces {
-    let large = request.entries.last().and_then(split_entry);
-    let copied = &request.entries[..request.entries.len() - usize::from(large.is_some())];
-    let size: usize = copied.iter().map(|e| 4 + HEADER_BYTES + payload_bytes(e)).sum();
-    out.reserve(96 + size);
+    let copied_bytes =
+        |entry| 4 + HEADER_BYTES + Some(payload_bytes(entry)).filter(|bytes| *bytes <= COPIED_BYTES).unwrap_or(0);
+    out.reserve(96 + request.entries.iter().map(copied_bytes).sum::<usize>());
     put_vote(out, &request.vote);
     put_maybe_log_id(out, request.prev_log_id.as_ref());
     put_maybe_log_id(out, request.leader_commit.as_ref());
     out.put_u32(request.entries.len() as u32);
-    for entry in copied {
-        let at = out.len();
-        out.put_u32(0);
-        put_entry(out, entry);
-        let n = (out.len() - at - 4) as u32;
-        out[at..at + 4].copy_from_slice(&n.to_be_bytes());
+
+    // The data of each long entry, with the position in `out` at which it belongs.
+    let mut shared = Vec::new();
+    for entry in &request.entries {
+        if let Some((header, data)) = split_entry(entry) {
+            out.put_u32((header.len() + data.len()) as u32);
+            out.put_slice(&header);
+            shared.push((out.len(), data));
+        } else {
+            let at = out.len();
+            out.put_u32(0);
+            put_entry(out, entry);
+            let length = (out.len() - at - 4) as u32;
+            out[at..at + 4].copy_from_slice(&length.to_be_bytes());
+        }
     }
-    let Some((header, data)) = large else { return Pieces::new() };
-    out.put_u32((header.len() + data.len()) as u32);
-    out.put_slice(&header);
-    vec![data]
+
+    // `out` is cut from its end, so that the earlier positions stay valid.
+    let mut pieces = Pieces::new();
+    for (at, data) in shared.into_iter().rev() {
+        if at < out.len() {
+            pieces.push(out.split_off(at).freeze());
+        }
+        pieces.push(data);
+    }
+    pieces.reverse();
+    pieces
 }
 
 pub(crate) fn read_append(body: Bytes) -> Result<Append, Malformed> {
@@ -174,12 +190,15 @@ mod tests {
         let back = read_append(out.freeze()).unwrap();
         assert_eq!(format!("{back:?}"), format!("{request:?}"));
 
-        let large = Bytes::from(vec![7; crate::chain::SHARED_BYTES]);
-        request.entries[1] = entry(8, Payload::Normal(Data::App(large.clone())));
+        let long = Bytes::from(vec![7; COPIED_BYTES + 1]);
+        let of_data = |index, data: &Bytes| entry(index, Payload::Normal(Data::App(data.clone())));
+        let short = Bytes::from_static(b"y");
+        request.entries =
+            (7..).zip([&short, &long, &long, &short, &long, &short]).map(|(at, data)| of_data(at, data)).collect();
         let mut out = BytesMut::new();
         let rest = put_append(&mut out, &request);
-        assert_eq!(rest[0].as_ptr(), large.as_ptr(), "the data is not copied");
-        out.extend_from_slice(&rest[0]);
+        assert_eq!(rest.iter().filter(|piece| piece.as_ptr() == long.as_ptr()).count(), 3, "long data is not copied");
+        out.extend_from_slice(&rest.concat());
         assert!(read_append(out.freeze()).unwrap().entries == request.entries);
 
         request.entries[1] = entry(9, Payload::Blank);

@@ -158,14 +158,19 @@ impl LogStore {
     }
 
     pub(crate) fn entries(&self, from: u64, to: u64, limit: u64) -> io::Result<Vec<Entry>> {
-        let found = self.log.read_limited(from..to, limit)?;
+        let found = self.log.read_pieces(from..to, limit)?;
         // openraft's task that applies entries outlives its shutdown.
-        if found.is_empty() && self.is_deleted() {
+        if found.len() == 0 && self.is_deleted() {
             return Err(io::Error::other("the group was deleted"));
         }
         let mut entries = Vec::with_capacity(found.len());
-        for (index, bytes) in found {
-            entries.push(self.amend(read_entry(index, bytes)?));
+        for (index, head, tail) in found {
+            let mut entry = read_entry(index, head)?;
+            // `append` has passed the entry's header as the head, and its data as the tail.
+            if let Some(data) = tail {
+                entry.payload = Payload::Normal(Data::App(data));
+            }
+            entries.push(self.amend(entry));
         }
         Ok(entries)
     }
@@ -425,7 +430,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             last = Some(entry.log_id);
             let index = entry.log_id().index();
             let Some((header, data)) = split_entry(&entry) else { return (index, encode_entry(&entry), None) };
-            *self.large.lock() = Some(entry);
+            if data.len() >= SHARED_BYTES {
+                *self.large.lock() = Some(entry);
+            }
             (index, header, Some(data))
         };
         let entries = entries.map(encode).collect::<Vec<_>>().into_iter();

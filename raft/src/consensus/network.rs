@@ -43,7 +43,7 @@ use crate::pressure::EntryInterval;
 use crate::runtime::branch::rare;
 use crate::runtime::{Instant, sleep};
 use crate::transport::{Exchange, HeldPeer, Kind, Lane, RequestError, Transport};
-use crate::types::{GroupId, Member, MemberId, TypeConfig, Vote};
+use crate::types::{GroupId, LogId, Member, MemberId, TypeConfig, Vote};
 
 type RpcError = RPCError<TypeConfig>;
 
@@ -89,11 +89,12 @@ pub(crate) struct Network {
 
 impl Network {
     /// The time between entries, by which the pauses of a member's stream grow (`paced_input.rs`). Zero for a member whose clients wait
-    /// for it to apply entries.
-    fn interval_for(&self, member: MemberId) -> Duration {
-        // Beside apply threads, the consensus thread limits the writes of all groups, and most of its work is for messages.
+    /// for it to apply entries. The member has just acknowledged the entries up to `acknowledged`.
+    fn interval_for(&self, member: MemberId, acknowledged: LogId) -> Duration {
+        // Beside apply threads, the consensus thread limits the writes of all groups, and most of its work is for messages. But if the
+        // leader's own disk lags, commits need every follower: a pause would then lengthen the commits, and so itself.
         let mut interval = self.interval.get();
-        if self.transport.apply_threads().are_active() {
+        if self.transport.apply_threads().are_active() && self.own_flush.has_reported(acknowledged) {
             interval = interval.max(self.interval.unpaced());
         }
 
@@ -246,7 +247,7 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendStream<S>
                 self.network.own_flush.acknowledged(*id);
                 self.network.followers.matches(self.target, self.network.replica(), vote, id.index());
                 self.input.is_spare = self.network.followers.is_spare(self.target, vote, id.index());
-                self.input.interval = self.network.interval_for(self.target);
+                self.input.interval = self.network.interval_for(self.target, *id);
             }
             Err(AppendError::Conflict { log_id: at, .. }) => {
                 if let Some(is_news) =

@@ -43,6 +43,11 @@ impl OwnFlush {
         self.release(|state| state.acknowledged = state.acknowledged.max(Some(last)));
     }
 
+    /// Returns whether openraft knows that this member has written the entries up to `last`.
+    pub(super) fn has_reported(&self, last: LogId) -> bool {
+        self.0.lock().reported >= Some(last)
+    }
+
     /// Call this regularly, so that no report waits for followers that are gone.
     pub(crate) fn set_leadership(&self, leadership: Option<LeaderId>) {
         self.release(|state| state.leadership = leadership);

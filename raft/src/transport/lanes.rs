@@ -18,10 +18,11 @@ use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::frame::{self, FRAGMENT_BYTES, FRAGMENTED_QUEUES, Kind, WHOLE_BODY_BYTES};
+use super::write_batch::WriteBatch;
 use crate::api::Pieces;
 use crate::runtime::mpsc;
 
-/// Maximum bytes of frames that are copied into one write. A frame of this size is written without a copy.
+/// A write ends with the frame that brings it to this size.
 const WRITE_BYTES: usize = FRAGMENT_BYTES;
 
 /// The queue of a request.
@@ -36,7 +37,7 @@ pub(crate) enum Lane {
 pub(super) struct Outgoing {
     /// An empty frame ends the connection: nothing after it is sent.
     pub(super) frame: Bytes,
-    /// The pieces with which a long frame continues. None is empty.
+    /// The pieces with which the frame continues. None is empty.
     pub(super) rest: VecDeque<Bytes>,
     /// Set by the writer when it sends the frame, or by the caller when it gives up, whichever comes first.
     pub(super) taken: Option<Arc<AtomicBool>>,
@@ -58,7 +59,22 @@ impl Outgoing {
     }
 
     fn is_long(&self) -> bool {
-        self.frame.len() > FRAGMENT_BYTES || !self.rest.is_empty()
+        self.size() > FRAGMENT_BYTES
+    }
+
+    /// Moves the body of the next fragment to `out`. Afterwards `frame` is empty only if nothing is left.
+    fn take_fragment(&mut self, out: &mut BytesMut) {
+        let mut missing = self.size().min(WHOLE_BODY_BYTES);
+        out.reserve(missing);
+
+        while missing > 0 {
+            let piece = self.frame.split_to(self.frame.len().min(missing));
+            out.extend_from_slice(&piece);
+            missing -= piece.len();
+            if self.frame.is_empty() {
+                self.frame = self.rest.pop_front().unwrap_or_default();
+            }
+        }
     }
 
     /// Takes the frame for sending. Returns false if its caller has given up, and knows that the request was not sent.
@@ -106,11 +122,9 @@ impl Queue {
             return Some(one);
         };
         let group = self.begun.take().or_else(|| frame::group_of(&one.frame)).unwrap_or(0);
-        let piece = one.frame.split_to(one.frame.len().min(WHOLE_BODY_BYTES));
-        let fragment = frame::encode(Kind::Fragment, number, 0, |out| out.extend_from_slice(&piece));
+        let fragment = frame::encode(Kind::Fragment, number, 0, |out| one.take_fragment(out));
         if one.frame.is_empty() {
-            let Some(next) = one.rest.pop_front() else { return Some(Outgoing { frame: fragment, ..one }) };
-            one.frame = next;
+            return Some(Outgoing { frame: fragment, ..one });
         }
         (self.first, self.begun) = (Some(one), Some(group));
         self.let_others_pass(group);
@@ -229,48 +243,39 @@ impl Queues {
 
     /// Writes frames until the connection ends.
     pub(super) async fn write_to<W: AsyncWrite + Unpin>(mut self, mut writer: W) -> io::Result<()> {
-        let mut batch = BytesMut::new();
+        let mut batch = WriteBatch::default();
         let mut held = Vec::new();
         while let Some(first) = self.next().await {
             let mut next = Some(first);
-            let mut large = None;
-            let mut last = false;
+            let mut has_large_frame = false;
+            let mut is_last = false;
             while let Some(one) = next.take() {
                 if one.frame.is_empty() {
-                    last = true;
+                    is_last = true;
                     break;
                 }
-                if one.size() >= WRITE_BYTES {
-                    large = Some(one);
-                    break;
-                }
-                batch.extend_from_slice(&one.frame);
+
+                has_large_frame = one.size() >= WRITE_BYTES;
                 held.extend(one.reservation);
-                if batch.len() < WRITE_BYTES {
+                batch.add(one.frame);
+                one.rest.into_iter().for_each(|piece| batch.add(piece));
+                if batch.bytes() < WRITE_BYTES {
                     next = self.try_next();
                 }
             }
-            if !batch.is_empty() {
-                writer.write_all(&batch).await?;
-            }
-            let is_large = large.is_some();
-            if let Some(one) = large {
-                writer.write_all(&one.frame).await?;
-                for piece in &one.rest {
-                    writer.write_all(piece).await?;
-                }
-            }
+
+            batch.write_to(&mut writer).await?;
             writer.flush().await?;
-            if is_large {
+            held.clear();
+
+            if has_large_frame {
                 // Other connections and groups share this thread.
                 tokio::task::yield_now().await;
             }
-            if last {
+            if is_last {
                 let _ = writer.shutdown().await;
                 return Ok(());
             }
-            batch.clear();
-            held.clear();
         }
         Ok(())
     }
@@ -381,6 +386,23 @@ mod tests {
                 requests.push(frame.request);
             }
             assert_eq!(requests, expected);
+        }
+    }
+
+    #[tokio::test]
+    async fn short_pieces_share_a_frame_or_a_fragment() {
+        for (pieces, frames) in [(3, 1), (100, 4)] {
+            let (lanes, mut queues) = Lanes::new();
+            queues.allow_fragments();
+            let pieces = Vec::from_iter((0..pieces).map(|byte| Bytes::from(vec![byte; 10_000])));
+            lanes.push(Lane::Log, Outgoing::in_pieces(frame::encode_pieces(Kind::Append, 8, 1, |_| pieces.clone())));
+
+            let leaving = Vec::from_iter(std::iter::from_fn(|| queues.try_next()));
+            assert_eq!(leaving.len(), frames);
+            let sent =
+                Vec::from_iter(leaving.into_iter().flat_map(|one| std::iter::once(one.frame).chain(one.rest))).concat();
+            let frame = FrameReader::new(&sent[..], 1 << 20, || {}).next().await.unwrap().unwrap();
+            assert_eq!(frame.body, pieces.concat());
         }
     }
 

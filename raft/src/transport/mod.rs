@@ -28,6 +28,7 @@ mod shared;
 mod suspicion;
 #[cfg(test)]
 mod tests;
+mod write_batch;
 
 use std::io;
 use std::net::SocketAddr;

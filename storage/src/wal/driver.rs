@@ -286,7 +286,7 @@ impl WalDriver {
         let lazy = self.shared.policy.get() != SyncPolicy::Always;
         let sync = sync && (!lazy || ops.is_empty() || ops.iter().any(Op::needs_sync));
         let last_op = ops.last().map_or(0, |op| op.id);
-        let outcome = self.write_batch(&ops, sync).map_err(|error| self.shared.fail(error));
+        let outcome = self.write_batch(&mut ops, sync).map_err(|error| self.shared.fail(error));
         // Update the counters before the callbacks: a caller may read them at once.
         self.count_unsynced_batches();
         for done in ops.iter_mut().filter_map(|op| op.done.take()) {
@@ -300,12 +300,13 @@ impl WalDriver {
     }
 
     /// Writes one batch with one write and, with `sync`, one sync.
-    fn write_batch(&mut self, ops: &[Op], sync: bool) -> Result<(), WalError> {
+    fn write_batch(&mut self, ops: &mut [Op], sync: bool) -> Result<(), WalError> {
         let has_tail = self.shared.ahead.take_for(ops);
         if has_tail {
             self.switch_segment(body_bytes(ops))?;
         } else {
             self.make_room(body_bytes(ops))?;
+            ops.iter_mut().for_each(Op::join_short_entries);
         }
         self.builder.begin(self.at.active.seq);
         let start = self.at.end;

@@ -57,8 +57,8 @@ impl GroupLog {
         self.append_pieces(entries.into_iter().map(|(index, entry)| (index, entry, None)), done);
     }
 
-    /// Like [`GroupLog::append`], for entries whose bytes may come in two pieces: a head, and a tail that follows it. The log writes
-    /// a tail without copying it.
+    /// Like [`GroupLog::append`], for entries whose bytes may come in two pieces: a head, and a tail that follows it. The caller's
+    /// thread copies neither. The log's thread copies a tail of less than 4 MB, so that the cache keeps no larger buffer.
     pub fn append_pieces(&self, entries: impl Iterator<Item = (u64, Bytes, Option<Bytes>)>, done: Done) {
         let entries = entries.map(|(index, head, tail)| (index, Payload { head, tail: tail.map(Box::new) })).collect();
         let batch_bytes = self.handle.shared.config.batch_bytes;

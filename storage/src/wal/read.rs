@@ -13,6 +13,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use bytes::Bytes;
 
 use super::format::{self, Kind, RECORD_HEADER_BYTES};
+use super::payload::Payload;
 use super::segment::{self, Segment};
 use super::state::{FoundEntry, Slot};
 use super::{GroupLog, WalError};
@@ -55,6 +56,24 @@ impl GroupLog {
     /// # Errors
     /// As [`GroupLog::read`].
     pub fn read_limited(&self, range: impl RangeBounds<u64>, limit_bytes: u64) -> io::Result<Vec<(u64, Bytes)>> {
+        let entries = self.read_payloads(range, limit_bytes)?;
+        Ok(entries.into_iter().map(|(index, entry)| (index, entry.joined())).collect())
+    }
+
+    /// Like [`GroupLog::read_limited`], but an entry of [`GroupLog::append_pieces`] may still come as its head and its tail.
+    ///
+    /// # Errors
+    /// As [`GroupLog::read`].
+    pub fn read_pieces(
+        &self,
+        range: impl RangeBounds<u64>,
+        limit_bytes: u64,
+    ) -> io::Result<impl ExactSizeIterator<Item = (u64, Bytes, Option<Bytes>)>> {
+        let entries = self.read_payloads(range, limit_bytes)?;
+        Ok(entries.into_iter().map(|(index, Payload { head, tail })| (index, head, tail.map(|tail| *tail))))
+    }
+
+    fn read_payloads(&self, range: impl RangeBounds<u64>, limit_bytes: u64) -> io::Result<Vec<(u64, Payload)>> {
         // `from` and `to` are both inclusive.
         let from = match range.start_bound() {
             Bound::Included(from) => *from,
@@ -93,14 +112,14 @@ impl GroupLog {
         Ok(self.read(last..)?.pop())
     }
 
-    /// The size of an entry if a read of it needs the disk or a copy, else 0.
+    /// The size of an entry unless the cache has it in one piece; then 0.
     #[must_use]
     pub fn uncached_bytes(&self, index: u64) -> usize {
         self.handle.shared.state.lock().uncached_bytes(self.group, index).unwrap_or(0) as usize
     }
 
     /// Returns the bytes of the entries that were found, in their order. Blocks if any is on disk.
-    fn fetch(&self, found: Vec<(u64, FoundEntry)>) -> Result<Vec<(u64, Bytes)>, WalError> {
+    fn fetch(&self, found: Vec<(u64, FoundEntry)>) -> Result<Vec<(u64, Payload)>, WalError> {
         let mut out = Vec::with_capacity(found.len());
         let mut run = Run::default();
 
@@ -109,7 +128,7 @@ impl GroupLog {
                 FoundEntry::Cached(entry) => {
                     // The earlier entries must come first.
                     self.read_run(&mut run, &mut out)?;
-                    out.push((index, entry.joined()));
+                    out.push((index, entry));
                     continue;
                 }
                 FoundEntry::OnDisk(Some(segment), slot) => (segment, slot),
@@ -132,7 +151,7 @@ impl GroupLog {
     }
 
     /// Reads the entries of a run with one read, verifies them, and appends them to `out`. Leaves the run empty.
-    fn read_run(&self, run: &mut Run, out: &mut Vec<(u64, Bytes)>) -> Result<(), WalError> {
+    fn read_run(&self, run: &mut Run, out: &mut Vec<(u64, Payload)>) -> Result<(), WalError> {
         let Some(segment) = &run.segment else { return Ok(()) };
         let (Some((_, first)), Some((_, last))) = (run.entries.first(), run.entries.last()) else { return Ok(()) };
 
@@ -143,6 +162,10 @@ impl GroupLog {
         read.map_err(|error| WalError::io("read", &segment.path, error))?;
         let bytes = Bytes::from(bytes);
 
+        // A slice keeps the whole buffer, also while it waits for a slow peer. So entries among many other records are copied.
+        let own_bytes: usize = run.entries.iter().map(|(_, slot)| slot.bytes as usize + RECORD_HEADER_BYTES).sum();
+        let is_sparse = own_bytes < bytes.len() / 2;
+
         for (index, slot) in run.entries.drain(..) {
             let at = (slot.offset - start) as usize;
             let record = format::decode_record(self.handle.shared.salt, segment.seq, &bytes[at..])
@@ -151,7 +174,9 @@ impl GroupLog {
                 let what = format!("entry {index} of group {} does not read back as it was written", self.group);
                 return Err(WalError::Corrupt { path: segment.path.clone(), offset: u64::from(slot.offset), what });
             };
-            out.push((index, bytes.slice_ref(record.payload)));
+            let entry =
+                if is_sparse { Bytes::copy_from_slice(record.payload) } else { bytes.slice_ref(record.payload) };
+            out.push((index, entry.into()));
         }
         Ok(())
     }

@@ -103,6 +103,13 @@ pub(super) struct Op {
 }
 
 impl Op {
+    /// See [`Payload::join_if_short`]. [`LogState::located`] later gives the copies to the cache.
+    pub(super) fn join_short_entries(&mut self) {
+        if let Action::Append(entries) = &mut self.what {
+            entries.iter_mut().for_each(|(_, entry)| entry.join_if_short());
+        }
+    }
+
     /// Committed marks can wait for the next batch.
     pub(super) fn is_urgent(&self) -> bool {
         !matches!(self.what, Action::Committed(_))
@@ -174,6 +181,16 @@ impl GroupState {
     /// Index of the first cached entry.
     fn first_cached(&self) -> u64 {
         self.first + (self.slots.len() - self.cached.len()) as u64
+    }
+
+    /// If the cache has this entry in two pieces, gives it the form in which the entry was written.
+    fn replace_pieces(&mut self, index: u64, written: &Payload) {
+        let position = index.checked_sub(self.first_cached());
+        if let Some(cached) = position.and_then(|at| self.cached.get_mut(at as usize))
+            && cached.tail.is_some()
+        {
+            *cached = written.clone();
+        }
     }
 
     /// Adds the slot of an entry that is already on disk.
@@ -392,11 +409,12 @@ impl LogState {
         let Action::Append(entries) = &op.what else { return 0 };
         let mut orphans = 0;
         let group = self.groups.entry(op.group).or_default();
-        for ((index, _), offset) in entries.iter().zip(offsets) {
+        for ((index, entry), offset) in entries.iter().zip(offsets) {
             match group.slot_mut(*index) {
                 Some(slot) if slot.op == op.id => {
                     slot.segment = segment;
                     slot.offset = *offset;
+                    group.replace_pieces(*index, entry);
                 }
                 _ => orphans += 1,
             }

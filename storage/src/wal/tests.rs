@@ -52,7 +52,7 @@ fn segment(seq: u64) -> PathBuf {
 
 #[test]
 fn an_entry_that_is_written_ahead_survives_like_any_other() {
-    let (head, tail) = (Bytes::from_static(b"head"), entry(7, 40 << 10));
+    let (head, tail) = (Bytes::from_static(b"head"), entry(7, payload::LONG_TAIL_BYTES));
     let whole = Bytes::from([&head[..], &tail[..]].concat());
     let mut operations = Vec::new();
     // With 30, the other group takes the prepared segment meanwhile.
@@ -79,6 +79,40 @@ fn an_entry_that_is_written_ahead_survives_like_any_other() {
         assert_eq!(wal.group(2).read(..).unwrap().len() as u64, others);
     }
     assert!(operations[1] < operations[0], "the driver does not write the data again: {operations:?}");
+}
+
+#[test]
+fn the_cache_keeps_no_buffer_of_a_short_tail_once_that_is_written() {
+    let (wal, mut driver, _) = manual(&MemDisk::new()).unwrap();
+    let log = wal.group(1);
+    let buffer = entry(7, 64 << 10);
+    let head = Bytes::from_static(b"head");
+    let read = || Vec::from_iter(log.read_pieces(.., u64::MAX).unwrap());
+
+    // The second entry replaces the first one before that is written.
+    log.append_pieces([(1, head.clone(), Some(buffer.slice(..500)))].into_iter(), nothing());
+    log.truncate_after(None, nothing());
+    log.append_pieces([(1, head.clone(), Some(buffer.slice(..1000)))].into_iter(), must());
+    assert_eq!(read(), [(1, head.clone(), Some(buffer.slice(..1000)))]);
+
+    assert!(driver.run_once());
+    assert_eq!(read(), [(1, [&head[..], &buffer[..1000]].concat().into(), None)]);
+    assert!(buffer.is_unique());
+    assert_eq!(wal.stats().cache_misses, 0);
+}
+
+#[test]
+fn entries_from_the_disk_keep_no_records_of_other_groups() {
+    let (wal, mut driver, _) = manual(&MemDisk::new()).unwrap();
+    for index in 1..=2 {
+        append(&wal.group(1), [index], 100);
+        append(&wal.group(2), [index], 4500);
+    }
+    while driver.run_once() {}
+
+    let entries = wal.group(1).read(..).unwrap();
+    assert_eq!((entries.len(), wal.stats().cache_misses), (2, 2));
+    assert!(entries.iter().all(|(index, read)| *read == entry(*index, 100) && read.is_unique()));
 }
 
 #[test]
