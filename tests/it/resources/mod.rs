@@ -86,6 +86,10 @@ fn fill_cache(member: &Member, prefix: &str) -> u64 {
     let mut conn = member.conn();
     write(&mut conn, prefix, 0..OVERFULL);
     assert!(figure(&mut conn, "evicted_keys") > 0);
+
+    // Eviction follows the writes, and may be some hundred keys behind.
+    let limit = figure(&mut conn, "maxmemory");
+    wait_until("eviction has caught up", || (figure(&mut conn, "used_memory") <= limit).then_some(()));
     keys(&mut conn)
 }
 
