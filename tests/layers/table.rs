@@ -238,7 +238,7 @@ pub const CRATES: &[Crate] = &[
             "cpu_quota load options subscribers",
             "sides",
             "backups checkpoint eviction failover flash memory neighbours restart rounds slow soak tenants",
-            "change_log flash_peak placement plot sentinel shards site_types sites bullmq",
+            "change_log cores flash_peak placement plot sentinel shards site_types sites bullmq",
             "report scaling",
         ],
     },
