@@ -102,8 +102,13 @@ impl Digests {
         self.state.lock().work
     }
 
+    /// Returns whether the digest at a position is still wanted: no later one was marked, and the state was not replaced.
+    fn is_running(&self, index: u64) -> bool {
+        self.state.lock().running == Some(index)
+    }
+
     async fn compute(
-        &self,
+        self: &Arc<Self>,
         index: u64,
         mut view: Arc<dyn View>,
         hurry: bool,
@@ -123,24 +128,25 @@ impl Digests {
         let mut work = Duration::ZERO;
         let mut rest = &chunks[..];
         while !rest.is_empty() {
-            if self.state.lock().running != Some(index) {
-                // A later position was marked meanwhile.
-                return Ok(());
-            }
+            let this = self.clone();
             let mut job_view = view;
             let job_chunks = rest[..rest.len().min(STEP_CHUNKS)].to_vec();
             let job_old = old;
             let begun = Instant::now();
-            let (digests, back, bytes) = runtime::blocking(move || {
+            let job = runtime::blocking(move || {
+                // The step may have waited for its thread. Damage in a state that is gone must not start another repair.
+                if !this.is_running(index) {
+                    return None;
+                }
+
                 let fresh = |id: u128| hurry || spread(id) % ROUNDS == round % ROUNDS;
                 let (digests, bytes) = step(&*job_view, &job_chunks, &job_old, fresh);
                 if let Some((view, (last, _))) = Arc::get_mut(&mut job_view).zip(job_chunks[..digests.len()].last()) {
                     view.release(*last);
                 }
-                (digests, (job_old, job_view), bytes)
-            })
-            .await
-            .map_err(|_| Finding::Unreadable)?;
+                Some((digests, (job_old, job_view), bytes))
+            });
+            let Some((digests, back, bytes)) = job.await.map_err(|_| Finding::Unreadable)? else { return Ok(()) };
             (old, view) = back;
             work += begun.elapsed();
             for ((id, revision), digest) in rest.iter().zip(&digests) {

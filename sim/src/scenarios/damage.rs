@@ -71,7 +71,7 @@ pub async fn damaged_blocks_on_two_of_three_replicas_cause_no_error(s: Stage) ->
         for through in 0..2 {
             let leader = store_needles(&s).await?;
             let damaged = [leader, s.others(leader)[0]];
-            let before = damaged.map(|number| repairs(&s, &[number]));
+            let before = repairs(&s, &damaged);
             for number in damaged {
                 s.machine(number)?.damage.flip_in_text(NEEDLES[0]);
             }
@@ -82,10 +82,7 @@ pub async fn damaged_blocks_on_two_of_three_replicas_cause_no_error(s: Stage) ->
 
             // A read may not have met the damage of the follower.
             s.admin(s.leader().await?, Request::Check).await?;
-
-            // This scenario is about the replies, and allows a replica to repair itself more than once.
-            let is_repaired = |(number, before): (&usize, usize)| repairs(&s, &[*number]) > before;
-            s.until("both are repaired", || damaged.iter().zip(before).all(is_repaired)).await?;
+            s.until("both are repaired", || repairs(&s, &damaged) == before + 2).await?;
         }
     }
 
