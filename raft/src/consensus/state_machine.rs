@@ -47,7 +47,7 @@ use crate::integrity::Integrity;
 use crate::runtime::{Instant, blocking};
 use crate::signal::Signal;
 use crate::skips::Skips;
-use crate::types::{LogId, SnapshotMeta, StoredMembership, TypeConfig};
+use crate::types::{LogId, Replies, SnapshotMeta, StoredMembership, TypeConfig};
 
 /// After applying entries for this long, the task yields, so that its thread can send and answer heartbeats.
 const LONGEST_TURN: Duration = Duration::from_millis(5);
@@ -332,10 +332,15 @@ impl StateMachineAdapter {
     /// Applies the next entry without an apply thread, and hands its replies to the proposer if that waits for them.
     async fn apply_and_respond(&self, (entry, responder): Committed) -> io::Result<()> {
         let replies = self.apply_or_pass_over(entry, ApplyReason::of_next(responder.as_ref())).await?;
-        if let Some(responder) = responder {
-            responder.send(replies);
-        }
+        respond(responder, replies);
         Ok(())
+    }
+}
+
+/// Hands an entry's replies to its proposer, if that waits for them.
+fn respond(responder: Option<ApplyResponder<TypeConfig>>, replies: Replies) {
+    if let Some(responder) = responder {
+        responder.send(replies);
     }
 }
 

@@ -37,9 +37,8 @@ impl StateMachineAdapter {
         let want_replies = apply_reason == ApplyReason::Awaited;
 
         if let Payload::Normal(Data::App(bytes)) = &payload {
-            // `is_ready` in `offload.rs` must know each of these waits.
-            // If memory is short, wait for work that frees some. If the state still does not fit, `check_fit` may treat it as damaged.
-            if let Some(relieved) = self.memory_limit().and_then(|limit| limit.wait_for(bytes.len())) {
+            // If the state still does not fit after the wait, `check_fit` may treat it as damaged.
+            if let Some(relieved) = self.wait_for_memory(bytes) {
                 relieved.await;
                 self.check_fit(apply_reason)?;
             }
@@ -59,6 +58,16 @@ impl StateMachineAdapter {
         // Invariant: position and state change together, even if this future is dropped.
         let machine = self.clone();
         runtime::blocking(move || machine.apply_at_once(&payload, log_id, apply_reason)).await?
+    }
+
+    /// Returns whether [`Self::apply_entry`] would begin the application's entry with this data without a wait.
+    pub(super) fn needs_no_wait(&self, data: &Bytes) -> bool {
+        self.wait_for_memory(data).is_none() && self.shared.machine.prepare(data).is_none()
+    }
+
+    /// Returns the wait for work that frees memory, if the member has too little for an entry with this data.
+    pub(super) fn wait_for_memory(&self, data: &Bytes) -> Option<BoxFuture<()>> {
+        self.memory_limit()?.wait_for(data.len())
     }
 
     /// Waits for the data that an entry needs from elsewhere, unless the group stops or its state is damaged meanwhile.

@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
 
-use super::{ApplyReason, Committed, StateMachineAdapter, Turn};
+use super::{ApplyReason, Committed, StateMachineAdapter, Turn, respond};
 use crate::apply_threads::{ApplyThreads, Claim};
 use crate::codec::entry::payload_bytes;
 use crate::types::{Data, Entry, Payload};
@@ -42,9 +42,8 @@ impl StateMachineAdapter {
 
         while let Some((next, _)) = series.front() {
             // Whether it needs data of another group shows only in its bytes, which this thread need not read.
-            if self.unhindered_data(next).is_some()
-                && let Some(thread) = self.claim_thread()
-            {
+            let may_be_ready = self.data_to_apply(next).is_some_and(|data| self.wait_for_memory(data).is_none());
+            if may_be_ready && let Some(thread) = self.claim_thread() {
                 let adapter = self.clone();
                 series = thread.run(move || adapter.apply_while_ready(series)).await??;
             }
@@ -83,15 +82,14 @@ impl StateMachineAdapter {
         Some(claim)
     }
 
-    /// Returns the data of the next entry, if that belongs to the application, and waits neither for a repair nor for memory.
-    fn unhindered_data<'a>(&self, entry: &'a Entry) -> Option<&'a Bytes> {
-        let Payload::Normal(Data::App(bytes)) = &entry.payload else { return None };
-        let awaits_memory = self.memory_limit().is_some_and(|limit| limit.wait_for(bytes.len()).is_some());
-        (!awaits_memory && !self.integrity().needs_repair()).then_some(bytes)
+    /// Returns the data of the next entry, if that belongs to the application, and is not passed over until a repair.
+    fn data_to_apply<'a>(&self, entry: &'a Entry) -> Option<&'a Bytes> {
+        let Payload::Normal(Data::App(data)) = &entry.payload else { return None };
+        (!self.integrity().needs_repair()).then_some(data)
     }
 
     fn is_ready(&self, entry: &Entry) -> bool {
-        self.unhindered_data(entry).is_some_and(|bytes| self.shared.machine.prepare(bytes).is_none())
+        self.data_to_apply(entry).is_some_and(|data| self.needs_no_wait(data))
     }
 
     /// Applies the first entries of a series on this thread, and returns the others. Blocks.
@@ -99,12 +97,8 @@ impl StateMachineAdapter {
         while let Some((entry, responder)) = series.pop_front_if(|(entry, _)| self.is_ready(entry)) {
             let apply_reason = ApplyReason::of_next(responder.as_ref());
             match self.apply_at_once(&entry.payload, entry.log_id, apply_reason) {
-                Ok(replies) => {
-                    // The replies leave at once, because the next entry may take long.
-                    if let Some(responder) = responder {
-                        responder.send(replies);
-                    }
-                }
+                // The replies leave at once, because the next entry may take long.
+                Ok(replies) => respond(responder, replies),
                 Err(error) => {
                     // The entry is then no longer ready, and is passed over.
                     self.report_if_repairable(error)?;
