@@ -57,9 +57,22 @@ pub(crate) fn encode_entry(entry: &Entry) -> Bytes {
 
 /// Encodes an entry without a copy: returns its header, and the data that follows. `None` if a copy would cost less.
 pub(crate) fn split_entry(entry: &Entry) -> Option<(Bytes, Bytes)> {
+    let data = uncopied_data(entry)?;
+    let header = encode_entry(&Entry::new(entry.log_id, Payload::Normal(Data::App(Bytes::new()))));
+    Some((header, data.clone()))
+}
+
+/// The inverse of [`split_entry`], for an entry that was decoded from the header alone.
+pub(crate) fn join_entry(header: Entry, data: Bytes) -> Entry {
+    let is_header = matches!(&header.payload, Payload::Normal(Data::App(own)) if own.is_empty());
+    assert!(is_header, "invariant: only the application's entries are split");
+    Entry::new(header.log_id, Payload::Normal(Data::App(data)))
+}
+
+/// Returns the data of an entry that [`split_entry`] splits.
+pub(crate) fn uncopied_data(entry: &Entry) -> Option<&Bytes> {
     let Payload::Normal(Data::App(data)) = &entry.payload else { return None };
-    let header = || encode_entry(&Entry::new(entry.log_id, Payload::Normal(Data::App(Bytes::new()))));
-    (data.len() > COPIED_BYTES).then(|| (header(), data.clone()))
+    (data.len() > COPIED_BYTES).then_some(data)
 }
 
 /// Decodes an entry.

@@ -8,8 +8,7 @@ use openraft::raft::{
 };
 
 use crate::api::Pieces;
-use crate::chain::COPIED_BYTES;
-use crate::codec::entry::{HEADER_BYTES, decode_entry, payload_bytes, put_entry, split_entry};
+use crate::codec::entry::{HEADER_BYTES, decode_entry, payload_bytes, put_entry, split_entry, uncopied_data};
 use crate::codec::wire::{Malformed, Reader, put_bool, put_log_id, put_maybe_log_id, put_vote};
 use crate::types::{TypeConfig, Vote};
 
@@ -27,8 +26,7 @@ pub(crate) struct Terms {
 
 /// Writes the beginning of a request to `out`, and returns the pieces that follow. Only short entries are copied.
 pub(crate) fn put_append(out: &mut BytesMut, request: &Append) -> Pieces {
-    let copied_bytes =
-        |entry| 4 + HEADER_BYTES + Some(payload_bytes(entry)).filter(|bytes| *bytes <= COPIED_BYTES).unwrap_or(0);
+    let copied_bytes = |entry| 4 + HEADER_BYTES + payload_bytes(entry) - uncopied_data(entry).map_or(0, Bytes::len);
     out.reserve(96 + request.entries.iter().map(copied_bytes).sum::<usize>());
     put_vote(out, &request.vote);
     put_maybe_log_id(out, request.prev_log_id.as_ref());
@@ -190,7 +188,7 @@ mod tests {
         let back = read_append(out.freeze()).unwrap();
         assert_eq!(format!("{back:?}"), format!("{request:?}"));
 
-        let long = Bytes::from(vec![7; COPIED_BYTES + 1]);
+        let long = Bytes::from(vec![7; crate::chain::COPIED_BYTES + 1]);
         let of_data = |index, data: &Bytes| entry(index, Payload::Normal(Data::App(data.clone())));
         let short = Bytes::from_static(b"y");
         request.entries =

@@ -24,7 +24,9 @@ use tokio::sync::oneshot;
 
 use crate::api::StateMachine;
 use crate::chain::SHARED_BYTES;
-use crate::codec::entry::{HEADER_BYTES, decode_entry, decode_log_id, encode_entry, payload_bytes, split_entry};
+use crate::codec::entry::{
+    HEADER_BYTES, decode_entry, decode_log_id, encode_entry, join_entry, payload_bytes, split_entry,
+};
 use crate::codec::wire::{Malformed, Reader, put_log_id, put_maybe_log_id, put_vote};
 use crate::consensus::own_flush::OwnFlush;
 use crate::runtime::{blocking, copying};
@@ -166,9 +168,8 @@ impl LogStore {
         let mut entries = Vec::with_capacity(found.len());
         for (index, head, tail) in found {
             let mut entry = read_entry(index, head)?;
-            // `append` has passed the entry's header as the head, and its data as the tail.
             if let Some(data) = tail {
-                entry.payload = Payload::Normal(Data::App(data));
+                entry = join_entry(entry, data);
             }
             entries.push(self.amend(entry));
         }
