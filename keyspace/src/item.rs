@@ -9,7 +9,7 @@ mod unloaded;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
 use crate::base::buffer::block_bytes;
-use crate::base::compact_arc::CompactArc;
+use crate::base::compact_arc::{CompactArc, Unshared};
 use crate::base::error::Corrupt;
 use crate::base::eviction::{Access, Frequency};
 use crate::base::hasher::Hasher;
@@ -28,7 +28,8 @@ use crate::types::value::{Value, ValueRef};
 /// A key and its value.
 ///
 /// The bytes after the metadata are the expiry if the key has one, the length of a long key, the key, and the value unless
-/// it has its own allocation, which is then the box. A small collection is written as the number of its elements, and the bytes that `Packed` names.
+/// it has its own allocation, which is then the box. A small collection is written as the number of its elements, and the
+/// bytes that `Packed` names.
 #[derive(Clone)]
 pub struct Item(CompactArc<Fixed, Value>);
 
@@ -60,6 +61,16 @@ impl Fixed {
 
     fn is_packed(&self) -> bool {
         self.note & PACKED != 0
+    }
+}
+
+/// Writes a head into an item, which must have room for an expiry exactly if the head has one.
+#[inline]
+fn overwrite_head(item: &mut Unshared<'_, Fixed, Value>, head: Head) {
+    item.header.revision = head.revision;
+    item.header.note = head.note;
+    if head.expire_at != NEVER {
+        item.bytes[..END_BYTES].copy_from_slice(&head.expire_at.to_le_bytes());
     }
 }
 
@@ -416,17 +427,13 @@ impl Item {
         let is_timed = head.expire_at != NEVER;
         let note = head.note | self.form();
 
-        if let Some(unshared) = self.0.get_mut()
+        if let Some(mut unshared) = self.0.get_mut()
             && unshared.header.is_timed() == is_timed
             && unshared.boxed.is_some() == value.is_some()
         {
-            unshared.header.revision = head.revision;
-            unshared.header.note = note;
+            overwrite_head(&mut unshared, Head { note, ..head });
             if let Some(room) = unshared.boxed {
                 *room = value;
-            }
-            if is_timed {
-                unshared.bytes[..END_BYTES].copy_from_slice(&head.expire_at.to_le_bytes());
             }
             return;
         }
@@ -461,13 +468,9 @@ impl Item {
         let is_timed = head.expire_at != NEVER;
         let is_inline_string = self.own_value().is_none() && !self.fixed().is_packed();
         let fits = is_inline_string && self.fixed().is_timed() == is_timed && self.parts().1.len() == value.len();
-        let Some(unshared) = self.0.get_mut().filter(|_| fits) else { return false };
+        let Some(mut unshared) = self.0.get_mut().filter(|_| fits) else { return false };
 
-        unshared.header.revision = head.revision;
-        unshared.header.note = head.note;
-        if is_timed {
-            unshared.bytes[..END_BYTES].copy_from_slice(&head.expire_at.to_le_bytes());
-        }
+        overwrite_head(&mut unshared, head);
         let at = unshared.bytes.len() - value.len();
         unshared.bytes[at..].copy_from_slice(value);
         true
