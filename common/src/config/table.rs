@@ -1,6 +1,7 @@
 //! The settings with an effect, in one table for flags, file, CONFIG and `--help`.
 
 use quorate_keyspace::eviction::POLICIES;
+use quorate_raft::ApplyThreads;
 
 use super::shapes;
 use super::spec::{
@@ -316,7 +317,7 @@ settings! {
     ["Process"]
     IoThreads "io-threads", Kind::Int(0, 256), "0", FIXED,
         "Number of threads that serve clients and peers; 0: the number of cores minus one";
-    ApplyThreads "apply-threads", Kind::Int(-1, 64), "-1", NONE,
+    ApplyThreads "apply-threads", Kind::Int(-1, ApplyThreads::MOST as i64), "-1", NONE,
         "Maximum number of threads that apply the writes of different shards and tenants while the member is busy; \
          -1: the number of cores minus two";
     ApplyThreadsAlwaysActive "apply-threads-always-active", Kind::Bool, "no", NONE,

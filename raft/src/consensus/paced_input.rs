@@ -29,7 +29,8 @@ const SPARE_ENTRIES: usize = 64;
 
 pub(super) struct PacedInput<S> {
     requests: S,
-    /// The time between entries, on a member that is busy or lacks CPU time. Both pauses grow with it, so that they still last until the next entries.
+    /// The time between entries, on a member that is busy or lacks CPU time. Both pauses grow with it, so that they still last
+    /// until the next entries.
     pub(super) interval: Duration,
     branch: Branch,
     /// Whether the member's last answer was not needed; see [`Followers::is_spare`](super::followers::Followers::is_spare).

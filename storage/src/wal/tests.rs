@@ -52,7 +52,8 @@ fn segment(seq: u64) -> PathBuf {
 
 #[test]
 fn an_entry_that_is_written_ahead_survives_like_any_other() {
-    let (head, tail) = (Bytes::from_static(b"head"), entry(7, payload::LONG_TAIL_BYTES));
+    let head = Bytes::from_static(b"head");
+    let tail = entry(7, payload::LONG_TAIL_BYTES);
     let whole = Bytes::from([&head[..], &tail[..]].concat());
     let mut operations = Vec::new();
     // With 30, the other group takes the prepared segment meanwhile.

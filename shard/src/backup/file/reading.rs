@@ -76,16 +76,16 @@ pub(in crate::backup) fn read_tenants<S, E: From<FileError>>(
 
     let mut shards = Vec::new();
     let mut first = None;
-    let mut wants = false;
+    let mut is_tenant_wanted = false;
     let facts = read_files(
         reader,
         |source| broken(source).into(),
         |reader, Listed { tenant, is_alone, is_last }| {
             if tenant.is_none_or(|tenant| tenant.shard_of.is_none()) {
-                wants = is_wanted((!is_alone).then(|| tenant.map_or(DEFAULT_TENANT, |tenant| &tenant.name)));
+                is_tenant_wanted = is_wanted((!is_alone).then(|| tenant.map_or(DEFAULT_TENANT, |tenant| &tenant.name)));
                 first = Some((tenant.cloned(), reader.head().clone()));
             }
-            if !wants {
+            if !is_tenant_wanted {
                 while reader.next_chunk().map_err(broken)?.is_some() {}
                 return Ok(());
             }
