@@ -26,6 +26,9 @@ use crate::types::{LogId, Member, MemberId, Metrics, TypeConfig, Vote, owned};
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(3);
 /// The looks in an election timeout at a busy group whose leader and members have not changed lately. Each wakes the thread.
 const STEADY_LOOKS: u32 = 16;
+/// The same at the leader of a dependent group, of which a member may have hundreds. It watches no other member's silence, and this
+/// rate keeps its lease fresh.
+const DEPENDENT_LEADER_LOOKS: u32 = 4;
 /// Maximum time between two looks.
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Time between two looks at a busy follower of a dependent group. Only maintenance needs them, so this matches its
@@ -141,7 +144,6 @@ async fn follow_metrics(replica: Arc<Replica>) {
         replica: replica.clone(),
     };
     let roles = RoleWatch::start(&replica);
-    let steady = (replica.timings.election_min / STEADY_LOOKS).min(MAX_POLL_INTERVAL);
     loop {
         let new_roles = roles.changed.next();
         let seen = metrics.borrow_watched().clone();
@@ -165,11 +167,8 @@ async fn follow_metrics(replica: Arc<Replica>) {
             return;
         }
         // The metrics of an idle member change less often, so that it saves this timer.
-        let interval = match () {
-            () if roles.last.lock().1.elapsed() < MAX_POLL_INTERVAL => MIN_POLL_INTERVAL,
-            () if replica.is_dependent() && seen.state.is_follower() => FOLLOWER_SAMPLE_INTERVAL,
-            () => steady,
-        };
+        let has_new_roles = roles.last.lock().1.elapsed() < MAX_POLL_INTERVAL;
+        let interval = if has_new_roles { MIN_POLL_INTERVAL } else { steady_interval(&replica, seen.state) };
         let rest = interval.saturating_sub(looked.elapsed());
         if !rest.is_zero() {
             tokio::select! {
@@ -181,6 +180,18 @@ async fn follow_metrics(replica: Arc<Replica>) {
             }
         }
     }
+}
+
+/// Returns the least time between two looks at a group whose leader and members have not changed lately.
+fn steady_interval(replica: &Replica, state: ServerState) -> Duration {
+    if replica.is_dependent() && state.is_follower() {
+        return FOLLOWER_SAMPLE_INTERVAL;
+    }
+
+    let is_dependent_leader = replica.is_dependent() && state.is_leader();
+    let must_announce_commit = replica.consensus.followers.lack_commit.load(Relaxed);
+    let looks = if is_dependent_leader && !must_announce_commit { DEPENDENT_LEADER_LOOKS } else { STEADY_LOOKS };
+    (replica.timings.election_min / looks).min(MAX_POLL_INTERVAL)
 }
 
 impl Watch {
