@@ -40,7 +40,8 @@ pub(super) fn init(settings: &Settings) -> anyhow::Result<()> {
         }
     };
     let (filter, handle) = reload::Layer::new(directives(settings.loglevel())?);
-    tracing_subscriber::registry().with(lines.with_filter(filter)).try_init()?;
+    // The filter is a layer of its own. As the filter of `lines`, it would look up a tenant's span whenever one of its tasks runs.
+    tracing_subscriber::registry().with(lines).with(filter).try_init()?;
     // Log panics with a backtrace, where operators look for problems.
     std::panic::set_hook(Box::new(|panic| {
         if let Some(reason) = local_failure(panic) {
