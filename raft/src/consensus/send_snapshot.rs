@@ -12,15 +12,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use openraft::raft::SnapshotResponse;
 
-use crate::api::{MemoryLimit, READ_AHEAD_CHUNKS, View};
+use crate::api::{READ_AHEAD_CHUNKS, View};
 use crate::codec::snapshot::{Resume, put_begin, put_end, put_piece};
 use crate::codec::system::SystemState;
 use crate::codec::wire::Reader;
 use crate::config::CHECKPOINT_STEP_BYTES;
 use crate::consensus::followers::SnapshotProgress;
 use crate::consensus::network::Client;
-use crate::consensus::state_machine::Snapshot;
-use crate::integrity::Trust;
+use crate::consensus::state_machine::{Snapshot, StateMachineAdapter};
+use crate::integrity::{Integrity, Trust};
 use crate::runtime::{self, Instant};
 use crate::transport::{Exchange, Kind, Lane, RequestError};
 use crate::types::{SnapshotMeta, TypeConfig, Vote};
@@ -35,6 +35,8 @@ const RESUME_PAUSE: Duration = Duration::from_millis(200);
 const RESUME_TIMEOUT: Duration = Duration::from_secs(30);
 /// A piece without an answer for this long is lost.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Why a snapshot ends if its state is no longer intact.
+const DAMAGED: &str = "this member's data was found to be damaged";
 
 /// A snapshot that is being sent. A view does not list the chunks that it has released, so their ids are kept here.
 pub(super) struct Outgoing {
@@ -43,6 +45,9 @@ pub(super) struct Outgoing {
     pub(super) header: Vec<u8>,
     view: Arc<dyn View>,
     pub(super) ids: Vec<u128>,
+    integrity: Arc<Integrity>,
+    /// The view is intact while this holds.
+    trust: Trust,
     /// The last chunk that was released. The receiver has it, and all before it.
     released: Option<u128>,
     /// Bytes that the receiver has confirmed since.
@@ -50,29 +55,37 @@ pub(super) struct Outgoing {
 }
 
 impl Outgoing {
-    pub(super) async fn new(snapshot: Snapshot, memory_limit: Option<&dyn MemoryLimit>) -> Option<Self> {
+    pub(super) async fn new(snapshot: Snapshot, machine: &StateMachineAdapter, trust: Trust) -> Option<Self> {
         let view = snapshot.snapshot.view?;
         let listed = runtime::blocking(move || {
             let ids = view.chunks().map(|(id, _)| id).collect();
             (view, ids)
         });
         let (view, ids) = listed.await.ok()?;
-        let view = match memory_limit {
+        let view = match machine.memory_limit() {
             Some(limit) => limit.for_slow_reader(view),
             None => view,
         };
 
         let meta = snapshot.meta;
         let system = snapshot.snapshot.system;
-        Some(Self { meta, system, header: view.header(), view, ids, released: None, unreleased: 0 })
+        let integrity = machine.integrity().clone();
+        Some(Self { meta, system, header: view.header(), view, ids, integrity, trust, released: None, unreleased: 0 })
     }
 
     /// Encodes the chunk at this position, and some after it. That takes another thread, because they may be on the disk.
     pub(super) async fn encode_from(&self, first: usize) -> Result<VecDeque<Vec<u8>>, String> {
         let ids: Vec<u128> = self.ids[first..].iter().take(READ_AHEAD_CHUNKS).copied().collect();
         let view = self.view.clone();
+        let integrity = self.integrity.clone();
+        let trust = self.trust;
 
         let encode = move || {
+            // The replica may have repaired itself meanwhile. Damage in the state that it has dropped must not start another repair.
+            if !integrity.holds(trust) {
+                return Err(DAMAGED.to_owned());
+            }
+
             view.read_ahead(&ids);
             let mut chunks = VecDeque::new();
             let mut total = 0;
@@ -120,13 +133,13 @@ impl Client {
         sent: &AtomicU64,
     ) -> Result<SnapshotResponse<TypeConfig>, RequestError> {
         let trust = self.network.machine.integrity().trust();
-        let Some(mut outgoing) = Outgoing::new(snapshot, self.network.machine.memory_limit()).await else {
+        let Some(mut outgoing) = Outgoing::new(snapshot, &self.network.machine, trust).await else {
             return Err(RequestError::Rejected(0, "there is no data to send yet".into()));
         };
         let mut moved = Instant::now();
         let mut before = 0;
         loop {
-            let error = match self.send_snapshot_once(vote, &mut outgoing, trust, sent).await {
+            let error = match self.send_snapshot_once(vote, &mut outgoing, sent).await {
                 Err(error @ (RequestError::Unknown(_) | RequestError::NotSent(_))) => error,
                 outcome => return outcome,
             };
@@ -162,7 +175,6 @@ impl Client {
         &self,
         vote: &Vote,
         outgoing: &mut Outgoing,
-        trust: Trust,
         sent: &AtomicU64,
     ) -> Result<SnapshotResponse<TypeConfig>, RequestError> {
         let (mut exchange, resume) = self.begin_snapshot(vote, outgoing).await?;
@@ -213,8 +225,8 @@ impl Client {
         while !open.is_empty() {
             confirm(&mut exchange, &mut open, outgoing).await?;
         }
-        if !self.network.machine.integrity().holds(trust) {
-            return Err(RequestError::Rejected(0, "this member's data was found to be damaged".into()));
+        if !outgoing.integrity.holds(outgoing.trust) {
+            return Err(RequestError::Rejected(0, DAMAGED.into()));
         }
         let chunks = progress.chunks_done;
         let total = progress.bytes_sent;

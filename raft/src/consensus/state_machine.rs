@@ -264,7 +264,7 @@ impl StateMachineAdapter {
 
     /// Returns the record of whether the state is damaged.
     #[inline]
-    pub(crate) fn integrity(&self) -> &Integrity {
+    pub(crate) fn integrity(&self) -> &Arc<Integrity> {
         &self.shared.checkpoints.integrity
     }
 

@@ -57,7 +57,7 @@ impl Supplies {
         let trust = machine.integrity().trust();
         let snapshot = raft.get_snapshot().await.ok().flatten().ok_or(NO_STATE)?;
         let index = snapshot.meta.last_log_id.ok_or(NO_STATE)?.index();
-        let outgoing = Outgoing::new(snapshot, machine.memory_limit()).await.ok_or(NO_STATE)?;
+        let outgoing = Outgoing::new(snapshot, machine, trust).await.ok_or(NO_STATE)?;
         let offer = Offer { index, chunks: outgoing.ids.len() as u64, header: outgoing.header.clone().into() };
 
         let progress = Some(Progress { outgoing, confirmed: 0, unconfirmed: None }).into();
