@@ -167,6 +167,17 @@ impl Side {
         info_field(&info.as_text()?, "used_memory")
     }
 
+    /// Makes the server of [`Side::follower_resident_bytes`] return its freed memory to the system.
+    pub fn purge_follower(&self) -> io::Result<()> {
+        let addr = match self {
+            Side::Redis { replicas, .. } => replicas[0].addr,
+            Side::Ours(cluster) => cluster.members[cluster.follower()].client,
+        };
+
+        let reply = Conn::open(addr)?.cmd("MEMORY PURGE")?;
+        reply.error().map_or(Ok(()), |error| Err(io::Error::other(error.to_owned())))
+    }
+
     /// Resident memory of a follower or replica.
     pub fn follower_resident_bytes(&mut self) -> u64 {
         let resident = match self {
