@@ -154,7 +154,7 @@ fn a_rolling_restart_causes_no_error_in_clients_that_follow_notifications() {
     }
     for (library, mut program) in libraries.into_iter().zip(programs) {
         program.progress();
-        // For docs/benchmarks.md. It depends on the machine's load, so the test has no limit for it.
+        // For docs/internals/benchmarking.md. It depends on the machine's load, so the test has no limit for it.
         println!("{library}: longest gap {} ms", program.longest_gap.lock().unwrap().as_millis());
         assert_eq!(program.failed.load(SeqCst), 0, "{}", program.errors());
         program.finish();
