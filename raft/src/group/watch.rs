@@ -26,8 +26,8 @@ use crate::types::{LogId, Member, MemberId, Metrics, TypeConfig, Vote, owned};
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(3);
 /// The looks in an election timeout at a busy group whose leader and members have not changed lately. Each wakes the thread.
 const STEADY_LOOKS: u32 = 16;
-/// The same at the leader of a dependent group, of which a member may have hundreds. It watches no other member's silence, and this
-/// rate keeps its lease fresh.
+/// The looks in an election timeout at a busy dependent group that this member leads. A member may lead hundreds of such groups.
+/// Their leaders watch no other member's silence, and these few looks keep their leases fresh.
 const DEPENDENT_LEADER_LOOKS: u32 = 4;
 /// Maximum time between two looks.
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(50);
