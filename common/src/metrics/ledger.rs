@@ -316,7 +316,11 @@ impl Metrics {
         let (was_held, rest) = (HELD.load(SeqCst) > 0, self.rest(self.measured_bytes()));
         if !was_held && HELD.load(SeqCst) == 0 {
             baseline.store(rest, Relaxed);
-            if rest < 0 { follow(saved, rest.unsigned_abs()) } else { saved.store(0, Relaxed) }
+
+            // A sample in the middle of an entry can show savings that the entry's end takes back. If those were followed only
+            // within the tolerance, they would stay, and add to a small real saving.
+            let savings = rest.min(0).unsigned_abs();
+            if savings > tolerance { follow(saved, savings) } else { saved.store(0, Relaxed) }
         }
         follow(buffers, self.client_bytes() + self.suspect_bytes().min(lasting.load(Relaxed)));
     }

@@ -90,10 +90,7 @@ fn fill_cache(member: &Member, prefix: &str) -> u64 {
     // Eviction follows the writes, and may be some hundred keys behind.
     let limit = figure(&mut conn, "maxmemory");
     wait_until("eviction has caught up", || (figure(&mut conn, "used_memory") <= limit).then_some(()));
-
-    // While the allocator counts less than the accounts, the cache keeps further keys. They go with the next work of any kind.
-    let surplus_bytes = figure(&mut conn, "mem_account_data").saturating_sub(limit);
-    keys(&mut conn) - surplus_bytes / VALUE.len() as u64
+    keys(&mut conn)
 }
 
 /// A script that writes a value of 1 MB this many times.
