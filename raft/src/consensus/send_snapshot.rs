@@ -73,6 +73,11 @@ impl Outgoing {
         Some(Self { meta, system, header: view.header(), view, ids, integrity, trust, released: None, unreleased: 0 })
     }
 
+    /// Whether the replica has been without damage since the view was taken.
+    pub(super) fn is_intact(&self) -> bool {
+        self.integrity.holds(self.trust)
+    }
+
     /// Encodes the chunk at this position, and some after it. That takes another thread, because they may be on the disk.
     pub(super) async fn encode_from(&self, first: usize) -> Result<VecDeque<Vec<u8>>, String> {
         let ids: Vec<u128> = self.ids[first..].iter().take(READ_AHEAD_CHUNKS).copied().collect();
@@ -225,7 +230,7 @@ impl Client {
         while !open.is_empty() {
             confirm(&mut exchange, &mut open, outgoing).await?;
         }
-        if !outgoing.integrity.holds(outgoing.trust) {
+        if !outgoing.is_intact() {
             return Err(RequestError::Rejected(0, DAMAGED.into()));
         }
         let chunks = progress.chunks_done;

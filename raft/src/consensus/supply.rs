@@ -12,7 +12,6 @@ use tokio::time::timeout;
 use crate::codec::repair::{Offer, put_chunk};
 use crate::consensus::send_snapshot::{Outgoing, Piece};
 use crate::consensus::state_machine::{RaftHandle, StateMachineAdapter};
-use crate::integrity::{Integrity, Trust};
 use crate::runtime::{blocking, spawn};
 use crate::types::MemberId;
 
@@ -26,7 +25,6 @@ pub(crate) struct Supplies(Mutex<BTreeMap<MemberId, Weak<Supply>>>);
 struct Supply {
     /// The last entry in the view. All views at one index have the same chunks.
     index: u64,
-    trust: Trust,
     /// `None` after the last chunk.
     progress: tokio::sync::Mutex<Option<Progress>>,
     asked: Notify,
@@ -61,7 +59,7 @@ impl Supplies {
         let offer = Offer { index, chunks: outgoing.ids.len() as u64, header: outgoing.header.clone().into() };
 
         let progress = Some(Progress { outgoing, confirmed: 0, unconfirmed: None }).into();
-        let supply = Arc::new(Supply { index, trust, progress, asked: Notify::new() });
+        let supply = Arc::new(Supply { index, progress, asked: Notify::new() });
         self.0.lock().insert(member, Arc::downgrade(&supply));
         // This task owns the view.
         spawn(async move { while timeout(HELD_FOR, supply.asked.notified()).await.is_ok() {} });
@@ -78,7 +76,6 @@ impl Supplies {
         member: MemberId,
         index: u64,
         first: usize,
-        integrity: &Integrity,
         mut out: BytesMut,
     ) -> Result<BytesMut, String> {
         const GONE: &str = "it no longer holds the copy";
@@ -98,7 +95,7 @@ impl Supplies {
         progress.confirmed = first;
 
         let chunks = progress.outgoing.encode_from(first).await;
-        if !integrity.holds(supply.trust) {
+        if !progress.outgoing.is_intact() {
             return Err("its data is damaged, too".into());
         }
         let chunks = chunks?;

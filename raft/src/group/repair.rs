@@ -438,7 +438,7 @@ impl Replica {
             RepairRequest::Condition => self.condition().put(&mut out),
             RepairRequest::Hold => self.supplies.hold(from, &consensus.raft, &consensus.machine).await?.put(&mut out),
             RepairRequest::Chunks { index, first } => {
-                out = self.supplies.chunks(from, index, first as usize, consensus.machine.integrity(), out).await?;
+                out = self.supplies.chunks(from, index, first as usize, out).await?;
             }
         }
         Ok(out.freeze())
