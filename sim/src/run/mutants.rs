@@ -630,9 +630,13 @@ pub const ROWS: &[MutantSpec] = &[
     scripted(Mutant::Inside(Inside::RemovalNotRecorded), "a removed member may still connect", |plan| {
         play(plan, "an_interrupted_removal_reaches_the_member");
     }),
-    scripted(Mutant::Inside(Inside::LateVoteIgnored), "a candidate ignores the vote of a slow disk", |plan| {
-        play(plan, "slow_disks_cause_few_elections");
-    }),
+    // The scenario counts terms, which vary: about one seed in eight stays below its bound.
+    MutantSpec {
+        within: 4,
+        ..scripted(Mutant::Inside(Inside::LateVoteIgnored), "a candidate ignores the vote of a slow disk", |plan| {
+            play(plan, "slow_disks_cause_few_elections");
+        })
+    },
     scripted(Mutant::Inside(Inside::LinkPositionIgnored), "a link applies commands of its source twice", follow),
     scripted(
         Mutant::Inside(Inside::PartRepeatedAfterResume),
