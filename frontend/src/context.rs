@@ -16,6 +16,7 @@ use quorate_shard::tenant::{Router, Tenant};
 use crate::connection::memory::CONNECTION_BYTES;
 use crate::connection::pool::Pools;
 use crate::connection::registry::{Client, Clients};
+use crate::cursors::Cursors;
 use crate::masters::Masters;
 use crate::pubsub::PubSub;
 
@@ -49,6 +50,7 @@ pub struct Shared {
     /// Scripts that need the log.
     pub writing_scripts: WritingScripts,
     pub(crate) pools: Pools,
+    pub(crate) cursors: Cursors,
     pub(crate) port: Port,
     /// The commands that `rename-command` disables. It does not apply to the Sentinel port.
     disabled: Vec<String>,
@@ -84,6 +86,7 @@ impl Shared {
             masters: Masters::new(tenant.clone()),
             writing_scripts: WritingScripts::default(),
             pools: Pools::default(),
+            cursors: Cursors::default(),
             watched: if let Port::Sentinel(default) = &port { Some(default.clone()) } else { None },
             other_tenants: quorate_shard::tenants::Registry::beside(Some(&tenant)),
             tenant,

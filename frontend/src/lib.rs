@@ -15,6 +15,7 @@
 pub mod announce;
 pub mod connection;
 mod context;
+mod cursors;
 pub mod dispatch;
 pub mod masters;
 pub mod migrate;

@@ -92,6 +92,12 @@ pub enum SessionOp {
     Sync,
     Subscribe(Kind),
     Unsubscribe(Kind),
+    /// FT.SEARCH, FT.AGGREGATE, FT.INFO or FT.TAGVALS.
+    Query,
+    /// FT.CURSOR READ.
+    ReadCursor,
+    /// FT.CURSOR DEL.
+    DeleteCursor,
 }
 
 /// The options of SHUTDOWN.

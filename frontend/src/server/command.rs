@@ -87,7 +87,7 @@ fn list(cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<()
             k if is(k, "module") => Box::new(move |entry| {
                 super::module::MODULES
                     .iter()
-                    .any(|(name, group)| name.as_bytes() == value && *group == entry.meta.group)
+                    .any(|(name, group, _)| name.as_bytes() == value && *group == entry.meta.group)
             }),
             k if is(k, "aclcat") => {
                 let found = acl::NAMES.iter().find(|(_, name)| is(value, name));

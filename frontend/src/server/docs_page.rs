@@ -22,6 +22,7 @@ const GROUPS: &[(Group, &str)] = &[
     (Group::Stream, "Streams"),
     (Group::Json, "JSON"),
     (Group::Bloom, "Bloom filters"),
+    (Group::Search, "Search"),
     (Group::Pubsub, "Publish and subscribe"),
     (Group::Scripting, "Scripts"),
     (Group::Transactions, "Transactions"),

@@ -583,11 +583,8 @@ fn cpu(facts: &Facts<'_>, out: &mut String) {
 }
 
 fn modules(_facts: &Facts<'_>, out: &mut String) {
-    for (name, _) in super::module::MODULES {
-        *out += &format!(
-            "module:name={name},ver={},api=1,filters=0,usedby=[],using=[],options=[]\r\n",
-            super::module::VERSION
-        );
+    for (name, _, version) in super::module::MODULES {
+        *out += &format!("module:name={name},ver={version},api=1,filters=0,usedby=[],using=[],options=[]\r\n");
     }
 }
 

@@ -28,6 +28,7 @@ mod process;
 mod pubsub;
 pub(crate) mod replication;
 mod scripts;
+mod search;
 mod secrets;
 mod sentinel;
 mod site;
@@ -76,6 +77,7 @@ static TABLES: &[&[Command<ServerHandler>]] = &[
     pubsub::TABLE,
     replication::TABLE,
     scripts::TABLE,
+    search::TABLE,
     site::TABLE,
 ];
 

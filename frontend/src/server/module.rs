@@ -7,9 +7,9 @@ use quorate_keyspace::spec::{Command, Group, Meta, flag};
 
 use crate::dispatch::{Place, ServerCx, ServerHandler};
 
-/// The modules of Redis whose commands are built in, and the version that these follow.
-pub(super) const MODULES: [(&str, Group); 2] = [("ReJSON", Group::Json), ("bf", Group::Bloom)];
-pub(super) const VERSION: i64 = 80800;
+/// The modules of Redis whose commands are built in, each with the version that these follow. Libraries choose their commands by it.
+pub(super) const MODULES: [(&str, Group, i64); 3] =
+    [("ReJSON", Group::Json, 80800), ("bf", Group::Bloom, 80800), ("search", Group::Search, 21020)];
 
 fn list(_cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     put_modules(out);
@@ -19,10 +19,10 @@ fn list(_cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<
 /// The list of MODULE LIST and HELLO.
 pub(crate) fn put_modules(out: &mut ReplyBuf) {
     out.array(MODULES.len());
-    for (name, _) in MODULES {
+    for (name, _, version) in MODULES {
         out.map(4);
         ["name", name, "ver"].into_iter().for_each(|word| out.bulk(word.as_bytes()));
-        out.int(VERSION);
+        out.int(version);
         ["path", "", "args"].into_iter().for_each(|word| out.bulk(word.as_bytes()));
         out.array(0);
     }

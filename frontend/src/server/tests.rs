@@ -578,7 +578,7 @@ async fn there_is_one_user_and_its_password_is_not_shown() {
     assert!(!list.contains("nopass") && !list.contains("s3cret"), "{list}");
     assert_eq!(member.reply(Proto::Resp2, "acl getuser nosuch").await, Reply::Null);
     assert_eq!(word(field(&member.reply(Proto::Resp3, "acl getuser default").await, "keys")), "~*");
-    assert_eq!(member.reply(Proto::Resp2, "acl cat").await.elements().unwrap().len(), 23);
+    assert_eq!(member.reply(Proto::Resp2, "acl cat").await.elements().unwrap().len(), 24);
     assert!(words(&member.reply(Proto::Resp2, "acl cat transaction").await).contains("exec"));
     assert_eq!(member.text("acl cat nosuch").await, "ERR Unknown category 'nosuch'");
     assert_eq!(member.text("acl genpass").await.len(), 64);

@@ -9,12 +9,13 @@ use quorate_common::metrics::Metrics;
 use quorate_common::resp::Command;
 use quorate_keyspace::commands::lookup_full;
 use quorate_keyspace::error::CmdError;
-use quorate_keyspace::spec::{self, flag};
+use quorate_keyspace::spec::{self, Group, flag};
 use quorate_keyspace::{Colocation, LEVEL, View};
 use smallvec::SmallVec;
 use tokio::time::timeout;
 
 use super::idempotency::sets_key;
+use super::search::drops_documents;
 use super::{READ_BYTES, Session};
 use crate::connection::state::{IdempotencyKey, Watches};
 use crate::context::LOADING;
@@ -30,6 +31,11 @@ const MAY_CHANGE: u32 = flag::WRITE | flag::MAY_REPLICATE;
 /// MIGRATE cannot be part of an atomic transaction.
 const MIGRATE_IN_MULTI: CmdError =
     CmdError::fixed("ERR MIGRATE is not allowed in a transaction, because it waits for another server");
+/// Every replica would need the same reply, but each builds its own index. redis-py's pipelines use MULTI by default.
+const SEARCH_IN_MULTI: CmdError = CmdError::fixed(
+    "ERR Search queries and FT.DROPINDEX DD are not allowed in a transaction. Send them outside MULTI; in redis-py, use \
+     pipeline(transaction=False)",
+);
 const MONITOR_IN_MULTI: CmdError = CmdError::fixed("ERR MONITOR isn't allowed for DENY BLOCKING client");
 /// Redis' error: it treats monitors like replicas.
 pub(super) const MONITORS: CmdError = CmdError::fixed("ERR Replica can't interact with the keyspace");
@@ -48,7 +54,8 @@ fn may_run_while_joining(entry: &Entry) -> bool {
 impl Session {
     /// Why a command is not allowed between MULTI and EXEC. Nothing may be queued while memory is exhausted, because
     /// the queue itself needs memory.
-    pub(super) fn refusal_for_multi(&self, entry: &Entry, request: &Command) -> Option<CmdError> {
+    pub(super) fn refusal_for_multi(&self, call: &Call<'_>) -> Option<CmdError> {
+        let Call { entry, request, .. } = *call;
         if entry.has(flag::NO_MULTI) {
             return Some(CmdError::fixed("ERR Command not allowed inside a transaction"));
         }
@@ -58,8 +65,12 @@ impl Session {
         if entry.session_op() == Some(SessionOp::Migrate) {
             return Some(MIGRATE_IN_MULTI);
         }
+        let reads_index = entry.meta.group == Group::Search && entry.class == Class::Server;
+        if reads_index || drops_documents(call) {
+            return Some(SEARCH_IN_MULTI);
+        }
         let may_repeat = self.state.idempotency_key.is_some() || sets_key(request);
-        (!entry.ends_multi() && !may_repeat && self.memory_is_used_up()).then_some(CmdError::OUT_OF_MEMORY)
+        (!entry.ends_multi() && !may_repeat && self.memory_is_used_up()).then(|| self.memory().out_of_memory())
     }
 
     /// Why a command is not allowed while the data is loading. As in Redis.
@@ -168,7 +179,7 @@ impl Session {
     /// Rejects EXEC if it needs memory and memory is exhausted.
     pub(super) fn exec_out_of_memory(&self, entry: &Entry) -> Option<CmdError> {
         let is_exec = entry.session_op() == Some(SessionOp::Exec) && self.state.idempotency_key.is_none();
-        (is_exec && self.queued(flag::DENYOOM) && self.memory_is_used_up()).then_some(CmdError::OUT_OF_MEMORY)
+        (is_exec && self.queued(flag::DENYOOM) && self.memory_is_used_up()).then(|| self.memory().out_of_memory())
     }
 
     /// Returns the flags of a call. A script's flags depend on what it declares about itself.
@@ -251,10 +262,11 @@ impl Session {
         if !self.memory_is_used_up() || !run.iter().all(|permit| self.flags_of(permit) & flag::DENYOOM != 0) {
             return false;
         }
+        let error = self.memory().out_of_memory();
         for permit in run.iter() {
-            self.out.fail(&CmdError::OUT_OF_MEMORY);
+            self.out.fail(&error);
             self.shared.metrics.commands.rejected(permit.entry.index);
-            self.shared.metrics.error_reply(CmdError::OUT_OF_MEMORY.text().as_bytes());
+            self.shared.metrics.error_reply(error.text().as_bytes());
         }
         true
     }

@@ -9,6 +9,7 @@ use quorate_keyspace::{Admission, level};
 
 use super::Session;
 use super::routing::may_block;
+use super::search::drops_documents;
 use crate::connection::state::IdempotencyKey;
 use crate::dispatch::{Call, Class, Permit, Resolved, SessionOp};
 
@@ -16,6 +17,8 @@ const WAS_REFUSED: CmdError =
     CmdError::fixed("ERR the idempotency key before this command was refused, so nothing was done");
 const NOT_SUPPORTED: CmdError =
     CmdError::fixed("ERR a blocking command or MIGRATE cannot have an idempotency key; nothing was done");
+const NOT_ATOMIC: CmdError =
+    CmdError::fixed("ERR FT.DROPINDEX DD cannot have an idempotency key, because it is not atomic; nothing was done");
 
 /// Whether a request is CLIENT IDEMPOTENCY-KEY, valid or not.
 pub(super) fn sets_key(request: &Command) -> bool {
@@ -30,6 +33,9 @@ impl Session {
         let writes = matches!(call.entry.class, Class::Write | Class::Publish) && self.state.multi.is_none();
         if op == Some(SessionOp::Migrate) || writes && may_block(call) {
             return Some(NOT_SUPPORTED);
+        }
+        if writes && drops_documents(call) {
+            return Some(NOT_ATOMIC);
         }
         (*key == IdempotencyKey::Refused && (writes || op == Some(SessionOp::Exec))).then_some(WAS_REFUSED)
     }

@@ -14,6 +14,7 @@ use tokio::time::Instant;
 
 use super::routing::{Order, Target, may_block};
 use super::runs::{read_all, unit_of};
+use super::search::drops_documents;
 use super::{FLUSH_BYTES, READ_COMMANDS, Session, samples, scripts};
 use crate::connection::state::ReplyMode;
 use crate::dispatch::{Admitted, Class};
@@ -32,6 +33,8 @@ enum Way {
     ScriptAsRead,
     /// It is one command that may wait for data (`blocking.rs`).
     Blocking,
+    /// It is FT.DROPINDEX DD, which first deletes the documents (`search.rs`).
+    DropDocuments,
     Publish,
     Writes,
     Reads,
@@ -99,6 +102,7 @@ impl Session {
                 // The time that a blocking command waits does not count in the statistics.
                 began = Instant::now();
             }
+            Way::DropDocuments => Box::pin(self.drop_index_with_documents(run)).await,
             Way::Publish => self.publish(run).await,
             Way::Writes => self.all_writes(run).await,
             Way::Reads => self.reads_in_pieces(run).await,
@@ -115,6 +119,9 @@ impl Session {
     fn way_of(&self, run: Admitted<'_>, has_idempotency_key: bool) -> Way {
         if let Some(order) = self.route.span {
             return Way::Span(order);
+        }
+        if drops_documents(&run.first()) {
+            return Way::DropDocuments;
         }
         if self.route.target == Target::CrossShard {
             return if self.is_cross_slot_call(run) { Way::CrossSlotCall } else { Way::CrossShard };
@@ -133,6 +140,19 @@ impl Session {
             Way::Writes
         } else {
             Way::Reads
+        }
+    }
+
+    /// Runs FT.DROPINDEX DD. It is not atomic, but a repetition continues it.
+    async fn drop_index_with_documents(&mut self, call: Admitted<'_>) {
+        if let Err(error) = self.drop_documents(call.first()).await {
+            return self.fail(error, 1).await;
+        }
+
+        if self.route.target == Target::CrossShard {
+            self.cross_shard(call).await;
+        } else {
+            self.all_writes(call).await;
         }
     }
 

@@ -65,6 +65,7 @@ mod runs;
 mod samples;
 mod scan;
 mod scripts;
+mod search;
 mod sentinel;
 mod server_commands;
 mod single;

@@ -95,6 +95,9 @@ impl Session {
             SessionOp::Migrate => self.migrate(permit).await,
             // Boxed, to keep the future of every session small.
             SessionOp::Sync => Box::pin(self.serve_replica(args)).await,
+            SessionOp::Query => Box::pin(self.query(permit)).await,
+            SessionOp::ReadCursor => Box::pin(self.read_cursor(permit)).await,
+            SessionOp::DeleteCursor => Box::pin(self.delete_cursor(args)).await,
             SessionOp::Unwatch => {
                 self.state.watches = Watches::default();
                 self.out.ok();

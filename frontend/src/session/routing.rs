@@ -338,7 +338,9 @@ impl Session {
         let is_full = self.route.shard().is_some() && self.state.idempotency_key.is_none() && self.memory_is_used_up();
         let error = match &self.route.target {
             Target::Nowhere(error) => error.clone(),
-            _ if is_full && calls.any(|permit| self.flags_of(permit) & flag::DENYOOM != 0) => CmdError::OUT_OF_MEMORY,
+            _ if is_full && calls.any(|permit| self.flags_of(permit) & flag::DENYOOM != 0) => {
+                self.memory().out_of_memory()
+            }
             _ => return None,
         };
         Some(ExecError::NotDone(Refusal::Forwarded(error.text().to_owned())))

@@ -13,6 +13,7 @@ use quorate_shard::shard::engine::Engine;
 use quorate_shard::shard::executor::{ANSWER_BYTES, Unit};
 
 use super::routing::may_block;
+use super::search::drops_documents;
 use super::{READ_COMMANDS, Session};
 use crate::dispatch::{Admitted, Call, Class, Resolved, slices};
 
@@ -74,7 +75,8 @@ impl Session {
     pub(super) fn run_end(&self, calls: &[Resolved<'_>], class: Class) -> usize {
         // Monitors see a script before the commands that it calls.
         let is_shown = |call: &Call<'_>| call.entry.runs_script && self.shared.hub.is_monitored();
-        let runs_alone = |call: &Call<'_>| may_block(call) || self.may_only_read(call) || is_shown(call);
+        let runs_alone =
+            |call: &Call<'_>| may_block(call) || self.may_only_read(call) || is_shown(call) || drops_documents(call);
         let skip = |mut at: usize, class: Class, flags: u32| {
             while at < calls.len()
                 && calls[at].as_ref().is_ok_and(|call| {

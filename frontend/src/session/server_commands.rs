@@ -3,6 +3,7 @@
 //! | kind | example | runs in |
 //! |---|---|---|
 //! | changes how the session works | MULTI, SUBSCRIBE | `ops.rs` |
+//! | reads a search index | FT.SEARCH | `search.rs` |
 //! | concerns the calling connection | CLIENT SETNAME | a handler that gets the connection's state |
 //! | needs the latest keys | MEMORY USAGE | a handler on the leader of the shard |
 //! | any other | INFO | a handler on this member |
@@ -190,7 +191,7 @@ impl Session {
 
     /// Limits the size of the next reply. It could be huge, because some commands add a long part for each argument or connection.
     /// Returns the limit, which the caller must pass to [`Session::end_bound`].
-    fn bound_reply(&mut self, entry: &Entry) -> usize {
+    pub(super) fn bound_reply(&mut self, entry: &Entry) -> usize {
         let is_anonymous_subcommand = entry.is_sub && self.shared.is_anonymous(&self.client);
         let limit = if is_anonymous_subcommand { SENTINEL_REPLY_BYTES } else { LARGEST };
 
@@ -203,7 +204,7 @@ impl Session {
     }
 
     /// Lifts the limit of [`Session::bound_reply`]. Returns an error if the reply has exceeded it.
-    fn end_bound(&mut self, limit: usize) -> Result<(), CmdError> {
+    pub(super) fn end_bound(&mut self, limit: usize) -> Result<(), CmdError> {
         self.out.bound(usize::MAX);
         match self.out.take_overflow() {
             None => Ok(()),

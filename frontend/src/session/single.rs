@@ -153,7 +153,7 @@ impl Session {
             return Some(error);
         }
         if self.state.multi.is_some()
-            && let Some(error) = self.refusal_for_multi(entry, call.request)
+            && let Some(error) = self.refusal_for_multi(call)
         {
             return Some(error);
         }

@@ -93,7 +93,8 @@ impl Session {
         let entry = call.entry;
         let is_outdated = self.shared.users.is_outdated() && self.relies_on_copy(entry);
         // These read keys without a unit that could name its user.
-        let reads_keys = entry.session_op() == Some(SessionOp::Migrate) || entry.runs_on_leader() && self.asks_leader();
+        let reads_keys = matches!(entry.session_op(), Some(SessionOp::Migrate | SessionOp::Query))
+            || entry.runs_on_leader() && self.asks_leader();
         let shows_users = entry.meta.needs_users
             || entry.full_name == "config|set" && call.request.args().iter().any(|arg| is(arg, "requirepass"));
         // A tenant that sleeps confirms its users regularly only while it has listeners, and the last confirmation may be about to expire.

@@ -150,7 +150,7 @@ impl Session {
             let is_full = shard.engine().memory().is_memory_used_up();
             for call in calls {
                 if is_full && self.flags_of(call.permit) & flag::DENYOOM != 0 {
-                    writes.replies[call.at] = CmdError::OUT_OF_MEMORY.to_reply();
+                    writes.replies[call.at] = shard.engine().memory().out_of_memory().to_reply();
                 } else {
                     writes.left.push(call);
                 }

@@ -52,10 +52,10 @@ impl Pipeline {
 /// The kind of a call, or `None` if it needs a session.
 #[inline]
 fn kind_of(shared: &Shared, call: &Call<'_>) -> Option<Kind> {
-    // Sessions do extra work for commands that wait, publish or administer, for scripts, and for the patterns of SORT.
+    // Sessions do extra work for commands that wait, publish or administer, for scripts and search indexes, and for the patterns of SORT.
     let entry = call.entry;
     let is_plain = !entry.has(flag::BLOCKING | flag::MAY_REPLICATE | flag::ADMIN)
-        && entry.meta.group != Group::Scripting
+        && !matches!(entry.meta.group, Group::Scripting | Group::Search)
         && entry.meta.sharding != Sharding::Patterns;
 
     // Below that level, a script's reply can be incomplete. Splitting the replies of a shared unit would then add those of other
