@@ -300,6 +300,9 @@ async fn load(
     if summary.skipped > 0 {
         tracing::warn!(count = summary.skipped, keys = ?summary.skipped_keys, "the link has left out unsupported values");
     }
+    if !summary.skipped_indexes.is_empty() {
+        tracing::warn!(indexes = ?summary.skipped_indexes, "the link has left out search indexes with unsupported features");
+    }
     description.skipped_keys = summary.skipped;
     (link.is_loading, link.has_loaded, link.skips) = (false, true, false);
     Ok(())

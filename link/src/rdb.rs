@@ -13,6 +13,7 @@ use quorate_keyspace::number::parse_int;
 use quorate_keyspace::rdb::{
     NEWEST_VERSION, TEMPLATES_VERSION, VALKEY_VERSION, crc64_after, decompress, decompress_start, listpack_items,
 };
+use quorate_keyspace::schema::rdb::{self as indexes, ModuleField};
 use serde::Serialize;
 
 use crate::error::{Error, Result, shown};
@@ -25,6 +26,8 @@ const MOST_EXPANSION: u64 = 88;
 const NAMED: usize = 100;
 /// The part of a long string that one command writes. It is more than LZF refers back.
 const BLOCK_BYTES: usize = 16 << 10;
+/// Maximum memory for the fields that define the search indexes of a file.
+const DEFINITIONS_BYTES: usize = 64 << 20;
 static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
 
 /// How to read a file.
@@ -56,6 +59,9 @@ pub struct Summary {
     /// The sources of the function libraries. The shards of a cluster have the same ones.
     #[serde(skip)]
     pub libraries: BTreeSet<Vec<u8>>,
+    /// The search indexes that were left out, each with the feature that Quorate lacks.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub skipped_indexes: BTreeMap<String, &'static str>,
     /// The database that the replication stream has selected after the last file.
     #[serde(skip)]
     pub stream_db: u16,
@@ -298,7 +304,7 @@ impl<S: Source, K: Sink> Reader<'_, S, K> {
                 250 => self.property().await?,
                 249 => self.byte().await.map(|_| self.ignore("access frequencies"))?,
                 248 => self.number().await.map(|_| self.ignore("idle times"))?,
-                247 => self.module_data("nnn").await.map(|()| self.ignore("global data of modules"))?,
+                247 => self.global_module_data().await?,
                 245 => {
                     let source = self.string().await?;
                     // The commands of another shard's file may have loaded or deleted the library.
@@ -349,6 +355,66 @@ impl<S: Source, K: Sink> Reader<'_, S, K> {
             _ => {}
         }
         Ok(())
+    }
+
+    /// Reads data of a module that belongs to no key. Only the definitions of search indexes have a meaning here.
+    async fn global_module_data(&mut self) -> Parsed {
+        let module = self.number().await?;
+        // Whether the data precedes or follows the keys.
+        self.fields("nn").await?;
+        if !indexes::has_definitions(module) {
+            return self.module_data("").await.map(|()| self.ignore("global data of modules"));
+        }
+
+        let fields = self.decoded_module_fields().await?;
+        // RediSearch also writes an empty part after the keys.
+        if fields.is_empty() {
+            return Ok(());
+        }
+        let Some(stored) = indexes::read(module, &fields) else {
+            self.skip_index("all".into(), "an unknown version of RediSearch's format");
+            return Ok(());
+        };
+
+        for index in stored {
+            match index.unsupported {
+                Some(feature) => self.skip_index(shown(&index.definition.name), feature),
+                None => self.out.extend(index.commands()),
+            }
+            if self.out.len() >= BATCH_BYTES {
+                self.flush().await?;
+            }
+        }
+        Ok(())
+    }
+
+    fn skip_index(&mut self, name: String, feature: &'static str) {
+        self.ignore("search indexes with unsupported features");
+        if self.summary.skipped_indexes.len() < NAMED {
+            self.summary.skipped_indexes.insert(name, feature);
+        }
+    }
+
+    /// Reads and decodes all fields that a module has written.
+    async fn decoded_module_fields(&mut self) -> Parsed<Vec<ModuleField>> {
+        let mut fields = Vec::new();
+        let mut bytes = 0;
+        while bytes <= DEFINITIONS_BYTES {
+            self.piece.clear();
+            let field = match self.number().await? {
+                0 => return Ok(fields),
+                1 | 2 => ModuleField::Integer(self.number().await?),
+                3 => ModuleField::Double(f32::from_bits(self.little_endian(4).await? as u32).into()),
+                4 => ModuleField::Double(f64::from_bits(self.little_endian(8).await?)),
+                5 => ModuleField::String(self.string().await?),
+                _ => return invalid("the data of a module is damaged"),
+            };
+
+            let string_bytes = if let ModuleField::String(string) = &field { string.len() } else { 0 };
+            bytes += size_of::<ModuleField>() + string_bytes;
+            fields.push(field);
+        }
+        invalid("the definitions of search indexes exceed 64 MB")
     }
 
     /// Skips these fields, and then what a module has written.

@@ -103,13 +103,14 @@ impl BackupInput {
         Ok(Self { path: path.to_owned(), file, from: from.to_owned(), tenant, is_unnamed: names.is_empty(), changes })
     }
 
-    /// Sends the libraries, all keys including the expired ones, and the changes. `replaces`: it first deletes all libraries.
+    /// Sends the search indexes, the libraries, all keys including the expired ones, and the changes. `replaces`: it first deletes all libraries.
     pub(super) fn send(mut self, mut sink: impl Sink, replaces: bool) -> anyhow::Result<Summary> {
         let (runtime, mut summary) = (tokio::runtime::Builder::new_current_thread().build()?, Summary::default());
         if replaces {
             runtime.block_on(sink.send(b"*2\r\n$8\r\nFUNCTION\r\n$5\r\nFLUSH\r\n"))?;
         }
         runtime.block_on(sink.send(&Dialect::Quorate.announcement()))?;
+        runtime.block_on(sink.send(&self.tenant.metadata.definition_commands()))?;
         // The commit still rejects a change of a library, unless the import may replace it.
         let options = Options { replaces_functions: true, ..Options::default() };
         let mut send = |file: &mut Vec<u8>| {

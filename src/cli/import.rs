@@ -162,6 +162,9 @@ impl Import {
             println!("  Left out {skipped} keys with unsupported values: {}", summary.skipped_keys.join(", "));
         }
         summary.ignored.iter().for_each(|(what, count)| println!("  Ignored {what}: {count}"));
+        for (name, feature) in &summary.skipped_indexes {
+            println!("  Left out the search index \"{name}\", which uses {feature}");
+        }
     }
 }
 
