@@ -149,6 +149,7 @@ impl Call<'_> {
                 let payload = self.payload();
                 return self.push(payload);
             }
+            (_, name) if self.group == Group::Search => return self.argument_of_definition(name),
             (ArgKind::Key, _) => self.key(),
             (ArgKind::Integer, name) if name.starts_with("num") => self.times.to_string(),
             (ArgKind::Integer, _) if self.choices.one_in(16) => self.choices.of(&INTEGERS).to_owned(),
@@ -176,6 +177,25 @@ impl Call<'_> {
             (ArgKind::String, _) => self.value(),
         };
         self.push(word);
+    }
+
+    /// There are few names of indexes and aliases, so that later calls find them.
+    fn argument_of_definition(&mut self, name: &str) {
+        let words = match name {
+            "index" | "alias" => format!("{name}{}", self.choices.below(2)),
+            "count" => self.times.to_string(),
+            "prefix" => self.choices.of(&["hash", "json", "h", "hash1"]).to_owned(),
+            "language" => self.choices.of(&["english", "german"]).to_owned(),
+            "score" => "0.5".to_owned(),
+            "field-definition" => {
+                let kind = self.choices.of(&["TAG", "TEXT", "NUMERIC SORTABLE", "GEO"]);
+                format!("m{} {kind}", self.choices.below(30))
+            }
+            _ => self.value(),
+        };
+        for word in words.split(' ') {
+            self.push(word);
+        }
     }
 }
 

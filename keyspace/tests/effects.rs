@@ -244,6 +244,17 @@ pub const EVENTS: &[(&str, &str)] = &[
     ("BF.MADD new a b", "~new"),
     ("BF.INSERT new NOCREATE ITEMS a", ""),
     ("BF.LOADCHUNK new 1 damaged", ""),
+    ("FT.CREATE i SCHEMA f TAG", ""),
+    ("FT._CREATEIFNX i SCHEMA f TAG", ""),
+    ("FT.ALTER i SCHEMA ADD g TAG", ""),
+    ("FT._ALTERIFNX i SCHEMA ADD g TAG", ""),
+    ("FT.DROPINDEX i", ""),
+    ("FT._DROPINDEXIFX i", ""),
+    ("FT.ALIASADD a i", ""),
+    ("FT._ALIASADDIFNX a i", ""),
+    ("FT.ALIASUPDATE a i", ""),
+    ("FT.ALIASDEL a", ""),
+    ("FT._ALIASDELIFX a", ""),
 ];
 
 pub fn filled() -> Member {

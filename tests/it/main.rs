@@ -19,6 +19,7 @@ mod releases;
 mod repairs;
 mod replication;
 mod resources;
+mod search;
 mod security;
 mod shards;
 mod sites;

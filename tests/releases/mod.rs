@@ -10,7 +10,7 @@ use crate::common::shop::run_shop;
 use quorate_testkit::backups::{AGE, KEY, files_in, key_file};
 use quorate_testkit::cli::try_run;
 use quorate_testkit::flash;
-use quorate_testkit::replies::{has, ok};
+use quorate_testkit::replies::{fails, has, ok};
 use quorate_testkit::tenants::{create, log_in};
 use quorate_testkit::{Cluster, ClusterOptions, Member, Value, wait_until};
 use std::fs;
@@ -192,6 +192,10 @@ fn a_group_packs_its_backups_only_once_all_members_can_read_them() {
     let warns = |member: &Member| try_run(member, "status").is_ok_and(|said| said.contains("finish the upgrade"));
     wait_until("the member with a key warns", || warns(&cluster.members[1]).then_some(()));
     assert_eq!(files_in(&encrypted_dir, ""), [] as [PathBuf; 0]);
+    // Search needs the same feature level.
+    for line in ["FT.CREATE items SCHEMA n NUMERIC", "FT.SEARCH items *"] {
+        fails(&mut cluster.members[1].conn(), line, "ERR unknown command");
+    }
 
     assert!(cluster.members[2].stop().success());
     cluster.members[2].start_as(Path::new(BINARY));

@@ -93,7 +93,7 @@ impl Generator {
             let is_left_out = rules::LEFT_OUT.iter().any(|(name, _)| *name == callable.name)
                 || rules::CHANGED.iter().any(|(name, since, _)| *name == callable.name && version < *since);
             let is_help = callable.name.ends_with("|help");
-            let needs_module = matches!(callable.meta.group, Group::Json | Group::Bloom);
+            let needs_module = matches!(callable.meta.group, Group::Json | Group::Bloom | Group::Search);
             !is_left_out && !is_help && !needs_module && self::version(callable.meta.since) <= version
         });
         Generator { random: StdRng::seed_from_u64(0), callables, version, number: 0, keys: None, named: Vec::new() }

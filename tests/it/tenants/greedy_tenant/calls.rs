@@ -38,6 +38,9 @@ const STRINGS: &[(&str, &str)] = &[
     ("json.set/value json.mset/value json.merge/value json.arrappend/value json.arrinsert/value", "[\"$\"]"),
     ("json.arrindex/value", "\"$\""),
     ("host", "127.0.0.1"),
+    ("query", "*"),
+    ("ft.aliasdel/alias", "alias"),
+    ("ft.aliasadd/alias", "alias%"),
 ];
 
 /// Commands that create the key `k`, and in it what is called `m`. The last reply is a payload, if the group restores any.
@@ -53,6 +56,9 @@ pub fn seed(group: Group) -> &'static str {
         Group::Hyperloglog => "DEL k; PFADD k m",
         Group::Json => "DEL k; JSON.SET k . '[\"$\"]'",
         Group::Bloom => "DEL k; BF.ADD k m",
+        Group::Search => {
+            "FT._DROPINDEXIFX m; FT.CREATE m PREFIX 1 k SCHEMA m TAG; FT._ALIASADDIFNX alias m; DEL k; HSET k m m other $"
+        }
         Group::Scripting => {
             "SCRIPT LOAD 'return 1'; FUNCTION LOAD REPLACE \"#!lua name=m\\nredis.register_function{function_name='m', \
              callback=function() end, flags={'no-writes'}}\"; FUNCTION DUMP"

@@ -58,6 +58,10 @@ const TEMPLATES: &[(&str, &str)] = &[
     ("json.numpowby", "JSON.SET k . 1; JSON.NUMPOWBY k . %"),
     ("json.toggle", "JSON.SET k . true; JSON.TOGGLE k ."),
     ("json.strappend", r#"JSON.SET k . '""' NX; JSON.STRAPPEND k '"$"'"#),
+    ("ft.create", "FT.CREATE i% STOPWORDS 1 $ SCHEMA f TAG"),
+    ("ft._createifnx", "FT._CREATEIFNX i% STOPWORDS 1 $ SCHEMA f TAG"),
+    ("ft.alter", "FT._CREATEIFNX i SCHEMA f TAG; FT.ALTER i SCHEMA ADD f% TEXT; HSET % f% $"),
+    ("ft._alterifnx", "FT._CREATEIFNX i SCHEMA f TAG; FT._ALTERIFNX i SCHEMA ADD f% TAG; HSET % f% $"),
     ("replconf", "REPLCONF capa $"),
 ];
 
@@ -69,6 +73,7 @@ const REFUSALS: &[(&str, &str)] = &[
     ("changes", "TRIMMED"),
     ("site|compare site|hello site|join site|merge site|publish site|time site|touch", "ERR the token is wrong"),
     ("bf.loadchunk", "ERR received bad data"),
+    ("ft.cursor|del ft.cursor|read", "Cursor not found"),
     ("waitsites", "ERR the tenant is not a site"),
     ("failover", "ERR no other voter"),
     ("latency|graph", "ERR No samples"),
@@ -101,6 +106,7 @@ fn cases() -> Vec<Case> {
     let create_keys = "if redis.call('dbsize') == 0 then for i = 1, 2000 do redis.call('set', i, 1) end end";
     let slow_log = "CONFIG SET slowlog-max-len 1000000; CONFIG SET slowlog-log-slower-than 0";
     let slow_command = format!("; MGET{}", format!(" {}", "x".repeat(128)).repeat(31));
+    let two_documents = "FT._CREATEIFNX i SCHEMA f TAG; HSET a long $; HSET b long $";
     let combinations = [
         ("a script that deletes first", true, format!("EVAL \"redis.call('del', 'none') {write}\" 1 %")),
         ("a script with allow-oom", true, format!("EVAL \"#!lua flags=allow-oom\\n{write}\" 1 %")),
@@ -109,6 +115,7 @@ fn cases() -> Vec<Case> {
         ("a value above both limits", true, format!("SET k {}", "$".repeat(BOTH_LIMITS as usize / LONG))),
         ("a long slow log", true, slow_log.to_owned() + &slow_command.repeat(10)),
         ("tracking long names", true, "CLIENT TRACKING ON; GET $".to_owned()),
+        ("open cursors", true, format!("{two_documents}; FT.AGGREGATE i * LOAD * WITHCURSOR COUNT 1")),
         ("open transactions", false, format!("CLIENT NO-EVICT ON; MULTI{}", "; SET $ $".repeat(4))),
         ("unread replies", false, format!("SET k ${}", "; GET k".repeat(200))),
         ("unread messages", false, format!("{}SUBSCRIBE c", "PUBLISH c $; ".repeat(8))),

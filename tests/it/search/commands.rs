@@ -1,0 +1,173 @@
+//! What sessions add to queries: users, cursors, FT.DROPINDEX DD, and the refusals.
+
+use quorate_testkit::replies::{fails, ok, shown, text};
+use quorate_testkit::resp::{encode, split_line};
+use quorate_testkit::tenants::{create, log_in};
+use quorate_testkit::{Conn, Member, Value, wait_until};
+
+use super::helpers::{add_items, count, create_index, found};
+use crate::common::{one_member, three_members};
+
+const SORTED: &str = "FT.AGGREGATE items * LOAD 1 @n SORTBY 2 @n ASC MAX 100 WITHCURSOR";
+
+/// Runs a command that returns a page of a cursor. Returns the values of its rows, and the id.
+#[track_caller]
+fn page(conn: &mut Conn, line: &str) -> (String, i64) {
+    let reply = conn.cmd(line).unwrap();
+    assert_eq!(reply.error(), None, "{line}");
+
+    let parts = reply.items();
+    let values = Vec::from_iter(parts[0].items()[1..].iter().map(|row| text(&row.items()[1])));
+    (values.join(" "), parts[1].as_int().unwrap())
+}
+
+fn connect_as(member: &Member, user: &str) -> Conn {
+    let mut conn = member.conn();
+    ok(&mut conn, &format!("AUTH {user} any"));
+    conn
+}
+
+#[test]
+fn a_user_needs_access_to_all_prefixes_of_an_index() {
+    let cluster = three_members();
+    let mut admin = cluster.members[cluster.leader()].conn();
+    create_index(&mut admin);
+    add_items(&mut admin, 0..3);
+    ok(&mut admin, "ACL SETUSER reader on nopass %R~item:* +@search");
+    ok(&mut admin, "ACL SETUSER narrow on nopass ~item:1* +@all");
+    ok(&mut admin, "ACL SETUSER plain on nopass ~* +@all -@search");
+
+    let follower = &cluster.members[cluster.follower()];
+    for user in ["narrow", "plain"] {
+        let mut conn = connect_as(follower, user);
+        for line in ["SEARCH items *", "AGGREGATE items *", "INFO items", "TAGVALS items parity", "DROPINDEX items"] {
+            fails(&mut conn, &format!("FT.{line}"), "NOPERM");
+        }
+        fails(&mut conn, "FT.CREATE all SCHEMA n NUMERIC", "NOPERM");
+    }
+
+    let mut reader = connect_as(follower, "reader");
+    fails(&mut reader, "FT.DROPINDEX items DD", "NOPERM");
+    assert_eq!(count(&mut reader, "*"), 3);
+
+    // Another user cannot read the cursor, and neither can its own user after losing access.
+    let (_, id) = page(&mut reader, &format!("{SORTED} COUNT 1"));
+    fails(&mut follower.conn(), &format!("FT.CURSOR READ items {id}"), "Cursor not found");
+    assert_eq!(page(&mut reader, &format!("FT.CURSOR READ items {id}")).0, "1");
+
+    ok(&mut admin, "ACL SETUSER reader resetkeys ~other:*");
+    fails(&mut reader, "FT.SEARCH items *", "NOPERM");
+    fails(&mut reader, &format!("FT.CURSOR READ items {id}"), "Cursor not found");
+}
+
+#[test]
+fn a_cursor_returns_the_rows_of_one_instant_to_any_connection_of_its_tenant() {
+    let cluster = one_member("");
+    let member = &cluster.members[0];
+    create(member, "shop --shards 2");
+    let mut conn = log_in(member, "shop");
+    create_index(&mut conn);
+    add_items(&mut conn, 0..7);
+
+    let (rows, id) = page(&mut conn, &format!("{SORTED} COUNT 2"));
+    assert_eq!(rows, "0 1");
+    conn.cmd("DEL item:2").unwrap();
+
+    let read = format!("FT.CURSOR READ items {id}");
+    fails(&mut member.conn(), &read, "Cursor not found");
+    fails(&mut conn, &format!("FT.CURSOR READ other {id}"), "Cursor not found");
+    fails(&mut conn, &format!("{read} COUNT many"), "Bad value");
+    assert_eq!(page(&mut log_in(member, "shop"), &read), ("2 3".to_owned(), id));
+    assert_eq!(page(&mut conn, &format!("{read} COUNT 3")), ("4 5 6".to_owned(), 0));
+    fails(&mut conn, &read, "Cursor not found");
+
+    let (_, id) = page(&mut conn, &format!("{SORTED} COUNT 1"));
+    ok(&mut conn, &format!("FT.CURSOR DEL items {id}"));
+    fails(&mut conn, &format!("FT.CURSOR READ items {id}"), "Cursor not found");
+}
+
+#[test]
+fn cursors_are_limited_in_number_and_expire() {
+    let cluster = one_member("");
+    let mut conn = cluster.members[0].conn();
+    create_index(&mut conn);
+    add_items(&mut conn, 0..2);
+
+    let open = format!("{SORTED} COUNT 1");
+    let ids = Vec::from_iter((0..1024).map(|_| page(&mut conn, &open).1));
+    fails(&mut conn, &open, "ERR Too many cursors");
+    // A result that fits into one page needs no cursor.
+    assert_eq!(page(&mut conn, SORTED), ("0 1".to_owned(), 0));
+
+    ok(&mut conn, &format!("FT.CURSOR DEL items {}", ids[0]));
+    let (_, brief) = page(&mut conn, &format!("{open} MAXIDLE 20"));
+    wait_until("the idle cursor makes room", || conn.cmd(&open).unwrap().error().is_none().then_some(()));
+    fails(&mut conn, &format!("FT.CURSOR READ items {brief}"), "Cursor not found");
+}
+
+#[test]
+fn dropindex_dd_deletes_exactly_the_documents_in_all_shards() {
+    let cluster = one_member("");
+    create(&cluster.members[0], "shop --shards 2");
+    for mut conn in [cluster.members[0].conn(), log_in(&cluster.members[0], "shop")] {
+        create_index(&mut conn);
+        add_items(&mut conn, 0..2500);
+        ok(&mut conn, "FT.DROPINDEX items");
+        assert_eq!(conn.cmd("DBSIZE").unwrap(), Value::Int(2500));
+        create_index(&mut conn);
+
+        let lines =
+            ["SET item:text 1", "HSET other n 1", "HSET item:last n 1", "FT.DROPINDEX items DD", "HSET item:new n 1"];
+        conn.send_bytes(&lines.map(|line| encode(&split_line(line))).concat()).unwrap();
+        assert_eq!(lines.map(|_| text(&conn.read().unwrap())), ["OK", "1", "1", "OK", "1"]);
+        assert_eq!(conn.cmd("DBSIZE").unwrap(), Value::Int(3));
+        assert_eq!(conn.cmd("EXISTS item:text other item:new").unwrap(), Value::Int(3));
+
+        fails(&mut conn, "FT.DROPINDEX items DD", "Unknown Index name");
+        ok(&mut conn, "FT._DROPINDEXIFX items DD");
+    }
+}
+
+#[test]
+fn queries_are_refused_in_transactions_scripts_and_other_databases() {
+    let cluster = one_member("");
+    let mut conn = cluster.members[0].conn();
+    // Commands on definitions are ordinary writes.
+    ok(&mut conn, "MULTI");
+    conn.cmd("FT.CREATE items PREFIX 1 item: SCHEMA n NUMERIC").unwrap();
+    conn.cmd("HSET item:1 n 1").unwrap();
+    assert_eq!(text(&conn.cmd("EXEC").unwrap()), "OK 1");
+
+    for line in ["FT.SEARCH items *", "FT.INFO items", "FT.CURSOR READ items 1", "FT.DROPINDEX items DD"] {
+        ok(&mut conn, "MULTI");
+        assert!(shown(&mut conn, line).contains("transaction=False"), "{line}");
+        fails(&mut conn, "EXEC", "EXECABORT");
+    }
+    for call in ["'FT.SEARCH', 'items', '*'", "'FT.DROPINDEX', 'items', 'DD'"] {
+        fails(&mut conn, &format!("EVAL \"return redis.call({call})\" 0"), "ERR This Redis command is not allowed");
+    }
+
+    ok(&mut conn, "CLIENT IDEMPOTENCY-KEY once");
+    fails(&mut conn, "FT.DROPINDEX items DD", "ERR FT.DROPINDEX DD cannot have an idempotency key");
+    fails(&mut conn, "FT.SUGADD words hello 1", "ERR unknown command 'FT.SUGADD'");
+    assert_eq!(found(&mut conn, "*"), "1 item:1");
+
+    ok(&mut conn, "SELECT 1");
+    fails(&mut conn, "FT.SEARCH items *", "ERR Only database 0");
+}
+
+#[test]
+fn a_costly_query_ends_at_its_timeout_without_a_partial_result() {
+    let cluster = one_member("");
+    let mut conn = cluster.members[0].conn();
+    create_index(&mut conn);
+    let note = "beta gamma alpha ".repeat(300);
+    let fill = "for n = 1, 1000 do redis.call('HSET', 'item:' .. n, 'note', ARGV[1]) end return 1";
+    assert_eq!(conn.call(&["EVAL", fill, "0", &note]).unwrap(), Value::Int(1));
+    assert_eq!(count(&mut conn, "alpha"), 1000);
+
+    // Every document has these words, but none has the phrase. So the query reads all texts.
+    let reply = conn.call(&["FT.SEARCH", "items", "\"alpha gamma beta\"", "TIMEOUT", "1"]).unwrap();
+    assert!(reply.error().is_some_and(|error| error.to_lowercase().contains("timeout")), "{reply:?}");
+    assert_eq!(count(&mut conn, "gamma"), 1000);
+}

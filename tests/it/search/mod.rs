@@ -1,0 +1,7 @@
+//! Search indexes in a running cluster. The crate `search` tests what queries mean.
+
+mod commands;
+mod consistency;
+mod files;
+mod helpers;
+mod storage;
