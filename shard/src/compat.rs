@@ -275,6 +275,7 @@ impl Tenant {
             self.record();
         let record = TenantRecord { local_memory, enforced, rebalance, ..record.current() };
         let record = TenantRecord { change_log_bytes, max_requests, max_write_bytes, ..record };
+        let record = TenantRecord { index_memory: self.record().index_memory, ..record };
         if self.shard_of().is_some() { self.store_record(record) } else { self.member().apply_record(self, record) }
     }
 

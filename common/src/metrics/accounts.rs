@@ -20,6 +20,9 @@ pub(super) struct Limits {
     is_enforced: AtomicBool,
     local: AtomicU64,
     change_log: AtomicU64,
+    /// See [`Metrics::index_limit`] and [`Metrics::index_bytes`].
+    pub(super) index_limit: AtomicU64,
+    pub(super) index_bytes: AtomicU64,
     /// See [`Metrics::code_cache`].
     pub(super) code: OnceLock<Arc<CodeCache>>,
 }

@@ -2,7 +2,7 @@
 //!
 //! | bytes | count without a policy | count with an eviction policy |
 //! |---|---|---|
-//! | the stored data of all tenants | yes | yes |
+//! | the stored data of all tenants, and their search indexes | yes | yes |
 //! | the member's [overhead](Metrics::overhead) | yes | no |
 //! | the clients of `default`, and *unexplained* bytes | yes | up to a fifth of the room that the other tenants' data leaves |
 //! | other tenants' clients, feeds, work with a [`Purpose`], and what a [`Hold`] covers | no | no |
@@ -95,6 +95,9 @@ pub(super) struct Ledger {
     /// The estimated memory of the data, and that of `default`'s.
     data: Summed,
     cache_data: Summed,
+    /// The same for search indexes.
+    indexes: Summed,
+    cache_indexes: Summed,
     /// The overhead, also without a policy.
     needs: AtomicU64,
     /// The result of [`Metrics::rest`] at the last sample without a [`Hold`].
@@ -140,12 +143,30 @@ impl Metrics {
         self.ledger.data.own()
     }
 
-    /// The bytes of stored data: of all tenants if these metrics measure the process, and otherwise [`Metrics::own_data`].
-    fn data(&self) -> u64 {
-        if self.measures_process() { self.ledger.data.total() } else { self.own_data() }
+    pub(super) fn note_indexes_in_ledger(&self, bytes: u64) {
+        self.note(|metrics| &metrics.ledger.indexes, bytes);
+        if self.shard_sizes().is_none() {
+            self.note(|metrics| &metrics.ledger.cache_indexes, bytes);
+        }
     }
 
-    /// The data of all replicas on the member.
+    /// What this replica has recorded with [`Metrics::note_indexes`].
+    #[inline]
+    pub fn own_index_bytes(&self) -> u64 {
+        self.ledger.indexes.own()
+    }
+
+    /// The stored data and the indexes of all tenants if these metrics measure the process, and otherwise [`Metrics::own_data`].
+    fn data(&self) -> u64 {
+        if self.measures_process() { self.ledger.data.total() + self.ledger.indexes.total() } else { self.own_data() }
+    }
+
+    /// For a member: the data and the indexes of `default`.
+    fn cache_data(&self) -> u64 {
+        self.ledger.cache_data.total() + self.ledger.cache_indexes.total()
+    }
+
+    /// The data and the indexes of all replicas on the member.
     pub fn member_data(&self) -> u64 {
         self.of_member().data()
     }
@@ -240,7 +261,7 @@ impl Metrics {
 
     /// The most that clients and unexplained bytes count under a policy.
     fn buffer_share(&self) -> u64 {
-        let of_others = self.data().saturating_sub(self.ledger.cache_data.total() + self.accounting.excess.total());
+        let of_others = self.data().saturating_sub(self.cache_data() + self.accounting.excess.total());
         match self.memory_limit.get() {
             0 => u64::MAX,
             limit => limit.saturating_sub(of_others) / BUFFER_PARTS,
@@ -282,7 +303,7 @@ impl Metrics {
     /// Whether the member would exceed `maxmemory` even if `default` evicted all its keys. Every unexplained byte counts at once.
     pub fn exceeds_limit_without_cache(&self) -> bool {
         let (member, limit) = (self.of_member(), self.of_member().memory_limit.get());
-        let evictable = if member.has_evictable_keys() { member.ledger.cache_data.total() } else { 0 };
+        let evictable = if member.has_evictable_keys() { member.cache_data() } else { 0 };
         let measured = member.measured_bytes();
         limit > 0 && measured - member.held_part(measured) > limit.saturating_add(evictable)
     }
@@ -340,11 +361,12 @@ impl Metrics {
 
     /// Returns the name and the bytes of each account. A member's accounts cover all tenants. Together with the
     /// [unexplained bytes](Metrics::unexplained_bytes), they add up to its allocated memory. A tenant other than `default` has
-    /// accounts only for its own clients and work.
+    /// accounts only for its own clients, work and indexes.
     pub fn memory_accounts(&self) -> Vec<(&'static str, u64)> {
         let mut accounts = vec![("clients", self.local_bytes())];
         if !self.measures_process() {
             accounts.extend(Purpose::ALL.map(|(purpose, name)| (name, self.local.work_bytes(purpose))));
+            accounts.push(("indexes", self.index_bytes()));
             return accounts;
         }
 
@@ -357,7 +379,8 @@ impl Metrics {
             ("feeds", self.ledger.feed_bytes.load(Relaxed) as u64),
             ("tenant_clients", self.local.of_tenants()),
             ("overhead", self.ledger.needs.load(Relaxed)),
-            ("data", self.data()),
+            ("indexes", self.ledger.indexes.total()),
+            ("data", self.ledger.data.total()),
         ]);
         accounts
     }

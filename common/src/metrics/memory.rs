@@ -24,9 +24,9 @@ pub(super) const NEAR_PERCENT: u64 = 90;
 pub const SWEEP_PERCENT: u64 = 85;
 
 /// Eviction frees one of this many parts of `maxmemory` ahead of time, so that one entry makes room for many writes.
-const AHEAD_PARTS: u64 = 1000;
+pub(super) const AHEAD_PARTS: u64 = 1000;
 /// Writes do not wait for eviction until a member exceeds `maxmemory` by one of this many parts.
-const SLACK_PARTS: u64 = 50;
+pub(super) const SLACK_PARTS: u64 = 50;
 
 /// The bytes of a site that evict nothing for now, although they are stored.
 #[derive(Clone, Copy, Debug, Default)]
@@ -228,7 +228,7 @@ impl Metrics {
         }
     }
 
-    /// Sets how much data this replica may have, so that the other members with a replica can hold theirs.
+    /// Sets how much memory the data and the indexes of this replica may take, so that the other members with a replica can hold theirs.
     pub fn set_peer_limit(&self, bytes: Option<u64>) {
         self.accounting.peer_limit.store(bytes.map_or(0, |bytes| bytes.max(1)), Relaxed);
     }
@@ -238,7 +238,10 @@ impl Metrics {
     fn beyond_other_limits(&self) -> u64 {
         match self.accounting.peer_limit.load(Relaxed) {
             0 => self.beyond_flash_limit(),
-            limit => self.own_data().saturating_sub(limit).max(self.beyond_flash_limit()),
+            limit => {
+                let beyond_peer = (self.own_data() + self.own_index_bytes()).saturating_sub(limit);
+                self.data_part_of(beyond_peer).max(self.beyond_flash_limit())
+            }
         }
     }
 
@@ -295,18 +298,26 @@ impl Metrics {
             && (self.own_flash_data() == 0 || !(1..flash_data).contains(&flash_limit))
     }
 
-    /// The bytes that eviction should free; 0 if there is room, or no key to evict.
+    /// The bytes of data that eviction should free; 0 if there is room, or no key to evict.
     pub fn excess_memory(&self) -> u64 {
-        let beyond = if self.evicts() { self.beyond_limit().max(self.beyond_other_limits()) } else { 0 };
+        if !self.evicts() {
+            return 0;
+        }
+
+        let with_ahead = |beyond: u64| if beyond == 0 { 0 } else { beyond + self.own_limit() / AHEAD_PARTS };
+        let of_limit = with_ahead(self.beyond_limit());
+        // Indexes count towards `maxmemory`, but not towards a quota.
+        let of_limit = if self.shard_sizes().is_none() { self.data_part_of(of_limit) } else { of_limit };
+
         let shards = self.limiting_member().map_or(1, |member| member.accounting.evictable_shards.load(Relaxed).max(1));
-        if beyond == 0 { 0 } else { (beyond + self.own_limit() / AHEAD_PARTS).div_ceil(shards) }
+        of_limit.max(with_ahead(self.beyond_other_limits())).div_ceil(shards).max(self.data_beyond_index_limit())
     }
 
     /// Whether commands that need memory have to wait for eviction.
     #[inline]
     pub fn is_eviction_behind(&self) -> bool {
-        let is_behind =
-            || self.evicts() && self.beyond_limit().max(self.beyond_other_limits()) > self.own_limit() / SLACK_PARTS;
+        let exceeds_slack = || self.beyond_limit().max(self.beyond_other_limits()) > self.own_limit() / SLACK_PARTS;
+        let is_behind = || self.evicts() && (exceeds_slack() || self.is_index_eviction_behind());
         self.fed_room().map_or_else(is_behind, |room| room == Room::Evicting)
     }
 
@@ -338,7 +349,7 @@ impl Metrics {
     fn exceeds_limits(&self) -> bool {
         self.exceeds_maxmemory()
             || self.is_process_full()
-            || self.beyond_other_limits() > 0 && !self.has_evictable_keys()
+            || self.beyond_other_limits().max(self.beyond_index_limit()) > 0 && !self.has_evictable_keys()
     }
 
     fn exceeds_maxmemory(&self) -> bool {

@@ -12,6 +12,7 @@
 //! | `quota.rs` | the ceiling of a tenant's stored data |
 //! | `local.rs`, `local/work.rs` | how much memory a tenant's clients, and the member's work for it, may take |
 //! | `accounts.rs` | whether the limits of those two accounts apply to a tenant |
+//! | `indexes.rs` | whether a tenant's search indexes exceed their limit, and when a rescan pauses |
 //! | `process_limit.rs` | how close the process is to its `memory-limit`; the rules are in [`crate::headroom`] |
 
 mod accounts;
@@ -22,6 +23,7 @@ pub mod cross_slot;
 pub mod defrag;
 pub mod histogram;
 pub mod history;
+mod indexes;
 pub mod latency;
 mod ledger;
 pub mod local;
@@ -35,6 +37,7 @@ pub mod slowlog;
 pub mod text;
 pub mod usage;
 
+pub use self::indexes::IndexShortage;
 pub use self::quota::Fit;
 pub use crate::allocator;
 

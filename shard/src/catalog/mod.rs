@@ -40,6 +40,9 @@ pub struct TenantRecord {
     /// The limit of its change log in bytes; 0: it follows from the quota. A tenant from before level 6 has none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub change_log_bytes: Option<u64>,
+    /// The limit of its search indexes on each member in bytes; 0: the quota. See [`TenantRecord::index_limit`].
+    #[serde(skip_serializing_if = "is_zero")]
+    pub index_memory: u64,
     /// The commands that each member runs for its clients in a second; 0: no cap.
     #[serde(skip_serializing_if = "is_zero")]
     pub max_requests: u64,
@@ -121,6 +124,7 @@ impl Default for TenantRecord {
             local_memory: None,
             enforced: false,
             change_log_bytes: None,
+            index_memory: 0,
             max_requests: 0,
             max_write_bytes: 0,
             port: 0,
@@ -157,6 +161,11 @@ impl TenantRecord {
             0 => (self.enforced && self.maxmemory > 0).then_some(of_quota),
             bytes => Some(bytes),
         }
+    }
+
+    /// The limit of the memory that its search indexes take on each member. By default it is the quota, if there is one.
+    pub fn index_limit(&self) -> Option<u64> {
+        [self.index_memory, self.maxmemory].into_iter().find(|bytes| *bytes > 0)
     }
 
     /// Whether a restore still copies the first state to its replicas. Its placement and its shards must stay meanwhile.
@@ -236,5 +245,16 @@ mod tests {
             assert_eq!(record.change_log_limit(), change_log_limit);
             assert_eq!(record.encode(), stored.trim_end());
         }
+    }
+
+    #[test]
+    fn the_limit_of_indexes_is_stored_and_defaults_to_the_quota() {
+        let stored = include_str!("../../../tests/formats/tenant-indexed-v1.json");
+        let record = TenantRecord::decode(stored.as_bytes());
+        assert_eq!(record.encode(), stored.trim_end());
+        assert_eq!(record.index_limit(), Some(2 << 30));
+
+        assert_eq!(TenantRecord { index_memory: 0, ..record }.index_limit(), Some(8 << 30));
+        assert_eq!(TenantRecord::default().index_limit(), None);
     }
 }

@@ -194,6 +194,7 @@ impl Member {
             let own = shared.rsplit_once(':').filter(|_| record.port != 0).map(|(host, _)| format!("{host}:{port}"));
             tenant.metrics.set_limits(record.enforced, record.local_limit().unwrap_or(0));
             tenant.metrics.set_change_log_limit(record.change_log_limit());
+            tenant.metrics.set_index_limit(record.index_limit().filter(|_| record.importing.is_none()));
             tenant.rate_caps.requests.set(record.max_requests);
             tenant.rate_caps.written_bytes.set(record.max_write_bytes);
             // The backup of a cache that was full must fit.
@@ -202,6 +203,9 @@ impl Member {
             tenant.settings.assign(Id::Port, &port.to_string());
             tenant.settings.assign(Id::AdvertiseClient, &own.unwrap_or(shared));
             tenant.change_facts(|facts| facts.port = port);
+            if tenant.metrics.index_bytes() > 0 {
+                tenant.shards().iter().for_each(|shard| shard.executor().want_room());
+            }
         }
         tenant.store_record(record);
         self.caps_changed.notify_one();

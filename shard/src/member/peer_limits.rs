@@ -14,7 +14,7 @@ use quorate_raft::MemberId;
 use super::Member;
 use crate::shard::Shard;
 
-/// The memory that each replica of a shard needs.
+/// The memory that each replica of a shard needs. Its indexes count as far as this member has built them.
 struct ShardSize {
     shard: Arc<Shard>,
     bytes: u64,
@@ -106,7 +106,8 @@ impl Member {
             };
             let engine = shard.executor().engine();
             let is_cache = engine.memory().shard_sizes().is_none() && engine.known(can_evict_all_keys);
-            ShardSize { bytes: engine.replica_bytes(), is_cache, holders, shard }
+            let bytes = engine.replica_bytes() + engine.memory().own_index_bytes();
+            ShardSize { bytes, is_cache, holders, shard }
         };
         self.tenants.all().iter().flat_map(|tenant| tenant.shards()).map(size_of).collect()
     }

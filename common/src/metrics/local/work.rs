@@ -28,17 +28,20 @@ pub enum Purpose {
     Replicas,
     /// Loads from flash, and loaded keys above the budget.
     Flash,
+    /// What removed documents take in search indexes until a compaction, and the buffers of the indexer.
+    Indexing,
 }
 
 impl Purpose {
     /// Each with its name in INFO and in metrics.
-    pub const ALL: [(Self, &'static str); 6] = [
+    pub const ALL: [(Self, &'static str); 7] = [
         (Self::Views, "views"),
         (Self::Changes, "changes"),
         (Self::Segments, "segments"),
         (Self::Pages, "pages"),
         (Self::Replicas, "replicas"),
         (Self::Flash, "flash"),
+        (Self::Indexing, "indexing"),
     ];
 }
 

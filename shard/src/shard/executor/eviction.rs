@@ -52,6 +52,14 @@ impl Executor {
         self.eviction.round.notify();
     }
 
+    /// Follows a change of the indexes' memory, which no entry signals.
+    pub(in crate::shard) fn follow_index_memory(&self) {
+        self.note_eviction_round();
+        if self.engine.memory().excess_memory() > 0 {
+            self.want_room();
+        }
+    }
+
     /// Makes this member check its memory now.
     pub fn want_room(&self) {
         self.eviction.wanted.notify_one();
@@ -88,6 +96,10 @@ impl Executor {
             self.note_overhead();
             // In this order, the excess is never older than the revision.
             let seen = engine.applied();
+            if metrics.own_index_bytes() > 0 && metrics.excess_memory() > 0 {
+                // Until the next step, the indexes still count the keys that were evicted.
+                Box::pin(self.indexer.current()).await;
+            }
             let went_on = match metrics.excess_memory() {
                 0 => Ok(true),
                 _ if engine.is_fed() || engine.sweep_makes_room() => Ok(false),
