@@ -26,7 +26,7 @@ pub use self::members::{
     CheckView, CheckedMemberView, LostMajority, MemberView, MembersView, ProgressView, StatusView, TransferTo,
 };
 pub use self::shards::{HostView, PermitOptions, ReplicaView, ReshardingView, ShardRequest, ShardView, ShardsView};
-pub use self::tenants::{FlashView, TenantOptions, TenantRequest, TenantView};
+pub use self::tenants::{FlashView, IndexFailureView, IndexView, TenantOptions, TenantRequest, TenantView};
 
 /// A request to the admin service, over HTTP or from a peer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,7 +3,7 @@
 //! The leader surveys the members, and writes new placements into the catalog. Each shard's leader then changes its membership
 //! (`raft/src/group/dependents.rs`), and each member opens or deletes its replica (`src/node/replicas.rs`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -53,6 +53,9 @@ struct Report {
     loaded: Vec<GroupId>,
     /// The loaded groups whose replica waits for a repair.
     damaged: Vec<GroupId>,
+    /// The groups whose replica builds a search index. A paused rescan does not count, because waiting would not complete it.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    indexing: Vec<GroupId>,
     used: u64,
     evictable: u64,
     limit: u64,
@@ -95,6 +98,8 @@ pub(crate) struct Quorum {
     pub(crate) voters: Vec<MemberId>,
     /// The voters that have caught up, and can store entries. Empty without a leader, or while the voters change.
     pub(crate) sound: Vec<MemberId>,
+    /// The voters that build a search index.
+    pub(crate) indexing: Vec<MemberId>,
 }
 
 /// The cluster at one moment.
@@ -105,6 +110,8 @@ pub(crate) struct Survey {
     /// The groups in `loaded` whose replica waits for a repair. They stay in `loaded`, because the member still holds such a
     /// replica, although it cannot serve from it. Invariant: both maps have the same members.
     damaged: BTreeMap<MemberId, Vec<GroupId>>,
+    /// The replicas that build a search index.
+    indexing: BTreeSet<(MemberId, GroupId)>,
     /// In milliseconds since 1970.
     pub(crate) now_ms: u64,
     /// The meta group, which is the primary group of `default`, and its record.
@@ -192,12 +199,14 @@ impl Cluster {
         let (member, meta, mut leads, mut unsaved) = (&self.member, self.meta().ok(), Vec::new(), Vec::new());
         let mut loaded = Vec::new();
         let mut damaged = Vec::new();
+        let mut indexing = Vec::new();
         for tenant in member.tenants.all() {
             let TenantRecord { rebalance, sharding, .. } = tenant.record();
             for shard in tenant.shards() {
                 leads.extend(lead_of(shard.executor(), rebalance && sharding.wanted > 1).await);
                 loaded.extend(shard.group().replica_number().map(|_| shard.id()));
                 damaged.extend(shard.executor().engine().integrity().is_damaged().then(|| shard.id()));
+                indexing.extend((shard.is_rescanning() && shard.rescan_pause().is_none()).then(|| shard.id()));
                 if shard.group().lacks_room_for_checkpoint() {
                     unsaved.push(shard.id());
                 }
@@ -220,6 +229,7 @@ impl Cluster {
             unsaved,
             loaded,
             damaged,
+            indexing,
             used: member.metrics.all_allocated_bytes().saturating_sub(evictable),
             evictable,
             limit: member.metrics.effective_maxmemory(),
@@ -257,6 +267,8 @@ impl Cluster {
             voters.iter().zip(&reports).filter_map(|(id, one)| Some((*id, one.as_ref()?.damaged.clone()))).collect();
         let loaded =
             voters.iter().zip(&reports).filter_map(|(id, one)| Some((*id, one.as_ref()?.loaded.clone()))).collect();
+        let reported = voters.iter().zip(&reports).filter_map(|(id, one)| Some((*id, one.as_ref()?)));
+        let indexing = reported.flat_map(|(id, one)| one.indexing.iter().map(move |group| (id, *group))).collect();
         // It should get no replica and no leadership.
         let stopping = default.stop_permit.filter(|held| held.until_ms > member.env.wall_ms()).map(|held| held.member);
         for (id, report) in voters.into_iter().zip(reports) {
@@ -331,6 +343,7 @@ impl Cluster {
             catalog,
             loaded,
             damaged,
+            indexing,
             now_ms,
             meta: group.id(),
             default,
@@ -392,7 +405,7 @@ impl Cluster {
             tracing::info!(tenant = tenant.name, from, to, why, "moving a replica");
         }
         let mut by_leader: BTreeMap<MemberId, Vec<(GroupId, MemberId)>> = BTreeMap::new();
-        for (group, to) in leaders {
+        for (group, to) in leaders.into_iter().filter(|(group, to)| !survey.waits_for_indexes(*group, *to)) {
             by_leader.entry(survey.leads[&group].0).or_default().push((group, to));
         }
         let me = self.meta()?.group().member_id();
@@ -477,7 +490,8 @@ impl Survey {
             let Some((_, lead)) = self.leads.get(group).filter(|(_, lead)| !lead.is_changing) else {
                 // Any member may hold a replica that is leaving.
                 let holds = |id: &&MemberId| self.loaded.get(id).is_none_or(|groups| groups.contains(group));
-                return Quorum { shard, voters: self.hosts.keys().filter(holds).copied().collect(), sound: Vec::new() };
+                let voters = self.hosts.keys().filter(holds).copied().collect();
+                return Quorum { shard, voters, sound: Vec::new(), indexing: Vec::new() };
             };
 
             let is_up = |id: &MemberId| {
@@ -486,8 +500,17 @@ impl Survey {
             };
             let voters = || lead.replicas.iter().filter(|listed| listed.votes);
             let sound = voters().filter(|listed| listed.is_sound).map(|listed| listed.member).filter(is_up).collect();
-            Quorum { shard, voters: voters().map(|listed| listed.member).collect(), sound }
+            let voters: Vec<MemberId> = voters().map(|listed| listed.member).collect();
+            let indexing = voters.iter().copied().filter(|id| self.indexing.contains(&(*id, *group))).collect();
+            Quorum { shard, voters, sound, indexing }
         })
+    }
+
+    /// Whether a transfer of leadership should wait, because the new leader could answer no query, and the present one may stay.
+    fn waits_for_indexes(&self, group: GroupId, to: MemberId) -> bool {
+        let may_stay = |host: &Host| host.health == Health::Up && !host.is_draining;
+        let leader = self.leader_of(group).and_then(|id| self.hosts.get(&id));
+        self.indexing.contains(&(to, group)) && leader.is_some_and(may_stay)
     }
 
     pub(crate) fn leader_of(&self, group: GroupId) -> Option<MemberId> {

@@ -18,7 +18,7 @@ const LONGEST_SECONDS: u64 = 7 * 24 * 3600;
 impl Quorum {
     /// Why the shard needs a member, if it does.
     fn needs(&self, id: MemberId, options: PermitOptions) -> Option<String> {
-        let Self { shard, voters, sound } = self;
+        let Self { shard, voters, sound, .. } = self;
         if !voters.contains(&id) || sound.iter().filter(|other| **other != id).count() > voters.len() / 2 {
             return None;
         }
@@ -29,6 +29,13 @@ impl Quorum {
             Some(other) => Some(format!("{shard} needs it for a majority, because member {other} is not ready")),
             None => Some(format!("{shard} has fewer than three replicas; --allow-downtime accepts that it stops")),
         }
+    }
+
+    /// Why the shard needs a member's complete indexes, if it does. Otherwise a rolling restart could leave no replica that has them.
+    fn needs_indexes_of(&self, id: MemberId) -> Option<String> {
+        let has_indexes = self.sound.contains(&id) && !self.indexing.contains(&id);
+        let other = self.indexing.first().filter(|_| has_indexes)?;
+        Some(format!("member {other} is still building the search indexes of {}", self.shard))
     }
 }
 
@@ -52,7 +59,8 @@ impl Cluster {
         // A shard without a leader may wait for the restart of a member that is down.
         let is_down = survey.silent.contains(&id) && meta.group().connected_run(id).is_none();
         let mut quorums = survey.quorums().filter(|quorum| !(is_down && quorum.sound.is_empty()));
-        if let Some(why) = taken.or_else(|| quorums.find_map(|quorum| quorum.needs(id, options))) {
+        let why_needed = |quorum: Quorum| quorum.needs(id, options).or_else(|| quorum.needs_indexes_of(id));
+        if let Some(why) = taken.or_else(|| quorums.find_map(why_needed)) {
             let message = format!("member {id} must not stop now: {why}");
             return Err(ApiError::new(409, ApiError::NO_PERMIT, message, "nothing was changed: try again later"));
         }
@@ -82,4 +90,17 @@ fn with_stop_permit(catalog: &Catalog, meta: GroupId, stop_permit: Option<StopPe
     // Without a record, the placer can sleep.
     let is_plain = record == TenantRecord::of_default(&Catalog::default());
     CatalogChange::Update(meta, if is_plain { Bytes::new() } else { record.encode() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_member_with_complete_indexes_waits_for_those_of_another() {
+        let quorum = Quorum { shard: "shop".into(), voters: vec![1, 2, 3], sound: vec![1, 2], indexing: vec![2] };
+        assert_eq!(quorum.needs_indexes_of(1).unwrap(), "member 2 is still building the search indexes of shop");
+        assert_eq!([2, 3, 4].map(|id| quorum.needs_indexes_of(id)), [None, None, None]);
+        assert_eq!(Quorum { indexing: Vec::new(), ..quorum }.needs_indexes_of(1), None);
+    }
 }

@@ -35,6 +35,8 @@ const PASSWORD_BYTES: usize = 4096;
 const MIN_LOCAL_BYTES: u64 = 1 << 20;
 /// Minimum limit of a change log: two of its segment files.
 const MIN_CHANGE_LOG_BYTES: u64 = 8 << 20;
+/// Minimum limit of search indexes. A lower one has probably lost its unit.
+const MIN_INDEX_BYTES: u64 = 1 << 20;
 /// Minimum cap on written bytes. A lower one has probably lost its unit.
 const MIN_WRITE_BYTES: u64 = 1 << 10;
 
@@ -69,7 +71,8 @@ fn find_for(
     options: &TenantOptions,
 ) -> Result<(GroupId, TenantRecord), ApiError> {
     let TenantOptions { maxmemory, local_memory, enforce, port, tls, allow_migrate, .. } = *options;
-    let only_for_others = (maxmemory, local_memory, enforce, port, tls, allow_migrate, options.resource_limits());
+    let limits = (maxmemory, local_memory, enforce, options.index_memory, options.resource_limits());
+    let only_for_others = (limits, port, tls, allow_migrate);
     match name == DEFAULT_TENANT && only_for_others == Default::default() {
         true => Ok((meta, TenantRecord::of_default(catalog))),
         false => find(catalog, name),
@@ -113,6 +116,9 @@ fn amend(tenant: TenantRecord, options: &TenantOptions) -> Result<TenantRecord, 
     if options.change_log_bytes.is_some_and(|bytes| (1..MIN_CHANGE_LOG_BYTES).contains(&bytes)) {
         return invalid("the limit of the change log must be at least 8mb, or 0 for the default".to_owned());
     }
+    if options.index_memory.is_some_and(|bytes| (1..MIN_INDEX_BYTES).contains(&bytes)) {
+        return invalid("the limit of index memory must be at least 1mb, or 0 for the quota".to_owned());
+    }
     if options.max_write_bytes.is_some_and(|bytes| (1..MIN_WRITE_BYTES).contains(&bytes)) {
         return invalid("the cap on written bytes must be at least 1kb, or 0 for none".to_owned());
     }
@@ -133,6 +139,7 @@ fn amend(tenant: TenantRecord, options: &TenantOptions) -> Result<TenantRecord, 
         local_memory: options.local_memory.or(tenant.local_memory).filter(|bytes| *bytes > 0),
         enforced: options.enforce.unwrap_or(tenant.enforced),
         change_log_bytes: options.change_log_bytes.or(tenant.change_log_bytes),
+        index_memory: options.index_memory.unwrap_or(tenant.index_memory),
         max_requests: options.max_requests.unwrap_or(tenant.max_requests),
         max_write_bytes: options.max_write_bytes.unwrap_or(tenant.max_write_bytes),
         port: options.port.unwrap_or(tenant.port),
@@ -233,6 +240,9 @@ fn view(member: &Member, id: GroupId, tenant: TenantRecord) -> TenantView {
         rebalance: tenant.rebalance,
         ram: whole.map(|whole| whole.flash_ram()).filter(|bytes| *bytes > 0),
         flash: None,
+        index_memory: tenant.index_limit(),
+        index_bytes: whole.map_or(0, |whole| whole.metrics.index_bytes()),
+        indexes: Vec::new(),
         maxmemory_policy: open.and_then(|open| open.settings.get("maxmemory-policy")).unwrap_or_default(),
         port: Some(tenant.port).filter(|port| *port != 0),
         tls: tenant.tls,
@@ -280,6 +290,7 @@ impl Cluster {
             (options.rebalance.is_some(), level::REBALANCING, "shards that are balanced by size"),
             (options.ram.is_some(), level::FLASH, "tenants with flash"),
             (options.resource_limits() != [None; 3], level::RESOURCE_LIMITS, "rate caps and a limit of the change log"),
+            (options.index_memory.is_some(), level::SEARCH, "limits of index memory"),
         ] {
             if is_used && self.meta()?.engine().level() < needed {
                 let message = format!("{what} need version {} on all members", level::required_version(needed));

@@ -54,6 +54,9 @@ pub struct TenantOptions {
     /// The bytes of write commands that each member accepts from its clients in a second; 0: no cap.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_write_bytes: Option<u64>,
+    /// The limit of its search indexes on each member in bytes; 0: the quota.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub index_memory: Option<u64>,
 }
 
 impl TenantOptions {
@@ -68,6 +71,7 @@ impl TenantOptions {
             change_log_bytes: self.change_log_bytes.or(record.change_log_bytes),
             max_requests: self.max_requests.or(cap(record.max_requests)),
             max_write_bytes: self.max_write_bytes.or(cap(record.max_write_bytes)),
+            index_memory: self.index_memory.or(cap(record.index_memory)),
             ..self
         }
     }
@@ -137,6 +141,44 @@ pub struct TenantView {
     pub max_requests: Option<u64>,
     /// The bytes of write commands that each member accepts from its clients in a second; null without a cap.
     pub max_write_bytes: Option<u64>,
+    /// The limit of `index_bytes`.
+    pub index_memory: Option<u64>,
+    /// The bytes that its search indexes take on a member. A list has the highest figure of any member.
+    #[serde(default)]
+    pub index_bytes: u64,
+    /// Its first 50 search indexes by name; empty in the response to a change.
+    #[serde(default)]
+    pub indexes: Vec<IndexView>,
+}
+
+/// The figures of a search index, from the members that respond. Sizes count one replica of each shard. Texts are escaped and cut.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct IndexView {
+    /// Its name.
+    pub name: String,
+    /// The documents that queries can find.
+    pub documents: u64,
+    /// Its estimated memory.
+    pub bytes: u64,
+    /// The documents that it leaves out, because one of their values is invalid.
+    pub failed_documents: u64,
+    /// The last of those in some shard. Only an overview has it, and not for the `viewer-token`, because keys are data.
+    pub last_failure: Option<IndexFailureView>,
+    /// For how long the oldest change has been waiting for the indexer, on the slowest member.
+    pub lag_ms: u64,
+    /// How much of it is built on the slowest member, from 0 to 1.
+    pub progress: f64,
+    /// Why a member has paused building it.
+    pub paused: Option<String>,
+}
+
+/// A document that an index leaves out.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct IndexFailureView {
+    /// Its key.
+    pub key: String,
+    /// What is wrong with it.
+    pub reason: String,
 }
 
 /// The figures of a tenant with flash, from the members that respond. Sizes count one replica of each shard.

@@ -5,7 +5,7 @@
 //!
 //! Each group has its own exchange, because a member may catch up or transfer leadership in only one of them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
@@ -78,6 +78,9 @@ pub(crate) struct Announcement {
     /// Only in the meta group: the most data that its `memory-limit` allows.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) capacity: Option<u64>,
+    /// Whether a search index of its replica is incomplete.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) indexing: bool,
 }
 
 /// Whether clients should use a member.
@@ -116,6 +119,8 @@ pub struct Roster {
     others: Mutex<BTreeMap<MemberId, (Option<u128>, Profile)>>,
     /// The last [`Announcement::capacity`] of each member, also while it is down.
     capacities: Mutex<BTreeMap<MemberId, Option<u64>>>,
+    /// The other members whose last announcement had [`Announcement::indexing`].
+    indexing: Mutex<BTreeSet<MemberId>>,
     is_stopping: AtomicBool,
     changed: Signal,
 }
@@ -126,6 +131,7 @@ impl Roster {
             settings,
             others: Mutex::default(),
             capacities: Mutex::default(),
+            indexing: Mutex::default(),
             is_stopping: AtomicBool::new(false),
             changed: Signal::default(),
         }
@@ -147,8 +153,14 @@ impl Roster {
         self.changed.notify();
     }
 
-    pub(crate) fn receive(&self, group: &Group, from: MemberId, Announcement { profile, capacity }: Announcement) {
+    pub(crate) fn receive(&self, group: &Group, from: MemberId, announcement: Announcement) {
+        let Announcement { profile, capacity, indexing } = announcement;
         self.capacities.lock().insert(from, capacity);
+        if indexing {
+            self.indexing.lock().insert(from);
+        } else {
+            self.indexing.lock().remove(&from);
+        }
         group.set_stands_back(from, profile.priority == 0);
         let members = group.members();
         let mut others = self.others.lock();
@@ -163,6 +175,11 @@ impl Roster {
     /// The most data that other members can hold, as far as it is known. It may include members that were removed.
     pub(crate) fn capacities(&self) -> BTreeMap<MemberId, u64> {
         self.capacities.lock().iter().filter_map(|(id, capacity)| Some((*id, (*capacity)?))).collect()
+    }
+
+    /// Whether another member is known to have an incomplete search index, so that it could answer no query as the leader.
+    pub(crate) fn is_indexing(&self, id: MemberId) -> bool {
+        self.indexing.lock().contains(&id)
     }
 
     /// The `tenant-port-offset` of another member, as far as it is known.
@@ -236,8 +253,8 @@ impl Roster {
         }
     }
 
-    /// The voter that should follow the leader: of those that serve, the one with the highest priority, and then with the
-    /// longest log.
+    /// The voter that should follow the leader: of those that serve, the one with complete search indexes, then with the highest
+    /// priority, and then with the longest log. A voter with priority 0 comes last.
     pub fn successor(&self, executor: &Executor, status: &GroupStatus) -> Option<Listed> {
         let may_lead = |member: &Listed| {
             member.serves()
@@ -246,6 +263,8 @@ impl Roster {
                 && member.status.trouble.is_none()
         };
         let candidates = self.list(executor, status).into_iter().filter(may_lead);
-        candidates.max_by_key(|member| (member.profile.priority, member.status.matched))
+        candidates.max_by_key(|Listed { status, profile, .. }| {
+            (profile.priority > 0, !self.is_indexing(status.id), profile.priority, status.matched)
+        })
     }
 }

@@ -47,10 +47,18 @@ pub(super) async fn exchange(roster: Arc<Roster>, executor: Arc<Executor>) {
     node.serve(group.service(SERVICE), Arc::new(Receiver(roster.clone(), group.clone())));
     let mut confirmed = BTreeMap::new();
     loop {
-        let changed = roster.next_change(group);
+        let (roster_changed, rescans_changed) = (roster.next_change(group), executor.indexer().rescans_changed.next());
+        let changed = async {
+            tokio::select! {
+                biased;
+                () = roster_changed => {}
+                () = rescans_changed => {}
+            }
+        };
         let status = group.status().await;
         let capacity = executor.engine().memory().local.headroom().capacity().filter(|_| !group.is_dependent());
-        let own = Announcement { profile: roster.own(group, &status), capacity };
+        let indexing = executor.indexer().is_rescanning();
+        let own = Announcement { profile: roster.own(group, &status), capacity, indexing };
         let runs = group.members().into_iter().filter_map(|(id, ..)| Some((id, group.connected_run(id)?)));
         let runs: Vec<(MemberId, u128)> = runs.filter(|(id, _)| *id != status.id).collect();
         confirmed.retain(|run, profile| runs.contains(run) && *profile == own);
@@ -90,7 +98,9 @@ pub(super) async fn follow_priority(roster: Arc<Roster>, executor: Arc<Executor>
             }
             continue;
         };
-        let (id, has_caught_up) = (better.status.id, better.status.lag.is_some_and(|lag| lag <= LAG));
+        let id = better.status.id;
+        let waits_for_indexes = own > 0 && roster.is_indexing(id);
+        let has_caught_up = better.status.lag.is_some_and(|lag| lag <= LAG) && !waits_for_indexes;
         preferred = preferred.filter(|_| has_caught_up);
         let (_, since) = *preferred.insert(preferred.filter(|(known, _)| *known == id).unwrap_or((id, Instant::now())));
         if last_transfer.elapsed() >= CALM {
