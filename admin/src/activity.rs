@@ -11,6 +11,7 @@ use quorate_shard::member::Member;
 use serde_json::{Value, json};
 
 use crate::flash;
+use crate::indexes;
 use crate::inventory::{OpenTenant, open_tenants};
 use crate::largest::largest_keys;
 use crate::load::{Load, used_buckets};
@@ -102,6 +103,7 @@ impl Activity {
             "memory": memory(&member.metrics),
             "process": process(member),
             "flash": flash::report(member, &tenants),
+            "indexes": indexes::report(&tenants),
             "clients": tenants.iter().map(|tenant| tenant.metrics.clients.get()).sum::<u64>(),
             "backups": member.settings.backup_dir().map(|dir| json!({
                 "dir": dir.to_string_lossy(),
@@ -148,6 +150,7 @@ impl Activity {
             "tenant_events": tenant_events,
             "local_bytes": { name: metrics.local_bytes() },
             "flash": flash::report(member, std::slice::from_ref(&tenant)),
+            "indexes": indexes::report(std::slice::from_ref(&tenant)),
             "slow": slow_commands(&[tenant]),
             "clients": metrics.clients.get(),
             "latencies": latencies,

@@ -109,6 +109,7 @@ impl AdminService {
         shard_metrics(page, &tenants);
         tenant_metrics(page, &tenants);
         crate::flash::metrics(page, member, &tenants);
+        crate::indexes::metrics(page, &tenants);
         crate::repairs::metrics(page, member);
         crate::threads::metrics(page, meta.node(), &tenants);
         certificate_metrics(page, member);

@@ -16,6 +16,7 @@ pub mod health;
 // The simulator has its own server, because axum does not run in it.
 #[cfg(not(madsim))]
 pub mod http;
+mod indexes;
 mod inventory;
 mod largest;
 mod link;

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use crate::activity::raise_local_bytes;
 use crate::flash;
+use crate::indexes;
 use crate::service::AdminService;
 use quorate_cluster::api::{LinkRequest, MembersView, Request, ShardRequest, ShardsView, SiteRequest, TenantRequest};
 use quorate_cluster::{Cluster, REPORT_TIMEOUT};
@@ -21,10 +22,15 @@ pub(crate) fn hide_data(overview: &mut Value) {
     overview["is_viewer"] = true.into();
     let reports = overview["reports"].as_array_mut().into_iter().flatten();
     for activity in reports.filter_map(|report| report["activity"].as_object_mut()) {
-        activity.retain(|part, _| part != "largest" && part != "busiest");
+        activity.retain(|part, _| !["largest", "busiest", "indexes"].contains(&part.as_str()));
         for slow in activity.get_mut("slow").and_then(Value::as_array_mut).into_iter().flatten() {
             slow["command"] = json!(slow["command"].as_str().and_then(|command| command.split(' ').next()));
         }
+    }
+
+    let tenants = overview["tenants"].as_array_mut().into_iter().flatten();
+    for index in tenants.filter_map(|tenant| tenant["indexes"].as_array_mut()).flatten() {
+        index["last_failure"] = Value::Null;
     }
 }
 
@@ -89,6 +95,7 @@ impl AdminService {
         for report in &reports {
             raise_local_bytes(tenants.as_deref_mut().unwrap_or_default(), &report["activity"]);
             flash::add_report(tenants.as_deref_mut().unwrap_or_default(), &report["activity"]["flash"]);
+            indexes::add_report(tenants.as_deref_mut().unwrap_or_default(), &report["activity"]["indexes"]);
         }
         let memory_of = |report: &Value| report["activity"]["samples"].as_array()?.last()?["memory"].as_u64();
         let used_memory = if tenant.is_none() { reports.iter().filter_map(memory_of).sum() } else { 0 };

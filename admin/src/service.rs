@@ -23,12 +23,13 @@ use serde_json::{Value, json};
 use crate::activity::{Activity, raise_local_bytes};
 use crate::backend::{Backend, BoxFuture, LiveBackend};
 use crate::flash;
+use crate::indexes;
 use crate::inventory::open_tenants;
 use crate::local::ShardFacts;
 use crate::site::SiteRow;
 use quorate_cluster::api::{
     AddMember, AddedView, ApiError, CheckView, LinkRequest, MemberView, MembersView, Request, SiteRequest, StatusView,
-    TenantOptions, TenantRequest, WantedRole, address_view,
+    TenantOptions, TenantRequest, TenantView, WantedRole, address_view,
 };
 
 /// How long a request waits for a known leader.
@@ -384,19 +385,28 @@ impl AdminService {
         Ok(answer)
     }
 
-    /// Lists the tenants, each with its highest local memory on any member that responds, and the figures of its flash.
+    /// Lists the tenants, each with its highest local memory on any member that responds, and the figures of its flash and indexes.
     async fn list_tenants(&self, cluster: &Cluster) -> Result<Value, ApiError> {
         let (group, mut tenants) = (cluster.meta()?.group(), cluster.tenants());
         let mut others: Vec<MemberId> = group.members().into_iter().map(|(id, ..)| id).collect();
-        let has_figures = tenants.len() > 1 || tenants.iter().any(|tenant| tenant.ram.is_some());
+        let open = open_tenants(&cluster.member);
+        flash::add_report(&mut tenants, &flash::report(&cluster.member, &open));
+        indexes::add_report(&mut tenants, &indexes::report(&open));
+        drop(open);
+
+        let is_spread = |tenant: &TenantView| tenant.ram.is_some() || tenant.shards > 1 || !tenant.indexes.is_empty();
+        let has_figures = tenants.len() > 1 || tenants.iter().any(is_spread);
         others.retain(|id| has_figures && *id != group.member_id());
-        flash::add_report(&mut tenants, &flash::report(&cluster.member, &open_tenants(&cluster.member)));
         let request = Request::Activity;
         let asked: Vec<_> = others.into_iter().map(|id| self.ask(id, &request, STATUS_TIMEOUT)).collect();
         for activity in join_all(asked).await.into_iter().flatten() {
             raise_local_bytes(&mut tenants, &activity);
             flash::add_report(&mut tenants, &activity["flash"]);
+            indexes::add_report(&mut tenants, &activity["indexes"]);
         }
+
+        // The `viewer-token` gets this list, and must see no key.
+        tenants.iter_mut().flat_map(|tenant| &mut tenant.indexes).for_each(|index| index.last_failure = None);
         Ok(json!({ "tenants": tenants }))
     }
 

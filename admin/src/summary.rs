@@ -50,7 +50,7 @@ pub struct TroubleView {
     /// The shard that has the problem, if the tenant has several.
     pub shard: Option<u64>,
     /// `no_leader`, `no_password`, `replica_down`, `placement`, `resharding`, `quota`, `local_memory`, `flash_ram`,
-    /// `flash_disk`, `link`, `site` or `tombstones`.
+    /// `flash_disk`, `index_paused`, `index_memory`, `link`, `site` or `tombstones`.
     pub code: String,
     /// The problem in words.
     pub message: String,
@@ -121,6 +121,14 @@ impl AdminService {
             }
             for (code, message) in crate::flash::troubles(tenant) {
                 add(None, code, message);
+            }
+            if let Some(message) = crate::indexes::pause_trouble(tenant) {
+                add(None, "index_paused", message);
+            }
+            if let Some(message) = crate::indexes::limit_trouble(tenant)
+                && open.get(&tenant.group).is_some_and(|open| !open.can_evict())
+            {
+                add(None, "index_memory", message);
             }
             if let Some(message) = self.failing_link(name) {
                 add(None, "link", message);

@@ -87,6 +87,10 @@ fn changed_options(before: &TenantRecord, now: &TenantRecord) -> Vec<String> {
                 Some(bytes @ 1..) => format!("change log {}", format_size(bytes)),
                 _ => "default change log".into(),
             },
+            match tenant.index_memory {
+                0 => "default index memory".into(),
+                bytes => format!("index memory {}", format_size(bytes)),
+            },
             match tenant.max_requests {
                 0 => "no cap on requests".into(),
                 cap => format!("at most {cap} requests/s"),

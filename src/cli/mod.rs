@@ -14,6 +14,7 @@ mod flags;
 mod follow;
 mod http;
 mod import;
+mod indexes;
 mod key_file;
 mod kubernetes;
 mod log;

@@ -6,6 +6,7 @@ use clap::Args;
 use quorate_cluster::api::{ApiError, MemberView, MembersView, StatusView};
 
 use super::http::{self, Problem};
+use super::indexes::indexes_text;
 use super::summary::Summary;
 use super::table::{bytes, duration, table};
 use super::{ShardChoice, Target};
@@ -60,6 +61,9 @@ impl Status {
             Ok(members) => print!("{}", members_table(&members)),
             // The member's own status is available even so.
             Err(problem) => println!("  Cannot list the members: {problem}"),
+        }
+        if let Some(summary) = &summary {
+            print!("{}", indexes_text(&summary.tenants));
         }
         println!("\nMember {} ({}) at {}", status.id, status.role, client.base());
         println!("  version     {}, process {}, up {}", status.version, status.pid, duration(status.uptime_seconds));

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use quorate_admin::summary::{ClusterView, REPAIR_WARNING, SHARD_ADVICE, TroubleView};
-use quorate_cluster::api::{MembersView, ShardsView, StatusView};
+use quorate_cluster::api::{MembersView, ShardsView, StatusView, TenantView};
 use quorate_common::metrics::backups::BACKUP_WARNING;
 use serde::Deserialize;
 
@@ -21,6 +21,8 @@ pub(super) struct Summary {
     group: MembersView,
     placement: Option<ShardsView>,
     #[serde(default)]
+    pub(super) tenants: Vec<TenantView>,
+    #[serde(default)]
     reports: Vec<Report>,
 }
 
@@ -35,13 +37,14 @@ fn counted(count: usize, noun: &str) -> String {
 }
 
 impl Summary {
-    /// `None` if the member is still starting, or runs an older version. With `--tenant`, it has only that tenant's troubles.
+    /// `None` if the member is still starting, or runs an older version. With `--tenant`, it has only that tenant and its troubles.
     pub(super) fn fetch(target: &Target) -> Option<Self> {
         let mut of_cluster = target.clone();
         let tenant = of_cluster.access.tenant.take();
         let mut summary: Self = serde_json::from_value(of_cluster.client().ok()?.get("/v1/overview").ok()?).ok()?;
         if let Some(name) = tenant.as_ref().and_then(|tenant| tenant.split(':').next()) {
             summary.cluster.troubles.retain(|trouble| trouble.tenant == name);
+            summary.tenants.retain(|tenant| tenant.name == name);
         }
         Some(summary)
     }

@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 use super::Target;
 use super::backup_input::{BackupInput, PointInTime, is_backup_file};
 use super::http::{self, Client, Problem, parse_tenant, refused};
+use super::indexes::{index_memory_table, indexes_text};
 use super::key_file::KeyFile;
 use super::progress::Line;
 use super::table::{bytes, table};
@@ -130,6 +131,9 @@ struct Limits {
     #[arg(long, value_name = "yes|no", num_args = 0..=1, default_missing_value = "yes")]
     #[arg(value_parser = BoolishValueParser::new(), hide_possible_values = true)]
     enforce: Option<bool>,
+    /// Limit for the memory of its search indexes on each member; 0 means the quota
+    #[arg(long, value_name = "SIZE", value_parser = size)]
+    index_memory: Option<u64>,
     /// Limit for each member's copy of its change log; its archive gets four times as much. 0 means four quotas, but at least 64mb
     #[arg(long, value_name = "SIZE", value_parser = size)]
     change_log_bytes: Option<u64>,
@@ -165,8 +169,9 @@ fn size(text: &str) -> Result<u64, &'static str> {
 impl Limits {
     fn options(&self) -> TenantOptions {
         let Self { maxmemory, ram, local_memory, enforce, replicas, shards, port, tls, allow_migrate, .. } = *self;
-        let Self { change_log_bytes, max_requests, max_write_bytes, .. } = *self;
-        let others = TenantOptions { change_log_bytes, max_requests, max_write_bytes, ..TenantOptions::default() };
+        let Self { change_log_bytes, max_requests, max_write_bytes, index_memory, .. } = *self;
+        let others =
+            TenantOptions { change_log_bytes, max_requests, max_write_bytes, index_memory, ..TenantOptions::default() };
         TenantOptions { maxmemory, ram, local_memory, enforce, replicas, shards, port, tls, allow_migrate, ..others }
     }
 }
@@ -377,7 +382,8 @@ fn tenants_table(tenants: &[TenantView]) -> String {
     let head = [
         "name", "state", "leader", "port", "keys", "data", "stored", "quota", "local", "enforced", "eviction", "shards",
     ];
-    table(&head, &rows) + &flash_table(tenants) + &caps_table(tenants) + &rules_text(tenants)
+    let search = index_memory_table(tenants) + &indexes_text(tenants);
+    table(&head, &rows) + &flash_table(tenants) + &search + &caps_table(tenants) + &rules_text(tenants)
 }
 
 /// Empty unless a tenant has flash.

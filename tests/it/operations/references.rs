@@ -67,7 +67,7 @@ fn the_page_of_settings_is_current() {
 fn the_page_of_metrics_is_current() {
     let cluster = Cluster::start(ClusterOptions::new(BINARY).members(2));
     let leader = &cluster.members[cluster.leader()];
-    // Some metrics have samples only with a tenant, flash or a site, or after a command or an error.
+    // Some metrics have samples only with a tenant, flash, a site or an index, or after a command or an error.
     create(leader, "shop --ram 16mb");
     let peer = start_site("us", "");
     let url = |member: &Member| format!("redis://{} --site-token {}", member.client, "0".repeat(16));
@@ -76,7 +76,10 @@ fn the_page_of_metrics_is_current() {
     wait_until("the peer is connected", || try_run(leader, "site status").ok());
     assert_eq!(leader.conn().cmd("SET key value").unwrap(), Value::ok());
     assert!(leader.conn().cmd("INCR key").unwrap().error().is_some());
-    let text = http::get(leader.admin, "/metrics").unwrap().body;
+    assert_eq!(leader.conn().cmd("FT.CREATE books SCHEMA title TEXT").unwrap(), Value::ok());
+    let text = wait_until("the index has samples", || {
+        Some(http::get(leader.admin, "/metrics").unwrap().body).filter(|text| text.contains("index=\"books\""))
+    });
     let described = |prefix| text.lines().filter_map(move |line: &str| line.strip_prefix(prefix)?.split_once(' '));
     let types: BTreeMap<_, _> = described("# TYPE ").collect();
     let mut page = "# Metrics\n\n\

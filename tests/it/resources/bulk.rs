@@ -16,7 +16,7 @@ use quorate_testkit::tenants::{create, reshard};
 use quorate_testkit::{Conn, Member, Value, http, wait_until};
 use serde_json::json;
 
-use super::{CACHE, MB, OVERFULL, Watch, assert_peak_below_limit, end_of_change_log, figure, fill_cache, write};
+use super::{CACHE, MB, OVERFULL, VALUE, Watch, assert_peak_below_limit, end_of_change_log, figure, fill_cache, write};
 use crate::common::one_member;
 
 /// The most memory that no account may explain, at any sample. Most of it is the copies of entries in flight.
@@ -30,7 +30,7 @@ const PACKED_BACKUPS: &str = "compressed and encrypted backups";
 
 type Feature = (&'static str, fn(&mut Stage));
 
-const FEATURES: [Feature; 14] = [
+const FEATURES: [Feature; 15] = [
     ("sites", sites),
     ("links out", link_out),
     ("links in", link_in),
@@ -42,6 +42,7 @@ const FEATURES: [Feature; 14] = [
     ("moves", moves),
     ("change log", change_log),
     ("flash", flash),
+    ("search", search),
     ("Pub/Sub", publish),
     ("tracking", track),
     ("MONITOR", monitor),
@@ -233,6 +234,31 @@ fn flash(stage: &mut Stage) {
     let all = (0..stage.megabytes).flat_map(|megabyte| (0..100).map(move |n| format!("key{megabyte}:{n}")));
     let found = conn.call(&Vec::from_iter(["EXISTS".to_owned()].into_iter().chain(all))).unwrap();
     assert!(found.as_int().is_some_and(|found| found > 0), "{found:?}");
+}
+
+/// Builds an index of all keys, and leaves large results unread, as replies and in cursors.
+fn search(stage: &mut Stage) {
+    let mut conn = stage.conn();
+    for megabyte in 0..stage.megabytes {
+        for n in 0..100 {
+            // The shorter value leaves room for the index.
+            let (key, title) = (format!("key{megabyte}:{n}"), format!("volume{megabyte} page{n}"));
+            conn.send(&["DEL", &key]).unwrap();
+            conn.send(&["HSET", &key, "title", &title, "body", &VALUE[..8000]]).unwrap();
+        }
+        (0..200).for_each(|_| assert!(conn.read().unwrap().as_int().is_some()));
+    }
+
+    ok(&mut conn, "FT.CREATE pages PREFIX 1 key SCHEMA title TEXT");
+    wait_until("the index is complete", || conn.cmd("FT.SEARCH pages page1").unwrap().error().is_none().then_some(()));
+
+    // Only the first cursor has to fit.
+    for at in 0..20 {
+        let reply = conn.cmd("FT.AGGREGATE pages * LOAD 1 @body LIMIT 0 500 WITHCURSOR COUNT 1").unwrap();
+        assert!(reply.error().is_none_or(|error| at > 0 && error.starts_with("OOM")), "{reply:?}");
+    }
+    let _readers = stage.stalled(4, &["FT.SEARCH pages * LIMIT 0 10000"]);
+    stage.churn();
 }
 
 fn publish(stage: &mut Stage) {

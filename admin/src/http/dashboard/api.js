@@ -23,7 +23,9 @@
  * @typedef {{name: string, state: string, leader: ?number, port: ?number, tls: boolean, allow_migrate: boolean, keys: number,
  *   used_memory: number, maxmemory: ?number, maxmemory_policy: string, replicas: ?number, shards: number, voters: number[],
  *   stored_bytes: ?number, local_bytes: ?number, local_memory: ?number, enforced: boolean, ram: ?number, flash: ?Flash,
- *   max_requests: ?number, max_write_bytes: ?number}} Tenant
+ *   max_requests: ?number, max_write_bytes: ?number, index_memory: ?number, index_bytes: number, indexes: Index[]}} Tenant
+ * @typedef {{name: string, documents: number, bytes: number, failed_documents: number, lag_ms: number, progress: number,
+ *   last_failure: ?{key: string, reason: string}, paused: ?string}} Index
  * @typedef {{memory_bytes: number, index_bytes: number, flash_bytes: number, loads: number, accesses: number,
  *   load_p99_us: number}} Flash
  * @typedef {{member: number, state: string, progress: ?{bytes: number, total: number}}} Replica

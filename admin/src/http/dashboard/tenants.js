@@ -21,6 +21,8 @@ const TROUBLES = {
   local_memory: 'near local limit',
   flash_ram: 'too little RAM',
   flash_disk: 'flash nearly full or failing',
+  index_paused: 'index paused',
+  index_memory: 'near index limit',
   link: 'link fails',
   site: 'site not synced',
   tombstones: 'many tombstones',
