@@ -5,3 +5,6 @@ cd "$(dirname "$0")"
 npm ci --ignore-scripts --no-audit --no-fund
 [ -x .venv/bin/python ] || python3 -m venv .venv
 .venv/bin/pip install --quiet --disable-pip-version-check --requirement requirements.txt
+# Redis OM needs hiredis, which would replace redis-py's own parser in all other tests.
+[ -x .venv/search/bin/python ] || python3 -m venv .venv/search
+.venv/search/bin/pip install --quiet --disable-pip-version-check --requirement requirements-search.txt

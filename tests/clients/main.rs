@@ -1,4 +1,5 @@
-//! Queues and a lock of popular client libraries, unchanged, while ten leaders are killed under load; and clients with TLS.
+//! Queues and a lock of popular client libraries, unchanged, while ten leaders are killed under load; libraries that search;
+//! and clients with TLS.
 //!
 //! Each program for a queue or a lock runs its library's producers and workers until its standard input ends. Then it waits
 //! until all acknowledged jobs are done, and fails if one is lost. Needs `install.sh`, so Cargo runs this target only on
@@ -7,6 +8,7 @@
 mod balancer;
 mod colocation;
 mod modes;
+mod search;
 mod sharded_queues;
 mod sites;
 mod tls;
@@ -123,7 +125,10 @@ fn survives_kills_of_leaders(interpreter: &Path, file: &str) {
 /// If the members have Sentinel ports, the program finds the leader through them.
 fn survives(interpreter: &Path, file: &str, options: ClusterOptions, kills: usize) {
     // Members that have run many scripts take long to replay them in a debug build.
-    let mut cluster = Cluster::start(options.args("--checkpoint-interval 2s"));
+    survives_in(Cluster::start(options.args("--checkpoint-interval 2s")), interpreter, file, kills);
+}
+
+fn survives_in(mut cluster: Cluster, interpreter: &Path, file: &str, kills: usize) {
     let balancer = Balancer::start(cluster.ports.next_port(), cluster.addrs());
     let args = [file.to_owned(), balancer.addr.ip().to_string(), balancer.addr.port().to_string()];
     let mut program = Program::spawn(interpreter, args, &cluster.sentinels(), cluster.root().join("errors"));

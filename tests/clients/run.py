@@ -64,12 +64,12 @@ def tolerate(error):
         os._exit(1)
 
 
-def client():
+def client(**options):
     """A client that repeats commands until a member answers. Only for commands that may run twice."""
     retry = Retry(ConstantBackoff(0.05), 0 if STRICT else 600)
     # The default of five seconds would make a slow reply an error.
     timeouts = {"socket_timeout": None, "socket_connect_timeout": None} if STRICT else {}
-    return Redis(HOST, PORT, retry=retry, retry_on_error=[ConnectionError, TimeoutError], **timeouts)
+    return Redis(HOST, PORT, retry=retry, retry_on_error=[ConnectionError, TimeoutError], **timeouts, **options)
 
 
 def produce(add):
