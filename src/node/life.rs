@@ -273,6 +273,7 @@ impl Bound {
         let changes =
             Store::open(environment.disk(), self.dir.path().join(CHANGES)).context("cannot open the change log")?;
         shard.executor().engine().open_blocks(self.dir.path()).context("cannot open the blocks of flash")?;
+        shard.cache_graphs_in(environment.disk(), self.dir.path()).await;
         if found.has_run_before() {
             environment.before_load().await;
         }

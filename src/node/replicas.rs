@@ -155,6 +155,7 @@ impl<'a> Replicas<'a> {
         };
         let changes = Store::open(environment.disk(), dir.join(CHANGES)).context("cannot open the change log")?;
         served.shard.executor().engine().open_blocks(&dir).context("cannot open the blocks of flash")?;
+        served.shard.cache_graphs_in(environment.disk(), &dir).await;
         if self.node().has_log(id) {
             environment.before_load().await;
         }

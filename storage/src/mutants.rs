@@ -141,6 +141,10 @@ pub enum Mutant {
     DamagedStateServes,
     /// A repair resets the vote together with the state.
     RepairForgetsVote,
+    /// A search query does not wait until the indexer has applied the latest changes.
+    QuerySkipsWait,
+    /// A search query does not wait for the transactions that have locks in a shard.
+    QueryIgnoresLocks,
 }
 
 thread_local!(static HERE: Cell<Option<Mutant>> = const { Cell::new(None) });

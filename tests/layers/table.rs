@@ -57,12 +57,30 @@ pub const CRATES: &[Crate] = &[
         layers: &[
             "base effects trie",
             "acl chunking flash rdb sequence",
+            "schema",
             "types item",
             "state",
             "compat cx",
             "spec",
             "commands types::*::commands",
-            "cuts entry export keyspace inspect panics portable read record_transfer scripts sites snapshot steps work",
+            "cuts documents entry export keyspace inspect panics portable read record_transfer scripts sites snapshot steps work",
+        ],
+    },
+    Crate {
+        name: "quorate_search",
+        root: "search/src/lib.rs",
+        crates: &["quorate_json", "quorate_keyspace"],
+        layers: &[
+            "budget place renumbering value words",
+            "content vector",
+            "index",
+            "query",
+            "row",
+            "aggregate",
+            "request",
+            "answer",
+            "shard_query",
+            "indexes reply",
         ],
     },
     Crate {
@@ -94,21 +112,23 @@ pub const CRATES: &[Crate] = &[
     Crate {
         name: "quorate_shard",
         root: "shard/src/lib.rs",
-        crates: &["quorate_storage", "quorate_keyspace", "quorate_raft", "quorate_common"],
+        crates: &["quorate_storage", "quorate_keyspace", "quorate_search", "quorate_raft", "quorate_common"],
         layers: &[
             "attachments objects packing task",
             // A shard. It knows no tenant, no record of one, and no router.
             "shard::calls shard::changes shard::feed shard::flash shard::log_share",
             "shard::engine",
             "shard::feed::source",
+            "shard::indexer",
             "shard::executor",
+            "shard::indexer::task",
             "shard::calls::notifying shard::calls::once shard::calls::outcomes shard::calls::proposals shard::calls::sweep",
             "shard::feed::follower shard::feed::leader shard::roster",
             "shard",
             // A tenant. It knows no other tenant, and not its member.
             "backup::history backup::segments backup::stall catalog tenant::large_slots",
             "tenant::router",
-            "tenant::cross_shard tenant::record_transfer",
+            "tenant::cross_shard tenant::record_transfer tenant::search",
             "backup::changes backup::exported backup::file backup::rdb backup::remote backup::shards backup::source backup::state \
              backup::names backup::stored backup::witnesses",
             "backup::archive_folder backup::peer_changes backup::scan",
@@ -123,9 +143,9 @@ pub const CRATES: &[Crate] = &[
     Crate {
         name: "quorate_frontend",
         root: "frontend/src/lib.rs",
-        crates: &["quorate_keyspace", "quorate_raft", "quorate_common", "quorate_shard"],
+        crates: &["quorate_keyspace", "quorate_search", "quorate_raft", "quorate_common", "quorate_shard"],
         layers: &[
-            "connection masters migrate pubsub",
+            "connection cursors masters migrate pubsub",
             "context",
             "steering",
             "dispatch revocation",
@@ -182,10 +202,11 @@ pub const CRATES: &[Crate] = &[
             "quorate_shard",
             "quorate_link",
             "quorate_cluster",
+            "quorate_search",
         ],
         layers: &[
             "inventory tenant_events",
-            "flash largest load repairs threads",
+            "flash indexes largest load repairs threads",
             "activity link metrics site skip",
             "backend local",
             "service",

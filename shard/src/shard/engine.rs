@@ -14,6 +14,7 @@ mod defrag;
 mod entry_changes;
 mod flash;
 mod freeing;
+mod index_changes;
 #[cfg(not(madsim))]
 mod loader;
 mod memory_limit;
@@ -50,6 +51,8 @@ use quorate_raft::{Applying, GroupClock, Integrity, Signal};
 use quorate_storage::mutants::{self, Mutant};
 
 pub(crate) use self::freeing::hurry_under_pressure;
+use self::index_changes::IndexWatch;
+pub(super) use self::index_changes::TakenChanges;
 pub(crate) use self::pins::PinWatch;
 use self::pins::Pins;
 pub use self::pins::{until_revoked, until_too_costly};
@@ -121,6 +124,7 @@ pub struct Engine {
     pub(super) reconfigured: Signal,
     pub(super) feed: Feed,
     integrity: Arc<Integrity>,
+    index_watch: IndexWatch,
     /// `None` if all keys stay in memory, whatever the settings.
     tier: Option<flash::Tier>,
 }
@@ -173,6 +177,7 @@ impl Engine {
             reconfigured: Signal::default(),
             feed: Feed::default(),
             integrity: Arc::default(),
+            index_watch: IndexWatch::default(),
             tier: None,
         }
     }
@@ -510,6 +515,9 @@ impl Engine {
         let old = std::mem::replace(keyspace, new);
         self.hold_released(keyspace);
         self.note_flash(keyspace, true);
+        if self.note_index_changes(keyspace) {
+            self.indexer_wakeup().notify();
+        }
         old
     }
 

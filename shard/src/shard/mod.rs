@@ -7,6 +7,7 @@
 //! | [`calls`] | blocking commands, and writes that run exactly once |
 //! | `feed` | the effects of entries, for a member without a replica |
 //! | [`flash`] | connects keyspaces with the member's flash file |
+//! | `indexer` | the search indexes of the replica |
 //! | [`changes`] | this member's copy of the change log |
 //! | `log_share` | keeps a tenant that floods the member from delaying the others |
 //! | [`roster`] | zones, priorities and planned stops of the members |
@@ -18,10 +19,12 @@ pub mod engine;
 pub mod executor;
 mod feed;
 pub mod flash;
+pub(crate) mod indexer;
 pub(crate) mod log_share;
 pub mod roster;
 pub(crate) mod tasks;
 
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
@@ -30,13 +33,15 @@ use quorate_common::acl::Users;
 use quorate_common::config::{Id, Settings};
 use quorate_common::env::Env;
 use quorate_common::hub::Hub;
-use quorate_common::metrics::Metrics;
+use quorate_common::metrics::{IndexShortage, Metrics};
 use quorate_keyspace::{Keyspace, Level};
 use quorate_raft::{
     Applying, Dependent, Group, GroupClock, GroupId, LoadProgress, Node, NodeError, ReplicaId, Spawner, Start,
     StateMachine,
 };
+use quorate_search::{IndexStatus, Memory};
 use quorate_storage::changes::Store;
+use quorate_storage::disk::Disk;
 
 use self::engine::Engine;
 use self::executor::{Executor, LongReads, ServerCommandRunner};
@@ -169,7 +174,33 @@ impl Shard {
         executor.engine().leave_replica();
         executor.update_collection();
         executor.engine().discard().await;
+        executor.indexer().graph_file.close().await;
         deleted
+    }
+
+    /// Lets the replica cache the graphs of its vector indexes in its directory. Call it before the replica loads.
+    pub async fn cache_graphs_in(&self, disk: Arc<dyn Disk>, dir: &Path) {
+        self.executor.indexer().graph_file.keep_in(disk, dir).await;
+    }
+
+    /// The figures of this replica's search indexes, in the order of their names. It never waits for the indexer.
+    pub fn index_status(&self) -> Vec<IndexStatus> {
+        self.executor.indexer().status()
+    }
+
+    /// The memory of this replica's search indexes. It never waits for the indexer.
+    pub fn index_memory(&self) -> Memory {
+        self.executor.indexer().memory()
+    }
+
+    /// Whether a search index of this replica is incomplete.
+    pub fn is_rescanning(&self) -> bool {
+        self.executor.indexer().is_rescanning()
+    }
+
+    /// Why this replica has paused building its indexes, if it has.
+    pub fn rescan_pause(&self) -> Option<IndexShortage> {
+        self.executor.indexer().pause()
     }
 
     /// The id of its group.

@@ -99,7 +99,7 @@ impl Routes {
         let mut plan = Plan::of(self, &request).map_err(refused)?;
         if request.read_mode.is_none() && plan.parts.iter().any(|part| !part.shard.engine().has_memory()) {
             if request.needs_memory {
-                return Err(refused(CmdError::OUT_OF_MEMORY));
+                return Err(refused(self.primary().engine().memory().out_of_memory()));
             }
             // Only its run shows whether a script needs memory.
             request.admission.has_no_memory = true;

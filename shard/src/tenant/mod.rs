@@ -6,6 +6,7 @@
 //! | `init` | gives a new shard its seed, level, settings and users |
 //! | `router` | maps keys to shards |
 //! | `cross_shard` | transactions and reads on several shards, and changes of the metadata |
+//! | `search` | runs a search query on all shards |
 //! | `moves` | gets the buckets of a move to their new shard |
 //! | `record_transfer` | merges the changes of all shards into the change log |
 //! | `users`, `quota`, `subscribers`, `pops` | keep these consistent across shards and members |
@@ -26,6 +27,7 @@ pub(crate) mod pops;
 mod quota;
 mod record_transfer;
 pub(crate) mod router;
+mod search;
 mod site_queries;
 mod sites;
 pub(crate) mod subscribers;
@@ -52,6 +54,7 @@ pub use self::cross_shard::{
 pub use self::facts::{ServerFacts, node_id};
 pub use self::open::OpenShard;
 pub use self::router::{Retries, Router, Routes};
+pub use self::search::SearchResult;
 pub use self::users::NewUsers;
 use crate::attachments::Attachments;
 use crate::catalog::{Sharding, TenantRecord};

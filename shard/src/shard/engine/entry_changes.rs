@@ -93,6 +93,8 @@ pub(super) struct Changed {
     has_new_link: bool,
     /// A cross-shard lock has ended.
     has_unlocked: bool,
+    /// The entry has made the first change since the indexer last took any.
+    has_index_changes: bool,
     size: DataSize,
     /// Whether views keep some of the earlier states (`pins.rs`).
     pub(super) is_pinned: bool,
@@ -120,6 +122,7 @@ impl Engine {
             has_new_settings: !before.has_same_settings(keyspace),
             has_new_link,
             has_unlocked: keyspace.unlocks() != before.unlocks,
+            has_index_changes: self.note_index_changes(keyspace),
             size,
             is_pinned,
         };
@@ -202,6 +205,9 @@ impl Engine {
 
         if changed.has_unlocked {
             self.note_unlock();
+        }
+        if changed.has_index_changes {
+            self.indexer_wakeup().notify();
         }
         if let Some(moves) = changed.moves {
             self.note_moves(moves);

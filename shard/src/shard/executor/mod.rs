@@ -9,6 +9,7 @@
 //! | whether this member can serve a request | `availability.rs` |
 //! | writes | `writes.rs`; before the log: `eviction.rs`, `lock_queue.rs`, `full_disk.rs` |
 //! | reads | `reads.rs`, whose header lists the others |
+//! | search queries | `search.rs`, `query_limits.rs` |
 //! | requests between members | `peers.rs`, `leader_queries.rs`, [`wire`] |
 //! | the requests of pools | `quick_reads.rs`, `shared_units.rs` |
 //!
@@ -53,6 +54,7 @@ mod lock_queue;
 mod long_reads;
 mod peers;
 mod portable;
+mod query_limits;
 mod quick_reads;
 mod read_batches;
 mod reads;
@@ -60,6 +62,7 @@ mod rejections;
 mod replica_reads;
 mod reply_memory;
 mod rounds;
+mod search;
 mod shared_units;
 mod sites;
 mod steps;
@@ -82,6 +85,7 @@ use tokio::time::Instant;
 pub(crate) use self::sites::Receipt;
 pub(super) use self::uses::USES_PACE;
 use super::engine::Engine;
+use super::indexer::Indexer;
 use crate::attachments::Attachments;
 use attempts::NO_GRACE;
 pub(crate) use attempts::RETRY_PAUSE;
@@ -95,6 +99,8 @@ pub(super) use peers::NO_TIMEOUT;
 pub use peers::ServerCommandRunner;
 pub(crate) use portable::LARGE_BYTES;
 pub use portable::Portable;
+pub(crate) use query_limits::Query;
+pub use query_limits::QueryMemory;
 pub use quick_reads::QuickReads;
 pub use rounds::Rounds;
 pub(super) use unit::OnLock;
@@ -128,6 +134,9 @@ pub struct Executor {
     /// Limits the requests in flight to [`MAX_FORWARDED`].
     forwarded: Semaphore,
     long_reads: Arc<LongReads>,
+    indexer: Arc<Indexer>,
+    /// Limits the search queries that this member runs for others.
+    forwarded_queries: Semaphore,
     eviction: eviction::Eviction,
     /// The highest number of a move of buckets that a rejection by this shard has named. The replica may not have applied it yet.
     heard_moves: AtomicU64,
@@ -188,6 +197,8 @@ impl Executor {
         Arc::new_cyclic(|this| Self {
             node,
             group,
+            indexer: Arc::new(Indexer::new(engine.clone())),
+            forwarded_queries: Semaphore::new(search::MAX_FORWARDED_QUERIES),
             engine,
             metrics,
             write_timeout_ms: AtomicU64::new(0),

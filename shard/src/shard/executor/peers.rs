@@ -204,6 +204,11 @@ impl Executor {
             }
             Request::Link(query) => respond(Box::pin(self.query_link_here(&query, deadline)).await, Response::done),
             Request::Compare(query) => respond(Box::pin(self.compare_here(query, deadline)).await, Response::done),
+            Request::Search { quorum, timeout_ms, user, args } => {
+                let mode = if quorum { ReadMode::Quorum } else { ReadMode::Lease };
+                let time_left = Duration::from_millis(timeout_ms.into());
+                respond(Box::pin(self.search_for_peer(mode, time_left, user.as_deref(), &args)).await, Response::done)
+            }
             Request::Server { proto, db, args } => match Box::pin(self.barrier(deadline)).await {
                 Some(failure) => respond(failure, Response::done),
                 None => Response::done(runner.run(proto, db, args).await),

@@ -96,6 +96,18 @@ pub enum Request {
     Compare(Bytes),
     /// Like [`Request::Write`], for the commands of several clients. The unit does not wait for locks.
     SharedWrite(Bytes),
+    /// Runs a search query on this shard. The response is an encoded [`Answer`](quorate_search::Answer). Needs
+    /// [`level::SEARCH`](quorate_keyspace::level::SEARCH).
+    Search {
+        /// Whether to confirm leadership with a majority even if the lease is valid.
+        quorum: bool,
+        /// The time that the query has left.
+        timeout_ms: u32,
+        /// The client's user, if its permissions are restricted.
+        user: Option<Bytes>,
+        /// The command.
+        args: Vec<Bytes>,
+    },
 }
 
 /// The response.
@@ -193,6 +205,13 @@ impl Request {
                 out.put_u8(13);
                 out.put_slice(query);
             }
+            Request::Search { quorum, timeout_ms, user, args } => {
+                out.put_slice(&[18, u8::from(*quorum) | u8::from(user.is_some()) << 1]);
+                out.put_u32(*timeout_ms);
+                for arg in user.iter().chain(args) {
+                    put_bytes(&mut out, arg);
+                }
+            }
             Request::Level => out.put_u8(5),
             Request::Position => out.put_u8(6),
             Request::ReadIndex => out.put_u8(READ_INDEX),
@@ -264,6 +283,16 @@ impl Request {
             4 => {
                 let db = bytes.try_get_u16().map_err(|_| Malformed)?;
                 Ok(Request::Portables { db, keys: get_all(bytes)? })
+            }
+            18 => {
+                let flags = get_u8(&mut bytes)?;
+                let timeout_ms = bytes.try_get_u32().map_err(|_| Malformed)?;
+                let user = if flags & 2 != 0 { Some(get_bytes(&mut bytes)?) } else { None };
+                let args = get_all(bytes)?;
+                if flags > 3 || args.is_empty() {
+                    return Err(Malformed);
+                }
+                Ok(Request::Search { quorum: flags & 1 != 0, timeout_ms, user, args })
             }
             5 if bytes.is_empty() => Ok(Request::Level),
             6 if bytes.is_empty() => Ok(Request::Position),
@@ -403,6 +432,8 @@ mod tests {
             Request::Evict { seen: 7, bytes: 1 << 40 },
             Request::Users { by_lease: true },
             Request::Portables { db: 15, keys: vec![Bytes::from_static(b"a"), Bytes::new()] },
+            Request::Search { quorum: true, timeout_ms: 7, user: None, args: vec![Bytes::from_static(b"ft.info")] },
+            Request::Search { quorum: false, timeout_ms: 0, user: Some(Bytes::new()), args: vec![Bytes::new()] },
             Request::Level,
             Request::Position,
             Request::ReadIndex,

@@ -224,6 +224,11 @@ impl Executor {
             return Attempt::Done(Err(error));
         }
 
+        // A step may end a lock for which others wait, so it is not delayed.
+        if self.indexer.is_behind() && !is_step(&unit.first) {
+            Box::pin(self.indexer.delay_write()).await;
+        }
+
         // The unit keeps its place in the lock queue until it is applied, so that later units on its keys wait for it.
         let mut place = None;
         if on_lock == OnLock::Wait && self.may_queue(&unit.first) {

@@ -19,6 +19,7 @@ use tracing::Instrument;
 
 use super::Resources;
 use super::executor::{Executor, Rounds, ServerCommandRunner};
+use super::indexer::task::index_keys;
 use crate::task::Task;
 
 /// Minimum time between two removals of expired keys, so that one entry removes many. Otherwise the task sleeps until a key is due,
@@ -51,6 +52,7 @@ pub(super) fn start(
         Task::start(async move { evicting.evict_keys(|| runner.evict_clients()).await }),
         Task::start(executor.engine().changes().clone().write_to_disk()),
         Task::start(executor.engine().clone().sweep_flash()),
+        Task::start(index_keys(shard())),
         Task::start(uses::share_reads(shard())),
         Task::start(profiles::exchange(roster.clone(), shard())),
         Task::start(profiles::follow_priority(roster.clone(), shard())),

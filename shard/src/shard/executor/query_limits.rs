@@ -1,0 +1,163 @@
+//! The timeout and the memory of a search query, and the background thread on which it computes.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
+
+use quorate_common::config::ReadMode;
+use quorate_keyspace::CmdError;
+use quorate_search::{Budget, Limits, Request};
+use tokio::time::{Instant, timeout};
+
+use super::reply_memory::Reservation;
+use super::{ExecError, Executor, Refusal, left};
+use crate::shard::indexer::{Indexer, LONGEST_HOLD};
+
+/// The limit for the option `TIMEOUT`.
+const LONGEST_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// It begins with the text of RediSearch, which libraries look for.
+const TIMED_OUT: CmdError =
+    CmdError::fixed("Timeout limit was reached; the query has no result. Narrow the query, or raise its TIMEOUT");
+const HELD_UP_INDEXER: CmdError = CmdError::fixed(
+    "TRYAGAIN The query was cancelled, because it kept the index from following writes for 2 seconds. Narrow the query, or retry \
+     when there are fewer writes",
+);
+
+/// A search query that has begun.
+#[derive(Clone)]
+pub(crate) struct Query {
+    pub(super) request: Arc<Request>,
+    /// `Lease` or `Quorum`.
+    pub(super) mode: ReadMode,
+    /// When it times out.
+    pub(super) ends_at: Instant,
+}
+
+impl Query {
+    /// Begins a query of this member's client. The request's own timeout replaces `default_timeout`.
+    pub(crate) fn begin(request: Arc<Request>, mode: ReadMode, default_timeout: Duration) -> Self {
+        let own_timeout = request.timeout_ms().map(|ms| Duration::from_millis(ms).min(LONGEST_TIMEOUT));
+        Self::within(request, mode, own_timeout.unwrap_or(default_timeout))
+    }
+
+    /// Begins a query that has this much time left.
+    pub(super) fn within(request: Arc<Request>, mode: ReadMode, time_left: Duration) -> Self {
+        let mode = if mode == ReadMode::Quorum { mode } else { ReadMode::Lease };
+        Self { request, mode, ends_at: Instant::now() + time_left }
+    }
+
+    pub(crate) fn request(&self) -> &Arc<Request> {
+        &self.request
+    }
+
+    /// Waits for some work until the query times out.
+    pub(super) async fn in_time<T>(&self, work: impl Future<Output = T>) -> Result<T, ExecError> {
+        timeout(left(self.ends_at), work).await.map_err(|_| timed_out())
+    }
+}
+
+pub(super) fn timed_out() -> ExecError {
+    refused(&TIMED_OUT)
+}
+
+pub(super) fn refused(error: &CmdError) -> ExecError {
+    ExecError::NotDone(Refusal::of(error))
+}
+
+/// Counts the result of a query towards `reply-memory-limit` and the tenant's local memory, until this is dropped.
+pub struct QueryMemory {
+    _reservation: Arc<Reservation>,
+}
+
+/// The limits of one computation.
+pub(super) struct QueryLimits {
+    began: Instant,
+    ends_at: Instant,
+    is_abandoned: Arc<AtomicBool>,
+    reservation: Arc<Reservation>,
+    /// The indexer that the computation keeps from its work.
+    indexer: Option<Arc<Indexer>>,
+}
+
+impl QueryLimits {
+    /// For a computation that holds the lock of these indexes.
+    pub(super) fn holding(self, indexer: Arc<Indexer>) -> Self {
+        Self { indexer: Some(indexer), ..self }
+    }
+}
+
+impl Limits for QueryLimits {
+    fn check(&self) -> Result<(), CmdError> {
+        let now = Instant::now();
+        if now >= self.ends_at || self.is_abandoned.load(Relaxed) {
+            return Err(TIMED_OUT);
+        }
+
+        let holds_up_indexer = self.indexer.as_ref().is_some_and(|indexer| indexer.is_held_up());
+        if holds_up_indexer && now >= self.began + LONGEST_HOLD { Err(HELD_UP_INDEXER) } else { Ok(()) }
+    }
+
+    fn reserve(&self, bytes: usize) -> Result<(), CmdError> {
+        if self.reservation.grow(bytes) { Ok(()) } else { Err(CmdError::NO_MEMORY_FOR_REPLY) }
+    }
+}
+
+/// Ends a computation when its caller stops waiting.
+struct AbandonOnDrop(Arc<AtomicBool>);
+
+impl Drop for AbandonOnDrop {
+    fn drop(&mut self) {
+        self.0.store(true, Relaxed);
+    }
+}
+
+impl Executor {
+    /// Runs work on a thread for long reads. Returns `None` if it has panicked, or could not read flash.
+    pub(in crate::shard) async fn in_background<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Option<T> {
+        let engine = self.engine.clone();
+        self.long_reads.run(move || engine.catching_failures(work).ok()).await.flatten()
+    }
+
+    /// Runs a part of a query in the background. What it reserves is released when it ends.
+    pub(super) async fn run_limited<T: Send + 'static>(
+        &self,
+        query: &Query,
+        work: impl FnOnce(QueryLimits) -> Result<T, CmdError> + Send + 'static,
+    ) -> Result<T, ExecError> {
+        let abandon = AbandonOnDrop(Arc::default());
+        let is_abandoned = abandon.0.clone();
+        let reservation = self.reply_memory().begin(&self.metrics.local);
+        let ends_at = query.ends_at;
+        let limited =
+            move || work(QueryLimits { began: Instant::now(), ends_at, is_abandoned, reservation, indexer: None });
+
+        let done = query.in_time(self.unless_disk_hangs(self.in_background(limited))).await??;
+        let result = done.ok_or_else(|| ExecError::invalid("the query failed on this member; see its log"))?;
+        result.map_err(|error| refused(&error))
+    }
+
+    /// Runs a part of a query that needs no index, and charges the `bytes_of` its result.
+    pub(crate) async fn compute<T: Send + 'static>(
+        &self,
+        query: &Query,
+        work: impl FnOnce(&Budget<'_>) -> Result<T, CmdError> + Send + 'static,
+        bytes_of: fn(&T) -> usize,
+    ) -> Result<(T, QueryMemory), ExecError> {
+        let measured = move |limits| work(&Budget::new(&limits)).map(|result| (bytes_of(&result), result));
+        let (bytes, result) = self.run_limited(query, measured).await?;
+        Ok((result, self.charge_result(bytes)?))
+    }
+
+    /// Charges the tenant for a result of this size.
+    pub(super) fn charge_result(&self, bytes: usize) -> Result<QueryMemory, ExecError> {
+        let reservation = self.reply_memory().begin(&self.metrics.local);
+        if !reservation.grow(bytes) {
+            return Err(ExecError::NotDone(Refusal::NoMemory));
+        }
+        Ok(QueryMemory { _reservation: reservation })
+    }
+}

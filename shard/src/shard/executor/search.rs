@@ -1,0 +1,326 @@
+//! Gets one shard's answer to a search query: from this member's indexes, or from the leader's.
+//!
+//! A query first makes sure that the replica is recent enough, as other reads do. It names no keys, so it also waits for the
+//! cross-shard locks that it finds, like a listing. Then it runs on indexes that include that state (`indexer/`).
+//!
+//! Only the leader waits for locks, for rescans, and for the entry that expires keys. A follower forwards such queries.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_common::config::ReadMode;
+use quorate_keyspace::{CmdError, View, level};
+use quorate_raft::MemberId;
+use quorate_search::{Answer, Budget, Limits, Request};
+#[cfg(madsim)]
+use quorate_storage::mutants::{self, Mutant};
+use tokio::time::{Instant, timeout};
+
+use super::query_limits::{Query, QueryLimits, QueryMemory, refused, timed_out};
+use super::{Attempt, ExecError, Executor, NO_GRACE, ReadReplies, Refusal, left, wire};
+use crate::shard::engine::lacks_data;
+use crate::shard::indexer::{IndexedView, Indexer};
+
+/// Maximum number of queries that the leader runs for other members. They can wait long, and must leave room for other requests.
+pub(super) const MAX_FORWARDED_QUERIES: usize = 256;
+/// How long after its timeout a query waits for the leader's error, which names the cause.
+const ERROR_GRACE: Duration = Duration::from_millis(500);
+
+/// The result of running a query on this replica.
+enum Run {
+    /// The answer, and its size.
+    Answered(Box<Answer>, usize),
+    /// The index with this name has a rescan.
+    Incomplete(Vec<u8>),
+    /// A document has expired since the last entry (`expiry.rs`).
+    ExpiryDue,
+    /// The query has held up the indexer while it waited for a thread, and needs the indexes anew.
+    Displaced,
+    /// The replica has lost its state, or its indexer has failed.
+    Unusable,
+}
+
+/// The least that a query must see.
+#[derive(Clone, Copy)]
+struct Floor {
+    revision: u64,
+    now_ms: u64,
+}
+
+impl Executor {
+    /// The search indexes of this member's replica.
+    pub(crate) fn indexer(&self) -> &Arc<Indexer> {
+        &self.indexer
+    }
+
+    /// Repeats a query until this shard has answered it. Fails with [`ExecError::MOVED`] if the shard owns no bucket.
+    pub(crate) async fn search(&self, query: &Query) -> Result<(Answer, QueryMemory), ExecError> {
+        self.check_data()?;
+        let deadline = self.begin()?.max(query.ends_at);
+
+        let attempts = async {
+            loop {
+                let attempt = match self.leader_elsewhere() {
+                    Some(leader) => self.search_as_follower(leader, query, deadline).await,
+                    None => self.while_intact(self.search_as_leader(query, deadline)).await,
+                };
+                if let Some(result) = self.end_of(attempt, deadline).await {
+                    return result;
+                }
+            }
+        };
+        timeout(left(query.ends_at) + 2 * ERROR_GRACE, attempts).await.map_err(|_| timed_out())?
+    }
+
+    /// Makes an attempt that counts only if the replica is intact throughout.
+    async fn while_intact<T>(&self, attempt: impl Future<Output = Attempt<T>>) -> Attempt<T> {
+        let trust = self.engine.integrity().trust();
+        let attempt = attempt.await;
+        if self.engine.integrity().holds(trust) { attempt } else { Attempt::Again }
+    }
+
+    /// Makes one attempt while this member leads, or knows no leader.
+    async fn search_as_leader(&self, query: &Query, deadline: Instant) -> Attempt<(Answer, QueryMemory)> {
+        if let Some(failure) = self.prepare_query(query.mode, deadline).await {
+            return failure;
+        }
+        let floor = self.floor_of_query();
+
+        let mut has_advanced_time = false;
+        loop {
+            match self.run_query(query, floor).await {
+                Ok(Run::Answered(answer, bytes)) => return self.charged(*answer, bytes),
+                Ok(Run::Incomplete(index)) => {
+                    if let Some(failure) = self.await_rescan(query, &index).await {
+                        return failure;
+                    }
+                }
+                Ok(Run::ExpiryDue) if !has_advanced_time => {
+                    if let Err(failure) = self.advance_time(deadline).await {
+                        return failure;
+                    }
+                    has_advanced_time = true;
+                }
+                Ok(Run::Displaced) => {}
+                Ok(Run::ExpiryDue | Run::Unusable) => return Attempt::Again,
+                Err(error) => return Attempt::Done(Err(error)),
+            }
+        }
+    }
+
+    /// Confirms the leadership, and waits for the present locks. Returns the result of the attempt if that fails.
+    async fn prepare_query<T>(&self, mode: ReadMode, deadline: Instant) -> Option<Attempt<T>> {
+        #[cfg(madsim)]
+        if mutants::on(Mutant::QueryIgnoresLocks) {
+            return self.barrier(deadline).await;
+        }
+        self.pass_present_locks(mode, deadline).await
+    }
+
+    /// Waits until an index is complete. Returns the result of the attempt if the query times out, or the leadership ends.
+    async fn await_rescan<T>(&self, query: &Query, index: &[u8]) -> Option<Attempt<T>> {
+        let waited = tokio::select! {
+            biased;
+            () = self.group.leadership().until(|| !self.group.is_leader()) => return Some(Attempt::Again),
+            waited = query.in_time(self.indexer.until_complete(index)) => waited,
+        };
+        waited.err()?;
+
+        let percent = (self.indexer.rescan_progress(index)? * 100.0).floor();
+        let place = self.shard_id().map(|id| format!(" in shard {id}")).unwrap_or_default();
+        let error = CmdError::new(match self.indexer.pause() {
+            Some(shortage) => {
+                format!("OOM Building the index has paused at {percent}%{place}, because {}", shortage.explanation())
+            }
+            None => format!(
+                "TRYAGAIN The index is being built, and is {percent}% complete{place}. Retry later, or raise the query's TIMEOUT"
+            ),
+        });
+        Some(Attempt::Done(Err(refused(&error))))
+    }
+
+    /// Makes one attempt while another member leads: on this replica if that needs no wait, or else at the leader.
+    async fn search_as_follower(
+        &self,
+        leader: MemberId,
+        query: &Query,
+        deadline: Instant,
+    ) -> Attempt<(Answer, QueryMemory)> {
+        match self.while_intact(self.search_own_replica(leader, query)).await {
+            Attempt::Again => self.forward_query(leader, query, deadline).await,
+            done => done,
+        }
+    }
+
+    /// Runs a query on a follower's replica. [`Attempt::Again`] means that it needs the leader.
+    async fn search_own_replica(&self, leader: MemberId, query: &Query) -> Attempt<(Answer, QueryMemory)> {
+        let may_run_here = query.mode == ReadMode::Lease && !self.engine.is_fed();
+        if !may_run_here || !self.catch_up_for_read(leader).await {
+            return Attempt::Again;
+        }
+
+        let has_locks = self.engine.with(View::has_locks);
+        #[cfg(madsim)]
+        let has_locks = has_locks && !mutants::on(Mutant::QueryIgnoresLocks);
+        if has_locks {
+            return Attempt::Again;
+        }
+
+        match self.run_query(query, self.floor_of_query()).await {
+            Ok(Run::Answered(answer, bytes)) => self.charged(*answer, bytes),
+            Ok(Run::Incomplete(_) | Run::ExpiryDue | Run::Displaced | Run::Unusable) => Attempt::Again,
+            Err(error) => Attempt::Done(Err(error)),
+        }
+    }
+
+    /// Call this once the replica is recent enough.
+    fn floor_of_query(&self) -> Floor {
+        Floor { revision: self.revision(), now_ms: self.engine.now_ms() }
+    }
+
+    fn charged(&self, answer: Answer, bytes: usize) -> Attempt<(Answer, QueryMemory)> {
+        Attempt::Done(self.charge_result(bytes).map(|memory| (answer, memory)))
+    }
+
+    /// Runs a query on the latest state of this replica.
+    async fn run_query(&self, query: &Query, floor: Floor) -> Result<Run, ExecError> {
+        // A query for an unknown index does not wake the indexer.
+        let checked = self.engine.with(|view| check_view(view, &query.request));
+        if !self.has_own_state() {
+            return Ok(Run::Unusable);
+        }
+        checked?;
+
+        let lag_ms = self.indexer.lag_ms();
+        let Some(indexed) = query.in_time(self.indexer.current()).await? else { return Ok(Run::Unusable) };
+        if indexed.view.revision() < floor.revision || !self.has_own_state() {
+            return Ok(Run::Unusable);
+        }
+        check_view(&indexed.view, &query.request)?;
+
+        let indexer = self.indexer.clone();
+        let request = query.request.clone();
+        let headroom = self.metrics.local.headroom().clone();
+        let work = move |limits: QueryLimits| {
+            if indexer.is_held_up() {
+                return Ok(Run::Displaced);
+            }
+
+            // The view keeps the data that entries replace meanwhile. If memory is short, entries can wait for the end of the query.
+            let _relief = headroom.begin_view_relief();
+            let mut run = answer(indexed, &request, floor, &limits.holding(indexer))?;
+            if let Run::Answered(answer, _) = &mut run {
+                answer.set_lag_ms(lag_ms);
+            }
+            Ok(run)
+        };
+        self.run_limited(query, work).await
+    }
+
+    /// Whether the keyspace is still that of a replica. A member frees it only after it has become fed.
+    fn has_own_state(&self) -> bool {
+        !self.engine.is_fed() || self.group.is_leader()
+    }
+
+    /// Makes one attempt at the leader.
+    async fn forward_query(
+        &self,
+        leader: MemberId,
+        query: &Query,
+        deadline: Instant,
+    ) -> Attempt<(Answer, QueryMemory)> {
+        // The leader may run a version that does not know the request. If it does, this member soon learns the new level.
+        if self.engine.level() < level::SEARCH {
+            return Attempt::Again;
+        }
+
+        let request = wire::Request::Search {
+            quorum: query.mode == ReadMode::Quorum,
+            timeout_ms: u32::try_from(left(query.ends_at).as_millis()).unwrap_or(u32::MAX),
+            user: query.request.user().map(Bytes::copy_from_slice),
+            args: query.request.arguments().iter().map(|argument| Bytes::copy_from_slice(argument)).collect(),
+        };
+        match self.ask(leader, request.encode().into(), deadline + ERROR_GRACE, NO_GRACE).await {
+            Attempt::Done(Ok(response)) => Attempt::Done(self.decode_answer(query, response).await),
+            Attempt::Done(Err(error)) => Attempt::Done(Err(error)),
+            Attempt::Again => Attempt::Again,
+        }
+    }
+
+    async fn decode_answer(&self, query: &Query, response: ReadReplies) -> Result<(Answer, QueryMemory), ExecError> {
+        // The response exists twice while it is decoded.
+        let encoded_bytes: usize = response.replies.iter().map(Bytes::len).sum();
+        let memory = self.charge_result(2 * encoded_bytes)?;
+
+        let decode = move |_: &Budget<'_>| {
+            let _memory = memory;
+            Answer::decode(&response.joined())
+                .ok_or(CmdError::fixed("ERR the leader's answer to the query is malformed"))
+        };
+        self.compute(query, decode, Answer::bytes).await
+    }
+
+    /// The leader's half of [`Executor::forward_query`]. Returns the encoded answer.
+    pub(super) async fn search_for_peer(
+        &self,
+        mode: ReadMode,
+        time_left: Duration,
+        user: Option<&[u8]>,
+        args: &[Bytes],
+    ) -> Attempt<Bytes> {
+        let Ok(_place) = self.forwarded_queries.try_acquire() else { return Attempt::Again };
+
+        let arguments: Vec<&[u8]> = args.iter().map(|argument| &argument[..]).collect();
+        let query = match Request::parse(&arguments, user) {
+            Ok(request) => Query::within(Arc::new(request), mode, time_left),
+            Err(error) => return Attempt::Done(Err(refused(&error))),
+        };
+
+        let (answer, memory) = match self.search_as_leader(&query, self.deadline()).await {
+            Attempt::Done(Ok(charged)) => charged,
+            Attempt::Done(Err(error)) => return Attempt::Done(Err(error)),
+            Attempt::Again => return Attempt::Again,
+        };
+        let encode = move |limits: QueryLimits| {
+            let _memory = memory;
+            limits.reserve(answer.bytes())?;
+            Ok(Bytes::from(answer.encode()))
+        };
+        Attempt::Done(self.run_limited(&query, encode).await)
+    }
+}
+
+/// Fails unless a state can answer the request.
+fn check_view(view: &View, request: &Request) -> Result<(), ExecError> {
+    // The target of a move gets the definitions only with its first buckets.
+    if view.layout().buckets == 0 {
+        return Err(ExecError::MOVED);
+    }
+    if lacks_data(view) {
+        return Err(ExecError::NotDone(Refusal::Loading));
+    }
+    if view.index_name(request.index()).is_none() {
+        return Err(refused(&request.unknown_index()));
+    }
+    Ok(())
+}
+
+/// The part of a query that runs on a background thread. It releases the indexes and frees the view there.
+fn answer(indexed: Arc<IndexedView>, request: &Request, floor: Floor, limits: &dyn Limits) -> Result<Run, CmdError> {
+    let IndexedView { indexes, view } = &*indexed;
+    if indexes.progress_before(view, request).is_some() {
+        let index = view.index_name(request.index()).unwrap_or_default();
+        return Ok(Run::Incomplete(index.into_owned()));
+    }
+
+    // The indexes know only the time of the last entry.
+    let has_expired = indexes.next_expiry_ms().is_some_and(|expiry_ms| expiry_ms <= floor.now_ms);
+    if has_expired && view.now_ms() < floor.now_ms {
+        return Ok(Run::ExpiryDue);
+    }
+
+    let answer = indexes.answer(view, request, &Budget::new(limits))?;
+    let bytes = answer.bytes();
+    Ok(Run::Answered(Box::new(answer), bytes))
+}

@@ -1,0 +1,79 @@
+//! Reports the memory of a replica's indexes to its tenant and member, and pauses a rescan that would take too much.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use quorate_common::metrics::local::{Charge, Purpose};
+use quorate_common::metrics::{IndexShortage, Metrics};
+use quorate_keyspace::View;
+use quorate_search::{Compaction, Indexes, Memory};
+
+/// A rescan checks the limits after about this many milliseconds of work.
+const CHECK_EVERY_MS: usize = 2;
+
+/// Invariant: only the holder of the indexer's exclusive lock records memory.
+pub(super) struct Account {
+    metrics: Arc<Metrics>,
+    wasted: Charge,
+    pause: Mutex<Option<IndexShortage>>,
+}
+
+impl Account {
+    /// `metrics` are those of the replica.
+    pub(super) fn new(metrics: Arc<Metrics>) -> Self {
+        Self { wasted: metrics.local.work_charge(Purpose::Indexing), metrics, pause: Mutex::default() }
+    }
+
+    pub(super) fn note(&self, memory: Memory) {
+        self.metrics.note_indexes(memory.used);
+        self.wasted.set(memory.wasted as usize);
+    }
+
+    /// How soon the indexes free the memory of removed documents.
+    pub(super) fn compaction(&self) -> Compaction {
+        if self.metrics.is_index_memory_short() { Compaction::Eager } else { Compaction::Lazy }
+    }
+
+    /// Continues a rescan for about this long, or until it has to pause.
+    ///
+    /// Only a rescan that grows the indexes pauses. Another one may be about to remove documents, for example after a move.
+    pub(super) fn rescan(&self, indexes: &mut Indexes, view: &View, duration_ms: usize) {
+        for _ in 0..duration_ms.div_ceil(CHECK_EVERY_MS) {
+            let before = indexes.memory().used;
+            indexes.rescan(view, CHECK_EVERY_MS);
+            if !indexes.needs_rescan() {
+                return;
+            }
+
+            let memory = indexes.memory();
+            self.note(memory);
+            if let Some(shortage) = self.metrics.index_shortage().filter(|_| memory.used > before) {
+                *self.pause.lock() = Some(shortage);
+                return;
+            }
+        }
+    }
+
+    /// Why the rescan has paused, if it has.
+    pub(super) fn pause(&self) -> Option<IndexShortage> {
+        *self.pause.lock()
+    }
+
+    /// Ends a pause if the shortage is over.
+    pub(super) fn review_pause(&self) {
+        if self.pause().is_some() {
+            *self.pause.lock() = self.metrics.index_shortage();
+        }
+    }
+
+    /// Ends a pause, because the rescan has changed.
+    pub(super) fn resume(&self) {
+        *self.pause.lock() = None;
+    }
+}
+
+impl Drop for Account {
+    fn drop(&mut self) {
+        self.metrics.note_indexes(0);
+    }
+}

@@ -1,0 +1,199 @@
+//! The search indexes of this member's replica. [`task`] keeps them current, and queries borrow them (`executor/search.rs`).
+//!
+//! A *step* takes the changed keys together with a view, and indexes them under the exclusive lock. The indexes then equal that
+//! view. A query gets an [`IndexedView`]: at once if nothing has changed since the last step, and otherwise from the next step.
+//!
+//! Invariant: only the holder of the exclusive lock takes changes, and it applies them before it releases the lock.
+
+mod account;
+mod graph_file;
+pub(super) mod task;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use quorate_common::metrics::IndexShortage;
+use quorate_keyspace::View;
+use quorate_raft::Signal;
+use quorate_search::{IndexStatus, Indexes, Memory};
+#[cfg(madsim)]
+use quorate_storage::mutants::{self, Mutant};
+use tokio::sync::{OwnedRwLockReadGuard, RwLock, oneshot};
+use tokio::time::{Instant, timeout};
+
+use self::account::Account;
+use self::graph_file::GraphFile;
+use super::engine::Engine;
+
+/// A query may keep the indexer from its work for this long. The indexer then cancels the queries that have run for as long.
+pub(super) const LONGEST_HOLD: Duration = Duration::from_secs(2);
+/// Writes slow down once a step has run for this long.
+const LONG_STEP: Duration = Duration::from_secs(1);
+/// The longest wait of one write for the end of such a step.
+const WRITE_DELAY: Duration = Duration::from_millis(100);
+
+/// The indexes, and a view that they equal. No step runs while this exists.
+pub(super) struct IndexedView {
+    pub(super) indexes: OwnedRwLockReadGuard<Indexes>,
+    pub(super) view: View,
+}
+
+/// The figures of the indexes after their last change.
+#[derive(Default)]
+struct Figures {
+    indexes: Vec<IndexStatus>,
+    memory: Memory,
+}
+
+/// See the module's documentation.
+pub(crate) struct Indexer {
+    engine: Arc<Engine>,
+    indexes: Arc<RwLock<Indexes>>,
+    /// The queries that wait for the next step.
+    waiters: Mutex<Vec<oneshot::Sender<Arc<IndexedView>>>>,
+    /// Whether the task has waited for the lock for [`LONGEST_HOLD`].
+    is_held_up: AtomicBool,
+    /// The group time of the oldest change in the running step, or 0.
+    changed_at_ms: AtomicU64,
+    /// When the running step began to index single keys, in milliseconds since `created`. [`NO_STEP`] at other times.
+    step_began_ms: AtomicU64,
+    created: Instant,
+    figures: Mutex<Figures>,
+    /// Signals new figures, and the end of a step.
+    progress: Signal,
+    /// Whether any index has a rescan, and the signal for a change of that.
+    is_rescanning: AtomicBool,
+    pub(super) rescans_changed: Signal,
+    account: Account,
+    pub(super) graph_file: GraphFile,
+}
+
+const NO_STEP: u64 = u64::MAX;
+
+impl Indexer {
+    pub(super) fn new(engine: Arc<Engine>) -> Self {
+        Self {
+            account: Account::new(engine.memory().clone()),
+            engine,
+            indexes: Arc::default(),
+            waiters: Mutex::default(),
+            is_held_up: AtomicBool::new(false),
+            changed_at_ms: AtomicU64::new(0),
+            step_began_ms: AtomicU64::new(NO_STEP),
+            created: Instant::now(),
+            figures: Mutex::default(),
+            progress: Signal::default(),
+            is_rescanning: AtomicBool::new(false),
+            rescans_changed: Signal::default(),
+            graph_file: GraphFile::default(),
+        }
+    }
+
+    /// Waits for indexes that include every entry that was applied before this call. `None` if their step has failed.
+    pub(super) async fn current(&self) -> Option<Arc<IndexedView>> {
+        if let Some(indexed) = self.unchanged() {
+            return Some(Arc::new(indexed));
+        }
+
+        let (sender, receiver) = oneshot::channel();
+        {
+            let mut waiters = self.waiters.lock();
+            // Queries that have timed out must not pile up while no step runs.
+            if waiters.len() == waiters.capacity() {
+                waiters.retain(|waiter| !waiter.is_closed());
+            }
+            waiters.push(sender);
+        }
+        self.engine.indexer_wakeup().notify();
+        receiver.await.ok()
+    }
+
+    /// The indexes with the latest state, if they need no step.
+    fn unchanged(&self) -> Option<IndexedView> {
+        // This fails while the task waits for the lock, so a series of queries cannot keep it out.
+        let indexes = self.indexes.clone().try_read_owned().ok()?;
+
+        #[cfg(madsim)]
+        if mutants::on(Mutant::QuerySkipsWait) && !indexes.is_empty() {
+            return Some(IndexedView { indexes, view: self.engine.current() });
+        }
+
+        let view = self.engine.view_without_index_changes()?;
+        indexes.is_current_at(&view).then_some(IndexedView { indexes, view })
+    }
+
+    /// Whether queries have kept the indexer from its work for [`LONGEST_HOLD`].
+    pub(super) fn is_held_up(&self) -> bool {
+        self.is_held_up.load(SeqCst)
+    }
+
+    /// How much of an index is complete, from 0 to 1. `None` unless it has a rescan.
+    pub(super) fn rescan_progress(&self, name: &[u8]) -> Option<f64> {
+        let figures = self.figures.lock();
+        let status = figures.indexes.iter().find(|status| status.name == name)?;
+        (status.pending_buckets > 0).then(|| status.progress())
+    }
+
+    /// Whether any index is incomplete.
+    pub(crate) fn is_rescanning(&self) -> bool {
+        self.is_rescanning.load(SeqCst)
+    }
+
+    /// Why the rescan has paused, if it has.
+    pub(crate) fn pause(&self) -> Option<IndexShortage> {
+        self.account.pause()
+    }
+
+    /// Waits until an index is complete, or no longer exists.
+    pub(super) async fn until_complete(&self, name: &[u8]) {
+        self.progress.until(|| self.rescan_progress(name).is_none()).await;
+    }
+
+    /// Whether writes arrive faster than the indexer can follow. Waits for queries and rescans do not count.
+    #[inline]
+    pub(super) fn is_behind(&self) -> bool {
+        let began_ms = self.step_began_ms.load(SeqCst);
+        began_ms != NO_STEP && self.created.elapsed() > Duration::from_millis(began_ms) + LONG_STEP
+    }
+
+    /// Delays a write while the indexer [is behind](Self::is_behind), at most for [`WRITE_DELAY`].
+    pub(super) async fn delay_write(&self) {
+        let _ = timeout(WRITE_DELAY, self.progress.until(|| !self.is_behind())).await;
+    }
+
+    /// For how long the oldest change has been waiting for the end of its step, in milliseconds.
+    pub(super) fn lag_ms(&self) -> u64 {
+        let times_ms = [self.changed_at_ms.load(SeqCst), self.engine.index_changed_at_ms()];
+        let oldest_ms = times_ms.into_iter().find(|time_ms| *time_ms != 0);
+        oldest_ms.map_or(0, |oldest_ms| self.engine.now_ms().saturating_sub(oldest_ms))
+    }
+
+    /// The figures of each index, in the order of their names.
+    pub(crate) fn status(&self) -> Vec<IndexStatus> {
+        let lag_ms = self.lag_ms();
+        let mut indexes = self.figures.lock().indexes.clone();
+        for status in &mut indexes {
+            status.lag_ms = lag_ms;
+        }
+        indexes
+    }
+
+    /// The memory of all indexes.
+    pub(crate) fn memory(&self) -> Memory {
+        self.figures.lock().memory
+    }
+
+    /// Records the figures of the indexes. Call it under the exclusive lock, after each change.
+    fn publish(&self, indexes: &Indexes) {
+        let figures = Figures { indexes: indexes.status(), memory: indexes.memory() };
+        self.account.note(figures.memory);
+        *self.figures.lock() = figures;
+
+        if self.is_rescanning.swap(indexes.needs_rescan(), SeqCst) != indexes.needs_rescan() {
+            self.rescans_changed.notify();
+        }
+        self.progress.notify();
+    }
+}
