@@ -53,6 +53,9 @@ struct Options {
     /// Skip the seeds without apply threads
     #[arg(long, conflicts_with_all = ["scenarios", "mutants"])]
     only_apply_threads: bool,
+    /// Skip the seeds without a search index
+    #[arg(long, conflicts_with_all = ["scenarios", "mutants"])]
+    only_search: bool,
     /// Start no new seeds after this many seconds
     #[arg(long, value_name = "SECONDS")]
     seconds: Option<u64>,
@@ -102,6 +105,7 @@ impl Options {
             && (!self.only_flash || !plan.flash_budgets.is_empty())
             && (!self.only_headroom || plan.has_little_headroom)
             && (!self.only_apply_threads || plan.has_apply_threads)
+            && (!self.only_search || plan.searchers > 0)
             && (!self.only_damage || plan.has_damage())
             && (!self.only_documents
                 || plan.retriers >= 2 && plan.tuning.known_level >= quorate_keyspace::level::DOCUMENTS)
@@ -274,6 +278,7 @@ fn all(options: &Options, first: u64, count: u64) -> usize {
     flags.extend(options.only_flash.then(|| "--only-flash".to_owned()));
     flags.extend(options.only_headroom.then(|| "--only-headroom".to_owned()));
     flags.extend(options.only_apply_threads.then(|| "--only-apply-threads".to_owned()));
+    flags.extend(options.only_search.then(|| "--only-search".to_owned()));
     flags.extend(options.only_damage.then(|| "--only-damage".to_owned()));
     flags.extend(options.trace.then(|| "--trace".to_owned()));
     flags.extend(options.log.iter().map(|filter| format!("--log={filter}")));

@@ -146,6 +146,8 @@ pub struct Plan {
     pub admins: usize,
     /// Number of further clients, which create keys in several shards and list them: 0 or 2.
     pub listers: usize,
+    /// Number of further clients, which write documents and query an index.
+    pub searchers: usize,
     /// The clients work on the tenant [`TENANT`], and the oracles watch its state. Otherwise both use `default`.
     pub has_tenant: bool,
     /// An operator keeps changing the number of that tenant's shards.
@@ -256,6 +258,7 @@ impl Plan {
             + self.retriers
             + self.admins
             + self.listers
+            + self.searchers
             + fillers
     }
 
@@ -404,7 +407,7 @@ impl Plan {
     }
 
     /// The plan of a random run. Some of the seeds without a tenant, an upgrade or eviction run sites instead. Some
-    /// seeds use flash or apply threads, some have little headroom, and some get damage.
+    /// seeds use flash or apply threads, some have little headroom, some get damage, and some search.
     pub fn random(seed: u64) -> Self {
         let mut plan = Self::of(seed);
         let is_plain = !plan.has_tenant && plan.tuning.known_level == LEVEL && plan.eviction.is_none();
@@ -431,6 +434,12 @@ impl Plan {
         if can_repair && Chance::new(seed.rotate_left(36)).below(12) < if has_flash { 9 } else { 1 } {
             plan.faults.extend([Fault::Damage].repeat(plan.faults.len().div_ceil(3)));
             plan.tuning.checkpoint_interval = plan.tuning.checkpoint_interval.min(Duration::from_secs(2));
+        }
+        // An index takes a part of `maxmemory`, and the final scan needs a member that lists all keys.
+        let evicts = plan.eviction.is_some() || plan.evicts_at_sites();
+        let can_search = plan.tuning.known_level >= level::SEARCH && plan.tuning.follower_mode == "proxy" && !evicts;
+        if can_search && Chance::new(seed.rotate_left(62)).one_in(3) {
+            plan.searchers = if plan.has_sites { 1 } else { 3 };
         }
         plan
     }
@@ -502,6 +511,7 @@ impl Plan {
             // After a change of the users, a member that is cut off rejects nearly everything.
             admins: *more.pick(&[0, 0, 0, 2]),
             listers: 0,
+            searchers: 0,
             has_tenant: false,
             has_shards: false,
             databases: 1,

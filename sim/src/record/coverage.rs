@@ -34,6 +34,8 @@ pub const TENANT_LEADERS: &str = "leaders of a tenant";
 pub const MOVES: &str = "moves of buckets";
 pub const LONG_PIPELINES: &str = "pipelines for several shards";
 pub const LISTINGS: &str = "listings after a transaction across shards";
+pub const QUERIES: &str = "queries";
+pub const SITE_QUERIES: &str = "queries at sites";
 pub const SITE_INCREMENTS: &str = "increments at sites";
 pub const SITES_LEFT: &str = "sites that left";
 pub const SITE_MOVES: &str = "moves of buckets at sites";
@@ -60,6 +62,8 @@ const CHIEF: &[(u64, &str)] = &[
     (80, MOVES),
     (80, LONG_PIPELINES),
     (100, LISTINGS),
+    (80, QUERIES),
+    (500, SITE_QUERIES),
     (30, REPEATED),
     (60, DOCUMENTS),
     (50, DENIED),

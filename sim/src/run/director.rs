@@ -22,7 +22,7 @@ use crate::workloads::caller::Caller;
 use crate::workloads::client::{self, Client};
 use crate::workloads::messages::{self, Messenger};
 use crate::workloads::queues::{self, Worker};
-use crate::workloads::{eviction, listings, retries, tenant, users};
+use crate::workloads::{eviction, listings, retries, search, tenant, users};
 use crate::world::context::Context;
 use crate::world::process;
 use crate::world::run::Run;
@@ -99,6 +99,7 @@ async fn whole(plan: Plan, kept: Arc<Mutex<Option<Arc<Run>>>>) -> (Figures, Vec<
     let mut tasks = Vec::new();
     let workers = run.plan.clients + run.plan.workers;
     let messengers = workers + run.plan.caches + run.plan.messengers;
+    let listers = messengers + run.plan.retriers + run.plan.admins + run.plan.listers;
     for number in 1..=run.plan.all_clients() {
         let ip = [10, 0, 1, number as u8];
         let node = Handle::current().create_node().name(format!("client-{number}")).ip(ip.into()).build();
@@ -115,8 +116,10 @@ async fn whole(plan: Plan, kept: Arc<Mutex<Option<Arc<Run>>>>) -> (Figures, Vec<
             node.spawn(retries::work(Caller::new(number, run.clone())))
         } else if number <= messengers + run.plan.retriers + run.plan.admins {
             node.spawn(users::work(Caller::new(number, run.clone())))
-        } else if number <= messengers + run.plan.retriers + run.plan.admins + run.plan.listers {
+        } else if number <= listers {
             node.spawn(listings::work(Caller::new(number, run.clone())))
+        } else if number <= listers + run.plan.searchers {
+            node.spawn(search::work(Caller::new(number, run.clone())))
         } else {
             node.spawn(eviction::work(Caller::new(number, run.clone())))
         });
@@ -137,6 +140,9 @@ async fn whole(plan: Plan, kept: Arc<Mutex<Option<Arc<Run>>>>) -> (Figures, Vec<
     }
     recovery::check(&run).await;
     eviction::close(&run).await;
+    if run.plan.searchers > 0 {
+        let _ = run.operator().spawn(search::scan::close(run.clone())).await;
+    }
     let messages = run.operator().spawn(messages::close(run.clone()));
     let calm_since = queues::close(&run).await;
     let messages_calm_since = messages.await.unwrap_or(u64::MAX);

@@ -6,8 +6,8 @@ use quorate_keyspace::LEVEL;
 
 use crate::invariants::{
     cached_values, calm, convergence, definite_errors, durability, election_safety, expiry, known_members,
-    linearizability, loaded_scripts, log_matching, membership, messages, one_reply, queues, read_freshness, sites,
-    state_machine, survival, transactions,
+    linearizability, loaded_scripts, log_matching, membership, messages, one_reply, queues, read_freshness, search,
+    sites, state_machine, survival, transactions,
 };
 use crate::plan::mutant::{InKeyspace, Inside, Mutant};
 use crate::plan::{Fault, LONG_STEP_US, Plan, Tuning};
@@ -85,6 +85,11 @@ const fn with_flash(mutant: InKeyspace, words: &'static str, oracles: &'static [
         faults: &[Fault::Kill],
         needs: busy_flash,
     }
+}
+
+/// A fault of search, which the clients of the scenario find.
+const fn in_search(mutant: Mutant, words: &'static str, needs: fn(&mut Plan)) -> MutantSpec {
+    MutantSpec { oracles: &[search::NAME, search::SCAN], ..scripted(mutant, words, needs) }
 }
 
 fn busy_flash(plan: &mut Plan) {
@@ -861,6 +866,18 @@ pub const ROWS: &[MutantSpec] = &[
     scripted(Mutant::Inside(Inside::VoteBeforePromiseEnds), "a member votes before its promise has ended", rejections),
     scripted(Mutant::Inside(Inside::PromiseAfterWithdrawal), "a member promises again after a withdrawal", rejections),
     scripted(Mutant::Inside(Inside::RefusalTakenAsProof), "a refused connection ends a promise", rejections),
+    in_search(Mutant::Inside(Inside::QuerySkipsWait), "a query does not wait for the indexer", |plan| {
+        play(plan, "queries_find_the_documents_of_a_snapshot");
+    }),
+    in_search(Mutant::Inside(Inside::QueryIgnoresLocks), "a query ignores locks", |plan| {
+        play(plan, "queries_include_the_transactions_that_a_client_has_seen");
+    }),
+    in_search(Mutant::InKeyspace(InKeyspace::MoveWithoutRescan), "a move of buckets causes no rescan", |plan| {
+        play(plan, "queries_find_the_documents_of_moved_buckets");
+    }),
+    scripted(Mutant::InKeyspace(InKeyspace::UnlinkedVectorsIgnored), "a query searches only the graph", |plan| {
+        play(plan, "queries_find_vectors_that_the_graph_lacks");
+    }),
 ];
 
 /// Faults that make members restart from checkpoints and receive snapshots.

@@ -16,6 +16,7 @@ use crate::record::trace::{Kind, Lane};
 use crate::run::report::Figures;
 use crate::run::{recovery, verdict};
 use crate::workloads::caller::Caller;
+use crate::workloads::search;
 use crate::workloads::site_checks::{check_queue, verify};
 use crate::world::run::Run;
 use crate::{scenarios, workloads};
@@ -32,12 +33,17 @@ pub async fn direct(first: &Arc<Run>) -> Figures {
 
     let mut tasks = Vec::new();
     for site in &sites {
-        for number in 1..=site.plan.clients {
+        for number in 1..=site.plan.clients + site.plan.searchers {
             let (name, ip) =
                 (format!("client-{}-{number}", site.plan.site), [10, site.plan.site as u8, 1, number as u8]);
             let node = Handle::current().create_node().name(name).ip(ip.into()).build();
             site.client_nodes.lock().push(node.id());
-            tasks.push(node.spawn(workloads::sites::work(Caller::new(number, site.clone()), sites.clone())));
+            let client = Caller::new(number, site.clone());
+            tasks.push(if number <= site.plan.clients {
+                node.spawn(workloads::sites::work(client, sites.clone()))
+            } else {
+                node.spawn(search::work(client))
+            });
         }
     }
     if let Some(name) = plan.scenario {
@@ -68,6 +74,9 @@ pub async fn direct(first: &Arc<Run>) -> Figures {
         first.oracles.sites.lock().check_increments(&views, &first.trace);
         for site in &sites {
             let _ = operator.spawn(check_queue(Caller::new(1, site.clone()))).await;
+            if plan.searchers > 0 {
+                let _ = operator.spawn(search::scan::close(site.clone())).await;
+            }
         }
         let _ = operator.spawn(settle(sites.clone(), Duration::ZERO)).await;
     }

@@ -29,6 +29,7 @@ mod quota;
 mod reads;
 mod relay;
 mod script;
+mod search;
 mod shards;
 mod sites;
 mod spread_queues;
@@ -372,6 +373,19 @@ pub const ALL: &[Scenario] = &[
     scenario!(sites::sites_report_a_clock_that_is_an_hour_ahead, Plan::use_sites),
     scenario!(sites::sites_relay_the_writes_of_a_removed_site, Plan::use_sites),
     scenario!(sites::sites_cancel_the_types_that_a_written_key_hides, Plan::use_sites),
+    scenario!(search::queries_include_the_transactions_that_a_client_has_seen, with_searched_tenant),
+    scenario!(search::queries_find_the_documents_of_moved_buckets, with_searched_tenant),
+    scenario!(search::queries_find_the_documents_of_a_snapshot, |plan| {
+        with_snapshots(plan);
+        plan.searchers = 3;
+    }),
+    scenario!(search::queries_stay_linearizable_under_random_faults, |plan| {
+        with_pipelines(plan);
+        (plan.clients, plan.searchers, plan.flash_budgets) = (1, 3, MIXED_BUDGETS);
+    }),
+    scenario!(search::queries_find_vectors_that_the_graph_lacks),
+    scenario!(search::queries_omit_a_document_as_soon_as_it_expires),
+    scenario!(search::a_document_that_queries_have_omitted_stays_gone),
 ];
 
 /// The row of [`ALL`] with this name.
@@ -420,6 +434,11 @@ fn with_pipelines(plan: &mut Plan) {
     plan.use_tenant();
     (plan.has_shards, plan.clients, plan.preload) = (true, 6, 0);
     (plan.tuning.follower_mode, plan.tuning.step_us) = ("proxy", 0);
+}
+
+fn with_searched_tenant(plan: &mut Plan) {
+    plan.use_tenant();
+    plan.searchers = 3;
 }
 
 impl Scenario {

@@ -12,6 +12,18 @@ use crate::record::trace::{Kind, Lane};
 use crate::workloads::client::{Connection, of_error};
 use crate::world::run::{Allowed, Run};
 
+/// The words of a command.
+pub type Command = Vec<String>;
+
+/// A command whose words have no spaces.
+pub fn command(text: &str) -> Command {
+    text.split(' ').map(str::to_owned).collect()
+}
+
+fn pipeline(text: &str) -> Vec<Command> {
+    text.split("; ").map(command).collect()
+}
+
 /// A client and its connection.
 pub struct Caller {
     pub number: usize,
@@ -35,19 +47,23 @@ impl Caller {
     /// Sends commands on its connection, which a timeout closes. Semicolons separate the commands, and spaces the words.
     /// Returns no replies unless it has got all.
     pub async fn send(&mut self, text: &str, timeout: Duration) -> Option<Vec<Reply>> {
+        self.send_commands(&pipeline(text), timeout).await
+    }
+
+    /// Like [`Caller::send`], for words that may contain spaces.
+    pub async fn send_commands(&mut self, commands: &[Command], timeout: Duration) -> Option<Vec<Reply>> {
         let mut connection = self.connection.take()?;
         while self.run.may(connection.machine) != Allowed::All {
             sleep(Duration::from_millis(20)).await;
         }
-        let commands: Vec<Vec<String>> =
-            text.split("; ").map(|command| command.split(' ').map(str::to_owned).collect()).collect();
         let mut replies = Vec::new();
-        connection.send(&commands).await.ok()?;
+        connection.send(commands).await.ok()?;
         while replies.len() < commands.len()
             && let Ok(reply) = connection.reply(timeout).await
         {
             replies.push(reply);
         }
+        let text = Vec::from_iter(commands.iter().map(|words| words.join(" "))).join("; ");
         let event = format!("machine {}: {text:.120} -> {replies:?}", connection.machine);
         self.run.trace.record(Lane::Client(self.number), Kind::Op, event);
         self.connection = (replies.len() == commands.len()).then_some(connection);
@@ -56,13 +72,18 @@ impl Caller {
 
     /// Like [`Caller::send`], but connects if necessary, and moves to another machine after an error.
     pub async fn ask(&mut self, text: &str) -> Option<Vec<Reply>> {
+        self.ask_commands(&pipeline(text)).await
+    }
+
+    /// Like [`Caller::ask`], for words that may contain spaces.
+    pub async fn ask_commands(&mut self, commands: &[Command]) -> Option<Vec<Reply>> {
         if self.connection.is_none() || self.chance.one_in(10) {
             let machine = self.chance.between(1, self.run.machines().len() as u64) as usize;
             self.connection = Connection::open(&self.run.plan, machine, Duration::from_millis(500)).await;
         }
         // Short timeouts let a retry overtake its first attempt.
         let timeout = if self.chance.one_in(8) { self.chance.millis(1, 50) } else { self.chance.millis(300, 1500) };
-        let replies = self.send(text, timeout).await?;
+        let replies = self.send_commands(commands, timeout).await?;
         self.connection.take_if(|_| replies.iter().any(|reply| reply.error().is_some()));
         Some(replies)
     }

@@ -10,6 +10,7 @@ pub mod operations;
 pub mod queues;
 pub mod retries;
 pub mod scripts;
+pub mod search;
 pub mod site_checks;
 pub mod sites;
 pub mod source;

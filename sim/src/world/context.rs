@@ -11,7 +11,7 @@ use quorate_keyspace::sites::Sites;
 
 use crate::invariants::sites::Shards;
 use crate::invariants::{
-    election_safety, known_members, log_matching, membership, memory, queues, sites, state_machine,
+    election_safety, known_members, log_matching, membership, memory, queues, search, sites, state_machine,
 };
 use crate::plan::Plan;
 use crate::record::coverage::Coverage;
@@ -38,6 +38,8 @@ pub struct Oracles {
     pub queues: Mutex<queues::Log>,
     /// All sites of a run share it.
     pub sites: Arc<Mutex<sites::History>>,
+    /// They share this one too.
+    pub search: Arc<Mutex<search::History>>,
 }
 
 /// State shared by all machines of a run. It refers to none of them.
@@ -60,7 +62,12 @@ impl Context {
         let trace = first.map_or_else(Trace::begin, |first| first.trace.of_site(plan.site));
         trace.record(Lane::Run, Kind::Note, format!("{plan:?}"));
         let sites = first.map(|first| first.oracles.sites.clone()).unwrap_or_default();
-        let (oracles, ip) = (Oracles { sites, ..Oracles::default() }, [10, plan.site as u8, 3, 1]);
+        let search = match first {
+            Some(first) => first.oracles.search.clone(),
+            None if plan.has_sites => Arc::new(Mutex::new(search::History::of_sites())),
+            None => Arc::default(),
+        };
+        let (oracles, ip) = (Oracles { sites, search, ..Oracles::default() }, [10, plan.site as u8, 3, 1]);
         oracles.tenant.members.lock().may_return = true;
         Self {
             plan,
