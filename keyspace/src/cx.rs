@@ -3,6 +3,7 @@
 //! A handler never sees a session, a clock or a socket, nor an expired key: reads skip such keys, and writes remove
 //! them.
 
+mod definitions;
 pub(crate) mod memory;
 mod probe;
 mod read;
@@ -611,8 +612,14 @@ impl<'a> WriteCx<'a> {
         true
     }
 
-    /// Removes all keys of the database.
+    /// Removes all keys of the database. As in Redis, the search indexes go with database 0.
     pub fn flush_db(&mut self) {
+        // A load flushes only its staged databases.
+        let is_staged = self.state.in_link && self.state.link().is_some_and(|link| link.is_loading);
+        if self.db == 0 && !is_staged {
+            self.state.remove_all_definitions();
+        }
+
         self.state.flush(self.db);
         self.state.record_database(self.db);
         self.state.changed = true;

@@ -10,7 +10,8 @@ use crate::commands::object::Restored;
 use crate::cx::ReadCx;
 use crate::effects::event;
 use crate::item::{Head, Item, NEVER};
-use crate::rdb::{Dump, Payload, Sink};
+use crate::rdb::{Dump, Module, Payload, Sink};
+use crate::schema::{self, rdb::ModuleField};
 use crate::state::db::Slots;
 use crate::state::view::View;
 use crate::trie::Keyed;
@@ -30,12 +31,17 @@ impl Contents {
     const FIELD_TTLS: u8 = 4;
     /// Values that the target cannot hold.
     const UNFIT: u8 = 8;
+    const INDEXES: u8 = 16;
 
     /// What a file lacks, because the target cannot hold it.
     pub fn losses(self, target: Target) -> Vec<&'static str> {
         let lacks: &[(u8, &str)] = match target {
-            Target::Redis6 => &[(Self::FUNCTIONS, "functions"), (Self::FIELD_TTLS, "TTLs of hash fields")],
-            Target::Valkey => &[(Self::UNFIT, "Bloom filters")],
+            Target::Redis6 => &[
+                (Self::FUNCTIONS, "functions"),
+                (Self::FIELD_TTLS, "TTLs of hash fields"),
+                (Self::INDEXES, "search indexes"),
+            ],
+            Target::Valkey => &[(Self::UNFIT, "Bloom filters"), (Self::INDEXES, "search indexes")],
             Target::Redis => &[],
         };
         lacks.iter().filter(|(kind, _)| self.0 & kind != 0).map(|(_, what)| *what).collect()
@@ -68,24 +74,33 @@ pub struct Export<'a> {
     target: Target,
     buckets: Buckets,
     has_functions: bool,
+    has_definitions: bool,
 }
 
 impl<'a> Export<'a> {
     /// Without `has_keys`, the file holds only functions.
     pub fn new(view: &'a View, target: Target, has_keys: bool) -> Self {
-        Self { view, target, buckets: if has_keys { ALL_BUCKETS } else { 0 }, has_functions: true }
+        Self {
+            view,
+            target,
+            buckets: if has_keys { ALL_BUCKETS } else { 0 },
+            has_functions: true,
+            has_definitions: has_keys,
+        }
     }
 
-    /// One shard's part of a file with the keys of these buckets. The primary shard's part also has the functions.
+    /// One shard's part of a file with the keys of these buckets. The primary shard's part also has the functions and the search indexes.
     pub fn of_shard(view: &'a View, target: Target, buckets: Buckets) -> Self {
-        Self { view, target, buckets: buckets & view.layout.buckets, has_functions: view.layout.is_home }
+        let is_home = view.layout.is_home;
+        Self { view, target, buckets: buckets & view.layout.buckets, has_functions: is_home, has_definitions: is_home }
     }
 
     /// Looks at all keys.
     pub fn contents(&self) -> Contents {
         let has_functions = ReadCx::new(self.view, 0, 0, 0).libraries().into_iter().next().is_some();
         let of_functions = Contents::FUNCTIONS * u8::from(has_functions);
-        Contents(self.databases().fold(of_functions, |kinds, db| kinds | self.kinds_in(db)))
+        let of_indexes = Contents::INDEXES * u8::from(!self.view.definitions().is_empty());
+        Contents(self.databases().fold(of_functions | of_indexes, |kinds, db| kinds | self.kinds_in(db)))
     }
 
     /// The bits of [`Contents`] for the keys of a database.
@@ -129,6 +144,7 @@ impl<'a> Export<'a> {
         let mut contents = Export::of_shard(view, target, 0).contents();
         let whole = Export::of_shard(view, target, buckets);
         whole.write_functions(&mut part);
+        whole.write_definitions(&mut part);
 
         for db in Vec::from_iter(whole.databases()) {
             select_database(db, &mut part);
@@ -147,6 +163,7 @@ impl<'a> Export<'a> {
 
     fn write_data(&self, file: &mut Dump<'_>) -> ControlFlow<()> {
         self.write_functions(file);
+        self.write_definitions(file);
         for db in self.databases() {
             select_database(db, file);
             self.write_keys(db, file)?;
@@ -166,6 +183,32 @@ impl<'a> Export<'a> {
                 file.string(&source);
             }
         }
+    }
+
+    /// Writes the search indexes as global data of RediSearch, which only Redis can read.
+    fn write_definitions(&self, file: &mut Dump<'_>) {
+        /// The opcode of a module's global data, and the mark of data that precedes the keys.
+        const MODULE_DATA: u8 = 247;
+        const BEFORE_KEYS: u64 = 1;
+
+        let is_wanted = self.has_definitions && self.target == Target::Redis;
+        let indexes = if is_wanted { self.view.stored_indexes() } else { Vec::new() };
+        if indexes.is_empty() {
+            return;
+        }
+
+        let (id, fields) = schema::rdb::write(&indexes);
+        file.byte(MODULE_DATA);
+        file.module_value(Module::of_id(id), |file| {
+            file.unsigned_field(BEFORE_KEYS);
+            for field in &fields {
+                match field {
+                    ModuleField::Integer(number) => file.unsigned_field(*number),
+                    ModuleField::Double(number) => file.double_field(*number),
+                    ModuleField::String(bytes) => file.string_field(bytes.len(), &|from, to| bytes[from..to].into()),
+                }
+            }
+        });
     }
 
     fn write_keys(&self, db: usize, file: &mut Dump<'_>) -> ControlFlow<()> {

@@ -25,6 +25,7 @@ mod expiry;
 mod flash;
 mod handlers;
 mod idempotency;
+mod index_changes;
 pub mod link;
 mod scripts;
 mod shards;
@@ -44,6 +45,7 @@ pub use self::apply::{Applied, ApplyOptions};
 pub use self::defrag::DefragCursor;
 pub use self::eviction::{EvictionSample, Evictor};
 pub use self::flash::sweep::{FlashUsage, MIN_FLASH_BUDGET, SweepBatch, SweepGoal, SweepPlan, Sweeper};
+pub use self::index_changes::IndexChanges;
 pub use self::shards::claims::Claim;
 pub use self::shards::departures::Departures;
 pub use self::shards::moves::Parcel;
@@ -63,6 +65,8 @@ pub struct Keyspace {
     replies: BytesMut,
     /// See [`Keyspace::set_room_for_reads`].
     room_for_reads: u64,
+    /// See [`Keyspace::take_index_changes`].
+    seen_by_indexer: Option<Box<index_changes::Seen>>,
 }
 
 /// Lets the caller free the keys and expiry indexes of a discarded keyspace on another thread.
@@ -92,7 +96,13 @@ impl Keyspace {
 
     /// Restores the state of a view. Visits all keys to index their expiries, so do not call it under a contended lock.
     pub fn from_view(view: &View) -> Self {
-        Self { state: KeyspaceState::of(view), known_level: level::LEVEL, replies: BytesMut::new(), room_for_reads: 0 }
+        Self {
+            state: KeyspaceState::of(view),
+            known_level: level::LEVEL,
+            replies: BytesMut::new(),
+            room_for_reads: 0,
+            seen_by_indexer: None,
+        }
     }
 
     /// A consistent, immutable view of everything, created in about a microsecond. It shares its data with the keyspace, which copies a

@@ -13,13 +13,14 @@
 //! | `trie` | the ordered map that holds keys and elements |
 //! | `effects` | events, changed keys and messages of an entry |
 //! | `chunking`, `rdb`, `sequence` | splitting values into chunks, the value format of DUMP, and ordered collections |
+//! | `schema` | the definitions of search indexes |
 //! | `flash` | blocks on flash, and cache misses |
 //! | `types`, `item` | the types of values, and a key with its value |
 //! | `state` | databases, and views of them |
 //! | `cx` | the interface of command handlers to the keyspace |
 //! | `spec` | the description of a command |
 //! | `commands`, `types::*::commands` | the commands |
-//! | `scripts`, `keyspace`, `read`, `entry`, `steps`, `sites`, `snapshot`, `export`, `work` | running scripts, entries and reads; the bytes of the log, of pages and of snapshots |
+//! | `scripts`, `keyspace`, `read`, `entry`, `steps`, `sites`, `snapshot`, `export`, `work`, `documents` | running scripts, entries and reads; the bytes of the log, of pages and of snapshots; what search indexes read |
 
 pub mod acl;
 pub mod base;
@@ -28,6 +29,7 @@ pub mod commands;
 mod compat;
 pub mod cuts;
 pub mod cx;
+mod documents;
 pub mod effects;
 pub mod entry;
 pub mod export;
@@ -40,6 +42,7 @@ mod portable;
 pub mod rdb;
 mod read;
 pub mod record_transfer;
+pub mod schema;
 mod scripts;
 pub mod sequence;
 pub mod sites;
@@ -69,6 +72,7 @@ pub use base::{args, colocation, error, eviction, glob, level, number, reply, se
 pub use commands::{is_pop, undo_pop};
 pub use compat::Lock;
 pub use cx::{Moment, Probe, ScriptSwitch};
+pub use documents::Document;
 pub use effects::{ChangePosition, DeniedCall, Effect, Event, Interests, Outcome, ScriptCalls};
 pub use entry::{
     CallReply, Origin, Stamp, UnitHead, UnitKind, Watch, encode_call_unit, encode_cancel_unit, encode_close_unit,
@@ -77,8 +81,8 @@ pub use entry::{
     encode_waiting_call_unit,
 };
 pub use keyspace::{
-    Applied, ApplyOptions, Claim, DefragCursor, Departures, EvictionSample, Evictor, FlashUsage, Keyspace,
-    MIN_FLASH_BUDGET, Parcel, SweepBatch, SweepGoal, SweepPlan, Sweeper,
+    Applied, ApplyOptions, Claim, DefragCursor, Departures, EvictionSample, Evictor, FlashUsage, IndexChanges,
+    Keyspace, MIN_FLASH_BUDGET, Parcel, SweepBatch, SweepGoal, SweepPlan, Sweeper,
 };
 pub use portable::Portable;
 pub use quorate_lua::cache::{Account as CodeAccount, CodeCache, limit_code_of_threads};

@@ -244,6 +244,31 @@ impl Definition {
         self.selectors.iter().any(|selector| selector.may_read(key))
     }
 
+    /// Checks that the user may use a search index with these prefixes.
+    ///
+    /// # Errors
+    /// If the user may not read all keys that the index can cover.
+    pub fn check_index_read(&self, prefixes: &[Vec<u8>]) -> Result<(), CmdError> {
+        self.check_prefixes(prefixes, selector::READ)
+    }
+
+    /// Checks that the user may delete the documents of a search index with these prefixes.
+    ///
+    /// # Errors
+    /// If the user may not read and write all keys that the index can cover.
+    pub fn check_index_write(&self, prefixes: &[Vec<u8>]) -> Result<(), CmdError> {
+        self.check_prefixes(prefixes, selector::READ | selector::WRITE)
+    }
+
+    fn check_prefixes(&self, prefixes: &[Vec<u8>], needed: u8) -> Result<(), CmdError> {
+        let is_permitted =
+            |prefix: &Vec<u8>| self.selectors.iter().any(|selector| selector.permits_prefix(prefix, needed));
+        if prefixes.iter().all(is_permitted) {
+            return Ok(());
+        }
+        Err(CmdError::fixed("NOPERM User does not have the required permissions for all prefixes of the index"))
+    }
+
     /// Whether the user may keep a subscription.
     pub fn may_subscribe(&self, name: &[u8], is_pattern: bool) -> bool {
         self.selectors.iter().any(|selector| selector.permits_channel(name, is_pattern))

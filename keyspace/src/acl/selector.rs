@@ -8,11 +8,11 @@ use crate::base::flags::{acl, flag, key};
 use crate::base::glob;
 use crate::base::number::parse_int;
 
-const READ: u8 = 1;
-const WRITE: u8 = 2;
+pub(super) const READ: u8 = 1;
+pub(super) const WRITE: u8 = 2;
 
 /// Categories of Redis 8.8 and of its modules. They have no commands here.
-const ABSENT_CATEGORIES: [&str; 7] = ["array", "cms", "cuckoo", "search", "tdigest", "timeseries", "topk"];
+const ABSENT_CATEGORIES: [&str; 6] = ["array", "cms", "cuckoo", "tdigest", "timeseries", "topk"];
 
 /// A call, as far as permissions concern it.
 pub struct Request<'a> {
@@ -228,7 +228,7 @@ impl Selector {
     pub(super) fn has_newer_rules(&self) -> bool {
         self.databases.is_some()
             || self.commands.iter().any(|(_, target)| {
-                matches!(target, Target::AbsentCategory(_) | Target::Category(acl::JSON | acl::BLOOM))
+                matches!(target, Target::AbsentCategory(_) | Target::Category(acl::JSON | acl::BLOOM | acl::SEARCH))
             })
     }
 
@@ -278,6 +278,18 @@ impl Selector {
 
     pub(super) fn may_read(&self, key: &[u8]) -> bool {
         self.permits_key(key, READ)
+    }
+
+    /// Whether the selector permits this access to all keys of database 0 that begin with a prefix.
+    pub(super) fn permits_prefix(&self, prefix: &[u8], needed: u8) -> bool {
+        // A pattern that matches the prefix matches all longer keys too, if it ends with a star that is no literal.
+        let is_open_ended =
+            |pattern: &[u8]| pattern.ends_with(b"*") && glob::matches(pattern, &[prefix, b"\0"].concat());
+        let permits = |(access, pattern): &(u8, Vec<u8>)| {
+            access & needed == needed && glob::matches(pattern, prefix) && is_open_ended(pattern)
+        };
+        let permits_database = self.databases.as_ref().is_none_or(|databases| databases.0.contains(&0));
+        permits_database && self.keys.as_ref().is_none_or(|keys| keys.iter().any(permits))
     }
 
     pub(super) fn reads_all_keys(&self) -> bool {

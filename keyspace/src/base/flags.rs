@@ -97,6 +97,7 @@ pub mod acl {
     pub const SCRIPTING: u32 = 1 << 20;
     pub const JSON: u32 = 1 << 21;
     pub const BLOOM: u32 = 1 << 22;
+    pub const SEARCH: u32 = 1 << 23;
 
     /// The names, in Redis' order.
     pub static NAMES: &[(u32, &str)] = &[
@@ -123,6 +124,7 @@ pub mod acl {
         (SCRIPTING, "scripting"),
         (JSON, "json"),
         (BLOOM, "bloom"),
+        (SEARCH, "search"),
     ];
 }
 

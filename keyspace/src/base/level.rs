@@ -206,3 +206,6 @@ pub(crate) const ENTRY_BUDGET: Level = 7;
 
 /// From this level on, every member reads compressed and encrypted backups and archives, so members write them. It changes no result.
 pub const PACKED_BACKUPS: Level = 7;
+
+/// From this level on, a tenant can have the definitions of search indexes.
+pub const SEARCH: Level = 7;

@@ -87,6 +87,10 @@ pub enum Mutant {
     ChunkRevisionsLost,
     /// A block from flash is used although its checksum is wrong.
     BlockChecksumIgnored,
+    /// Search indexes overlook the buckets that a shard has adopted or released.
+    MoveWithoutRescan,
+    /// A query overlooks the vectors that are not linked into the graph yet. The crate `search` has this fault.
+    UnlinkedVectorsIgnored,
 }
 
 thread_local!(static HERE: Cell<Option<Mutant>> = const { Cell::new(None) });

@@ -41,6 +41,7 @@ mod reach;
 pub(crate) mod record;
 pub mod scan;
 pub mod scripting;
+mod search;
 pub mod server;
 pub(crate) mod show;
 pub mod slots;

@@ -3,7 +3,7 @@
 use std::sync::OnceLock;
 
 use crate::base::error::CmdError;
-use crate::commands::{blocking, expire, generic, object, publish, scan, scripting, server, sort};
+use crate::commands::{blocking, expire, generic, object, publish, scan, scripting, search, server, sort};
 use crate::spec::{Command, Handler, resolve};
 use crate::types::{for_each_type, string};
 
@@ -24,6 +24,7 @@ macro_rules! define_tables {
             crate::types::zset::commands::geo::COMMANDS,
             blocking::COMMANDS,
             scripting::COMMANDS,
+            search::COMMANDS,
             server::COMMANDS,
             publish::COMMANDS,
         ];

@@ -171,6 +171,6 @@ impl KeyspaceState {
     fn change_records(&mut self) -> (u64, Database<'_>) {
         self.view.revision += 1;
         let (slots, due) = (&mut self.view.records, &mut self.record_index.due);
-        (self.view.revision, Database { slots, due, former: None, frequency: None })
+        (self.view.revision, Database::plain(slots, due))
     }
 }

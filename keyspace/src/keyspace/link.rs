@@ -8,6 +8,7 @@
 mod batch;
 mod call;
 mod copies;
+mod definitions;
 mod queries;
 mod routed;
 
@@ -15,6 +16,7 @@ use std::collections::BTreeSet;
 use std::mem::{replace, swap, take};
 
 pub use self::batch::{Batch, Cut, Division, Part, ROUTED_BYTES, prefix_len, transactions_len};
+use self::definitions::DEFINITIONS;
 pub use self::queries::{KeyPage, KeySummary, LinkState, Need, Query};
 use crate::base::args::{Args, is};
 use crate::base::buckets::bucket_of;
@@ -212,7 +214,7 @@ impl KeyspaceState {
             self.garbage.database((take(slots), take(due)));
             slots.moved(self.view.revision);
         }
-        [PARTIAL, FUNCTIONS, PROGRESS].into_iter().for_each(|name| drop(self.take_aside(name)));
+        [PARTIAL, FUNCTIONS, DEFINITIONS, PROGRESS].into_iter().for_each(|name| drop(self.take_aside(name)));
         self.discard_staged_scripts();
     }
 
@@ -306,7 +308,8 @@ impl KeyspaceState {
         };
         // Readers must see neither staged data nor a part of a transaction.
         let show = self.show.take();
-        let staging = link.is_loading.then(|| (self.effects.suspend(), take(&mut self.waiters)));
+        let staging =
+            link.is_loading.then(|| (self.effects.suspend(), take(&mut self.waiters), take(&mut self.dirty_keys)));
         self.swap_staged(link.is_loading);
         let (start, mut args) = (self.effects.recorder.begin_atomic(), Vec::new());
         self.in_link = true;
@@ -330,8 +333,9 @@ impl KeyspaceState {
             }
             let skips = link.failed_shard == shard as u64 + 1 && take(&mut link.skips);
             let position = &mut link.positions[shard];
-            // The shards of a cluster have the same functions.
-            let skips = skips || shard > 0 && args.first().is_some_and(|name| is(name, "function"));
+            // The shards of a cluster have the same functions and search indexes.
+            let is_shared = || args.first().is_some_and(|name| is(name, "function")) || self.changes_definitions(&args);
+            let skips = skips || shard > 0 && is_shared();
             match if skips { Ok(()) } else { self.run_link_command(position, &args, link.is_loading) } {
                 Ok(()) => (position.offset, rest) = (position.offset + size as u64, &rest[size..]),
                 Err(error) => (link.error, link.failed_shard) = (failure(&args, &error), shard as u64 + 1),
@@ -347,9 +351,10 @@ impl KeyspaceState {
         self.dialect = None;
         self.effects.recorder.end_atomic(start);
         self.swap_staged(link.is_loading);
-        if let Some((effects, waiters)) = staging {
+        if let Some((effects, waiters, dirty_keys)) = staging {
             self.effects.truncate(effects);
             self.waiters = waiters;
+            self.dirty_keys = dirty_keys;
         }
         self.show = show;
         self.open_account();
@@ -396,6 +401,13 @@ impl KeyspaceState {
                 put_command(&mut bytes, args);
                 self.put_aside(FUNCTIONS, &bytes);
                 Ok(())
+            }
+            _ if is_loading && self.changes_definitions(args) => self.stage_definition(args),
+            [name, ..] if is_loading && (is(name, "flushall") || is(name, "flushdb")) => {
+                if at.db == 0 || is(name, "flushall") {
+                    self.take_aside(DEFINITIONS);
+                }
+                self.run_foreign(at.db, args)
             }
             [name, ..] if is(name, "xadd") => self.run_foreign(at.db, &without_producer(args)),
             [name, ref rest @ ..] if is(name, "restore-asking") => {
@@ -485,6 +497,7 @@ impl KeyspaceState {
         for (item, sha1, kept) in self.staged_scripts() {
             done = done.and_then(|()| self.cache_script(&sha1, &item.as_str().unwrap_or_default().whole(), kept));
         }
+        done = done.and_then(|()| self.commit_definitions(link));
         self.in_link = false;
         self.effects.truncate(effects);
         if done.is_ok() && !link.follows && !link.replaces && !before.is_subset(&self.library_sources()) {
@@ -500,7 +513,7 @@ impl KeyspaceState {
         }
         self.revision += 1;
         for (db, flags) in (0..self.databases()).zip(self.use_of_databases()) {
-            if link.follows || link.description_text() == Link::REPLACES_ALL || flags & HAS_STAGED != 0 {
+            if link.replaces_everything() || flags & HAS_STAGED != 0 {
                 let (view, at) = (&mut self.view, usize::from(db));
                 view.staged[at] = replace(&mut view.dbs[at], take(&mut view.staged[at]));
                 swap(&mut self.due[at], &mut self.staged_due[at]);

@@ -225,7 +225,12 @@ static TABLE: &[Command<Handler>] = &[
 
 /// The [`SERVER_COMMANDS`] that scripts know at a feature level.
 pub(super) fn names_at(level: crate::Level) -> impl Iterator<Item = &'static str> {
-    SERVER_COMMANDS.iter().copied().filter(move |name| level >= level::SITES || !matches!(*name, "site" | "waitsites"))
+    let level_of = |name: &str| match name {
+        "site" | "waitsites" => level::SITES,
+        _ if name.starts_with("ft.") => level::SEARCH,
+        _ => 0,
+    };
+    SERVER_COMMANDS.iter().copied().filter(move |name| level_of(name) <= level)
 }
 
 /// The commands that are not in the keyspace's table at all levels. Besides those above, scripts may call `echo`, `ping`, `select`, `time`
@@ -245,6 +250,11 @@ pub const SERVER_COMMANDS: &[&str] = &[
     "echo",
     "exec",
     "failover",
+    "ft.aggregate",
+    "ft.cursor",
+    "ft.info",
+    "ft.search",
+    "ft.tagvals",
     "hello",
     "info",
     "lastsave",

@@ -33,7 +33,7 @@ impl View {
                 view.outgoing_shadows.resize_with(view.dbs.len(), Default::default);
             }
             let slots = view.slots_mut(db).expect("invariant: the items are of this view");
-            let mut database = Database { slots, due, former: None, frequency: None };
+            let mut database = Database::plain(slots, due);
             database.upsert(place, self.revision, |_| Some(item.clone()));
         }
         view

@@ -36,6 +36,7 @@ pub enum Group {
     Bitmap,
     Json,
     Bloom,
+    Search,
 }
 
 impl Group {
@@ -61,6 +62,7 @@ impl Group {
             Group::Bitmap => "bitmap",
             Group::Json => "json",
             Group::Bloom => "bf",
+            Group::Search => "search",
         }
     }
 }

@@ -20,6 +20,7 @@ use crate::base::mutants::{self, Mutant};
 use crate::base::wire::{self, Reader};
 use crate::flash::account::{Account, LARGE_VALUE};
 use crate::item::{Item, NEVER, Sizes};
+use crate::state::dirty_keys::DirtyKeys;
 pub(crate) use crate::state::expiries::Expiries;
 use crate::state::flash::block::Stub;
 use crate::state::keys::{Key, Keys};
@@ -295,6 +296,11 @@ impl Slots {
         self.floor.max(self.root.floors.as_ref().map_or(0, |floors| floors[usize::from(slot) % SLOTS / WIDTH]))
     }
 
+    /// The floor of each bucket, once one has moved.
+    pub(crate) fn bucket_floors(&self) -> Option<&[u64; WIDTH]> {
+        self.root.floors.as_deref()
+    }
+
     /// The slots with keys.
     pub(crate) fn filled(&self) -> impl Iterator<Item = (u16, &Keys)> {
         self.filled_from(0)
@@ -455,6 +461,8 @@ pub(crate) struct Database<'a> {
     pub(crate) former: Option<&'a mut FormerKeys>,
     /// Set if writes count as uses of their keys.
     pub(crate) frequency: Option<Frequency>,
+    /// Set if search indexes cover the database.
+    pub(crate) dirty_keys: Option<&'a mut DirtyKeys>,
 }
 
 /// The record of a key's use after a write. The entry's own random numbers are not drawn, because results depend on them.
@@ -462,10 +470,18 @@ fn written(frequency: Frequency, item: &Item, revision: u64) -> Access {
     frequency.used(item.frequency(frequency), Rng::new(revision).next_u64())
 }
 
-impl Database<'_> {
-    /// Updates the index and the totals after a key has changed.
+impl<'a> Database<'a> {
+    /// A database whose changes nothing else follows.
+    pub(crate) fn plain(slots: &'a mut Slots, due: &'a mut Expiries) -> Self {
+        Self { slots, due, former: None, frequency: None, dirty_keys: None }
+    }
+
+    /// Updates the index, the totals and the dirty set after a key has changed.
     #[inline(always)]
     fn recount(&mut self, place: Place<'_>, before: Counted, after: Counted) {
+        if let Some(dirty_keys) = &mut self.dirty_keys {
+            dirty_keys.add(place.key);
+        }
         self.slots.recount(place.slot, before.totals, after.totals);
         if before.due != after.due {
             self.reindex(place, before, after);
@@ -576,7 +592,7 @@ mod tests {
     #[test]
     fn keys_that_share_hash_and_end_share_a_line_of_the_index() {
         let (mut slots, mut expiries) = (Slots::default(), Expiries::default());
-        let db = &mut Database { slots: &mut slots, due: &mut expiries, former: None, frequency: None };
+        let db = &mut Database::plain(&mut slots, &mut expiries);
         let place = |key| Place { key, slot: 3, hash: 9 };
         let put = |db: &mut Database<'_>, key: &'static [u8], at| {
             let item = Item::string(Head::new(key, 1, at, 0, 0), key, b"v");

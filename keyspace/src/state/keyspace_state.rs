@@ -13,6 +13,7 @@ use crate::flash::allowance::EntryRounds;
 use crate::item::{Head, Item, NEVER};
 use crate::state::blocking::waiters::{Wait, Waiters};
 use crate::state::db::{Database, Expiries, Place, Slot, Slots};
+use crate::state::dirty_keys::DirtyKeys;
 use crate::state::garbage::Garbage;
 use crate::state::records::RecordIndex;
 use crate::state::rollback::point::RollbackPoint;
@@ -73,6 +74,8 @@ pub(crate) struct KeyspaceState {
     pub(crate) garbage: Garbage,
     /// The effects of the current entry. Not part of the state.
     pub(crate) effects: Effects,
+    /// The changed keys that search indexes may cover. Not part of the state.
+    pub(crate) dirty_keys: DirtyKeys,
     pub(crate) waiters: Waiters,
     pub(crate) script_use: ScriptUse,
     /// Whether the current command has changed something.
@@ -148,6 +151,7 @@ impl KeyspaceState {
             merged_bytes: 0,
             garbage: Garbage::default(),
             effects: Effects::default(),
+            dirty_keys: DirtyKeys::default(),
             waiters,
             script_use,
             changed: false,
@@ -235,6 +239,7 @@ impl KeyspaceState {
         let frequency = Frequency::of(&self.view.settings, self.view.now_ms);
         let slots = &mut self.view.dbs[usize::from(db)];
         let former = self.rollback.as_mut().and_then(|point| point.keys(db, slots));
-        Database { slots, due: &mut self.due[usize::from(db)], former, frequency }
+        let dirty_keys = (self.dirty_keys.is_watching() && db == 0).then_some(&mut self.dirty_keys);
+        Database { slots, due: &mut self.due[usize::from(db)], former, frequency, dirty_keys }
     }
 }

@@ -105,6 +105,11 @@ impl Link {
     /// In [`Link::failed_shard`]: all shards of the tenant have stopped at the same position, for another reason than a command.
     pub const BETWEEN_COMMANDS: u64 = u64::MAX;
 
+    /// Whether its load replaces all that the group has, and not only the databases for which it has keys.
+    pub(crate) fn replaces_everything(&self) -> bool {
+        self.follows || self.description_text() == Self::REPLACES_ALL
+    }
+
     /// The description without the dialects.
     pub fn description_text(&self) -> &[u8] {
         self.description.split(|byte| *byte == 0).next().unwrap_or_default()

@@ -2,6 +2,8 @@
 
 pub(crate) mod blocking;
 pub(crate) mod db;
+mod definitions;
+pub(crate) mod dirty_keys;
 pub(crate) mod expiries;
 pub(crate) mod flash;
 pub(crate) mod garbage;

@@ -37,7 +37,9 @@ pub(super) fn needs<'a>(calls: &mut [Call<'a>]) -> BTreeMap<&'a [u8], Need> {
         let db = only_database(call);
         let is_needed = |key: &&[u8]| needs.get(key).is_some_and(|need| need.db.zip(db).is_none_or(|(a, b)| a == b));
         call.runs_on_copies = match call.target {
-            Target::All => call.row.is_some_and(|(command, _)| command.meta.group != Group::Scripting),
+            Target::All => {
+                call.row.is_some_and(|(command, _)| !matches!(command.meta.group, Group::Scripting | Group::Search))
+            }
             Target::Owner(_) => call.keys.iter().any(is_needed),
             Target::Across => true,
         };

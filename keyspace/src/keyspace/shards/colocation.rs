@@ -107,7 +107,7 @@ impl KeyspaceState {
 
     /// Without a frequency, a move does not count as a use of the keys.
     fn uncounted(&mut self, db: usize) -> Database<'_> {
-        Database { slots: &mut self.view.dbs[db], due: &mut self.due[db], former: None, frequency: None }
+        Database::plain(&mut self.view.dbs[db], &mut self.due[db])
     }
 
     fn put_moved(&mut self, db: usize, place: Place<'_>, item: Item) {

@@ -108,6 +108,7 @@ impl KeyspaceState {
                     Group::Scripting if needs_memory || command.meta.name == "load" => {
                         code += bytes_of_arguments(&args)
                     }
+                    Group::Search if needs_memory => code += bytes_of_arguments(&args),
                     _ if needs_memory => keys += bytes_of_arguments(&args),
                     _ => {}
                 }

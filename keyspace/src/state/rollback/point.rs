@@ -2,7 +2,7 @@
 
 use crate::base::entry_budget::EntryBudget;
 use crate::effects::EffectsMark;
-use crate::state::db::{Expiries, Slots};
+use crate::state::db::{Expiries, Slot, Slots};
 use crate::state::rollback::former_keys::FormerKeys;
 use crate::state::sites::peers::ShadowState;
 
@@ -19,6 +19,8 @@ pub(crate) struct RollbackPoint {
     pub(in crate::state) key_bytes: u64,
     pub(super) expired: [u64; 2],
     pub(super) shadow_state: ShadowState,
+    /// The items with the definitions of search indexes, once the script has changed those.
+    pub(in crate::state) scripts: Option<Slot>,
 }
 
 /// A database that a script has changed. It can be a shadow.

@@ -13,6 +13,7 @@ use crate::state::db::{Database, Expiries, Slots};
 use crate::state::hidden::SHADOWS;
 use crate::state::keyspace_state::KeyspaceState;
 use crate::state::rollback::point::{FormerDatabase, RollbackPoint};
+use crate::state::scripts::cache::ScriptUse;
 
 impl KeyspaceState {
     /// Begins to keep what changes. [`KeyspaceState::stop_keeping`] ends it.
@@ -30,6 +31,7 @@ impl KeyspaceState {
             key_bytes: if self.room.ceiling.is_some() { self.key_bytes() } else { 0 },
             expired: [self.expired, self.expired_elements],
             shadow_state: self.view.shadow_state.clone(),
+            scripts: None,
         });
     }
 
@@ -50,6 +52,10 @@ impl KeyspaceState {
             (*database.slots, *database.due) = (slots, due);
         }
         (self.view.writes, self.view.shadow_state) = (before.writes, before.shadow_state);
+        if let Some(scripts) = before.scripts {
+            self.script_use = ScriptUse::of(&scripts).expect("the state has had these items");
+            self.view.scripts = scripts;
+        }
         self.effects.truncate(before.effects);
         self.waiters.forget_ready(before.ready);
         self.memory_left = before.memory_left;

@@ -5,12 +5,15 @@
 //!
 //! * a script: its SHA-1 follows; the value is a [`Kept`] and the source;
 //! * a library: its name follows; the value is the source;
-//! * a function: its name follows in lower case; the value is the name of its library.
+//! * a function: its name follows in lower case; the value is the name of its library;
+//! * a search index or an alias: see [`definitions`](crate::state::definitions).
 //!
-//! [`ScriptUse`] is derived from these items: it finds the scripts to evict.
+//! [`ScriptUse`] is derived from these items: it finds the scripts to evict, and sums up the definitions.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
+
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::base::error::Corrupt;
 use crate::base::settings::Setting;
@@ -22,6 +25,8 @@ use crate::trie::Keyed;
 pub(super) const SCRIPT: u8 = b's';
 pub(super) const LIBRARY: u8 = b'l';
 pub(super) const FUNCTION: u8 = b'f';
+pub(in crate::state) const INDEX: u8 = b'i';
+pub(in crate::state) const ALIAS: u8 = b'a';
 
 /// How many scripts EVAL keeps, as in Redis, and how many bytes. The least recently run scripts are evicted.
 const EVAL_SCRIPTS: usize = 500;
@@ -38,7 +43,7 @@ pub(crate) enum Kept {
     UntilFlush = 1,
 }
 
-pub(super) fn key_of(kind: u8, name: &[u8]) -> Vec<u8> {
+pub(in crate::state) fn key_of(kind: u8, name: &[u8]) -> Vec<u8> {
     [&[kind], name].concat()
 }
 
@@ -56,6 +61,21 @@ pub(crate) struct ScriptUse {
     evictable: BTreeMap<u64, Item>,
     eval_bytes: usize,
     pub(super) loaded_bytes: usize,
+    definitions: DefinitionSum,
+}
+
+/// The items of search indexes and aliases.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct DefinitionSum {
+    pub(crate) count: usize,
+    /// The sum of their digests. It shows the indexer that they have changed, however that has happened.
+    pub(crate) digest: u64,
+}
+
+/// The digest of an item, if it is an index or an alias.
+fn definition_digest(item: &Item) -> Option<u64> {
+    let value = item.as_str().filter(|_| matches!(item.key().first(), Some(&(INDEX | ALIAS))))?;
+    Some(xxh3_64_with_seed(&value.whole(), xxh3_64(item.key())))
 }
 
 impl ScriptUse {
@@ -63,7 +83,8 @@ impl ScriptUse {
     pub(crate) fn of(items: &Slot) -> Result<Self, Corrupt> {
         let mut index = Self::default();
         for (_, item) in items.iter() {
-            let known = matches!(item.key().first(), Some(&(SCRIPT | LIBRARY | FUNCTION))) && item.as_str().is_some();
+            let has_kind = matches!(item.key().first(), Some(&(SCRIPT | LIBRARY | FUNCTION | INDEX | ALIAS)));
+            let known = has_kind && item.as_str().is_some();
             if !known || item.key()[0] == SCRIPT && kept(item).is_none() {
                 return Err(Corrupt::Bytes { what: "script", why: "unknown kind" });
             }
@@ -73,6 +94,11 @@ impl ScriptUse {
     }
 
     pub(super) fn add(&mut self, item: &Item) {
+        if let Some(digest) = definition_digest(item) {
+            self.definitions.count += 1;
+            self.definitions.digest = self.definitions.digest.wrapping_add(digest);
+        }
+
         if kept(item) == Some(Kept::ForNow) {
             self.eval_bytes += weight(item);
             self.evictable.insert(item.revision(), item.clone());
@@ -82,6 +108,11 @@ impl ScriptUse {
     }
 
     pub(super) fn remove(&mut self, item: &Item) {
+        if let Some(digest) = definition_digest(item) {
+            self.definitions.count -= 1;
+            self.definitions.digest = self.definitions.digest.wrapping_sub(digest);
+        }
+
         if self.evictable.remove(&item.revision()).is_some() {
             self.eval_bytes -= weight(item);
         } else {
@@ -89,7 +120,12 @@ impl ScriptUse {
         }
     }
 
-    /// The size of all scripts and libraries.
+    #[inline]
+    pub(crate) fn definitions(&self) -> DefinitionSum {
+        self.definitions
+    }
+
+    /// The size of all scripts, libraries and definitions.
     pub(crate) fn bytes(&self) -> u64 {
         (self.eval_bytes + self.loaded_bytes) as u64
     }
@@ -132,12 +168,12 @@ impl View {
         (self.settings.limit(Setting::ScriptWorkLimit) as u64).saturating_mul(1000)
     }
 
-    pub(super) fn system_item(&self, kind: u8, name: &[u8]) -> Option<&Item> {
+    pub(in crate::state) fn system_item(&self, kind: u8, name: &[u8]) -> Option<&Item> {
         let key = key_of(kind, name);
         self.scripts.get(self.hasher.hash(&key), &key)
     }
 
-    pub(super) fn items_of(&self, kind: u8) -> impl Iterator<Item = &Item> {
+    pub(in crate::state) fn items_of(&self, kind: u8) -> impl Iterator<Item = &Item> {
         self.scripts.iter().map(|(_, item)| item).filter(move |item| item.key().first() == Some(&kind))
     }
 
@@ -186,7 +222,7 @@ impl View {
         let mut counts = [0; 5];
         for (_, item) in self.scripts.iter() {
             let kind = [SCRIPT, LIBRARY, FUNCTION].iter().position(|kind| item.key().first() == Some(kind));
-            let kind = kind.unwrap_or(0);
+            let Some(kind) = kind else { continue };
             counts[kind] += 1;
             counts[if kind == 0 { 3 } else { 4 }] += weight(item);
         }

@@ -15,13 +15,13 @@ const FULL: CmdError = CmdError::fixed(
 );
 
 impl KeyspaceState {
-    fn put_script_item(&mut self, key: &[u8], value: &[u8]) {
+    pub(in crate::state) fn put_script_item(&mut self, key: &[u8], value: &[u8]) {
         self.take_script_item(key);
         let item = self.put_system_item(|view| &mut view.scripts, key, value);
         self.script_use.add(&item);
     }
 
-    fn take_script_item(&mut self, key: &[u8]) -> bool {
+    pub(in crate::state) fn take_script_item(&mut self, key: &[u8]) -> bool {
         let item = self.take_system_item(|view| &mut view.scripts, key);
         if let Some(item) = &item {
             self.script_use.remove(item);
@@ -74,7 +74,7 @@ impl KeyspaceState {
         }
     }
 
-    fn remove_script_items(&mut self, kinds: &[u8]) {
+    pub(in crate::state) fn remove_script_items(&mut self, kinds: &[u8]) {
         let of_kind = |item: &&Item| kinds.iter().any(|kind| item.key().first() == Some(kind));
         let items = self.view.scripts.iter().map(|(_, item)| item);
         let found: Vec<Item> = items.filter(of_kind).cloned().collect();

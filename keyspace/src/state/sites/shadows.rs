@@ -65,7 +65,7 @@ impl KeyspaceState {
     pub(crate) fn shadow_database(&mut self, db: u16) -> Database<'_> {
         let slots = &mut self.view.shadows[usize::from(db)];
         let former = self.rollback.as_mut().and_then(|point| point.keys(SHADOWS + db, slots));
-        Database { slots, due: &mut self.shadow_due[usize::from(db)], former, frequency: None }
+        Database { former, ..Database::plain(slots, &mut self.shadow_due[usize::from(db)]) }
     }
 
     /// Changes the cells of a key at the present revision. A shadow exists while it has cells.
