@@ -1,0 +1,173 @@
+//! All that an index keeps for one field of its schema.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use quorate_keyspace::schema::{Field, FieldKind};
+use roaring::RoaringBitmap;
+
+use super::documents::Entry;
+use super::numbers::{NumberIndex, PlaceIndex};
+use super::tags::TagIndex;
+use super::text::TextIndex;
+use crate::content::Values;
+use crate::renumbering::Renumbering;
+use crate::vector::VectorIndex;
+use crate::words::{Language, lower_case};
+
+/// The structure that finds the documents with a value.
+pub(crate) enum Structure {
+    Text(TextIndex),
+    Tags(TagIndex),
+    Numbers(NumberIndex),
+    Places(PlaceIndex),
+    Vectors(Box<VectorIndex>),
+}
+
+pub(crate) struct FieldIndex {
+    pub(crate) structure: Structure,
+    /// With `INDEXMISSING`: the documents that lack the field.
+    pub(crate) missing: RoaringBitmap,
+    /// For a `SORTABLE` text or tag: the [`sort_text`] of each document.
+    sort_texts: Vec<Option<Box<[u8]>>>,
+    sort_text_bytes: usize,
+}
+
+/// The text by which a value of this field is sorted.
+pub(crate) fn sort_text(field: &Field, value: &[u8]) -> Vec<u8> {
+    let is_case_sensitive = matches!(field.kind, FieldKind::Tag { is_case_sensitive: true, .. });
+    let ignores_case = field.is_sortable && !field.sorts_by_case && !is_case_sensitive;
+    if ignores_case { lower_case(value) } else { value.to_vec() }
+}
+
+/// The tags in one string of a document.
+fn split_tags(text: &[u8], separator: Option<u8>) -> Vec<&[u8]> {
+    match separator {
+        Some(separator) => text.split(|byte| *byte == separator).map(<[u8]>::trim_ascii).collect(),
+        None => vec![text],
+    }
+}
+
+impl FieldIndex {
+    pub(super) fn new(field: &Field) -> Self {
+        let structure = match field.kind {
+            FieldKind::Text { .. } => Structure::Text(TextIndex::default()),
+            FieldKind::Tag { .. } => Structure::Tags(TagIndex::default()),
+            FieldKind::Numeric => Structure::Numbers(NumberIndex::default()),
+            FieldKind::Geo => Structure::Places(PlaceIndex::default()),
+            FieldKind::Vector(spec) => Structure::Vectors(Box::new(VectorIndex::new(spec))),
+        };
+        Self { structure, missing: RoaringBitmap::new(), sort_texts: Vec::new(), sort_text_bytes: 0 }
+    }
+
+    pub(crate) fn sort_text_of(&self, document: u32) -> Option<&[u8]> {
+        self.sort_texts.get(document as usize)?.as_deref()
+    }
+
+    /// Adds the values of a document, in place of those of its `former` version. Counts its words in `entry`.
+    pub(super) fn insert(
+        &mut self,
+        (field, language): (&Field, &Language),
+        (document, former): (u32, Option<u32>),
+        values: &Values<'_>,
+        entry: &mut Entry,
+    ) {
+        match (&mut self.structure, values) {
+            (Structure::Vectors(index), Values::Vectors(vectors)) => index.insert(document, vectors, former),
+            (Structure::Numbers(index), Values::Numbers(numbers)) => index.insert(document, numbers),
+            (Structure::Places(index), Values::Places(places)) => index.insert(document, places),
+            (_, Values::Strings(strings)) => {
+                if field.is_indexed {
+                    self.insert_strings((field, language), document, strings, entry);
+                }
+                if let Some(first) = strings.first().filter(|_| field.is_sortable) {
+                    self.sort_text_bytes += first.len();
+                    self.sort_texts.resize(document as usize, None);
+                    self.sort_texts.push(Some(sort_text(field, first).into()));
+                }
+            }
+            _ => {
+                former.inspect(|former| self.remove(*former));
+                self.missing.extend(field.indexes_missing.then_some(document));
+            }
+        }
+    }
+
+    fn insert_strings(
+        &mut self,
+        (field, language): (&Field, &Language),
+        document: u32,
+        strings: &[Cow<'_, [u8]>],
+        entry: &mut Entry,
+    ) {
+        match (&mut self.structure, &field.kind) {
+            (Structure::Tags(index), FieldKind::Tag { separator, is_case_sensitive }) => {
+                let tags = strings.iter().flat_map(|string| split_tags(string, *separator));
+                for tag in tags.filter(|tag| !tag.is_empty() || field.indexes_empty) {
+                    let tag: Cow<'_, [u8]> = if *is_case_sensitive { tag.into() } else { lower_case(tag).into() };
+                    index.insert(document, &tag);
+                }
+            }
+            (Structure::Text(index), FieldKind::Text { has_stems, .. }) => {
+                let mut frequencies: BTreeMap<Vec<u8>, u32> = BTreeMap::new();
+                for word in strings.iter().flat_map(|string| language.words(string)) {
+                    *frequencies.entry(word).or_default() += 1;
+                }
+                if field.indexes_empty && strings.iter().any(|string| string.is_empty()) {
+                    frequencies.insert(Vec::new(), 1);
+                }
+
+                for (word, frequency) in frequencies {
+                    index.insert(document, &word, frequency, has_stems.then_some(language));
+                    entry.words = entry.words.saturating_add(frequency);
+                    entry.top_frequency = entry.top_frequency.max(frequency.try_into().unwrap_or(u16::MAX));
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Only vectors are removed at once. The other structures keep a dead document until the next compaction.
+    pub(super) fn remove(&mut self, document: u32) {
+        if let Structure::Vectors(index) = &mut self.structure {
+            index.remove(document);
+        }
+    }
+
+    pub(crate) fn vectors(&self) -> Option<&VectorIndex> {
+        if let Structure::Vectors(index) = &self.structure { Some(index) } else { None }
+    }
+
+    pub(crate) fn vectors_mut(&mut self) -> Option<&mut VectorIndex> {
+        if let Structure::Vectors(index) = &mut self.structure { Some(index) } else { None }
+    }
+
+    pub(super) fn compact(&mut self, renumbering: &Renumbering) {
+        match &mut self.structure {
+            Structure::Text(index) => index.compact(renumbering),
+            Structure::Tags(index) => index.compact(renumbering),
+            Structure::Numbers(index) => index.compact(renumbering),
+            Structure::Places(index) => index.compact(renumbering),
+            Structure::Vectors(index) => index.renumber_documents(renumbering),
+        }
+
+        renumbering.apply_to_set(&mut self.missing);
+        renumbering.apply_to_column(&mut self.sort_texts);
+        self.sort_text_bytes = self.sort_texts.iter().flatten().map(|text| text.len()).sum();
+    }
+
+    /// Its estimated memory, without that of vectors.
+    pub(super) fn bytes(&self) -> usize {
+        /// An element of `sort_texts`, and what its allocation takes besides the text.
+        const SORT_TEXT_BYTES: usize = 24;
+
+        let of_structure = match &self.structure {
+            Structure::Text(index) => index.bytes(),
+            Structure::Tags(index) => index.bytes(),
+            Structure::Numbers(index) => index.bytes(),
+            Structure::Places(index) => index.bytes(),
+            Structure::Vectors(_) => 0,
+        };
+        size_of::<Self>() + of_structure + self.sort_texts.capacity() * SORT_TEXT_BYTES + self.sort_text_bytes
+    }
+}

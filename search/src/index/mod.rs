@@ -1,0 +1,194 @@
+//! One search index of a replica: its documents, and a structure for each field.
+
+pub(crate) mod documents;
+pub(crate) mod field;
+pub(crate) mod numbers;
+pub(crate) mod rescan;
+pub(crate) mod status;
+pub(crate) mod tags;
+pub(crate) mod text;
+
+use bytes::Bytes;
+use quorate_keyspace::base::buckets::BUCKET_SLOTS;
+use quorate_keyspace::schema::{Definition, FieldKind};
+use quorate_keyspace::{ALL_BUCKETS, Document, View};
+
+use self::documents::{Documents, Entry, Indexed};
+use self::field::FieldIndex;
+use self::rescan::Rescan;
+use crate::content::{Failure, Selector, Values, with_content};
+use crate::value::shown;
+use crate::words::Language;
+
+/// Fewer dead documents are not worth a compaction, unless no other document is left.
+const MIN_DEAD_DOCUMENTS: usize = 32;
+
+pub(crate) struct Index {
+    pub(crate) definition: Definition,
+    /// The definition as it is stored.
+    pub(crate) encoded: Bytes,
+    pub(crate) language: Language,
+    pub(crate) documents: Documents,
+    /// One for each field of the definition.
+    pub(crate) fields: Vec<FieldIndex>,
+    /// Queries cannot use the index while this is set.
+    pub(crate) rescan: Option<Rescan>,
+    /// The key of the last document that could not be indexed, and why.
+    last_failure: Option<(Vec<u8>, String)>,
+}
+
+/// A series of changes to an index, all from one view.
+pub(crate) struct Update<'a> {
+    index: &'a mut Index,
+    view: &'a View,
+    /// They are parsed when the first document needs them.
+    selectors: Option<Vec<Selector>>,
+    /// The documents from this number on were indexed from this view.
+    first_new_number: u32,
+}
+
+impl Index {
+    /// An index that has yet to scan all keys.
+    pub(crate) fn new(definition: Definition, encoded: Bytes) -> Self {
+        let mut index = Self {
+            language: Language::of(&definition),
+            fields: definition.fields.iter().map(FieldIndex::new).collect(),
+            definition,
+            encoded,
+            documents: Documents::default(),
+            rescan: None,
+            last_failure: None,
+        };
+        index.begin_rescan(ALL_BUCKETS);
+        index
+    }
+
+    /// Adopts another definition. If that only adds fields, as FT.ALTER does, the graphs of the vectors survive.
+    pub(crate) fn redefine(&mut self, definition: Definition, encoded: Bytes) {
+        let mut shortened = definition.clone();
+        shortened.fields.truncate(self.fields.len());
+        if shortened != self.definition {
+            *self = Self::new(definition, encoded);
+            return;
+        }
+
+        self.fields.extend(definition.fields[self.fields.len()..].iter().map(FieldIndex::new));
+        self.definition = definition;
+        self.encoded = encoded;
+        self.begin_rebuild();
+    }
+
+    pub(crate) fn update<'a>(&'a mut self, view: &'a View) -> Update<'a> {
+        Update { first_new_number: self.documents.next_number(), index: self, view, selectors: None }
+    }
+
+    /// Whether queries find the words of a field by their stems too.
+    pub(crate) fn has_stems(&self, field: usize) -> bool {
+        matches!(self.definition.fields[field].kind, FieldKind::Text { has_stems: true, .. })
+    }
+
+    fn remove(&mut self, number: u32) {
+        self.fields.iter_mut().for_each(|field| field.remove(number));
+        self.documents.remove(number);
+    }
+
+    /// When the next document or field expires.
+    pub(crate) fn next_expiry_ms(&self) -> Option<u64> {
+        self.documents.next_expiry_ms()
+    }
+
+    /// Frees the memory of dead documents and of free nodes, if they are at least one of this many parts.
+    pub(crate) fn compact(&mut self, parts: usize) {
+        let dead = self.documents.dead_count();
+        let all = self.documents.next_number() as usize;
+        let is_worthwhile = dead * parts >= all && dead >= MIN_DEAD_DOCUMENTS.min(all).max(1);
+        if is_worthwhile {
+            let renumbering = self.documents.compact();
+            self.fields.iter_mut().for_each(|field| field.compact(&renumbering));
+        }
+
+        for vectors in self.fields.iter_mut().filter_map(FieldIndex::vectors_mut) {
+            vectors.shrink(parts as u64);
+        }
+    }
+}
+
+impl Update<'_> {
+    /// Follows a change of a key. It may have been created, changed or removed.
+    pub(crate) fn key(&mut self, key: &[u8]) {
+        if !self.index.definition.covers(key) {
+            return;
+        }
+        let former = self.index.documents.number_of(key);
+        let is_current = former.is_some_and(|number| number >= self.first_new_number);
+        if is_current {
+            return;
+        }
+
+        match self.view.document(key).filter(|document| document.source() == self.index.definition.source) {
+            Some(document) => _ = self.insert(&document, former),
+            None => _ = former.inspect(|number| self.index.remove(*number)),
+        }
+    }
+
+    /// Follows the expiry of the keys and fields that are still stored.
+    pub(crate) fn expire(&mut self) {
+        for key in self.index.documents.expired_keys(self.view.now_ms()) {
+            self.key(&key);
+        }
+    }
+
+    fn bucket_of(&self, key: &[u8]) -> u8 {
+        (self.view.slot_of(key) / BUCKET_SLOTS) as u8
+    }
+
+    /// Indexes a document in place of its `former` version. Returns the work, in about tenths of a microsecond.
+    fn insert(&mut self, document: &Document<'_>, former: Option<u32>) -> usize {
+        let key = document.key();
+        let mut entry = Entry::new(key, document.revision(), document.next_expiry_ms(), self.bucket_of(key));
+        let index = &mut *self.index;
+        let selectors = self.selectors.get_or_insert_with(|| Selector::of_fields(&index.definition));
+        let number = index.documents.next_number();
+
+        let inserted = with_content(document, |content| {
+            // As in Redis, one invalid value keeps the whole document out of the index.
+            let fields = &index.definition.fields;
+            let mut all_values: Vec<Values<'_>> = Vec::with_capacity(fields.len());
+            for (field, selector) in fields.iter().zip(selectors.iter()) {
+                let with_name = |why: Failure| format!("the field {} is invalid: {why}", shown(&field.name));
+                all_values.push(content.values(selector, &field.kind).map_err(with_name)?);
+            }
+
+            for ((field, structure), values) in fields.iter().zip(&mut index.fields).zip(&all_values) {
+                structure.insert((field, &index.language), (number, former), values, &mut entry);
+            }
+            Ok(all_values.iter().map(work_of).sum::<usize>())
+        });
+
+        former.inspect(|former| index.remove(*former));
+        match inserted {
+            Ok(work) => {
+                index.documents.push(entry, Indexed::Yes);
+                work
+            }
+            Err(why) => {
+                index.last_failure = Some((key.to_vec(), why));
+                index.documents.push(entry, Indexed::Failed);
+                index.fields.len()
+            }
+        }
+    }
+}
+
+/// The work of indexing the values of a field, in about tenths of a microsecond.
+fn work_of(values: &Values<'_>) -> usize {
+    const FIELD_WORK: usize = 5;
+    FIELD_WORK
+        + match values {
+            Values::Missing => 0,
+            Values::Strings(strings) => strings.iter().map(|string| string.len()).sum(),
+            Values::Numbers(numbers) => numbers.len(),
+            Values::Places(places) => places.len(),
+            Values::Vectors(vectors) => vectors.iter().map(|vector| vector.len() / 4).sum(),
+        }
+}

@@ -1,0 +1,278 @@
+//! All search indexes of a replica, and how they follow its changes.
+//!
+//! Invariant: after [`Indexes::apply`], each index without a rescan equals the view of those changes. The other methods that change
+//! an index keep that true.
+
+use std::collections::BTreeMap;
+
+use bytes::{Buf, BufMut, Bytes};
+use quorate_keyspace::schema::Definition;
+use quorate_keyspace::{Buckets, CmdError, IndexChanges, View};
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::answer::Answer;
+use crate::budget::Budget;
+use crate::index::field::FieldIndex;
+use crate::index::rescan::Rescan;
+use crate::index::status::{IndexStatus, Memory};
+use crate::index::{Index, Update};
+use crate::request::Request;
+use crate::shard_query;
+use crate::vector::VectorIndex;
+
+/// The number of keys that a rescan reads at once, and their work in about tenths of a microsecond.
+const PAGE_KEYS: usize = 64;
+const PAGE_WORK: usize = 64;
+/// The units of work in a millisecond: of a rescan, and of a graph.
+const RESCAN_WORK_PER_MS: usize = 10_000;
+const GRAPH_WORK_PER_MS: usize = 20_000;
+
+/// The first bytes of saved graphs. Any other bytes are ignored, so a new format only needs another number.
+const GRAPHS_HEADER: &[u8] = b"quorate graphs 1\n";
+
+/// How soon an index frees the memory of removed documents.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Compaction {
+    /// Once they are a third of its documents.
+    Lazy,
+    /// Once they are a sixteenth. It costs more time, and is for a member that lacks memory.
+    Eager,
+}
+
+/// The indexes of a replica.
+#[derive(Default)]
+pub struct Indexes {
+    by_name: BTreeMap<Vec<u8>, Index>,
+    /// Whether it has adopted the definitions of any view.
+    is_defined: bool,
+    /// The buckets that the shard owns.
+    owned: Buckets,
+}
+
+impl Indexes {
+    /// Follows some changes. If the definitions have changed, it returns the prefixes of all indexes. The caller must then have the
+    /// keyspace watch those, and apply its next changes, before it continues a rescan.
+    pub fn apply(&mut self, changes: &IndexChanges) -> Option<Vec<Vec<u8>>> {
+        let view = &changes.view;
+        self.owned = view.layout().buckets;
+        let has_new_definitions = changes.has_new_definitions || !self.is_defined;
+        if has_new_definitions {
+            self.define(view);
+        }
+
+        for index in self.by_name.values_mut() {
+            if changes.is_replaced {
+                index.begin_rebuild();
+            } else if changes.stale_buckets != 0 {
+                index.begin_rescan(changes.stale_buckets);
+            }
+
+            let mut update = index.update(view);
+            changes.keys().for_each(|key| update.key(key));
+            update.expire();
+        }
+
+        let prefixes = || self.by_name.values().flat_map(|index| index.definition.prefixes.clone()).collect();
+        has_new_definitions.then(prefixes)
+    }
+
+    fn define(&mut self, view: &View) {
+        let mut former = std::mem::take(&mut self.by_name);
+        for (name, encoded) in view.definitions() {
+            let decoded = || Some((Definition::decode(&encoded)?, Bytes::copy_from_slice(&encoded)));
+            let index = match former.remove(name) {
+                Some(index) if index.encoded == *encoded => Some(index),
+                Some(mut index) => decoded().map(|(definition, encoded)| {
+                    index.redefine(definition, encoded);
+                    index
+                }),
+                None => decoded().map(|(definition, encoded)| Index::new(definition, encoded)),
+            };
+            self.by_name.extend(index.map(|index| (name.to_vec(), index)));
+        }
+        self.is_defined = true;
+    }
+
+    /// Whether there is no index.
+    pub fn is_empty(&self) -> bool {
+        self.by_name.is_empty()
+    }
+
+    /// Whether it equals this view, provided that the keyspace has reported no change since the last [`Indexes::apply`].
+    pub fn is_current_at(&self, view: &View) -> bool {
+        self.is_defined && self.next_expiry_ms().is_none_or(|expiry_ms| expiry_ms > view.now_ms())
+    }
+
+    /// When the next indexed document or field expires.
+    pub fn next_expiry_ms(&self) -> Option<u64> {
+        self.by_name.values().filter_map(Index::next_expiry_ms).min()
+    }
+
+    /// Whether an index is incomplete.
+    pub fn needs_rescan(&self) -> bool {
+        self.by_name.values().any(|index| index.rescan.is_some())
+    }
+
+    /// Continues a rescan for about this long. `view` must be that of the last changes.
+    pub fn rescan(&mut self, view: &View, duration_ms: usize) {
+        // The rescan with the least left to do comes first. After a restart all are alike, and share one look at each key.
+        let rescans = self.by_name.values().filter_map(|index| index.rescan);
+        let Some(start) = rescans.min_by_key(|rescan| rescan.buckets.count_ones()) else { return };
+        let is_sharing = |index: &&mut Index| index.rescan == Some(start);
+
+        let mut updates: Vec<Update<'_>> =
+            self.by_name.values_mut().filter(is_sharing).map(|index| index.update(view)).collect();
+        let end = scan(view, start, &mut updates, duration_ms * RESCAN_WORK_PER_MS);
+
+        for index in self.by_name.values_mut().filter(is_sharing) {
+            index.continue_rescan(end);
+        }
+    }
+
+    /// Frees the memory of removed documents, if that is due.
+    pub fn compact(&mut self, compaction: Compaction) {
+        let parts = match compaction {
+            Compaction::Lazy => 3,
+            Compaction::Eager => 16,
+        };
+        self.by_name.values_mut().for_each(|index| index.compact(parts));
+    }
+
+    /// The vector fields of the complete indexes, each with its index and its position in the schema.
+    fn vector_fields(&self) -> impl Iterator<Item = (&Index, usize, &VectorIndex)> {
+        self.by_name.values().filter(|index| index.rescan.is_none()).flat_map(|index| {
+            index.fields.iter().enumerate().filter_map(move |(at, field)| Some((index, at, field.vectors()?)))
+        })
+    }
+
+    fn vector_fields_mut(&mut self) -> impl Iterator<Item = &mut VectorIndex> {
+        let complete = self.by_name.values_mut().filter(|index| index.rescan.is_none());
+        complete.flat_map(|index| &mut index.fields).filter_map(FieldIndex::vectors_mut)
+    }
+
+    /// Whether a graph has nodes to link or to remove.
+    pub fn has_graph_work(&self) -> bool {
+        self.vector_fields().any(|(_, _, vectors)| vectors.has_graph_work())
+    }
+
+    /// Works on the graphs for about this long.
+    pub fn work_on_graphs(&mut self, duration_ms: usize) {
+        let mut busy: Vec<&mut VectorIndex> =
+            self.vector_fields_mut().filter(|vectors| vectors.has_graph_work()).collect();
+        let share = (duration_ms * GRAPH_WORK_PER_MS).div_ceil(busy.len().max(1));
+        busy.iter_mut().for_each(|vectors| vectors.work_on_graph(share));
+    }
+
+    /// Whether [`Indexes::load_graphs`] could spare much work.
+    pub fn could_load_graphs(&self) -> bool {
+        self.vector_fields().any(|(_, _, vectors)| vectors.could_load_graph())
+    }
+
+    /// Whether any graph is large enough to be saved.
+    pub fn has_large_graphs(&self) -> bool {
+        self.vector_fields().any(|(_, _, vectors)| vectors.savable_nodes() > 0)
+    }
+
+    /// Whether the graphs have changed so much that they should be saved. They should not while an index is incomplete, because
+    /// the saved ones may have its graph.
+    pub fn should_save_graphs(&self) -> bool {
+        !self.needs_rescan() && self.vector_fields().any(|(_, _, vectors)| vectors.has_much_unsaved())
+    }
+
+    /// Encodes the large graphs, and counts them as saved.
+    pub fn save_graphs(&mut self) -> Vec<u8> {
+        let mut out = GRAPHS_HEADER.to_vec();
+        for (index, at, vectors) in self.vector_fields().filter(|(_, _, vectors)| vectors.savable_nodes() > 0) {
+            out.put_u64_le(graph_id(&index.definition, at));
+            let length_at = out.len();
+            out.put_u64_le(0);
+            vectors.save_graph(&mut out);
+
+            let length = (out.len() - length_at - size_of::<u64>()) as u64;
+            out[length_at..][..size_of::<u64>()].copy_from_slice(&length.to_le_bytes());
+        }
+        out.put_u64_le(xxh3_64(&out));
+
+        self.vector_fields_mut().for_each(VectorIndex::note_saved);
+        out
+    }
+
+    /// Takes the graphs that are still empty from the result of [`Indexes::save_graphs`]. Damaged or outdated bytes are ignored.
+    pub fn load_graphs(&mut self, bytes: &[u8]) {
+        let saved = saved_graphs(bytes).unwrap_or_default();
+        for index in self.by_name.values_mut().filter(|index| index.rescan.is_none()) {
+            for (at, field) in index.fields.iter_mut().enumerate() {
+                if let Some(vectors) = field.vectors_mut()
+                    && let Some(graph) = saved.get(&graph_id(&index.definition, at))
+                {
+                    vectors.load_graph(graph);
+                }
+            }
+        }
+    }
+
+    /// The memory of all indexes.
+    pub fn memory(&self) -> Memory {
+        let add =
+            |sum: Memory, index: Memory| Memory { used: sum.used + index.used, wasted: sum.wasted + index.wasted };
+        self.by_name.values().map(Index::memory).fold(Memory::default(), add)
+    }
+
+    /// The figures of each index, in the order of their names.
+    pub fn status(&self) -> Vec<IndexStatus> {
+        self.by_name.values().map(|index| index.status(self.owned)).collect()
+    }
+
+    /// If the request has to wait for a rescan: how much of its index is complete, from 0 to 1.
+    pub fn progress_before(&self, view: &View, request: &Request) -> Option<f64> {
+        let index = self.by_name.get(&*view.index_name(request.index())?)?;
+        (index.rescan.is_some() && request.needs_complete_index()).then(|| index.status(self.owned).progress())
+    }
+
+    /// Runs a request on this shard. The indexes must equal `view`, and [`Indexes::progress_before`] must have returned `None`.
+    ///
+    /// # Errors
+    /// The reply, if the request is invalid or exceeds its budget.
+    pub fn answer(&self, view: &View, request: &Request, budget: &Budget<'_>) -> Result<Answer, CmdError> {
+        let index = view.index_name(request.index()).and_then(|name| self.by_name.get(&*name));
+        shard_query::answer(index.ok_or_else(|| request.unknown_index())?, view, request, budget)
+    }
+}
+
+/// Scans from `position` on until this much work is done, and returns the next position.
+fn scan(view: &View, mut position: Rescan, updates: &mut [Update<'_>], most_work: usize) -> Rescan {
+    let mut work = 0;
+    while position.buckets != 0 && work < most_work {
+        let bucket = position.buckets.trailing_zeros() as u8;
+        let next = view.scan_documents(bucket, position.cursor, PAGE_KEYS, |document| {
+            work += updates.iter_mut().map(|update| 1 + update.found(&document)).sum::<usize>();
+        });
+
+        position = match next {
+            Some(cursor) => Rescan { cursor, ..position },
+            None => Rescan { buckets: position.buckets & !(1 << bucket), cursor: 0 },
+        };
+        work += PAGE_WORK;
+    }
+    position
+}
+
+/// Identifies the graph of a field among saved ones. Other attributes give another graph.
+fn graph_id(definition: &Definition, field: usize) -> u64 {
+    let field = &definition.fields[field];
+    xxh3_64(format!("{:?} {:?} {:?}", definition.name, field.name, field.kind).as_bytes())
+}
+
+/// The saved graphs by their ids. `None` if the bytes are damaged.
+fn saved_graphs(bytes: &[u8]) -> Option<BTreeMap<u64, &[u8]>> {
+    let (content, checksum) = bytes.split_last_chunk()?;
+    let mut rest = content.strip_prefix(GRAPHS_HEADER).filter(|_| xxh3_64(content) == u64::from_le_bytes(*checksum))?;
+
+    let mut graphs = BTreeMap::new();
+    while !rest.is_empty() {
+        let id = rest.try_get_u64_le().ok()?;
+        let length = usize::try_from(rest.try_get_u64_le().ok()?).ok()?;
+        graphs.insert(id, rest.split_off(..length)?);
+    }
+    Some(graphs)
+}

@@ -1,0 +1,45 @@
+//! Queries: their text becomes a tree, which finds the matching documents of an index and scores them.
+
+mod expansion;
+pub(crate) mod matching;
+mod parser;
+mod proximity;
+mod scanner;
+pub(crate) mod scoring;
+pub(crate) mod tree;
+mod values;
+mod vectors;
+
+use std::collections::BTreeMap;
+
+pub(crate) use self::parser::parse;
+use self::tree::Proximity;
+
+/// The values of `PARAMS` by their names.
+pub(crate) type Parameters = BTreeMap<Vec<u8>, Vec<u8>>;
+
+/// The version of the grammar.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Dialect {
+    /// `|` binds more tightly than a space, and `-` or a field covers all the words after it.
+    #[default]
+    One,
+    /// A space binds more tightly than `|`, and `-` or a field covers one term.
+    Two,
+}
+
+/// The text of a query, with the arguments that change its meaning.
+#[derive(Debug, Default)]
+pub(crate) struct QueryText {
+    pub(crate) text: Vec<u8>,
+    pub(crate) dialect: Dialect,
+    pub(crate) parameters: Parameters,
+    /// `VERBATIM`: a word does not find the other words with its stem.
+    pub(crate) is_verbatim: bool,
+    /// `NOSTOPWORDS`
+    pub(crate) keeps_stopwords: bool,
+    /// `INFIELDS`: the fields for the words that name none. Empty stands for all.
+    pub(crate) default_fields: Vec<Vec<u8>>,
+    /// `SLOP` and `INORDER`
+    pub(crate) proximity: Proximity,
+}

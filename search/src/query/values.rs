@@ -1,0 +1,137 @@
+//! Parses the conditions on tags, numbers and places.
+
+use std::ops::Bound;
+
+use quorate_keyspace::CmdError;
+
+use super::scanner::{Scanner, unescape};
+use super::tree::{Node, Pattern};
+use crate::place::{Circle, Place};
+use crate::words::lower_case;
+
+/// Whether a tag field distinguishes upper and lower case.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Case {
+    Kept,
+    Ignored,
+}
+
+impl Case {
+    fn apply(self, text: &[u8]) -> Vec<u8> {
+        if self == Self::Kept { text.to_vec() } else { lower_case(text) }
+    }
+}
+
+/// The alternatives after `{`, with the closing brace.
+pub(super) fn tags(scanner: &mut Scanner<'_>, case: Case) -> Result<Vec<Pattern>, CmdError> {
+    let mut patterns = vec![tag(scanner, case)?];
+    while scanner.take(b"|") {
+        patterns.push(tag(scanner, case)?);
+    }
+    scanner.expect("}")?;
+    Ok(patterns)
+}
+
+fn tag(scanner: &mut Scanner<'_>, case: Case) -> Result<Pattern, CmdError> {
+    if scanner.take(b"w'") {
+        return Ok(Pattern::wildcard(&case.apply(wildcard_text(scanner)?)));
+    }
+
+    let has_star_before = scanner.take_adjacent(b"*");
+    let literal = if scanner.take_adjacent(b"\"") {
+        unescape(scanner.quoted("\"")?)
+    } else if scanner.take_adjacent(b"''") {
+        Vec::new()
+    } else if let Some(value) = scanner.parameter()? {
+        value.to_vec()
+    } else {
+        bare_tag(scanner)?
+    };
+    let has_star_after = scanner.take_adjacent(b"*");
+    Ok(Pattern::affix(has_star_before, case.apply(&literal), has_star_after))
+}
+
+/// A tag without quotes. The spaces at its end belong to it only if they are escaped.
+fn bare_tag(scanner: &mut Scanner<'_>) -> Result<Vec<u8>, CmdError> {
+    let text = scanner.until(b"|{}*");
+    let trimmed = text.trim_ascii_end();
+    if trimmed.is_empty() {
+        return Err(scanner.expected("a tag"));
+    }
+
+    let final_backslashes = trimmed.iter().rev().take_while(|byte| **byte == b'\\').count();
+    let length = (trimmed.len() + final_backslashes % 2).min(text.len());
+    Ok(unescape(&text[..length]))
+}
+
+/// The pattern after `w'`, with the closing quote.
+pub(super) fn wildcard_text<'a>(scanner: &mut Scanner<'a>) -> Result<&'a [u8], CmdError> {
+    let Some(value) = scanner.parameter()? else { return scanner.quoted("'") };
+    scanner.expect("'")?;
+    Ok(value)
+}
+
+fn bound(scanner: &mut Scanner<'_>) -> Result<Bound<f64>, CmdError> {
+    let is_excluded = scanner.take(b"(");
+    let number = scanner.number()?;
+    Ok(if is_excluded { Bound::Excluded(number) } else { Bound::Included(number) })
+}
+
+/// One or two bounds after `[`, with the closing bracket.
+pub(super) fn number_range(scanner: &mut Scanner<'_>, field: usize) -> Result<Node, CmdError> {
+    let lower = bound(scanner)?;
+    if matches!(lower, Bound::Included(_)) && scanner.take(b"]") {
+        return Ok(Node::Numbers(field, (lower, lower)));
+    }
+
+    scanner.take(b",");
+    let upper = bound(scanner)?;
+    scanner.expect("]")?;
+    Ok(Node::Numbers(field, (lower, upper)))
+}
+
+/// Whether an operator such as `>=` comes next.
+pub(super) fn is_comparison(scanner: &mut Scanner<'_>) -> bool {
+    scanner.skip_spaces();
+    matches!(scanner.rest(), [b'<' | b'>', ..] | [b'=' | b'!', b'=', ..])
+}
+
+/// An operator with its number.
+pub(super) fn comparison(scanner: &mut Scanner<'_>, field: usize) -> Result<Node, CmdError> {
+    let operator = ["==", "!=", "<=", ">=", "<", ">"].into_iter().find(|operator| scanner.take(operator.as_bytes()));
+    let number = scanner.number()?;
+    let within = |lower: Bound<f64>, upper: Bound<f64>| Node::Numbers(field, (lower, upper));
+
+    Ok(match operator {
+        Some("<") => within(Bound::Unbounded, Bound::Excluded(number)),
+        Some("<=") => within(Bound::Unbounded, Bound::Included(number)),
+        Some(">") => within(Bound::Excluded(number), Bound::Unbounded),
+        Some(">=") => within(Bound::Included(number), Bound::Unbounded),
+        Some("!=") => Node::Not(Box::new(within(Bound::Included(number), Bound::Included(number)))),
+        _ => within(Bound::Included(number), Bound::Included(number)),
+    })
+}
+
+/// A longitude, a latitude, a radius and its unit after `[`, with the closing bracket.
+pub(super) fn circle(scanner: &mut Scanner<'_>, field: usize) -> Result<Node, CmdError> {
+    let start = scanner.at;
+    let longitude = scanner.number()?;
+    scanner.take(b",");
+    let latitude = scanner.number()?;
+    let center = Place::new(longitude, latitude);
+    let center = center.ok_or_else(|| scanner.error_at(start, "Syntax error", "the coordinates are out of range"))?;
+
+    scanner.take(b",");
+    let radius = scanner.magnitude()?;
+    scanner.take(b",");
+    let unit_meters = scanner.parsed("m, km, mi or ft", |unit| match unit.to_ascii_lowercase().as_slice() {
+        b"m" => Some(1.0),
+        b"km" => Some(1000.0),
+        b"mi" => Some(1609.34),
+        b"ft" => Some(0.3048),
+        _ => None,
+    })?;
+
+    scanner.expect("]")?;
+    Ok(Node::Places(field, Circle { center, meters: radius * unit_meters }))
+}

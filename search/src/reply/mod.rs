@@ -1,0 +1,133 @@
+//! Merges the answers of the shards, and writes the replies. Their layout is that of RediSearch 2.10.
+
+mod info;
+mod rows;
+
+use quorate_keyspace::schema::Definition;
+use quorate_keyspace::{CmdError, ReplyBuf};
+
+use self::rows::Layout;
+pub use self::rows::Rows;
+use crate::aggregate;
+use crate::answer::Answer;
+use crate::budget::Budget;
+use crate::index::status::IndexStatus;
+use crate::request::{Aggregation, Kind, Request, Returned, Search};
+use crate::row::{Rank, Row};
+
+/// The result of a request.
+#[derive(Debug)]
+pub struct Outcome(Content);
+
+#[derive(Debug)]
+enum Content {
+    Rows(Rows),
+    Info(Box<(Definition, IndexStatus)>),
+    /// Keys or tags.
+    Strings(Vec<Vec<u8>>),
+}
+
+/// The rows of all shards.
+struct Gathered {
+    rows: Vec<Row>,
+    total: u64,
+    /// Whether the shards have left all steps to the merge.
+    is_unprocessed: bool,
+}
+
+impl Gathered {
+    fn of(answers: Vec<Answer>, budget: &Budget<'_>) -> Result<Self, CmdError> {
+        let nearest_count = answers.iter().find_map(|answer| answer.nearest_count);
+        let mut total = answers.iter().map(|answer| answer.total).sum();
+        let mut rows: Vec<Row> = answers.into_iter().flat_map(|answer| answer.rows).collect();
+        budget.spend(rows.len())?;
+
+        if let Some(count) = nearest_count {
+            rows.sort_by(|one, other| one.rank.by_nearness(&other.rank));
+            rows.truncate(count);
+            total = rows.len() as u64;
+        }
+        Ok(Self { rows, total, is_unprocessed: nearest_count.is_some() })
+    }
+}
+
+impl Request {
+    /// Combines answers for which [`Answer::are_complete`] is true.
+    ///
+    /// # Errors
+    /// The reply, if a step of an aggregation fails or exceeds the budget.
+    pub fn merge(&self, mut answers: Vec<Answer>, budget: &Budget<'_>) -> Result<Outcome, CmdError> {
+        answers.retain(|answer| answer.buckets != 0);
+        let content = match &self.kind {
+            Kind::Search(search) => Content::Rows(merge_search(search, Gathered::of(answers, budget)?)),
+            Kind::Aggregate(steps) => Content::Rows(merge_aggregation(steps, Gathered::of(answers, budget)?, budget)?),
+            Kind::Info => {
+                let definition = answers.first().and_then(|answer| Definition::decode(&answer.definition));
+                let mut status = IndexStatus::default();
+                answers.iter().for_each(|answer| status.add(&answer.status));
+                Content::Info(Box::new((definition.ok_or_else(|| self.unknown_index())?, status)))
+            }
+            Kind::TagValues(_) | Kind::Keys => {
+                let rows = Gathered::of(answers, budget)?.rows.into_iter();
+                let mut strings: Vec<Vec<u8>> = rows.map(|Row { rank: Rank { key, .. }, .. }| key).collect();
+                strings.sort();
+                strings.dedup();
+                Content::Strings(strings)
+            }
+        };
+        Ok(Outcome(content))
+    }
+}
+
+fn merge_search(search: &Search, Gathered { mut rows, total, .. }: Gathered) -> Rows {
+    rows.sort_by(|one, other| one.rank.in_search(&other.rank, search.direction()));
+    let shown = rows.into_iter().skip(search.offset).take(search.count).collect();
+    let layout = Layout {
+        has_keys: true,
+        has_scores: search.has_scores,
+        has_fields: !matches!(search.returned, Returned::Nothing),
+    };
+    Rows::new(shown, total, layout)
+}
+
+fn merge_aggregation(aggregation: &Aggregation, gathered: Gathered, budget: &Budget<'_>) -> Result<Rows, CmdError> {
+    let Gathered { mut rows, mut total, is_unprocessed } = gathered;
+    let steps = if is_unprocessed { &aggregation.steps } else { aggregation.split_steps().1 };
+
+    rows.sort_by(|one, other| one.rank.by_nearness(&other.rank));
+    let rows = aggregate::run(steps, rows, &mut total, budget)?;
+    Ok(Rows::new(rows, total, Layout::OF_AGGREGATION))
+}
+
+impl Outcome {
+    /// Writes the whole reply.
+    pub fn write(self, out: &mut ReplyBuf) {
+        match self.0 {
+            Content::Rows(mut rows) => rows.write_page(usize::MAX, out),
+            Content::Info(info) => info::write(&info.0, &info.1, out),
+            Content::Strings(strings) => {
+                out.set(strings.len());
+                strings.iter().for_each(|string| out.bulk(string));
+            }
+        }
+    }
+
+    /// The rows of an aggregation, for a cursor.
+    pub fn into_rows(self) -> Rows {
+        if let Content::Rows(rows) = self.0 { rows } else { Rows::new(Vec::new(), 0, Layout::OF_AGGREGATION) }
+    }
+
+    /// The keys that FT.DROPINDEX deletes next. There are none once the index is empty.
+    pub fn into_keys(self) -> Vec<Vec<u8>> {
+        if let Content::Strings(keys) = self.0 { keys } else { Vec::new() }
+    }
+
+    /// Its estimated memory.
+    pub fn bytes(&self) -> usize {
+        match &self.0 {
+            Content::Rows(rows) => rows.bytes(),
+            Content::Info(info) => size_of_val(&**info) + size_of_val(info.0.fields.as_slice()),
+            Content::Strings(strings) => strings.iter().map(|string| size_of_val(string) + string.len()).sum(),
+        }
+    }
+}

@@ -1,0 +1,111 @@
+//! The commands that read an index, with their parsed arguments. Only a shard can parse the query itself, because that needs the schema.
+
+mod aggregate;
+mod options;
+mod search;
+
+use quorate_keyspace::{Args, CmdError};
+
+pub(crate) use self::aggregate::Aggregation;
+pub use self::aggregate::CursorOptions;
+pub(crate) use self::options::Selection;
+pub(crate) use self::search::{Returned, Search};
+use crate::value::shown;
+
+/// Maximum size of all arguments together, and their maximum number.
+const MAX_BYTES: usize = 16 << 20;
+const MAX_ARGUMENTS: usize = 64 << 10;
+
+/// A command that reads an index.
+#[derive(Debug)]
+pub struct Request {
+    arguments: Vec<Vec<u8>>,
+    user: Option<Vec<u8>>,
+    pub(crate) kind: Kind,
+}
+
+#[derive(Debug)]
+pub(crate) enum Kind {
+    Search(Search),
+    Aggregate(Aggregation),
+    Info,
+    /// The tags of this field.
+    TagValues(Vec<u8>),
+    /// Some keys of the index, which FT.DROPINDEX deletes.
+    Keys,
+}
+
+impl Request {
+    /// Parses FT.SEARCH, FT.AGGREGATE, FT.INFO or FT.TAGVALS. For FT.DROPINDEX, the request asks each shard for some of the index's
+    /// keys. Each shard checks that the `user` may use the index; `None` stands for a user without restrictions.
+    ///
+    /// # Errors
+    /// The reply, if the arguments are invalid.
+    pub fn parse(arguments: &[&[u8]], user: Option<&[u8]>) -> Result<Self, CmdError> {
+        let bytes = || arguments.iter().map(|argument| argument.len()).sum::<usize>();
+        if arguments.len() > MAX_ARGUMENTS || bytes() > MAX_BYTES {
+            return Err(CmdError::fixed(
+                "ERR a query can have 65536 arguments, and 16 MB in all; send several smaller ones",
+            ));
+        }
+
+        let mut args = Args::new(arguments, 0);
+        let command = args.next()?.to_ascii_lowercase();
+        args.next()?;
+        let kind = match command.as_slice() {
+            b"ft.search" => Kind::Search(Search::parse(&mut args)?),
+            b"ft.aggregate" => Kind::Aggregate(Aggregation::parse(&mut args)?),
+            b"ft.info" => Kind::Info,
+            b"ft.tagvals" => Kind::TagValues(args.next()?.to_vec()),
+            b"ft.dropindex" | b"ft._dropindexifx" => Kind::Keys,
+            _ => return Err(CmdError::unknown_command(arguments)),
+        };
+
+        let arguments = arguments.iter().map(|argument| argument.to_vec()).collect();
+        Ok(Self { arguments, user: user.map(<[u8]>::to_vec), kind })
+    }
+
+    /// The arguments from which it was parsed.
+    pub fn arguments(&self) -> &[Vec<u8>] {
+        &self.arguments
+    }
+
+    /// The user with which it was parsed.
+    pub fn user(&self) -> Option<&[u8]> {
+        self.user.as_deref()
+    }
+
+    /// The name or the alias of its index.
+    pub fn index(&self) -> &[u8] {
+        &self.arguments[1]
+    }
+
+    /// Its `TIMEOUT`, unless that is 0.
+    pub fn timeout_ms(&self) -> Option<u64> {
+        let selection = match &self.kind {
+            Kind::Search(search) => &search.selection,
+            Kind::Aggregate(aggregation) => &aggregation.selection,
+            Kind::Info | Kind::TagValues(_) | Kind::Keys => return None,
+        };
+        selection.timeout_ms
+    }
+
+    /// Its `WITHCURSOR`.
+    pub fn cursor(&self) -> Option<CursorOptions> {
+        if let Kind::Aggregate(aggregation) = &self.kind { aggregation.cursor } else { None }
+    }
+
+    /// The reply if its index does not exist. Libraries compare these texts, which differ between the commands.
+    pub fn unknown_index(&self) -> CmdError {
+        match self.kind {
+            Kind::Search(_) | Kind::Aggregate(_) => CmdError::new(format!("{}: no such index", shown(self.index()))),
+            Kind::Info => CmdError::fixed("Unknown index name"),
+            Kind::TagValues(_) | Kind::Keys => CmdError::fixed("Unknown Index name"),
+        }
+    }
+
+    /// Whether it has to wait for the end of a rescan.
+    pub(crate) fn needs_complete_index(&self) -> bool {
+        !matches!(self.kind, Kind::Info)
+    }
+}
