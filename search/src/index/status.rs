@@ -78,8 +78,10 @@ impl Index {
         let all = self.documents.bytes() + self.fields.iter().map(FieldIndex::bytes).sum::<usize>();
         let wasted = all / (self.documents.next_number() as usize).max(1) * self.documents.dead_count();
 
+        // The definition exists encoded and parsed, and its stopwords and prefixes have a third copy.
+        let definition = 3 * self.encoded.len();
         let vectors = self.vector_memory();
-        Memory { used: (all - wasted) as u64 + vectors.used, wasted: wasted as u64 + vectors.wasted }
+        Memory { used: (definition + all - wasted) as u64 + vectors.used, wasted: wasted as u64 + vectors.wasted }
     }
 
     /// `owned` are the buckets of the shard.

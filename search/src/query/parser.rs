@@ -6,7 +6,7 @@ use quorate_keyspace::CmdError;
 use quorate_keyspace::schema::{Definition, FieldKind};
 
 use super::scanner::Scanner;
-use super::tree::{Fields, Node, Pattern, Proximity, Query};
+use super::tree::{Fields, Node, Pattern, Proximity, Query, TERM_BYTES};
 use super::values::{self, Case};
 use super::vectors::{self, Attributes};
 use super::{Dialect, QueryText};
@@ -17,8 +17,6 @@ use crate::words::{self, Language, is_word_byte, lower_case, read_word};
 const MAX_DEPTH: usize = 256;
 /// Maximum number of characters of a fuzzy term.
 const MAX_FUZZY_CHARACTERS: usize = 100;
-/// The memory of a term in the tree, besides its text.
-const TERM_BYTES: usize = 128;
 
 type Parsed = Result<Option<Node>, CmdError>;
 
@@ -188,8 +186,8 @@ impl Parser<'_> {
         match (field.map(|(at, field)| (at, &field.kind)), scanner.rest()[0]) {
             (Some((at, FieldKind::Tag { is_case_sensitive, .. })), b'{') => {
                 scanner.at += 1;
-                let patterns = values::tags(scanner, if *is_case_sensitive { Case::Kept } else { Case::Ignored })?;
-                self.budget.reserve(patterns.len() * TERM_BYTES)?;
+                let case = if *is_case_sensitive { Case::Kept } else { Case::Ignored };
+                let patterns = values::tags(scanner, case, self.budget)?;
 
                 let has_empty = patterns.iter().any(|pattern| matches!(pattern, Pattern::Exact(tag) if tag.is_empty()));
                 if has_empty && !self.definition.fields[at].indexes_empty {
@@ -330,10 +328,10 @@ impl Parser<'_> {
             };
         }
 
+        let charged = words::split(text).map(|word| self.budget.reserve(TERM_BYTES).map(|()| word));
+        let mut words: Vec<Vec<u8>> = charged.collect::<Result<_, _>>()?;
         // With a star after it, the last word is a prefix.
-        let mut words: Vec<Vec<u8>> = words::split(text).collect();
         let prefix = if self.scanner.take_adjacent(b"*") { words.pop() } else { None };
-        self.budget.reserve(words.len() * TERM_BYTES)?;
 
         let exact = words.into_iter().filter(|word| !self.is_stopword(word)).map(Pattern::Exact);
         let nodes = exact.chain(prefix.map(Pattern::Prefix)).map(|pattern| self.word_node(pattern));

@@ -8,6 +8,9 @@ use quorate_keyspace::glob;
 use crate::index::numbers::Range;
 use crate::place::Circle;
 
+/// The memory of a term in the tree, besides its text.
+pub(super) const TERM_BYTES: usize = 128;
+
 /// Some text fields.
 pub(crate) type Fields = Rc<[usize]>;
 

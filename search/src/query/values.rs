@@ -5,7 +5,8 @@ use std::ops::Bound;
 use quorate_keyspace::CmdError;
 
 use super::scanner::{Scanner, unescape};
-use super::tree::{Node, Pattern};
+use super::tree::{Node, Pattern, TERM_BYTES};
+use crate::budget::Budget;
 use crate::place::{Circle, Place};
 use crate::words::lower_case;
 
@@ -23,9 +24,10 @@ impl Case {
 }
 
 /// The alternatives after `{`, with the closing brace.
-pub(super) fn tags(scanner: &mut Scanner<'_>, case: Case) -> Result<Vec<Pattern>, CmdError> {
+pub(super) fn tags(scanner: &mut Scanner<'_>, case: Case, budget: &Budget<'_>) -> Result<Vec<Pattern>, CmdError> {
     let mut patterns = vec![tag(scanner, case)?];
     while scanner.take(b"|") {
+        budget.reserve(TERM_BYTES)?;
         patterns.push(tag(scanner, case)?);
     }
     scanner.expect("}")?;

@@ -1,0 +1,57 @@
+//! The steps and the expressions of FT.AGGREGATE.
+
+use crate::replica::Replica;
+
+fn sales() -> Replica {
+    Replica::with(&[
+        "FT.CREATE sales SCHEMA city TAG SORTABLE amount NUMERIC SORTABLE items TEXT",
+        "HSET 1 city Oslo amount 10 items 'tea, jam'",
+        "HSET 2 city Oslo amount 30 items tea",
+        "HSET 3 city Rome amount 5 items jam",
+    ])
+}
+
+#[test]
+fn steps_run_in_their_order() {
+    let cases = [
+        ("GROUPBY 1 @city REDUCE SUM 1 @amount AS sum SORTBY 2 @sum ASC", "2 city Rome sum 5 city Oslo sum 40"),
+        ("FILTER '@amount > 5' GROUPBY 0 REDUCE AVG 1 @amount", "1 __generated_aliasavgamount 20"),
+        (
+            "LOAD 1 @items APPLY split(@items) AS item GROUPBY 1 @item REDUCE COUNT 0 AS n",
+            "2 item jam n 2 item tea n 2",
+        ),
+        (
+            "GROUPBY 0 REDUCE FIRST_VALUE 4 @city BY @amount ASC AS c REDUCE QUANTILE 2 @amount 0.5 AS m",
+            "1 c Rome m 10",
+        ),
+        ("LOAD 1 __key SORTBY 2 @amount DESC LIMIT 1 1", "3 __key 1 amount 10"),
+        ("APPLY upper(@items) AS loud", "-Property `items` not loaded nor in pipeline"),
+        ("GROUPBY 1 @city SORTBY 1 @amount", "-Property `amount` not loaded nor in schema"),
+    ];
+    let mut replica = sales();
+    for (steps, expected) in cases {
+        assert_eq!(replica.ask(&format!("FT.AGGREGATE sales * {steps}")), expected, "{steps}");
+    }
+}
+
+#[test]
+fn expressions_have_their_values() {
+    let cases = [
+        ("1 + 2 * 3 ^ 2 - -1", "20"),
+        ("7 % 4 / 2", "1.5"),
+        ("1 < 2 && !(2 == 3)", "1"),
+        ("0 && 1 + \"x\"", "0"),
+        ("format(\"%s%%\", substr(\"abcd\", 1, -1))", "bc%"),
+        ("timefmt(day(1700000000))", "2023-11-14T00:00:00Z"),
+        ("parsetime(\"2023-11-14\", \"%F\")", "1699920000"),
+        ("floor(geodistance(\"0,0\", 0, 1) / 1000)", "111"),
+    ];
+    let mut replica = sales();
+    for (expression, expected) in cases {
+        let reply = replica.ask(&format!("FT.AGGREGATE sales @city:{{rome}} APPLY '{expression}' AS it"));
+        assert_eq!(reply, format!("1 it {expected}"), "{expression}");
+    }
+
+    assert!(replica.ask(&format!("FT.AGGREGATE sales * FILTER {}", "(".repeat(10_000))).contains("levels of nesting"));
+    assert_eq!(replica.ask(&format!("FT.AGGREGATE sales * FILTER {}0", "0+".repeat(10_000))), "0");
+}

@@ -1,0 +1,51 @@
+//! Definitions and aliases, and how the indexes follow them.
+
+use crate::replica::{Replica, words};
+
+/// Feature level 7 stores these bytes, so they must never change.
+#[test]
+fn a_definition_has_a_fixed_stored_form() {
+    let mut replica = Replica::with(&[
+        "FT.CREATE i ON JSON PREFIX 1 p: STOPWORDS 1 x SCHEMA $.t AS t TEXT NOSTEM SORTABLE $.g AS g TAG CASESENSITIVE \
+         $.v AS v VECTOR HNSW 6 DIM 2 TYPE FLOAT32 DISTANCE_METRIC IP",
+    ]);
+    let view = replica.step();
+    let stored = String::from_utf8(view.definitions()[0].1.to_vec()).unwrap();
+    let arguments: Vec<&str> = stored.split("\r\n").skip(2).step_by(2).collect();
+
+    assert_eq!(
+        arguments.join(" "),
+        "FT._CREATEIFNX i ON JSON PREFIX 1 p: LANGUAGE english SCORE 1 STOPWORDS 1 x SCHEMA $.t AS t TEXT WEIGHT 1 NOSTEM SORTABLE \
+         $.g AS g TAG CASESENSITIVE $.v AS v VECTOR HNSW 14 TYPE FLOAT32 DIM 2 DISTANCE_METRIC IP M 16 EF_CONSTRUCTION 200 \
+         EF_RUNTIME 10 EPSILON 0.01"
+    );
+}
+
+#[test]
+fn indexes_follow_their_definitions() {
+    let mut replica = Replica::with(&["HSET k a x b y", "FT.CREATE i SCHEMA a TAG", "FT.ALIASADD other i"]);
+    assert_eq!(replica.ask("FT.SEARCH other @a:{x} NOCONTENT"), "1 k");
+    assert_eq!(replica.try_write(&words("FT.CREATE i SCHEMA b TAG")), Err("Index already exists".to_owned()));
+
+    replica.write(&words("FT.ALTER i SCHEMA ADD b TAG"));
+    assert_eq!(replica.ask("FT.SEARCH i @b:{y} NOCONTENT"), "1 k");
+
+    replica.write(&words("SWAPDB 0 1"));
+    assert_eq!(replica.ask("FT.SEARCH i * NOCONTENT"), "0");
+    replica.write(&words("SWAPDB 0 1"));
+    assert_eq!(replica.ask("FT.SEARCH i * NOCONTENT"), "1 k");
+
+    replica.write(&words("FLUSHALL"));
+    assert_eq!(replica.ask("FT.SEARCH other *"), "-other: no such index");
+}
+
+#[test]
+fn an_expired_field_is_not_found() {
+    let mut replica = Replica::with(&["FT.CREATE i SCHEMA a TAG", "HSET k a x b y", "HPEXPIRE k 100 FIELDS 1 a"]);
+    assert_eq!(replica.ask("FT.SEARCH i @a:{x}"), "1 k a x b y");
+
+    replica.now_ms += 200;
+    replica.write(&words("SET unrelated key"));
+    assert_eq!(replica.ask("FT.SEARCH i @a:{x}"), "0");
+    assert_eq!(replica.ask("FT.SEARCH i *"), "1 k b y");
+}

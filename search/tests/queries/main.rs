@@ -1,0 +1,8 @@
+//! Indexes and queries on a real keyspace, without a server.
+
+mod aggregations;
+mod definitions;
+mod random;
+mod replica;
+mod syntax;
+mod vectors;

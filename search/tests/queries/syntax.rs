@@ -1,0 +1,140 @@
+//! The meaning of queries, their order, and their errors.
+
+use std::cell::Cell;
+
+use quorate_keyspace::CmdError;
+use quorate_search::Limits;
+
+use crate::replica::{Replica, words};
+
+fn shop() -> Replica {
+    Replica::with(&[
+        "FT.CREATE shop SCHEMA name TEXT SORTABLE note TEXT kind TAG price NUMERIC place GEO",
+        "HSET a name 'Running shoes' note 'for the road' kind sport,a-b price 80 place 13.4,52.5",
+        "HSET b name 'blue road bike' kind sport price 500 place 2.35,48.85",
+        r"HSET c name 'shoes shoes shoes' note 'user\.one_two' kind home",
+        "HSET broken name shoes price cheap",
+    ])
+}
+
+#[test]
+fn queries_find_their_documents() {
+    let cases = [
+        ("run", "", "1 a"),
+        ("run", "VERBATIM", "0"),
+        ("shoes", "", "2 c a"),
+        ("the", "", "0"),
+        ("road", "INFIELDS 1 note", "1 a"),
+        ("blue bike", "SLOP 0", "0"),
+        ("blue bike", "SLOP 1 INORDER", "1 b"),
+        ("bike blue", "SLOP 1 INORDER", "0"),
+        (r"user\.one_two", "", "1 c"),
+        ("one", "", "0"),
+        (r"@kind:{a\-b}", "", "1 a"),
+        ("@kind:{$kind}", "PARAMS 2 kind HOME DIALECT 2", "1 c"),
+        ("@place:[13 52 100 km]", "", "1 a"),
+        ("-blue shoes", "DIALECT 1", "3 a b c"),
+        ("-blue shoes", "DIALECT 2", "2 c a"),
+        ("@name:shoes road", "DIALECT 1", "0"),
+        ("@name:shoes road", "DIALECT 2", "1 a"),
+        ("*", "SORTBY price DESC", "3 b a c"),
+        ("*", "SORTBY name LIMIT 1 1", "3 a"),
+        ("*", "LIMIT 0 0", "3"),
+    ];
+    let mut replica = shop();
+    for (query, options, expected) in cases {
+        assert_eq!(
+            replica.ask(&format!("FT.SEARCH shop '{query}' NOCONTENT {options}")),
+            expected,
+            "{query} {options}"
+        );
+    }
+
+    assert_eq!(replica.ask("FT.SEARCH shop bike RETURN 4 price AS cost note"), "1 b cost 500");
+    assert_eq!(replica.ask("FT.TAGVALS shop kind"), "a-b home sport");
+    assert!(replica.ask("FT.INFO shop").contains("hash_indexing_failures 1 "));
+}
+
+#[test]
+fn errors_name_their_position() {
+    let cases = [
+        ("(shoes", "Syntax error at offset 6 near the end"),
+        ("@price:[1 x]", "Syntax error at offset 10 near x"),
+        ("shoes @size:[1 2]", "Unknown field at offset 7 near size"),
+        ("@kind:{a", "Syntax error at offset 8"),
+        ("@price:{a}", "Syntax error at offset 1 near price"),
+        ("a | ", "Syntax error at offset 4"),
+        (&"(".repeat(100_000), "Syntax error at offset 256"),
+        (&"-".repeat(100_000), "Syntax error at offset 256"),
+    ];
+    let mut replica = shop();
+    for (query, expected) in cases {
+        let reply = replica.ask(&format!("FT.SEARCH shop '{query}' DIALECT 2"));
+        assert!(reply[1..].starts_with(expected), "{query:.20}: {reply}");
+    }
+
+    assert_eq!(replica.ask("FT.SEARCH shop * LIMIT 1 1000000"), "-LIMIT exceeds maximum of 1000000");
+    assert!(replica.ask("FT.SEARCH shop * HIGHLIGHT").contains("HIGHLIGHT is not supported"));
+}
+
+#[test]
+fn the_deepest_query_fits_on_the_stack() {
+    let mut replica = shop();
+    for dialect in [1, 2] {
+        let query = format!("{}bike{}", "(road | blue ".repeat(255), ")".repeat(255));
+        let reply = replica.ask(&format!("FT.SEARCH shop '{query}' LIMIT 0 1 NOCONTENT DIALECT {dialect}"));
+        assert!(reply.ends_with(" b"), "{reply}");
+    }
+}
+
+#[test]
+fn no_combination_of_punctuation_panics() {
+    let pieces = [
+        "@name", "@kind", "@price", "@no", ":", "{", "}", "[", "]", "(", ")", "|", "-", "*", "\"", "\\", "%", "$",
+        "=>", ">", "1", " ", "w",
+    ];
+    let mut replica = shop();
+    let mut errors = 0;
+    for (first, second) in pieces.iter().flat_map(|first| pieces.map(|second| (first, second))) {
+        for (start, dialect) in [("", 1), ("", 2), ("@kind:{", 2), ("@price:[", 1), ("@no:", 1), ("*=>[KNN ", 2)] {
+            let reply = replica.ask(&format!("FT.SEARCH shop '{start}{first}{second}' DIALECT {dialect}"));
+            errors += usize::from(reply.starts_with('-'));
+        }
+    }
+    assert!((1000..3100).contains(&errors), "{errors}");
+}
+
+struct Scarce {
+    checks: Cell<usize>,
+    bytes: Cell<usize>,
+}
+
+impl Limits for Scarce {
+    fn check(&self) -> Result<(), CmdError> {
+        self.checks.set(self.checks.get().checked_sub(1).ok_or(CmdError::fixed("no time"))?);
+        Ok(())
+    }
+
+    fn reserve(&self, bytes: usize) -> Result<(), CmdError> {
+        self.bytes.set(self.bytes.get().checked_sub(bytes).ok_or(CmdError::fixed("no memory"))?);
+        Ok(())
+    }
+}
+
+#[test]
+fn a_query_ends_at_its_limits() {
+    let mut replica = Replica::with(&["FT.CREATE big SCHEMA text TEXT"]);
+    for number in 0..1000 {
+        replica.write(&words(&format!("HSET {number} text 'one two' padding {}", "x".repeat(1000))));
+    }
+    let mut error_of = |command: &str, checks: usize, bytes: usize| {
+        let limits = Scarce { checks: checks.into(), bytes: bytes.into() };
+        replica.query_within(&words(command), &limits).err().map(|error| error.to_string())
+    };
+
+    let phrases = format!("FT.SEARCH big '{}'", "\"two one\" | ".repeat(20) + "one");
+    assert_eq!(error_of(&phrases, 10, usize::MAX).as_deref(), Some("no time"));
+    assert_eq!(error_of("FT.SEARCH big * LIMIT 0 1000", usize::MAX, 500_000).as_deref(), Some("no memory"));
+    assert_eq!(error_of("FT.AGGREGATE big * LOAD *", usize::MAX, 500_000).as_deref(), Some("no memory"));
+    assert_eq!(error_of("FT.AGGREGATE big * LOAD * SORTBY 1 @text", usize::MAX, 500_000), None);
+}
