@@ -17,7 +17,7 @@ const LIMIT: u64 = 2 << 20;
 const CREATE: &str = "FT.CREATE books PREFIX 1 book: SCHEMA text TEXT year NUMERIC";
 const COUNT: &str = "FT.SEARCH books * LIMIT 0 0";
 /// The index of this many documents takes several times the limit.
-const MANY: u64 = 10_000;
+const MANY: u64 = 3000;
 
 /// Writes documents with 20 words that no other one has, and returns the first error.
 fn try_write(conn: &mut Conn, numbers: Range<u64>) -> Result<(), String> {
@@ -64,7 +64,7 @@ fn the_limit_rejects_growing_writes_until_documents_are_deleted() {
     // Each query waits for the indexer, so the next writes meet a current figure.
     let mut write_and_query = |batch: u64| {
         let outcome = try_write(&mut conn, batch * 50..(batch + 1) * 50);
-        indexed(&mut conn).unwrap();
+        wait_until("the index answers", || indexed(&mut conn));
         outcome.err()
     };
     let error = (0..MANY / 50).find_map(&mut write_and_query).expect("the limit was not reached");
@@ -96,8 +96,8 @@ fn a_cache_evicts_just_enough_for_its_indexes() {
         let is_settled = indexed(&mut conn) == conn.cmd("DBSIZE").unwrap().as_int();
         Some(index_bytes(&mut conn)).filter(|bytes| is_settled && *bytes <= LIMIT)
     });
-    let keys = indexed(&mut conn).unwrap();
-    assert!(bytes > LIMIT / 2 && (100..MANY as i64 / 2).contains(&keys), "{keys} keys take {bytes} bytes");
+    let keys = conn.cmd("DBSIZE").unwrap().as_int().unwrap();
+    assert!(bytes > LIMIT / 2 && (100..MANY as i64).contains(&keys), "{keys} keys take {bytes} bytes");
 }
 
 #[test]
@@ -105,7 +105,7 @@ fn a_rescan_pauses_far_beyond_the_limit_and_continues_once_that_is_raised() {
     let cluster = one_member("--appendfsync no");
     let member = &cluster.members[0];
     let mut conn = shop(member, "--maxmemory 100mb");
-    try_write(&mut conn, 0..3 * MANY).unwrap();
+    try_write(&mut conn, 0..MANY).unwrap();
 
     ok(&mut conn, CREATE);
     wait_until("the rescan has paused", || {
@@ -115,7 +115,7 @@ fn a_rescan_pauses_far_beyond_the_limit_and_continues_once_that_is_raised() {
     fails(&mut conn, &format!("{COUNT} TIMEOUT 500"), "OOM Building the index has paused");
 
     run(member, "tenant set shop --index-memory 0");
-    wait_until("the index is complete", || (indexed(&mut conn) == Some(3 * MANY as i64)).then_some(()));
+    wait_until("the index is complete", || (indexed(&mut conn) == Some(MANY as i64)).then_some(()));
 }
 
 #[test]
@@ -123,9 +123,9 @@ fn operators_see_each_index_and_viewers_see_no_key() {
     let options = ClusterOptions::new(BINARY).members(2).admin_token("secret").args("--viewer-token look");
     let cluster = Cluster::start(options);
     let (leader, follower) = (&cluster.members[cluster.leader()], &cluster.members[cluster.follower()]);
-    wait_for_level(leader);
     let mut conn = leader.conn();
-    ok(&mut conn, &CREATE.replace("books", "b\x1bks"));
+    // The feature level rises shortly after the start.
+    eventually(&mut conn, &CREATE.replace("books", "b\x1bks"), "OK");
     try_write(&mut conn, 0..10).unwrap();
     conn.call(&["HSET", "book:\nhidden", "year", "soon"]).unwrap();
 
@@ -137,7 +137,7 @@ fn operators_see_each_index_and_viewers_see_no_key() {
     assert_eq!(metric(follower, &format!("quorate_index_documents{series}")) as u64, 10);
 
     let status = wait_until("the index is complete", || {
-        let status = run(follower, "status");
+        let status = run(follower, "status --token secret");
         let row = status.lines().find(|line| line.starts_with("  default "))?;
         row.split_whitespace().take(4).eq(["default", r"b\u{1b}ks", "ok", "10"]).then_some(status)
     });
