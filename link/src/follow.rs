@@ -228,7 +228,8 @@ async fn psync(
     // Without a version, Valkey cannot send fields with a TTL. With one, CLUSTER SETSLOT fails unless the link acknowledges it.
     let has_field_ttls =
         |line: &String| line.split_once("keys_with_volatile_items=").is_some_and(|(_, n)| !n.starts_with('0'));
-    if shard.id.is_empty() || info.0.values().any(has_field_ttls) {
+    // Quorate would take the link for Valkey, which can hold neither search indexes nor Bloom filters.
+    if !info.is_quorate() && (shard.id.is_empty() || info.0.values().any(has_field_ttls)) {
         connection.ask(&["REPLCONF", "version", "9.0.0"]).await?;
     }
     let (id, next) = offset.map_or(("?", "-1".into()), |offset| (&shard.history[..], (offset + 1).to_string()));

@@ -1,7 +1,7 @@
 //! Backups, exports, imports and links carry the definitions of indexes.
 
 use quorate_testkit::Conn;
-use quorate_testkit::cli::{refuses, run};
+use quorate_testkit::cli::{run, try_run};
 use quorate_testkit::replies::{eventually, fails, ok, text};
 use quorate_testkit::tenants::{create, log_in, log_in_with};
 
@@ -38,19 +38,21 @@ fn backups_and_exports_carry_definitions_and_aliases() {
     run(member, &format!("tenant restore copy {root}/shop.backup --shards 3"));
     check(&mut log_in_with(member, "copy", "shop"));
 
-    refuses(member, &format!("export {root}/shop.rdb --tenant shop --for valkey"), "search indexes");
+    let refusal = try_run(member, &format!("export {root}/shop.rdb --tenant shop --for valkey")).unwrap_err();
+    assert!(refusal.contains("cannot hold the tenant's search indexes"), "{refusal}");
     run(member, &format!("export {root}/shop.rdb --tenant shop"));
 
     // An import changes an existing index only on request.
     let mut conn = member.conn();
     ok(&mut conn, "FT.CREATE items SCHEMA other TAG");
-    refuses(member, &format!("import {root}/shop.rdb"), "would change a search index");
+    let refusal = try_run(member, &format!("import {root}/shop.rdb")).unwrap_err();
+    assert!(refusal.contains("would change a search index"), "{refusal}");
     assert_eq!(text(&conn.cmd("FT._LIST").unwrap()), "items");
     run(member, &format!("import {root}/shop.rdb --replace"));
     check(&mut conn);
 
     ok(&mut conn, "FLUSHALL");
-    run(member, &format!("import {root}/shop.backup --from shop"));
+    run(member, &format!("import {root}/shop.backup"));
     check(&mut conn);
 }
 
