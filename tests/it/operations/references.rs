@@ -77,8 +77,10 @@ fn the_page_of_metrics_is_current() {
     assert_eq!(leader.conn().cmd("SET key value").unwrap(), Value::ok());
     assert!(leader.conn().cmd("INCR key").unwrap().error().is_some());
     assert_eq!(leader.conn().cmd("FT.CREATE books SCHEMA title TEXT").unwrap(), Value::ok());
-    let text = wait_until("the index has samples", || {
-        Some(http::get(leader.admin, "/metrics").unwrap().body).filter(|text| text.contains("index=\"books\""))
+    let late_samples = ["index=\"books\"", "quorate_site_peer_clock_skew_seconds{"];
+    let text = wait_until("the index and the peer's clock have samples", || {
+        let text = http::get(leader.admin, "/metrics").unwrap().body;
+        late_samples.iter().all(|sample| text.contains(sample)).then_some(text)
     });
     let described = |prefix| text.lines().filter_map(move |line: &str| line.strip_prefix(prefix)?.split_once(' '));
     let types: BTreeMap<_, _> = described("# TYPE ").collect();
