@@ -77,8 +77,8 @@ fn the_page_of_metrics_is_current() {
     assert_eq!(leader.conn().cmd("SET key value").unwrap(), Value::ok());
     assert!(leader.conn().cmd("INCR key").unwrap().error().is_some());
     assert_eq!(leader.conn().cmd("FT.CREATE books SCHEMA title TEXT").unwrap(), Value::ok());
-    let late_samples = ["index=\"books\"", "quorate_site_peer_clock_skew_seconds{"];
-    let text = wait_until("the index and the peer's clock have samples", || {
+    let late_samples = ["index=\"books\"", "quorate_site_peer_clock_skew_seconds{", "quorate_site_peer_lag_seconds{"];
+    let text = wait_until("the index and the peer have samples", || {
         let text = http::get(leader.admin, "/metrics").unwrap().body;
         late_samples.iter().all(|sample| text.contains(sample)).then_some(text)
     });
