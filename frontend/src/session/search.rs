@@ -24,6 +24,8 @@ use crate::dispatch::{Call, Class, Permit, slices};
 
 /// The number of bytes of a result that take one step to write and to free.
 const STEP_BYTES: usize = 16;
+/// For how long FT.INFO waits for a complete index.
+const INFO_WAIT_MS: &[u8] = b"1000";
 
 const OTHER_DATABASE: CmdError = CmdError::fixed("ERR Only database 0 has search indexes; run SELECT 0 first");
 const BAD_CURSOR_ID: CmdError = CmdError::fixed("Bad cursor ID");
@@ -79,7 +81,9 @@ impl Session {
         }
 
         let request = self.parse_request(&slices(permit.request))?;
-        let SearchResult { outcome, memory } = self.search(request.clone()).await?;
+        let is_info = permit.entry.meta.name == "ft.info";
+        let found = if is_info { self.index_info(request.clone()).await } else { self.search(request.clone()).await };
+        let SearchResult { outcome, memory } = found?;
         self.prepare_to_handle(outcome.bytes()).await;
 
         if let Some(options) = request.cursor() {
@@ -91,6 +95,16 @@ impl Session {
         let limit = self.bound_reply(permit.entry);
         outcome.write(&mut self.out);
         self.end_bound(limit)
+    }
+
+    /// Runs FT.INFO. Libraries rely on its count of documents right after FT.CREATE, so it waits briefly for a complete index.
+    /// After that, it reports the progress instead.
+    async fn index_info(&mut self, request: Arc<Request>) -> Result<SearchResult, CmdError> {
+        let waiting = self.parse_request(&[b"FT.INFO", request.index(), b"TIMEOUT", INFO_WAIT_MS])?;
+        match self.search(waiting).await {
+            Err(error) if error != request.unknown_index() => self.search(request).await,
+            result => result,
+        }
     }
 
     fn parse_request(&self, arguments: &[&[u8]]) -> Result<Arc<Request>, CmdError> {

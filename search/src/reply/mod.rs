@@ -61,7 +61,7 @@ impl Request {
         let content = match &self.kind {
             Kind::Search(search) => Content::Rows(merge_search(search, Gathered::of(answers, budget)?)),
             Kind::Aggregate(steps) => Content::Rows(merge_aggregation(steps, Gathered::of(answers, budget)?, budget)?),
-            Kind::Info => {
+            Kind::Info { .. } => {
                 let definition = answers.first().and_then(|answer| Definition::decode(&answer.definition));
                 let mut status = IndexStatus::default();
                 answers.iter().for_each(|answer| status.add(&answer.status));

@@ -28,7 +28,10 @@ pub struct Request {
 pub(crate) enum Kind {
     Search(Search),
     Aggregate(Aggregation),
-    Info,
+    /// With a timeout, FT.INFO waits for a complete index like a query. Only a session can add one.
+    Info {
+        timeout_ms: Option<u64>,
+    },
     /// The tags of this field.
     TagValues(Vec<u8>),
     /// Some keys of the index, which FT.DROPINDEX deletes.
@@ -55,7 +58,10 @@ impl Request {
         let kind = match command.as_slice() {
             b"ft.search" => Kind::Search(Search::parse(&mut args)?),
             b"ft.aggregate" => Kind::Aggregate(Aggregation::parse(&mut args)?),
-            b"ft.info" => Kind::Info,
+            b"ft.info" => {
+                let timeout_ms = args.keyword("timeout").then(|| options::count(&mut args, "TIMEOUT")).transpose()?;
+                Kind::Info { timeout_ms: timeout_ms.map(|timeout_ms| timeout_ms as u64) }
+            }
             b"ft.tagvals" => Kind::TagValues(args.next()?.to_vec()),
             b"ft.dropindex" | b"ft._dropindexifx" => Kind::Keys,
             _ => return Err(CmdError::unknown_command(arguments)),
@@ -85,7 +91,8 @@ impl Request {
         let selection = match &self.kind {
             Kind::Search(search) => &search.selection,
             Kind::Aggregate(aggregation) => &aggregation.selection,
-            Kind::Info | Kind::TagValues(_) | Kind::Keys => return None,
+            Kind::Info { timeout_ms } => return *timeout_ms,
+            Kind::TagValues(_) | Kind::Keys => return None,
         };
         selection.timeout_ms
     }
@@ -99,13 +106,13 @@ impl Request {
     pub fn unknown_index(&self) -> CmdError {
         match self.kind {
             Kind::Search(_) | Kind::Aggregate(_) => CmdError::new(format!("{}: no such index", shown(self.index()))),
-            Kind::Info => CmdError::fixed("Unknown index name"),
+            Kind::Info { .. } => CmdError::fixed("Unknown index name"),
             Kind::TagValues(_) | Kind::Keys => CmdError::fixed("Unknown Index name"),
         }
     }
 
     /// Whether it has to wait for the end of a rescan.
     pub(crate) fn needs_complete_index(&self) -> bool {
-        !matches!(self.kind, Kind::Info)
+        !matches!(self.kind, Kind::Info { timeout_ms: None })
     }
 }

@@ -26,7 +26,9 @@ pub(crate) fn answer(index: &Index, view: &View, request: &Request, budget: &Bud
     let answer = match &request.kind {
         Kind::Search(search) => search::answer(index, view, search, budget)?,
         Kind::Aggregate(aggregation) => aggregate::answer(index, view, aggregation, budget)?,
-        Kind::Info => Answer { definition: index.encoded.to_vec(), status: index.status(buckets), ..Answer::default() },
+        Kind::Info { .. } => {
+            Answer { definition: index.encoded.to_vec(), status: index.status(buckets), ..Answer::default() }
+        }
         Kind::TagValues(field) => tag_values(index, field, budget)?,
         Kind::Keys => {
             let numbers = index.documents.live().iter().take(KEYS_PER_BATCH);
