@@ -22,6 +22,11 @@ class Product(HashModel, index=True):
 class Cover(EmbeddedJsonModel, index=True):
     color: str = Field(index=True)
 
+    # Even an embedded model connects, to check for the JSON commands.
+    class Meta:
+        embedded = True
+        database = redis
+
 
 class Book(JsonModel, index=True):
     color: str = Field(index=True)

@@ -72,7 +72,7 @@ def insist(function, *args, **options):
         except Exception as error:
             if not is_from_failover(error):
                 raise
-            print(repr(error), file=sys.stderr, flush=True)
+            print(f"{type(error).__name__}: {error}", file=sys.stderr, flush=True)
             time.sleep(0.05)
 
 
