@@ -67,7 +67,10 @@ fn after_deletions(error: CmdError) -> CmdError {
         return error;
     }
 
-    let (code, reason) = error.text().split_once(' ').unwrap_or(("ERR", error.text()));
+    // The errors of RediSearch begin with no code.
+    let is_code = |word: &str| word.bytes().all(|byte| byte.is_ascii_uppercase());
+    let coded = error.text().split_once(' ').filter(|(code, _)| is_code(code));
+    let (code, reason) = coded.unwrap_or(("ERR", error.text()));
     CmdError::new(format!(
         "{code} Some documents were deleted, but the index still exists. Repeat the command. Its last step failed: {reason}"
     ))
