@@ -212,7 +212,8 @@ pub async fn local_reads_never_go_back_while_a_snapshot_comes(s: Stage) -> Scena
     for _ in 0..3 {
         let installed = s.count_events(behind, "installed a snapshot");
         let log = |number| Ok::<_, String>(s.machine(number)?.wal.lock().as_ref().map(|wal| wal.group(1)));
-        let had = log(behind)?.and_then(|log| log.last_index()).unwrap_or(0);
+        // Its own log can be empty right after a snapshot, so the leader's log bounds what it has.
+        let had = log(leader)?.and_then(|log| log.last_index()).unwrap_or(0);
         s.kill(behind)?;
         let mut writes = 0;
         // Until the entries that it lacks are purged from the log.
