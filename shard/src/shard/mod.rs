@@ -39,7 +39,7 @@ use quorate_raft::{
     Applying, Dependent, Group, GroupClock, GroupId, LoadProgress, Node, NodeError, ReplicaId, Spawner, Start,
     StateMachine,
 };
-use quorate_search::{IndexStatus, Memory};
+use quorate_search::IndexStatus;
 use quorate_storage::changes::Store;
 use quorate_storage::disk::Disk;
 
@@ -186,11 +186,6 @@ impl Shard {
     /// The figures of this replica's search indexes, in the order of their names. It never waits for the indexer.
     pub fn index_status(&self) -> Vec<IndexStatus> {
         self.executor.indexer().status()
-    }
-
-    /// The memory of this replica's search indexes. It never waits for the indexer.
-    pub fn index_memory(&self) -> Memory {
-        self.executor.indexer().memory()
     }
 
     /// Whether a search index of this replica is incomplete.

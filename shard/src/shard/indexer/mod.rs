@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use quorate_common::metrics::IndexShortage;
 use quorate_keyspace::View;
 use quorate_raft::Signal;
-use quorate_search::{IndexStatus, Indexes, Memory};
+use quorate_search::{IndexStatus, Indexes};
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 use tokio::sync::{OwnedRwLockReadGuard, RwLock, oneshot};
@@ -40,13 +40,6 @@ pub(super) struct IndexedView {
     pub(super) view: View,
 }
 
-/// The figures of the indexes after their last change.
-#[derive(Default)]
-struct Figures {
-    indexes: Vec<IndexStatus>,
-    memory: Memory,
-}
-
 /// See the module's documentation.
 pub(crate) struct Indexer {
     engine: Arc<Engine>,
@@ -60,7 +53,8 @@ pub(crate) struct Indexer {
     /// When the running step began to index single keys, in milliseconds since `created`. [`NO_STEP`] at other times.
     step_began_ms: AtomicU64,
     created: Instant,
-    figures: Mutex<Figures>,
+    /// The figures of the indexes after their last change.
+    figures: Mutex<Vec<IndexStatus>>,
     /// Signals new figures, and the end of a step.
     progress: Signal,
     /// Whether any index has a rescan, and the signal for a change of that.
@@ -132,7 +126,7 @@ impl Indexer {
     /// How much of an index is complete, from 0 to 1. `None` unless it has a rescan.
     pub(super) fn rescan_progress(&self, name: &[u8]) -> Option<f64> {
         let figures = self.figures.lock();
-        let status = figures.indexes.iter().find(|status| status.name == name)?;
+        let status = figures.iter().find(|status| status.name == name)?;
         (status.pending_buckets > 0).then(|| status.progress())
     }
 
@@ -173,22 +167,17 @@ impl Indexer {
     /// The figures of each index, in the order of their names.
     pub(crate) fn status(&self) -> Vec<IndexStatus> {
         let lag_ms = self.lag_ms();
-        let mut indexes = self.figures.lock().indexes.clone();
+        let mut indexes = self.figures.lock().clone();
         for status in &mut indexes {
             status.lag_ms = lag_ms;
         }
         indexes
     }
 
-    /// The memory of all indexes.
-    pub(crate) fn memory(&self) -> Memory {
-        self.figures.lock().memory
-    }
-
     /// Records the figures of the indexes. Call it under the exclusive lock, after each change.
     fn publish(&self, indexes: &Indexes) {
-        let figures = Figures { indexes: indexes.status(), memory: indexes.memory() };
-        self.account.note(figures.memory);
+        let figures = indexes.status();
+        self.account.note(indexes.memory());
         *self.figures.lock() = figures;
 
         if self.is_rescanning.swap(indexes.needs_rescan(), SeqCst) != indexes.needs_rescan() {
