@@ -126,7 +126,8 @@ pub(crate) fn pause_trouble(tenant: &TenantView) -> Option<String> {
 pub(crate) fn limit_trouble(tenant: &TenantView) -> Option<String> {
     let limit = tenant.index_memory.filter(|limit| tenant.index_bytes > limit / 100 * NEAR_PERCENT)?;
     let state = if tenant.index_bytes > limit { "over" } else { "near" };
-    let (used, limit) = (format_size(tenant.index_bytes), format_size(limit));
+    let used = format_size(tenant.index_bytes);
+    let limit = format_size(limit);
     Some(format!("its indexes are {state} their limit on a member ({used} of {limit}), and it cannot evict"))
 }
 

@@ -36,7 +36,7 @@ pub(super) fn indexes_text(tenants: &[TenantView]) -> String {
         return String::new();
     }
 
-    // Those that need attention come first, so that they are shown.
+    // Incomplete indexes and indexes with failed documents come first, so that the table includes them.
     indexes.sort_by_key(|(_, index)| (index.progress >= 1.0, index.failed_documents == 0));
     let (shown, others) = indexes.split_at(indexes.len().min(SHOWN));
     let rows: Vec<_> = shown.iter().map(|(tenant, index)| row(tenant, index)).collect();

@@ -24,7 +24,7 @@ pub struct CursorOptions {
 }
 
 impl CursorOptions {
-    /// Those of Redis. No cursor can stay longer.
+    /// The defaults of Redis. The default idle time is also the maximum.
     const DEFAULT: Self = Self { count: 1000, max_idle_ms: 300_000 };
 
     fn parse(args: &mut Args<'_>) -> Result<Self, CmdError> {

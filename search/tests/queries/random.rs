@@ -26,8 +26,10 @@ fn word(random: &mut StdRng) -> &'static str {
 }
 
 fn term(random: &mut StdRng) -> (String, Condition) {
-    let (one, other) = (word(random), word(random));
-    let (low, high) = (random.random_range(-5..5), random.random_range(-3..8));
+    let one = word(random);
+    let other = word(random);
+    let low = random.random_range(-5..5);
+    let high = random.random_range(-3..8);
     let any_word = |accepts: Box<dyn Fn(&str) -> bool>| -> Condition {
         Box::new(move |it| it.text.iter().any(|own| accepts(own)))
     };
@@ -65,7 +67,8 @@ fn query(random: &mut StdRng, depth: usize) -> (String, Condition) {
 }
 
 fn store(replica: &mut Replica, source: &str, key: &str, document: &Document) {
-    let (text, tag) = (document.text.join(" "), document.tag);
+    let text = document.text.join(" ");
+    let tag = document.tag;
     let command = if source == "HASH" {
         let number = document.number.map_or(String::new(), |number| format!("number {number}"));
         format!("HSET {key} text '{text}' tag {tag} {number}")

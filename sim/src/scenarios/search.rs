@@ -89,7 +89,7 @@ pub async fn queries_stay_linearizable_under_random_faults(s: Stage) -> Scenario
 
 /// The vectors are points on a line, and none is removed. Each then links to its two neighbours, so that even the graph is exact.
 pub async fn queries_find_vectors_that_the_graph_lacks(s: Stage) -> ScenarioResult {
-    // Linking takes long with so many candidates.
+    // The huge EF_CONSTRUCTION makes the indexer link only one vector in each slice of its work.
     const LINE: &str = "line SCHEMA point VECTOR HNSW 12 TYPE UINT8 DIM 1 DISTANCE_METRIC L2 M 2 EF_RUNTIME 1 \
         EF_CONSTRUCTION 1000000";
     let mut client = s.connection(s.leader().await?).await?;

@@ -242,7 +242,8 @@ fn search(stage: &mut Stage) {
     for megabyte in 0..stage.megabytes {
         for n in 0..100 {
             // The shorter value leaves room for the index.
-            let (key, title) = (format!("key{megabyte}:{n}"), format!("volume{megabyte} page{n}"));
+            let key = format!("key{megabyte}:{n}");
+            let title = format!("volume{megabyte} page{n}");
             conn.send(&["DEL", &key]).unwrap();
             conn.send(&["HSET", &key, "title", &title, "body", &VALUE[..8000]]).unwrap();
         }

@@ -122,7 +122,8 @@ fn a_rescan_pauses_far_beyond_the_limit_and_continues_once_that_is_raised() {
 fn operators_see_each_index_and_viewers_see_no_key() {
     let options = ClusterOptions::new(BINARY).members(2).admin_token("secret").args("--viewer-token look");
     let cluster = Cluster::start(options);
-    let (leader, follower) = (&cluster.members[cluster.leader()], &cluster.members[cluster.follower()]);
+    let leader = &cluster.members[cluster.leader()];
+    let follower = &cluster.members[cluster.follower()];
     let mut conn = leader.conn();
     // The feature level rises shortly after the start.
     eventually(&mut conn, &CREATE.replace("books", "b\x1bks"), "OK");
@@ -153,7 +154,8 @@ fn operators_see_each_index_and_viewers_see_no_key() {
 #[test]
 fn leadership_avoids_a_member_until_its_index_is_complete() {
     let mut cluster = Cluster::start(ClusterOptions::new(BINARY).members(3).args("--appendfsync no"));
-    let (leader, slow) = (cluster.leader(), cluster.follower());
+    let leader = cluster.leader();
+    let slow = cluster.follower();
     let other = 3 - leader - slow;
     wait_for_level(&cluster.members[leader]);
     let (mut conn, mut slow_conn) = (cluster.members[leader].conn(), cluster.members[slow].conn());

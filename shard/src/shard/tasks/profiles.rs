@@ -47,7 +47,8 @@ pub(super) async fn exchange(roster: Arc<Roster>, executor: Arc<Executor>) {
     node.serve(group.service(SERVICE), Arc::new(Receiver(roster.clone(), group.clone())));
     let mut confirmed = BTreeMap::new();
     loop {
-        let (roster_changed, rescans_changed) = (roster.next_change(group), executor.indexer().rescans_changed.next());
+        let roster_changed = roster.next_change(group);
+        let rescans_changed = executor.indexer().rescans_changed.next();
         let changed = async {
             tokio::select! {
                 biased;
