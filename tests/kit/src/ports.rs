@@ -5,8 +5,10 @@
 //! reserves each block. The system releases the lock however the process ends.
 
 use std::fs::{File, OpenOptions};
-use std::net::TcpListener;
+use std::net::SocketAddr;
 use std::path::PathBuf;
+
+use socket2::{Domain, Socket, Type};
 
 const FIRST_PORT: u16 = 20_000;
 /// Ports per block.
@@ -119,12 +121,36 @@ fn lock_folder() -> PathBuf {
 }
 
 fn is_free(port: u16) -> bool {
-    TcpListener::bind(("127.0.0.1", port)).is_ok()
+    probe(port).is_ok()
+}
+
+/// Binds a port as a server would, but does not listen.
+///
+/// A process that another thread is starting holds a copy of each socket until its program is loaded, which can take a second
+/// on a busy disk. A copy that listened would keep the test's own server from the port.
+fn probe(port: u16) -> std::io::Result<Socket> {
+    let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
+    socket.set_reuse_address(true)?;
+    socket.bind(&SocketAddr::from(([127, 0, 0, 1], port)).into())?;
+    Ok(socket)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::net::TcpListener;
+
     use super::*;
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn a_probe_finds_a_server_and_blocks_none() {
+        let mut block = PortBlock::take();
+        let port = block.next_port();
+
+        let _lingering_probe = probe(port).unwrap();
+        let _server = TcpListener::bind(("127.0.0.1", port)).unwrap();
+        assert!(!is_free(port));
+    }
 
     #[test]
     fn two_holders_never_share_a_port() {
