@@ -70,6 +70,18 @@ impl Marks {
         (self.limit - data) / SHARE_PARTS
     }
 
+    /// A share, or the part of it that fits before the memory is exhausted.
+    fn remaining_share(self, resident_bytes: u64) -> u64 {
+        self.share().min(self.exhausted().saturating_sub(resident_bytes))
+    }
+
+    /// The bytes that requests may allocate. They get a share of the reserve, so that a full member still accepts deletions. They
+    /// never exhaust the memory, because the member would then close their connections.
+    pub(super) fn room_for_requests(self, resident_bytes: u64) -> u64 {
+        let free = self.critical().saturating_sub(resident_bytes);
+        free.max(self.remaining_share(resident_bytes))
+    }
+
     /// The memory for the results of a new entry, while `earlier_entries` are in flight and have not used theirs.
     pub(super) fn entry_budget(self, resident_bytes: u64, earlier_entries: u32) -> u64 {
         // Each entry gets half of what the earlier ones leave, so their sum stays below the free memory.
@@ -78,8 +90,7 @@ impl Marks {
 
         // Halving alone would leave nothing for results of a moderate size, under pressure or with many busy shards. So the entries
         // also divide a pool. It has at least a share, for as long as the first half of the reserve has room for that.
-        let share = self.share().min(self.exhausted().saturating_sub(resident_bytes));
-        let pool = share.max(free / POOL_PARTS);
+        let pool = self.remaining_share(resident_bytes).max(free / POOL_PARTS);
         let of_pool = pool / (u64::from(earlier_entries) + 1);
 
         of_free.max(of_pool)
@@ -113,6 +124,17 @@ mod tests {
             assert!(fitting_maxmemory(marks.limit) >= maxmemory);
             assert!([maxmemory + overhead, marks.high_allocation(), marks.high(), marks.exhausted()].is_sorted());
         }
+    }
+
+    #[test]
+    fn requests_use_the_reserve_without_exhausting_it() {
+        let marks = Marks { limit: 230 << 20, maxmemory: 64 << 20 };
+
+        for resident in (0..=marks.exhausted()).step_by(1 << 20) {
+            assert!(resident + marks.room_for_requests(resident) <= marks.exhausted(), "at {resident} bytes");
+        }
+        assert_eq!(marks.room_for_requests(marks.critical()), marks.share());
+        assert_eq!(marks.room_for_requests(marks.limit), 0);
     }
 
     #[test]

@@ -60,9 +60,9 @@ impl Headroom {
         LargeRequest { headroom: self.clone(), claim: 0, round: 0 }
     }
 
-    /// The bytes that requests may allocate. They get a share of the reserve, so that a full member still accepts deletions.
+    /// The bytes that requests may allocate now.
     fn room_for_requests(&self) -> u64 {
-        if self.is_exhausted() { 0 } else { self.free_bytes().max(self.share() as u64) }
+        self.marks().map_or(u64::MAX, |marks| marks.room_for_requests(self.resident_bytes()))
     }
 
     /// Waits for the work that could make room for a request, and returns whether these bytes fit then.
@@ -82,6 +82,21 @@ impl Headroom {
         // One relief can lead to another: defragmenting only begins when a checkpoint has dropped its view.
         self.until_relieved(|_| !fits()).await;
         fits()
+    }
+
+    /// Waits until the earlier requests let the next one begin. Returns false if their clients seem to have stalled.
+    async fn await_turn(&self, may_begin: impl Fn() -> bool) -> bool {
+        let one_turn = || timeout(LONGEST_TURN, self.requests.ended.until(&may_begin));
+        if one_turn().await.is_ok() {
+            return true;
+        }
+        if !self.has_waiters() {
+            return false;
+        }
+
+        // The earlier requests may be waiting for a relief, and not for their clients. More requests would only pile up behind them.
+        self.until_relieved(|_| !may_begin()).await;
+        one_turn().await.is_ok()
     }
 }
 
@@ -109,7 +124,7 @@ impl LargeRequest {
         }
 
         let _first = requests.queue.lock().await;
-        if timeout(LONGEST_TURN, requests.ended.until(|| is_alone() || fits_beside_others())).await.is_err() {
+        if !headroom.await_turn(|| is_alone() || fits_beside_others()).await {
             let mut claims = requests.claims.lock();
             *claims = Claims { round: claims.round + 1, bytes: 0 };
         }
@@ -142,5 +157,34 @@ impl Drop for LargeRequest {
     fn drop(&mut self) {
         self.release();
         self.headroom.requests.ended.notify();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use super::*;
+
+    const MB: u64 = 1 << 20;
+
+    #[tokio::test]
+    async fn a_claim_lapses_only_after_the_relief_for_which_entries_wait() {
+        let headroom = Arc::<Headroom>::default();
+        headroom.configure(230 * MB, 64 * MB);
+        headroom.note_resident(190 * MB);
+
+        let mut first = headroom.begin_request();
+        assert!(first.admit(12 * MB).await);
+        let checkpoint = headroom.begin_view_relief();
+        let waiting_entry = headroom.count_as_waiter();
+
+        let mut second = headroom.begin_request();
+        let mut admission = pin!(second.admit(12 * MB));
+        assert!(timeout(3 * LONGEST_TURN, admission.as_mut()).await.is_err());
+
+        // The first request still does not end, so its client has stalled.
+        drop((checkpoint, waiting_entry));
+        assert!(admission.await);
     }
 }
