@@ -8,6 +8,7 @@ use crate::BINARY;
 use quorate_testkit::cli::try_run;
 use quorate_testkit::damage::limit;
 use quorate_testkit::figures::{metric, value_in};
+use quorate_testkit::flash::UNLOAD_ALL;
 use quorate_testkit::tenants::reshard;
 use quorate_testkit::{Cluster, ClusterOptions, Conn, Member, TIMEOUT, Value, http, wait_until};
 use serde_json::json;
@@ -349,8 +350,9 @@ fn pause_with_reserve(member: &mut Member) {
 
 #[test]
 fn a_member_that_flash_has_filled_starts_deletes_and_frees_the_space() {
-    let args = "--segment-bytes 2mb --keep-log-bytes 1mb --flash-ram 32mb --flash-max-bytes 1gb";
-    let Some((mut cluster, disks)) = on_small_disks(1, args) else { return };
+    // Values of this size that stay in memory would be in the checkpoints, and not in blocks.
+    let args = format!("--segment-bytes 2mb --keep-log-bytes 1mb --flash-ram 32mb --flash-max-bytes 1gb {UNLOAD_ALL}");
+    let Some((mut cluster, disks)) = on_small_disks(1, &args) else { return };
     let member = &mut cluster.members[0];
     reshard(member, "default 2");
     let mut conn = member.conn();

@@ -81,7 +81,7 @@ fn write(conn: &mut Conn, prefix: &str, megabytes: Range<u64>) {
     megabytes.for_each(|n| try_write(conn, &format!("{prefix}{n}")).unwrap());
 }
 
-/// Fills the cache, and returns the number of keys that fit.
+/// Fills the cache, and returns the number of keys that fit while the member is busy.
 fn fill_cache(member: &Member, prefix: &str) -> u64 {
     let mut conn = member.conn();
     write(&mut conn, prefix, 0..OVERFULL);
@@ -90,7 +90,10 @@ fn fill_cache(member: &Member, prefix: &str) -> u64 {
     // Eviction follows the writes, and may be some hundred keys behind.
     let limit = figure(&mut conn, "maxmemory");
     wait_until("eviction has caught up", || (figure(&mut conn, "used_memory") <= limit).then_some(()));
-    keys(&mut conn)
+
+    // The overhead has room for an open checkpoint store. An idle member lends that to the cache, and a busy one takes it back.
+    let lent_bytes = figure(&mut conn, "mem_account_data").saturating_sub(limit);
+    keys(&mut conn) - lent_bytes / VALUE.len() as u64
 }
 
 /// A script that writes a value of 1 MB this many times.

@@ -166,7 +166,7 @@ fn strict_pipelines_of_many_members_keep_their_order_without_locks() {
     let reversed = String::from_iter((0..12).rev().map(|n| format!(" 0:{n}")));
 
     let mut round = 0;
-    wait_until("pools run the pipelines", || {
+    let mut run_round = || {
         round += 1;
         for (at, conn) in conns.iter_mut().enumerate() {
             conn.send_bytes(&Vec::from_iter((0..12).flat_map(|n| encode(&["INCR", &format!("{at}:{n}")])))).unwrap();
@@ -178,8 +178,13 @@ fn strict_pipelines_of_many_members_keep_their_order_without_locks() {
         for conn in &mut conns {
             (0..12).for_each(|_| assert_eq!(conn.read().unwrap(), Value::Int(round)));
         }
-        (pooled_commands(&mut observer) > 2000).then_some(())
-    });
+        pooled_commands(&mut observer)
+    };
+
+    // In a slow round, the verdict of contention expires, and few commands are pooled. So each step has a deadline of its own.
+    for goal in (400..=2000).step_by(400) {
+        wait_until("pools run the pipelines", || (run_round() > goal).then_some(()));
+    }
 }
 
 #[test]
