@@ -28,6 +28,7 @@ const NEAR_PERCENT: u64 = 90;
 struct Part {
     /// The memory of all its indexes on the member.
     bytes: u64,
+    can_evict: bool,
     indexes: Vec<IndexView>,
 }
 
@@ -83,7 +84,11 @@ fn part_of(tenant: &OpenTenant) -> Option<Part> {
         }
     };
     let indexes: Vec<IndexView> = sums(replicas()).into_iter().map(view).collect();
-    (!indexes.is_empty()).then(|| Part { bytes: tenant.metrics.index_bytes(), indexes })
+    (!indexes.is_empty()).then(|| Part {
+        bytes: tenant.metrics.index_bytes(),
+        can_evict: tenant.metrics.can_evict_documents(),
+        indexes,
+    })
 }
 
 /// This member's part of the figures of each tenant with an index, by name. Only a shard's leader counts its documents.
@@ -95,7 +100,11 @@ pub(crate) fn report(tenants: &[OpenTenant]) -> Value {
 pub(crate) fn add_report(tenants: &mut [TenantView], report: &Value) {
     for tenant in tenants {
         let Ok(part) = Part::deserialize(&report[tenant.name.as_str()]) else { continue };
-        tenant.index_bytes = tenant.index_bytes.max(part.bytes);
+        let is_first = tenant.indexes.is_empty();
+        if is_first || part.bytes > tenant.index_bytes {
+            tenant.index_bytes = part.bytes;
+            tenant.index_can_evict = part.can_evict;
+        }
 
         for index in part.indexes {
             match tenant.indexes.binary_search_by(|known| known.name.cmp(&index.name)) {
@@ -122,13 +131,17 @@ pub(crate) fn pause_trouble(tenant: &TenantView) -> Option<String> {
     Some(format!("a member has paused building the index {name}, because {why}"))
 }
 
-/// The trouble of a tenant that cannot evict, if its indexes are near their limit.
+/// The trouble of a tenant that cannot evict documents, if its indexes are near their limit.
 pub(crate) fn limit_trouble(tenant: &TenantView) -> Option<String> {
+    if tenant.index_can_evict {
+        return None;
+    }
+
     let limit = tenant.index_memory.filter(|limit| tenant.index_bytes > limit / 100 * NEAR_PERCENT)?;
     let state = if tenant.index_bytes > limit { "over" } else { "near" };
     let used = format_size(tenant.index_bytes);
     let limit = format_size(limit);
-    Some(format!("its indexes are {state} their limit on a member ({used} of {limit}), and it cannot evict"))
+    Some(format!("its indexes are {state} their limit on a member ({used} of {limit}), and it cannot evict documents"))
 }
 
 /// Tenants without an index on this member get no series.
@@ -139,8 +152,11 @@ pub(crate) fn metrics(page: &mut Page, tenants: &[OpenTenant]) {
     let label = |tenant: &OpenTenant| ("tenant", tenant.name().to_owned());
 
     type OfTenant = fn(&OpenTenant) -> u64;
-    let of_tenants: [(&str, &str, OfTenant); 3] = [
+    let of_tenants: [(&str, &str, OfTenant); 4] = [
         ("bytes", "Memory of all search indexes of a tenant on this member.", |tenant| tenant.metrics.index_bytes()),
+        ("can_evict", "1 if a tenant's policy lets it evict some documents of its indexes on this member.", |tenant| {
+            tenant.metrics.can_evict_documents().into()
+        }),
         ("limit_bytes", "The limit of the memory of a tenant's indexes; 0: none.", |tenant| {
             tenant.metrics.index_limit()
         }),

@@ -125,9 +125,7 @@ impl AdminService {
             if let Some(message) = crate::indexes::pause_trouble(tenant) {
                 add(None, "index_paused", message);
             }
-            if let Some(message) = crate::indexes::limit_trouble(tenant)
-                && open.get(&tenant.group).is_some_and(|open| !open.can_evict())
-            {
+            if let Some(message) = crate::indexes::limit_trouble(tenant) {
                 add(None, "index_memory", message);
             }
             if let Some(message) = self.failing_link(name) {

@@ -24,6 +24,7 @@ mod report;
 mod restart;
 mod rounds;
 mod scaling;
+mod search;
 mod sentinel;
 mod shards;
 mod sides;
@@ -113,6 +114,9 @@ fn main() -> anyhow::Result<()> {
     }
     if options.only.iter().any(|part| part == "change-log") {
         report.tenants += &change_log::measure(&options)?;
+    }
+    if options.only.iter().any(|part| part == "search") {
+        report.tenants += &search::measure(&options)?;
     }
     if options.only.iter().any(|part| part == "site-types") {
         report.tenants += &site_types::measure(&options)?;

@@ -93,7 +93,7 @@ pub struct Options {
     pub kvrocks: PathBuf,
     /// Run only these parts: load, memory, restart, checkpoint, slow, eviction, kill, handover; only if listed: change-log, soak, tenants,
     /// neighbours (a part of tenants), placement, shards, sharded-apps (the part of shards that compares four with one), sites,
-    /// scaling, cores, site-types, flash, flash-peak, backups
+    /// scaling, cores, site-types, flash, flash-peak, backups, search
     #[arg(long, value_delimiter = ',')]
     pub only: Vec<String>,
     /// Run only the workload with this name, or the memory contents and rows of neighbours, scaling, cores or flash-peak whose name contains it; repeatable

@@ -242,6 +242,7 @@ fn view(member: &Member, id: GroupId, tenant: TenantRecord) -> TenantView {
         flash: None,
         index_memory: tenant.index_limit(),
         index_bytes: whole.map_or(0, |whole| whole.metrics.index_bytes()),
+        index_can_evict: false,
         indexes: Vec::new(),
         maxmemory_policy: open.and_then(|open| open.settings.get("maxmemory-policy")).unwrap_or_default(),
         port: Some(tenant.port).filter(|port| *port != 0),

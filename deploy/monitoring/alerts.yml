@@ -185,6 +185,19 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The tenant {{ $labels.tenant }} uses {{ $value | humanizePercentage }} of its local memory on {{ $labels.instance }}"
+      - alert: QuorateIndexesNearLimit
+        expr: max by (group, tenant) (
+          quorate_tenant_index_bytes / (quorate_tenant_index_limit_bytes > 0) and quorate_tenant_index_can_evict == 0) > 0.9
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The search indexes of the tenant {{ $labels.tenant }} take {{ $value | humanizePercentage }} of their limit"
+      - alert: QuorateIndexBehind
+        expr: quorate_tenant_index_paused == 1 or max without (index) (quorate_index_lag_seconds) > 5
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "A search index of the tenant {{ $labels.tenant }} does not keep up on {{ $labels.instance }}"
       - alert: QuorateFlashRamTooSmall
         expr: max by (group, tenant) (quorate_tenant_flash_index_bytes / (quorate_tenant_flash_budget_bytes > 0)) > 0.75
         for: 5m

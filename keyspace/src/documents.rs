@@ -47,6 +47,11 @@ impl<'a> Document<'a> {
         self.item.revision()
     }
 
+    /// Whether the key itself has a TTL.
+    pub fn has_ttl(&self) -> bool {
+        self.item.expire_at().is_some()
+    }
+
     /// When the key or the next of its fields expires, in milliseconds since 1970.
     pub fn next_expiry_ms(&self) -> Option<u64> {
         let next = match self.item.due_at() {

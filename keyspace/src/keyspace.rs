@@ -43,7 +43,7 @@ use bytes::BytesMut;
 
 pub use self::apply::{Applied, ApplyOptions};
 pub use self::defrag::DefragCursor;
-pub use self::eviction::{EvictionSample, Evictor};
+pub use self::eviction::{EvictionSample, Evictor, Excess};
 pub use self::flash::sweep::{FlashUsage, MIN_FLASH_BUDGET, SweepBatch, SweepGoal, SweepPlan, Sweeper};
 pub use self::index_changes::IndexChanges;
 pub use self::shards::claims::Claim;

@@ -81,7 +81,7 @@ pub use entry::{
     encode_waiting_call_unit,
 };
 pub use keyspace::{
-    Applied, ApplyOptions, Claim, DefragCursor, Departures, EvictionSample, Evictor, FlashUsage, IndexChanges,
+    Applied, ApplyOptions, Claim, DefragCursor, Departures, EvictionSample, Evictor, Excess, FlashUsage, IndexChanges,
     Keyspace, MIN_FLASH_BUDGET, Parcel, SweepBatch, SweepGoal, SweepPlan, Sweeper,
 };
 pub use portable::Portable;

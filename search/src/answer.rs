@@ -185,24 +185,30 @@ fn put_value(out: &mut Vec<u8>, value: &Value) {
             out.put_u8(TEXT);
             put_bytes(out, text);
         }
-        // In a shard, only `split` makes lists, and their elements are strings.
         Value::List(elements) => {
             out.put_u8(LIST);
             out.put_u32_le(elements.len() as u32);
-            elements.iter().for_each(|element| put_bytes(out, &element.to_text()));
+            elements.iter().for_each(|element| put_value(out, element));
         }
     }
 }
 
 fn get_value(rest: &mut &[u8]) -> Option<Value> {
-    Some(match rest.try_get_u8().ok()? {
-        NULL => Value::Null,
-        NUMBER => Value::Number(rest.try_get_f64_le().ok()?),
-        TEXT => Value::Text(get_bytes(rest)?),
-        LIST => {
-            let count = rest.try_get_u32_le().ok()?;
-            Value::List((0..count).map(|_| get_bytes(rest).map(Value::Text)).collect::<Option<_>>()?)
-        }
-        _ => return None,
-    })
+    if rest.first() != Some(&LIST) {
+        return get_scalar(rest);
+    }
+
+    rest.advance(1);
+    let count = rest.try_get_u32_le().ok()?;
+    (0..count).map(|_| get_scalar(rest)).collect::<Option<_>>().map(Value::List)
+}
+
+/// A value that is no list. The lists that a shard makes have no other elements.
+fn get_scalar(rest: &mut &[u8]) -> Option<Value> {
+    match rest.try_get_u8().ok()? {
+        NULL => Some(Value::Null),
+        NUMBER => rest.try_get_f64_le().ok().map(Value::Number),
+        TEXT => get_bytes(rest).map(Value::Text),
+        _ => None,
+    }
 }

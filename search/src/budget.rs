@@ -6,6 +6,8 @@ use quorate_keyspace::CmdError;
 
 /// A query asks after this much work. One unit is a look at one document or term, or takes about as long.
 const CHECK_EVERY: usize = 4096;
+/// Reading or copying this many bytes is one unit of work.
+const BYTES_PER_UNIT: usize = 64;
 /// It reserves memory in pieces of at least this size.
 const RESERVE_EVERY: usize = 32 << 10;
 
@@ -38,7 +40,7 @@ impl<'a> Budget<'a> {
     }
 
     /// A budget for work that limits itself.
-    pub(crate) fn unlimited() -> Budget<'static> {
+    pub fn unlimited() -> Budget<'static> {
         Budget::new(&Unlimited)
     }
 
@@ -54,6 +56,12 @@ impl<'a> Budget<'a> {
         self.limits.check()
     }
 
+    /// Counts the work of reading or copying a value of this size.
+    #[inline]
+    pub(crate) fn spend_on_bytes(&self, bytes: usize) -> Result<(), CmdError> {
+        self.spend(1 + bytes / BYTES_PER_UNIT)
+    }
+
     /// Counts memory that the query keeps. Filling it counts as work.
     pub(crate) fn reserve(&self, bytes: usize) -> Result<(), CmdError> {
         let unreserved = self.unreserved_bytes.get().saturating_add(bytes);
@@ -65,6 +73,26 @@ impl<'a> Budget<'a> {
         self.unreserved_bytes.set(0);
         self.limits.reserve(unreserved)?;
         self.limits.check()
+    }
+}
+
+/// Charges a query for the largest size that one buffer reaches. The buffer can shrink and grow again without a new charge.
+pub(crate) struct Peak<'a> {
+    budget: &'a Budget<'a>,
+    bytes: usize,
+}
+
+impl<'a> Peak<'a> {
+    pub(crate) fn new(budget: &'a Budget<'a>) -> Self {
+        Self { budget, bytes: 0 }
+    }
+
+    /// Records the buffer's present size.
+    #[inline]
+    pub(crate) fn note(&mut self, bytes: usize) -> Result<(), CmdError> {
+        let growth = bytes.saturating_sub(self.bytes);
+        self.bytes += growth;
+        self.budget.reserve(growth)
     }
 }
 

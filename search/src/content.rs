@@ -50,17 +50,23 @@ pub(crate) enum Values<'a> {
 /// A document that is being read.
 pub(crate) enum Content<'a> {
     Hash(&'a Document<'a>),
-    Json(quorate_json::Document<'a>),
+    /// With the size of its text.
+    Json(quorate_json::Document<'a>, usize),
 }
 
 /// Calls `read` with the content of a document.
 pub(crate) fn with_content<T>(document: &Document<'_>, read: impl FnOnce(&Content<'_>) -> T) -> T {
     let Some(text) = document.json() else { return read(&Content::Hash(document)) };
     let limit = Rules::Revised.work_limit(text.bytes());
-    read(&Content::Json(quorate_json::Document::with_rules(&text, limit, Rules::Revised)))
+    read(&Content::Json(quorate_json::Document::with_rules(&text, limit, Rules::Revised), text.bytes()))
 }
 
 impl<'a> Content<'a> {
+    /// The bytes that a selector may have to read. A field of a hash is found directly.
+    pub(crate) fn searched_bytes(&self) -> usize {
+        if let Self::Json(_, bytes) = self { *bytes } else { 0 }
+    }
+
     /// The values to index for a field of this kind.
     pub(crate) fn values(&self, selector: &Selector, kind: &FieldKind) -> Result<Values<'a>, Failure> {
         match (self, selector) {
@@ -68,7 +74,7 @@ impl<'a> Content<'a> {
                 Some(bytes) => hash_values(bytes, kind),
                 None => Ok(Values::Missing),
             },
-            (Self::Json(json), Selector::Path(path)) => {
+            (Self::Json(json, _), Selector::Path(path)) => {
                 let nodes = json.select(path).map_err(|_| TOO_COSTLY)?;
                 if nodes.is_empty() { Ok(Values::Missing) } else { json_values(json, &nodes, kind) }
             }
@@ -80,7 +86,7 @@ impl<'a> Content<'a> {
     pub(crate) fn value(&self, selector: &Selector) -> Option<Value> {
         match (self, selector) {
             (Self::Hash(hash), Selector::Field(name)) => hash.field(name).map(|bytes| Value::Text(bytes.to_vec())),
-            (Self::Json(json), Selector::Path(path)) => json_value(json, *json.select(path).ok()?.first()?),
+            (Self::Json(json, _), Selector::Path(path)) => json_value(json, *json.select(path).ok()?.first()?),
             _ => None,
         }
     }
@@ -89,7 +95,7 @@ impl<'a> Content<'a> {
     pub(crate) fn for_each_field<E>(&self, mut each: impl FnMut(&[u8], Vec<u8>) -> Result<(), E>) -> Result<(), E> {
         match self {
             Self::Hash(hash) => hash.fields().try_for_each(|(name, value)| each(name, value.to_vec())),
-            Self::Json(json) => json_text(json, Node::ROOT).map_or(Ok(()), |text| each(b"$", text)),
+            Self::Json(json, _) => json_text(json, Node::ROOT).map_or(Ok(()), |text| each(b"$", text)),
         }
     }
 }

@@ -4,14 +4,17 @@
 //! an index keep that true.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
+use quorate_keyspace::eviction::Policy;
 use quorate_keyspace::schema::Definition;
 use quorate_keyspace::{Buckets, CmdError, IndexChanges, View};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::answer::Answer;
 use crate::budget::Budget;
+use crate::index::documents::DocumentCount;
 use crate::index::field::FieldIndex;
 use crate::index::rescan::Rescan;
 use crate::index::status::{IndexStatus, Memory};
@@ -23,6 +26,8 @@ use crate::vector::VectorIndex;
 /// The number of keys that a rescan reads at once, and their work in about tenths of a microsecond.
 const PAGE_KEYS: usize = 64;
 const PAGE_WORK: usize = 64;
+/// The work of comparing a document with an index.
+const COMPARISON_WORK: usize = 2;
 /// The units of work in a millisecond: of a rescan, and of a graph.
 const RESCAN_WORK_PER_MS: usize = 10_000;
 const GRAPH_WORK_PER_MS: usize = 20_000;
@@ -33,9 +38,9 @@ const GRAPHS_HEADER: &[u8] = b"quorate graphs 1\n";
 /// How soon an index frees the memory of removed documents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Compaction {
-    /// Once they are a third of its documents.
+    /// Once they take about a third of its memory.
     Lazy,
-    /// Once they are a sixteenth. It costs more time, and is for a member that lacks memory.
+    /// Once they take about a sixteenth. It costs more time, and is for a member that lacks memory.
     Eager,
 }
 
@@ -52,7 +57,9 @@ pub struct Indexes {
 impl Indexes {
     /// Follows some changes. If the definitions have changed, it returns the prefixes of all indexes. The caller must then have the
     /// keyspace watch those, and apply its next changes, before it continues a rescan.
-    pub fn apply(&mut self, changes: &IndexChanges) -> Option<Vec<Vec<u8>>> {
+    ///
+    /// The indexes grow by about `room` bytes at most. Further documents are left to a rescan.
+    pub fn apply(&mut self, changes: &IndexChanges, mut room: u64) -> Option<Vec<Vec<u8>>> {
         let view = &changes.view;
         self.owned = view.layout().buckets;
         let has_new_definitions = changes.has_new_definitions || !self.is_defined;
@@ -66,10 +73,7 @@ impl Indexes {
             } else if changes.stale_buckets != 0 {
                 index.begin_rescan(changes.stale_buckets);
             }
-
-            let mut update = index.update(view);
-            changes.keys().for_each(|key| update.key(key));
-            update.expire();
+            index.follow(view, changes.keys(), &mut room);
         }
 
         let prefixes = || self.by_name.values().flat_map(|index| index.definition.prefixes.clone()).collect();
@@ -115,9 +119,10 @@ impl Indexes {
 
     /// Continues a rescan for about this long. `view` must be that of the last changes.
     pub fn rescan(&mut self, view: &View, duration_ms: usize) {
-        // The rescan with the least left to do comes first. After a restart all are alike, and share one look at each key.
+        // All pruning comes first, and then the rescan with the least left to do. After a restart all are alike, and share one look
+        // at each key.
         let rescans = self.by_name.values().filter_map(|index| index.rescan);
-        let Some(start) = rescans.min_by_key(|rescan| rescan.buckets.count_ones()) else { return };
+        let Some(start) = rescans.min_by_key(|rescan| (rescan.pass(), rescan.buckets.count_ones())) else { return };
         let is_sharing = |index: &&mut Index| index.rescan == Some(start);
 
         let mut updates: Vec<Update<'_>> =
@@ -152,13 +157,20 @@ impl Indexes {
 
     /// Whether a graph has nodes to link or to remove.
     pub fn has_graph_work(&self) -> bool {
-        self.vector_fields().any(|(_, _, vectors)| vectors.has_graph_work())
+        let has_work = |index: &Index| {
+            index.fields.iter().filter_map(FieldIndex::vectors).any(|vectors| is_graph_due(vectors, index.rescan))
+        };
+        self.by_name.values().any(has_work)
     }
 
     /// Works on the graphs for about this long.
     pub fn work_on_graphs(&mut self, duration_ms: usize) {
-        let mut busy: Vec<&mut VectorIndex> =
-            self.vector_fields_mut().filter(|vectors| vectors.has_graph_work()).collect();
+        let mut busy: Vec<&mut VectorIndex> = Vec::new();
+        for Index { fields, rescan, .. } in self.by_name.values_mut() {
+            let vector_fields = fields.iter_mut().filter_map(FieldIndex::vectors_mut);
+            busy.extend(vector_fields.filter(|vectors| is_graph_due(vectors, *rescan)));
+        }
+
         let share = (duration_ms * GRAPH_WORK_PER_MS).div_ceil(busy.len().max(1));
         busy.iter_mut().for_each(|vectors| vectors.work_on_graph(share));
     }
@@ -218,6 +230,35 @@ impl Indexes {
         self.by_name.values().map(Index::memory).fold(Memory::default(), add)
     }
 
+    /// The least number of distinct documents that the indexes hold. One document can be in several of them.
+    pub fn document_count(&self) -> DocumentCount {
+        let larger = |most: DocumentCount, index: DocumentCount| DocumentCount {
+            all: most.all.max(index.all),
+            with_ttl: most.with_ttl.max(index.with_ttl),
+        };
+        self.by_name.values().map(|index| index.documents.count()).fold(DocumentCount::default(), larger)
+    }
+
+    /// For each random number, the key of a document that the policy may evict. It returns none if there is no such document.
+    pub fn draw_documents(&self, policy: Policy, numbers: &[u64]) -> Vec<Arc<[u8]>> {
+        // The sets of all indexes form one sequence of documents. Each set comes with the position of its first one.
+        let mut sets = Vec::new();
+        let mut total = 0;
+        for Index { documents, .. } in self.by_name.values() {
+            for set in documents.evictable(policy).into_iter().filter(|set| !set.is_empty()) {
+                sets.push((total, set, documents));
+                total += set.len();
+            }
+        }
+
+        let draw = |number: &u64| {
+            let position = number.checked_rem(total)?;
+            let (start, set, documents) = sets[sets.partition_point(|(start, ..)| *start <= position) - 1];
+            Some(documents.entry(set.select((position - start) as u32)?).key.clone())
+        };
+        numbers.iter().filter_map(draw).collect()
+    }
+
     /// The figures of each index, in the order of their names.
     pub fn status(&self) -> Vec<IndexStatus> {
         self.by_name.values().map(|index| index.status(self.owned)).collect()
@@ -239,20 +280,34 @@ impl Indexes {
     }
 }
 
-/// Scans from `position` on until this much work is done, and returns the next position.
+/// During a rescan, a graph links no nodes, because a saved graph may have them. But it frees those that the rescan has removed.
+fn is_graph_due(vectors: &VectorIndex, rescan: Option<Rescan>) -> bool {
+    vectors.has_sweep_work() || rescan.is_none() && vectors.unlinked_count() > 0
+}
+
+/// Scans from `position` on until this much work is done or its pass ends, and returns the next position.
 fn scan(view: &View, mut position: Rescan, updates: &mut [Update<'_>], most_work: usize) -> Rescan {
     let mut work = 0;
-    while position.buckets != 0 && work < most_work {
-        let bucket = position.buckets.trailing_zeros() as u8;
+    let pass = position.pass();
+    while let Some(bucket) = position.bucket().filter(|_| position.pass() == pass && work < most_work) {
+        let mut indexing_work = 0;
+        let mut is_page_complete = true;
         let next = view.scan_documents(bucket, position.cursor, PAGE_KEYS, |document| {
-            work += updates.iter_mut().map(|update| 1 + update.found(&document)).sum::<usize>();
+            for update in updates.iter_mut() {
+                is_page_complete &= indexing_work < most_work;
+                if is_page_complete {
+                    indexing_work += update.found(&document, pass);
+                }
+            }
+            work += COMPARISON_WORK * updates.len();
         });
 
-        position = match next {
-            Some(cursor) => Rescan { cursor, ..position },
-            None => Rescan { buckets: position.buckets & !(1 << bucket), cursor: 0 },
-        };
-        work += PAGE_WORK;
+        // Large documents have used up the work. The next call reads this page again, and finds those unchanged.
+        if !is_page_complete {
+            break;
+        }
+        position.advance(next);
+        work += PAGE_WORK + indexing_work;
     }
     position
 }

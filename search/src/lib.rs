@@ -27,6 +27,7 @@ mod aggregate;
 mod answer;
 mod budget;
 mod content;
+mod growth;
 mod index;
 mod indexes;
 mod place;
@@ -42,8 +43,9 @@ mod words;
 
 pub use answer::Answer;
 pub use budget::{Budget, Limits};
+pub use index::documents::DocumentCount;
 pub use index::status::{IndexStatus, Memory};
 pub use indexes::{Compaction, Indexes};
-pub use reply::{Outcome, Rows};
+pub use reply::{KeyBatch, Outcome, Rows};
 pub use request::{CursorOptions, Request};
 pub use shard_query::KEYS_PER_BATCH;

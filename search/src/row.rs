@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 
 use quorate_keyspace::CmdError;
 
-use crate::budget::Budget;
+use crate::budget::{Budget, Peak};
 use crate::value::Value;
 
 /// The place of a document among the results. All replicas agree on it.
@@ -77,8 +77,18 @@ pub(crate) struct Row {
 }
 
 impl Row {
+    pub(crate) fn position_of(&self, name: &[u8]) -> Option<usize> {
+        self.fields.iter().position(|(own, _)| own == name)
+    }
+
+    /// The work of finding one of its fields, in the units of a budget.
+    pub(crate) fn lookup_work(&self) -> usize {
+        const FIELDS_PER_UNIT: usize = 8;
+        1 + self.fields.len() / FIELDS_PER_UNIT
+    }
+
     pub(crate) fn get(&self, name: &[u8]) -> Option<&Value> {
-        self.fields.iter().find(|(own, _)| own == name).map(|(_, value)| value)
+        self.position_of(name).map(|position| &self.fields[position].1)
     }
 
     /// The value of a field, which is null if the row lacks it.
@@ -112,7 +122,7 @@ pub(crate) struct Best<'a, T, F> {
     /// Each item with its size.
     items: Vec<(T, usize)>,
     bytes: usize,
-    reserved_bytes: usize,
+    peak: Peak<'a>,
     /// Whether the item at `count - 1` is the last of the best ones that the last pruning has seen.
     is_pruned: bool,
     budget: &'a Budget<'a>,
@@ -120,7 +130,7 @@ pub(crate) struct Best<'a, T, F> {
 
 impl<'a, T, F: Fn(&T, &T) -> Ordering> Best<'a, T, F> {
     pub(crate) fn new(count: usize, budget: &'a Budget<'a>, compare: F) -> Self {
-        Self { count, compare, items: Vec::new(), bytes: 0, reserved_bytes: 0, is_pruned: false, budget }
+        Self { count, compare, items: Vec::new(), bytes: 0, peak: Peak::new(budget), is_pruned: false, budget }
     }
 
     pub(crate) fn add(&mut self, item: T, bytes: usize) -> Result<(), CmdError> {
@@ -131,8 +141,7 @@ impl<'a, T, F: Fn(&T, &T) -> Ordering> Best<'a, T, F> {
         }
 
         self.bytes += bytes;
-        self.budget.reserve(self.bytes.saturating_sub(self.reserved_bytes))?;
-        self.reserved_bytes = self.reserved_bytes.max(self.bytes);
+        self.peak.note(self.bytes)?;
         self.items.push((item, bytes));
 
         if self.items.len() >= self.count.saturating_mul(2) {

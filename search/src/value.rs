@@ -3,7 +3,6 @@
 use std::borrow::Cow;
 use std::cmp::Ordering;
 
-use quorate_keyspace::CmdError;
 use quorate_keyspace::number::strtod;
 
 /// The number of significant digits with which Redis prints a fraction in a row.
@@ -21,11 +20,6 @@ pub(crate) enum Value {
 /// Parses a number in a document or in a query. It may be infinite.
 pub(crate) fn parse_number(text: &[u8]) -> Option<f64> {
     strtod(text).filter(|number| !number.is_nan() && !text.is_empty())
-}
-
-/// A part of a user's input, as an error shows it.
-pub(crate) fn shown(text: &[u8]) -> Cow<'_, str> {
-    CmdError::shown(&text[..text.len().min(100)])
 }
 
 /// Prints an integer exactly, and any other number like C's `%.12g`.

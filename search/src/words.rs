@@ -21,9 +21,10 @@ pub(crate) fn is_word_byte(byte: u8) -> bool {
 
 /// Text in lower case. Bytes that are no UTF-8 stay as they are.
 pub(crate) fn lower_case(text: &[u8]) -> Vec<u8> {
+    // Each character is converted alone, so that a prefix of a word stays its prefix. So a final sigma has to equal any other.
+    let lower = |character: char| if character == 'ς' { 'σ' } else { character }.to_lowercase();
     match std::str::from_utf8(text) {
-        // Each character is converted alone, so that a prefix of a word stays its prefix.
-        Ok(text) if !text.is_ascii() => text.chars().flat_map(char::to_lowercase).collect::<String>().into_bytes(),
+        Ok(text) if !text.is_ascii() => text.chars().flat_map(lower).collect::<String>().into_bytes(),
         _ => text.to_ascii_lowercase(),
     }
 }
@@ -89,7 +90,9 @@ impl Language {
     /// The stem of a word in a query.
     pub(crate) fn stem<'a>(&self, word: &'a [u8]) -> Cow<'a, [u8]> {
         let text = std::str::from_utf8(word).ok().filter(|_| word.len() <= MAX_STEMMED_BYTES);
-        match self.stemmer.as_ref().zip(text).map(|(stemmer, text)| stemmer.stem(text)) {
+        // A word at which a stemmer panics has no stem. Otherwise one document would stop all indexes, on every replica.
+        let stem_of = |(stemmer, text): (&Stemmer, &'a str)| std::panic::catch_unwind(|| stemmer.stem(text)).ok();
+        match self.stemmer.as_ref().zip(text).and_then(stem_of) {
             Some(Cow::Owned(stem)) => stem.into_bytes().into(),
             Some(Cow::Borrowed(stem)) => stem.as_bytes().into(),
             None => word.into(),
@@ -102,6 +105,7 @@ impl Language {
     }
 }
 
+/// Greek is left out, because its stemmer panics for ordinary words.
 fn algorithm_of(language: &str) -> Option<Algorithm> {
     Some(match language {
         "arabic" => Algorithm::Arabic,
@@ -111,7 +115,6 @@ fn algorithm_of(language: &str) -> Option<Algorithm> {
         "finnish" => Algorithm::Finnish,
         "french" => Algorithm::French,
         "german" => Algorithm::German,
-        "greek" => Algorithm::Greek,
         "hungarian" => Algorithm::Hungarian,
         "italian" => Algorithm::Italian,
         "norwegian" => Algorithm::Norwegian,
@@ -124,4 +127,16 @@ fn algorithm_of(language: &str) -> Option<Algorithm> {
         "turkish" => Algorithm::Turkish,
         _ => return None,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_word_at_which_the_stemmer_panics_is_its_own_stem() {
+        let language = Language { stopwords: BTreeSet::new(), stemmer: Some(Stemmer::create(Algorithm::Greek)) };
+        let word = "αντιθετε".as_bytes();
+        assert_eq!(language.stem(word), word);
+    }
 }

@@ -308,6 +308,23 @@ class Dashboard(Case):
         self.assertEqual(page.evaluate("document.documentElement.scrollWidth"), 390)
         self.assertEqual(self.errors, [])
 
+    def test_the_page_of_a_tenant_shows_its_indexes(self):
+        self.serve(self.hosts[0], "--bootstrap")
+        shop = self.create_tenant("shop", maxmemory=2**26)
+        shop.execute_command("FT.CREATE", "<b>items", "SCHEMA", "price", "NUMERIC")
+        shop.hset("hat", "price", 5)
+        shop.hset("<i>scarf", "price", "low")
+
+        page = self.open(self.hosts[0])
+        page.locator("#tenants").get_by_role("link", name="shop").click()
+        row = page.locator("#indexes tr").filter(has_text="<b>items")
+        for label, text in [("State", "ok"), ("Documents", "1"), ("Failed", "1")]:
+            expect(row.locator(f"[data-label={label}]")).to_have_text(text)
+        expect(row).to_contain_text("<i>scarf: the field price is invalid")
+        expect(page.locator("#index-memory")).to_contain_text("of 64")
+        self.shoot("indexes")
+        self.assertEqual(self.errors, [])
+
     def test_legends_name_the_members_in_distinct_colours(self):
         self.serve(self.hosts[0], "--bootstrap")
         self.healthy(voters=1)

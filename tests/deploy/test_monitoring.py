@@ -60,6 +60,7 @@ class Monitoring(Case):
         step, pending = f"quorate_tenant_resharding_step_seconds{shop}", f"quorate_shard_placement_pending{shop}"
         connected, tombstones = 'quorate_site_peer_connected{peer="us"}', f"quorate_site_tombstones{shop}"
         repairs = "quorate_replica_repairs_total"
+        lag = 'quorate_index_lag_seconds{tenant="shop",index="items"}'
         cases = [
             ("QuorateMemoryNearLimit", memory(counted=95, limit=100, data_limit=100), True),
             ("QuorateMemoryNearLimit", memory(counted=95, limit=0, data_limit=100), True),
@@ -103,6 +104,14 @@ class Monitoring(Case):
             ("QuorateTenantNearLocalLimit", tenant(local_bytes=65, local_limit_bytes=100, enforced=1), False),
             ("QuorateTenantNearLocalLimit", tenant(local_bytes=95, local_limit_bytes=100, enforced=0), False),
             ("QuorateTenantNearLocalLimit", tenant(local_bytes=95, local_limit_bytes=0, enforced=1), False),
+            ("QuorateIndexesNearLimit", tenant(index_bytes=95, index_limit_bytes=100, index_can_evict=0), True),
+            ("QuorateIndexesNearLimit", tenant(index_bytes=85, index_limit_bytes=100, index_can_evict=0), False),
+            ("QuorateIndexesNearLimit", tenant(index_bytes=95, index_limit_bytes=100, index_can_evict=1), False),
+            ("QuorateIndexesNearLimit", tenant(index_bytes=95, index_limit_bytes=0, index_can_evict=0), False),
+            ("QuorateIndexBehind", tenant(index_paused=1), True),
+            ("QuorateIndexBehind", tenant(index_paused=0), False),
+            ("QuorateIndexBehind", {lag: "0x30 9x30"}, True),
+            ("QuorateIndexBehind", {lag: "0x38 9x22"}, False),
             ("QuorateFlashRamTooSmall", tenant(flash_index_bytes=80, flash_budget_bytes=100), True),
             ("QuorateFlashRamTooSmall", tenant(flash_index_bytes=70, flash_budget_bytes=100), False),
             ("QuorateFlashRamTooSmall", tenant(flash_index_bytes=80, flash_budget_bytes=0), False),
@@ -142,6 +151,7 @@ class Monitoring(Case):
         shop = self.create_tenant("shop", maxmemory=2**20, shards=2, ram=2**26)
         shop.config_set("change-log", "yes")
         shop.mset({f"key{n}": "value" for n in range(20)})
+        shop.execute_command("FT.CREATE", "items", "SCHEMA", "name", "TAG")
         self.add_site()
         self.start_prometheus()
 

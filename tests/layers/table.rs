@@ -71,7 +71,7 @@ pub const CRATES: &[Crate] = &[
         root: "search/src/lib.rs",
         crates: &["quorate_json", "quorate_keyspace"],
         layers: &[
-            "budget place renumbering value words",
+            "budget growth place renumbering value words",
             "content vector",
             "index",
             "query",
@@ -259,7 +259,7 @@ pub const CRATES: &[Crate] = &[
             "cpu_quota load options subscribers",
             "sides",
             "backups checkpoint eviction failover flash memory neighbours restart rounds slow soak tenants",
-            "change_log cores flash_peak placement plot sentinel shards site_types sites bullmq",
+            "change_log cores flash_peak placement plot search sentinel shards site_types sites bullmq",
             "report scaling",
         ],
     },

@@ -146,6 +146,9 @@ pub struct TenantView {
     /// The bytes that its search indexes take on a member. A list has the highest figure of any member.
     #[serde(default)]
     pub index_bytes: u64,
+    /// Whether that member can evict some of their documents; false in the response to a change.
+    #[serde(default)]
+    pub index_can_evict: bool,
     /// Its first 50 search indexes by name; empty in the response to a change.
     #[serde(default)]
     pub indexes: Vec<IndexView>,

@@ -9,6 +9,9 @@ use super::spec::{
     Spec, WORDS,
 };
 
+/// The choices of `reported-version`.
+pub(super) const REPORTED_VERSIONS: &[&str] = &["7.2.5", "7.4.0"];
+
 macro_rules! settings {
     ($( [$topic:literal]
         $( $id:ident $name:literal $(or $alias:literal)?, $kind:expr, $default:literal, $flags:expr, $help:literal; )*
@@ -135,6 +138,8 @@ settings! {
     AnnounceMoving "announce-moving", Kind::Bool, "no", NONE,
         "Before a stop, push MOVING with another member's address to clients that want maintenance notifications. \
          Such clients may never return to a load balancer";
+    ReportedVersion "reported-version", Kind::Enum(REPORTED_VERSIONS), "7.2.5", NONE,
+        "The version of Redis in INFO and HELLO. Some libraries use TTLs of hash fields only from 7.4.0 on";
 
     ["Client limits"]
     Maxclients "maxclients", Kind::Int(1, u32::MAX as i64), "10000", NONE, "Maximum number of client connections";

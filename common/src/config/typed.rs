@@ -9,7 +9,7 @@ use super::check::{is_loopback, is_wildcard};
 use super::cores::{apply_threads_for, io_threads_for, usable_cores};
 use super::settings::Settings;
 use super::shapes::{self, BufferLimit};
-use super::table::Id;
+use super::table::{Id, REPORTED_VERSIONS};
 
 /// `follower-mode`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -282,6 +282,11 @@ impl Settings {
     /// `announce-moving`.
     pub fn announce_moving(&self) -> bool {
         self.yes(Id::AnnounceMoving)
+    }
+
+    /// `reported-version`.
+    pub fn reported_version(&self) -> &'static str {
+        REPORTED_VERSIONS[self.natural(Id::ReportedVersion) as usize]
     }
 
     /// `zone`.

@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 
 use quorate_keyspace::CodeCache;
+use quorate_raft::Signal;
 
 use super::Metrics;
 
@@ -23,6 +24,12 @@ pub(super) struct Limits {
     /// See [`Metrics::index_limit`] and [`Metrics::index_bytes`].
     pub(super) index_limit: AtomicU64,
     pub(super) index_bytes: AtomicU64,
+    /// The documents that the tenant's replicas on this member can evict from their indexes.
+    pub(super) evictable_documents: AtomicU64,
+    /// The part of `index_bytes` whose eviction the tenant's site defers.
+    pub(super) deferred_index_bytes: AtomicU64,
+    /// See [`Metrics::index_limit_exceeded`].
+    pub(super) index_limit_exceeded: Signal,
     /// See [`Metrics::code_cache`].
     pub(super) code: OnceLock<Arc<CodeCache>>,
 }

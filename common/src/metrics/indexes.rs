@@ -1,14 +1,16 @@
 //! The memory of search indexes, and a tenant's limit for it.
 //!
 //! Each replica builds its own indexes, and their sizes differ. So the quota cannot count them. They count towards the member's limits
-//! like data, and their sum over a tenant's replicas on this member has its own limit, `--index-memory`.
+//! like data, and their sum over a tenant's replicas on this member has its own limit, `--index-memory`. For that limit, a cache
+//! evicts only documents. A site defers that for the part of its data that it has just merged, as it does for its other limits.
 
 use std::sync::atomic::Ordering::Relaxed;
 
 use quorate_keyspace::CmdError;
+use quorate_raft::Signal;
 
 use super::Metrics;
-use super::memory::{AHEAD_PARTS, NEAR_PERCENT, SLACK_PARTS};
+use super::memory::{AHEAD_PARTS, Documents, NEAR_PERCENT, SLACK_PARTS};
 use super::process::format_size;
 use crate::headroom::Pressure;
 
@@ -30,29 +32,34 @@ impl IndexShortage {
     pub fn explanation(self) -> &'static str {
         match self {
             Self::OfTenant => {
-                "the tenant's indexes exceed its index-memory. Drop an index, delete documents, or raise index-memory"
+                "the tenant's indexes exceed its index-memory. Drop an index without DD, delete documents, or raise index-memory"
             }
             Self::OfMember => {
-                "the member lacks memory. Drop an index, delete keys, or raise maxmemory and memory-limit"
+                "the member lacks memory. Drop an index without DD, delete keys, or raise maxmemory and memory-limit"
             }
         }
     }
 }
 
-/// `bytes` times `part / whole`, rounded up.
-fn portion(bytes: u64, part: u64, whole: u64) -> u64 {
-    let scaled = (u128::from(bytes) * u128::from(part)).div_ceil(whole.max(1).into());
+/// The whole of a share in parts per million.
+const MILLION: u64 = 1_000_000;
+
+/// `amount` times `part / whole`, rounded up.
+fn portion(amount: u64, part: u64, whole: u64) -> u64 {
+    let scaled = (u128::from(amount) * u128::from(part)).div_ceil(whole.max(1).into());
     u64::try_from(scaled).unwrap_or(u64::MAX)
 }
 
-fn is_far_beyond(bytes: u64, limit: u64) -> bool {
-    limit > 0 && bytes > limit.saturating_add(limit / MARGIN_PARTS)
+/// The bytes that are left until the end of a limit's margin. A limit of 0 is none.
+fn room_within_margin(bytes: u64, limit: u64) -> u64 {
+    if limit == 0 { u64::MAX } else { limit.saturating_add(limit / MARGIN_PARTS).saturating_sub(bytes) }
 }
 
 impl Metrics {
     /// Applies the limit in the tenant's catalog record.
     pub fn set_index_limit(&self, bytes: Option<u64>) {
         self.limits.index_limit.store(bytes.unwrap_or(0), Relaxed);
+        self.signal_excess_of_indexes();
     }
 
     /// The limit of [`Metrics::index_bytes`]; 0: none.
@@ -69,8 +76,83 @@ impl Metrics {
 
     /// Records the memory of this replica's indexes, without their removed documents. Calls for one replica must not overlap.
     pub fn note_indexes(&self, bytes: u64) {
-        self.limits.index_bytes.fetch_add(bytes.wrapping_sub(self.own_index_bytes()), Relaxed);
+        let change = bytes.wrapping_sub(self.own_index_bytes());
         self.note_indexes_in_ledger(bytes);
+        self.count_deferred_index_bytes();
+        self.limits.index_bytes.fetch_add(change, Relaxed);
+        self.signal_excess_of_indexes();
+    }
+
+    /// Records that this replica of a site defers the eviction of `backlog` of its `stored` bytes.
+    pub fn note_site_backlog(&self, backlog: u64, stored: u64) {
+        let backlog_ppm = if backlog == 0 { 0 } else { portion(MILLION, backlog, stored) };
+        if self.accounting.backlog_ppm.load(Relaxed) != backlog_ppm {
+            self.accounting.backlog_ppm.store(backlog_ppm, Relaxed);
+            self.count_deferred_index_bytes();
+            self.signal_excess_of_indexes();
+        }
+    }
+
+    /// Follows a change of the indexes, or of the backlog.
+    fn count_deferred_index_bytes(&self) {
+        let mut documents = self.accounting.documents.lock();
+        let deferred_bytes = portion(self.own_index_bytes(), self.accounting.backlog_ppm.load(Relaxed), MILLION);
+
+        self.limits.deferred_index_bytes.fetch_add(deferred_bytes.wrapping_sub(documents.deferred_bytes), Relaxed);
+        documents.deferred_bytes = deferred_bytes;
+    }
+
+    /// The part of [`Metrics::index_bytes`] that counts towards the limit now.
+    #[inline]
+    fn counted_index_bytes(&self) -> u64 {
+        self.index_bytes().saturating_sub(self.limits.deferred_index_bytes.load(Relaxed))
+    }
+
+    /// Signals to all replicas of the tenant that its indexes exceed their limit. An idle one may have the only documents to evict.
+    pub fn index_limit_exceeded(&self) -> &Signal {
+        &self.limits.index_limit_exceeded
+    }
+
+    fn signal_excess_of_indexes(&self) {
+        if self.beyond_index_limit() > 0 {
+            self.index_limit_exceeded().notify();
+        }
+    }
+
+    /// Whether the tenant's indexes take at most half of their limit. They then also fit with the changes that they have yet to follow.
+    pub fn do_indexes_fit_easily(&self) -> bool {
+        self.index_limit() == 0 || self.index_bytes() <= self.index_limit() / 2
+    }
+
+    /// Records the number of documents in this replica's indexes, and how many of those keys have a TTL.
+    pub fn note_documents(&self, all: u64, with_ttl: u64) {
+        let mut documents = self.accounting.documents.lock();
+        documents.all = all;
+        documents.with_ttl = with_ttl;
+        self.count_evictable_documents(&mut documents);
+    }
+
+    /// Records whether the group's policy evicts only keys with a TTL.
+    pub fn note_volatile_policy(&self, is_volatile: bool) {
+        if self.accounting.is_policy_volatile.load(Relaxed) != is_volatile {
+            self.accounting.is_policy_volatile.store(is_volatile, Relaxed);
+            self.count_evictable_documents(&mut self.accounting.documents.lock());
+        }
+    }
+
+    /// Follows a change of the documents, or of the policy.
+    pub(super) fn count_evictable_documents(&self, documents: &mut Documents) {
+        let is_volatile = self.accounting.is_policy_volatile.load(Relaxed);
+        let covered = if is_volatile { documents.with_ttl } else { documents.all };
+        let evictable = if self.accounting.has_evictable_keys.load(Relaxed) { covered } else { 0 };
+
+        self.limits.evictable_documents.fetch_add(evictable.wrapping_sub(documents.evictable), Relaxed);
+        documents.evictable = evictable;
+    }
+
+    /// Whether eviction can shrink the tenant's indexes on this member, in any shard.
+    pub fn can_evict_documents(&self) -> bool {
+        self.limits.evictable_documents.load(Relaxed) > 0
     }
 
     /// The bytes by which the tenant's indexes exceed their limit.
@@ -78,25 +160,33 @@ impl Metrics {
     pub(super) fn beyond_index_limit(&self) -> u64 {
         match self.index_limit() {
             0 => 0,
-            limit => self.index_bytes().saturating_sub(limit),
+            limit => self.counted_index_bytes().saturating_sub(limit),
         }
+    }
+
+    /// Whether this replica's indexes count towards a limit for which it may evict now. They do not count towards a quota.
+    pub fn do_indexes_count_for_eviction(&self) -> bool {
+        let has_quota = self.shard_sizes().is_some();
+        let exceeds_other_limit = || self.beyond_index_limit() > 0 || self.beyond_other_limits() > 0;
+        self.own_index_bytes() > 0 && (!has_quota || exceeds_other_limit())
     }
 
     /// Whether growing writes have to wait until eviction has shrunk the indexes.
     #[inline]
     pub(super) fn is_index_eviction_behind(&self) -> bool {
-        self.beyond_index_limit() > self.index_limit() / SLACK_PARTS && self.own_index_bytes() > 0
+        self.beyond_index_limit() > self.index_limit() / SLACK_PARTS && self.excess_documents().is_some()
     }
 
-    /// The data that this replica has to evict for the limit of the indexes. All replicas of the tenant shrink in proportion.
-    pub(super) fn data_beyond_index_limit(&self) -> u64 {
+    /// The number of documents that this replica has to evict for the limit of the indexes, if any. All replicas of the tenant shrink
+    /// in proportion.
+    pub(super) fn excess_documents(&self) -> Option<u64> {
         let beyond = self.beyond_index_limit();
-        if beyond == 0 || self.own_index_bytes() == 0 {
-            return 0;
+        if beyond == 0 || !self.evicts() {
+            return None;
         }
 
-        let data = self.own_data().max(self.own_flash_data());
-        portion(beyond + self.index_limit() / AHEAD_PARTS, data, self.index_bytes())
+        let own = *self.accounting.documents.lock();
+        (own.evictable > 0).then(|| portion(own.all, beyond + self.index_limit() / AHEAD_PARTS, self.index_bytes()))
     }
 
     /// The data whose eviction frees this much memory, because the indexes shrink with it.
@@ -125,21 +215,34 @@ impl Metrics {
         is_near_limit || self.member_exceeds(NEAR_PERCENT) || self.local.headroom().pressure() > Pressure::Low
     }
 
+    fn index_room_of_tenant(&self) -> u64 {
+        room_within_margin(self.counted_index_bytes(), self.index_limit())
+    }
+
+    fn index_room_of_member(&self) -> u64 {
+        let member = self.of_member();
+        room_within_margin(member.counted_bytes(), member.effective_maxmemory())
+    }
+
+    /// The bytes by which the indexes can grow before they may cause a [shortage](Metrics::index_shortage).
+    pub fn index_room(&self) -> u64 {
+        self.index_room_of_tenant().min(self.index_room_of_member()).min(self.local.headroom().free_bytes())
+    }
+
     /// Why a rescan has to pause, if it has to.
     pub fn index_shortage(&self) -> Option<IndexShortage> {
-        if is_far_beyond(self.index_bytes(), self.index_limit()) {
+        if self.index_room_of_tenant() == 0 {
             return Some(IndexShortage::OfTenant);
         }
-
-        let member = self.of_member();
-        let is_overfull = is_far_beyond(member.counted_bytes(), member.effective_maxmemory());
-        (is_overfull || self.local.headroom().is_exhausted()).then_some(IndexShortage::OfMember)
+        (self.index_room_of_member() == 0 || self.local.headroom().is_exhausted()).then_some(IndexShortage::OfMember)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
+
+    use quorate_keyspace::Excess;
 
     use super::*;
 
@@ -154,7 +257,8 @@ mod tests {
     #[test]
     fn the_limit_applies_to_the_sum_of_a_tenants_replicas() {
         let member = Arc::new(Metrics::default());
-        let (tenant, neighbor) = (tenant_with_limit(&member, 80 * MB), tenant_with_limit(&member, 80 * MB));
+        let tenant = tenant_with_limit(&member, 80 * MB);
+        let neighbor = tenant_with_limit(&member, 80 * MB);
         let shard = tenant.for_shard();
         tenant.note_indexes(50 * MB);
         neighbor.note_indexes(50 * MB);
@@ -173,14 +277,52 @@ mod tests {
     }
 
     #[test]
-    fn a_cache_evicts_the_part_of_its_data_by_which_its_indexes_are_too_large() {
+    fn a_cache_evicts_the_part_of_its_documents_by_which_its_indexes_are_too_large() {
         let tenant = tenant_with_limit(&Arc::default(), 90 * MB);
         tenant.note_evictable(true);
         tenant.note_data(10 * MB);
         tenant.note_indexes(100 * MB);
+        tenant.note_documents(1000, 0);
 
         assert!(!tenant.is_memory_used_up() && tenant.is_eviction_behind());
-        assert_eq!(tenant.excess_memory() / (MB / 10), 10);
+        assert_eq!(tenant.excess(), Some(Excess::Documents(101)));
+    }
+
+    #[test]
+    fn no_shard_evicts_documents_for_what_another_one_has_merged() {
+        let tenant = tenant_with_limit(&Arc::default(), 100 * MB);
+        let shard = tenant.for_shard();
+        for replica in [&*tenant, &shard] {
+            replica.note_evictable(true);
+            replica.note_indexes(50 * MB);
+            replica.note_documents(1000, 0);
+        }
+
+        shard.note_site_backlog(10 * MB, 20 * MB);
+        shard.note_indexes(100 * MB);
+        assert_eq!([tenant.excess(), shard.excess()], [None, None]);
+        assert_eq!(tenant.index_shortage(), None);
+
+        shard.note_site_backlog(0, 20 * MB);
+        assert!(tenant.excess().is_some() && shard.excess().is_some());
+    }
+
+    #[test]
+    fn a_volatile_cache_rejects_writes_unless_a_document_in_some_shard_has_a_ttl() {
+        let tenant = tenant_with_limit(&Arc::default(), 90 * MB);
+        let shard = tenant.for_shard();
+        for replica in [&*tenant, &shard] {
+            replica.note_volatile_policy(true);
+            replica.note_indexes(50 * MB);
+            replica.note_documents(1000, 0);
+        }
+        shard.note_evictable(true);
+        assert!(tenant.is_memory_used_up() && shard.is_memory_used_up());
+        assert_eq!(shard.excess(), None);
+
+        shard.note_documents(1000, 500);
+        assert!(!tenant.is_memory_used_up() && !tenant.is_eviction_behind());
+        assert_eq!([tenant.excess(), shard.excess()], [None, Some(Excess::Documents(101))]);
     }
 
     #[test]

@@ -95,7 +95,7 @@ pub(super) struct Ledger {
     /// The estimated memory of the data, and that of `default`'s.
     data: Summed,
     cache_data: Summed,
-    /// The same for search indexes.
+    /// The estimated memory of all search indexes, and that of `default`'s.
     indexes: Summed,
     cache_indexes: Summed,
     /// The overhead, also without a policy.
@@ -365,7 +365,7 @@ impl Metrics {
     pub fn memory_accounts(&self) -> Vec<(&'static str, u64)> {
         let mut accounts = vec![("clients", self.local_bytes())];
         if !self.measures_process() {
-            accounts.extend(Purpose::ALL.map(|(purpose, name)| (name, self.local.work_bytes(purpose))));
+            accounts.extend(Purpose::NAMED.map(|(purpose, name)| (name, self.local.work_bytes(purpose))));
             accounts.push(("indexes", self.index_bytes()));
             return accounts;
         }
@@ -373,7 +373,7 @@ impl Metrics {
         let held = self.held_bytes();
         let views = self.local.work_of_member(Purpose::Views).min(held);
         let of_work = |purpose| if purpose == Purpose::Views { views } else { self.local.work_of_member(purpose) };
-        accounts.extend(Purpose::ALL.map(|(purpose, name)| (name, of_work(purpose))));
+        accounts.extend(Purpose::NAMED.map(|(purpose, name)| (name, of_work(purpose))));
         accounts.extend([
             ("background", held - views),
             ("feeds", self.ledger.feed_bytes.load(Relaxed) as u64),

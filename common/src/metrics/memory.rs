@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering::Relaxed};
 
 use parking_lot::Mutex;
+use quorate_keyspace::Excess;
 use quorate_raft::Signal;
 
 use super::Metrics;
@@ -59,7 +60,12 @@ impl Room {
 #[derive(Debug, Default)]
 pub(super) struct Accounting {
     /// The group's policy allows to evict some key.
-    has_evictable_keys: AtomicBool,
+    pub(super) has_evictable_keys: AtomicBool,
+    /// The group's policy evicts only keys with a TTL.
+    pub(super) is_policy_volatile: AtomicBool,
+    pub(super) documents: Mutex<Documents>,
+    /// See [`Metrics::note_site_backlog`].
+    pub(super) backlog_ppm: AtomicU64,
     /// These are of a shard of `default`, whose limit is the member's.
     pub(super) shares_limit: bool,
     /// For a shard of another tenant: its part of the quota, or 0 while it has all of it.
@@ -91,6 +97,17 @@ pub(super) struct Accounting {
     peer_limit: AtomicU64,
     /// See [`Metrics::memory_pressure`].
     pressure: Signal,
+}
+
+/// The documents in a replica's indexes.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Documents {
+    pub(super) all: u64,
+    pub(super) with_ttl: u64,
+    /// The documents that the replica can evict now. The sum of its tenant includes them.
+    pub(super) evictable: u64,
+    /// The memory of those whose eviction its site defers. The sum of its tenant includes it.
+    pub(super) deferred_bytes: u64,
 }
 
 #[derive(Debug, Default)]
@@ -136,9 +153,12 @@ impl Metrics {
 
     /// Records whether the group's policy allows to evict any key.
     pub fn note_evictable(&self, has_keys: bool) {
-        if self.accounting.has_evictable_keys.swap(has_keys, Relaxed) != has_keys
-            && let Some(member) = self.limiting_member()
-        {
+        if self.accounting.has_evictable_keys.swap(has_keys, Relaxed) == has_keys {
+            return;
+        }
+
+        self.count_evictable_documents(&mut self.accounting.documents.lock());
+        if let Some(member) = self.limiting_member() {
             member.accounting.evictable_shards.fetch_add(if has_keys { 1 } else { u64::MAX }, Relaxed);
         }
     }
@@ -235,7 +255,7 @@ impl Metrics {
 
     /// The bytes beyond that limit, or beyond `flash-max-bytes`.
     #[inline]
-    fn beyond_other_limits(&self) -> u64 {
+    pub(super) fn beyond_other_limits(&self) -> u64 {
         match self.accounting.peer_limit.load(Relaxed) {
             0 => self.beyond_flash_limit(),
             limit => {
@@ -251,7 +271,7 @@ impl Metrics {
     }
 
     /// Whether eviction can make room for this member.
-    fn evicts(&self) -> bool {
+    pub(super) fn evicts(&self) -> bool {
         self.accounting.has_evictable_keys.load(Relaxed) && !self.accounting.is_learner.load(Relaxed)
     }
 
@@ -310,7 +330,16 @@ impl Metrics {
         let of_limit = if self.shard_sizes().is_none() { self.data_part_of(of_limit) } else { of_limit };
 
         let shards = self.limiting_member().map_or(1, |member| member.accounting.evictable_shards.load(Relaxed).max(1));
-        of_limit.max(with_ahead(self.beyond_other_limits())).div_ceil(shards).max(self.data_beyond_index_limit())
+        of_limit.max(with_ahead(self.beyond_other_limits())).div_ceil(shards)
+    }
+
+    /// What eviction should remove next, if anything: first [the excess memory](Metrics::excess_memory), and then the documents that
+    /// exceed the limit of the indexes.
+    pub fn excess(&self) -> Option<Excess> {
+        match self.excess_memory() {
+            0 => self.excess_documents().map(Excess::Documents),
+            bytes => Some(Excess::Bytes(bytes)),
+        }
     }
 
     /// Whether commands that need memory have to wait for eviction.
@@ -349,7 +378,8 @@ impl Metrics {
     fn exceeds_limits(&self) -> bool {
         self.exceeds_maxmemory()
             || self.is_process_full()
-            || self.beyond_other_limits().max(self.beyond_index_limit()) > 0 && !self.has_evictable_keys()
+            || self.beyond_other_limits() > 0 && !self.has_evictable_keys()
+            || self.beyond_index_limit() > 0 && !self.can_evict_documents()
     }
 
     fn exceeds_maxmemory(&self) -> bool {

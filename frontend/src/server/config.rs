@@ -107,7 +107,7 @@ async fn set_all(cx: &ServerCx<'_>, pairs: &[(&[u8], &[u8])]) -> Result<(), CmdE
         .filter(|_| pairs.iter().any(|(name, _)| is(name, "maxmemory") || is(name, "maxmemory-policy")))
     {
         // As in Redis, a lower limit shows at once. A long eviction goes on in the background.
-        let _ = tokio::time::timeout(APPLY_TIMEOUT, executor.await_room(|metrics| metrics.excess_memory() > 0)).await;
+        let _ = tokio::time::timeout(APPLY_TIMEOUT, executor.await_room(|metrics| metrics.excess().is_some())).await;
     }
     Ok(())
 }

@@ -17,7 +17,6 @@ use quorate_raft::{GroupStatus, Role};
 use quorate_shard::shard::executor::Executor;
 use quorate_shard::tenant::export::series_id;
 
-use super::REDIS_VERSION;
 use super::group::replicas;
 use super::memory::MemoryUse;
 use crate::dispatch::facts::{LoadingFacts, host_port, shard_id};
@@ -109,7 +108,7 @@ fn server(facts: &Facts<'_>, out: &mut String) {
     let uptime = server.started.elapsed().as_secs();
     let now_us = facts.cx.env.wall_us();
     fields!(out,
-        "redis_version" => REDIS_VERSION,
+        "redis_version" => facts.cx.settings.reported_version(),
         "quorate_version" => env!("CARGO_PKG_VERSION"),
         "redis_git_sha1" => "00000000",
         "redis_git_dirty" => 0,

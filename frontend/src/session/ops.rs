@@ -15,7 +15,7 @@ use super::Session;
 use crate::connection::state::{State, Watches};
 use crate::dispatch::{Call, Permit, SessionOp};
 use crate::migrate::{Migration, Outcome, Plan};
-use crate::server::{REDIS_VERSION, check_name};
+use crate::server::check_name;
 
 /// Minimum interval at which a long MIGRATE checks its client's connection. Only a read reveals that the client has closed it.
 const WATCH_EVERY: Duration = Duration::from_secs(1);
@@ -253,7 +253,7 @@ impl Session {
         out.bulk(b"server");
         out.bulk(b"redis");
         out.bulk(b"version");
-        out.bulk(REDIS_VERSION.as_bytes());
+        out.bulk(settings.reported_version().as_bytes());
         out.bulk(b"proto");
         out.int(if self.state.proto == Proto::Resp3 { 3 } else { 2 });
         out.bulk(b"id");

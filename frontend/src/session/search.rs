@@ -14,7 +14,7 @@ use quorate_keyspace::error::CmdError;
 use quorate_keyspace::number::parse_int;
 use quorate_keyspace::reply::Proto;
 use quorate_keyspace::spec::Group;
-use quorate_search::{CursorOptions, KEYS_PER_BATCH, Request, Rows};
+use quorate_search::{CursorOptions, KEYS_PER_BATCH, KeyBatch, Request, Rows};
 use quorate_shard::shard::executor::{Executor, Refusal, Unit};
 use quorate_shard::tenant::SearchResult;
 
@@ -30,7 +30,21 @@ const INFO_WAIT_MS: &[u8] = b"1000";
 const OTHER_DATABASE: CmdError = CmdError::fixed("ERR Only database 0 has search indexes; run SELECT 0 first");
 const BAD_CURSOR_ID: CmdError = CmdError::fixed("Bad cursor ID");
 const BAD_COUNT: CmdError = CmdError::fixed("Bad value for COUNT");
-const INTERRUPTED: CmdError = CmdError::fixed("ERR The connection was closed before the command had finished");
+const INTERRUPTED: CmdError = CmdError::fixed(
+    "TRYAGAIN The connection is being closed, so the command has not finished. Reconnect, and repeat it",
+);
+const REDEFINED: CmdError = CmdError::fixed(
+    "ERR Some documents were deleted, but then the name came to stand for another index or schema. No index was dropped. Check \
+     FT.INFO before you repeat the command",
+);
+
+/// The progress of FT.DROPINDEX DD.
+#[derive(Default)]
+struct Deletion {
+    /// Identifies the index of the first batch. An alias that moves meanwhile must not lead to the documents of another one.
+    definition_digest: Option<u64>,
+    has_deleted: bool,
+}
 
 /// Whether a call is FT.DROPINDEX with DD, or its form that accepts a missing index.
 #[inline]
@@ -79,10 +93,6 @@ fn after_deletions(error: CmdError) -> CmdError {
 impl Session {
     /// Runs FT.SEARCH, FT.AGGREGATE, FT.INFO or FT.TAGVALS.
     pub(super) async fn query(&mut self, permit: Permit<'_>) -> Result<(), CmdError> {
-        if self.state.db != 0 {
-            return Err(OTHER_DATABASE);
-        }
-
         let request = self.parse_request(&slices(permit.request))?;
         let is_info = permit.entry.meta.name == "ft.info";
         let found = if is_info { self.index_info(request.clone()).await } else { self.search(request.clone()).await };
@@ -110,7 +120,12 @@ impl Session {
         }
     }
 
+    /// Every use of an index begins here, so none can come from another database.
     fn parse_request(&self, arguments: &[&[u8]]) -> Result<Arc<Request>, CmdError> {
+        if self.state.db != 0 {
+            return Err(OTHER_DATABASE);
+        }
+
         let is_restricted = self.state.user.as_ref().is_some_and(|user| !user.is_unrestricted());
         let user = self.state.admission().user.filter(|_| is_restricted);
         Request::parse(arguments, user).map(Arc::new)
@@ -202,26 +217,29 @@ impl Session {
 
     /// Deletes the documents of an index in batches, for FT.DROPINDEX DD. The caller then drops the definition.
     pub(super) async fn drop_documents(&mut self, permit: Permit<'_>) -> Result<(), CmdError> {
-        let request = self.parse_request(&[b"FT.DROPINDEX", &permit.request[1], b"DD"])?;
-        let mut has_deleted = false;
+        let request = self.parse_request(&[&permit.request[0], &permit.request[1], b"DD"])?;
+        let mut deletion = Deletion::default();
         loop {
-            match self.drop_batch(&request, &mut has_deleted).await {
+            match self.drop_batch(&request, &mut deletion).await {
                 // No shard has had more documents. Waiting for an empty batch could take forever while clients write.
                 Ok(deleted) if deleted < KEYS_PER_BATCH => return Ok(()),
                 // After progress, a later move of keys gets the whole `write-timeout` again.
                 Ok(_) => drop(self.route.retries.end()),
                 // The two forms of the command reply differently to a missing index, which the keyspace decides.
                 Err(error) if error == request.unknown_index() => return Ok(()),
-                Err(error) if has_deleted => return Err(after_deletions(error)),
+                Err(error) if deletion.has_deleted && error != REDEFINED => return Err(after_deletions(error)),
                 Err(error) => return Err(error),
             }
         }
     }
 
     /// Deletes some documents of each shard, and returns their number.
-    async fn drop_batch(&mut self, request: &Arc<Request>, has_deleted: &mut bool) -> Result<usize, CmdError> {
+    async fn drop_batch(&mut self, request: &Arc<Request>, deletion: &mut Deletion) -> Result<usize, CmdError> {
         let SearchResult { outcome, memory: _memory } = self.search(request.clone()).await?;
-        let keys = outcome.into_keys();
+        let KeyBatch { keys, definition_digest, .. } = outcome.into_keys();
+        if *deletion.definition_digest.get_or_insert(definition_digest) != definition_digest {
+            return Err(REDEFINED);
+        }
 
         // CLIENT PAUSE may have started meanwhile.
         if !self.unpaused(true).await {
@@ -239,7 +257,7 @@ impl Session {
 
         for (shard, command) in by_shard.values() {
             self.commit_deletion(shard, command).await?;
-            *has_deleted = true;
+            deletion.has_deleted = true;
         }
         Ok(keys.len())
     }

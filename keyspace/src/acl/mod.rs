@@ -7,6 +7,7 @@ mod selector;
 
 pub use self::selector::{Denial, Request, Selector};
 use crate::base::error::{CmdError, Corrupt};
+use crate::base::flags;
 use crate::base::level::{self, Level};
 
 /// The name of the user that exists in every group.
@@ -244,26 +245,24 @@ impl Definition {
         self.selectors.iter().any(|selector| selector.may_read(key))
     }
 
-    /// Checks that the user may use a search index with these prefixes.
+    /// Checks that the user may run a command on a search index with these prefixes.
     ///
     /// # Errors
-    /// If the user may not read all keys that the index can cover.
-    pub fn check_index_read(&self, prefixes: &[Vec<u8>]) -> Result<(), CmdError> {
-        self.check_prefixes(prefixes, selector::READ)
-    }
+    /// Unless one selector permits both the command and the access to all keys that the index can cover.
+    pub fn check_index_use(&self, args: &[&[u8]], usage: IndexUse, prefixes: &[Vec<u8>]) -> Result<(), CmdError> {
+        let (category, needed) = match usage {
+            IndexUse::Query => (flags::acl::READ, selector::READ),
+            IndexUse::Definition => (flags::acl::WRITE, selector::READ),
+            IndexUse::Deletion => (flags::acl::WRITE, selector::READ | selector::WRITE),
+        };
+        let categories = flags::acl::SEARCH | flags::acl::SLOW | category;
+        let request = Request { args, flags: 0, categories, keys: Vec::new() };
 
-    /// Checks that the user may delete the documents of a search index with these prefixes.
-    ///
-    /// # Errors
-    /// If the user may not read and write all keys that the index can cover.
-    pub fn check_index_write(&self, prefixes: &[Vec<u8>]) -> Result<(), CmdError> {
-        self.check_prefixes(prefixes, selector::READ | selector::WRITE)
-    }
-
-    fn check_prefixes(&self, prefixes: &[Vec<u8>], needed: u8) -> Result<(), CmdError> {
-        let is_permitted =
-            |prefix: &Vec<u8>| self.selectors.iter().any(|selector| selector.permits_prefix(prefix, needed));
-        if prefixes.iter().all(is_permitted) {
+        let permits = |selector: &Selector| {
+            let permits_keys = prefixes.iter().all(|prefix| selector.permits_prefix(prefix, needed));
+            permits_keys && selector.check(0, &request).is_ok()
+        };
+        if self.selectors.iter().any(permits) {
             return Ok(());
         }
         Err(CmdError::fixed("NOPERM User does not have the required permissions for all prefixes of the index"))
@@ -285,6 +284,18 @@ impl Definition {
     pub(crate) fn steps(&self, request: &Request<'_>) -> u64 {
         self.selectors.iter().map(|selector| selector.steps(request)).fold(0, u64::saturating_add)
     }
+}
+
+/// What a command does with a search index.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum IndexUse {
+    /// It reads the index.
+    Query,
+    /// It changes the definition or an alias.
+    Definition,
+    /// It deletes the documents.
+    Deletion,
 }
 
 /// See [`Definition::check_cost`]. Scripts do not pay it, so it belongs to no feature level.

@@ -135,6 +135,11 @@ impl CmdError {
         lossy(arg)
     }
 
+    /// The beginning of an argument that can be very long, as error texts show it.
+    pub fn excerpt(arg: &[u8]) -> Cow<'_, str> {
+        lossy(&arg[..arg.len().min(100)])
+    }
+
     /// The error line without `-` and line end.
     pub fn text(&self) -> &str {
         &self.0

@@ -3,6 +3,7 @@
 //! Redis sends its replicas forms of these commands that succeed if there is nothing to do, such as `FT._CREATEIFNX`. Links accept
 //! those forms, and the change log records them. The errors have RediSearch's texts, which libraries compare.
 
+use crate::acl::IndexUse;
 use crate::base::args::{Args, is};
 use crate::base::error::CmdError;
 use crate::base::level;
@@ -45,15 +46,16 @@ fn check_size(args: &Args<'_>) -> Result<(), CmdError> {
     Ok(())
 }
 
-fn check_access(cx: &WriteCx<'_>, definition: &Definition) -> Result<(), CmdError> {
-    cx.user().map_or(Ok(()), |user| user.definition.check_index_read(&definition.prefixes))
+fn check_access(cx: &WriteCx<'_>, args: &Args<'_>, definition: &Definition) -> Result<(), CmdError> {
+    cx.user()
+        .map_or(Ok(()), |user| user.definition.check_index_use(args.all(), IndexUse::Definition, &definition.prefixes))
 }
 
 /// The definition of the index with this name or alias, if there is one. Fails if the user may not use it.
-fn find(cx: &WriteCx<'_>, name: &[u8]) -> Result<Option<Definition>, CmdError> {
+fn find(cx: &WriteCx<'_>, args: &Args<'_>, name: &[u8]) -> Result<Option<Definition>, CmdError> {
     let definition = cx.indexes().definition(name);
     if let Some(definition) = &definition {
-        check_access(cx, definition)?;
+        check_access(cx, args, definition)?;
     }
     Ok(definition)
 }
@@ -78,7 +80,7 @@ fn create(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf, if_done
     }
 
     let definition = Definition::parse(args)?;
-    check_access(cx, &definition)?;
+    check_access(cx, args, &definition)?;
     cx.put_definition(&definition)?;
     finish(cx, "FT._CREATEIFNX", arguments, out)
 }
@@ -86,7 +88,8 @@ fn create(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf, if_done
 fn alter(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf, if_done: IfDone) -> Result<(), CmdError> {
     check_size(args)?;
     let arguments = args.rest();
-    let mut definition = find(cx, args.next()?)?.ok_or(CmdError::fixed("Unknown index name"))?;
+    let name = args.next()?;
+    let mut definition = find(cx, args, name)?.ok_or(CmdError::fixed("Unknown index name"))?;
     args.keyword("skipinitialscan");
     if !args.keyword("schema") || !args.keyword("add") || args.is_empty() {
         return Err(CmdError::fixed("ERR FT.ALTER needs SCHEMA ADD, and the new fields"));
@@ -111,13 +114,13 @@ fn drop_index(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf, if_
         return Err(CmdError::SYNTAX);
     }
 
-    let Some(definition) = find(cx, name)? else { return if_done.reply(UNKNOWN_INDEX, out) };
+    let Some(definition) = find(cx, args, name)? else { return if_done.reply(UNKNOWN_INDEX, out) };
     cx.remove_definition(&definition.name);
     finish(cx, "FT._DROPINDEXIFX", &[&definition.name, b"_FORCEKEEPDOCS"], out)
 }
 
 /// Points an alias at an index. The caller has decided whether it may exist.
-fn put_alias(cx: &mut WriteCx<'_>, alias: &[u8], index: &[u8]) -> Result<(), CmdError> {
+fn put_alias(cx: &mut WriteCx<'_>, args: &Args<'_>, alias: &[u8], index: &[u8]) -> Result<(), CmdError> {
     if !cx.indexes().has_index(index) {
         return Err(CmdError::fixed("Unknown index name (or name is an alias itself)"));
     }
@@ -126,8 +129,8 @@ fn put_alias(cx: &mut WriteCx<'_>, alias: &[u8], index: &[u8]) -> Result<(), Cmd
     }
 
     // The user needs access to the new index, and to the former one.
-    find(cx, index)?;
-    find(cx, alias)?;
+    find(cx, args, index)?;
+    find(cx, args, alias)?;
     cx.put_alias(alias, index)
 }
 
@@ -138,14 +141,14 @@ fn add_alias(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf, if_d
         return if_done.reply(ALIAS_EXISTS, out);
     }
 
-    put_alias(cx, alias, index)?;
+    put_alias(cx, args, alias, index)?;
     finish(cx, "FT._ALIASADDIFNX", &[alias, index], out)
 }
 
 fn update_alias(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let alias = args.next()?;
     let index = args.next()?;
-    put_alias(cx, alias, index)?;
+    put_alias(cx, args, alias, index)?;
     finish(cx, "FT.ALIASUPDATE", &[alias, index], out)
 }
 
@@ -155,7 +158,7 @@ fn drop_alias(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf, if_
         return if_done.reply(UNKNOWN_ALIAS, out);
     }
 
-    find(cx, alias)?;
+    find(cx, args, alias)?;
     cx.remove_alias(alias);
     finish(cx, "FT._ALIASDELIFX", &[alias], out)
 }

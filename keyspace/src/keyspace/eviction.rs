@@ -3,6 +3,8 @@
 //! A read records its access in the item itself, and members exchange these records outside the log. Invariant: they are in no chunk,
 //! and never influence the result of an entry.
 
+use std::borrow::Cow;
+
 use bytes::Bytes;
 
 use crate::base::error::Corrupt;
@@ -19,6 +21,7 @@ use crate::state::flash::block::OwnedStub;
 use crate::state::flash::scan::scan;
 use crate::state::keys::Key;
 use crate::state::keyspace_state::KeyspaceState;
+use crate::state::view::View;
 use crate::trie::Keyed;
 
 /// Maximum number of keys in a unit, and of the bytes of all but the last.
@@ -33,6 +36,15 @@ const RUN: usize = 8;
 /// The length of a run with flash, where each run costs a read: about the keys of a block.
 const RUN_ON_FLASH: usize = 32;
 
+/// What an eviction has to remove.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Excess {
+    /// Any keys, with about this many bytes of [`View::footprint`].
+    Bytes(u64),
+    /// This many documents of search indexes. Other keys would not make the indexes smaller.
+    Documents(u64),
+}
+
 /// Chooses the keys to evict. The leader keeps one.
 pub struct Evictor {
     rng: Rng,
@@ -46,7 +58,7 @@ impl Evictor {
         Self { rng: Rng::new(seed), next_expiry: 0 }
     }
 
-    /// A unit that evicts about this many bytes of [`View::footprint`](crate::View::footprint), or a part of them. `None`
+    /// A unit that evicts about this many bytes of [`View::footprint`], or a part of them. `None`
     /// if it finds no key that the policy allows to evict. It waits for keys on flash; [`Evictor::sample`] does not.
     pub fn choose(&mut self, keyspace: &Keyspace, now_ms: u64, bytes: u64) -> Option<Bytes> {
         let (ranking, keys) = self.begin(keyspace, now_ms, bytes)?;
@@ -66,16 +78,49 @@ impl Evictor {
         Some(EvictionSample { ranking, items, stubs })
     }
 
+    /// A unit that evicts this many documents of search indexes, or a part of them. It waits for keys on flash.
+    ///
+    /// Documents may be rare among the keys, so the indexes supply the candidates: for each random number, `draw` returns the key of
+    /// a document that the policy may evict.
+    pub fn choose_documents<K: AsRef<[u8]>>(
+        &mut self,
+        view: &View,
+        now_ms: u64,
+        count: u64,
+        draw: impl FnOnce(Policy, &[u64]) -> Vec<K>,
+    ) -> Option<Bytes> {
+        let policy = view.settings.policy().filter(|_| view.has_evictable_keys())?;
+        let numbers: Vec<u64> = (0..sample_size(view, count)).map(|_| self.rng.next_u64()).collect();
+        let keys = draw(policy, &numbers);
+
+        let with_same_tag = keys.iter().map(K::as_ref).flat_map(|key| {
+            let place = view.place(key);
+            view.dbs[0].with_tag(place.slot, place.hash).map(move |candidate| (key, candidate))
+        });
+        let sample = scan(with_same_tag).filter(|(key, item)| item.key() == *key).map(|(_, item)| (0, item));
+        self.ranking(view, policy, now_ms, Excess::Documents(count)).unit_of_items(&Vec::from_iter(sample))
+    }
+
     fn begin<'s>(&mut self, keyspace: &'s Keyspace, now_ms: u64, bytes: u64) -> Option<(Ranking, Vec<(u16, Key<'s>)>)> {
-        let (state, now_ms) = (&keyspace.state, now_ms.max(keyspace.now_ms));
+        let state = &keyspace.state;
         let policy = state.settings.policy().filter(|_| state.has_evictable_keys())?;
-        let wanted = bytes.div_ceil((state.footprint() / state.keys()).max(1)).min(UNIT_KEYS as u64) as usize;
-        // Redis keeps the best candidates for its next round. Twice its samples make up for that.
-        let samples = 2 * state.settings.limit(Setting::MaxmemorySamples).clamp(1, MAX_SAMPLES);
-        let size = wanted.saturating_mul(samples).clamp(*SAMPLE.start(), *SAMPLE.end());
-        let (keys, frequency) = (self.candidates(state, policy, size), Frequency::of(&state.settings, now_ms));
-        let (order, seed, revision) = (policy.order, self.rng.next_u64(), state.revision);
-        Some((Ranking { order, frequency, now_ms, seed, samples, bytes, revision }, keys))
+        let wanted = bytes.div_ceil((state.footprint() / state.keys()).max(1));
+
+        let keys = self.candidates(state, policy, sample_size(state, wanted));
+        Some((self.ranking(state, policy, now_ms, Excess::Bytes(bytes)), keys))
+    }
+
+    fn ranking(&mut self, view: &View, policy: Policy, now_ms: u64, excess: Excess) -> Ranking {
+        let now_ms = now_ms.max(view.now_ms);
+        Ranking {
+            order: policy.order,
+            frequency: Frequency::of(&view.settings, now_ms),
+            now_ms,
+            seed: self.rng.next_u64(),
+            samples: samples_per_key(view),
+            excess,
+            revision: view.revision,
+        }
     }
 
     /// About `size` keys that the policy may evict, each with its database. Some may be repeated.
@@ -113,6 +158,18 @@ impl Evictor {
     }
 }
 
+/// The number of candidates for each evicted key.
+fn samples_per_key(view: &View) -> usize {
+    // Redis keeps the best candidates for its next round. Twice its samples make up for that.
+    2 * view.settings.limit(Setting::MaxmemorySamples).clamp(1, MAX_SAMPLES)
+}
+
+/// The number of candidates for a unit that should evict this many keys.
+fn sample_size(view: &View, wanted: u64) -> usize {
+    let wanted = wanted.min(UNIT_KEYS as u64) as usize;
+    (wanted * samples_per_key(view)).clamp(*SAMPLE.start(), *SAMPLE.end())
+}
+
 /// Candidates for eviction, some of which may be on flash.
 pub struct EvictionSample {
     ranking: Ranking,
@@ -136,14 +193,18 @@ struct Ranking {
     seed: u64,
     /// The number of candidates for each evicted key.
     samples: usize,
-    bytes: u64,
+    excess: Excess,
     /// The revision of the sample.
     revision: u64,
 }
 
 impl Ranking {
     fn unit<'s>(&self, candidates: impl Iterator<Item = (u16, Key<'s>)>) -> Option<Bytes> {
-        let (sample, now_ms): (Vec<_>, _) = (scan(candidates).collect(), self.now_ms);
+        self.unit_of_items(&Vec::from_iter(scan(candidates)))
+    }
+
+    fn unit_of_items(&self, sample: &[(u16, Cow<'_, Item>)]) -> Option<Bytes> {
+        let now_ms = self.now_ms;
         let worth = |item: &Item| match (self.frequency, self.order) {
             (Some(frequency), _) => (u64::from(item.frequency(frequency)), !item.unused_seconds(now_ms)),
             (None, Order::Ttl) => (item.due_at(), 0),
@@ -159,7 +220,11 @@ impl Ranking {
             keys.push((*db, *key));
             let Sizes { footprint, stored, .. } = item.sizes();
             (freed, unit_bytes) = (freed + footprint.max(stored), unit_bytes + key.len());
-            if freed >= self.bytes || unit_bytes >= UNIT_BYTES {
+            let is_enough = match self.excess {
+                Excess::Bytes(bytes) => freed >= bytes,
+                Excess::Documents(count) => keys.len() as u64 >= count,
+            };
+            if is_enough || unit_bytes >= UNIT_BYTES {
                 break;
             }
         }

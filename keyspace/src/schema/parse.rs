@@ -23,13 +23,11 @@ const INDEX_HINTS: [&str; 7] =
 /// Attributes of a vector field that only do so. Each has a value.
 const VECTOR_HINTS: [&str; 6] = ["initial_cap", "block_size", "compression", "training_threshold", "reduce", "rerank"];
 
-/// An argument as an error shows it.
-fn shown(arg: &[u8]) -> String {
-    CmdError::shown(&arg[..arg.len().min(100)]).into_owned()
-}
-
 fn unsupported(what: &[u8]) -> CmdError {
-    CmdError::new(format!("ERR {} is not supported in an index; nothing was changed", shown(what).to_uppercase()))
+    CmdError::new(format!(
+        "ERR {} is not supported in an index; nothing was changed",
+        CmdError::excerpt(what).to_uppercase()
+    ))
 }
 
 /// Takes the value of an option.
@@ -119,7 +117,7 @@ impl Definition {
                 return Err(unsupported(option));
             }
             _ if INDEX_HINTS.iter().any(|hint| is(option, hint)) => {}
-            _ => return Err(CmdError::new(format!("Unknown argument `{}`", shown(option)))),
+            _ => return Err(CmdError::new(format!("Unknown argument `{}`", CmdError::excerpt(option)))),
         }
         Ok(())
     }
@@ -136,7 +134,7 @@ impl Definition {
     /// Adds a field to the end of the schema.
     pub(crate) fn add_field(&mut self, field: Field) -> Result<(), CmdError> {
         if self.position_of(&field.name).is_some() {
-            return Err(CmdError::new(format!("Duplicate field in schema - {}", shown(&field.name))));
+            return Err(CmdError::new(format!("Duplicate field in schema - {}", CmdError::excerpt(&field.name))));
         }
         if self.fields.len() == MAX_FIELDS {
             return Err(CmdError::new(format!("Schema is limited to {MAX_FIELDS} fields")));
@@ -196,10 +194,14 @@ fn parse_field(source: Source, args: &mut Args<'_>) -> Result<Field, CmdError> {
     let path = args.next()?;
     let name = if args.keyword("as") { value(args, "AS")? } else { path };
     if source == Source::Json && Path::parse_with(path, Rules::Revised).is_err() {
-        return Err(CmdError::new(format!("Invalid JSONPath '{}' in attribute '{}'", shown(path), shown(name))));
+        return Err(CmdError::new(format!(
+            "Invalid JSONPath '{}' in attribute '{}'",
+            CmdError::excerpt(path),
+            CmdError::excerpt(name)
+        )));
     }
 
-    let lacks_type = || CmdError::new(format!("Field `{}` does not have a type", shown(name)));
+    let lacks_type = || CmdError::new(format!("Field `{}` does not have a type", CmdError::excerpt(name)));
     let type_name = args.optional().ok_or_else(lacks_type)?;
     let kind = match &type_name.to_ascii_lowercase()[..] {
         b"text" => FieldKind::Text { weight: 1.0, has_stems: true },
@@ -209,7 +211,7 @@ fn parse_field(source: Source, args: &mut Args<'_>) -> Result<Field, CmdError> {
         b"geo" => FieldKind::Geo,
         b"vector" => FieldKind::Vector(parse_vector(args)?),
         b"geoshape" => return Err(unsupported(type_name)),
-        _ => return Err(CmdError::new(format!("Invalid field type for field `{}`", shown(name)))),
+        _ => return Err(CmdError::new(format!("Invalid field type for field `{}`", CmdError::excerpt(name)))),
     };
 
     let mut field = Field::new(path, name, kind);
@@ -246,8 +248,15 @@ fn parse_vector(args: &mut Args<'_>) -> Result<VectorSpec, CmdError> {
                 graph.ef_runtime = integer(attributes, "EF_RUNTIME", 1..=MAX_CANDIDATES)?;
             }
             (b"epsilon", Some(graph)) => graph.epsilon = fraction(attributes, "EPSILON", 1e9)?,
-            _ if VECTOR_HINTS.iter().any(|hint| is(attribute, hint)) => _ = value(attributes, &shown(attribute))?,
-            _ => return Err(CmdError::new(format!("ERR {algorithm} has no attribute `{}`", shown(attribute)))),
+            _ if VECTOR_HINTS.iter().any(|hint| is(attribute, hint)) => {
+                _ = value(attributes, &CmdError::excerpt(attribute))?
+            }
+            _ => {
+                return Err(CmdError::new(format!(
+                    "ERR {algorithm} has no attribute `{}`",
+                    CmdError::excerpt(attribute)
+                )));
+            }
         }
     }
 

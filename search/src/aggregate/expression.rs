@@ -8,10 +8,7 @@ use quorate_keyspace::CmdError;
 use super::functions::Function;
 use crate::budget::Budget;
 use crate::row::Row;
-use crate::value::{Value, shown};
-
-/// Handling this many bytes of a value is one unit of work.
-const BYTES_PER_UNIT: usize = 64;
+use crate::value::Value;
 
 #[derive(Debug)]
 pub(crate) enum Expression {
@@ -69,13 +66,13 @@ impl Expression {
             }
             Self::Call(function, arguments) => call(*function, arguments, row, budget)?,
         };
-        budget.spend(1 + value.bytes() / BYTES_PER_UNIT)?;
+        budget.spend_on_bytes(value.bytes())?;
         Ok(value)
     }
 }
 
 fn missing(name: &[u8]) -> CmdError {
-    let name = shown(name);
+    let name = CmdError::excerpt(name);
     CmdError::new(format!(
         "Could not find the value for a parameter name, consider using EXISTS if applicable for {name}"
     ))
@@ -102,7 +99,7 @@ fn call<'a>(
                 super::functions::check_size(computed_bytes)?;
                 values.push(value);
             }
-            function.call(&values).map(Cow::Owned)
+            function.call(&values, budget).map(Cow::Owned)
         }
     }
 }
@@ -129,7 +126,8 @@ impl Operator {
     }
 
     fn compute(self, left: &Value, right: &Value) -> Result<f64, CmdError> {
-        let (left, right) = left.to_number().zip(right.to_number()).ok_or(NOT_A_NUMBER)?;
+        let left = number_of(left)?;
+        let right = number_of(right)?;
         Ok(match self {
             Self::Add => left + right,
             Self::Subtract => left - right,
@@ -142,14 +140,16 @@ impl Operator {
     }
 }
 
-const NOT_A_NUMBER: CmdError = CmdError::fixed("Could not convert value to a number");
+fn number_of(value: &Value) -> Result<f64, CmdError> {
+    let error = || format!("Could not convert value to a number: `{}`", CmdError::excerpt(&value.to_text()));
+    value.to_number().ok_or_else(|| CmdError::new(error()))
+}
 
 /// A string that is compared with a number has to spell one.
 fn compare(left: &Value, right: &Value) -> Result<Ordering, CmdError> {
     match (left, right) {
         (Value::Number(_), Value::Number(_) | Value::Text(_)) | (Value::Text(_), Value::Number(_)) => {
-            let (left, right) = left.to_number().zip(right.to_number()).ok_or(NOT_A_NUMBER)?;
-            Ok(left.partial_cmp(&right).unwrap_or(Ordering::Equal))
+            Ok(number_of(left)?.partial_cmp(&number_of(right)?).unwrap_or(Ordering::Equal))
         }
         _ => Ok(left.cmp(right)),
     }

@@ -4,12 +4,13 @@ use std::borrow::Cow;
 use std::fmt::Write;
 use std::ops::RangeInclusive;
 
+use chrono::format::{Parsed, StrftimeItems};
 use chrono::{DateTime, Datelike, NaiveDate, NaiveDateTime, NaiveTime, Timelike};
 use quorate_keyspace::CmdError;
 
+use crate::budget::Budget;
 use crate::place::Place;
 use crate::value::Value;
-use crate::words::lower_case;
 
 /// Maximum size of a computed value, and of the computed arguments of one call.
 const MAX_COMPUTED_BYTES: usize = 16 << 20;
@@ -93,7 +94,7 @@ impl Function {
     }
 
     /// The number of `values` must be one that [`Function::named`] allows.
-    pub(super) fn call(self, values: &[Cow<'_, Value>]) -> Result<Value, CmdError> {
+    pub(super) fn call(self, values: &[Cow<'_, Value>], budget: &Budget<'_>) -> Result<Value, CmdError> {
         let first = &*values[0];
         let text = |at: usize| match &*values[at] {
             Value::Text(text) => Ok(text.as_slice()),
@@ -113,7 +114,7 @@ impl Function {
             Self::Upper => or_null(text(0).ok().map(upper_case).map(Value::Text)),
             Self::Length => Value::Number(text(0)?.len() as f64),
             Self::StartsWith => Value::of_bool(text(0)?.starts_with(text(1)?)),
-            Self::Contains => Value::Number(occurrences(text(0)?, text(1)?) as f64),
+            Self::Contains => Value::Number(occurrences(text(0)?, text(1)?, budget)? as f64),
             Self::Substring => Value::Text(substring(text(0)?, number(1)? as i64, number(2)? as i64).to_vec()),
             Self::Format => Value::Text(format(text(0)?, &values[1..])?),
             Self::Split => split(text(0)?, text_or(1, b",")?, text_or(2, b" ")?),
@@ -130,18 +131,23 @@ impl Function {
     }
 }
 
+fn lower_case(text: &[u8]) -> Vec<u8> {
+    std::str::from_utf8(text).map_or_else(|_| text.to_ascii_lowercase(), |text| text.to_lowercase().into_bytes())
+}
+
 fn upper_case(text: &[u8]) -> Vec<u8> {
     std::str::from_utf8(text).map_or_else(|_| text.to_ascii_uppercase(), |text| text.to_uppercase().into_bytes())
 }
 
 /// Overlapping occurrences count too.
-fn occurrences(text: &[u8], part: &[u8]) -> usize {
+fn occurrences(text: &[u8], part: &[u8], budget: &Budget<'_>) -> Result<usize, CmdError> {
     if part.is_empty() {
-        return text.len() + 1;
+        return Ok(text.len() + 1);
     }
+
     let finder = memchr::memmem::Finder::new(part);
     let next = |previous: &usize| Some(previous + 1 + finder.find(&text[previous + 1..])?);
-    std::iter::successors(finder.find(text), next).count()
+    std::iter::successors(finder.find(text), next).map(|_| budget.spend_on_bytes(part.len()).map(|()| 1)).sum()
 }
 
 /// A negative offset counts from the end. A negative length leaves that many bytes out at the end.
@@ -201,11 +207,29 @@ fn format_time(value: &Value, format: &[u8]) -> Option<Value> {
     Some(Value::Text(text.into_bytes()))
 }
 
+/// The parts that the format lacks are those of the start of 1970.
 fn parse_time(text: &[u8], format: &[u8]) -> Option<i64> {
     let text = std::str::from_utf8(text).ok()?;
     let format = std::str::from_utf8(format).ok()?;
-    let of_date = || NaiveDate::parse_from_str(text, format).ok().map(midnight);
-    NaiveDateTime::parse_from_str(text, format).ok().map(seconds).or_else(of_date)
+    let mut parts = Parsed::new();
+    chrono::format::parse(&mut parts, text, StrftimeItems::new(format)).ok()?;
+    if let Some(seconds) = parts.timestamp() {
+        return Some(seconds);
+    }
+
+    // A setter fails if the part has another value already, which then stays.
+    if parts.to_naive_date().is_err() {
+        let has_year = parts.year().or(parts.year_mod_100()).is_some();
+        if !has_year {
+            let _ = parts.set_year(1970);
+        }
+        let _ = parts.set_month(1);
+        let _ = parts.set_day(1);
+    }
+    let _ = parts.set_ampm(false);
+    let _ = parts.set_hour12(12);
+    let _ = parts.set_minute(0);
+    parts.to_naive_datetime_with_offset(0).ok().map(seconds)
 }
 
 /// The meters between two places, each given as one string or as two numbers.

@@ -4,7 +4,7 @@ use quorate_keyspace::CmdError;
 
 use super::expression::{Expression, Operator};
 use super::functions::Function;
-use crate::value::{Value, parse_number, shown};
+use crate::value::{Value, parse_number};
 use crate::words::read_word;
 
 /// Maximum depth of parentheses, calls and unary operators.
@@ -44,7 +44,10 @@ struct Parser<'a> {
 impl Parser<'_> {
     fn expected(&self, what: &str) -> CmdError {
         let offset = self.text.len() - self.rest.len();
-        CmdError::new(format!("Syntax error at offset {offset} near '{}': expected {what}", shown(self.rest)))
+        CmdError::new(format!(
+            "Syntax error at offset {offset} near '{}': expected {what}",
+            CmdError::excerpt(self.rest)
+        ))
     }
 
     fn take(&mut self, symbol: &str) -> bool {
@@ -115,9 +118,10 @@ impl Parser<'_> {
             _ if self.take("(") => self.call(&name),
             b"null" => Ok(Expression::Constant(Value::Null)),
             b"inf" => Ok(Expression::Constant(Value::Number(f64::INFINITY))),
-            _ => {
-                Err(CmdError::new(format!("Unknown symbol '{}'; the name of a field needs @ before it", shown(&name))))
-            }
+            _ => Err(CmdError::new(format!(
+                "Unknown symbol '{}'; the name of a field needs @ before it",
+                CmdError::excerpt(&name)
+            ))),
         }
     }
 
@@ -152,7 +156,7 @@ impl Parser<'_> {
 
     /// The arguments after `(`, with the closing parenthesis.
     fn call(&mut self, name: &[u8]) -> Result<Expression, CmdError> {
-        let unknown = || CmdError::new(format!("Unknown function name '{}'", shown(name)));
+        let unknown = || CmdError::new(format!("Unknown function name '{}'", CmdError::excerpt(name)));
         let (function, counts) = Function::named(name).ok_or_else(unknown)?;
 
         let mut arguments = Vec::new();
@@ -165,7 +169,10 @@ impl Parser<'_> {
 
         if !counts.contains(&arguments.len()) {
             let count = arguments.len();
-            return Err(CmdError::new(format!("Function '{}' cannot be called with {count} arguments", shown(name))));
+            return Err(CmdError::new(format!(
+                "Function '{}' cannot be called with {count} arguments",
+                CmdError::excerpt(name)
+            )));
         }
         Ok(Expression::Call(function, arguments))
     }

@@ -5,8 +5,7 @@ use std::collections::BTreeSet;
 use quorate_keyspace::CmdError;
 use quorate_keyspace::schema::{Definition, Source};
 
-use super::Step;
-use crate::value::shown;
+use super::{Grouping, Step};
 
 /// The names that rows have before the first step.
 pub(crate) struct Loaded<'a> {
@@ -39,7 +38,7 @@ pub(crate) fn implied<'a>(
             let is_in_hash = loaded.has_all && definition.source == Source::Hash;
             if !(has_documents && (is_in_schema || is_in_hash || name == KEY)) {
                 let place = if step.concerns_single_rows() { "pipeline" } else { "schema" };
-                return Err(CmdError::new(format!("Property `{}` not loaded nor in {place}", shown(name))));
+                return Err(CmdError::new(format!("Property `{}` not loaded nor in {place}", CmdError::excerpt(name))));
             }
             known.insert(name);
             implied.push(name);
@@ -47,7 +46,7 @@ pub(crate) fn implied<'a>(
 
         match step {
             Step::Apply { name, .. } => _ = known.insert(name),
-            Step::Group { keys, reducers } => {
+            Step::Group(Grouping { keys, reducers }) => {
                 known = keys.iter().chain(reducers.iter().map(|reducer| &reducer.name)).map(Vec::as_slice).collect();
                 has_documents = false;
             }
@@ -64,7 +63,7 @@ fn names_in(step: &Step) -> Vec<&[u8]> {
             expression.collect_properties(&mut names);
             names
         }
-        Step::Group { keys, reducers } => {
+        Step::Group(Grouping { keys, reducers }) => {
             keys.iter().map(Vec::as_slice).chain(reducers.iter().flat_map(|reducer| reducer.properties())).collect()
         }
         Step::Arrange(arrangement) => arrangement.keys.iter().map(|(name, _)| &name[..]).collect(),

@@ -1,4 +1,4 @@
-//! The functions of REDUCE. All are exact, because one member sees all rows of a group.
+//! The functions of REDUCE. All are exact.
 
 use std::collections::BTreeSet;
 
@@ -37,6 +37,7 @@ pub(crate) enum ReducerKind {
 /// What a reducer keeps for one group.
 pub(super) enum Accumulator {
     Count(u64),
+    Summary(Summary),
     Numbers(Vec<f64>),
     Distinct(BTreeSet<Value>),
     /// The value, and that by which its row is ordered.
@@ -47,7 +48,101 @@ pub(super) enum Accumulator {
     },
 }
 
+/// What `SUM`, `MIN`, `MAX` and `AVG` need to know of some numbers.
+#[derive(Clone, Copy)]
+pub(super) struct Summary {
+    count: f64,
+    sum: f64,
+    least: f64,
+    greatest: f64,
+}
+
+impl Summary {
+    const EMPTY: Self = Self { count: 0.0, sum: 0.0, least: f64::INFINITY, greatest: f64::NEG_INFINITY };
+
+    fn of(number: f64) -> Self {
+        Self { count: 1.0, sum: number, least: number, greatest: number }
+    }
+
+    fn add(&mut self, other: Self) {
+        self.count += other.count;
+        self.sum += other.sum;
+        self.least = self.least.min(other.least);
+        self.greatest = self.greatest.max(other.greatest);
+    }
+}
+
+/// The elements of a list, or any other value except null as the only element.
+fn elements_of(value: &Value) -> &[Value] {
+    match value {
+        Value::Null => &[],
+        Value::List(elements) => elements,
+        single => std::slice::from_ref(single),
+    }
+}
+
+impl Accumulator {
+    /// Adds the elements of a value, unless the reducer counts rows or depends on their order.
+    fn add_elements(&mut self, value: &Value, budget: &Budget<'_>) -> Result<(), CmdError> {
+        budget.spend_on_bytes(value.bytes())?;
+        let elements = elements_of(value);
+
+        match self {
+            Self::Summary(summary) => {
+                elements.iter().filter_map(Value::to_number).for_each(|number| summary.add(Summary::of(number)));
+            }
+            Self::Numbers(numbers) => {
+                // In a partial row, each number becomes a value.
+                budget.reserve(size_of_val(elements))?;
+                numbers.extend(elements.iter().filter_map(Value::to_number));
+            }
+            Self::Distinct(values) => {
+                for element in elements {
+                    if !values.contains(element) {
+                        budget.reserve(size_of::<Value>() + element.bytes())?;
+                        values.insert(element.clone());
+                    }
+                }
+            }
+            Self::Count(_) | Self::First(_) | Self::Sample { .. } => {}
+        }
+        Ok(())
+    }
+
+    /// Its field in a partial row. A reducer that [depends on the order](Reducer::depends_on_order) has none.
+    pub(super) fn into_state(self) -> Value {
+        match self {
+            Self::Count(count) => Value::Number(count as f64),
+            Self::Summary(Summary { count, sum, least, greatest }) => {
+                Value::List([count, sum, least, greatest].map(Value::Number).into())
+            }
+            Self::Numbers(numbers) => Value::List(numbers.into_iter().map(Value::Number).collect()),
+            Self::Distinct(values) => Value::List(values.into_iter().collect()),
+            Self::First(_) | Self::Sample { .. } => Value::Null,
+        }
+    }
+
+    /// Adds the result of [`Accumulator::into_state`] in a shard.
+    pub(super) fn merge(&mut self, state: &Value, budget: &Budget<'_>) -> Result<(), CmdError> {
+        use Value::Number;
+
+        match (self, elements_of(state)) {
+            (Self::Count(count), &[Number(more)]) => *count += more as u64,
+            (Self::Summary(summary), &[Number(count), Number(sum), Number(least), Number(greatest)]) => {
+                summary.add(Summary { count, sum, least, greatest });
+            }
+            (accumulator, _) => accumulator.add_elements(state, budget)?,
+        }
+        Ok(())
+    }
+}
+
 impl Reducer {
+    /// Whether its result depends on the order of the rows, so that one member has to see all of them.
+    pub(super) fn depends_on_order(&self) -> bool {
+        matches!(self.kind, ReducerKind::FirstValue(_) | ReducerKind::Sample(_))
+    }
+
     /// The fields that it reads.
     pub(super) fn properties(&self) -> impl Iterator<Item = &[u8]> {
         let order = if let ReducerKind::FirstValue(Some((name, _))) = &self.kind { Some(name) } else { None };
@@ -60,32 +155,18 @@ impl Reducer {
             ReducerKind::CountDistinct | ReducerKind::ToList => Accumulator::Distinct(BTreeSet::new()),
             ReducerKind::FirstValue(_) => Accumulator::First(None),
             ReducerKind::Sample(_) => Accumulator::Sample { seen: 0, values: Vec::new() },
-            _ => Accumulator::Numbers(Vec::new()),
+            ReducerKind::Deviation | ReducerKind::Quantile(_) => Accumulator::Numbers(Vec::new()),
+            ReducerKind::Sum | ReducerKind::Min | ReducerKind::Max | ReducerKind::Average => {
+                Accumulator::Summary(Summary::EMPTY)
+            }
         }
     }
 
     pub(super) fn add(&self, accumulator: &mut Accumulator, row: &Row, budget: &Budget<'_>) -> Result<(), CmdError> {
         let value = self.property.as_ref().map_or(&Value::Null, |name| row.value(name));
-        let elements = match value {
-            Value::Null => &[],
-            Value::List(elements) => elements.as_slice(),
-            single => std::slice::from_ref(single),
-        };
 
         match (accumulator, &self.kind) {
             (Accumulator::Count(count), _) => *count += 1,
-            (Accumulator::Numbers(numbers), _) => {
-                budget.reserve(2 * elements.len() * size_of::<f64>())?;
-                numbers.extend(elements.iter().filter_map(Value::to_number));
-            }
-            (Accumulator::Distinct(values), _) => {
-                for element in elements {
-                    if !values.contains(element) {
-                        budget.reserve(size_of::<Value>() + element.bytes())?;
-                        values.insert(element.clone());
-                    }
-                }
-            }
             (Accumulator::First(first), ReducerKind::FirstValue(order)) => {
                 let key = order.as_ref().map_or(&Value::Null, |(name, _)| row.value(name));
                 let precedes =
@@ -108,7 +189,7 @@ impl Reducer {
                     replaced.clone_from(value);
                 }
             }
-            _ => {}
+            (accumulator, _) => accumulator.add_elements(value, budget)?,
         }
         Ok(())
     }
@@ -116,7 +197,14 @@ impl Reducer {
     pub(super) fn finish(&self, accumulator: Accumulator) -> Value {
         match (accumulator, &self.kind) {
             (Accumulator::Count(count), _) => Value::Number(count as f64),
-            (Accumulator::Numbers(numbers), kind) => Value::Number(statistic(kind, numbers)),
+            (Accumulator::Summary(summary), ReducerKind::Min) => Value::Number(summary.least),
+            (Accumulator::Summary(summary), ReducerKind::Max) => Value::Number(summary.greatest),
+            (Accumulator::Summary(summary), ReducerKind::Average) => Value::Number(summary.sum / summary.count),
+            (Accumulator::Summary(summary), _) => Value::Number(summary.sum),
+            (Accumulator::Numbers(numbers), ReducerKind::Quantile(fraction)) => {
+                Value::Number(quantile(numbers, *fraction))
+            }
+            (Accumulator::Numbers(numbers), _) => Value::Number(deviation(&numbers)),
             (Accumulator::Distinct(values), ReducerKind::ToList) => Value::List(values.into_iter().collect()),
             (Accumulator::Distinct(values), _) => Value::Number(values.len() as f64),
             (Accumulator::First(first), _) => first.map_or(Value::Null, |(value, _)| value),
@@ -125,24 +213,23 @@ impl Reducer {
     }
 }
 
-fn statistic(kind: &ReducerKind, mut numbers: Vec<f64>) -> f64 {
-    let count = numbers.len() as f64;
-    let sum = numbers.iter().fold(0.0, |sum, number| sum + number);
-
-    match kind {
-        ReducerKind::Min => numbers.into_iter().fold(f64::INFINITY, f64::min),
-        ReducerKind::Max => numbers.into_iter().fold(f64::NEG_INFINITY, f64::max),
-        ReducerKind::Average => sum / count,
-        ReducerKind::Deviation if numbers.len() < 2 => 0.0,
-        ReducerKind::Deviation => {
-            let squares: f64 = numbers.iter().map(|number| (number - sum / count).powi(2)).sum();
-            (squares / (count - 1.0)).sqrt()
-        }
-        ReducerKind::Quantile(_) if numbers.is_empty() => f64::NAN,
-        ReducerKind::Quantile(fraction) => {
-            let position = ((fraction * count).ceil() as usize).clamp(1, numbers.len()) - 1;
-            *numbers.select_nth_unstable_by(position, f64::total_cmp).1
-        }
-        _ => sum,
+/// The standard deviation of a sample.
+fn deviation(numbers: &[f64]) -> f64 {
+    if numbers.len() < 2 {
+        return 0.0;
     }
+
+    let count = numbers.len() as f64;
+    let mean = numbers.iter().sum::<f64>() / count;
+    let squares: f64 = numbers.iter().map(|number| (number - mean).powi(2)).sum();
+    (squares / (count - 1.0)).sqrt()
+}
+
+fn quantile(mut numbers: Vec<f64>, fraction: f64) -> f64 {
+    if numbers.is_empty() {
+        return f64::NAN;
+    }
+
+    let position = ((fraction * numbers.len() as f64).ceil() as usize).clamp(1, numbers.len()) - 1;
+    *numbers.select_nth_unstable_by(position, f64::total_cmp).1
 }

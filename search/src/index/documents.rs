@@ -2,13 +2,18 @@
 //!
 //! A document gets the next number whenever it changes, so the structures of the fields only ever append. Its old number becomes
 //! *dead*: queries ignore it, and the next compaction removes it from those structures.
+//!
+//! Documents share words, so only a compaction shows how much memory the dead ones took. Until then, their *weight* estimates their
+//! part: the number of their words, tags and other values.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
-use quorate_keyspace::Buckets;
+use quorate_keyspace::eviction::Policy;
+use quorate_keyspace::{Buckets, Document};
 use roaring::RoaringBitmap;
 
+use crate::growth;
 use crate::renumbering::Renumbering;
 
 /// In place of the expiry of a document that has none.
@@ -19,6 +24,8 @@ const NO_REVISION: u64 = 0;
 const KEY_BYTES: usize = 24;
 /// An element of `expiries`, with its share of the tree.
 const EXPIRY_BYTES: usize = 28;
+/// The weight of a document without values.
+const LEAST_WEIGHT: u32 = 4;
 
 /// What the index knows of a document.
 pub(crate) struct Entry {
@@ -26,15 +33,27 @@ pub(crate) struct Entry {
     pub(crate) revision: u64,
     /// When the key or the next of its fields expires, or [`NEVER`].
     expiry_ms: u64,
+    /// Whether the key itself expires.
+    has_ttl: bool,
     bucket: u8,
+    pub(super) weight: u32,
     /// The number of its indexed words, and how often the most frequent one occurs.
     pub(crate) words: u32,
     pub(crate) top_frequency: u16,
 }
 
 impl Entry {
-    pub(super) fn new(key: &[u8], revision: u64, expiry_ms: Option<u64>, bucket: u8) -> Self {
-        Self { key: key.into(), revision, expiry_ms: expiry_ms.unwrap_or(NEVER), bucket, words: 0, top_frequency: 0 }
+    pub(super) fn new(document: &Document<'_>, bucket: u8) -> Self {
+        Self {
+            key: document.key().into(),
+            revision: document.revision(),
+            expiry_ms: document.next_expiry_ms().unwrap_or(NEVER),
+            has_ttl: document.has_ttl(),
+            bucket,
+            weight: LEAST_WEIGHT,
+            words: 0,
+            top_frequency: 0,
+        }
     }
 }
 
@@ -46,18 +65,39 @@ pub(super) enum Indexed {
     Failed,
 }
 
+/// A number of documents, including those that have failed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DocumentCount {
+    /// All documents.
+    pub all: u64,
+    /// The documents whose keys have a TTL.
+    pub with_ttl: u64,
+}
+
+/// Sums of the weights of an index's documents.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Weights {
+    /// Of all documents, including the dead ones.
+    pub(super) all: u64,
+    pub(super) dead: u64,
+}
+
 #[derive(Default)]
 pub(crate) struct Documents {
     numbers: HashMap<Arc<[u8]>, u32>,
     entries: Vec<Entry>,
     live: RoaringBitmap,
     failed: RoaringBitmap,
+    /// The live and failed documents whose keys have a TTL.
+    with_ttl: RoaringBitmap,
     /// During a rescan: the documents that it has to find again.
     unconfirmed: RoaringBitmap,
     expiries: BTreeSet<(u64, u32)>,
     key_bytes: usize,
     /// The sum of the words of the live documents.
     words: u64,
+    weights: Weights,
 }
 
 impl Documents {
@@ -83,8 +123,17 @@ impl Documents {
         self.entries.len() as u32
     }
 
-    pub(super) fn dead_count(&self) -> usize {
-        self.entries.len() - self.numbers.len()
+    pub(crate) fn count(&self) -> DocumentCount {
+        DocumentCount { all: self.numbers.len() as u64, with_ttl: self.with_ttl.len() }
+    }
+
+    /// The disjoint sets of the documents that a policy may evict.
+    pub(crate) fn evictable(&self, policy: Policy) -> Vec<&RoaringBitmap> {
+        if policy.is_volatile { vec![&self.with_ttl] } else { vec![&self.live, &self.failed] }
+    }
+
+    pub(super) fn weights(&self) -> Weights {
+        self.weights
     }
 
     pub(crate) fn average_words(&self) -> f64 {
@@ -98,14 +147,18 @@ impl Documents {
             Indexed::Yes => self.live.insert(number),
             Indexed::Failed => self.failed.insert(number),
         };
+        if entry.has_ttl {
+            self.with_ttl.insert(number);
+        }
         if entry.expiry_ms != NEVER {
             self.expiries.insert((entry.expiry_ms, number));
         }
 
         self.key_bytes += KEY_BYTES + entry.key.len();
         self.words += u64::from(entry.words);
+        self.weights.all += u64::from(entry.weight);
         self.numbers.insert(entry.key.clone(), number);
-        self.entries.push(entry);
+        growth::push(&mut self.entries, entry);
     }
 
     pub(super) fn remove(&mut self, number: u32) {
@@ -113,8 +166,9 @@ impl Documents {
         self.numbers.remove(&entry.key);
         self.expiries.remove(&(entry.expiry_ms, number));
         self.words -= u64::from(entry.words);
+        self.weights.dead += u64::from(entry.weight);
 
-        for set in [&mut self.live, &mut self.failed, &mut self.unconfirmed] {
+        for set in [&mut self.live, &mut self.failed, &mut self.with_ttl, &mut self.unconfirmed] {
             set.remove(number);
         }
     }
@@ -136,18 +190,22 @@ impl Documents {
         self.unconfirmed.extend(doubted);
     }
 
+    pub(super) fn has_unconfirmed(&self) -> bool {
+        !self.unconfirmed.is_empty()
+    }
+
     /// Makes the next rescan index every document again.
     pub(super) fn forget_revisions(&mut self) {
         self.entries.iter_mut().for_each(|entry| entry.revision = NO_REVISION);
     }
 
-    /// Records that a rescan has found a document unchanged.
+    /// Records that a rescan has found a document's key.
     pub(super) fn confirm(&mut self, number: u32, bucket: u8) {
         self.unconfirmed.remove(number);
         self.entries[number as usize].bucket = bucket;
     }
 
-    /// Ends a rescan, and returns the documents that it has not found.
+    /// Ends the first pass of a rescan, and returns the documents that it has not found.
     pub(super) fn take_unconfirmed(&mut self) -> RoaringBitmap {
         std::mem::take(&mut self.unconfirmed)
     }
@@ -156,7 +214,7 @@ impl Documents {
     pub(super) fn compact(&mut self) -> Renumbering {
         let renumbering = Renumbering::keeping(&(&self.live | &self.failed), self.entries.len());
         renumbering.apply_to_column(&mut self.entries);
-        for set in [&mut self.live, &mut self.failed, &mut self.unconfirmed] {
+        for set in [&mut self.live, &mut self.failed, &mut self.with_ttl, &mut self.unconfirmed] {
             renumbering.apply_to_set(set);
         }
 
@@ -165,6 +223,7 @@ impl Documents {
         self.numbers.shrink_to(2 * self.numbers.len());
         self.expiries = self.expiries.iter().map(|(at_ms, number)| (*at_ms, renumbered(*number))).collect();
         self.key_bytes = self.entries.iter().map(|entry| KEY_BYTES + entry.key.len()).sum();
+        self.weights = Weights { all: self.weights.all - self.weights.dead, dead: 0 };
         renumbering
     }
 

@@ -1,16 +1,15 @@
 //! All that an index keeps for one field of its schema.
 
-use std::borrow::Cow;
-use std::collections::BTreeMap;
-
 use quorate_keyspace::schema::{Field, FieldKind};
 use roaring::RoaringBitmap;
 
 use super::documents::Entry;
 use super::numbers::{NumberIndex, PlaceIndex};
 use super::tags::TagIndex;
+use super::terms::Terms;
 use super::text::TextIndex;
 use crate::content::Values;
+use crate::growth;
 use crate::renumbering::Renumbering;
 use crate::vector::VectorIndex;
 use crate::words::{Language, lower_case};
@@ -40,14 +39,6 @@ pub(crate) fn sort_text(field: &Field, value: &[u8]) -> Vec<u8> {
     if ignores_case { lower_case(value) } else { value.to_vec() }
 }
 
-/// The tags in one string of a document.
-fn split_tags(text: &[u8], separator: Option<u8>) -> Vec<&[u8]> {
-    match separator {
-        Some(separator) => text.split(|byte| *byte == separator).map(<[u8]>::trim_ascii).collect(),
-        None => vec![text],
-    }
-}
-
 impl FieldIndex {
     pub(super) fn new(field: &Field) -> Self {
         let structure = match field.kind {
@@ -69,7 +60,7 @@ impl FieldIndex {
         &mut self,
         (field, language): (&Field, &Language),
         (document, former): (u32, Option<u32>),
-        values: &Values<'_>,
+        (values, terms): &(Values<'_>, Terms),
         entry: &mut Entry,
     ) {
         match (&mut self.structure, values) {
@@ -77,13 +68,10 @@ impl FieldIndex {
             (Structure::Numbers(index), Values::Numbers(numbers)) => index.insert(document, numbers),
             (Structure::Places(index), Values::Places(places)) => index.insert(document, places),
             (_, Values::Strings(strings)) => {
-                if field.is_indexed {
-                    self.insert_strings((field, language), document, strings, entry);
-                }
+                self.insert_terms((field, language), document, terms, entry);
                 if let Some(first) = strings.first().filter(|_| field.is_sortable) {
                     self.sort_text_bytes += first.len();
-                    self.sort_texts.resize(document as usize, None);
-                    self.sort_texts.push(Some(sort_text(field, first).into()));
+                    growth::push_at(&mut self.sort_texts, document, Some(sort_text(field, first).into()), None);
                 }
             }
             _ => {
@@ -93,34 +81,20 @@ impl FieldIndex {
         }
     }
 
-    fn insert_strings(
+    fn insert_terms(
         &mut self,
         (field, language): (&Field, &Language),
         document: u32,
-        strings: &[Cow<'_, [u8]>],
+        terms: &Terms,
         entry: &mut Entry,
     ) {
         match (&mut self.structure, &field.kind) {
-            (Structure::Tags(index), FieldKind::Tag { separator, is_case_sensitive }) => {
-                let tags = strings.iter().flat_map(|string| split_tags(string, *separator));
-                for tag in tags.filter(|tag| !tag.is_empty() || field.indexes_empty) {
-                    let tag: Cow<'_, [u8]> = if *is_case_sensitive { tag.into() } else { lower_case(tag).into() };
-                    index.insert(document, &tag);
-                }
-            }
+            (Structure::Tags(index), _) => terms.iter().for_each(|(tag, _)| index.insert(document, tag)),
             (Structure::Text(index), FieldKind::Text { has_stems, .. }) => {
-                let mut frequencies: BTreeMap<Vec<u8>, u32> = BTreeMap::new();
-                for word in strings.iter().flat_map(|string| language.words(string)) {
-                    *frequencies.entry(word).or_default() += 1;
-                }
-                if field.indexes_empty && strings.iter().any(|string| string.is_empty()) {
-                    frequencies.insert(Vec::new(), 1);
-                }
-
-                for (word, frequency) in frequencies {
-                    index.insert(document, &word, frequency, has_stems.then_some(language));
-                    entry.words = entry.words.saturating_add(frequency);
-                    entry.top_frequency = entry.top_frequency.max(frequency.try_into().unwrap_or(u16::MAX));
+                for (word, frequency) in terms {
+                    index.insert(document, word, *frequency, has_stems.then_some(language));
+                    entry.words = entry.words.saturating_add(*frequency);
+                    entry.top_frequency = entry.top_frequency.max((*frequency).try_into().unwrap_or(u16::MAX));
                 }
             }
             _ => {}

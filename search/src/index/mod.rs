@@ -6,22 +6,23 @@ pub(crate) mod numbers;
 pub(crate) mod rescan;
 pub(crate) mod status;
 pub(crate) mod tags;
+mod terms;
 pub(crate) mod text;
 
 use bytes::Bytes;
 use quorate_keyspace::base::buckets::BUCKET_SLOTS;
 use quorate_keyspace::schema::{Definition, FieldKind};
-use quorate_keyspace::{ALL_BUCKETS, Document, View};
+use quorate_keyspace::{ALL_BUCKETS, Buckets, CmdError, Document, View};
 
-use self::documents::{Documents, Entry, Indexed};
+use self::documents::{Documents, Entry, Indexed, Weights};
 use self::field::FieldIndex;
 use self::rescan::Rescan;
+use self::terms::{Allowance, Terms};
 use crate::content::{Failure, Selector, Values, with_content};
-use crate::value::shown;
 use crate::words::Language;
 
-/// Fewer dead documents are not worth a compaction, unless no other document is left.
-const MIN_DEAD_DOCUMENTS: usize = 32;
+/// Dead documents of less weight are not worth a compaction, unless no other document is left.
+const MIN_DEAD_WEIGHT: u64 = 128;
 
 pub(crate) struct Index {
     pub(crate) definition: Definition,
@@ -45,6 +46,9 @@ pub(crate) struct Update<'a> {
     selectors: Option<Vec<Selector>>,
     /// The documents from this number on were indexed from this view.
     first_new_number: u32,
+    /// Once the index takes this much memory with its waste, changed documents are left to a rescan of the `postponed` buckets.
+    most_bytes: u64,
+    postponed: Buckets,
 }
 
 impl Index {
@@ -79,7 +83,25 @@ impl Index {
     }
 
     pub(crate) fn update<'a>(&'a mut self, view: &'a View) -> Update<'a> {
-        Update { first_new_number: self.documents.next_number(), index: self, view, selectors: None }
+        let first_new_number = self.documents.next_number();
+        Update { index: self, view, selectors: None, first_new_number, most_bytes: u64::MAX, postponed: 0 }
+    }
+
+    /// Follows the changes of some keys, and the expiry of those that are still stored. Its growth is taken from `room`. Once
+    /// none is left, it begins a rescan instead, which can pause.
+    pub(crate) fn follow<'k>(&mut self, view: &View, keys: impl Iterator<Item = &'k [u8]>, room: &mut u64) {
+        let most_bytes = self.memory().total().saturating_add(*room);
+        let expired_keys = self.documents.expired_keys(view.now_ms());
+
+        let mut update = Update { most_bytes, ..self.update(view) };
+        keys.for_each(|key| update.key(key));
+        expired_keys.iter().for_each(|key| update.key(key));
+
+        let postponed = update.postponed;
+        if postponed != 0 {
+            self.begin_indexing(postponed);
+        }
+        *room = most_bytes.saturating_sub(self.memory().total());
     }
 
     /// Whether queries find the words of a field by their stems too.
@@ -98,24 +120,23 @@ impl Index {
     }
 
     /// Frees the memory of dead documents and of free nodes, if they are at least one of this many parts.
-    pub(crate) fn compact(&mut self, parts: usize) {
-        let dead = self.documents.dead_count();
-        let all = self.documents.next_number() as usize;
-        let is_worthwhile = dead * parts >= all && dead >= MIN_DEAD_DOCUMENTS.min(all).max(1);
+    pub(crate) fn compact(&mut self, parts: u64) {
+        let Weights { all, dead } = self.documents.weights();
+        let is_worthwhile = dead * parts >= all && dead >= MIN_DEAD_WEIGHT.min(all).max(1);
         if is_worthwhile {
             let renumbering = self.documents.compact();
             self.fields.iter_mut().for_each(|field| field.compact(&renumbering));
         }
 
         for vectors in self.fields.iter_mut().filter_map(FieldIndex::vectors_mut) {
-            vectors.shrink(parts as u64);
+            vectors.shrink(parts);
         }
     }
 }
 
 impl Update<'_> {
     /// Follows a change of a key. It may have been created, changed or removed.
-    pub(crate) fn key(&mut self, key: &[u8]) {
+    fn key(&mut self, key: &[u8]) {
         if !self.index.definition.covers(key) {
             return;
         }
@@ -125,16 +146,17 @@ impl Update<'_> {
             return;
         }
 
-        match self.view.document(key).filter(|document| document.source() == self.index.definition.source) {
-            Some(document) => _ = self.insert(&document, former),
-            None => _ = former.inspect(|number| self.index.remove(*number)),
+        let document = self.view.document(key).filter(|document| document.source() == self.index.definition.source);
+        if let Some(document) = document {
+            if self.index.memory().total() < self.most_bytes {
+                self.insert(&document, former);
+                return;
+            }
+            self.postponed |= 1 << self.bucket_of(key);
         }
-    }
 
-    /// Follows the expiry of the keys and fields that are still stored.
-    pub(crate) fn expire(&mut self) {
-        for key in self.index.documents.expired_keys(self.view.now_ms()) {
-            self.key(&key);
+        if let Some(number) = former {
+            self.index.remove(number);
         }
     }
 
@@ -145,7 +167,7 @@ impl Update<'_> {
     /// Indexes a document in place of its `former` version. Returns the work, in about tenths of a microsecond.
     fn insert(&mut self, document: &Document<'_>, former: Option<u32>) -> usize {
         let key = document.key();
-        let mut entry = Entry::new(key, document.revision(), document.next_expiry_ms(), self.bucket_of(key));
+        let mut entry = Entry::new(document, self.bucket_of(key));
         let index = &mut *self.index;
         let selectors = self.selectors.get_or_insert_with(|| Selector::of_fields(&index.definition));
         let number = index.documents.next_number();
@@ -153,16 +175,21 @@ impl Update<'_> {
         let inserted = with_content(document, |content| {
             // As in Redis, one invalid value keeps the whole document out of the index.
             let fields = &index.definition.fields;
-            let mut all_values: Vec<Values<'_>> = Vec::with_capacity(fields.len());
+            let mut allowance = Allowance::of_document();
+            let mut all_values: Vec<(Values<'_>, Terms)> = Vec::with_capacity(fields.len());
             for (field, selector) in fields.iter().zip(selectors.iter()) {
-                let with_name = |why: Failure| format!("the field {} is invalid: {why}", shown(&field.name));
-                all_values.push(content.values(selector, &field.kind).map_err(with_name)?);
+                let with_name =
+                    |why: Failure| format!("the field {} is invalid: {why}", CmdError::excerpt(&field.name));
+                let values = content.values(selector, &field.kind).map_err(with_name)?;
+                let terms = allowance.admit(field, &index.language, &values).map_err(with_name)?;
+                all_values.push((values, terms));
             }
 
             for ((field, structure), values) in fields.iter().zip(&mut index.fields).zip(&all_values) {
                 structure.insert((field, &index.language), (number, former), values, &mut entry);
             }
-            Ok(all_values.iter().map(work_of).sum::<usize>())
+            entry.weight += all_values.iter().map(|(values, terms)| weight_of(values, terms)).sum::<u32>();
+            Ok(all_values.iter().map(|(values, _)| work_of(values)).sum::<usize>())
         });
 
         former.inspect(|former| index.remove(*former));
@@ -178,6 +205,17 @@ impl Update<'_> {
             }
         }
     }
+}
+
+/// What the values of a field add to the weight of their document. The memory of vectors is known without an estimate.
+fn weight_of(values: &Values<'_>, terms: &Terms) -> u32 {
+    let count = match values {
+        Values::Missing | Values::Vectors(_) => 0,
+        Values::Strings(_) => terms.len(),
+        Values::Numbers(numbers) => numbers.len(),
+        Values::Places(places) => places.len(),
+    };
+    count as u32
 }
 
 /// The work of indexing the values of a field, in about tenths of a microsecond.

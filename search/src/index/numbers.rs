@@ -7,6 +7,7 @@ use quorate_keyspace::CmdError;
 use roaring::RoaringBitmap;
 
 use crate::budget::Budget;
+use crate::growth;
 use crate::place::{Circle, Place};
 use crate::renumbering::Renumbering;
 
@@ -65,8 +66,7 @@ pub(crate) struct NumberIndex {
 impl NumberIndex {
     pub(super) fn insert(&mut self, document: u32, numbers: &[f64]) {
         let Some(first) = numbers.first() else { return };
-        self.column.resize(document as usize, f64::NAN);
-        self.column.push(*first);
+        growth::push_at(&mut self.column, document, *first, f64::NAN);
         self.has_lists |= numbers.len() > 1;
         self.values.extend(numbers.iter().map(|number| (ordered(*number), document)));
     }

@@ -14,6 +14,12 @@ pub struct Memory {
     pub wasted: u64,
 }
 
+impl Memory {
+    pub(super) fn total(self) -> u64 {
+        self.used + self.wasted
+    }
+}
+
 /// The figures of an index in one shard, or their sum.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -76,7 +82,8 @@ impl Index {
 
     pub(crate) fn memory(&self) -> Memory {
         let all = self.documents.bytes() + self.fields.iter().map(FieldIndex::bytes).sum::<usize>();
-        let wasted = all / (self.documents.next_number() as usize).max(1) * self.documents.dead_count();
+        let weights = self.documents.weights();
+        let wasted = (all as u128 * u128::from(weights.dead) / u128::from(weights.all.max(1))) as usize;
 
         // The definition exists encoded and parsed, and its stopwords and prefixes have a third copy.
         let definition = 3 * self.encoded.len();

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::growth;
 use crate::renumbering::Renumbering;
 use crate::words::Language;
 
@@ -23,10 +24,10 @@ impl Postings {
     fn push(&mut self, document: u32, frequency: u32) {
         for mut number in [document - self.last_document, frequency] {
             while number >= 0x80 {
-                self.bytes.push(number as u8 | 0x80);
+                growth::push(&mut self.bytes, number as u8 | 0x80);
                 number >>= 7;
             }
-            self.bytes.push(number as u8);
+            growth::push(&mut self.bytes, number as u8);
         }
         self.last_document = document;
         self.len += 1;

@@ -29,8 +29,7 @@ pub(super) fn entries<'a, T>(
     let mut found = Vec::new();
     let candidates = map.range::<[u8], _>((Bound::Included(start), Bound::Unbounded));
     for (key, value) in candidates.take_while(|(key, _)| key.starts_with(start)) {
-        budget.spend(pattern.work_for(key))?;
-        if pattern.accepts(key) {
+        if pattern.accepts(key, budget)? {
             found.push((&**key, value));
         }
         if found.len() > MAX_EXPANSIONS {

@@ -49,6 +49,7 @@ pub(super) fn filter(
         let Some(document) = view.document(&index.documents.entry(number).key) else { continue };
         let is_found = with_content(&document, |content| {
             for (field, selector) in &selectors {
+                budget.spend_on_bytes(content.searched_bytes())?;
                 let Ok(Values::Strings(texts)) = content.values(selector, &definition.fields[*field].kind) else {
                     continue;
                 };
@@ -75,6 +76,7 @@ struct Phrase<'a> {
 impl Phrase<'_> {
     /// Reads the text once, and keeps for each slot the latest start of a match that has reached it.
     fn is_in(&self, field: usize, text: &[u8]) -> Result<bool, CmdError> {
+        self.budget.spend_on_bytes(text.len())?;
         let longest_span = self.proximity.slop.map_or(usize::MAX, |slop| slop.saturating_add(self.slots.len() - 1));
         let mut starts: Vec<Option<usize>> = vec![None; self.slots.len()];
 
@@ -97,14 +99,14 @@ impl Phrase<'_> {
 
     fn fills(&self, slot: &Slot<'_>, field: usize, word: &[u8]) -> Result<bool, CmdError> {
         for (fields, pattern) in slot {
-            self.budget.spend(pattern.work_for(word))?;
+            self.budget.spend(1)?;
             let has_stem = || match pattern {
                 Pattern::Stemmed { stem, .. } if self.index.has_stems(field) => {
                     word == stem || self.index.language.indexed_stem(word).is_some_and(|own| *own == **stem)
                 }
                 _ => false,
             };
-            if fields.contains(&field) && (pattern.accepts(word) || has_stem()) {
+            if fields.contains(&field) && (pattern.accepts(word, self.budget)? || has_stem()) {
                 return Ok(true);
             }
         }

@@ -4,7 +4,7 @@ use quorate_keyspace::CmdError;
 use quorate_keyspace::number::parse_int;
 
 use super::Parameters;
-use crate::value::{parse_number, shown};
+use crate::value::parse_number;
 use crate::words::{is_word_byte, read_word};
 
 /// The punctuation that has a meaning in a query. All other punctuation separates words, like a space.
@@ -31,7 +31,7 @@ impl<'a> Scanner<'a> {
     pub(super) fn error_at(&self, at: usize, what: &str, advice: &str) -> CmdError {
         let rest = &self.text[at..];
         let word = &rest[..read_word(rest).1.max(1).min(rest.len())];
-        let near = if word.is_empty() { "the end".into() } else { shown(word) };
+        let near = if word.is_empty() { "the end".into() } else { CmdError::excerpt(word) };
         CmdError::new(format!("{what} at offset {at} near {near}: {advice}"))
     }
 
@@ -99,7 +99,7 @@ impl<'a> Scanner<'a> {
             return Ok(None);
         }
         let name = self.word("the name of a parameter")?;
-        let unknown = || CmdError::new(format!("No such parameter `{}`", shown(&name)));
+        let unknown = || CmdError::new(format!("No such parameter `{}`", CmdError::excerpt(&name)));
         let value = self.parameters.get(&name).ok_or_else(unknown)?;
 
         self.substituted += value.len();

@@ -3,8 +3,9 @@
 use std::borrow::Cow;
 use std::rc::Rc;
 
-use quorate_keyspace::glob;
+use quorate_keyspace::{CmdError, glob};
 
+use crate::budget::Budget;
 use crate::index::numbers::Range;
 use crate::place::Circle;
 
@@ -123,26 +124,38 @@ impl Pattern {
         }
     }
 
-    /// The work of [`Pattern::accepts`] for a word, in the units of a budget.
-    pub(crate) fn work_for(&self, word: &[u8]) -> usize {
-        const COMPARISONS_PER_UNIT: usize = 32;
-        let length = match self {
-            Self::Glob(pattern) => pattern.len(),
-            Self::Fuzzy(characters, _) => characters.len(),
-            _ => 1,
-        };
-        1 + length * word.len() / COMPARISONS_PER_UNIT
-    }
-
     /// Whether it finds a word, without regard to stems.
-    pub(crate) fn accepts(&self, candidate: &[u8]) -> bool {
+    pub(crate) fn accepts(&self, candidate: &[u8], budget: &Budget<'_>) -> Result<bool, CmdError> {
+        budget.spend_on_bytes(candidate.len())?;
         match self {
-            Self::Exact(word) | Self::Stemmed { word, .. } => candidate == word,
-            Self::Prefix(prefix) => candidate.starts_with(prefix),
-            Self::Glob(pattern) => glob::matches(pattern, candidate),
-            Self::Fuzzy(word, edits) => is_within_edits(word, String::from_utf8_lossy(candidate), *edits),
+            Self::Exact(word) | Self::Stemmed { word, .. } => Ok(candidate == word),
+            Self::Prefix(prefix) => Ok(candidate.starts_with(prefix)),
+            Self::Glob(pattern) => matches_glob(pattern, candidate, budget),
+            Self::Fuzzy(word, edits) => {
+                budget.spend(word.len())?;
+                Ok(is_within_edits(word, String::from_utf8_lossy(candidate), *edits))
+            }
         }
     }
+}
+
+/// Nothing can interrupt one match, whose work can be the product of both lengths. So that work has a limit.
+fn matches_glob(pattern: &[u8], candidate: &[u8], budget: &Budget<'_>) -> Result<bool, CmdError> {
+    /// About a tenth of a second.
+    const MAX_STEPS: usize = 32 << 20;
+    const STEPS_PER_UNIT: usize = 16;
+
+    let mut steps_left = MAX_STEPS;
+    let is_match = glob::matches_within(pattern, candidate, &mut steps_left);
+    if steps_left == 0 {
+        let bytes = candidate.len();
+        return Err(CmdError::new(format!(
+            "ERR a pattern of the query needs too much work for a word or tag of {bytes} bytes; shorten the pattern, or use a prefix"
+        )));
+    }
+
+    budget.spend((MAX_STEPS - steps_left) / STEPS_PER_UNIT)?;
+    Ok(is_match)
 }
 
 /// Whether the Levenshtein distance of two words is at most `edits`.

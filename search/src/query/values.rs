@@ -42,8 +42,8 @@ fn tag(scanner: &mut Scanner<'_>, case: Case) -> Result<Pattern, CmdError> {
     let has_star_before = scanner.take_adjacent(b"*");
     let literal = if scanner.take_adjacent(b"\"") {
         unescape(scanner.quoted("\"")?)
-    } else if scanner.take_adjacent(b"''") {
-        Vec::new()
+    } else if scanner.take_adjacent(b"'") {
+        unescape(scanner.quoted("'")?)
     } else if let Some(value) = scanner.parameter()? {
         value.to_vec()
     } else {

@@ -6,8 +6,10 @@ use quorate_keyspace::schema::{Definition, FieldKind, VectorSpec};
 
 use super::scanner::{Scanner, unescape};
 use super::tree::{Knn, Node, VectorRange};
-use crate::value::shown;
 use crate::vector::elements;
+
+/// A larger weight counts as this one. An infinite one would give a score of NaN inside a weight of 0.
+const MAX_WEIGHT: f64 = 1e9;
 
 /// The attributes that were given for a term.
 #[derive(Default)]
@@ -43,7 +45,7 @@ impl Attributes {
         };
 
         match name.to_ascii_lowercase().as_slice() {
-            b"weight" => self.weight = Some(scanner.magnitude()?),
+            b"weight" => self.weight = Some(scanner.magnitude()?.min(MAX_WEIGHT)),
             b"slop" => self.slop = Some(usize::try_from(scanner.parsed("a whole number", parse_int)?).ok()),
             b"inorder" => self.is_in_order = Some(scanner.parsed("true or false", boolean)?),
             b"ef_runtime" | b"search_window_size" => self.ef = Some(scanner.count()?),
@@ -133,7 +135,7 @@ pub(super) fn knn(scanner: &mut Scanner<'_>, definition: &Definition) -> Result<
 
     let name = attributes.distance_name.unwrap_or_else(|| [b"__", &field_name[..], b"_score"].concat());
     if definition.position_of(&name).is_some() {
-        return Err(CmdError::new(format!("Property `{}` already exists in schema", shown(&name))));
+        return Err(CmdError::new(format!("Property `{}` already exists in schema", CmdError::excerpt(&name))));
     }
     Ok(Knn { field, vector, count, ef: attributes.ef, name })
 }

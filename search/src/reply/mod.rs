@@ -13,7 +13,7 @@ use crate::answer::Answer;
 use crate::budget::Budget;
 use crate::index::status::IndexStatus;
 use crate::request::{Aggregation, Kind, Request, Returned, Search};
-use crate::row::{Rank, Row};
+use crate::row::Row;
 
 /// The result of a request.
 #[derive(Debug)]
@@ -23,8 +23,18 @@ pub struct Outcome(Content);
 enum Content {
     Rows(Rows),
     Info(Box<(Definition, IndexStatus)>),
-    /// Keys or tags.
-    Strings(Vec<Vec<u8>>),
+    Tags(Vec<Vec<u8>>),
+    Keys(KeyBatch),
+}
+
+/// The keys that FT.DROPINDEX deletes next.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct KeyBatch {
+    /// There are none once the index is empty.
+    pub keys: Vec<Vec<u8>>,
+    /// Identifies the definition of their index, including its name.
+    pub definition_digest: u64,
 }
 
 /// The rows of all shards.
@@ -52,6 +62,16 @@ impl Gathered {
 }
 
 impl Request {
+    /// Whether [`Request::merge`] takes less time than handing it to another thread.
+    pub fn merges_quickly(&self, answers: &[Answer]) -> bool {
+        const QUICK_ROWS: usize = 256;
+        const QUICK_BYTES: usize = 256 << 10;
+
+        let has_few_rows = answers.iter().map(|answer| answer.rows.len()).sum::<usize>() <= QUICK_ROWS;
+        let is_small = || answers.iter().map(Answer::bytes).sum::<usize>() <= QUICK_BYTES;
+        matches!(self.kind, Kind::Search(_)) && has_few_rows && is_small()
+    }
+
     /// Combines answers for which [`Answer::are_complete`] is true.
     ///
     /// # Errors
@@ -67,16 +87,22 @@ impl Request {
                 answers.iter().for_each(|answer| status.add(&answer.status));
                 Content::Info(Box::new((definition.ok_or_else(|| self.unknown_index())?, status)))
             }
-            Kind::TagValues(_) | Kind::Keys => {
-                let rows = Gathered::of(answers, budget)?.rows.into_iter();
-                let mut strings: Vec<Vec<u8>> = rows.map(|Row { rank: Rank { key, .. }, .. }| key).collect();
-                strings.sort();
-                strings.dedup();
-                Content::Strings(strings)
+            Kind::TagValues(_) => Content::Tags(merge_listing(Gathered::of(answers, budget)?)),
+            Kind::Keys => {
+                let definition_digest = answers.first().map_or(0, |answer| answer.definition_digest);
+                Content::Keys(KeyBatch { keys: merge_listing(Gathered::of(answers, budget)?), definition_digest })
             }
         };
         Ok(Outcome(content))
     }
+}
+
+/// The distinct keys of the rows, in order.
+fn merge_listing(gathered: Gathered) -> Vec<Vec<u8>> {
+    let mut keys: Vec<Vec<u8>> = gathered.rows.into_iter().map(|row| row.rank.key).collect();
+    keys.sort();
+    keys.dedup();
+    keys
 }
 
 fn merge_search(search: &Search, Gathered { mut rows, total, .. }: Gathered) -> Rows {
@@ -92,10 +118,13 @@ fn merge_search(search: &Search, Gathered { mut rows, total, .. }: Gathered) -> 
 
 fn merge_aggregation(aggregation: &Aggregation, gathered: Gathered, budget: &Budget<'_>) -> Result<Rows, CmdError> {
     let Gathered { mut rows, mut total, is_unprocessed } = gathered;
-    let steps = if is_unprocessed { &aggregation.steps } else { aggregation.split_steps().1 };
-
     rows.sort_by(|one, other| one.rank.by_nearness(&other.rank));
-    let rows = aggregate::run(steps, rows, &mut total, budget)?;
+
+    let rows = if is_unprocessed {
+        aggregate::run(&aggregation.steps, rows, &mut total, budget)?
+    } else {
+        aggregate::finish(aggregation.split_steps().1, rows, &mut total, budget)?
+    };
     Ok(Rows::new(rows, total, Layout::OF_AGGREGATION))
 }
 
@@ -105,7 +134,7 @@ impl Outcome {
         match self.0 {
             Content::Rows(mut rows) => rows.write_page(usize::MAX, out),
             Content::Info(info) => info::write(&info.0, &info.1, out),
-            Content::Strings(strings) => {
+            Content::Tags(strings) | Content::Keys(KeyBatch { keys: strings, .. }) => {
                 out.set(strings.len());
                 strings.iter().for_each(|string| out.bulk(string));
             }
@@ -117,9 +146,9 @@ impl Outcome {
         if let Content::Rows(rows) = self.0 { rows } else { Rows::new(Vec::new(), 0, Layout::OF_AGGREGATION) }
     }
 
-    /// The keys that FT.DROPINDEX deletes next. There are none once the index is empty.
-    pub fn into_keys(self) -> Vec<Vec<u8>> {
-        if let Content::Strings(keys) = self.0 { keys } else { Vec::new() }
+    /// The result of FT.DROPINDEX.
+    pub fn into_keys(self) -> KeyBatch {
+        if let Content::Keys(batch) = self.0 { batch } else { KeyBatch::default() }
     }
 
     /// Its estimated memory.
@@ -127,7 +156,9 @@ impl Outcome {
         match &self.0 {
             Content::Rows(rows) => rows.bytes(),
             Content::Info(info) => size_of_val(&**info) + size_of_val(info.0.fields.as_slice()),
-            Content::Strings(strings) => strings.iter().map(|string| size_of_val(string) + string.len()).sum(),
+            Content::Tags(strings) | Content::Keys(KeyBatch { keys: strings, .. }) => {
+                strings.iter().map(|string| size_of_val(string) + string.len()).sum()
+            }
         }
     }
 }

@@ -3,8 +3,8 @@
 use quorate_keyspace::{Args, CmdError};
 
 use super::options::{self, MAX_FIELDS, Projection, Selection, bad_arguments, property};
-use crate::aggregate::{Arrangement, Reducer, ReducerKind, Step, parse_expression};
-use crate::value::{parse_number, shown};
+use crate::aggregate::{Arrangement, Grouping, MAX_SORT_KEYS, Reducer, ReducerKind, Step, parse_expression};
+use crate::value::parse_number;
 
 /// Maximum number of steps, and of the reducers of one step.
 const MAX_STEPS: usize = 1024;
@@ -112,7 +112,7 @@ impl Aggregation {
     }
 
     fn parse_load(&mut self, args: &mut Args<'_>) -> Result<(), CmdError> {
-        if self.steps.iter().any(|step| matches!(step, Step::Group { .. })) {
+        if self.steps.iter().any(|step| matches!(step, Step::Group(_))) {
             return Err(bad_arguments("LOAD", "groups have no documents, so it must come before GROUPBY"));
         }
         if args.keyword("*") {
@@ -148,6 +148,10 @@ impl Aggregation {
         while let Some(name) = list.optional() {
             arrangement.keys.push((property(name), options::direction(&mut list)));
         }
+        if arrangement.keys.len() > MAX_SORT_KEYS {
+            return Err(bad_arguments("SORTBY", &format!("it can sort by {MAX_SORT_KEYS} fields")));
+        }
+
         if args.keyword("max") {
             arrangement.count = Some(options::count(args, "MAX")?).filter(|count| *count > 0);
         }
@@ -164,13 +168,13 @@ fn parse_group(args: &mut Args<'_>) -> Result<Step, CmdError> {
         }
         reducers.push(parse_reducer(args)?);
     }
-    Ok(Step::Group { keys, reducers })
+    Ok(Step::Group(Grouping { keys, reducers }))
 }
 
 fn parse_reducer(args: &mut Args<'_>) -> Result<Reducer, CmdError> {
     let function = options::value(args, "REDUCE")?.to_ascii_lowercase();
     let arguments = options::list(args, "REDUCE", MAX_FIELDS)?;
-    let option = shown(&function).to_uppercase();
+    let option = CmdError::excerpt(&function).to_uppercase();
 
     let mut list = Args::new(arguments, 0);
     let read = if function == b"count" { None } else { Some(property(options::value(&mut list, &option)?)) };

@@ -10,7 +10,6 @@ pub(crate) use self::aggregate::Aggregation;
 pub use self::aggregate::CursorOptions;
 pub(crate) use self::options::Selection;
 pub(crate) use self::search::{Returned, Search};
-use crate::value::shown;
 
 /// Maximum size of all arguments together, and their maximum number.
 const MAX_BYTES: usize = 16 << 20;
@@ -105,7 +104,9 @@ impl Request {
     /// The reply if its index does not exist. Libraries compare these texts, which differ between the commands.
     pub fn unknown_index(&self) -> CmdError {
         match self.kind {
-            Kind::Search(_) | Kind::Aggregate(_) => CmdError::new(format!("{}: no such index", shown(self.index()))),
+            Kind::Search(_) | Kind::Aggregate(_) => {
+                CmdError::new(format!("{}: no such index", CmdError::excerpt(self.index())))
+            }
             Kind::Info { .. } => CmdError::fixed("Unknown index name"),
             Kind::TagValues(_) | Kind::Keys => CmdError::fixed("Unknown Index name"),
         }

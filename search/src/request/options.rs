@@ -7,7 +7,6 @@ use quorate_keyspace::{Args, CmdError};
 use crate::query::scoring::Scorer;
 use crate::query::{Dialect, QueryText};
 use crate::row::Direction;
-use crate::value::shown;
 
 /// Maximum number of the fields that a request names in one list.
 pub(super) const MAX_FIELDS: usize = 1024;
@@ -104,7 +103,11 @@ impl Selection {
             b"verbatim" => self.query.is_verbatim = true,
             b"nostopwords" => self.query.keeps_stopwords = true,
             b"inorder" => self.query.proximity.is_in_order = true,
-            b"slop" => self.query.proximity.slop = usize::try_from(args.int()?).ok(),
+            b"slop" => {
+                let slop =
+                    parse_int(value(args, "SLOP")?).ok_or_else(|| bad_arguments("SLOP", "expected a whole number"))?;
+                self.query.proximity.slop = usize::try_from(slop).ok();
+            }
             b"infields" => {
                 self.query.default_fields =
                     list(args, "INFIELDS", MAX_FIELDS)?.iter().map(|name| property(name)).collect();
@@ -115,16 +118,21 @@ impl Selection {
             b"language" => self.language = Some(value(args, "LANGUAGE")?.to_ascii_lowercase()),
             b"scorer" => {
                 let name = value(args, "SCORER")?;
-                self.scorer =
-                    Scorer::named(name).ok_or_else(|| CmdError::new(format!("No such scorer {}", shown(name))))?;
+                self.scorer = Scorer::named(name)
+                    .ok_or_else(|| CmdError::new(format!("No such scorer {}", CmdError::excerpt(name))))?;
             }
             // Counts are always exact.
             b"withcount" | b"withoutcount" => {}
             _ if UNSUPPORTED.iter().any(|name| is(option, name)) => {
-                let name = shown(option).to_uppercase();
+                let name = CmdError::excerpt(option).to_uppercase();
                 return Err(CmdError::new(format!("ERR the option {name} is not supported; see docs/search.md")));
             }
-            _ => return Err(CmdError::new(format!("Unknown argument `{}` at position {position}", shown(option)))),
+            _ => {
+                return Err(CmdError::new(format!(
+                    "Unknown argument `{}` at position {position}",
+                    CmdError::excerpt(option)
+                )));
+            }
         }
         Ok(())
     }
@@ -137,7 +145,7 @@ impl Selection {
 
         for [name, value] in pairs {
             if self.query.parameters.insert(name.to_vec(), value.to_vec()).is_some() {
-                return Err(CmdError::new(format!("Duplicate parameter `{}`", shown(name))));
+                return Err(CmdError::new(format!("Duplicate parameter `{}`", CmdError::excerpt(name))));
             }
         }
         Ok(())

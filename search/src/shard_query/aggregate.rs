@@ -4,12 +4,12 @@ use quorate_keyspace::{CmdError, View};
 
 use super::matches::{Column, Matches, RowMemory, Scoring};
 use crate::aggregate::properties::{self, Loaded};
-use crate::aggregate::{Arrangement, Step};
+use crate::aggregate::{self, Step};
 use crate::answer::Answer;
 use crate::budget::Budget;
 use crate::index::Index;
 use crate::request::Aggregation;
-use crate::row::{Best, Row};
+use crate::row::Row;
 use crate::value::Value;
 
 /// The name of a row's score.
@@ -28,21 +28,19 @@ pub(super) fn answer(
     // No step can run before the nearest documents of all shards are known.
     let nearest_count = matches.open_nearest_count();
     let (own_steps, later_steps) = if nearest_count.is_some() { (&[][..], &[][..]) } else { aggregation.split_steps() };
-    let unlimited = Arrangement { count: Some(usize::MAX), ..Arrangement::default() };
-    let arrangement = if let Some(Step::Arrange(next)) = later_steps.first() { next } else { &unlimited };
 
-    let mut best = Best::new(arrangement.end(), budget, |one: &Row, other: &Row| arrangement.compare(one, other));
     let mut memory = RowMemory::new(budget);
     let mut total = 0;
-    for number in &matches.documents {
+    let mut row_if_passing = |number: u32| {
         let mut row = load(&matches, number, aggregation, &columns, &mut memory)?;
-        if passes(own_steps, &mut row, &mut memory, budget)? {
-            total += 1;
-            let bytes = row.bytes();
-            best.add(row, bytes)?;
-        }
-    }
-    Ok(Answer { total, nearest_count, rows: best.into_sorted(), ..Answer::default() })
+        let stays = passes(own_steps, &mut row, &mut memory, budget)?;
+        total += u64::from(stays);
+        Ok(stays.then_some(row))
+    };
+
+    let passing = matches.documents.iter().filter_map(|number| row_if_passing(number).transpose());
+    let rows = aggregate::begin(later_steps, passing, budget)?;
+    Ok(Answer { total, nearest_count, rows, ..Answer::default() })
 }
 
 /// The distances, the fields of LOAD, and those that the steps need.

@@ -6,7 +6,7 @@ use quorate_keyspace::{ALL_BUCKETS, CmdError, View};
 use roaring::RoaringBitmap;
 
 use crate::aggregate::properties::KEY;
-use crate::budget::Budget;
+use crate::budget::{Budget, Peak};
 use crate::content::{Selector, with_content};
 use crate::index::Index;
 use crate::index::field::Structure;
@@ -134,12 +134,19 @@ impl<'a> Matches<'a> {
         let value = match origin {
             Origin::Key => Some(Value::Text(key.to_vec())),
             Origin::Distances(distances) => distances.get(&number).map(|distance| Value::Number((*distance).into())),
-            Origin::Content(selector, _) => {
-                self.view.document(key).and_then(|document| with_content(&document, |content| content.value(selector)))
-            }
+            Origin::Content(selector, _) => self.content_value(key, selector)?,
         };
-        self.budget.spend(READ_WORK + value.as_ref().map_or(0, Value::bytes) / 64)?;
+        self.budget.spend(READ_WORK)?;
+        self.budget.spend_on_bytes(value.as_ref().map_or(0, Value::bytes))?;
         Ok(value)
+    }
+
+    fn content_value(&self, key: &[u8], selector: &Selector) -> Result<Option<Value>, CmdError> {
+        let Some(document) = self.view.document(key) else { return Ok(None) };
+        with_content(&document, |content| {
+            self.budget.spend_on_bytes(content.searched_bytes())?;
+            Ok(content.value(selector))
+        })
     }
 
     /// Adds all fields of a hash that the row lacks, or the whole JSON document.
@@ -149,7 +156,8 @@ impl<'a> Matches<'a> {
 
         with_content(&document, |content| {
             content.for_each_field(|name, value| {
-                self.budget.spend(1 + named + value.len() / 64)?;
+                self.budget.spend(named)?;
+                self.budget.spend_on_bytes(value.len())?;
                 let is_new = row.fields[..named].iter().all(|(own, _)| own != name);
                 if is_new { memory.push(row, name, Value::Text(value)) } else { Ok(()) }
             })
@@ -165,14 +173,13 @@ fn normalize(scores: &mut Scores) {
 
 /// Charges a query for the largest row that it has been building. It pays separately for the rows that it keeps.
 pub(super) struct RowMemory<'a> {
-    budget: &'a Budget<'a>,
     bytes: usize,
-    reserved_bytes: usize,
+    peak: Peak<'a>,
 }
 
 impl<'a> RowMemory<'a> {
     pub(super) fn new(budget: &'a Budget<'a>) -> Self {
-        Self { budget, bytes: 0, reserved_bytes: 0 }
+        Self { bytes: 0, peak: Peak::new(budget) }
     }
 
     pub(super) fn begin_row(&mut self, rank: Rank<&[u8]>) -> Row {
@@ -189,8 +196,6 @@ impl<'a> RowMemory<'a> {
 
     pub(super) fn grow_to(&mut self, bytes: usize) -> Result<(), CmdError> {
         self.bytes = bytes;
-        let more = bytes.saturating_sub(self.reserved_bytes);
-        self.reserved_bytes += more;
-        self.budget.reserve(more)
+        self.peak.note(bytes)
     }
 }

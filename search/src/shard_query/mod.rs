@@ -4,6 +4,7 @@ mod aggregate;
 mod matches;
 mod search;
 
+use quorate_keyspace::acl::IndexUse;
 use quorate_keyspace::schema::Definition;
 use quorate_keyspace::{CmdError, View};
 use xxhash_rust::xxh3::xxh3_64;
@@ -50,10 +51,10 @@ fn check_access(definition: &Definition, view: &View, request: &Request) -> Resu
         return if name == b"default" { Ok(()) } else { Err(CmdError::fixed("NOPERM the user has been deleted")) };
     };
 
-    match request.kind {
-        Kind::Keys => user.definition.check_index_write(&definition.prefixes),
-        _ => user.definition.check_index_read(&definition.prefixes),
-    }
+    let usage = if matches!(request.kind, Kind::Keys) { IndexUse::Deletion } else { IndexUse::Query };
+    // Rules name only a command, or a command with its first argument.
+    let call = [&request.arguments()[0][..], request.index()];
+    user.definition.check_index_use(&call, usage, &definition.prefixes)
 }
 
 fn tag_values(index: &Index, field: &[u8], budget: &Budget<'_>) -> Result<Answer, CmdError> {

@@ -9,7 +9,7 @@ use crate::index::Index;
 use crate::index::field::sort_text;
 use crate::request::{Returned, Search};
 use crate::row::{Best, Rank};
-use crate::value::{Value, shown};
+use crate::value::Value;
 
 /// A document with its number.
 type Ranked<'a> = (Rank<&'a [u8]>, u32);
@@ -53,7 +53,7 @@ fn best_documents<'a>(
 ) -> Result<Vec<Ranked<'a>>, CmdError> {
     let sort = search.sort.as_ref().map(|(name, _)| (name, matches.origin_of(name)));
     if let Some((name, Origin::Content(_, None))) = sort {
-        return Err(CmdError::new(format!("Property `{}` not loaded nor in schema", shown(name))));
+        return Err(CmdError::new(format!("Property `{}` not loaded nor in schema", CmdError::excerpt(name))));
     }
     if count == 0 {
         return Ok(Vec::new());

@@ -12,6 +12,7 @@ use roaring::RoaringBitmap;
 
 use super::store::{Neighbor, Store};
 use crate::budget::Budget;
+use crate::growth;
 use crate::renumbering::{NONE, Renumbering};
 
 /// No graph that fits into memory needs more layers.
@@ -115,10 +116,7 @@ impl Graph {
     pub(super) fn add_node(&mut self, node: u32, top_layer: usize) {
         let end = (node as usize + 1) * self.stride();
         if self.bottom.len() < end {
-            // Doubling would waste up to half of the graph's memory.
-            if self.bottom.capacity() < end {
-                self.bottom.reserve_exact(end + end / 8 - self.bottom.len());
-            }
+            growth::reserve(&mut self.bottom, end);
             self.bottom.resize(end, 0);
         }
         self.set_links(node, 0, &[]);
@@ -144,8 +142,7 @@ impl Graph {
         for upper_layer in (layer + 1..=self.top_layer(entry)).rev() {
             loop {
                 let links = self.links(nearest.number, upper_layer);
-                search.store.prefetch(links);
-                match links.iter().map(|link| search.store.neighbor(search.vector, *link)).min() {
+                match search.store.neighbors(search.vector, links).min() {
                     Some(next) if next < nearest => nearest = next,
                     _ => break,
                 }
@@ -176,16 +173,14 @@ impl Graph {
         while let Some(Reverse(nearest)) = open.pop().filter(|nearest| !is_too_far(&results, nearest.0)) {
             unseen.clear();
             unseen.extend(self.links(nearest.number, layer).iter().filter(|link| visited.insert(**link)));
-            store.prefetch(&unseen);
             budget.spend(unseen.len() * store.distance_work())?;
 
-            for node in &unseen {
-                let found = store.neighbor(vector, *node);
+            for found in store.neighbors(vector, &unseen) {
                 if is_too_far(&results, found) {
                     continue;
                 }
                 open.push(Reverse(found));
-                if accepts(*node) {
+                if accepts(found.number) {
                     results.push(found);
                 }
                 if results.len() > ef {
@@ -320,8 +315,7 @@ impl Graph {
 
 /// Some nodes with their distances from another one, the nearest first.
 fn by_distance(store: &Store, from: u32, nodes: &[u32]) -> Vec<Neighbor> {
-    store.prefetch(nodes);
-    let mut neighbors: Vec<Neighbor> = nodes.iter().map(|node| store.neighbor(store.get(from), *node)).collect();
+    let mut neighbors: Vec<Neighbor> = store.neighbors(store.get(from), nodes).collect();
     neighbors.sort_unstable();
     neighbors
 }
@@ -334,6 +328,8 @@ fn choose_links(store: &Store, candidates: &[Neighbor], most: usize) -> Vec<u32>
 
 /// Adds links in many directions: a candidate is left out if it is nearer to a node that is already linked. The candidates must be
 /// sorted.
+///
+/// Copies of one vector get at most half of the links. Otherwise they would link only to each other, and trap every search.
 fn extend_links(store: &Store, links: &mut Vec<u32>, candidates: &[Neighbor], most: usize) {
     for candidate in candidates {
         if links.len() >= most {
@@ -341,7 +337,8 @@ fn extend_links(store: &Store, links: &mut Vec<u32>, candidates: &[Neighbor], mo
         }
         let vector = store.get(candidate.number);
         let is_covered = links.iter().any(|link| store.neighbor(vector, *link).distance < candidate.distance);
-        if !is_covered {
+        let linked_copies = || links.iter().filter(|link| store.get(**link) == vector).count();
+        if !is_covered && linked_copies() < most.div_ceil(2) {
             links.push(candidate.number);
         }
     }

@@ -23,6 +23,7 @@ use roaring::RoaringBitmap;
 use self::graph::{Graph, Visited};
 pub(crate) use self::store::Neighbor;
 use self::store::Store;
+use crate::growth;
 use crate::renumbering::{NONE, Renumbering};
 
 /// The graph gets rid of its dead nodes once they are one of this many parts of it.
@@ -107,8 +108,7 @@ impl VectorIndex {
             next = node;
         }
         if next != NONE {
-            self.first_nodes.resize(document as usize, NONE);
-            self.first_nodes.push(next);
+            growth::push_at(&mut self.first_nodes, document, next, NONE);
         }
     }
 
@@ -124,8 +124,8 @@ impl VectorIndex {
                 node
             }
             None => {
-                self.owners.push(NONE);
-                self.next_nodes.push(NONE);
+                growth::push(&mut self.owners, NONE);
+                growth::push(&mut self.next_nodes, NONE);
                 self.store.push(vector)
             }
         };
@@ -152,8 +152,8 @@ impl VectorIndex {
         !self.dead.is_empty() && self.dead.len() * DEAD_PARTS >= self.dead.len() + self.linked.len()
     }
 
-    pub(crate) fn has_graph_work(&self) -> bool {
-        self.unlinked_count() > 0 || self.sweep.is_some() || self.needs_sweep()
+    pub(crate) fn has_sweep_work(&self) -> bool {
+        self.sweep.is_some() || self.needs_sweep()
     }
 
     /// Removes dead nodes from the graph, or links new ones, until about this much work is done. One unit takes a few hundredths of a

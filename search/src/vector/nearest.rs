@@ -6,7 +6,7 @@ use roaring::RoaringBitmap;
 use super::VectorIndex;
 use super::graph::{Graph, Search, Visited};
 use super::store::Neighbor;
-use crate::budget::Budget;
+use crate::budget::{Budget, Peak};
 use crate::renumbering::NONE;
 
 /// The first number of results with which a range query asks the graph, and the factor by which it asks for more.
@@ -22,14 +22,20 @@ struct Nearest<'a> {
     bound: f32,
     /// `found` is pruned when it reaches this length.
     prune_at: usize,
-    /// The length of `found` that the budget covers.
-    reserved: usize,
+    peak: Peak<'a>,
     budget: &'a Budget<'a>,
 }
 
 impl<'a> Nearest<'a> {
     fn new(count: usize, bound: f32, budget: &'a Budget<'a>) -> Self {
-        Self { count, found: Vec::new(), bound, prune_at: count.saturating_mul(2).max(64), reserved: 0, budget }
+        Self {
+            count,
+            found: Vec::new(),
+            bound,
+            prune_at: count.saturating_mul(2).max(64),
+            peak: Peak::new(budget),
+            budget,
+        }
     }
 
     fn add(&mut self, document: Neighbor) -> Result<(), CmdError> {
@@ -40,10 +46,7 @@ impl<'a> Nearest<'a> {
         }
 
         self.found.push(Neighbor { distance, ..document });
-        if self.found.len() > self.reserved {
-            self.reserved += 1;
-            self.budget.reserve(2 * size_of::<Neighbor>())?;
-        }
+        self.peak.note(self.found.capacity() * size_of::<Neighbor>())?;
         if self.found.len() >= self.prune_at {
             self.prune();
             self.prune_at = self.prune_at.max(2 * self.found.len());

@@ -96,13 +96,18 @@ impl Store {
         Neighbor { distance: distance::between(self.metric, from, self.get(node)), number: node }
     }
 
-    /// Reads the start of each vector, so that the processor fetches all of them from memory at the same time.
+    /// The distances of some scattered nodes, in their order. Waiting for memory would take most of the time, so the processor
+    /// fetches the starts of all vectors at once, and then each vector during the distance before it.
     #[inline]
-    pub(super) fn prefetch(&self, nodes: &[u32]) {
-        /// The elements in a cache line.
-        const LINE: usize = 16;
-        let starts = nodes.iter().flat_map(|node| self.get(*node).iter().step_by(LINE).take(2));
+    pub(super) fn neighbors(&self, from: &[f32], nodes: &[u32]) -> impl Iterator<Item = Neighbor> {
+        let starts = nodes.iter().map(|node| self.get(*node)[0]);
         black_box(starts.fold(0, |bits, element| bits ^ element.to_bits()));
+        nodes.first().inspect(|first| prefetch(self.get(**first)));
+
+        nodes.iter().enumerate().map(move |(at, node)| {
+            nodes.get(at + 1).inspect(|next| prefetch(self.get(**next)));
+            self.neighbor(from, *node)
+        })
     }
 
     /// The work of one distance, in the units of a [`Budget`](crate::Budget).
@@ -136,3 +141,17 @@ impl Store {
         (full.len() * (self.dimensions << self.chunk_shift) + last.capacity()) * size_of::<f32>()
     }
 }
+
+/// Begins to load a vector into the cache, without waiting for it.
+#[cfg(target_arch = "x86_64")]
+#[inline]
+fn prefetch(vector: &[f32]) {
+    /// The elements in a cache line.
+    const LINE: usize = 16;
+    vector.iter().step_by(LINE).for_each(safe_arch::prefetch_t1);
+}
+
+/// Stable Rust has no prefetch instruction for other processors.
+#[cfg(not(target_arch = "x86_64"))]
+#[inline]
+fn prefetch(_vector: &[f32]) {}

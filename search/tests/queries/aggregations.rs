@@ -24,6 +24,12 @@ fn steps_run_in_their_order() {
             "GROUPBY 0 REDUCE FIRST_VALUE 4 @city BY @amount ASC AS c REDUCE QUANTILE 2 @amount 0.5 AS m",
             "1 c Rome m 10",
         ),
+        (
+            "GROUPBY 0 REDUCE MIN 1 @amount AS a REDUCE MAX 1 @amount AS b REDUCE QUANTILE 2 @amount 0.5 AS c",
+            "1 a 5 b 30 c 10",
+        ),
+        ("GROUPBY 0 REDUCE TOLIST 1 @amount AS a REDUCE STDDEV 1 @amount AS b", "1 a 5 10 30 b 13.2287565553"),
+        ("GROUPBY 1 @amount REDUCE COUNT 0 AS n SORTBY 1 @n LIMIT 1 1", "3 amount 10 n 1"),
         ("LOAD 1 __key SORTBY 2 @amount DESC LIMIT 1 1", "3 __key 1 amount 10"),
         ("APPLY upper(@items) AS loud", "-Property `items` not loaded nor in pipeline"),
         ("GROUPBY 1 @city SORTBY 1 @amount", "-Property `amount` not loaded nor in schema"),
@@ -44,6 +50,8 @@ fn expressions_have_their_values() {
         ("format(\"%s%%\", substr(\"abcd\", 1, -1))", "bc%"),
         ("timefmt(day(1700000000))", "2023-11-14T00:00:00Z"),
         ("parsetime(\"2023-11-14\", \"%F\")", "1699920000"),
+        ("parsetime(\"2020-03-01 13\", \"%F %H\")", "1583067600"),
+        ("parsetime(\"2020\", \"%Y\")", "1577836800"),
         ("floor(geodistance(\"0,0\", 0, 1) / 1000)", "111"),
     ];
     let mut replica = sales();

@@ -2,6 +2,7 @@
 
 mod aggregations;
 mod definitions;
+mod limits;
 mod random;
 mod replica;
 mod syntax;

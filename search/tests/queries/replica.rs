@@ -47,12 +47,18 @@ pub struct Replica {
     pub keyspace: Keyspace,
     pub indexes: Indexes,
     pub now_ms: u64,
+    /// The bytes by which a step may grow the indexes.
+    pub room: u64,
 }
 
 impl Replica {
     pub fn with(commands: &[&str]) -> Self {
-        let mut replica =
-            Self { keyspace: Keyspace::new(2, [1, 2]), indexes: Indexes::default(), now_ms: 1_700_000_000_000 };
+        let mut replica = Self {
+            keyspace: Keyspace::new(2, [1, 2]),
+            indexes: Indexes::default(),
+            now_ms: 1_700_000_000_000,
+            room: u64::MAX,
+        };
         replica.apply(&[encode_create_unit(2, [1, 2]), encode_level_unit(LEVEL)]);
         for command in commands {
             replica.write(&words(command));
@@ -82,7 +88,7 @@ impl Replica {
         let mut prefixes = None;
         loop {
             let changes = self.keyspace.take_index_changes(prefixes);
-            prefixes = self.indexes.apply(&changes);
+            prefixes = self.indexes.apply(&changes, self.room);
             if prefixes.is_none() {
                 self.indexes.compact(Compaction::Lazy);
                 return changes.view;

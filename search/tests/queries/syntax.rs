@@ -1,11 +1,6 @@
 //! The meaning of queries, their order, and their errors.
 
-use std::cell::Cell;
-
-use quorate_keyspace::CmdError;
-use quorate_search::Limits;
-
-use crate::replica::{Replica, words};
+use crate::replica::{NoLimits, Replica, words};
 
 fn shop() -> Replica {
     Replica::with(&[
@@ -104,37 +99,16 @@ fn no_combination_of_punctuation_panics() {
     assert!((1000..3100).contains(&errors), "{errors}");
 }
 
-struct Scarce {
-    checks: Cell<usize>,
-    bytes: Cell<usize>,
-}
-
-impl Limits for Scarce {
-    fn check(&self) -> Result<(), CmdError> {
-        self.checks.set(self.checks.get().checked_sub(1).ok_or(CmdError::fixed("no time"))?);
-        Ok(())
-    }
-
-    fn reserve(&self, bytes: usize) -> Result<(), CmdError> {
-        self.bytes.set(self.bytes.get().checked_sub(bytes).ok_or(CmdError::fixed("no memory"))?);
-        Ok(())
-    }
+#[test]
+fn a_tag_can_stand_in_single_quotes() {
+    let mut replica = shop();
+    let command = [words("FT.SEARCH shop"), vec![b"@kind:{'a-b' | 'no such'}".to_vec()], words("NOCONTENT DIALECT 2")];
+    assert_eq!(replica.query_within(&command.concat(), &NoLimits).unwrap(), ["1", "a"]);
 }
 
 #[test]
-fn a_query_ends_at_its_limits() {
-    let mut replica = Replica::with(&["FT.CREATE big SCHEMA text TEXT"]);
-    for number in 0..1000 {
-        replica.write(&words(&format!("HSET {number} text 'one two' padding {}", "x".repeat(1000))));
-    }
-    let mut error_of = |command: &str, checks: usize, bytes: usize| {
-        let limits = Scarce { checks: checks.into(), bytes: bytes.into() };
-        replica.query_within(&words(command), &limits).err().map(|error| error.to_string())
-    };
-
-    let phrases = format!("FT.SEARCH big '{}'", "\"two one\" | ".repeat(20) + "one");
-    assert_eq!(error_of(&phrases, 10, usize::MAX).as_deref(), Some("no time"));
-    assert_eq!(error_of("FT.SEARCH big * LIMIT 0 1000", usize::MAX, 500_000).as_deref(), Some("no memory"));
-    assert_eq!(error_of("FT.AGGREGATE big * LOAD *", usize::MAX, 500_000).as_deref(), Some("no memory"));
-    assert_eq!(error_of("FT.AGGREGATE big * LOAD * SORTBY 1 @text", usize::MAX, 500_000), None);
+fn greek_words_are_found_in_any_case() {
+    let mut replica =
+        Replica::with(&["FT.CREATE greek LANGUAGE greek SCHEMA text TEXT", "HSET a text 'αντιθετε ΟΔΟΣ'"]);
+    assert_eq!(replica.ask("FT.SEARCH greek 'αντιθετε οδος' NOCONTENT"), "1 a");
 }

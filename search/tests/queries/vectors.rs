@@ -24,17 +24,25 @@ struct Space {
 }
 
 impl Space {
-    fn new() -> Self {
+    fn empty() -> Self {
         let attributes = "TYPE FLOAT32 DIM 6 DISTANCE_METRIC L2 M 8 EF_CONSTRUCTION 40 EF_RUNTIME 32";
         let replica =
             Replica::with(&[&format!("FT.CREATE space SCHEMA id NUMERIC vector VECTOR HNSW 12 {attributes}")]);
-        let mut space = Self { replica, model: BTreeMap::new(), random: StdRng::seed_from_u64(3) };
+        Self { replica, model: BTreeMap::new(), random: StdRng::seed_from_u64(3) }
+    }
+
+    fn new() -> Self {
+        let mut space = Self::empty();
         (0..COUNT).for_each(|id| space.put(id));
         space
     }
 
     fn put(&mut self, id: usize) {
         let vector: Vector = self.random.random();
+        self.put_vector(id, vector);
+    }
+
+    fn put_vector(&mut self, id: usize, vector: Vector) {
         self.replica.write(&[words(&format!("HSET {id} id {id} vector")), vec![bytes_of(&vector)]].concat());
         self.model.insert(id, vector);
     }
@@ -116,4 +124,20 @@ fn a_saved_graph_spares_the_linking() {
     space.replica.indexes.load_graphs(&saved);
     assert_eq!(unlinked(&space), 100);
     assert!(space.recall(COUNT) > 0.97);
+}
+
+#[test]
+fn copies_of_one_vector_trap_no_search() {
+    const COPIES: usize = 200;
+    let center = [0.5; 6];
+    let mut space = Space::empty();
+    (0..COPIES).for_each(|id| space.put_vector(id, center));
+    space.link();
+    (COPIES..COUNT).for_each(|id| space.put(id));
+    space.link();
+
+    let others: Vec<(usize, Vector)> = space.model.range(COPIES..COPIES + 300).map(|(id, at)| (*id, *at)).collect();
+    let misses = others.iter().filter(|(id, vector)| space.find("*=>[KNN 1 @vector $v]", vector) != [*id]).count();
+    assert_eq!(misses, 0);
+    assert!(space.find("*=>[KNN 8 @vector $v]", &center).iter().all(|id| *id < COPIES));
 }

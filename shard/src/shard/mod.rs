@@ -145,6 +145,7 @@ impl Shard {
         changes: Option<Store>,
     ) -> Result<(), NodeError> {
         let executor = &self.executor;
+        let _loading = executor.indexer().begin_loading();
         if let Some(store) = changes {
             executor.engine().changes().keep_in(store, self.settings.clone());
         }

@@ -5,7 +5,7 @@
 //!
 //! Each group has its own exchange, because a member may catch up or transfer leadership in only one of them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
@@ -115,26 +115,15 @@ impl Listed {
 /// The profiles of all members.
 pub struct Roster {
     settings: Settings,
-    /// Each with the run of the process that has sent it.
-    others: Mutex<BTreeMap<MemberId, (Option<u128>, Profile)>>,
-    /// The last [`Announcement::capacity`] of each member, also while it is down.
-    capacities: Mutex<BTreeMap<MemberId, Option<u64>>>,
-    /// The other members whose last announcement had [`Announcement::indexing`].
-    indexing: Mutex<BTreeSet<MemberId>>,
+    /// The last announcement of each other member, also while it is down, with the run of the process that has sent it.
+    others: Mutex<BTreeMap<MemberId, (Option<u128>, Announcement)>>,
     is_stopping: AtomicBool,
     changed: Signal,
 }
 
 impl Roster {
     pub(crate) fn new(settings: Settings) -> Self {
-        Self {
-            settings,
-            others: Mutex::default(),
-            capacities: Mutex::default(),
-            indexing: Mutex::default(),
-            is_stopping: AtomicBool::new(false),
-            changed: Signal::default(),
-        }
+        Self { settings, others: Mutex::default(), is_stopping: AtomicBool::new(false), changed: Signal::default() }
     }
 
     /// Announces that this member stops.
@@ -154,47 +143,40 @@ impl Roster {
     }
 
     pub(crate) fn receive(&self, group: &Group, from: MemberId, announcement: Announcement) {
-        let Announcement { profile, capacity, indexing } = announcement;
-        self.capacities.lock().insert(from, capacity);
-        if indexing {
-            self.indexing.lock().insert(from);
-        } else {
-            self.indexing.lock().remove(&from);
-        }
-        group.set_stands_back(from, profile.priority == 0);
+        group.set_stands_back(from, announcement.profile.priority == 0);
         let members = group.members();
         let mut others = self.others.lock();
         // Ids only grow. A higher one belongs to a member whose join this one has not seen yet, and who sends no second profile.
         others
             .retain(|known, _| members.iter().any(|(id, ..)| id == known) || members.iter().all(|(id, ..)| id < known));
-        others.insert(from, (group.connected_run(from), profile));
+        others.insert(from, (group.connected_run(from), announcement));
         drop(others);
         self.changed.notify();
     }
 
     /// The most data that other members can hold, as far as it is known. It may include members that were removed.
     pub(crate) fn capacities(&self) -> BTreeMap<MemberId, u64> {
-        self.capacities.lock().iter().filter_map(|(id, capacity)| Some((*id, (*capacity)?))).collect()
+        self.others.lock().iter().filter_map(|(id, (_, announced))| Some((*id, announced.capacity?))).collect()
     }
 
     /// Whether another member is known to have an incomplete search index, so that it could answer no query as the leader.
     pub(crate) fn is_indexing(&self, id: MemberId) -> bool {
-        self.indexing.lock().contains(&id)
+        self.others.lock().get(&id).is_some_and(|(_, announced)| announced.indexing)
     }
 
     /// The `tenant-port-offset` of another member, as far as it is known.
     pub(crate) fn tenant_port_offset(&self, id: MemberId) -> i32 {
-        self.others.lock().get(&id).map_or(0, |(_, profile)| profile.tenant_port_offset)
+        self.others.lock().get(&id).map_or(0, |(_, announced)| announced.profile.tenant_port_offset)
     }
 
     /// The `cluster-client-port` of another member, as far as it is known.
     pub fn cluster_port(&self, id: MemberId) -> Option<u16> {
-        self.others.lock().get(&id)?.1.cluster_port
+        self.others.lock().get(&id)?.1.profile.cluster_port
     }
 
     /// Whether another member is known to acknowledge entries before it has synced them.
     pub fn syncs_later(&self, id: MemberId) -> bool {
-        self.others.lock().get(&id).is_some_and(|(_, profile)| profile.syncs_later)
+        self.others.lock().get(&id).is_some_and(|(_, announced)| announced.profile.syncs_later)
     }
 
     /// Resolves when the result of [`Roster::list`] may differ from that at the time of this call.
@@ -215,7 +197,7 @@ impl Roster {
     pub fn list(&self, executor: &Executor, status: &GroupStatus) -> Vec<Listed> {
         let (group, all_send) = (executor.group(), executor.engine().level() >= ALL_SEND);
         let listed = |member: &MemberStatus| {
-            let known = self.others.lock().get(&member.id).cloned();
+            let known = self.others.lock().get(&member.id).map(|(run, announced)| (*run, announced.profile.clone()));
             let (is_starting, profile) = match known {
                 _ if member.id == status.id => (false, self.own(group, status)),
                 Some((run, profile)) if run.is_none() || run == group.connected_run(member.id) => (false, profile),

@@ -37,7 +37,7 @@ pub(super) async fn share_quota(tenant: Arc<Tenant>, router: Router) {
             let (own, all) = shard.metrics.shard_sizes().map_or((0, 0), |sizes| (sizes.own(), sizes.total()));
             shard.metrics.set_share((quota > 0 && has_part).then(|| share(quota, own, all.max(own), owners)));
             // An idle shard has to shrink when another one grows.
-            if shard.metrics.excess_memory() > 0 {
+            if shard.metrics.excess().is_some() {
                 shard.executor().want_room();
             }
         }

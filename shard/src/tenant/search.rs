@@ -11,7 +11,7 @@ use quorate_keyspace::ALL_BUCKETS;
 use quorate_search::{Answer, Budget, Outcome, Request};
 
 use super::router::Router;
-use crate::shard::executor::{ExecError, Query, QueryMemory};
+use crate::shard::executor::{ExecError, Query, QueryMemory, Refusal};
 
 /// The result of [`Router::search`].
 pub struct SearchResult {
@@ -32,6 +32,14 @@ impl Router {
         let (answers, memory_of_answers) = self.through_moves(|| self.ask_owners(&query)).await?;
 
         let request = query.request().clone();
+        if request.merges_quickly(&answers) {
+            let merged = request.merge(answers, &Budget::unlimited());
+            let outcome = merged.map_err(|error| ExecError::NotDone(Refusal::of(&error)))?;
+            drop(memory_of_answers);
+            let memory = self.primary().charge_result(outcome.bytes())?;
+            return Ok(SearchResult { outcome, memory });
+        }
+
         let merge = move |budget: &Budget<'_>| {
             let _memory = memory_of_answers;
             request.merge(answers, budget)

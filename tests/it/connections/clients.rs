@@ -2,7 +2,7 @@
 //! in `tests/peers`.
 
 use crate::BINARY;
-use crate::common::three_members;
+use crate::common::{one_member, three_members};
 use quorate_testkit::cli::try_run;
 use quorate_testkit::replies::ok;
 use quorate_testkit::resp::encode_into;
@@ -302,4 +302,15 @@ fn a_new_timeout_closes_connections_that_are_idle_already() {
     ok(&mut admin, "CONFIG SET timeout 2");
     wait_until("only the subscriber stays", || (admin.info("clients", "connected_clients") == "2").then_some(()));
     assert_eq!(admin.cmd("PUBLISH news 1").unwrap().as_int(), Some(1));
+}
+
+#[test]
+fn info_and_hello_report_the_chosen_version_of_redis() {
+    let cluster = one_member("");
+    let mut conn = cluster.members[0].conn();
+    assert_eq!(conn.info("server", "redis_version"), "7.2.5");
+
+    ok(&mut conn, "CONFIG SET reported-version 7.4.0");
+    assert_eq!(conn.info("server", "redis_version"), "7.4.0");
+    assert_eq!(conn.cmd("HELLO 2").unwrap().items()[3].as_text().as_deref(), Some("7.4.0"));
 }

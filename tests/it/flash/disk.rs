@@ -133,6 +133,31 @@ fn two_of_three_replicas_repair_their_blocks_and_no_client_gets_an_error() {
 }
 
 #[test]
+fn an_indexer_that_meets_damage_builds_its_index_after_the_repair() {
+    const DOCUMENTS: usize = 50;
+
+    let cluster = Cluster::start(ClusterOptions::new(BINARY).args(UNLOAD_ALL));
+    let member = &cluster.members[cluster.leader()];
+    wait_for_level(member);
+    let mut conn = member.conn();
+
+    // Only the indexer may read the blocks. So one entry leaves none for cleaning, and no other member needs a copy for a repair.
+    let fill = "for n = 1, ARGV[1] do redis.call('HSET', 'item:' .. n, 'n', n) end return 1";
+    assert_eq!(conn.call(&["EVAL", fill, "0", &DOCUMENTS.to_string()]).unwrap(), Value::Int(1));
+    cluster.wait_caught_up();
+    damage(member);
+
+    ok(&mut conn, "FT.CREATE items PREFIX 1 item: SCHEMA n NUMERIC");
+    let reply = conn.cmd("FT.SEARCH items * LIMIT 0 0 TIMEOUT 60000").unwrap();
+    assert_eq!(reply, Value::Array(vec![Value::Int(DOCUMENTS as i64)]));
+
+    let complete = format!("quorate_index_documents{{tenant=\"default\",index=\"items\"}} {DOCUMENTS}\n");
+    wait_repaired(member, 1);
+    wait_until("its own index is complete", || member.ask("/metrics").ok()?.body.find(&complete));
+    assert!(member.output().contains("the search indexer has failed"), "{}", member.output());
+}
+
+#[test]
 fn damaged_replicas_wait_for_a_silent_member_and_say_what_to_do() {
     let (mut cluster, leader) = with_cold_keys("");
     let damaged = [leader, (leader + 1) % 3];

@@ -36,9 +36,10 @@ fn a_user_needs_access_to_all_prefixes_of_an_index() {
     ok(&mut admin, "ACL SETUSER reader on nopass %R~item:* +@search");
     ok(&mut admin, "ACL SETUSER narrow on nopass ~item:1* +@all");
     ok(&mut admin, "ACL SETUSER plain on nopass ~* +@all -@search");
+    ok(&mut admin, "ACL SETUSER split on nopass ~other:* +@all \"(+exists ~*)\"");
 
     let follower = &cluster.members[cluster.follower()];
-    for user in ["narrow", "plain"] {
+    for user in ["narrow", "plain", "split"] {
         let mut conn = connect_as(follower, user);
         for line in ["SEARCH items *", "AGGREGATE items *", "INFO items", "TAGVALS items parity", "DROPINDEX items"] {
             fails(&mut conn, &format!("FT.{line}"), "NOPERM");
@@ -49,6 +50,9 @@ fn a_user_needs_access_to_all_prefixes_of_an_index() {
     let mut reader = connect_as(follower, "reader");
     fails(&mut reader, "FT.DROPINDEX items DD", "NOPERM");
     assert_eq!(count(&mut reader, "*"), 3);
+
+    ok(&mut admin, "ACL SETUSER viewer on nopass \"(+@read ~item:*)\"");
+    assert_eq!(count(&mut connect_as(follower, "viewer"), "*"), 3);
 
     // Another user cannot read the cursor, and neither can its own user after losing access.
     let (_, id) = page(&mut reader, &format!("{SORTED} COUNT 1"));
@@ -129,6 +133,32 @@ fn dropindex_dd_deletes_exactly_the_documents_in_all_shards() {
 }
 
 #[test]
+fn dropindex_dd_spares_the_index_to_which_its_alias_moves() {
+    const ITEMS: i64 = 50_000;
+
+    let cluster = one_member("--appendfsync no");
+    let mut conn = cluster.members[0].conn();
+    create_index(&mut conn);
+    ok(&mut conn, "FT.CREATE others PREFIX 1 other: SCHEMA n NUMERIC");
+    ok(&mut conn, "FT.ALIASADD current items");
+    conn.cmd("HSET other:1 n 1").unwrap();
+    add_items(&mut conn, 0..ITEMS as usize);
+    assert_eq!(count(&mut conn, "*") as i64, ITEMS);
+
+    let mut dropping = cluster.members[0].conn();
+    dropping.send(&["FT.DROPINDEX", "current", "DD"]).unwrap();
+    wait_until("the deletion has begun", || conn.cmd("DBSIZE").unwrap().as_int().filter(|left| *left < ITEMS));
+    ok(&mut conn, "FT.ALIASUPDATE current others");
+    let left = conn.cmd("DBSIZE").unwrap().as_int().unwrap();
+
+    // With several batches left, the deletion has to notice the move.
+    let reply = dropping.read().unwrap();
+    let is_refused = reply.error().is_some_and(|error| error.contains("another index"));
+    assert!(is_refused || left < 3000, "{reply:?} with {left} keys left");
+    assert_eq!(conn.cmd("EXISTS other:1").unwrap(), Value::Int(1));
+}
+
+#[test]
 fn queries_are_refused_in_transactions_scripts_and_other_databases() {
     let cluster = one_member("");
     let mut conn = cluster.members[0].conn();
@@ -154,6 +184,7 @@ fn queries_are_refused_in_transactions_scripts_and_other_databases() {
 
     ok(&mut conn, "SELECT 1");
     fails(&mut conn, "FT.SEARCH items *", "ERR Only database 0");
+    fails(&mut conn, "FT.DROPINDEX items DD", "ERR Only database 0");
 }
 
 #[test]
@@ -164,7 +195,8 @@ fn a_costly_query_ends_at_its_timeout_without_a_partial_result() {
     let note = "beta gamma alpha ".repeat(300);
     let fill = "for n = 1, 1000 do redis.call('HSET', 'item:' .. n, 'note', ARGV[1]) end return 1";
     assert_eq!(conn.call(&["EVAL", fill, "0", &note]).unwrap(), Value::Int(1));
-    assert_eq!(count(&mut conn, "alpha"), 1000);
+    // On a busy machine, indexing these texts can take longer than the default timeout.
+    assert_eq!(text(&conn.cmd("FT.SEARCH items alpha LIMIT 0 0 TIMEOUT 60000").unwrap()), "1000");
 
     // Every document has these words, but none has the phrase. So the query reads all texts.
     let reply = conn.call(&["FT.SEARCH", "items", "\"alpha gamma beta\"", "TIMEOUT", "1"]).unwrap();

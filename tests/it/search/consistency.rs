@@ -87,6 +87,10 @@ fn queries_find_each_document_once_while_the_number_of_shards_changes() {
     assert_eq!(text(&page), "153 item:303 item:301 item:299");
     let groups = "FT.AGGREGATE items * GROUPBY 1 @parity REDUCE MAX 1 @n AS last SORTBY 2 @last ASC";
     assert_eq!(text(&patiently(&mut conns[1], groups)), "2 parity even last 304 parity odd last 305");
+    let reducers =
+        "REDUCE COUNT 0 AS a REDUCE AVG 1 @n AS b REDUCE QUANTILE 2 @n 0.5 AS c REDUCE COUNT_DISTINCT 1 @parity AS d";
+    let whole = patiently(&mut conns[0], &format!("FT.AGGREGATE items * GROUPBY 0 {reducers}"));
+    assert_eq!(text(&whole), "1 a 306 b 152.5 c 152 d 2");
 
     reshard(&cluster.members[0], "shop 1");
     write_and_find(&mut conns, items);

@@ -4,4 +4,5 @@ mod commands;
 mod consistency;
 mod files;
 mod helpers;
+mod indexer;
 mod storage;

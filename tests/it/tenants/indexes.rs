@@ -4,9 +4,10 @@ use std::ops::Range;
 
 use quorate_testkit::cli::{refuses, run};
 use quorate_testkit::figures::metric;
-use quorate_testkit::flash::wait_for_level;
+use quorate_testkit::flash::{UNLOAD_ALL, wait_for_level};
 use quorate_testkit::replies::{eventually, fails, ok};
 use quorate_testkit::resp::encode_into;
+use quorate_testkit::sites::{Site, heal, pair, partition};
 use quorate_testkit::tenants::{create, listed, log_in};
 use quorate_testkit::{Cluster, ClusterOptions, Conn, Member, TIMEOUT, Value, http, wait_until};
 
@@ -18,6 +19,8 @@ const CREATE: &str = "FT.CREATE books PREFIX 1 book: SCHEMA text TEXT year NUMER
 const COUNT: &str = "FT.SEARCH books * LIMIT 0 0";
 /// The index of this many documents takes several times the limit.
 const MANY: u64 = 3000;
+/// The number of keys of each kind that the index does not cover.
+const OTHERS: i64 = 100;
 
 /// Writes documents with 20 words that no other one has, and returns the first error.
 fn try_write(conn: &mut Conn, numbers: Range<u64>) -> Result<(), String> {
@@ -34,6 +37,42 @@ fn try_write(conn: &mut Conn, numbers: Range<u64>) -> Result<(), String> {
         replies.iter().find_map(Value::error).map_or(Ok(()), |error| Err(error.to_owned()))?;
     }
     Ok(())
+}
+
+/// Writes documents until the first error, and returns that.
+fn write_until_rejected(conn: &mut Conn) -> String {
+    // Each query waits for the indexer, so the next writes meet a current figure.
+    let write_and_query = |batch: u64| {
+        let outcome = try_write(conn, batch * 50..(batch + 1) * 50);
+        wait_until("the index answers", || indexed(conn));
+        outcome.err()
+    };
+    (0..MANY / 50).find_map(write_and_query).expect("the limit was not reached")
+}
+
+/// Writes keys with a TTL that the index does not cover: hashes with another prefix, and strings with its own.
+fn add_other_keys(conn: &mut Conn) {
+    for n in 0..OTHERS {
+        assert_eq!(conn.cmd(&format!("HSET other:{n} text word")).unwrap().as_int(), Some(1));
+        assert_eq!(conn.cmd(&format!("EXPIRE other:{n} 9000")).unwrap().as_int(), Some(1));
+        ok(conn, &format!("SET book:other:{n} word EX 9000"));
+    }
+}
+
+/// Writes documents with only a number.
+fn add_small_documents(conn: &mut Conn, numbers: Range<u64>) {
+    let fill = "for n = ARGV[1], ARGV[2] - 1 do redis.call('HSET', 'book:' .. n, 'year', n) end return 1";
+    let reply = conn.call(&["EVAL", fill, "0", &numbers.start.to_string(), &numbers.end.to_string()]);
+    assert_eq!(reply.unwrap(), Value::Int(1));
+}
+
+/// Waits until the indexes are current and within their limit, and returns the number of books.
+fn wait_within_limit(conn: &mut Conn) -> i64 {
+    wait_until("eviction has caught up", || indexed(conn).filter(|_| index_bytes(conn) <= LIMIT))
+}
+
+fn count_keys(conn: &mut Conn, pattern: &str) -> i64 {
+    conn.call(&["KEYS", pattern]).unwrap().items().len() as i64
 }
 
 fn index_bytes(conn: &mut Conn) -> u64 {
@@ -61,13 +100,7 @@ fn the_limit_rejects_growing_writes_until_documents_are_deleted() {
     let mut conn = shop(member, "--maxmemory 100mb");
     ok(&mut conn, CREATE);
 
-    // Each query waits for the indexer, so the next writes meet a current figure.
-    let mut write_and_query = |batch: u64| {
-        let outcome = try_write(&mut conn, batch * 50..(batch + 1) * 50);
-        wait_until("the index answers", || indexed(&mut conn));
-        outcome.err()
-    };
-    let error = (0..MANY / 50).find_map(&mut write_and_query).expect("the limit was not reached");
+    let error = write_until_rejected(&mut conn);
     assert!(error.starts_with("OOM") && error.contains("'index-memory' (2 MB)"), "{error}");
     assert!(run(member, "status").contains("its indexes are over their limit"));
     ok(&mut member.conn(), "SET neighbour 1");
@@ -87,17 +120,168 @@ fn the_limit_rejects_growing_writes_until_documents_are_deleted() {
 #[test]
 fn a_cache_evicts_just_enough_for_its_indexes() {
     let cluster = one_member("--appendfsync no");
-    let mut conn = shop(&cluster.members[0], "--maxmemory 100mb --maxmemory-policy allkeys-lru");
+    let conn = shop(&cluster.members[0], "--maxmemory 100mb --maxmemory-policy allkeys-lru");
+    check_eviction_of_documents(conn);
+}
+
+#[test]
+fn a_cache_on_shards_and_flash_evicts_just_enough_for_its_indexes() {
+    let cluster = one_member(&format!("--appendfsync no {UNLOAD_ALL}"));
+    let conn = shop(&cluster.members[0], "--maxmemory 100mb --maxmemory-policy allkeys-lru --shards 2 --ram 32mb");
+    check_eviction_of_documents(conn);
+}
+
+/// The keys that no index covers are the least recently used ones, and must still stay.
+fn check_eviction_of_documents(mut conn: Conn) {
+    add_other_keys(&mut conn);
     ok(&mut conn, CREATE);
 
     try_write(&mut conn, 0..MANY).unwrap();
 
-    let bytes = wait_until("eviction has caught up", || {
-        let is_settled = indexed(&mut conn) == conn.cmd("DBSIZE").unwrap().as_int();
-        Some(index_bytes(&mut conn)).filter(|bytes| is_settled && *bytes <= LIMIT)
+    let (documents, bytes) = wait_until("eviction has caught up", || {
+        let documents = indexed(&mut conn)?;
+        let is_settled = documents == count_keys(&mut conn, "book:[0-9]*");
+        Some((documents, index_bytes(&mut conn))).filter(|(_, bytes)| is_settled && *bytes <= LIMIT)
     });
-    let keys = conn.cmd("DBSIZE").unwrap().as_int().unwrap();
-    assert!(bytes > LIMIT / 2 && (100..MANY as i64).contains(&keys), "{keys} keys take {bytes} bytes");
+    assert!(bytes > LIMIT / 2 && (100..MANY as i64).contains(&documents), "{documents} documents take {bytes} bytes");
+    assert_eq!(count_keys(&mut conn, "*other*"), 2 * OTHERS);
+}
+
+#[test]
+fn a_cache_finds_rare_documents_among_keys_of_another_type() {
+    const HASHES: i64 = 100_000;
+    const DOCUMENTS: usize = 60;
+
+    let cluster = one_member("--appendfsync no");
+    let mut conn = shop(&cluster.members[0], "--maxmemory 500mb --maxmemory-policy allkeys-lru");
+    let fill = "for n = 1, ARGV[1] do redis.call('HSET', 'session:' .. n, 'user', n) end return 1";
+    assert_eq!(conn.call(&["EVAL", fill, "0", &HASHES.to_string()]).unwrap(), Value::Int(1));
+    ok(&mut conn, "FT.CREATE books ON JSON SCHEMA $.text AS text TEXT");
+
+    for n in 0..DOCUMENTS {
+        let text: String = (0..1000).map(|word| format!("w{n}x{word} ")).collect();
+        let document = format!("{{\"text\":\"{text}\"}}");
+        assert_eq!(conn.call(&["JSON.SET", &format!("book:{n}"), "$", &document]).unwrap(), Value::ok());
+    }
+
+    let is_evicted = |conn: &mut Conn| indexed(conn).is_some_and(|left| left < DOCUMENTS as i64);
+    wait_until("eviction has caught up", || (is_evicted(&mut conn) && index_bytes(&mut conn) <= LIMIT).then_some(()));
+    assert_eq!(count_keys(&mut conn, "session:*"), HASHES);
+}
+
+#[test]
+fn a_volatile_cache_rejects_writes_until_its_documents_have_ttls() {
+    let cluster = one_member("--appendfsync no");
+    let member = &cluster.members[0];
+    let mut conn = shop(member, "--maxmemory 100mb --maxmemory-policy volatile-lru");
+    let can_evict = || metric(member, "quorate_tenant_index_can_evict{tenant=\"shop\"}") as u64;
+    add_other_keys(&mut conn);
+    ok(&mut conn, CREATE);
+
+    let error = write_until_rejected(&mut conn);
+    assert!(error.contains("'index-memory'"), "{error}");
+    assert!(run(member, "status").contains("cannot evict documents"));
+    assert_eq!(can_evict(), 0);
+
+    (0..200).for_each(|n| assert_eq!(conn.cmd(&format!("EXPIRE book:{n} 9000")).unwrap().as_int(), Some(1)));
+    wait_until("eviction has made room", || (index_bytes(&mut conn) <= LIMIT).then_some(()));
+    ok(&mut conn, "SET key value");
+    assert!(!run(member, "status").contains("cannot evict documents"));
+    assert_eq!(can_evict(), 1);
+    assert_eq!(count_keys(&mut conn, "*other*"), 2 * OTHERS);
+}
+
+#[test]
+fn deleting_a_few_large_documents_among_many_small_ones_makes_room() {
+    let cluster = one_member("--appendfsync no");
+    let mut conn = shop(&cluster.members[0], "--maxmemory 100mb");
+    ok(&mut conn, CREATE);
+    add_small_documents(&mut conn, 0..5000);
+
+    let text: String = (0..20_000).map(|word| format!("w{word} ")).collect();
+    assert_eq!(conn.call(&["HSET", "book:large", "text", &text]).unwrap().as_int(), Some(1));
+    assert_eq!(wait_until("the index answers", || indexed(&mut conn)), 5001);
+    fails(&mut conn, "SET key value", "OOM");
+
+    assert_eq!(conn.cmd("DEL book:large").unwrap().as_int(), Some(1));
+    assert_eq!(wait_until("the index answers", || indexed(&mut conn)), 5000);
+    ok(&mut conn, "SET key value");
+}
+
+#[test]
+fn a_cache_of_small_documents_stays_nearly_full() {
+    const BATCH: u64 = 500;
+
+    let cluster = one_member("--appendfsync no");
+    let mut conn = shop(&cluster.members[0], "--maxmemory 100mb --maxmemory-policy allkeys-lru");
+    ok(&mut conn, "FT.CREATE books PREFIX 1 book: SCHEMA year NUMERIC SORTABLE");
+
+    let add_batch = |batch: u64| {
+        add_small_documents(&mut conn, batch * BATCH..(batch + 1) * BATCH);
+        wait_within_limit(&mut conn)
+    };
+    let counts = Vec::from_iter((0..60).map(add_batch));
+
+    let most = *counts.iter().max().unwrap();
+    let after_peak = counts.iter().skip_while(|count| **count < most);
+    assert!(most < 50 * BATCH as i64 && *after_peak.min().unwrap() > most * 2 / 3, "{counts:?}");
+}
+
+#[test]
+fn an_idle_shard_evicts_for_the_index_of_another_one() {
+    let cluster = one_member("--appendfsync no");
+    let member = &cluster.members[0];
+    let mut conn = shop(member, "--maxmemory 100mb --maxmemory-policy volatile-lru --shards 2");
+    ok(&mut conn, CREATE);
+
+    // The keys with the tags `a` and `b` are in different shards.
+    let text: String = (0..8000).map(|word| format!("w{word} ")).collect();
+    assert_eq!(conn.call(&["HSET", "book:{a}", "text", &text]).unwrap().as_int(), Some(1));
+    assert_eq!(conn.cmd("EXPIRE book:{a} 9000").unwrap().as_int(), Some(1));
+    let slow_text = text.repeat(100);
+    assert_eq!(conn.call(&["HSET", "later:{b}", "one", &slow_text, "two", &text]).unwrap().as_int(), Some(2));
+    assert_eq!(wait_within_limit(&mut conn), 1);
+
+    // This index grows long after the last entry.
+    ok(&mut conn, "FT.CREATE later PREFIX 1 later: SCHEMA one TEXT two TEXT");
+    wait_until("the document is evicted", || (conn.cmd("EXISTS book:{a}").unwrap() == Value::Int(0)).then_some(()));
+}
+
+#[test]
+fn full_sites_do_not_evict_each_others_documents() {
+    let [eu, us] = ["eu", "us"].map(|name| {
+        let cluster = one_member("--appendfsync no");
+        shop(&cluster.members[0], "--maxmemory 100mb --maxmemory-policy allkeys-lru");
+        Site::of(name, cluster, "shop", 0)
+    });
+    let sites = pair(eu, us);
+    let mut conns = sites.each_ref().map(Site::conn);
+    for conn in &mut conns {
+        ok(conn, CREATE);
+    }
+
+    // Both fill up without evicting: the tombstones would pause eviction.
+    partition(&sites);
+    let mut written = 0;
+    for conn in &mut conns {
+        while index_bytes(conn) < LIMIT * 9 / 10 {
+            try_write(conn, written..written + 20).unwrap();
+            wait_until("the index answers", || indexed(conn));
+            written += 20;
+        }
+    }
+
+    // The connection is so slow that each site merges long before it learns of the other's evictions.
+    sites.iter().for_each(|site| site.tcp_proxies[0].limit_rate(200_000));
+    heal(&sites);
+    let mut least = i64::MAX;
+    wait_until("both have evicted the excess", || {
+        let counts = conns.each_mut().map(|conn| indexed(conn).unwrap_or(least));
+        least = least.min(counts[0]).min(counts[1]);
+        let is_full = |conn: &mut Conn| conn.info("stats", "evicted_keys") != "0" && index_bytes(conn) <= LIMIT;
+        (counts[0] == counts[1] && conns.iter_mut().all(is_full)).then_some(())
+    });
+    assert!(least > written as i64 * 45 / 100, "{least} of {written} documents were left");
 }
 
 #[test]

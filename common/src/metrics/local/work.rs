@@ -34,7 +34,7 @@ pub enum Purpose {
 
 impl Purpose {
     /// Each with its name in INFO and in metrics.
-    pub const ALL: [(Self, &'static str); 7] = [
+    pub(in crate::metrics) const NAMED: [(Self, &'static str); 7] = [
         (Self::Views, "views"),
         (Self::Changes, "changes"),
         (Self::Segments, "segments"),
@@ -43,11 +43,14 @@ impl Purpose {
         (Self::Flash, "flash"),
         (Self::Indexing, "indexing"),
     ];
+
+    /// The purposes of version 0.5.0, with their names. The length is part of the released type.
+    pub const ALL: [(Self, &'static str); 6] = *Self::NAMED.first_chunk().expect("no purpose is ever removed");
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Work {
-    accounts: [Account; Purpose::ALL.len()],
+    accounts: [Account; Purpose::NAMED.len()],
     /// In the account of `default`: the sum over all tenants and purposes, without [`Purpose::Views`].
     measured: AtomicU64,
 }

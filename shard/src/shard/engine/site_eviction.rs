@@ -32,6 +32,10 @@ impl SiteEviction {
         self.backlog = 0;
     }
 
+    pub(super) fn backlog(&self) -> u64 {
+        self.backlog
+    }
+
     /// Follows an entry whose merges have added `merged` bytes, and returns what is deferred now.
     pub(super) fn follow(&mut self, view: &View, sites: &Sites, merged: i64) -> Deferred {
         let (stored, peers) = (view.stored_bytes(), sites.peers().count() as u64);

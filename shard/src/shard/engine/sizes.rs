@@ -26,7 +26,11 @@ pub(super) struct DataSize {
     bytes: u64,
     outbox_bytes: u64,
     eviction: Eviction,
+    is_policy_volatile: bool,
     deferred: Deferred,
+    /// The merged bytes among those that a site defers, and all bytes of its data.
+    backlog_bytes: u64,
+    stored_bytes: u64,
 }
 
 impl Engine {
@@ -46,9 +50,8 @@ impl Engine {
         let merged = keyspace.take_merged_bytes();
         let bytes = self.memory_with(keyspace, None);
         let mut size = DataSize { bytes, outbox_bytes: keyspace.outbox_bytes(), ..DataSize::default() };
-        if keyspace.settings().policy().is_none() {
-            return size;
-        }
+        let Some(policy) = keyspace.settings().policy() else { return size };
+        size.is_policy_volatile = policy.is_volatile;
         size.eviction = match () {
             () if keyspace.policy_covers_keys() => Eviction::Possible,
             () if keyspace.staged_keys() > 0 => Eviction::Stalled,
@@ -57,10 +60,12 @@ impl Engine {
         let Some(sites) = keyspace.sites() else { return size };
 
         let mut site = self.site_eviction.lock();
-        if self.memory.fits_without_deferring() {
+        if self.memory.fits_without_deferring() && self.memory.do_indexes_fit_easily() {
             site.settle();
         }
         size.deferred = site.follow(keyspace, sites, merged);
+        size.backlog_bytes = site.backlog();
+        size.stored_bytes = keyspace.stored_bytes();
         if self.uses_flash() {
             // The sweep makes room for merged keys.
             size.deferred.heap_bytes = size.deferred.heap_bytes.min(keyspace.tombstone_sizes().stored_bytes);
@@ -71,18 +76,24 @@ impl Engine {
 
         // Otherwise the new sizes would count for a moment.
         self.memory.defer_at_least(size.deferred);
+        self.memory.note_site_backlog(size.backlog_bytes, size.stored_bytes);
         size
     }
 
     /// Records the size of the data, and whether keys can be evicted. Invariant: see [`Metrics::note_data`](super::Metrics::note_data).
-    pub(super) fn note_data(&self, DataSize { bytes, outbox_bytes, eviction, deferred }: DataSize) {
+    pub(super) fn note_data(&self, size: DataSize) {
+        let DataSize { bytes, outbox_bytes, eviction, is_policy_volatile, deferred, backlog_bytes, stored_bytes } =
+            size;
+
         // Otherwise `note_flash` has recorded the part that is in memory.
         if !self.uses_flash() {
             self.memory.note_data(bytes);
         }
         self.outbox_charge.set(outbox_bytes as usize);
         self.memory.note_deferred(deferred);
+        self.memory.note_site_backlog(backlog_bytes, stored_bytes);
         self.memory.note_paused_data(if eviction == Eviction::Stalled { self.memory.own_data() } else { 0 });
+        self.memory.note_volatile_policy(is_policy_volatile);
         self.memory.note_evictable(eviction == Eviction::Possible);
 
         let has_policy = eviction != Eviction::NoPolicy;

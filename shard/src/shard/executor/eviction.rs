@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_common::metrics::Metrics;
-use quorate_keyspace::Evictor;
+use quorate_keyspace::eviction::Policy;
+use quorate_keyspace::{Evictor, Excess, Moment};
 use quorate_raft::Signal;
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
@@ -17,6 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::wire::Request;
 use super::{Attempt, ExecError, Executor};
+use crate::shard::engine::Engine;
 
 /// Interval of the checks for excess memory that no signal announces. A member's memory also grows without entries, for example in
 /// the buffers of clients. The data that a quota limits does not, so its shards check this way only while eviction is stuck.
@@ -55,7 +57,7 @@ impl Executor {
     /// Follows a change of the indexes' memory, which no entry signals.
     pub(in crate::shard) fn follow_index_memory(&self) {
         self.note_eviction_round();
-        if self.engine.memory().excess_memory() > 0 {
+        if self.engine.memory().excess().is_some() {
             self.want_room();
         }
     }
@@ -87,7 +89,8 @@ impl Executor {
             metrics.set_voter(group.members().iter().any(|(id, _, votes)| *votes && *id == group.member_id()));
             tokio::select! {
                 biased;
-                () = engine.progress().until(|| metrics.excess_memory() > 0) => {}
+                () = engine.progress().until(|| metrics.excess().is_some()) => {}
+                () = metrics.index_limit_exceeded().until(|| metrics.excess().is_some()) => {}
                 () = self.eviction.wanted.notified() => {}
                 () = members_changed => {}
                 () = engine.reconfigured().until(|| !engine.has_policy() || engine.is_fed()) => {}
@@ -96,15 +99,15 @@ impl Executor {
             self.note_overhead();
             // In this order, the excess is never older than the revision.
             let seen = engine.applied();
-            if metrics.own_index_bytes() > 0 && metrics.excess_memory() > 0 {
+            if metrics.do_indexes_count_for_eviction() && metrics.excess().is_some() {
                 // Until the next step, the indexes still count the keys that were evicted.
                 Box::pin(self.indexer.current()).await;
             }
-            let went_on = match metrics.excess_memory() {
-                0 => Ok(true),
-                _ if engine.is_fed() || engine.sweep_makes_room() => Ok(false),
-                _ if evict_clients() => Ok(false),
-                bytes => self.make_room(seen, bytes).await,
+            let went_on = match metrics.excess() {
+                None => Ok(true),
+                Some(_) if engine.is_fed() => Ok(false),
+                Some(Excess::Bytes(_)) if engine.sweep_makes_room() || evict_clients() => Ok(false),
+                Some(excess) => self.make_room(seen, excess).await,
             };
             self.eviction.is_stuck.store(went_on.is_err(), Relaxed);
             if went_on != Ok(true) {
@@ -141,9 +144,15 @@ impl Executor {
 
     /// Asks for one batch of keys to be evicted, and waits until this member has applied that. Returns whether anything has
     /// changed.
-    async fn make_room(&self, seen: u64, bytes: u64) -> Result<bool, ExecError> {
-        let here = |deadline| self.evict_here(seen, bytes, deadline);
-        let revision = self.number_of_leader(Request::Evict { seen, bytes }, here).await?;
+    async fn make_room(&self, seen: u64, excess: Excess) -> Result<bool, ExecError> {
+        // Only a group at the feature level of search has documents, so its leader knows the second request.
+        let request = match excess {
+            Excess::Bytes(bytes) => Request::Evict { seen, bytes },
+            Excess::Documents(count) => Request::EvictDocuments { seen, count },
+        };
+        let here = |deadline| self.evict_here(seen, excess, deadline);
+        let revision = self.number_of_leader(request, here).await?;
+
         self.until_applied(revision).await;
         if self.engine.applied() < revision { Err(self.too_late()) } else { Ok(revision > seen) }
     }
@@ -153,7 +162,9 @@ impl Executor {
     pub(super) async fn evict_before(&self, bytes: usize, deadline: Instant) -> bool {
         while let Some(lack) = self.engine.memory().eviction_before(bytes as u64) {
             let evicted = self.metrics.evicted_keys.get();
-            if Instant::now() >= deadline || matches!(self.evict_here(u64::MAX, lack, deadline).await, Attempt::Again) {
+            let excess = Excess::Bytes(lack);
+            if Instant::now() >= deadline || matches!(self.evict_here(u64::MAX, excess, deadline).await, Attempt::Again)
+            {
                 return false;
             }
             if self.metrics.evicted_keys.get() == evicted {
@@ -163,8 +174,8 @@ impl Executor {
         true
     }
 
-    /// Answers [`Request::Evict`].
-    pub(super) async fn evict_here(&self, seen: u64, bytes: u64, deadline: Instant) -> Attempt<Bytes> {
+    /// Answers [`Request::Evict`] and [`Request::EvictDocuments`].
+    pub(super) async fn evict_here(&self, seen: u64, excess: Excess, deadline: Instant) -> Attempt<Bytes> {
         let Some(mut held) = self.within(deadline, self.eviction.evictor.lock()).await else { return Attempt::Again };
         let (evictor, last) = held.get_or_insert_with(|| (Evictor::new(self.engine.moment().seed), None));
 
@@ -181,7 +192,7 @@ impl Executor {
         }
 
         if last.as_ref().is_some_and(|last| seen >= last.revision)
-            && let Some(unit) = self.engine.load_evictions(evictor, bytes).await
+            && let Some(unit) = self.choose_keys(evictor, excess, deadline).await
         {
             let outcome = self.propose(self.group.propose_upkeep(unit), deadline).await;
             *last = None;
@@ -192,5 +203,27 @@ impl Executor {
             }
         }
         Attempt::Done(Ok(Bytes::copy_from_slice(&self.revision().to_be_bytes())))
+    }
+
+    /// A unit that evicts the excess, or a part of it.
+    async fn choose_keys(&self, evictor: &mut Evictor, excess: Excess, deadline: Instant) -> Option<Bytes> {
+        match excess {
+            Excess::Bytes(bytes) => self.engine.load_evictions(evictor, bytes).await,
+            Excess::Documents(count) => Box::pin(self.choose_documents(count, deadline)).await,
+        }
+    }
+
+    /// A unit that evicts documents of this replica's indexes.
+    async fn choose_documents(&self, count: u64, deadline: Instant) -> Option<Bytes> {
+        let indexed = self.within(deadline, self.indexer.current()).await??;
+        let Moment { now_ms, seed, .. } = self.engine.moment();
+
+        let choose = move |_: &Engine| {
+            let view = indexed.view.clone();
+            // This releases the indexes before any key is read from flash.
+            let draw = move |policy: Policy, numbers: &[u64]| indexed.indexes.draw_documents(policy, numbers);
+            Evictor::new(seed).choose_documents(&view, now_ms, count, draw)
+        };
+        self.engine.off_thread(choose).await?
     }
 }

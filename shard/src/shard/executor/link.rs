@@ -5,7 +5,7 @@ use quorate_keyspace::keyspace::link::Query;
 use tokio::time::Instant;
 
 use super::wire::Request;
-use super::{Attempt, ExecError, Executor};
+use super::{Attempt, ExecError, Executor, Pool};
 
 impl Executor {
     /// The answer covers all steps of the link that the primary shard has applied before this call.
@@ -31,6 +31,6 @@ impl Executor {
         }
         let view = self.engine.current();
         let failed = || Err(ExecError::invalid("a query of the link failed on this member; see its log"));
-        Attempt::Done(self.long_reads.run(move || query.answer(&view)).await.map_or_else(failed, result))
+        Attempt::Done(self.long_reads.run(Pool::Reads, move || query.answer(&view)).await.map_or_else(failed, result))
     }
 }

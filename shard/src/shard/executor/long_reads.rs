@@ -162,7 +162,7 @@ impl Executor {
         let work = move || engine.catching_failures(|| read.run(&engine, &group)).ok();
 
         // `run` returns `None` after a panic, and `work` does so after a failure of the disk.
-        let done = self.unless_disk_hangs(self.long_reads.run(work)).await?;
+        let done = self.unless_disk_hangs(self.long_reads.run(Pool::Reads, work)).await?;
         done.flatten().ok_or_else(|| ExecError::invalid("the command failed on this member; see its log"))
     }
 }
@@ -171,6 +171,9 @@ impl Executor {
 pub struct LongReads {
     #[cfg(not(madsim))]
     threads: BackgroundThreads,
+    /// The threads of the tenant's search indexers, which must not wait behind long reads. Only an index starts them.
+    #[cfg(not(madsim))]
+    indexing_threads: std::sync::OnceLock<BackgroundThreads>,
     /// The reply memory that all tenants without a limit of local memory share.
     pub(super) memory: Arc<ReplyMemory>,
     /// Replaces `memory` while this tenant has such a limit.
@@ -179,14 +182,25 @@ pub struct LongReads {
     workers: Workers,
 }
 
+#[cfg(not(madsim))]
+fn start_threads(name: &str) -> BackgroundThreads {
+    BackgroundThreads::new(name, std::thread::available_parallelism().map_or(1, usize::from).clamp(2, 4))
+}
+
+/// One of a tenant's pools of background threads.
+#[derive(Clone, Copy)]
+pub(in crate::shard) enum Pool {
+    Reads,
+    Indexing,
+}
+
 impl Default for LongReads {
     fn default() -> Self {
         Self {
             #[cfg(not(madsim))]
-            threads: BackgroundThreads::new(
-                "long-reads",
-                std::thread::available_parallelism().map_or(1, usize::from).clamp(2, 4),
-            ),
+            threads: start_threads("long-reads"),
+            #[cfg(not(madsim))]
+            indexing_threads: std::sync::OnceLock::new(),
             memory: ReplyMemory::new(0),
             own_memory: ReplyMemory::new(0),
             exports: ExportLimits::default(),
@@ -221,9 +235,18 @@ impl LongReads {
 
     /// Runs the work when a thread is free. Returns `None` if it panicked.
     #[cfg(not(madsim))]
-    pub(super) async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+    pub(super) async fn run<T: Send + 'static>(
+        &self,
+        pool: Pool,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Option<T> {
+        let threads = match pool {
+            Pool::Reads => &self.threads,
+            Pool::Indexing => self.indexing_threads.get_or_init(|| start_threads("indexing")),
+        };
+
         let (answer, answered) = tokio::sync::oneshot::channel();
-        self.threads.spawn(move || {
+        threads.spawn(move || {
             // Skip the work if the client has disconnected.
             if !answer.is_closed() {
                 let _ = answer.send(work());
@@ -234,7 +257,11 @@ impl LongReads {
 
     /// The simulator has only one thread.
     #[cfg(madsim)]
-    pub(super) async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+    pub(super) async fn run<T: Send + 'static>(
+        &self,
+        _pool: Pool,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Option<T> {
         tokio::task::yield_now().await;
         quorate_raft::unless_unwound(work).ok()
     }

@@ -95,6 +95,7 @@ pub use error::{ExecError, Refusal};
 pub(crate) use export_turns::ExportTurn;
 use lag::Lag;
 pub use long_reads::LongReads;
+pub(in crate::shard) use long_reads::Pool;
 pub(super) use peers::NO_TIMEOUT;
 pub use peers::ServerCommandRunner;
 pub(crate) use portable::LARGE_BYTES;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_common::config::ReadMode;
 use quorate_common::offload::LARGE_BYTES;
+use quorate_keyspace::Excess;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::level::SCRIPTS;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
@@ -192,7 +193,10 @@ impl Executor {
             }
             Request::Reads(units) | Request::FastReads(units) => self.answer_read_batch(units).await,
             Request::Evict { seen, bytes } => {
-                respond(Box::pin(self.evict_here(seen, bytes, deadline)).await, Response::done)
+                respond(Box::pin(self.evict_here(seen, Excess::Bytes(bytes), deadline)).await, Response::done)
+            }
+            Request::EvictDocuments { seen, count } => {
+                respond(Box::pin(self.evict_here(seen, Excess::Documents(count), deadline)).await, Response::done)
             }
             Request::Users { by_lease } => respond(Box::pin(self.users_here(by_lease, deadline)).await, Response::done),
             Request::Revisions(keys) => respond(Box::pin(self.revisions_here(&keys, deadline)).await, Response::done),

@@ -11,7 +11,7 @@ use quorate_keyspace::{Moment, View};
 use tokio::time::Instant;
 
 use super::wire::Request;
-use super::{Attempt, ExecError, Executor, Refusal};
+use super::{Attempt, ExecError, Executor, Pool, Refusal};
 
 /// A response ends after the key with which it reaches this size. A single value may be longer, and is never split.
 const PIECE_BYTES: usize = 1 << 20;
@@ -61,7 +61,7 @@ impl Executor {
             let bytes = encode(&found, &|bytes| memory.grow(bytes))?;
             memory.with_all(vec![bytes]).pop()
         };
-        Attempt::Done(match self.long_reads.run(run).await {
+        Attempt::Done(match self.long_reads.run(Pool::Reads, run).await {
             Some(bytes) => bytes.ok_or(NO_MEMORY),
             None => Err(ExecError::invalid("the command failed on this member; see its log")),
         })

@@ -10,8 +10,8 @@ use quorate_search::{Budget, Limits, Request};
 use tokio::time::{Instant, timeout};
 
 use super::reply_memory::Reservation;
-use super::{ExecError, Executor, Refusal, left};
-use crate::shard::indexer::{Indexer, LONGEST_HOLD};
+use super::{ExecError, Executor, Pool, Refusal, left};
+use crate::shard::indexer::{Indexer, LONGEST_HOLD, LONGEST_HOLD_OF_WRITES};
 
 /// The limit for the option `TIMEOUT`.
 const LONGEST_TIMEOUT: Duration = Duration::from_secs(600);
@@ -19,9 +19,17 @@ const LONGEST_TIMEOUT: Duration = Duration::from_secs(600);
 /// It begins with the text of RediSearch, which libraries look for.
 const TIMED_OUT: CmdError =
     CmdError::fixed("Timeout limit was reached; the query has no result. Narrow the query, or raise its TIMEOUT");
+const NO_MEMORY: CmdError = CmdError::fixed(
+    "OOM the query needs more memory than is available (local-memory, reply-memory-limit, memory-limit). Narrow it, load fewer \
+     fields, or lower its LIMIT",
+);
 const HELD_UP_INDEXER: CmdError = CmdError::fixed(
     "TRYAGAIN The query was cancelled, because it kept the index from following writes for 2 seconds. Narrow the query, or retry \
      when there are fewer writes",
+);
+const HELD_UP_WRITES: CmdError = CmdError::fixed(
+    "TRYAGAIN The query was cancelled, because writes wait for an eviction, which has to shrink the index. Narrow the query, or \
+     retry",
 );
 
 /// A search query that has begun.
@@ -94,12 +102,18 @@ impl Limits for QueryLimits {
             return Err(TIMED_OUT);
         }
 
-        let holds_up_indexer = self.indexer.as_ref().is_some_and(|indexer| indexer.is_held_up());
-        if holds_up_indexer && now >= self.began + LONGEST_HOLD { Err(HELD_UP_INDEXER) } else { Ok(()) }
+        let Some(indexer) = &self.indexer else { return Ok(()) };
+        if now >= self.began + LONGEST_HOLD && indexer.is_held_up() {
+            return Err(HELD_UP_INDEXER);
+        }
+        if now >= self.began + LONGEST_HOLD_OF_WRITES && indexer.is_awaited_by_writes() {
+            return Err(HELD_UP_WRITES);
+        }
+        Ok(())
     }
 
     fn reserve(&self, bytes: usize) -> Result<(), CmdError> {
-        if self.reservation.grow(bytes) { Ok(()) } else { Err(CmdError::NO_MEMORY_FOR_REPLY) }
+        if self.reservation.grow(bytes) { Ok(()) } else { Err(NO_MEMORY) }
     }
 }
 
@@ -113,13 +127,14 @@ impl Drop for AbandonOnDrop {
 }
 
 impl Executor {
-    /// Runs work on a thread for long reads. Returns `None` if it has panicked, or could not read flash.
+    /// Runs work on a background thread. Returns `None` if it has panicked, or could not read flash.
     pub(in crate::shard) async fn in_background<T: Send + 'static>(
         &self,
+        pool: Pool,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Option<T> {
         let engine = self.engine.clone();
-        self.long_reads.run(move || engine.catching_failures(work).ok()).await.flatten()
+        self.long_reads.run(pool, move || engine.catching_failures(work).ok()).await.flatten()
     }
 
     /// Runs a part of a query in the background. What it reserves is released when it ends.
@@ -135,7 +150,7 @@ impl Executor {
         let limited =
             move || work(QueryLimits { began: Instant::now(), ends_at, is_abandoned, reservation, indexer: None });
 
-        let done = query.in_time(self.unless_disk_hangs(self.in_background(limited))).await??;
+        let done = query.in_time(self.unless_disk_hangs(self.in_background(Pool::Reads, limited))).await??;
         let result = done.ok_or_else(|| ExecError::invalid("the query failed on this member; see its log"))?;
         result.map_err(|error| refused(&error))
     }
@@ -153,7 +168,7 @@ impl Executor {
     }
 
     /// Charges the tenant for a result of this size.
-    pub(super) fn charge_result(&self, bytes: usize) -> Result<QueryMemory, ExecError> {
+    pub(crate) fn charge_result(&self, bytes: usize) -> Result<QueryMemory, ExecError> {
         let reservation = self.reply_memory().begin(&self.metrics.local);
         if !reservation.grow(bytes) {
             return Err(ExecError::NotDone(Refusal::NoMemory));

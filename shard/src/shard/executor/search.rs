@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use quorate_common::config::ReadMode;
 use quorate_keyspace::{CmdError, View, level};
 use quorate_raft::MemberId;
@@ -199,13 +200,22 @@ impl Executor {
         }
         check_view(&indexed.view, &query.request)?;
 
+        // While the query waits for a thread, the indexes stay here. So it can release them if it ends, or holds up the indexer.
+        let waiting = Arc::new(Mutex::new(Some(indexed)));
+        let handover = Arc::downgrade(&waiting);
+        let displaced = async {
+            self.indexer.until_held_up().await;
+            let has_begun = waiting.lock().take().is_none();
+            if has_begun { std::future::pending().await } else { Ok(Run::Displaced) }
+        };
+
         let indexer = self.indexer.clone();
         let request = query.request.clone();
         let headroom = self.metrics.local.headroom().clone();
         let work = move |limits: QueryLimits| {
-            if indexer.is_held_up() {
+            let Some(indexed) = handover.upgrade().and_then(|waiting| waiting.lock().take()) else {
                 return Ok(Run::Displaced);
-            }
+            };
 
             // The view keeps the data that entries replace meanwhile. If memory is short, entries can wait for the end of the query.
             let _relief = headroom.begin_view_relief();
@@ -215,7 +225,11 @@ impl Executor {
             }
             Ok(run)
         };
-        self.run_limited(query, work).await
+        tokio::select! {
+            biased;
+            run = self.run_limited(query, work) => run,
+            run = displaced => run,
+        }
     }
 
     /// Whether the keyspace is still that of a replica. A member frees it only after it has become fed.

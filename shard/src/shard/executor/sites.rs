@@ -9,7 +9,7 @@ use quorate_keyspace::{Buckets, View};
 use tokio::time::{Instant, timeout};
 
 use super::wire::Request;
-use super::{Attempt, ExecError, Executor};
+use super::{Attempt, ExecError, Executor, Pool};
 
 const NO_SITE: &str = "the tenant is not a site. Run `quorate site create` or `quorate site join`";
 
@@ -109,7 +109,7 @@ impl Executor {
         }
         let between_entries = self.engine.progress().find(|| self.engine.between_entries());
         let Some(view) = self.within(deadline, between_entries).await else { return Attempt::Again };
-        let answer = self.long_reads.run(move || {
+        let answer = self.long_reads.run(Pool::Reads, move || {
             let answer = view.compare(&Query::decode(&query).map_err(ExecError::invalid)?).ok_or(ExecError::MOVED)?;
             view.sites().map(|_| answer.encode().into()).ok_or_else(|| ExecError::invalid(NO_SITE))
         });

@@ -108,6 +108,13 @@ pub enum Request {
         /// The command.
         args: Vec<Bytes>,
     },
+    /// Like [`Request::Evict`], for documents of search indexes. Needs [`level::SEARCH`](quorate_keyspace::level::SEARCH).
+    EvictDocuments {
+        /// The sender's revision.
+        seen: u64,
+        /// How many documents it has to lose.
+        count: u64,
+    },
 }
 
 /// The response.
@@ -136,6 +143,7 @@ pub enum Response {
 const READ_INDEX: u8 = 10;
 const SHARED_WRITE: u8 = 16;
 const FAST_READS: u8 = 17;
+const EVICT_DOCUMENTS: u8 = 19;
 /// A larger request may have to wait for memory, or for its share of the log.
 const LIGHT_BYTES: usize = 16 << 10;
 
@@ -229,6 +237,11 @@ impl Request {
                 out.put_u64(*seen);
                 out.put_u64(*bytes);
             }
+            Request::EvictDocuments { seen, count } => {
+                out.put_u8(EVICT_DOCUMENTS);
+                out.put_u64(*seen);
+                out.put_u64(*count);
+            }
             Request::Calls { owner, seen, is_relayed } => {
                 out.put_u8(7);
                 out.put_u128(*owner);
@@ -300,6 +313,9 @@ impl Request {
                 Ok(Request::Calls { owner: bytes.get_u128(), seen: bytes.get_u64(), is_relayed: bytes.get_u8() != 0 })
             }
             8 if bytes.len() == 16 => Ok(Request::Evict { seen: bytes.get_u64(), bytes: bytes.get_u64() }),
+            EVICT_DOCUMENTS if bytes.len() == 16 => {
+                Ok(Request::EvictDocuments { seen: bytes.get_u64(), count: bytes.get_u64() })
+            }
             9 if bytes.len() == 1 => Ok(Request::Users { by_lease: bytes.get_u8() != 0 }),
             READ_INDEX if bytes.is_empty() => Ok(Request::ReadIndex),
             kind @ (11 | FAST_READS) => {
@@ -430,6 +446,7 @@ mod tests {
             Request::Revisions(vec![(0, Bytes::from_static(b"a")), (15, Bytes::new())]),
             Request::Server { proto: Proto::Resp3, db: 9, args: vec![Bytes::from_static(b"memory")] },
             Request::Evict { seen: 7, bytes: 1 << 40 },
+            Request::EvictDocuments { seen: 7, count: 3 },
             Request::Users { by_lease: true },
             Request::Portables { db: 15, keys: vec![Bytes::from_static(b"a"), Bytes::new()] },
             Request::Search { quorum: true, timeout_ms: 7, user: None, args: vec![Bytes::from_static(b"ft.info")] },

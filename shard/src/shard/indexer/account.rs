@@ -10,6 +10,8 @@ use quorate_search::{Compaction, Indexes, Memory};
 
 /// A rescan checks the limits after about this many milliseconds of work.
 const CHECK_EVERY_MS: usize = 2;
+/// A step may always add this much. So ordinary writes start no rescan, even while memory is short.
+const LEAST_ROOM: u64 = 16 << 20;
 
 /// Invariant: only the holder of the indexer's exclusive lock records memory.
 pub(super) struct Account {
@@ -24,14 +26,26 @@ impl Account {
         Self { wasted: metrics.local.work_charge(Purpose::Indexing), metrics, pause: Mutex::default() }
     }
 
-    pub(super) fn note(&self, memory: Memory) {
+    /// Records the size of the indexes, and returns their memory.
+    pub(super) fn note(&self, indexes: &Indexes) -> Memory {
+        let documents = indexes.document_count();
+        let memory = indexes.memory();
+
+        // In this order, the first documents of a cache never seem to exceed the limit with nothing to evict.
+        self.metrics.note_documents(documents.all, documents.with_ttl);
         self.metrics.note_indexes(memory.used);
         self.wasted.set(memory.wasted as usize);
+        memory
     }
 
     /// How soon the indexes free the memory of removed documents.
     pub(super) fn compaction(&self) -> Compaction {
         if self.metrics.is_index_memory_short() { Compaction::Eager } else { Compaction::Lazy }
+    }
+
+    /// The bytes by which a step may grow the indexes. A step cannot pause, so it leaves the rest to a rescan.
+    pub(super) fn room_for_step(&self) -> u64 {
+        self.metrics.index_room().max(LEAST_ROOM)
     }
 
     /// Continues a rescan for about this long, or until it has to pause.
@@ -45,8 +59,7 @@ impl Account {
                 return;
             }
 
-            let memory = indexes.memory();
-            self.note(memory);
+            let memory = self.note(indexes);
             if let Some(shortage) = self.metrics.index_shortage().filter(|_| memory.used > before) {
                 *self.pause.lock() = Some(shortage);
                 return;
@@ -75,5 +88,6 @@ impl Account {
 impl Drop for Account {
     fn drop(&mut self) {
         self.metrics.note_indexes(0);
+        self.metrics.note_documents(0, 0);
     }
 }

@@ -29,6 +29,8 @@ use super::engine::Engine;
 
 /// A query may keep the indexer from its work for this long. The indexer then cancels the queries that have run for as long.
 pub(super) const LONGEST_HOLD: Duration = Duration::from_secs(2);
+/// A query may run only for this long while writes wait for an eviction, which needs the indexer.
+pub(super) const LONGEST_HOLD_OF_WRITES: Duration = Duration::from_millis(100);
 /// Writes slow down once a step has run for this long.
 const LONG_STEP: Duration = Duration::from_secs(1);
 /// The longest wait of one write for the end of such a step.
@@ -46,8 +48,11 @@ pub(crate) struct Indexer {
     indexes: Arc<RwLock<Indexes>>,
     /// The queries that wait for the next step.
     waiters: Mutex<Vec<oneshot::Sender<Arc<IndexedView>>>>,
-    /// Whether the task has waited for the lock for [`LONGEST_HOLD`].
+    /// Whether the task has waited for the lock for [`LONGEST_HOLD`], and the signal that it has.
     is_held_up: AtomicBool,
+    held_up: Signal,
+    /// Whether the replica is loading its checkpoint, or replaying its log.
+    is_loading: AtomicBool,
     /// The group time of the oldest change in the running step, or 0.
     changed_at_ms: AtomicU64,
     /// When the running step began to index single keys, in milliseconds since `created`. [`NO_STEP`] at other times.
@@ -66,6 +71,16 @@ pub(crate) struct Indexer {
 
 const NO_STEP: u64 = u64::MAX;
 
+/// See [`Indexer::begin_loading`].
+pub(super) struct Loading<'a>(&'a Indexer);
+
+impl Drop for Loading<'_> {
+    fn drop(&mut self) {
+        self.0.is_loading.store(false, SeqCst);
+        self.0.engine.indexer_wakeup().notify();
+    }
+}
+
 impl Indexer {
     pub(super) fn new(engine: Arc<Engine>) -> Self {
         Self {
@@ -74,6 +89,8 @@ impl Indexer {
             indexes: Arc::default(),
             waiters: Mutex::default(),
             is_held_up: AtomicBool::new(false),
+            held_up: Signal::default(),
+            is_loading: AtomicBool::new(false),
             changed_at_ms: AtomicU64::new(0),
             step_began_ms: AtomicU64::new(NO_STEP),
             created: Instant::now(),
@@ -121,6 +138,27 @@ impl Indexer {
     /// Whether queries have kept the indexer from its work for [`LONGEST_HOLD`].
     pub(super) fn is_held_up(&self) -> bool {
         self.is_held_up.load(SeqCst)
+    }
+
+    /// Whether writes wait for an eviction that cannot continue before the next step.
+    pub(super) fn is_awaited_by_writes(&self) -> bool {
+        let memory = self.engine.memory();
+        self.has_waiters() && memory.is_eviction_behind() && memory.do_indexes_count_for_eviction()
+    }
+
+    fn has_waiters(&self) -> bool {
+        !self.waiters.lock().is_empty()
+    }
+
+    /// Waits until the indexer [is held up](Self::is_held_up).
+    pub(super) async fn until_held_up(&self) {
+        self.held_up.until(|| self.is_held_up()).await;
+    }
+
+    /// Leaves the graphs alone until the result is dropped. The saved graphs fit only the state at the end of the log.
+    pub(super) fn begin_loading(&self) -> Loading<'_> {
+        self.is_loading.store(true, SeqCst);
+        Loading(self)
     }
 
     /// How much of an index is complete, from 0 to 1. `None` unless it has a rescan.
@@ -176,9 +214,8 @@ impl Indexer {
 
     /// Records the figures of the indexes. Call it under the exclusive lock, after each change.
     fn publish(&self, indexes: &Indexes) {
-        let figures = indexes.status();
-        self.account.note(indexes.memory());
-        *self.figures.lock() = figures;
+        self.account.note(indexes);
+        *self.figures.lock() = indexes.status();
 
         if self.is_rescanning.swap(indexes.needs_rescan(), SeqCst) != indexes.needs_rescan() {
             self.rescans_changed.notify();

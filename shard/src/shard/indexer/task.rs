@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{IndexedView, Indexer, LONGEST_HOLD, NO_STEP};
 use crate::shard::engine::TakenChanges;
-use crate::shard::executor::Executor;
+use crate::shard::executor::{Executor, Pool};
 
 /// The pause before a step for which no query waits. Each step's view makes the next entries copy the paths that they change.
 const STEP_PAUSE: Duration = Duration::from_millis(20);
@@ -36,7 +36,13 @@ enum Sequel {
     /// Queries run on the step's view.
     Queries,
     /// A slice of upkeep of about this length.
-    Upkeep(Duration),
+    Upkeep(Upkeep, Duration),
+}
+
+#[derive(Clone, Copy)]
+enum Upkeep {
+    Rescan,
+    Graphs,
 }
 
 /// The result of applying some changes.
@@ -76,6 +82,8 @@ struct IndexerTask {
     executor: Arc<Executor>,
     indexer: Arc<Indexer>,
     needs: Needs,
+    /// Whether the replica was loading when the last step began.
+    was_loading: bool,
     /// Whether the graphs had their chance to load since [`Needs::could_load_graphs`] became true.
     has_tried_loading: bool,
     /// Whether a graph has been large since the file of the graphs was last removed.
@@ -85,8 +93,14 @@ struct IndexerTask {
 /// Keeps the indexes current until the shard closes.
 pub(in crate::shard) async fn index_keys(executor: Arc<Executor>) {
     let indexer = executor.indexer().clone();
-    let mut task =
-        IndexerTask { executor, indexer, needs: Needs::default(), has_tried_loading: false, had_large_graphs: false };
+    let mut task = IndexerTask {
+        executor,
+        indexer,
+        needs: Needs::default(),
+        was_loading: false,
+        has_tried_loading: false,
+        had_large_graphs: false,
+    };
     let mut pauses = FAILURE_PAUSES;
 
     loop {
@@ -105,39 +119,49 @@ pub(in crate::shard) async fn index_keys(executor: Arc<Executor>) {
 }
 
 impl IndexerTask {
-    fn has_upkeep(&self) -> bool {
-        self.needs.has_rescan && self.indexer.pause().is_none() || self.needs.has_graph_work
+    fn due_upkeep(&self) -> Option<Upkeep> {
+        if self.needs.has_rescan && self.indexer.pause().is_none() {
+            return Some(Upkeep::Rescan);
+        }
+        (self.needs.has_graph_work && !self.was_loading).then_some(Upkeep::Graphs)
+    }
+
+    /// Whether a step is due. One follows the end of loading, so that the saved graphs can load before any node is linked.
+    fn is_step_due(&self) -> bool {
+        let has_loaded = self.was_loading && !self.indexer.is_loading.load(SeqCst);
+        self.indexer.has_changes_or_waiters() || has_loaded && self.needs.has_indexes
     }
 
     /// Waits until there is work.
     async fn until_due(&self) {
         self.indexer.account.review_pause();
-        if self.has_upkeep() {
+        if self.due_upkeep().is_some() {
             return;
         }
 
         let wakeup = self.indexer.engine.indexer_wakeup();
         let _ = timeout(STEP_PAUSE, wakeup.until(|| self.indexer.has_waiters())).await;
-        while self.indexer.pause().is_some() && !self.indexer.is_step_due() {
-            let _ = timeout(SHORTAGE_CHECK, wakeup.until(|| self.indexer.is_step_due())).await;
+        while self.indexer.pause().is_some() && !self.is_step_due() {
+            let _ = timeout(SHORTAGE_CHECK, wakeup.until(|| self.is_step_due())).await;
             self.indexer.account.review_pause();
-            if self.has_upkeep() {
+            if self.due_upkeep().is_some() {
                 return;
             }
         }
-        wakeup.until(|| self.indexer.is_step_due()).await;
+        wakeup.until(|| self.is_step_due()).await;
     }
 
     /// Takes the lock once: for a slice of upkeep, and for a step.
     async fn work(&mut self) -> Option<()> {
         let before = self.needs;
-        let has_upkeep = self.has_upkeep();
+        let upkeep = self.due_upkeep();
         let began = Instant::now();
         let mut lock = self.lock().await;
+        self.was_loading = self.indexer.is_loading.load(SeqCst);
 
-        if has_upkeep {
+        if let Some(upkeep) = upkeep {
             let slice = began.elapsed().clamp(SHORTEST_SLICE, LONGEST_SLICE);
-            (lock, _) = self.step(lock, Sequel::Upkeep(slice)).await?;
+            (lock, _) = self.step(lock, Sequel::Upkeep(upkeep, slice)).await?;
         }
 
         // Invariant: these queries have arrived before the step takes its view.
@@ -148,13 +172,13 @@ impl IndexerTask {
             for waiter in waiters {
                 let _ = waiter.send(indexed.clone());
             }
-        } else if has_upkeep {
+        } else if upkeep.is_some() {
             drop(lock);
         } else {
             self.step(lock, Sequel::Nothing).await?;
         }
 
-        self.follow_graphs(before).await
+        if self.was_loading { Some(()) } else { self.follow_graphs(before).await }
     }
 
     /// Takes the exclusive lock. Cancels long queries if changes or other queries wait for it, but not for work on graphs.
@@ -162,8 +186,9 @@ impl IndexerTask {
         let indexer = &self.indexer;
         let cancel_queries = async {
             sleep(LONGEST_HOLD).await;
-            indexer.engine.indexer_wakeup().until(|| self.needs.has_rescan || indexer.is_step_due()).await;
+            indexer.engine.indexer_wakeup().until(|| self.needs.has_rescan || indexer.has_changes_or_waiters()).await;
             indexer.is_held_up.store(true, SeqCst);
+            indexer.held_up.notify();
             std::future::pending().await
         };
 
@@ -215,7 +240,7 @@ impl IndexerTask {
             (lock, result, needs)
         };
 
-        let (lock, result, needs) = self.executor.in_background(work).await?;
+        let (lock, result, needs) = self.executor.in_background(Pool::Indexing, work).await?;
         self.needs = needs;
         self.executor.follow_index_memory();
         Some((lock, result))
@@ -274,11 +299,7 @@ impl IndexerTask {
 }
 
 impl Indexer {
-    fn has_waiters(&self) -> bool {
-        !self.waiters.lock().is_empty()
-    }
-
-    fn is_step_due(&self) -> bool {
+    fn has_changes_or_waiters(&self) -> bool {
         self.engine.index_changed_at_ms() != 0 || self.has_waiters()
     }
 
@@ -294,7 +315,7 @@ impl Indexer {
         if may_free_index || changes.stale_buckets != 0 {
             self.account.resume();
         }
-        let prefixes = indexes.apply(&changes);
+        let prefixes = indexes.apply(&changes, self.account.room_for_step());
         self.step_began_ms.store(NO_STEP, SeqCst);
         self.changed_at_ms.store(0, SeqCst);
 
@@ -302,17 +323,20 @@ impl Indexer {
             return Applied::NewPrefixes(prefixes);
         }
 
-        let mut view = Some(changes.view);
-        if let Sequel::Upkeep(slice) = sequel {
-            let slice_ms = slice.as_millis() as usize;
-            match view.take().filter(|_| indexes.needs_rescan() && self.pause().is_none()) {
-                Some(view) => self.account.rescan(indexes, &view, slice_ms),
-                None => indexes.work_on_graphs(slice_ms),
+        let view = match sequel {
+            Sequel::Nothing => None,
+            Sequel::Queries => Some(Box::new(changes.view)),
+            Sequel::Upkeep(Upkeep::Rescan, slice) => {
+                self.account.rescan(indexes, &changes.view, slice.as_millis() as usize);
+                None
             }
-        }
-
-        let view = view.filter(|_| matches!(sequel, Sequel::Queries));
+            Sequel::Upkeep(Upkeep::Graphs, slice) => {
+                drop(changes);
+                indexes.work_on_graphs(slice.as_millis() as usize);
+                None
+            }
+        };
         indexes.compact(self.account.compaction());
-        Applied::Done(view.map(Box::new))
+        Applied::Done(view)
     }
 }

@@ -239,7 +239,8 @@ impl CrossSlotCall {
         let reply = match (&self.shards_of(self.command.keys())?[..], read_mode) {
             ([(shard, _)], Some(mode)) => shard.read_unit(mode, self.unit(admission, lines)).await?.joined(),
             ([(shard, _)], None) if needs_memory && !shard.engine().has_memory() => {
-                return Err(ExecError::NotDone(Refusal::Forwarded(CmdError::OUT_OF_MEMORY.text().to_owned())));
+                let error = shard.engine().memory().out_of_memory();
+                return Err(ExecError::NotDone(Refusal::Forwarded(error.text().to_owned())));
             }
             ([(shard, _)], None) => shard.commit(self.unit(admission, lines).sent_by(client)).await?.concat().into(),
             _ => {
