@@ -14,5 +14,7 @@ pub const BACK: Duration = Duration::from_secs(10);
 pub const PLACEMENT: &str = "placement converges, and then stays";
 /// Maximum further time until the replicas of tenants are in place.
 pub const PLACED: Duration = Duration::from_secs(30);
+/// While moves of buckets advance, [`PLACED`] may pass this many more times.
+pub const MOST_EXTENSIONS: u32 = 2;
 /// Longer than two rounds of the placer.
 pub const STAYS: Duration = Duration::from_millis(4500);

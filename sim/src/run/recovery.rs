@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
 use madsim::runtime::Handle;
-use quorate_shard::catalog::TenantRecord;
 use tokio::time::sleep;
 
 use crate::invariants::convergence;
@@ -75,9 +74,7 @@ pub async fn check(run: &Arc<Run>) {
     {
         return run.trace.violation(convergence::PLACEMENT, why);
     }
-    let catalog = run.leader().and_then(|leader| leader.group()).map(|main| TenantRecord::all(&main.catalog()));
-    let moves: u64 = catalog.iter().flat_map(|all| all.values()).map(|tenant| tenant.sharding.moves).sum();
-    (0..moves).for_each(|_| run.cover(coverage::MOVES));
+    (0..run.moves_of_buckets()).for_each(|_| run.cover(coverage::MOVES));
     let deadline = recovery_deadline(run);
     let applied =
         || run.machines().iter().filter_map(|one| one.tenant_group()?.applied_index()).collect::<BTreeSet<_>>();

@@ -30,6 +30,7 @@ mod reads;
 mod relay;
 mod script;
 mod search;
+mod search_cache;
 mod shards;
 mod sites;
 mod spread_queues;
@@ -386,6 +387,11 @@ pub const ALL: &[Scenario] = &[
     scenario!(search::queries_find_vectors_that_the_graph_lacks),
     scenario!(search::queries_omit_a_document_as_soon_as_it_expires),
     scenario!(search::a_document_that_queries_have_omitted_stays_gone),
+    scenario!(search_cache::a_full_index_evicts_only_its_documents_under_random_faults, |plan| {
+        with_random_faults(plan);
+        plan.use_no_extras();
+        plan.tuning.follower_mode = "proxy";
+    }),
 ];
 
 /// The row of [`ALL`] with this name.

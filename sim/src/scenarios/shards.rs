@@ -16,7 +16,7 @@ use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
 use super::script::{ScenarioResult, Stage, expect, number_in, say};
-use super::tenants::{PASSWORD, ask, back_up, create};
+use super::tenants::{PASSWORD, ask, ask_until, back_up, create};
 use crate::faults::operator::with_shards;
 use crate::plan::TENANT;
 use crate::workloads::caller::Caller;
@@ -357,14 +357,7 @@ async fn cost_of_a_write(s: &Stage) -> Result<[f64; 2], String> {
 
 /// Repeats a command until it succeeds.
 pub(super) async fn insist(s: &Stage, client: &mut Caller, command: &str) -> Result<Reply, String> {
-    let deadline = s.deadline();
-    loop {
-        match ask(client, BANK, command).await {
-            Some(reply) => return Ok(reply),
-            None => expect(s.run.trace.now() < deadline, format!("{command} does not succeed"))?,
-        }
-        s.wait(20).await;
-    }
+    ask_until(s, client, BANK, command, s.deadline()).await
 }
 
 /// Returns when a tenant has this many shards.

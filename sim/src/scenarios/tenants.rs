@@ -236,3 +236,20 @@ pub(super) async fn ask(client: &mut Caller, name: &str, command: &str) -> Optio
     client.connection.take_if(|_| reply.error().is_some());
     reply.error().is_none().then_some(reply)
 }
+
+/// Repeats [`ask`] until the command succeeds. Fails at the deadline.
+pub(super) async fn ask_until(
+    s: &Stage,
+    client: &mut Caller,
+    name: &str,
+    command: &str,
+    deadline: Duration,
+) -> Result<Reply, String> {
+    loop {
+        match ask(client, name, command).await {
+            Some(reply) => return Ok(reply),
+            None => expect(s.run.trace.now() < deadline, format!("{command:.200} does not succeed"))?,
+        }
+        s.wait(20).await;
+    }
+}

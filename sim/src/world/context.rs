@@ -67,7 +67,8 @@ impl Context {
             None if plan.has_sites => Arc::new(Mutex::new(search::History::of_sites())),
             None => Arc::default(),
         };
-        let (oracles, ip) = (Oracles { sites, search, ..Oracles::default() }, [10, plan.site as u8, 3, 1]);
+        let oracles = Oracles { sites, search, ..Oracles::default() };
+        let ip = [10, plan.site as u8, 3, 1];
         oracles.tenant.members.lock().may_return = true;
         Self {
             plan,

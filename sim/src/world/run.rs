@@ -167,10 +167,27 @@ impl Run {
         None
     }
 
+    /// The number of moves of buckets in all tenants so far; 0 without a leader.
+    pub fn moves_of_buckets(&self) -> u64 {
+        let catalog = self.leader().and_then(|leader| leader.group()).map(|main| TenantRecord::all(&main.catalog()));
+        catalog.iter().flat_map(|all| all.values()).map(|tenant| tenant.sharding.moves).sum()
+    }
+
     /// Waits until the replicas are where they belong, and the placer has changed nothing for a while.
     pub async fn until_placed(&self) -> Result<(), String> {
-        let (deadline, mut seen) = (self.trace.now() + convergence::PLACED, (None, self.trace.now()));
+        let mut deadline = self.trace.now() + convergence::PLACED;
+        let latest_deadline = deadline + convergence::PLACED * convergence::MOST_EXTENSIONS;
+        let mut seen = (None, self.trace.now());
+        let mut moves = self.moves_of_buckets();
+
         loop {
+            // Each move waits for checkpoints, which some plans make very slow. So a series of moves only has to advance.
+            let moves_now = self.moves_of_buckets();
+            if moves_now > moves {
+                moves = moves_now;
+                deadline = latest_deadline.min(self.trace.now() + convergence::PLACED);
+            }
+
             let why = self.misplaced().await;
             let version =
                 self.leader().and_then(|leader| Some(leader.group()?.catalog().version)).filter(|_| why.is_none());

@@ -60,7 +60,8 @@ fn key_name(number: u64) -> String {
 impl Searcher {
     async fn take_turn(&mut self) -> Result<(), String> {
         let chance = &mut self.client.chance;
-        let (action, key) = (chance.below(20), chance.below(KEYS));
+        let action = chance.below(20);
+        let key = chance.below(KEYS);
         match action {
             0..6 => self.write(&BTreeSet::from([key])).await,
             6..10 => {
