@@ -70,6 +70,12 @@ impl Marks {
         (self.limit - data) / SHARE_PARTS
     }
 
+    /// The bytes that are left below the critical mark.
+    #[inline]
+    pub(super) fn free(self, resident_bytes: u64) -> u64 {
+        self.critical().saturating_sub(resident_bytes)
+    }
+
     /// A share, or the part of it that fits before the memory is exhausted.
     fn remaining_share(self, resident_bytes: u64) -> u64 {
         self.share().min(self.exhausted().saturating_sub(resident_bytes))
@@ -78,14 +84,13 @@ impl Marks {
     /// The bytes that requests may allocate. They get a share of the reserve, so that a full member still accepts deletions. They
     /// never exhaust the memory, because the member would then close their connections.
     pub(super) fn room_for_requests(self, resident_bytes: u64) -> u64 {
-        let free = self.critical().saturating_sub(resident_bytes);
-        free.max(self.remaining_share(resident_bytes))
+        self.free(resident_bytes).max(self.remaining_share(resident_bytes))
     }
 
     /// The memory for the results of a new entry, while `earlier_entries` are in flight and have not used theirs.
     pub(super) fn entry_budget(self, resident_bytes: u64, earlier_entries: u32) -> u64 {
         // Each entry gets half of what the earlier ones leave, so their sum stays below the free memory.
-        let free = self.critical().saturating_sub(resident_bytes);
+        let free = self.free(resident_bytes);
         let of_free = free.checked_shr(earlier_entries + 1).unwrap_or(0);
 
         // Halving alone would leave nothing for results of a moderate size, under pressure or with many busy shards. So the entries

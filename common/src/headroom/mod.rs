@@ -165,7 +165,7 @@ impl Headroom {
     /// The bytes that are left for work that can fail.
     #[inline]
     pub fn free_bytes(&self) -> u64 {
-        self.marks().map_or(u64::MAX, |marks| marks.critical().saturating_sub(self.resident_bytes()))
+        self.marks().map_or(u64::MAX, |marks| marks.free(self.resident_bytes()))
     }
 
     /// The memory that the commands of the next entry may create; 0: any amount.
