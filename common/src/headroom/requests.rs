@@ -13,7 +13,8 @@ use tokio::time::timeout;
 
 use super::Headroom;
 
-/// A request waits this long for earlier ones. Then their claims lapse, because their clients may have stalled.
+/// A request waits this long for earlier ones. Then their claims lapse, because their clients may have stalled. If entries are
+/// waiting for a relief, the request first waits for that relief, and then this long again.
 const LONGEST_TURN: Duration = Duration::from_secs(1);
 /// How long freed memory may take to show in the samples.
 const SETTLE_TIME: Duration = Duration::from_millis(500);

@@ -126,8 +126,8 @@ fn is_free(port: u16) -> bool {
 
 /// Binds a port as a server would, but does not listen.
 ///
-/// A process that another thread is starting holds a copy of each socket until its program is loaded, which can take a second
-/// on a busy disk. A copy that listened would keep the test's own server from the port.
+/// A process that another thread is starting holds a copy of each socket until its program is loaded. A copy that
+/// listened would keep the test's own server from the port.
 fn probe(port: u16) -> std::io::Result<Socket> {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
     socket.set_reuse_address(true)?;
