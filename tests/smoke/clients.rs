@@ -63,6 +63,9 @@ fn a_write_on_one_member_reaches_clients_that_wait_on_another() {
     let mut writer = cluster.members[0].conn();
     let [mut worker, mut subscriber, mut cache] = [(); 3].map(|()| cluster.members[1].conn());
 
+    cache.cmd("HELLO 3").unwrap();
+    expect(&mut cache, "CLIENT TRACKING ON", "OK");
+
     worker.send(&split_line("BLPOP jobs 0")).unwrap();
     eventually_blocked(&mut subscriber);
     expect(&mut writer, "RPUSH jobs one", "1");
@@ -72,9 +75,11 @@ fn a_write_on_one_member_reaches_clients_that_wait_on_another() {
     expect(&mut writer, "PUBLISH news hello", "1");
     assert_eq!(text(&subscriber.read().unwrap()), "message news hello");
 
+    // If tracking began while the member was applying an entry, it has invalidated everything. That entry is complete by now.
+    cache.send(&["PING"]).unwrap();
+    while text(&cache.read().unwrap()) != "PONG" {}
+
     expect(&mut subscriber, "SUBSCRIBE __keyevent@0__:set", "subscribe __keyevent@0__:set 2");
-    cache.cmd("HELLO 3").unwrap();
-    expect(&mut cache, "CLIENT TRACKING ON", "OK");
     expect(&mut cache, "GET page", "nil");
     expect(&mut writer, "SET page new", "OK");
     assert_eq!(text(&subscriber.read().unwrap()), "message __keyevent@0__:set page");

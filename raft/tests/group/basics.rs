@@ -113,8 +113,10 @@ async fn reads_are_confirmed_by_lease_or_by_a_majority() {
     for id in [1, 2, 3].into_iter().filter(|id| *id != leader) {
         cluster.kill(id);
     }
+    // Only a leader knows what its followers hold, and this one resigns soon after its lease has ended.
+    assert!(group.wait_synced(1, Some(Duration::from_millis(50))).await >= 1, "they hold it, dead or not");
+
     eventually("the end of the lease", || (!group.lease_ready()).then_some(())).await;
     assert!(group.read_index().await.is_err());
     assert!(!group.lease_ready());
-    assert!(group.wait_synced(1, Some(Duration::from_millis(50))).await >= 1, "they hold it, dead or not");
 }
