@@ -63,6 +63,9 @@ fn buffers_are_limited_and_take_no_memory_from_other_tenants() {
     run(member, "tenant set small --enforce yes");
     assert_eq!(open.read_to_end().unwrap(), b"");
     assert_eq!(number(&mut other, "evicted_clients"), 0);
+
+    // The member frees the transaction only after it has closed the socket.
+    until_local(member, 0..MB);
     ok(&mut calm, "SET k v");
 }
 
