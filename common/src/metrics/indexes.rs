@@ -197,8 +197,23 @@ impl Metrics {
         }
     }
 
+    /// Records whether a shard has indexes, while this member has no replica of it.
+    pub fn note_fed_indexes(&self, has_indexes: bool) {
+        self.accounting.has_fed_indexes.store(has_indexes, Relaxed);
+    }
+
     /// The error for a command that needs memory while [`Metrics::is_memory_used_up`].
     pub fn out_of_memory(&self) -> CmdError {
+        // A member without a replica learns that the leader has reached a limit, but not which one.
+        let has_fed_indexes = self.fed_room().is_some() && self.accounting.has_fed_indexes.load(Relaxed);
+        if has_fed_indexes && self.index_limit() > 0 {
+            return CmdError::new(format!(
+                "OOM command not allowed when used memory > 'maxmemory', or when the search indexes use more than 'index-memory' \
+                 ({}). 'quorate status' names the limit",
+                format_size(self.index_limit())
+            ));
+        }
+
         if self.beyond_index_limit() == 0 {
             return CmdError::OUT_OF_MEMORY;
         }

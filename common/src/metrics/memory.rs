@@ -84,6 +84,8 @@ pub(super) struct Accounting {
     evictable_shards: AtomicU64,
     /// The leader's [`Room`], while this member has no replica whose memory could decide. Otherwise 0.
     fed_room: AtomicU8,
+    /// See [`Metrics::note_fed_indexes`].
+    pub(super) has_fed_indexes: AtomicBool,
     /// Only voters cause evictions.
     is_learner: AtomicBool,
     /// The limit was exceeded at some time since the last sample.

@@ -97,9 +97,11 @@ impl Routes {
     ) -> Result<CrossShardReply, ExecError> {
         let refused = |error: CmdError| ExecError::NotDone(Refusal::Forwarded(error.text().to_owned()));
         let mut plan = Plan::of(self, &request).map_err(refused)?;
-        if request.read_mode.is_none() && plan.parts.iter().any(|part| !part.shard.engine().has_memory()) {
+        if request.read_mode.is_none()
+            && let Some(full) = plan.parts.iter().find(|part| !part.shard.engine().has_memory())
+        {
             if request.needs_memory {
-                return Err(refused(self.primary().engine().memory().out_of_memory()));
+                return Err(refused(full.shard.engine().memory().out_of_memory()));
             }
             // Only its run shows whether a script needs memory.
             request.admission.has_no_memory = true;

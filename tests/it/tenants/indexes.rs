@@ -12,7 +12,7 @@ use quorate_testkit::tenants::{create, listed, log_in};
 use quorate_testkit::{Cluster, ClusterOptions, Conn, Member, TIMEOUT, Value, http, wait_until};
 
 use crate::BINARY;
-use crate::common::one_member;
+use crate::common::{one_member, with_proxy};
 
 const LIMIT: u64 = 2 << 20;
 const CREATE: &str = "FT.CREATE books PREFIX 1 book: SCHEMA text TEXT year NUMERIC";
@@ -115,6 +115,23 @@ fn the_limit_rejects_growing_writes_until_documents_are_deleted() {
 
     ok(&mut conn, "FT.DROPINDEX books");
     wait_until("the account is empty", || (index_bytes(&mut member.conn()) == 0).then_some(()));
+}
+
+#[test]
+fn a_member_without_a_replica_names_the_limit_and_learns_of_new_room() {
+    let (cluster, proxy, _) = with_proxy(&format!("--maxmemory 100mb --index-memory {LIMIT}"));
+    let member = &cluster.members[proxy];
+    wait_for_level(member);
+    let mut conn = log_in(member, "shop");
+    ok(&mut conn, CREATE);
+
+    write_until_rejected(&mut conn);
+    let error = wait_until("the member knows of the limit", || try_write(&mut conn, 0..1).err());
+    assert!(error.starts_with("OOM") && error.contains("'index-memory' (2 MB)"), "{error}");
+    wait_until("the status names the limit", || run(member, "status").find("its indexes are over their limit"));
+
+    ok(&mut conn, "FT.DROPINDEX books");
+    eventually(&mut conn, "SET key value", "OK");
 }
 
 #[test]

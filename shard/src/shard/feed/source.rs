@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Release, Ordering::SeqCst};
 
 use parking_lot::MutexGuard;
+use quorate_common::metrics::memory::Room;
 use quorate_keyspace::level::KEPT_OUTCOMES;
 use quorate_keyspace::{CallOwner, Effect, Interests, View};
 use quorate_raft::{MemberId, Signal};
@@ -145,11 +146,20 @@ impl Engine {
         *position = Some(self.feed.history.lock().last);
         let (owner, subscriber_report) = (self.own_epoch(), self.subscriber_report(me).1);
         let summary = Summary { outline: self.with(View::outline), owner, subscriber_report, room: self.memory.room() };
-        self.memory.set_fed_room(Some(summary.room));
+        self.adopt_room(&summary);
         *self.feed.summary.write() = Some(summary);
         self.feed.is_fed.store(true, SeqCst);
         // The outline may include an entry that the replica has not reported yet.
         self.share_settings(false);
+    }
+
+    /// Lets a summary decide whether this member's clients may call commands that need memory.
+    fn adopt_room(&self, summary: &Summary) {
+        // Only the text of the error depends on the indexes.
+        if summary.room == Room::UsedUp {
+            self.memory.note_fed_indexes(!summary.outline.definitions().is_empty());
+        }
+        self.memory.set_fed_room(Some(summary.room));
     }
 
     /// Continues with the replica, if its history has all entries after the feed's position. Returns whether it did.
@@ -211,7 +221,7 @@ impl Engine {
             self.note_size(&summary.outline);
             self.level.fetch_max(summary.outline.level(), SeqCst);
             self.note_origin(&summary.outline);
-            self.memory.set_fed_room(Some(summary.room));
+            self.adopt_room(&summary);
             let site = |view: &View| view.sites().map(|sites| (sites.own(), sites.credentials()));
             let has_other_site = self.known(site) != site(&summary.outline);
             *self.feed.summary.write() = Some(summary);
