@@ -16,6 +16,7 @@ use tokio::time::Instant;
 use super::memory::running_bytes;
 use super::merges::is_merge;
 use super::routing::{Target, may_block};
+use super::search::Deletion;
 use super::subscribe::ends_subscriptions;
 use super::{CHARGED_BATCH_BYTES, FLUSH_BYTES, Session, let_others_run};
 use crate::connection::memory::Part;
@@ -264,6 +265,8 @@ impl Session {
         if self.state.idempotency_key.is_some() {
             self.spend_key(request, call);
         }
+
+        self.deletion = Deletion::default();
     }
 
     /// Publishes the state that a batch has left, charges the memory of that state, and decides whether a pool takes over.

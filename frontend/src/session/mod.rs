@@ -97,6 +97,7 @@ use listener::Open;
 use memory::QueueMemory;
 use parsing::Unread;
 use routing::Route;
+use search::Deletion;
 use socket::{IDLE_READ_BYTES, READ_BYTES, Socket};
 
 #[cfg(not(madsim))]
@@ -141,6 +142,8 @@ struct Session {
     /// How many commands at the end of the last run have not run and have no reply, usually because their routes or
     /// permissions were out of date. `run_batch` dispatches them again.
     unanswered: usize,
+    /// What the present command has done so far, if it is FT.DROPINDEX DD.
+    deletion: Deletion,
     /// The memory of the commands that the open transaction has queued.
     queue_memory: QueueMemory,
     /// The claim on the member's headroom, while a large request arrives or runs.
@@ -187,6 +190,7 @@ impl Session {
             batch_size: Size::default(),
             queued_steps: 0,
             unanswered: 0,
+            deletion: Deletion::default(),
             queue_memory: QueueMemory::default(),
             large_request: None,
             lending: Lending::default(),

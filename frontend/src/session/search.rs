@@ -38,9 +38,9 @@ const REDEFINED: CmdError = CmdError::fixed(
      FT.INFO before you repeat the command",
 );
 
-/// The progress of FT.DROPINDEX DD.
+/// The progress of FT.DROPINDEX DD. It lasts until the reply, because new routes or users make the session dispatch the command again.
 #[derive(Default)]
-struct Deletion {
+pub(super) struct Deletion {
     /// Identifies the index of the first batch. An alias that moves meanwhile must not lead to the documents of another one.
     definition_digest: Option<u64>,
     has_deleted: bool,
@@ -218,26 +218,25 @@ impl Session {
     /// Deletes the documents of an index in batches, for FT.DROPINDEX DD. The caller then drops the definition.
     pub(super) async fn drop_documents(&mut self, permit: Permit<'_>) -> Result<(), CmdError> {
         let request = self.parse_request(&[&permit.request[0], &permit.request[1], b"DD"])?;
-        let mut deletion = Deletion::default();
         loop {
-            match self.drop_batch(&request, &mut deletion).await {
+            match self.drop_batch(&request).await {
                 // No shard has had more documents. Waiting for an empty batch could take forever while clients write.
                 Ok(deleted) if deleted < KEYS_PER_BATCH => return Ok(()),
                 // After progress, a later move of keys gets the whole `write-timeout` again.
                 Ok(_) => drop(self.route.retries.end()),
                 // The two forms of the command reply differently to a missing index, which the keyspace decides.
                 Err(error) if error == request.unknown_index() => return Ok(()),
-                Err(error) if deletion.has_deleted && error != REDEFINED => return Err(after_deletions(error)),
+                Err(error) if self.deletion.has_deleted && error != REDEFINED => return Err(after_deletions(error)),
                 Err(error) => return Err(error),
             }
         }
     }
 
     /// Deletes some documents of each shard, and returns their number.
-    async fn drop_batch(&mut self, request: &Arc<Request>, deletion: &mut Deletion) -> Result<usize, CmdError> {
+    async fn drop_batch(&mut self, request: &Arc<Request>) -> Result<usize, CmdError> {
         let SearchResult { outcome, memory: _memory } = self.search(request.clone()).await?;
         let KeyBatch { keys, definition_digest, .. } = outcome.into_keys();
-        if *deletion.definition_digest.get_or_insert(definition_digest) != definition_digest {
+        if *self.deletion.definition_digest.get_or_insert(definition_digest) != definition_digest {
             return Err(REDEFINED);
         }
 
@@ -257,7 +256,7 @@ impl Session {
 
         for (shard, command) in by_shard.values() {
             self.commit_deletion(shard, command).await?;
-            deletion.has_deleted = true;
+            self.deletion.has_deleted = true;
         }
         Ok(keys.len())
     }

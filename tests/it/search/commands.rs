@@ -159,6 +159,43 @@ fn dropindex_dd_spares_the_index_to_which_its_alias_moves() {
 }
 
 #[test]
+fn dropindex_dd_remembers_its_index_when_its_user_changes() {
+    const ITEMS: i64 = 20_000;
+
+    let cluster = three_members();
+    let follower = &cluster.members[cluster.follower()];
+    let mut conn = cluster.members[cluster.leader()].conn();
+    create_index(&mut conn);
+    ok(&mut conn, "FT.CREATE others PREFIX 1 other: SCHEMA n NUMERIC");
+    ok(&mut conn, "FT.ALIASADD current items");
+    ok(&mut conn, "ACL SETUSER cleaner on nopass ~* +@all");
+    conn.cmd("HSET other:1 n 1").unwrap();
+    add_items(&mut conn, 0..ITEMS as usize);
+
+    let mut pausing = follower.conn();
+    assert_eq!(count(&mut pausing, "*") as i64, ITEMS);
+
+    let mut dropping = connect_as(follower, "cleaner");
+    dropping.send(&["FT.DROPINDEX", "current", "DD"]).unwrap();
+    wait_until("the deletion has begun", || conn.cmd("DBSIZE").unwrap().as_int().filter(|left| *left < ITEMS));
+
+    // The batch that waits for this pause has an outdated user. So the follower dispatches the command again.
+    ok(&mut pausing, "CLIENT PAUSE 600000 WRITE");
+    ok(&mut conn, "FT.ALIASUPDATE current others");
+    ok(&mut conn, "ACL SETUSER cleaner -flushall");
+    let left = conn.cmd("DBSIZE").unwrap().as_int().unwrap();
+    ok(&mut pausing, "CLIENT UNPAUSE");
+
+    let reply = dropping.read().unwrap();
+    let is_refused = reply.error().is_some_and(|error| error.contains("another index"));
+    assert!(is_refused || left < 3000, "{reply:?} with {left} keys left");
+    assert_eq!(conn.cmd("EXISTS other:1").unwrap(), Value::Int(1));
+
+    // The next command of that connection begins anew.
+    ok(&mut dropping, "FT._DROPINDEXIFX others DD");
+}
+
+#[test]
 fn queries_are_refused_in_transactions_scripts_and_other_databases() {
     let cluster = one_member("");
     let mut conn = cluster.members[0].conn();
