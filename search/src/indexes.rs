@@ -58,8 +58,9 @@ impl Indexes {
     /// Follows some changes. If the definitions have changed, it returns the prefixes of all indexes. The caller must then have the
     /// keyspace watch those, and apply its next changes, before it continues a rescan.
     ///
-    /// The indexes grow by about `room` bytes at most. Further documents are left to a rescan.
-    pub fn apply(&mut self, changes: &IndexChanges, mut room: u64) -> Option<Vec<Vec<u8>>> {
+    /// Before each document, `may_grow` gets the bytes by which this call has grown the indexes. A document that it refuses is
+    /// left to a rescan.
+    pub fn apply(&mut self, changes: &IndexChanges, may_grow: impl Fn(u64) -> bool) -> Option<Vec<Vec<u8>>> {
         let view = &changes.view;
         self.owned = view.layout().buckets;
         let has_new_definitions = changes.has_new_definitions || !self.is_defined;
@@ -67,13 +68,18 @@ impl Indexes {
             self.define(view);
         }
 
+        let mut grown = 0;
         for index in self.by_name.values_mut() {
             if changes.is_replaced {
                 index.begin_rebuild();
             } else if changes.stale_buckets != 0 {
                 index.begin_rescan(changes.stale_buckets);
             }
-            index.follow(view, changes.keys(), &mut room);
+
+            let before = index.memory().total();
+            let growth = |index: &Index| index.memory().total().saturating_sub(before);
+            index.follow(view, changes.keys(), &|index| may_grow(grown + growth(index)));
+            grown += growth(index);
         }
 
         let prefixes = || self.by_name.values().flat_map(|index| index.definition.prefixes.clone()).collect();

@@ -249,7 +249,12 @@ impl Metrics {
         if self.index_room_of_tenant() == 0 {
             return Some(IndexShortage::OfTenant);
         }
-        (self.index_room_of_member() == 0 || self.local.headroom().is_exhausted()).then_some(IndexShortage::OfMember)
+        (!self.has_member_room_for_indexes()).then_some(IndexShortage::OfMember)
+    }
+
+    /// Whether the member's limits let indexes grow now, whatever the tenant's limit says.
+    pub fn has_member_room_for_indexes(&self) -> bool {
+        self.index_room_of_member() > 0 && !self.local.headroom().is_exhausted()
     }
 }
 

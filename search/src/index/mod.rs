@@ -46,8 +46,8 @@ pub(crate) struct Update<'a> {
     selectors: Option<Vec<Selector>>,
     /// The documents from this number on were indexed from this view.
     first_new_number: u32,
-    /// Once the index takes this much memory with its waste, changed documents are left to a rescan of the `postponed` buckets.
-    most_bytes: u64,
+    /// Whether the index may take another changed document. If not, that is left to a rescan of the `postponed` buckets.
+    has_room: &'a dyn Fn(&Index) -> bool,
     postponed: Buckets,
 }
 
@@ -84,16 +84,20 @@ impl Index {
 
     pub(crate) fn update<'a>(&'a mut self, view: &'a View) -> Update<'a> {
         let first_new_number = self.documents.next_number();
-        Update { index: self, view, selectors: None, first_new_number, most_bytes: u64::MAX, postponed: 0 }
+        Update { index: self, view, selectors: None, first_new_number, has_room: &|_| true, postponed: 0 }
     }
 
-    /// Follows the changes of some keys, and the expiry of those that are still stored. Its growth is taken from `room`. Once
-    /// none is left, it begins a rescan instead, which can pause.
-    pub(crate) fn follow<'k>(&mut self, view: &View, keys: impl Iterator<Item = &'k [u8]>, room: &mut u64) {
-        let most_bytes = self.memory().total().saturating_add(*room);
+    /// Follows the changes of some keys, and the expiry of those that are still stored. For the documents that find no room,
+    /// it begins a rescan instead, which can pause.
+    pub(crate) fn follow<'k>(
+        &mut self,
+        view: &View,
+        keys: impl Iterator<Item = &'k [u8]>,
+        has_room: &dyn Fn(&Self) -> bool,
+    ) {
         let expired_keys = self.documents.expired_keys(view.now_ms());
 
-        let mut update = Update { most_bytes, ..self.update(view) };
+        let mut update = Update { has_room, ..self.update(view) };
         keys.for_each(|key| update.key(key));
         expired_keys.iter().for_each(|key| update.key(key));
 
@@ -101,7 +105,6 @@ impl Index {
         if postponed != 0 {
             self.begin_indexing(postponed);
         }
-        *room = most_bytes.saturating_sub(self.memory().total());
     }
 
     /// Whether queries find the words of a field by their stems too.
@@ -148,7 +151,7 @@ impl Update<'_> {
 
         let document = self.view.document(key).filter(|document| document.source() == self.index.definition.source);
         if let Some(document) = document {
-            if self.index.memory().total() < self.most_bytes {
+            if (self.has_room)(self.index) {
                 self.insert(&document, former);
                 return;
             }

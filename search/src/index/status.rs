@@ -15,7 +15,7 @@ pub struct Memory {
 }
 
 impl Memory {
-    pub(super) fn total(self) -> u64 {
+    pub(crate) fn total(self) -> u64 {
         self.used + self.wasted
     }
 }

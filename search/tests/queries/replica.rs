@@ -88,7 +88,7 @@ impl Replica {
         let mut prefixes = None;
         loop {
             let changes = self.keyspace.take_index_changes(prefixes);
-            prefixes = self.indexes.apply(&changes, self.room);
+            prefixes = self.indexes.apply(&changes, |grown| grown < self.room);
             if prefixes.is_none() {
                 self.indexes.compact(Compaction::Lazy);
                 return changes.view;

@@ -1,6 +1,8 @@
 //! A member stays below its `memory-limit`. These tests check the resident peak, so they need no control group.
 
-use quorate_testkit::replies::ok;
+use quorate_testkit::cli::run;
+use quorate_testkit::replies::{eventually, ok};
+use quorate_testkit::resp::encode_into;
 use quorate_testkit::tenants::{create, log_in};
 use quorate_testkit::{Value, wait_until};
 
@@ -38,6 +40,48 @@ fn without_maxmemory_a_member_rejects_writes_before_its_limit() {
 
     ok(&mut conn, "FLUSHALL");
     write(&mut shop, "after", 0..1);
+}
+
+/// Shards index at the same time, and each document takes fifty times its size in the indexes.
+#[test]
+fn documents_with_very_many_tags_do_not_grow_indexes_beyond_the_limit() {
+    const WRITERS: usize = 8;
+    const DOCUMENTS: usize = 25;
+    const TAGS: usize = 20_000;
+
+    let cluster = group(1, "--maxmemory 100mb --memory-limit 275mb --appendfsync no");
+    let member = &cluster.members[0];
+    create(member, "shop --shards 8");
+    let mut shop = log_in(member, "shop");
+    for index in 0..8 {
+        ok(&mut shop, &format!("FT.CREATE index{index} SCHEMA tags TAG"));
+    }
+
+    let write_documents = |first: usize| {
+        let mut bytes = Vec::new();
+        for number in first..first + DOCUMENTS {
+            let tags = Vec::from_iter((0..TAGS).map(|tag| format!("{:08x}", number * TAGS + tag)));
+            encode_into(&["HSET", &format!("document{number}"), "tags", &tags.join(",")], &mut bytes);
+        }
+
+        let mut conn = log_in(member, "shop");
+        conn.send_bytes(&bytes).unwrap();
+        for _ in 0..DOCUMENTS {
+            let reply = conn.read().unwrap();
+            assert!(reply.error().is_none_or(|error| error.starts_with("OOM")), "{reply:?}");
+        }
+    };
+    std::thread::scope(|scope| {
+        for writer in 0..WRITERS {
+            scope.spawn(move || write_documents(writer * DOCUMENTS));
+        }
+    });
+
+    wait_until("a rescan has paused", || run(member, "status").find("has paused building"));
+    assert_peak_below_limit(&mut member.conn());
+
+    ok(&mut shop, "FLUSHALL");
+    eventually(&mut shop, "SET key value", "OK");
 }
 
 #[test]

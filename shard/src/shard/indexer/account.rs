@@ -11,6 +11,8 @@ use quorate_search::{Compaction, Indexes, Memory};
 /// A rescan checks the limits after about this many milliseconds of work.
 const CHECK_EVERY_MS: usize = 2;
 /// A step may always add this much. So ordinary writes start no rescan, even while memory is short.
+const SMALL_STEP_BYTES: u64 = 1 << 20;
+/// While the member has memory, a step may add this much. So a burst of writes starts no rescan under a small `--index-memory`.
 const LEAST_ROOM: u64 = 16 << 20;
 
 /// Invariant: only the holder of the indexer's exclusive lock records memory.
@@ -43,9 +45,16 @@ impl Account {
         if self.metrics.is_index_memory_short() { Compaction::Eager } else { Compaction::Lazy }
     }
 
-    /// The bytes by which a step may grow the indexes. A step cannot pause, so it leaves the rest to a rescan.
-    pub(super) fn room_for_step(&self) -> u64 {
-        self.metrics.index_room().max(LEAST_ROOM)
+    /// Decides whether a step may continue, from the bytes by which it has grown the indexes. A step cannot pause, so it leaves
+    /// the rest to a rescan.
+    pub(super) fn limit_of_step(&self) -> impl Fn(u64) -> bool {
+        let room = self.metrics.index_room().max(LEAST_ROOM);
+
+        // The steps of other replicas use the same room meanwhile, so the member is asked each time.
+        move |grown| {
+            let is_small = grown < SMALL_STEP_BYTES;
+            is_small || (grown < room && self.metrics.has_member_room_for_indexes())
+        }
     }
 
     /// Continues a rescan for about this long, or until it has to pause.

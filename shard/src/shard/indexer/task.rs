@@ -315,7 +315,7 @@ impl Indexer {
         if may_free_index || changes.stale_buckets != 0 {
             self.account.resume();
         }
-        let prefixes = indexes.apply(&changes, self.account.room_for_step());
+        let prefixes = indexes.apply(&changes, self.account.limit_of_step());
         self.step_began_ms.store(NO_STEP, SeqCst);
         self.changed_at_ms.store(0, SeqCst);
 
