@@ -2,9 +2,9 @@
 
 use quorate_testkit::sites::{Site, heal, pair, partition, settle};
 use quorate_testkit::tenants::create;
-use quorate_testkit::wait_until;
+use quorate_testkit::{Value, wait_until};
 
-use super::{CACHE, OVERFULL, Watch, fill_cache, keys, try_write, write};
+use super::{CACHE, OVERFULL, Watch, figure, fill_cache, keys, try_write, write};
 use crate::common::{one_member, start_site};
 
 /// Watches both sites, and asserts that each keeps three quarters of these keys.
@@ -83,7 +83,16 @@ fn what_a_tenant_merges_above_its_quota_evicts_no_key_of_the_cache() {
         let mut conn = site.conn();
         assert!((0..OVERFULL).any(|n| try_write(&mut conn, &format!("{prefix}{n}")).is_err()));
     }
-    let (idle_keys, mut shop) = (fill_cache(sites[0].member(), "key"), sites[0].conn());
+
+    // The last writes have exceeded the quota. That excess could keep `used_memory` above the limit for which `fill_cache` waits.
+    let mut shop = sites[0].conn();
+    let mut numbers = 0..100;
+    while figure(&mut shop, "used_memory") > figure(&mut shop, "maxmemory") {
+        let number = numbers.next().expect("the excess is less than a megabyte");
+        assert_eq!(shop.cmd(&format!("DEL eu0:{number}")).unwrap(), Value::Int(1));
+    }
+
+    let idle_keys = fill_cache(sites[0].member(), "key");
     let all = keys(&mut shop) + keys(&mut sites[1].conn());
 
     let extremes = watch.during(|| {
