@@ -2,13 +2,13 @@
 //!
 //! Invariants: it never forwards a request that came from a peer, and never repeats a change of unknown outcome.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use quorate_cluster::{Cluster, peers};
 use quorate_keyspace::level::required_version;
 use quorate_link::Links;
@@ -28,8 +28,8 @@ use crate::inventory::open_tenants;
 use crate::local::ShardFacts;
 use crate::site::SiteRow;
 use quorate_cluster::api::{
-    AddMember, AddedView, ApiError, CheckView, LinkRequest, MemberView, MembersView, Request, SiteRequest, StatusView,
-    TenantOptions, TenantRequest, TenantView, WantedRole, address_view,
+    AddMember, AddedView, ApiError, CheckView, LinkRequest, MemberView, MembersView, NO_DATA, Request, SiteRequest,
+    StatusView, TenantOptions, TenantRequest, TenantView, WantedRole, address_view,
 };
 
 /// How long a request waits for a known leader.
@@ -467,12 +467,24 @@ impl AdminService {
         }
     }
 
-    /// All members as this one sees them. With `ask`, asks each for its last applied entry.
+    /// All members as this one sees them. With `ask`, asks each for its last applied entry, and whether it has the
+    /// data.
     pub(super) async fn members_here(&self, ask: bool) -> MembersView {
         let status = self.backend.status().await;
-        let applied = if ask { self.ask_applied(&status).await } else { BTreeMap::new() };
+        let (applied, without_data) = if ask {
+            join(self.ask_applied(&status), self.ask_without_data(&status)).await
+        } else {
+            Default::default()
+        };
         let mut members: Vec<_> =
             status.members.iter().map(|m| member_view(m, &status, applied.get(&m.id).copied())).collect();
+        for view in members.iter_mut().filter(|view| view.progress.is_none()) {
+            let lacks_data = without_data.contains(&view.id) || view.id == status.id && status.damaged;
+            // The other problems also cost the group a vote, so they come first.
+            if lacks_data && ["ok", "lagging"].contains(&&*view.health) {
+                view.health = NO_DATA.to_owned();
+            }
+        }
         for (view, listed) in members.iter_mut().zip(self.backend.local().profiles(&status)) {
             // Consensus may be waiting for that disk, so that the member seems unreachable.
             if listed.profile.disk_hangs && listed.status.encrypted.is_some() {
@@ -499,6 +511,12 @@ impl AdminService {
             Some((m.id, answer.get("applied")?.as_u64()?))
         });
         join_all(asked).await.into_iter().flatten().collect()
+    }
+
+    async fn ask_without_data(&self, status: &GroupStatus) -> BTreeSet<MemberId> {
+        let Some(shard) = self.backend.local().main() else { return BTreeSet::new() };
+        let asked = status.members.iter().filter(|m| m.id != status.id && m.healthy != Some(false)).map(|m| m.id);
+        shard.group().without_data(&asked.collect()).await
     }
 
     async fn add(&self, add: AddMember) -> Result<AddedView, ApiError> {

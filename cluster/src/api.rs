@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 pub use self::error::ApiError;
 pub use self::joining::{AddMember, AddedView, AddressView, Candidate, NotJoined, WantedRole, address_view};
 pub use self::members::{
-    CheckView, CheckedMemberView, LostMajority, MemberView, MembersView, ProgressView, StatusView, TransferTo,
+    CheckView, CheckedMemberView, LostMajority, MemberView, MembersView, NO_DATA, ProgressView, StatusView, TransferTo,
 };
 pub use self::shards::{HostView, PermitOptions, ReplicaView, ReshardingView, ShardRequest, ShardView, ShardsView};
 pub use self::tenants::{FlashView, IndexFailureView, IndexView, TenantOptions, TenantRequest, TenantView};

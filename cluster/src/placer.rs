@@ -8,8 +8,9 @@
 //!    first, and its data against the second.
 //! 4. Members hold about the same number of bytes, and lead about the same number of shards.
 //!
-//! Rules 2 to 4 wait while a member is down, because it will probably return. Each of their steps narrows a difference by more than
-//! the step is worth, so the placement converges, and then stays.
+//! Rules 2 to 4 wait while a member is down, because it will probably return, and leave a shard alone while it has a
+//! damaged replica. Each of their steps narrows a difference by more than the step is worth, so the placement
+//! converges, and then stays.
 
 use std::collections::BTreeMap;
 
@@ -49,6 +50,8 @@ pub(crate) struct Host {
     pub(crate) lacks_disk: bool,
     /// Its disk has no room for the log, or for the checkpoint that ends a move of buckets.
     pub(crate) is_disk_full: bool,
+    /// The groups whose replica on it is damaged or unloaded. Such a replica votes, but is no copy of the data.
+    pub(crate) damaged: Vec<GroupId>,
     /// The memory that eviction cannot free, and `maxmemory`, or else the data that fits into `memory-limit`.
     pub(crate) used: u64,
     pub(crate) limit: u64,
@@ -258,9 +261,25 @@ impl<'a> Placer<'a> {
         host.health == Health::Up && !host.is_draining && !is_busy && self.has_room(id, shard, FULL_PERCENT)
     }
 
+    fn is_damaged(&self, group: GroupId, id: MemberId) -> bool {
+        self.hosts.get(&id).is_some_and(|host| host.damaged.contains(&group))
+    }
+
+    /// Records that a move waits, if only damaged replicas keep it from ending. The shard's leader decides that
+    /// (`raft/src/group/holders.rs`).
+    fn note_wait_for_repair(&mut self, group: GroupId, shard: &Shard) {
+        let (damaged, intact): (Vec<MemberId>, Vec<MemberId>) =
+            shard.placed.iter().partition(|id| self.is_damaged(group, **id));
+        let is_copying = intact.iter().any(|id| !shard.voters.contains(id));
+        if let Some(id) = damaged.first().filter(|_| !is_copying) {
+            self.plan.stuck.insert(group, format!("the replica on member {id} is damaged or unloaded"));
+        }
+    }
+
     fn may_move(&self, group: GroupId, shard: &Shard) -> bool {
         shard.is_settled()
             && !shard.is_pinned
+            && !shard.placed.iter().any(|id| self.is_damaged(group, *id))
             && !self.plan.moves.contains_key(&group)
             && !self.plan.stuck.contains_key(&group)
     }
@@ -295,23 +314,28 @@ impl<'a> Placer<'a> {
         };
         let gone = shard.placed.iter().find_map(is_gone);
         let (may_use_source, failed) = (gone.is_some(), gone.or_else(|| shard.placed.iter().find_map(cannot_copy)));
-        let drained = shard.placed.iter().find(|id| self.hosts.get(id).is_some_and(|host| host.is_draining));
+        let drained = shard.placed.iter().filter(|id| self.hosts.get(id).is_some_and(|host| host.is_draining));
+        let drained = drained.min_by_key(|id| !self.is_damaged(group, **id));
         let count = format!("it needs {} replicas", shard.wanted);
         let (from, why, is_urgent) = match (failed, drained) {
             (Some((id, why)), _) => (Some(id), why, true),
             (None, _) if shard.placed.len() < shard.wanted && self.others(shard).next().is_some() => {
                 (None, count, true)
             }
-            _ if !shard.is_settled() => return,
-            (None, Some(id)) => (Some(*id), format!("member {id} is drained"), false),
-            (None, None) if shard.placed.len() > shard.wanted => {
+            // Another move may be waiting for a damaged replica, so its drain must not wait for that move.
+            (None, Some(id)) if shard.is_settled() || self.is_damaged(group, *id) => {
+                (Some(*id), format!("member {id} is drained"), false)
+            }
+            _ if !shard.is_settled() => return self.note_wait_for_repair(group, shard),
+            _ if shard.placed.len() > shard.wanted => {
                 let rank = |id: &&MemberId| {
                     let (is_down, bytes) = (self.hosts[*id].health != Health::Up, self.loads[*id].bytes);
-                    (is_down, self.neighbours(shard, **id, None), Some(**id) != shard.leader, bytes)
+                    let is_damaged = self.is_damaged(group, **id);
+                    (is_damaged, is_down, self.neighbours(shard, **id, None), Some(**id) != shard.leader, bytes)
                 };
                 (shard.placed.iter().max_by_key(rank).copied(), count, false)
             }
-            (None, None) => return,
+            _ => return,
         };
         if shard.placed.len() > shard.wanted {
             return self.decide(group, from, None, why);

@@ -151,7 +151,11 @@ impl Resharder<'_> {
         let (source, number) = (self.report(open.from)?, self.tenant.sharding.moves);
         match (source.moves >= number, source.is_source) {
             (true, false) => Ok(ReshardingStep::End),
-            (false, false) => source.refusal.clone().map_or(Ok(ReshardingStep::Release(open.clone())), Err),
+            (false, false) => {
+                source.refusal.clone().map_or(Ok(()), Err)?;
+                self.all_intact(open.to)?;
+                Ok(ReshardingStep::Release(open.clone()))
+            }
             (false, true) => Err(format!("transactions still use buckets of shard {}", open.from)),
             (true, true) if self.report(open.to)?.moves >= number => Ok(ReshardingStep::Settle(open.clone())),
             (true, true) => Err(format!("shard {} adopts the buckets", open.to)),
@@ -244,6 +248,14 @@ impl Resharder<'_> {
         })
     }
 
+    /// Buckets that move to a shard with a damaged replica would have one copy less.
+    fn all_intact(&self, target: GroupId) -> Result<(), String> {
+        match self.hosts.iter().find(|(_, host)| host.damaged.contains(&target)) {
+            Some((id, _)) => Err(format!("the replica of shard {target} on member {id} is damaged or unloaded")),
+            None => Ok(()),
+        }
+    }
+
     /// Checks that enough members could hold a shard of the wanted size, if they had nothing else.
     pub(crate) fn check_merge(&self) -> Result<(), String> {
         let (wanted, own) =
@@ -303,6 +315,7 @@ impl Resharder<'_> {
         let source = self.members_of(from)?;
         let Some(to) = to else { return Ok(ReshardingStep::Create(source)) };
         self.report(to)?;
+        self.all_intact(to)?;
         let (mover, members) = match (source, self.members_of(to)?) {
             (Some(source), Some(target)) if target.iter().any(|id| !source.contains(id)) => {
                 if is_target_smaller {
@@ -455,6 +468,32 @@ mod tests {
         let (hosts, shards, others) = (&BTreeMap::new(), &BTreeMap::new(), vec![2, 3]);
         let resharder = Resharder { primary: 1, is_default: true, tenant, now_ms: 0, others, hosts, shards, reports };
         assert_eq!(resharder.next_step(), Some(ReshardingStep::Create(None)));
+    }
+
+    #[test]
+    fn no_buckets_move_to_a_shard_with_a_damaged_replica() {
+        let open = Moving { from: 2, to: 1, buckets: (0..128).collect() };
+        let step = |damaged: GroupId, moving: Option<Moving>| {
+            let sharding = Sharding { owners: vec![2; MAX_SHARDS], moves: 1, moving, ..Sharding::default() };
+            let shard = Shard { leader: Some(1), placed: vec![1], voters: vec![1], ..Shard::default() };
+            let report = Ownership { is_created: true, ..Ownership::default() };
+            Resharder {
+                primary: 1,
+                is_default: true,
+                tenant: &TenantRecord { sharding, ..TenantRecord::default() },
+                now_ms: 0,
+                others: vec![2],
+                hosts: &[(1, Host { damaged: vec![damaged], ..Host::default() })].into(),
+                shards: &[(2, shard)].into(),
+                reports: &[(1, report.clone()), (2, report)].into(),
+            }
+            .next_step()
+        };
+
+        let waits = Some(ReshardingStep::Wait("the replica of shard 1 on member 1 is damaged or unloaded".to_owned()));
+        assert_eq!(step(1, None), waits);
+        assert_eq!(step(1, Some(open.clone())), waits);
+        assert_eq!(step(2, None), Some(ReshardingStep::Begin(open)), "a damaged source loses nothing by a move");
     }
 
     #[test]

@@ -18,7 +18,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::api::{ApiError, HostView, ProgressView, ReplicaView, Request, ShardRequest, ShardView, ShardsView};
+use crate::api::{
+    ApiError, HostView, NO_DATA, ProgressView, ReplicaView, Request, ShardRequest, ShardView, ShardsView,
+};
 use crate::cluster::Cluster;
 use crate::placer::{Health, Host, Move, Placer, Plan, Shard, Sighting};
 use crate::resharder::Ownership;
@@ -98,6 +100,8 @@ pub(crate) struct Quorum {
     pub(crate) voters: Vec<MemberId>,
     /// The voters that have caught up, and can store entries. Empty without a leader, or while the voters change.
     pub(crate) sound: Vec<MemberId>,
+    /// The voters that would be sound, but are damaged or unloaded.
+    pub(crate) damaged: Vec<MemberId>,
     /// The voters that build a search index.
     pub(crate) indexing: Vec<MemberId>,
 }
@@ -107,9 +111,6 @@ pub(crate) struct Survey {
     pub(crate) catalog: Catalog,
     /// The groups that each member has loaded.
     loaded: BTreeMap<MemberId, Vec<GroupId>>,
-    /// The groups in `loaded` whose replica waits for a repair. They stay in `loaded`, because the member still holds such a
-    /// replica, although it cannot serve from it. Invariant: both maps have the same members.
-    damaged: BTreeMap<MemberId, Vec<GroupId>>,
     /// The replicas that build a search index.
     indexing: BTreeSet<(MemberId, GroupId)>,
     /// In milliseconds since 1970.
@@ -263,8 +264,6 @@ impl Cluster {
         let (mut hosts, mut leads, mut silent) = (BTreeMap::new(), BTreeMap::<_, (_, Lead)>::new(), Vec::new());
         let listed = reports.iter().flatten().flat_map(|report| &report.leads).flat_map(|lead| &lead.replicas);
         let full: Vec<MemberId> = listed.filter(|listed| listed.lacks_disk).map(|listed| listed.member).collect();
-        let damaged =
-            voters.iter().zip(&reports).filter_map(|(id, one)| Some((*id, one.as_ref()?.damaged.clone()))).collect();
         let loaded =
             voters.iter().zip(&reports).filter_map(|(id, one)| Some((*id, one.as_ref()?.loaded.clone()))).collect();
         let reported = voters.iter().zip(&reports).filter_map(|(id, one)| Some((*id, one.as_ref()?)));
@@ -285,6 +284,8 @@ impl Cluster {
                 is_fit,
                 is_disk_full,
                 unsaved,
+                loaded,
+                mut damaged,
                 used,
                 evictable,
                 limit,
@@ -294,6 +295,8 @@ impl Cluster {
                 leads: led,
                 ..
             } = report.unwrap_or_default();
+            // A damaged replica may have moved to another member.
+            damaged.retain(|group| loaded.contains(group));
             // Only a move repeats a failed checkpoint at once. The failure of another one may be long ago.
             let is_disk_full = is_disk_full || unsaved.iter().any(|group| targets.contains(group));
             seen.unfit_at = if is_fit && stopping != Some(id) { seen.unfit_at } else { Some(now) };
@@ -312,6 +315,7 @@ impl Cluster {
                     is_draining,
                     lacks_disk,
                     is_disk_full,
+                    damaged,
                     used,
                     limit,
                     evictable,
@@ -342,7 +346,6 @@ impl Cluster {
         let mut survey = Survey {
             catalog,
             loaded,
-            damaged,
             indexing,
             now_ms,
             meta: group.id(),
@@ -491,19 +494,24 @@ impl Survey {
                 // Any member may hold a replica that is leaving.
                 let holds = |id: &&MemberId| self.loaded.get(id).is_none_or(|groups| groups.contains(group));
                 let voters = self.hosts.keys().filter(holds).copied().collect();
-                return Quorum { shard, voters, sound: Vec::new(), indexing: Vec::new() };
+                return Quorum { shard, voters, sound: Vec::new(), damaged: Vec::new(), indexing: Vec::new() };
             };
 
             let is_up = |id: &MemberId| {
                 let is_loaded = self.loaded.get(id).is_some_and(|groups| groups.contains(group));
-                is_loaded && !self.damaged[id].contains(group) && self.hosts[id].health == Health::Up
+                is_loaded && self.hosts[id].health == Health::Up
             };
             let voters = || lead.replicas.iter().filter(|listed| listed.votes);
-            let sound = voters().filter(|listed| listed.is_sound).map(|listed| listed.member).filter(is_up).collect();
+            let working = voters().filter(|listed| listed.is_sound).map(|listed| listed.member).filter(is_up);
+            let (damaged, sound) = working.partition(|id| self.is_damaged(*group, *id));
             let voters: Vec<MemberId> = voters().map(|listed| listed.member).collect();
             let indexing = voters.iter().copied().filter(|id| self.indexing.contains(&(*id, *group))).collect();
-            Quorum { shard, voters, sound, indexing }
+            Quorum { shard, voters, sound, damaged, indexing }
         })
+    }
+
+    fn is_damaged(&self, group: GroupId, id: MemberId) -> bool {
+        self.hosts.get(&id).is_some_and(|host| host.damaged.contains(&group))
     }
 
     /// Whether a transfer of leadership should wait, because the new leader could answer no query, and the present one may stay.
@@ -564,6 +572,7 @@ impl Survey {
             let state = match listed(id) {
                 Some(_) if !is_default && tenant.number_on(id).is_none() => "leaving",
                 _ if self.silent.contains(&id) => "down",
+                _ if self.is_damaged(group, id) => NO_DATA,
                 Some(listed) if listed.votes && listed.is_wanted => "voter",
                 _ if is_default => "learner",
                 _ if lead.is_none() => "unknown",
@@ -578,7 +587,7 @@ impl Survey {
             _ if lead.is_none() => ("no leader", None),
             Some(why) => ("waiting", Some(why.clone())),
             None if is_moving => ("moving", Some(tenant.moved_because.clone()).filter(|why| !why.is_empty())),
-            None if replicas.iter().any(|replica| replica.state == "down") => ("degraded", None),
+            None if replicas.iter().any(|replica| ["down", NO_DATA].contains(&&*replica.state)) => ("degraded", None),
             None => ("ok", None),
         };
         let primary = tenant.shard_of.unwrap_or(group);

@@ -18,14 +18,20 @@ const LONGEST_SECONDS: u64 = 7 * 24 * 3600;
 impl Quorum {
     /// Why the shard needs a member, if it does.
     fn needs(&self, id: MemberId, options: PermitOptions) -> Option<String> {
-        let Self { shard, voters, sound, .. } = self;
-        if !voters.contains(&id) || sound.iter().filter(|other| **other != id).count() > voters.len() / 2 {
+        let Self { shard, voters, sound, damaged, .. } = self;
+        // A replica without data takes only its vote away, and its restart with more memory may be the repair.
+        let voting_only: &[MemberId] = if damaged.contains(&id) { damaged } else { &[] };
+        let stand_ins: Vec<&MemberId> = sound.iter().chain(voting_only).filter(|other| **other != id).collect();
+        if !voters.contains(&id) || stand_ins.len() > voters.len() / 2 {
             return None;
         }
 
-        match voters.iter().find(|other| **other != id && !sound.contains(other)) {
+        match voters.iter().find(|other| **other != id && !stand_ins.contains(other)) {
             None if options.allow_downtime => None,
             _ if sound.is_empty() => Some(format!("{shard} has no leader, or its replicas are changing")),
+            Some(other) if damaged.contains(other) => {
+                Some(format!("{shard} needs its data, because the replica on member {other} is damaged or unloaded"))
+            }
             Some(other) => Some(format!("{shard} needs it for a majority, because member {other} is not ready")),
             None => Some(format!("{shard} has fewer than three replicas; --allow-downtime accepts that it stops")),
         }
@@ -98,7 +104,13 @@ mod tests {
 
     #[test]
     fn only_a_member_with_complete_indexes_waits_for_those_of_another() {
-        let quorum = Quorum { shard: "shop".into(), voters: vec![1, 2, 3], sound: vec![1, 2], indexing: vec![2] };
+        let quorum = Quorum {
+            shard: "shop".into(),
+            voters: vec![1, 2, 3],
+            sound: vec![1, 2],
+            damaged: Vec::new(),
+            indexing: vec![2],
+        };
         assert_eq!(quorum.needs_indexes_of(1).unwrap(), "member 2 is still building the search indexes of shop");
         assert_eq!([2, 3, 4].map(|id| quorum.needs_indexes_of(id)), [None, None, None]);
         assert_eq!(Quorum { indexing: Vec::new(), ..quorum }.needs_indexes_of(1), None);

@@ -1,9 +1,10 @@
 //! `quorate shard`: shows where the replicas of tenants are. `quorate member drain` follows its progress here too.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use quorate_cluster::api::{MembersView, ReplicaView, ReshardingView, ShardView, ShardsView, TenantView};
+use quorate_cluster::api::{MembersView, NO_DATA, ReplicaView, ReshardingView, ShardView, ShardsView, TenantView};
 use quorate_shard::catalog::DEFAULT_TENANT;
 use serde_json::Value;
 
@@ -43,6 +44,12 @@ impl ShardCommand {
         }
         Ok(())
     }
+}
+
+/// The members with a damaged or unloaded replica of any shard.
+pub(super) fn members_without_data(view: &ShardsView) -> BTreeSet<u64> {
+    let replicas = view.shards.iter().flat_map(|shard| &shard.replicas);
+    replicas.filter(|replica| replica.state == NO_DATA).map(|replica| replica.member).collect()
 }
 
 fn replica_text(replica: &ReplicaView) -> String {

@@ -8,7 +8,7 @@ use quorate_common::metrics::backups::BACKUP_WARNING;
 use serde::Deserialize;
 
 use super::Target;
-use super::shard::resharding_text;
+use super::shard::{members_without_data, resharding_text};
 use super::table::bytes;
 
 /// The number of tenants that a line names. The loss of one member can affect hundreds.
@@ -52,7 +52,9 @@ impl Summary {
     /// The totals and the moves, one per line.
     pub(super) fn totals(&self) -> String {
         let Self { cluster, group, placement, .. } = self;
-        let healthy = group.members.iter().filter(|member| member.health == "ok").count();
+        let lacks_data = placement.as_ref().map(members_without_data).unwrap_or_default();
+        let healthy =
+            group.members.iter().filter(|member| member.health == "ok" && !lacks_data.contains(&member.id)).count();
         let mut moves: Vec<String> = placement.iter().flat_map(|view| &view.resharding).map(resharding_text).collect();
         if cluster.moving_shards > 0 {
             moves.push(format!("replicas of {}: see 'quorate shard list'", counted(cluster.moving_shards, "shard")));

@@ -141,6 +141,8 @@ pub enum Mutant {
     DamagedStateServes,
     /// A repair resets the vote together with the state.
     RepairForgetsVote,
+    /// A membership change counts damaged and unloaded replicas as copies of the data.
+    RemovalCountsDamaged,
     /// A search query does not wait until the indexer has applied the latest changes.
     QuerySkipsWait,
     /// A search query does not wait for the transactions that have locks in a shard.

@@ -7,6 +7,10 @@ use serde::{Deserialize, Serialize};
 
 use super::error::ApiError;
 
+/// The health of a member, and the state of a replica, while that replica is damaged or unloaded.
+#[doc(hidden)]
+pub const NO_DATA: &str = "no data";
+
 /// `GET /v1/status`: one member.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct StatusView {
@@ -101,7 +105,8 @@ pub struct MemberView {
     pub matched: Option<u64>,
     /// Number of entries that it lacks; null if unknown.
     pub lag: Option<u64>,
-    /// `ok`, `lagging`, `unreachable`, `disk full`, `disk hangs`, `lost data`, `removed`, or `unknown` without a leader.
+    /// `ok`, `lagging`, `unreachable`, `disk full`, `disk hangs`, `lost data`, `no data`, `removed`, or `unknown`
+    /// without a leader. `no data` means that its replica is damaged or unloaded.
     pub health: String,
     /// How far its wall clock is ahead of the time that a majority of the voters agrees on, in milliseconds; null
     /// without a recent reading.

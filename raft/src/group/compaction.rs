@@ -14,7 +14,8 @@ use crate::types::MemberId;
 
 impl Group {
     /// Has each replica take the next step towards a checkpoint that includes an entry, and a log without it. Returns the members
-    /// that are not there yet; call it until there are none. Leader only.
+    /// that are not there yet; call it until there are none. Fails while no majority of the voters has the data. Leader
+    /// only.
     pub async fn compact(&self, index: u64) -> Result<Vec<MemberId>, ChangeError> {
         let replica = self.leading_replica()?;
         let listed = || {
@@ -39,6 +40,10 @@ impl Group {
         // A member that has joined meanwhile, under this leader or a newer one, may have got the entry.
         if left.is_empty() && (self.read_index().await.is_err() || listed() != asked) {
             return Err(ChangeError::Busy);
+        }
+        // Without the entry, only the states have its result, and a replica may have lost its state since the purge.
+        if left.is_empty() {
+            replica.check_majority_has_data().await?;
         }
         Ok(left)
     }

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 
 use super::Group;
+use super::holders::RoleChange;
 use super::majority::majority_stays;
 use super::messages::{GroupRequest, outcome};
 use super::replica::{CAUGHT_UP, Handle, Replica};
@@ -37,8 +38,8 @@ const ASK_EVERY: Duration = Duration::from_millis(10);
 #[derive(Debug)]
 pub(super) enum Adjustment {
     Add(MemberId, u32),
-    Promote(MemberId),
-    Remove(MemberId),
+    /// Any of these changes, if the replicas' data allows it. One that has to wait must not hold up the others.
+    AnyOf(Vec<RoleChange>),
 }
 
 impl Group {
@@ -199,9 +200,14 @@ impl Replica {
         };
         let is_missing = |id: &MemberId| own.get_node(id).is_none() && stays(id) && self.siblings.is_alive(*id);
         let is_ready = |id: &MemberId| is_wanted(id) && self.siblings.is_alive(*id) && has_caught_up(id);
-        (placement.replicas.iter().find(|(id, _)| is_missing(id)).map(|(id, number)| Adjustment::Add(*id, *number)))
-            .or_else(|| own.non_write_voter_ids().find(is_ready).map(Adjustment::Promote))
-            .or_else(|| own.nodes().map(|(id, _)| *id).find(may_go).map(Adjustment::Remove))
+        if let Some((id, number)) = placement.replicas.iter().find(|(id, _)| is_missing(id)) {
+            return Some(Adjustment::Add(*id, *number));
+        }
+
+        let promotions = own.non_write_voter_ids().filter(is_ready).map(RoleChange::Promote);
+        let removals = own.nodes().map(|(id, _)| *id).filter(may_go).map(RoleChange::Remove);
+        let changes: Vec<RoleChange> = promotions.chain(removals).collect();
+        (!changes.is_empty()).then_some(Adjustment::AnyOf(changes))
     }
 
     /// Writes the first entry of a new group, unless another founder does. That entry is the same on all of them, so it is safe

@@ -14,6 +14,7 @@ use quorate_storage::mutants::{self, Mutant};
 
 use super::dependents::Adjustment;
 use super::hand_over::Target;
+use super::holders::RoleChange;
 use super::replica::{CAUGHT_UP, LeaderInfo, Replica};
 use crate::codec::catalog::CatalogChange;
 use crate::codec::system::SystemCommand;
@@ -83,16 +84,14 @@ enum MaintenanceTask {
     HandOver,
     /// Transfer leadership, because this member's disk is full or hangs.
     SeekRoom,
-    /// Make a learner that has caught up a voter.
-    Promote(MemberId),
+    /// Promote a learner that has caught up, or remove a member from a dependent group: one of these that is safe.
+    ChangeRole(Vec<RoleChange>),
     /// Correct a member's addresses.
     SetAddresses(MemberId, Member),
     /// Report this member's addresses to the leader.
     ReportAddresses(MemberId),
     /// Add a learner with this placement number to a dependent group.
     Add(MemberId, u32),
-    /// Remove a member from a dependent group.
-    Remove(MemberId),
     /// Clear the catalog's mark of a removal that has ended. Holds the catalog's version.
     ClearLeaving(u64),
 }
@@ -393,16 +392,14 @@ impl Maintenance {
         if let Some(main) = &replica.main {
             return replica.next_adjustment(main, metrics).map(|adjustment| match adjustment {
                 Adjustment::Add(id, number) => MaintenanceTask::Add(id, number),
-                Adjustment::Promote(id) => MaintenanceTask::Promote(id),
-                Adjustment::Remove(id) if id == me => MaintenanceTask::HandOver,
-                Adjustment::Remove(id) => MaintenanceTask::Remove(id),
+                Adjustment::AnyOf(changes) => MaintenanceTask::ChangeRole(changes),
             });
         }
         if applied.system.catalog.leaving.is_some() {
             return Some(MaintenanceTask::ClearLeaving(applied.system.catalog.version));
         }
         let last = metrics.last_log_index.unwrap_or(0);
-        let candidate = membership.non_write_voter_ids().find(|id| {
+        let candidates = membership.non_write_voter_ids().filter(|id| {
             let wants_vote = membership.get_node(id).is_some_and(|m| m.wants_vote);
             let matched = metrics.replication.as_ref().and_then(|r| r.get(id).cloned().flatten());
             let answered = metrics.heartbeat.as_ref().and_then(|h| h.get(id).cloned().flatten());
@@ -410,7 +407,8 @@ impl Maintenance {
                 && matched.is_some_and(|id| id.index() + CAUGHT_UP >= last)
                 && answered.is_some_and(|at| at.elapsed() < replica.timings.election_max)
         });
-        candidate.map(MaintenanceTask::Promote)
+        let promotions: Vec<RoleChange> = candidates.map(RoleChange::Promote).collect();
+        (!promotions.is_empty()).then_some(MaintenanceTask::ChangeRole(promotions))
     }
 }
 
@@ -421,6 +419,8 @@ impl Replica {
             // This changes nothing on this member. The other member may be gone, and this one may lead by the time it
             // answers: waiting for it must not block changes.
             (MaintenanceTask::ReportAddresses(_), _) => None,
+            // This takes the lock only once a change is safe, which may take as long as a repair.
+            (MaintenanceTask::ChangeRole(_), _) => None,
             (_, Ok(one)) => Some(one),
             // Another change runs. The next round tries again.
             (_, Err(_)) => return false,
@@ -430,12 +430,7 @@ impl Replica {
             MaintenanceTask::Add(id, number) => {
                 self.change(ChangeMembers::AddNodes(BTreeMap::from([(*id, Arc::new(listing(*number)))])), true).await
             }
-            MaintenanceTask::Remove(id)
-                if self.consensus.metrics().membership_config.voter_ids().any(|voter| voter == *id) =>
-            {
-                self.change(ChangeMembers::RemoveVoters(BTreeSet::from([*id])), false).await
-            }
-            MaintenanceTask::Remove(id) => self.change(ChangeMembers::RemoveNodes(BTreeSet::from([*id])), false).await,
+            MaintenanceTask::ChangeRole(changes) => self.change_a_role(changes).await,
             MaintenanceTask::ClearLeaving(version) => self.change_catalog(*version, CatalogChange::Leaving(None)).await,
             MaintenanceTask::CreateGroup => {
                 let found = SystemCommand::Create { cluster: self.me.cluster, first: self.me.member };
@@ -458,13 +453,6 @@ impl Replica {
                 }
                 Ok(())
             }
-            MaintenanceTask::Promote(id) => {
-                let done = self.change(ChangeMembers::AddVoterIds(BTreeSet::from([*id])), true).await;
-                if done.is_ok() {
-                    tracing::debug!(group = self.id, member = id, "a learner has caught up and votes now");
-                }
-                done
-            }
             MaintenanceTask::SetAddresses(id, own) => self.set_addresses(*id, own).await,
             MaintenanceTask::ReportAddresses(leader) => {
                 tokio::time::timeout(ADDRESSES_TIMEOUT, self.report_addresses(*leader))
@@ -479,5 +467,24 @@ impl Replica {
             tokio::time::sleep(ROUND_EVERY).await;
         }
         outcome.is_ok()
+    }
+
+    async fn change_a_role(self: &Arc<Self>, changes: &[RoleChange]) -> Result<(), ChangeError> {
+        let change = self.choose_safe(changes).await?;
+        let _one = self.changing.try_lock().map_err(|_| ChangeError::Busy)?;
+
+        let votes = |id| self.consensus.metrics().membership_config.voter_ids().any(|voter| voter == id);
+        match change {
+            RoleChange::Promote(id) => {
+                self.change(ChangeMembers::AddVoterIds(BTreeSet::from([id])), true).await?;
+                tracing::debug!(group = self.id, member = id, "a learner has caught up and votes now");
+                Ok(())
+            }
+            RoleChange::Remove(id) if id == self.me.member => self.hand_over(Target::Any(None)).await.map(drop),
+            RoleChange::Remove(id) if votes(id) => {
+                self.change(ChangeMembers::RemoveVoters(BTreeSet::from([id])), false).await
+            }
+            RoleChange::Remove(id) => self.change(ChangeMembers::RemoveNodes(BTreeSet::from([id])), false).await,
+        }
     }
 }

@@ -1,8 +1,8 @@
 //! Changes of the membership.
 //!
 //! A new member joins as a learner and becomes a voter when it has caught up. Its id comes from the log and is never
-//! used again. A change that would leave no majority that answers is rejected before it begins. There is one change at
-//! a time.
+//! used again. A change that would leave no majority that answers is rejected before it begins, and so is one that
+//! would leave too few replicas with the data (`holders.rs`). There is one change at a time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
+use futures_util::future::join_all;
 use openraft::ChangeMembers;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use tokio::sync::MutexGuard;
@@ -17,6 +18,7 @@ use uuid::Uuid;
 
 use super::Group;
 use super::hand_over::Target;
+use super::holders::RoleChange;
 use super::majority::{majority_stays, no_majority};
 use super::messages::{GroupRequest, outcome};
 use super::replica::{CAUGHT_UP, Replica};
@@ -49,6 +51,21 @@ pub struct Joined {
 }
 
 type Changes = ChangeMembers<MemberId, Arc<Member>>;
+
+/// The promotion or removal among some changes. Invariant: there is at most one, because each check assumes that all
+/// others stay.
+fn role_change(changes: &Changes) -> Option<RoleChange> {
+    let only = |ids: &BTreeSet<MemberId>| {
+        assert!(ids.len() <= 1, "invariant: one member comes or goes at a time");
+        ids.first().copied()
+    };
+    match changes {
+        ChangeMembers::AddVoterIds(ids) => only(ids).map(RoleChange::Promote),
+        ChangeMembers::RemoveVoters(ids) | ChangeMembers::RemoveNodes(ids) => only(ids).map(RoleChange::Remove),
+        ChangeMembers::AddNodes(_) | ChangeMembers::SetNodes(_) => None,
+        other => unreachable!("no rule covers the membership change {other:?}"),
+    }
+}
 
 impl Group {
     /// Adds a member: allocates its id, makes it a learner and, if `voter`, a voter as soon as it has caught up. Sets
@@ -86,7 +103,7 @@ impl Group {
         self.handle.lock_changes().await
     }
 
-    /// Makes a learner a voter: now if it has caught up, otherwise as soon as it has. Leader only.
+    /// Makes a learner a voter: now if it has caught up and has the data, otherwise as soon as it has. Leader only.
     pub async fn promote(&self, id: MemberId) -> Result<(), ChangeError> {
         let replica = self.leading_replica()?;
         let _one = replica.lock_changes().await?;
@@ -98,15 +115,16 @@ impl Group {
             return Ok(());
         }
         let matched = metrics.replication.as_ref().and_then(|r| r.get(&id).cloned().flatten()).map(|l| l.index());
-        if matched.is_some_and(|m| m + CAUGHT_UP >= metrics.last_log_index.unwrap_or(0)) {
+        let has_caught_up = matched.is_some_and(|m| m + CAUGHT_UP >= metrics.last_log_index.unwrap_or(0));
+        if has_caught_up && replica.check_safe(RoleChange::Promote(id)).await.is_ok() {
             return replica.change(ChangeMembers::AddVoterIds(BTreeSet::from([id])), true).await;
         }
         let member = Member { wants_vote: true, ..Member::clone(member) };
         replica.change(ChangeMembers::SetNodes(BTreeMap::from([(id, Arc::new(member))])), true).await
     }
 
-    /// Removes a member. Rejected if the remaining members that answer are no majority. A leader that removes itself
-    /// first hands leadership to another member, which then removes it. Leader only.
+    /// Removes a member. Rejected if the remaining members that answer are no majority, or if too few of them have the
+    /// data. A leader that removes itself first hands leadership to another member, which then removes it. Leader only.
     pub async fn remove(&self, id: MemberId) -> Result<(), ChangeError> {
         self.leading_replica()?.remove(id).await
     }
@@ -208,15 +226,12 @@ impl Replica {
 
     /// Changes the membership. One voter comes or goes in a single entry; earlier versions may have left a joint configuration.
     pub(crate) async fn change(&self, changes: Changes, retain: bool) -> Result<(), ChangeError> {
-        // A damaged leader could remove the last intact replica. It may need a new address to reach that one.
-        if !matches!(changes, ChangeMembers::SetNodes(_)) {
-            self.consensus.check_intact()?;
-        }
-
         let deadline = Instant::now() + TIMEOUT;
         let mut backoff = RETRY_PAUSES;
         loop {
             self.wake();
+            self.check_change(&changes).await?;
+
             let before = *self.consensus.metrics().membership_config.log_id();
             let left = deadline - Instant::now();
             let attempt = self.consensus.raft.change_membership(changes.clone(), retain);
@@ -236,6 +251,19 @@ impl Replica {
                 return Err(self.while_leading(error));
             }
             tokio::time::sleep(pause).await;
+        }
+    }
+
+    /// Rejects a change that could lose data. Each attempt needs its own check, because replicas may fail between two
+    /// attempts.
+    async fn check_change(&self, changes: &Changes) -> Result<(), ChangeError> {
+        // A damaged leader could remove the last intact replica. It may need a new address to reach that one.
+        if !matches!(changes, ChangeMembers::SetNodes(_)) {
+            self.consensus.check_intact()?;
+        }
+        match role_change(changes) {
+            Some(change) => self.check_safe(change).await,
+            None => Ok(()),
         }
     }
 
@@ -291,6 +319,7 @@ impl Replica {
         }
         let voters: BTreeSet<MemberId> = membership.voter_ids().collect();
         if !voters.contains(&id) {
+            self.foresee_removal(id).await?;
             self.remove_from_dependents(id).await?;
             self.change(ChangeMembers::RemoveNodes(BTreeSet::from([id])), false).await?;
             return self.record_removal(id).await;
@@ -301,6 +330,7 @@ impl Replica {
         if answered.is_none() {
             enough(&self.consensus.metrics()).map_err(ChangeError::Refused)?;
         }
+        self.foresee_removal(id).await?;
         if id == self.me.member {
             let leader = self.hand_over(Target::Any(None)).await?;
             let asked = self.ask_leader(leader, &GroupRequest::Remove(id)).await;
@@ -312,6 +342,16 @@ impl Replica {
         self.remove_from_dependents(id).await?;
         self.change(ChangeMembers::RemoveVoters(BTreeSet::from([id])), false).await?;
         self.record_removal(id).await
+    }
+
+    /// Rejects a removal for lack of data before it moves the leadership or any replica.
+    async fn foresee_removal(&self, id: MemberId) -> Result<(), ChangeError> {
+        self.check_safe(RoleChange::Remove(id)).await?;
+
+        let catalog = self.consensus.machine.applied().system.catalog;
+        let dependents: Vec<_> = catalog.records.keys().filter_map(|group| self.siblings.get(*group)).collect();
+        let verdicts = join_all(dependents.iter().map(|group| group.foresee_removal(id)).collect::<Vec<_>>()).await;
+        verdicts.into_iter().collect()
     }
 
     /// The connection to a removed member is closed, sometimes before the answer has left.

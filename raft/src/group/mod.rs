@@ -3,8 +3,9 @@
 //!
 //! `state` holds what each member knows of a group, and `replica` what only one with its data has. `watch` follows
 //! openraft's metrics and runs the periodic `maintenance`;
-//! `membership`, `hand_over` and `step_down` change who belongs and who leads; `comparison` finds members whose data
-//! differs, and `repair` mends them; `clocks` keeps group time. Members ask each other through `messages` and `service`.
+//! `membership`, `hand_over` and `step_down` change who belongs and who leads, and `holders` keeps those changes from
+//! losing data; `comparison` finds members whose data differs, and `repair` mends them; `clocks` keeps group time.
+//! Members ask each other through `messages` and `service`.
 //!
 //! A node has one *main* group, and may have many `dependents`. These `sleep` while they are idle, and rely on `siblings`.
 
@@ -17,6 +18,7 @@ mod dependents;
 mod exchange;
 mod failover;
 mod hand_over;
+mod holders;
 mod maintenance;
 mod majority;
 pub(crate) mod membership;

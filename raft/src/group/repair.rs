@@ -444,7 +444,7 @@ impl Replica {
         Ok(out.freeze())
     }
 
-    fn condition(&self) -> Condition {
+    pub(super) fn condition(&self) -> Condition {
         let consensus = &self.consensus;
         if Arc::strong_count(&self.copying) > 1 || consensus.requests.snapshots.is_receiving() {
             return Condition::Receiving;

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
-use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
@@ -166,11 +165,6 @@ impl Replica {
             return Ok(metrics);
         }
         Err(ChangeError::NotLeader { leader: self.other_leader() })
-    }
-
-    /// A member that has been silent for longer is not healthy.
-    pub(crate) fn max_silence(&self) -> Duration {
-        (self.timings.election_max * 2).max(Duration::from_secs(1))
     }
 
     /// Returns the voters that have answered lately, including this member.

@@ -70,6 +70,11 @@ pub(crate) struct VoterDisks {
 }
 
 impl GroupState {
+    /// A member that has been silent for longer is not healthy.
+    pub(crate) fn max_silence(&self) -> Duration {
+        (self.timings.election_max * 2).max(Duration::from_secs(1))
+    }
+
     pub(crate) fn new(
         id: GroupId,
         config: &NodeConfig,

@@ -1,5 +1,6 @@
 //! Requests to the admin ports of the wanted members.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{anyhow, bail, ensure};
@@ -8,6 +9,7 @@ use quorate_cluster::forming;
 
 use super::steps::Rejection;
 use crate::cli::http::{self, Access, Client};
+use crate::cli::shard;
 
 /// Timeout for the state of one process.
 const STATE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -42,6 +44,13 @@ impl Cluster {
     /// The id of the member that runs in a pod.
     pub(super) fn member_in(&self, pod: &str) -> Option<u64> {
         self.view.members.iter().find(|member| member.peer.split('.').next() == Some(pod)).map(|member| member.id)
+    }
+
+    /// The members with a damaged or unloaded replica. This only orders steps, so it is empty if the cluster cannot
+    /// say.
+    pub(super) fn members_without_data(&self) -> BTreeSet<u64> {
+        let view = self.client.get("/v1/shards").and_then(|answer| http::view(&self.client, answer));
+        view.map(|view| shard::members_without_data(&view)).unwrap_or_default()
     }
 }
 

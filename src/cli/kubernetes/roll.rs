@@ -50,9 +50,16 @@ impl<'a> Roll<'a> {
             shrink::take_back(self.hook, &cluster)?;
         }
 
-        // A pod that is not ready may need the change. The leader comes last, so that leadership moves only once.
+        // A pod that is not ready may need the change. So may one without its data, and the others get no permit before
+        // its repair. The leader comes last, so that leadership moves only once.
+        let without_data = cluster.members_without_data();
+        let rank = |pod: &&Pod| {
+            let member = cluster.member_in(&pod.name);
+            let has_data = member.is_none_or(|id| !without_data.contains(&id));
+            (pod.is_ready(), has_data, member == cluster.view.leader)
+        };
         let outdated = pods.iter().filter(|pod| pod.is_outdated(&set));
-        let next = outdated.min_by_key(|pod| (pod.is_ready(), cluster.member_in(&pod.name) == cluster.view.leader));
+        let next = outdated.min_by_key(rank);
         let unready = pods.iter().find(|pod| !pod.is_ready());
         match (next, unready) {
             (None, None) => Ok(()),

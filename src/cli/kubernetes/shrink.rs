@@ -10,7 +10,8 @@
 
 use std::time::Duration;
 
-use anyhow::bail;
+use anyhow::{bail, ensure};
+use quorate_cluster::api::{MembersView, NO_DATA};
 use serde_json::{Value, json};
 
 use super::hook::Hook;
@@ -71,7 +72,11 @@ pub(super) fn remove_members(hook: &Hook, pods: &[String]) -> anyhow::Result<()>
 
 pub(super) fn drain_and_remove(hook: &Hook, pods: &[String]) -> anyhow::Result<()> {
     let cluster = hook.members.cluster()?;
-    let leaving: Vec<u64> = pods.iter().filter_map(|pod| cluster.member_in(pod)).collect();
+    let mut leaving: Vec<u64> = pods.iter().filter_map(|pod| cluster.member_in(pod)).collect();
+    check_data_stays(&cluster.view, &leaving)?;
+
+    // The cluster may be able to spare a healthy member only after the others have left.
+    leaving.sort_by_key(|id| cluster.view.members.iter().any(|member| member.id == *id && member.health == "ok"));
 
     // All drain first, so that no replica moves twice.
     for id in &leaving {
@@ -94,6 +99,22 @@ pub(super) fn drain_and_remove(hook: &Hook, pods: &[String]) -> anyhow::Result<(
         cluster.client.delete(&format!("/v1/members/{id}"))?;
         println!("removed member {id}");
     }
+    Ok(())
+}
+
+/// Waits for repairs before any member leaves. The cluster would let a stopped pod go, although its volume may have the
+/// data.
+fn check_data_stays(view: &MembersView, leaving: &[u64]) -> anyhow::Result<()> {
+    let staying = || view.members.iter().filter(|member| member.voter && !leaving.contains(&member.id));
+    let lacking: Vec<String> =
+        staying().filter(|member| member.health == NO_DATA).map(|member| member.id.to_string()).collect();
+
+    let voters = staying().count();
+    ensure!(
+        leaving.is_empty() || lacking.is_empty() || voters - lacking.len() > voters / 2,
+        "too few of the remaining members have the data (damaged or unloaded: {}); see 'quorate status'",
+        lacking.join(", ")
+    );
     Ok(())
 }
 

@@ -6,4 +6,5 @@ mod log_tools;
 mod panics;
 mod rebuild;
 mod recovery;
+mod removals;
 mod skip;
