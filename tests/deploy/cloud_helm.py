@@ -12,7 +12,7 @@ from kubelet import ASSIGNED_ID, IMAGES, api, secret
 
 from common import BINARY, DEPLOY, ROOT, Case, run
 
-RELEASED_CHART = ROOT / "tests/releases/0.5.0/chart.tgz"
+LAST_RELEASE = "0.6.0"
 # The chart cannot know that a member may not write there, so the pods crash.
 CRASHING = "settings.dir=/nowhere"
 # The identity of age that consists of 32 bytes of 0x42.
@@ -25,6 +25,15 @@ def output(*command):
 
 def render(*arguments, chart=CHART):
     return [one for one in yaml.safe_load_all(output("helm", "template", "db", chart, *arguments)) if one]
+
+
+def released_chart(version):
+    return ROOT / f"tests/releases/{version}/chart.tgz"
+
+
+def released_image(version):
+    """The image of a release if RELEASE_BINARY is that release, and otherwise this build."""
+    return f"quorate:{version}" if f"quorate:{version}" in IMAGES else "quorate"
 
 
 def parent_chart(directory, chart, dependencies):
@@ -417,12 +426,28 @@ class Operations(Cloud):
         copy.assert_has([b"key"])
 
     @thorough
-    def test_a_subchart_of_the_last_release_keeps_its_name_and_its_values(self):
-        old_image = "quorate:0.5.0" if "quorate:0.5.0" in IMAGES else "quorate"
+    def test_the_last_release_takes_this_chart_and_this_image_in_either_order(self):
+        old_chart, old_image = released_chart(LAST_RELEASE), released_image(LAST_RELEASE)
+        for name, chart, image in [("chart-first", CHART, old_image), ("image-first", old_chart, "quorate:next")]:
+            db = Release(self, name, f"image={old_image}")
+            db.chart = old_chart
+            db.upgrade()
+            db.start_writing()
+
+            db.values, db.chart = [], chart
+            db.upgrade(f"image={image}", flags=["--reuse-values"])
+            db.chart = CHART
+            db.upgrade("image=quorate:next", flags=["--reuse-values"])
+            db.assert_healthy()
+            db.remove()
+
+    @thorough
+    def test_a_subchart_of_0_5_0_keeps_its_name_and_its_values(self):
+        old_image = released_image("0.5.0")
         values = [*COMMON, *STORE, "backups.url=s3://bucket/former", f"image={old_image}"]
         db = Release(self, "former")
         db.values = [f"quorate.{value}" for value in values]
-        db.chart = parent_chart(self.dir / "old-parent", RELEASED_CHART, [{}])
+        db.chart = parent_chart(self.dir / "old-parent", released_chart("0.5.0"), [{}])
         db.upgrade()
         db.start_writing()
         volumes, secrets = db.volumes(), secret("former")
@@ -448,9 +473,9 @@ class Operations(Cloud):
             db.upgrade()
 
     @thorough
-    def test_the_chart_of_the_last_release_works_with_this_image(self):
+    def test_the_chart_of_0_5_0_works_with_this_image(self):
         db = Release(self, "legacy", "members=2", "upgrade.allowDowntime=true")
-        db.chart = RELEASED_CHART
+        db.chart = released_chart("0.5.0")
         db.upgrade()
         db.start_writing()
         db.upgrade("members=1", "image=quorate:next")

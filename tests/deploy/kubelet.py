@@ -34,7 +34,7 @@ CONTROLLERS = "statefulset,disruption,serviceaccount,job,garbagecollector,pvc-pr
 # The program in each image. Others cannot be pulled.
 IMAGES = {"quorate": BINARY, "quorate:next": BINARY}
 if os.path.exists(released := os.environ.get("RELEASE_BINARY", "")):
-    IMAGES["quorate:0.5.0"] = released
+    IMAGES["quorate:" + run(released, "--version").split()[1]] = released
 # OpenShift gives such a user, and such a group for volumes, to a pod that names none.
 ASSIGNED_ID = 1000650000
 # Like a kubelet, it verifies no certificate of a probe.

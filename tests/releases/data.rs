@@ -1,8 +1,9 @@
-//! The data of a release: a directory and a backup that it wrote, and its own replies to reads of all their contents.
+//! The data of a release: a directory and backups that it wrote, and its own replies to reads of all their contents.
 
 use super::remote_site::RemoteSite;
 use super::{create_tenant, home, succeed, two_members};
 use crate::BINARY;
+use quorate_testkit::backups::{AGE, KEY, key_file};
 use quorate_testkit::cli::run;
 use quorate_testkit::flash::figure;
 use quorate_testkit::resp::{decode, encode, reply_length, split_line};
@@ -15,7 +16,10 @@ use std::path::Path;
 
 const ARCHIVE: &str = "data.tar.gz";
 /// The parts of the archive. The contents are requests and their replies in turn, in RESP.
-const PARTS: [&str; 3] = ["m1", "backup", "contents"];
+const PARTS: [&str; 5] = ["m1", "backup", ENCRYPTED_BACKUP, KEY_FILE, "contents"];
+/// Releases from 0.6.0 on also have a compressed and encrypted backup, and its key.
+const ENCRYPTED_BACKUP: &str = "encrypted-backup";
+const KEY_FILE: &str = "backup-key";
 
 /// Lets a release run `workload.txt`, and keeps what it wrote.
 pub fn record(binary: &Path, release: &Path) {
@@ -54,7 +58,7 @@ pub fn record(binary: &Path, release: &Path) {
                 continue;
             }
             "disconnect" => {
-                remote.take().unwrap().disconnect(binary, &mut conn);
+                remote.take().unwrap().disconnect(binary, leader, &mut conn);
                 continue;
             }
             "remote" => remote.as_mut().unwrap().write(rest, &mut conn),
@@ -95,7 +99,12 @@ pub fn record(binary: &Path, release: &Path) {
         .map(|(conn, reads, login)| [contents(conn, take(reads)), encode(login), b"+OK\r\n".into()].concat());
     let all: Vec<Vec<u8>> = earlier.chain([contents(&mut conn, reads)]).collect();
     fs::write(root.join("contents"), all.concat()).unwrap();
-    succeed(binary, &["backup", "--admin", &leader.admin_url(), &root.join("backup").display().to_string()]);
+
+    let (admin, key) = (leader.admin_url(), key_file(&root, KEY_FILE, &[KEY]));
+    let [plain, encrypted] = ["backup", ENCRYPTED_BACKUP].map(|name| root.join(name).display().to_string());
+    succeed(binary, &["backup", "--admin", &admin, &plain]);
+    succeed(binary, &["backup", "--admin", &admin, &encrypted, "--compress", "--backup-key-file", &key]);
+
     // A clean stop would take another checkpoint.
     cluster.members[0].kill();
     let [archive, root] = [release.join(ARCHIVE), root].map(|path| path.display().to_string());
@@ -163,7 +172,8 @@ fn contents(conn: &mut Conn, reads: Vec<Vec<Vec<u8>>>) -> Vec<u8> {
         }
     }
     for words in reads {
-        read(&words);
+        let reply = read(&words);
+        println!("{:.70}: {:.200}", String::from_utf8_lossy(&words.join(&b' ')), format!("{reply:?}"));
     }
     recorded
 }
@@ -209,6 +219,17 @@ pub fn check_backup(release: &Path) {
     }
     assert!(member.stop().success());
     compare(&mut cluster, release, Origin::Import);
+}
+
+pub fn check_encrypted_backup(release: &Path) {
+    let mut cluster = unpack(release);
+    fs::remove_dir_all(&cluster.members[0].dir).unwrap();
+    let [backup, key] = [ENCRYPTED_BACKUP, KEY_FILE].map(|name| cluster.root().join(name).display().to_string());
+    assert!(fs::read(&backup).unwrap().starts_with(AGE));
+
+    let dir = cluster.members[0].dir.display().to_string();
+    succeed(Path::new(BINARY), &["restore", &backup, "--dir", &dir, "--backup-key-file", &key]);
+    compare(&mut cluster, release, Origin::Restore);
 }
 
 /// How a member has got the data.

@@ -97,6 +97,8 @@ fn settings(conn: &mut Conn, found: &mut Entries) {
         let values: Vec<&str> = match complaint.error().and_then(|error| error.split_once("one of the following: ")) {
             Some((_, words)) => words.split(", ").collect(),
             None if current == "yes" || current == "no" => vec!["yes", "no"],
+            // With a limit of one byte, the member would close this connection.
+            None if name == "memory-limit" => Vec::new(),
             None if current.parse::<i64>().is_ok() => vec!["1"],
             None => Vec::new(),
         };

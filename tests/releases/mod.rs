@@ -7,6 +7,7 @@ mod remote_site;
 use crate::BINARY;
 use crate::common::replaced_leader::read_from_a_replaced_leader;
 use crate::common::shop::run_shop;
+use quorate_keyspace::level::PACKED_BACKUPS;
 use quorate_testkit::backups::{AGE, KEY, files_in, key_file};
 use quorate_testkit::cli::try_run;
 use quorate_testkit::flash;
@@ -95,6 +96,13 @@ fn the_backup_of_every_release_is_restored_with_all_contents() {
 }
 
 #[test]
+fn the_encrypted_backup_of_every_release_is_restored_with_all_contents() {
+    let mut releases = releases();
+    let first = releases.iter().position(|release| release.ends_with("0.6.0")).expect("0.6.0 is recorded");
+    releases.drain(first..).for_each(|release| data::check_encrypted_backup(&release));
+}
+
+#[test]
 #[ignore = "needs the binary of a release: see README.md"]
 fn a_group_of_a_release_is_upgraded_member_by_member_under_writes() {
     /// They exceed the tenant's RAM.
@@ -164,30 +172,68 @@ fn a_group_of_mixed_versions_and_election_timeouts_answers_no_stale_read() {
 
 #[test]
 #[ignore = "needs the binary of a release: see README.md"]
-fn a_group_packs_its_backups_only_once_all_members_can_read_them() {
-    let mut cluster =
+fn a_group_of_mixed_versions_writes_only_backups_that_all_members_can_read() {
+    let cluster =
         Cluster::start(ClusterOptions::new(released_binary()).cli(BINARY).members(3).args("--change-log yes"));
+    let released_level = cluster.members[0].status().unwrap()["feature_level"].as_u64().unwrap();
+
+    if released_level < u64::from(PACKED_BACKUPS) {
+        check_that_packing_waits_for_the_upgrade(cluster);
+    } else {
+        check_that_the_release_restores_packed_backups(cluster);
+    }
+}
+
+/// Restarts a member with this build, and with further flags.
+fn upgrade(cluster: &mut Cluster, at: usize, flags: &[&str]) {
+    assert!(cluster.members[at].stop().success());
+    cluster.members[at].command_mut().extend(flags.iter().copied().map(str::to_owned));
+    cluster.members[at].start_as(Path::new(BINARY));
+    cluster.wait_settled();
+}
+
+/// Restores the oldest backup in a `backup-dir` with its changes. Returns the folder of the changes if the result has this many keys.
+fn restores(binary: &Path, backup_dir: &Path, flags: &[&str], keys: usize) -> Option<PathBuf> {
+    let backup = files_in(backup_dir, ".backup").into_iter().next()?;
+    let changes = files_in(backup_dir, "-changes").pop()?;
+    let target = tempfile::tempdir().unwrap();
+
+    let words = ["restore", backup.to_str()?, "--changes", changes.to_str()?, "--dir", target.path().to_str()?];
+    let output = run(binary, &[&words, flags].concat());
+    String::from_utf8_lossy(&output.stdout).contains(&format!("with {keys} keys")).then_some(changes)
+}
+
+/// For a group of 0.6.0 or later.
+fn check_that_the_release_restores_packed_backups(mut cluster: Cluster) {
+    let key = key_file(cluster.root(), "key", &[KEY]);
+    let dir = cluster.root().join("encrypted");
+    upgrade(&mut cluster, 0, &["--backup-dir", dir.to_str().unwrap(), "--backup-key-file", &key]);
+
+    let backup = wait_until("a backup", || files_in(&dir, ".backup").pop());
+    assert!(fs::read(backup).unwrap().starts_with(AGE));
+    ok(&mut cluster.members[0].conn(), "FT.CREATE items SCHEMA n NUMERIC");
+    assert_eq!(cluster.members[0].conn().cmd("HSET item n 1").unwrap(), Value::Int(1));
+    wait_until("the release restores the write", || {
+        restores(&released_binary(), &dir, &["--backup-key-file", &key], 1)
+    });
+
+    for member in &cluster.members {
+        let found = member.conn().cmd("FT.SEARCH items * NOCONTENT").unwrap();
+        assert_eq!(found.items(), [Value::Int(1), Value::bulk("item")]);
+    }
+}
+
+/// For a group of a release before 0.6.0.
+fn check_that_packing_waits_for_the_upgrade(mut cluster: Cluster) {
     let key = key_file(cluster.root(), "key", &[KEY]);
     let [plain_dir, encrypted_dir] = ["plain", "encrypted"].map(|name| cluster.root().join(name));
-    let mut upgrade = |at: usize, args: String| {
-        assert!(cluster.members[at].stop().success());
-        cluster.members[at].command_mut().extend(args.split(' ').map(str::to_owned));
-        cluster.members[at].start_as(Path::new(BINARY));
-        cluster.wait_settled();
-    };
-    upgrade(0, format!("--backup-dir {}", plain_dir.display()));
-    upgrade(1, format!("--backup-dir {} --backup-key-file {key}", encrypted_dir.display()));
+    upgrade(&mut cluster, 0, &["--backup-dir", plain_dir.to_str().unwrap()]);
+    upgrade(&mut cluster, 1, &["--backup-dir", encrypted_dir.to_str().unwrap(), "--backup-key-file", &key]);
 
     // The release restores what the member without a key writes.
-    let backup = wait_until("a backup", || files_in(&plain_dir, ".backup").pop()).display().to_string();
-    let restores = |binary: &Path, keys: usize| {
-        let changes = files_in(&plain_dir, "-changes").pop()?.display().to_string();
-        let target = tempfile::tempdir().unwrap();
-        let output = run(binary, &["restore", &backup, "--changes", &changes, "--dir", target.path().to_str()?]);
-        String::from_utf8_lossy(&output.stdout).contains(&format!("with {keys} keys")).then_some(changes)
-    };
+    wait_until("a backup", || files_in(&plain_dir, ".backup").pop());
     ok(&mut cluster.members[0].conn(), "SET before 1");
-    wait_until("the release restores the write", || restores(&released_binary(), 1));
+    wait_until("the release restores the write", || restores(&released_binary(), &plain_dir, &[], 1));
 
     let warns = |member: &Member| try_run(member, "status").is_ok_and(|said| said.contains("finish the upgrade"));
     wait_until("the member with a key warns", || warns(&cluster.members[1]).then_some(()));
@@ -197,16 +243,14 @@ fn a_group_packs_its_backups_only_once_all_members_can_read_them() {
         fails(&mut cluster.members[1].conn(), line, "ERR unknown command");
     }
 
-    assert!(cluster.members[2].stop().success());
-    cluster.members[2].start_as(Path::new(BINARY));
-    cluster.wait_settled();
+    upgrade(&mut cluster, 2, &[]);
     let encrypted = wait_until("an encrypted backup", || files_in(&encrypted_dir, ".backup").pop());
     assert!(fs::read(encrypted).unwrap().starts_with(AGE));
     wait_until("the warning ends", || (!warns(&cluster.members[1])).then_some(()));
 
     ok(&mut cluster.members[0].conn(), "SET after 1");
-    let changes = wait_until("both layouts form one archive", || restores(Path::new(BINARY), 2));
-    assert!([".changes", ".segment"].iter().all(|suffix| !files_in(Path::new(&changes), suffix).is_empty()));
+    let changes = wait_until("both layouts form one archive", || restores(Path::new(BINARY), &plain_dir, &[], 2));
+    assert!([".changes", ".segment"].iter().all(|suffix| !files_in(&changes, suffix).is_empty()));
 }
 
 #[test]

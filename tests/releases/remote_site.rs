@@ -4,7 +4,7 @@ use std::path::Path;
 
 use quorate_testkit::replies::ok;
 use quorate_testkit::tenants::log_in;
-use quorate_testkit::{Cluster, ClusterOptions, Conn, Member, Value};
+use quorate_testkit::{Cluster, ClusterOptions, Conn, Member, Value, wait_until};
 
 use super::succeed;
 use crate::BINARY;
@@ -52,14 +52,16 @@ impl RemoteSite {
     }
 
     /// Leaves the first site with an address at which nothing listens. The present one will belong to some other test.
-    pub fn disconnect(mut self, binary: &Path, local: &mut Conn) {
+    pub fn disconnect(mut self, binary: &Path, first: &Member, local: &mut Conn) {
         deliver(local);
         site(binary, &self.cluster.members[0], &self.tenant, "set {url}", "127.0.0.1:1");
 
-        // The new address travels before this write.
-        ok(&mut self.conn, "SET last-of-remote yes");
-        quorate_testkit::wait_until("the last write has arrived", || {
-            local.cmd("GET last-of-remote").unwrap().as_text()
+        let status_path = format!("/v1/tenants/{}/site", self.tenant);
+        wait_until("the first site has the new address", || {
+            first.ask(&status_path).unwrap().body.contains("\"127.0.0.1:1\"").then_some(())
         });
+
+        ok(&mut self.conn, "SET last-of-remote yes");
+        wait_until("the last write has arrived", || local.cmd("GET last-of-remote").unwrap().as_text());
     }
 }
