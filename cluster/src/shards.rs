@@ -231,7 +231,7 @@ impl Cluster {
             loaded,
             damaged,
             indexing,
-            used: member.metrics.all_allocated_bytes().saturating_sub(evictable),
+            used: (member.metrics.all_allocated_bytes() + member.metrics.shared_bytes()).saturating_sub(evictable),
             evictable,
             limit: member.metrics.effective_maxmemory(),
             priority: member.settings.leader_priority(),

@@ -276,6 +276,10 @@ pub(crate) trait Elements {
     fn weight(&self) -> usize;
     /// Weight of all elements, also if they are split.
     fn full_weight(&self) -> usize;
+    /// The part of that weight that takes no memory, now and after a load. Not part of the state.
+    fn saved_bytes(&self) -> usize {
+        0
+    }
     /// Writes what is stored with the key: the number of elements, and the elements unless they are split.
     fn put(&self, out: &mut Vec<u8>);
     /// Reads what [`Elements::put`] wrote. Split elements are complete once [`Elements::fill`] has run.

@@ -391,3 +391,19 @@ proptest! {
         assert_restores(&member);
     }
 }
+
+#[test]
+fn a_copy_of_a_string_is_charged_for_its_pages_from_level_8_on() {
+    for (level, dense_copies) in [(7, 3), (8, 1)] {
+        let mut member = Member::at_level(level);
+        member.set("write-memory-limit", MB);
+        member.run(&format!("SET dense {}", "v".repeat(MB as usize)));
+        member.run("SETRANGE sparse 900000 x");
+
+        for (key, copies) in [("dense", dense_copies), ("sparse", 3)] {
+            let lines = [1, 2, 3].map(|n| format!("COPY {key} {key}{n}"));
+            let replies = member.apply(member.unit(UnitKind::Batch, &[], &lines.each_ref().map(String::as_str)));
+            assert_eq!(replies.matches(":1\r\n").count(), copies, "{key} at level {level}: {replies}");
+        }
+    }
+}

@@ -172,8 +172,15 @@ impl Headroom {
     ///
     /// The entries in flight have not used their budgets yet, and neither have those of other leaders. So all these divide the memory.
     pub fn entry_budget(&self) -> u64 {
+        self.entry_budget_beside(0)
+    }
+
+    /// Like [`Headroom::entry_budget`], while values share this much memory. A restart needs it, so it is not free.
+    #[doc(hidden)]
+    pub fn entry_budget_beside(&self, shared_bytes: u64) -> u64 {
         let Some(marks) = self.marks() else { return 0 };
-        let of_all_leaders = marks.entry_budget(self.resident_bytes(), self.entries_in_flight.load(Relaxed));
+        let of_all_leaders =
+            marks.entry_budget(self.resident_bytes() + shared_bytes, self.entries_in_flight.load(Relaxed));
         let leaders = u64::from(self.other_leaders.load(Relaxed)) + 1;
 
         // A budget of 0 would allow any amount.

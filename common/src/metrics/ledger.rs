@@ -10,6 +10,9 @@
 //! Invariant: with a policy, only stored data can take the other four fifths. So a cache has a *floor*, which no buffer moves.
 //! Unexplained bytes count only once they have lasted for some seconds, so the copies of entries in flight evict nothing. Nor do
 //! those that the sessions of other tenants may have caused.
+//!
+//! Invariant: data counts at least as its estimate, which is what a restart or a snapshot needs. The allocator sees less while values
+//! share memory, as after COPY.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering::Relaxed, Ordering::SeqCst};
@@ -107,8 +110,6 @@ pub(super) struct Ledger {
     lasting: AtomicU64,
     /// With a policy: the bytes of the clients and the lasting ones, at the last correction.
     buffers: AtomicU64,
-    /// By how much the estimate of the data was too high then. Lists store common prefixes only once.
-    saved: AtomicU64,
     /// See [`Metrics::feed_bytes`].
     feed_bytes: Arc<AtomicUsize>,
 }
@@ -219,12 +220,34 @@ impl Metrics {
         self.all_allocated_bytes().saturating_sub(self.overhead.get())
     }
 
+    /// The least that counts: the estimate of the data, and without a policy the log's cache and the tables. The rest of the overhead
+    /// is too rough a figure.
+    #[inline]
+    pub(super) fn least_counted_bytes(&self) -> u64 {
+        if self.is_cache() { self.data() } else { self.data() + self.log_and_table_bytes() }
+    }
+
+    #[inline]
+    fn log_and_table_bytes(&self) -> u64 {
+        if self.has_allocator() { self.ledger.needs.load(Relaxed).saturating_sub(self.fixed_overhead.get()) } else { 0 }
+    }
+
+    /// The least that the member's data would allocate in addition if no values shared memory.
+    #[doc(hidden)]
+    pub fn shared_bytes(&self) -> u64 {
+        let member = self.of_member();
+        if !member.has_allocator() {
+            return 0;
+        }
+        (member.data() + member.log_and_table_bytes()).saturating_sub(member.all_allocated_bytes())
+    }
+
     /// The figure for `used_memory`.
     pub(super) fn allocated_bytes(&self) -> u64 {
         if self.is_cache() {
             self.counted_in_cache().max(self.measured_bytes().saturating_sub(UNREPORTED_BYTES))
         } else {
-            self.measured_bytes()
+            self.measured_bytes().max(self.least_counted_bytes())
         }
     }
 
@@ -269,19 +292,25 @@ impl Metrics {
     }
 
     fn counted_in_cache(&self) -> u64 {
-        let Ledger { saved, buffers, .. } = &self.ledger;
-        self.data().saturating_sub(saved.load(Relaxed)) + buffers.load(Relaxed).min(self.buffer_share())
+        self.data() + self.ledger.buffers.load(Relaxed).min(self.buffer_share())
+    }
+
+    /// The part of `measured` bytes that no [`Hold`] covers, with shared values in full.
+    #[inline]
+    fn unheld_bytes(&self, measured: u64) -> u64 {
+        (measured - self.held_part(measured)).max(self.least_counted_bytes())
     }
 
     /// The bytes that count towards `maxmemory` now.
     #[inline]
     pub(super) fn counted_bytes(&self) -> u64 {
-        if self.is_cache() { self.counted_in_cache() } else { self.counted_memory(self.measured_bytes()) }
+        if self.is_cache() { self.counted_in_cache() } else { self.unheld_bytes(self.measured_bytes()) }
     }
 
     /// The part of `allocated` bytes that counts towards `maxmemory`.
     pub fn counted_memory(&self, allocated: u64) -> u64 {
-        if self.is_cache() { self.counted_in_cache().min(allocated) } else { allocated - self.held_part(allocated) }
+        let counted = if self.is_cache() { self.counted_in_cache() } else { self.unheld_bytes(allocated) };
+        counted.min(allocated)
     }
 
     /// The bytes by which clients and unexplained memory keep a cache above `maxmemory`, because its floor stops eviction.
@@ -304,8 +333,7 @@ impl Metrics {
     pub fn exceeds_limit_without_cache(&self) -> bool {
         let (member, limit) = (self.of_member(), self.of_member().memory_limit.get());
         let evictable = if member.has_evictable_keys() { member.cache_data() } else { 0 };
-        let measured = member.measured_bytes();
-        limit > 0 && measured - member.held_part(measured) > limit.saturating_add(evictable)
+        limit > 0 && member.unheld_bytes(member.measured_bytes()) > limit.saturating_add(evictable)
     }
 
     /// Records that the process has no data yet.
@@ -326,24 +354,17 @@ impl Metrics {
 
     /// Compares the accounts with the allocator's count.
     fn correct(&self) {
-        let Ledger { baseline, lasting, buffers, saved, .. } = &self.ledger;
-        let tolerance = TOLERANCE_BYTES.max(self.memory_limit.get() / TOLERANCE_PARTS);
-        let follow = |figure: &AtomicU64, bytes: u64| {
-            if bytes.abs_diff(figure.load(Relaxed)) > tolerance {
-                figure.store(bytes, Relaxed);
-            }
-        };
-
+        let Ledger { baseline, lasting, buffers, .. } = &self.ledger;
         let (was_held, rest) = (HELD.load(SeqCst) > 0, self.rest(self.measured_bytes()));
         if !was_held && HELD.load(SeqCst) == 0 {
             baseline.store(rest, Relaxed);
-
-            // A sample in the middle of an entry can show savings that the entry's end takes back. If those were followed only
-            // within the tolerance, they would stay, and add to a small real saving.
-            let savings = rest.min(0).unsigned_abs();
-            if savings > tolerance { follow(saved, savings) } else { saved.store(0, Relaxed) }
         }
-        follow(buffers, self.client_bytes() + self.suspect_bytes().min(lasting.load(Relaxed)));
+
+        let tolerance = TOLERANCE_BYTES.max(self.memory_limit.get() / TOLERANCE_PARTS);
+        let buffer_bytes = self.client_bytes() + self.suspect_bytes().min(lasting.load(Relaxed));
+        if buffer_bytes.abs_diff(buffers.load(Relaxed)) > tolerance {
+            buffers.store(buffer_bytes, Relaxed);
+        }
     }
 
     /// The unexplained bytes that may evict keys, once they have lasted.

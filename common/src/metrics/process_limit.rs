@@ -71,8 +71,9 @@ impl Metrics {
     #[inline]
     pub(super) fn is_process_full(&self) -> bool {
         let member = self.of_member();
-        // The allocator's total is cheaper than the count, and usually below the limit.
-        let is_reached = |limit: u64| allocator::live_bytes() > limit && member.counted_bytes() > limit;
+        // This bound is cheaper than the count, and usually below the limit.
+        let bound = || allocator::live_bytes().max(member.least_counted_bytes());
+        let is_reached = |limit: u64| bound() > limit && member.counted_bytes() > limit;
         member.local.headroom().data_limit().is_some_and(is_reached)
             && (member.memory_limit.get() == 0 || member.is_overfull())
     }
@@ -80,7 +81,9 @@ impl Metrics {
     /// Whether the member must reject even the data that may exceed `maxmemory`, such as that of other sites.
     pub fn is_overfull(&self) -> bool {
         let headroom = self.local.headroom();
-        headroom.pressure() > Pressure::Low && !headroom.can_hold(self.of_member().counted_bytes())
+        // Values that share memory cause no pressure until they are loaded again.
+        let is_pressed = headroom.pressure() > Pressure::Low || self.shared_bytes() > 0;
+        is_pressed && !headroom.can_hold(self.of_member().counted_bytes())
     }
 
     /// A warning for operators, if the member has no `maxmemory`, and nearly as much data as its limit allows.

@@ -210,3 +210,6 @@ pub const PACKED_BACKUPS: Level = 7;
 
 /// From this level on, a tenant can have the definitions of search indexes.
 pub const SEARCH: Level = 7;
+
+/// From this level on, COPY is charged for the memory that its copy takes after a restart, although it shares the value until then.
+pub(crate) const CHARGED_COPIES: Level = 8;

@@ -11,6 +11,7 @@ use crate::base::reply::ReplyBuf;
 use crate::chunking::Elements;
 use crate::cx::{ReadCx, Ttl, WriteCx};
 use crate::effects::Event;
+use crate::item::Item;
 use crate::spec::{Arg, Command, Handler, Join, KeySpec, Meta, Sharding, Wakes, Work, acl, flag, key};
 use crate::state::flash::scan::key_of;
 use crate::state::view::View;
@@ -126,12 +127,8 @@ fn copy(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result
     // The copy shares the value until either of the two changes.
     let item = cx.get(from).cloned().filter(|_| replace || !cx.in_db(db).exists(to));
     if let Some(item) = &item {
-        // A value that is not split is copied at once. Of a split one, later writes copy the parts that they change. Only
-        // those to strings are charged for that.
-        let charged_later = cx.group().level < level::COLLECTIONS || matches!(item.value(), ValueRef::String(_));
-        let shared = item.split().filter(|_| !charged_later).map_or(0, Elements::full_weight);
         cx.reserve_room(item.stored_bytes())?;
-        cx.reserve(item.weight() + shared)?;
+        cx.reserve(charge_for_copy(item, cx.group().level))?;
         let mut target = cx.in_db(db);
         let old = target.class_before(to);
         target.put(to, item, Ttl::Keep);
@@ -140,6 +137,26 @@ fn copy(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result
     }
     out.int(i64::from(item.is_some()));
     Ok(())
+}
+
+/// The bytes that COPY is charged for a value.
+fn charge_for_copy(item: &Item, level: level::Level) -> usize {
+    let value = item.value();
+    let is_string = matches!(value, ValueRef::String(_));
+
+    // A value that is not split is copied at once. Of a split one, later writes copy the parts that they change. Only
+    // those to strings are charged for that.
+    let charged_later = level < level::COLLECTIONS || is_string;
+    let shared = item.split().filter(|_| !charged_later).map_or(0, Elements::full_weight);
+    let weight = item.weight() + shared;
+    if level < level::CHARGED_COPIES {
+        return weight;
+    }
+
+    // A checkpoint or a snapshot loads each copy on its own. The bound keeps the longest string within `write-memory-limit`, and
+    // the estimate of a table from following an unusual sample.
+    let most = if is_string { value.len() } else { item.stored_bytes() as usize };
+    weight.max(value.memory_bytes().min(most))
 }
 
 fn move_key(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {

@@ -64,6 +64,13 @@ impl<P: StoredPage> Elements for Sequence<P> {
         self.pages.weight()
     }
 
+    fn saved_bytes(&self) -> usize {
+        match &self.pages {
+            Pages::One { page, .. } => page.saved_bytes(),
+            Pages::Trie(pages) => pages.trie().summary().saved_bytes,
+        }
+    }
+
     fn stamp(&mut self, at: u64) {
         match &mut self.pages {
             Pages::One { changed_at, .. } => *changed_at = at,

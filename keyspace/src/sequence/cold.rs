@@ -38,7 +38,7 @@ pub(super) fn trie_of<P: StoredPage>(parts: Vec<AnyPart>, at: u64) -> Option<Tri
         for (PageFacts { label, len, weight, first_key }, extent) in claimed {
             let content = Content::Cold(ColdPage::new(extent, decode::<P>, &account, None));
             labels.push(label);
-            pages.push(PageRef { content, first_key, weight, len });
+            pages.push(PageRef { content, first_key, weight, len, saved_bytes: 0 });
         }
     }
     Trie::from_sorted(labels, pages, at)

@@ -37,6 +37,12 @@ pub trait Page: Clone + Default + Send + Sync + 'static {
     /// Size in bytes. Replicated state: it must depend on the elements alone.
     fn weight(&self) -> usize;
 
+    /// The part of the weight that takes no memory. Invariant: the page saves at least as much once it is loaded from a chunk.
+    #[doc(hidden)]
+    fn saved_bytes(&self) -> usize {
+        0
+    }
+
     /// What decides when pages split and join. A type that compresses its elements counts more than their weight, so that a
     /// search in a page stays short.
     fn load(&self) -> usize {
@@ -113,6 +119,8 @@ pub struct PageRef<P> {
     pub(super) first_key: u64,
     pub(super) weight: usize,
     pub(super) len: u32,
+    /// See [`Page::saved_bytes`].
+    pub(super) saved_bytes: u32,
 }
 
 /// Where the elements of a page are.
@@ -135,7 +143,8 @@ impl<P> Clone for PageRef<P> {
 impl<P: Page> PageRef<P> {
     pub(super) fn new(page: Arc<P>) -> Self {
         let (first_key, weight, len) = (page.first_key(), page.weight(), page.len() as u32);
-        Self { content: Content::Resident(page), first_key, weight, len }
+        let saved_bytes = page.saved_bytes() as u32;
+        Self { content: Content::Resident(page), first_key, weight, len, saved_bytes }
     }
 
     /// The page. One on flash is loaded into its cache.
@@ -172,6 +181,7 @@ impl<P: Page> PageRef<P> {
         let page = Arc::make_mut(page);
         let result = edit(page);
         (self.first_key, self.weight, self.len) = (page.first_key(), page.weight(), page.len() as u32);
+        self.saved_bytes = page.saved_bytes() as u32;
         result
     }
 }
@@ -196,6 +206,7 @@ impl<P: Page> Keyed for PageRef<P> {
             len: self.len as usize,
             first_key: self.first_key,
             cold_weight: self.cold().map_or(0, |_| self.weight()),
+            saved_bytes: self.cold().map_or(self.saved_bytes as usize, |_| 0),
         }
     }
 }
@@ -207,19 +218,23 @@ pub struct Span {
     pub(super) first_key: u64,
     /// The weight of the pages on flash. No part of the state.
     pub(super) cold_weight: usize,
+    /// What the pages in memory [save](Page::saved_bytes). No part of the state.
+    pub(super) saved_bytes: usize,
 }
 
 impl Summary for Span {
-    const EMPTY: Self = Self { len: 0, first_key: 0, cold_weight: 0 };
+    const EMPTY: Self = Self { len: 0, first_key: 0, cold_weight: 0, saved_bytes: 0 };
 
     fn add(&mut self, next: Self) {
         self.len += next.len;
         self.cold_weight += next.cold_weight;
+        self.saved_bytes += next.saved_bytes;
     }
 
     fn subtract(&mut self, removed: Self) {
         self.len -= removed.len;
         self.cold_weight -= removed.cold_weight;
+        self.saved_bytes -= removed.saved_bytes;
     }
 
     fn start_with(&mut self, first: impl FnOnce() -> Self) {

@@ -114,6 +114,12 @@ impl Page for Strings {
         self.weight
     }
 
+    fn saved_bytes(&self) -> usize {
+        // A page keeps its prefix while it shrinks, but a load would not look for one.
+        let is_compressed_by_load = self.weight >= COMPRESS_FROM && self.len > 1;
+        if is_compressed_by_load { self.weight.saturating_sub(self.bytes.len()) } else { 0 }
+    }
+
     fn weight_of(element: Text<'_>) -> usize {
         element.size()
     }
@@ -313,6 +319,7 @@ mod tests {
         let mut plain = Vec::new();
         texts().for_each(|text| text.put(&mut plain));
         assert_eq!((page.len(), page.weight(), &*page.bytes()), (words.len(), plain.len(), &plain[..]));
+        assert!(page.saved_bytes() <= plain.len().saturating_sub(Strings::from_bytes(&plain).unwrap().bytes.len()));
         assert!(page.iter().eq(texts()) && page.iter().rev().eq(texts().rev()));
     }
 

@@ -289,8 +289,8 @@ impl View {
         self.footprint().max(self.key_bytes().min(occupied_bytes))
     }
 
-    /// The memory that the stored data has allocated, without the [tables](View::table_bytes), if no key is on flash. The allocator
-    /// counts up to a quarter more, and less for lists with common prefixes. Not part of the state.
+    /// The memory that the stored data takes after a load, without the [tables](View::table_bytes), if no key is on flash. The
+    /// allocator counts up to a quarter more, and less while copies share their values. Not part of the state.
     pub fn heap_bytes(&self) -> u64 {
         self.charged().map(Slots::heap_bytes).sum::<u64>() + self.records.heap_bytes() + self.other_bytes
     }

@@ -2,6 +2,7 @@
 
 mod bulk;
 mod catch_up;
+mod copies;
 mod crowds;
 mod eviction;
 mod flash;

@@ -27,7 +27,8 @@ impl StateMachine for Engine {
         let stamp = Stamp { time_ms: self.now_ms(), seed: self.env.random() };
         let record_limit = || self.memory.change_log_limit().map_or(0, |limit| limit / RECORD_PARTS);
         let quota = self.memory.ceiling().map(|ceiling| (ceiling, record_limit()));
-        let limits = EntryLimits::new(quota, self.metrics.local.headroom().entry_budget());
+        let budget = self.metrics.local.headroom().entry_budget_beside(self.metrics.shared_bytes());
+        let limits = EntryLimits::new(quota, budget);
 
         encode_entry_within(self.level(), stamp, limits, units, out);
     }
