@@ -58,6 +58,9 @@ fn check(tenant: &Tenant, router: &Router, name: &str, text: &str) -> Result<(&'
     let level = router.routes().map_or(router.level(), |routes| routes.level().min(router.level()));
     let needed = GroupSettings::level_of(name);
     if needed > level {
+        if !router.are_levels_known() {
+            return Err(ApiError::loading());
+        }
         let message = format!("{name} needs version {} on all members", required_version(needed));
         return Err(ApiError::new(409, "too_old", message, format!("{UNCHANGED}: upgrade them first")));
     }

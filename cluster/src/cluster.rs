@@ -34,6 +34,13 @@ impl Cluster {
         self.member.meta().filter(|meta| meta.group().replica_number().is_some()).ok_or_else(ApiError::loading)
     }
 
+    /// The cluster's feature level, or the error for a member that does not know it yet.
+    #[doc(hidden)]
+    pub fn level(&self) -> Result<quorate_keyspace::Level, ApiError> {
+        let engine = self.meta()?.engine();
+        if engine.is_level_known() { Ok(engine.level()) } else { Err(ApiError::loading()) }
+    }
+
     /// Sends a request to another member, which answers it itself.
     pub(crate) async fn ask(&self, to: MemberId, request: &Request, timeout: Duration) -> Result<Value, ApiError> {
         let (meta, body, never) = (self.meta()?, encode_request(request)?, std::future::pending());

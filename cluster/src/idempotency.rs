@@ -16,6 +16,10 @@ impl Cluster {
     pub async fn clear_idempotency_keys(&self, name: &str) -> Result<Value, ApiError> {
         let loading = || ApiError::new(503, "loading", "this member has not loaded the tenant yet", "try again");
         let router = self.member.tenants.get(name).and_then(|tenant| tenant.ready().cloned()).ok_or_else(loading)?;
+        if !router.are_levels_known() {
+            return Err(loading());
+        }
+
         let shards = router.groups();
         if shards.iter().any(|shard| shard.engine().level() < level::CEILING) {
             let message = format!("this needs version {} on all members", level::required_version(level::CEILING));

@@ -52,7 +52,7 @@ impl Cluster {
         if !(1..=LONGEST_SECONDS).contains(&options.seconds) {
             return Err(ApiError::bad_request("a permit lasts between a second and a week", "nothing was changed"));
         }
-        if meta.engine().level() < level::STOP_PERMITS {
+        if self.level()? < level::STOP_PERMITS {
             let message =
                 format!("permits need version {} on all members", level::required_version(level::STOP_PERMITS));
             return Err(ApiError::new(409, "too_old", message, "until then, wait for /readyz after each restart"));

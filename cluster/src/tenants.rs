@@ -277,7 +277,7 @@ impl Cluster {
     pub fn supports_tenants(&self) -> Result<(), ApiError> {
         let message = "not all members run a version that supports tenants";
         let too_old = || ApiError::new(409, "too_old", message, UPGRADE_HINT);
-        (self.meta()?.engine().level() >= level::TENANTS).then_some(()).ok_or_else(too_old)
+        (self.level()? >= level::TENANTS).then_some(()).ok_or_else(too_old)
     }
 
     /// Like [`Cluster::supports_tenants`], for a request with options that an older leader would not understand.
@@ -293,7 +293,7 @@ impl Cluster {
             (options.resource_limits() != [None; 3], level::RESOURCE_LIMITS, "rate caps and a limit of the change log"),
             (options.index_memory.is_some(), level::SEARCH, "limits of index memory"),
         ] {
-            if is_used && self.meta()?.engine().level() < needed {
+            if is_used && self.level()? < needed {
                 let message = format!("{what} need version {} on all members", level::required_version(needed));
                 return Err(ApiError::new(409, "too_old", message, UPGRADE_HINT));
             }

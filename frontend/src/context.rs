@@ -275,6 +275,12 @@ impl Shared {
         self.ready().map_or(LEVEL, Router::level)
     }
 
+    /// Fails with `-LOADING` while this member serves clients, but does not know the [level](Shared::level) yet.
+    pub(crate) fn check_level_known(&self) -> Result<(), CmdError> {
+        let is_known = self.ready().is_none_or(|router| router.primary().engine().is_level_known());
+        if is_known { Ok(()) } else { Err(LOADING) }
+    }
+
     /// Returns the router. Panics while the data is loading: commands that need it are rejected before.
     pub(crate) fn groups(&self) -> &Router {
         self.router().expect("only what may run while data is loaded runs then")

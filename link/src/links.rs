@@ -257,10 +257,16 @@ impl Links {
     }
 
     pub(crate) fn check_level(&self, needed: level::Level) -> Result<()> {
-        let is_ready = self.executor.engine().level() >= needed;
-        is_ready
-            .then_some(())
-            .ok_or_else(|| Error::Fatal("not all members run a version that supports this: upgrade them".into()))
+        if self.executor.engine().level() >= needed { Ok(()) } else { Err(self.level_error("this")) }
+    }
+
+    /// The error for a feature that the level of some shard does not allow.
+    pub(crate) fn level_error(&self, feature: &str) -> Error {
+        if self.router.are_levels_known() {
+            Error::Fatal(format!("not all members run a version that supports {feature}: upgrade them"))
+        } else {
+            Error::Temporary("this member is still loading its data".into())
+        }
     }
 
     /// Checks that a source accepts a replica, and stores its credentials for a new link. Returns the link's id, and advice.
@@ -417,7 +423,7 @@ impl Links {
             }
             ImportStep::ReplaceAll => {
                 if self.router.groups().iter().any(|group| group.engine().level() < level::STREAMED_RESTORES) {
-                    return Err(Error::Fatal("not all members run a version that supports this: upgrade them".into()));
+                    return Err(self.level_error("this"));
                 }
                 let description = Link::REPLACES_ALL.to_vec();
                 LinkStep::Set(Link { id, replaces: true, is_loading: true, positions, description, ..Link::default() })

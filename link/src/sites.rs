@@ -230,7 +230,7 @@ impl Links {
         for shard in self.router.owners(ALL_BUCKETS).iter().chain([&self.executor]) {
             let engine = shard.engine();
             if timeout(LEVEL_TIMEOUT, engine.progress().until(|| engine.level() >= level::SITES)).await.is_err() {
-                return refused("not all members run a version that supports sites: upgrade them");
+                return Err(self.level_error("sites"));
             }
         }
         match self.latest_sites().await? {

@@ -67,7 +67,10 @@ impl Status {
         }
         println!("\nMember {} ({}) at {}", status.id, status.role, client.base());
         println!("  version     {}, process {}, up {}", status.version, status.pid, duration(status.uptime_seconds));
-        println!("  features    level {}", status.feature_level);
+        match status.feature_level {
+            0 => println!("  features    no level yet: this member is loading, or some member runs version 0.1.0"),
+            level => println!("  features    level {level}"),
+        }
         if of_cluster.is_none() {
             println!("  keys        {}", status.keys);
         }

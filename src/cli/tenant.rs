@@ -273,9 +273,11 @@ impl TenantCommand {
             return Ok(false);
         }
         let (client, needed) = (self.target.client()?, level::STREAMED_RESTORES);
+        // A member that is loading reports level 0, and then refuses the restore with that reason.
+        let is_too_old = |level: Option<u64>| level.is_none_or(|level| (1..needed.into()).contains(&level));
         let (code, lacks) = if !is_backup_file(file) {
             ("bad_backup", "a backup of Quorate in a regular file".to_owned())
-        } else if client.get("/v1/status")?["feature_level"].as_u64() < Some(needed.into()) {
+        } else if is_too_old(client.get("/v1/status")?["feature_level"].as_u64()) {
             ("too_old", format!("version {} on all members", level::required_version(needed)))
         } else if client.get(&format!("/v1/tenants/{name}/status")).is_ok() {
             // The member would refuse only after the whole file was checked.

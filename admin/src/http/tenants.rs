@@ -230,7 +230,7 @@ pub(super) async fn restore(
         } = read_query(query)?;
         app.service.cluster()?.supports_tenants()?;
         let default = app.service.cluster()?.meta()?.engine().known(View::outline);
-        if import_bytes.is_some() && default.level() < level::STREAMED_RESTORES {
+        if import_bytes.is_some() && app.service.cluster()?.level()? < level::STREAMED_RESTORES {
             let message = format!(
                 "this restore needs version {} on all members",
                 level::required_version(level::STREAMED_RESTORES)

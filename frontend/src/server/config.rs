@@ -11,6 +11,7 @@ use quorate_keyspace::spec::{Arg, Command, Group, Meta, flag};
 use quorate_keyspace::{View, encode_setting_unit};
 
 use super::acl::set_default_password;
+use crate::context::LOADING;
 use crate::dispatch::facts::host_port;
 use crate::dispatch::{BoxFuture, Place, ServerCx, ServerHandler};
 use crate::server::secrets;
@@ -63,6 +64,9 @@ async fn set_all(cx: &ServerCx<'_>, pairs: &[(&[u8], &[u8])]) -> Result<(), CmdE
     let routes = cx.loaded_router().ok().and_then(|router| router.routes());
     let level = routes.map_or(level, |routes| routes.level().min(level));
     for (name, text) in change.replicated() {
+        if GroupSettings::level_of(name) > level && !cx.loaded_router()?.are_levels_known() {
+            return Err(LOADING);
+        }
         // Earlier versions accept these without an effect on other members.
         let is_harmless =
             matches!(*name, "maxmemory-samples" | "lfu-log-factor" | "lfu-decay-time" | "notify-keyspace-events")
@@ -112,9 +116,17 @@ async fn set_all(cx: &ServerCx<'_>, pairs: &[(&[u8], &[u8])]) -> Result<(), CmdE
     Ok(())
 }
 
+fn is_replicated(name: &str) -> bool {
+    specs().any(|spec| spec.has(REPLICATED) && (is(name.as_bytes(), spec.name) || is(name.as_bytes(), spec.alias)))
+}
+
 fn get(cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let mut found = cx.settings.matching(args.rest());
     found.retain(|(name, _)| cx.controls_member() || cx.settings.tenant_may_read(name));
+    if cx.check_level_known().is_err() && found.iter().any(|(name, _)| is_replicated(name)) {
+        return Err(LOADING);
+    }
+
     out.map(found.len());
     for (name, value) in found {
         out.bulk(name.as_bytes());

@@ -96,6 +96,7 @@ fn debug<'a>(cx: &'a ServerCx<'_>, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) 
 /// Makes every member fail while it applies an entry that sets this key.
 async fn fail_in_apply(cx: &ServerCx<'_>, bug: Bug, key: &[u8]) -> Result<(), CmdError> {
     let executor = cx.executor()?;
+    cx.check_level_known()?;
     if executor.engine().level() < bug.level() {
         return Err(CmdError::fixed("ERR not all members run a version that can recover from this; nothing was done"));
     }

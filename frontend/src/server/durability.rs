@@ -134,6 +134,7 @@ fn waitsites<'a>(
             count => u8::try_from(count).unwrap_or(u8::MAX),
         };
         let (until, router) = (Instant::now() + timeout(args[2])?.unwrap_or(FOREVER).min(FOREVER), cx.loaded_router()?);
+        cx.check_level_known()?;
         // An older leader does not know the request.
         if router.level() < level::SITES {
             return Err(NO_SITE);

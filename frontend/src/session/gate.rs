@@ -65,6 +65,11 @@ impl Session {
         if entry.session_op() == Some(SessionOp::Migrate) {
             return Some(MIGRATE_IN_MULTI);
         }
+        if sets_key(request)
+            && let Err(error) = self.shared.check_level_known()
+        {
+            return Some(error);
+        }
         let reads_index = entry.meta.group == Group::Search && entry.class == Class::Server;
         if reads_index || drops_documents(call) {
             return Some(SEARCH_IN_MULTI);
@@ -96,9 +101,9 @@ impl Session {
         }
     }
 
-    /// Whether a command is unknown only because this member has just joined, and does not have the group's feature level yet.
+    /// Whether a command is unknown only because this member does not know the group's feature level yet.
     pub(super) fn may_know_later(&self, request: &Command) -> bool {
-        self.shared.ready().is_some_and(|groups| !groups.primary().engine().known(View::is_created))
+        self.shared.check_level_known().is_err()
             && catalog_of(&self.shared).call(request, LEVEL).is_ok()
             && !self.shared.disables(&request[0])
     }

@@ -37,7 +37,10 @@ impl Session {
         if writes && drops_documents(call) {
             return Some(NOT_ATOMIC);
         }
-        (*key == IdempotencyKey::Refused && (writes || op == Some(SessionOp::Exec))).then_some(WAS_REFUSED)
+
+        // A client that has sent both in one pipeline must retry both after `-LOADING`.
+        let lacks_key = *key == IdempotencyKey::Refused && (writes || op == Some(SessionOp::Exec));
+        lacks_key.then(|| self.shared.check_level_known().err().unwrap_or(WAS_REFUSED))
     }
 
     /// Drops the key once its command has a reply. Commands about the connection and the server leave it, and so do reads

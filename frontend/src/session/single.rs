@@ -124,7 +124,7 @@ impl Session {
             // A web page can make a browser send HTTP to this port. The body of its request must not run as commands.
             self.hang_up();
         } else if self.may_know_later(request) {
-            // This member is new, and does not know the feature level yet. Clients retry after LOADING, but not after
+            // This member has no state, and does not know the feature level yet. Clients retry after LOADING, but not after
             // "unknown command".
             self.refuse(request, &LOADING, None);
         } else {

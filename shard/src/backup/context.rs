@@ -23,6 +23,12 @@ pub(super) struct Context {
 }
 
 impl Context {
+    /// Whether this member knows the feature level, on which its [packing](Context::packing) depends.
+    pub(super) fn is_level_known(&self) -> bool {
+        let meta = self.member.as_ref().and_then(|member| member.meta());
+        meta.is_none_or(|meta| meta.engine().is_level_known())
+    }
+
     /// How this member writes files now. After an error, it must write none.
     pub(super) async fn packing(&self) -> io::Result<Packing> {
         let meta = self.member.as_ref().and_then(|member| member.meta());

@@ -152,7 +152,7 @@ impl Schedule {
             let interval = self.context.settings.backup_interval();
             self.context.metrics.backups.set_schedule(since_s, interval);
 
-            if !self.update_packing().await {
+            if !self.context.is_level_known() || !self.update_packing().await {
                 self.leave_turn();
                 continue;
             }

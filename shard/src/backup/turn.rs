@@ -36,7 +36,8 @@ pub(super) async fn share(context: Context, files: BackupFiles, has_turn: Arc<At
     loop {
         // A member whose backups fail lets another one try.
         let is_failing = has_turn.load(Relaxed) && metrics.backups.last_failed();
-        let is_fit = group.leader().is_some() && !is_failing && context.packing().await.is_ok();
+        let is_informed = group.leader().is_some() && context.is_level_known();
+        let is_fit = is_informed && !is_failing && context.packing().await.is_ok();
         let claim_at_ms = is_fit.then(|| env.wall_ms());
 
         let mut next = turn.clone();

@@ -395,9 +395,18 @@ impl Engine {
         self.unless_busy(Keyspace::view)
     }
 
-    /// The group's feature level.
+    /// The group's feature level, or 0 while that is [unknown](Engine::is_level_known). That is enough to choose an older protocol.
     pub fn level(&self) -> Level {
         self.level.load(Ordering::Relaxed)
+    }
+
+    /// Whether this process has seen any state of the group, in its replica or in a feed. A member that has joined, or that has
+    /// started damaged, has none at first. It keeps the level when it drops its replica later.
+    ///
+    /// Check this before you reject a request for the level: the request is then early, and no member needs an upgrade.
+    #[doc(hidden)]
+    pub fn is_level_known(&self) -> bool {
+        self.level() > 0 || self.known(keyspace_view::View::is_created)
     }
 
     /// The highest feature level that this member supports.

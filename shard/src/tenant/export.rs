@@ -124,6 +124,9 @@ impl File {
 async fn copy_here(shard: &Executor, state: State) -> Result<State, ExecError> {
     let State::Elsewhere(held) = state else { return Ok(state) };
     let (engine, flash) = (shard.engine(), shard.engine().flash_for_copy());
+    if !engine.is_level_known() {
+        return Err(ExecError::unavailable("This member is still loading its data; try again"));
+    }
     if flash.is_none() && !engine.memory().has_room_for(engine.known(View::data_bytes)) {
         return Err(ExecError::invalid(
             "this member has no room below maxmemory for the other shards: upgrade all members",

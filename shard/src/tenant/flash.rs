@@ -39,12 +39,15 @@ impl Tenant {
     /// # Errors
     /// Why it cannot work, and what to do.
     pub fn check_flash_ram(&self, bytes: u64) -> Result<(), String> {
-        let router =
-            self.router().ok_or("the tenant is still loading on this member; nothing was changed. Try again")?;
+        const LOADING: &str = "the tenant is still loading on this member; nothing was changed. Try again";
+        let router = self.router().ok_or(LOADING)?;
         if bytes == self.flash_ram() {
             return Ok(());
         }
         if router.routes().map_or(router.level(), |routes| routes.level().min(router.level())) < level::FLASH {
+            if !router.are_levels_known() {
+                return Err(LOADING.to_owned());
+            }
             let version = level::required_version(level::FLASH);
             return Err(format!(
                 "flash needs version {version} on all members; nothing was changed. Upgrade them first"

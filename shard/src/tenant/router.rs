@@ -206,6 +206,12 @@ impl Router {
         self.primary().engine().level()
     }
 
+    /// Whether this member [knows the level](crate::shard::engine::Engine::is_level_known) of each shard.
+    #[doc(hidden)]
+    pub fn are_levels_known(&self) -> bool {
+        self.groups().iter().all(|shard| shard.engine().is_level_known())
+    }
+
     /// The state of the primary shard with the totals of all shards, as far as this member knows them. For statistics.
     pub fn totals(&self) -> View {
         let mut totals = self.primary().engine().known(View::clone);

@@ -46,6 +46,9 @@ impl Router {
     /// [`Refusal::UsersChanged`] if the change was computed from other users, or if the admission no longer holds.
     pub async fn change_users(&self, admission: &Admission<'_>, change: NewUsers<'_>) -> Result<(), ExecError> {
         let (primary, level) = (self.primary(), self.level());
+        if !primary.engine().is_level_known() {
+            return Err(ExecError::unavailable("This member is still loading the users; nothing was changed"));
+        }
         if level < level::USERS {
             return Err(invalid(
                 "not all members run a version that supports users; nothing was changed: upgrade them",

@@ -2,6 +2,7 @@
 
 mod check;
 mod entries;
+mod level;
 mod log_tools;
 mod panics;
 mod rebuild;

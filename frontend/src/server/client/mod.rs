@@ -84,6 +84,7 @@ fn no_evict(cx: &mut ClientCx<'_>, args: &[Bytes]) -> Result<(), CmdError> {
 
 fn no_touch(cx: &mut ClientCx<'_>, args: &[Bytes]) -> Result<(), CmdError> {
     let on = parse_yes_no(&args[0], "on", "off")?;
+    cx.shared.check_level_known()?;
     cx.client.update(|view| view.no_touch = on);
     cx.state.no_touch = on && cx.shared.ready().is_some_and(|groups| groups.level() >= level::EVICTION);
     cx.out.ok();
@@ -103,6 +104,7 @@ pub(crate) fn idempotency_key(key: &[u8], level: Level) -> Result<IdempotencyKey
 
 fn set_idempotency_key(cx: &mut ClientCx<'_>, args: &[Bytes]) -> Result<(), CmdError> {
     cx.state.idempotency_key = Some(IdempotencyKey::Refused);
+    cx.shared.check_level_known()?;
     cx.state.idempotency_key = Some(idempotency_key(&args[0], cx.shared.level())?);
     cx.out.ok();
     Ok(())

@@ -147,6 +147,7 @@ fn compatible(cx: &ClientCx<'_>, mut options: Tracking, prefixes: &[Bytes]) -> R
         let all = if prefixes.is_empty() { BTreeSet::from([Bytes::new()]) } else { BTreeSet::new() };
         options.prefixes = Some(&add_prefixes(prefixes, known)? | &all);
     }
+    cx.shared.check_level_known()?;
     if cx.shared.level() < SCRIPTS {
         return Err(refused(
             "ERR client-side caching needs a newer version on some members: it is available once all are upgraded",
