@@ -15,6 +15,13 @@ pub use crate::consensus::consistency::{gap, lost, of_another_group};
 pub use crate::consensus::log_store::DELETED;
 use crate::types::{Data, LogId, Membership, Payload};
 
+/// Reads the text of the marker `group-G.damaged`. Returns the reason of the repair if the next start continues one, and `None` if
+/// the marker forbids a start.
+#[doc(hidden)]
+pub fn unfinished_repair(marker: &str) -> Option<&str> {
+    marker.strip_prefix(crate::consensus::marker::REPAIRING)
+}
+
 /// A position in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogPlace {

@@ -23,6 +23,7 @@ use anyhow::{Context, bail};
 use bytes::Bytes;
 use quorate_common::errors::with_causes;
 use quorate_keyspace::{Restore, View};
+use quorate_raft::inspect::unfinished_repair;
 use quorate_raft::{Catalog, CatalogChange, GroupId, Member, MemberId, NewGroup, NewNode, NodeDir, ReplicaId};
 use quorate_shard::backup::{self, Facts};
 use quorate_shard::catalog::{DEFAULT_TENANT, TenantRecord};
@@ -190,8 +191,26 @@ pub fn problems(dir: &DataDir) -> anyhow::Result<Vec<String>> {
     };
     let nobody = "the file IDENTITY, which names the owner of the directory, is missing".to_owned();
     let nobody = matches!(dir.identity(), Ok(None)).then_some(nobody);
-    let marked = damage_noted(dir.path()).map(|words| format!("this member stopped itself permanently: {words}"));
+    let final_markers = damage_markers(dir.path()).filter(|(_, text)| unfinished_repair(text).is_none());
+    let marked = final_markers.map(|(_, text)| format!("this member stopped itself permanently: {text}"));
     Ok(nobody.into_iter().chain(wrong).chain(marked).collect())
+}
+
+/// Describes the repairs that the next start of a directory's member continues.
+pub(crate) fn unfinished_repairs(dir: &Path) -> Vec<String> {
+    let describe = |(group, text): (u64, String)| {
+        unfinished_repair(&text).map(|reason| format!("the repair of group {group} has not finished: {reason}"))
+    };
+    damage_markers(dir).filter_map(describe).collect()
+}
+
+/// The replicas that are marked as damaged, each with the text of its marker.
+fn damage_markers(dir: &Path) -> impl Iterator<Item = (u64, String)> {
+    let marker_of = |id: ReplicaId| (id.key(), replica_dir(dir, id).join(format!("group-{}.damaged", id.key())));
+    let of_tenants = tenant_replicas(dir).into_iter().flatten().map(marker_of);
+
+    let paths = [(META_GROUP, dir.join(DAMAGED))].into_iter().chain(of_tenants);
+    paths.filter_map(|(group, path)| Some((group, fs::read_to_string(path).ok()?.trim().to_owned())))
 }
 
 /// Returns why the log in a directory does not belong to its member: it is missing, or it belongs to another one.
@@ -207,12 +226,7 @@ pub fn log_problem(dir: &DataDir) -> anyhow::Result<Option<String>> {
 }
 
 fn damage_noted(dir: &Path) -> Option<String> {
-    let of_tenants = tenant_replicas(dir)
-        .into_iter()
-        .flatten()
-        .map(|id| replica_dir(dir, id).join(format!("group-{}.damaged", id.key())));
-    let words = [dir.join(DAMAGED)].into_iter().chain(of_tenants).find_map(|path| fs::read_to_string(path).ok());
-    words.map(|words| words.trim().to_owned())
+    damage_markers(dir).next().map(|(_, text)| text)
 }
 
 /// The replicas of tenants that have a directory.

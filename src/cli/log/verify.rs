@@ -42,7 +42,10 @@ struct Checkpoint {
 #[derive(Default)]
 struct Report {
     lines: Vec<String>,
+    /// The damage that forbids a start.
     damage: Vec<String>,
+    /// The damage to states, which a member mends with the data of another replica.
+    repairable: Vec<String>,
     cost: Vec<String>,
 }
 
@@ -58,6 +61,7 @@ impl Verify {
             None => "Data directory of an unknown member".to_owned(),
         });
         report.damage.extend(offline::problems(&dir)?);
+        report.repairable.extend(offline::unfinished_repairs(dir.path()));
         let log = read_log(&dir)?;
         report.take_log(&log);
         let has_files = offline::tenant_replicas(dir.path())?
@@ -72,13 +76,14 @@ impl Verify {
         }
         report.advise();
         self.tell(&report);
-        Ok(report.damage.is_empty())
+        Ok(report.all_damage().is_empty())
     }
 
     fn tell(&self, report: &Report) {
-        let sound = report.damage.is_empty();
+        let damage = report.all_damage();
+        let sound = damage.is_empty();
         if self.source.json {
-            let all = json!({ "sound": sound, "found": report.lines, "damage": report.damage, "cost": report.cost });
+            let all = json!({ "sound": sound, "found": report.lines, "damage": damage, "cost": report.cost });
             println!("{}", serde_json::to_string_pretty(&all).unwrap_or_default());
             return;
         }
@@ -88,13 +93,17 @@ impl Verify {
             return;
         }
         println!("DAMAGED:");
-        report.damage.iter().for_each(|line| println!("  {line}"));
+        damage.iter().for_each(|line| println!("  {line}"));
         println!("Consequences:");
         report.cost.iter().for_each(|line| println!("  {line}"));
     }
 }
 
 impl Report {
+    fn all_damage(&self) -> Vec<&String> {
+        self.damage.iter().chain(&self.repairable).collect()
+    }
+
     fn take_log(&mut self, log: &Inspection) {
         self.lines.push(format!("Log: {} segments, {} batches, {}", log.segments, log.batches, bytes(log.bytes)));
         for id in live_groups(log) {
@@ -158,7 +167,7 @@ impl Report {
     }
 
     fn lost_checkpoint(&mut self, store: &Path, problem: &dyn std::error::Error) {
-        self.damage.push(format!("{}: {problem}", store.display()));
+        self.repairable.push(format!("{}: {problem}", store.display()));
         self.cost.push("the checkpoint is unusable: this member has lost the data that is not in the log".to_owned());
     }
 
@@ -171,9 +180,11 @@ impl Report {
     /// Checks that the log continues the checkpoint without a gap.
     fn compare(&mut self, dir: &DataDir, log: &Inspection, group: u64, checkpoint: Option<&Checkpoint>) {
         let held = checkpoint.and_then(|checkpoint| checkpoint.facts.last).map(|last| last.index);
-        let found = raft::gap(purged(log, group), held).into_iter().chain(lost(dir, log, group, held));
         let prefix = if group == META_GROUP { String::new() } else { format!("group {group}: ") };
-        self.damage.extend(found.map(|words| format!("{prefix}{words}")));
+        let in_group = |words: String| format!("{prefix}{words}");
+
+        self.repairable.extend(raft::gap(purged(log, group), held).map(in_group));
+        self.damage.extend(lost(dir, log, group, held).map(in_group));
     }
 
     fn advise(&mut self) {
@@ -182,6 +193,12 @@ impl Report {
                 "this member must not run under its id again, because it may have lost a vote or acknowledged entries. \
                  If a majority of the other members is intact, the cluster still has all data: start this member with \
                  --rebuild and --join to replace it"
+                    .to_owned(),
+            );
+        } else if !self.repairable.is_empty() {
+            self.cost.push(
+                "the log is intact, so start this member as usual: it copies the data from an intact replica. If that \
+                 is impossible, it stops and says what to do"
                     .to_owned(),
             );
         }

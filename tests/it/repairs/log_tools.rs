@@ -160,9 +160,31 @@ fn damage_to_the_checkpoint_is_found() {
     assert_eq!(verified.code, Some(1), "{} {}", verified.out, verified.err);
     let place = dir.join("checkpoint").display().to_string();
     assert!(verified.out.contains(&format!("{place}: the checkpoint")), "{}", verified.out);
+    assert!(!verified.out.contains("must not run"), "a member mends its checkpoint under its id: {}", verified.out);
     cluster.members[0].start();
     assert!(!cluster.members[0].wait_end().success(), "a damaged checkpoint is not served");
     assert!(cluster.members[0].output().contains(&format!("{place}: ")), "{}", cluster.members[0].output());
+}
+
+#[test]
+fn verify_tells_an_unfinished_repair_from_a_permanent_stop() {
+    let mut cluster = one_member("");
+    assert!(cluster.members[0].stop().success());
+    let dir = &cluster.members[0].dir;
+    let verify_with = |marker: &str| {
+        fs::write(dir.join("group-1.damaged"), marker).unwrap();
+        let verified = quorate(&["log", "verify"], dir);
+        assert_eq!(verified.code, Some(1), "{} {}", verified.out, verified.err);
+        verified.out
+    };
+
+    let said = verify_with("repairing: its digest differs\n");
+    assert!(said.contains("the repair of group 1 has not finished: its digest differs"), "{said}");
+    assert!(said.contains("start this member as usual"), "{said}");
+    assert!(!said.contains("permanently") && !said.contains("--rebuild"), "{said}");
+
+    let said = verify_with("the data of this member is damaged\n");
+    assert!(said.contains("stopped itself permanently") && said.contains("--rebuild"), "{said}");
 }
 
 /// `log verify` must report what a start would refuse, and a dump of a missing log must fail.

@@ -408,7 +408,7 @@ impl Engine {
     }
 
     /// Repeats `look` until all that it needs is in memory, without blocking this thread. It must read one view, whose caches
-    /// only grow, and must not scan.
+    /// only grow, and must not scan. The server does not call this, because its replicas must survive a damaged block.
     ///
     /// # Panics
     /// If a block is damaged.
@@ -416,6 +416,7 @@ impl Engine {
         self.unless_damaged(look).await.expect("the replica is intact")
     }
 
+    /// Like [`Engine::when_loaded`], but returns `None` if a block is damaged.
     async fn unless_damaged<T>(self: &Arc<Self>, mut look: impl FnMut() -> T) -> Option<T> {
         let trust = self.integrity.trust();
         loop {
