@@ -16,8 +16,9 @@ fn a_member_that_starts_damaged_is_loading_and_asks_for_no_upgrade() {
     ok(&mut cluster.members[0].conn(), "CONFIG SET hash-max-listpack-entries 7");
     cluster.wait_caught_up();
     let (key, backups) = (key_file(cluster.root(), "key", &[KEY]), cluster.root().join("backups"));
-    let backup_flags = ["--backup-dir", backups.to_str().unwrap(), "--backup-key-file", &key, "--backup-interval", "1"]
-        .map(str::to_owned);
+    let backup_flags =
+        ["--backup-dir", backups.to_str().unwrap(), "--backup-key-file", &key, "--backup-interval", "1s"]
+            .map(str::to_owned);
     assert!(cluster.members[1].stop().success());
     cluster.members[0].kill();
 
