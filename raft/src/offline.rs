@@ -4,6 +4,8 @@
 //! empty log that continues after it. It has its own UUID, so it rejects members of the old group. This never changes a
 //! member's directory: it creates the new group beside it, and the caller moves it.
 
+mod logs;
+
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,6 +16,8 @@ use quorate_storage::disk::Disk;
 use quorate_storage::wal::{Inspection, RecoveredGroup, Wal, WalConfig};
 use uuid::Uuid;
 
+pub use self::logs::ReplicaLog;
+use self::logs::{Stretch, newest_history, recency};
 use crate::api::{StateMachine, View};
 use crate::codec::catalog::Catalog;
 use crate::codec::manifest::encode_manifest;
@@ -21,17 +25,14 @@ use crate::codec::system::SystemState;
 use crate::config::{Identity, LoadProgress};
 use crate::consensus::checkpoint::Checkpoints;
 use crate::consensus::consistency::{gap, lost, of_another_group};
-use crate::consensus::log_store::{DELETED, Durable, LogStore, read_entry};
+use crate::consensus::log_store::{DELETED, Durable, LogStore};
 use crate::consensus::marker::Marker;
 use crate::consensus::panics::Panics;
 use crate::consensus::state_machine::StateMachineAdapter;
 use crate::error::NodeError;
-use crate::inspect;
-use crate::placement::ReplicaId;
 use crate::placement::listing;
-use crate::skips::Skips;
 use crate::types::{
-    Data, Entry, GroupId, LeaderId, LogId, Member, MemberId, Membership, Payload, SnapshotMeta, StoredMembership, Vote,
+    Data, GroupId, LeaderId, LogId, Member, MemberId, Membership, Payload, SnapshotMeta, StoredMembership, Vote,
 };
 
 /// A node's data directory, and the configuration of its files.
@@ -171,6 +172,39 @@ impl Surveyor {
         machine: Arc<dyn StateMachine>,
         applies: &mut dyn FnMut(u64) -> bool,
     ) -> Result<Option<Survey>, NodeError> {
+        self.survey_with(dir, copy, group, machine, applies, &[])
+    }
+
+    /// Returns the log of the replica in `dir`, unless it is damaged or missing. Its state does not matter.
+    #[doc(hidden)]
+    pub fn log_of(&self, dir: &Path, group: GroupId) -> Result<Option<ReplicaLog<'_>>, NodeError> {
+        if self.lost_log.is_some() {
+            return Ok(None);
+        }
+
+        // Skips belong to a tenant, whose directory holds those of its replicas.
+        let home = dir.parent().filter(|_| dir != self.place.dir).unwrap_or(dir);
+        ReplicaLog::open(&self.log, group, self.place.disk.clone(), home).map_err(storage)
+    }
+
+    /// Returns why the state of the replica in `dir` must not be trusted, although its checksums may be right.
+    #[doc(hidden)]
+    pub fn damage_mark(&self, dir: &Path, group: GroupId) -> Option<String> {
+        let marker = Marker::damaged(self.place.disk.clone(), dir, group);
+        marker.read().or_else(|| marker.exists().then(|| "its marker is unreadable".to_owned()))
+    }
+
+    /// Like [`Surveyor::survey_only`], but follows the logs of `others` as far as they lead beyond the replica's own.
+    #[doc(hidden)]
+    pub fn survey_with(
+        &self,
+        dir: &Path,
+        copy: &Path,
+        group: GroupId,
+        machine: Arc<dyn StateMachine>,
+        applies: &mut dyn FnMut(u64) -> bool,
+        others: &[ReplicaLog<'_>],
+    ) -> Result<Option<Survey>, NodeError> {
         let (place, log, cluster, mut lost_log) = (&self.place, &self.log, self.cluster, self.lost_log.clone());
         if log.groups.get(&group).and_then(|held| held.purged.as_ref()).is_some_and(|(upto, _)| *upto == DELETED) {
             return Ok(None);
@@ -187,24 +221,19 @@ impl Surveyor {
         let held = log.groups.get(&group);
         let begun = has_begun(&place.disk, dir, group);
         lost_log = lost_log.or_else(|| lost(held.is_none_or(RecoveredGroup::is_empty), begun, durable.index()));
-        let mut committed = None;
-        if let Some(held) = held.filter(|_| lost_log.is_none()) {
-            if let Some(words) = gap(held.purged.as_ref().map(|(cut, _)| *cut), durable.index()) {
-                return Err(NodeError::Damaged(words));
+
+        let own = if lost_log.is_none() { self.log_of(dir, group)? } else { None };
+        let history = history_after(adapter.applied().last, own.as_ref(), others)?;
+        let entries = history.iter().flat_map(|stretch| stretch.entries(&*machine)).map(|entry| {
+            let mut entry = entry?;
+            if matches!(entry.payload, Payload::Normal(Data::App(_))) && !applies(entry.log_id.index()) {
+                entry.payload = Payload::Blank;
             }
-            // Skips belong to a tenant, whose directory holds those of its replicas.
-            let (home, id) = (dir.parent().filter(|_| dir != place.dir).unwrap_or(dir), ReplicaId::of_key(group).group);
-            let skips = Skips::read(place.disk.clone(), home, id, Arc::default()).map_err(storage)?;
-            let entries = entries_behind(log, group, durable.index()).map(|entry| {
-                let mut entry = skips.amend(&*machine, entry?);
-                if matches!(entry.payload, Payload::Normal(Data::App(_))) && !applies(entry.log_id.index()) {
-                    entry.payload = Payload::Blank;
-                }
-                Ok(entry)
-            });
-            adapter.replay(entries).map_err(storage)?;
-            committed = held.committed.clone().map(inspect::committed).transpose().map_err(storage)?.flatten();
-        }
+            Ok(entry)
+        });
+        adapter.replay(entries).map_err(storage)?;
+        let committed = history.last().and_then(|stretch| stretch.log.committed());
+
         let applied = adapter.applied();
         let Some(last) = applied.last else {
             let without = |words| storage(format!("{words}; and there is no checkpoint"));
@@ -218,7 +247,7 @@ impl Surveyor {
             membership.nodes().map(|(id, member)| (*id, Member::clone(member), voters.contains(id))).collect();
         Ok(Some(Survey {
             last: (term, node_id, last.index()),
-            committed: committed.map(|place| place.index).max(durable.index()),
+            committed: committed.max(durable.index()),
             checkpoint: durable.index(),
             lost_log,
             members,
@@ -228,13 +257,22 @@ impl Surveyor {
     }
 }
 
-/// Returns the entries of a group after an index, in order.
-fn entries_behind(log: &Inspection, group: GroupId, held: Option<u64>) -> impl Iterator<Item = io::Result<Entry>> {
-    let behind = log.entries(group).filter(move |index| Some(*index) > held);
-    behind.filter_map(move |index| match log.entry(group, index) {
-        Ok(bytes) => Some(read_entry(index, bytes?)),
-        Err(error) => Some(Err(error.into())),
-    })
+/// Returns the entries that follow a checkpoint: those of the replica's own log, unless other logs lead further.
+fn history_after<'a>(
+    checkpoint: Option<LogId>,
+    own: Option<&'a ReplicaLog<'a>>,
+    others: &'a [ReplicaLog<'a>],
+) -> Result<Vec<Stretch<'a>>, NodeError> {
+    let own_gap = own.and_then(|own| gap(own.purged_index(), checkpoint.map(|id| id.index())));
+    let continuing = own.filter(|_| own_gap.is_none());
+    let reached = std::cmp::max_by_key(checkpoint, continuing.and_then(ReplicaLog::last), |id| recency(*id));
+
+    let logs: Vec<&ReplicaLog<'_>> = own.into_iter().chain(others).collect();
+    match (newest_history(checkpoint, reached, &logs), own_gap) {
+        (Some(history), _) => Ok(history),
+        (None, Some(words)) => Err(NodeError::Damaged(words)),
+        (None, None) => Ok(continuing.map(|own| own.after(checkpoint)).into_iter().collect()),
+    }
 }
 
 /// Creates the log and the checkpoint of a new group in an empty directory, and makes them durable. Blocks.

@@ -116,6 +116,10 @@ pub(super) struct Recover {
     /// Keep all entries of these tenants, even if a cross-shard write is then in some shards only; without names, of those that cannot be recovered otherwise
     #[arg(long, value_name = "TENANT", num_args = 0..)]
     allow_partial: Option<Vec<String>>,
+    /// Use data of these tenants that is marked as damaged, if no intact data is as new; without names, only for
+    /// shards without intact data
+    #[arg(long, value_name = "TENANT", num_args = 0..)]
+    allow_damaged: Option<Vec<String>>,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -143,8 +147,12 @@ impl Recover {
             bail!("{} exists; nothing was changed. Choose another name", file.display());
         }
 
-        let recovery =
-            Recovery::plan(&self.dir, &Consent { partial: self.allow_partial.as_deref(), without: &self.without })?;
+        let consent = Consent {
+            partial: self.allow_partial.as_deref(),
+            damaged: self.allow_damaged.as_deref(),
+            without: &self.without,
+        };
+        let recovery = Recovery::plan(&self.dir, &consent)?;
         let found = recovery.findings();
         let (mut answer, mut text) = (json!({ "found": found }), words(&found));
         if let Some(file) = &self.backup {
@@ -241,7 +249,7 @@ fn words(Findings { report, sources, warnings }: &Findings) -> String {
     }
     out.push_str(
         "  - Whether another surviving directory is more up to date. Pass each one with --dir: the recovery takes the\n    \
-         newest replica of each tenant and shard.\n",
+         newest intact replica of each tenant and shard.\n",
     );
     out.push_str(
         "  - Whether a majority of the old cluster is still running. If it is, do not recover: both clusters would\n    \

@@ -5,6 +5,7 @@
 //! then do its parts replace the old ones. An interruption before the rename changes nothing; after it, the next call
 //! finishes the work. The old content is kept.
 
+mod candidates;
 mod choice;
 mod completeness;
 mod recovery;
@@ -223,10 +224,6 @@ pub fn log_problem(dir: &DataDir) -> anyhow::Result<Option<String>> {
         Err(error) if is_damage(&error) => Ok(Some(with_causes(&error))),
         checked => checked.map(|()| None),
     }
-}
-
-fn damage_noted(dir: &Path) -> Option<String> {
-    damage_markers(dir).next().map(|(_, text)| text)
 }
 
 /// The replicas of tenants that have a directory.

@@ -88,7 +88,7 @@ fn log_id_bytes(id: &LogId) -> Bytes {
     out.freeze()
 }
 
-fn read_log_id(bytes: Bytes) -> io::Result<LogId> {
+pub(crate) fn read_log_id(bytes: Bytes) -> io::Result<LogId> {
     let mut reader = Reader(bytes);
     reader.log_id().and_then(|id| reader.end().map(|()| id)).map_err(damaged)
 }

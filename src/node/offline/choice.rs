@@ -2,26 +2,27 @@
 //!
 //! [`Recovery::plan`] reads the directories that the operator has named (`survey.rs`), in these steps:
 //!
-//! 1. It chooses the newest replica of the meta group. That replica's catalog lists all tenants and shards.
-//! 2. For each tenant, it chooses the newest replica of each shard. A tenant of which no directory has anything is dropped, with a warning.
+//! 1. It chooses the newest intact replica of the meta group (`candidates.rs`). That replica's catalog lists all
+//!    tenants and shards.
+//! 2. For each tenant, it chooses the newest intact replica of each shard. A tenant of which no directory has anything
+//!    is dropped, with a warning.
 //! 3. It checks that the chosen replicas hold each of the tenant's buckets exactly once (`completeness.rs`).
 //! 4. It shortens their logs until each cross-shard transaction is in all its shards or in none (`whole_transactions.rs`).
 //!
 //! `recovery.rs` and `to_backup.rs` then write the result. Invariant: planning changes no data, so every error leaves the directories usable.
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::rc::Rc;
 
 use anyhow::{Context, bail, ensure};
-use quorate_common::errors::with_causes;
 use quorate_keyspace::{Parcel, View};
 use quorate_raft::GroupId;
 use quorate_shard::catalog::{DEFAULT_TENANT, TenantRecord};
 use serde::Serialize;
 
-use super::survey::{Directory, Replica, WHOLE_LOG, blank};
+use super::candidates::{MarkedUse, Search};
+use super::survey::{Directory, Replica, blank};
 use crate::node::META_GROUP;
 
 /// The entries at the end of a log that a recovery does not apply.
@@ -41,6 +42,9 @@ pub(crate) struct Consent<'a> {
     /// `--allow-partial`: tenants that keep all entries, even if that leaves a transaction in some shards only. The flag without names gives
     /// an empty list, which stands for all tenants whose transactions cannot be kept whole.
     pub(crate) partial: Option<&'a [String]>,
+    /// `--allow-damaged`: tenants that may use a replica that is marked as damaged, also to keep more entries. The
+    /// flag without names gives an empty list, which stands for all shards without an intact replica.
+    pub(crate) damaged: Option<&'a [String]>,
     /// `--without`: tenants to leave out.
     pub(crate) without: &'a [String],
 }
@@ -49,7 +53,12 @@ impl Consent<'_> {
     /// Rejects the names of unknown tenants, which are probably misspelled, and an attempt to leave out `default`.
     fn check(&self, tenants: &[(GroupId, TenantRecord)]) -> anyhow::Result<()> {
         let is_tenant = |name: &String| tenants.iter().any(|(_, tenant)| tenant.name == *name);
-        for (flag, names) in [("--allow-partial", self.partial.unwrap_or_default()), ("--without", self.without)] {
+        let flags = [
+            ("--allow-partial", self.partial.unwrap_or_default()),
+            ("--allow-damaged", self.damaged.unwrap_or_default()),
+            ("--without", self.without),
+        ];
+        for (flag, names) in flags {
             if let Some(name) = names.iter().find(|name| !is_tenant(name)) {
                 bail!("{flag} names {name:?}, which is no tenant; nothing was changed");
             }
@@ -60,6 +69,14 @@ impl Consent<'_> {
             "--without cannot leave out 'default', which has the cluster's users; nothing was changed"
         );
         Ok(())
+    }
+
+    fn marked_use(&self, tenant: &str) -> MarkedUse {
+        match self.damaged {
+            Some(names) if names.iter().any(|name| name == tenant) => MarkedUse::IfNewer,
+            Some([]) => MarkedUse::IfAlone,
+            _ => MarkedUse::Never,
+        }
     }
 }
 
@@ -100,7 +117,7 @@ impl Recovery {
         };
 
         // The meta group comes first, because its catalog says which other groups exist.
-        recovery.find_meta_replicas()?;
+        recovery.find_meta_replicas(consent.marked_use(DEFAULT_TENANT))?;
         let meta = recovery
             .chosen(META_GROUP)
             .with_context(|| format!("{first} belongs to a member that never received data from its cluster"))?;
@@ -147,8 +164,8 @@ impl Recovery {
 
     /// Surveys the chosen replica of a group again, up to the entry before `end`.
     pub(super) fn read_chosen_again(&self, id: GroupId, end: u64) -> anyhow::Result<(Replica, View)> {
-        let dir = &self.replicas[&id][0].dir;
-        dir.read(id, end, self.parcel_for(id)?)?.context("a directory has changed meanwhile")
+        let Replica { dir, other_logs, .. } = &self.replicas[&id][0];
+        dir.read(id, end, self.parcel_for(id)?, other_logs)?.context("a directory has changed meanwhile")
     }
 
     /// If a group is the target of an open move: the *parcel*, which holds the keys that the source has released. These keys are in no log
@@ -167,8 +184,8 @@ impl Recovery {
     }
 
     /// Surveys the meta group. While `default` merges into one shard, this group is the target of a move, and its log may need a parcel.
-    fn find_meta_replicas(&mut self) -> anyhow::Result<()> {
-        let without_parcel = self.find_replicas(META_GROUP);
+    fn find_meta_replicas(&mut self, marked_use: MarkedUse) -> anyhow::Result<()> {
+        let without_parcel = self.find_replicas(META_GROUP, DEFAULT_TENANT, marked_use);
         let are_all_readable = without_parcel.is_ok() && self.warnings.is_empty();
         if are_all_readable {
             return Ok(());
@@ -182,9 +199,10 @@ impl Recovery {
 
         // `parcel_for` needs the move and its source. The second survey repeats the warnings that still apply.
         self.records.insert(META_GROUP, default);
-        self.find_replicas(source).with_context(|| format!("cannot read {DEFAULT_TENANT}:{source}"))?;
+        let name = format!("{DEFAULT_TENANT}:{source}");
+        self.find_replicas(source, &name, marked_use).with_context(|| format!("cannot read {name}"))?;
         self.warnings.clear();
-        self.find_replicas(META_GROUP)?;
+        self.find_replicas(META_GROUP, DEFAULT_TENANT, marked_use)?;
 
         // `add_tenant` surveys the source again, if the chosen catalog has it.
         self.replicas.remove(&source);
@@ -194,38 +212,17 @@ impl Recovery {
     /// The record of `default` in the newest catalog. This needs no parcel: a survey that ends at 0 skips all entries of the keyspace, but
     /// still applies those of the catalog.
     fn newest_record_of_default(&self) -> Option<TenantRecord> {
-        let replicas = self.dirs.iter().filter_map(|dir| dir.read(META_GROUP, 0, None).ok().flatten());
-        let newest = replicas.map(|(replica, _keys)| replica).max_by_key(|replica| {
-            let last = replica.last_entry();
-            (last.term, last.index)
-        })?;
+        let replicas = self.dirs.iter().filter_map(|dir| dir.read(META_GROUP, 0, None, &self.dirs).ok().flatten());
+        let newest = replicas.map(|(replica, _keys)| replica).max_by_key(|replica| replica.last_entry().recency())?;
         Some(TenantRecord::of_default(newest.survey.catalog()))
     }
 
     /// Surveys a group in all directories, and stores its usable replicas in `replicas`, the newest first.
-    fn find_replicas(&mut self, id: GroupId) -> anyhow::Result<()> {
-        let mut found = Vec::new();
-        let mut errors = Vec::new();
-        for dir in &self.dirs {
-            match dir.read(id, WHOLE_LOG, self.parcel_for(id)?) {
-                Ok(Some((replica, _keys))) => found.push(replica),
-                Ok(None) => {}
-                Err(error) => errors.push(error),
-            }
-        }
-
-        // An unreadable replica is fatal only if no other one can stand in. Its group must not pass for one without data.
-        if found.is_empty() && !errors.is_empty() {
-            return Err(errors.swap_remove(0));
-        }
-        self.warnings.extend(errors.iter().map(with_causes));
-
-        // As in a Raft election, the newest log has the highest last term, and then the highest last index. If any of these logs has a
-        // committed entry, that one has it (Raft paper, section 5.4.1).
-        found.sort_by_key(|replica| {
-            let last = replica.last_entry();
-            Reverse((last.term, last.index))
-        });
+    fn find_replicas(&mut self, id: GroupId, name: &str, marked_use: MarkedUse) -> anyhow::Result<()> {
+        let parcel = || self.parcel_for(id);
+        let search = Search { dirs: &self.dirs, id, name, parcel: &parcel };
+        let (mut found, warnings) = search.run(marked_use)?;
+        self.warnings.extend(warnings);
 
         // Older replicas are kept in case the newest has a transaction that it cannot drop. They must have its catalog and its buckets,
         // because the rest of the plan is based on those. Only the meta group has a catalog; that of other groups is empty.
@@ -245,7 +242,9 @@ impl Recovery {
         let mut groups = Vec::from_iter(self.records.keys().copied().filter(|id| self.primary_of(*id) == primary));
         groups.sort_by_key(|id| Some(*id) == move_target);
         for id in groups.iter().filter(|id| **id != META_GROUP) {
-            self.find_replicas(*id).with_context(|| format!("cannot read {}", self.records[id].name))?;
+            let name = self.records[id].name.clone();
+            self.find_replicas(*id, &name, consent.marked_use(&tenant.name))
+                .with_context(|| format!("cannot read {name}"))?;
         }
 
         // A shard without a replica leaves the plan. If it had buckets, `is_complete` fails below. Only the target of a move stays without a

@@ -17,7 +17,7 @@ use serde::Serialize;
 
 use super::choice::{Consent, Dropped, Recovery};
 use super::survey::{LogPosition, Replica};
-use super::{CreatedGroup, begin, damage_noted, finish, first_replica_dir, only_on};
+use super::{CreatedGroup, begin, finish, first_replica_dir, only_on};
 use crate::node::{META_GROUP, TENANTS, identity, users};
 
 /// What a recovery has found. The member, the positions and the keys are those of the chosen replica of the meta group.
@@ -39,7 +39,7 @@ pub struct Report {
     pub lost_log: Option<String>,
     /// Keys in all databases.
     pub keys: u64,
-    /// Why the member stopped itself permanently, if it did.
+    /// Why a replica that supplies data is marked as damaged, if one is.
     pub damaged: Option<String>,
     /// Members of the group: id, peer address, and whether it votes.
     pub members: Vec<(u64, String, bool)>,
@@ -83,13 +83,15 @@ pub(crate) struct Findings {
 /// # Errors
 /// If it holds no member or only a part of a tenant, is in use, or is damaged. The text is for operators.
 pub fn examine(dir: &Path) -> anyhow::Result<Report> {
-    Ok(Recovery::plan(&[dir.to_owned()], &Consent::default())?.findings().report)
+    // This changes nothing, and the report shows a mark.
+    let consent = Consent { damaged: Some(&[]), ..Consent::default() };
+    Ok(Recovery::plan(&[dir.to_owned()], &consent)?.findings().report)
 }
 
 /// Creates a single-member group from a member's directory.
 ///
 /// # Errors
-/// As [`examine`].
+/// As [`examine`], and if a replica is marked as damaged.
 pub fn recover(dir: &Path) -> anyhow::Result<(CreatedGroup, Report)> {
     let recovery = Recovery::plan(&[dir.to_owned()], &Consent::default())?;
     let report = recovery.findings().report;
@@ -128,9 +130,7 @@ impl Recovery {
             }
         }
 
-        // Damage matters only in a directory that supplies data.
-        let all_dirs = self.dirs.iter().map(|dir| dir.path());
-        let damaged = all_dirs.filter(|path| sources.values().any(|source| source == path)).find_map(damage_noted);
+        let damaged = self.replicas.keys().find_map(|id| self.chosen(*id)?.mark.clone());
 
         let meta = self.meta_replica();
         let last = meta.last_entry();

@@ -6,7 +6,7 @@
 //! The keys of all replicas may not fit into memory together. So a [`Replica`] keeps none, and the chosen one is read again later.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::{fs, io};
@@ -17,7 +17,7 @@ use quorate_common::metrics::Metrics;
 use quorate_frontend::server::catalog;
 use quorate_keyspace::cuts::History;
 use quorate_keyspace::{Decision, Keyspace, Parcel, TransactionId, View};
-use quorate_raft::{GroupId, MemberId, ReplicaId, Survey, Surveyor};
+use quorate_raft::{GroupId, MemberId, ReplicaId, ReplicaLog, Survey, Surveyor};
 use quorate_shard::shard::engine::{Engine, keyspace_of, state_of};
 use quorate_storage::disk::OsDisk;
 use quorate_storage::identity::DataDir;
@@ -41,6 +41,10 @@ pub(super) struct Directory {
 /// What a survey has found out about one replica.
 pub(super) struct Replica {
     pub(super) dir: Rc<Directory>,
+    /// The directories whose logs may have continued its own.
+    pub(super) other_logs: Vec<Rc<Directory>>,
+    /// Why its member has marked its state as damaged, if it has.
+    pub(super) mark: Option<String>,
     /// The ends of its log and of its checkpoint, its members and its catalog. `survey.view` is empty; use `outline` instead.
     pub(super) survey: Survey,
     /// The index from which the survey has skipped the entries, or [`WHOLE_LOG`].
@@ -70,6 +74,14 @@ pub(super) struct LogPosition {
 impl From<LogPosition> for (u64, MemberId, u64) {
     fn from(position: LogPosition) -> Self {
         (position.term, position.leader, position.index)
+    }
+}
+
+impl LogPosition {
+    /// As in a Raft election, the newest log has the highest last term, and then the highest last index. If any of
+    /// several logs has a committed entry, the newest has it (Raft paper, section 5.4.1).
+    pub(super) fn recency(self) -> (u64, u64) {
+        (self.term, self.index)
     }
 }
 
@@ -113,8 +125,38 @@ impl Directory {
         self.lock.path()
     }
 
+    /// The folder of a group's replica, and the key that marks its entries in the log, which all replicas of the member
+    /// share.
+    fn locate(&self, id: GroupId) -> Option<(PathBuf, GroupId)> {
+        // A member that has had several replicas of the group may still have their folders. The newest has the highest
+        // number.
+        match self.replicas.iter().rfind(|replica| replica.group == id) {
+            Some(replica) => Some((replica_dir(self.path(), *replica), replica.key())),
+            None => (id == META_GROUP).then(|| (self.path().to_owned(), id)),
+        }
+    }
+
+    /// Why the member has marked the state of its replica as damaged, if it has. No checksum shows such damage.
+    pub(super) fn mark_of(&self, id: GroupId) -> Option<String> {
+        let (folder, key_in_log) = self.locate(id)?;
+        self.log.damage_mark(&folder, key_in_log)
+    }
+
+    /// The log of a group's replica, if it is intact. A survey of that replica reports why it is not.
+    fn log_of(&self, id: GroupId) -> Option<ReplicaLog<'_>> {
+        let (folder, key_in_log) = self.locate(id)?;
+        self.log.log_of(&folder, key_in_log).ok().flatten()
+    }
+
+    /// The last entry in the log of a group's replica, whether or not its state is usable.
+    pub(super) fn end_of_log(&self, id: GroupId) -> Option<LogPosition> {
+        let (term, leader, index) = self.log_of(id)?.last_entry()?;
+        Some(LogPosition { term, leader, index })
+    }
+
     /// Surveys the replica of a group, up to the entry before `end`. Returns the result and the state with its keys, or `None` if the
-    /// directory has no data of the group.
+    /// directory has no data of the group. The survey follows the `other_logs` as far as they lead beyond the replica's
+    /// own.
     ///
     /// The log of a move's target only says that it has adopted buckets. Their keys are in the `parcel` that the source has released.
     pub(super) fn read(
@@ -122,14 +164,10 @@ impl Directory {
         id: GroupId,
         end: u64,
         mut parcel: Option<Parcel>,
+        other_logs: &[Rc<Self>],
     ) -> anyhow::Result<Option<(Replica, View)>> {
-        // A member that has had several replicas of the group may still have their folders. The newest has the highest number.
-        // All replicas share the member's log, in which `key_in_log` marks the entries of this one.
-        let (folder, key_in_log) = match self.replicas.iter().rfind(|replica| replica.group == id) {
-            Some(replica) => (replica_dir(self.path(), *replica), replica.key()),
-            None if id == META_GROUP => (self.path().to_owned(), id),
-            None => return Ok(None),
-        };
+        let Some((folder, key_in_log)) = self.locate(id) else { return Ok(None) };
+        let others: Vec<ReplicaLog<'_>> = other_logs.iter().filter_map(|dir| dir.log_of(id)).collect();
         let engine = self.temporary_engine(&folder)?;
 
         // The survey calls this before each entry, and applies the entry only if it returns true. The parcel cannot be offered earlier,
@@ -149,7 +187,7 @@ impl Directory {
         let surveyed = copy_store(&folder.join(CHECKPOINT), &copy)
             .with_context(|| format!("cannot copy the checkpoint to {}", copy.display()))
             .and_then(|()| {
-                let surveyed = self.log.survey_only(&folder, &copy, key_in_log, engine.clone(), before_entry);
+                let surveyed = self.log.survey_with(&folder, &copy, key_in_log, engine.clone(), before_entry, &others);
                 surveyed.with_context(|| unusable(&folder))
             });
         fs::remove_dir_all(&scratch).with_context(|| format!("cannot delete {}", scratch.display()))?;
@@ -161,7 +199,16 @@ impl Directory {
         history.observe(&view, None);
 
         let decisions = view.decided().filter_map(|id| Some((id, view.decision_of(id)?))).collect();
-        let replica = Replica { dir: self.clone(), survey, end, outline: view.outline(), history, decisions };
+        let replica = Replica {
+            dir: self.clone(),
+            other_logs: other_logs.to_vec(),
+            mark: self.mark_of(id),
+            survey,
+            end,
+            outline: view.outline(),
+            history,
+            decisions,
+        };
         Ok(Some((replica, view)))
     }
 
