@@ -83,7 +83,7 @@ fn intact_members_stay_while_too_few_others_have_the_data() {
     // A member without the data may go, and then the cluster can spare one with the data, but not two.
     run(leader, "member remove 5");
     run(leader, "member remove 3");
-    refuses(&cluster.members[0], "member remove 2", "member 4 is damaged or unloaded");
+    refuses(&cluster.members[0], "member remove 2", "only 1 of 2 voters have the data");
 
     give_memory(&mut cluster.members[3]);
     run(&cluster.members[0], "member remove 2");
@@ -135,7 +135,10 @@ fn the_last_intact_replica_of_a_tenant_outlasts_a_removal_and_a_drain() {
     cluster.members[1..3].iter_mut().for_each(unload);
     wait_shop_lacks(&cluster, &unloaded);
 
-    refuses(&cluster.members[spare], "member remove 1", "group 2 needs the data on member 1");
+    // While both try to copy the data, only the tenant's leader rejects the removal, and the error is less exact.
+    wait_until("the error names the reason", || {
+        try_run(&cluster.members[spare], "member remove 1").unwrap_err().find("group 2 needs the data on member 1")
+    });
     assert!(run(&cluster.members[0], "status").contains("4, 2 healthy"));
 
     run(&cluster.members[0], "member drain 1 --no-wait");
