@@ -7,6 +7,7 @@ mod definitions;
 pub(crate) mod memory;
 mod probe;
 mod read;
+pub(crate) mod read_replies;
 mod scripts;
 mod touches;
 

@@ -373,6 +373,7 @@ impl KeyspaceState {
                     (_, Some(bytes)) => ShardLock::read(&mut Reader::new("lock", bytes))?.units()?,
                     // It may run its part as a trial.
                     (Step::TakeLock(_, lock, _), _) if entry.ceiling.is_some() && !lock.gathers => lock.units()?,
+                    (Step::TakeLock(_, lock, _), _) if self.reads_in_trial(lock)? > 0 => lock.units()?,
                     (Step::TakeLock(_, lock, _), _) if self.follows() && lock.slots.is_none() => lock.units()?,
                     _ => continue,
                 };
@@ -428,6 +429,7 @@ impl KeyspaceState {
                 return Ok(work);
             }
             let is_short = commands.len() <= SHORT_UNIT;
+            let runs_reads = self.level >= level::CHARGED_READS || commands.admission.idempotency_key.is_some();
             loop {
                 if !work.add_arguments(commands.next_arguments()?) {
                     return Ok(work);
@@ -469,8 +471,8 @@ impl KeyspaceState {
                     }
                     (Handler::Write(_), _) => self.steps_of_handler(db, command, &args),
                     (Handler::Publish(_), _) => self.steps_of(db, command, &args).saturating_mul(PATTERN_FACTOR),
-                    // The reply is built here in any case: no budget limits it.
-                    (Handler::Read(_), _) if has_reader(origin) || commands.admission.idempotency_key.is_some() => {
+                    // The read runs here in any case: no budget limits its work.
+                    (Handler::Read(_), _) if runs_reads || has_reader(origin) => {
                         self.steps_of(db, command, &args).max(self.steps_of_values(db, command, &args))
                     }
                     (Handler::Read(_) | Handler::Script(_) | Handler::Container, _) => continue,

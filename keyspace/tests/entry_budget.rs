@@ -2,8 +2,8 @@
 
 use bytes::{Bytes, BytesMut};
 use quorate_keyspace::base::deferred;
-use quorate_keyspace::entry::{EntryLimits, Stamp, encode_entry_within};
-use quorate_keyspace::{Admission, Ceiling, LEVEL, UnitKind};
+use quorate_keyspace::entry::{EntryLimits, Stamp, encode_admitted_unit, encode_entry_within};
+use quorate_keyspace::{Admission, Ceiling, LEVEL, Level, Proto, UnitHead, UnitKind, level};
 
 use crate::common::{Member, admitted_unit, fingerprint};
 
@@ -11,8 +11,15 @@ const VALUE_BYTES: usize = 100_000;
 /// Three replies with the value fit.
 const ENTRY_BUDGET: u64 = 1_000_000;
 
+/// The last level at which only some members run an entry's reads.
+const LOCAL_READS: Level = level::CHARGED_READS - 1;
+
 fn with_large_value() -> Member {
-    let mut member = Member::newest();
+    with_large_value_at(LEVEL)
+}
+
+fn with_large_value_at(level: Level) -> Member {
+    let mut member = Member::at_level(level);
     member.run(&format!("SET large {}", "v".repeat(VALUE_BYTES)));
     member
 }
@@ -23,7 +30,7 @@ fn apply(member: &mut Member, budget: u64, units: &[Bytes]) -> Vec<Bytes> {
     let stamp = Stamp { time_ms: member.now_ms, seed: 1 };
     // No error may blame this quota.
     let quota = Ceiling { bytes: 10 * ENTRY_BUDGET, quota: 10 * ENTRY_BUDGET };
-    encode_entry_within(LEVEL, stamp, EntryLimits::new(Some((quota, 0)), budget), units, &mut entry);
+    encode_entry_within(member.keyspace.level(), stamp, EntryLimits::new(Some((quota, 0)), budget), units, &mut entry);
 
     let mut follower = member.restored();
     follower.keyspace.apply(&entry, false).unwrap();
@@ -88,16 +95,18 @@ fn a_pipeline_whose_first_command_does_not_fit_can_be_sent_again_as_a_whole() {
 }
 
 #[test]
-fn write_commands_that_only_read_share_the_budget_of_reads() {
+fn write_commands_that_only_read_are_charged_like_reads() {
     let element = "v".repeat(VALUE_BYTES);
     for (setup, line) in [("RPUSH key", "SORT key ALPHA"), ("GEOADD key 0 0", "GEORADIUS key 0 0 1 km")] {
-        let mut member = Member::newest();
-        member.run(&format!("{setup} {element}"));
-        let units = vec![member.unit(UnitKind::Batch, &[], &[line]); 5];
+        for (level, commits) in [(LEVEL, ":4\r\n"), (LOCAL_READS, ":6\r\n")] {
+            let mut member = Member::at_level(level);
+            member.run(&format!("{setup} {element}"));
+            let units = vec![member.unit(UnitKind::Transaction, &[], &["INCR n", line]); 5];
 
-        let replies = apply(&mut member, ENTRY_BUDGET, &units);
-        assert_eq!(replies.iter().filter(|reply| reply.len() > VALUE_BYTES).count(), 3, "{line}");
-        assert!(replies[4].starts_with(b"-OOM"), "{line}");
+            let replies = apply(&mut member, ENTRY_BUDGET, &units);
+            assert_eq!(replies.iter().filter(|reply| reply.len() > VALUE_BYTES).count(), 3, "{line}");
+            member.expect("INCR n", commits);
+        }
     }
 }
 
@@ -121,11 +130,77 @@ fn many_moderate_results_and_replies_overdraw_the_budget_only_once() {
 }
 
 #[test]
-fn the_reads_of_transactions_share_the_budget_and_decide_nothing() {
+fn a_transaction_whose_reads_do_not_fit_changes_nothing() {
     let mut member = with_large_value();
+    let units = vec![member.unit(UnitKind::Transaction, &[], &["INCR n", "GET large", "GET n"]); 5];
+
+    let mut replies = apply(&mut member, ENTRY_BUDGET, &units);
+    assert!(replies[..3].iter().all(|reply| reply.len() > VALUE_BYTES));
+    assert!(replies[3..].chunks_mut(1).all(deferred::take_over_budget));
+    assert!(replies[3..].iter().all(|reply| reply.starts_with(b"-OOM")));
+    member.expect("GET n", "$1\r\n3\r\n");
+}
+
+#[test]
+fn a_transaction_whose_reads_do_not_fit_leaves_its_idempotency_key_unused() {
+    let mut member = with_large_value();
+    let once = Admission { idempotency_key: Some(b"once"), ..Admission::DEFAULT };
+    let head = UnitHead { kind: UnitKind::Transaction, proto: member.proto, watches: &[] };
+    let commands = [["GET", "large"], ["DEL", "large"]];
+    let units = [encode_admitted_unit(head, &once, commands.iter().map(|args| (0, &args[..])))];
+
+    assert!(apply(&mut member, VALUE_BYTES as u64, &units)[0].starts_with(b"-OOM"));
+    member.expect("EXISTS large", ":1\r\n");
+    assert!(apply(&mut member, ENTRY_BUDGET, &units)[0].starts_with(b"*2\r\n$100000"));
+}
+
+#[test]
+fn a_read_that_does_not_fit_defers_the_rest_of_its_pipeline() {
+    let mut member = with_large_value();
+    let units = [member.unit(UnitKind::Batch, &[], &["INCR n", "GET large", "DEL large"])];
+
+    let mut replies = apply(&mut member, VALUE_BYTES as u64, &units);
+    assert_eq!(deferred::take(&mut replies), 2);
+    assert_eq!(replies, [":1\r\n"]);
+    member.expect("EXISTS large", ":1\r\n");
+}
+
+/// The replicas that only count the replies must fail at exactly the same budget.
+#[test]
+fn all_replicas_agree_on_the_least_budget_for_a_reply() {
+    let elements: String = (0..3000).map(|n| format!(" {n}.5 element{n}")).collect();
+    let reads =
+        ["LRANGE list 0 -1", "HGETALL hash", "ZRANGE zset 0 -1 WITHSCORES", "HRANDFIELD hash -3000", "SORT list ALPHA"];
+
+    for (line, proto) in reads.into_iter().flat_map(|line| [(line, Proto::Resp2), (line, Proto::Resp3)]) {
+        let mut member = Member { proto, ..Member::newest() };
+        for setup in ["RPUSH list", "HSET hash", "ZADD zset"] {
+            member.run(&format!("{setup}{elements}"));
+        }
+        let units = [member.unit(UnitKind::Transaction, &[], &["INCR n", line])];
+
+        let (mut too_little, mut enough) = (1, ENTRY_BUDGET);
+        while enough - too_little > 1 {
+            let budget = too_little.midpoint(enough);
+            if apply(&mut member, budget, &units)[0].starts_with(b"*2") {
+                enough = budget;
+            } else {
+                too_little = budget;
+            }
+        }
+        assert!(too_little > 1 && enough < ENTRY_BUDGET, "{line}: {enough}");
+    }
+}
+
+#[test]
+fn below_their_level_reads_decide_nothing_and_have_the_memory_of_their_member() {
+    let mut member = with_large_value_at(LOCAL_READS);
     let units = vec![member.unit(UnitKind::Transaction, &[], &["INCR n", "GET large", "GET n"]); 5];
 
     let replies = apply(&mut member, ENTRY_BUDGET, &units);
     assert_eq!(replies.iter().filter(|reply| reply.len() > VALUE_BYTES).count(), 3);
     assert!(replies[4].starts_with(b"*3\r\n:5\r\n-OOM") && replies[4].ends_with(b"$1\r\n5\r\n"));
+
+    member.keyspace.set_room_for_reads(2 * ENTRY_BUDGET);
+    assert!(apply(&mut member, ENTRY_BUDGET, &units).iter().all(|reply| reply.len() > VALUE_BYTES));
 }

@@ -156,10 +156,26 @@ fn pops_pay_for_their_whole_reply() {
     member.expect("SCARD set", ":50000\r\n");
 }
 
-/// Reads in a unit of writes run only where replies are wanted, and must not exhaust that member's memory.
 #[test]
-fn replies_of_reads_in_a_transaction_are_bounded() {
+fn reads_beyond_the_memory_limit_undo_their_transaction_or_script() {
     let mut member = newest();
+    member.set("write-memory-limit", MB);
+    member.run(&format!("SETRANGE k {} x", MB - 1));
+    member.run("SET job 1");
+
+    assert!(member.transaction(&[], &["DEL job", "GET k", "GET k"]).starts_with("-EXECABORT"));
+    let script = "local job = redis.call('getdel', 'job') return {job, redis.call('mget', 'k', 'k')}";
+    assert!(member.run(&format!("EVAL \"{script}\" 0")).starts_with('-'));
+    member.expect("EXISTS job", ":1\r\n");
+
+    // The longest string fits.
+    assert!(member.transaction(&[], &["GET k", "DEL k"]).ends_with("x\\r\\n:1\\r\\n"));
+}
+
+/// At that level, reads in a unit of writes run only where replies are wanted, and must not exhaust that member's memory.
+#[test]
+fn replies_of_reads_in_a_transaction_of_level_7_are_bounded() {
+    let mut member = Member::at_level(7);
     member.set("write-memory-limit", MB);
     member.run("SETRANGE k 900000 x");
     let replies = member.transaction(&[], &["SET a b", "GET k", "GET k", "MGET k k", "GET a"]);

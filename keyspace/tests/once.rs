@@ -89,19 +89,23 @@ fn members_with_and_without_waiting_clients_agree() {
 }
 
 #[test]
-fn reads_are_estimated_if_a_client_waits_for_them() {
-    let mut member = member();
-    let values: Vec<String> = (0..10_000).map(|n| n.to_string()).collect();
-    member.run(&format!("RPUSH l {}", values.join(" ")));
-    let unit = member.unit(UnitKind::Batch, &[], &["LRANGE l 0 -1", "INCR n"]);
-    let entry = member.entry(&[once(1, 5, &unit)]);
-    let steps = |replies: bool, awaits: &dyn Fn(u64) -> bool| {
-        let options = ApplyOptions { replies, owner: Some(OWNER), awaits: Some(awaits), ..ApplyOptions::default() };
-        member.keyspace.work_of_entry(&entry, options).unwrap().steps
-    };
-    let all = steps(true, &|_| false);
-    assert!(all > 0);
-    assert_eq!((steps(false, &|_| false), steps(false, &|number| number == 5)), (0, all));
+fn reads_are_estimated_where_they_run() {
+    for level in [7, quorate_keyspace::LEVEL] {
+        let mut member = Member::at_level(level);
+        let values: Vec<String> = (0..10_000).map(|n| n.to_string()).collect();
+        member.run(&format!("RPUSH l {}", values.join(" ")));
+        let unit = member.unit(UnitKind::Batch, &[], &["LRANGE l 0 -1", "INCR n"]);
+        let entry = member.entry(&[once(1, 5, &unit)]);
+        let steps = |replies: bool, awaits: &dyn Fn(u64) -> bool| {
+            let options = ApplyOptions { replies, owner: Some(OWNER), awaits: Some(awaits), ..ApplyOptions::default() };
+            member.keyspace.work_of_entry(&entry, options).unwrap().steps
+        };
+
+        let all = steps(true, &|_| false);
+        let without_client = if level == 7 { 0 } else { all };
+        assert!(all > 0);
+        assert_eq!((steps(false, &|_| false), steps(false, &|number| number == 5)), (without_client, all));
+    }
 }
 
 #[test]

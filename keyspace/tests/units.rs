@@ -96,16 +96,20 @@ fn a_transaction_that_exceeds_a_limit_applies_nothing() {
     }
 }
 
-/// Only some members run it.
+/// At level 7, only some members run the read.
 #[test]
-fn a_read_that_exceeds_a_limit_leaves_its_transaction_alone() {
-    let mut member = limited(5);
-    for part in 0..3 {
-        let members: String = (0..6000).map(|nth| format!(" {part}-{nth}")).collect();
-        member.run(&format!("SADD s{members}"));
+fn a_read_that_exceeds_a_limit_undoes_its_transaction_from_level_8_on() {
+    for (level, beginning) in [(7, "*2\\r\\n+OK"), (LEVEL, "-EXECABORT")] {
+        let mut member = Member::at_level(level);
+        member.set("write-memory-limit", 1 << 20);
+        for part in 0..3 {
+            let members: String = (0..6000).map(|nth| format!(" {part}-{nth}")).collect();
+            member.run(&format!("SADD s{members}"));
+        }
+
+        let replies = member.transaction(&[], &["SET a 1", "ZUNION 1 s"]);
+        assert!(replies.starts_with(beginning) && replies.contains("write-memory-limit"), "{replies:.200}");
     }
-    let replies = member.transaction(&[], &["SET a 1", "ZUNION 1 s"]);
-    assert!(replies.starts_with("*2\\r\\n+OK") && replies.contains("write-memory-limit"), "{replies:.200}");
 }
 
 #[test]

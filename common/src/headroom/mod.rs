@@ -193,6 +193,12 @@ impl Headroom {
         self.free_bytes() / READ_PARTS
     }
 
+    /// The bytes that are left before the memory is exhausted, for a reply that must not be dropped.
+    #[doc(hidden)]
+    pub fn last_bytes(&self) -> u64 {
+        self.marks().map_or(u64::MAX, |marks| marks.exhausted().saturating_sub(self.resident_bytes()))
+    }
+
     /// Sets how many other members lead shards of which this member has a replica.
     pub fn set_other_leaders(&self, count: u32) {
         self.other_leaders.store(count, Relaxed);

@@ -8,6 +8,7 @@
 
 use bytes::Bytes;
 
+use crate::base::entry_budget::NO_HEADROOM;
 use crate::base::reply::ReplyBuf;
 
 const END: u8 = 5;
@@ -49,6 +50,12 @@ pub fn take_over_budget(replies: &mut [Bytes]) -> bool {
         last.truncate(last.len() - 1);
     }
     is_marked
+}
+
+/// Whether this is the reply of a cross-shard transaction that has changed nothing, because it has exceeded the budget of an entry.
+#[doc(hidden)]
+pub fn is_over_budget(reply: &[u8]) -> bool {
+    reply.strip_prefix(b"-").is_some_and(|line| line.starts_with(NO_HEADROOM.text().as_bytes()))
 }
 
 #[cfg(test)]

@@ -5,11 +5,11 @@
 //! budget changes nothing. In a pipeline it is deferred to a later entry; if it does not fit alone, it fails with [`NO_HEADROOM`].
 //! The executor then sends its unit a few more times, because the leader divides the memory among the entries in flight.
 //!
-//! Invariant: what decides about writes depends only on the entry and the state. Reads run only on the members that need their
-//! replies, so they have a separate budget, which influences no write.
+//! Invariant: what decides about writes depends only on the entry and the state. So a read that only some members run must not use this
+//! budget. Such reads have a [`ReadBudget`], which influences no write; `cx/read_replies.rs` says which reads these are.
 
+use super::buckets::{ALL_BUCKETS, Buckets};
 use super::error::CmdError;
-use super::reply::ReplyBuf;
 
 /// The error of a command, script or transaction that exceeds the budget.
 pub(crate) const NO_HEADROOM: CmdError = CmdError::fixed(
@@ -61,7 +61,7 @@ pub(crate) struct EntryBudget {
     pub(crate) reads: ReadBudget,
 }
 
-/// The memory for the replies of an entry's reads.
+/// The memory for the replies of those reads of an entry that only some members run.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct ReadBudget {
     /// `None`: nothing is limited.
@@ -69,42 +69,14 @@ pub(crate) struct ReadBudget {
     used: u64,
 }
 
-/// The reply of a read, while it is written.
-pub(crate) struct ReadReply {
-    /// The size of the buffer before the reply.
-    start: usize,
-    /// The buffer's bound without the budget.
-    outer_bound: usize,
-    is_budget_tighter: bool,
-}
-
 impl ReadBudget {
-    /// Bounds a buffer by what is left. [`ReadBudget::end_reply`] must follow.
-    #[inline]
-    pub(crate) fn begin_reply(&self, out: &mut ReplyBuf) -> ReadReply {
-        let start = out.written();
-        let outer_bound = out.present_bound();
-        let bound = self.bound(start);
-
-        out.bound(outer_bound.min(bound));
-        ReadReply { start, outer_bound, is_budget_tighter: bound < outer_bound }
-    }
-
-    /// Restores the buffer's bound, and counts the reply. Fails if it has not fit. An overflow of the outer bound stays in the buffer.
-    #[inline]
-    pub(crate) fn end_reply(&mut self, reply: ReadReply, out: &mut ReplyBuf) -> Result<(), CmdError> {
-        out.bound(reply.outer_bound);
-        if reply.is_budget_tighter && out.take_overflow().is_some() {
-            return Err(CmdError::NO_MEMORY_FOR_REPLY);
-        }
-
-        let length = out.written().saturating_sub(reply.start);
+    /// Counts a reply of this length.
+    pub(crate) fn take_for_reply(&mut self, length: usize) {
         self.used = self.used.saturating_add(REPLY_COPIES * length as u64);
-        Ok(())
     }
 
     /// The size to which a read may fill a buffer that has `written` bytes.
-    fn bound(&self, written: usize) -> usize {
+    pub(crate) fn bound(&self, written: usize) -> usize {
         let Some(bytes) = self.bytes else { return usize::MAX };
         let longest_reply = bytes.saturating_sub(self.used) / REPLY_COPIES;
         let bound = (written as u64).saturating_add(longest_reply).max(allowance(bytes, self.used) / REPLY_COPIES);
@@ -172,6 +144,19 @@ impl EntryBudget {
         };
         let of_unit = self.used_before_unit.saturating_add(allowance(bytes, self.used_before_unit));
         of_entry.max(of_unit).saturating_sub(self.used)
+    }
+
+    /// The longest reply that the running command may still have.
+    pub(crate) fn longest_reply(&self) -> u64 {
+        self.left() / REPLY_COPIES
+    }
+
+    /// Whether one shard's part of a cross-shard transaction may take these bytes. The client's member gets the replies of all parts,
+    /// so each shard has only the fraction of the budget that corresponds to its buckets.
+    pub(crate) fn suits_part(&self, part_bytes: u64, buckets: Buckets) -> bool {
+        let Some(bytes) = self.bytes else { return true };
+        let fraction = bytes / u64::from(ALL_BUCKETS.count_ones()) * u64::from(buckets.count_ones());
+        part_bytes <= fraction.max(ALLOWANCE_BYTES)
     }
 
     /// Whether the budget may have made the running command fail, if the other limits leave it this many bytes. A handler can give up

@@ -205,6 +205,11 @@ pub(crate) const ADVICE_WITHOUT_MERGE: Level = 7;
 /// From this level on, an entry has a [budget](crate::entry::EntryLimits::budget) of memory.
 pub(crate) const ENTRY_BUDGET: Level = 7;
 
+/// From this level on, every replica charges the replies of an entry's reads to its budget, and an excess undoes their transaction or
+/// script. No reply is replaced by an error after its write.
+#[doc(hidden)]
+pub const CHARGED_READS: Level = 8;
+
 /// From this level on, every member reads compressed and encrypted backups and archives, so members write them. It changes no result.
 pub const PACKED_BACKUPS: Level = 7;
 

@@ -1,7 +1,7 @@
 //! Replies, encoded directly as RESP2 or RESP3.
 //!
 //! A muted buffer discards everything, so that followers can apply entries without the cost of replies. A buffer can
-//! also have a limit, which it checks before it allocates memory.
+//! also have a limit, which it checks before it allocates memory. If a follower needs the size of a reply, its buffer only *counts*.
 //!
 //! Every handler gets a buffer, so the buffer also holds the meter for the work of its command.
 
@@ -57,10 +57,20 @@ pub enum Overflow {
 /// allocator does not return such memory if another thread frees it.
 const PIECE: usize = 1 << 20;
 
+/// How a buffer keeps its bytes.
+#[derive(Debug)]
+enum Storage {
+    Whole,
+    /// In pieces. The grant is asked before each allocation.
+    Pieces(Grant),
+    /// Only their number is kept. Invariant: it equals the size of the whole reply, so a limit has the same effect.
+    Count,
+}
+
 /// A buffer for replies; see the module's documentation.
 #[derive(Debug)]
 pub struct ReplyBuf {
-    /// The full pieces and their total size. Used only with a `grant`.
+    /// The full pieces, and the number of bytes before `buf`. [`Storage::Whole`] uses neither.
     full: Vec<Bytes>,
     full_bytes: usize,
     buf: BytesMut,
@@ -68,8 +78,7 @@ pub struct ReplyBuf {
     muted: bool,
     /// Maximum size of the buffer.
     bound: usize,
-    /// Asked before each allocation.
-    grant: Option<Grant>,
+    storage: Storage,
     /// A reply did not fit. Nothing more is written until the caller takes this.
     overflow: Option<Overflow>,
     meter: Meter,
@@ -104,7 +113,7 @@ impl ReplyBuf {
             proto,
             muted: false,
             bound: usize::MAX,
-            grant: None,
+            storage: Storage::Whole,
             overflow: None,
             meter: Meter::UNLIMITED,
         }
@@ -141,7 +150,26 @@ impl ReplyBuf {
 
     /// An empty buffer that asks before it allocates. Take its bytes with [`ReplyBuf::take_pieces`].
     pub fn asking(grant: Grant) -> Self {
-        Self { grant: Some(grant), ..Self::new(Proto::Resp2) }
+        Self { storage: Storage::Pieces(grant), ..Self::new(Proto::Resp2) }
+    }
+
+    /// Makes a muted buffer count its bytes, until [`ReplyBuf::end_count`]. Any other buffer stays as it is.
+    #[inline]
+    pub(crate) fn begin_count(&mut self) {
+        if self.muted {
+            self.muted = false;
+            self.storage = Storage::Count;
+        }
+    }
+
+    /// Mutes the buffer again, if it counts.
+    #[inline]
+    pub(crate) fn end_count(&mut self) {
+        if matches!(self.storage, Storage::Count) {
+            self.clear();
+            self.muted = true;
+            self.storage = Storage::Whole;
+        }
     }
 
     /// The meter for the work of the command that writes to this buffer.
@@ -165,10 +193,14 @@ impl ReplyBuf {
             self.overflow = Some(Overflow::Bound);
             return false;
         }
-        match &self.grant {
-            None => self.buf.reserve(bytes),
-            Some(grant) if (grant.0)(bytes) => {}
-            Some(_) => self.overflow = Some(Overflow::NoMemory),
+        match &self.storage {
+            Storage::Whole => self.buf.reserve(bytes),
+            Storage::Pieces(grant) if (grant.0)(bytes) => {}
+            Storage::Pieces(_) => self.overflow = Some(Overflow::NoMemory),
+            Storage::Count => {
+                self.full_bytes += self.buf.len();
+                self.buf.clear();
+            }
         }
         self.overflow.is_none()
     }
@@ -176,7 +208,11 @@ impl ReplyBuf {
     /// Writes bytes for which there is room.
     #[inline]
     fn put(&mut self, bytes: &[u8]) {
-        if self.grant.is_some() { self.put_in_pieces(bytes) } else { self.buf.extend_from_slice(bytes) }
+        match self.storage {
+            Storage::Whole => self.buf.extend_from_slice(bytes),
+            Storage::Pieces(_) => self.put_in_pieces(bytes),
+            Storage::Count => self.full_bytes += bytes.len(),
+        }
     }
 
     fn put_in_pieces(&mut self, mut bytes: &[u8]) {
@@ -225,15 +261,19 @@ impl ReplyBuf {
             self.buf.clear();
             self.buf.extend_from_slice(&last);
         }
+
+        // A buffer that counts has no pieces to return to.
+        self.full_bytes = self.full_bytes.min(mark.0);
         self.buf.truncate(mark.0 - self.full_bytes);
     }
 
     /// Replaces everything after the mark by an error, which always fits.
     pub fn replace(&mut self, mark: Mark, error: &CmdError) {
         self.truncate(mark);
-        let (bound, grant) = (std::mem::replace(&mut self.bound, usize::MAX), self.grant.take());
+        let bound = std::mem::replace(&mut self.bound, usize::MAX);
+        let storage = std::mem::replace(&mut self.storage, Storage::Whole);
         self.fail(error);
-        (self.bound, self.grant) = (bound, grant);
+        (self.bound, self.storage) = (bound, storage);
     }
 
     /// Discards all content but keeps the memory.

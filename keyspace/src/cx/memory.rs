@@ -12,9 +12,9 @@
 //! Below [`level::BOUNDED`] members have to apply entries as earlier builds do. They reject only commands that no
 //! machine could execute.
 
+use super::read_replies::{Blocking, ReadReply};
 use super::{TOO_LARGE_FOR_SITES, WriteCx};
 use crate::base::ceiling::Ceiling;
-use crate::base::entry_budget::ReadReply;
 use crate::base::error::CmdError;
 use crate::base::level;
 use crate::base::meter::Meter;
@@ -101,15 +101,15 @@ impl WriteCx<'_> {
         self.reserve_reply(count.saturating_mul(MOST).saturating_add(bytes))
     }
 
-    /// Begins the reply of a write command that only reads, such as SORT without STORE. Its size is unknown in advance, and some
-    /// members skip it. So it is bounded like that of a read. `None` in a script, whose interpreter has its own limit.
+    /// Begins the reply of a write command that only reads, such as SORT without STORE. Its size is unknown in advance, so it
+    /// is bounded like that of a read.
     pub(crate) fn begin_read_reply(&self, out: &mut ReplyBuf) -> Option<ReadReply> {
-        (!self.state.account.in_script).then(|| self.state.entry_budget.reads.begin_reply(out))
+        self.state.begin_read_reply(out, Blocking::Never)
     }
 
     /// Ends such a reply, and fails if it has not fit.
     pub(crate) fn end_read_reply(&mut self, reply: Option<ReadReply>, out: &mut ReplyBuf) -> Result<(), CmdError> {
-        reply.map_or(Ok(()), |reply| self.state.entry_budget.reads.end_reply(reply, out))
+        self.state.end_read_reply(reply, out)
     }
 
     /// Like [`WriteCx::reserve`], for a result of `created` bytes that is computed from `read` bytes.

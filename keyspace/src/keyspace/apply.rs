@@ -105,8 +105,8 @@ impl Keyspace {
         self.apply_with(entry, ApplyOptions { replies, ..ApplyOptions::default() }).map(|applied| applied.replies)
     }
 
-    /// Sets the memory that this member can spare for the replies of the reads in each later entry. They get the entry's budget, if
-    /// that is more.
+    /// Sets the memory that this member can spare for the replies of those reads in each later entry that other members skip. They
+    /// get the entry's budget, if that is more.
     pub fn set_room_for_reads(&mut self, bytes: u64) {
         self.room_for_reads = bytes;
     }
@@ -133,7 +133,7 @@ impl Keyspace {
         run.finish(&mut self.replies)
     }
 
-    /// The estimated work of applying an entry with these options. Reads in it run only if their replies are wanted. The
+    /// The estimated work of applying an entry with these options. The
     /// estimate also prefetches the keys of short units, because the entry is applied next.
     pub fn work_of_entry(&self, entry: &[u8], options: ApplyOptions<'_>) -> Result<EntryWork, Corrupt> {
         let is_reply_wanted = |origin| options.replies || options.awaited(origin).is_some();
@@ -278,6 +278,7 @@ impl<'a, 'e> EntryRun<'a, 'e> {
         if has_panicked {
             // The client counts replies, so each command gets one in place of the partial output.
             *panicked += 1;
+            out.end_count();
             out.clear();
             for _ in 0..expected_replies {
                 out.fail(&CmdError::PANICKED);

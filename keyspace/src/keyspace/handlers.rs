@@ -3,8 +3,8 @@
 //! Pipelines, transactions and blocking calls enter at [`KeyspaceState::answer`]. Scripts and links have looked up their command already,
 //! and treat errors in their own way, so they enter at [`KeyspaceState::run_handler`].
 //!
-//! A write runs on every replica. A read in the log, such as a GET in a transaction, runs only where its reply is needed: elsewhere the
-//! reply buffer is *muted*. Invariant: a read that is skipped leaves the same state as one that runs.
+//! Where no reply is needed, the reply buffer is *muted*. A write runs on every replica anyway. `cx/read_replies.rs` says where a read in
+//! the log runs, such as a GET in a transaction. Invariant: a read that is skipped leaves the same state as one that runs.
 
 use std::cell::RefCell;
 
@@ -14,22 +14,13 @@ use crate::base::error::{CmdError, Corrupt};
 use crate::base::level;
 use crate::base::reply::{self, ReplyBuf};
 use crate::base::settings::Setting;
+use crate::cx::read_replies::{Blocking, FRAMING_BYTES};
 use crate::cx::{ReadCx, WriteCx};
 use crate::scripts::End;
 use crate::spec::{Command, Handler, ReadFn, WriteFn, flag, keys_of};
 use crate::state::db::Place;
 use crate::state::keyspace_state::KeyspaceState;
 use crate::{commands, panics};
-
-/// Whether a command may wait if it finds nothing, as BLPOP or XREAD BLOCK can.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Blocking {
-    /// The command is a blocking call. It leaves the keys that it waits for in [`KeyspaceState::wait`]. Waiting calls are replicated
-    /// state, so even a read runs on every replica.
-    Allowed,
-    /// The command replies at once.
-    Never,
-}
 
 impl KeyspaceState {
     /// Runs a command and writes its reply. If the command fails, its error replaces the partial reply, and is also returned.
@@ -151,7 +142,7 @@ impl KeyspaceState {
         out: &mut ReplyBuf,
     ) -> Result<(), CmdError> {
         // Below `level::BOUNDED`, only this bound limits the reply. From that level on, `write-memory-limit` covers the reply, too.
-        out.bound(2 * reply::LARGEST);
+        out.bound(self.bound_of_write());
 
         if let Some(refusal) = self.read_only()
             && !self.may_write_while_read_only()
@@ -229,7 +220,7 @@ impl KeyspaceState {
         let cx = cx.waiting(&wait).called_by_script(self.account.in_script).knowing(known);
 
         // A skipped read still looks at its keys if eviction ranks keys by their use, in case this member becomes the leader.
-        if out.is_muted() && !may_wait {
+        if out.is_muted() && !may_wait && !self.charges_read(blocking) {
             if counts_as_use && self.settings.ranks_by_use() {
                 let keys = keys_of(&command.meta, args.all()).unwrap_or_default();
                 for (position, _) in keys.iter() {
@@ -239,23 +230,19 @@ impl KeyspaceState {
             return Ok(());
         }
 
-        // Two bounds apply to the reply: the unit's limit, and what earlier reads have left of the entry's budget. The second differs between
-        // members, because each skips other reads. So it must not apply to a script's reads, which need the same result on all members.
         out.bound(self.longest_reply(blocking));
-        let reply = (!self.account.in_script).then(|| self.entry_budget.reads.begin_reply(out));
+        let reply = self.begin_read_reply(out, blocking);
         let done = panics::read(handler, &cx, args, out);
         if may_wait {
             self.wait = wait.into_inner();
         }
 
-        let counted = reply.map_or(Ok(()), |reply| self.entry_budget.reads.end_reply(reply, out));
-        done.and(counted)
+        let charged = self.end_read_reply(reply, out);
+        done.and(charged)
     }
 
-    /// Maximum size of a unit's replies if it contains reads.
+    /// Maximum size of a unit's replies if it contains reads that are not charged.
     fn longest_reply(&self, blocking: Blocking) -> usize {
-        /// Room for everything around the longest value.
-        const FRAMING_BYTES: usize = 1024;
         let longest = self.settings.limit(Setting::WriteMemoryLimit).saturating_add(FRAMING_BYTES).min(reply::LARGEST);
 
         match blocking {

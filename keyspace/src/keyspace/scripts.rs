@@ -11,10 +11,10 @@ use crate::base::args::Args;
 use crate::base::entry_budget::NO_HEADROOM;
 use crate::base::error::CmdError;
 use crate::base::level;
-use crate::base::reply::{self, ReplyBuf};
+use crate::base::reply::ReplyBuf;
 use crate::base::settings::Setting;
+use crate::cx::read_replies::Blocking;
 use crate::effects::ScriptCalls;
-use crate::keyspace::handlers::Blocking;
 use crate::scripts::{End, Invocation, Runner};
 use crate::spec::{Command, Handler, Script, flag};
 use crate::state::db::Place;
@@ -94,7 +94,7 @@ impl KeyspaceState {
         self.account.work = self.account.work.saturating_add(work);
         self.script_work = self.script_work.saturating_add(work);
         ended?;
-        out.bound(2 * reply::LARGEST);
+        out.bound(self.bound_of_write());
         out.raw(&reply);
         Ok(())
     }
@@ -218,6 +218,13 @@ impl Runner for Writing<'_> {
         let known = self.known.zip(args.peek()).filter(|(known, key)| known.key == *key);
         let known = known.map(|(known, key)| Place { key, ..known });
         let done = self.state.run_handler(db, command, &mut args, known, out, Blocking::Never);
+
+        // An error would end the script without undoing its writes, and its client would not get what these have removed.
+        let undoes_overflow = self.state.level >= level::CHARGED_READS && !self.state.in_link;
+        if undoes_overflow && out.take_overflow().is_some() {
+            return Err(End::Memory);
+        }
+
         match self.state.with_overflow(done, out, Blocking::Never) {
             Ok(()) => Ok(()),
             Err(error) if error == CmdError::TOO_MUCH_MEMORY => Err(End::Memory),

@@ -14,13 +14,13 @@
 use crate::base::deferred;
 use crate::base::entry_budget::{NO_HEADROOM, OnExcess};
 use crate::base::error::{CmdError, Corrupt};
-use crate::base::level;
+use crate::base::level::{self, Level};
 use crate::base::reply::{LARGEST, ReplyBuf};
 use crate::base::settings::Setting;
 use crate::commands;
 use crate::cx::Moment;
+use crate::cx::read_replies::Blocking;
 use crate::entry::Commands;
-use crate::keyspace::handlers::Blocking;
 use crate::keyspace::scripts::NEEDS_VIEW;
 use crate::scripts::End;
 use crate::spec::Handler;
@@ -54,18 +54,19 @@ pub(super) enum Abort {
 
 impl Abort {
     /// The abort that the error of a command causes. `None` for an ordinary error, which is only that command's reply.
-    fn of(error: &CmdError, args: &[&[u8]]) -> Option<Self> {
-        // Reads run only on members that need their replies, so their errors must not decide anything.
+    fn of(error: &CmdError, args: &[&[u8]], level: Level) -> Option<Self> {
+        // Below that level, reads run only on members that need their replies, so their errors must not decide anything.
         let is_read =
             || commands::lookup_full(args).is_ok_and(|(command, _)| matches!(command.handler, Handler::Read(_)));
+        let is_replicated = || level >= level::CHARGED_READS || !is_read();
 
         match error {
             error if *error == NEEDS_VIEW => Some(Self::Long),
             error if *error == NO_WORK_LEFT || *error == End::Budget.into() => Some(Self::Work),
             error if *error == CmdError::OVER_QUOTA => Some(Self::Quota),
             error if *error == End::Memory.into() => Some(Self::Memory),
-            error if *error == CmdError::TOO_MUCH_MEMORY && !is_read() => Some(Self::Memory),
-            error if *error == NO_HEADROOM && !is_read() => Some(Self::EntryBudget),
+            error if *error == CmdError::TOO_MUCH_MEMORY && is_replicated() => Some(Self::Memory),
+            error if *error == NO_HEADROOM && is_replicated() => Some(Self::EntryBudget),
             _ => None,
         }
     }
@@ -213,7 +214,7 @@ impl KeyspaceState {
             self.effects.set_sender(sender);
             let answered = self.answer(db, args, place, out, Blocking::Never);
             self.effects.set_sender(None);
-            let abort = answered?.and_then(|error| Abort::of(&error, args));
+            let abort = answered?.and_then(|error| Abort::of(&error, args, self.level));
 
             // A transaction that can be rolled back stops at the first limit.
             if self.account.is_atomic {

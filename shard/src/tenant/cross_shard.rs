@@ -20,11 +20,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_common::config::ReadMode;
+use quorate_keyspace::base::deferred;
 use quorate_keyspace::entry::{UnitHead, encode_ping_unit};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::steps::TOO_MUCH_TO_GATHER;
 use quorate_keyspace::{Admission, Buckets, CodeLoad, Rejection};
 use quorate_raft::{GroupId, Pieces};
+use tokio::time::Instant;
 
 use self::batches::CommitRequest;
 pub use self::blocking::{Caller, CrossSlotCall};
@@ -34,7 +36,7 @@ pub use self::link::{LinkCommands, LinkOutcome};
 use self::plan::Plan;
 pub use self::rules::RuleChange;
 use super::router::{Router, Routes};
-use crate::shard::executor::{ExecError, Permitted, Refusal, Unit};
+use crate::shard::executor::{BUDGET_PAUSES, ExecError, Permitted, Refusal, Unit};
 
 /// Commands of a client that need several shards. They form one transaction, whatever the kind in `head`.
 pub struct CrossShardRequest<'a, P> {
@@ -126,7 +128,8 @@ impl Routes {
         Ok(CrossShardReply { reply, revisions: Vec::new(), has_gathered })
     }
 
-    /// Returns the reply. Plans again while another shard would be a better coordinator.
+    /// Returns the reply. Plans again while another shard would be a better coordinator, or a later entry may have the
+    /// memory for it.
     async fn commit_plan(
         &self,
         plan: Plan,
@@ -137,12 +140,20 @@ impl Routes {
         let mut relocations_left = 1 + plan.parts.len();
         let mut has_fallen_back = false;
         let mut plan = Arc::new(plan);
+        let began = Instant::now();
+        let mut budget_pauses = BUDGET_PAUSES;
 
         loop {
             let reply = match self.commit(CommitRequest { plan: plan.clone(), client }).await? {
                 Ended::Committed(replies) => plan.join(&replies.into_iter().collect::<Result<Vec<_>, _>>()?),
                 Ended::Refused(reply) => reply,
             };
+
+            if deferred::is_over_budget(&reply)
+                && self.primary().wait_for_larger_budget(began, &mut budget_pauses).await
+            {
+                continue;
+            }
 
             if reply == RELOCATE {
                 relocations_left -= 1;

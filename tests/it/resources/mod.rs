@@ -13,6 +13,7 @@ mod limit;
 mod memory;
 mod sites;
 mod spills;
+mod transactions;
 
 use std::ops::Range;
 use std::sync::LazyLock;

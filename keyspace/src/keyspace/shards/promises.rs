@@ -3,23 +3,146 @@
 //! Arguments do not show all growth, such as that of COPY or a script. So the lock also runs the part as a *trial*, rolls it back,
 //! and reserves the room that it took. The keys are locked, so only the time or random numbers can make the real run take more.
 //! A transaction that gathers needs no promise, because its coordinator can roll all of it back.
+//!
+//! The replies of a part's reads must not fail after the decision either. Another trial measures them, and the lock refuses a part that
+//! exceeds its fraction of the entry's budget.
 
+use crate::base::entry_budget::{NO_HEADROOM, OnExcess};
 use crate::base::error::{CmdError, Corrupt};
+use crate::base::level;
 use crate::base::reply::ReplyBuf;
 use crate::commands;
+use crate::cx::read_replies::Blocking;
 use crate::entry::Unit;
-use crate::keyspace::handlers::Blocking;
-use crate::spec::{Group, Handler, Sharding, flag, keys_of};
+use crate::spec::{Command, Group, Handler, Sharding, flag, keys_of};
+use crate::state::db::Slot;
 use crate::state::keyspace_state::KeyspaceState;
 use crate::state::room::bytes_of_arguments;
 use crate::state::scripts::cache::ScriptUse;
 use crate::state::shards::locks::{ShardLock, TransactionId};
 
+/// What a trial has to restore beside its rollback point.
+struct Trial {
+    script_us: u64,
+    /// The script cache, if the trial may change it.
+    scripts: Option<Slot>,
+}
+
+/// Whether a command may have a reply that is charged only once it is complete: a read, or a write that may only read, such as SORT.
+fn may_only_read(command: &Command<Handler>) -> bool {
+    matches!(command.handler, Handler::Read(_))
+        || matches!(command.meta.name, "sort" | "georadius" | "georadiusbymember")
+}
+
 impl KeyspaceState {
+    fn begin_trial(&mut self, uses_scripts: bool) -> Trial {
+        if uses_scripts {
+            // Otherwise a long script would ask for another run.
+            self.show_state();
+        }
+        let trial = Trial { script_us: self.script_us, scripts: uses_scripts.then(|| self.scripts.clone()) };
+        self.keep_changes();
+        trial
+    }
+
+    fn end_trial(&mut self, trial: Trial) -> Result<(), Corrupt> {
+        self.stop_keeping(false);
+        if let Some(scripts) = trial.scripts {
+            self.script_use = ScriptUse::of(&scripts)?;
+            (self.view.script_us, self.view.scripts) = (trial.script_us, scripts);
+        }
+        self.open_account();
+        Ok(())
+    }
+
+    /// The number of a lock's commands up to its last read. These have to run in a trial, to measure the replies.
+    pub(crate) fn reads_in_trial(&self, lock: &ShardLock<'_>) -> Result<usize, Corrupt> {
+        if self.level < level::CHARGED_READS || lock.gathers {
+            return Ok(0);
+        }
+
+        let mut args = Vec::new();
+        let mut seen = 0;
+        let mut up_to_last_read = 0;
+        for (_, unit) in lock.units()? {
+            let Unit::Commands(mut commands) = Unit::read(unit)? else { continue };
+            commands.skip_watches()?;
+            while commands.next_command(&mut args)?.is_some() {
+                seen += 1;
+                if commands::lookup_full(&args).is_ok_and(|(command, _)| may_only_read(command)) {
+                    up_to_last_read = seen;
+                }
+            }
+        }
+        Ok(up_to_last_read)
+    }
+
+    /// Why this shard cannot promise the memory for the replies of a lock's reads.
+    pub(super) fn lack_of_memory(
+        &mut self,
+        id: TransactionId,
+        lock: &ShardLock<'_>,
+    ) -> Result<Option<CmdError>, Corrupt> {
+        let mut commands_left = self.reads_in_trial(lock)?;
+        if commands_left == 0 || self.has_granted(id, lock) {
+            return Ok(None);
+        }
+
+        let mut args = Vec::new();
+        let mut units = Vec::new();
+        let mut uses_scripts = false;
+        for (_, unit) in lock.units()? {
+            let Unit::Commands(mut commands) = Unit::read(unit)? else { continue };
+            commands.skip_watches()?;
+            units.push(commands.clone());
+            while commands.next_command(&mut args)?.is_some() {
+                uses_scripts |=
+                    commands::lookup_full(&args).is_ok_and(|(command, _)| command.meta.group == Group::Scripting);
+            }
+        }
+
+        // The writes run too, because a read may see their results.
+        let mut out = ReplyBuf::muted();
+        let mut lack = None;
+        let used_before = self.entry_budget.used;
+        let trial = self.begin_trial(uses_scripts);
+        self.entry_budget.begin_unit(OnExcess::Fail);
+        for mut commands in units {
+            self.begin_locked_unit(&commands, &mut out);
+            self.account.is_atomic = true;
+            while commands_left > 0
+                && lack.is_none()
+                && let Some(db) = commands.next_command(&mut args)?
+            {
+                commands_left -= 1;
+                self.entry_budget.begin_command();
+                let error = self.answer(db, &args, None, &mut out, Blocking::Never)?;
+                lack = error.filter(|error| *error == NO_HEADROOM || *error == CmdError::TOO_MUCH_MEMORY);
+            }
+        }
+        let part_bytes = self.entry_budget.used - used_before;
+        self.end_trial(trial)?;
+
+        if lack.is_some() {
+            return Ok(lack);
+        }
+        if !self.entry_budget.suits_part(part_bytes, self.layout.buckets) {
+            return Ok(Some(NO_HEADROOM));
+        }
+
+        // The parts of this entry's locks are likely to run together, too. So later locks must see what this one has used.
+        self.entry_budget.used += part_bytes;
+        Ok(None)
+    }
+
+    /// Whether this shard has granted a lock before. A lock on the whole shard that exists may only have been waiting.
+    fn has_granted(&self, id: TransactionId, lock: &ShardLock<'_>) -> bool {
+        lock.slots.is_some() && self.lock_of(id).is_some()
+    }
+
     /// Whether a lock still has to check its room.
     fn needs_promise(&self, id: TransactionId, lock: &ShardLock<'_>) -> bool {
-        // A lock on slots that exists was granted before. One on the whole shard may only have been waiting.
-        self.room.ceiling.is_some() && !lock.gathers && (lock.slots.is_none() || self.lock_of(id).is_none())
+        self.room.ceiling.is_some() && !lock.gathers && !self.has_granted(id, lock)
     }
 
     /// The bytes that a lock has to reserve, according to a trial of its units. `None` if they do not fit.
@@ -47,14 +170,9 @@ impl KeyspaceState {
         if !needs_trial {
             return Ok(Some(0));
         }
-        if uses_scripts {
-            // Otherwise a long script would ask for another run.
-            self.show_state();
-        }
-        let (size, key_bytes, script_us) = (self.size(), self.key_bytes(), self.script_us);
-        let scripts = uses_scripts.then(|| self.scripts.clone());
+        let (size, key_bytes) = (self.size(), self.key_bytes());
         let (mut peak, mut is_over, mut out) = (0, false, ReplyBuf::muted());
-        self.keep_changes();
+        let trial = self.begin_trial(uses_scripts);
         for mut commands in units {
             self.begin_locked_unit(&commands, &mut out);
             self.account.is_atomic = true;
@@ -65,12 +183,7 @@ impl KeyspaceState {
         }
         // As on one shard, a transaction may write before it deletes.
         let spare = if self.key_bytes() > key_bytes { 0 } else { ceiling.spare() };
-        self.stop_keeping(false);
-        if let Some(scripts) = scripts {
-            self.script_use = ScriptUse::of(&scripts)?;
-            (self.view.script_us, self.view.scripts) = (script_us, scripts);
-        }
-        self.open_account();
+        self.end_trial(trial)?;
         let others = self.locks.reserved.iter().filter(|(other, _)| **other != id).map(|(_, bytes)| *bytes);
         let fits =
             !is_over && (peak == 0 || self.has_room_in_tenant((peak + others.sum::<u64>()).saturating_sub(spare)));

@@ -2,7 +2,8 @@
 //!
 //! The client's member first locks the *coordinator*, and then the other shards. The transaction is committed if and only if the
 //! coordinator applies `Decide` while it still has the lock. Then each shard runs its part. A part cannot fail as a whole, so a
-//! command that exceeds a limit fails alone. Only the ceiling of a quota is checked before, with the lock (`promises.rs`).
+//! command that exceeds a limit fails alone. Only the ceiling of a quota and the replies of reads are checked before, with the
+//! lock (`promises.rs`).
 //!
 //! If a command needs values of several shards, the transaction *gathers*: locks return the values, the coordinator runs all
 //! commands on copies, and its decision has what they have changed. `sim/tests/locks.rs` is a model of the protocol.
@@ -10,6 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::base::buckets::{ALL_BUCKETS, Obstacle, bucket_of};
+use crate::base::entry_budget::OnExcess;
 use crate::base::error::{CmdError, Corrupt};
 use crate::base::level;
 use crate::base::reply::ReplyBuf;
@@ -160,6 +162,10 @@ impl KeyspaceState {
             out.fail(&CmdError::OVER_QUOTA);
             return Ok(());
         };
+        if let Some(error) = self.lack_of_memory(id, lock)? {
+            out.fail(&error);
+            return Ok(());
+        }
         if reserved > 0 || self.lock_of(id).is_none() {
             self.add_lock(id, lock, reserved);
         }
@@ -400,7 +406,13 @@ impl KeyspaceState {
         for ((commands, sender), out) in units.iter().zip(replies) {
             self.begin_locked_unit(commands, out);
             self.account.gathers = true;
+
+            // No other shard has run anything yet, so the budget can roll all of it back.
+            if self.level >= level::CHARGED_READS {
+                self.entry_budget.begin_unit(OnExcess::Fail);
+            }
             self.run_transaction(commands, *sender, &mut args, out, &mut collect)?;
+            self.entry_budget.on_excess = OnExcess::Run;
             self.account.gathers = false;
             if lock.is_batch {
                 self.serve_ready()?;

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use parking_lot::RwLockWriteGuard;
 use quorate_common::metrics::memory::Hold;
 use quorate_keyspace::work::EntryWork;
-use quorate_keyspace::{Applied, ApplyOptions, Corrupt, Keyspace};
+use quorate_keyspace::{Applied, ApplyOptions, Corrupt, Keyspace, level};
 use quorate_raft::ApplyError;
 use tokio::time::Instant;
 
@@ -77,7 +77,7 @@ impl Engine {
     ) -> Option<Result<Vec<Bytes>, ApplyError>> {
         let began = Instant::now();
         let mut keyspace = self.lock_for_entry(thread, entry)?;
-        keyspace.set_room_for_reads(self.metrics.local.headroom().room_for_reads());
+        keyspace.set_room_for_reads(self.room_for_reads());
 
         // The keyspace collects only the effects that have listeners: on this member, or on members that this replica feeds.
         // (`and` is the union of two sets.) The effects also include the replies that this member's numbered writes await.
@@ -147,6 +147,14 @@ impl Engine {
             }
             Err(corrupt) => Some(Err(failed(corrupt))),
         }
+    }
+
+    /// The memory for the replies of those reads in an entry that other replicas skip.
+    #[inline]
+    fn room_for_reads(&self) -> u64 {
+        // Below that level, these include the reads of transactions. Their writes commit in any case, so the reply has to be built.
+        let headroom = self.metrics.local.headroom();
+        if self.level() < level::CHARGED_READS { headroom.last_bytes() } else { headroom.room_for_reads() }
     }
 
     /// Locks the keyspace for an entry. Returns `None` if the consensus thread must leave the entry to another thread.

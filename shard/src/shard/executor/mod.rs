@@ -106,6 +106,7 @@ pub use quick_reads::QuickReads;
 pub use rounds::Rounds;
 pub(super) use unit::OnLock;
 pub use unit::{ClientCommand, Permitted, Unit};
+pub(crate) use writes::BUDGET_PAUSES;
 pub use writes::WriteReplies;
 
 /// Adjacent reads stop running once their replies have this size, so the last reply may exceed it. The remaining reads run when

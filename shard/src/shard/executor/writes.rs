@@ -32,7 +32,7 @@ const CHECKED_UNIT_BYTES: usize = 24 << 10;
 const UNIT_COPIES: usize = 2;
 /// For how long a unit is sent again after it has exceeded the budget of its entry. Then its client gets that error.
 const BUDGET_PATIENCE: Duration = Duration::from_secs(1);
-const BUDGET_PAUSES: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(100));
+pub(crate) const BUDGET_PAUSES: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(100));
 
 /// The result of a pipeline of writes.
 pub struct WriteReplies {
@@ -110,9 +110,7 @@ impl Executor {
                 if matches!(resend, Resend::Never) {
                     return Err(Rejection::Locked.into());
                 }
-                // A full member would not admit the unit again.
-                if began.elapsed() < BUDGET_PATIENCE && !self.engine.memory().is_memory_used_up() {
-                    Box::pin(self.wait_for_larger_budget(&mut budget_pauses)).await;
+                if Box::pin(self.wait_for_larger_budget(began, &mut budget_pauses)).await {
                     deadline = self.deadline();
                     continue;
                 }
@@ -131,12 +129,19 @@ impl Executor {
         }
     }
 
-    /// Gives the other entries in flight the time to end, and eviction the time to make room.
-    async fn wait_for_larger_budget(&self, pauses: &mut Backoff) {
+    /// Gives the other entries in flight the time to end, and eviction the time to make room. Returns false at once if a
+    /// request that `began` then should not be sent again.
+    pub(crate) async fn wait_for_larger_budget(&self, began: Instant, pauses: &mut Backoff) -> bool {
+        // A full member would not admit the unit again.
+        if began.elapsed() >= BUDGET_PATIENCE || self.engine.memory().is_memory_used_up() {
+            return false;
+        }
+
         pauses.pause().await;
         if self.engine.memory().is_eviction_behind() {
             self.await_room(Metrics::is_eviction_behind).await;
         }
+        true
     }
 
     /// The *origin* of a unit, which names its member and its client in the log. `None` if the group's feature level has no
