@@ -359,3 +359,14 @@ pub trait Service: Send + Sync + 'static {
         false
     }
 }
+
+/// The answers that a call accepts.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum AnswerSize {
+    /// Those that [`Node::limit_answers`](crate::Node::limit_answers) allows.
+    Limited,
+    /// All, because the caller could not get the answer again.
+    Any,
+}

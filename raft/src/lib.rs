@@ -45,8 +45,8 @@ mod types;
 mod unauthenticated;
 
 pub use api::{
-    ApplyError, Arrival, BoxFuture, Change, CheckpointFiles, MemoryLimit, Pieces, READ_AHEAD_CHUNKS, Relief,
-    Repairable, Residency, Restore, Service, ServiceId, Staging, StateMachine, View,
+    AnswerSize, ApplyError, Arrival, BoxFuture, Change, CheckpointFiles, MemoryLimit, Pieces, READ_AHEAD_CHUNKS,
+    Relief, Repairable, Residency, Restore, Service, ServiceId, Staging, StateMachine, View,
 };
 pub use apply_threads::{Activation, ApplyThreads};
 pub use backoff::Backoff;

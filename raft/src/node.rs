@@ -13,7 +13,7 @@ use quorate_storage::checkpoint::{CheckpointConfig, CheckpointError, CheckpointS
 use quorate_storage::space::{Borrower, Loan, Reserve};
 use quorate_storage::wal::{SyncPolicy, Wal, WalError, WalStats};
 
-use crate::api::{Pieces, Service, ServiceId, StateMachine};
+use crate::api::{AnswerSize, Pieces, Service, ServiceId, StateMachine};
 use crate::apply_threads::ApplyThreads;
 use crate::chain::Chain;
 use crate::config::{ClientAddress, Dependent, NodeConfig, Start};
@@ -473,8 +473,22 @@ impl Node {
         timeout: Duration,
         over: impl Future<Output = String>,
     ) -> impl Future<Output = Result<Pieces, CallError>> {
+        self.call_for_client(to, service, body, timeout, AnswerSize::Limited, over)
+    }
+
+    /// Like [`Self::call_with_chain`], and the caller says whether [`Node::limit_answers`] applies.
+    #[doc(hidden)]
+    pub fn call_for_client(
+        &self,
+        to: MemberId,
+        service: ServiceId,
+        body: Chain,
+        timeout: Duration,
+        size: AnswerSize,
+        over: impl Future<Output = String>,
+    ) -> impl Future<Output = Result<Pieces, CallError>> {
         self.inner.transport.await_answer(to);
-        self.inner.transport.call_unless(to, service, body, timeout, over)
+        self.inner.transport.call_for(to, service, body, timeout, size, over)
     }
 
     /// Returns the maximum size of a call, in bytes. Only [`Node::limit_answers`] limits answers.

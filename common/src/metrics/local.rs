@@ -8,6 +8,9 @@
 //! | above 7/8 | the largest connections are closed |
 //! | above the limit | a large connection that grows is closed at once |
 //!
+//! The replies to writes are the exception, because their writes have taken effect. While their clients read them, they close no
+//! connection. Instead, [further such writes wait](LocalAccount::is_full_of_write_replies).
+//!
 //! Logs, queues and tables that belong to no connection keep within a [share](Charge::share) of the limit.
 //!
 //! Only the clients of `default` count towards the member's `maxmemory`, so no other tenant's cause eviction or `-OOM`.
@@ -48,6 +51,8 @@ pub struct LocalAccount {
     member: OnceLock<Arc<LocalAccount>>,
     /// A copy of [`Used::all`], which needs no lock.
     bytes: AtomicUsize,
+    /// The part of those bytes that is in replies to writes. Changes only under the lock.
+    write_replies: AtomicUsize,
     /// In the account of `default`: the sum of the other tenants' accounts.
     of_tenants: AtomicU64,
     work: Work,
@@ -70,6 +75,7 @@ enum Holder {
     #[default]
     Connection,
     Subscribers,
+    WriteReplies,
     Tenant,
     Work(Purpose),
 }
@@ -129,11 +135,23 @@ impl LocalAccount {
         bytes as u64 <= self.headroom().free_bytes()
     }
 
+    /// Whether replies to writes have helped to use up the [room](Self::room). No write with a long reply may begin then.
+    #[doc(hidden)]
+    #[inline]
+    pub fn is_full_of_write_replies(&self) -> bool {
+        self.write_replies.load(Relaxed) > 0 && self.room() == 0
+    }
+
+    /// The part of these bytes of the account for which connections may be closed.
+    fn closable(&self, bytes: usize) -> usize {
+        bytes.saturating_sub(self.write_replies.load(Relaxed))
+    }
+
     /// If connections must be closed: the bytes that the remaining ones may hold.
     pub fn connection_budget(&self) -> Option<usize> {
         let (limit, used) = (self.limit()?, self.used.lock());
         let most = eviction_mark(limit);
-        (used.all > most).then(|| most.saturating_sub(used.shared).max(limit / 4))
+        (self.closable(used.all) > most).then(|| most.saturating_sub(used.shared).max(limit / 4))
     }
 
     /// The bytes of the messages that wait for several connections. They count for the [budget](Self::connection_budget).
@@ -143,7 +161,7 @@ impl LocalAccount {
 
     /// Whether the account exceeds its limit, or the member's.
     pub(crate) fn is_overdrawn(&self) -> bool {
-        self.limit().is_some_and(|limit| self.bytes() > limit) || self.exhausts_member()
+        self.limit().is_some_and(|limit| self.closable(self.bytes()) > limit) || self.exhausts_member()
     }
 
     /// Whether the member is about to reach its limit, and this account has more than its share.
@@ -159,6 +177,12 @@ impl LocalAccount {
     /// An empty charge for memory that is freed when one connection closes.
     pub fn connection_charge(self: &Arc<Self>) -> Charge {
         self.charge(Holder::Connection)
+    }
+
+    /// An empty charge for the replies to writes, while their client reads them.
+    #[doc(hidden)]
+    pub fn write_reply_charge(self: &Arc<Self>) -> Charge {
+        self.charge(Holder::WriteReplies)
     }
 
     /// The charge for messages that are freed when their last subscriber has read them, or closes.
@@ -199,7 +223,7 @@ impl LocalAccount {
     }
 
     fn check_limit(&self, used: &Used) {
-        if self.limit().is_some_and(|limit| used.all > eviction_mark(limit)) {
+        if self.limit().is_some_and(|limit| self.closable(used.all) > eviction_mark(limit)) {
             self.on_excess.notify_one();
         }
     }
@@ -258,11 +282,14 @@ impl Charge {
         match self.holder {
             Holder::Connection | Holder::Work(_) => {}
             Holder::Subscribers => used.messages = used.messages - before + bytes,
+            Holder::WriteReplies => {
+                account.write_replies.store(account.write_replies.load(Relaxed) - before + bytes, Relaxed);
+            }
             Holder::Tenant => used.shared = used.shared - before + bytes,
         }
         account.publish(&used);
 
-        let is_within_limits = || account.limit().is_none_or(|limit| used.all <= limit) && !account.exhausts_member();
+        let is_within_limits = || !account.is_overdrawn();
         bytes <= before.max(SMALL_BYTES) || is_within_limits()
     }
 }

@@ -36,12 +36,18 @@ pub(super) struct Memory {
     charge: Charge,
     /// Takes its place once the client turns out to be a replica or another site.
     of_replica: OnceLock<Charge>,
+    /// Takes the place of [`Part::Replies`] while the client reads long replies to writes. It is no reason to close the connection.
+    pub(super) write_replies: Charge,
 }
 
 impl Memory {
     pub(super) fn new(account: &Arc<LocalAccount>) -> Self {
-        let memory =
-            Self { steps: Default::default(), charge: account.connection_charge(), of_replica: OnceLock::new() };
+        let memory = Self {
+            steps: Default::default(),
+            charge: account.connection_charge(),
+            of_replica: OnceLock::new(),
+            write_replies: account.write_reply_charge(),
+        };
         memory.update();
         memory
     }
@@ -71,6 +77,7 @@ impl Memory {
 
     /// Empties the charge, because the connection has ended or now belongs to another tenant.
     pub(super) fn release(&self) {
+        self.write_replies.set(0);
         self.charge.set(0);
     }
 

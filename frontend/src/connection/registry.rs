@@ -219,6 +219,8 @@ pub struct Client {
     is_dismissed: AtomicBool,
     on_dismissal: Signal,
     memory: Memory,
+    /// Whether it is being closed for lack of memory, for whatever limit.
+    is_evicted: AtomicBool,
     /// Whether it has closed itself because the local account was full.
     has_overdrawn: AtomicBool,
     received_bytes: Counter,
@@ -284,7 +286,8 @@ impl Client {
 
     /// The bytes in its buffers, for `maxmemory-clients`. `None` after CLIENT NO-EVICT ON.
     fn buffer_bytes(&self) -> Option<u64> {
-        let own = |view: &mut ClientView| view.input_bytes + view.transaction_bytes + view.output_bytes;
+        let output = |view: &ClientView| view.output_bytes.saturating_sub(self.write_reply_bytes() as u64);
+        let own = |view: &mut ClientView| view.input_bytes + view.transaction_bytes + output(view);
         Some(self.update(|view| (!view.no_evict).then(|| own(view)))? + self.mailbox.size().1)
     }
 
@@ -307,8 +310,40 @@ impl Client {
     pub(crate) fn close_for_memory(&self) {
         if !self.is_killed() {
             self.has_overdrawn.store(true, Ordering::Relaxed);
-            self.kill();
+            self.evict();
         }
+    }
+
+    /// Like [`Client::kill`], for lack of memory. The client still gets the replies to the writes that have begun, if it reads them.
+    fn evict(&self) {
+        self.is_evicted.store(true, Ordering::SeqCst);
+        self.kill();
+        // A blocking command then ends as it does when the member stops: with the element that it may have taken.
+        self.dismiss();
+    }
+
+    /// Whether [`Client::evict`] has closed the connection.
+    pub(crate) fn is_evicted(&self) -> bool {
+        self.is_evicted.load(Ordering::SeqCst)
+    }
+
+    /// Like [`Client::charge`] for [`Part::Replies`], if they include replies to writes. These bytes close no connection.
+    #[inline]
+    pub(crate) fn charge_write_replies(&self, bytes: usize) {
+        self.memory.write_replies.set(bytes);
+    }
+
+    /// The bytes of the last [`Client::charge_write_replies`].
+    #[inline]
+    pub(crate) fn write_reply_bytes(&self) -> usize {
+        self.memory.write_replies.bytes()
+    }
+
+    /// Records that the connection holds no long replies of either kind.
+    #[inline]
+    pub(crate) fn release_replies(&self) {
+        self.charge_write_replies(0);
+        self.charge(Part::Replies, 0);
     }
 
     /// Records that the client is a replica or another site, so that its buffers evict no key. In tenants other than `default`,
@@ -555,6 +590,7 @@ impl Clients {
             is_dismissed: AtomicBool::new(false),
             on_dismissal: Signal::default(),
             memory: Memory::new(&self.account),
+            is_evicted: AtomicBool::new(false),
             has_overdrawn: AtomicBool::new(false),
             received_bytes: Counter::default(),
             sent_bytes: Counter::default(),
@@ -631,7 +667,7 @@ impl Clients {
         while total > limit
             && let Some((bytes, client)) = sizes.pop()
         {
-            client.kill();
+            client.evict();
             (total, closed) = (total - bytes, closed + 1);
         }
         closed
@@ -648,7 +684,7 @@ impl Clients {
         while total + self.account.message_bytes() > budget
             && let Some(((_, own), client)) = sizes.pop()
         {
-            client.kill();
+            client.evict();
             (total, closed) = (total - own, closed + 1);
         }
         closed

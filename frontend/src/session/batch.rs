@@ -25,11 +25,12 @@ use crate::dispatch::{Admitted, Class, Entry, Resolved, admit_in};
 
 impl Session {
     /// Runs the commands of a batch in order, until all have replies or the connection has to close. The caller sends the last
-    /// replies. `refusal` is the reply to a batch that consists of the beginning of a discarded request.
-    pub(super) async fn run_batch(&mut self, batch: &[Command], refusal: Option<CmdError>) -> std::io::Result<()> {
+    /// replies. `refusal` is the reply to a batch that consists of the beginning of a discarded request. Returns how many commands have
+    /// replies.
+    pub(super) async fn run_batch(&mut self, batch: &[Command], refusal: Option<CmdError>) -> std::io::Result<usize> {
         if batch.is_empty() {
             self.note_incomplete_request();
-            return Ok(());
+            return Ok(0);
         }
 
         // The batch is as large as the part of the read buffer that parsing has consumed.
@@ -104,7 +105,7 @@ impl Session {
         if began_with_read || self.socket.stream.placement.has_moved() {
             let_others_run().await;
         }
-        Ok(())
+        Ok(at)
     }
 
     /// Identifies the present tenant, without the cost of cloning its `Arc`.

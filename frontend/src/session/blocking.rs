@@ -165,7 +165,7 @@ impl Session {
                 read = self.socket.read(READ_BYTES) => match read {
                     // Without reading on, nobody would notice that the client disconnects.
                     Ok(true) if !self.check_query_limit(self.socket.stream.input.len()) => continue,
-                    _ => return None,
+                    _ => break,
                 },
                 done = &mut work => return Some(done),
                 () = mailbox.beyond(seen) => {}
@@ -182,9 +182,12 @@ impl Session {
                 sent = &mut sending => sent,
             };
             if self.client.is_killed() || sent.is_err() {
-                return None;
+                break;
             }
         }
+
+        // The work may be a write that has taken effect. It ends soon, because an evicted client is also dismissed.
+        if self.client.is_evicted() && self.socket.owes_write_replies() { Some(work.await) } else { None }
     }
 }
 

@@ -56,6 +56,11 @@ impl Session {
         if class == Class::Write && !has_idempotency_key && self.out_of_memory(run) {
             return;
         }
+        if class == Class::Write
+            && let Err(error) = self.begin_writes(run.iter()).await
+        {
+            return self.fail(error, run.len()).await;
+        }
         if self.shared.clients.has_pause() && !self.may_begin(run).await {
             return;
         }
@@ -163,8 +168,13 @@ impl Session {
         while left > 0 {
             left = self.writes(run.range(run.len() - left..run.len())).await;
 
-            // Other commands may have used up the memory meanwhile. The next dispatch waits for eviction, or rejects the rest.
-            if left > 0 && (self.memory_is_used_up() || self.memory().is_eviction_behind()) {
+            // Other commands may have used up the memory meanwhile. The next dispatch waits for room, or rejects the rest.
+            let lacks_memory = || {
+                self.memory_is_used_up()
+                    || self.memory().is_eviction_behind()
+                    || self.shared.metrics.local.is_full_of_write_replies()
+            };
+            if left > 0 && lacks_memory() {
                 self.unanswered = left;
                 return;
             }

@@ -18,13 +18,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_keyspace::reply::Proto;
-use quorate_raft::Stream;
 use tokio::time::{Instant, sleep_until};
 
-use super::Session;
 use super::parsing::Unread;
 use super::plain::{self, Kind, Pipeline};
 use super::socket::READ_BYTES;
+use super::{CLOSING, Session};
 use crate::connection::memory::Part;
 use crate::connection::pool::{Pool, Progress, Returned, Terms};
 use crate::connection::registry::Client;
@@ -173,10 +172,10 @@ impl Session {
         let last_pool = self.lending.pool.take().filter(|pool| pool.terms == terms);
         let pool = last_pool.unwrap_or_else(|| plain::join(&self.shared, terms, &self.state));
 
-        // While the pool has the stream, the session needs no worker thread and no read buffer. A dummy takes the stream's place.
+        // While the pool has the stream, the session needs no worker thread and no read buffer.
         self.socket.stream.placement.release();
         self.client.charge(Part::Input, 0);
-        let stream = std::mem::replace(&mut self.socket.stream.inner, Stream::Tls(Box::new(tokio::io::empty())));
+        let stream = self.socket.take_stream();
         let (claim, mut returned) = self.lending.pool.insert(pool).lend(stream, self.client.clone());
 
         // A recall only asks for the connection. It then comes back like any other, once its commands have their replies.
@@ -227,6 +226,7 @@ impl Session {
         // Local reads wait for this revision. With several shards, `find_route` sets it again for the shard of each command.
         if history.has_written {
             self.state.written = self.shared.groups().primary().acknowledged();
+            self.socket.owe_write_replies();
         }
 
         match output {
@@ -245,6 +245,7 @@ impl Session {
             Box::pin(self.complete(partial)).await?;
         }
 
+        self.socket.settle_write_replies();
         Ok(!history.has_ended && !self.state.closing && !self.client.must_leave())
     }
 
@@ -257,11 +258,17 @@ impl Session {
             match progress {
                 Progress::NotRun(command) => not_run.push(command),
                 Progress::Answered(reply) => {
-                    self.run_batch(&std::mem::take(&mut not_run), None).await?;
+                    let batch = std::mem::take(&mut not_run);
+                    let answered = self.run_batch(&batch, None).await?;
 
                     // The batch may have ended early, and no reply must take the place of a missing one.
-                    if self.state.closing || self.client.must_leave() {
+                    let is_evicted = self.client.is_evicted();
+                    if self.state.closing || self.client.must_leave() && !is_evicted {
                         break;
+                    }
+                    // An evicted client must get the replies to its later writes.
+                    for _ in answered..batch.len() {
+                        self.out.fail(&CLOSING);
                     }
                     self.answer(vec![reply]).await;
                 }

@@ -36,6 +36,7 @@
 //! * A session changes the keyspace only through units, and its reads run inside the executor. It looks at this member's state
 //!   directly only for hints, such as the flags of a script.
 //! * A session holds the output of at most one batch: the client must take the replies before the next batch runs.
+//! * No lack of memory keeps the reply to a write from a client that reads it (`write_replies.rs`).
 //! * Notices wait in the client's mailbox ([`quorate_common::hub`]), and leave only between two replies: after each batch, while
 //!   the client is idle, and while a command waits.
 
@@ -74,6 +75,7 @@ mod subscribe;
 mod tracking;
 mod transaction;
 mod users;
+mod write_replies;
 
 use std::sync::Arc;
 
@@ -81,6 +83,7 @@ use futures_util::FutureExt;
 use quorate_common::headroom::LargeRequest;
 use quorate_common::offload::LONG_STEPS;
 use quorate_common::resp::{Command, Parser};
+use quorate_keyspace::error::CmdError;
 use quorate_keyspace::reply::ReplyBuf;
 use quorate_raft::Stream;
 use quorate_shard::shard::executor::ANSWER_BYTES;
@@ -116,6 +119,8 @@ const FLUSH_BYTES: usize = ANSWER_BYTES;
 const READ_COMMANDS: usize = 128;
 /// A larger output buffer is freed after use.
 const KEEP_OUTPUT_BYTES: usize = 64 << 10;
+/// The reply to a command that is skipped, if later commands have run.
+const CLOSING: CmdError = CmdError::fixed("ERR the connection is being closed, so this command has not run");
 
 /// Everything that belongs to one connection. Most files of this folder add methods to it.
 struct Session {
@@ -162,6 +167,14 @@ fn serve(port: Arc<Shared>, stream: Stream, open: Open) -> impl Future<Output = 
         // A socket error ends only this connection.
         let _ = session.run().await;
         Box::pin(session.close()).await;
+
+        // An evicted client may still be sending, and unread input would reset the connection, which loses the replies to its writes.
+        // The session's memory must not wait for that.
+        if session.client.is_evicted() && session.socket.has_written() {
+            let mut stream = session.socket.take_stream();
+            drop(session);
+            Box::pin(listener::linger(&mut stream)).await;
+        }
     };
 
     // The placement polls the task, so that it can move the task to a worker thread for long work.
@@ -305,6 +318,7 @@ impl Session {
                 self.reject_protocol_error(&error);
             }
             self.flush().await?;
+            self.socket.settle_write_replies();
             if self.state.closing || self.client.must_leave() {
                 return Ok(false);
             }

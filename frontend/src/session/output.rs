@@ -24,6 +24,13 @@ impl Session {
         self.client.charge(Part::Output, 0);
     }
 
+    /// Charges the buffer, less the replies to writes that EXEC has put into it. Their room may have doubled as it grew.
+    #[inline]
+    pub(super) fn charge_output(&self) {
+        let of_writes = 2 * self.client.write_reply_bytes();
+        self.client.charge(Part::Output, self.out.capacity().saturating_sub(of_writes));
+    }
+
     /// Like [`Session::flush`], but sends only the notices that `take` selects.
     async fn flush_with(&mut self, take: Take) -> Result<()> {
         let sent = self.flush_all(take).await;
@@ -35,7 +42,7 @@ impl Session {
 
     async fn flush_all(&mut self, take: Take) -> Result<()> {
         let bytes = self.out.bytes().len();
-        self.client.charge(Part::Output, self.out.capacity());
+        self.charge_output();
         if bytes == 0 {
             return self.socket.send_notices(self.state.proto, take).await.map(drop);
         }
@@ -72,13 +79,19 @@ impl Session {
         if bytes < FLUSH_BYTES || self.state.reply != ReplyMode::On {
             return self.out.raw_pieces(replies);
         }
-        self.client.charge(Part::Replies, bytes);
+
+        if self.socket.owes_write_replies() {
+            self.client.charge_write_replies(bytes);
+        } else {
+            self.client.charge(Part::Replies, bytes);
+        }
+
         // The replies may contain outdated values, so their invalidations must follow them.
         let sent = match self.flush_with(Take::BeforeInvalidation).await {
             Ok(()) => self.socket.send_large(bytes, replies).await,
             Err(error) => Err(error),
         };
-        self.client.charge(Part::Replies, 0);
+        self.client.release_replies();
         self.state.closing |= sent.is_err();
     }
 }

@@ -19,7 +19,6 @@ use quorate_keyspace::spec::flag;
 use tokio::time::Instant;
 
 use super::{FLUSH_BYTES, Session};
-use crate::connection::memory::Part;
 use crate::dispatch::{Admitted, ClientCx, Entry, Permit, Place, ServerCx, SessionOp};
 
 /// Maximum size of the reply to a subcommand, as of CLIENT or COMMAND, on the Sentinel port for a client without a password.
@@ -79,7 +78,7 @@ impl Session {
         }
 
         // A flush charges the output too, but EXEC collects the replies of many commands before its first flush.
-        self.client.charge(Part::Output, self.out.capacity());
+        self.charge_output();
 
         // The command may have flushed the output.
         let replies_start = replies_start.min(self.out.bytes().len());

@@ -27,6 +27,9 @@ const NOTICE_BYTES: usize = 16 << 10;
 /// For how long a connection does not grow while the memory is exhausted. The request may be one that frees memory.
 const LONGEST_WAIT_TO_GROW: Duration = Duration::from_secs(1);
 
+/// A client that takes nothing for this long loses the protection of the replies to its writes (`write_replies.rs`).
+const DRAIN_PATIENCE: Duration = Duration::from_secs(5);
+
 /// Free space in the read buffer before each read.
 pub(super) const READ_BYTES: usize = 16 << 10;
 /// The read buffer of an idle connection.
@@ -88,8 +91,9 @@ impl BufferedStream {
                 let grows =
                     self.input.len() > KEEP_INPUT_BYTES && self.input.capacity() - self.input.len() < READ_BYTES;
                 if grows && self.input.len() > shared.metrics.local.room_in_headroom() {
+                    // The caller notices that, and decides whether to go on sending.
                     client.close_for_memory();
-                    return Poll::Ready(Err(std::io::ErrorKind::OutOfMemory.into()));
+                    return Poll::Pending;
                 }
                 // A subscriber sends nothing, and needs no larger buffer.
                 let room = if self.input.is_empty() { IDLE_READ_BYTES } else { READ_BYTES };
@@ -121,12 +125,23 @@ async fn await_closings(shared: &Shared, client: &Client) {
     let _ = timeout(LONGEST_WAIT_TO_GROW, headroom.changed().until(may_continue)).await;
 }
 
+/// The state of the replies to a connection's writes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum WriteReplies {
+    None,
+    /// The present batch has begun a write.
+    Owed,
+    /// The socket has taken all of them, but the client may not have them yet.
+    Sent,
+}
+
 pub(super) struct Socket {
     pub(super) stream: BufferedStream,
     shared: Arc<Shared>,
     client: Arc<Client>,
     /// The mailbox's arrivals when it was last emptied.
     pub(super) seen: u64,
+    write_replies: WriteReplies,
 }
 
 impl Socket {
@@ -143,7 +158,37 @@ impl Socket {
             shared,
             client,
             seen: 0,
+            write_replies: WriteReplies::None,
         }
+    }
+
+    /// Takes the stream. A dummy takes its place.
+    pub(super) fn take_stream(&mut self) -> Stream {
+        std::mem::replace(&mut self.stream.inner, Stream::Tls(Box::new(tokio::io::empty())))
+    }
+
+    /// Notes that the following output includes replies to writes, until [`Socket::settle_write_replies`].
+    #[inline]
+    pub(super) fn owe_write_replies(&mut self) {
+        self.write_replies = WriteReplies::Owed;
+    }
+
+    /// Notes that all replies so far are sent.
+    #[inline]
+    pub(super) fn settle_write_replies(&mut self) {
+        if self.owes_write_replies() {
+            self.write_replies = WriteReplies::Sent;
+        }
+    }
+
+    #[inline]
+    pub(super) fn owes_write_replies(&self) -> bool {
+        self.write_replies == WriteReplies::Owed
+    }
+
+    /// Whether the client has ever begun a write.
+    pub(super) fn has_written(&self) -> bool {
+        self.write_replies != WriteReplies::None
     }
 
     /// Continues as a client of another tenant.
@@ -312,6 +357,9 @@ impl Socket {
         let mut idle_until = idle_end();
         let large = bytes.len() + behind > KEEP_OUTPUT_BYTES;
         let mut stalled = large.then(|| Stalled::begin(&self.shared));
+        let owes_write_replies = self.owes_write_replies();
+        let protection_end = || owes_write_replies.then(|| Instant::now() + DRAIN_PATIENCE);
+        let mut protected_until = protection_end();
         loop {
             let rest = &bytes[sent..];
             let waiting = (rest.len() + behind) as u64;
@@ -319,7 +367,8 @@ impl Socket {
             // The notices in the mailbox count too.
             let check_at = self.client.mailbox.check_soft_limit();
             let stalled_until = stalled.as_ref().map(|stalled| stalled.until);
-            let until = [soft_until, idle_until, check_at, stalled_until].into_iter().flatten().min();
+            let until = [soft_until, idle_until, check_at, stalled_until, protected_until].into_iter().flatten().min();
+            let outlasts_kill = protected_until.is_some() && lacks_memory(&self.client);
             let step = async {
                 match rest {
                     [] => self.stream.inner.flush().await.map(|()| 0),
@@ -329,10 +378,19 @@ impl Socket {
             let took = tokio::select! {
                 biased;
                 took = step => took?,
-                () = self.client.killed() => return Err(ErrorKind::ConnectionAborted.into()),
+                () = self.client.killed(), if !outlasts_kill => {
+                    if protected_until.is_some() && lacks_memory(&self.client) {
+                        continue;
+                    }
+                    return Err(ErrorKind::ConnectionAborted.into());
+                }
                 () = tokio::time::sleep_until(until.unwrap_or(began)), if until.is_some() => {
                     if until == soft_until {
                         return Err(self.over_output_limit((rest.len() + behind) as u64));
+                    }
+                    if until == protected_until {
+                        protected_until = None;
+                        expose_write_replies(&self.client);
                     }
                     if until == stalled_until {
                         if stalled.is_some_and(|stalled| stalled.costs_others(&self.shared)) {
@@ -356,6 +414,7 @@ impl Socket {
                 (_, took) => sent += took,
             }
             idle_until = idle_end();
+            protected_until = protection_end();
             stalled = large.then(|| Stalled::begin(&self.shared));
         }
     }
@@ -371,6 +430,20 @@ impl Socket {
             );
         }
         ErrorKind::ConnectionAborted.into()
+    }
+}
+
+/// Whether a connection is being closed because of its memory, or that of its notices.
+fn lacks_memory(client: &Client) -> bool {
+    client.is_evicted() || client.mailbox.overflowed().is_some()
+}
+
+/// Makes the replies to a client's writes count like other replies, so that the connection may be closed for them.
+fn expose_write_replies(client: &Client) {
+    let bytes = client.write_reply_bytes();
+    if bytes > 0 {
+        client.charge_write_replies(0);
+        client.charge(Part::Replies, bytes);
     }
 }
 

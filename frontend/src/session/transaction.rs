@@ -15,17 +15,18 @@ use quorate_keyspace::acl::Denial;
 use quorate_keyspace::args::Args;
 use quorate_keyspace::entry::{UnitHead, UnitKind, Watch};
 use quorate_keyspace::error::CmdError;
+use quorate_keyspace::level::CHARGED_READS;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
 use quorate_keyspace::spec::{Sharding, flag};
 use quorate_raft::Pieces;
-use quorate_shard::shard::executor::{ExecError, Unit};
+use quorate_shard::shard::executor::{ExecError, Refusal, Unit};
 use quorate_shard::tenant::Router;
 use tokio::time::Instant;
 
-use super::Session;
 use super::effort::steps_of_handler;
 use super::idempotency::sets_key;
 use super::routing::Target;
+use super::{CLOSING, FLUSH_BYTES, Session};
 use crate::connection::state::{IdempotencyKey, Multi, Queued, ReplyMode, Watches};
 use crate::dispatch::{Admitted, Class, Permit, Resolved, SessionOp, admit_in, slices};
 use crate::server::{catalog, idempotency_key};
@@ -37,6 +38,12 @@ const UNKNOWN_REVISION: u64 = u64::MAX;
 const WATCH_KEYS: usize = 4096;
 /// As in Redis, which allows SUBSCRIBE.
 const SSUBSCRIBE_IN_MULTI: CmdError = CmdError::fixed("ERR SSUBSCRIBE isn't allowed for a DENY BLOCKING client");
+/// In [`Session::try_reads`], the replies may take one of this many parts of the free memory. An entry's budget allows as much.
+const REPLY_PARTS: u64 = 6;
+const READS_TOO_LARGE: CmdError = CmdError::fixed(
+    "OOM the replies to the reads of this transaction exceed the available memory (reply-memory-limit, memory-limit); nothing \
+     was changed. Try again later, or read less data",
+);
 
 /// The reply to a queued command if its user is no longer permitted to run it at EXEC.
 fn denied_since(denial: Option<Denial>) -> CmdError {
@@ -190,6 +197,13 @@ impl Session {
         let publishes = steps.iter().flat_map(|step| &step.call).any(|call| call.first().entry.class == Class::Publish);
         let notices = self.may_notify(if publishes { Take::Nothing } else { Take::BeforeInvalidation });
         let plan = Plan { steps: &steps, watches, notices };
+        if plan.keyspace().any(|(_, permit)| permit.entry.class == Class::Write) {
+            self.begin_writes(plan.keyspace().map(|(_, permit)| permit)).await?;
+            if level < CHARGED_READS {
+                // Boxed, to keep the future of every session small.
+                Box::pin(self.try_reads(&plan)).await?;
+            }
+        }
         let calls = |name| steps.iter().flat_map(|step| &step.call).any(|call| call.first().entry.full_name == name);
         // The keyspace commands run before CLIENT CACHING and CLIENT TRACKING, so the client may cache more than it asks for.
         let opts_in = self.state.tracking.as_ref().is_some_and(|tracking| tracking.opt_in);
@@ -204,17 +218,61 @@ impl Session {
         } else {
             self.run_mixed(&plan).await.map(|()| Vec::new())
         };
-        let replies = done?;
+        let mut replies = done?;
         self.state.caching = false;
         // A null or an error means that nothing has run.
         let begin = replies.first().map_or(&self.out.bytes()[start..], |piece| &piece[..]);
         if let [b'*', b'0'..=b'9', ..] = begin {
             self.count(&plan, began.elapsed());
         }
+
+        // Only `answer` sends long replies to writes without charging them to the connection.
+        if replies.is_empty() && self.socket.owes_write_replies() && self.out.bytes().len() >= FLUSH_BYTES {
+            replies.push(self.out.take());
+            self.free_output();
+        }
         self.answer(replies).await;
         if self.state.tracking.is_some() && calls("client|tracking") {
             // The keys that the transaction has read are not tracked.
             self.shared.hub.flush_client(self.client.id);
+        }
+        Ok(())
+    }
+
+    /// Runs only the reads of a transaction, and fails if their replies do not fit. Below [`CHARGED_READS`], the log cannot undo the
+    /// writes for such a read, so this is the last chance to refuse them.
+    async fn try_reads(&mut self, plan: &Plan<'_>) -> Result<(), CmdError> {
+        let is_read = |call: &Admitted<'_>| call.first().entry.class == Class::Read && !call.first().entry.runs_script;
+        let steps = Vec::from_iter(plan.steps.iter().filter(|step| step.call.as_ref().is_ok_and(is_read)).cloned());
+        if steps.is_empty() {
+            return Ok(());
+        }
+
+        // A tenant that is small enough to be read as a whole does not pay for the second run.
+        let headroom = self.shared.metrics.local.headroom();
+        let most_bytes = headroom.free_bytes().max(headroom.share() as u64) / REPLY_PARTS;
+        let shards = self.shared.groups().groups();
+        let data_bytes: u64 = shards.iter().map(|shard| shard.engine().known(|view| view.data_bytes())).sum();
+        if data_bytes <= most_bytes {
+            return Ok(());
+        }
+
+        let mut out = ReplyBuf::new(self.state.proto);
+        let rest = match self.run_plan(&Plan { steps: &steps, watches: &[], ..*plan }, &mut out).await {
+            Ok(rest) => rest,
+            Err(ExecError::NotDone(Refusal::NoMemory)) => return Err(READS_TOO_LARGE),
+            // The transaction itself will meet the other errors.
+            Err(_) => return Ok(()),
+        };
+        if (out.written() + rest.iter().map(Bytes::len).sum::<usize>()) as u64 > most_bytes {
+            return Err(READS_TOO_LARGE);
+        }
+
+        out.raw_pieces(rest);
+        let replies = out.take();
+        let lacks_memory = |reply: &[u8]| CmdError::of_reply(reply) == Some(CmdError::NO_MEMORY_FOR_REPLY);
+        if split_array(&replies).is_some_and(|mut replies| replies.any(lacks_memory)) {
+            return Err(READS_TOO_LARGE);
         }
         Ok(())
     }
@@ -315,6 +373,9 @@ impl Session {
         };
         self.out.array(plan.steps.len());
         self.state.in_exec = true;
+        if self.socket.owes_write_replies() {
+            self.client.charge_write_replies(replies.len());
+        }
         for step in plan.steps {
             let mark = self.out.mark();
             let silent = self.state.reply == ReplyMode::Off;
@@ -331,6 +392,7 @@ impl Session {
             }
         }
         self.state.in_exec = false;
+        self.client.release_replies();
         Ok(())
     }
 
@@ -338,7 +400,7 @@ impl Session {
     async fn server_step<'c>(&mut self, call: &'c Resolved<'c>) {
         loop {
             if !self.follow_users() || self.client.is_killed() {
-                return self.out.error("ERR the connection is being closed, so this command has not run");
+                return self.out.fail(&CLOSING);
             }
             self.find_route(call);
             match self.admit_queued(self.state.db, call) {
@@ -353,6 +415,7 @@ impl Session {
 }
 
 /// A queued command when EXEC runs it.
+#[derive(Clone)]
 struct ExecCommand<'a> {
     db: u16,
     resolved: &'a Resolved<'a>,

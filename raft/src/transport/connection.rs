@@ -17,7 +17,7 @@ use super::arrivals::Arrivals;
 use super::frame::{self, Frame, Kind, read_failure};
 use super::handshake::{FRAGMENTS, Refusal, Remote};
 use super::lanes::{Lane, Lanes, Outgoing, Queues};
-use crate::api::Pieces;
+use crate::api::{AnswerSize, Pieces};
 use crate::runtime::{Instant, mpsc};
 use crate::types::GroupId;
 
@@ -61,8 +61,8 @@ type Part = Result<(Bytes, bool), RequestError>;
 
 enum Waiting {
     Once(oneshot::Sender<Answer>, Arc<AtomicBool>),
-    /// The number is the size of the parts so far.
-    Parts(mpsc::Sender<Part>, Arc<AtomicBool>, usize),
+    /// The number is the size of the parts so far, if the answer is [limited](AnswerSize::Limited).
+    Parts(mpsc::Sender<Part>, Arc<AtomicBool>, Option<usize>),
     Many(mpsc::Sender<Answer>),
 }
 
@@ -238,6 +238,7 @@ impl Connection {
         &self,
         group: GroupId,
         deadline: Instant,
+        size: AnswerSize,
         over: impl Future<Output = String>,
         body: impl FnOnce(&mut BytesMut) -> Pieces,
     ) -> Result<Pieces, RequestError> {
@@ -254,7 +255,8 @@ impl Connection {
         };
         let (tx, mut parts) = mpsc::unbounded();
         let taken = Arc::new(AtomicBool::new(false));
-        self.wait_for(request, Waiting::Parts(tx, taken.clone(), 0))?;
+        let counted_bytes = (size == AnswerSize::Limited).then_some(0);
+        self.wait_for(request, Waiting::Parts(tx, taken.clone(), counted_bytes))?;
         let _guard = Forget { connection: self, request };
         self.push(Lane::Bulk, Outgoing { taken: Some(taken.clone()), reservation, ..outgoing })?;
         let first = tokio::select! {
@@ -293,7 +295,7 @@ impl Connection {
     pub(super) fn count_part(&self, part: &Frame, fits: impl FnOnce(usize) -> bool) {
         let mut waiting = self.waiting.lock();
         let Some(waiting) = waiting.as_mut() else { return };
-        let Some(Waiting::Parts(tx, _, bytes)) = waiting.get_mut(&part.request) else { return };
+        let Some(Waiting::Parts(tx, _, Some(bytes))) = waiting.get_mut(&part.request) else { return };
 
         *bytes += part.body.len();
         if !fits(*bytes) {

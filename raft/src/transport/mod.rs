@@ -49,7 +49,7 @@ pub(crate) use self::lanes::Lane;
 use self::peer::Peer;
 pub(crate) use self::shared::Security;
 use self::shared::{OnRefused, Shared};
-use crate::api::{Pieces, Service, ServiceId};
+use crate::api::{AnswerSize, Pieces, Service, ServiceId};
 use crate::apply_threads::ApplyThreads;
 use crate::chain::Chain;
 use crate::config::RaftTimings;
@@ -75,9 +75,10 @@ async fn call_directly(
     service: ServiceId,
     body: &Chain,
     timeout: Duration,
+    size: AnswerSize,
     over: impl Future<Output = String>,
 ) -> Result<Pieces, CallError> {
-    let answer = peer.call(service.group, timeout, over, |out| {
+    let answer = peer.call(service.group, timeout, size, over, |out| {
         bytes::BufMut::put_u8(out, service.number);
         body.put(out)
     });
@@ -344,7 +345,9 @@ impl Transport {
     ) -> Result<Bytes, CallError> {
         let body = Chain::from(body);
         let peer = self.find(to, &body)?;
-        Ok(joined(call_directly(&peer, service.into(), &body, timeout, std::future::pending()).await?))
+        Ok(joined(
+            call_directly(&peer, service.into(), &body, timeout, AnswerSize::Limited, std::future::pending()).await?,
+        ))
     }
 
     /// Returns the maximum size of a call, in bytes.
@@ -362,13 +365,24 @@ impl Transport {
         timeout: Duration,
         over: impl Future<Output = String>,
     ) -> Result<Pieces, CallError> {
-        let body: Chain = body.into();
+        self.call_for(to, service.into(), body.into(), timeout, AnswerSize::Limited, over).await
+    }
+
+    /// Like [`Self::call_unless`], for an answer of this size.
+    pub(crate) async fn call_for(
+        &self,
+        to: MemberId,
+        service: ServiceId,
+        body: Chain,
+        timeout: Duration,
+        size: AnswerSize,
+        over: impl Future<Output = String>,
+    ) -> Result<Pieces, CallError> {
         let peer = self.find(to, &body)?;
-        let service = service.into();
         let mut over = std::pin::pin!(over.fuse());
-        match relay::call(&self.shared, &peer, service, &body, timeout, over.as_mut()).await {
+        match relay::call(&self.shared, &peer, service, &body, timeout, size, over.as_mut()).await {
             Some(result) => result,
-            None => call_directly(&peer, service, &body, timeout, over).await,
+            None => call_directly(&peer, service, &body, timeout, size, over).await,
         }
     }
 

@@ -27,7 +27,7 @@ use super::connection::{Answer, Connection, Exchange, RequestError};
 use super::frame::Kind;
 use super::handshake::{Hello, Refusal};
 use super::lanes::Lane;
-use crate::api::Pieces;
+use crate::api::{AnswerSize, Pieces};
 use crate::backoff::Backoff;
 use crate::runtime::Instant;
 use crate::types::{GroupId, MemberId};
@@ -303,6 +303,7 @@ impl Peer {
         &self,
         group: GroupId,
         timeout: Duration,
+        size: AnswerSize,
         over: impl Future<Output = String>,
         body: impl FnOnce(&mut BytesMut) -> Pieces,
     ) -> Result<Pieces, RequestError> {
@@ -315,7 +316,7 @@ impl Peer {
             connection = self.connected(timeout.min(patience)) => connection?,
             why = &mut over => return Err(RequestError::NotSent(why)),
         };
-        connection.call(group, deadline, over, body).await
+        connection.call(group, deadline, size, over, body).await
     }
 
     /// Opens an exchange of several frames.

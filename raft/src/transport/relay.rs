@@ -12,7 +12,7 @@ use futures_util::future::FusedFuture;
 use super::connection::RequestError;
 use super::peer::Peer;
 use super::shared::Shared;
-use crate::api::{Pieces, ServiceId};
+use crate::api::{AnswerSize, Pieces, ServiceId};
 use crate::chain::Chain;
 use crate::error::CallError;
 use crate::runtime::Instant;
@@ -79,7 +79,7 @@ async fn pass_on(shared: &Shared, from: MemberId, call: RelayedCall) -> Pieces {
         return failure(NOT_SENT, &format!("member {me} cannot reach member {to} either"));
     };
     let call = RelayedCall { step: DELIVER, member: from, ..call };
-    match peer.call(0, call.timeout, std::future::pending(), |out| call.encode(out)).await {
+    match peer.call(0, call.timeout, AnswerSize::Limited, std::future::pending(), |out| call.encode(out)).await {
         Ok(answer) => answer,
         Err(error) => match error.into() {
             CallError::NotSent(why) => failure(NOT_SENT, &why),
@@ -113,6 +113,7 @@ pub(super) async fn call(
     service: ServiceId,
     body: &Chain,
     timeout: Duration,
+    size: AnswerSize,
     mut over: std::pin::Pin<&mut impl FusedFuture<Output = String>>,
 ) -> Option<Result<Pieces, CallError>> {
     if to.unreachable_for() < MIN_OUTAGE {
@@ -123,7 +124,7 @@ pub(super) async fn call(
     for other in others {
         let timeout = deadline - Instant::now();
         let call = RelayedCall { step: PASS_ON, member: to.id, service, timeout, body: body.clone() };
-        let answer = other.call(0, timeout, over.as_mut(), |out| call.encode(out)).await;
+        let answer = other.call(0, timeout, size, over.as_mut(), |out| call.encode(out)).await;
         match answer.map_err(CallError::from).and_then(open) {
             Err(CallError::NotSent(_)) if !over.is_terminated() => {}
             result => return Some(result),

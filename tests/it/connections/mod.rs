@@ -10,3 +10,4 @@ mod proxy;
 mod sentinel;
 mod slow_commands;
 mod steering;
+mod write_replies;

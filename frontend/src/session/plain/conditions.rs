@@ -97,6 +97,7 @@ pub(in crate::session) fn is_usual(shared: &Shared, terms: &Terms, state: &State
         && !shared.hub.is_monitored()
         && !shared.metrics.is_eviction_behind()
         && !shared.metrics.is_memory_used_up()
+        && !shared.metrics.local.is_full_of_write_replies()
 }
 
 /// Whether the clients may want a redirect from a member that does not lead.

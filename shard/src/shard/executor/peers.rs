@@ -10,7 +10,7 @@ use quorate_keyspace::Excess;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::level::SCRIPTS;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
-use quorate_raft::{BoxFuture, CallError, Chain, MemberId};
+use quorate_raft::{AnswerSize, BoxFuture, CallError, Chain, MemberId};
 use tokio::time::Instant;
 
 use super::error::{ExecError, Refusal};
@@ -81,7 +81,14 @@ impl Executor {
             turn = self.forwarded.acquire() => turn,
             _ = &mut over => return Attempt::Again,
         };
-        match self.node.call_with_chain(leader, self.group.service(wire::SERVICE), request, NO_TIMEOUT, over).await {
+
+        // A write has taken effect when its reply arrives, so this member accepts that reply however little memory it has.
+        let size = if is_write { AnswerSize::Any } else { AnswerSize::Limited };
+        match self
+            .node
+            .call_for_client(leader, self.group.service(wire::SERVICE), request, NO_TIMEOUT, size, over)
+            .await
+        {
             Ok(answer) => match Response::decode(answer) {
                 Ok(Response::Done { answered, revision, replies }) => {
                     self.engine.raise_floor(revision);

@@ -91,7 +91,12 @@ impl Job {
         self.places[at] = start..start + reply.len();
         self.replies.extend_from_slice(reply);
         if self.replies.len() >= CHARGED_BATCH_BYTES {
-            self.received.connection.client.charge(Part::Replies, self.replies.capacity());
+            let client = &self.received.connection.client;
+            if self.kind == Kind::Writes {
+                client.charge_write_replies(self.replies.capacity());
+            } else {
+                client.charge(Part::Replies, self.replies.capacity());
+            }
         }
 
         // The session sends large replies as they come. Until it takes over, each shard adds at most the replies of one unit.
@@ -109,7 +114,7 @@ impl Job {
     pub(super) fn end(mut self, server: &PoolServer) {
         let connection = &mut self.received.connection;
         connection.client.charge(Part::Batch, 0);
-        connection.client.charge(Part::Replies, 0);
+        connection.client.release_replies();
         connection.history.has_written |= self.kind == Kind::Writes;
 
         // A gap is a command that has not run, although a later one has.

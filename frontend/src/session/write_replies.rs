@@ -1,0 +1,54 @@
+//! A write has taken effect when its reply exists, so no lack of memory may keep that reply from a client that reads it.
+//!
+//! * A session notes that it *owes* such replies before it proposes a write, and until it has sent them.
+//! * Meanwhile its long replies count in the local account, but close no connection (`output.rs`).
+//! * If the connection is closed for its other memory, the session begins no further command, but still sends its replies (`socket.rs`),
+//!   and waits for the result of a blocking pop (`blocking.rs`).
+//! * Both exceptions end once the client has read nothing for a while.
+//! * So a tenant's limit has to act before the proposal: while such replies fill its account, writes that return values wait or fail.
+
+use std::time::Duration;
+
+use quorate_keyspace::error::CmdError;
+use tokio::time::{Instant, sleep};
+
+use super::Session;
+use super::runs::returns_value;
+use crate::dispatch::Permit;
+
+const NO_ROOM_FOR_REPLY: CmdError = CmdError::fixed(
+    "OOM the replies that other clients are still reading fill the tenant's local-memory; nothing was changed. Try again \
+     later, or raise the limit",
+);
+
+/// The time between two looks at the account, while a write waits for it.
+const ROOM_INTERVAL: Duration = Duration::from_millis(10);
+
+impl Session {
+    /// Prepares the session for commands of which at least one may write. After an error, none of them may run.
+    pub(super) async fn begin_writes<'c>(
+        &mut self,
+        mut calls: impl Iterator<Item = Permit<'c>>,
+    ) -> Result<(), CmdError> {
+        let may_be_long = |call: Permit<'c>| call.entry.runs_script || returns_value(&call);
+        if self.shared.metrics.local.is_full_of_write_replies() && calls.any(may_be_long) {
+            // Boxed, to keep the future of every session small.
+            Box::pin(self.await_room_for_replies()).await?;
+        }
+
+        self.socket.owe_write_replies();
+        Ok(())
+    }
+
+    /// Waits until other clients have read their replies, at most for `write-timeout`.
+    async fn await_room_for_replies(&mut self) -> Result<(), CmdError> {
+        let deadline = Instant::now() + self.shared.settings.write_timeout();
+        while self.shared.metrics.local.is_full_of_write_replies() {
+            if Instant::now() >= deadline || self.client.must_leave() {
+                return Err(NO_ROOM_FOR_REPLY);
+            }
+            sleep(ROOM_INTERVAL).await;
+        }
+        Ok(())
+    }
+}
