@@ -2,6 +2,7 @@
 
 use std::io::{self, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
+use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 use quorate_cluster::api::MembersView;
@@ -54,6 +55,8 @@ enum Action {
         low_priority: bool,
     },
     /// List the backups in a directory or in S3, and the times to which their changes lead
+    ///
+    /// The command fails if it lacks the key of a file, or if it can read none of the backups.
     List {
         /// Directory or s3://BUCKET/PREFIX [default: the backup-dir of the member at --admin]
         dir: Option<PathBuf>,
@@ -61,7 +64,7 @@ enum Action {
 }
 
 impl Backup {
-    pub(super) fn run(&self) -> Result<(), Problem> {
+    pub(super) fn run(&self) -> Result<ExitCode, Problem> {
         self.key_file.select();
         match (&self.action, &self.file) {
             (Some(Action::Verify { file, low_priority }), _) => {
@@ -70,12 +73,12 @@ impl Backup {
                 }
                 let facts = backup::verify(file)?;
                 show(&facts, self.target.json, &format!("{} is intact and can be restored.", file.display()));
-                Ok(())
+                Ok(ExitCode::SUCCESS)
             }
             (Some(Action::List { dir }), _) => self.list(&dir.clone().map_or_else(|| self.dir_of_member(), Ok)?),
-            (None, Some(file)) => self.take(file),
+            (None, Some(file)) => self.take(file).map(|()| ExitCode::SUCCESS),
             // clap requires one of them.
-            (None, None) => Ok(()),
+            (None, None) => Ok(ExitCode::SUCCESS),
         }
     }
 
@@ -88,7 +91,7 @@ impl Backup {
             .ok_or_else(|| refused("file", "this member has no backup-dir".into(), "name a directory"))
     }
 
-    fn list(&self, dir: &Path) -> Result<(), Problem> {
+    fn list(&self, dir: &Path) -> Result<ExitCode, Problem> {
         let backups =
             backup::survey(dir).map_err(|source| FileError::Io { what: "list", path: dir.to_owned(), source })?;
         if self.target.json {
@@ -98,7 +101,11 @@ impl Backup {
         } else {
             print_backups(&backups);
         }
-        Ok(())
+
+        // Not a `Problem`, which would add a second JSON document to the output.
+        let Some((why, hint)) = why_incomplete(&backups) else { return Ok(ExitCode::SUCCESS) };
+        eprintln!("quorate: the list of {} is incomplete: {why}\n  hint: {hint}", dir.display());
+        Ok(ExitCode::FAILURE)
     }
 
     fn take(&self, file: &Path) -> Result<(), Problem> {
@@ -178,6 +185,20 @@ pub(super) fn check_new(file: &Path) -> Result<(), Problem> {
         return Err(refused("exists", format!("{} already exists", file.display()), "choose another file name"));
     }
     Ok(())
+}
+
+/// Why a list cannot show what can be restored, and a hint. Some unreadable backups among readable ones, as in Glacier, are normal.
+fn why_incomplete(backups: &[SurveyedBackup]) -> Option<(&'static str, &'static str)> {
+    if backups.iter().any(|backup| backup.lacks_key) {
+        return Some(("some files cannot be decrypted", KEY_HINT));
+    }
+
+    let has_unreadable = backups.iter().any(|backup| backup.unreadable.is_some());
+    let has_readable = backups.iter().any(|backup| backup.listed.taken_ms.is_some());
+    (has_unreadable && !has_readable).then_some((
+        "no backup can be read",
+        "check the permissions and the storage class of the files, and the version of this program",
+    ))
 }
 
 fn print_backups(backups: &[SurveyedBackup]) {

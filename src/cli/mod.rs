@@ -177,7 +177,7 @@ pub fn main() -> ExitCode {
         Command::ResetDefaultUser(reset) => answer(&reset.target, reset.run()),
         Command::Restore(restore) => report(restore.run()),
         Command::Recover(recover) => report(recover.run()),
-        Command::Backup(backup) => answer(&backup.target, backup.run()),
+        Command::Backup(backup) => backup.run().unwrap_or_else(|problem| answer(&backup.target, Err(problem))),
         Command::Import(import) => answer(&import.target, import.run()),
         Command::Export(export) => answer(&export.target, export.run()),
         Command::Follow(follow) => answer(&follow.target, follow.run()),

@@ -269,6 +269,7 @@ fn next_steps(made: &CreatedGroup, dir: &Path) -> String {
         );
     }
     let _ = writeln!(out, "  start   quorate serve --dir {dir}, with the settings of this member");
+    out.push_str("  access  the data holds no requirepass, admin-token or secret: pass them again, or the member asks for none\n");
     let _ = writeln!(
         out,
         "  others  quorate serve --dir EMPTY-DIR --join http://HOST:ADMIN-PORT, also for members of the old cluster"

@@ -256,7 +256,8 @@ class Store(Case):
             self.assertEqual(body.startswith(b"age-encryption.org/v1"), path.endswith((".backup", ".segment")), path)
 
         del os.environ["QUORATE_BACKUP_KEY_FILE"]
-        self.assertIn("no backup-key-file was given", self.quorate("backup", "list", "s3://bucket/auto"))
+        with self.assertRaisesRegex(AssertionError, "no backup-key-file was given"):
+            self.quorate("backup", "list", "s3://bucket/auto")
         with self.assertRaisesRegex(AssertionError, "no backup-key-file was given"):
             self.quorate("restore", backup, "--dir", "other")
 

@@ -100,7 +100,7 @@ impl Inventory {
 
 fn problem_of(stored: &Stored) -> Option<&str> {
     match &stored.condition {
-        Condition::Unreadable(why) => Some(why),
+        Condition::Unreadable(obstacle) => Some(&obstacle.text),
         Condition::Damaged => Some("it is damaged"),
         Condition::Readable { .. } => stored.positions.is_none().then_some("its positions are unreadable"),
     }

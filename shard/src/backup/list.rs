@@ -10,7 +10,7 @@ use super::file::Start;
 use super::history::{HistoryFile, or_nothing};
 use super::names::{BACKUP, BackupFiles, tenant_of};
 use super::segments::ArchiveStore;
-use super::stored::{Condition, Listing, Stored};
+use super::stored::{Condition, Listing, Obstacle, Stored};
 use crate::objects;
 
 /// A backup in a folder.
@@ -50,6 +50,8 @@ pub struct SurveyedBackup {
     pub unreadable: Option<String>,
     /// Why archives that may continue it are not listed.
     pub problems: Vec<String>,
+    /// Whether it or one of its archives cannot be read because a key is missing, wrong or unusable.
+    pub lacks_key: bool,
 }
 
 /// Lists the files named `*.backup`, the oldest first. Reads only their heads.
@@ -88,6 +90,7 @@ fn describe(file: PathBuf, stored: Stored, archives: &mut OpenArchives) -> Surve
         Condition::Unreadable(why) => (None, Some(why)),
     };
 
+    let mut lacks_key = unreadable.as_ref().is_some_and(|obstacle| obstacle.lacks_key);
     let mut history = None;
     let mut changes = Vec::new();
     let mut problems = Vec::new();
@@ -102,13 +105,16 @@ fn describe(file: PathBuf, stored: Stored, archives: &mut OpenArchives) -> Surve
             let tenant = tenant_of(&folder).unwrap_or_default().to_owned();
             match archives.reach(&dir, start) {
                 Ok(until_ms) => changes.extend(until_ms.map(|until_ms| ListedChanges { tenant, dir, until_ms })),
-                Err(why) => problems.push(format!("cannot read {}: {why}", dir.display())),
+                Err(obstacle) => {
+                    lacks_key |= obstacle.lacks_key;
+                    problems.push(format!("cannot read {}: {}", dir.display(), obstacle.text));
+                }
             }
         }
     }
 
     let listed = ListedBackup { file, bytes: stored.entry.bytes, taken_ms, changes };
-    SurveyedBackup { listed, history, unreadable, problems }
+    SurveyedBackup { listed, history, unreadable: unreadable.map(|obstacle| obstacle.text), problems, lacks_key }
 }
 
 /// An archive that was opened.
@@ -141,13 +147,13 @@ impl OpenArchive {
 
 /// The archives that were opened so far, or their errors.
 #[derive(Default)]
-struct OpenArchives(BTreeMap<PathBuf, Result<OpenArchive, String>>);
+struct OpenArchives(BTreeMap<PathBuf, Result<OpenArchive, Obstacle>>);
 
 impl OpenArchives {
     /// See [`OpenArchive::reach`].
-    fn reach(&mut self, dir: &Path, start: Start) -> Result<Option<u64>, String> {
-        let open = || OpenArchive::open(dir).map_err(|error| error.to_string());
+    fn reach(&mut self, dir: &Path, start: Start) -> Result<Option<u64>, Obstacle> {
+        let open = || OpenArchive::open(dir).map_err(|error| Obstacle::from(&error));
         let archive = self.0.entry(dir.to_owned()).or_insert_with(open).as_mut().map_err(|why| why.clone())?;
-        archive.reach(start).map_err(|error| error.to_string())
+        archive.reach(start).map_err(|error| Obstacle::from(&error))
     }
 }

@@ -251,11 +251,11 @@ mod tests {
         let archive = folder.files.named("changes");
         fs::create_dir(&archive).unwrap();
         folder.take(regular(1), &[("changes", 7)], 2);
-        folder.add(&regular(2), Condition::Unreadable(String::new()), None);
+        folder.add(&regular(2), Condition::Unreadable(Default::default()), None);
         assert_eq!(folder.take(regular(3), &[], 2), [1, 2, 3]);
 
         folder.take(regular(4), &[], 3);
-        folder.add(&regular(5), Condition::Unreadable(String::new()), None);
+        folder.add(&regular(5), Condition::Unreadable(Default::default()), None);
         assert_eq!(folder.take(regular(6), &[], 2), [4, 5, 6]);
         assert!(archive.exists());
 

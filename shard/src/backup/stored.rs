@@ -13,7 +13,7 @@ use super::history::is_lasting;
 use super::names::{BACKUP, CHANGES, POSITIONS, tenant_of};
 use crate::catalog::DEFAULT_TENANT;
 use crate::objects::{self, Entry};
-use crate::packing::Unpacker;
+use crate::packing::{Unpacker, is_key_error};
 
 /// A larger file of positions is foreign.
 const MAX_POSITIONS_BYTES: u64 = 16 << 20;
@@ -29,8 +29,22 @@ pub(super) enum Condition {
     },
     /// Its content is not a backup.
     Damaged,
-    /// It may be intact, as in Glacier. The text says why it cannot be read.
-    Unreadable(String),
+    /// It may be intact, as in Glacier.
+    Unreadable(Obstacle),
+}
+
+/// Why a backup or an archive cannot be read.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Obstacle {
+    pub(super) text: String,
+    /// Its key is missing, wrong or unusable.
+    pub(super) lacks_key: bool,
+}
+
+impl From<&io::Error> for Obstacle {
+    fn from(error: &io::Error) -> Self {
+        Self { text: error.to_string(), lacks_key: is_key_error(error) }
+    }
 }
 
 /// A file with the extension of a backup.
@@ -79,7 +93,7 @@ impl<'a> Listing<'a> {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => {
                 self.check_outage(error)?;
-                Condition::Unreadable(error.to_string())
+                Condition::Unreadable(error.into())
             }
         };
         let start_of_default = head.ok().flatten().and_then(|head| Start::of(&head));

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use quorate_testkit::backups::{take_backups, wait_file};
-use quorate_testkit::cli::run;
+use quorate_testkit::cli::{run, try_run};
 use quorate_testkit::replies::ok;
 use quorate_testkit::{Cluster, Member, wait_until};
 
@@ -122,8 +122,12 @@ fn an_archive_whose_only_backup_is_unreadable_gets_another() {
     member.stop();
 
     fs::write(first, "QUORBAK9").unwrap();
+    let list = format!("backup list {}", backup_dir(member).display());
+    assert!(try_run(member, &list).unwrap_err().contains("no backup can be read"));
+
     member.start();
-    wait_until("a readable backup exists", || listed(member).iter().find_map(|backup| backup["taken_ms"].as_u64()));
+    wait_until("the list works again", || try_run(member, &list).ok());
+    assert!(listed(member).iter().any(|backup| backup["taken_ms"].is_u64()));
 }
 
 #[test]

@@ -183,8 +183,9 @@ fn a_wrong_or_missing_key_gets_a_clear_error_and_changes_nothing() {
         refuses(member, &format!("tenant restore copy {file} --shards 2{key}"), why);
         fails_with(&format!("restore {file} --dir {root}/new{key}"), why);
 
-        let listed = succeeds(&format!("backup list {root}{key}"));
+        let listed = try_run(member, &format!("backup list {root}{key}")).unwrap_err();
         assert!(listed.contains(why) && !listed.contains("damaged") && !listed.contains("V679"), "{listed}");
+        assert!(listed.contains("is incomplete: some files cannot be decrypted"), "{listed}");
     }
     for (key, why) in &unusable {
         assert!(try_run(member, &format!("backup {root}/b.backup{key}")).unwrap_err().contains(why));
@@ -295,6 +296,11 @@ fn an_archive_continues_through_its_first_key_a_lost_key_file_and_a_rotation() {
     ok(&mut member.conn(), &format!("SET first {}", "confidential".repeat(30_000)));
     wait_restorable(&dir, &with_key, 2002);
     refuses(member, &format!("import {backup} --replace --changes {changes}"), "no backup-key-file was given");
+    // The backup is plain, but its later changes are not.
+    fails_with(&format!("restore {backup} --changes {changes} --dir {}/new", root.display()), "no backup-key-file");
+    let listed = command(&format!("backup list --json {}", dir.display()));
+    assert!(!listed.status.success(), "{}", said(&listed));
+    assert_eq!(serde_json::from_slice::<Json>(&listed.stdout).unwrap()["backups"][0]["lacks_key"], true);
 
     // Without its key, the member writes nothing.
     fs::remove_file(&key).unwrap();
