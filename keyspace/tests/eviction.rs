@@ -65,3 +65,36 @@ fn a_key_stays_if_it_or_the_policy_has_changed_since_it_was_chosen() {
         member.expect("EXISTS k", exists);
     }
 }
+
+#[test]
+fn counts_decay_as_the_setting_says() {
+    for (decay_minutes, count) in [(0, ":5\r\n"), (1, ":1\r\n"), (2, ":3\r\n")] {
+        let mut member = with_policy("allkeys-lfu");
+        member.set("lfu-decay-time", decay_minutes);
+        member.run("SET k v");
+        member.now_ms += 4 * 60_000;
+        member.expect("OBJECT FREQ k", count);
+    }
+}
+
+#[test]
+fn more_samples_choose_better_keys() {
+    // Evicts a tenth of all keys, and counts those that are left of the oldest tenth.
+    let old_keys_left = |samples: i64| {
+        let (mut member, mut evictor) = (with_policy("allkeys-lru"), Evictor::new(1));
+        member.set("maxmemory-samples", samples);
+        for n in 0..2000 {
+            member.run(&format!("SET {n} value"));
+            member.now_ms += 1000;
+        }
+
+        while member.keyspace.keys() > 1800 {
+            let unit = evictor.choose(&member.keyspace, member.now_ms, 3000).unwrap();
+            member.apply(unit);
+        }
+        (0..200).filter(|n| member.run(&format!("EXISTS {n}")).starts_with(":1")).count()
+    };
+
+    let [rough, exact] = [1, 30].map(old_keys_left);
+    assert!(exact < rough, "{exact} and {rough} keys");
+}

@@ -430,7 +430,6 @@ async fn until_formed(default: Arc<Tenant>, admin: Arc<AdminService>, group: Gro
 
 fn node_config(member: &Member, found: &MemberIdentity, environment: &dyn MemberEnvironment) -> NodeConfig {
     let settings = &member.settings;
-    let (election_min, election_max) = settings.election_timeout();
     let mut config = NodeConfig::new(found.identity(), settings.dir(), settings.peer());
     config.disk = environment.disk();
     config.clock = member.clock.clone();
@@ -438,6 +437,12 @@ fn node_config(member: &Member, found: &MemberIdentity, environment: &dyn Member
     if settings.tls_replication() != TlsMode::No {
         config.tls = member.tls.clone().map(|tls| -> Arc<dyn PeerTls> { tls });
     }
+    apply_settings(&mut config, settings);
+    config
+}
+
+fn apply_settings(config: &mut NodeConfig, settings: &Settings) {
+    let (election_min, election_max) = settings.election_timeout();
     config.secret = settings.secret().to_string();
     config.timings = RaftTimings { heartbeat: settings.heartbeat(), election_min, election_max };
     config.silence = settings.failover_silence();
@@ -457,7 +462,6 @@ fn node_config(member: &Member, found: &MemberIdentity, environment: &dyn Member
         snapshot_rate: settings.snapshot_rate(),
         ..Limits::default()
     };
-    config
 }
 
 fn sync_policy(settings: &Settings) -> SyncPolicy {
@@ -465,5 +469,39 @@ fn sync_policy(settings: &Settings) -> SyncPolicy {
         Appendfsync::Always => SyncPolicy::Always,
         Appendfsync::Everysec => SyncPolicy::EverySecond,
         Appendfsync::No => SyncPolicy::Never,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_raft::Identity;
+
+    use super::*;
+
+    fn config_with(settings: &[(&str, &str)]) -> NodeConfig {
+        let identity = Identity { cluster: Default::default(), member: 1, incarnation: Default::default() };
+        let mut config = NodeConfig::new(identity, "", "");
+        apply_settings(&mut config, &Settings::of(settings).unwrap());
+        config
+    }
+
+    #[test]
+    fn the_node_gets_its_times_and_caches_from_the_settings() {
+        let config = config_with(&[
+            ("heartbeat-ms", "70"),
+            ("election-timeout-ms", "900"),
+            ("failover-silence-ms", "400"),
+            ("snapshot-rate", "3mb"),
+            ("log-cache-bytes", "4mb"),
+            ("checkpoint-cache-bytes", "5mb"),
+        ]);
+        assert_eq!(config.timings.heartbeat, Duration::from_millis(70));
+        assert_eq!(config.timings.election_min, Duration::from_millis(900));
+        assert_eq!(config.silence, Some(Duration::from_millis(400)));
+        assert_eq!(config.limits.snapshot_rate, 3 << 20);
+        assert_eq!(config.wal.cache_bytes, 4 << 20);
+        assert_eq!(config.checkpoint.cache_bytes, 5 << 20);
+
+        assert_eq!(config_with(&[("fast-failover", "no")]).silence, None);
     }
 }

@@ -78,6 +78,7 @@ pub fn run(
     parent_exit: impl Future<Output = ()> + Send + 'static,
 ) -> anyhow::Result<()> {
     process::allow_clients(&settings);
+    process::warn_if_backlog_is_capped(&settings);
     process::warn_if_readable(&settings.dir());
     if let Some(file) = settings.backup_key_file() {
         quorate_shard::packing::use_key_file(&file);

@@ -168,7 +168,7 @@ async fn serve_sentinel(sentinel: Arc<Shared>, address: SocketAddr, mut checks: 
             }
         } else if open.is_none() {
             let tls = sentinel.member().tls.clone().filter(|_| sentinel.settings.tls_sentinel());
-            match listen(&address.to_string()).await {
+            match listen(&address.to_string(), &sentinel.settings).await {
                 Ok(port) => {
                     open = Some(OpenPort(session::listen(sentinel.clone(), port, tls)));
                     backoff.reset();
@@ -221,7 +221,7 @@ async fn bind_clients(settings: &Settings) -> anyhow::Result<Vec<(TcpListener, K
     ];
     for (port, setting, kind) in wanted.into_iter().filter(|(port, ..)| *port != 0) {
         for (host, optional) in settings.bind() {
-            match bind(&address(&host, port), "the client port", setting).await {
+            match bind(&address(&host, port), "the client port", setting, settings).await {
                 Ok(listener) => ports.push((listener, kind)),
                 Err(error) if optional => last = Some(error),
                 Err(error) => return Err(error),
@@ -240,7 +240,7 @@ pub(super) async fn bind_each(settings: &Settings, port: u16) -> anyhow::Result<
     let mut bound = Vec::new();
     for (host, optional) in settings.bind() {
         let address = address(&host, port);
-        match listen(&address).await {
+        match listen(&address, settings).await {
             Err(error) if optional && error.kind() != std::io::ErrorKind::AddrInUse => {}
             listener => bound.push(listener.with_context(|| format!("cannot listen on {address}"))?),
         }
@@ -249,34 +249,39 @@ pub(super) async fn bind_each(settings: &Settings, port: u16) -> anyhow::Result<
 }
 
 pub(super) async fn bind_admin(settings: &Settings) -> anyhow::Result<TcpListener> {
-    bind(&settings.admin(), "the admin port", "admin").await
+    bind(&settings.admin(), "the admin port", "admin", settings).await
 }
 
-async fn bind(addr: &str, what: &str, setting: &str) -> anyhow::Result<TcpListener> {
-    listen(addr).await.with_context(|| {
+async fn bind(addr: &str, what: &str, setting: &str, settings: &Settings) -> anyhow::Result<TcpListener> {
+    listen(addr, settings).await.with_context(|| {
         format!(
             "cannot listen on {addr} ({what}): if another program uses this port, choose another one with --{setting}"
         )
     })
 }
 
-/// Binds an address. As in Redis, an IPv6 socket accepts IPv6 only, and `bind * -::*` names both.
+/// Binds an address, with a queue of `tcp-backlog` connections.
 #[cfg(not(madsim))]
-async fn listen(addr: &str) -> std::io::Result<TcpListener> {
+async fn listen(addr: &str, settings: &Settings) -> std::io::Result<TcpListener> {
     let Ok(v6) = addr.parse::<std::net::SocketAddrV6>() else {
-        return TcpListener::bind(addr).await;
+        // Tokio resolves names, but chooses its own backlog. A second `listen` replaces that.
+        let listener = TcpListener::bind(addr).await?;
+        socket2::SockRef::from(&listener).listen(settings.tcp_backlog().cast_signed())?;
+        return Ok(listener);
     };
+
+    // As in Redis, an IPv6 socket accepts IPv6 only, and `bind * -::*` names both.
     let socket = socket2::Socket::new(socket2::Domain::IPV6, socket2::Type::STREAM, None)?;
     socket.set_only_v6(true)?;
     socket.set_reuse_address(true)?;
     socket.bind(&v6.into())?;
-    socket.listen(1024)?;
+    socket.listen(settings.tcp_backlog().cast_signed())?;
     socket.set_nonblocking(true)?;
     TcpListener::from_std(socket.into())
 }
 
 /// The simulated network supports only IPv4.
 #[cfg(madsim)]
-async fn listen(addr: &str) -> std::io::Result<TcpListener> {
+async fn listen(addr: &str, _settings: &Settings) -> std::io::Result<TcpListener> {
     TcpListener::bind(addr).await
 }

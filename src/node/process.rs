@@ -53,6 +53,17 @@ fn allow(clients: u64) -> Result<(), u64> {
     }
 }
 
+/// Warns if the kernel shortens the queues of the ports, which it does without an error.
+pub(super) fn warn_if_backlog_is_capped(settings: &Settings) {
+    let text = std::fs::read_to_string("/proc/sys/net/core/somaxconn").unwrap_or_default();
+    if let Some(somaxconn) = text.trim().parse::<u32>().ok().filter(|most| *most < settings.tcp_backlog()) {
+        tracing::warn!(
+            somaxconn,
+            "the kernel allows fewer waiting connections than tcp-backlog: raise it with sysctl net.core.somaxconn"
+        );
+    }
+}
+
 /// Warns if other users can read the data directory. A new one is private, because the process has a strict umask.
 pub(super) fn warn_if_readable(dir: &Path) {
     let mode = dir.metadata().map_or(0, |found| found.permissions().mode());

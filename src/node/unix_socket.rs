@@ -29,6 +29,7 @@ pub(super) fn bind(settings: &Settings) -> anyhow::Result<Option<(UnixListener, 
             std::fs::remove_file(&path)?;
         }
         let bound = (UnixListener::bind(&path)?, SocketFile(path.clone()));
+        socket2::SockRef::from(&bound.0).listen(settings.tcp_backlog().cast_signed())?;
         mode.map_or(Ok(()), |mode| std::fs::set_permissions(&path, PermissionsExt::from_mode(mode)))?;
         Ok(bound)
     };

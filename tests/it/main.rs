@@ -21,6 +21,7 @@ mod replication;
 mod resources;
 mod search;
 mod security;
+mod settings;
 mod shards;
 mod sites;
 mod tenants;

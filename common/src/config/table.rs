@@ -67,7 +67,7 @@ settings! {
     Unixsocketperm "unixsocketperm", Kind::Octal(0o777), "0", FIXED,
         "Permissions of the Unix socket, in octal; 0: only for the member's user";
     TcpBacklog "tcp-backlog", Kind::Int(0, INT_MAX), "511", FIXED,
-        "Maximum number of client connections that wait to be accepted";
+        "Maximum number of connections that wait to be accepted on each port except 'peer'; at most net.core.somaxconn";
     TcpKeepalive "tcp-keepalive", Kind::Int(0, INT_MAX), "300", SECONDS,
         "Seconds between TCP keepalives to clients; 0: disabled";
 
@@ -313,7 +313,7 @@ settings! {
         "Maximum number of entries in the slow log";
     LatencyMonitorThreshold "latency-monitor-threshold", Kind::Int(0, ANY), "0", MILLISECONDS,
         "Record events in the latency monitor that take at least this many milliseconds; 0: disabled";
-    LatencyTracking "latency-tracking", Kind::Bool, "yes", NONE, "Keep a latency histogram for each command";
+    LatencyTracking "latency-tracking", Kind::Bool, "yes", NONE, "Whether INFO reports the latency percentiles of each command";
     LatencyTrackingInfoPercentiles "latency-tracking-info-percentiles", Kind::Shaped(shapes::percentiles),
         "50 99 99.9", WORDS, "Latency percentiles that INFO reports";
     NotifyKeyspaceEvents "notify-keyspace-events", Kind::Shaped(shapes::keyspace_events), "", NONE,

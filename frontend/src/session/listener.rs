@@ -259,7 +259,10 @@ fn prepare(stream: &TcpStream, shared: &Shared) {
     // Without these options the connection is only slower.
     let _ = stream.set_nodelay(true);
     if let Some(idle) = shared.settings.tcp_keepalive() {
-        let keepalive = socket2::TcpKeepalive::new().with_time(idle).with_interval(idle / 3).with_retries(3);
+        // Linux rejects times outside of this range, and would then keep its defaults.
+        let accepted = |time: Duration| time.clamp(Duration::from_secs(1), Duration::from_secs(32_767));
+        let keepalive =
+            socket2::TcpKeepalive::new().with_time(accepted(idle)).with_interval(accepted(idle / 3)).with_retries(3);
         let _ = socket2::SockRef::from(stream).set_tcp_keepalive(&keepalive);
     }
 }

@@ -97,6 +97,10 @@ fn protected_mode_serves_only_this_machine_until_there_is_a_password() {
     is_denied(outside);
     is_denied(sentinel);
 
+    assert_eq!(inside.cmd("CONFIG SET protected-mode no").unwrap(), Value::ok());
+    assert_eq!(Conn::open(outside).unwrap().cmd("SET k v").unwrap(), Value::ok());
+    assert_eq!(inside.cmd("CONFIG SET protected-mode yes").unwrap(), Value::ok());
+
     // The password of the Sentinel port opens only that port.
     assert_eq!(inside.cmd("CONFIG SET sentinel-requirepass watch").unwrap(), Value::ok());
     assert_eq!(Conn::open(sentinel).unwrap().cmd("AUTH watch").unwrap(), Value::ok());

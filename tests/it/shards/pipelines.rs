@@ -96,6 +96,27 @@ fn a_pipeline_takes_few_proposals_and_leaves_blocked_clients_their_turn() {
 }
 
 #[test]
+fn key_order_takes_fewer_proposals_than_strict_order() {
+    let cluster = Cluster::start(ClusterOptions::new(BINARY).members(1));
+    let member = &cluster.members[0];
+    let mut conn = split(member);
+    let lines = numbered(100, |n| format!("SET job{n} 1"));
+
+    // The first attempt also opens the shards for this member's writes.
+    let [strict, key] = ORDERS.map(|order| {
+        ok(&mut conn, &format!("CONFIG SET pipeline-order {order}"));
+        let attempt = |_| {
+            let before = proposals(member);
+            pipeline(&mut conn, &lines);
+            (proposals(member) - before) as u64
+        };
+        (0..5).map(attempt).min().unwrap()
+    });
+    // A transaction takes two for each shard, instead of one.
+    assert!(key * 3 <= strict * 2, "{key} and {strict} proposals");
+}
+
+#[test]
 fn clients_on_the_same_keys_share_transactions_and_get_their_own_replies() {
     const CLIENTS: i64 = 16;
     const TURNS: i64 = 20;

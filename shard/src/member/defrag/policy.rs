@@ -157,6 +157,25 @@ mod tests {
     }
 
     #[test]
+    fn each_setting_of_activedefrag_changes_the_effort() {
+        // With the defaults, these gaps get 13 %.
+        for (id, value, percent) in [
+            (Id::Activedefrag, "no", None),
+            (Id::ActiveDefragIgnoreBytes, "600mb", None),
+            (Id::ActiveDefragThresholdLower, "55", Some(1)),
+            (Id::ActiveDefragThresholdUpper, "55", Some(25)),
+            (Id::ActiveDefragCycleMin, "15", Some(20)),
+            (Id::ActiveDefragCycleMax, "61", Some(31)),
+        ] {
+            let settings = Settings::default();
+            settings.assign(Id::Activedefrag, "yes");
+            assert_eq!(with_gaps(550).cpu_percent(&settings), Some(13));
+            settings.assign(id, value);
+            assert_eq!(with_gaps(550).cpu_percent(&settings), percent, "{id:?}");
+        }
+    }
+
+    #[test]
     fn passes_without_gain_become_rare_until_something_changes() {
         let mut pass_delay = PassDelay::default();
         let failure = Outcome { gaps: 100 * MB, work: Duration::from_secs(1), ..Outcome::default() };
