@@ -5,6 +5,7 @@
 use quorate_common::metrics::text::{Page, Unit};
 use quorate_keyspace::View;
 use quorate_shard::member::Member;
+use quorate_shard::shard::Shard;
 use quorate_shard::shard::executor::Executor;
 
 use crate::inventory::{OpenTenant, open_tenants};
@@ -50,6 +51,48 @@ fn shard_metrics(page: &mut Page, tenants: &[OpenTenant]) {
         }
         page.gauges(name, help, rows);
     }
+}
+
+/// The metrics of the same meaning without labels cover only the primary shard of `default`.
+fn failure_metrics(page: &mut Page, tenants: &[OpenTenant]) {
+    type Count = fn(&Shard) -> u64;
+    let counters: [(&str, &str, Count); 4] = [
+        ("quorate_shard_check_differences_total", "Replicas of a shard that differed from the majority.", |shard| {
+            shard.group().failure_counts().check_differences
+        }),
+        ("quorate_shard_checks_undecided_total", "Comparisons of a shard that no majority decided.", |shard| {
+            shard.group().failure_counts().checks_undecided
+        }),
+        ("quorate_shard_checkpoint_failures_total", "Failed checkpoints of a shard.", |shard| {
+            shard.group().failure_counts().checkpoint_failures
+        }),
+        ("quorate_shard_panics_total", "Units of commands that panicked in a shard.", |shard| {
+            shard.metrics.panics.get()
+        }),
+    ];
+    for (name, help, count) in counters {
+        let mut rows = Vec::new();
+        for tenant in tenants {
+            for shard in tenant.shards() {
+                rows.push((labels(tenant.name(), Some(shard.id())), count(&shard) as f64));
+            }
+        }
+        page.counters(name, help, rows);
+    }
+}
+
+fn link_metrics(page: &mut Page, tenants: &[OpenTenant]) {
+    let links = Vec::from_iter(tenants.iter().map(|tenant| (labels(tenant.name(), None), tenant.link_health())));
+    page.gauges(
+        "quorate_tenant_link_stopped",
+        "1 if a tenant follows a source, and its link waits for an operator.",
+        links.iter().map(|(labels, link)| (labels.clone(), f64::from(link.is_stopped))),
+    );
+    page.gauges(
+        "quorate_tenant_link_age_seconds",
+        "Time since a tenant's link has applied something of its source; 0 without one.",
+        links.iter().map(|(labels, link)| (labels.clone(), link.age.as_secs_f64())),
+    );
 }
 
 fn tenant_metrics(page: &mut Page, tenants: &[OpenTenant]) {
@@ -107,7 +150,9 @@ impl AdminService {
         };
         let tenants = open_tenants(member);
         shard_metrics(page, &tenants);
+        failure_metrics(page, &tenants);
         tenant_metrics(page, &tenants);
+        link_metrics(page, &tenants);
         crate::flash::metrics(page, member, &tenants);
         crate::indexes::metrics(page, &tenants);
         crate::repairs::metrics(page, member);

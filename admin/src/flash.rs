@@ -9,6 +9,7 @@ use quorate_shard::shard::flash::{FlashStats, INDEX_PERCENT};
 use serde_json::{Value, json};
 
 use crate::inventory::OpenTenant;
+use crate::trouble_code::TroubleCode;
 
 /// A member warns above this percentage of its `flash-max-bytes`.
 const FULL_PERCENT: u64 = 90;
@@ -52,13 +53,16 @@ pub(crate) fn add_report(tenants: &mut [TenantView], report: &Value) {
 }
 
 /// The problems of a tenant, each with its code.
-pub(crate) fn troubles(tenant: &TenantView) -> Vec<(&'static str, String)> {
+pub(crate) fn troubles(tenant: &TenantView) -> Vec<(TroubleCode, String)> {
     let Some(flash) = &tenant.flash else { return Vec::new() };
     let small = tenant.ram.filter(|ram| flash.index_bytes > ram / 100 * INDEX_PERCENT).map(|ram| {
         let (index, ram) = (format_size(flash.index_bytes), format_size(ram));
-        ("flash_ram", format!("its index takes {index} of its {ram} of RAM: raise it with 'quorate tenant set --ram'"))
+        (
+            TroubleCode::FlashRam,
+            format!("its index takes {index} of its {ram} of RAM: raise it with 'quorate tenant set --ram'"),
+        )
     });
-    let full = |id: &u64| ("flash_disk", format!("the flash of member {id} is nearly full, or fails"));
+    let full = |id: &u64| (TroubleCode::FlashDisk, format!("the flash of member {id} is nearly full, or fails"));
     small.into_iter().chain(flash.full_members.iter().map(full)).collect()
 }
 

@@ -33,6 +33,7 @@ pub mod skip;
 pub mod summary;
 mod tenant_events;
 mod threads;
+mod trouble_code;
 
 pub use backend::{Backend, LiveBackend, Local};
 #[doc(hidden)]

@@ -12,6 +12,8 @@ use quorate_shard::shard::Shard;
 use quorate_shard::shard::executor::Executor;
 use quorate_shard::tenant::Tenant;
 
+use crate::inventory::LinkHealth;
+
 /// A tenant, or a shard that the metrics `quorate_tenant_*` list like one.
 struct Row {
     name: String,
@@ -78,18 +80,16 @@ fn common_metrics(page: &mut Page, tenant: &Tenant, rows: &[Row]) {
     page.gauges("quorate_db_keys", "Number of keys in a database.", keys);
     let expiring = databases.iter().map(|(db, info)| (label(db), info.expires as f64));
     page.gauges("quorate_db_keys_expiring", "Number of keys in a database that have a TTL.", expiring);
-    let link = totals.link().filter(|link| link.follows);
-    let stopped = f64::from(link.is_some_and(|link| !link.error.is_empty()));
+    let link = LinkHealth::of(totals, now);
     page.gauge(
         "quorate_link_stopped",
         "1 if the tenant follows a source, and its link waits for an operator.",
-        stopped,
+        f64::from(link.is_stopped),
     );
-    let age = link.map_or(0, |link| now.saturating_sub(link.changed_ms)) as f64 / 1e3;
     page.gauge(
         "quorate_link_age_seconds",
         "Time since the link has applied something of its source; 0 without one.",
-        age,
+        link.age.as_secs_f64(),
     );
     tenant_metrics(page, rows);
     let wal = node.wal_stats();
@@ -150,7 +150,9 @@ pub(crate) fn group_metrics(page: &mut Page, status: &GroupStatus) {
     let index = |value: Option<u64>| value.unwrap_or(0) as f64;
     page.gauge("quorate_raft_term", "Current Raft term.", status.term as f64);
     page.gauge("quorate_raft_is_leader", "1 if this member is the leader.", f64::from(status.role == Role::Leader));
-    page.gauge("quorate_raft_has_leader", "1 if a leader is known.", f64::from(status.leader.is_some()));
+    // Without a majority, no election begins, so a follower keeps the id of its dead leader.
+    let has_leader = status.leader.is_some() && status.cut_off.is_none();
+    page.gauge("quorate_raft_has_leader", "1 if a leader is known and reachable.", f64::from(has_leader));
     page.gauge("quorate_raft_leader_id", "Id of the leader; 0 if no leader is known.", index(status.leader));
     page.gauge(
         "quorate_raft_lease",

@@ -4,12 +4,15 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_shard::catalog::DEFAULT_TENANT;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::activity::raise_local_bytes;
 use crate::flash;
 use crate::indexes;
+use crate::repairs::DamagedReplica;
 use crate::service::AdminService;
+use crate::summary::Findings;
 use quorate_cluster::api::{LinkRequest, MembersView, Request, ShardRequest, ShardsView, SiteRequest, TenantRequest};
 use quorate_cluster::{Cluster, REPORT_TIMEOUT};
 
@@ -99,13 +102,19 @@ impl AdminService {
         }
         let memory_of = |report: &Value| report["activity"]["samples"].as_array()?.last()?["memory"].as_u64();
         let used_memory = if tenant.is_none() { reports.iter().filter_map(memory_of).sum() } else { 0 };
-        let cluster = member.zip(tenants.as_deref().filter(|tenants| !tenants.is_empty()));
+        let damaged_in = |report: &Value| Vec::<DamagedReplica>::deserialize(&report["activity"]["damaged"]).ok();
+        let damaged = reports.iter().filter_map(damaged_in).flatten().collect();
+        let listed = tenants.as_deref().filter(|tenants| !tenants.is_empty());
+        let cluster = member.zip(listed).map(|(member, tenants)| {
+            let placement = placement.as_ref();
+            self.summary(member, &Findings { tenants, members: &group, placement, damaged, used_memory })
+        });
         json!({
             "id": status.id,
             "now_ms": self.backend().local().now_ms(),
             "lost_majority": group.lost_majority().map(|lost| lost.to_string()),
             "group": group,
-            "cluster": cluster.map(|(member, tenants)| self.summary(member, tenants, placement.as_ref(), used_memory)),
+            "cluster": cluster,
             "reports": reports,
             "tenants": tenants,
             "placement": placement,

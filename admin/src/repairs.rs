@@ -5,6 +5,7 @@ use std::time::Duration;
 use quorate_common::metrics::text::Page;
 use quorate_raft::{GroupId, RepairStatus};
 use quorate_shard::member::Member;
+use serde::{Deserialize, Serialize};
 
 use crate::inventory::open_tenants;
 
@@ -34,6 +35,20 @@ fn cases(member: &Member) -> Vec<Case> {
         }
     }
     cases
+}
+
+/// A replica that is damaged or unloaded, as its member reports it for the overview.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct DamagedReplica {
+    pub(crate) tenant: String,
+    pub(crate) shard: GroupId,
+    pub(crate) member: u64,
+}
+
+pub(crate) fn damaged_replicas(member: &Member) -> Vec<DamagedReplica> {
+    let Some(id) = member.meta().map(|meta| meta.group().member_id()) else { return Vec::new() };
+    let damaged = cases(member).into_iter().filter(|case| case.status.is_damaged);
+    damaged.map(|Case { tenant, shard, .. }| DamagedReplica { tenant, shard, member: id }).collect()
 }
 
 pub(crate) fn metrics(page: &mut Page, member: &Member) {

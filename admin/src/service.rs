@@ -637,7 +637,7 @@ impl Service for PeerService {
 }
 
 /// The health of a member whose disk hangs.
-const DISK_HANGS: &str = "disk hangs";
+pub(super) const DISK_HANGS: &str = "disk hangs";
 
 /// The warning of a member whose disk has hung for this time.
 pub(super) fn disk_hangs(time: Duration) -> String {

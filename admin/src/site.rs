@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use tracing::Instrument;
 
 use crate::link::api_error;
+use crate::trouble_code::TroubleCode;
 
 /// A site is in trouble if a peer's last round is older, or if it has more tombstones. `QuorateSiteTombstones` has the same limit.
 const SILENCE_MS: u64 = 60_000;
@@ -42,28 +43,36 @@ pub(crate) async fn answer(links: &Arc<Links>, request: SiteRequest) -> Result<V
 }
 
 /// The problems of a site, each with its code. Any member can find them, because they show in the replicated state.
-pub(crate) fn troubles(site: &SiteView) -> Vec<(&'static str, String)> {
+pub(crate) fn troubles(site: &SiteView) -> Vec<(TroubleCode, String)> {
     let mut found = Vec::new();
     if site.state == "removed" {
-        found.push(("site", "its site was removed, and rejects writes: see 'quorate site status'".to_owned()));
+        found.push((
+            TroubleCode::Site,
+            "its site was removed, and rejects writes: see 'quorate site status'".to_owned(),
+        ));
     }
     if site.state == "rolled-back" {
-        found
-            .push(("site", "its site was rolled back, and exchanges no changes: see 'quorate site status'".to_owned()));
+        found.push((
+            TroubleCode::Site,
+            "its site was rolled back, and exchanges no changes: see 'quorate site status'".to_owned(),
+        ));
     }
     for peer @ PeerView { name, lag_ms, .. } in &site.peers {
-        found.extend(peer.clock_error().map(|error| ("site", format!("the site {name}: {error}"))));
+        found.extend(peer.clock_error().map(|error| (TroubleCode::Site, format!("the site {name}: {error}"))));
         let since = match lag_ms {
             _ if peer.is_rolled_back() => "since that site was rolled back".to_owned(),
             None => "yet".to_owned(),
             Some(lag) if *lag > SILENCE_MS => format!("for {} min", lag / 60_000),
             Some(_) => continue,
         };
-        found.push(("site", format!("it has not caught up with the site {name} {since}: see 'quorate site status'")));
+        found.push((
+            TroubleCode::Site,
+            format!("it has not caught up with the site {name} {since}: see 'quorate site status'"),
+        ));
     }
     if site.tombstones > MANY_TOMBSTONES {
         let message = format!("it keeps {} tombstones until all sites have acknowledged them", site.tombstones);
-        found.push(("tombstones", message));
+        found.push((TroubleCode::Tombstones, message));
     }
     found
 }
@@ -147,7 +156,7 @@ mod tests {
 
     #[test]
     fn a_silent_peer_and_many_tombstones_are_troubles() {
-        let codes = |site: &SiteView| Vec::from_iter(troubles(site).into_iter().map(|(code, _)| code));
+        let codes = |site: &SiteView| Vec::from_iter(troubles(site).into_iter().map(|(code, _)| code.as_str()));
         assert!(codes(&site("unknown", Some(SILENCE_MS))).is_empty());
         let mut silent = site("unknown", Some(SILENCE_MS + 1));
         silent.tombstones = MANY_TOMBSTONES + 1;

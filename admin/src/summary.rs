@@ -5,14 +5,17 @@ use std::time::Duration;
 
 use quorate_common::metrics::process::format_size;
 use quorate_link::sites::SiteView;
+use quorate_shard::catalog::DEFAULT_TENANT;
 use quorate_shard::member::Member;
 use serde::{Deserialize, Serialize};
 
-use crate::inventory::open_tenants;
+use crate::inventory::{OpenTenant, open_tenants};
+use crate::repairs::DamagedReplica;
 pub use crate::repairs::REPAIR_WARNING;
-use crate::service::AdminService;
+use crate::service::{AdminService, DISK_HANGS};
 pub use crate::threads::SHARD_ADVICE;
-use quorate_cluster::api::{ShardView, ShardsView, TenantView};
+use crate::trouble_code::TroubleCode;
+use quorate_cluster::api::{MembersView, ShardView, ShardsView, TenantView};
 
 /// A tenant that cannot evict is in trouble above this percentage of its quota.
 const NEAR_QUOTA_PERCENT: u64 = 90;
@@ -49,92 +52,117 @@ pub struct TroubleView {
     pub tenant: String,
     /// The shard that has the problem, if the tenant has several.
     pub shard: Option<u64>,
-    /// `no_leader`, `no_password`, `replica_down`, `placement`, `resharding`, `quota`, `local_memory`, `flash_ram`,
-    /// `flash_disk`, `index_paused`, `index_memory`, `link`, `site` or `tombstones`.
+    /// The kind of problem, such as `no_leader`. `docs/operations.md` lists all of them.
     pub code: String,
     /// The problem in words.
     pub message: String,
 }
 
-/// The problems of one shard, each with its code.
-fn shard_troubles(shard: &ShardView) -> Vec<(&'static str, String)> {
-    let mut found = Vec::new();
-    // A new shard needs a moment to elect its first leader. No request needs it until it gets buckets.
-    let is_needed = shard.buckets > 0 || shard.tenant == shard.tenant_name();
-    match (shard.state.as_str(), &shard.why) {
-        ("no leader", _) if is_needed => found.push(("no_leader", "no leader".to_owned())),
-        ("waiting", Some(why)) => found.push(("placement", format!("a replica cannot move: {why}"))),
-        _ => {}
+/// What the overview has gathered about the cluster.
+pub(crate) struct Findings<'a> {
+    pub(crate) tenants: &'a [TenantView],
+    /// As the leader sees them, or else as this member does.
+    pub(crate) members: &'a MembersView,
+    /// `None` if the cluster has only `default`, or if no leader has answered.
+    pub(crate) placement: Option<&'a ShardsView>,
+    pub(crate) damaged: Vec<DamagedReplica>,
+    pub(crate) used_memory: u64,
+}
+
+impl Findings<'_> {
+    /// The problem that a replica has because of its member.
+    fn member_trouble(&self, id: u64) -> Option<(TroubleCode, String)> {
+        let member = self.members.members.iter().find(|member| member.id == id)?;
+        match member.health.as_str() {
+            "unreachable" | "lost data" | DISK_HANGS => Some(replica_down(id)),
+            "disk full" => Some((TroubleCode::DiskFull, format!("the disk of member {id} is full"))),
+            _ => None,
+        }
     }
-    for replica in shard.replicas.iter().filter(|replica| replica.state == "down") {
-        found.push(("replica_down", format!("the replica on member {} is down", replica.member)));
+
+    /// The problems of a shard in the placement.
+    fn shard_troubles(&self, shard: &ShardView) -> Vec<(TroubleCode, String)> {
+        let mut found = Vec::new();
+        // A new shard needs a moment to elect its first leader. No request needs it until it gets buckets.
+        let is_needed = shard.buckets > 0 || shard.tenant == shard.tenant_name();
+        match (shard.state.as_str(), &shard.why) {
+            ("no leader", _) if is_needed => found.push(no_leader()),
+            ("waiting", Some(why)) => found.push((TroubleCode::Placement, format!("a replica cannot move: {why}"))),
+            _ => {}
+        }
+
+        for replica in &shard.replicas {
+            match replica.state.as_str() {
+                "down" => found.push(replica_down(replica.member)),
+                "leaving" => {}
+                // The placement asks only the voters, and only whether they respond.
+                _ => found.extend(self.member_trouble(replica.member)),
+            }
+        }
+        found
     }
-    found
+
+    /// Like [`Self::shard_troubles`], for a tenant that no placement lists.
+    fn unplaced_troubles(&self, tenant: &TenantView) -> Vec<(TroubleCode, String)> {
+        let is_default = tenant.name == DEFAULT_TENANT;
+        // A leader keeps its role for a while after it has lost its majority.
+        let lacks_leader = tenant.state == "no leader" || is_default && self.members.lost_majority().is_some();
+
+        let ids = self.members.members.iter().map(|member| member.id);
+        let holders = ids.filter(|id| is_default || tenant.voters.contains(id));
+        lacks_leader.then(no_leader).into_iter().chain(holders.filter_map(|id| self.member_trouble(id))).collect()
+    }
+
+    /// The problems with the leaders and the replicas of a tenant. `shards` is its part of the placement.
+    fn replica_troubles(&self, tenant: &TenantView, shards: &[&ShardView]) -> Vec<TroubleView> {
+        let view = |shard: Option<u64>, trouble| TroubleView::of(tenant, shard.filter(|_| shards.len() > 1), trouble);
+        let mut found = Vec::new();
+        if shards.is_empty() {
+            found.extend(self.unplaced_troubles(tenant).into_iter().map(|trouble| view(None, trouble)));
+        }
+        for shard in shards {
+            found.extend(self.shard_troubles(shard).into_iter().map(|trouble| view(Some(shard.group), trouble)));
+        }
+
+        for DamagedReplica { shard, member, .. } in self.damaged.iter().filter(|one| one.tenant == tenant.name) {
+            let message = format!("the replica on member {member} is damaged or unloaded");
+            found.push(view(Some(*shard), (TroubleCode::ReplicaDamaged, message)));
+        }
+        found
+    }
+}
+
+impl TroubleView {
+    fn of(tenant: &TenantView, shard: Option<u64>, (code, message): (TroubleCode, String)) -> Self {
+        Self { tenant: tenant.name.clone(), shard, code: code.as_str().to_owned(), message }
+    }
+}
+
+fn no_leader() -> (TroubleCode, String) {
+    (TroubleCode::NoLeader, "no leader".to_owned())
+}
+
+fn replica_down(member: u64) -> (TroubleCode, String) {
+    (TroubleCode::ReplicaDown, format!("the replica on member {member} is down"))
 }
 
 impl AdminService {
-    /// `placement` is `None` if the cluster has only `default`, or no leader.
-    pub(crate) fn summary(
-        &self,
-        member: &Member,
-        tenants: &[TenantView],
-        placement: Option<&ShardsView>,
-        used_memory: u64,
-    ) -> ClusterView {
+    pub(crate) fn summary(&self, member: &Member, findings: &Findings<'_>) -> ClusterView {
+        let Findings { tenants, placement, used_memory, .. } = *findings;
         let open: BTreeMap<_, _> = open_tenants(member).into_iter().map(|tenant| (tenant.id(), tenant)).collect();
         let mut shards: BTreeMap<&str, Vec<&ShardView>> = BTreeMap::new();
         for shard in placement.iter().flat_map(|view| &view.shards) {
             shards.entry(shard.tenant_name()).or_default().push(shard);
         }
+
         let mut troubles = Vec::new();
         for tenant in tenants {
-            let (name, own) = (&tenant.name, shards.get(tenant.name.as_str()).map_or(&[][..], Vec::as_slice));
-            let mut add = |shard, code: &str, message| {
-                troubles.push(TroubleView { tenant: name.clone(), shard, code: code.to_owned(), message });
-            };
-            for shard in own {
-                for (code, message) in shard_troubles(shard) {
-                    add(Some(shard.group).filter(|_| own.len() > 1), code, message);
-                }
-            }
-            match tenant.state.as_str() {
-                "no leader" if own.is_empty() => add(None, "no_leader", "no leader".to_owned()),
-                "no password" => add(None, "no_password", "no password: set one with 'quorate tenant set'".to_owned()),
-                _ => {}
-            }
-            if let Some(message) = placement.and_then(|placement| self.stuck_resharding(tenant, placement)) {
-                add(None, "resharding", message);
-            }
-            let used = tenant.stored_bytes.filter(|_| tenant.enforced).unwrap_or(tenant.used_memory);
-            if let Some(quota) = tenant.maxmemory.filter(|quota| used > quota / 100 * NEAR_QUOTA_PERCENT)
-                && open.get(&tenant.group).is_some_and(|open| !open.can_evict())
-            {
-                let state = if used > quota { "over" } else { "near" };
-                let (used, quota) = (format_size(used), format_size(quota));
-                add(None, "quota", format!("{state} its quota ({used} of {quota}), and cannot evict"));
-            }
-            if let Some((used, limit)) = tenant.local_bytes.zip(tenant.local_memory).filter(|_| tenant.enforced)
-                && used > limit / 100 * NEAR_LOCAL_PERCENT
-            {
-                let (used, limit) = (format_size(used), format_size(limit));
-                add(None, "local_memory", format!("near its limit of local memory on a member ({used} of {limit})"));
-            }
-            for (code, message) in crate::flash::troubles(tenant) {
-                add(None, code, message);
-            }
-            if let Some(message) = crate::indexes::pause_trouble(tenant) {
-                add(None, "index_paused", message);
-            }
-            if let Some(message) = crate::indexes::limit_trouble(tenant) {
-                add(None, "index_memory", message);
-            }
-            if let Some(message) = self.failing_link(name) {
-                add(None, "link", message);
-            }
-            for (code, message) in self.site_of(name).iter().flat_map(crate::site::troubles) {
-                add(None, code, message);
-            }
+            let own = shards.get(tenant.name.as_str()).map_or(&[][..], Vec::as_slice);
+            troubles.extend(findings.replica_troubles(tenant, own));
+            let of_tenant = self.tenant_troubles(tenant, open.get(&tenant.group), placement);
+            troubles.extend(of_tenant.into_iter().map(|trouble| TroubleView::of(tenant, None, trouble)));
         }
+
         ClusterView {
             tenants: tenants.len(),
             shards: tenants.iter().map(|tenant| tenant.shards.max(1)).sum(),
@@ -144,6 +172,45 @@ impl AdminService {
             moving_shards: shards.values().flatten().filter(|shard| shard.state == "moving").count(),
             troubles,
         }
+    }
+
+    /// The problems of a tenant as a whole.
+    fn tenant_troubles(
+        &self,
+        tenant: &TenantView,
+        open: Option<&OpenTenant>,
+        placement: Option<&ShardsView>,
+    ) -> Vec<(TroubleCode, String)> {
+        let mut found = Vec::new();
+        if tenant.state == "no password" {
+            found.push((TroubleCode::NoPassword, "no password: set one with 'quorate tenant set'".to_owned()));
+        }
+        if let Some(message) = placement.and_then(|placement| self.stuck_resharding(tenant, placement)) {
+            found.push((TroubleCode::Resharding, message));
+        }
+
+        let used = tenant.stored_bytes.filter(|_| tenant.enforced).unwrap_or(tenant.used_memory);
+        if let Some(quota) = tenant.maxmemory.filter(|quota| used > quota / 100 * NEAR_QUOTA_PERCENT)
+            && open.is_some_and(|open| !open.can_evict())
+        {
+            let state = if used > quota { "over" } else { "near" };
+            let (used, quota) = (format_size(used), format_size(quota));
+            found.push((TroubleCode::Quota, format!("{state} its quota ({used} of {quota}), and cannot evict")));
+        }
+        if let Some((used, limit)) = tenant.local_bytes.zip(tenant.local_memory).filter(|_| tenant.enforced)
+            && used > limit / 100 * NEAR_LOCAL_PERCENT
+        {
+            let (used, limit) = (format_size(used), format_size(limit));
+            let message = format!("near its limit of local memory on a member ({used} of {limit})");
+            found.push((TroubleCode::LocalMemory, message));
+        }
+
+        found.extend(crate::flash::troubles(tenant));
+        found.extend(crate::indexes::pause_trouble(tenant).map(|message| (TroubleCode::IndexPaused, message)));
+        found.extend(crate::indexes::limit_trouble(tenant).map(|message| (TroubleCode::IndexMemory, message)));
+        found.extend(self.failing_link(&tenant.name).map(|message| (TroubleCode::Link, message)));
+        found.extend(self.site_of(&tenant.name).iter().flat_map(crate::site::troubles));
+        found
     }
 
     fn stuck_resharding(&self, tenant: &TenantView, placement: &ShardsView) -> Option<String> {

@@ -1,4 +1,5 @@
-# Each alert has an entry in docs/runbook.md.
+# Each alert has an entry in docs/runbook.md, and a scenario in tests/deploy/test_alerts.py.
+# What follows `or on (instance)` is for members before 0.7.0, which report only on `default`.
 groups:
   - name: quorate
     rules:
@@ -74,7 +75,8 @@ groups:
         annotations:
           summary: "The process of {{ $labels.instance }} takes {{ $value | humanizePercentage }} of its memory-limit"
       - alert: QuorateDataDiffers
-        expr: increase(quorate_check_differences_total[1h]) + increase(quorate_checks_undecided_total[1h]) > 0
+        expr: increase(quorate_shard_check_differences_total[1h]) + increase(quorate_shard_checks_undecided_total[1h]) > 0
+          or on (instance) increase(quorate_check_differences_total[1h]) + increase(quorate_checks_undecided_total[1h]) > 0
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} has found that members hold different data"
@@ -93,7 +95,8 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot repair a replica, or keeps finding damage"
       - alert: QuorateCheckpointFails
-        expr: increase(quorate_checkpoint_failures_total[15m]) > 0
+        expr: increase(quorate_shard_checkpoint_failures_total[15m]) > 0
+          or on (instance) increase(quorate_checkpoint_failures_total[15m]) > 0
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} cannot write its checkpoint"
@@ -120,7 +123,7 @@ groups:
         annotations:
           summary: "The archive of {{ $labels.tenant }} on {{ $labels.instance }} takes {{ $value | humanizePercentage }} of its limit"
       - alert: QuorateCommandPanicked
-        expr: increase(quorate_panics_total[1h]) > 0
+        expr: increase(quorate_shard_panics_total[1h]) > 0 or on (instance) increase(quorate_panics_total[1h]) > 0
         labels: { severity: warning }
         annotations:
           summary: "A command has hit a bug on {{ $labels.instance }}"
@@ -137,11 +140,12 @@ groups:
         annotations:
           summary: "The clock of member {{ $labels.member }} is off by {{ $value | humanizeDuration }}"
       - alert: QuorateLinkStopped
-        expr: quorate_link_stopped == 1 or quorate_link_age_seconds > 60
+        expr: (quorate_tenant_link_stopped == 1 or quorate_tenant_link_age_seconds > 60)
+          or on (instance) (quorate_link_stopped == 1 or quorate_link_age_seconds > 60)
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "The cluster of {{ $labels.instance }} receives nothing from its source"
+          summary: "The tenant {{ or $labels.tenant `default` }} of {{ $labels.instance }} receives nothing from its source"
       - alert: QuorateSiteUnreachable
         expr: max by (group, tenant, peer) (quorate_site_peer_connected) == 0
         for: 5m

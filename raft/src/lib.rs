@@ -60,7 +60,7 @@ pub use events::{Event, Events};
 pub use gather::gather;
 pub use group::comparison::{CheckReport, Comparison};
 pub use group::membership::Joined;
-pub use group::status::{CheckStatus, GroupStatus, MemberStatus, Role};
+pub use group::status::{CheckStatus, FailureCounts, GroupStatus, MemberStatus, Role};
 pub use group::{Capture, Group};
 pub use integrity::{Integrity, KEPT_AS_EVIDENCE, NO_INTACT_REPLICA, RepairStatus, Trust};
 pub use node::{Node, Stores};

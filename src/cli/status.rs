@@ -36,7 +36,7 @@ impl Status {
         let summary = Summary::fetch(&self.target);
         let of_cluster = summary.as_ref().filter(|_| self.target.access.tenant.is_none());
         if self.target.json {
-            if let Some(summary) = of_cluster {
+            if let Some(summary) = &summary {
                 answer["cluster"] = serde_json::json!(summary.cluster);
             }
             http::print_json(&answer);

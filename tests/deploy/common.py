@@ -84,8 +84,11 @@ class Case(unittest.TestCase):
 
     def add_site(self):
         """Makes `default` the site `eu`, and a single member on the fourth machine the site `us`."""
+        self.serve(self.hosts[3], "--bootstrap")
+        self.connect_sites()
+
+    def connect_sites(self):
         eu, us = self.hosts[0], self.hosts[3]
-        self.serve(us, "--bootstrap")
         body = {"name": "eu", "addresses": [f"{eu}:7001"], "token": "0" * 16}
         self.wait("eu is active", lambda: self.request("POST", "site", body)["site"]["state"] == "active")
         joining = body | {"name": "us", "addresses": [f"{us}:7001"], "via": body["addresses"]}

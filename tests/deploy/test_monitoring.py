@@ -2,32 +2,14 @@
 
 import json
 import re
-import urllib.parse
 
 import yaml
+from prometheus import FILES, RULES, Watched
 
-from common import DEPLOY, ROOT, TOKEN, Case, get, run
-
-FILES = DEPLOY / "monitoring"
-RULES = yaml.safe_load((FILES / "alerts.yml").read_text())["groups"][0]["rules"]
+from common import ROOT, TOKEN, get, run
 
 
-class Monitoring(Case):
-    def start_prometheus(self):
-        settings = re.sub(r"db(\d)", lambda name: self.hosts[int(name[1]) - 1], (FILES / "prometheus.yml").read_text())
-        (self.dir / "prometheus.yml").write_text(settings.replace("10s", "1s"))
-        (self.dir / "alerts.yml").write_text((FILES / "alerts.yml").read_text())
-        (self.dir / "admin-token").write_text(f"{TOKEN}\n")
-        run("promtool", "check", "config", self.dir / "prometheus.yml")
-        flags = ["--config.file=prometheus.yml", "--storage.tsdb.path=tsdb"]
-        self.spawn("prometheus", "prometheus", *flags, f"--web.listen-address={self.hosts[4]}:9090")
-
-    def query(self, text):
-        return get(f"http://{self.hosts[4]}:9090/api/v1/query?query={urllib.parse.quote(text)}")["data"]["result"]
-
-    def alerts(self):
-        return {series["metric"]["alertname"] for series in self.query("ALERTS")}
-
+class Monitoring(Watched):
     def labels(self, text, label):
         return {series["metric"][label] for series in self.query(text)}
 
@@ -54,6 +36,10 @@ class Monitoring(Case):
         def archive(size, limit):
             return {f"quorate_archive_bytes{shop}": f"{size}x60", f"quorate_archive_limit_bytes{shop}": f"{limit}x60"}
 
+        def checks(scope, differences, undecided):
+            names = [f"quorate_{scope}check_differences_total", f"quorate_{scope}checks_undecided_total"]
+            return dict(zip(names, [differences, undecided], strict=True))
+
         def quota(data, limit, evicts, **others):
             return tenant(data_bytes=data, quota_bytes=limit, can_evict=evicts, **others)
 
@@ -74,6 +60,17 @@ class Monitoring(Case):
             ("QuorateProcessNearLimit", process("95x60"), False),
             ("QuorateMemoryBeyondFloor", {"quorate_memory_beyond_floor_bytes": "0x30 400000000x30"}, True),
             ("QuorateMemoryBeyondFloor", {"quorate_memory_beyond_floor_bytes": "0x38 400000000x22"}, False),
+            # Members before 0.7.0 have only the metrics without labels.
+            ("QuorateDataDiffers", checks("", differences="0x60", undecided="0x30 1x30"), True),
+            ("QuorateDataDiffers", checks("", differences="0x30 1x30", undecided="0x60"), True),
+            ("QuorateDataDiffers", checks("shard_", differences="0x60", undecided="0x30 1x30"), True),
+            ("QuorateDataDiffers", checks("shard_", differences="0x60", undecided="0x60"), False),
+            ("QuorateCheckpointFails", {"quorate_checkpoint_failures_total": "0x30 1x30"}, True),
+            ("QuorateCommandPanicked", {"quorate_panics_total": "0x30 1x30"}, True),
+            ("QuorateLinkStopped", {"quorate_link_stopped": "0x30 1x30"}, True),
+            ("QuorateLinkStopped", {"quorate_link_age_seconds": "0+60x60"}, True),
+            ("QuorateLinkStopped", tenant(link_age_seconds=61), True),
+            ("QuorateLinkStopped", tenant(link_age_seconds=10), False),
             ("QuorateBackupTooOld", {"quorate_backup_due_time_seconds": "60x60"}, True),
             ("QuorateBackupTooOld", {"quorate_backup_due_time_seconds": "1200x60"}, False),
             ("QuorateBackupTooOld", {"quorate_backup_due_time_seconds": "0x60"}, False),
@@ -142,7 +139,7 @@ class Monitoring(Case):
         entries = re.findall(r"^## (\w+)$", (ROOT / "docs/runbook.md").read_text(), re.M)
         self.assertEqual(entries, [rule["alert"] for rule in RULES])
 
-    def test_queries_find_their_metrics_and_alerts_notice_failures(self):
+    def test_queries_and_rules_find_their_metrics(self):
         for host in self.hosts[:3]:
             flags = ["--zone", host, "--maxmemory", "4gb", "--backup-dir", "backups", "--backup-interval", "10s"]
             self.serve(host, "--admin-token", TOKEN, *flags)
@@ -153,7 +150,7 @@ class Monitoring(Case):
         shop.mset({f"key{n}": "value" for n in range(20)})
         shop.execute_command("FT.CREATE", "items", "SCHEMA", "name", "TAG")
         self.add_site()
-        self.start_prometheus()
+        self.start_prometheus(self.hosts[:3])
 
         board = json.loads((FILES / "grafana.json").read_text().replace("$group", "main"))
         selector = re.fullmatch(r"label_values\((.*), tenant\)", board["templating"]["list"][2]["query"])[1]
@@ -169,21 +166,5 @@ class Monitoring(Case):
         # These depend on the load of this machine.
         self.wait("no alert is left", lambda: self.alerts() <= {"QuorateSlowDisk", "QuorateLeaderChanges"})
 
-        shop.mset({f"key{n}": "x" * 48_000 for n in range(20)})
-        near = 'ALERTS{alertname="QuorateTenantNearQuota"}'
-        self.wait("the quota is near", lambda: self.labels(near, "tenant") == {"shop"})
-
-        self.kill(self.hosts[3])
-        self.wait("a site is missed", lambda: "QuorateSiteUnreachable" in self.alerts())
-        self.kill(self.hosts[2])
-        self.wait("a member is missed", lambda: self.alerts() >= {"QuorateMemberDown", "QuorateMemberUnreachable"})
-        # No other member can take its replicas, and a resharding needs all of them.
-        for host in self.hosts[:2]:
-            self.client(host).config_set("replace-after", "1s")
-        self.wait("the placement waits", lambda: "QuoratePlacementStuck" in self.alerts())
-        self.wait("a change is accepted", lambda: self.request("PATCH", "tenants/shop", {"shards": 3}))
-        self.wait("the resharding waits", lambda: self.query("quorate_tenant_resharding_step_seconds > 3"))
-        self.kill(self.hosts[1])
-        self.wait("the leader is missed", lambda: "QuorateNoLeader" in self.alerts())
         rules = get(f"http://{self.hosts[4]}:9090/api/v1/rules")["data"]["groups"][0]["rules"]
         self.assertEqual({rule["health"] for rule in rules}, {"ok"})

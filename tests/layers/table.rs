@@ -205,7 +205,7 @@ pub const CRATES: &[Crate] = &[
             "quorate_search",
         ],
         layers: &[
-            "inventory tenant_events",
+            "inventory tenant_events trouble_code",
             "flash indexes largest load repairs threads",
             "activity link metrics site skip",
             "backend local",

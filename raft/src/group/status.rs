@@ -222,7 +222,34 @@ impl GroupStatus {
     }
 }
 
+/// The failures that this member has counted in one group.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct FailureCounts {
+    /// See [`CheckStatus::differences`].
+    pub check_differences: u64,
+    /// See [`CheckStatus::undecided`].
+    pub checks_undecided: u64,
+    /// See [`GroupStatus::checkpoint_failures`].
+    pub checkpoint_failures: u64,
+}
+
 impl Group {
+    /// A part of [`Group::status`] that is cheap enough to read for every group. All zero without a replica.
+    #[doc(hidden)]
+    pub fn failure_counts(&self) -> FailureCounts {
+        let counts = self.handle.with(|replica| {
+            let counters = &replica.consensus.counters;
+            FailureCounts {
+                check_differences: counters.check_differences.load(Relaxed),
+                checks_undecided: counters.checks_undecided.load(Relaxed),
+                checkpoint_failures: counters.checkpoint_failures.load(Relaxed),
+            }
+        });
+        counts.unwrap_or_default()
+    }
+
     /// Waits until this member has the entry at `index`, knows that it is committed and, with `applied`, has applied it.
     /// Returns false after the timeout.
     pub async fn reaches(&self, index: u64, applied: bool, timeout: Duration) -> bool {

@@ -7,3 +7,4 @@ mod redis_conf;
 mod references;
 mod settings_route;
 mod supervisor;
+mod troubles;

@@ -15,6 +15,8 @@ const TROUBLES = {
   no_leader: 'no leader',
   no_password: 'no password',
   replica_down: 'replica down',
+  replica_damaged: 'replica damaged',
+  disk_full: 'disk full',
   placement: 'move waits',
   resharding: 'resharding stuck',
   quota: 'near quota',
