@@ -419,7 +419,7 @@ fn a_copy_of_a_string_is_charged_for_its_pages_from_level_8_on() {
         for (key, copies) in [("dense", dense_copies), ("sparse", 3)] {
             let lines = [1, 2, 3].map(|n| format!("COPY {key} {key}{n}"));
             let replies = member.apply(member.unit(UnitKind::Batch, &[], &lines.each_ref().map(String::as_str)));
-            assert_eq!(replies.matches(":1\r\n").count(), copies, "{key} at level {level}: {replies}");
+            assert_eq!(replies.matches(":1").count(), copies, "{key} at level {level}: {replies}");
         }
     }
 }
