@@ -15,7 +15,7 @@ pub const REPAIR_WARNING: &str = "the replica of tenant";
 /// How long the status mentions a completed repair.
 const SHOWN_FOR: Duration = Duration::from_secs(24 * 3600);
 
-/// A shard whose replica on this member is damaged, or was repaired.
+/// A shard whose replica on this member is damaged or disputed, or was repaired.
 struct Case {
     tenant: String,
     shard: GroupId,
@@ -27,9 +27,11 @@ fn cases(member: &Member) -> Vec<Case> {
     for tenant in open_tenants(member) {
         for shard in tenant.shards() {
             let mut status = shard.executor().engine().integrity().status();
-            // A damaged replica may have moved to another member.
-            status.is_damaged &= shard.group().replica_number().is_some();
-            if status.is_damaged || status.repairs > 0 {
+            // The replica may have moved to another member.
+            let has_replica = shard.group().replica_number().is_some();
+            status.is_damaged &= has_replica;
+            status.is_disputed &= has_replica;
+            if status.is_damaged || status.is_disputed || status.repairs > 0 {
                 cases.push(Case { tenant: tenant.name().to_owned(), shard: shard.id(), status });
             }
         }
@@ -71,7 +73,8 @@ pub(crate) fn warnings(member: &Member) -> Vec<String> {
 
 fn warning(Case { tenant, shard, status }: Case) -> Option<String> {
     let was_too_large = status.was_too_large();
-    let RepairStatus { is_damaged, reason, obstacle, repairs, since_repair, .. } = status;
+    let RepairStatus { is_damaged, is_disputed, reason, obstacle, repairs, since_repair, kept_in, .. } = status;
+    let kept = kept_in.map_or(String::new(), |path| format!(". The data in question is kept in {}", path.display()));
     let replica = format!("{REPAIR_WARNING} {tenant}, shard {shard},");
 
     if was_too_large {
@@ -80,11 +83,17 @@ fn warning(Case { tenant, shard, status }: Case) -> Option<String> {
     }
     if is_damaged {
         let progress = obstacle.map_or("It is being repaired".to_owned(), |why| format!("Its repair waits: {why}"));
-        return Some(format!("{replica} is damaged: {reason}. {progress}"));
+        return Some(format!("{replica} is damaged: {reason}. {progress}{kept}"));
+    }
+    if is_disputed {
+        return Some(format!(
+            "{replica} is disputed: the replicas have different data, and no independent majority shows which is right. Nothing \
+             was changed. Compare their data, and remove the members that are wrong{kept}"
+        ));
     }
 
     let minutes = since_repair.filter(|time| *time < SHOWN_FOR)?.as_secs() / 60;
     Some(format!(
-        "{replica} was repaired {minutes} min ago (repair {repairs} since the start): {reason}. Check this machine's disk and memory"
+        "{replica} was repaired {minutes} min ago (repair {repairs} since the start): {reason}. Check this machine's disk and memory{kept}"
     ))
 }

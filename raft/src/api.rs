@@ -267,6 +267,11 @@ pub trait View: Send + Sync {
     fn writes(&self) -> u64 {
         0
     }
+    /// Returns the number of keys in each database, for the head of a backup.
+    #[doc(hidden)]
+    fn keys_by_database(&self) -> Vec<u64> {
+        Vec::new()
+    }
     /// Returns the ranges in which chunks have changed since an earlier revision of the same history. They may include
     /// chunks that did not change, as this default does, but must not omit a change.
     fn changes(&self, since: u64) -> Box<dyn Iterator<Item = Change> + '_> {

@@ -3,6 +3,7 @@
 //! Invariant: damage is recorded here before the state is dropped, and stays recorded until a new state is complete and durable.
 //! So a reader that takes a [`Trust`] first, and finds that it still holds afterwards, has seen an intact state.
 
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
@@ -50,6 +51,22 @@ struct Record {
     obstacle: Option<String>,
     repairs: u64,
     repaired_at: Option<Instant>,
+    /// The state was given up for its digest, and is not dropped yet.
+    must_keep: bool,
+    dispute: Dispute,
+    kept_in: Option<PathBuf>,
+}
+
+/// Whether replicas differ without a majority that shows which is right.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Dispute {
+    #[default]
+    None,
+    /// This replica has failed to keep its state in a file.
+    Unkept,
+    /// This replica is writing that file.
+    Keeping,
+    Kept,
 }
 
 /// The damage of a replica, and its repairs since the process started.
@@ -66,6 +83,10 @@ pub struct RepairStatus {
     pub repairs: u64,
     /// The time since the last of them.
     pub since_repair: Option<Duration>,
+    /// Whether the last comparison has found a difference, and could not decide whether this replica is right.
+    pub is_disputed: bool,
+    /// The latest file in which the replica has kept a state that was disputed or outvoted.
+    pub kept_in: Option<PathBuf>,
 }
 
 impl RepairStatus {
@@ -75,6 +96,14 @@ impl RepairStatus {
     }
 }
 
+/// How sure it is that a state is wrong.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Proof {
+    /// The state is unusable.
+    Certain,
+    DigestOnly,
+}
+
 /// The integrity of a state at the start of a read.
 #[derive(Clone, Copy, Debug)]
 pub struct Trust(u64);
@@ -82,10 +111,24 @@ pub struct Trust(u64);
 impl Integrity {
     /// Reports that the state is damaged. It does not block, so any thread may call it under any lock.
     pub fn report(&self, reason: &str) {
+        self.record_damage(reason, Proof::Certain);
+    }
+
+    /// Reports that only a digest speaks against the state. The replica keeps such a state in a file before it replaces it.
+    pub(crate) fn report_difference(&self, reason: &str) {
+        self.record_damage(reason, Proof::DigestOnly);
+    }
+
+    fn record_damage(&self, reason: &str, proof: Proof) {
         let mut record = self.record.lock();
         let before = self.state.load(SeqCst);
         if before & DAMAGED == 0 {
             reason.clone_into(&mut record.reason);
+            record.must_keep = proof == Proof::DigestOnly;
+            record.dispute = Dispute::None;
+        } else {
+            // An entry that meets a damaged block has left the state half changed.
+            record.must_keep &= proof == Proof::DigestOnly;
         }
         self.state.store((before + REPORT) | DAMAGED, SeqCst);
 
@@ -124,6 +167,8 @@ impl Integrity {
             obstacle: record.obstacle.clone(),
             repairs: record.repairs,
             since_repair: record.repaired_at.map(|at| at.elapsed()),
+            is_disputed: record.dispute != Dispute::None,
+            kept_in: record.kept_in.clone(),
         }
     }
 
@@ -156,6 +201,41 @@ impl Integrity {
         self.record.lock().obstacle = obstacle;
     }
 
+    /// Returns once for each report whether the damaged state must be kept.
+    pub(crate) fn take_duty_to_keep(&self) -> bool {
+        std::mem::take(&mut self.record.lock().must_keep)
+    }
+
+    pub(crate) fn note_kept(&self, path: PathBuf) {
+        self.record.lock().kept_in = Some(path);
+    }
+
+    /// Records that the state is disputed. Returns whether the caller has to keep it, which is needed once in each dispute.
+    pub(crate) fn begin_dispute(&self) -> bool {
+        let mut record = self.record.lock();
+        let must_keep = matches!(record.dispute, Dispute::None | Dispute::Unkept);
+        if must_keep {
+            record.dispute = Dispute::Keeping;
+        }
+        must_keep
+    }
+
+    pub(crate) fn is_keeping_disputed_state(&self) -> bool {
+        self.record.lock().dispute == Dispute::Keeping
+    }
+
+    /// Records the result of keeping a disputed state, unless the dispute has ended meanwhile.
+    pub(crate) fn end_keeping(&self, result: Dispute) {
+        let mut record = self.record.lock();
+        if record.dispute == Dispute::Keeping {
+            record.dispute = result;
+        }
+    }
+
+    pub(crate) fn end_dispute(&self) {
+        self.record.lock().dispute = Dispute::None;
+    }
+
     pub(crate) fn end_repair(&self) {
         let mut record = self.record.lock();
         record.repairs += 1;
@@ -171,6 +251,7 @@ impl Integrity {
     pub(crate) fn begin_replica(&self) {
         let mut record = self.record.lock();
         record.obstacle = None;
+        record.dispute = Dispute::None;
         self.state.fetch_and(!DAMAGED, SeqCst);
     }
 }

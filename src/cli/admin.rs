@@ -102,7 +102,7 @@ impl ResetDefaultUser {
 /// Compare the data of all members
 ///
 /// Every member computes a digest of its data at the same log position. A member that differs from the majority of the
-/// voters stops. The cluster also runs this check periodically (see check-interval).
+/// voters keeps its data in a file, and repairs itself. The cluster also runs this check periodically (see check-interval).
 #[derive(Debug, Args)]
 pub(super) struct Check {
     #[command(flatten)]
@@ -139,6 +139,7 @@ impl Check {
             "not_the_same",
             "some members have different data, or did not report a digest",
             "a member that differs repairs itself: see 'quorate status', and test its memory; \
+             if a result is undecided, nothing is repaired: compare the files that 'quorate status' names; \
              if a result is unknown, run the check again",
         )))
     }

@@ -172,6 +172,13 @@ fn first_replica_dir(dir: &Path, group: GroupId) -> PathBuf {
     replica_dir(dir, ReplicaId { group, number: 0 })
 }
 
+/// Returns the state of `default` that `quorate recover` would choose from these directories.
+#[cfg(madsim)]
+#[doc(hidden)]
+pub fn recovered_state(dirs: &[PathBuf]) -> anyhow::Result<View> {
+    choice::Recovery::plan(dirs, &choice::Consent::default())?.load(META_GROUP)
+}
+
 /// Finishes a recovery that was interrupted after its new group was complete. `None` if there was none.
 pub fn resume(dir: &Path) -> anyhow::Result<Option<PathBuf>> {
     if !dir.join(NEW_GROUP).exists() {

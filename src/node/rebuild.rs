@@ -32,13 +32,14 @@ use super::{MemberEnvironment, Start, TENANTS};
 
 /// The parts to set aside, in this order. While the identity is in place, missing parts count as damage. Without the
 /// identity, a leftover log would be taken for that of the new member.
-const PARTS: [&str; 11] = [
+const PARTS: [&str; 12] = [
     LOG_DIR,
     TENANTS,
     "checkpoint",
     BLOCKS_DIR,
     "group-1.begun",
     "group-1.damaged",
+    "group-1.independent",
     "group-1.panicked",
     "group-1.position",
     "group-1.stuck",

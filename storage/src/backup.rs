@@ -65,6 +65,10 @@ pub struct Head {
     pub state: Vec<u8>,
 }
 
+/// Ends [`Head::program`] in a file with one replica's state, which may be only one of its tenant's shards.
+#[doc(hidden)]
+pub const OF_ONE_REPLICA: &str = ", one replica";
+
 /// Totals at the end of a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct End {

@@ -11,6 +11,12 @@ use std::cell::Cell;
 pub enum Mutant {
     /// Recovery accepts the end of the log although its checksums are wrong.
     TornTailAccepted,
+    /// The copy of a replica counts as a second witness in a comparison.
+    CopiesVote,
+    /// A replica leaves although the others may all be copies of one wrong state.
+    RemovalBeforeComparison,
+    /// A replica drops an outvoted state without keeping it in a file.
+    OutvotedStateNotKept,
     /// A restarted member forgets its vote.
     VoteForgotten,
     /// A restarted member takes part in elections at once.

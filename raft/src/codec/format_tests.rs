@@ -12,6 +12,7 @@ use openraft::entry::RaftEntry;
 use uuid::Uuid;
 
 use crate::codec::catalog::CatalogChange;
+use crate::codec::comparison::{ComparisonRequest, Standing, Testimony, Verdict};
 use crate::codec::entry::{decode_entry, decode_log_id, encode_entry};
 use crate::codec::manifest::{decode_manifest, encode_manifest};
 use crate::codec::repair::{self, Condition, Offer, RepairRequest};
@@ -23,6 +24,7 @@ use crate::types::{Data, Entry, LeaderId, LogId, Member, Membership, Payload, Sn
 
 const RAFT_V1: &str = include_str!("../../../tests/formats/raft-v1.hex");
 const CATALOG_V1: &str = include_str!("../../../tests/formats/catalog-v1.hex");
+const COMPARISON_V1: &str = include_str!("../../../tests/formats/comparison-v1.hex");
 const REPAIR_V1: &str = include_str!("../../../tests/formats/repair-v1.hex");
 const SNAPSHOT_V2: &str = include_str!("../../../tests/formats/snapshot-v2.hex");
 
@@ -167,6 +169,37 @@ fn the_messages_of_a_repair_and_the_position_keep_their_bytes() {
     assert!(repair::decode_position(position.into()).is_err());
 
     golden::check("a repair", REPAIR_V1, &files);
+}
+
+#[test]
+fn the_messages_of_a_comparison_keep_their_bytes() {
+    let mut files = Files::new();
+    let mut add = |name: &str, put: &dyn Fn(&mut BytesMut)| {
+        let mut out = BytesMut::new();
+        put(&mut out);
+        files.push((name.to_owned(), out.to_vec()));
+        Reader(out.freeze())
+    };
+
+    let digest = *b"0123456789abcdef";
+    let judge = |verdict| ComparisonRequest::Judge { index: 9, verdict };
+    for (name, request) in [
+        ("testify", ComparisonRequest::Testify { index: 9 }),
+        ("confirmed", judge(Verdict::Confirmed)),
+        ("outvoted", judge(Verdict::Outvoted(digest))),
+        ("disputed", judge(Verdict::Disputed)),
+        ("schedule", ComparisonRequest::Schedule { after: 7 }),
+        ("standing", ComparisonRequest::Standing),
+    ] {
+        assert_eq!(ComparisonRequest::read(&mut add(name, &|out| request.put(out))).unwrap(), request);
+    }
+
+    for (name, standing) in [("independent", Standing::Independent), ("copy", Standing::Copy { since: 7 })] {
+        let testimony = Testimony { digest, standing };
+        assert_eq!(Testimony::read(&mut add(name, &|out| testimony.put(out))).unwrap(), testimony);
+    }
+
+    golden::check("a comparison", COMPARISON_V1, &files);
 }
 
 fn snapshot_files() -> Files {

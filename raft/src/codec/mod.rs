@@ -1,6 +1,7 @@
 //! Entries, memberships, checkpoints and messages between peers as bytes. `docs/internals/formats.md` describes the formats.
 
 pub(crate) mod catalog;
+pub(crate) mod comparison;
 pub(crate) mod entry;
 #[cfg(test)]
 mod format_tests;

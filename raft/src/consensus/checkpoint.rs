@@ -28,6 +28,7 @@ use crate::api::{StateMachine, View};
 use crate::codec::repair::encode_position;
 use crate::codec::system::SystemState;
 use crate::config::Limits;
+use crate::consensus::independence::Independence;
 use crate::consensus::log_store::Durable;
 use crate::consensus::marker::Marker;
 use crate::counters::Counters;
@@ -111,6 +112,8 @@ pub(crate) struct Checkpoints {
     pub(crate) counters: Arc<Counters>,
     /// Records whether the state is damaged. A damaged state gets no checkpoint.
     pub(crate) integrity: Arc<Integrity>,
+    /// Records whether the state, and so the next checkpoint, is a copy of another replica's.
+    pub(crate) independence: Independence,
     /// The file with a copy of the last checkpoint's position: see [`Marker::position`]. `None` if the replica cannot be repaired.
     position: Option<Marker>,
 }
@@ -134,6 +137,7 @@ impl Checkpoints {
             ended: Signal::default(),
             counters,
             integrity: Arc::default(),
+            independence: Independence::default(),
             position: None,
         }
     }

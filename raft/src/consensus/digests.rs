@@ -12,7 +12,8 @@ use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
 
 use crate::api::{MemoryLimit, READ_AHEAD_CHUNKS, Relief, StateMachine, View};
-use crate::consensus::health::Health;
+use crate::codec::comparison::Digest;
+use crate::consensus::health::{Health, Suspect};
 use crate::runtime::{self, Instant, spawn};
 
 /// Bytes and chunks that are digested in one step, and the pause after it: about a tenth of one core.
@@ -23,9 +24,6 @@ const STEP_PAUSE: Duration = Duration::from_millis(10);
 const ROUNDS: u64 = 16;
 /// Number of digests that are kept for members that ask late.
 const KEPT: usize = 4;
-
-/// The digest of a state.
-pub(crate) type Digest = [u8; 16];
 
 /// The digests that this member has computed.
 #[derive(Default)]
@@ -76,7 +74,7 @@ impl Digests {
                 // The finding concerns a state that is gone.
                 Err(_) if digests.state.lock().resets != resets => {}
                 Err(Finding::Unreadable) => health.report_unreadable("a comparison could not read the data".into()),
-                Err(Finding::Changed(reason)) => health.report_damage(reason).await,
+                Err(Finding::Changed(reason)) => health.report_damage(reason, Suspect::ThisMember).await,
             }
         });
     }

@@ -1,5 +1,6 @@
 //! Records whether a group can continue on this member.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed, Ordering::SeqCst};
 use std::time::Duration;
@@ -8,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::consensus::lease::Lease;
-use crate::consensus::marker::{Marker, REPAIRING};
+use crate::consensus::marker::{KEPT_IN, Marker, REPAIRING};
 use crate::counters::Counters;
 use crate::events::Event;
 use crate::integrity::{Integrity, KEPT_AS_EVIDENCE};
@@ -17,6 +18,14 @@ use crate::types::GroupId;
 
 /// If the data differs again within this time, a bug or faulty memory is likely, and another repair would only hide that.
 const RELAPSE_WITHIN: Duration = Duration::from_secs(24 * 3600);
+
+/// Where a difference in a replica's data may have arisen.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Suspect {
+    ThisMember,
+    /// The state is an unconfirmed copy, so it may have been wrong when it arrived.
+    Source,
+}
 
 /// Collects all failures that stop a group on this member.
 pub(crate) struct Health {
@@ -110,16 +119,18 @@ impl Health {
 
     /// Reports that this member's data differs from what the log says. No checksum shows that, so a marker keeps a restart from
     /// trusting the checkpoint.
-    pub(crate) async fn report_damage(&self, reason: String) {
+    pub(crate) async fn report_damage(&self, reason: String, suspect: Suspect) {
         let reason = match &self.integrity {
             None => reason,
-            Some(integrity) if self.note_difference(integrity) => {
+            // Another report would replace the marker, which may say that the state is kept.
+            Some(integrity) if integrity.needs_repair() => return,
+            Some(integrity) if suspect == Suspect::ThisMember && self.note_difference(integrity) => {
                 format!("{reason}. It has differed before within a day, so {KEPT_AS_EVIDENCE}")
             }
             Some(integrity) => {
                 // The marker comes first, because the end of the repair removes it.
                 self.mark_damaged(format!("{REPAIRING}{reason}")).await;
-                return integrity.report(&reason);
+                return integrity.report_difference(&reason);
             }
         };
 
@@ -138,6 +149,12 @@ impl Health {
             *last = Some((Instant::now(), repairs));
         }
         is_relapse
+    }
+
+    /// Records that the state which this replica has given up is in a file, so that a restart does not keep it again.
+    pub(crate) async fn note_kept(&self, path: &Path) {
+        let Some(integrity) = &self.integrity else { return };
+        self.mark_damaged(format!("{REPAIRING}{}{KEPT_IN}{}", integrity.status().reason, path.display())).await;
     }
 
     async fn mark_damaged(&self, text: String) {

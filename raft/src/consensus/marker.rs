@@ -10,6 +10,8 @@ use crate::types::GroupId;
 
 /// Begins the text of [`Marker::damaged`] while the replica repairs itself.
 pub(crate) const REPAIRING: &str = "repairing: ";
+/// Precedes the path of a file in that text, once the replica has kept the state that it gave up.
+pub(crate) const KEPT_IN: &str = ". The former data is kept in ";
 
 /// A file in the data directory that records one fact about a group or the member.
 #[derive(Clone)]
@@ -25,10 +27,15 @@ impl Marker {
         Self { disk, path: dir.join(format!("group-{group}.begun")) }
     }
 
-    /// Records that this member's data differs from what the log says, so that its checkpoint must not be loaded. Contains the
+    /// Records that this member's data differs from what the log says, so that its checkpoint must not be served. Contains the
     /// reason. Unless that begins with [`REPAIRING`], the member does not start again.
     pub(crate) fn damaged(disk: Arc<dyn Disk>, dir: &Path, group: GroupId) -> Self {
         Self { disk, path: dir.join(format!("group-{group}.damaged")) }
+    }
+
+    /// Records that the replica's state is no unconfirmed copy of another one (`independence.rs`).
+    pub(crate) fn independent(disk: Arc<dyn Disk>, dir: &Path, group: GroupId) -> Self {
+        Self { disk, path: dir.join(format!("group-{group}.independent")) }
     }
 
     /// Holds the position and the membership of the last checkpoint, so that the replica can vote without that checkpoint.

@@ -15,10 +15,12 @@ pub(crate) mod consistency;
 pub(crate) mod digests;
 mod discarded;
 pub(crate) mod disk_watch;
+pub(crate) mod evidence;
 pub(crate) mod followers;
 pub(crate) mod gate;
 pub(crate) mod health;
 mod held_log;
+pub(crate) mod independence;
 pub(crate) mod lease;
 pub(crate) mod log_store;
 pub(crate) mod marker;
@@ -69,7 +71,7 @@ use crate::consensus::own_flush::OwnFlush;
 use crate::consensus::promise::{Promise, Promises};
 use crate::consensus::proposer::Proposer;
 use crate::consensus::receive_snapshot::SnapshotReceiver;
-use crate::consensus::recovery::Recovery;
+use crate::consensus::recovery::{Recovered, Recovery};
 use crate::consensus::requests::Requests;
 use crate::consensus::stand_back::StandBack;
 use crate::consensus::state_machine::{RaftHandle, StateMachineAdapter};
@@ -142,7 +144,8 @@ impl Consensus {
         let recovery =
             Recovery { machine: machine.clone(), checkpoints, log: log_store.clone(), purged, config: config.clone() };
         let recovered = runtime::blocking(move || recovery.run()).await;
-        let adapter = recovered.map_err(|e| NodeError::Storage(format!("group {group} can't be recovered: {e}")))??;
+        let Recovered { machine: adapter, difference } =
+            recovered.map_err(|e| NodeError::Storage(format!("group {group} can't be recovered: {e}")))??;
         skips.into_iter().for_each(|skips| adapter.report_to(skips));
         adapter.offload_to(apply_threads);
         let begun = Marker::begun(config.disk.clone(), &config.dir, group);
@@ -188,6 +191,9 @@ impl Consensus {
         let integrity = machine.repairable().map(|machine| machine.integrity().clone());
         let health = Arc::new(Health::new(group, lease.clone(), counters.clone(), damaged).repairing(integrity));
         adapter.go_live(health.clone());
+        if let Some(reason) = difference {
+            adapter.integrity().report_difference(&reason);
+        }
         if let Some(applied) = adapter.applied_index().filter(|index| Some(*index) > durable.index()) {
             tracing::info!(group, applied, "replayed the log after the checkpoint");
         }

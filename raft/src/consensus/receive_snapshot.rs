@@ -390,11 +390,10 @@ impl SnapshotReceiver {
         })
     }
 
-    /// Checks that the disk has room for a snapshot that has begun to arrive. Data that is in the state machine's files already
-    /// needs only a short description in the checkpoint.
+    /// Checks that the disk has room for a snapshot that has begun to arrive.
     fn check_room_for(&self, partial: &Partial, total: u64) -> Result<(), Rejected> {
-        let in_files = self.machine.file_bytes().saturating_sub(partial.file_bytes).min(total);
-        self.store.check_room(total - in_files + in_files / DESCRIPTION_PARTS).or_else(|_| self.check_room(total))
+        let bytes = checkpoint_bytes(&*self.machine, partial.file_bytes, total);
+        self.store.check_room(bytes).or_else(|_| self.check_room(total))
     }
 
     /// Does not pass the error to openraft, which would stop the member.
@@ -402,6 +401,13 @@ impl SnapshotReceiver {
         self.counters.snapshot_refused(self.group, error);
         Rejected(code::NO_ROOM, format!("{error}: free disk space to accept the snapshot"))
     }
+}
+
+/// Estimates the checkpoint of a state of which `total` bytes have arrived. Data that the state machine has added to its files since they
+/// had `file_bytes` needs only a short description.
+pub(crate) fn checkpoint_bytes(machine: &dyn StateMachine, file_bytes: u64, total: u64) -> u64 {
+    let in_files = machine.file_bytes().saturating_sub(file_bytes).min(total);
+    total - in_files + in_files / DESCRIPTION_PARTS
 }
 
 /// Adds a piece to the chunk that is `open`. Returns the chunk if it is complete.

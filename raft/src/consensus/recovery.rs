@@ -24,8 +24,9 @@ use crate::codec::repair::decode_position;
 use crate::config::NodeConfig;
 use crate::consensus::checkpoint::{Applied, Checkpoints, Contents, corrupt};
 use crate::consensus::consistency::{gap, lost, of_another_group};
+use crate::consensus::independence::Independence;
 use crate::consensus::log_store::LogStore;
-use crate::consensus::marker::{Marker, REPAIRING};
+use crate::consensus::marker::{KEPT_IN, Marker, REPAIRING};
 use crate::consensus::panics::Panics;
 use crate::consensus::state_machine::StateMachineAdapter;
 use crate::error::NodeError;
@@ -41,9 +42,19 @@ pub(super) struct Recovery {
     pub(super) config: NodeConfig,
 }
 
+/// A replica that can start.
+pub(super) struct Recovered {
+    /// The state machine at the position of its checkpoint, with or without a state.
+    pub(super) machine: StateMachineAdapter,
+    /// Why that state must not be served. The caller reports this after the replay of the log, so that the whole state is kept.
+    pub(super) difference: Option<String>,
+}
+
 /// The result of loading a checkpoint.
 enum Found {
     Intact(Box<Applied>),
+    /// The checkpoint loads, but its state was given up for its digest, and is not kept yet. The text is the reason.
+    GivenUp(Box<Applied>, String),
     /// The checkpoint is unusable. The text explains why, for the operator.
     Damaged(String),
     /// The state does not fit within `memory-limit`.
@@ -51,8 +62,8 @@ enum Found {
 }
 
 impl Recovery {
-    /// Returns the state machine at the position of its checkpoint, with or without a state. Blocks.
-    pub(super) fn run(mut self) -> Result<StateMachineAdapter, NodeError> {
+    /// Blocks.
+    pub(super) fn run(mut self) -> Result<Recovered, NodeError> {
         let NodeConfig { disk, dir, restart, .. } = &self.config;
         let group = self.checkpoints.group;
 
@@ -65,11 +76,16 @@ impl Recovery {
 
         // The marker records damage that no checksum shows, so a checkpoint that loads would prove nothing.
         let found = match Marker::damaged(disk.clone(), dir, group).read() {
-            Some(text) => Found::Damaged(self.unfinished_repair(&text)?),
+            Some(text) => self.load_given_up(self.unfinished_repair(&text)?)?,
             None => self.load()?,
         };
+        let mut difference = None;
         let applied = match found {
             Found::Intact(applied) => *applied,
+            Found::GivenUp(applied, reason) => {
+                difference = Some(reason);
+                *applied
+            }
             Found::Damaged(reason) => self.start_damaged(reason, &position)?,
             // If the replica cannot start without a state, its data is still intact. So the error must not allow a rebuild.
             Found::TooLarge => self
@@ -84,8 +100,26 @@ impl Recovery {
             self.checkpoints.save_position(&applied);
         }
 
+        let independent = Marker::independent(disk.clone(), dir, group);
+        self.checkpoints.independence = Independence::recover(independent, applied.index());
+
         let panics = Panics::read(Marker::panicked(disk.clone(), dir, group), restart.clone());
-        Ok(StateMachineAdapter::new(self.machine, self.checkpoints, applied, panics))
+        let machine = StateMachineAdapter::new(self.machine, self.checkpoints, applied, panics);
+        Ok(Recovered { machine, difference })
+    }
+
+    /// Loads a state that was given up for its digest, if the last process has not kept it in a file.
+    fn load_given_up(&self, reason: String) -> Result<Found, NodeError> {
+        // An empty log may have lost entries of that state, and its replica must not start anyway.
+        let can_keep = self.checkpoints.is_repairable() && !self.log.is_empty();
+        if reason.contains(KEPT_IN) || !can_keep {
+            return Ok(Found::Damaged(reason));
+        }
+
+        Ok(match self.load()? {
+            Found::Intact(applied) => Found::GivenUp(applied, reason),
+            _ => Found::Damaged(reason),
+        })
     }
 
     /// Reads the text of [`Marker::damaged`]. Returns the reason of a repair that the last process has not finished, which this one

@@ -13,6 +13,7 @@
 //! | `offload.rs` | hands series of entries to an apply thread, on a busy member |
 //! | `install.rs` | replaces the state with a snapshot of the leader |
 //! | `damage.rs` | *passes over* entries while the state is damaged, which advances only the position; installs a repair |
+//! | `keeping.rs` | keeps a state in a file if a comparison calls it into question |
 //!
 //! Invariant: openraft has one queue for entries and snapshots, so only one of them changes the state at a time. An error that is
 //! returned to openraft stops the member, with the reason.
@@ -20,6 +21,7 @@
 mod apply;
 mod damage;
 mod install;
+mod keeping;
 mod load;
 mod offload;
 
@@ -33,13 +35,16 @@ use openraft::OptionalSend;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use parking_lot::Mutex;
 
+pub(crate) use self::damage::Rebuilt;
 use self::load::Replay;
 use crate::api::{MemoryLimit, StateMachine, View};
 use crate::apply_threads::ApplyThreads;
 use crate::codec::system::SystemState;
 use crate::consensus::checkpoint::{Applied, Builder, Checkpoints};
 use crate::consensus::digests::{DigestAt, Digests};
+use crate::consensus::evidence::{Evidence, Exhibit};
 use crate::consensus::health::Health;
+use crate::consensus::independence::Independence;
 use crate::consensus::log_store::LogStore;
 use crate::consensus::panics::Panics;
 use crate::consensus::staged::StagedSnapshot;
@@ -119,6 +124,12 @@ struct Shared {
     advanced: Signal,
     /// Digests of the state, with which the leader compares the replicas.
     digests: Arc<Digests>,
+    /// Where the replica keeps a state that a comparison calls into question. Set when the replica is attached to its group.
+    evidence: OnceLock<Evidence>,
+    /// Held while such a state is written.
+    keeping: tokio::sync::Mutex<()>,
+    /// The state that was given up for its digest, until it is in a file.
+    given_up: Mutex<Option<Exhibit>>,
     /// The entries that have panicked in an earlier process.
     panics: Panics,
     /// Records which entry is being applied, so that an operator can skip a unit that crashes or hangs the member.
@@ -189,6 +200,9 @@ impl StateMachineAdapter {
             begun: AtomicU64::new(0),
             advanced: Signal::default(),
             digests: Arc::default(),
+            evidence: OnceLock::new(),
+            keeping: tokio::sync::Mutex::default(),
+            given_up: Mutex::default(),
             panics,
             skips: OnceLock::new(),
             apply_threads: OnceLock::new(),
@@ -266,6 +280,17 @@ impl StateMachineAdapter {
     #[inline]
     pub(crate) fn integrity(&self) -> &Arc<Integrity> {
         &self.shared.checkpoints.integrity
+    }
+
+    pub(crate) fn independence(&self) -> &Independence {
+        &self.shared.checkpoints.independence
+    }
+
+    /// Records durably that the state will have data of another replica after the entry `since`. Call this before it has.
+    pub(crate) async fn note_copy(&self, since: u64) -> io::Result<()> {
+        // A verdict about the former state must not apply to the copy.
+        self.shared.digests.reset();
+        self.independence().note_copy(since).await
     }
 
     /// See [`StateMachine::paged_bytes`].

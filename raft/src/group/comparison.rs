@@ -1,23 +1,35 @@
 //! Compares the data of all members: a digest of the state at one position of the log.
 //!
 //! The leader writes an entry that marks a position. Each member that applies it computes a digest of its state there
-//! (`consensus/digests.rs`), and the leader asks for all of them. If a majority of the voters agrees, a member that
-//! differs repairs itself: its memory or its disk has changed the data. Without such a majority it is unknown which data is
-//! right. Then nothing is repaired, and the leader reports it as an error.
+//! (`consensus/digests.rs`), and the leader asks for all of them. Then it sends each member a verdict.
+//!
+//! | file | job |
+//! |---|---|
+//! | `schedule.rs` | decides when the leader compares |
+//! | `removal.rs` | makes a removal wait for a comparison, if only copies might remain |
+//! | `tally.rs` | decides which state is right, if the digests show that |
+//! | `witness.rs` | answers the leader; an outvoted replica repairs itself, and a disputed one keeps its state in a file |
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Weak;
+mod removal;
+mod schedule;
+mod tally;
+mod witness;
+
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::future::join_all;
 
+pub(crate) use self::schedule::{Comparisons, watch};
+use self::tally::Tally;
 use super::Group;
-use super::messages::{GroupRequest, outcome};
+use super::messages::{GroupRequest, MALFORMED, outcome};
 use super::replica::Replica;
+use crate::codec::comparison::{ComparisonRequest, Digest, Standing, Testimony, Verdict, read_digest};
 use crate::codec::system::SystemCommand;
-use crate::config::paged_interval;
-use crate::consensus::digests::{Digest, DigestAt};
+use crate::codec::wire::Reader;
 use crate::error::{CallError, ChangeError};
 use crate::runtime::Instant;
 use crate::services::GROUPS;
@@ -28,11 +40,7 @@ const ASK_EVERY: Duration = Duration::from_millis(100);
 /// How long the leader waits for a member that does not answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the leader waits for a member that still computes its digest.
-const TIMEOUT: Duration = Duration::from_secs(15 * 60);
-/// The next comparison waits for this many times the work of the last one, so that they take less than 1 % of a core.
-const REST: u32 = 150;
-/// The pause between two checks whether a comparison is due. That depends on the clock and on the cost of the last digest.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const DIGEST_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 /// A member's result in a comparison.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,7 +49,7 @@ pub enum Comparison {
     Same,
     /// The member's data differs from that of the majority, so the member repairs it.
     Differs,
-    /// Members differ, and no majority agrees.
+    /// Members differ, and no majority agrees, or that majority may have copied its data from a single replica.
     Undecided,
     /// The member did not answer, or has no digest at that log position.
     Unknown(String),
@@ -65,66 +73,80 @@ impl CheckReport {
     }
 }
 
-/// Compares the members regularly while this member leads, for as long as the group runs.
-pub(crate) async fn watch(group: Weak<Replica>, every: Duration) {
-    if every.is_zero() {
-        return;
-    }
-    // Groups that open together take turns.
-    let Some(turn) = group.upgrade().map(|replica| (replica.id.wrapping_sub(1) % 256 * 97 % 256) as u32) else {
-        return;
-    };
-    let mut last = Instant::now() + every / 256 * turn;
-    loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        let Some(replica) = group.upgrade().filter(|replica| !replica.is_stopping()) else { return };
-        let machine = &replica.consensus.machine;
-        let rest = (machine.digest_work() * REST).max(paged_interval(machine.paged_bytes()));
-        if Instant::now() < last + every.max(rest) || !replica.consensus.raft.is_leader() {
-            continue;
-        }
-        // Differences are logged and counted in there, and the members that differ repair themselves.
-        if let Err(error) = replica.compare(false).await {
-            tracing::info!(group = replica.id, %error, "cannot compare the members' data");
-        }
-        last = Instant::now();
-    }
+/// How the replicas compute their digests.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Pace {
+    /// With pauses, and mostly from the chunks that have changed.
+    Background,
+    /// A caller waits, so they read all chunks without pauses.
+    Hurried,
+}
+
+/// A replica's answer to a question about its state.
+enum Answer<T> {
+    Known(T),
+    /// The replica is still working, so ask again.
+    Pending,
+    /// The replica has no such state.
+    Missing,
 }
 
 impl Group {
     /// Compares the data of all members now. Leader only.
     pub async fn check(&self) -> Result<CheckReport, ChangeError> {
-        self.leading_replica()?.compare(true).await
+        self.leading_replica()?.compare(Pace::Hurried).await
+    }
+
+    /// Returns whether this member has a replica whose state is no unconfirmed copy of another one.
+    #[doc(hidden)]
+    pub fn is_independent(&self) -> bool {
+        self.handle.with(|replica| replica.consensus.machine.independence().standing()) == Some(Standing::Independent)
+    }
+
+    /// Records that the next entry adds data which may come from another member. Call this while the replica
+    /// [prepares](crate::StateMachine::prepare) that entry.
+    #[doc(hidden)]
+    pub async fn note_copied_data(&self) {
+        // The replica may apply entries shortly before it is attached.
+        let replica = self.leadership().find(|| self.handle.replica()).await;
+        let machine = &replica.consensus.machine;
+
+        if let Err(error) = machine.note_copy(machine.applied_index().unwrap_or(0)).await {
+            replica.consensus.health.fail(format!("cannot record that a replica has copied data: {error}"));
+        }
     }
 }
 
 impl Replica {
-    async fn compare(&self, hurry: bool) -> Result<CheckReport, ChangeError> {
-        let index = self.system_at(SystemCommand::Check { hurry }).await?;
-        let metrics = self.consensus.metrics();
-        let membership = metrics.membership_config.membership();
-        let voters: BTreeSet<MemberId> = membership.voter_ids().collect();
-        let members: Vec<MemberId> = membership.nodes().map(|(id, _)| *id).collect();
-        let asked = members.iter().map(|id| self.digest_of(*id, index, TIMEOUT));
-        let answers: BTreeMap<MemberId, Result<Digest, String>> =
-            members.iter().copied().zip(join_all(asked).await).collect();
-        let agreed = majority(&voters, &answers);
-        let differ = answers.values().flatten().collect::<BTreeSet<_>>().len() > 1;
-        let held = |answer: &Result<Digest, String>| match (answer, &agreed) {
-            (Err(why), _) => Comparison::Unknown(why.clone()),
-            (Ok(digest), Some(right)) if digest == right => Comparison::Same,
-            (Ok(_), Some(_)) => Comparison::Differs,
-            (Ok(_), None) if differ => Comparison::Undecided,
-            (Ok(_), None) => Comparison::Same,
-        };
-        let members: Vec<(MemberId, Comparison)> = answers.iter().map(|(id, answer)| (*id, held(answer))).collect();
-        self.report(index, &members);
-        if let Some(right) = agreed {
-            for (id, _) in members.iter().filter(|(_, held)| *held == Comparison::Differs) {
-                self.send_verdict(*id, index, right).await;
-            }
+    async fn compare(self: &Arc<Self>, pace: Pace) -> Result<CheckReport, ChangeError> {
+        let _running = self.comparisons.begin();
+        let index = self.system_at(SystemCommand::Check { hurry: pace == Pace::Hurried }).await?;
+
+        let membership = self.consensus.metrics().membership_config;
+        let ask = async |id: MemberId| (id, self.await_testimony(id, index).await);
+        let ids: Vec<MemberId> = membership.nodes().map(|(id, _)| *id).collect();
+        let answers = join_all(ids.into_iter().map(ask)).await;
+        let tally = Tally { voters: membership.voter_ids().collect(), answers: answers.into_iter().collect() };
+
+        let mut members = Vec::new();
+        let mut verdicts = Vec::new();
+        for (id, answer) in &tally.answers {
+            let verdict = answer.as_ref().map(|testimony| tally.verdict(testimony.digest));
+            let result = match verdict {
+                Ok(Some(Verdict::Confirmed) | None) => Comparison::Same,
+                Ok(Some(Verdict::Outvoted(_))) => Comparison::Differs,
+                Ok(Some(Verdict::Disputed)) => Comparison::Undecided,
+                Err(why) => Comparison::Unknown(why.clone()),
+            };
+            members.push((*id, result));
+            verdicts.extend(verdict.ok().flatten().map(|verdict| self.send_verdict(*id, index, verdict)));
         }
-        Ok(CheckReport { index, members, digest: agreed.map(|digest| hex(&digest)).unwrap_or_default() })
+        self.report(index, &members);
+        join_all(verdicts).await;
+
+        let witnesses = tally.answers.iter().filter(|(_, answer)| answer.is_ok()).map(|(id, _)| *id);
+        self.comparisons.complete(index, witnesses.collect());
+        Ok(CheckReport { index, members, digest: tally.right_digest().map(|digest| hex(&digest)).unwrap_or_default() })
     }
 
     fn report(&self, index: u64, members: &[(MemberId, Comparison)]) {
@@ -142,8 +164,8 @@ impl Replica {
             counters.checks_undecided.fetch_add(1, Relaxed);
             tracing::error!(
                 group = self.id, index, members = ?undecided,
-                "members have different data, and no majority of the voters agrees: compare backups of the members \
-                 (quorate backup --here), and remove the member whose data is wrong"
+                "members have different data, and no independent majority of the voters agrees, so none repairs it. Each keeps \
+                 its data in a file that 'quorate status' names: compare these, and remove the members whose data is wrong"
             );
         } else {
             tracing::debug!(group = self.id, index, "all members that responded have the same data");
@@ -152,102 +174,100 @@ impl Replica {
     }
 
     /// Asks a member for its digest until it has computed it.
-    async fn digest_of(&self, id: MemberId, index: u64, timeout: Duration) -> Result<Digest, String> {
-        let deadline = Instant::now() + timeout;
+    async fn await_testimony(self: &Arc<Self>, id: MemberId, index: u64) -> Result<Testimony, String> {
+        let deadline = Instant::now() + DIGEST_TIMEOUT;
         let mut last_answer = Instant::now();
+
         loop {
-            match self.ask_digest(id, index).await {
-                Ok(DigestAt::Known(digest)) => return Ok(digest),
-                Ok(DigestAt::Missing) => return Err("it has no digest at that position".into()),
-                Ok(DigestAt::Pending) => last_answer = Instant::now(),
+            match self.ask_for_testimony(id, index).await {
+                Ok(Answer::Known(testimony)) => return Ok(testimony),
+                Ok(Answer::Missing) => return Err("it has no digest at that position".into()),
+                Ok(Answer::Pending) => last_answer = Instant::now(),
                 Err(error) if last_answer.elapsed() >= ANSWER_TIMEOUT => return Err(error.to_string()),
                 Err(_) => {}
             }
+
             if Instant::now() >= deadline {
-                return Err(format!(
-                    "it responds, but had not computed its digest after {} minutes",
-                    timeout.as_secs() / 60
-                ));
+                let minutes = DIGEST_TIMEOUT.as_secs() / 60;
+                return Err(format!("it responds, but had not computed its digest after {minutes} minutes"));
             }
             tokio::time::sleep(ASK_EVERY).await;
         }
     }
 
-    async fn ask_digest(&self, id: MemberId, index: u64) -> Result<DigestAt, CallError> {
-        if id == self.me.member {
-            return Ok(self.consensus.machine.digest_at(index));
+    async fn ask_for_testimony(self: &Arc<Self>, id: MemberId, index: u64) -> Result<Answer<Testimony>, CallError> {
+        let answer = self.ask_about_comparison(id, ComparisonRequest::Testify { index }).await?;
+        if !is_of_earlier_version(&answer) {
+            return Ok(decode_answer(answer, |reader| Testimony::read(reader).ok()));
         }
-        let answer =
-            self.transport.call(id, GROUPS, GroupRequest::Digest(index).encode(self.id), ANSWER_TIMEOUT).await?;
-        Ok(match answer.first() {
-            Some(&outcome::DONE) => answer[1..].try_into().map_or(DigestAt::Missing, DigestAt::Known),
-            Some(&outcome::NOT_YET) => DigestAt::Pending,
-            _ => DigestAt::Missing,
-        })
+
+        // A member before 0.7.0 does not know whether its state is a copy, so it must count as one.
+        let answer = self.call_replica(id, GroupRequest::Digest(index)).await?;
+        let standing = Standing::Copy { since: 0 };
+        Ok(decode_answer(answer, |reader| Some(Testimony { digest: read_digest(reader).ok()?, standing })))
     }
 
-    async fn send_verdict(&self, id: MemberId, index: u64, right: Digest) {
-        if id == self.me.member {
-            self.accept_verdict(index, right).await;
-            return;
-        }
-        let body = GroupRequest::Verdict(index, right).encode(self.id);
-        if let Err(error) = self.transport.call(id, GROUPS, body, ANSWER_TIMEOUT).await {
+    async fn send_verdict(self: &Arc<Self>, id: MemberId, index: u64, verdict: Verdict) {
+        let sent = match (self.ask_about_comparison(id, ComparisonRequest::Judge { index, verdict }).await, verdict) {
+            (Ok(answer), Verdict::Outvoted(right)) if is_of_earlier_version(&answer) => {
+                self.call_replica(id, GroupRequest::Verdict(index, right)).await
+            }
+            (sent, _) => sent,
+        };
+
+        if let Err(error) = sent {
             tracing::warn!(
                 group = self.id,
                 member = id,
                 %error,
-                "cannot notify a member whose data differs; the next comparison will retry"
+                "cannot send a member the result of a comparison; the next comparison will retry"
             );
         }
     }
 
-    /// Reports damage if this member's data at a position differs from that of the majority.
-    pub(crate) async fn accept_verdict(&self, index: u64, right: Digest) {
-        if let DigestAt::Known(own) = self.consensus.machine.digest_at(index)
-            && own != right
-        {
-            let reason = format!(
-                "at entry {index}, the data of a majority of the voters has the digest {}, but that of this member has \
-                 {}",
-                hex(&right),
-                hex(&own)
-            );
-            self.consensus.health.report_damage(reason).await;
+    /// Returns those of these replicas that had the digest by which this one was last outvoted.
+    pub(super) async fn known_to_be_right(self: &Arc<Self>, ids: Vec<MemberId>) -> Vec<MemberId> {
+        let Some((index, right)) = self.comparisons.outvoted_by() else { return Vec::new() };
+
+        let ask = async |id: MemberId| match self.ask_for_testimony(id, index).await {
+            Ok(Answer::Known(testimony)) if testimony.digest == right => Some(id),
+            _ => None,
+        };
+        join_all(ids.into_iter().map(ask)).await.into_iter().flatten().collect()
+    }
+
+    /// Sends a request to any replica, including this one.
+    async fn ask_about_comparison(
+        self: &Arc<Self>,
+        id: MemberId,
+        request: ComparisonRequest,
+    ) -> Result<Bytes, CallError> {
+        if id == self.me.member {
+            return Ok(self.answer_about_comparison(request).await);
         }
+        self.call_replica(id, GroupRequest::Comparison(request)).await
+    }
+
+    async fn call_replica(&self, id: MemberId, request: GroupRequest) -> Result<Bytes, CallError> {
+        self.transport.call(id, GROUPS, request.encode(self.id), ANSWER_TIMEOUT).await
     }
 }
 
-/// Returns the digest that a majority of the voters has.
-fn majority(voters: &BTreeSet<MemberId>, answers: &BTreeMap<MemberId, Result<Digest, String>>) -> Option<Digest> {
-    let mut votes: BTreeMap<Digest, usize> = BTreeMap::new();
-    for digest in voters.iter().filter_map(|id| answers.get(id)?.as_ref().ok()) {
-        *votes.entry(*digest).or_default() += 1;
+/// Returns whether the member has rejected a [`ComparisonRequest`], because it runs a version before 0.7.0.
+fn is_of_earlier_version(answer: &Bytes) -> bool {
+    answer.split_first() == Some((&outcome::REJECTED, MALFORMED))
+}
+
+/// Decodes the code of an answer. `read` decodes the rest of a successful one.
+fn decode_answer<T>(answer: Bytes, read: impl FnOnce(&mut Reader) -> Option<T>) -> Answer<T> {
+    let mut reader = Reader(answer);
+    match reader.u8() {
+        Ok(outcome::DONE) => read(&mut reader).map_or(Answer::Missing, Answer::Known),
+        Ok(outcome::NOT_YET) => Answer::Pending,
+        _ => Answer::Missing,
     }
-    votes.into_iter().find(|(_, count)| *count > voters.len() / 2).map(|(digest, _)| digest)
 }
 
 fn hex(digest: &Digest) -> String {
     digest.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_majority_of_the_voters_decides_which_data_is_right() {
-        let voters = BTreeSet::from([1, 2, 3]);
-        let answers = |digests: &[(MemberId, Option<u8>)]| {
-            let answer = |digest: Option<u8>| digest.map(|byte| [byte; 16]).ok_or_else(|| "gone".to_owned());
-            digests.iter().map(|(id, digest)| (*id, answer(*digest))).collect::<BTreeMap<_, _>>()
-        };
-        let right = |digests: &[(MemberId, Option<u8>)]| majority(&voters, &answers(digests)).map(|digest| digest[0]);
-        assert_eq!(right(&[(1, Some(5)), (2, Some(5)), (3, Some(6))]), Some(5));
-        assert_eq!(right(&[(1, Some(5)), (2, Some(6)), (3, Some(6))]), Some(6));
-        assert_eq!(right(&[(1, Some(5)), (2, None), (3, Some(6))]), None, "one against one");
-        assert_eq!(right(&[(1, Some(5)), (2, Some(6)), (3, Some(7))]), None);
-        // Members without a vote don't count.
-        assert_eq!(right(&[(1, Some(5)), (2, None), (3, None), (4, Some(6)), (5, Some(6))]), None);
-    }
 }

@@ -471,6 +471,9 @@ impl Replica {
 
     async fn change_a_role(self: &Arc<Self>, changes: &[RoleChange]) -> Result<(), ChangeError> {
         let change = self.choose_safe(changes).await?;
+        if let RoleChange::Remove(id) = change {
+            self.compare_before_removal(id).await?;
+        }
         let _one = self.changing.try_lock().map_err(|_| ChangeError::Busy)?;
 
         let votes = |id| self.consensus.metrics().membership_config.voter_ids().any(|voter| voter == id);

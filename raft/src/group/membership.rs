@@ -345,8 +345,9 @@ impl Replica {
     }
 
     /// Rejects a removal for lack of data before it moves the leadership or any replica.
-    async fn foresee_removal(&self, id: MemberId) -> Result<(), ChangeError> {
+    async fn foresee_removal(self: &Arc<Self>, id: MemberId) -> Result<(), ChangeError> {
         self.check_safe(RoleChange::Remove(id)).await?;
+        self.compare_before_removal(id).await?;
 
         let catalog = self.consensus.machine.applied().system.catalog;
         let dependents: Vec<_> = catalog.records.keys().filter_map(|group| self.siblings.get(*group)).collect();

@@ -2,9 +2,9 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
+use crate::codec::comparison::{ComparisonRequest, Digest};
 use crate::codec::repair::RepairRequest;
 use crate::codec::wire::{Reader, put_member, put_vote};
-use crate::consensus::digests::Digest;
 use crate::types::{GroupId, Member, MemberId, Vote};
 
 /// The text of the answer to a request that this version does not know.
@@ -26,10 +26,12 @@ pub(crate) enum GroupRequest {
     Remove(MemberId),
     /// Tells the leader the sender's addresses.
     Addresses(Member),
-    /// Asks for the digest of a member's state at a position.
+    /// Asks for the digest of a member's state at a position. Only for comparisons with members before 0.7.0.
     Digest(u64),
-    /// Tells a member that differs what the majority has at that position.
+    /// Tells a member that differs what the majority has at that position. Only for comparisons with members before 0.7.0.
     Verdict(u64, Digest),
+    /// Compares the replicas' states.
+    Comparison(ComparisonRequest),
     /// Asks a replica for help with the sender's damaged one.
     Repair(RepairRequest),
     /// Asks whether a member is fit to lead: its disk has room, and it has applied this index, or soon does. Released builds ignore
@@ -73,6 +75,10 @@ impl GroupRequest {
                 out.put_u8(16);
                 request.put(&mut out);
             }
+            GroupRequest::Comparison(request) => {
+                out.put_u8(17);
+                request.put(&mut out);
+            }
             GroupRequest::Fit(index) => {
                 out.put_u8(5);
                 out.put_u64(*index);
@@ -112,6 +118,7 @@ impl GroupRequest {
             9 => GroupRequest::Compact(reader.u64().ok()?, reader.u32().ok()?),
             10 => GroupRequest::Replace(reader.vote().ok()?),
             16 => GroupRequest::Repair(RepairRequest::read(&mut reader).ok()?),
+            17 => GroupRequest::Comparison(ComparisonRequest::read(&mut reader).ok()?),
             _ => return None,
         };
         Some((group, request))

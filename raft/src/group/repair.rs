@@ -10,8 +10,10 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::future::{join, join_all};
+use quorate_storage::checkpoint::CheckpointError;
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
+use quorate_storage::space::Borrower;
 use tokio::time::{sleep, timeout};
 
 use super::majority::no_majority;
@@ -19,7 +21,10 @@ use super::messages::{GroupRequest, MALFORMED, outcome};
 use super::replica::Replica;
 use crate::api::{Residency, View, can_hold};
 use crate::codec::repair::{Condition, Offer, RepairRequest, read_chunks};
+use crate::consensus::checkpoint::borrow;
+use crate::consensus::receive_snapshot::checkpoint_bytes;
 use crate::consensus::send_snapshot::RateLimit;
+use crate::consensus::state_machine::Rebuilt;
 use crate::integrity::{NO_INTACT_REPLICA, TOO_LARGE, too_large_to_continue};
 use crate::runtime::{Instant, blocking};
 use crate::services::GROUPS;
@@ -32,7 +37,7 @@ const CONDITION_TIMEOUT: Duration = Duration::from_secs(1);
 const COPY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pause between two attempts. It does not grow, because each attempt also samples the conditions of the other replicas.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
-/// After a copy that did not fit in memory, the pause is this many times as long as the attempt.
+/// After an attempt that lacked memory or disk space, the pause is this many times as long as the attempt.
 const PAUSE_AFTER_OVERFLOW: u32 = 10;
 /// How long a copy waits for a broken connection, before it begins anew.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(2);
@@ -43,11 +48,16 @@ const STOP_AFTER: Duration = Duration::from_secs(3);
 const ADVICE_FOR_SILENCE: &str = "Only a member that does not respond may have an intact replica. Start it again, or restore a backup \
                                   (quorate restore) if its disk is lost";
 
+/// Begins the obstacle after a copy for which the disk had no room.
+const NO_ROOM: &str = "the last copy of the data did not fit on this member's disk";
+/// Why a replica falls behind while its disk is full.
+const LOG_IS_FULL: &str = "this member cannot catch up with it, because its own disk is full. Free disk space";
+
 /// The condition of each other replica, or why it is unknown.
 type Conditions = BTreeMap<MemberId, Result<Condition, String>>;
 
 /// Whether a repair is possible.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Prospect {
     /// Some replica has a state that a log continues, or is getting one.
     Possible,
@@ -77,23 +87,27 @@ fn prospect(own_purged: u64, others: &Conditions) -> Prospect {
     }
 }
 
-/// Why an attempt to repair has failed.
-struct Obstacle {
-    /// The reason, for the log and the status.
-    text: String,
-    /// The data did not fit in this member's memory. Such an attempt is costly, and likely to fail again.
-    is_too_large: bool,
+/// Why an attempt to repair has failed. The texts are for the log and the status.
+enum Obstacle {
+    /// This member lacks memory or disk space. Another source would not help, and the attempt may have been costly.
+    Local(String),
+    /// The sources cannot help at the moment.
+    Remote(String),
 }
 
 impl Obstacle {
     fn too_large() -> Self {
-        Self { text: TOO_LARGE.to_owned(), is_too_large: true }
+        Self::Local(TOO_LARGE.to_owned())
+    }
+
+    fn no_room(error: CheckpointError) -> Self {
+        Self::Local(format!("{NO_ROOM} ({error}). Free disk space, or delete keys"))
     }
 }
 
 impl From<String> for Obstacle {
     fn from(text: String) -> Self {
-        Self { text, is_too_large: false }
+        Self::Remote(text)
     }
 }
 
@@ -103,13 +117,17 @@ impl From<&str> for Obstacle {
     }
 }
 
+fn pause_after_costly_attempt(began: Instant) -> Duration {
+    RETRY_PAUSE + PAUSE_AFTER_OVERFLOW * began.elapsed()
+}
+
 fn text(error: impl std::fmt::Display) -> String {
     error.to_string()
 }
 
 impl Replica {
     /// Never returns.
-    pub(super) async fn repair_damage(&self) {
+    pub(super) async fn repair_damage(self: &Arc<Self>) {
         // An earlier replica of the group may have ended while it was damaged.
         self.stand_back.set_damaged(false);
         loop {
@@ -118,7 +136,7 @@ impl Replica {
         }
     }
 
-    async fn repair(&self) {
+    async fn repair(self: &Arc<Self>) {
         let integrity = self.consensus.machine.integrity();
         let before = integrity.status();
         if !before.is_damaged {
@@ -195,7 +213,7 @@ impl Replica {
         }
     }
 
-    async fn keep_trying(&self) -> Infallible {
+    async fn keep_trying(self: &Arc<Self>) -> Infallible {
         let consensus = &self.consensus;
         let integrity = consensus.machine.integrity();
         // The copy needs the memory of the damaged state.
@@ -205,8 +223,25 @@ impl Replica {
             consensus.health.fail(format!("cannot free damaged data: {error}"));
         }
 
-        let mut impossible_since = None;
         let mut logged = Throttle::default();
+        let mut report = |obstacle: String, prospect: Prospect| {
+            if logged.is_due(prospect == Prospect::Unknown) {
+                tracing::warn!(group = self.id, obstacle, "cannot repair this member's replica yet, retrying");
+            }
+            integrity.set_obstacle(Some(obstacle));
+        };
+
+        // Until a state that was given up is in a file, nothing may replace its checkpoint or purge its log.
+        loop {
+            let began = Instant::now();
+            let Err(obstacle) = consensus.machine.keep_given_up_state().await else { break };
+            report(obstacle, Prospect::Possible);
+            sleep(pause_after_costly_attempt(began)).await;
+        }
+        integrity.set_obstacle(None);
+
+        let mut impossible_since = None;
+        let mut next_attempt = Instant::now();
         loop {
             let others = self.conditions().await;
             let prospect = prospect(self.purged(), &others);
@@ -222,28 +257,32 @@ impl Replica {
             }
 
             let began = Instant::now();
-            let mut pause = RETRY_PAUSE;
-            if let Err(Obstacle { text: mut obstacle, is_too_large }) = self.repair_from_any(others.clone()).await {
-                let depends_on_silent_member = prospect == Prospect::Unknown;
-                if depends_on_silent_member {
-                    obstacle = format!("{obstacle}. {ADVICE_FOR_SILENCE}");
+            if began >= next_attempt {
+                match self.repair_from_any(others.clone()).await {
+                    Ok(()) => {}
+                    Err(Obstacle::Local(text)) => {
+                        next_attempt = Instant::now() + pause_after_costly_attempt(began);
+                        report(text, prospect);
+                    }
+                    Err(Obstacle::Remote(text)) if prospect == Prospect::Unknown => {
+                        report(format!("{text}. {ADVICE_FOR_SILENCE}"), prospect);
+                    }
+                    Err(Obstacle::Remote(text)) => report(text, prospect),
                 }
-                if logged.is_due(depends_on_silent_member) {
-                    tracing::warn!(group = self.id, obstacle, "cannot repair this member's replica yet, retrying");
-                }
-                if is_too_large {
-                    pause += PAUSE_AFTER_OVERFLOW * began.elapsed();
-                }
-                integrity.set_obstacle(Some(obstacle));
-                self.shorten_log(&others).await;
             }
-            sleep(pause).await;
+
+            self.shorten_log(&others).await;
+            sleep(RETRY_PAUSE).await;
         }
     }
 
     /// Keeps a repair that waits from filling the disk. Invariant: a majority of the voters has all purged entries in intact states.
     async fn shorten_log(&self, others: &Conditions) {
         let consensus = &self.consensus;
+        if !consensus.is_damaged() {
+            return;
+        }
+
         let usual_bytes = self.limits.checkpoint_log_bytes + self.limits.keep_log_bytes;
         let is_long =
             consensus.log.bytes().max(consensus.log.pinned_bytes()) > usual_bytes || !consensus.log.has_room();
@@ -309,36 +348,36 @@ impl Replica {
     }
 
     /// Tries each replica once. The error says why each has failed.
-    async fn repair_from_any(&self, others: Conditions) -> Result<(), Obstacle> {
+    async fn repair_from_any(self: &Arc<Self>, others: Conditions) -> Result<(), Obstacle> {
         // The size is an estimate, so it must not hold up the repair of a replica that did fit.
         let was_too_large = self.consensus.machine.integrity().status().was_too_large();
         if was_too_large && !can_hold(&*self.consensus.requests.machine, Residency::Unloaded) {
             return Err(Obstacle::too_large());
         }
 
-        // The leader comes last, because it has the most work.
+        // A replica that was outvoted may have copied its state from one that is still wrong. The leader comes last, because it has
+        // the most work.
+        let responding = others.iter().filter(|(_, condition)| condition.is_ok()).map(|(id, _)| *id);
+        let right = self.known_to_be_right(responding.collect()).await;
         let leader = self.known_leader().map(|(id, _)| id);
         let mut others = Vec::from_iter(others);
-        others.sort_by_key(|(id, _)| Some(*id) == leader);
+        others.sort_by_key(|(id, _)| (!right.contains(id), Some(*id) == leader));
 
         let mut reasons = Vec::new();
-        let mut is_too_large = false;
         for (id, condition) in others {
-            let obstacle = match condition {
+            let reason = match condition {
                 Ok(Condition::Intact { applied, .. }) => match self.repair_from(id, applied).await {
-                    Ok(()) => return Ok(()),
-                    Err(obstacle) => obstacle,
+                    Err(Obstacle::Remote(reason)) => reason,
+                    done_or_local => return done_or_local,
                 },
                 Ok(Condition::Damaged { .. }) => "its data is damaged, too".into(),
                 Ok(Condition::Receiving) => "it is still receiving its data".into(),
-                Err(why) => why.into(),
+                Err(why) => why,
             };
-            reasons.push(format!("member {id}: {}", obstacle.text));
-            is_too_large |= obstacle.is_too_large;
+            reasons.push(format!("member {id}: {reason}"));
         }
 
-        let text = if reasons.is_empty() { "there is no other replica".to_owned() } else { reasons.join("; ") };
-        Err(Obstacle { text, is_too_large })
+        Err(if reasons.is_empty() { "there is no other replica".into() } else { reasons.join("; ").into() })
     }
 
     async fn repair_from(&self, source: MemberId, applied: u64) -> Result<(), Obstacle> {
@@ -347,29 +386,46 @@ impl Replica {
             return Err("its data is older than this member's log".into());
         }
         // A replica that lags may get a snapshot from the leader anyway.
-        let caught_up = timeout(CONDITION_TIMEOUT, consensus.machine.until_applied(applied)).await;
-        caught_up.map_err(|_| "this member has not caught up with it")?;
-        consensus.machine.checkpoints().store.check_room(0).map_err(text)?;
+        if timeout(CONDITION_TIMEOUT, consensus.machine.until_applied(applied)).await.is_err() {
+            let is_log_full = !consensus.log.has_reserve();
+            return Err(if is_log_full { LOG_IS_FULL.into() } else { "this member has not caught up with it".into() });
+        }
+
+        let _loan = borrow(consensus.log.reserve(), Borrower::Checkpoint).await;
+        self.check_room(0)?;
 
         let offer = Offer::read(self.ask_for_repair(source, RepairRequest::Hold).await?).map_err(text)?;
         let _copying = self.copying.clone();
-        consensus.machine.integrity().set_obstacle(None);
+        // A lack of room on this member shows only late in a copy, so it stays in the status until a copy has succeeded.
+        let integrity = consensus.machine.integrity();
+        integrity.set_obstacle(integrity.status().obstacle.filter(|obstacle| obstacle.starts_with(NO_ROOM)));
         tracing::info!(group = self.id, from = source, index = offer.index, "copying the data for a repair");
         let view = self.copy(source, &offer).await?;
 
         let index = offer.index;
         consensus.machine.until_applied(index).await;
-        let repaired = consensus.raft.with_state_machine(move |machine| Box::pin(machine.repair_with(index, view)));
-        if let Err(error) = repaired.await.map_err(text)? {
-            consensus.health.fail(format!("cannot complete a repair: {error}; the next start continues it"));
+        let rebuilt = consensus.raft.with_state_machine(move |machine| Box::pin(machine.repair_with(index, view)));
+        match rebuilt.await.map_err(text)? {
+            Ok(Rebuilt::Intact) => Ok(()),
+            Ok(Rebuilt::Unusable) => Err("the copy of its data could not be brought up to date".into()),
+            Ok(Rebuilt::NoRoom(error)) => Err(Obstacle::no_room(error)),
+            Err(error) => {
+                consensus.health.fail(format!("cannot complete a repair: {error}; the next start continues it"));
+                Err(Obstacle::Local(text(error)))
+            }
         }
-        if consensus.is_damaged() { Err("the copy of its data could not be brought up to date".into()) } else { Ok(()) }
+    }
+
+    /// Checks that the disk has room for a checkpoint of this size.
+    fn check_room(&self, bytes: u64) -> Result<(), Obstacle> {
+        self.consensus.machine.checkpoints().store.check_room(bytes).map_err(Obstacle::no_room)
     }
 
     /// Builds the state that another replica holds.
     async fn copy(&self, source: MemberId, offer: &Offer) -> Result<Arc<dyn View>, Obstacle> {
         let requests = &self.consensus.requests;
         let ask = |first| self.ask_for_repair(source, RepairRequest::Chunks { index: offer.index, first });
+        let file_bytes = requests.machine.file_bytes();
         let mut restore = requests.machine.restore(&offer.header, false).map_err(text)?;
         let mut rate = RateLimit::new(self.limits.snapshot_rate);
 
@@ -403,6 +459,7 @@ impl Replica {
             let added;
             (added, next) = join(blocking(add), ask(copied)).await;
             restore = added.map_err(text)?.map_err(text)?;
+            self.check_room(checkpoint_bytes(&*requests.machine, file_bytes, bytes))?;
         }
         Ok(blocking(move || restore.finish()).await.map_err(text)?.map_err(text)?)
     }

@@ -2,12 +2,14 @@
 
 use std::collections::BTreeSet;
 use std::ops::Deref;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 
+use super::comparison::Comparisons;
 use super::cut_off::CutOff;
 use super::siblings::Siblings;
 use super::state::GroupState;
@@ -106,11 +108,14 @@ pub(crate) struct Replica {
     pub(crate) resumed: Signal,
     /// This member's current addresses. The group may still know older ones.
     pub(crate) own: Member,
+    /// The member's data directory.
+    pub(crate) data_dir: PathBuf,
     pub(crate) limits: Limits,
     pub(crate) consensus: Consensus,
     pub(crate) clocks: Clocks,
     pub(crate) leader: Mutex<LeaderInfo>,
     pub(crate) cut_off: CutOff,
+    pub(crate) comparisons: Comparisons,
     pub(crate) supplies: Supplies,
     /// A repair holds a clone while it copies or installs a state.
     pub(crate) copying: Arc<()>,

@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use super::Group;
 use super::messages::{GroupRequest, MALFORMED, NOT_OPEN, outcome};
 use super::room::{DISK_IS_FULL, LOG_IS_FULL};
+use crate::codec::comparison::Verdict;
 use crate::consensus::digests::DigestAt;
 use crate::error::ChangeError;
 use crate::types::{GroupId, MemberId};
@@ -70,8 +71,10 @@ pub(crate) async fn answer(groups: Weak<Groups>, from: MemberId, body: Bytes) ->
             Ok(answer) => return answer,
             Err(why) => return encode(outcome::REJECTED, why.as_bytes()),
         },
-        GroupRequest::Verdict(index, right) => {
-            replica.accept_verdict(index, right).await;
+        GroupRequest::Comparison(request) => return replica.answer_about_comparison(request).await,
+        // The leader that sends this lets copies vote, so its majority may be wrong.
+        GroupRequest::Verdict(index, _) => {
+            replica.accept_verdict(index, Verdict::Disputed).await;
             Ok(())
         }
     };

@@ -60,6 +60,8 @@ pub(crate) struct Siblings<G> {
     pub(crate) checkpoint_turns: Arc<Semaphore>,
     /// Held while a dependent group writes a snapshot that it has received.
     pub(crate) install_turn: Arc<Semaphore>,
+    /// Held while a group is compared for the sake of a new copy.
+    pub(super) comparison_turn: tokio::sync::Mutex<()>,
     /// How much more log than `checkpoint_log_bytes` the groups with a paged state write between checkpoints, together.
     pub(super) extra_log_bytes: AtomicU64,
 }
@@ -74,6 +76,7 @@ impl<G> Default for Siblings<G> {
             pressure: Arc::default(),
             checkpoint_turns: Arc::new(Semaphore::new(CHECKPOINTS)),
             install_turn: Arc::new(Semaphore::new(1)),
+            comparison_turn: tokio::sync::Mutex::default(),
             extra_log_bytes: AtomicU64::new(0),
         }
     }

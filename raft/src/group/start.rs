@@ -13,6 +13,7 @@ use super::{clocks, comparison, watch};
 use crate::clock::{Clocks, Voters};
 use crate::config::{NodeConfig, Start};
 use crate::consensus::Consensus;
+use crate::consensus::evidence::Evidence;
 use crate::error::NodeError;
 use crate::runtime::spawn;
 use crate::types::Member;
@@ -27,17 +28,29 @@ impl Handle {
         main: Option<Arc<Replica>>,
     ) -> Result<Arc<Replica>, NodeError> {
         let (Start::Bootstrap(own) | Start::Open(own)) = start;
+        // The `dir` of a dependent group is that of its replica.
+        let data_dir = main.as_ref().map_or(&config.dir, |main| &main.data_dir).clone();
+        consensus.machine.keep_states_in(Evidence {
+            disk: config.disk.clone(),
+            data_dir: data_dir.clone(),
+            group: self.id,
+            owner: config.identity,
+            clock: config.clock.clone(),
+        });
+
         let replica = Arc::new(Replica {
             state: self.state.clone(),
             main,
             siblings: self.siblings.clone(),
             resumed: crate::signal::Signal::default(),
             own: own.clone(),
+            data_dir,
             limits: config.limits.clone(),
             consensus,
             clocks: Clocks::new(config.clock.clone()),
             leader: Mutex::new(LeaderInfo::default()),
             cut_off: CutOff::default(),
+            comparisons: Default::default(),
             supplies: Default::default(),
             copying: Arc::default(),
             stop: Notify::new(),

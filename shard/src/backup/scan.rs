@@ -4,10 +4,10 @@ use std::io::Read;
 use std::path::Path;
 
 use quorate_keyspace::snapshot::{KeyStream, StreamedKey};
-use quorate_keyspace::{Corrupt, Keyspace, View};
+use quorate_keyspace::{Corrupt, View};
 use quorate_storage::backup::Head;
 
-use super::file::{Facts, FileError, WRONG_KEYS, read_tenants};
+use super::file::{Facts, FileError, WRONG_KEYS, join_shards, read_tenants};
 use crate::catalog::TenantRecord;
 use crate::shard::flash::index_bytes;
 
@@ -68,7 +68,7 @@ pub fn scan<E: From<FileError>>(
                 undo_pops.extend(view.commands_to_undo_pops().map_err(unloadable)?);
                 views.push(view.without_calls());
             }
-            let metadata = Keyspace::join(&views).map_err(unloadable)?;
+            let metadata = join_shards(&head, &views).map_err(unloadable)?;
             found = Some(Scanned { record, head, metadata, undo_pops, bytes, index_bytes });
             Ok(())
         },

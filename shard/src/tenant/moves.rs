@@ -95,14 +95,18 @@ async fn deliver(router: WeakRouter, target: Weak<Executor>, number: u64, from: 
             backoff.pause().await;
         }
     };
-    let range = tokio::select! {
+    let (parcel, is_independent) = tokio::select! {
         biased;
-        range = nearby => range,
-        range = copied => range,
+        parcel = nearby => (parcel, source.group().is_independent()),
+        parcel = copied => (parcel, false),
     };
-    if let Some(target) = target.upgrade() {
-        target.engine().offer(range);
+
+    let Some(target) = target.upgrade() else { return };
+    // Buckets from another member have any silent damage of that member, so the two must not outvote a third.
+    if !is_independent {
+        target.group().note_copied_data().await;
     }
+    target.engine().offer(parcel);
 }
 
 async fn index(number: u64, view: View) -> Parcel {

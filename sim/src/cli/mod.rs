@@ -47,6 +47,9 @@ struct Options {
     /// Skip the seeds that do not damage the blocks and checkpoints of several replicas
     #[arg(long, conflicts_with_all = ["scenarios", "mutants"])]
     only_damage: bool,
+    /// Skip the seeds without silent damage in memory
+    #[arg(long, conflicts_with_all = ["scenarios", "mutants"])]
+    only_corruption: bool,
     /// Skip the seeds that may have no documents and filters
     #[arg(long, conflicts_with_all = ["scenarios", "mutants"])]
     only_documents: bool,
@@ -107,6 +110,7 @@ impl Options {
             && (!self.only_apply_threads || plan.has_apply_threads)
             && (!self.only_search || plan.searchers > 0)
             && (!self.only_damage || plan.has_damage())
+            && (!self.only_corruption || plan.has_canary())
             && (!self.only_documents
                 || plan.retriers >= 2 && plan.tuning.known_level >= quorate_keyspace::level::DOCUMENTS)
     }
@@ -280,6 +284,7 @@ fn all(options: &Options, first: u64, count: u64) -> usize {
     flags.extend(options.only_apply_threads.then(|| "--only-apply-threads".to_owned()));
     flags.extend(options.only_search.then(|| "--only-search".to_owned()));
     flags.extend(options.only_damage.then(|| "--only-damage".to_owned()));
+    flags.extend(options.only_corruption.then(|| "--only-corruption".to_owned()));
     flags.extend(options.trace.then(|| "--trace".to_owned()));
     flags.extend(options.log.iter().map(|filter| format!("--log={filter}")));
     batches::run(&BatchOptions {

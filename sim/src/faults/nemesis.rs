@@ -66,6 +66,7 @@ async fn strike(run: &Arc<Run>, fault: Fault, chance: &mut Chance) {
         Fault::EmptyDisk => operator::replace(run, chance).await,
         Fault::DiskTrouble => disks::trouble(run, &machine, chance).await,
         Fault::Damage => damage::strike(run, chance),
+        Fault::Corruption => damage::corrupt(run, chance),
         Fault::Drain => operator::drain(run, &machine, chance),
         Fault::Rolling => processes::rolling(run, chance),
         Fault::NoMemory => processes::no_memory(run, chance),

@@ -15,7 +15,7 @@ use crate::record::coverage;
 use crate::record::trace::{Kind, Lane};
 use crate::world::machine::{ADMIN_PORT, Machine, PEER_PORT};
 use crate::world::run::Run;
-use crate::world::{admin, process};
+use crate::world::{admin, canary, process};
 
 /// Timeout for requests to the admin service.
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -150,6 +150,7 @@ async fn renew(run: Arc<Run>, machine: Arc<Machine>, id: u64) {
     machine.ruined.store(true, Relaxed);
     machine.record(Kind::Fault, format!("removal of member {id}, which then joins again"));
     if remove(&run, &machine, &|member| member.id == id).await {
+        canary::member_removed(&machine);
         machine.kill(true);
         machine.empty_disk();
         machine.start();

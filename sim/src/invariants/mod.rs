@@ -35,6 +35,8 @@ pub mod one_reply;
 #[cfg(madsim)]
 pub mod queue_entries;
 #[cfg(madsim)]
+pub mod right_copy;
+#[cfg(madsim)]
 pub mod site_commands;
 #[cfg(madsim)]
 #[allow(dead_code, reason = "the keyspace's tests use the rest")]

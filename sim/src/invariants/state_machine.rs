@@ -12,8 +12,9 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use parking_lot::Mutex;
 use quorate::shard::engine::Engine;
-use quorate_keyspace::snapshot;
+use quorate_keyspace::{View, snapshot};
 
+use crate::invariants::right_copy::Canary;
 use crate::record::trace::{Kind, Lane, Trace};
 
 pub const NAME: &str = "state machine safety";
@@ -40,15 +41,15 @@ impl CanonicalHistory {
     }
 }
 
-fn digest(engine: &Engine) -> (u128, u64) {
-    let view = engine.current();
+/// Encodes a whole state.
+pub fn encode(view: &View) -> Vec<u8> {
     let mut bytes = view.header();
     let chunks: Vec<u128> = view.chunks().map(|(id, _)| id).collect();
     for chunk in chunks {
         bytes.extend_from_slice(&chunk.to_le_bytes());
         view.encode(chunk, &mut bytes);
     }
-    (snapshot::digest_of(&bytes), view.now_ms())
+    bytes
 }
 
 /// Follows the engine of one process through the canonical history.
@@ -60,11 +61,30 @@ pub struct Replica {
     at: Mutex<Vec<usize>>,
     /// The last group time seen.
     now_ms: AtomicU64,
+    /// Whether the run has a canary. Its damage is the subject of another oracle.
+    has_canary: bool,
+    /// The canary in the state that was last checked.
+    canary: Mutex<Option<Canary>>,
 }
 
 impl Replica {
-    pub fn new(engine: Arc<Engine>, machine: usize, trace: Trace) -> Self {
-        Self { engine, machine, trace, at: Mutex::new(vec![0]), now_ms: AtomicU64::new(0) }
+    pub fn new(engine: Arc<Engine>, machine: usize, trace: Trace, has_canary: bool) -> Self {
+        let at = Mutex::new(vec![0]);
+        Self { engine, machine, trace, at, now_ms: AtomicU64::new(0), has_canary, canary: Mutex::default() }
+    }
+
+    pub fn canary(&self) -> Option<Canary> {
+        *self.canary.lock()
+    }
+
+    /// Returns the digest of the state as if its canary were right, and the group's time.
+    fn digest(&self) -> (u128, u64) {
+        let view = self.engine.current();
+        let mut bytes = encode(&view);
+        if self.has_canary {
+            *self.canary.lock() = Canary::correct(&mut bytes);
+        }
+        (snapshot::digest_of(&bytes), view.now_ms())
     }
 
     /// Checks that group time never goes back: an expired key must stay expired, whatever the process applies or
@@ -83,7 +103,7 @@ impl Replica {
     /// Checks the state after an entry. Returns true if no member has applied the entry before.
     pub fn applied(&self, canon: &mut CanonicalHistory, bytes: &[u8]) -> bool {
         let entry = snapshot::digest_of(bytes);
-        let (digest, now_ms) = digest(&self.engine);
+        let (digest, now_ms) = self.digest();
         self.passes(now_ms);
         let mut at = self.at.lock();
         let found = at.iter().copied().filter(|at| canon.places.get(*at).is_some_and(|p| p.entry == entry)).collect();
@@ -115,11 +135,12 @@ impl Replica {
     pub fn dropped(&self) {
         self.now_ms.store(0, Relaxed);
         self.at.lock().clear();
+        *self.canary.lock() = None;
     }
 
     /// Checks the state after a snapshot or checkpoint was installed.
     pub fn installed(&self, canon: &CanonicalHistory) {
-        let (digest, now_ms) = digest(&self.engine);
+        let (digest, now_ms) = self.digest();
         self.passes(now_ms);
         let mut found = canon.by_digest.get(&digest).cloned().unwrap_or_default();
         if found.is_empty() && self.engine.current().revision() == 0 {

@@ -45,6 +45,8 @@ pub struct Tuning {
     pub forms: bool,
     /// At each start, a machine draws its own timeouts, up to [`MOST_UNEVEN`] times those above, and its own `read-mode`.
     pub is_uneven: bool,
+    /// The time between two regular comparisons of the replicas.
+    pub check_interval_s: u64,
     /// `fast-failover`. In an uneven run, some machines lack it.
     pub fails_over_fast: bool,
 }
@@ -89,6 +91,8 @@ pub enum Fault {
     Reset,
     /// Bits flip in the blocks and checkpoints of all replicas but one. See [`Plan::has_damage`].
     Damage,
+    /// A bit flips in the memory of one replica, once, and no checksum shows it. See [`Plan::has_canary`].
+    Corruption,
 }
 
 impl Fault {
@@ -213,6 +217,9 @@ pub const MIXED_BUDGETS: &[i64] = &[0, 1, 256 << 10, -1];
 /// A member that keeps this much of its log purges no entry in a run.
 pub const WHOLE_LOG_BYTES: u64 = 1 << 30;
 
+/// No run lasts this long, so only new copies and removals cause comparisons.
+const NO_REGULAR_CHECK_S: u64 = 600;
+
 const POLICIES: &[&str] = &["volatile-lru", "volatile-lfu", "volatile-random", "volatile-ttl"];
 
 /// Maximum clock drift in parts per million, in either direction. Two clocks may differ by 10 %.
@@ -291,9 +298,46 @@ impl Plan {
         self.faults.contains(&Fault::Damage)
     }
 
-    /// Whether the replica that gets no damage may be removed, or fall behind the logs of all others.
+    /// Whether the data has a key that gets silent damage (`invariants/right_copy.rs`).
+    pub fn has_canary(&self) -> bool {
+        self.faults.contains(&Fault::Corruption)
+    }
+
+    /// Whether every member that runs can reach every other one in time.
+    pub fn keeps_members_reachable(&self) -> bool {
+        const HARMLESS: [Fault; 6] =
+            [Fault::Corruption, Fault::Damage, Fault::Kill, Fault::EmptyDisk, Fault::Membership, Fault::Drain];
+        self.faults.iter().all(|fault| HARMLESS.contains(fault))
+    }
+
+    /// Adds silent damage in memory to the faults. Half of these runs compare their replicas every two seconds.
+    fn use_corruption(&mut self) {
+        self.faults.extend([Fault::Corruption].repeat(self.faults.len().div_ceil(3)));
+        if Chance::new(self.seed.rotate_left(18)).one_in(2) {
+            self.tuning.check_interval_s = 2;
+        }
+    }
+
+    /// Replaces the faults with silent damage, and one kind that makes replicas copy each other. The copies are slow, and the operator
+    /// removes and drains members meanwhile.
+    pub fn use_two_faults(&mut self) {
+        let mut chance = Chance::new(self.seed.rotate_left(26));
+        let second = *chance.pick(&[Fault::Damage, Fault::Damage, Fault::Kill, Fault::EmptyDisk]);
+        self.faults = vec![second, second, Fault::Membership];
+        self.faults.extend(self.has_tenant.then_some(Fault::Drain));
+        self.use_corruption();
+
+        self.use_small_log();
+        self.preload = 24;
+        self.eviction = None;
+        self.tuning.load_ms = 0;
+        self.tuning.snapshot_rate = chance.between(16 << 10, 64 << 10);
+        self.fault_every = chance.millis(400, 1000);
+    }
+
+    /// Whether the replica that gets no damage may be removed, get silent damage, or fall behind the logs of all others.
     pub fn may_lose_intact_replica(&self) -> bool {
-        const REMOVALS: [Fault; 3] = [Fault::Membership, Fault::EmptyDisk, Fault::DiskTrouble];
+        const REMOVALS: [Fault; 4] = [Fault::Membership, Fault::EmptyDisk, Fault::DiskTrouble, Fault::Corruption];
         let purges = self.tuning.keep_log_bytes < WHOLE_LOG_BYTES || self.has_tenant;
         purges || self.faults.iter().any(|fault| REMOVALS.contains(fault))
     }
@@ -401,6 +445,7 @@ impl Plan {
             known_level: LEVEL,
             forms: false,
             is_uneven: false,
+            check_interval_s: NO_REGULAR_CHECK_S,
             fails_over_fast: true,
         };
         plan
@@ -434,6 +479,14 @@ impl Plan {
         if can_repair && Chance::new(seed.rotate_left(36)).below(12) < if has_flash { 9 } else { 1 } {
             plan.faults.extend([Fault::Damage].repeat(plan.faults.len().div_ceil(3)));
             plan.tuning.checkpoint_interval = plan.tuning.checkpoint_interval.min(Duration::from_secs(2));
+        }
+        // The oracles of sites would report the canary.
+        if can_repair && !plan.has_sites {
+            match Chance::new(seed.rotate_left(42)).below(10) {
+                0 => plan.use_corruption(),
+                1 => plan.use_two_faults(),
+                _ => {}
+            }
         }
         // An index takes a part of `maxmemory`, and the final scan needs a member that lists all keys.
         let evicts = plan.eviction.is_some() || plan.evicts_at_sites();
@@ -478,6 +531,7 @@ impl Plan {
             // A group of upgraded machines would reject one that has not restarted yet.
             forms: seed % 3 == 1 && !seed.is_multiple_of(4),
             is_uneven: Chance::new(seed.rotate_left(12)).one_in(3),
+            check_interval_s: NO_REGULAR_CHECK_S,
             fails_over_fast: true,
         };
         let mut faults: Vec<Fault> = Fault::ALL.iter().copied().filter(|_| chance.one_in(2)).collect();

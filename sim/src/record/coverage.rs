@@ -12,6 +12,10 @@ pub const TORN_TAILS: &str = "torn tails";
 pub const FLIPS: &str = "flipped bits";
 pub const FLIPS_FOUND: &str = "flipped bits detected";
 pub const REPAIRS: &str = "repairs of replicas";
+pub const CORRUPTIONS: &str = "silent damage in memory";
+pub const OUTVOTED: &str = "states given up for a digest";
+pub const RIGHT_STATES_KEPT: &str = "disputes that kept the right state";
+pub const RECOVERIES: &str = "recoveries during a repair";
 pub const UNREPAIRABLE: &str = "stops without an intact replica";
 pub const SNAPSHOTS: &str = "snapshots installed";
 pub const LOADING: &str = "LOADING replies";
@@ -83,6 +87,8 @@ const CHIEF: &[(u64, &str)] = &[
     (150, TORN_TAILS),
     (200, FLIPS_FOUND),
     (150, REPAIRS),
+    (150, CORRUPTIONS),
+    (400, OUTVOTED),
     (200, LOCAL_FAILURES),
 ];
 

@@ -9,13 +9,13 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use crate::faults::{nemesis, operator};
-use crate::invariants::{convergence, messages as delivery};
+use crate::invariants::{convergence, messages as delivery, right_copy};
 use crate::plan::chance::Chance;
 use crate::plan::{Plan, SITES, mutant};
 use crate::record::history::Op;
 use crate::record::trace::{Kind, Lane, Recorded, fingerprint};
 use crate::run::report::{Figures, Report};
-use crate::run::{recovery, sites, verdict};
+use crate::run::{recovery, rehearsal, sites, verdict};
 use crate::scenarios;
 use crate::workloads::caches::Cache;
 use crate::workloads::caller::Caller;
@@ -59,6 +59,11 @@ fn here(plan: Plan) -> Report {
         let words = panic.downcast_ref::<String>().cloned();
         let words = words.or_else(|| panic.downcast_ref::<&str>().map(|s| (*s).to_owned())).unwrap_or_default();
         run.trace.violation_at_end(NO_PANIC, words);
+    }
+    if let Some(run) = run.as_ref().filter(|run| !run.remains.lock().is_empty())
+        && let Err(text) = rehearsal::check(&std::mem::take(&mut *run.remains.lock()))
+    {
+        run.trace.violation_at_end(right_copy::NAME, text);
     }
     let Recorded { events, marks, violations } = run.as_ref().map(|run| run.trace.take()).unwrap_or_default();
     let (figures, ops) = done.unwrap_or_default();

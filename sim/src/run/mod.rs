@@ -3,6 +3,7 @@
 pub mod director;
 pub mod mutants;
 pub mod recovery;
+mod rehearsal;
 pub mod report;
 pub mod sites;
 pub mod verdict;

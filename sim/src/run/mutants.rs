@@ -6,8 +6,8 @@ use quorate_keyspace::LEVEL;
 
 use crate::invariants::{
     cached_values, calm, convergence, definite_errors, durability, election_safety, expiry, known_members,
-    linearizability, loaded_scripts, log_matching, membership, messages, one_reply, queues, read_freshness, search,
-    sites, state_machine, survival, transactions,
+    linearizability, loaded_scripts, log_matching, membership, messages, one_reply, queues, read_freshness, right_copy,
+    search, sites, state_machine, survival, transactions,
 };
 use crate::plan::mutant::{InKeyspace, Inside, Mutant};
 use crate::plan::{Fault, LONG_STEP_US, Plan, Tuning};
@@ -90,6 +90,11 @@ const fn with_flash(mutant: InKeyspace, words: &'static str, oracles: &'static [
 /// A fault of search, which the clients of the scenario find.
 const fn in_search(mutant: Mutant, words: &'static str, needs: fn(&mut Plan)) -> MutantSpec {
     MutantSpec { oracles: &[search::NAME, search::SCAN], ..scripted(mutant, words, needs) }
+}
+
+/// A fault that gives up the right value of the canary.
+const fn of_copies(mutant: Inside, words: &'static str, needs: fn(&mut Plan)) -> MutantSpec {
+    MutantSpec { oracles: &[right_copy::NAME], ..scripted(Mutant::Inside(mutant), words, needs) }
 }
 
 fn busy_flash(plan: &mut Plan) {
@@ -863,6 +868,18 @@ pub const ROWS: &[MutantSpec] = &[
             play(plan, "a_comparison_finds_damage_on_both_followers");
         })
     },
+    of_copies(Inside::CopiesVote, "a repaired replica and its source outvote the right one", |plan| {
+        play(plan, "a_repaired_replica_and_its_source_outvote_nobody");
+    }),
+    of_copies(Inside::OutvotedStateNotKept, "an outvoted replica drops its state without a file", |plan| {
+        play(plan, "an_outvoted_replica_keeps_its_state_and_is_not_recovered");
+    }),
+    of_copies(Inside::RemovalBeforeComparison, "the last right replica is removed without a comparison", |plan| {
+        play(plan, "a_removal_first_compares_the_last_independent_replica");
+    }),
+    scripted(Mutant::Inside(Inside::RemovalCountsDamaged), "a removal counts replicas without data", |plan| {
+        play(plan, "intact_replicas_are_not_removed_during_repairs");
+    }),
     scripted(Mutant::Inside(Inside::VoteBeforePromiseEnds), "a member votes before its promise has ended", rejections),
     scripted(Mutant::Inside(Inside::PromiseAfterWithdrawal), "a member promises again after a withdrawal", rejections),
     scripted(Mutant::Inside(Inside::RefusalTakenAsProof), "a refused connection ends a promise", rejections),

@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use quorate_raft::{Group, GroupStatus, Role};
 use tokio::time::sleep;
 
+use crate::faults::damage::copy_disks;
 use crate::invariants::transactions::PipelineOrder;
 use crate::invariants::{
     cached_values, calm, definite_errors, durability, expiry, linearizability, memory, queues, read_freshness,
@@ -17,9 +18,9 @@ use crate::record::history::{Op, Outcome};
 use crate::run::report::Figures;
 use crate::workloads::caches;
 use crate::world::context::GroupOracles;
-use crate::world::damage;
 use crate::world::machine::Machine;
 use crate::world::run::Run;
+use crate::world::{canary, damage};
 
 /// Runs the oracles that observe members during the run.
 pub async fn run_live_oracles(run: Arc<Run>) {
@@ -34,7 +35,11 @@ pub async fn look(run: &Run) {
         if let Some(group) = machine.group() {
             let status = look_at(run, &machine, &group, &run.oracles.main).await;
             run.oracles.known_members.look(machine.number, &status, &run.trace);
+            if status.damaged && run.oracles.copies.lock().is_corrupted {
+                copy_disks(run, machine.number);
+            }
         }
+        canary::look(&machine);
         if let Some(group) = machine.tenant_group() {
             look_at(run, &machine, &group, &run.oracles.tenant).await;
         }

@@ -9,6 +9,7 @@ mod blocking;
 mod changes;
 mod clients;
 mod clocks;
+mod copies;
 mod crashes;
 mod damage;
 mod disks;
@@ -314,6 +315,22 @@ pub const ALL: &[Scenario] = &[
         with_pipelines(plan);
         (plan.clients, plan.flash_budgets, plan.faults) = (3, &[0], vec![Fault::Damage]);
     }),
+    scenario!(copies::a_repaired_replica_and_its_source_outvote_nobody, with_canary),
+    scenario!(copies::an_outvoted_replica_keeps_its_state_and_is_not_recovered, with_slow_repairs),
+    scenario!(copies::a_removal_first_compares_the_last_independent_replica, with_canary),
+    scenario!(copies::intact_replicas_are_not_removed_during_repairs, |plan| {
+        with_slow_repairs(plan);
+        plan.machines = 5;
+    }),
+    scenario!(copies::a_drain_during_a_repair_keeps_the_right_state, |plan| {
+        with_slow_repairs(plan);
+        plan.use_tenant();
+    }),
+    scenario!(copies::two_faults_during_removals_and_drains_lose_no_right_copy, |plan| {
+        *plan = Plan::of(plan.seed);
+        (plan.machines, plan.tuning.known_level) = (plan.machines.max(3), LEVEL);
+        plan.use_two_faults();
+    }),
     scenario!(flash::replicas_on_flash_agree_through_moves_and_changes_of_ram, |plan| {
         with_pipelines(plan);
         (plan.clients, plan.flash_budgets) = (3, MIXED_BUDGETS);
@@ -426,6 +443,17 @@ fn with_source(plan: &mut Plan) {
     with_random_faults(plan);
     plan.use_no_extras();
     (plan.clients, plan.preload) = (0, 0);
+}
+
+/// The script damages the canary itself.
+fn with_canary(plan: &mut Plan) {
+    plan.faults = vec![Fault::Corruption];
+}
+
+/// A copy of the state takes several seconds.
+fn with_slow_repairs(plan: &mut Plan) {
+    with_canary(plan);
+    (plan.preload, plan.tuning.snapshot_rate) = (24, 4 << 10);
 }
 
 /// All members unload every key after each entry.

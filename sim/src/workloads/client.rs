@@ -10,6 +10,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::sleep;
 
+use crate::invariants::right_copy;
 use crate::invariants::{loaded_scripts, one_reply};
 use crate::plan::Plan;
 use crate::plan::chance::Chance;
@@ -114,7 +115,8 @@ pub async fn preload(run: &Arc<Run>) {
         let text = format!("{n};");
         vec!["SET".to_owned(), format!("large:{n}"), text.repeat(KEY_BYTES / text.len())]
     });
-    let commands: Vec<Vec<String>> = commands.collect();
+    let canary = run.plan.has_canary().then(|| ["SET", right_copy::KEY, right_copy::RIGHT].map(str::to_owned).to_vec());
+    let commands: Vec<Vec<String>> = canary.into_iter().chain(commands).collect();
     let (timeout, plan) = (Duration::from_secs(2), run.plan.clone());
     let sent = run.operator().spawn(async move {
         let mut connection = Connection::open(&plan, 1, timeout).await?;

@@ -11,7 +11,7 @@ use quorate_keyspace::sites::Sites;
 
 use crate::invariants::sites::Shards;
 use crate::invariants::{
-    election_safety, known_members, log_matching, membership, memory, queues, search, sites, state_machine,
+    election_safety, known_members, log_matching, membership, memory, queues, right_copy, search, sites, state_machine,
 };
 use crate::plan::Plan;
 use crate::record::coverage::Coverage;
@@ -34,6 +34,7 @@ pub struct Oracles {
     /// By the name of the shard.
     pub states: Mutex<BTreeMap<String, state_machine::CanonicalHistory>>,
     pub known_members: known_members::CommittedMembers,
+    pub copies: Mutex<right_copy::Copies>,
     pub memory: Mutex<memory::Memory>,
     pub queues: Mutex<queues::Log>,
     /// All sites of a run share it.

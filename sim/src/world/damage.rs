@@ -16,7 +16,9 @@ pub const REPAIRED: &str = "has repaired its replica";
 
 /// Checks that a fault explains the damage that a member has found. Otherwise its repair would hide a bug.
 pub fn check_cause(machine: &Machine, reason: &str) {
-    if !machine.damage.has_happened() && !machine.faulty_disk.load(Relaxed) {
+    // A copy carries silent damage to any machine.
+    let is_corrupted = machine.context.oracles.copies.lock().is_corrupted;
+    if !machine.damage.has_happened() && !machine.faulty_disk.load(Relaxed) && !is_corrupted {
         let text = format!("machine {} needs a repair, although its disk is sound: {reason}", machine.number);
         machine.context.trace.violation(survival::NAME, text);
     }

@@ -12,14 +12,15 @@ use quorate_keyspace::inspect::{UnitFacts, read_entry};
 use quorate_raft::{ApplyError, Integrity, MemoryLimit, Repairable, Restore, StateMachine, View};
 
 use crate::invariants::queue_entries;
+use crate::invariants::right_copy::{self, Holder};
 use crate::invariants::state_machine::Replica;
 use crate::plan::mutant::Mutant;
 use crate::record::coverage;
 use crate::record::trace::Kind;
 use crate::world::context::Context;
-use crate::world::damage;
 use crate::world::env::SimEnv;
 use crate::world::machine::Machine;
+use crate::world::{canary, damage};
 
 /// Offset of the group's secret hash seed in the header of a state (`keyspace/src/state/view.rs`).
 const SECRET_AT: usize = 1;
@@ -31,18 +32,75 @@ pub struct CheckedEngine {
     replica: Replica,
     /// For a mutant: the previous view.
     before: Mutex<Option<Arc<dyn View>>>,
+    /// The number of the machine's kept files when the replica gave up its state for a digest.
+    files_before: Mutex<Option<usize>>,
 }
 
 impl CheckedEngine {
     pub fn new(shard: &str, engine: Arc<Engine>, machine: Arc<Machine>) -> Self {
         *machine.engine.lock() = Arc::downgrade(&engine);
-        let replica = Replica::new(engine.clone(), machine.number, machine.context.trace.clone());
-        Self { engine, machine, shard: shard.to_owned(), replica, before: Mutex::new(None) }
+        let Context { trace, plan, .. } = &*machine.context;
+        let replica = Replica::new(engine.clone(), machine.number, trace.clone(), plan.has_canary());
+        Self {
+            engine,
+            machine,
+            shard: shard.to_owned(),
+            replica,
+            before: Mutex::new(None),
+            files_before: Mutex::new(None),
+        }
+    }
+
+    fn holder(&self) -> Holder {
+        (self.machine.number, self.shard.clone())
+    }
+
+    /// Shows the oracle the canary of the state that was last checked.
+    fn show_canary(&self) {
+        let Context { oracles, trace, .. } = &*self.machine.context;
+        oracles.copies.lock().set(self.holder(), self.replica.canary(), trace.now());
+    }
+
+    fn corrupt_if_due(&self) {
+        let machine = &self.machine;
+        if machine.corrupts_canary.load(Relaxed) && self.engine.damage(0, right_copy::KEY.as_bytes()) {
+            machine.corrupts_canary.store(false, Relaxed);
+            machine.context.oracles.copies.lock().is_corrupted = true;
+            machine.context.cover(coverage::CORRUPTIONS);
+            machine.record(Kind::Fault, format!("a bit of the canary flips in its memory, in {}", self.shard));
+        }
+    }
+
+    /// Checks a replica that is about to drop its state because of a digest.
+    fn check_giving_up(&self) {
+        let Context { oracles, trace, .. } = &*self.machine.context;
+        // A start without a state gives up nothing.
+        if self.replica.canary().is_none() {
+            return;
+        }
+
+        self.machine.context.cover(coverage::OUTVOTED);
+        oracles.copies.lock().outvoted(&self.holder(), trace);
+        *self.files_before.lock() = Some(canary::kept_files(&self.machine).len());
+    }
+
+    /// Checks at the end of a repair that the state which it has replaced is in a file. Flipped bits may have made that unreadable.
+    fn check_kept(&self) {
+        let Some(before) = self.files_before.lock().take() else { return };
+        if canary::kept_files(&self.machine).len() == before && !self.machine.damage.has_happened() {
+            let text =
+                format!("machine {} has replaced its state of {} without keeping it", self.machine.number, self.shard);
+            self.machine.context.trace.violation(right_copy::NAME, text);
+        }
     }
 
     fn applied(&self, entry: &Bytes) {
         self.machine.entries_applied.fetch_add(1, Relaxed);
-        self.machine.flash.without_faults(|| self.show_to_oracles(entry));
+        self.machine.flash.without_faults(|| {
+            self.corrupt_if_due();
+            self.show_to_oracles(entry);
+        });
+        self.show_canary();
     }
 
     fn show_to_oracles(&self, entry: &Bytes) {
@@ -192,6 +250,7 @@ impl StateMachine for CheckedEngine {
         self.engine.install_at(index, view);
         let mut states = self.machine.context.oracles.states.lock();
         self.machine.flash.without_faults(|| self.replica.installed(states.entry(self.shard.clone()).or_default()));
+        self.show_canary();
     }
 }
 
@@ -204,13 +263,19 @@ impl Repairable for CheckedEngine {
         let reason = self.integrity().status().reason;
         self.machine.record(Kind::Raft, format!("{} of {}: {reason}", damage::DROPS, self.shard));
         damage::check_cause(&self.machine, &reason);
+        if canary::is_about_digest(&reason) {
+            self.check_giving_up();
+        }
+
         self.replica.dropped();
+        self.show_canary();
         self.engine.drop_state();
     }
 
     fn end_repair(&self) {
         self.machine.record(Kind::Raft, format!("{} of {}", damage::REPAIRED, self.shard));
         self.machine.context.cover(coverage::REPAIRS);
+        self.check_kept();
         self.engine.end_repair();
     }
 }

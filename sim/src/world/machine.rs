@@ -101,6 +101,10 @@ pub struct Machine {
     pub faulty_disk: AtomicBool,
     /// A bit on the disk has flipped and was not detected yet.
     pub flipped: AtomicBool,
+    /// The next entry that it applies to the canary's shard damages the canary.
+    pub corrupts_canary: AtomicBool,
+    /// When its latest process started.
+    pub(super) started_at: Mutex<Duration>,
     /// The system refuses to map memory for scripts.
     pub refuses_memory: AtomicBool,
     /// The highest feature level that the installed program supports; takes effect at the next start.
@@ -144,6 +148,8 @@ impl Machine {
             ruined: AtomicBool::new(false),
             faulty_disk: AtomicBool::new(false),
             flipped: AtomicBool::new(false),
+            corrupts_canary: AtomicBool::new(false),
+            started_at: Mutex::default(),
             refuses_memory: AtomicBool::new(false),
             known_level: AtomicU8::new(known_level),
             learner: AtomicBool::new(false),
@@ -378,6 +384,7 @@ impl Machine {
         self.begins.fetch_and(keeps_command_line, Relaxed);
         self.context.oracles.main.elections.forget(self.number);
         self.context.oracles.tenant.elections.forget(self.number);
+        super::canary::disk_lost(self);
         self.faulty_disk.store(false, Relaxed);
         self.flipped.store(false, Relaxed);
         *self.disk.lock() = MemDisk::new();

@@ -1,6 +1,7 @@
 //! The simulated machines, and the real server on them.
 
 pub mod admin;
+pub mod canary;
 pub mod context;
 pub mod damage;
 pub mod engine;
@@ -14,4 +15,5 @@ pub mod machine;
 pub mod member;
 pub mod memory;
 pub mod process;
+pub mod remains;
 pub mod run;

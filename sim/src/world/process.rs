@@ -48,6 +48,7 @@ pub fn boot(machine: &Arc<Machine>) {
 /// Runs one process from start to end.
 async fn process(machine: Arc<Machine>) {
     machine.lives.fetch_add(1, Relaxed);
+    *machine.started_at.lock() = machine.context.trace.now();
     machine.record(Kind::Process, "starts");
     machine.mark(Mark::Starts);
     let (world, plan) = (SimWorld(machine.clone()), &machine.context.plan);
@@ -117,6 +118,7 @@ fn settings(machine: &Machine) -> Settings {
         ("apply-threads", plan.apply_threads(machine.number, machine.life()).to_string()),
         // Applying takes no simulated time, so no load would activate them.
         ("apply-threads-always-active", "yes".into()),
+        ("check-interval", format!("{}s", tuning.check_interval_s)),
         ("shutdown-timeout", "2".into()),
         ("enable-debug-command", "yes".into()),
         ("notify-keyspace-events", "KA".into()),

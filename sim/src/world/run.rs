@@ -18,6 +18,7 @@ use crate::plan::chance::Chance;
 use crate::record::history::Op;
 use crate::world::context::Context;
 use crate::world::machine::Machine;
+use crate::world::remains::Remains;
 
 /// Links are identified by numbers at both ends: machines by their own number, client n by `CLIENTS + n`.
 pub const CLIENTS: usize = 1000;
@@ -36,6 +37,8 @@ pub struct Run {
     pub messages: Mutex<messages::Log>,
     /// How to call the scripts that were loaded: the command and its first argument.
     pub loaded_scripts: Mutex<Vec<(&'static str, String)>>,
+    /// The disks of the members during a repair, for a rehearsal of `recover`. Empty if none were copied.
+    pub remains: Mutex<Vec<Remains>>,
     /// The runs of the other sites. Only that of the first site has them.
     pub other_sites: Mutex<Vec<Arc<Run>>>,
     connections: AtomicU64,
@@ -77,6 +80,7 @@ impl Run {
         Self {
             context: Arc::new(Context::new(plan, first)),
             other_sites: Mutex::default(),
+            remains: Mutex::default(),
             history: Mutex::default(),
             local_reads: Mutex::default(),
             jobs: Mutex::default(),

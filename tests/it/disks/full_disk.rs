@@ -5,8 +5,9 @@
 //! effect on one process: the log cannot create its next file.
 
 use crate::BINARY;
-use quorate_testkit::cli::try_run;
-use quorate_testkit::damage::limit;
+use quorate_testkit::backups::files_in;
+use quorate_testkit::cli::{run, try_run};
+use quorate_testkit::damage::{limit, wait_repaired};
 use quorate_testkit::figures::{metric, value_in};
 use quorate_testkit::flash::UNLOAD_ALL;
 use quorate_testkit::tenants::reshard;
@@ -441,4 +442,88 @@ fn a_leader_keeps_the_logs_of_a_full_majority_for_deletions() {
     assert_eq!(conn.cmd("DEL key:0").unwrap(), Value::Int(1));
     assert_eq!(conn.cmd("FLUSHALL").unwrap(), Value::ok());
     wait_until("the followers free the space by themselves", || is_accepted(&mut conn, 0).then_some(()));
+}
+
+/// Three members with 24 MB of data. The last is a follower on a small disk, which has no room for a second checkpoint.
+fn with_cramped_follower() -> Option<(Cluster, SmallDisk)> {
+    let args = "--segment-bytes 2mb --checkpoint-log-bytes 4mb --keep-log-bytes 1mb --enable-debug-command yes";
+    let mut cluster = Cluster::start(ClusterOptions::new(BINARY).members(2).args(args).args(PATIENT));
+    let at = cluster.add_member();
+    let disk = SmallDisk::for_member(&mut cluster.members[at]);
+    if matches!(disk, SmallDisk::Limited) {
+        eprintln!("skipped: this process may not mount a disk of its own");
+        return None;
+    }
+    cluster.members[at].start();
+    cluster.wait_settled();
+
+    let mut conn = cluster.members[cluster.leader()].conn();
+    for number in 0..1200 {
+        assert_eq!(set(&mut conn, number), Value::ok());
+        if number % 300 == 299 {
+            cluster.wait_caught_up();
+            run(&cluster.members[at], "snapshot");
+        }
+    }
+    Some((cluster, disk))
+}
+
+/// Leaves a member less free space than a copy of its data needs.
+fn cramp(member: &mut Member, disk: &SmallDisk) {
+    disk.fill(member);
+    shrink_ballast(member, 20 << 20);
+}
+
+fn wait_for_warning(member: &Member, words: &str) {
+    wait_until(words, || try_run(member, "status").unwrap_or_else(|said| said).contains(words).then_some(()));
+}
+
+#[test]
+fn a_repair_without_room_names_the_disk_and_ends_once_the_keys_are_deleted() {
+    let Some((mut cluster, disk)) = with_cramped_follower() else { return };
+    let mut conn = cluster.members[0].conn();
+    let member = &mut cluster.members[2];
+    member.kill();
+    cramp(member, &disk);
+    fs::write(member.dir.join("checkpoint/epoch-0000000000000001"), "no number").unwrap();
+
+    // The member goes on purging its log, also after a restart. These writes would fill the rest of its disk twice.
+    for _ in 0..2 {
+        member.kill();
+        member.start();
+        wait_for_warning(member, "did not fit on this member's disk");
+        write_over(&mut conn, 4);
+    }
+
+    assert_eq!(conn.cmd("FLUSHALL").unwrap(), Value::ok());
+    wait_repaired(member, 1);
+    cluster.wait_settled();
+    run(&cluster.members[0], "check");
+}
+
+#[test]
+fn an_outvoted_replica_without_room_to_keep_its_state_waits_for_room() {
+    let Some((mut cluster, disk)) = with_cramped_follower() else { return };
+    assert_eq!(cluster.members[2].conn().cmd("DEBUG DAMAGE-MEMORY key:7").unwrap(), Value::ok());
+    cramp(&mut cluster.members[2], &disk);
+    try_run(&cluster.members[0], "check").unwrap_err();
+
+    let member = &mut cluster.members[2];
+    for _ in 0..2 {
+        wait_for_warning(member, "must first keep the differing data");
+        check(&mut member.conn(), 7..8);
+        member.kill();
+        member.start();
+    }
+
+    // The file goes to another disk, as an operator would arrange it.
+    wait_for_warning(member, "must first keep the differing data");
+    let elsewhere = member.dir.with_file_name("elsewhere");
+    fs::create_dir(&elsewhere).unwrap();
+    member.kill();
+    fs::remove_dir_all(member.dir.join("kept")).unwrap();
+    std::os::unix::fs::symlink(&elsewhere, member.dir.join("kept")).unwrap();
+    member.start();
+    wait_for_warning(member, "is kept in");
+    assert_eq!(files_in(&elsewhere, ".backup").len(), 1);
 }

@@ -1,6 +1,7 @@
 //! The ways back after damage: checks, rebuilds, entries that crash every member, and the loss of a majority.
 
 mod check;
+mod copies;
 mod damaged_survivors;
 mod entries;
 mod level;

@@ -128,10 +128,7 @@ impl Keyspace {
     pub fn join(views: &[View]) -> Result<View, Corrupt> {
         let incomplete = Corrupt::Bytes { what: "backup", why: "the shards of a tenant do not fit together" };
         let home = views.first().filter(|home| home.layout.is_home).ok_or(incomplete)?;
-        let mut joined = KeyspaceState::of(home);
-        joined.drop_foreign_keys();
-        joined.tallies = Default::default();
-        joined.close_outbox();
+        let mut joined = KeyspaceState::detached_from_shards(home);
         for view in &views[1..] {
             let is_alike = (view.hasher.seed(), view.databases()) == (home.hasher.seed(), home.databases())
                 && (view.layout.buckets == 0 || view.colocation == home.colocation);
@@ -149,15 +146,36 @@ impl Keyspace {
         if joined.layout.is_sharded() {
             return Err(incomplete);
         }
-        if home.layout.is_sharded() {
-            joined.drop_sites();
-        }
-        let (layout, released, outgoing_shadows, lock_items, locks) = Default::default();
-        Ok(View { layout, released, outgoing_shadows, lock_items, locks, ..joined.view })
+        Ok(joined.into_only_shard(home))
+    }
+
+    /// Makes the state of a tenant that has only the keys of this one shard. Visits all keys.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn alone(shard: &View) -> View {
+        KeyspaceState::detached_from_shards(shard).into_only_shard(shard)
     }
 }
 
 impl KeyspaceState {
+    /// The state of a shard without what it holds for other shards.
+    fn detached_from_shards(shard: &View) -> Self {
+        let mut state = Self::of(shard);
+        state.drop_foreign_keys();
+        state.tallies = Default::default();
+        state.close_outbox();
+        state
+    }
+
+    /// Lets this state own all buckets. `origin` is the shard from which it began.
+    fn into_only_shard(mut self, origin: &View) -> View {
+        if origin.layout.is_sharded() {
+            self.drop_sites();
+        }
+        let (layout, released, outgoing_shadows, lock_items, locks) = Default::default();
+        View { layout, released, outgoing_shadows, lock_items, locks, ..self.view }
+    }
+
     pub(super) fn release(&mut self, outgoing: Move, out: &mut ReplyBuf) -> Result<(), Corrupt> {
         let is_new = outgoing.number > self.layout.moves && self.layout.outgoing.is_none();
         if is_new && self.layout.buckets & outgoing.buckets == outgoing.buckets {

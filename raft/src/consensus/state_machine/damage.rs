@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 
 use openraft::storage::RaftLogReader;
+use quorate_storage::checkpoint::CheckpointError;
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 
@@ -18,6 +19,15 @@ use crate::api::{ApplyError, Residency, View, can_hold};
 use crate::integrity::TOO_LARGE;
 use crate::runtime::blocking;
 use crate::types::{Data, Entry, Payload, Replies};
+
+/// The result of installing a repair's copy. Unless it is intact, the replica has dropped the copy, and needs a new one.
+pub(crate) enum Rebuilt {
+    Intact,
+    /// The copy is damaged too, or the log no longer continues it.
+    Unusable,
+    /// The disk has no room for its checkpoint.
+    NoRoom(CheckpointError),
+}
 
 fn is_damaged_state(error: &io::Error) -> bool {
     error.get_ref().and_then(|inner| inner.downcast_ref()).is_some_and(ApplyError::is_damaged_state)
@@ -77,6 +87,7 @@ impl StateMachineAdapter {
             return Ok(());
         }
 
+        self.hold_given_up_state();
         self.shared.digests.reset();
         let adapter = self.clone();
         let drop_state = move || {
@@ -89,24 +100,34 @@ impl StateMachineAdapter {
 
     /// Replaces a damaged state with that of another replica after the entry `index`, and brings it to this replica's position.
     ///
-    /// If the new state is damaged too, or the log no longer continues it, the replica stays damaged. An error stops the member.
-    pub(crate) async fn repair_with(&self, index: u64, view: Arc<dyn View>) -> io::Result<()> {
+    /// An error stops the member.
+    pub(crate) async fn repair_with(&self, index: u64, view: Arc<dyn View>) -> io::Result<Rebuilt> {
         // A snapshot of the leader may have come first.
         if !self.integrity().needs_repair() {
-            return Ok(());
+            return Ok(Rebuilt::Intact);
         }
         assert!(self.applied_index() >= Some(index), "invariant: a repair's state is not ahead of the position");
 
+        // That snapshot may have been given up for its digest too.
         self.drop_damaged_state().await?;
-        self.shared.is_stateless.store(false, SeqCst);
-        match self.rebuild_from(index, view).await {
-            Ok(()) => self.end_repair().await,
-            Err(error) if is_damaged_state(&error) => self.drop_damaged_state().await,
-            Err(error) => Err(error),
+        if self.shared.given_up.lock().is_some() {
+            return Ok(Rebuilt::Unusable);
         }
+
+        self.shared.is_stateless.store(false, SeqCst);
+        let rebuilt = match self.rebuild_from(index, view).await {
+            Err(error) if is_damaged_state(&error) => Rebuilt::Unusable,
+            rebuilt => rebuilt?,
+        };
+
+        match rebuilt {
+            Rebuilt::Intact => self.end_repair().await?,
+            Rebuilt::Unusable | Rebuilt::NoRoom(_) => self.drop_damaged_state().await?,
+        }
+        Ok(rebuilt)
     }
 
-    async fn rebuild_from(&self, index: u64, view: Arc<dyn View>) -> io::Result<()> {
+    async fn rebuild_from(&self, index: u64, view: Arc<dyn View>) -> io::Result<Rebuilt> {
         // Taking the lock waits until a checkpoint of the damaged state has ended. A deletion of the replica waits for this lock too.
         let contents = self.checkpoints().contents.lock().await;
         self.check_not_deleted()?;
@@ -119,8 +140,12 @@ impl StateMachineAdapter {
 
         self.apply_missed(index + 1).await?;
 
-        // A checkpoint at `index` could be older than the last one, up to which openraft may purge the log.
-        self.write_installed(&self.shared.machine.view(), &self.applied()).await.map(drop)
+        // A checkpoint at `index` could be older than the last one, up to which openraft may purge the log. It does not wait for room:
+        // that would hold up all entries, including those that delete the data.
+        match self.write_copy(&self.shared.machine.view(), &self.applied()).await? {
+            Ok(_contents) => Ok(Rebuilt::Intact),
+            Err(no_room) => Ok(Rebuilt::NoRoom(no_room)),
+        }
     }
 
     async fn apply_missed(&self, mut next: u64) -> io::Result<()> {

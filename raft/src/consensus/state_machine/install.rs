@@ -28,6 +28,7 @@ impl StateMachineAdapter {
         let is_repair = self.integrity().needs_repair();
         if is_repair {
             self.drop_damaged_state().await?;
+            self.await_kept_state().await?;
         }
 
         let applied =
@@ -41,7 +42,7 @@ impl StateMachineAdapter {
                 Loaded { view: snapshot.view.ok_or_else(|| corrupt("a snapshot without a state"))?, _staging: None }
             }
         };
-        let written = self.write_installed(&view, &applied).await;
+        let written = self.write_snapshot(&view, &applied).await;
         self.shared.checkpoints.installing.store(false, SeqCst);
         let mut contents = written?;
 
@@ -91,18 +92,46 @@ impl StateMachineAdapter {
         })
     }
 
-    /// Writes a view as a full checkpoint, at full speed. Returns the lock of the checkpoint's contents, so that no other checkpoint
-    /// begins before the caller has finished.
-    ///
-    /// If the disk has filled up, this waits for room: openraft would stop the member on an error.
-    pub(super) async fn write_installed(
+    /// Waits until the state that this replica has given up is in a file. The snapshot would overwrite its checkpoint.
+    async fn await_kept_state(&self) -> io::Result<()> {
+        while let Err(obstacle) = self.keep_given_up_state().await {
+            self.check_not_deleted()?;
+            if !self.may_wait_for_room() {
+                return Err(io::Error::other(obstacle));
+            }
+            tokio::time::sleep(ROOM_EVERY).await;
+        }
+        Ok(())
+    }
+
+    /// Writes a snapshot as a full checkpoint. If the disk has filled up, this waits for room: openraft would stop the member on an
+    /// error, and has no way to reject the snapshot any more.
+    async fn write_snapshot(&self, view: &Arc<dyn View>, applied: &Applied) -> io::Result<OwnedMutexGuard<Contents>> {
+        let checkpoints = &self.shared.checkpoints;
+        loop {
+            match self.write_copy(view, applied).await? {
+                Err(no_room) if self.may_wait_for_room() => {
+                    checkpoints.counters.snapshot_refused(checkpoints.group, &no_room);
+                    tokio::time::sleep(ROOM_EVERY).await;
+                }
+                written => return written.map_err(io::Error::other),
+            }
+        }
+    }
+
+    /// A wait for room must hold up neither the start nor the stop of the member.
+    fn may_wait_for_room(&self) -> bool {
+        self.shared.health.get().is_some_and(|health| !health.is_stopping())
+    }
+
+    /// Writes the copy of another replica's state as a full checkpoint, at full speed. Returns the lock of the checkpoint's contents, so
+    /// that no other checkpoint begins before the caller has finished. The inner error says that the disk has no room.
+    pub(super) async fn write_copy(
         &self,
         view: &Arc<dyn View>,
         applied: &Applied,
-    ) -> io::Result<OwnedMutexGuard<Contents>> {
+    ) -> io::Result<Result<OwnedMutexGuard<Contents>, CheckpointError>> {
         let checkpoints = &self.shared.checkpoints;
-        // The wait for room must hold up neither the start nor the stop of the member.
-        let may_wait = || self.shared.health.get().is_some_and(|health| !health.is_stopping());
 
         // A member that returns may get snapshots of many groups at once. `install_turn` limits how many it writes at the same time.
         let _turn = match checkpoints.install_turn.get() {
@@ -110,27 +139,22 @@ impl StateMachineAdapter {
             None => None,
         };
 
-        loop {
-            let contents = checkpoints.contents.clone().lock_owned().await;
-            self.check_not_deleted()?;
-            // The number of reports of damage so far. It shows below whether this attempt has met new damage.
-            let reports = self.integrity().reports();
+        let contents = checkpoints.contents.clone().lock_owned().await;
+        self.check_not_deleted()?;
+        self.note_copy(applied.index().unwrap_or(0)).await?;
+        // The number of reports of damage so far. It shows below whether this attempt has met new damage.
+        let reports = self.integrity().reports();
 
-            let stored_view = self.shared.machine.for_checkpoint(view.clone());
-            let job = Job::new(checkpoints.clone(), stored_view, contents, applied, Extent::Full);
-            let store_turn = store_turn(&*self.shared.machine).await;
-            let written = runtime::blocking(move || job.run_now()).await?;
-            drop(store_turn);
+        let stored_view = self.shared.machine.for_checkpoint(view.clone());
+        let job = Job::new(checkpoints.clone(), stored_view, contents, applied, Extent::Full);
+        let store_turn = store_turn(&*self.shared.machine).await;
+        let written = runtime::blocking(move || job.run_now()).await?;
+        drop(store_turn);
 
-            match written {
-                Err(error @ CheckpointError::NoRoom(_)) if may_wait() => {
-                    // An unreadable block of flash causes the same error, and waiting does not mend that.
-                    self.check_no_damage_since(reports)?;
-                    checkpoints.counters.snapshot_refused(checkpoints.group, &error);
-                    tokio::time::sleep(ROOM_EVERY).await;
-                }
-                written => return written.map_err(io::Error::other),
-            }
+        match written {
+            // An unreadable block of flash causes the same error, and more room does not mend that.
+            Err(no_room @ CheckpointError::NoRoom(_)) => self.check_no_damage_since(reports).map(|()| Err(no_room)),
+            written => written.map(Ok).map_err(io::Error::other),
         }
     }
 }

@@ -3,8 +3,8 @@
 use std::io::Read;
 use std::path::Path;
 
-use quorate_keyspace::{Keyspace, Layout, View};
-use quorate_storage::backup::{Head, Reader};
+use quorate_keyspace::{Corrupt, Keyspace, Layout, View};
+use quorate_storage::backup::{Head, OF_ONE_REPLICA, Reader};
 
 use super::error::{FileError, WRONG_KEYS};
 use super::reading::{Facts, open, read_tenants};
@@ -54,7 +54,7 @@ pub fn load_first(flash_dir: &Path, path: &Path, prepare: fn(View) -> View) -> R
         open(path)?,
         |name| name.is_none_or(|name| name == DEFAULT_TENANT),
         |reader| load_shard(flash_dir, None, path, reader).map(prepare),
-        |_, _, shards| join(path, shards).map(|view| first = Some(view)),
+        |_, head, shards| join(path, &head, shards).map(|view| first = Some(view)),
     )?;
     Ok((first.expect("every backup has a first state"), facts))
 }
@@ -91,7 +91,7 @@ pub fn load_tenants_in<E: From<FileError>>(
         input,
         is_wanted,
         |reader| Ok(load_shard(flash_dir, ram, path, reader)?),
-        |tenant, head, shards| take(tenant.as_ref(), &head, join(path, shards)?),
+        |tenant, head, shards| take(tenant.as_ref(), &head, join(path, &head, shards)?),
     )
 }
 
@@ -113,9 +113,17 @@ fn load_shard(
     Ok(view)
 }
 
-fn join(path: &Path, shards: Vec<View>) -> Result<View, FileError> {
+fn join(path: &Path, head: &Head, shards: Vec<View>) -> Result<View, FileError> {
     match &shards[..] {
         [only] if only.layout() == Layout::default() && only.lock_holders().next().is_none() => Ok(only.clone()),
-        shards => Keyspace::join(shards).map_err(|error| FileError::unloadable(path, error)),
+        shards => join_shards(head, shards).map_err(|error| FileError::unloadable(path, error)),
+    }
+}
+
+/// Makes the state of a tenant from its shards. Only the file of one replica may lack some.
+pub(in crate::backup) fn join_shards(head: &Head, shards: &[View]) -> Result<View, Corrupt> {
+    match shards {
+        [only] if head.program.ends_with(OF_ONE_REPLICA) => Ok(Keyspace::alone(only)),
+        shards => Keyspace::join(shards),
     }
 }

@@ -38,10 +38,7 @@ pub(crate) fn spilling(view: Arc<dyn View>) -> Arc<dyn View> {
 
 /// The number of keys in each database of an engine's view.
 pub fn keys_by_database(view: &dyn View) -> Vec<u64> {
-    match view.as_any().downcast_ref::<SpillingView>() {
-        Some(spilling) => spilling.keys_by_database.clone(),
-        None => keyspace_of(view).map_or_else(Vec::new, |view| view.keys_by_database().collect()),
-    }
+    view.keys_by_database()
 }
 
 /// The ids of the next chunks of any view; none at its end. `last` is the last id of the previous call.
@@ -179,6 +176,10 @@ impl Chunks {
 impl View for SpillingView {
     fn header(&self) -> Vec<u8> {
         self.header.clone()
+    }
+
+    fn keys_by_database(&self) -> Vec<u64> {
+        self.keys_by_database.clone()
     }
 
     /// Its readers need no revisions.

@@ -60,6 +60,10 @@ impl View for KeyspaceView {
         self.0.writes()
     }
 
+    fn keys_by_database(&self) -> Vec<u64> {
+        self.0.keys_by_database().collect()
+    }
+
     fn changes(&self, since: u64) -> Box<dyn Iterator<Item = Change> + '_> {
         Box::new(self.0.changes(since).map(|change| Change { ids: change.ids, chunks: change.chunks }))
     }

@@ -1,0 +1,193 @@
+//! A copy of a replica repeats its silent damage. So a copy outvotes nobody, and no state is given up without a file that keeps it.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use quorate_testkit::backups::files_in;
+use quorate_testkit::cli::{run, try_run};
+use quorate_testkit::damage::{flip, wait_repaired};
+use quorate_testkit::figures::metric;
+use quorate_testkit::replies::{has, ok};
+use quorate_testkit::tenants::{create, log_in, reshard};
+use quorate_testkit::{Cluster, ClusterOptions, Conn, Member, Value, http, wait_until};
+use serde_json::json;
+
+use crate::BINARY;
+use crate::common::quorate;
+
+const ARGS: &str = "--enable-debug-command yes --election-timeout-ms 2000";
+/// No comparison runs unless the test asks for it.
+const ON_REQUEST: &str = "--check-interval 0";
+/// Long enough to be found in a checkpoint.
+const NEEDLE: &str = "checkpointedcheckpointedcheckpointed";
+
+/// Three members with a balance of 4000, which `DEBUG DAMAGE-MEMORY` turns into 5000. Returns the leader and the followers too.
+fn bank(args: &str) -> (Cluster, usize, [usize; 2]) {
+    let cluster = Cluster::start(ClusterOptions::new(BINARY).args(ARGS).args(args));
+    let leader = cluster.leader();
+    ok(&mut cluster.members[leader].conn(), &format!("MSET balance 4000 needle {NEEDLE}"));
+    cluster.wait_caught_up();
+
+    (cluster, leader, [(leader + 1) % 3, (leader + 2) % 3])
+}
+
+/// Flips a bit in the member's checkpoint, and lets it repair itself. It copies from the other follower.
+fn repair_after_flipped_bit(member: &mut Member) {
+    run(member, "snapshot");
+    member.kill();
+
+    let store = member.dir.join("checkpoint/db");
+    let at = fs::read(&store).unwrap().windows(NEEDLE.len()).position(|window| window == NEEDLE.as_bytes());
+    flip(&store, at.expect("the checkpoint has the value"));
+    member.start();
+    wait_repaired(member, 1);
+}
+
+/// Compares the members, and returns their results in the order of their ids.
+fn results(member: &Member) -> Vec<String> {
+    let view = http::post(member.admin, "/v1/check", &json!({})).unwrap().json();
+    let members = view["members"].as_array().unwrap_or_else(|| panic!("{view}"));
+    members.iter().map(|member| member["result"].as_str().unwrap().to_owned()).collect()
+}
+
+fn local_balance(member: &Member) -> Value {
+    let mut conn = member.conn();
+    ok(&mut conn, "READONLY");
+    conn.cmd("GET balance").unwrap()
+}
+
+fn kept_file(member: &Member) -> PathBuf {
+    wait_until("it has kept its state", || files_in(&member.dir.join("kept"), ".backup").pop())
+}
+
+/// Imports a kept file into a new tenant, as the manual says, and connects to that tenant.
+fn evidence(member: &Member, file: &Path) -> Conn {
+    create(member, "evidence");
+    run(member, &format!("import {} --tenant evidence", file.display()));
+    log_in(member, "evidence")
+}
+
+fn expect_restorable(cluster: &Cluster, file: &Path) {
+    let dir = cluster.root().join("restored");
+    let restored = quorate(&["restore", file.to_str().unwrap(), "--dir", dir.to_str().unwrap()]);
+    assert!(restored.status.success(), "{restored:?}");
+}
+
+#[test]
+fn a_repaired_replica_and_its_wrong_source_do_not_outvote_the_right_one() {
+    let (mut cluster, leader, [source, copy]) = bank(ON_REQUEST);
+    ok(&mut cluster.members[source].conn(), "DEBUG DAMAGE-MEMORY balance");
+    repair_after_flipped_bit(&mut cluster.members[copy]);
+    assert_eq!(local_balance(&cluster.members[copy]), Value::bulk("5000"));
+
+    // A restart does not make the copy a witness.
+    for undecided in [1.0, 2.0] {
+        cluster.wait_settled();
+        assert_eq!(results(&cluster.members[leader]), ["undecided"; 3]);
+        assert_eq!(metric(&cluster.members[leader], "quorate_checks_undecided_total"), undecided);
+        has(&mut cluster.members[leader].conn(), "balance", "4000");
+
+        cluster.members[copy].kill();
+        cluster.members[copy].start();
+    }
+
+    let file = kept_file(&cluster.members[leader]);
+    assert_eq!(files_in(file.parent().unwrap(), ""), std::slice::from_ref(&file), "one file serves the whole dispute");
+    wait_until("the status names the dispute and the file", || {
+        let said = try_run(&cluster.members[leader], "status").unwrap_or_else(|said| said);
+        (said.contains("is disputed") && said.contains(file.to_str()?)).then_some(())
+    });
+
+    // The operator ends the dispute as the manual says.
+    cluster.wait_settled();
+    for wrong in [source, copy] {
+        run(&cluster.members[leader], &format!("member remove {}", cluster.members[wrong].id()));
+    }
+    assert_eq!(results(&cluster.members[leader]), ["same"]);
+    assert!(!run(&cluster.members[leader], "status").contains("is disputed"));
+    has(&mut cluster.members[leader].conn(), "balance", "4000");
+    has(&mut evidence(&cluster.members[leader], &file), "balance", "4000");
+}
+
+#[test]
+fn a_snapshot_of_a_wrong_leader_raises_the_alarm_by_itself_and_outvotes_nobody() {
+    let (mut cluster, leader, [right, copy]) = bank("--keep-log-bytes 0");
+    cluster.members[copy].kill();
+    let behind = metric(&cluster.members[leader], "quorate_raft_applied_index");
+    ok(&mut cluster.members[leader].conn(), "DEBUG DAMAGE-MEMORY balance");
+    wait_until("the leader has purged its log", || {
+        ok(&mut cluster.members[leader].conn(), "SET other 1");
+        run(&cluster.members[leader], "snapshot");
+        (metric(&cluster.members[leader], "quorate_raft_purged_index") > behind + 1.0).then_some(())
+    });
+
+    cluster.members[copy].start();
+    wait_until("a comparison is undecided", || {
+        (metric(&cluster.members[leader], "quorate_checks_undecided_total") > 0.0).then_some(())
+    });
+    assert_eq!(local_balance(&cluster.members[copy]), Value::bulk("5000"));
+    assert_eq!(local_balance(&cluster.members[right]), Value::bulk("4000"));
+    has(&mut evidence(&cluster.members[right], &kept_file(&cluster.members[right])), "balance", "4000");
+}
+
+#[test]
+fn a_copy_votes_once_a_comparison_has_confirmed_it() {
+    let (mut cluster, leader, [odd, copy]) = bank("");
+    repair_after_flipped_bit(&mut cluster.members[copy]);
+    let marker = cluster.members[copy].dir.join("group-1.independent");
+    wait_until("the copy is confirmed without a request", || marker.exists().then_some(()));
+
+    // A restarted member has no digests of chunks, so only the others can show its damage.
+    cluster.members[odd].kill();
+    cluster.members[odd].start();
+    cluster.wait_settled();
+    cluster.wait_caught_up();
+    ok(&mut cluster.members[odd].conn(), "DEBUG DAMAGE-MEMORY balance");
+    assert_eq!(results(&cluster.members[leader])[odd], "differs");
+
+    wait_repaired(&cluster.members[odd], 1);
+    assert_eq!(local_balance(&cluster.members[odd]), Value::bulk("4000"));
+}
+
+#[test]
+fn a_replica_of_a_shard_keeps_the_state_that_a_wrong_majority_has_outvoted() {
+    let cluster = Cluster::start(ClusterOptions::new(BINARY).args(ARGS).args(ON_REQUEST));
+    reshard(&cluster.members[0], "default 2");
+    ok(&mut cluster.members[0].conn(), "SET balance 4000");
+    for member in &cluster.members[1..] {
+        let mut conn = member.conn();
+        ok(&mut conn, "READONLY");
+        wait_until("its replica has the key", || {
+            (conn.cmd("DEBUG DAMAGE-MEMORY balance").ok()? == Value::ok()).then_some(())
+        });
+    }
+
+    try_run(&cluster.members[0], "check").unwrap_err();
+    wait_repaired(&cluster.members[0], 1);
+    let file = kept_file(&cluster.members[0]);
+    expect_restorable(&cluster, &file);
+    has(&mut evidence(&cluster.members[0], &file), "balance", "4000");
+}
+
+#[test]
+fn a_start_keeps_the_state_that_the_last_process_has_given_up() {
+    let (mut cluster, leader, [follower, _]) = bank(ON_REQUEST);
+    run(&cluster.members[follower], "snapshot");
+    // The second write makes the member record that the first is committed.
+    for line in ["SET only-in-the-log 1", "SET later 1"] {
+        ok(&mut cluster.members[leader].conn(), line);
+        cluster.wait_caught_up();
+    }
+
+    let member = &mut cluster.members[follower];
+    member.kill();
+    fs::write(member.dir.join("group-1.damaged"), "repairing: its digest differs").unwrap();
+    member.start();
+    wait_repaired(member, 1);
+
+    let file = kept_file(&cluster.members[follower]);
+    expect_restorable(&cluster, &file);
+    let mut kept = evidence(&cluster.members[leader], &file);
+    has(&mut kept, "balance", "4000");
+    has(&mut kept, "only-in-the-log", "1");
+}
