@@ -220,8 +220,9 @@ impl Integrity {
         must_keep
     }
 
-    pub(crate) fn is_keeping_disputed_state(&self) -> bool {
-        self.record.lock().dispute == Dispute::Keeping
+    /// Returns whether the state is disputed, and not in a file yet.
+    pub(crate) fn has_unkept_dispute(&self) -> bool {
+        matches!(self.record.lock().dispute, Dispute::Keeping | Dispute::Unkept)
     }
 
     /// Records the result of keeping a disputed state, unless the dispute has ended meanwhile.

@@ -57,19 +57,19 @@ pub(crate) struct Evidence {
 
 impl Evidence {
     /// Writes a state to a new file, and returns its path. Callers take turns, because the group has one temporary file.
-    pub(crate) async fn keep(&self, exhibit: Exhibit) -> Result<PathBuf, KeepError> {
+    pub(crate) async fn keep(&self, exhibit: Exhibit, leave: Leave) -> Result<PathBuf, KeepError> {
         let folder = self.data_dir.join(FOLDER);
-        let partial = folder.join(format!("group-{}.part", self.group));
+        let path = folder.join(format!("group-{}.part", self.group));
+        let place = Place { disk: self.disk.clone(), folder, path, leave };
 
-        let kept = self.write(exhibit, folder, partial.clone()).await;
+        let kept = self.write(exhibit, place.clone()).await;
         if kept.is_err() {
-            let disk = self.disk.clone();
-            let _ = blocking(move || disk.remove(&partial)).await;
+            let _ = blocking(move || place.disk.remove(&place.path)).await;
         }
         kept
     }
 
-    async fn write(&self, exhibit: Exhibit, folder: PathBuf, partial: PathBuf) -> Result<PathBuf, KeepError> {
+    async fn write(&self, exhibit: Exhibit, place: Place) -> Result<PathBuf, KeepError> {
         let leader = exhibit.last.committed_leader_id();
         let head = Head {
             program: format!("quorate {}{OF_ONE_REPLICA}", env!("CARGO_PKG_VERSION")),
@@ -83,8 +83,7 @@ impl Evidence {
         };
         let stem = format!("group-{}-entry-{}", self.group, head.index);
 
-        let disk = self.disk.clone();
-        let mut writer = read_state(move || Writer::begin(disk, folder, partial, head, exhibit.view)).await?;
+        let mut writer = read_state(move || Writer::begin(place, head, exhibit.view)).await?;
         while !writer.has_all_chunks() {
             writer = read_state(move || writer.step()).await?;
         }
@@ -107,11 +106,18 @@ struct Writer {
     done: usize,
 }
 
-/// The temporary file.
-struct Output {
+/// Where the temporary file is, and which space it must leave free.
+#[derive(Clone)]
+struct Place {
     disk: Arc<dyn Disk>,
     folder: PathBuf,
     path: PathBuf,
+    leave: Leave,
+}
+
+/// The temporary file.
+struct Output {
+    place: Place,
     file: Arc<dyn DiskFile>,
     bytes: u64,
 }
@@ -120,7 +126,7 @@ impl Output {
     fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
         // The file leaves as much space free as it takes, because the member's checkpoints still need room.
         let new_size = self.bytes + bytes.len() as u64;
-        Leave::Margin.check(&*self.disk, &self.folder, new_size + bytes.len() as u64)?;
+        self.place.leave.check(&*self.place.disk, &self.place.folder, new_size + bytes.len() as u64)?;
 
         self.file.write_at(bytes, self.bytes)?;
         self.bytes = new_size;
@@ -130,10 +136,10 @@ impl Output {
 
 impl Writer {
     /// Creates the file. `head` lacks what only the view knows.
-    fn begin(disk: Arc<dyn Disk>, folder: PathBuf, path: PathBuf, head: Head, view: Arc<dyn View>) -> io::Result<Self> {
-        disk.create_dir_all(&folder)?;
-        let file = disk.create(&path)?;
-        let mut output = Output { disk, folder, path, file, bytes: 0 };
+    fn begin(place: Place, head: Head, view: Arc<dyn View>) -> io::Result<Self> {
+        place.disk.create_dir_all(&place.folder)?;
+        let file = place.disk.create(&place.path)?;
+        let mut output = Output { place, file, bytes: 0 };
 
         let ids: Vec<u128> = view.chunks().map(|(id, _)| id).collect();
         let head = Head { databases: view.keys_by_database(), chunks: ids.len() as u64, state: view.header(), ..head };
@@ -175,9 +181,10 @@ impl Writer {
         output.append(&bytes)?;
         output.file.sync_data()?;
 
-        let path = unused_path(&*output.disk, &output.folder, stem)?;
-        output.disk.rename(&output.path, &path)?;
-        output.disk.sync_dir(&output.folder)?;
+        let Place { disk, folder, path: temporary, .. } = output.place;
+        let path = unused_path(&*disk, &folder, stem)?;
+        disk.rename(&temporary, &path)?;
+        disk.sync_dir(&folder)?;
         Ok(path)
     }
 }

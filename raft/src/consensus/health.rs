@@ -1,5 +1,6 @@
 //! Records whether a group can continue on this member.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed, Ordering::SeqCst};
@@ -20,7 +21,7 @@ use crate::types::GroupId;
 const RELAPSE_WITHIN: Duration = Duration::from_secs(24 * 3600);
 
 /// Where a difference in a replica's data may have arisen.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Suspect {
     ThisMember,
     /// The state is an unconfirmed copy, so it may have been wrong when it arrived.
@@ -36,8 +37,8 @@ pub(crate) struct Health {
     damaged: Marker,
     /// `None` if the state machine cannot be repaired.
     integrity: Option<Arc<Integrity>>,
-    /// When the data last differed, and the number of repairs before that.
-    last_difference: Mutex<Option<(Instant, u64)>>,
+    /// For each suspect: when the data last differed, and the number of repairs before that.
+    last_differences: Mutex<BTreeMap<Suspect, (Instant, u64)>>,
     stopping: AtomicBool,
     failure: Mutex<Option<String>>,
     failed: Notify,
@@ -54,7 +55,7 @@ impl Health {
             counters,
             damaged,
             integrity: None,
-            last_difference: Mutex::default(),
+            last_differences: Mutex::default(),
             stopping,
             failure,
             failed,
@@ -124,7 +125,7 @@ impl Health {
             None => reason,
             // Another report would replace the marker, which may say that the state is kept.
             Some(integrity) if integrity.needs_repair() => return,
-            Some(integrity) if suspect == Suspect::ThisMember && self.note_difference(integrity) => {
+            Some(integrity) if self.note_difference(integrity, suspect) => {
                 format!("{reason}. It has differed before within a day, so {KEPT_AS_EVIDENCE}")
             }
             Some(integrity) => {
@@ -140,13 +141,16 @@ impl Health {
         self.fail(reason);
     }
 
-    /// Returns whether a recent difference was repaired already. Several comparisons may report the same one.
-    fn note_difference(&self, integrity: &Integrity) -> bool {
+    /// Returns whether a recent difference with the same suspect was repaired already. Several comparisons may report the same one.
+    ///
+    /// A wrong copy does not speak against this member. A second one does, because an outvoted replica copies from a right one.
+    fn note_difference(&self, integrity: &Integrity, suspect: Suspect) -> bool {
         let repairs = integrity.status().repairs;
-        let mut last = self.last_difference.lock();
-        let is_relapse = last.is_some_and(|(at, before)| at.elapsed() < RELAPSE_WITHIN && repairs > before);
+        let mut last = self.last_differences.lock();
+        let is_relapse =
+            last.get(&suspect).is_some_and(|(at, before)| at.elapsed() < RELAPSE_WITHIN && repairs > *before);
         if !is_relapse {
-            *last = Some((Instant::now(), repairs));
+            last.insert(suspect, (Instant::now(), repairs));
         }
         is_relapse
     }

@@ -10,11 +10,13 @@
 //! | `tally.rs` | decides which state is right, if the digests show that |
 //! | `witness.rs` | answers the leader; an outvoted replica repairs itself, and a disputed one keeps its state in a file |
 
+mod answer;
 mod removal;
 mod schedule;
 mod tally;
 mod witness;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -22,14 +24,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 
+use self::answer::{Answer, is_of_earlier_version};
 pub(crate) use self::schedule::{Comparisons, watch};
 use self::tally::Tally;
 use super::Group;
-use super::messages::{GroupRequest, MALFORMED, outcome};
+use super::messages::GroupRequest;
 use super::replica::Replica;
 use crate::codec::comparison::{ComparisonRequest, Digest, Standing, Testimony, Verdict, read_digest};
 use crate::codec::system::SystemCommand;
-use crate::codec::wire::Reader;
 use crate::error::{CallError, ChangeError};
 use crate::runtime::Instant;
 use crate::services::GROUPS;
@@ -41,6 +43,10 @@ const ASK_EVERY: Duration = Duration::from_millis(100);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the leader waits for a member that still computes its digest.
 const DIGEST_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+/// How long the leader waits for a member that is behind, and applies no entry.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// A member before 0.7.0 does not know whether its state is a copy, so it must count as one.
+const STANDING_OF_EARLIER_VERSIONS: Standing = Standing::Copy { since: 0 };
 
 /// A member's result in a comparison.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -82,13 +88,20 @@ enum Pace {
     Hurried,
 }
 
-/// A replica's answer to a question about its state.
-enum Answer<T> {
-    Known(T),
-    /// The replica is still working, so ask again.
-    Pending,
-    /// The replica has no such state.
-    Missing,
+/// Why a replica has reported no digest.
+enum Silence {
+    /// It responds, but applies no entries. So another comparison would not get its digest either.
+    Stalled,
+    Other(String),
+}
+
+impl Silence {
+    fn reason(&self) -> String {
+        match self {
+            Self::Stalled => format!("it responds, but has applied no entry for {} s", STALL_TIMEOUT.as_secs()),
+            Self::Other(reason) => reason.clone(),
+        }
+    }
 }
 
 impl Group {
@@ -126,26 +139,23 @@ impl Replica {
         let ask = async |id: MemberId| (id, self.await_testimony(id, index).await);
         let ids: Vec<MemberId> = membership.nodes().map(|(id, _)| *id).collect();
         let answers = join_all(ids.into_iter().map(ask)).await;
-        let tally = Tally { voters: membership.voter_ids().collect(), answers: answers.into_iter().collect() };
 
-        let mut members = Vec::new();
-        let mut verdicts = Vec::new();
-        for (id, answer) in &tally.answers {
-            let verdict = answer.as_ref().map(|testimony| tally.verdict(testimony.digest));
-            let result = match verdict {
-                Ok(Some(Verdict::Confirmed) | None) => Comparison::Same,
-                Ok(Some(Verdict::Outvoted(_))) => Comparison::Differs,
-                Ok(Some(Verdict::Disputed)) => Comparison::Undecided,
-                Err(why) => Comparison::Unknown(why.clone()),
-            };
-            members.push((*id, result));
-            verdicts.extend(verdict.ok().flatten().map(|verdict| self.send_verdict(*id, index, verdict)));
-        }
+        // No removal has to wait for these replicas any more, apart from their files.
+        let stalled = answers.iter().filter(|(_, answer)| matches!(answer, Err(Silence::Stalled)));
+        let mut examined: BTreeSet<MemberId> = stalled.map(|(id, _)| *id).collect();
+
+        let answers = answers.into_iter().map(|(id, answer)| (id, answer.map_err(|silence| silence.reason())));
+        let tally = Tally { voters: membership.voter_ids().collect(), answers: answers.collect() };
+        let members = Vec::from_iter(tally.answers.iter().map(|(id, answer)| (*id, result_of(answer, &tally))));
         self.report(index, &members);
-        join_all(verdicts).await;
 
-        let witnesses = tally.answers.iter().filter(|(_, answer)| answer.is_ok()).map(|(id, _)| *id);
-        self.comparisons.complete(index, witnesses.collect());
+        let judge = async |(id, verdict): (MemberId, Option<Verdict>)| match verdict {
+            Some(verdict) => self.send_verdict(id, index, verdict).await.then_some(id),
+            None => Some(id),
+        };
+        examined.extend(join_all(tally.verdicts().into_iter().map(judge)).await.into_iter().flatten());
+        self.comparisons.complete(index, examined);
+
         Ok(CheckReport { index, members, digest: tally.right_digest().map(|digest| hex(&digest)).unwrap_or_default() })
     }
 
@@ -174,22 +184,33 @@ impl Replica {
     }
 
     /// Asks a member for its digest until it has computed it.
-    async fn await_testimony(self: &Arc<Self>, id: MemberId, index: u64) -> Result<Testimony, String> {
+    async fn await_testimony(self: &Arc<Self>, id: MemberId, index: u64) -> Result<Testimony, Silence> {
         let deadline = Instant::now() + DIGEST_TIMEOUT;
         let mut last_answer = Instant::now();
+        let mut last_progress = Instant::now();
+        let mut last_applied = 0;
 
         loop {
             match self.ask_for_testimony(id, index).await {
                 Ok(Answer::Known(testimony)) => return Ok(testimony),
-                Ok(Answer::Missing) => return Err("it has no digest at that position".into()),
+                Ok(Answer::Missing) => return Err(Silence::Other("it has no digest at that position".into())),
                 Ok(Answer::Pending) => last_answer = Instant::now(),
-                Err(error) if last_answer.elapsed() >= ANSWER_TIMEOUT => return Err(error.to_string()),
+                Ok(Answer::Behind { applied }) => {
+                    last_answer = Instant::now();
+                    if std::mem::replace(&mut last_applied, applied) != applied {
+                        last_progress = last_answer;
+                    } else if last_progress.elapsed() >= STALL_TIMEOUT {
+                        return Err(Silence::Stalled);
+                    }
+                }
+                Err(error) if last_answer.elapsed() >= ANSWER_TIMEOUT => return Err(Silence::Other(error.to_string())),
                 Err(_) => {}
             }
 
             if Instant::now() >= deadline {
                 let minutes = DIGEST_TIMEOUT.as_secs() / 60;
-                return Err(format!("it responds, but had not computed its digest after {minutes} minutes"));
+                let reason = format!("it responds, but had not computed its digest after {minutes} minutes");
+                return Err(Silence::Other(reason));
             }
             tokio::time::sleep(ASK_EVERY).await;
         }
@@ -198,16 +219,16 @@ impl Replica {
     async fn ask_for_testimony(self: &Arc<Self>, id: MemberId, index: u64) -> Result<Answer<Testimony>, CallError> {
         let answer = self.ask_about_comparison(id, ComparisonRequest::Testify { index }).await?;
         if !is_of_earlier_version(&answer) {
-            return Ok(decode_answer(answer, |reader| Testimony::read(reader).ok()));
+            return Ok(Answer::read(answer, Testimony::read));
         }
 
-        // A member before 0.7.0 does not know whether its state is a copy, so it must count as one.
         let answer = self.call_replica(id, GroupRequest::Digest(index)).await?;
-        let standing = Standing::Copy { since: 0 };
-        Ok(decode_answer(answer, |reader| Some(Testimony { digest: read_digest(reader).ok()?, standing })))
+        let standing = STANDING_OF_EARLIER_VERSIONS;
+        Ok(Answer::read(answer, |reader| Ok(Testimony { digest: read_digest(reader)?, standing })))
     }
 
-    async fn send_verdict(self: &Arc<Self>, id: MemberId, index: u64, verdict: Verdict) {
+    /// Returns whether the verdict has arrived.
+    async fn send_verdict(self: &Arc<Self>, id: MemberId, index: u64, verdict: Verdict) -> bool {
         let sent = match (self.ask_about_comparison(id, ComparisonRequest::Judge { index, verdict }).await, verdict) {
             (Ok(answer), Verdict::Outvoted(right)) if is_of_earlier_version(&answer) => {
                 self.call_replica(id, GroupRequest::Verdict(index, right)).await
@@ -215,7 +236,7 @@ impl Replica {
             (sent, _) => sent,
         };
 
-        if let Err(error) = sent {
+        if let Err(error) = &sent {
             tracing::warn!(
                 group = self.id,
                 member = id,
@@ -223,6 +244,7 @@ impl Replica {
                 "cannot send a member the result of a comparison; the next comparison will retry"
             );
         }
+        sent.is_ok()
     }
 
     /// Returns those of these replicas that had the digest by which this one was last outvoted.
@@ -253,18 +275,13 @@ impl Replica {
     }
 }
 
-/// Returns whether the member has rejected a [`ComparisonRequest`], because it runs a version before 0.7.0.
-fn is_of_earlier_version(answer: &Bytes) -> bool {
-    answer.split_first() == Some((&outcome::REJECTED, MALFORMED))
-}
-
-/// Decodes the code of an answer. `read` decodes the rest of a successful one.
-fn decode_answer<T>(answer: Bytes, read: impl FnOnce(&mut Reader) -> Option<T>) -> Answer<T> {
-    let mut reader = Reader(answer);
-    match reader.u8() {
-        Ok(outcome::DONE) => read(&mut reader).map_or(Answer::Missing, Answer::Known),
-        Ok(outcome::NOT_YET) => Answer::Pending,
-        _ => Answer::Missing,
+/// Returns a member's result for the operator.
+fn result_of(answer: &Result<Testimony, String>, tally: &Tally) -> Comparison {
+    match answer.as_ref().map(|testimony| tally.verdict(testimony.digest)) {
+        Ok(Some(Verdict::Confirmed) | None) => Comparison::Same,
+        Ok(Some(Verdict::Outvoted(_))) => Comparison::Differs,
+        Ok(Some(Verdict::Disputed)) => Comparison::Undecided,
+        Err(why) => Comparison::Unknown(why.clone()),
     }
 }
 

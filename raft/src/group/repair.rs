@@ -231,15 +231,6 @@ impl Replica {
             integrity.set_obstacle(Some(obstacle));
         };
 
-        // Until a state that was given up is in a file, nothing may replace its checkpoint or purge its log.
-        loop {
-            let began = Instant::now();
-            let Err(obstacle) = consensus.machine.keep_given_up_state().await else { break };
-            report(obstacle, Prospect::Possible);
-            sleep(pause_after_costly_attempt(began)).await;
-        }
-        integrity.set_obstacle(None);
-
         let mut impossible_since = None;
         let mut next_attempt = Instant::now();
         loop {
@@ -286,9 +277,15 @@ impl Replica {
         let usual_bytes = self.limits.checkpoint_log_bytes + self.limits.keep_log_bytes;
         let is_long =
             consensus.log.bytes().max(consensus.log.pinned_bytes()) > usual_bytes || !consensus.log.has_room();
-        let Some(index) = self.applied_by_majority(others).filter(|index| is_long && *index > self.purged()) else {
-            return;
+        let purgeable = match consensus.machine.given_up_index() {
+            None if is_long => self.applied_by_majority(others),
+            // A restart needs the log to build that state again. But a log that cannot grow would stall all groups of this member.
+            Some(given_up) if !consensus.log.has_room_to_delete(0) => {
+                self.applied_by_majority(others).min(Some(given_up))
+            }
+            _ => None,
         };
+        let Some(index) = purgeable.filter(|index| *index > self.purged()) else { return };
 
         let machine = consensus.machine.clone();
         let mut contents = machine.checkpoints().contents.clone().lock_owned().await;
@@ -347,8 +344,22 @@ impl Replica {
         join_all(others.into_iter().map(ask)).await.into_iter().collect()
     }
 
+    /// Writes a state that was given up for its digest to a file, because the repair replaces its checkpoint.
+    async fn keep_given_up_state(&self) -> Result<(), Obstacle> {
+        let consensus = &self.consensus;
+        let Err(obstacle) = consensus.machine.keep_given_up_state().await else { return Ok(()) };
+
+        let updated = consensus.raft.with_state_machine(|machine| Box::pin(machine.update_given_up_state()));
+        if let Ok(Err(error)) = updated.await {
+            consensus.health.fail(format!("cannot continue a repair: {error}; the next start continues it"));
+        }
+        Err(Obstacle::Local(obstacle))
+    }
+
     /// Tries each replica once. The error says why each has failed.
     async fn repair_from_any(self: &Arc<Self>, others: Conditions) -> Result<(), Obstacle> {
+        self.keep_given_up_state().await?;
+
         // The size is an estimate, so it must not hold up the repair of a replica that did fit.
         let was_too_large = self.consensus.machine.integrity().status().was_too_large();
         if was_too_large && !can_hold(&*self.consensus.requests.machine, Residency::Unloaded) {

@@ -8,6 +8,7 @@
 //! names them.
 
 use std::cmp::Reverse;
+use std::fs;
 use std::rc::Rc;
 
 use anyhow::anyhow;
@@ -82,6 +83,7 @@ impl Search<'_> {
 
         let mut warnings: Vec<String> = surveys.errors.iter().map(with_causes).collect();
         warnings.extend(marked.iter().map(|dir| self.describe_marked(dir, &surveys.replicas[0])));
+        warnings.extend(self.describe_disputes());
         warnings.extend(self.describe_logs(&surveys, !marked.is_empty() && !uses_marked));
         Ok((surveys.replicas, warnings))
     }
@@ -141,6 +143,24 @@ impl Search<'_> {
             text += &format!("\n  {}", with_causes(error));
         }
         anyhow!(text)
+    }
+
+    /// Warns of the files that comparisons have left. No marker says which side of a dispute is right.
+    fn describe_disputes(&self) -> Option<String> {
+        let prefix = format!("group-{}-", self.id);
+        let kept =
+            self.dirs.iter().flat_map(|dir| fs::read_dir(dir.path().join("kept")).into_iter().flatten().flatten());
+        let file = kept
+            .filter(|entry| entry.file_name().to_string_lossy().starts_with(&prefix))
+            .map(|entry| entry.path())
+            .max()?;
+
+        Some(format!(
+            "the replicas of {} have differed before, as {} shows. If they still do, name the right member's directory first, or \
+             only that one",
+            self.name,
+            file.display()
+        ))
     }
 
     fn describe_marked(&self, dir: &Rc<Directory>, chosen: &Replica) -> String {

@@ -502,28 +502,27 @@ fn a_repair_without_room_names_the_disk_and_ends_once_the_keys_are_deleted() {
 }
 
 #[test]
-fn an_outvoted_replica_without_room_to_keep_its_state_waits_for_room() {
+fn an_outvoted_replica_without_room_to_keep_its_state_waits_until_the_keys_are_deleted() {
     let Some((mut cluster, disk)) = with_cramped_follower() else { return };
+    let mut conn = cluster.members[0].conn();
     assert_eq!(cluster.members[2].conn().cmd("DEBUG DAMAGE-MEMORY key:7").unwrap(), Value::ok());
     cramp(&mut cluster.members[2], &disk);
     try_run(&cluster.members[0], "check").unwrap_err();
 
+    // A restart does not excuse the member from keeping its state, and it never serves that state.
     let member = &mut cluster.members[2];
-    for _ in 0..2 {
-        wait_for_warning(member, "must first keep the differing data");
-        check(&mut member.conn(), 7..8);
-        member.kill();
-        member.start();
-    }
-
-    // The file goes to another disk, as an operator would arrange it.
     wait_for_warning(member, "must first keep the differing data");
-    let elsewhere = member.dir.with_file_name("elsewhere");
-    fs::create_dir(&elsewhere).unwrap();
     member.kill();
-    fs::remove_dir_all(member.dir.join("kept")).unwrap();
-    std::os::unix::fs::symlink(&elsewhere, member.dir.join("kept")).unwrap();
     member.start();
-    wait_for_warning(member, "is kept in");
-    assert_eq!(files_in(&elsewhere, ".backup").len(), 1);
+    wait_for_warning(member, "must first keep the differing data");
+    check(&mut member.conn(), 7..8);
+
+    // These writes would fill the rest of its disk with the log.
+    write_over(&mut conn, 3);
+    assert_eq!(conn.cmd("FLUSHALL").unwrap(), Value::ok());
+    assert_eq!(conn.cmd("SET survivor 1").unwrap(), Value::ok());
+    wait_repaired(member, 1);
+    assert_eq!(files_in(&member.dir.join("kept"), ".backup").len(), 1);
+    cluster.wait_settled();
+    run(&cluster.members[0], "check");
 }

@@ -29,7 +29,7 @@ pub(crate) enum Rebuilt {
     NoRoom(CheckpointError),
 }
 
-fn is_damaged_state(error: &io::Error) -> bool {
+pub(super) fn is_damaged_state(error: &io::Error) -> bool {
     error.get_ref().and_then(|inner| inner.downcast_ref()).is_some_and(ApplyError::is_damaged_state)
 }
 
@@ -110,11 +110,10 @@ impl StateMachineAdapter {
 
         // That snapshot may have been given up for its digest too.
         self.drop_damaged_state().await?;
-        if self.shared.given_up.lock().is_some() {
+        if self.given_up_index().is_some() {
             return Ok(Rebuilt::Unusable);
         }
 
-        self.shared.is_stateless.store(false, SeqCst);
         let rebuilt = match self.rebuild_from(index, view).await {
             Err(error) if is_damaged_state(&error) => Rebuilt::Unusable,
             rebuilt => rebuilt?,
@@ -128,17 +127,7 @@ impl StateMachineAdapter {
     }
 
     async fn rebuild_from(&self, index: u64, view: Arc<dyn View>) -> io::Result<Rebuilt> {
-        // Taking the lock waits until a checkpoint of the damaged state has ended. A deletion of the replica waits for this lock too.
-        let contents = self.checkpoints().contents.lock().await;
-        self.check_not_deleted()?;
-        let machine = self.shared.machine.clone();
-        let reports = self.integrity().reports();
-        if let Err(unwound) = blocking(move || machine.install_at(index, view)).await {
-            return self.check_no_damage_since(reports).and(Err(unwound));
-        }
-        drop(contents);
-
-        self.apply_missed(index + 1).await?;
+        self.install_and_catch_up(index, view).await?;
 
         // A checkpoint at `index` could be older than the last one, up to which openraft may purge the log. It does not wait for room:
         // that would hold up all entries, including those that delete the data.
@@ -146,6 +135,23 @@ impl StateMachineAdapter {
             Ok(_contents) => Ok(Rebuilt::Intact),
             Err(no_room) => Ok(Rebuilt::NoRoom(no_room)),
         }
+    }
+
+    /// Installs a state after the entry `index`, and applies the entries up to this replica's position.
+    pub(super) async fn install_and_catch_up(&self, index: u64, view: Arc<dyn View>) -> io::Result<()> {
+        // Taking the lock waits until a checkpoint of the damaged state has ended. A deletion of the replica waits for this lock too.
+        let contents = self.checkpoints().contents.lock().await;
+        self.check_not_deleted()?;
+        self.shared.is_stateless.store(false, SeqCst);
+
+        let machine = self.shared.machine.clone();
+        let reports = self.integrity().reports();
+        if let Err(unwound) = blocking(move || machine.install_at(index, view)).await {
+            return self.check_no_damage_since(reports).and(Err(unwound));
+        }
+        drop(contents);
+
+        self.apply_missed(index + 1).await
     }
 
     async fn apply_missed(&self, mut next: u64) -> io::Result<()> {

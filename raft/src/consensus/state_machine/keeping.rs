@@ -1,15 +1,17 @@
 //! Keeps the states that comparisons call into question. `evidence.rs` writes the files.
 //!
-//! Invariant: the checkpoint and the log of a replica that has given up its state for a digest stay as they are until that state is
-//! in a file. If the process ends before, the next start builds the state from them again, and keeps that.
+//! Invariant: a replica that has given up its state for a digest holds that state in memory, and keeps its checkpoint, until the state is
+//! in a file. If the process ends before, the next start builds the state from the checkpoint and the log again, and keeps that.
 
 use std::io;
 use std::path::PathBuf;
 
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
+use quorate_storage::space::Leave;
 
 use super::StateMachineAdapter;
+use super::damage::is_damaged_state;
 use crate::api::MemoryLimit;
 use crate::consensus::evidence::{Evidence, Exhibit, KeepError};
 use crate::runtime::blocking;
@@ -33,12 +35,36 @@ impl StateMachineAdapter {
         }
     }
 
+    /// Returns the last entry in the state that this replica has given up, if that is not in a file yet.
+    pub(crate) fn given_up_index(&self) -> Option<u64> {
+        self.shared.given_up.lock().as_ref().map(|exhibit| exhibit.last.index())
+    }
+
+    /// Applies the entries that were passed over to that state, which nobody reads. So a file that lacks room shrinks when clients delete
+    /// keys, and needs no old entries. Call this between two entries. An error stops the member.
+    pub(crate) async fn update_given_up_state(&self) -> io::Result<()> {
+        let _one = self.shared.keeping.lock().await;
+        let given_up = self.shared.given_up.lock().clone();
+        let Some((old, last)) = given_up.zip(self.last_applied()).filter(|(old, last)| old.last != *last) else {
+            return Ok(());
+        };
+
+        match self.install_and_catch_up(old.last.index(), old.view).await {
+            Ok(()) => *self.shared.given_up.lock() = Some(Exhibit { last, view: self.shared.machine.view() }),
+            // The older state is still worth keeping.
+            Err(error) if is_damaged_state(&error) => {}
+            Err(error) => return Err(error),
+        }
+        self.drop_damaged_state().await
+    }
+
     /// Writes the state that this replica has given up, if it still holds one. The error is a text for the operator.
     pub(crate) async fn keep_given_up_state(&self) -> Result<(), String> {
         let _one = self.shared.keeping.lock().await;
         let Some(exhibit) = self.shared.given_up.lock().clone() else { return Ok(()) };
 
-        match self.keep(exhibit).await {
+        // The repair waits for this file, and may be what frees a full disk.
+        match self.keep(exhibit, Leave::LastBytes).await {
             Ok(path) => {
                 let health = self.shared.health.get().expect("invariant: only a running replica gives up its state");
                 health.note_kept(&path).await;
@@ -49,7 +75,8 @@ impl StateMachineAdapter {
             }
             Err(KeepError::Disk(error)) => {
                 return Err(format!(
-                    "it must first keep the differing data on this member's disk, which fails: {error}. Free disk space"
+                    "it must first keep the differing data on this member's disk, which fails: {error}. Free disk space, delete keys, or \
+                     make the folder 'kept' a symbolic link to another disk"
                 ));
             }
         }
@@ -65,12 +92,12 @@ impl StateMachineAdapter {
         let _one = self.shared.keeping.lock().await;
         // The view keeps the data that entries replace meanwhile.
         let _relief = self.memory_limit().map(MemoryLimit::begin_relief);
-        self.keep(exhibit).await
+        self.keep(exhibit, Leave::Margin).await
     }
 
-    async fn keep(&self, exhibit: Exhibit) -> Result<PathBuf, KeepError> {
+    async fn keep(&self, exhibit: Exhibit, leave: Leave) -> Result<PathBuf, KeepError> {
         let evidence = self.shared.evidence.get().ok_or_else(|| io::Error::other("the replica is still starting"))?;
-        let path = evidence.keep(exhibit).await?;
+        let path = evidence.keep(exhibit, leave).await?;
 
         tracing::warn!(
             group = evidence.group,

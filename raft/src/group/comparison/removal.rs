@@ -8,22 +8,46 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
+use futures_util::future::join;
 use futures_util::stream::FuturesUnordered;
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 use tokio::time::{sleep, timeout};
 
-use super::{ASK_EVERY, Answer, decode_answer};
+use super::answer::{Answer, is_of_earlier_version};
+use super::{ASK_EVERY, STANDING_OF_EARLIER_VERSIONS};
 use crate::codec::comparison::{ComparisonRequest, Standing};
 use crate::error::ChangeError;
 use crate::group::replica::Replica;
 use crate::runtime::Instant;
-use crate::types::MemberId;
+use crate::types::{GroupId, MemberId};
 
 /// How long a replica may take to report its standing. A silent one does not hold up the removal.
 const STANDING_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long one attempt to remove a member waits. The comparison goes on afterwards.
 const PATIENCE: Duration = Duration::from_secs(5);
+
+/// What a removal waits for.
+enum Wait {
+    Comparison,
+    /// The leaving replica has not kept its disputed state yet.
+    File,
+}
+
+impl Wait {
+    fn describe(&self, group: GroupId, id: MemberId) -> String {
+        match self {
+            Self::Comparison => format!(
+                "group {group} is comparing member {id} with replicas that have copied their data lately. Try again when \
+                 'quorate check' has ended"
+            ),
+            Self::File => format!(
+                "the data of group {group} on member {id} is disputed, and not kept in a file yet. Give that member disk space and \
+                 run 'quorate check', or stop it to remove it anyway"
+            ),
+        }
+    }
+}
 
 impl Replica {
     /// Waits until the removal of a replica cannot lose the last right state in silence. Leader only.
@@ -32,19 +56,11 @@ impl Replica {
         if mutants::on(Mutant::RemovalBeforeComparison) {
             return Ok(());
         }
-        // The operator has turned comparisons off.
-        if self.limits.check_interval.is_zero() {
-            return Ok(());
-        }
 
         let deadline = Instant::now() + PATIENCE;
-        while self.removal_must_wait(id).await {
+        while let Some(wait) = self.wait_before_removal(id).await {
             if Instant::now() >= deadline {
-                return Err(ChangeError::Refused(format!(
-                    "group {} is comparing member {id} with replicas that have copied their data lately. Try again when \
-                     'quorate check' has ended",
-                    self.id
-                )));
+                return Err(ChangeError::Refused(wait.describe(self.id, id)));
             }
             sleep(ASK_EVERY).await;
             self.leading()?;
@@ -52,21 +68,24 @@ impl Replica {
         Ok(())
     }
 
-    /// Returns whether the removal needs a comparison, or a file that the replica is still writing. Schedules that comparison.
-    async fn removal_must_wait(self: &Arc<Self>, id: MemberId) -> bool {
-        let newest_copy = self.newest_doubtful_copy(id).await;
-        let Some(since) = newest_copy else { return false };
-
-        match self.ask_standing(id).await {
-            // A replica that is dead or damaged has no state to lose.
-            Answer::Missing => false,
-            Answer::Pending => true,
-            Answer::Known(_) if self.comparisons.has_compared(id, since) => false,
-            Answer::Known(_) => {
-                self.comparisons.schedule_urgently();
-                true
-            }
+    /// Returns what the removal has to wait for, and schedules a comparison if it needs one.
+    async fn wait_before_removal(self: &Arc<Self>, id: MemberId) -> Option<Wait> {
+        let (leaving, newest_copy) = join(self.ask_standing(id), self.newest_doubtful_copy(id)).await;
+        match leaving {
+            // A member before 0.7.0 keeps no file, whatever a comparison finds.
+            Answer::Known(STANDING_OF_EARLIER_VERSIONS) => return None,
+            Answer::Known(_) => {}
+            Answer::Pending => return Some(Wait::File),
+            // A replica that is dead, damaged or empty has no state to lose.
+            Answer::Missing | Answer::Behind { .. } => return None,
         }
+
+        let are_comparisons_off = self.limits.check_interval.is_zero();
+        if are_comparisons_off || self.comparisons.has_compared(id, newest_copy?) {
+            return None;
+        }
+        self.comparisons.schedule_urgently();
+        Some(Wait::Comparison)
     }
 
     /// Returns the position of the newest copy among the other replicas, unless two of them are independent.
@@ -81,9 +100,8 @@ impl Replica {
             match answer {
                 Answer::Known(Standing::Independent) => independent += 1,
                 Answer::Known(Standing::Copy { since }) => newest_copy = newest_copy.max(Some(since)),
-                // This replica is keeping a disputed state. The leaving one may be doing so too, which is worth the question.
-                Answer::Pending => newest_copy = newest_copy.max(Some(0)),
-                Answer::Missing => {}
+                // A disputed replica does not say whether it is a copy. Its dispute has included all that responded then.
+                Answer::Pending | Answer::Behind { .. } | Answer::Missing => {}
             }
             if independent >= 2 {
                 return None;
@@ -94,7 +112,8 @@ impl Replica {
 
     async fn ask_standing(self: &Arc<Self>, id: MemberId) -> Answer<Standing> {
         match timeout(STANDING_TIMEOUT, self.ask_about_comparison(id, ComparisonRequest::Standing)).await {
-            Ok(Ok(answer)) => decode_answer(answer, |reader| Standing::read(reader).ok()),
+            Ok(Ok(answer)) if is_of_earlier_version(&answer) => Answer::Known(STANDING_OF_EARLIER_VERSIONS),
+            Ok(Ok(answer)) => Answer::read(answer, Standing::read),
             _ => Answer::Missing,
         }
     }

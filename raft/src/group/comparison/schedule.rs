@@ -40,8 +40,8 @@ struct Record {
 struct Completed {
     index: u64,
     ended: Instant,
-    /// The replicas that have reported a digest.
-    witnesses: BTreeSet<MemberId>,
+    /// The replicas that have got their verdict, or that apply no entries.
+    examined: BTreeSet<MemberId>,
 }
 
 /// Counts a comparison as running until it is dropped.
@@ -59,12 +59,12 @@ impl Comparisons {
         Running(self)
     }
 
-    pub(super) fn complete(&self, index: u64, witnesses: BTreeSet<MemberId>) {
+    pub(super) fn complete(&self, index: u64, examined: BTreeSet<MemberId>) {
         let mut record = self.0.lock();
         record.is_urgent = false;
         record.wanted_after.take_if(|after| *after < index);
         if record.last.as_ref().is_none_or(|last| last.index < index) {
-            record.last = Some(Completed { index, ended: Instant::now(), witnesses });
+            record.last = Some(Completed { index, ended: Instant::now(), examined });
         }
     }
 
@@ -81,7 +81,7 @@ impl Comparisons {
 
     /// Returns whether a replica has taken part in a comparison after this entry.
     pub(super) fn has_compared(&self, id: MemberId, after: u64) -> bool {
-        self.0.lock().last.as_ref().is_some_and(|last| last.index > after && last.witnesses.contains(&id))
+        self.0.lock().last.as_ref().is_some_and(|last| last.index > after && last.examined.contains(&id))
     }
 
     pub(super) fn note_outvoted(&self, index: u64, right: Digest) {

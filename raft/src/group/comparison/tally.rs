@@ -31,6 +31,11 @@ impl Tally {
         }
     }
 
+    /// Returns the verdict for each replica that has reported a digest.
+    pub(super) fn verdicts(&self) -> Vec<(MemberId, Option<Verdict>)> {
+        self.answers.iter().filter_map(|(id, answer)| Some((*id, self.verdict(answer.as_ref().ok()?.digest)))).collect()
+    }
+
     /// Returns the digest that a majority of the voters has, unless the replicas that differ from it may be right.
     pub(super) fn right_digest(&self) -> Option<Digest> {
         let has_majority = |digest: &Digest| {

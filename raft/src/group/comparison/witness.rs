@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
+use super::answer::Answer;
 use super::hex;
 use crate::codec::comparison::{ComparisonRequest, Digest, Standing, Testimony, Verdict};
 use crate::consensus::digests::DigestAt;
@@ -17,31 +18,49 @@ use crate::runtime::spawn;
 impl Replica {
     /// Answers a request of another member, or of this one.
     pub(crate) async fn answer_about_comparison(self: &Arc<Self>, request: ComparisonRequest) -> Bytes {
-        let machine = &self.consensus.machine;
         let mut out = BytesMut::new();
-        out.put_u8(outcome::DONE);
-
         match request {
-            ComparisonRequest::Testify { index } => {
-                // A copy voids the digests before it changes the standing. So in this order, no copy appears as independent.
-                let standing = machine.independence().standing();
-                match machine.digest_at(index) {
-                    DigestAt::Known(digest) => Testimony { digest, standing }.put(&mut out),
-                    DigestAt::Pending => return Bytes::from_static(&[outcome::NOT_YET]),
-                    DigestAt::Missing => return Bytes::from_static(&[outcome::REJECTED]),
-                }
+            ComparisonRequest::Testify { index } => self.testify(index).put(&mut out, Testimony::put),
+            ComparisonRequest::Standing => self.standing().put(&mut out, Standing::put),
+            ComparisonRequest::Judge { index, verdict } => {
+                self.accept_verdict(index, verdict).await;
+                out.put_u8(outcome::DONE);
             }
-            ComparisonRequest::Judge { index, verdict } => self.accept_verdict(index, verdict).await,
-            ComparisonRequest::Schedule { after } => self.comparisons.schedule(after),
-            ComparisonRequest::Standing if self.consensus.is_damaged() => {
-                return Bytes::from_static(&[outcome::REJECTED]);
+            ComparisonRequest::Schedule { after } => {
+                self.comparisons.schedule(after);
+                out.put_u8(outcome::DONE);
             }
-            ComparisonRequest::Standing if machine.integrity().is_keeping_disputed_state() => {
-                return Bytes::from_static(&[outcome::NOT_YET]);
-            }
-            ComparisonRequest::Standing => machine.independence().standing().put(&mut out),
         }
         out.freeze()
+    }
+
+    fn testify(&self, index: u64) -> Answer<Testimony> {
+        let machine = &self.consensus.machine;
+        // A copy voids the digests before it changes the standing. So in this order, no copy appears as independent.
+        let standing = machine.independence().standing();
+        let applied = machine.applied_index().unwrap_or(0);
+
+        match machine.digest_at(index) {
+            DigestAt::Known(digest) => Answer::Known(Testimony { digest, standing }),
+            DigestAt::Pending if applied >= index => Answer::Pending,
+            // The snapshot makes this replica a copy, which asks for a comparison of its own.
+            DigestAt::Pending if self.consensus.requests.snapshots.is_receiving() => Answer::Missing,
+            DigestAt::Pending => Answer::Behind { applied },
+            DigestAt::Missing => Answer::Missing,
+        }
+    }
+
+    fn standing(&self) -> Answer<Standing> {
+        let consensus = &self.consensus;
+        let is_being_replaced = consensus.is_damaged() || consensus.requests.snapshots.is_receiving();
+
+        if is_being_replaced || consensus.machine.applied_index().is_none() {
+            Answer::Missing
+        } else if consensus.machine.integrity().has_unkept_dispute() {
+            Answer::Pending
+        } else {
+            Answer::Known(consensus.machine.independence().standing())
+        }
     }
 
     /// Acts on the verdict about the state after the entry `index`.
@@ -59,7 +78,7 @@ impl Replica {
             Verdict::Outvoted(_) => {}
             Verdict::Disputed => {
                 if machine.integrity().begin_dispute() {
-                    self.keep_disputed_state().await;
+                    spawn(self.clone().keep_disputed_state());
                 }
             }
         }
@@ -80,9 +99,9 @@ impl Replica {
         self.consensus.health.report_damage(reason, suspect).await;
     }
 
-    /// Takes a view at once, and writes it in the background. That ends even if the replica is removed meanwhile.
-    async fn keep_disputed_state(&self) {
-        let machine = self.consensus.machine.clone();
+    /// Writes the present state to a file. A removal of this replica waits for that.
+    async fn keep_disputed_state(self: Arc<Self>) {
+        let machine = &self.consensus.machine;
         let trust = machine.integrity().trust();
         let snapshot = self.consensus.raft.get_snapshot().await.ok().flatten();
         let exhibit = snapshot.and_then(|snapshot| {
@@ -93,17 +112,14 @@ impl Replica {
             return machine.integrity().end_keeping(Dispute::Unkept);
         };
 
-        let group = self.id;
-        spawn(async move {
-            let kept = machine.keep_disputed_state(exhibit).await;
-            // An unreadable state has reported its damage itself.
-            if let Err(KeepError::Disk(error)) = &kept {
-                tracing::error!(
-                    group, %error,
-                    "cannot keep this member's disputed data in a file; the next comparison retries. Free disk space"
-                );
-            }
-            machine.integrity().end_keeping(if kept.is_ok() { Dispute::Kept } else { Dispute::Unkept });
-        });
+        // An unreadable state has reported its damage itself.
+        let kept = machine.keep_disputed_state(exhibit).await;
+        if let Err(KeepError::Disk(error)) = &kept {
+            tracing::error!(
+                group = self.id, %error,
+                "cannot keep this member's disputed data in a file; the next comparison retries. Free disk space"
+            );
+        }
+        machine.integrity().end_keeping(if kept.is_ok() { Dispute::Kept } else { Dispute::Unkept });
     }
 }
