@@ -373,7 +373,7 @@ impl KeyspaceState {
                     (_, Some(bytes)) => ShardLock::read(&mut Reader::new("lock", bytes))?.units()?,
                     // It may run its part as a trial.
                     (Step::TakeLock(_, lock, _), _) if entry.ceiling.is_some() && !lock.gathers => lock.units()?,
-                    (Step::TakeLock(_, lock, _), _) if self.reads_in_trial(lock)? > 0 => lock.units()?,
+                    (Step::TakeLock(_, lock, _), _) if self.needs_trial_of_reads(lock)? => lock.units()?,
                     (Step::TakeLock(_, lock, _), _) if self.follows() && lock.slots.is_none() => lock.units()?,
                     _ => continue,
                 };

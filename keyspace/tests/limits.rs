@@ -172,6 +172,18 @@ fn reads_beyond_the_memory_limit_undo_their_transaction_or_script() {
     assert!(member.transaction(&[], &["GET k", "DEL k"]).ends_with("x\\r\\n:1\\r\\n"));
 }
 
+#[test]
+fn a_sort_in_a_script_cannot_build_an_unbounded_reply() {
+    let mut member = newest();
+    member.set("write-memory-limit", MB);
+    member.run(&format!("SET value:a {}", "v".repeat(MB as usize / 4)));
+    member.run(&format!("RPUSH list{}", " a".repeat(20)));
+
+    let script = "redis.call('set', 'x', 1) return #redis.call('sort', 'list', 'by', 'nosort', 'get', 'value:*')";
+    assert!(member.run(&format!("EVAL \"{script}\" 0")).starts_with('-'));
+    member.expect("EXISTS x", ":0\r\n");
+}
+
 /// At that level, reads in a unit of writes run only where replies are wanted, and must not exhaust that member's memory.
 #[test]
 fn replies_of_reads_in_a_transaction_of_level_7_are_bounded() {

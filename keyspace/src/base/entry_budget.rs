@@ -8,7 +8,6 @@
 //! Invariant: what decides about writes depends only on the entry and the state. So a read that only some members run must not use this
 //! budget. Such reads have a [`ReadBudget`], which influences no write; `cx/read_replies.rs` says which reads these are.
 
-use super::buckets::{ALL_BUCKETS, Buckets};
 use super::error::CmdError;
 
 /// The error of a command, script or transaction that exceeds the budget.
@@ -149,14 +148,6 @@ impl EntryBudget {
     /// The longest reply that the running command may still have.
     pub(crate) fn longest_reply(&self) -> u64 {
         self.left() / REPLY_COPIES
-    }
-
-    /// Whether one shard's part of a cross-shard transaction may take these bytes. The client's member gets the replies of all parts,
-    /// so each shard has only the fraction of the budget that corresponds to its buckets.
-    pub(crate) fn suits_part(&self, part_bytes: u64, buckets: Buckets) -> bool {
-        let Some(bytes) = self.bytes else { return true };
-        let fraction = bytes / u64::from(ALL_BUCKETS.count_ones()) * u64::from(buckets.count_ones());
-        part_bytes <= fraction.max(ALLOWANCE_BYTES)
     }
 
     /// Whether the budget may have made the running command fail, if the other limits leave it this many bytes. A handler can give up

@@ -13,10 +13,11 @@
 use crate::base::error::CmdError;
 use crate::base::level;
 use crate::base::reply::{self, ReplyBuf};
+use crate::base::settings::Setting;
 use crate::state::keyspace_state::KeyspaceState;
 
 /// Room for everything around the longest value.
-pub(crate) const FRAMING_BYTES: usize = 1024;
+const FRAMING_BYTES: usize = 1024;
 
 /// Whether a command may wait if it finds nothing, as BLPOP or XREAD BLOCK can.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -109,9 +110,21 @@ impl KeyspaceState {
     }
 
     /// The bound of a buffer for the reply of a write or a script. An overflow would replace the reply after the change. So from
-    /// [`level::CHARGED_READS`] on, the only limits are those that are checked before.
+    /// [`level::CHARGED_READS`] on, the only limits are those that are checked before. A call within a script is the exception: its
+    /// overflow undoes the whole script, and nothing else bounds the reply of its SORT.
     #[inline]
     pub(crate) fn bound_of_write(&self) -> usize {
-        if self.level >= level::CHARGED_READS { usize::MAX } else { 2 * reply::LARGEST }
+        if self.level < level::CHARGED_READS {
+            2 * reply::LARGEST
+        } else if self.account.in_script {
+            self.longest_reply_of_unit()
+        } else {
+            usize::MAX
+        }
+    }
+
+    /// The longest reply that `write-memory-limit` allows.
+    pub(crate) fn longest_reply_of_unit(&self) -> usize {
+        self.settings.limit(Setting::WriteMemoryLimit).saturating_add(FRAMING_BYTES).min(reply::LARGEST)
     }
 }

@@ -12,9 +12,9 @@ use crate::base::args::Args;
 use crate::base::entry_budget::NO_HEADROOM;
 use crate::base::error::{CmdError, Corrupt};
 use crate::base::level;
-use crate::base::reply::{self, ReplyBuf};
+use crate::base::reply::ReplyBuf;
 use crate::base::settings::Setting;
-use crate::cx::read_replies::{Blocking, FRAMING_BYTES};
+use crate::cx::read_replies::Blocking;
 use crate::cx::{ReadCx, WriteCx};
 use crate::scripts::End;
 use crate::spec::{Command, Handler, ReadFn, WriteFn, flag, keys_of};
@@ -243,7 +243,7 @@ impl KeyspaceState {
 
     /// Maximum size of a unit's replies if it contains reads that are not charged.
     fn longest_reply(&self, blocking: Blocking) -> usize {
-        let longest = self.settings.limit(Setting::WriteMemoryLimit).saturating_add(FRAMING_BYTES).min(reply::LARGEST);
+        let longest = self.longest_reply_of_unit();
 
         match blocking {
             // All blocking calls of an entry share one limit, because a single write can serve any number of them.

@@ -79,7 +79,8 @@ async fn pass_on(shared: &Shared, from: MemberId, call: RelayedCall) -> Pieces {
         return failure(NOT_SENT, &format!("member {me} cannot reach member {to} either"));
     };
     let call = RelayedCall { step: DELIVER, member: from, ..call };
-    match peer.call(0, call.timeout, AnswerSize::Limited, std::future::pending(), |out| call.encode(out)).await {
+    // The answer may be the reply to a write, which the caller could not get again.
+    match peer.call(0, call.timeout, AnswerSize::Any, std::future::pending(), |out| call.encode(out)).await {
         Ok(answer) => answer,
         Err(error) => match error.into() {
             CallError::NotSent(why) => failure(NOT_SENT, &why),

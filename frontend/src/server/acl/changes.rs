@@ -55,6 +55,7 @@ pub fn configured_users(settings: &Settings) -> Result<Option<UserList>, String>
 }
 
 async fn change(cx: &mut ClientCx<'_>, change: NewUsers<'_>) -> Result<(), CmdError> {
+    cx.shared.check_level_known()?;
     cx.shared.groups().change_users(&cx.state.admission(), change).await?;
     // CLIENT LIST must not show them after the reply.
     close_revoked(cx.shared);

@@ -5,7 +5,7 @@
 //! A transaction that gathers needs no promise, because its coordinator can roll all of it back.
 //!
 //! The replies of a part's reads must not fail after the decision either. Another trial measures them, and the lock refuses a part that
-//! exceeds its fraction of the entry's budget.
+//! exceeds the entry's budget or `write-memory-limit`.
 
 use crate::base::entry_budget::{NO_HEADROOM, OnExcess};
 use crate::base::error::{CmdError, Corrupt};
@@ -55,26 +55,23 @@ impl KeyspaceState {
         Ok(())
     }
 
-    /// The number of a lock's commands up to its last read. These have to run in a trial, to measure the replies.
-    pub(crate) fn reads_in_trial(&self, lock: &ShardLock<'_>) -> Result<usize, Corrupt> {
+    /// Whether a lock has to run as a trial, to measure the replies of a transaction's reads. A read in a pipeline may fail alone.
+    pub(crate) fn needs_trial_of_reads(&self, lock: &ShardLock<'_>) -> Result<bool, Corrupt> {
         if self.level < level::CHARGED_READS || lock.gathers {
-            return Ok(0);
+            return Ok(false);
         }
 
         let mut args = Vec::new();
-        let mut seen = 0;
-        let mut up_to_last_read = 0;
         for (_, unit) in lock.units()? {
             let Unit::Commands(mut commands) = Unit::read(unit)? else { continue };
             commands.skip_watches()?;
-            while commands.next_command(&mut args)?.is_some() {
-                seen += 1;
+            while commands.transaction && commands.next_command(&mut args)?.is_some() {
                 if commands::lookup_full(&args).is_ok_and(|(command, _)| may_only_read(command)) {
-                    up_to_last_read = seen;
+                    return Ok(true);
                 }
             }
         }
-        Ok(up_to_last_read)
+        Ok(false)
     }
 
     /// Why this shard cannot promise the memory for the replies of a lock's reads.
@@ -83,8 +80,7 @@ impl KeyspaceState {
         id: TransactionId,
         lock: &ShardLock<'_>,
     ) -> Result<Option<CmdError>, Corrupt> {
-        let mut commands_left = self.reads_in_trial(lock)?;
-        if commands_left == 0 || self.has_granted(id, lock) {
+        if !self.needs_trial_of_reads(lock)? || self.has_granted(id, lock) {
             return Ok(None);
         }
 
@@ -101,7 +97,7 @@ impl KeyspaceState {
             }
         }
 
-        // The writes run too, because a read may see their results.
+        // The writes run too, because a read may see their results, and may leave a later write too little memory.
         let mut out = ReplyBuf::muted();
         let mut lack = None;
         let used_before = self.entry_budget.used;
@@ -110,11 +106,9 @@ impl KeyspaceState {
         for mut commands in units {
             self.begin_locked_unit(&commands, &mut out);
             self.account.is_atomic = true;
-            while commands_left > 0
-                && lack.is_none()
+            while lack.is_none()
                 && let Some(db) = commands.next_command(&mut args)?
             {
-                commands_left -= 1;
                 self.entry_budget.begin_command();
                 let error = self.answer(db, &args, None, &mut out, Blocking::Never)?;
                 lack = error.filter(|error| *error == NO_HEADROOM || *error == CmdError::TOO_MUCH_MEMORY);
@@ -125,9 +119,6 @@ impl KeyspaceState {
 
         if lack.is_some() {
             return Ok(lack);
-        }
-        if !self.entry_budget.suits_part(part_bytes, self.layout.buckets) {
-            return Ok(Some(NO_HEADROOM));
         }
 
         // The parts of this entry's locks are likely to run together, too. So later locks must see what this one has used.
