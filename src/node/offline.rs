@@ -205,6 +205,7 @@ pub fn problems(dir: &DataDir) -> anyhow::Result<Vec<String>> {
 }
 
 /// Describes the repairs that the next start of a directory's member continues.
+#[cfg(not(madsim))]
 pub(crate) fn unfinished_repairs(dir: &Path) -> Vec<String> {
     let describe = |(group, text): (u64, String)| {
         unfinished_repair(&text).map(|reason| format!("the repair of group {group} has not finished: {reason}"))

@@ -22,9 +22,10 @@ fn a_member_that_starts_damaged_is_loading_and_asks_for_no_upgrade() {
     assert!(cluster.members[1].stop().success());
     cluster.members[0].kill();
 
-    // Without a leader, the member learns nothing.
+    // Without a leader, the member learns nothing. It loads no checkpoint either, once it has kept that state.
     let member = &mut cluster.members[1];
-    fs::write(member.dir.join("group-1.damaged"), "repairing: its digest differs").unwrap();
+    let marker = "repairing: its digest differs. The former data is kept in a file";
+    fs::write(member.dir.join("group-1.damaged"), marker).unwrap();
     member.command_mut().extend(backup_flags);
     let earlier_output = member.output().len();
     member.start();
