@@ -5,12 +5,13 @@
 //!
 //! | file | job |
 //! |---|---|
-//! | `schedule.rs` | decides when the leader compares |
+//! | `schedule.rs`, `record.rs` | decide when the leader compares |
 //! | `removal.rs` | makes a removal wait for a comparison, if only copies might remain |
 //! | `tally.rs` | decides which state is right, if the digests show that |
 //! | `witness.rs` | answers the leader; an outvoted replica repairs itself, and a disputed one keeps its state in a file |
 
 mod answer;
+pub(super) mod record;
 mod removal;
 mod schedule;
 mod tally;
@@ -25,7 +26,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 
 use self::answer::{Answer, is_of_earlier_version};
-pub(crate) use self::schedule::{Comparisons, watch};
+pub(crate) use self::schedule::watch;
 use self::tally::Tally;
 use super::Group;
 use super::messages::GroupRequest;

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 
-use super::comparison::Comparisons;
+use super::comparison::record::Comparisons;
 use super::cut_off::CutOff;
 use super::siblings::Siblings;
 use super::state::GroupState;

@@ -71,6 +71,16 @@ impl Copies {
         self.holders.keys().cloned().collect()
     }
 
+    pub fn holders_on(&self, machine: usize) -> Vec<Holder> {
+        self.holders.keys().filter(|(number, _)| *number == machine).cloned().collect()
+    }
+
+    pub fn lose_disk(&mut self, machine: usize, now: Duration) {
+        for holder in self.holders_on(machine) {
+            self.set(holder, None, now);
+        }
+    }
+
     /// Records what a replica has now.
     pub fn set(&mut self, holder: Holder, canary: Option<Canary>, now: Duration) {
         let before = match canary {

@@ -28,8 +28,8 @@ pub fn look(machine: &Machine) {
     }
     note_kept_files(machine);
 
-    let holders = machine.context.oracles.copies.lock().holders();
-    for holder in holders.into_iter().filter(|(number, _)| *number == machine.number) {
+    let holders = machine.context.oracles.copies.lock().holders_on(machine.number);
+    for holder in holders {
         if machine.tenant(&holder.1).is_some_and(|shard| shard.group().replica_number().is_none()) {
             removed(machine, holder);
         }
@@ -40,16 +40,8 @@ pub fn look(machine: &Machine) {
 pub fn member_removed(machine: &Machine) {
     note_kept_files(machine);
 
-    let holders = machine.context.oracles.copies.lock().holders();
-    holders.into_iter().filter(|(number, _)| *number == machine.number).for_each(|holder| removed(machine, holder));
-}
-
-/// Call this when the machine loses its disk.
-pub fn disk_lost(machine: &Machine) {
-    let mut copies = machine.context.oracles.copies.lock();
-    for holder in copies.holders().into_iter().filter(|(number, _)| *number == machine.number) {
-        copies.set(holder, None, machine.context.trace.now());
-    }
+    let holders = machine.context.oracles.copies.lock().holders_on(machine.number);
+    holders.into_iter().for_each(|holder| removed(machine, holder));
 }
 
 fn note_kept_files(machine: &Machine) {

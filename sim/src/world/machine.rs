@@ -384,7 +384,7 @@ impl Machine {
         self.begins.fetch_and(keeps_command_line, Relaxed);
         self.context.oracles.main.elections.forget(self.number);
         self.context.oracles.tenant.elections.forget(self.number);
-        super::canary::disk_lost(self);
+        self.context.oracles.copies.lock().lose_disk(self.number, self.context.trace.now());
         self.faulty_disk.store(false, Relaxed);
         self.flipped.store(false, Relaxed);
         *self.disk.lock() = MemDisk::new();

@@ -8,7 +8,7 @@ use std::fs;
 
 use quorate::config::{INERT, specs};
 
-use super::replies::CASES;
+use super::helpers::CASES;
 
 /// A file, a test in it, and its settings. Those in [`CASES`] need no entry.
 #[rustfmt::skip]
