@@ -48,16 +48,14 @@ async fn a_learner_stays_a_learner_until_it_is_promoted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_voter_is_not_settled_before_its_promotion_is_committed() {
+async fn a_learner_that_is_down_is_promoted_only_when_it_returns() {
     let mut cluster = Cluster::new(1).await;
     let learner = cluster.join(false).await;
     let group = cluster.running[&1].group.clone();
     eventually("it has caught up", || (now(group.status()).members[1].lag == Some(0)).then_some(())).await;
     cluster.kill(learner);
-    let promoting = group.clone();
-    tokio::spawn(async move { promoting.promote(learner).await });
-    eventually("the promotion begins", || (group.voters() == [1, learner]).then_some(())).await;
-    assert_eq!(group.settled_voters(), [1]);
+    group.promote(learner).await.unwrap();
+    assert_eq!(group.voters(), [1]);
     cluster.start(learner).await;
     cluster.wait_voter(learner).await;
     assert_eq!(group.settled_voters(), [1, learner]);

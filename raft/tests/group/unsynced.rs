@@ -119,6 +119,20 @@ impl Relayed {
         let group = node.open_group(GROUP, Arc::new(Toy::default()), start(self.member.clone())).await.unwrap();
         (node, group)
     }
+
+    /// Returns once this member leads a new group, and has applied a write.
+    async fn found_group(&self) -> (Node, Group) {
+        let identity = Identity { cluster: Uuid::from_u128(1), member: 1, incarnation: Uuid::from_u128(2) };
+        let (node, leader) = self.start(identity, Start::Bootstrap).await;
+        leader.propose_with_retries(Bytes::from_static(b"add n 1"), LONG).await.unwrap();
+        (node, leader)
+    }
+
+    async fn join_as_learner(&self, leader: &Group) -> (Node, Group) {
+        let joined = leader.add_member(self.member.clone(), false, || true).await.unwrap();
+        let identity = Identity { cluster: joined.cluster, member: joined.id, incarnation: joined.incarnation };
+        self.start(identity, Start::Open).await
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -126,13 +140,9 @@ async fn a_snapshot_that_the_log_covers_is_acknowledged_only_after_the_sync() {
     init_log();
     let cut = Arc::new(Notify::new());
     let (first, second) = (Relayed::new(&cut).await, Relayed::new(&cut).await);
-    let identity = Identity { cluster: Uuid::from_u128(1), member: 1, incarnation: Uuid::from_u128(2) };
-    let (_first_node, leader) = first.start(identity, Start::Bootstrap).await;
+    let (_first_node, leader) = first.found_group().await;
     let add = async || leader.propose_with_retries(Bytes::from_static(b"add n 1"), LONG).await.unwrap();
-    add().await;
-    let joined = leader.add_member(second.member.clone(), false, || true).await.unwrap();
-    let identity = Identity { cluster: joined.cluster, member: joined.id, incarnation: joined.incarnation };
-    let (_second_node, follower) = second.start(identity, Start::Open).await;
+    let (_second_node, follower) = second.join_as_learner(&leader).await;
     let seen = || now(leader.status()).members.pop().expect("the new member");
     let has_all = || (seen().matched == now(leader.status()).last_log).then_some(());
     eventually("the new member has all entries", has_all).await;
@@ -162,4 +172,28 @@ async fn a_snapshot_that_the_log_covers_is_acknowledged_only_after_the_sync() {
     drop(stall);
     eventually("the entries are acknowledged", has_all).await;
     assert_eq!(now(follower.status()).snapshots_received, 0, "its log was enough");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_voter_is_not_settled_before_its_promotion_is_committed() {
+    let cut = Arc::new(Notify::new());
+    let first = Relayed::new(&cut).await;
+    let second = Relayed::new(&cut).await;
+    let (_first_node, leader) = first.found_group().await;
+    let (_second_node, learner) = second.join_as_learner(&leader).await;
+    eventually("it has applied all entries", || {
+        (learner.applied_index() == now(leader.status()).last_log).then_some(())
+    })
+    .await;
+
+    second.stalled.store(true, SeqCst);
+    let stall = Stall(second.stalled.clone());
+    let id = learner.member_id();
+    let promoting = leader.clone();
+    tokio::spawn(async move { promoting.promote(id).await });
+    eventually("the promotion begins", || (leader.voters() == [1, id]).then_some(())).await;
+    assert_eq!(leader.settled_voters(), [1]);
+
+    drop(stall);
+    eventually("the promotion is committed", || (leader.settled_voters() == [1, id]).then_some(())).await;
 }
