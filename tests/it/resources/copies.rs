@@ -163,10 +163,13 @@ fn copies_stop_at_the_capacity_of_a_smaller_follower() {
     let mut conn = cluster.members[0].conn();
     set_megabyte(&mut conn);
 
-    // The leader learns of the follower's limit in the background.
-    let warns = || cluster.members[0].status().unwrap()["warnings"].to_string().contains("memory-limit of member 2");
-    (0..119).for_each(|number| drop(conn.cmd(&format!("COPY k k:{number}")).unwrap()));
-    wait_until("the leader knows that the follower is nearly full", || warns().then_some(()));
+    // The leader learns of the follower's limit in the background. The follower can hold about 120 copies.
+    (0..130).for_each(|number| drop(conn.cmd(&format!("COPY k k:{number}")).unwrap()));
+    wait_until("the leader applies the follower's limit", || {
+        is_oom(&conn.cmd("SET other value").unwrap()).then_some(())
+    });
+    delete_copies(&mut conn);
 
-    assert!(repeat_until_oom(&mut conn, "COPY k more:#") < 3);
+    let copies = repeat_until_oom(&mut conn, "COPY k more:#");
+    assert!((100..123).contains(&copies), "{copies}");
 }
