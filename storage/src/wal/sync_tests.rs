@@ -4,7 +4,7 @@
 use std::io;
 use std::path::Path;
 use std::sync::{Arc, mpsc};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
@@ -106,23 +106,49 @@ fn a_power_cut_loses_only_what_the_policy_allows() {
     assert!(lost[0] == 0 && lost[1] > 10 && lost[2] > 10, "{lost:?}");
 }
 
-#[test]
-fn everysec_syncs_without_further_writes() {
-    let disk = MemDisk::new();
-    let opened = Wal::open(Arc::new(disk), Path::new(DIR), config(SyncPolicy::EverySecond));
-    let (wal, _) = opened.unwrap();
-    append(&wal, 1).recv().unwrap().unwrap();
-    while wal.stats().unsynced_batches > 0 || wal.stats().sync_us.count() == 0 {
+/// Repeats `step` until it returns true. The limit only separates "never" from a slow machine.
+fn repeat_until(what: &str, mut step: impl FnMut() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while !step() {
+        assert!(Instant::now() < deadline, "gave up waiting until {what}");
         std::thread::sleep(Duration::from_millis(5));
     }
-    // Without idle time, the age of the oldest unsynced entry triggers the sync.
-    let mut index = 1;
-    let before = wal.stats().sync_us.count();
-    while wal.stats().sync_us.count() == before {
-        index += 1;
-        append(&wal, index).recv().unwrap().unwrap();
+}
+
+/// Appends an entry to a log with its own thread, calls `await_sync`, and asserts that a power cut keeps the entry.
+fn assert_everysec_keeps_an_entry(seeds: u64, await_sync: impl Fn(&Wal)) {
+    for seed in 0..seeds {
+        let disk = MemDisk::new();
+        let (wal, _) = Wal::open(Arc::new(disk.clone()), Path::new(DIR), config(SyncPolicy::EverySecond)).unwrap();
+        append(&wal, 1).recv().unwrap().unwrap();
+        await_sync(&wal);
+
+        let (reopened, _driver) = manual(&disk.crash(seed), SyncPolicy::EverySecond);
+        assert!(reopened.group(1).last_index().is_some(), "seed {seed} has lost the entry");
     }
-    wal.close().unwrap();
+}
+
+#[test]
+fn everysec_syncs_without_further_writes() {
+    assert_everysec_keeps_an_entry(10, |wal| {
+        repeat_until("the idle log syncs", || {
+            let stats = wal.stats();
+            stats.unsynced_batches == 0 && stats.sync_us.count() > 0
+        });
+    });
+}
+
+#[test]
+fn everysec_syncs_a_log_that_is_never_idle() {
+    assert_everysec_keeps_an_entry(2, |wal| {
+        let syncs_before = wal.stats().sync_us.count();
+        let mut index = 1;
+        repeat_until("the age of the oldest entry causes a sync", || {
+            index += 1;
+            append(wal, index).recv().unwrap().unwrap();
+            wal.stats().sync_us.count() > syncs_before
+        });
+    });
 }
 
 #[test]
