@@ -192,7 +192,7 @@ pub fn kill_leader(cluster: &mut Cluster, clients: usize, kills: usize) -> (Gaps
         killed.longest.push(writers.end_window(&before));
         let before = writers.begin_window();
         cluster.members[leader].start();
-        cluster.wait_settled();
+        cluster.wait_healthy();
         returned.longest.push(writers.end_window(&before));
         let (gap, back) = (killed.longest[number - 1], returned.longest[number - 1]);
         println!("  kill {number}/{kills}: longest gap {gap:.0?}; while it came back {back:.0?}");

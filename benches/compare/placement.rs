@@ -57,7 +57,7 @@ pub fn measure(options: &Options) -> anyhow::Result<String> {
         gaps.longest.push(writers.end_window(&before));
         println!("  kill {number}/{}: longest gap {:.0?}", options.kills, gaps.longest[number - 1]);
         cluster.members[leader].start();
-        cluster.wait_settled();
+        cluster.wait_healthy();
     }
     writers.stop(&mut gaps);
     let (median, p99, failed) = (gaps.percentile(50), gaps.percentile(99), gaps.unknown + gaps.errors + gaps.broken);

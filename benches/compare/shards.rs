@@ -175,7 +175,7 @@ pub fn measure(options: &Options) -> anyhow::Result<String> {
 
     drop(nodes);
     cluster.members.iter_mut().filter(|member| !member.is_running()).for_each(|member| member.start());
-    cluster.wait_settled();
+    cluster.wait_healthy();
 
     let nodes = start_redis(&mut block)?;
     let theirs: Vec<SocketAddr> = nodes.iter().map(|node| node.addr).collect();

@@ -36,8 +36,8 @@ impl Drop for Burners {
 
 #[test]
 fn cpu_load_triggers_no_election() {
-    let mut cluster = Cluster::start(ClusterOptions::new(BINARY));
-    cluster.wait_settled();
+    let mut cluster = Cluster::start(ClusterOptions::new(BINARY).production_timeouts());
+    cluster.wait_healthy();
     let story = |cluster: &Cluster| {
         let status = cluster.members[cluster.leader()].status().expect("the leader's status");
         (status["leader"].as_u64(), status["term"].as_u64())

@@ -42,7 +42,7 @@ fn bullmq_dramatiq_and_channels_need_only_the_command_that_the_check_prints() {
         cluster.members[victim].kill();
         Program::all_progress(&mut programs);
         cluster.members[victim].start();
-        cluster.wait_settled();
+        cluster.wait_healthy();
         run(&cluster, &format!("quorate tenant set default --shards {shards}")).unwrap();
         Program::all_progress(&mut programs);
     }

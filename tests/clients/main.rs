@@ -125,7 +125,12 @@ fn survives_kills_of_leaders(interpreter: &Path, file: &str) {
 /// If the members have Sentinel ports, the program finds the leader through them.
 fn survives(interpreter: &Path, file: &str, options: ClusterOptions, kills: usize) {
     // Members that have run many scripts take long to replay them in a debug build.
-    survives_in(Cluster::start(options.args("--checkpoint-interval 2s")), interpreter, file, kills);
+    survives_in(
+        Cluster::start(options.production_timeouts().args("--checkpoint-interval 2s")),
+        interpreter,
+        file,
+        kills,
+    );
 }
 
 fn survives_in(mut cluster: Cluster, interpreter: &Path, file: &str, kills: usize) {
@@ -138,7 +143,7 @@ fn survives_in(mut cluster: Cluster, interpreter: &Path, file: &str, kills: usiz
         cluster.members[leader].kill();
         program.progress();
         cluster.members[leader].start();
-        cluster.wait_settled();
+        cluster.wait_healthy();
     }
     program.progress();
     program.finish();

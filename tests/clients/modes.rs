@@ -28,7 +28,7 @@ fn restart(cluster: &mut Cluster, at: usize) {
     assert!(cluster.members[at].stop().success());
     cluster.members[at].start();
     cluster.members[at].wait_ready();
-    cluster.wait_settled();
+    cluster.wait_healthy();
 }
 
 /// The `redis` crate. Its connections to single servers leave reconnecting to the application.
@@ -88,7 +88,7 @@ fn all_libraries_follow_the_group_in_all_modes() {
         cluster.members[leader].kill();
         progress();
         cluster.members[leader].start();
-        cluster.wait_settled();
+        cluster.wait_healthy();
     }
     for at in 0..3 {
         restart(&mut cluster, at);
@@ -171,7 +171,7 @@ fn glide_works_through_a_balancer_if_all_members_are_masters() {
         cluster.members[at].kill();
         program.progress();
         cluster.members[at].start();
-        cluster.wait_settled();
+        cluster.wait_healthy();
     }
     program.finish();
 }

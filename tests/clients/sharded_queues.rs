@@ -32,7 +32,7 @@ fn notices_no_shards(interpreter: &Path, file: &str) {
         cluster.members[victim].kill();
         program.progress();
         cluster.members[victim].start();
-        cluster.wait_settled();
+        cluster.wait_healthy();
     }
     program.finish();
     // A library could hide these.

@@ -193,7 +193,7 @@ fn a_migration_survives_failovers_on_both_sides_and_loses_no_write() {
             group.members[leader].kill();
             wait_for_status(&group, "following");
             group.members[leader].start();
-            group.wait_settled();
+            group.wait_healthy();
         }
         drop(stopping);
         writing.join().unwrap()

@@ -40,7 +40,7 @@ fn replicas_follow_splits_merges_and_kills_without_another_full_sync() {
             source.members[leader].kill();
             assert_ne!(source.leader(), leader);
             source.members[leader].start();
-            source.wait_settled();
+            source.wait_healthy();
         }
         // It stops the writes, and must get all that were acknowledged.
         quorate(&copy, "follow promote").unwrap();

@@ -123,7 +123,7 @@ fn a_group_of_a_release_is_upgraded_member_by_member_under_writes() {
             let upgrade = scope.spawn(|| {
                 assert!(cluster.members[upgraded].stop().success());
                 cluster.members[upgraded].start_as(Path::new(BINARY));
-                cluster.wait_settled();
+                cluster.wait_healthy();
             });
             while !upgrade.is_finished() {
                 count += 1;
@@ -148,7 +148,7 @@ fn a_group_of_a_release_is_upgraded_member_by_member_under_writes() {
     }
     cluster.members.iter_mut().for_each(Member::kill);
     cluster.members.iter_mut().for_each(Member::start);
-    cluster.wait_settled();
+    cluster.wait_healthy();
     flash::check(&mut log_in(&cluster.members[0], "shop"), 0..COLD_KEYS);
 }
 
@@ -157,14 +157,16 @@ fn a_group_of_a_release_is_upgraded_member_by_member_under_writes() {
 fn a_group_of_mixed_versions_and_election_timeouts_answers_no_stale_read() {
     let (released, current) = (released_binary(), PathBuf::from(BINARY));
     for (leader, followers) in [(&current, &released), (&released, &current)] {
-        let mut cluster = Cluster::prepare(ClusterOptions::new(&released).cli(BINARY).args("--write-timeout 2s"));
+        let mut cluster = Cluster::prepare(
+            ClusterOptions::new(&released).cli(BINARY).production_timeouts().args("--write-timeout 2s"),
+        );
         for args in ["--election-timeout-ms 2000", "", ""] {
             cluster.grow(args);
         }
         for (at, binary) in [(0, leader), (1, followers), (2, followers)] {
             assert!(cluster.members[at].stop().success());
             cluster.members[at].start_as(binary);
-            cluster.wait_settled();
+            cluster.wait_healthy();
         }
         read_from_a_replaced_leader(&mut cluster);
     }
@@ -189,7 +191,7 @@ fn upgrade(cluster: &mut Cluster, at: usize, flags: &[&str]) {
     assert!(cluster.members[at].stop().success());
     cluster.members[at].command_mut().extend(flags.iter().copied().map(str::to_owned));
     cluster.members[at].start_as(Path::new(BINARY));
-    cluster.wait_settled();
+    cluster.wait_healthy();
 }
 
 /// Restores the oldest backup in a `backup-dir` with its changes. Returns the folder of the changes if the result has this many keys.

@@ -15,7 +15,7 @@ const BINARY: &str = env!("CARGO_BIN_EXE_quorate");
 
 /// Starts a cluster, and waits until it supports all features.
 fn start(options: ClusterOptions) -> Cluster {
-    let cluster = Cluster::start(options.args("--write-timeout 30s"));
+    let cluster = Cluster::start(options);
     cluster.members.iter().for_each(wait_for_level);
     cluster
 }

@@ -22,7 +22,7 @@ fn acknowledged_writes_survive_a_kill_of_the_leader_and_then_of_all_members() {
     cluster.members.iter_mut().filter(|member| member.is_running()).for_each(Member::kill);
     quorate(&format!("log verify --dir {}", cluster.members[leader].dir.display()));
     cluster.members.iter_mut().for_each(Member::start);
-    cluster.wait_settled();
+    cluster.wait_healthy();
     cluster.members.iter().for_each(|member| books.check_member(member));
 }
 

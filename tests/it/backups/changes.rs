@@ -32,7 +32,7 @@ fn changes_has_every_write_once_on_every_member_or_says_that_it_lacks_some() {
     }
     cluster.members[2].kill();
     cluster.members[2].start();
-    cluster.wait_settled();
+    cluster.wait_healthy();
     cluster.wait_caught_up();
     for member in &cluster.members {
         assert_eq!(changes(&mut member.conn(), id, first).0, expected);
@@ -159,7 +159,7 @@ fn an_import_survives_the_death_of_leaders_and_is_invisible_meanwhile() {
         // Larger than a request.
         input.write_all(&encode(&["APPEND", "long", &"x".repeat(5 << 20)])).unwrap();
         cluster.members[leader].start();
-        cluster.wait_settled();
+        cluster.wait_healthy();
         assert_eq!(cluster.members[leader].conn().cmd("DBSIZE").unwrap(), Value::Int(0));
     }
     drop(input);

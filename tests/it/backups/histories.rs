@@ -90,7 +90,7 @@ fn restart_all(cluster: &mut Cluster, meanwhile: impl Fn(&Member)) {
     cluster.members.iter_mut().for_each(Member::kill);
     cluster.members.iter().for_each(meanwhile);
     cluster.members.iter_mut().for_each(Member::start);
-    cluster.wait_settled();
+    cluster.wait_healthy();
 }
 
 fn take_snapshot(member: &Member) {

@@ -6,6 +6,7 @@ use crate::common::{group, quorate, three_members};
 use quorate_testkit::backups::take;
 use quorate_testkit::cli::said;
 use quorate_testkit::load::Load;
+use quorate_testkit::machine::Tmpfs;
 use quorate_testkit::process::Process;
 use quorate_testkit::tcp_proxy::TcpProxy;
 use quorate_testkit::{Cluster, TIMEOUT, http, wait_until};
@@ -107,7 +108,7 @@ fn held_followers() -> (Cluster, Vec<TcpProxy>) {
         cluster.members[at].start();
         cluster.members[at].wait_ready();
     }
-    cluster.wait_settled();
+    cluster.wait_healthy();
     if cluster.leader() != 0 {
         cluster.transfer_leader(Some(0));
     }
@@ -183,33 +184,13 @@ fn killing_the_backup_client_leaves_no_backup() {
     assert_eq!(conn.cmd("SET k v").unwrap(), quorate_testkit::Value::ok(), "the one that gave it serves");
 }
 
-/// An 8 MB tmpfs, where this process may mount one.
-struct SmallDir(tempfile::TempDir);
-
-impl SmallDir {
-    fn new() -> Option<SmallDir> {
-        let dir = tempfile::tempdir().expect("a temporary folder");
-        let mount =
-            Command::new("mount").args(["-t", "tmpfs", "-o", "size=8m", "quorate-test"]).arg(dir.path()).output();
-        mount.is_ok_and(|output| output.status.success()).then_some(SmallDir(dir))
-    }
-}
-
-impl Drop for SmallDir {
-    fn drop(&mut self) {
-        let _ = Command::new("umount").arg("-l").arg(self.0.path()).status();
-    }
-}
-
 #[test]
 fn a_backup_that_fills_the_disk_is_reported_and_removed() {
-    let Some(small) = SmallDir::new() else {
-        eprintln!("left out: only root can mount a small disk");
-        return;
-    };
+    let mount_point = tempfile::tempdir().expect("a temporary folder");
+    let Some(small) = Tmpfs::mount(mount_point.path(), 8) else { return };
     let cluster = three_members();
     fill(&cluster, LARGE);
-    let (dir, url) = (small.0.path(), cluster.members[0].admin_url());
+    let (dir, url) = (small.path(), cluster.members[0].admin_url());
     let output = quorate(&["backup", "--admin", &url, &dir.join("b").display().to_string()]);
     let words = said(&output);
     assert!(!output.status.success() && words.contains("No space left on device"), "{words}");
@@ -220,13 +201,11 @@ fn a_backup_that_fills_the_disk_is_reported_and_removed() {
 
 #[test]
 fn a_restore_without_disk_space_names_the_directory_and_leaves_nothing() {
-    let Some(small) = SmallDir::new() else {
-        eprintln!("left out: only root can mount a small disk");
-        return;
-    };
+    let mount_point = tempfile::tempdir().expect("a temporary folder");
+    let Some(small) = Tmpfs::mount(mount_point.path(), 8) else { return };
     let cluster = Cluster::start(quorate_testkit::ClusterOptions::new(BINARY).members(1));
     fill(&cluster, LARGE);
-    let (file, dir) = (cluster.root().join("b"), small.0.path().join("restored"));
+    let (file, dir) = (cluster.root().join("b"), small.path().join("restored"));
     take(&cluster, 0, &file);
     let output = quorate(&["restore", &file.display().to_string(), "--dir", &dir.display().to_string()]);
     let words = said(&output);
@@ -238,22 +217,20 @@ fn a_restore_without_disk_space_names_the_directory_and_leaves_nothing() {
 
 #[test]
 fn backups_resume_once_the_disk_has_room() {
-    let Some(small) = SmallDir::new() else {
-        eprintln!("left out: only root can mount a small disk");
-        return;
-    };
+    let mount_point = tempfile::tempdir().expect("a temporary folder");
+    let Some(small) = Tmpfs::mount(mount_point.path(), 8) else { return };
     let flags = "--backup-interval 1s --backup-keep 1 --backup-compression no";
-    let args = format!("--backup-dir {} {flags}", small.0.path().display());
+    let args = format!("--backup-dir {} {flags}", small.path().display());
     let cluster = Cluster::start(quorate_testkit::ClusterOptions::new(BINARY).members(1).args(&args));
     let mut conn = cluster.members[0].conn();
-    fs::write(small.0.path().join("ballast"), vec![1; 7 << 20]).unwrap();
+    fs::write(small.path().join("ballast"), vec![1; 7 << 20]).unwrap();
     let value = "x".repeat(20_000);
     for n in 0..100 {
         assert_eq!(conn.call(&["SET", &format!("key:{n}"), &value]).unwrap(), quorate_testkit::Value::ok());
     }
     wait_until("it is told", || (conn.info("persistence", "backup_last_status") == "err").then_some(()));
     assert_eq!(conn.cmd("SET k v").unwrap(), quorate_testkit::Value::ok());
-    fs::remove_file(small.0.path().join("ballast")).unwrap();
+    fs::remove_file(small.path().join("ballast")).unwrap();
     wait_until("there is room again", || (conn.info("persistence", "backup_last_status") == "ok").then_some(()));
 }
 

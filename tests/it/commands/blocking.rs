@@ -59,7 +59,7 @@ fn clients_of_a_restarted_member_take_no_elements() {
             assert_eq!(pushed, 1);
         }
         cluster.members[restarted].start();
-        cluster.wait_settled();
+        cluster.wait_healthy();
         // Two writes through the restarted member come after all that the leader does about its earlier clients.
         let mut conn = cluster.members[restarted].conn();
         assert_eq!(conn.cmd("RPUSH queue 2").unwrap(), Value::Int(pushed + 1), "{members} members");
@@ -70,7 +70,7 @@ fn clients_of_a_restarted_member_take_no_elements() {
 
 #[test]
 fn clients_of_a_member_that_returns_by_snapshot_get_their_elements() {
-    let options = ClusterOptions::new(BINARY).args("--keep-log-bytes 0 --election-timeout-ms 1000");
+    let options = ClusterOptions::new(BINARY).args("--keep-log-bytes 0");
     let (cluster, tcp_proxy) = three_members_with_the_last_behind_a_tcp_proxy(options);
     let leader = &cluster.members[cluster.transfer_leader(Some(0))];
     let lines = ["BLPOP jobs 0", "BLMOVE jobs taken LEFT RIGHT 0"];
@@ -111,7 +111,7 @@ fn elements_for_a_member_that_has_died_unnoticed_go_back() {
 
 #[test]
 fn clients_block_at_a_member_that_reaches_the_leader_only_through_another() {
-    let options = ClusterOptions::new(BINARY).args("--election-timeout-ms 1000");
+    let options = ClusterOptions::new(BINARY);
     let (cluster, tcp_proxies) = three_members_behind_tcp_proxies(options, |_| {});
     cluster.transfer_leader(Some(0));
     let mut early = block(&cluster, 2, "BLPOP early 0");
@@ -326,7 +326,7 @@ fn process<T: Send>(
             cluster.members[leader].kill();
             progress();
             cluster.members[leader].start();
-            cluster.wait_settled();
+            cluster.wait_healthy();
         }
         progress();
         closed.store(true, SeqCst);

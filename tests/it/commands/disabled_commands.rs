@@ -58,7 +58,7 @@ fn scripts_obey_the_list_of_the_leader_on_every_member() {
     member.stop();
     member.command_mut().extend(["--rename-command", "FLUSHALL", ""].map(str::to_owned));
     member.start();
-    cluster.wait_settled();
+    cluster.wait_healthy();
     let mut conns: Vec<Conn> = cluster.members.iter().map(|member| member.conn()).collect();
     let other = (strict + 1) % 3;
     fails(&mut conns[strict], "FLUSHALL", "ERR unknown command");

@@ -122,7 +122,7 @@ fn the_group_survives_hostile_scripts_and_their_replay() {
     cluster.wait_caught_up();
     cluster.members.iter_mut().for_each(|member| member.kill());
     cluster.members.iter_mut().for_each(|member| member.start());
-    cluster.wait_settled();
+    cluster.wait_healthy();
     // A script that raises an error keeps its writes, and one that exceeds a limit does not.
     for (member, count) in cluster.members.iter().zip(4..) {
         assert_eq!(member.conn().cmd("EVAL \"return redis.call('incr', 'k')\" 0").unwrap(), Value::Int(count));
@@ -153,7 +153,7 @@ fn scripts_run_under_limits_of_address_space_and_data() {
         cluster.members[at].start();
         cluster.members[at].wait_ready();
     }
-    cluster.wait_settled();
+    cluster.wait_healthy();
     for (at, count) in cluster.running().repeat(4).into_iter().zip(1..) {
         let mut conn = cluster.members[at].conn();
         conn.cmd("READONLY").unwrap();
@@ -200,7 +200,7 @@ fn followers_without_memory_for_a_script_stop_instead_of_skipping_it() {
         assert!(!member.dir.join("group-1.stuck").exists() && !member.dir.join("group-1.panicked").exists());
         member.start();
     }
-    cluster.wait_settled();
+    cluster.wait_healthy();
     for member in &cluster.members {
         assert_eq!(member.conn().cmd("GET k").unwrap(), Value::bulk("new"));
     }

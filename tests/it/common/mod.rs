@@ -29,9 +29,14 @@ pub fn one_member(args: &str) -> Cluster {
     group(1, args)
 }
 
-/// Three members with default settings.
+/// Three members with the kit's default settings.
 pub fn three_members() -> Cluster {
     Cluster::start(ClusterOptions::new(BINARY))
+}
+
+/// Three members with the server's own timeouts, for a test of failover.
+pub fn with_production_timeouts() -> Cluster {
+    Cluster::start(ClusterOptions::new(BINARY).production_timeouts())
 }
 
 /// Three members with the same `--initial-members`, not started. The first one is to create the group.

@@ -106,7 +106,7 @@ fn orders_in(entries: &Value) -> Vec<(String, u64)> {
 
 fn site_with(name: &'static str, binary: &Path, (members, shards): (usize, usize), args: &str) -> Site {
     // Seven busy members share the machine.
-    let args = &format!("--election-timeout-ms 2000 --heartbeat-ms 200 --write-timeout 20s {args}");
+    let args = &format!("--heartbeat-ms 200 {args}");
     let mut site = Site::of(
         name,
         Cluster::start(ClusterOptions::new(binary).cli(BINARY).members(members).args(args)),
@@ -145,7 +145,7 @@ pub fn run_shop(other: &Path) {
             site.cluster.members[leader].kill();
             shop.progress(&names, is_connected);
             site.cluster.members[leader].start();
-            site.cluster.wait_settled();
+            site.cluster.wait_healthy();
         };
         let reconnect = |sites: &[Site]| {
             sites.iter().flat_map(|site| &site.tcp_proxies).for_each(TcpProxy::cut);

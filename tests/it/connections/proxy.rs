@@ -244,8 +244,7 @@ fn writes_without_errors(mut conn: Conn, stop: &AtomicBool, done: &AtomicU64) ->
 
 #[test]
 fn clients_of_the_others_notice_nothing_when_leaders_are_killed() {
-    // However busy the machine is, an election ends in this time.
-    let mut cluster = Cluster::start(ClusterOptions::new(BINARY).args("--write-timeout 25s"));
+    let mut cluster = Cluster::start(ClusterOptions::new(BINARY));
     let mut written = 0;
     for _ in 0..5 {
         let leader = cluster.leader();
@@ -264,7 +263,7 @@ fn clients_of_the_others_notice_nothing_when_leaders_are_killed() {
         stop.store(true, SeqCst);
         written += clients.into_iter().map(|client| client.join().expect("no errors")).sum::<i64>();
         cluster.members[leader].start();
-        cluster.wait_settled();
+        cluster.wait_healthy();
     }
     let mut conn = cluster.members[0].conn();
     for line in ["GET single", "LLEN list", "GET scripted", "LLEN pushed", "GET first", "GET second"] {

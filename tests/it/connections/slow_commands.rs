@@ -247,7 +247,7 @@ fn long_replies_share_a_bounded_memory() {
 /// Together, the scripts take longer than `write-timeout`, unless the machine is very fast.
 fn commands_behind_slow_scripts_do_not_time_out(place: Place) {
     const SCRIPT: &str = "redis.call('incr', KEYS[1]) while true do end";
-    let site = Site::start(place, "--write-timeout 1s --election-timeout-ms 1000 --script-work-limit 600");
+    let site = Site::start(place, "--write-timeout 1s --script-work-limit 600");
     let leader = site.leader();
     let mut conns = [0, 1].map(|member| (0..6).map(|_| site.conn(member)).collect::<Vec<_>>());
     let mut send = |member: usize, line: &[&str]| {

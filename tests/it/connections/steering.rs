@@ -108,7 +108,7 @@ fn a_client_that_stays_gets_the_whole_timeout_and_then_loses_its_connection() {
     assert!(cluster.members[at].wait_end().success());
 
     cluster.members[at].start();
-    cluster.wait_settled();
+    cluster.wait_healthy();
     let mut conn = cluster.members[at].conn();
     assert_eq!(conn.cmd("CONFIG SET shutdown-timeout 1").unwrap(), Value::ok());
     assert!(cluster.members[at].stop().success());
@@ -155,7 +155,7 @@ fn after_a_planned_stop_exactly_the_acknowledged_writes_have_run() {
         assert_eq!(other.cmd("RPUSH jobs a").unwrap(), Value::Int(1));
         assert_eq!(other.cmd("LPOP jobs").unwrap(), Value::bulk("a"));
         cluster.members[at].start();
-        cluster.wait_settled();
+        cluster.wait_healthy();
     }
 }
 

@@ -12,7 +12,7 @@ use crate::common::group;
 const VALUE_BYTES: usize = 12 << 20;
 
 fn start(members: usize) -> Cluster {
-    group(members, "--reply-memory-limit 1mb --appendfsync no --write-timeout 60s --election-timeout-ms 3000")
+    group(members, "--reply-memory-limit 1mb --appendfsync no --write-timeout 60s")
 }
 
 fn number(conn: &mut Conn, field: &str) -> usize {

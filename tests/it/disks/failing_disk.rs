@@ -157,7 +157,7 @@ fn goes_on_beside_a_disk_that_hangs(choose: fn(&Cluster) -> usize) {
     }
 
     strace.kill();
-    cluster.wait_settled();
+    cluster.wait_healthy();
     cluster.transfer_leader(Some(at));
     let keys = cluster.members[at].conn().cmd("DBSIZE").unwrap().as_int().unwrap();
     assert!(keys >= written as i64, "{keys} of {written} keys");

@@ -69,7 +69,7 @@ fn killing_all_members_loses_nothing_under_any_policy() {
         }
         load.wait_progress(200);
         let books = load.stop();
-        cluster.wait_settled();
+        cluster.wait_healthy();
         for member in &cluster.members {
             books.check(&mut member.conn());
         }
@@ -88,14 +88,14 @@ fn a_follower_that_lost_unsynced_entries_catches_up() {
     let before = dir.with_extension("before");
     copy_dir(&dir, &before).unwrap();
     cluster.members[follower].start();
-    cluster.wait_settled();
+    cluster.wait_healthy();
     load.wait_progress(200);
     cluster.wait_caught_up();
     cluster.members[follower].kill();
     fs::remove_dir_all(&dir).unwrap();
     fs::rename(&before, &dir).unwrap();
     cluster.members[follower].start();
-    cluster.wait_settled();
+    cluster.wait_healthy();
     load.wait_progress(100);
     let books = load.stop();
     cluster.wait_caught_up();

@@ -10,22 +10,20 @@ use quorate_testkit::cli::{run, try_run};
 use quorate_testkit::damage::{limit, wait_repaired};
 use quorate_testkit::figures::{metric, value_in};
 use quorate_testkit::flash::UNLOAD_ALL;
+use quorate_testkit::machine::Tmpfs;
 use quorate_testkit::tenants::reshard;
 use quorate_testkit::{Cluster, ClusterOptions, Conn, Member, TIMEOUT, Value, http, wait_until};
 use serde_json::json;
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 const VALUE_BYTES: usize = 20_000;
 const SEGMENT_BYTES: f64 = (1 << 20) as f64;
-/// With these, a busy machine causes neither an election nor a timeout.
-const PATIENT: &str = "--election-timeout-ms 2000 --write-timeout 60s";
 
 /// The disk of one member.
 enum SmallDisk {
-    Mounted(PathBuf),
+    Mounted(Tmpfs),
     Limited,
 }
 
@@ -33,10 +31,8 @@ impl SmallDisk {
     /// Call this before the member starts.
     fn for_member(member: &mut Member) -> SmallDisk {
         fs::create_dir_all(&member.dir).expect("its directory");
-        let mut mount = Command::new("mount");
-        mount.args(["-t", "tmpfs", "-o", "size=100m", "quorate-test"]).arg(&member.dir);
-        if mount.output().is_ok_and(|output| output.status.success()) {
-            return SmallDisk::Mounted(member.dir.clone());
+        if let Some(disk) = Tmpfs::mount(&member.dir, 100) {
+            return SmallDisk::Mounted(disk);
         }
         // A process that exceeds the limit first gets a signal, which must not end it.
         member.start_through(Path::new("/bin/sh"), &["-c", "trap '' XFSZ; exec \"$@\"", "sh"]);
@@ -45,8 +41,9 @@ impl SmallDisk {
 
     fn fill(&self, member: &mut Member) {
         match self {
-            SmallDisk::Mounted(path) => {
-                let mut ballast = File::options().create(true).append(true).open(path.join("ballast")).expect("a file");
+            SmallDisk::Mounted(disk) => {
+                let path = disk.path().join("ballast");
+                let mut ballast = File::options().create(true).append(true).open(path).expect("a file");
                 let mut piece = 1 << 20;
                 while piece > 0 {
                     if ballast.write_all(&vec![1; piece]).is_err() {
@@ -61,17 +58,8 @@ impl SmallDisk {
 
     fn make_room(&self, member: &mut Member) {
         match self {
-            SmallDisk::Mounted(path) => fs::remove_file(path.join("ballast")).expect("the ballast"),
+            SmallDisk::Mounted(disk) => fs::remove_file(disk.path().join("ballast")).expect("the ballast"),
             SmallDisk::Limited => limit(member, None),
-        }
-    }
-}
-
-impl Drop for SmallDisk {
-    fn drop(&mut self) {
-        if let SmallDisk::Mounted(path) = self {
-            // Lazily, because the member may still run.
-            let _ = Command::new("umount").arg("-l").arg(path).status();
         }
     }
 }
@@ -121,8 +109,7 @@ fn check(conn: &mut Conn, written: std::ops::Range<usize>) {
 
 #[test]
 fn writes_are_rejected_while_the_disk_is_full() {
-    let mut cluster =
-        Cluster::prepare(ClusterOptions::new(BINARY).members(1).args("--segment-bytes 1mb").args(PATIENT));
+    let mut cluster = Cluster::prepare(ClusterOptions::new(BINARY).members(1).args("--segment-bytes 1mb"));
     let disk = SmallDisk::for_member(&mut cluster.members[0]);
     cluster.members[0].start();
     cluster.members[0].wait_ready();
@@ -168,8 +155,7 @@ fn writes_are_rejected_while_the_disk_is_full() {
 
 #[test]
 fn a_leader_with_a_full_disk_hands_over_and_follows_as_well_as_it_can() {
-    let mut cluster =
-        Cluster::prepare(ClusterOptions::new(BINARY).members(3).args("--segment-bytes 1mb").args(PATIENT));
+    let mut cluster = Cluster::prepare(ClusterOptions::new(BINARY).members(3).args("--segment-bytes 1mb"));
     let disk = SmallDisk::for_member(&mut cluster.members[0]);
     cluster.members[0].start();
     cluster.members[0].wait_ready();
@@ -178,7 +164,7 @@ fn a_leader_with_a_full_disk_hands_over_and_follows_as_well_as_it_can() {
         cluster.members[at].start();
         cluster.members[at].wait_ready();
     }
-    cluster.wait_settled();
+    cluster.wait_healthy();
     if cluster.leader() != 0 {
         cluster.transfer_leader(Some(0));
     }
@@ -199,10 +185,10 @@ fn a_leader_with_a_full_disk_hands_over_and_follows_as_well_as_it_can() {
 
     disk.make_room(&mut cluster.members[0]);
     wait_until("it catches up by itself", || (applied(&cluster.members[0]) >= target).then_some(()));
-    cluster.wait_settled();
+    cluster.wait_healthy();
     cluster.members[0].kill();
     cluster.members[0].start();
-    cluster.wait_settled();
+    cluster.wait_healthy();
     check(&mut cluster.members[0].conn(), 0..next);
 }
 
@@ -226,16 +212,15 @@ fn applied(member: &Member) -> u64 {
 #[test]
 fn a_follower_without_room_for_a_snapshot_waits_for_it() {
     let args = "--segment-bytes 2mb --checkpoint-log-bytes 4mb --keep-log-bytes 1mb";
-    let mut cluster = Cluster::start(ClusterOptions::new(BINARY).members(2).args(args).args(PATIENT));
+    let mut cluster = Cluster::start(ClusterOptions::new(BINARY).members(2).args(args));
     let at = cluster.add_member();
     let disk = SmallDisk::for_member(&mut cluster.members[at]);
     if matches!(disk, SmallDisk::Limited) {
-        eprintln!("skipped: this process may not mount a disk of its own");
         return;
     }
     cluster.members[at].start();
     cluster.members[at].wait_ready();
-    cluster.wait_settled();
+    cluster.wait_healthy();
     let leader = cluster.leader();
     if leader == at {
         cluster.transfer_leader(Some(0));
@@ -284,7 +269,7 @@ fn a_follower_without_room_for_a_snapshot_waits_for_it() {
     assert!(cluster.members[at].process().ended().is_none(), "{}", cluster.members[at].output());
 
     disk.make_room(&mut cluster.members[at]);
-    cluster.wait_settled();
+    cluster.wait_healthy();
     cluster.wait_caught_up();
     check(&mut cluster.members[at].conn(), 0..300);
     assert!(post(&cluster.members[at]).unwrap().is_ok());
@@ -293,11 +278,10 @@ fn a_follower_without_room_for_a_snapshot_waits_for_it() {
 
 #[test]
 fn a_move_that_waits_for_a_full_disk_says_so() {
-    let mut cluster = Cluster::prepare(ClusterOptions::new(BINARY).members(1).args(PATIENT));
+    let mut cluster = Cluster::prepare(ClusterOptions::new(BINARY).members(1));
     let member = &mut cluster.members[0];
     let disk = SmallDisk::for_member(member);
     if matches!(disk, SmallDisk::Limited) {
-        eprintln!("skipped: this process may not mount a disk of its own");
         return;
     }
     member.start();
@@ -319,7 +303,7 @@ fn a_move_that_waits_for_a_full_disk_says_so() {
 
 /// Starts members on mounted disks. `None` if this process may not mount any.
 fn on_small_disks(members: usize, args: &str) -> Option<(Cluster, Vec<SmallDisk>)> {
-    let mut cluster = Cluster::prepare(ClusterOptions::new(BINARY).members(members).args(args).args(PATIENT));
+    let mut cluster = Cluster::prepare(ClusterOptions::new(BINARY).members(members).args(args));
     let mut disks = Vec::new();
     for at in 0..members {
         if at > 0 {
@@ -327,13 +311,12 @@ fn on_small_disks(members: usize, args: &str) -> Option<(Cluster, Vec<SmallDisk>
         }
         disks.push(SmallDisk::for_member(&mut cluster.members[at]));
         if matches!(disks[at], SmallDisk::Limited) {
-            eprintln!("skipped: this process may not mount a disk of its own");
             return None;
         }
         cluster.members[at].start();
         cluster.members[at].wait_ready();
     }
-    cluster.wait_settled();
+    cluster.wait_healthy();
     Some((cluster, disks))
 }
 
@@ -447,15 +430,14 @@ fn a_leader_keeps_the_logs_of_a_full_majority_for_deletions() {
 /// Three members with 24 MB of data. The last is a follower on a small disk, which has no room for a second checkpoint.
 fn with_cramped_follower() -> Option<(Cluster, SmallDisk)> {
     let args = "--segment-bytes 2mb --checkpoint-log-bytes 4mb --keep-log-bytes 1mb --enable-debug-command yes";
-    let mut cluster = Cluster::start(ClusterOptions::new(BINARY).members(2).args(args).args(PATIENT));
+    let mut cluster = Cluster::start(ClusterOptions::new(BINARY).members(2).args(args));
     let at = cluster.add_member();
     let disk = SmallDisk::for_member(&mut cluster.members[at]);
     if matches!(disk, SmallDisk::Limited) {
-        eprintln!("skipped: this process may not mount a disk of its own");
         return None;
     }
     cluster.members[at].start();
-    cluster.wait_settled();
+    cluster.wait_healthy();
 
     let mut conn = cluster.members[cluster.leader()].conn();
     for number in 0..1200 {
@@ -497,7 +479,7 @@ fn a_repair_without_room_names_the_disk_and_ends_once_the_keys_are_deleted() {
 
     assert_eq!(conn.cmd("FLUSHALL").unwrap(), Value::ok());
     wait_repaired(member, 1);
-    cluster.wait_settled();
+    cluster.wait_healthy();
     run(&cluster.members[0], "check");
 }
 
@@ -523,6 +505,6 @@ fn an_outvoted_replica_without_room_to_keep_its_state_waits_until_the_keys_are_d
     assert_eq!(conn.cmd("SET survivor 1").unwrap(), Value::ok());
     wait_repaired(member, 1);
     assert_eq!(files_in(&member.dir.join("kept"), ".backup").len(), 1);
-    cluster.wait_settled();
+    cluster.wait_healthy();
     run(&cluster.members[0], "check");
 }

@@ -123,7 +123,7 @@ fn two_of_three_replicas_repair_their_blocks_and_no_client_gets_an_error() {
     // The repair is durable.
     cluster.members[leader].kill();
     cluster.members[leader].start();
-    cluster.wait_settled();
+    cluster.wait_healthy();
     cluster.transfer_leader(Some(leader));
     let mut conn = cluster.members[leader].conn();
     check(&mut conn, 0..200);
@@ -186,7 +186,7 @@ fn damaged_replicas_wait_for_a_silent_member_and_say_what_to_do() {
 
 #[test]
 fn no_damaged_block_reaches_a_backup_or_an_export() {
-    let (cluster, leader) = with_cold_keys("--election-timeout-ms 2000");
+    let (cluster, leader) = with_cold_keys("");
     let member = &cluster.members[(leader + 1) % 3];
 
     // Without --here, a backup would begin again at another member.
@@ -262,7 +262,7 @@ fn flash_dir_holds_only_copies() {
     cluster.members.iter_mut().for_each(Member::kill);
     fs::remove_dir_all(fast.path()).unwrap();
     cluster.members.iter_mut().for_each(Member::start);
-    cluster.wait_settled();
+    cluster.wait_healthy();
     check(&mut cluster.members[at].conn(), 0..100);
     wait_until("the copies are back", || (!copies(&mut cluster.members[at]).is_empty()).then_some(()));
 }
@@ -336,5 +336,5 @@ fn a_leader_whose_flash_hangs_fails_cold_reads_and_hands_over() {
     wait_until("another member leads", || (other.status()?["leader"].as_u64()? != hung.id()).then_some(()));
     check(&mut conn, 0..1000);
     strace.kill();
-    cluster.wait_settled();
+    cluster.wait_healthy();
 }

@@ -88,7 +88,7 @@ fn ram_changes_in_both_directions_and_the_figures_follow() {
 
 /// Three members hold that many keys through a kill, a rebuild, a split, an import, a backup and a restore.
 fn holds_its_keys(args: &str, keys: usize) {
-    let mut cluster = Cluster::start(ClusterOptions::new(BINARY).args("--write-timeout 30s").args(args));
+    let mut cluster = Cluster::start(ClusterOptions::new(BINARY).args(args));
     let root = cluster.root().display().to_string();
     let is_whole = |cluster: &Cluster, name: &str, password: &str| {
         cluster.wait_placed(0, |_, shards| shards.iter().all(|shard| hosts_of(shard).len() == 3));
@@ -105,12 +105,12 @@ fn holds_its_keys(args: &str, keys: usize) {
 
     cluster.members[1].kill();
     cluster.members[1].start();
-    cluster.wait_settled();
+    cluster.wait_healthy();
     cluster.members[2].kill();
     fs::remove_dir_all(&cluster.members[2].dir).unwrap();
     tell_to_rebuild(&mut cluster, 2);
     cluster.members[2].start();
-    cluster.wait_settled();
+    cluster.wait_healthy();
     is_whole(&cluster, "shop", "shop");
 
     let member = &cluster.members[0];

@@ -76,7 +76,7 @@ fn a_restarted_member_logs_no_old_events() {
     for at in [0, 1] {
         cluster.members[at].stop();
         cluster.members[at].start();
-        cluster.wait_settled();
+        cluster.wait_healthy();
         assert_eq!(count(&cluster, at), seen[at], "{}", cluster.members[at].output());
     }
 }

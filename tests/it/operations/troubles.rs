@@ -25,7 +25,7 @@ fn wait_troubles(member: &Member, flags: &[&str], expected: &[String]) {
 
 #[test]
 fn a_cluster_with_only_default_reports_its_dead_members() {
-    let mut cluster = group(3, "--election-timeout-ms 1000");
+    let mut cluster = group(3, "");
     let (leader, first) = (cluster.leader(), cluster.follower());
     let second = 3 - leader - first;
     let down = |at: usize| format!("replica_down: the replica on member {} is down", at + 1);

@@ -28,7 +28,7 @@ fn debuggable(args: &str) -> Cluster {
 fn is_repaired(cluster: &mut Cluster, odd: usize) {
     wait_repaired(&cluster.members[odd], 1);
     assert!(!cluster.members[odd].dir.join("group-1.damaged").exists());
-    cluster.wait_settled();
+    cluster.wait_healthy();
 
     let mut conn = cluster.members[odd].conn();
     assert_eq!(conn.cmd("READONLY").unwrap(), Value::ok());
@@ -65,7 +65,7 @@ fn under_load_and_after_restarts_and_snapshots_all_members_hold_the_same() {
         cluster.members[at].kill();
         load.wait_progress(300);
         cluster.members[at].start();
-        cluster.wait_settled();
+        cluster.wait_healthy();
         cluster.wait_caught_up();
     }
     let leader = cluster.leader();
@@ -80,7 +80,7 @@ fn under_load_and_after_restarts_and_snapshots_all_members_hold_the_same() {
     });
     let new = cluster.add_member();
     cluster.members[new].start();
-    cluster.wait_settled();
+    cluster.wait_healthy();
     assert!(cluster.members[new].output().contains("snapshot installed"), "it got a snapshot");
     let view = check(&cluster, new);
     assert_eq!((view["same"].as_bool(), view["members"].as_array().map(Vec::len)), (Some(true), Some(4)), "{view}");

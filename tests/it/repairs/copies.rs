@@ -15,7 +15,7 @@ use serde_json::json;
 use crate::BINARY;
 use crate::common::quorate;
 
-const ARGS: &str = "--enable-debug-command yes --election-timeout-ms 2000";
+const ARGS: &str = "--enable-debug-command yes";
 /// No comparison runs unless the test asks for it.
 const ON_REQUEST: &str = "--check-interval 0";
 /// Long enough to be found in a checkpoint.
@@ -82,7 +82,7 @@ fn a_repaired_replica_and_its_wrong_source_do_not_outvote_the_right_one() {
 
     // A restart does not make the copy a witness.
     for undecided in [1.0, 2.0] {
-        cluster.wait_settled();
+        cluster.wait_healthy();
         assert_eq!(results(&cluster.members[leader]), ["undecided"; 3]);
         assert_eq!(metric(&cluster.members[leader], "quorate_checks_undecided_total"), undecided);
         has(&mut cluster.members[leader].conn(), "balance", "4000");
@@ -99,7 +99,7 @@ fn a_repaired_replica_and_its_wrong_source_do_not_outvote_the_right_one() {
     });
 
     // The operator ends the dispute as the manual says.
-    cluster.wait_settled();
+    cluster.wait_healthy();
     for wrong in [source, copy] {
         run(&cluster.members[leader], &format!("member remove {}", cluster.members[wrong].id()));
     }
@@ -140,7 +140,7 @@ fn a_copy_votes_once_a_comparison_has_confirmed_it() {
     // A restarted member has no digests of chunks, so only the others can show its damage.
     cluster.members[odd].kill();
     cluster.members[odd].start();
-    cluster.wait_settled();
+    cluster.wait_healthy();
     cluster.wait_caught_up();
     ok(&mut cluster.members[odd].conn(), "DEBUG DAMAGE-MEMORY balance");
     assert_eq!(results(&cluster.members[leader])[odd], "differs");

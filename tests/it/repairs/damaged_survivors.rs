@@ -12,7 +12,7 @@ use quorate_testkit::{Cluster, Conn, Member, Value, copy_dir, wait_until};
 use crate::BINARY;
 use crate::common::{group, quorate};
 
-const ARGS: &str = "--enable-debug-command yes --election-timeout-ms 2000 --write-timeout 30s";
+const ARGS: &str = "--enable-debug-command yes";
 /// The two forms of a marker: that of a running repair, and that of a member that has stopped itself.
 const MARKS: [&str; 2] = ["repairing: its digest differs", "the data of this member is damaged: its digest differs"];
 

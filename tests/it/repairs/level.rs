@@ -12,7 +12,7 @@ use crate::common::group;
 
 #[test]
 fn a_member_that_starts_damaged_is_loading_and_asks_for_no_upgrade() {
-    let mut cluster = group(2, "--election-timeout-ms 2000 --write-timeout 2s");
+    let mut cluster = group(2, "--write-timeout 2s");
     ok(&mut cluster.members[0].conn(), "CONFIG SET hash-max-listpack-entries 7");
     cluster.wait_caught_up();
     let (key, backups) = (key_file(cluster.root(), "key", &[KEY]), cluster.root().join("backups"));

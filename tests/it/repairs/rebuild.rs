@@ -26,7 +26,7 @@ fn write_needles(cluster: &Cluster) {
 /// Checks that the member at `at` is a voter again under a new id, with its old data set aside.
 fn is_rebuilt(cluster: &mut Cluster, at: usize, old: u64) {
     cluster.members[at].wait_ready();
-    cluster.wait_settled();
+    cluster.wait_healthy();
     let new = cluster.members[at].id();
     assert!(new > old && new > 3, "an id is never used again: {new} after {old}");
     let members = cluster.members[cluster.leader()].members().expect("the members");
@@ -35,7 +35,7 @@ fn is_rebuilt(cluster: &mut Cluster, at: usize, old: u64) {
     // Another start with the same flags changes nothing.
     cluster.members[at].kill();
     cluster.members[at].start();
-    cluster.wait_settled();
+    cluster.wait_healthy();
     assert_eq!(cluster.members[at].id(), new);
 }
 
@@ -101,7 +101,7 @@ fn a_damaged_checkpoint_is_repaired_and_a_member_without_anything_is_rebuilt() {
         cluster.members[follower].start();
         wait_repaired(&cluster.members[follower], 1);
     }
-    cluster.wait_settled();
+    cluster.wait_healthy();
     assert_eq!(cluster.members[follower].id(), old);
 
     // The whole disk is lost.

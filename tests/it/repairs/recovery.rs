@@ -76,14 +76,14 @@ fn a_backup_becomes_a_new_group_that_others_join() {
     assert_ne!(group_of(&cluster, at), old, "a group of its own");
     let other = cluster.add_member();
     cluster.members[other].start();
-    cluster.wait_settled();
+    cluster.wait_healthy();
     cluster.members[at].conn().cmd("SET new value").unwrap();
     cluster.transfer_leader(Some(other));
     check_values_and(&cluster.members[other], "new", "value");
     // It restarts with its new identity.
     cluster.members[at].kill();
     cluster.members[at].start();
-    cluster.wait_settled();
+    cluster.wait_healthy();
     check_values_and(&cluster.members[at], "new", "value");
 }
 
@@ -167,7 +167,7 @@ fn recover_turns_the_last_of_three_members_into_a_new_group() {
     for _ in 0..2 {
         let at = cluster.add_member();
         cluster.members[at].start();
-        cluster.wait_settled();
+        cluster.wait_healthy();
     }
     let last = cluster.members.len() - 1;
     assert!(cluster.members[last].id() > 3, "ids are never used again");
@@ -177,7 +177,7 @@ fn recover_turns_the_last_of_three_members_into_a_new_group() {
         format!("{info:?}").contains("raft_membership_changing:0").then_some(())
     });
     cluster.members[left].kill();
-    cluster.wait_settled();
+    cluster.wait_healthy();
     books.check(&mut cluster.members[last].conn());
     assert_eq!(cluster.members[last].conn().cmd("GET k").unwrap(), Value::bulk("v"));
 }

@@ -9,7 +9,7 @@ use serde_json::Value as Json;
 
 use crate::common::group;
 
-const PATIENT: &str = "--appendfsync no --election-timeout-ms 2000 --write-timeout 30s";
+const UNSYNCED: &str = "--appendfsync no";
 /// The data of [`fill`] does not fit into this limit.
 const TOO_SMALL: [&str; 2] = ["--memory-limit", "16mb"];
 
@@ -68,7 +68,7 @@ fn wait_shop_lacks(cluster: &Cluster, unloaded: &[usize]) {
 
 #[test]
 fn intact_members_stay_while_too_few_others_have_the_data() {
-    let mut cluster = group(5, PATIENT);
+    let mut cluster = group(5, UNSYNCED);
     fill(&mut cluster.members[0].conn());
     cluster.wait_caught_up();
     cluster.members[3..].iter_mut().for_each(unload);
@@ -91,7 +91,7 @@ fn intact_members_stay_while_too_few_others_have_the_data() {
 
 #[test]
 fn only_members_without_the_data_may_stop_while_it_is_scarce() {
-    let mut cluster = group(3, PATIENT);
+    let mut cluster = group(3, UNSYNCED);
     fill(&mut cluster.members[0].conn());
     cluster.wait_caught_up();
     cluster.members[1..].iter_mut().for_each(unload);
@@ -106,7 +106,7 @@ fn only_members_without_the_data_may_stop_while_it_is_scarce() {
 
 #[test]
 fn a_learner_votes_only_once_it_has_the_data() {
-    let mut cluster = group(1, PATIENT);
+    let mut cluster = group(1, UNSYNCED);
     fill(&mut cluster.members[0].conn());
     let learner = cluster.add_member();
     cluster.members[learner].command_mut().extend(["--join-as", "learner"].map(str::to_owned));
@@ -129,7 +129,7 @@ fn a_learner_votes_only_once_it_has_the_data() {
 
 #[test]
 fn the_last_intact_replica_of_a_tenant_outlasts_a_removal_and_a_drain() {
-    let mut cluster = group(3, PATIENT);
+    let mut cluster = group(3, UNSYNCED);
     let unloaded = fill_shop(&cluster, "--replicas 3");
     let spare = cluster.grow("");
     cluster.members[1..3].iter_mut().for_each(unload);
@@ -156,7 +156,7 @@ fn the_last_intact_replica_of_a_tenant_outlasts_a_removal_and_a_drain() {
 
 #[test]
 fn a_tenant_with_fewer_replicas_gives_up_those_without_the_data() {
-    let mut cluster = group(5, PATIENT);
+    let mut cluster = group(5, UNSYNCED);
     fill_shop(&cluster, "--replicas 5");
     cluster.members[1..3].iter_mut().for_each(unload);
     wait_shop_lacks(&cluster, &[1, 2]);

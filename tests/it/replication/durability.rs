@@ -1,7 +1,7 @@
 //! Acknowledged writes of 20 clients survive every fault, on every member.
 
 use crate::BINARY;
-use crate::common::three_members;
+use crate::common::with_production_timeouts;
 use quorate_testkit::load::Load;
 use quorate_testkit::{Cluster, ClusterOptions, TIMEOUT, wait_for};
 use std::thread::sleep;
@@ -11,13 +11,13 @@ const CLIENTS: usize = 20;
 
 /// Injects a fault under load, then compares the clients' records with what each member serves.
 fn under_load(fault: impl FnOnce(&mut Cluster, &Load)) {
-    let mut cluster = three_members();
+    let mut cluster = with_production_timeouts();
     let load = Load::start(CLIENTS, &cluster.addrs());
     load.wait_progress(200);
     fault(&mut cluster, &load);
     load.wait_progress(200);
     let books = load.stop();
-    cluster.wait_settled();
+    cluster.wait_healthy();
     assert!(books.acked() > 0, "clients were served");
     cluster.wait_caught_up();
     cluster.members.iter().for_each(|member| books.check_member(member));
@@ -80,7 +80,7 @@ fn acknowledged_writes_survive_a_restart_of_each_member_in_turn() {
             assert!(status.success(), "an orderly stop ends with 0, not with {status}");
             load.wait_progress(100);
             cluster.members[at].start();
-            cluster.wait_settled();
+            cluster.wait_healthy();
         }
     });
 }
@@ -101,7 +101,7 @@ fn acknowledged_writes_survive_repeated_kills() {
 
 #[test]
 fn a_stop_by_sigterm_ends_with_zero_under_load_and_hands_over() {
-    let mut cluster = three_members();
+    let mut cluster = with_production_timeouts();
     let load = Load::start(CLIENTS, &cluster.addrs());
     load.wait_progress(200);
     let leader = cluster.leader();
@@ -113,7 +113,7 @@ fn a_stop_by_sigterm_ends_with_zero_under_load_and_hands_over() {
     let books = load.stop();
     books.check(&mut cluster.members[next].conn());
     cluster.members[leader].start();
-    cluster.wait_settled();
+    cluster.wait_healthy();
     cluster.wait_caught_up();
     books.check_member(&cluster.members[leader]);
 }

@@ -36,7 +36,7 @@ fn members_with_one_command_line_form_one_group_in_any_order() {
     cluster.members[0].kill();
     cluster.members[2].start();
     cluster.members[0].start();
-    cluster.wait_settled();
+    cluster.wait_healthy();
     let group = |cluster: &Cluster, at: usize| cluster.members[at].status().expect("a status")["group"].clone();
     let first = group(&cluster, 0);
     assert!((1..3).all(|at| group(&cluster, at) == first), "{}", cluster.members[1].output());
@@ -46,7 +46,7 @@ fn members_with_one_command_line_form_one_group_in_any_order() {
     cluster.members[0].kill();
     fs::remove_dir_all(&cluster.members[0].dir).expect("the disk is lost");
     cluster.members[0].start();
-    cluster.wait_settled();
+    cluster.wait_healthy();
     assert_eq!(group(&cluster, 0), first);
     assert_eq!(cluster.members[0].members().expect("the members").len(), 3, "its former self was removed");
     assert!(cluster.members[0].id() > 3, "ids are never used again");
@@ -69,7 +69,7 @@ fn a_member_with_another_secret_gets_no_id() {
     assert!(!status.success() && output.contains("set the same 'secret' on all members"), "{output}");
     set_secret(&mut cluster, "one");
     cluster.members[at].start();
-    cluster.wait_settled();
+    cluster.wait_healthy();
     assert_eq!(cluster.members[at].id(), 2, "the first attempt took no id");
 }
 
@@ -113,7 +113,7 @@ fn a_hangup_reopens_the_log_file() {
 fn members_that_expect_a_group_never_create_another() {
     let mut cluster = with_one_command_line();
     cluster.members.iter_mut().for_each(Member::start);
-    cluster.wait_settled();
+    cluster.wait_healthy();
     let group = cluster.members[0].status().expect("a status")["group"].as_str().expect("a UUID").to_owned();
     // The first member would create the group. It waits although it lacks the setting.
     for member in &mut cluster.members[1..] {
@@ -122,7 +122,7 @@ fn members_that_expect_a_group_never_create_another() {
     cluster.members[1].kill();
     fs::remove_dir_all(&cluster.members[1].dir).expect("the disk is lost");
     cluster.members[1].start();
-    cluster.wait_settled();
+    cluster.wait_healthy();
     assert_eq!(cluster.members[1].status().expect("a status")["group"], group, "it joins the expected group");
 
     cluster.members.iter_mut().for_each(Member::kill);

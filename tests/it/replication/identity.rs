@@ -38,7 +38,7 @@ fn a_second_process_on_one_directory_is_refused_and_the_first_goes_on() {
     }
     assert!(cluster.members[1].is_ready());
     assert_eq!(cluster.members[1].conn().cmd("SET k v").unwrap(), Value::ok());
-    cluster.wait_settled();
+    cluster.wait_healthy();
 }
 
 #[test]
@@ -67,7 +67,7 @@ fn a_member_with_an_empty_disk_cannot_return_under_its_old_id() {
     assert!(answer.is_ok(), "{} {}", answer.status, answer.body);
     let _ = fs::remove_dir_all(&dir);
     cluster.members[follower].start();
-    cluster.wait_settled();
+    cluster.wait_healthy();
     assert!(cluster.members[follower].id() > 3, "ids are never used again");
     load.wait_progress(100);
     let books = load.stop();
@@ -149,7 +149,7 @@ fn a_member_restarts_without_flags_about_its_group() {
     for member in &mut cluster.members {
         member.start();
     }
-    cluster.wait_settled();
+    cluster.wait_healthy();
     assert_eq!(cluster.members[2].conn().cmd("GET k").unwrap(), Value::bulk("v"));
 }
 
@@ -176,7 +176,7 @@ fn a_restart_corrects_a_wrong_advertised_address() {
         cluster.members[at].start();
         wait_until("the leader knows it", || peer_of(&cluster).filter(|(peer, ok)| peer == told && (*ok || !heals)));
     }
-    cluster.wait_settled();
+    cluster.wait_healthy();
     assert_eq!(cluster.members[leader].conn().cmd("SET k v").unwrap(), Value::ok());
     cluster.wait_caught_up();
 }
@@ -211,7 +211,7 @@ fn a_group_finds_itself_after_all_addresses_have_changed() {
                 |(id, peer): &(u64, String)| known.iter().any(|row| row["id"] == *id && row["peer"] == **peer);
             wanted.iter().all(is_known).then_some(())
         });
-        cluster.wait_settled();
+        cluster.wait_healthy();
         assert_eq!(cluster.members[1].conn().cmd("APPEND k v").unwrap(), Value::Int(2 + shift as i64));
         cluster.members.iter_mut().for_each(Member::kill);
     }
@@ -242,7 +242,7 @@ fn parts_of_two_directories_do_not_make_a_member() {
                 return cluster;
             }
             cluster.members[0].start();
-            cluster.wait_settled();
+            cluster.wait_healthy();
         }
         panic!("its UUID never came into the log");
     };
@@ -267,7 +267,7 @@ fn parts_of_two_directories_do_not_make_a_member() {
     does_not_go_on(&mut cluster, 0, "no identity", "IDENTITY");
     fs::rename(mine.join("aside"), mine.join("IDENTITY")).unwrap();
     cluster.members[0].start();
-    cluster.wait_settled();
+    cluster.wait_healthy();
     assert_eq!(cluster.members[0].conn().cmd("GET whose").unwrap(), Value::bulk("mine"));
 }
 
@@ -304,6 +304,6 @@ fn segments_of_another_member_are_refused() {
     fs::rename(&aside, &mine).unwrap();
     cluster.members[at].start();
     cluster.members[other].start();
-    cluster.wait_settled();
+    cluster.wait_healthy();
     assert_eq!(cluster.members[at].conn().cmd("GET whose").unwrap(), Value::bulk("mine"));
 }

@@ -12,7 +12,7 @@ fn join(cluster: &mut Cluster) -> usize {
     let at = cluster.add_member();
     cluster.members[at].start();
     cluster.members[at].wait_ready();
-    cluster.wait_settled();
+    cluster.wait_healthy();
     at
 }
 
@@ -77,7 +77,7 @@ fn a_member_joins_by_snapshot_when_the_log_is_cut() {
     // It must also restart from the data that it received.
     cluster.members[fourth].kill();
     cluster.members[fourth].start();
-    cluster.wait_settled();
+    cluster.wait_healthy();
     cluster.transfer_leader(Some(fourth));
     let books = load.stop();
     let mut conn = cluster.members[fourth].conn();

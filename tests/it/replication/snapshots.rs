@@ -51,7 +51,7 @@ fn an_interrupted_snapshot_resumes() {
     let all = passed();
     assert!(all < BYTES * 3 / 2, "{all} bytes went by for {BYTES}: it was not begun anew each time");
     assert!(cluster.members[new].output().contains("resuming a snapshot"));
-    cluster.wait_settled();
+    cluster.wait_healthy();
 }
 
 /// The leader's progress report about the snapshot to that peer address: bytes sent, and total.
@@ -94,7 +94,7 @@ fn a_slow_snapshot_shows_its_progress_and_is_consistent() {
     set_keys(&cluster.members[0], "new");
     tcp_proxy.go_on();
     cluster.members[new].wait_ready();
-    cluster.wait_settled();
+    cluster.wait_healthy();
     cluster.wait_caught_up();
     assert_eq!(progress(&cluster, 0, &peer), None, "nothing is on its way any more");
     assert_eq!(cluster.members[new].status().expect("its status")["keys"].as_u64(), Some(BYTES / 2000));
@@ -116,7 +116,7 @@ fn the_next_leader_sends_a_snapshot_whose_sender_was_killed() {
     wait_until("it has all", || (cluster.members[new].status()?["keys"].as_u64()? == BYTES / 2000).then_some(()));
     cluster.members[leader].start();
     cluster.members[leader].wait_ready();
-    cluster.wait_settled();
+    cluster.wait_healthy();
     cluster.wait_caught_up();
 }
 

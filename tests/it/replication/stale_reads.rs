@@ -3,7 +3,7 @@
 
 use crate::BINARY;
 use crate::common::replaced_leader::read_from_a_replaced_leader;
-use crate::common::three_members;
+use crate::common::{three_members, with_production_timeouts};
 use quorate_testkit::{Cluster, ClusterOptions, Conn, Value, wait_until};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -125,7 +125,7 @@ impl Clients {
 
 #[test]
 fn no_read_is_stale_while_leadership_is_handed_around() {
-    let cluster = three_members();
+    let cluster = with_production_timeouts();
     let clients = Clients::start(&cluster.addrs());
     clients.wait_progress();
     for _ in 0..6 {
@@ -149,7 +149,8 @@ fn a_busy_follower_answers_reads_itself() {
 
 #[test]
 fn a_setting_makes_readonly_connections_linearizable() {
-    let mut cluster = Cluster::start(ClusterOptions::new(BINARY).args("--linearizable-readonly yes"));
+    let mut cluster =
+        Cluster::start(ClusterOptions::new(BINARY).args("--linearizable-readonly yes --write-timeout 5s"));
     let follower = cluster.follower();
     let mut conn = cluster.members[follower].conn();
     assert_eq!([conn.cmd("READONLY").unwrap(), conn.cmd("SET a 1").unwrap()], [Value::ok(), Value::ok()]);
@@ -163,7 +164,7 @@ fn a_setting_makes_readonly_connections_linearizable() {
 
 #[test]
 fn no_read_is_stale_while_leaders_are_killed() {
-    let mut cluster = three_members();
+    let mut cluster = with_production_timeouts();
     let clients = Clients::start(&cluster.addrs());
     clients.wait_progress();
     for _ in 0..4 {
@@ -171,7 +172,7 @@ fn no_read_is_stale_while_leaders_are_killed() {
         cluster.members[leader].kill();
         clients.wait_progress();
         cluster.members[leader].start();
-        cluster.wait_settled();
+        cluster.wait_healthy();
         clients.wait_progress();
     }
     clients.stop();
@@ -179,7 +180,7 @@ fn no_read_is_stale_while_leaders_are_killed() {
 
 #[test]
 fn a_leader_that_stood_still_answers_no_stale_read_when_it_goes_on() {
-    let mut cluster = three_members();
+    let mut cluster = with_production_timeouts();
     let clients = Clients::start(&cluster.addrs());
     clients.wait_progress();
     let mut answered = 0;
@@ -205,7 +206,7 @@ fn a_leader_that_stood_still_answers_no_stale_read_when_it_goes_on() {
                 answered += 1;
             }
         }
-        cluster.wait_settled();
+        cluster.wait_healthy();
     }
     assert!(answered > 0, "no read that waited was answered");
     clients.stop();
@@ -213,7 +214,7 @@ fn a_leader_that_stood_still_answers_no_stale_read_when_it_goes_on() {
 
 #[test]
 fn a_leader_with_a_longer_election_timeout_answers_no_stale_read() {
-    let mut cluster = Cluster::prepare(ClusterOptions::new(BINARY).args("--write-timeout 2s"));
+    let mut cluster = Cluster::prepare(ClusterOptions::new(BINARY).production_timeouts().args("--write-timeout 2s"));
     for args in ["--election-timeout-ms 10000", "", ""] {
         cluster.grow(args);
     }

@@ -205,7 +205,7 @@ fn snapshot(stage: &mut Stage) {
     tcp_proxy.go_on();
 
     stage.site.cluster.members[new].wait_ready();
-    stage.site.cluster.wait_settled();
+    stage.site.cluster.wait_healthy();
 }
 
 fn moves(stage: &mut Stage) {

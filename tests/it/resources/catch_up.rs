@@ -9,9 +9,6 @@ use quorate_testkit::{Cluster, Member, Value, wait_until};
 use super::{MB, TIGHT_CACHE, TIGHT_OVERFULL, assert_peak_below_limit, figure, keys, try_write, wait_metric, write};
 use crate::common::group;
 
-/// These tests load the machine so much that the usual timeouts would cause elections.
-const PATIENT: &str = "--election-timeout-ms 3000 --write-timeout 30s";
-
 /// Fills a cache, and replaces all of its keys while a follower is down. Returns that follower once it has caught up.
 fn miss_all_keys(cluster: &mut Cluster) -> usize {
     let follower = cluster.follower();
@@ -38,7 +35,7 @@ fn miss_all_keys(cluster: &mut Cluster) -> usize {
 
 #[test]
 fn a_full_follower_installs_a_snapshot_within_its_limit() {
-    let mut cluster = group(3, &format!("{TIGHT_CACHE} {PATIENT}"));
+    let mut cluster = group(3, TIGHT_CACHE);
     let follower = miss_all_keys(&mut cluster);
 
     assert!(cluster.members[follower].output().contains("replacing the data with a staged snapshot"));
@@ -46,7 +43,7 @@ fn a_full_follower_installs_a_snapshot_within_its_limit() {
 
 #[test]
 fn a_full_follower_catches_up_from_the_log_within_its_limit() {
-    let mut cluster = group(3, &format!("{TIGHT_CACHE} {PATIENT} --keep-log-bytes 500mb --checkpoint-log-bytes 32mb"));
+    let mut cluster = group(3, &format!("{TIGHT_CACHE} --keep-log-bytes 500mb --checkpoint-log-bytes 32mb"));
     let follower = miss_all_keys(&mut cluster);
 
     assert_eq!(figure(&mut cluster.members[follower].conn(), "raft_snapshots_received"), 0);
@@ -71,7 +68,7 @@ fn a_restart_replays_large_entries_one_by_one() {
 
 #[test]
 fn the_others_accept_no_more_than_a_small_member_can_hold_even_while_it_is_down() {
-    let mut cluster = group(2, &format!("--appendfsync no {PATIENT}"));
+    let mut cluster = group(2, "--appendfsync no");
     let small = cluster.grow("--maxmemory 64mb --memory-limit 230mb");
     create(&cluster.members[0], "shop");
     let mut shop = log_in(&cluster.members[0], "shop");
@@ -111,7 +108,7 @@ fn a_new_member_rejects_a_snapshot_that_it_cannot_hold() {
 
 #[test]
 fn a_replica_whose_log_or_checkpoint_does_not_fit_is_unloaded_until_it_does() {
-    let mut cluster = group(2, &format!("--appendfsync no {PATIENT}"));
+    let mut cluster = group(2, "--appendfsync no");
     let small = cluster.grow("--memory-limit 230mb --checkpoint-log-bytes 100mb");
     let serves_unloaded = |member: &mut Member| {
         member.start();

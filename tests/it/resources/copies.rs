@@ -48,7 +48,7 @@ fn restart(cluster: &mut Cluster) {
 
     cluster.members.iter_mut().for_each(|member| member.kill());
     cluster.members.iter_mut().for_each(|member| member.start());
-    cluster.wait_settled();
+    cluster.wait_healthy();
     for member in &cluster.members {
         assert_eq!(member.status().unwrap()["keys"], before);
         assert_peak_below_limit(&mut member.conn());
@@ -57,7 +57,7 @@ fn restart(cluster: &mut Cluster) {
 
 #[test]
 fn copies_get_oom_at_maxmemory_and_all_members_start_again() {
-    let mut cluster = group(3, &format!("{LIMITS} --election-timeout-ms 3000"));
+    let mut cluster = group(3, LIMITS);
     let mut conn = cluster.members[0].conn();
     set_megabyte(&mut conn);
 
@@ -158,7 +158,7 @@ fn copies_count_towards_a_quota_and_towards_memory_limit_without_maxmemory() {
 
 #[test]
 fn copies_stop_at_the_capacity_of_a_smaller_follower() {
-    let mut cluster = one_member("--election-timeout-ms 3000");
+    let mut cluster = one_member("");
     cluster.grow("--memory-limit 230mb");
     let mut conn = cluster.members[0].conn();
     set_megabyte(&mut conn);

@@ -13,7 +13,7 @@ use super::{CACHE, MB, assert_peak_below_limit, figure, fill_cache};
 use crate::common::group;
 
 fn full_cache() -> Cluster {
-    let cluster = group(1, &format!("{CACHE} --memory-limit 230mb --write-timeout 30s"));
+    let cluster = group(1, &format!("{CACHE} --memory-limit 230mb"));
     fill_cache(&cluster.members[0], "key");
     cluster
 }
@@ -79,8 +79,7 @@ fn writes_with_large_replies_take_turns() {
 /// Creates tenants, and lets each of them store a result of this size at the same moment, with a request of a few bytes.
 /// Returns how many results were stored.
 fn store_large_results_at_once(members: usize, tenants: usize, result_bytes: u64) -> usize {
-    let mut cluster =
-        group(members, "--maxmemory 200mb --memory-limit 400mb --write-timeout 30s --election-timeout-ms 3000");
+    let mut cluster = group(members, "--maxmemory 200mb --memory-limit 400mb");
     let names = Vec::from_iter((0..tenants).map(|number| format!("tenant{number}")));
     for name in &names {
         create(&cluster.members[0], name);
@@ -227,7 +226,7 @@ fn unfinished_requests_of_thousands_of_clients_stay_below_the_limit() {
 
 #[test]
 fn busy_tenants_do_not_make_each_others_moderate_replies_fail() {
-    let cluster = group(1, "--maxmemory 200mb --memory-limit 400mb --write-timeout 30s");
+    let cluster = group(1, "--maxmemory 200mb --memory-limit 400mb");
     let member = &cluster.members[0];
     let names = Vec::from_iter((0..40).map(|number| format!("tenant{number}")));
     names.iter().for_each(|name| create(member, name));

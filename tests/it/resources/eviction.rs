@@ -75,7 +75,7 @@ fn the_smallest_voter_decides_and_a_new_leader_keeps_the_keys_that_a_follower_ha
     // A member that returns has no reason to evict what is left.
     cluster.members[first].kill();
     cluster.members[first].start();
-    cluster.wait_settled();
+    cluster.wait_healthy();
     assert!(writer.cmd("DBSIZE").unwrap().as_int().unwrap() > kept * 3 / 4);
 }
 

@@ -87,7 +87,7 @@ fn a_pipeline_writes_to_cold_hashes_also_on_a_follower_and_in_a_replay() {
     let follower = cluster.follower();
     cluster.members[follower].kill();
     cluster.members[follower].start();
-    cluster.wait_settled();
+    cluster.wait_healthy();
     let mut conn = cluster.members[follower].conn();
     wait_until("the log is replayed", || (figure(&mut conn, "flash_loads") >= HASHES as u64 - 10).then_some(()));
     assert_peaks_below_limit(&cluster);

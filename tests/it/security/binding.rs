@@ -1,11 +1,12 @@
 //! Safe defaults: members listen on loopback only, and on other addresses only with authentication.
 
 use crate::BINARY;
+use quorate_testkit::machine::outside_address;
 use quorate_testkit::ports::PortBlock;
 use quorate_testkit::process::Process;
 use quorate_testkit::{Cluster, ClusterOptions, Conn, TIMEOUT, Value, http, wait_until};
 use serde_json::json;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
@@ -69,21 +70,9 @@ fn the_admin_port_asks_for_its_token() {
     assert_eq!(http::get(admin, "/livez").expect("an answer").status, 200, "health needs no token");
 }
 
-/// An address of this machine other than loopback, if Linux lists one.
-fn own_address() -> Option<Ipv4Addr> {
-    let routes = std::fs::read_to_string("/proc/net/fib_trie").ok()?;
-    let local = routes.lines().zip(routes.lines().skip(1)).filter(|(_, kind)| kind.trim() == "/32 host LOCAL");
-    local
-        .filter_map(|(line, _)| line.rsplit(' ').next()?.parse::<Ipv4Addr>().ok())
-        .find(|address| !address.is_loopback())
-}
-
 #[test]
 fn protected_mode_serves_only_this_machine_until_there_is_a_password() {
-    let Some(address) = own_address() else {
-        println!("this machine has no address but loopback: nobody could come from elsewhere");
-        return;
-    };
+    let Some(address) = outside_address() else { return };
     let cluster = Cluster::start(ClusterOptions::new(BINARY).members(1).sentinels().args("--bind 0.0.0.0"));
     let outside = SocketAddr::from((address, cluster.members[0].client.port()));
     let mut inside = cluster.members[0].conn();
@@ -118,7 +107,7 @@ fn protected_mode_serves_only_this_machine_until_there_is_a_password() {
 
 #[test]
 fn a_default_member_listens_on_loopback_only() {
-    let Some(address) = own_address() else { return };
+    let Some(address) = outside_address() else { return };
     let cluster = Cluster::start(ClusterOptions::new(BINARY).members(1).sentinels());
     let member = &cluster.members[0];
     for port in [cluster.sentinels()[0].port(), member.client.port(), member.peer.port(), member.admin.port()] {

@@ -272,7 +272,7 @@ fn a_changed_byte_between_members_breaks_the_connection_and_not_the_data() {
         let _ = conn.cmd(&format!("SET key:{round} {value}")).unwrap();
     }
     assert!(tcp_proxies.iter().any(TcpProxy::has_changed));
-    cluster.wait_settled();
+    cluster.wait_healthy();
     wait_until("all members have the same data", || {
         let check = http::post(cluster.members[0].admin, "/v1/check", &serde_json::json!({})).ok()?;
         (check.json()["same"] == true).then_some(())
@@ -310,7 +310,7 @@ fn a_group_changes_to_tls_member_by_member() {
                 *member.command_mut().last_mut().unwrap() = mode.to_owned();
             }
             member.start();
-            cluster.wait_settled();
+            cluster.wait_healthy();
             number += 1;
             assert_eq!(cluster.members[at].conn().cmd("INCR n").unwrap(), Value::Int(number), "{mode} at {at}");
         }

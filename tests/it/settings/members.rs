@@ -93,7 +93,7 @@ fn a_write_waits_for_a_majority_as_long_as_write_timeout_allows() {
 
 #[test]
 fn local_reads_need_no_leader() {
-    let mut cluster = group(2, "--election-timeout-ms 2000 --read-mode local");
+    let mut cluster = group(2, "--read-mode local");
     let follower = cluster.follower();
     let mut conn = cluster.members[follower].conn();
     ok(&mut conn, "SET k v");

@@ -105,7 +105,7 @@ fn a_member_listens_on_its_addresses_and_advertises_others() {
     }
     member.command_mut().extend(["--bind", "127.0.0.1", "127.0.0.2"].map(str::to_owned));
     member.start();
-    cluster.wait_settled();
+    cluster.wait_healthy();
 
     let member = &cluster.members[at];
     assert!(member.dir.join("IDENTITY").exists());

@@ -179,7 +179,7 @@ fn disturb_changes(cluster: &mut Cluster, disturb: impl Fn(&mut Cluster, Duratio
     run(&cluster.members[0], "tenant set default --shards 3 --force");
 
     for rule in ["job:", "other:"].repeat(10) {
-        cluster.wait_settled();
+        cluster.wait_healthy();
         let leader = cluster.leader();
         let url = cluster.members[leader].admin_url();
         let log_start = cluster.members[leader].output().len();

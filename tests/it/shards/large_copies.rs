@@ -29,7 +29,7 @@ fn push_both(conn: &mut Conn, [first, second]: [&str; 2]) -> Value {
 
 /// Three members with four shards. On a busy machine, the first copies of a large value take seconds.
 fn patient_members() -> Cluster {
-    let cluster = Cluster::start(ClusterOptions::new(BINARY).args("--write-timeout 20s"));
+    let cluster = Cluster::start(ClusterOptions::new(BINARY));
     reshard(&cluster.members[0], "default 4");
     cluster
 }
@@ -129,7 +129,7 @@ fn the_check_the_status_and_the_error_name_the_rule_for_two_large_values() {
 
 #[test]
 fn a_merge_into_a_shard_that_a_member_cannot_hold_is_refused() {
-    let cluster = Cluster::start(ClusterOptions::new(BINARY).members(4).args("--write-timeout 20s"));
+    let cluster = Cluster::start(ClusterOptions::new(BINARY).members(4));
     let (member, mut conn) = (&cluster.members[0], cluster.members[0].conn());
     reshard(member, "default 2");
     KEYS.iter().for_each(|key| grow(&mut conn, key, 10));

@@ -187,7 +187,7 @@ fn scans_of_all_masters_miss_no_key_through_a_restart_and_a_resharding() {
     let cursor = page(&mut masters.conn(2), "0 COUNT 5", &mut keys);
     masters.cluster.members[2].kill();
     masters.cluster.members[2].start();
-    masters.cluster.wait_settled();
+    masters.cluster.wait_healthy();
     masters.lead([2, 1, 0, 0]);
     let cursor = page(&mut masters.conn(2), &format!("{cursor} COUNT 60"), &mut keys);
     reshard(&masters.cluster.members[0], "default 3");

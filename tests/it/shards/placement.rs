@@ -148,7 +148,7 @@ fn writes_through_a_member_without_a_replica_run_once_while_leaders_die() {
                 cluster.members[leader].kill();
                 wait_until("writes go on", || (written.load(Relaxed) > before + 20).then_some(()));
                 cluster.members[leader].start();
-                cluster.wait_settled();
+                cluster.wait_healthy();
             }
         });
         let killed = killer.join();
@@ -214,7 +214,7 @@ fn replicas_spread_over_zones_and_leave_members_that_are_drained_or_lost() {
     // Both get new replicas, although one still has its old ones.
     cluster.running().iter().for_each(|at| ok(&mut cluster.members[*at].conn(), "CONFIG SET replace-after 10m"));
     cluster.members[1].start();
-    cluster.wait_settled();
+    cluster.wait_healthy();
     ["member drain 1 --cancel", "tenant set a --replicas 5"]
         .iter()
         .for_each(|line| drop(run(&cluster.members[2], line)));

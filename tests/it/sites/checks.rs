@@ -49,7 +49,7 @@ fn a_write_that_waitsites_confirms_through_any_member_survives_its_site() {
     says(&mut conn, "WAITSITES 1 0", "1");
     sites.iter_mut().flat_map(|site| &mut site.cluster.members).for_each(|member| member.kill());
     sites[1].cluster.members[0].start();
-    sites[1].cluster.wait_settled();
+    sites[1].cluster.wait_healthy();
     eventually(&mut sites[1].conn(), "GET last", "1");
     sites[1].refuses("verify", "cannot compare with the site eu");
 }

@@ -78,7 +78,7 @@ fn count_through_kills_and_a_partition(length: Duration) {
         site.cluster.members[leader].kill();
         progress();
         site.cluster.members[leader].start();
-        site.cluster.wait_settled();
+        site.cluster.wait_healthy();
     };
     sites.iter_mut().for_each(kill_leader);
     settle(&sites);

@@ -8,7 +8,7 @@ use crate::BINARY;
 
 /// A tenant with two shards. Of four members, one lacks the replica of each.
 pub fn sharded_shop(name: &'static str, members: usize, options: &str) -> Site {
-    let cluster = Cluster::start(ClusterOptions::new(BINARY).members(members).args("--election-timeout-ms 2000"));
+    let cluster = Cluster::start(ClusterOptions::new(BINARY).members(members));
     create(&cluster.members[0], &format!("shop{options}"));
     reshard(&cluster.members[0], "shop 2");
     Site::of(name, cluster, "shop", 0)

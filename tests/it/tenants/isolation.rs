@@ -93,7 +93,7 @@ fn a_tenant_has_a_port_that_sentinels_announce() {
     cluster.ports.next_port();
     cluster.members[second].command_mut().push(format!("--tenant-port-offset={offset}"));
     cluster.members[second].start();
-    cluster.wait_settled();
+    cluster.wait_healthy();
     let member = &cluster.members[0];
     create(member, &format!("shop --port {port}"));
     create(member, "blog");
@@ -207,7 +207,7 @@ fn tenants_follow_the_members_and_survive_their_deaths() {
     cluster.members[2].start();
     let new = cluster.add_member();
     cluster.members[new].start();
-    cluster.wait_settled();
+    cluster.wait_healthy();
     run(&cluster.members[new], "member remove 1");
     cluster.members[0].kill();
     wait_until("all tenants have the new voters", || {
@@ -296,7 +296,7 @@ fn one_backup_holds_all_tenants_at_one_instant() {
     restored.members[0].wait_ready();
     let joined = restored.add_member();
     restored.members[joined].start();
-    restored.wait_settled();
+    restored.wait_healthy();
     let member = &restored.members[joined];
     assert_eq!(["a", "b"].map(|name| size(&mut log_in(member, name))), sizes[3]);
     assert_eq!(tenants(member)[1]["maxmemory"], 64 << 20);

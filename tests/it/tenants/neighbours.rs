@@ -63,7 +63,7 @@ fn a_member_holds_at_most_three_copies_of_a_large_value() {
     const BYTES: usize = 60 << 20;
     let value = vec![b'x'; BYTES];
     for is_forwarded in [false, true] {
-        let options = ClusterOptions::new(BINARY).args("--election-timeout-ms 2000 --write-timeout 60s");
+        let options = ClusterOptions::new(BINARY).args("--write-timeout 60s");
         let mut cluster = Cluster::start(options);
         // The log has a second group, so the entry is written ahead.
         create(&cluster.members[0], "other");

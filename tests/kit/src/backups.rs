@@ -28,7 +28,7 @@ pub fn take_backups(cluster: &mut Cluster, at: usize) {
     member.stop();
     member.command_mut().extend(["--backup-dir".to_owned(), dir]);
     member.start();
-    cluster.wait_settled();
+    cluster.wait_healthy();
 }
 
 /// The files and folders in a member's `backup-dir` whose names have this end, the oldest backup first.

@@ -16,6 +16,29 @@ use std::process::{Command, ExitStatus, Output};
 use std::time::Duration;
 use tempfile::TempDir;
 
+/// Each start fills its segments with zeros, which at the default size takes most of a short test. And a stop waits for the
+/// connections that a test keeps open.
+const FOR_SHORT_TESTS: &str = "--segment-bytes 4mb --shutdown-timeout 5";
+
+/// How long members wait for a leader and for each other, unless a test sets these flags itself.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Timeouts {
+    /// A machine that stalls for seconds causes neither an election nor an error.
+    Patient,
+    /// The server's defaults.
+    Production,
+}
+
+impl Timeouts {
+    fn flags(self) -> &'static str {
+        match self {
+            // A write times out before the read of a `Conn` does, so that a failing test shows the server's error.
+            Timeouts::Patient => "--election-timeout-ms 2000 --write-timeout 25s",
+            Timeouts::Production => "",
+        }
+    }
+}
+
 /// How to start a group.
 #[derive(Debug, Clone)]
 pub struct ClusterOptions {
@@ -31,10 +54,11 @@ pub struct ClusterOptions {
     pub admin_token: Option<String>,
     /// Whether each member has a Sentinel port.
     pub sentinels: bool,
+    timeouts: Timeouts,
 }
 
 impl ClusterOptions {
-    /// Three members with default settings, but small log segments.
+    /// Three members with default settings, but small log segments, and timeouts that a busy machine does not reach.
     #[must_use]
     pub fn new(binary: impl AsRef<Path>) -> ClusterOptions {
         ClusterOptions {
@@ -44,6 +68,7 @@ impl ClusterOptions {
             args: Vec::new(),
             admin_token: None,
             sentinels: false,
+            timeouts: Timeouts::Patient,
         }
     }
 
@@ -54,10 +79,17 @@ impl ClusterOptions {
         self
     }
 
-    /// Log segments of the default size, for benchmarks.
+    /// The server's own timeouts, for tests of failover. Such a test must tolerate an election at any moment.
+    #[must_use]
+    pub fn production_timeouts(mut self) -> ClusterOptions {
+        self.timeouts = Timeouts::Production;
+        self
+    }
+
+    /// Log segments of the default size, and the server's own timeouts, for benchmarks.
     #[must_use]
     pub fn full_size(self) -> ClusterOptions {
-        self.args("--segment-bytes 64mb")
+        self.production_timeouts().args("--segment-bytes 64mb")
     }
 
     /// A Sentinel port for each member.
@@ -80,9 +112,7 @@ impl ClusterOptions {
         self.args.extend(args.split_whitespace().map(str::to_owned));
         self
     }
-}
 
-impl ClusterOptions {
     /// Protects the admin port with this token.
     #[must_use]
     pub fn admin_token(mut self, token: &str) -> ClusterOptions {
@@ -107,6 +137,7 @@ pub struct Member {
     pub dir: PathBuf,
     process: Option<Process>,
     command: Vec<String>,
+    timeouts: Timeouts,
     binary: PathBuf,
     /// The program of the command line. It stays when the member starts as another build, or through another program.
     cli: PathBuf,
@@ -117,37 +148,56 @@ impl Member {
     /// Describes a member without starting it. `origin` holds the flags that say how it gets its group.
     #[must_use]
     pub fn new(binary: &Path, dir: PathBuf, ports: &mut PortBlock, origin: &[String], args: &[String]) -> Member {
-        let [client, peer, admin] = [(); 3].map(|()| SocketAddr::from(([127, 0, 0, 1], ports.next_port())));
+        let options = ClusterOptions { args: args.to_vec(), ..ClusterOptions::new(binary) };
+        Member::with_options(&options, dir, ports, origin)
+    }
+
+    fn with_options(options: &ClusterOptions, dir: PathBuf, ports: &mut PortBlock, origin: &[String]) -> Member {
+        let mut next_address = || SocketAddr::from(([127, 0, 0, 1], ports.next_port()));
+        let client = next_address();
+        let peer = next_address();
+        let admin = next_address();
+        let sentinel = options.sentinels.then(next_address);
+
         let mut command = ["serve", "--exit-with-parent", "--dir"].map(str::to_owned).to_vec();
         command.push(dir.display().to_string());
         command.extend(["--port".to_owned(), client.port().to_string()]);
         command.extend(["--peer".to_owned(), peer.to_string()]);
         command.extend(["--admin".to_owned(), admin.to_string()]);
-        // Each start fills its segments with zeros, which at the default size takes most of a short test. And a stop waits
-        // for the connections that a test keeps open.
-        let for_short_tests = "--segment-bytes 4mb --shutdown-timeout 5";
-        let defaults = format!("{for_short_tests} {}", std::env::var("QUORATE_TEST_SETTINGS").unwrap_or_default());
-        for [flag, value] in Vec::from_iter(defaults.split_whitespace()).as_chunks().0 {
-            if !origin.iter().chain(args).any(|arg| arg == flag) {
-                command.extend([*flag, *value].map(str::to_owned));
-            }
-        }
         command.extend(origin.iter().cloned());
-        command.extend(args.iter().cloned());
-        let binary = binary.to_path_buf();
-        let cli = binary.clone();
-        Member { client, peer, admin, sentinel: None, dir, process: None, command, binary, cli, admin_token: None }
+        command.extend(options.args.iter().cloned());
+        if let Some(sentinel) = sentinel {
+            command.extend(["--sentinel-port".to_owned(), sentinel.port().to_string()]);
+        }
+
+        Member {
+            client,
+            peer,
+            admin,
+            sentinel,
+            dir,
+            process: None,
+            command,
+            timeouts: options.timeouts,
+            binary: options.binary.clone(),
+            cli: options.cli.clone(),
+            admin_token: options.admin_token.clone(),
+        }
     }
 
-    /// Applies the options that are more than arguments.
-    fn adopt(&mut self, options: &ClusterOptions, ports: &mut PortBlock) {
-        self.admin_token.clone_from(&options.admin_token);
-        self.cli.clone_from(&options.cli);
-        if options.sentinels {
-            let port = ports.next_port();
-            self.sentinel = Some(SocketAddr::from(([127, 0, 0, 1], port)));
-            self.command.extend(["--sentinel-port".to_owned(), port.to_string()]);
+    /// The test's arguments, and then the kit's defaults for all flags that the test does not set.
+    fn arguments(&self) -> Vec<String> {
+        let from_environment = std::env::var("QUORATE_TEST_SETTINGS").unwrap_or_default();
+        let defaults = [from_environment.as_str(), FOR_SHORT_TESTS, self.timeouts.flags()];
+        let words = Vec::from_iter(defaults.into_iter().flat_map(str::split_whitespace));
+
+        let mut arguments = self.command.clone();
+        for [flag, value] in words.as_chunks().0 {
+            if !arguments.iter().any(|argument| argument == flag) {
+                arguments.extend([*flag, *value].map(str::to_owned));
+            }
         }
+        arguments
     }
 
     /// Starts the process, with the same arguments each time.
@@ -157,7 +207,7 @@ impl Member {
     pub fn start(&mut self) {
         assert!(!self.is_running(), "the member at {} runs already", self.client);
         let output = self.dir.with_extension("output");
-        let process = Process::spawn(&self.binary, &self.command, &output);
+        let process = Process::spawn(&self.binary, &self.arguments(), &output);
         self.process = Some(process.unwrap_or_else(|error| panic!("{}: {error}", self.binary.display())));
     }
 
@@ -174,7 +224,7 @@ impl Member {
         self.command.splice(0..0, args.iter().map(|arg| (*arg).to_owned()));
     }
 
-    /// The arguments it is started with.
+    /// The arguments it is started with, without the kit's defaults.
     pub fn command_mut(&mut self) -> &mut Vec<String> {
         &mut self.command
     }
@@ -337,6 +387,21 @@ impl Member {
     }
 }
 
+/// Fails the test if an assertion has failed in the member. The member may have restarted, or only a task may have ended.
+impl Drop for Member {
+    fn drop(&mut self) {
+        self.process = None;
+        if std::thread::panicking() {
+            return;
+        }
+
+        let output = self.output();
+        if let Some(line) = output.lines().find(|line| line.contains("invariant: ")) {
+            panic!("an assertion has failed in the member at {}: {line}\n{output}", self.client);
+        }
+    }
+}
+
 /// A group of members. Dropping it kills all processes and removes the directories.
 #[derive(Debug)]
 pub struct Cluster {
@@ -363,7 +428,7 @@ impl Cluster {
             cluster.members[at].start();
             cluster.members[at].wait_ready();
         }
-        cluster.wait_settled();
+        cluster.wait_healthy();
         cluster
     }
 
@@ -376,8 +441,7 @@ impl Cluster {
         let root = tempfile::Builder::new().prefix("quorate-test-").tempdir().expect("a temporary folder");
         let mut ports = PortBlock::take();
         let origin = ["--bootstrap".to_owned()];
-        let mut first = Member::new(&options.binary, root.path().join("m1"), &mut ports, &origin, &options.args);
-        first.adopt(&options, &mut ports);
+        let first = Member::with_options(&options, root.path().join("m1"), &mut ports, &origin);
         Cluster { members: vec![first], ports, options, root }
     }
 
@@ -388,8 +452,7 @@ impl Cluster {
             origin.extend(["--join".to_owned(), member.admin_url()]);
         }
         let dir = self.root.path().join(format!("m{}", self.members.len() + 1));
-        let mut member = Member::new(&self.options.binary, dir, &mut self.ports, &origin, &self.options.args);
-        member.adopt(&self.options, &mut self.ports);
+        let member = Member::with_options(&self.options, dir, &mut self.ports, &origin);
         self.members.push(member);
         self.members.len() - 1
     }
@@ -400,7 +463,7 @@ impl Cluster {
         let at = if self.running().is_empty() { 0 } else { self.add_member() };
         self.members[at].command.extend(args.split_whitespace().map(str::to_owned));
         self.members[at].start();
-        self.wait_settled();
+        self.wait_healthy();
         at
     }
 
@@ -499,7 +562,7 @@ impl Cluster {
     ///
     /// # Panics
     /// If that does not happen in time.
-    pub fn wait_settled(&mut self) {
+    pub fn wait_healthy(&mut self) {
         for at in self.running() {
             self.members[at].wait_ready();
         }

@@ -14,6 +14,7 @@ pub mod figures;
 pub mod flash;
 pub mod http;
 pub mod load;
+pub mod machine;
 pub mod ports;
 pub mod process;
 pub mod redis_server;

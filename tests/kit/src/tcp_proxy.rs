@@ -183,6 +183,6 @@ fn start_behind_tcp_proxies(
         member.wait_ready();
         tcp_proxies.push(tcp_proxy);
     }
-    cluster.wait_settled();
+    cluster.wait_healthy();
     (cluster, tcp_proxies)
 }

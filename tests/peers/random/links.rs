@@ -52,7 +52,7 @@ fn restart_leader(group: &mut Cluster) {
     group.members[leader].kill();
     wait_for_status(group, "following");
     group.members[leader].start();
-    group.wait_settled();
+    group.wait_healthy();
 }
 
 #[test]
@@ -72,7 +72,7 @@ fn shards_stay_equal_to_their_source_under_random_commands() {
 #[test]
 fn shards_follow_random_commands_through_kills_and_moves() {
     let redis = RedisServer::start(&mut PortBlock::take(), &[SOURCE[0], SOURCE[1], ("hz", "500")]);
-    let mut group = sharded(3, 4, "--write-timeout 30s");
+    let mut group = sharded(3, 4, "");
     fill(&mut redis.conn());
     follow(&group, &format!("redis://{}", redis.addr));
     let omitted = |call: &Call| sorts_by_pattern(call) || call.mentions(&["flushall", "flushdb"]);
@@ -113,7 +113,7 @@ fn a_scan_needs_all_notifications_and_leaves_nothing_to_repair() {
 
 #[test]
 fn a_scan_converges_after_kills_on_both_sides() {
-    let (mut ports, mut group) = (PortBlock::take(), sharded(3, 4, "--write-timeout 30s"));
+    let (mut ports, mut group) = (PortBlock::take(), sharded(3, 4, ""));
     let mut redis = hosted(&mut ports, "KA");
     fill(&mut redis.conn());
     with_writer(
