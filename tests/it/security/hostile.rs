@@ -150,10 +150,11 @@ fn clients_have_a_time_limit_to_authenticate() {
 
 /// Checks everything in a directory, and returns the number of files.
 fn check_private(dir: &Path) -> usize {
+    // Files and directories can disappear meanwhile.
+    let Ok(entries) = std::fs::read_dir(dir) else { return 0 };
     let mut files = 0;
-    for entry in std::fs::read_dir(dir).unwrap() {
+    for entry in entries {
         let path = entry.unwrap().path();
-        // Files can disappear meanwhile.
         let Ok(found) = path.metadata() else { continue };
         assert_eq!(found.permissions().mode() & 0o077, 0, "others have access to {}", path.display());
         files += if found.is_dir() { check_private(&path) } else { 1 };
