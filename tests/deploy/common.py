@@ -3,6 +3,7 @@
 import json
 import os
 import random
+import signal
 import subprocess
 import tempfile
 import time
@@ -37,7 +38,14 @@ def get(url, method="GET", body=None):
 class Case(unittest.TestCase):
     """Each machine is a loopback address of its own, so that members keep the ports of the files."""
 
+    # The limit only separates a test that hangs from a slow machine.
+    limit_seconds = 1800
+
     def setUp(self):
+        signal.signal(signal.SIGALRM, lambda *_: self.fail(f"the test has not ended within {self.limit_seconds} s"))
+        signal.alarm(self.limit_seconds)
+        self.addCleanup(signal.alarm, 0)
+
         self.dir = Path(self.enterContext(tempfile.TemporaryDirectory()))
         network = f"127.{random.randrange(200, 250)}.{random.randrange(250)}"
         self.hosts = [f"{network}.{number}" for number in range(1, 6)]

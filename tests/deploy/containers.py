@@ -7,6 +7,7 @@ kernel counts a file in tmpfs as memory of its writer.
 import itertools
 import os
 import signal
+import sys
 import time
 import unittest
 import urllib.request
@@ -17,6 +18,9 @@ from control_groups import Unavailable, counter, limited_groups
 from slow_store import SlowStore
 
 from common import TIMEOUT, Case, get
+
+# The exit status by which `.ci/long` knows that a step could not run.
+NOT_RUN = 77
 
 SECONDS = int(os.environ.get("CONTAINERS_SECONDS", 600))
 MAXMEMORY_MB = int(os.environ.get("CONTAINERS_MAXMEMORY_MB", 1024))
@@ -42,6 +46,8 @@ def metrics(host):
 
 
 class Containers(Case):
+    limit_seconds = SECONDS + Case.limit_seconds
+
     def setUp(self):
         super().setUp()
         self.members = self.hosts[:3]
@@ -233,4 +239,7 @@ def interrupt(number, _frame):
 if __name__ == "__main__":
     signal.signal(signal.SIGINT, interrupt)
     signal.signal(signal.SIGTERM, interrupt)
-    unittest.main()
+    result = unittest.main(exit=False).result
+    if not result.wasSuccessful():
+        sys.exit(1)
+    sys.exit(NOT_RUN if result.skipped else 0)

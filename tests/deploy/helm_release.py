@@ -33,7 +33,7 @@ COMMON = ["settings.election-timeout-ms=2000", "settings.shutdown-timeout=1", "s
 COMMON += ["settings.heartbeat-ms=200"]
 STORE = ["backups.existingSecret=store", f"backups.endpoint=http://{GATEWAY}:9000"]
 
-# `.ci/run` is short of time, and leaves these tests to `.ci/long cloud`.
+# A developer who is short of time can leave out these tests.
 thorough = unittest.skipIf(os.environ.get("QUORATE_CI_BRIEF"), "QUORATE_CI_BRIEF is set")
 
 
