@@ -1,5 +1,6 @@
 # For a tag such as v1.2.3, builds the archive and the Debian package, and attaches them to a draft release.
 # It also publishes the image and the Helm chart to the OCI registry that the variable REGISTRY names, as HOST/NAMESPACE.
+# Nothing is published unless `.ci/run` and every step of `.ci/long` pass.
 name: Release
 
 on:
@@ -12,6 +13,16 @@ env:
   REGISTRY: ${{ vars.REGISTRY }}
 
 jobs:
+  check:
+    permissions:
+      contents: read
+    uses: ./.github/workflows/check.yml
+
+  long:
+    permissions:
+      contents: read
+    uses: ./.github/workflows/nightly.yml
+
   build:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
@@ -87,7 +98,7 @@ jobs:
 
   # Only the following jobs may write, and they run no code of the repository or its dependencies.
   publish:
-    needs: [build, image]
+    needs: [check, long, build, image]
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     permissions:
@@ -112,7 +123,7 @@ jobs:
           helm push "packages/quorate-$version.tgz" "oci://$REGISTRY/charts"
 
   draft:
-    needs: build
+    needs: [check, long, build]
     runs-on: ubuntu-24.04
     timeout-minutes: 10
     permissions:
