@@ -97,7 +97,9 @@ impl Unit {
 
     /// A blocking command that has waited before, in the form in which it waited.
     pub(in crate::shard) fn of_waiting_call(id: CallId, call: &[u8]) -> Self {
-        let unit = encode_waiting_call_unit(id, call).expect("a call that this process has encoded");
+        // Feeds and reports reject a call that cannot be read.
+        let unit =
+            encode_waiting_call_unit(id, call).expect("invariant: each waiting call was checked or encoded here");
         Self { is_call: true, ..Self::of_member(unit) }
     }
 

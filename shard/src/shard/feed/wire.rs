@@ -8,7 +8,9 @@ use quorate_common::metrics::memory::Room;
 use quorate_common::wire::{Malformed, get_bytes, put_bytes};
 use quorate_keyspace::effects::CallCounts;
 use quorate_keyspace::snapshot::CallReport;
-use quorate_keyspace::{CallOwner, DeniedCall, Effect, Event, Interests, Outcome, ScriptCalls, View};
+use quorate_keyspace::{
+    CallId, CallOwner, DeniedCall, Effect, Event, Interests, Outcome, ScriptCalls, View, encode_waiting_call_unit,
+};
 use quorate_raft::services::{FEEDS, PeerRequest};
 
 use super::{Position, Summary, Update};
@@ -238,7 +240,7 @@ fn read_effect(from: &mut Reader) -> Result<Effect, Malformed> {
         3 => Effect::DatabaseChanged { db },
         4 => Effect::Event { db, key: from.bytes()?, event: Event::new(number as u16, from.name()?) },
         5 => Effect::Message { sharded: db != 0, channel: from.bytes()?, payload: from.bytes()? },
-        6 => call(Outcome::Waiting { timeout_ms: Reader(from.bytes()?).number()?, call: from.bytes()? }),
+        6 => call(Outcome::Waiting { timeout_ms: Reader(from.bytes()?).number()?, call: read_call(from)? }),
         7 => call(Outcome::Held),
         8 => call(Outcome::Done { reply: from.bytes()?, call: from.bytes()? }),
         9 => call(Outcome::Cancelled),
@@ -249,6 +251,14 @@ fn read_effect(from: &mut Reader) -> Result<Effect, Malformed> {
         14 => call(Outcome::Ready),
         _ => return Err(Malformed),
     })
+}
+
+/// Reads a waiting call. This member may have to propose the call again, so it must be able to encode that unit.
+fn read_call(from: &mut Reader) -> Result<Bytes, Malformed> {
+    let call = from.bytes()?;
+    let any_id = CallId { owner: 0, epoch: 0, number: 0 };
+    encode_waiting_call_unit(any_id, &call).map_err(|_| Malformed)?;
+    Ok(call)
 }
 
 fn put_script(out: &mut BytesMut, calls: &ScriptCalls) {
@@ -289,9 +299,34 @@ fn read_script(from: &mut Reader) -> Result<ScriptCalls, Malformed> {
 
 #[cfg(test)]
 mod tests {
-    use quorate_keyspace::Keyspace;
+    use quorate_keyspace::entry::{Stamp, encode_entry_at};
+    use quorate_keyspace::{Keyspace, Proto, encode_call_unit, encode_open_unit};
 
     use super::*;
+
+    /// A BLPOP in the form in which it waits.
+    fn waiting_call() -> Bytes {
+        let id = CallId { owner: 7, epoch: 1, number: 1 };
+        let units = [encode_open_unit(7, 1, false), encode_call_unit(id, Proto::Resp2, 0, &["BLPOP", "list", "0"])];
+        let mut entry = BytesMut::new();
+        encode_entry_at(0, Stamp { time_ms: 1, seed: 1 }, &units, &mut entry);
+
+        let mut keyspace = Keyspace::new(1, [1, 2]);
+        keyspace.apply(&entry, false).unwrap();
+        let (_, calls) = keyspace.calls_of(7);
+        calls[&1].1.clone()
+    }
+
+    #[test]
+    fn a_waiting_call_that_could_not_be_proposed_again_is_malformed() {
+        let decodes = |call: Bytes| {
+            let mut out = BytesMut::new();
+            put_effect(&mut out, &Effect::Call { number: 1, outcome: Outcome::Waiting { timeout_ms: 0, call } });
+            read_effect(&mut Reader(out.freeze())).is_ok()
+        };
+        assert!(decodes(waiting_call()));
+        assert!(!decodes(waiting_call().slice(..2)));
+    }
 
     #[test]
     fn an_update_with_every_kind_of_effect_survives_its_encoding_and_no_part_of_it_decodes() {
@@ -301,7 +336,7 @@ mod tests {
         (script.shown, script.messages) = (vec![(6, vec![key.clone()])], vec![(2, "hello".to_owned())]);
         script.denied.push(DeniedCall { user: key.clone(), reason: "key", object: key.clone() });
         let outcomes = [
-            Outcome::Waiting { timeout_ms: 7, call: key.clone() },
+            Outcome::Waiting { timeout_ms: 7, call: waiting_call() },
             Outcome::Held,
             Outcome::Done { reply: Bytes::new(), call: key.clone() },
             Outcome::Cancelled,
