@@ -11,6 +11,7 @@
 //! | `unit_kinds` | checks that a unit can run, and passes it to the code for its kind |
 //! | `units` | runs the commands of a pipeline or a transaction, and enforces their limits |
 //! | `handlers` | calls the handler of one command |
+//! | `invariants` | with debug assertions, checks what each entry must preserve |
 //!
 //! Each of the other submodules implements one feature, such as `expiry` or `blocking`.
 //!
@@ -26,6 +27,8 @@ mod flash;
 mod handlers;
 mod idempotency;
 mod index_changes;
+#[cfg(debug_assertions)]
+mod invariants;
 pub mod link;
 mod scripts;
 mod shards;

@@ -123,6 +123,8 @@ impl Keyspace {
         let entry_bytes = entry.len();
         let entry = Entry::open(entry, self.known_level)?;
         self.state.entry_budget = EntryBudget::new(entry.budget, entry_bytes, self.room_for_reads);
+        #[cfg(debug_assertions)]
+        let before = super::invariants::Facts::of(&self.state);
         let mut run = EntryRun::begin(&mut self.state, entry, entry_bytes, options, take(&mut self.replies));
 
         for position in 0.. {
@@ -130,7 +132,10 @@ impl Keyspace {
             run.apply_unit(position, origin, unit)?;
         }
 
-        run.finish(&mut self.replies)
+        let applied = run.finish(&mut self.replies)?;
+        #[cfg(debug_assertions)]
+        before.check_entry(&self.state);
+        Ok(applied)
     }
 
     /// The estimated work of applying an entry with these options. The
@@ -207,6 +212,12 @@ impl<'a, 'e> EntryRun<'a, 'e> {
             let is_step = matches!(unit, Unit::Step(_));
             self.state.order_unit(self.entry.floor, is_step, self.entry_bytes);
         }
+        debug_assert!(
+            self.state.revision >= self.entry.floor || !self.state.is_created(),
+            "invariant: a unit follows all that its member has seen (revision {}, floor {})",
+            self.state.revision,
+            self.entry.floor
+        );
 
         let is_stale = origin.is_some_and(|origin| self.is_stale(origin));
         let awaited = self.options.awaited(origin).filter(|_| !is_stale);

@@ -250,7 +250,9 @@ fn each_mutant_of_the_relay_is_found() {
     use Mutant::{AppendUnchecked, FloorIgnored, KeylessCommandRepeated, RelayIgnoresMoves, WatermarkIgnoresLocks};
     for mutant in [WatermarkIgnoresLocks, AppendUnchecked, RelayIgnoresMoves, FloorIgnored, KeylessCommandRepeated] {
         mutants::set(Some(mutant));
-        assert!((0..100).any(|seed| run(seed).is_err()), "{mutant:?}");
+        // An assertion of the keyspace may find it before the check of the log does.
+        let passes = |seed| std::panic::catch_unwind(|| run(seed)).is_ok_and(|checked| checked.is_ok());
+        assert!(!(0..100).all(passes), "{mutant:?}");
     }
 }
 

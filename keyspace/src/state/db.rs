@@ -96,6 +96,12 @@ impl Totals {
 
     #[inline]
     fn subtract(&mut self, other: Self) {
+        debug_assert!(
+            self.stored >= other.stored,
+            "invariant: a key frees no more stored bytes than were counted ({} of {})",
+            other.stored,
+            self.stored
+        );
         self.expires -= other.expires;
         self.ends_sum -= other.ends_sum;
         self.footprint = self.footprint.saturating_sub(other.footprint);
@@ -304,6 +310,20 @@ impl Slots {
     /// The slots with keys.
     pub(crate) fn filled(&self) -> impl Iterator<Item = (u16, &Keys)> {
         self.filled_from(0)
+    }
+
+    /// The buckets with keys.
+    pub(crate) fn filled_buckets(&self) -> Buckets {
+        if self.len == 0 {
+            return 0;
+        }
+        (0..WIDTH).filter(|at| self.root.counts[*at] > 0).fold(0, |all, at| all | 1 << at)
+    }
+
+    /// Whether all chunks of these buckets count as changed at this revision or later.
+    pub(crate) fn has_floor(&self, buckets: Buckets, revision: u64) -> bool {
+        let mut rows = (0..WIDTH).filter(|at| buckets >> at & 1 == 1);
+        rows.all(|at| self.floor_of((at * WIDTH) as u16) >= revision)
     }
 
     /// The slots that may have changed since that revision, including empty ones.

@@ -102,7 +102,16 @@ impl KeyspaceState {
     fn set_rules(&mut self, rules: Vec<String>, old_records_until_ms: u64) {
         self.view.colocation = self.colocation.changed_to(rules, old_records_until_ms);
         self.revision += 1;
-        (0..self.dbs.len()).for_each(|db| self.move_keys(db));
+
+        for db in 0..self.dbs.len() {
+            let keys = self.dbs[db].len();
+            self.move_keys(db);
+            debug_assert!(
+                self.layout.is_sharded() || self.dbs[db].len() == keys,
+                "invariant: the only shard keeps all its keys under new rules ({} of {keys})",
+                self.dbs[db].len()
+            );
+        }
     }
 
     /// Without a frequency, a move does not count as a use of the keys.

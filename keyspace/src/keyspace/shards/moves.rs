@@ -238,6 +238,11 @@ impl KeyspaceState {
             self.layout.outgoing = None;
             return Ok(());
         }
+
+        debug_assert!(
+            !self.keeps_released_keys(),
+            "invariant: a shard drops the keys of one move before it releases others"
+        );
         let parts = self.take_buckets(outgoing.buckets);
         let revision = self.revision;
         self.view.released.resize_with(parts.len(), Slots::default);
@@ -252,6 +257,10 @@ impl KeyspaceState {
         // A member may learn of the target's changes later than of this.
         self.effects.database_changed(0);
         Ok(())
+    }
+
+    fn keeps_released_keys(&self) -> bool {
+        self.released.iter().chain(&self.outgoing_shadows).any(|kept| kept.len() > 0)
     }
 
     fn release_shadows(&mut self, buckets: Buckets) {
@@ -287,6 +296,12 @@ impl KeyspaceState {
     }
 
     fn take_buckets(&mut self, buckets: Buckets) -> Vec<(Slots, Expiries)> {
+        debug_assert!(
+            buckets & !self.layout.buckets == 0,
+            "invariant: a shard releases only buckets that it owns ({buckets:#x} of {:#x})",
+            self.layout.buckets
+        );
+
         self.revision += 1;
         self.layout.buckets &= !buckets;
         let View { dbs, records, revision, hasher, .. } = &mut self.view;
@@ -302,7 +317,7 @@ impl KeyspaceState {
     /// Deletes the keys in buckets of other shards ([`level::ONLY_OWN_KEYS`]). After their owner has deleted them, a move or a
     /// transaction with remote reads would bring them back.
     pub(in crate::keyspace) fn drop_foreign_keys(&mut self) {
-        let filled = self.dbs.iter().flat_map(Slots::filled).fold(0, |all, (slot, _)| all | bucket_of(slot));
+        let filled = self.dbs.iter().fold(0, |all, slots| all | slots.filled_buckets());
         let foreign = filled & !self.layout.buckets;
         if foreign == 0 {
             return;
@@ -330,7 +345,12 @@ impl KeyspaceState {
         let all = view.dbs.iter_mut().chain([&mut view.records]);
         let all = all.zip(self.due.iter_mut().chain([&mut self.record_index.due]));
         for ((slots, due), (new_slots, new_due)) in all.zip(parts) {
+            let filled = new_slots.filled_buckets();
             slots.put_buckets(new_slots, view.revision);
+            debug_assert!(
+                slots.has_floor(filled, view.revision),
+                "invariant: adopted keys count as changed, so the next checkpoint has them"
+            );
             due.put_buckets(new_due);
         }
     }
@@ -347,6 +367,12 @@ impl KeyspaceState {
         let (_, mut parts) = self.parcel.take().filter(fits).ok_or(missing)?;
         let (shadows, is_new) = (parts.split_off(databases + 1), self.layout.buckets == 0 && !self.layout.is_home);
         self.put_buckets(adoption.buckets, adoption.clocks, parts);
+        let [source_revision, source_ms, _] = adoption.clocks;
+        debug_assert!(
+            self.revision > source_revision && self.now_ms >= source_ms,
+            "invariant: the target of a move continues after the revision and the time of its source"
+        );
+
         self.layout.moves = adoption.number;
         self.unlocks += 1;
         if adoption.definitions.is_empty() {
@@ -386,5 +412,6 @@ impl KeyspaceState {
         for kept in self.view.released.iter_mut().chain(&mut self.view.outgoing_shadows) {
             self.garbage.database((kept.take_buckets(outgoing.buckets, revision), due.next().unwrap_or_default()));
         }
+        debug_assert!(!self.keeps_released_keys(), "invariant: all released keys are in the buckets of their move");
     }
 }

@@ -196,6 +196,12 @@ impl KeyspaceState {
         // So that a member can wait until it has applied this.
         self.revision += 1;
         if let Some(outbox) = &mut self.view.outbox {
+            debug_assert!(
+                outbox.relayed == append.after,
+                "invariant: relayed records continue the change log (after {}, but it ends at {})",
+                append.after,
+                outbox.relayed
+            );
             (outbox.relayed, outbox.time_ms) = (append.until, outbox.time_ms.max(append.time_ms));
         }
         match &append.commands {

@@ -166,6 +166,11 @@ impl KeyspaceState {
             out.fail(&error);
             return Ok(());
         }
+
+        debug_assert!(
+            lock.slots.is_some() || !self.locks.has_slots_in(ALL_BUCKETS),
+            "invariant: a transaction gets the whole shard only after all locks on slots have ended"
+        );
         if reserved > 0 || self.lock_of(id).is_none() {
             self.add_lock(id, lock, reserved);
         }
@@ -348,6 +353,12 @@ impl KeyspaceState {
                 done
             }
         };
+        debug_assert!(
+            self.revision >= decision.revision,
+            "invariant: a part commits after the revisions of all locks of its transaction ({} before {})",
+            self.revision,
+            decision.revision
+        );
         self.now_ms = self.now_ms.max(own_now_ms);
         done
     }

@@ -100,11 +100,17 @@ impl Outcomes {
     }
 
     pub(super) fn remove(&mut self, key: OutcomeKey, item: &Item) {
+        debug_assert!(
+            self.0.get(&key.owner).and_then(|owner| owner.keys.get(&item.revision())) == Some(&key),
+            "invariant: the index has each kept outcome under its revision ({key:?})"
+        );
+
         let Some(owner) = self.0.get_mut(&key.owner) else { return };
         owner.keys.remove(&item.revision());
         owner.bytes -= weight(item);
         owner.held -= usize::from(key.is_held);
         if owner.keys.is_empty() {
+            debug_assert!(owner.bytes == 0 && owner.held == 0, "invariant: a member without outcomes counts none");
             self.0.remove(&key.owner);
         }
     }

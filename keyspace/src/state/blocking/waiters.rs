@@ -381,19 +381,35 @@ impl Waiters {
         let Some(content) = content(item) else { return };
         let Ok(call) = Call::read(&content) else { return };
         let order = item.revision();
-        if self.calls.remove(&order).is_none() {
+        let was_indexed = self.calls.remove(&order).is_some();
+        debug_assert!(was_indexed, "invariant: the index has each waiting call under its revision ({order})");
+        if !was_indexed {
             return;
         }
+
         let bytes = call.weight(content.len());
         self.bytes -= bytes;
         self.key_bytes -= call.key_bytes();
         self.member(item).bytes -= bytes;
         self.dequeue(&call, order);
+
+        debug_assert!(
+            !self.calls.is_empty() || (self.bytes == 0 && self.key_bytes == 0),
+            "invariant: without waiting calls, no bytes count for them"
+        );
+        debug_assert!(
+            !self.calls.is_empty() || self.queues.values().all(|queues| queues.is_empty()),
+            "invariant: only waiting calls are in the queue of a key"
+        );
     }
 
     /// Forgets a member without calls.
     pub(super) fn remove_member(&mut self, owner: u128) {
-        self.members.remove(&owner);
+        let member = self.members.remove(&owner);
+        debug_assert!(
+            member.is_none_or(|member| member.bytes == 0),
+            "invariant: a member's calls end before it is removed"
+        );
     }
 
     /// The current epoch of a member.

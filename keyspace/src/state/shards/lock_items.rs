@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use crate::base::buckets::bucket_of;
 use crate::base::wire::{self, Reader};
 use crate::item::Item;
 use crate::state::keyspace_state::KeyspaceState;
@@ -66,6 +67,17 @@ impl View {
 
 impl KeyspaceState {
     pub(crate) fn add_lock(&mut self, id: TransactionId, lock: &ShardLock<'_>, reserved: u64) {
+        let slots = || lock.slots.iter().flatten();
+        debug_assert!(!slots().any(|slot| self.locks.cover(*slot)), "invariant: a slot has at most one lock");
+        debug_assert!(
+            slots().all(|slot| bucket_of(*slot) & self.layout.buckets & !self.layout.closing() != 0),
+            "invariant: a new lock covers only slots that the shard owns, and is not about to release"
+        );
+        debug_assert!(
+            lock.slots.is_some() || self.locks.whole.is_none_or(|holder| holder == id),
+            "invariant: at most one transaction has the whole shard"
+        );
+
         let mut bytes = Vec::new();
         lock.put(&mut bytes);
         if reserved > 0 || self.sites.is_some() {
@@ -81,6 +93,15 @@ impl KeyspaceState {
 
     pub(crate) fn remove_lock(&mut self, id: TransactionId, lock: &ShardLock<'_>) {
         let item = self.take_system_item(|view| &mut view.lock_items, &key_of(LOCK, id));
+        debug_assert!(
+            item.is_some() == self.locks.holders.contains_key(&id),
+            "invariant: the index has exactly the stored locks (transaction {id:032x})"
+        );
+        debug_assert!(
+            item.is_none() || lock.slots.iter().flatten().all(|slot| self.locks.slots.contains(slot)),
+            "invariant: a lock keeps its slots until it ends (transaction {id:032x})"
+        );
+
         self.garbage.item(item);
         if self.locks.whole == Some(id) {
             self.take_pieces().into_iter().for_each(|piece| _ = self.garbage.item(Some(piece)));

@@ -49,7 +49,8 @@ impl KeyspaceState {
         key[8..24].copy_from_slice(&record.order.transaction.to_be_bytes());
         key[24..].copy_from_slice(&self.revision.to_be_bytes());
         self.put_system_item(|view| &mut view.outbox_items, &key, &value);
-        self.outbox_index.insert(key);
+        let is_new = self.outbox_index.insert(key);
+        debug_assert!(is_new, "invariant: no record of an outbox replaces another");
     }
 
     /// Removes the records up to a revision.
@@ -57,9 +58,21 @@ impl KeyspaceState {
         while let Some(key) = self.outbox_index.first().copied().filter(|key| revision_of(key) <= revision) {
             self.outbox_index.pop_first();
             let item = self.take_system_item(|view| &mut view.outbox_items, &key);
+            debug_assert!(item.is_some(), "invariant: the index of an outbox has only stored records");
+
             let size = key.len() + item.as_ref().and_then(|item| Some(item.as_str()?.len())).unwrap_or(0);
             if let Some(outbox) = &mut self.view.outbox {
+                debug_assert!(
+                    outbox.bytes >= size as u64,
+                    "invariant: an outbox counts each of its records ({size} of {} bytes)",
+                    outbox.bytes
+                );
                 outbox.bytes = outbox.bytes.saturating_sub(size as u64);
+                debug_assert!(
+                    outbox.bytes == 0 || !self.outbox_index.is_empty(),
+                    "invariant: an empty outbox counts no bytes ({})",
+                    outbox.bytes
+                );
                 outbox.lose(revision_of(&key));
             }
             self.garbage.item(item);
