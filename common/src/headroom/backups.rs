@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
+use std::thread::panicking;
 
 use super::Headroom;
 
@@ -34,6 +35,7 @@ impl Headroom {
 
 impl Drop for BackupTurn {
     fn drop(&mut self) {
-        self.headroom.backup_bytes.fetch_sub(self.bytes, SeqCst);
+        let reserved = self.headroom.backup_bytes.fetch_sub(self.bytes, SeqCst);
+        debug_assert!(reserved >= self.bytes || panicking(), "invariant: a backup returns only what it has reserved");
     }
 }

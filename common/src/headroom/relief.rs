@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::thread::panicking;
 
 use super::Headroom;
 
@@ -75,7 +76,8 @@ impl Headroom {
 
 impl Drop for Relief {
     fn drop(&mut self) {
-        self.headroom.reliefs.lock().running.remove(&self.number);
+        let ended = self.headroom.reliefs.lock().running.remove(&self.number);
+        debug_assert!(ended.is_some() || panicking(), "invariant: a relief is registered until it ends");
         self.headroom.changed.notify();
     }
 }

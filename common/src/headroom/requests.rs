@@ -138,6 +138,8 @@ impl LargeRequest {
     }
 
     fn claim(&mut self, bytes: u64) {
+        debug_assert!(self.claim == 0, "invariant: a request releases one claim before it makes the next");
+
         let mut claims = self.headroom.requests.claims.lock();
         claims.bytes += bytes;
         self.claim = bytes;
@@ -149,6 +151,10 @@ impl LargeRequest {
         let mut claims = self.headroom.requests.claims.lock();
         let claim = std::mem::take(&mut self.claim);
         let counted = if claims.round == self.round { claim } else { 0 };
+        debug_assert!(
+            counted <= claims.bytes,
+            "invariant: a round includes each of its claims ({counted} of {claims:?})"
+        );
         claims.bytes -= counted;
         counted
     }

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::thread::panicking;
 
 use super::Headroom;
 
@@ -42,7 +43,8 @@ impl Headroom {
 
 impl Drop for StoreTurn {
     fn drop(&mut self) {
-        self.0.stores.writing.fetch_sub(1, SeqCst);
+        let writing = self.0.stores.writing.fetch_sub(1, SeqCst);
+        debug_assert!(writing > 0 || panicking(), "invariant: each turn of a store counts until it ends");
         self.0.changed.notify();
     }
 }

@@ -183,6 +183,8 @@ impl Caches {
 
     /// Call it after a change.
     pub(super) fn update_charge(&self) {
+        debug_assert!(self.values >= self.keys.len(), "invariant: each tracked key has a holder");
+        debug_assert!(!self.keys.is_empty() || self.bytes() == 0, "invariant: without tracked keys, no bytes count");
         self.charge.set(self.bytes());
     }
 

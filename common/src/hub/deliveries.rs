@@ -98,6 +98,7 @@ impl Deliveries {
         let mut queue = self.queue.lock();
         if let Some(batch) = queue.batches.pop_front() {
             queue.bytes -= batch.bytes;
+            debug_assert!(!queue.batches.is_empty() || queue.bytes == 0, "invariant: delivered effects count no bytes");
             self.charge.set(queue.bytes);
             self.delivered.fetch_max(batch.revision, SeqCst);
             self.advanced.notify();

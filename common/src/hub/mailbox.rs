@@ -216,8 +216,10 @@ impl Queue {
         }
     }
 
-    /// Invariant: an invalidation has no `fanout`.
     fn push(&mut self, mut notice: Notice, fanout: Option<Arc<Fanout>>) {
+        // Invalidations are dropped below without a look at `shared`.
+        debug_assert!(!notice.is_invalidation() || fanout.is_none(), "invariant: an invalidation has no fanout");
+
         if let Notice::Invalidate { keys, .. } = &mut notice
             && self.invalidations > INVALIDATION_BYTES
         {
@@ -252,6 +254,10 @@ impl Queue {
         self.taken += bytes;
         self.shared -= posted.shared_bytes();
         self.invalidations -= if posted.is_invalidation() { bytes } else { 0 };
+        debug_assert!(
+            !self.notices.is_empty() || (self.bytes == self.taken && self.shared == 0 && self.invalidations == 0),
+            "invariant: an empty mailbox counts only the notices that are being sent ({self:?})"
+        );
         Some(posted)
     }
 

@@ -125,6 +125,7 @@ impl Lane<'_> {
                 batch.push(item);
             }
             items.1 -= bytes;
+            debug_assert!(!items.0.is_empty() || items.1 == 0, "invariant: an empty lane counts no bytes");
             charge.set(items.1);
             Some(batch).filter(|batch| !batch.is_empty())
         };

@@ -160,7 +160,8 @@ impl Table {
         if subscribers.is_empty() {
             self.kinds[kind as usize] += 1;
         }
-        subscribers.insert(client, mailbox.clone());
+        let former = subscribers.insert(client, mailbox.clone());
+        debug_assert!(former.is_none(), "invariant: a subscription under a topic is also under its client");
         Ok(true)
     }
 
@@ -194,6 +195,10 @@ impl Table {
 
     /// Removes a subscription under its topic. The caller removes it under its client.
     fn remove_from_topic(&mut self, client: u64, topic: &Topic) {
+        debug_assert!(
+            self.topics.get(topic).is_some_and(|subscribers| subscribers.contains_key(&client)),
+            "invariant: a subscription under a client is also under its topic"
+        );
         self.unreported.note(topic, self.topics.len());
 
         if let Some(shares) = self.shares.get_mut(topic) {
@@ -210,6 +215,10 @@ impl Table {
                 self.kinds[topic.kind() as usize] -= 1;
             }
         }
+        debug_assert!(
+            self.kinds.iter().sum::<usize>() == self.topics.len(),
+            "invariant: each topic counts once for its kind"
+        );
     }
 }
 

@@ -60,11 +60,12 @@ impl Gauge {
     }
     /// Subtracts `n`.
     pub fn subtract(&self, n: u64) {
-        self.0.fetch_sub(n, Relaxed);
+        let before = self.0.fetch_sub(n, Relaxed);
+        debug_assert!(before >= n, "invariant: a gauge never goes below zero ({before} - {n})");
     }
     /// Subtracts one.
     pub fn dec(&self) {
-        self.0.fetch_sub(1, Relaxed);
+        self.subtract(1);
     }
     /// The current value.
     pub fn get(&self) -> u64 {

@@ -16,6 +16,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering::Relaxed, Ordering::SeqCst};
+use std::thread::panicking;
 
 use parking_lot::Mutex;
 
@@ -69,7 +70,8 @@ impl Default for Hold {
 
 impl Drop for Hold {
     fn drop(&mut self) {
-        HELD.fetch_sub(self.0, SeqCst);
+        let held = HELD.fetch_sub(self.0, SeqCst);
+        debug_assert!(held >= self.0 || panicking(), "invariant: the sum of all holds includes each of them");
     }
 }
 

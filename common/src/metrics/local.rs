@@ -278,6 +278,7 @@ impl Charge {
 
         let mut used = account.used.lock();
         let before = self.bytes.swap(bytes, Relaxed);
+        debug_assert!(before <= used.all, "invariant: an account includes each of its charges ({before} of {used:?})");
         used.all = used.all - before + bytes;
         match self.holder {
             Holder::Connection | Holder::Work(_) => {}
@@ -287,6 +288,10 @@ impl Charge {
             }
             Holder::Tenant => used.shared = used.shared - before + bytes,
         }
+        debug_assert!(
+            used.shared + used.messages + account.write_replies.load(Relaxed) <= used.all,
+            "invariant: each byte of an account has one kind of holder ({used:?})"
+        );
         account.publish(&used);
 
         let is_within_limits = || !account.is_overdrawn();
@@ -349,6 +354,8 @@ impl<T> ChargedLog<T> {
         {
             self.bytes -= bytes;
         }
+        debug_assert!(!self.entries.is_empty() || self.bytes == 0, "invariant: an empty log counts no bytes");
+
         if self.entries.capacity() > 4 * self.entries.len() {
             self.entries.shrink_to(2 * self.entries.len());
         }
