@@ -44,6 +44,8 @@ impl Retention {
         let mut outcome = Ok(());
         let mut deleted = BTreeMap::new();
         for name in self.expired(inventory) {
+            assert!(name < self.just, "invariant: retention deletes only backups before the one that it has read back");
+
             let path = self.files.path(&name);
             let removed = self.remove(&path, objects::remove);
             if removed.is_ok() {

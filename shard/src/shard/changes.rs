@@ -100,6 +100,14 @@ impl Recent {
             self.bytes -= size_of_record(oldest);
             self.records.pop_front();
         }
+
+        match self.records.back() {
+            Some(last) => debug_assert!(
+                (last.series, last.index) == (self.end.id, self.end.index),
+                "invariant: the last record in memory is the end of the change log"
+            ),
+            None => debug_assert!(self.bytes == 0, "invariant: without records in memory, no bytes count for them"),
+        }
         self.charge.set(self.bytes + self.earlier.iter().map(size_of_record).sum::<usize>());
     }
 }
@@ -134,7 +142,7 @@ impl ChangeLog {
     pub(crate) fn add(&self, end: ChangePosition, time_ms: u64, commands: Bytes) {
         let mut recent = self.recent.lock();
         let before = std::mem::replace(&mut recent.end, end);
-        recent.is_end_known = true;
+        let was_end_known = std::mem::replace(&mut recent.is_end_known, true);
         if commands.is_empty() {
             let (written, records) = (recent.written, std::mem::take(&mut recent.records));
             recent.earlier.extend(records.into_iter().filter(|record| record.index > written));
@@ -144,6 +152,12 @@ impl ChangeLog {
             }
             recent.shrink();
         } else {
+            let is_consecutive = end.id == before.id && end.offset == before.offset + commands.len() as u64;
+            debug_assert!(
+                is_consecutive || !was_end_known,
+                "invariant: a record begins where the change log has ended ({before:?} to {end:?})"
+            );
+
             let (previous, offset) = (before.index, before.offset);
             let record = Record { series: end.id, previous, index: end.index, time_ms, offset, commands };
             recent.bytes += size_of_record(&record);

@@ -16,6 +16,10 @@ impl CallsState {
         let before = self.epoch;
         self.epoch = shown.filter(|epoch| self.is_own_epoch(*epoch));
         let Some(epoch) = self.epoch else { return };
+        debug_assert!(
+            before <= Some(epoch) && epoch <= self.last_epoch,
+            "invariant: a member enters only its own epochs, in their order ({before:?} to {epoch})"
+        );
 
         // Writes can use a new epoch, even if the group has rejected the last one.
         if before != Some(epoch) {

@@ -78,7 +78,11 @@ impl Calls {
             return;
         }
 
-        state.slots.remove(&number);
+        let was_registered = state.slots.remove(&number).is_some();
+        debug_assert!(
+            was_registered || phase == Phase::Over || std::thread::panicking(),
+            "invariant: a call is registered until its client has the reply ({phase:?})"
+        );
         match phase {
             Phase::Proposed { .. } | Phase::Waiting(_) => state.cancel(number),
             Phase::Done { reply, call } => state.undelivered.push(UndeliveredReply { reply, call }),
@@ -115,6 +119,10 @@ impl Ticket {
 
             // The call is new, or the epoch of its last proposal has ended without it.
             (Phase::New | Phase::Proposed { .. }, Some(epoch)) => {
+                debug_assert!(
+                    !matches!(*phase, Phase::Proposed { epoch: last, .. } if last >= epoch),
+                    "invariant: a call that may be on its way is proposed again only in a later epoch"
+                );
                 *phase = Phase::Proposed { epoch, missed: false };
                 self.slot.waited_by.store(0, SeqCst);
                 let owner = self.calls.owner().unwrap_or_default();

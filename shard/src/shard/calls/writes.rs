@@ -75,6 +75,8 @@ impl Calls {
     pub(super) fn begin_write_after(self: &Arc<Self>, after_revision: u64) -> Option<SentWrite> {
         let mut state = self.state.lock();
         let epoch = state.latest_epoch().filter(|_| !state.is_behind)?;
+        debug_assert!(epoch <= state.last_epoch, "invariant: a write uses an epoch of this process ({epoch})");
+
         let (shown, fate) = oneshot::channel();
         state.last_number += 1;
         let number = state.last_number;

@@ -110,6 +110,11 @@ impl Engine {
         applied: Option<&Applied>,
         index: u64,
     ) -> Changed {
+        debug_assert!(
+            applied.is_none_or(|applied| applied.changes.is_empty() || keyspace.change_position() != before.recorded),
+            "invariant: the change log advances with each entry that records commands"
+        );
+
         // If a view shares the state, `renew` begins to count the old data that the view keeps.
         let is_pinned = self.pins.renew(keyspace, before.data_bytes);
         let size = self.measure(keyspace);
@@ -169,6 +174,13 @@ impl Engine {
     /// Adds the keys and fields that the entry has evicted or expired to the tenant's statistics.
     #[inline]
     fn count_removals(&self, keyspace: &Keyspace, before: &Before) {
+        debug_assert!(
+            keyspace.evicted_keys() >= before.evicted_keys
+                && keyspace.expired_keys() >= before.expired_keys
+                && keyspace.expired_fields() >= before.expired_fields,
+            "invariant: an entry never lowers the counts of evictions and expiries"
+        );
+
         self.metrics.evicted_keys.add(keyspace.evicted_keys().saturating_sub(before.evicted_keys));
         self.metrics.expired_keys.add(keyspace.expired_keys().saturating_sub(before.expired_keys));
         self.metrics.expired_fields.add(keyspace.expired_fields().saturating_sub(before.expired_fields));

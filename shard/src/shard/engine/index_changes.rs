@@ -29,6 +29,11 @@ impl Engine {
     /// Call this under the lock of a change. Returns whether to notify [`Engine::indexer_wakeup`].
     #[inline]
     pub(super) fn note_index_changes(&self, keyspace: &Keyspace) -> bool {
+        debug_assert!(
+            self.keyspace.is_locked_exclusive(),
+            "invariant: index changes are noted under the keyspace's exclusive lock"
+        );
+
         let watch = &self.index_watch;
         let is_watched = keyspace.has_definitions() || watch.had_definitions.load(SeqCst);
         let is_first_change = is_watched && self.index_changed_at_ms() == 0 && keyspace.has_index_changes();

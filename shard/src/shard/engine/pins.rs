@@ -183,6 +183,10 @@ impl Pins {
             // The margin covers the error in the size, and the buffers of the view's owner.
             let hold = Hold::at_most(size + size / 2 + self.metrics.local.work_limit() as u64);
             let mut open = self.open.lock();
+            debug_assert!(
+                !open.iter().any(|other| Arc::ptr_eq(&other.revocation, &pin.revocation)),
+                "invariant: a pin is opened once, so that its last view ends its hold"
+            );
             open.push(OpenPin { revocation: pin.revocation.clone(), size, bytes: 0, _hold: hold });
             self.has_open.store(true, SeqCst);
         }

@@ -101,6 +101,7 @@ impl InMemory {
         while self.last_listed <= last {
             let more = self.view.as_deref().map(|view| chunks_after(view, self.last_listed)).unwrap_or_default();
             let Some(last_listed) = more.last() else { break };
+            debug_assert!(more.is_sorted() && Some(more[0]) > self.last_listed, "invariant: the ids of chunks ascend");
             self.last_listed = Some(*last_listed);
             self.ids.extend(more);
         }
@@ -148,6 +149,7 @@ impl Chunks {
         let Some((last, file)) = self.encode_after(last, &mut batch).zip(self.file.get()) else { return Ok(None) };
 
         file.append(&batch)?;
+        assert!(self.file_with(last).is_some(), "invariant: a spill releases a chunk only after its file has it");
         self.in_memory.lock().release(last);
         Ok(Some(last))
     }
@@ -166,6 +168,12 @@ impl Chunks {
             }
         }
         ids.last().copied()
+    }
+
+    /// Whether the reader may still need a chunk that a successful spill has not written.
+    fn has_lost(&self, in_memory: &InMemory, chunk: u128) -> bool {
+        let has_spilled = in_memory.view.is_none() && self.failure.get().is_none();
+        has_spilled && Some(chunk) > *self.released.lock() && in_memory.ids.binary_search(&chunk).is_ok()
     }
 
     fn file_with(&self, chunk: u128) -> Option<&ChunkFile> {
@@ -201,6 +209,11 @@ impl View for SpillingView {
     fn encode(&self, chunk: u128, out: &mut Vec<u8>) {
         let in_memory = self.chunks.in_memory.lock();
         let Some(file) = self.chunks.file_with(chunk) else {
+            // Otherwise a backup or a snapshot would silently get an empty chunk.
+            assert!(
+                !self.chunks.has_lost(&in_memory, chunk),
+                "invariant: a spill keeps each unread chunk ({chunk:#x})"
+            );
             in_memory.view.as_ref().inspect(|view| view.encode(chunk, out));
             return;
         };

@@ -138,7 +138,11 @@ impl Place<'_> {
 
 impl Drop for Place<'_> {
     fn drop(&mut self) {
-        self.queue.waiters.lock().remove(&self.number);
+        let removed = self.queue.waiters.lock().remove(&self.number);
+        debug_assert!(
+            removed.is_some_and(|waiter| Arc::ptr_eq(&waiter, &self.waiter)) || std::thread::panicking(),
+            "invariant: no two places in a lock queue have the same number"
+        );
         self.waiter.is_gone.store(true, SeqCst);
         self.waiter.has_left.notify();
     }

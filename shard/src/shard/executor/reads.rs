@@ -162,6 +162,11 @@ impl Executor {
 
         // The rare paths in this loop are boxed, to keep the future of every session small.
         loop {
+            debug_assert!(
+                reads.out.bytes().len() <= start,
+                "invariant: an attempt that is repeated leaves nothing in the caller's buffer"
+            );
+
             let is_fed = self.engine.is_fed();
             reads.mode = mode;
             if is_local && is_fed {

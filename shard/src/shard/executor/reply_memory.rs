@@ -9,6 +9,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::thread::panicking;
 
 use bytes::Bytes;
 use quorate_common::metrics::local::{Charge, LocalAccount};
@@ -146,7 +147,11 @@ impl Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        self.memory.used.fetch_sub(*self.counted.get_mut(), Relaxed);
+        let used = self.memory.used.fetch_sub(*self.counted.get_mut(), Relaxed);
+        debug_assert!(
+            used >= *self.counted.get_mut() || panicking(),
+            "invariant: a reply returns only the memory that it has reserved"
+        );
     }
 }
 

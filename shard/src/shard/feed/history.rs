@@ -58,6 +58,7 @@ pub(crate) struct History {
 
 impl History {
     pub(crate) fn share_limit(&mut self, process_bytes: Arc<AtomicUsize>, headroom: Arc<Headroom>) {
+        debug_assert!(self.records.is_empty(), "invariant: all records of a history count towards the same sum");
         self.headroom = Some(headroom);
         self.process_bytes = process_bytes;
     }
@@ -73,6 +74,11 @@ impl History {
         if !collected.meets(Interests::ALL_OWNERS) {
             return self.restart(at);
         }
+        debug_assert!(
+            self.records.back().is_none_or(|last| last.at.index <= at.index && last.at.revision <= at.revision),
+            "invariant: the indexes and revisions of a history never fall ({at:?})"
+        );
+
         self.last = at;
         if !collected.meets(Interests::CHANGES) {
             self.changes_since = at.index;
@@ -108,7 +114,11 @@ impl History {
 
     fn trim(&mut self, goes: impl Fn(&Self, &Record) -> bool) {
         while let Some(oldest) = self.records.front().filter(|oldest| goes(self, oldest)) {
-            self.process_bytes.fetch_sub(oldest.bytes.len(), Relaxed);
+            let of_process = self.process_bytes.fetch_sub(oldest.bytes.len(), Relaxed);
+            debug_assert!(
+                of_process >= oldest.bytes.len() || std::thread::panicking(),
+                "invariant: the sum of all histories includes each record"
+            );
             self.since = oldest.at.index;
             self.records.pop_front();
         }

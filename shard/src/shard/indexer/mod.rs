@@ -212,8 +212,14 @@ impl Indexer {
         indexes
     }
 
+    /// Whether the task holds the exclusive lock, or waits for it.
+    fn is_locked(&self) -> bool {
+        self.indexes.try_read().is_err()
+    }
+
     /// Records the figures of the indexes. Call it under the exclusive lock, after each change.
     fn publish(&self, indexes: &Indexes) {
+        debug_assert!(self.is_locked(), "invariant: only the holder of the exclusive lock records the indexes' memory");
         self.account.note(indexes);
         *self.figures.lock() = indexes.status();
 

@@ -183,6 +183,17 @@ impl<'a> Transaction<'a> {
 
     /// One attempt to take all locks. An early return drops `locked`, which aborts the transaction.
     async fn try_to_lock(&self, attempt: &Attempt) -> Result<Locking, ExecError> {
+        let coordinator = self.parts[0].id();
+        let others = || self.parts[1..].iter().map(Part::id);
+        debug_assert!(
+            others().is_sorted_by(|one, next| one < next) && others().all(|other| other != coordinator),
+            "invariant: each shard has one part, and those after the coordinator ascend"
+        );
+        debug_assert!(
+            !self.is_whole() || coordinator == self.routes.primary().group().id(),
+            "invariant: the primary shard coordinates all locks of whole shards (not group {coordinator})"
+        );
+
         let mut locked = Locked::none_of(self);
         let order = self.order(attempt);
         let lifetime_ms = (self.level >= SHARED_TRANSACTIONS).then(|| self.lifetime_ms(attempt, order));
@@ -224,6 +235,11 @@ impl<'a> Transaction<'a> {
             }
         }
 
+        // The decision names the participants by this list. A shard that it lacks would never run its part.
+        assert!(
+            locked.shards.iter().map(|(shard, _)| shard.group().id()).eq(self.parts.iter().map(Part::id)),
+            "invariant: a transaction has locked the shards of all its parts before its decision"
+        );
         if self.is_whole() && covered != ALL_BUCKETS {
             return Err(ExecError::MOVED);
         }
@@ -265,11 +281,17 @@ impl<'a> Transaction<'a> {
         lifetime_ms: Option<u64>,
         locked: &mut Locked,
     ) -> Vec<Result<StepReply, ExecError>> {
+        let first = self.parts[0].id();
+        let has_coordinator = locked.shards.first().is_some_and(|(shard, _)| shard.group().id() == first);
+        assert!(
+            has_coordinator || round.iter().all(|part| part.id() == first),
+            "invariant: the coordinator is locked before any other shard"
+        );
+
         // If this future is dropped, any of them may have a lock.
         let earlier = locked.shards.len();
         locked.shards.extend(round.iter().map(|part| (part.shard.clone(), 0)));
 
-        let first = self.parts[0].id();
         let insists = attempt.conflicts % 2 == 1 && self.parts.iter().any(|part| part.id() < first);
         let is_marked = |part: &Part| if insists { part.id() == first } else { part.id() < first };
         let is_unordered = |part: &Part| (round.len() > 1 || is_marked(part)) && !self.is_whole();
