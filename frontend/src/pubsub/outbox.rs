@@ -154,6 +154,10 @@ impl Outbox {
                     items.extend(queue.items.pop_front());
                 }
                 queue.bytes -= bytes;
+                debug_assert!(
+                    !queue.items.is_empty() || queue.bytes == 0,
+                    "invariant: an empty outbox counts no bytes"
+                );
                 self.charge.set(queue.bytes);
                 if !items.is_empty() {
                     return Some(items);

@@ -60,6 +60,7 @@ impl<'a> Writes<'a> {
 
                 let joined = if pieces.len() == 1 { pieces.swap_remove(0) } else { pieces.concat().into() };
                 for (call, reply) in calls.iter().zip(split_replies(&joined)) {
+                    debug_assert!(self.replies[call.at].is_empty(), "invariant: each write of a run gets one reply");
                     self.replies[call.at] = joined.slice_ref(reply);
                 }
                 None
@@ -170,6 +171,11 @@ impl Session {
 
     /// Encodes the commands of one shard.
     fn unit_of_part(&self, calls: &[Numbered<'_>]) -> Unit {
+        debug_assert!(
+            calls.is_sorted_by(|one, next| one.at < next.at),
+            "invariant: a unit has its commands once each, in the order of their pipeline"
+        );
+
         let permits = || calls.iter().map(|call| call.permit);
         let head = UnitHead { kind: UnitKind::Batch, proto: self.state.proto, watches: &[] };
         Unit::admitted(head, &self.write_admission(permits()), permits().map(|permit| (self.state.db, permit)))

@@ -43,7 +43,10 @@ impl Replies {
     /// Takes this thread's buffer, for a run of this many calls.
     #[inline]
     fn new(proto: Proto, calls: usize) -> Self {
-        let out = ReplyBuf::over(OUTPUT.take(), proto);
+        let buffer = OUTPUT.take();
+        debug_assert!(buffer.is_empty(), "invariant: the reply buffer is empty between two uses");
+
+        let out = ReplyBuf::over(buffer, proto);
         Self { out, first: 0, ends: Vec::with_capacity(calls.min(READ_COMMANDS)) }
     }
 
@@ -165,6 +168,11 @@ impl PoolServer {
     /// `now` is the present time, which becomes the time of each client's last command.
     pub(super) fn read(&self, bundle: Bundle, quick: &QuickReads<'_>, now: Instant, waited: Duration) {
         let Bundle { pipelines, commands } = bundle;
+        debug_assert!(
+            pipelines.iter().map(|received| received.commands).sum::<usize>() == commands.len(),
+            "invariant: each read of a bundle belongs to one of its pipelines"
+        );
+
         let calls = calls_of(&commands);
         let Some(run) = self.admit(&calls) else { return give_back_all(pipelines) };
 

@@ -128,6 +128,8 @@ impl PoolServer {
     /// Reads the connection that waits in `slot` once. Returns `None` if it has no input, or has gone back to its session.
     #[inline]
     fn receive(&self, slot: &Slot, buffer: &mut BytesMut) -> Option<Received> {
+        debug_assert!(buffer.is_empty(), "invariant: the read buffer has no input of another connection");
+
         // Each input is split off the buffer. With twice the room, many small ones share an allocation.
         if buffer.capacity() < READ_BYTES {
             buffer.reserve(2 * READ_BYTES);

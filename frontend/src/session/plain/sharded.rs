@@ -179,7 +179,7 @@ impl Sharded {
     /// Adds a command to the queue of its shard.
     fn enqueue(&mut self, ticket: Ticket) {
         let job = self.jobs.of(ticket);
-        job.open_tickets += 1;
+        job.open_ticket(ticket.at);
 
         let id = QueueId { shard: job.shards[ticket.at], kind: job.kind };
         self.queues.entry(id).or_default().push(ticket);

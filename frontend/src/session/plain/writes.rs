@@ -27,6 +27,14 @@ use crate::session::{CHARGED_BATCH_BYTES, FLUSH_BYTES};
 impl PoolServer {
     /// Commits a bundle on a shard, and replies. It runs in a task of its own, so that the pool's rounds continue.
     pub(super) async fn write(self: Arc<Self>, shard: Arc<Executor>, Bundle { mut pipelines, commands }: Bundle) {
+        debug_assert!(
+            match &pipelines[..] {
+                [only] => only.commands == commands.len(),
+                several => several.len() == commands.len() && several.iter().all(|received| received.commands == 1),
+            },
+            "invariant: a bundle has one pipeline of any length, or several of one command each"
+        );
+
         let calls = calls_of(&commands);
         let Some(run) = self.admit(&calls) else { return give_back_all(pipelines) };
 

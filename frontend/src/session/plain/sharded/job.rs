@@ -45,7 +45,7 @@ pub(super) struct Job {
     /// Where the reply to each command is in `replies`. The range is empty until the command has run.
     places: SmallVec<[Range<usize>; 1]>,
     /// The number of commands that wait in a queue or run.
-    pub(super) open_tickets: usize,
+    open_tickets: usize,
     /// Set once no further command may be queued. The session runs the rest.
     pub(super) is_stopped: bool,
     began: Instant,
@@ -85,8 +85,25 @@ impl Job {
         if self.one_by_one.is_some() { 1 } else { self.commands.len() }
     }
 
+    /// Counts a new ticket for the command at a position.
+    #[inline]
+    pub(super) fn open_ticket(&mut self, at: usize) {
+        debug_assert!(!self.has_run(at), "invariant: a command that has run is never queued again");
+        debug_assert!(
+            self.one_by_one.is_none() || at == 0 || self.has_run(at - 1),
+            "invariant: a command whose order matters is queued only after the one before it has run"
+        );
+        self.open_tickets += 1;
+    }
+
+    fn has_run(&self, at: usize) -> bool {
+        !self.places[at].is_empty()
+    }
+
     /// Keeps the reply to the command at a position.
     pub(super) fn accept(&mut self, at: usize, reply: &[u8]) {
+        debug_assert!(!self.has_run(at), "invariant: each command of a job gets one reply");
+
         let start = self.replies.len();
         self.places[at] = start..start + reply.len();
         self.replies.extend_from_slice(reply);
@@ -191,6 +208,7 @@ impl Jobs {
     pub(super) fn insert(&mut self, job: Job) -> usize {
         match self.free_numbers.pop() {
             Some(number) => {
+                debug_assert!(self.by_number[number].is_none(), "invariant: a free number has no job");
                 self.by_number[number] = Some(job);
                 number
             }
