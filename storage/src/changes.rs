@@ -145,6 +145,8 @@ pub struct Store {
     inherited: Option<Arc<dyn DiskFile>>,
     /// The series and the index of the last record.
     end: Option<(u64, u64)>,
+    /// A write or a sync of the last segment has failed, so it may lack records up to `end`.
+    may_be_torn: bool,
 }
 
 impl Store {
@@ -154,7 +156,8 @@ impl Store {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             names => names?,
         };
-        let mut store = Self { disk, dir, segments: Vec::new(), file: None, inherited: None, end: None };
+        let mut store =
+            Self { disk, dir, segments: Vec::new(), file: None, inherited: None, end: None, may_be_torn: false };
         for number in names.iter().filter_map(|name| number_of(name)) {
             let (file, mut start) = (store.disk.open(&store.path(number))?, [0; MAGIC.len() + HEAD_BYTES]);
             let head = file.read_at(&mut start, 0).ok().and_then(|()| Record::head(start.strip_prefix(MAGIC)?));
@@ -234,7 +237,8 @@ impl Store {
     }
 
     fn create_segment(&self, first: &Record) -> io::Result<(ChangeSegment, Arc<dyn DiskFile>)> {
-        let step = if self.end == Some((first.series, first.previous)) { 1 } else { 2 };
+        let follows_directly = self.end == Some((first.series, first.previous)) && !self.may_be_torn;
+        let step = if follows_directly { 1 } else { 2 };
         let number = self.segments.iter().map(|segment| segment.number + step).max().unwrap_or(1);
         self.disk.create_dir_all(&self.dir)?;
         Leave::LastBytes.check(&*self.disk, &self.dir, first.commands.len() as u64)?;
@@ -247,26 +251,37 @@ impl Store {
         self.file = None;
         let (segment, file) = self.create_segment(first)?;
         self.segments.push(segment);
+        self.may_be_torn = false;
         self.disk.sync_dir(&self.dir)?;
         self.file = Some(file);
         Ok(())
     }
 
     fn write(&mut self, pending: &mut Vec<u8>) -> io::Result<()> {
-        // After an error, the next record begins another segment.
-        if let (Some(file), Some(last)) = (self.file.take_if(|_| !pending.is_empty()), self.segments.last_mut()) {
-            Leave::LastBytes.check(&*self.disk, &self.dir, pending.len() as u64)?;
-            file.write_at(pending, last.bytes)?;
-            last.bytes += std::mem::take(pending).len() as u64;
-            self.file = Some(file);
+        if pending.is_empty() {
+            return Ok(());
         }
+
+        // After an error, the next record begins another segment.
+        let open = self.file.take().zip(self.segments.last_mut());
+        let (file, last) = open.expect("invariant: records wait only for a segment that is open");
+        Leave::LastBytes.check(&*self.disk, &self.dir, pending.len() as u64)?;
+        file.write_at(pending, last.bytes).inspect_err(|_| self.may_be_torn = true)?;
+
+        last.bytes += std::mem::take(pending).len() as u64;
+        self.file = Some(file);
         Ok(())
     }
 
     /// Makes all records durable.
     pub fn sync(&mut self) -> io::Result<()> {
-        self.inherited.take().map_or(Ok(()), |file| file.sync_data())?;
-        self.file.as_ref().map_or(Ok(()), |file| file.sync_data()).inspect_err(|_| self.file = None)
+        let inherited = self.inherited.take();
+        let synced = inherited.iter().chain(&self.file).try_for_each(|file| file.sync_data());
+        if synced.is_err() {
+            self.file = None;
+            self.may_be_torn = true;
+        }
+        synced
     }
 
     /// Removes the oldest segments as long as the others exceed `bytes`, or hold all records after `index`.
@@ -403,6 +418,24 @@ mod tests {
             open(&disk).sync().unwrap();
             assert_eq!(after(&open(&disk.crash(seed)), 7, 0), [1]);
         }
+    }
+
+    #[test]
+    fn a_failed_write_that_fills_its_segment_leaves_a_gap_that_a_restart_finds() {
+        let disk = MemDisk::new();
+        let open = || Store::open(Arc::new(disk.clone()), "/changes".into()).unwrap();
+        let mut store = open();
+        store.append(&[record(7, 1)]).unwrap();
+
+        // Half of this record reaches the file.
+        let large = Record { commands: vec![2; 2 * SEGMENT_BYTES as usize].into(), ..record(7, 2) };
+        disk.fail_write_after(0);
+        store.append(&[large]).unwrap_err();
+        disk.clear_faults();
+        store.append(&[record(7, 3)]).unwrap();
+
+        let gaps = open().gaps().unwrap();
+        assert_eq!(Vec::from_iter(gaps.iter().map(|gap| (gap.after, gap.next.index))), [(1, 3)]);
     }
 
     #[test]
