@@ -120,10 +120,13 @@ impl GroupLog {
         let fits = |group: &GroupState| group.bytes <= self.handle.shared.config.segment_bytes / 2;
         let Some(version) = self.with(|group| group.version().filter(|_| fits(group))) else { return Ok(()) };
 
+        let (first, count, _) = version;
+
         // The read runs without the lock. `version` changes with the entries, so it shows afterwards whether they are still current.
+        // The read has an end, because `version` does not show an entry that is appended and truncated meanwhile.
         // Each entry is copied, because a slice would keep the whole buffer of the read in the cache.
-        let entries =
-            self.read(..)?.into_iter().map(|(index, entry)| (index, Bytes::copy_from_slice(&entry).into())).collect();
+        let read = self.read(first..first + count as u64)?;
+        let entries = read.into_iter().map(|(index, entry)| (index, Bytes::copy_from_slice(&entry).into())).collect();
 
         // Nobody waits for the result: until the move is durable, the entries are still in their old place.
         self.submit(Box::new(drop), |state, done| {
@@ -134,7 +137,14 @@ impl GroupLog {
 
             // The truncation and the entries must share one batch, or a crash between them would lose the entries.
             state.truncate(self.group, 0, None);
-            state.append(self.group, entries, usize::MAX, done)
+            let appended = state.append(self.group, entries, usize::MAX, done);
+
+            let moved = state.groups.get(&self.group).and_then(GroupState::version);
+            assert!(
+                moved.is_some_and(|(new_first, new_count, _)| new_first == first && new_count == count),
+                "invariant: a relocation keeps all {count} entries from {first} on"
+            );
+            appended
         });
         Ok(())
     }
