@@ -51,6 +51,12 @@ impl Space {
     }
 
     fn free(&mut self, address: u64, len: u64) {
+        // Pages that were freed twice would go to two blocks.
+        assert!(
+            address + len <= self.end && self.last_hole_end(address + len).is_none_or(|end| end <= address),
+            "invariant: only pages in use are freed, but not all of the {len} bytes at {address} are"
+        );
+
         self.used -= len;
         let end = address + len + self.take_hole(address + len);
         let before = self.holes.range(..address).next_back().filter(|(start, hole)| **start + **hole == address);
@@ -63,7 +69,17 @@ impl Space {
         }
     }
 
+    /// Returns the end of the last hole that begins before this address.
+    fn last_hole_end(&self, before: u64) -> Option<u64> {
+        self.holes.range(..before).next_back().map(|(start, len)| start + len)
+    }
+
     fn add_hole(&mut self, address: u64, len: u64) {
+        debug_assert!(
+            address + len < self.end && self.last_hole_end(address + len + 1).is_none_or(|end| end < address),
+            "invariant: the hole of {len} bytes at {address} touches neither another one nor the end"
+        );
+
         self.holes.insert(address, len);
         self.by_length.insert((len, address));
     }
@@ -234,7 +250,15 @@ impl FlashFile {
     /// Returns the free pages at the end of the file to the file system.
     pub fn trim(&self) -> io::Result<()> {
         let _resizing = self.resizing.write();
-        let end = self.space.lock().end;
+        let space = self.space.lock();
+        let end = space.end;
+        debug_assert_eq!(
+            space.used + space.holes.values().sum::<u64>(),
+            end,
+            "invariant: each page before the end is in a block or in a hole"
+        );
+        drop(space);
+
         self.file.set_len(end)?;
         self.space.lock().size = end;
         Ok(())
@@ -277,6 +301,15 @@ mod tests {
         file.trim().unwrap();
         assert_eq!((file.file.size().unwrap(), file.sizes()), (3 * 4096, (3 * 4096, 3 * 4096)));
         assert_eq!(read(&file, &stored[..2]), blocks[..2]);
+    }
+
+    #[test]
+    #[should_panic = "invariant: only pages in use are freed"]
+    fn a_block_cannot_be_freed_twice() {
+        let (_disk, file) = in_memory();
+        write(&file, &[vec![1], vec![2]]);
+        file.free(0, 1);
+        file.free(0, 1);
     }
 
     #[test]

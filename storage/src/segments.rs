@@ -379,6 +379,11 @@ impl Segments {
             if let Some((id, segment)) = open.and_then(|id| Some((id, state.segments.get_mut(&id)?)))
                 && (segment.size == 0 || segment.size + bytes <= most)
             {
+                assert!(
+                    segment.size.is_multiple_of(PAGE as u64) && segment.size + bytes <= 1 << 32,
+                    "invariant: a write begins a page, and its offsets fit into an address: {bytes} bytes at {}",
+                    segment.size
+                );
                 let address = u64::from(id) << 32 | segment.size;
                 (segment.size, segment.used) = (segment.size + bytes, segment.used + used);
                 return Ok((address, segment.file.clone(), segment.mirror.clone()));
@@ -475,7 +480,14 @@ impl Segments {
     /// Frees a block, without IO. Returns whether to call [`Segments::remove_unused`].
     pub fn free(&self, address: u64, len: usize) -> bool {
         let mut state = self.state.lock();
-        state.segments.get_mut(&id_of(address)).is_some_and(|segment| {
+        let segment = state.segments.get_mut(&id_of(address));
+        let used = segment.as_ref().map_or(0, |segment| segment.used);
+        assert!(
+            len as u64 <= used,
+            "invariant: only blocks in use are freed, not {len} bytes at {address:x} of a segment with {used}"
+        );
+
+        segment.is_some_and(|segment| {
             segment.used -= len as u64;
             !segment.is_needed()
         })
@@ -503,7 +515,8 @@ impl Segments {
     pub fn hold(&self, addresses: &[u64]) {
         let mut state = self.state.lock();
         for same in addresses.chunk_by(|one, next| id_of(*one) == id_of(*next)) {
-            state.segments.entry(id_of(same[0])).and_modify(|segment| segment.is_named = true);
+            let segment = state.segments.get_mut(&id_of(same[0]));
+            segment.expect("invariant: a checkpoint names only segments that exist").is_named = true;
         }
     }
 
@@ -535,7 +548,11 @@ impl Segments {
 
     /// Call this after the commit, and then [`Segments::remove_unused`].
     pub fn end_checkpoint(&self, replaced: Replaced) {
-        for segment in self.state.lock().segments.values_mut() {
+        for (id, segment) in &mut self.state.lock().segments {
+            assert!(
+                segment.is_held || !segment.is_named,
+                "invariant: segment {id:08x} is synced and held before a checkpoint that names it commits"
+            );
             segment.is_held = std::mem::take(&mut segment.is_named) || segment.is_held && replaced == Replaced::Part;
         }
     }

@@ -65,6 +65,27 @@ impl Directory {
         self.digest = self.digest.wrapping_add(chunk.hash);
         self.chunks.insert(number, chunk);
     }
+
+    /// Returns whether a row belongs to the current version of its chunk.
+    fn uses(&self, key: &Key) -> bool {
+        self.chunks.get(&key.chunk).is_some_and(|chunk| chunk.epoch == key.epoch)
+    }
+
+    /// Compares the numbers for the manifest with the chunks. Visits each chunk, so only debug builds call it.
+    pub(super) fn check_invariants(&self) {
+        let chunks = || self.chunks.values();
+        let rows: u64 = chunks().map(|chunk| u64::from(chunk.parts)).sum();
+        let bytes: u64 = chunks().map(|chunk| chunk.bytes).sum();
+        let digest = chunks().map(|chunk| chunk.hash).fold(0, u64::wrapping_add);
+        assert_eq!(
+            (self.rows, self.bytes, self.digest),
+            (rows, bytes, digest),
+            "invariant: a manifest has the rows, bytes and digest of its chunks"
+        );
+
+        // A reader ignores the rows of later epochs.
+        assert!(chunks().all(|chunk| chunk.epoch <= self.epoch), "invariant: no chunk is newer than its manifest");
+    }
 }
 
 /// The part of a [`Group`] that changes.
@@ -105,6 +126,7 @@ impl Usage {
 
     /// Unregisters a reader. A group without readers has no entry.
     pub(super) fn end_reading(&mut self, group: u64) {
+        debug_assert!(self.readers.contains_key(&group), "invariant: a reader is registered until it ends");
         if let Some(readers) = self.readers.get_mut(&group) {
             *readers -= 1;
             if *readers == 0 {
@@ -191,6 +213,7 @@ impl Group {
 
         // A key leaves the list only after its row is gone, so that the next call continues after a failure.
         while let Some(key) = directory.leftovers.last() {
+            assert!(!directory.uses(key), "invariant: the checkpoint needs no leftover, but it needs {key:?}");
             self.rows.remove(&key.encode()).map_err(|error| self.write_error(error))?;
             directory.leftovers.pop();
         }
@@ -243,6 +266,7 @@ impl Group {
 
             let Some(directory) = &mut state.directory else { return false };
             let Some(key) = directory.garbage.pop() else { return false };
+            assert!(!directory.uses(&key), "invariant: the checkpoint needs no replaced row, but it needs {key:?}");
             if let Err(error) = self.rows.remove(&key.encode()) {
                 tracing::warn!(%error, group = self.id, "cannot delete old checkpoint rows");
                 directory.garbage.push(key);

@@ -230,6 +230,10 @@ impl Writer {
     }
 
     fn put_manifest(&self, directory: &Directory, caller: &[u8]) -> Result<(), CheckpointError> {
+        if cfg!(debug_assertions) {
+            directory.check_invariants();
+        }
+
         let row = Manifest {
             epoch: self.epoch,
             floor: directory.floor,
@@ -281,6 +285,9 @@ impl Writer {
         let settled = group.state.lock().directory.as_ref().is_some_and(|directory| directory.garbage.is_empty());
         self.rows.sync().map_err(|error| self.write_error(error))?;
         let mut next = group.state.lock().directory.take().unwrap_or_default();
+        assert_eq!(self.epoch, next.epoch + 1, "invariant: an incremental checkpoint continues the current one");
+        assert!(next.leftovers.is_empty(), "invariant: no row of an abandoned checkpoint is left at a commit");
+
         let old_tombstones = std::mem::take(&mut next.tombstones);
         for (chunk, change) in &self.changes {
             next.forget(group.id, *chunk);

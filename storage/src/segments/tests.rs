@@ -65,6 +65,15 @@ fn a_full_disk_wastes_no_space_and_a_failed_sync_is_final() {
 }
 
 #[test]
+#[should_panic = "is synced and held before a checkpoint that names it commits"]
+fn a_checkpoint_cannot_commit_without_a_sync() {
+    let segments = open(&MemDisk::new(), 1, None);
+    segments.begin_checkpoint();
+    segments.hold(&segments.write(&[vec![1]]).unwrap());
+    segments.end_checkpoint(Replaced::All);
+}
+
+#[test]
 fn a_mirror_serves_reads_and_is_made_again_after_a_restart() {
     let disk = MemDisk::new();
     disk.create_dir_all("/fast".as_ref()).unwrap();

@@ -48,6 +48,9 @@ impl<W: Work> Background<W> {
     }
 
     pub(super) fn start(&mut self, work: W) {
+        // A lost outcome could be a failed sync, which the kernel reports only once.
+        assert!(self.since.is_none(), "invariant: a job starts only after the last outcome was taken");
+
         let begun = Instant::now();
         let taken = match &mut self.by {
             By::Caller(outcome) => {

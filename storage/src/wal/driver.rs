@@ -287,6 +287,13 @@ impl WalDriver {
         let sync = sync && (!lazy || ops.is_empty() || ops.iter().any(Op::needs_sync));
         let last_op = ops.last().map_or(0, |op| op.id);
         let outcome = self.write_batch(&mut ops, sync).map_err(|error| self.shared.fail(error));
+
+        let must_be_durable = |op: &Op| op.needs_sync() || (!lazy && op.done.is_some());
+        assert!(
+            !self.dirty || outcome.is_err() || !ops.iter().any(must_be_durable),
+            "invariant: an operation is synced before it is acknowledged, unless the policy exempts its entries"
+        );
+
         // Update the counters before the callbacks: a caller may read them at once.
         self.count_unsynced_batches();
         for done in ops.iter_mut().filter_map(|op| op.done.take()) {
@@ -303,6 +310,7 @@ impl WalDriver {
     fn write_batch(&mut self, ops: &mut [Op], sync: bool) -> Result<(), WalError> {
         let has_tail = self.shared.ahead.take_for(ops);
         if has_tail {
+            assert!(self.at.next.is_some(), "invariant: data that was written ahead lies in the prepared segment");
             self.switch_segment(body_bytes(ops))?;
         } else {
             self.make_room(body_bytes(ops))?;
@@ -345,6 +353,8 @@ impl WalDriver {
                 self.builder.push(Kind::Committed, group, 0, committed)
             }
             Action::Purge { upto, mark } => {
+                let before = marks.purged.as_ref().map(|(before, _)| *before);
+                assert!(before <= Some(*upto), "invariant: a purge mark never goes back, as from {before:?} to {upto}");
                 marks.purged = Some((*upto, mark.clone()));
                 self.builder.push(Kind::Purge, group, *upto, mark)
             }
@@ -365,6 +375,12 @@ impl WalDriver {
             if is_tail && has_tail { Ok(()) } else { segment.file.write_at(piece, offset) }
         });
         written.map_err(|error| WalError::io("write", &segment.path, error))?;
+        assert!(
+            end <= segment.bytes && end.is_multiple_of(BLOCK_BYTES),
+            "invariant: a batch ends with a block of its segment, but it ends at {end} of {} bytes",
+            segment.bytes
+        );
+
         self.at.end = end;
         self.at.number += 1;
         self.at.chain = crc;
@@ -406,18 +422,20 @@ impl WalDriver {
         }
         state.trim_cache();
         drop(state);
-        if let Some(live) = self.at.live.get_mut(&seq) {
-            live.entries += entries;
-        }
+        self.at.live.get_mut(&seq).expect("invariant: the active segment is live").entries += entries;
         for (segment, entries) in ops.iter().flat_map(|op| &op.releases) {
             self.release(*segment, *entries);
         }
     }
 
     fn release(&mut self, segment: u64, entries: u64) {
-        if let Some(live) = self.at.live.get_mut(&segment) {
-            live.entries = live.entries.saturating_sub(entries);
-        }
+        let live = self.at.live.get_mut(&segment).expect("invariant: a segment is live until its last entry leaves");
+        assert!(
+            entries <= live.entries,
+            "invariant: each entry leaves its segment once, but segment {segment} loses {entries} of {}",
+            live.entries
+        );
+        live.entries -= entries;
     }
 
     /// Whether the disk has room for a batch of these operations. Nothing is written yet, so a full disk is not a
@@ -496,7 +514,8 @@ impl WalDriver {
             Some(free) if usable(free) => self.at.free.pop_front(),
             _ => None,
         };
-        if reuse.is_some() {
+        if let Some(reused) = &reuse {
+            self.assert_is_obsolete(reused);
             self.shared.counters.recycled.fetch_add(1, Relaxed);
         }
         Job {
@@ -507,6 +526,12 @@ impl WalDriver {
             bytes: config.segment_bytes,
             reuse,
         }
+    }
+
+    /// Call this before a segment is overwritten or removed.
+    fn assert_is_obsolete(&self, segment: &Segment) {
+        let base = self.at.base;
+        assert!(segment.seq < base, "invariant: a free segment ({}) lies below the base ({base})", segment.seq);
     }
 
     /// Starts to prepare the segment after the active one, so that no batch has to wait for it.
@@ -538,6 +563,12 @@ impl WalDriver {
     fn take_made(&mut self, made: Result<Segment, WalError>) -> Result<(), WalError> {
         match made {
             Ok(segment) => {
+                assert!(
+                    self.at.next.is_none() && segment.seq == self.at.active.seq + 1,
+                    "invariant: the only prepared segment ({}) follows the active one ({})",
+                    segment.seq,
+                    self.at.active.seq
+                );
                 self.at.next = Some(Arc::new(segment));
                 self.shared.ahead.offer(self.at.next.clone());
                 if self.shared.no_room.swap(false, Relaxed) {
@@ -558,6 +589,8 @@ impl WalDriver {
     /// Frees the oldest segments without live entries. First it makes their live marks (votes and the like) durable
     /// again at the end of the log, together with the new base. Then they may be overwritten.
     fn reclaim(&mut self, last_op: u64) -> Result<(), WalError> {
+        assert!(!self.dirty, "invariant: the removal of entries is durable before their segments are freed");
+
         while self.orphans.front().is_some_and(|orphans| orphans.before_op <= last_op + 1) {
             if let Some(orphans) = self.orphans.pop_front() {
                 self.release(orphans.segment, orphans.entries);
@@ -570,6 +603,16 @@ impl WalDriver {
         if base <= self.at.base || !self.has_room_for_bytes(marks)? {
             return Ok(());
         }
+
+        let oldest = self.shared.state.lock().oldest_segment_in_use();
+        assert!(
+            oldest.is_none_or(|oldest| oldest >= base),
+            "invariant: no entry lies below the base ({base}), but one is in segment {oldest:?}"
+        );
+        if cfg!(debug_assertions) {
+            self.shared.state.lock().check_invariants();
+        }
+
         self.carry_over(base, marks)?;
         let mut state = self.shared.state.lock();
         while let Some(oldest) = self.at.live.first_entry().filter(|oldest| *oldest.key() < base) {
@@ -613,6 +656,7 @@ impl WalDriver {
         let odd = |free: &Segment| free.bytes != config.segment_bytes;
         while self.at.free.len() > keep || self.at.free.front().is_some_and(|free| odd(free)) {
             let Some(free) = self.at.free.pop_front() else { return };
+            self.assert_is_obsolete(&free);
             if let Err(error) = self.shared.disk.remove(&free.path) {
                 tracing::warn!(%error, path = %free.path.display(), "cannot delete an old log segment");
             }

@@ -376,10 +376,10 @@ impl LogState {
 
     /// Takes operations from the front of the queue, up to `limit` bytes but at least one.
     pub(super) fn take(&mut self, limit: usize) -> Vec<Op> {
+        let may_end = |last: &Op| !matches!(last.what, Action::Truncate { is_refilled: true, .. });
         let mut ops: Vec<Op> = Vec::new();
         let mut bytes = 0;
         while let Some(next) = self.queue.front() {
-            let may_end = |last: &Op| !matches!(last.what, Action::Truncate { is_refilled: true, .. });
             if ops.last().is_some_and(may_end) && bytes + next.bytes > limit {
                 break;
             }
@@ -388,12 +388,24 @@ impl LogState {
             self.urgent -= usize::from(next.is_urgent());
             ops.extend(self.queue.pop_front());
         }
+
+        assert!(ops.last().is_none_or(may_end), "invariant: a truncation and the entries that refill it share a batch");
+        debug_assert!(
+            !self.queue.is_empty() || (self.queue_bytes == 0 && self.urgent == 0),
+            "invariant: an empty queue counts nothing, but it counts {} bytes and {} urgent operations",
+            self.queue_bytes,
+            self.urgent
+        );
         ops
     }
 
     /// Returns unwritten operations to the front of the queue.
     pub(super) fn put_back(&mut self, ops: Vec<Op>) {
         for op in ops.into_iter().rev() {
+            debug_assert!(
+                self.queue.front().is_none_or(|next| op.id < next.id),
+                "invariant: operations reach the disk in the order of their calls"
+            );
             self.queue_bytes += op.bytes;
             self.urgent += usize::from(op.is_urgent());
             self.queue.push_front(op);
@@ -412,6 +424,7 @@ impl LogState {
         for ((index, entry), offset) in entries.iter().zip(offsets) {
             match group.slot_mut(*index) {
                 Some(slot) if slot.op == op.id => {
+                    debug_assert!(slot.segment == 0, "invariant: an operation writes its entry {index} only once");
                     slot.segment = segment;
                     slot.offset = *offset;
                     group.replace_pieces(*index, entry);
@@ -479,7 +492,11 @@ impl LogState {
             let uncached = state.slots.len() - state.cached.len();
             let found = match at.checked_sub(uncached).and_then(|at| state.cached.get(at)) {
                 Some(entry) => FoundEntry::Cached(entry.clone()),
-                None => FoundEntry::OnDisk(self.segments.get(&slot.segment).cloned(), *slot),
+                None => {
+                    let segment = self.segments.get(&slot.segment).cloned();
+                    debug_assert!(segment.is_some(), "invariant: entry {index} is in the cache or in a live segment");
+                    FoundEntry::OnDisk(segment, *slot)
+                }
             };
             out.push((index, found));
         }
@@ -505,6 +522,34 @@ impl LogState {
 
     pub(super) fn entries(&self) -> u64 {
         self.groups.values().map(|group| group.slots.len() as u64).sum()
+    }
+
+    /// The oldest segment that holds an entry of any group.
+    pub(super) fn oldest_segment_in_use(&self) -> Option<u64> {
+        // A group's entries are written in their order, so its first one decides.
+        let segments = self.groups.values().filter_map(|group| Some(group.slots.front()?.segment));
+        segments.filter(|segment| *segment != 0).min()
+    }
+
+    /// Compares all counts with what they count. Visits each entry, so only debug builds call it.
+    pub(super) fn check_invariants(&self) {
+        for (id, group) in &self.groups {
+            let bytes: u64 = group.slots().map(|slot| u64::from(slot.bytes)).sum();
+            assert_eq!(group.bytes, bytes, "invariant: the size of group {id} is that of its entries");
+
+            let places =
+                group.slots().map(|slot| if slot.segment == 0 { (u64::MAX, 0) } else { (slot.segment, slot.offset) });
+            assert!(places.is_sorted(), "invariant: the entries of group {id} are written in their order");
+
+            let unwritten = group.slots().filter(|slot| slot.segment == 0).count();
+            assert!(
+                (unwritten..=group.slots.len()).contains(&group.cached.len()),
+                "invariant: the cache of group {id} has all unwritten entries, and no removed one"
+            );
+        }
+
+        let cached: usize = self.groups.values().flat_map(|group| &group.cached).map(cost).sum();
+        assert_eq!(self.cache_bytes, cached, "invariant: the size of the cache is that of its entries");
     }
 }
 
