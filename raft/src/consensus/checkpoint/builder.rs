@@ -79,7 +79,7 @@ impl Builder {
         let is_newer = before.is_none_or(|old| old.last_log_id < self.applied.last);
         // Without new entries there is nothing to write, unless a checkpoint is wanted or the store has lost the last one.
         let is_same = before.is_some_and(|old| old.last_log_id == self.applied.last);
-        let is_useful = is_newer || (is_same && self.is_wanted) || self.checkpoints.store.is_damaged();
+        let is_useful = is_newer || (is_same && (self.is_wanted || self.checkpoints.store.is_damaged()));
 
         is_useful && self.is_intact()
     }
@@ -107,5 +107,37 @@ impl Builder {
                 Ok(())
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_storage::checkpoint::{CheckpointConfig, CheckpointStore};
+
+    use super::*;
+    use crate::consensus::log_store::Durable;
+    use crate::suite_tests::{LEADER, Nothing};
+    use crate::types::LogId;
+
+    #[test]
+    fn a_damaged_store_gets_no_view_that_is_older_than_an_installed_snapshot() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("checkpoint");
+        drop(CheckpointStore::open(&path, CheckpointConfig::default()).unwrap());
+        let store = CheckpointStore::open_damaged(&path, CheckpointConfig::default()).unwrap();
+        let checkpoints = Arc::new(Checkpoints::new(1, store, Durable::default(), Arc::default()));
+
+        let at = |index| Applied { last: Some(LogId::new(LEADER, index)), ..Applied::default() };
+        let builder = Builder {
+            trust: checkpoints.integrity.trust(),
+            checkpoints,
+            view: None,
+            applied: at(5),
+            is_wanted: false,
+            machine: Arc::new(Nothing),
+        };
+
+        assert!(builder.is_needed(Some(&at(5).meta())), "the store has lost this checkpoint");
+        assert!(!builder.is_needed(Some(&at(9).meta())), "the log may be purged up to the snapshot");
     }
 }
