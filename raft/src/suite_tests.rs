@@ -119,7 +119,7 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachineAdapter, tempfile::TempDir> 
         // The tests truncate the log without a checkpoint. A real group never does.
         let durable = Durable::default();
         durable.raise(u64::MAX - 1);
-        let log = LogStore::new(wal.group(3), durable);
+        let log = LogStore::new(wal.group(3), durable).lenient();
         let (counters, disk) = (Arc::new(Counters::default()), Arc::new(MemDisk::new()));
         let checkpoints = Checkpoints::new(3, store, Durable::default(), counters.clone());
         let machine =

@@ -116,6 +116,10 @@ impl Drop for Sent {
         let mut queue = self.backlog.queue.lock();
         queue.entries_in_flight -= 1;
         queue.bytes_in_flight -= self.bytes;
+        debug_assert!(
+            queue.entries_in_flight > 0 || queue.bytes_in_flight == 0,
+            "invariant: no bytes are in flight without an entry"
+        );
 
         // The clients of this entry are about to send their next units. If units wait, with less than twice the bytes of this
         // entry, gathering lets old and new units share one entry. Without that, the clients would stay divided between two small
@@ -258,6 +262,7 @@ impl Backlog {
         poll_fn(|cx| {
             let mut queue = self.queue.lock();
             if self.is_due(&queue) {
+                debug_assert!(queue.worker.is_none(), "invariant: the change that makes an entry due wakes the worker");
                 return Poll::Ready(!queue.units.is_empty());
             }
             queue.worker.get_or_insert_with(|| cx.waker().clone());
@@ -288,6 +293,7 @@ impl Backlog {
 
         // Give back the memory that a burst has needed.
         if queue.units.is_empty() {
+            debug_assert_eq!(queue.bytes, 0, "invariant: an empty backlog counts no bytes");
             queue.units.shrink_to(KEPT_MESSAGES);
         }
 
@@ -302,6 +308,10 @@ impl Backlog {
             queue.paced_until = None;
         }
 
+        debug_assert!(
+            queue.entries_in_flight < self.limits.in_flight.max(1),
+            "invariant: no more entries are in flight than the limit allows"
+        );
         queue.entries_in_flight += 1;
         queue.bytes_in_flight += bytes;
         (batch, Sent { backlog: self.clone(), bytes, at })

@@ -152,6 +152,17 @@ impl Checkpoints {
         self.position.is_some()
     }
 
+    /// Call this before openraft or the replica relies on a checkpoint at this position.
+    #[track_caller]
+    pub(crate) fn assert_is_durable(&self, position: Option<LogId>) {
+        let index = position.map(|id| id.index());
+        let durable = self.durable.index();
+        assert!(
+            index <= durable,
+            "invariant: the position {index:?} is in a durable checkpoint, which ends at {durable:?}"
+        );
+    }
+
     /// Copies the position of a durable checkpoint to its own file, so that a replica can start if the checkpoint is damaged. Blocks.
     ///
     /// A failure must not keep the log from being purged, which frees a full disk. A start recognizes an outdated copy.

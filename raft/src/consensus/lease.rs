@@ -191,6 +191,11 @@ impl Lease {
         self.until.store(0, SeqCst);
     }
 
+    /// Returns whether [`Lease::revoke`] has ended the lease of this term.
+    pub(crate) fn is_revoked_in(&self, term: u64) -> bool {
+        self.revoked.load(SeqCst) > term
+    }
+
     /// A deliberate fault of the simulator: the lease does not run out.
     #[cfg(madsim)]
     pub(crate) fn freeze(&self, is_frozen: bool) {
@@ -216,7 +221,12 @@ impl Lease {
             until
         };
 
-        let is_revoked = || self.revoked.load(SeqCst) > facts.term;
+        debug_assert!(
+            until == 0 || (facts.leads && facts.votes && facts.own_applied),
+            "invariant: only a voting leader that has applied an entry of its own has a lease: {facts:?}"
+        );
+
+        let is_revoked = || self.is_revoked_in(facts.term);
         let until = if is_revoked() { 0 } else { until };
         let before = self.until.swap(until, SeqCst);
 
@@ -276,6 +286,12 @@ impl LeaseFacts {
             let own = OwnTime { member: me, time: since + reliable(election_max) };
             last_contact.bound_until(configs, own, &metrics.vote)
         });
+
+        // No promise counts for longer than this member's guard. One clock may be 5 % slow, and another 5 % fast.
+        debug_assert!(
+            bound_until.is_none_or(|until| until - Instant::now() <= election_max * 95 / 105),
+            "invariant: a lease is shorter than the guard of {election_max:?} by the margin for clocks"
+        );
 
         Self { term: metrics.current_term, leads, own_applied, votes, alone, acked, bound_until }
     }

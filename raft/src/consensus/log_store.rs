@@ -76,6 +76,10 @@ pub(crate) struct LogStore {
     /// The last large entry, until it is applied. It exceeds the log's cache, so each reader would get a copy from the disk.
     large: Arc<Mutex<Option<Entry>>>,
     pub(super) own_flush: Arc<OwnFlush>,
+    /// The last vote that openraft has saved through this handle.
+    saved_vote: Option<Vote>,
+    /// Assert that openraft takes back no vote and no entry of a checkpoint. Off only for its test suite.
+    is_strict: bool,
 }
 
 fn damaged(error: Malformed) -> io::Error {
@@ -104,7 +108,15 @@ impl LogStore {
             waiting_bytes: Arc::default(),
             large: Arc::default(),
             own_flush: Arc::default(),
+            saved_vote: None,
+            is_strict: true,
         }
+    }
+
+    /// Accepts any vote and any truncation.
+    #[cfg(test)]
+    pub(crate) fn lenient(self) -> Self {
+        Self { is_strict: false, ..self }
     }
 
     /// Reads entries without the units that are skipped.
@@ -323,17 +335,15 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
-        let Some(bytes) = self.log.vote() else { return Ok(None) };
+        let Some(vote) = self.stored_vote()? else { return Ok(None) };
         #[cfg(madsim)]
         if mutants::on(Mutant::VoteForgotten) {
             return self.vote_of_last_entry();
         }
-        let mut reader = Reader(bytes);
-        let vote = reader.vote().map_err(damaged)?;
         // Only a committed vote tells openraft that a leader may rely on this member.
         #[cfg(madsim)]
         let vote = Vote { committed: vote.committed && !mutants::on(Mutant::NoRestartGuard), ..vote };
-        reader.end().map(|()| Some(vote)).map_err(damaged)
+        Ok(Some(vote))
     }
 }
 
@@ -345,6 +355,12 @@ impl LogStore {
         let entries = self.entries(last, last + 1, u64::MAX)?;
         let leader = entries.first().map(|entry| *entry.log_id.committed_leader_id());
         Ok(leader.map(|leader| Vote::new_committed(leader.term, leader.node_id)))
+    }
+
+    fn stored_vote(&self) -> io::Result<Option<Vote>> {
+        let Some(bytes) = self.log.vote() else { return Ok(None) };
+        let mut reader = Reader(bytes);
+        reader.vote().and_then(|vote| reader.end().map(|()| Some(vote))).map_err(damaged)
     }
 
     /// Returns the last recorded commit position.
@@ -400,11 +416,26 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
+        // A member that takes back a vote could elect two leaders in a term (dissertation, §3.8).
+        let stored = self.stored_vote()?;
+        assert!(
+            self.saved_vote.is_none() || self.saved_vote == stored,
+            "invariant: only openraft changes the vote, but the log has {stored:?} in place of {:?}",
+            self.saved_vote
+        );
+        assert!(
+            !self.is_strict || stored <= Some(*vote),
+            "invariant: a vote never goes back, as from {stored:?} to {vote:?}"
+        );
+
         let mut out = BytesMut::new();
         put_vote(&mut out, vote);
         let (done, durable) = wait();
         self.log.save_vote(out.freeze(), done);
-        durable.await
+        durable.await?;
+
+        self.saved_vote = Some(*vote);
+        Ok(())
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
@@ -449,9 +480,17 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
+        // Whatever a leader sends, openraft keeps the entries up to its commit index, and a checkpoint has no others.
+        let from = last.map_or(0, |id| id.index() + 1);
+        assert!(
+            !self.is_strict || !self.durable.holds(from),
+            "invariant: no entry of the checkpoint at {:?} is truncated, but those from {from} on are",
+            self.durable.index()
+        );
+
         // Readers see the effect at once, and later entries reach the disk after it. Waiting only reports a failure, as
         // every later operation does, too.
-        self.forget_large(last.map_or(0, |id| id.index() + 1)..);
+        self.forget_large(from..);
         let (done, durable) = wait();
         self.log.truncate_after(last.map(|id| id.index()), done);
         durable.await

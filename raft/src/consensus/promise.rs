@@ -225,12 +225,19 @@ impl Promise {
         self.forget_if(Mutant::VoteBeforePromiseEnds);
         self.outlast().await;
 
+        let voting_since = Instant::now();
         let outcome = vote.await;
 
         // This request queues behind the vote, so it sees the vote's effect. It fails only if openraft has stopped. The withdrawal then
         // never ends, which is safe.
         if let Ok(current) = raft.with_raft_state(|state| *state.vote_ref()).await {
             let mut given = self.given.lock();
+            assert!(
+                given.until <= voting_since,
+                "invariant: no promise lasts while this member votes, but one has lasted {:?} longer",
+                given.until - voting_since
+            );
+
             given.withdrawals -= 1;
             if Some(current) > given.floor {
                 given.floor = Some(current);

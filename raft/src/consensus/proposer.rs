@@ -270,6 +270,12 @@ impl Worker {
             let answer = entry.poll_answer(&self.raft, cx);
             if let Poll::Ready(Some(Ok(response))) = &answer {
                 last_applied = response.log_id.index;
+                // Otherwise the search for a discarded entry could miss it, and its units would run twice.
+                debug_assert!(
+                    entry.applied_before < last_applied,
+                    "invariant: entry {last_applied} lies after entry {}, which was applied before it",
+                    entry.applied_before
+                );
             }
 
             let is_abandoned = entry.abandonments != abandonments;

@@ -374,6 +374,8 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let meta = self.build().await?;
+        self.checkpoints.assert_is_durable(meta.last_log_id);
+
         // openraft keeps only the position. A member that needs the state gets a fresh view.
         Ok(Snapshot { meta, snapshot: SnapshotData::default() })
     }

@@ -157,6 +157,8 @@ impl Replica {
     /// Votes for the successor at once. openraft would wait for its request. If that request never came, this member would
     /// reject every write until the transfer has timed out.
     async fn step_aside(&self, term: u64, successor: MemberId) {
+        assert!(self.consensus.lease.is_revoked_in(term), "invariant: the lease of term {term} ends before a transfer");
+
         // The lease of a leader that has stepped down ends anyway, a few milliseconds later. That would hide `LeaseDuringTransfer`.
         #[cfg(madsim)]
         if mutants::on(Mutant::LeaderWaitsForSuccessor) || mutants::on(Mutant::LeaseDuringTransfer) {

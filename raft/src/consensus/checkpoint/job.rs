@@ -162,6 +162,14 @@ impl Job {
         applied: &Applied,
         extent: Extent,
     ) -> Self {
+        // The log may be purged up to the last checkpoint, so it would not continue an earlier one.
+        let durable = checkpoints.durable.index();
+        assert!(
+            durable <= applied.index(),
+            "invariant: a checkpoint never goes back, as from {durable:?} to {:?}",
+            applied.index()
+        );
+
         let meta = applied.meta();
         let manifest = encode_manifest(&meta, &applied.system, &view.header());
         let log_then = checkpoints.log_bytes.load(Relaxed);
@@ -372,6 +380,11 @@ impl Job {
     /// Makes the checkpoint take effect, and lets the log be purged up to it.
     fn commit(&mut self) -> Result<(), CheckpointError> {
         let Stage::Put { writer, changes, .. } = std::mem::replace(&mut self.stage, Stage::Done) else { return Ok(()) };
+        assert!(
+            writer.is_full_checkpoint() == changes.full,
+            "invariant: the store drops the last checkpoint exactly if all chunks are written"
+        );
+
         if let Some(view) = Arc::get_mut(&mut self.view) {
             view.release(u128::MAX);
         }

@@ -150,8 +150,17 @@ impl StateMachineAdapter {
             Payload::Blank => Vec::new(),
         };
 
-        if apply_reason != ApplyReason::Missed {
-            shared.applied.lock().last = Some(log_id);
+        if apply_reason == ApplyReason::Missed {
+            debug_assert!(
+                Some(log_id.index()) <= before,
+                "invariant: a repair applies no entry after the position {before:?}, but it applies {log_id}"
+            );
+        } else {
+            let replaced = shared.applied.lock().last.replace(log_id).map(|id| id.index());
+            assert!(
+                replaced == before,
+                "invariant: nothing else moves the position during an entry, as from {before:?} to {replaced:?}"
+            );
             shared.advanced.notify();
         }
         Ok(Some(replies))
@@ -169,6 +178,10 @@ impl StateMachineAdapter {
         let start = Instant::now();
         let index = log_id.index();
         let skips = shared.skips.get();
+        debug_assert!(
+            !shared.is_stateless.load(SeqCst),
+            "invariant: a dropped state gets no entry, but it gets {index}"
+        );
 
         // Announce the entry first: it may crash the process, and reads may see its effects before it ends.
         if let Some(skips) = skips {

@@ -48,6 +48,13 @@ impl StateMachineAdapter {
         }
 
         self.drop_damaged_state().await?;
+        // The successor of a deleted replica shares its integrity, and may have reset it.
+        assert!(
+            self.shared.is_stateless.load(SeqCst) || self.shared.is_deleted.load(SeqCst),
+            "invariant: the state is dropped before entry {} is passed over",
+            entry.log_id.index()
+        );
+
         self.apply_at_once(&Payload::Blank, entry.log_id, ApplyReason::Next)
     }
 
@@ -177,6 +184,8 @@ impl StateMachineAdapter {
 
     /// Lets the replica serve again. Its state and its checkpoint must both be at its position.
     pub(super) async fn end_repair(&self) -> io::Result<()> {
+        self.checkpoints().assert_is_durable(self.last_applied());
+
         let shared = self.shared.clone();
         let tidy = move || {
             shared.health.get().inspect(|health| health.remove_marker());

@@ -33,6 +33,14 @@ impl StateMachineAdapter {
 
         let applied =
             Applied { last: meta.last_log_id, membership: meta.last_membership.clone(), system: snapshot.system };
+        // openraft ignores a snapshot that does not lead beyond its commit index.
+        let position = self.applied_index();
+        assert!(
+            position < applied.index(),
+            "invariant: a snapshot moves the position forward, not from {position:?} to {:?}",
+            applied.index()
+        );
+
         // A checkpoint that is being written is older than the snapshot and ends here.
         self.shared.checkpoints.installing.store(true, SeqCst);
         // `_staging` keeps the memory of a staged state reserved until that is installed.
@@ -45,6 +53,7 @@ impl StateMachineAdapter {
         let written = self.write_snapshot(&view, &applied).await;
         self.shared.checkpoints.installing.store(false, SeqCst);
         let mut contents = written?;
+        self.checkpoints().assert_is_durable(applied.last);
 
         // Count the snapshot before its state appears, so that no status shows that state without a snapshot.
         let shared = self.shared.clone();
@@ -141,6 +150,11 @@ impl StateMachineAdapter {
 
         let contents = checkpoints.contents.clone().lock_owned().await;
         self.check_not_deleted()?;
+        assert!(
+            self.given_up_index().is_none(),
+            "invariant: a state that was given up is in a file before a copy replaces its checkpoint"
+        );
+
         self.note_copy(applied.index().unwrap_or(0)).await?;
         // The number of reports of damage so far. It shows below whether this attempt has met new damage.
         let reports = self.integrity().reports();

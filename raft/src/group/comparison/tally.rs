@@ -22,10 +22,18 @@ pub(super) struct Tally {
 }
 
 impl Tally {
-    /// Returns the verdict for a replica with this digest. `None` if nothing contradicts its state, and nothing confirms it.
+    /// Returns the verdict for a replica that has reported this digest. `None` if nothing contradicts its state, and
+    /// nothing confirms it.
     pub(super) fn verdict(&self, digest: Digest) -> Option<Verdict> {
         match self.right_digest() {
-            Some(right) if right != digest => Some(Verdict::Outvoted(right)),
+            Some(right) if right != digest => {
+                // The replica gives up its state for this verdict.
+                assert!(
+                    self.independent_holders(right) >= 2,
+                    "invariant: a replica is outvoted only by a digest that two independent replicas have"
+                );
+                Some(Verdict::Outvoted(right))
+            }
             None if self.has_differences() => Some(Verdict::Disputed),
             _ => self.is_corroborated(digest).then_some(Verdict::Confirmed),
         }
@@ -52,9 +60,12 @@ impl Tally {
         if mutants::on(Mutant::CopiesVote) {
             return self.holders(digest).count() >= 2;
         }
-        let independent = self.holders(digest).filter(|(_, standing)| *standing == Standing::Independent).count();
         let is_unanimous = self.holders(digest).count() == self.answers.len();
-        independent >= 2 || is_unanimous
+        self.independent_holders(digest) >= 2 || is_unanimous
+    }
+
+    fn independent_holders(&self, digest: Digest) -> usize {
+        self.holders(digest).filter(|(_, standing)| *standing == Standing::Independent).count()
     }
 
     fn has_differences(&self) -> bool {
