@@ -50,6 +50,11 @@ pub(super) fn init(settings: &Settings) -> anyhow::Result<()> {
         let thread = std::thread::current();
         let trace = Backtrace::force_capture();
         tracing::error!(thread = thread.name().unwrap_or_default(), "{panic}\n{trace}");
+
+        let file = panic.location().map_or("", |location| location.file());
+        if is_broken_replica(file, panic.payload_as_str().unwrap_or_default()) {
+            SystemEnv.stop("an invariant of consensus or storage is broken. Report this bug, with the panic above");
+        }
     }));
     settings.on_change(Id::Loglevel, move |settings| {
         let filter = directives(settings.loglevel()).map_err(|error| error.to_string())?;
@@ -72,6 +77,15 @@ fn local_failure(panic: &PanicHookInfo<'_>) -> Option<String> {
     }
     let text = panic.payload_as_str().filter(|text| NO_THREAD.iter().any(|start| text.starts_with(start)))?;
     Some(format!("{text}. Raise the limits of this process (ulimit, cgroup), or give its machine more memory"))
+}
+
+/// Returns whether a panic in this source file is a failed assertion of `raft` or `storage`.
+///
+/// The member must stop before that unwinds. Otherwise it could go on without one of its tasks, or blame the entry
+/// that it is applying.
+fn is_broken_replica(file: &str, message: &str) -> bool {
+    let is_of_replica = ["raft/src/", "storage/src/"].iter().any(|folder| file.contains(folder));
+    is_of_replica && message.contains("invariant: ")
 }
 
 /// The log file. Clones write to the same one.
@@ -146,5 +160,18 @@ fn directives(level: LogLevel) -> anyhow::Result<Targets> {
     match std::env::var(VARIABLE) {
         Ok(more) if !more.is_empty() => format!("{base},{more}").parse().context(VARIABLE),
         _ => Ok(base.parse()?),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_assertions_of_consensus_and_storage_stop_the_member() {
+        assert!(is_broken_replica("raft/src/consensus/lease.rs", "invariant: the lease ends"));
+        assert!(is_broken_replica("storage/src/flash.rs", "assertion `left == right` failed: invariant: no hole"));
+        assert!(!is_broken_replica("keyspace/src/trie.rs", "invariant: a command that panics gets an error"));
+        assert!(!is_broken_replica("raft/src/runtime.rs", "the runtime is shutting down"));
     }
 }
