@@ -18,6 +18,7 @@ use crate::plan::Plan;
 use crate::record::trace::{Event, Kind};
 use crate::run::director::run;
 use crate::run::mutants::{MutantSpec, ROWS};
+use crate::run::panics::{self, ASSERTION, Printing};
 use crate::run::report::Report;
 use crate::scenarios::{self, Scenario};
 use batches::BatchOptions;
@@ -129,6 +130,11 @@ pub fn main() -> ExitCode {
         let lines = tracing_subscriber::fmt::layer().with_timer(SimTime).with_writer(std::io::stderr).with_ansi(false);
         tracing_subscriber::registry().with(lines).with(filter.clone()).init();
     }
+
+    // Mutants panic often: print one line each. Use --mutant for the backtrace.
+    let runs_all_mutants = options.mutants && options.mutant.is_none();
+    panics::set_hook(if runs_all_mutants { Printing::Brief } else { Printing::Usual });
+
     let fresh =
         || SystemTime::now().duration_since(UNIX_EPOCH).map_or(1, |since| since.as_micros() as u64 % 1_000_000_000);
     let first = options.seed.unwrap_or_else(fresh);
@@ -228,13 +234,10 @@ impl tracing_subscriber::fmt::time::FormatTime for SimTime {
     }
 }
 
-/// Prints a line per mutant: the first seed in which one of the expected oracles detects it, and that oracle.
+/// Prints a line per mutant: the first seed in which an assertion or one of the expected oracles detects it, and
+/// the first such check.
 fn mutants(options: &Options, first: u64) -> ExitCode {
     let rows: Vec<&MutantSpec> = options.mutant.map_or_else(|| ROWS.iter().collect(), |row| vec![row]);
-    if options.mutant.is_none() {
-        // Mutants panic often: print one line each. Use --mutant for the backtrace.
-        std::panic::set_hook(Box::new(|info| eprintln!("{info}")));
-    }
     println!("| deliberate fault | seeds | found by |\n|---|---|---|");
     let missed = count_failures(options, &rows, |row| {
         let (words, within) = (row.words, options.seeds.unwrap_or(row.within));
@@ -242,14 +245,20 @@ fn mutants(options: &Options, first: u64) -> ExitCode {
         let found = (first..first + within).find_map(|seed| {
             let plan = row.plan(seed);
             let report = run(if options.sound { Plan { mutant: None, ..plan } } else { plan });
-            let by = report.violations.iter().map(|violation| violation.invariant);
-            others.extend(by.clone());
-            let ought = |by: &&str| options.sound || row.oracles.contains(by);
-            Some((seed - first + 1, by.into_iter().find(ought)?))
+            others.extend(report.violations.iter().map(|violation| violation.invariant));
+
+            let counts = |by: &'static str| options.sound || by == ASSERTION || row.oracles.contains(&by);
+            let violation = report.violations.iter().find(|violation| counts(violation.invariant))?;
+            let check = if violation.invariant == ASSERTION {
+                format!("{ASSERTION}: {}", violation.text)
+            } else {
+                violation.invariant.to_owned()
+            };
+            Some((seed - first + 1, check))
         });
-        match found {
+        match &found {
             None if options.sound => println!("| {words} | none of {within} | |"),
-            Some((seeds, oracle)) => println!("| {words} | {seeds} | {oracle} |"),
+            Some((seeds, check)) => println!("| {words} | {seeds} | {check} |"),
             None => println!("| {words} | NOT within {within} | only {others:?} |"),
         }
         found.is_some() != options.sound

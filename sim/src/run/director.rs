@@ -15,7 +15,7 @@ use crate::plan::{Plan, SITES, mutant};
 use crate::record::history::Op;
 use crate::record::trace::{Kind, Lane, Recorded, fingerprint};
 use crate::run::report::{Figures, Report};
-use crate::run::{recovery, rehearsal, sites, verdict};
+use crate::run::{panics, recovery, rehearsal, sites, verdict};
 use crate::scenarios;
 use crate::workloads::caches::Cache;
 use crate::workloads::caller::Caller;
@@ -26,9 +26,6 @@ use crate::workloads::{eviction, listings, retries, search, tenant, users};
 use crate::world::context::Context;
 use crate::world::process;
 use crate::world::run::Run;
-
-/// No assertion of the server or of its dependencies fails.
-pub const NO_PANIC: &str = "no panic";
 
 /// Runs a plan on a new thread, because the standard library seeds its hash maps once per thread.
 pub fn run(plan: Plan) -> Report {
@@ -55,11 +52,7 @@ fn here(plan: Plan) -> Report {
         done = runtime.block_on(director.spawn(whole(plan, kept))).ok();
     });
     let run: Option<Arc<Run>> = kept.lock().take();
-    if let (Err(panic), Some(run)) = (outcome, &run) {
-        let words = panic.downcast_ref::<String>().cloned();
-        let words = words.or_else(|| panic.downcast_ref::<&str>().map(|s| (*s).to_owned())).unwrap_or_default();
-        run.trace.violation_at_end(NO_PANIC, words);
-    }
+    panics::end_watch(outcome.err());
     if let Some(run) = run.as_ref().filter(|run| !run.remains.lock().is_empty())
         && let Err(text) = rehearsal::check(&std::mem::take(&mut *run.remains.lock()))
     {
@@ -90,6 +83,7 @@ async fn end_all_tasks(run: &Arc<Run>, director: NodeId) {
 async fn whole(plan: Plan, kept: Arc<Mutex<Option<Arc<Run>>>>) -> (Figures, Vec<Op>) {
     let run = Arc::new(Run::new(plan, None));
     *kept.lock() = Some(run.clone());
+    panics::watch(run.trace.clone());
     begin(&run).await;
     if run.plan.has_sites {
         for number in 1..SITES {

@@ -2,6 +2,7 @@
 
 pub mod director;
 pub mod mutants;
+pub mod panics;
 pub mod recovery;
 mod rehearsal;
 pub mod report;

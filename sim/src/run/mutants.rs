@@ -11,7 +11,7 @@ use crate::invariants::{
 };
 use crate::plan::mutant::{InKeyspace, Inside, Mutant};
 use crate::plan::{Fault, LONG_STEP_US, Plan, Tuning};
-use crate::run::director::NO_PANIC;
+use crate::run::panics::NO_PANIC;
 use crate::scenarios;
 use crate::workloads::{listings, retries, users};
 
@@ -23,7 +23,7 @@ pub struct MutantSpec {
     pub words: &'static str,
     /// It must be detected within this number of seeds...
     pub within: u64,
-    /// ...by one of these oracles.
+    /// ...by one of these oracles, or by an assertion of the server.
     pub oracles: &'static [&'static str],
     /// The kinds of environment faults that expose it, and the only ones injected. Repeat a kind to make it more
     /// frequent.
