@@ -111,7 +111,8 @@ fn elements_for_a_member_that_has_died_unnoticed_go_back() {
 
 #[test]
 fn clients_block_at_a_member_that_reaches_the_leader_only_through_another() {
-    let options = ClusterOptions::new(BINARY);
+    // A write that is under way during the cut waits for its timeout.
+    let options = ClusterOptions::new(BINARY).args("--write-timeout 5s");
     let (cluster, tcp_proxies) = three_members_behind_tcp_proxies(options, |_| {});
     cluster.transfer_leader(Some(0));
     let mut early = block(&cluster, 2, "BLPOP early 0");

@@ -309,9 +309,9 @@ pub struct Conn {
 }
 
 impl Conn {
-    /// Connects, with a read timeout of 30 s.
+    /// Connects, with [`TIMEOUT`](crate::TIMEOUT) for each read.
     pub fn open(addr: impl ToSocketAddrs) -> io::Result<Conn> {
-        Conn::open_with(addr, Duration::from_secs(30))
+        Conn::open_with(addr, crate::TIMEOUT)
     }
 
     /// Connects, with this read timeout.
