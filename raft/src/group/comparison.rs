@@ -46,8 +46,6 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 const DIGEST_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// How long the leader waits for a member that is behind, and applies no entry.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// A member before 0.7.0 does not know whether its state is a copy, so it must count as one.
-const STANDING_OF_EARLIER_VERSIONS: Standing = Standing::Copy { since: 0 };
 
 /// A member's result in a comparison.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -224,7 +222,8 @@ impl Replica {
         }
 
         let answer = self.call_replica(id, GroupRequest::Digest(index)).await?;
-        let standing = STANDING_OF_EARLIER_VERSIONS;
+        // A member before 0.7.0 does not know whether its state is a copy, so the tally must count it as one.
+        let standing = Standing::Copy { since: 0 };
         Ok(Answer::read(answer, |reader| Ok(Testimony { digest: read_digest(reader)?, standing })))
     }
 

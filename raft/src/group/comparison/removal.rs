@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::join;
 use futures_util::stream::FuturesUnordered;
@@ -14,8 +15,8 @@ use futures_util::stream::FuturesUnordered;
 use quorate_storage::mutants::{self, Mutant};
 use tokio::time::{sleep, timeout};
 
+use super::ASK_EVERY;
 use super::answer::{Answer, is_of_earlier_version};
-use super::{ASK_EVERY, STANDING_OF_EARLIER_VERSIONS};
 use crate::codec::comparison::{ComparisonRequest, Standing};
 use crate::error::ChangeError;
 use crate::group::replica::Replica;
@@ -28,6 +29,7 @@ const STANDING_TIMEOUT: Duration = Duration::from_secs(1);
 const PATIENCE: Duration = Duration::from_secs(5);
 
 /// What a removal waits for.
+#[derive(Debug, PartialEq, Eq)]
 enum Wait {
     Comparison,
     /// The leaving replica has not kept its disputed state yet.
@@ -45,6 +47,42 @@ impl Wait {
                 "the data of group {group} on member {id} is disputed, and not kept in a file yet. Give that member disk space and \
                  run 'quorate check', or stop it to remove it anyway"
             ),
+        }
+    }
+}
+
+/// What a replica reports about its state.
+#[derive(Clone, Copy)]
+enum Report {
+    Standing(Standing),
+    /// Its member runs a version before 0.7.0, which does not know whether its state is a copy.
+    EarlierVersion,
+    /// Its state is disputed, and not in a file yet.
+    UnkeptDispute,
+    /// It is dead, damaged or empty.
+    NoState,
+}
+
+impl Report {
+    /// Reads the answer to [`ComparisonRequest::Standing`].
+    fn read(answer: Bytes) -> Self {
+        if is_of_earlier_version(&answer) {
+            return Self::EarlierVersion;
+        }
+        match Answer::read(answer, Standing::read) {
+            Answer::Known(standing) => Self::Standing(standing),
+            Answer::Pending => Self::UnkeptDispute,
+            Answer::Missing | Answer::Behind { .. } => Self::NoState,
+        }
+    }
+
+    /// Returns what the removal of this replica may have to wait for.
+    fn possible_wait(self) -> Option<Wait> {
+        match self {
+            Self::Standing(_) => Some(Wait::Comparison),
+            Self::UnkeptDispute => Some(Wait::File),
+            // An earlier version keeps no file, whatever a comparison finds.
+            Self::EarlierVersion | Self::NoState => None,
         }
     }
 }
@@ -71,13 +109,8 @@ impl Replica {
     /// Returns what the removal has to wait for, and schedules a comparison if it needs one.
     async fn wait_before_removal(self: &Arc<Self>, id: MemberId) -> Option<Wait> {
         let (leaving, newest_copy) = join(self.ask_standing(id), self.newest_doubtful_copy(id)).await;
-        match leaving {
-            // A member before 0.7.0 keeps no file, whatever a comparison finds.
-            Answer::Known(STANDING_OF_EARLIER_VERSIONS) => return None,
-            Answer::Known(_) => {}
-            Answer::Pending => return Some(Wait::File),
-            // A replica that is dead, damaged or empty has no state to lose.
-            Answer::Missing | Answer::Behind { .. } => return None,
+        if leaving.possible_wait()? == Wait::File {
+            return Some(Wait::File);
         }
 
         let are_comparisons_off = self.limits.check_interval.is_zero();
@@ -98,10 +131,12 @@ impl Replica {
         let mut newest_copy = None;
         while let Some(answer) = answers.next().await {
             match answer {
-                Answer::Known(Standing::Independent) => independent += 1,
-                Answer::Known(Standing::Copy { since }) => newest_copy = newest_copy.max(Some(since)),
+                Report::Standing(Standing::Independent) => independent += 1,
+                Report::Standing(Standing::Copy { since }) => newest_copy = newest_copy.max(Some(since)),
+                // An earlier version may have a copy of unknown age, so any comparison will do.
+                Report::EarlierVersion => newest_copy = newest_copy.or(Some(0)),
                 // A disputed replica does not say whether it is a copy. Its dispute has included all that responded then.
-                Answer::Pending | Answer::Behind { .. } | Answer::Missing => {}
+                Report::UnkeptDispute | Report::NoState => {}
             }
             if independent >= 2 {
                 return None;
@@ -110,11 +145,39 @@ impl Replica {
         newest_copy
     }
 
-    async fn ask_standing(self: &Arc<Self>, id: MemberId) -> Answer<Standing> {
+    async fn ask_standing(self: &Arc<Self>, id: MemberId) -> Report {
         match timeout(STANDING_TIMEOUT, self.ask_about_comparison(id, ComparisonRequest::Standing)).await {
-            Ok(Ok(answer)) if is_of_earlier_version(&answer) => Answer::Known(STANDING_OF_EARLIER_VERSIONS),
-            Ok(Ok(answer)) => Answer::read(answer, Standing::read),
-            _ => Answer::Missing,
+            Ok(Ok(answer)) => Report::read(answer),
+            _ => Report::NoState,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::BytesMut;
+
+    use super::*;
+    use crate::group::messages::{MALFORMED, outcome};
+
+    fn wait_after(answer: Answer<Standing>) -> Option<Wait> {
+        let mut bytes = BytesMut::new();
+        answer.put(&mut bytes, Standing::put);
+        Report::read(bytes.freeze()).possible_wait()
+    }
+
+    #[test]
+    fn a_copy_from_before_the_first_entry_does_not_pass_for_an_earlier_version() {
+        assert_eq!(wait_after(Answer::Known(Standing::Copy { since: 0 })), Some(Wait::Comparison));
+
+        let of_earlier_version = [&[outcome::REJECTED][..], MALFORMED].concat();
+        assert_eq!(Report::read(of_earlier_version.into()).possible_wait(), None);
+    }
+
+    #[test]
+    fn only_a_replica_with_a_state_holds_up_its_removal() {
+        assert_eq!(wait_after(Answer::Known(Standing::Independent)), Some(Wait::Comparison));
+        assert_eq!(wait_after(Answer::Pending), Some(Wait::File));
+        assert_eq!(wait_after(Answer::Missing), None);
     }
 }
