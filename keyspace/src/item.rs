@@ -375,7 +375,7 @@ impl Item {
                 let (weight, elements) = (own.weight(), own.elements());
                 let parts = elements.filter(|elements| elements.is_split()).map_or(0, Elements::full_weight);
                 let stored = self.key().len() + weight + parts;
-                let saved = elements.map_or(0, Elements::saved_bytes);
+                let saved = || elements.map_or(0, Elements::saved_bytes);
                 if let Some(overhead) = own.table_overhead() {
                     let (len, content) = (own.as_ref().len(), size_of::<Value>() + weight + parts);
                     let footprint = size_of::<Value>() + self.0.bytes().len() + weight + len * ELEMENT;
@@ -388,7 +388,7 @@ impl Item {
                         elements.and_then(Elements::paged).map(Paged::cold_weight).filter(|cold| *cold > 0)
                 {
                     // The handles of the pages count the rest.
-                    let (footprint, resident) = (self.memory_bytes() as u64, (parts - cold - saved) as u64);
+                    let (footprint, resident) = (self.memory_bytes() as u64, (parts - cold - saved()) as u64);
                     return Sizes {
                         footprint,
                         stored: (HEAD + stored) as u64,
@@ -397,7 +397,7 @@ impl Item {
                     };
                 } else {
                     let (footprint, stored, of_value) = with_own_blocks(stored);
-                    (footprint, stored, of_value - saved)
+                    (footprint, stored, of_value - saved())
                 }
             }
         };
