@@ -25,6 +25,7 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use quorate_raft::Signal;
 use tokio::sync::Notify;
 
 pub use self::work::Purpose;
@@ -47,6 +48,8 @@ pub struct LocalAccount {
     limit: AtomicUsize,
     used: Mutex<Used>,
     on_excess: Notify,
+    /// Signals that the account may no longer be [full of replies to writes](Self::is_full_of_write_replies).
+    on_room_for_replies: Signal,
     /// The account of `default`, unless this is that one.
     member: OnceLock<Arc<LocalAccount>>,
     /// A copy of [`Used::all`], which needs no lock.
@@ -90,6 +93,7 @@ impl LocalAccount {
         let used = self.used.lock();
         self.limit.store(limit, Relaxed);
         self.check_limit(&used);
+        self.on_room_for_replies.notify();
     }
 
     /// The limit, if one is enforced.
@@ -140,6 +144,17 @@ impl LocalAccount {
     #[inline]
     pub fn is_full_of_write_replies(&self) -> bool {
         self.write_replies.load(Relaxed) > 0 && self.room() == 0
+    }
+
+    /// Waits until the account is not [full of replies to writes](Self::is_full_of_write_replies).
+    #[doc(hidden)]
+    pub async fn until_room_for_write_replies(&self) {
+        // Without the lock, the figures of two changes could mix and show a full account, whose end nothing would signal.
+        let has_room = || {
+            let _used = self.used.lock();
+            !self.is_full_of_write_replies()
+        };
+        self.on_room_for_replies.until(has_room).await;
     }
 
     /// The part of these bytes of the account for which connections may be closed.
@@ -277,6 +292,7 @@ impl Charge {
         }
 
         let mut used = account.used.lock();
+        let was_full_of_replies = account.is_full_of_write_replies();
         let before = self.bytes.swap(bytes, Relaxed);
         debug_assert!(before <= used.all, "invariant: an account includes each of its charges ({before} of {used:?})");
         used.all = used.all - before + bytes;
@@ -293,6 +309,9 @@ impl Charge {
             "invariant: each byte of an account has one kind of holder ({used:?})"
         );
         account.publish(&used);
+        if was_full_of_replies && !account.is_full_of_write_replies() {
+            account.on_room_for_replies.notify();
+        }
 
         let is_within_limits = || !account.is_overdrawn();
         bytes <= before.max(SMALL_BYTES) || is_within_limits()
@@ -376,6 +395,9 @@ impl<T> ChargedLog<T> {
 
 #[cfg(test)]
 mod tests {
+    use std::pin::pin;
+    use std::task::{Context, Waker};
+
     use super::*;
 
     const MB: usize = 1 << 20;
@@ -415,6 +437,29 @@ mod tests {
         assert_eq!(tenant.room(), 4 * MB);
         drop(pieces);
         assert_eq!(tenant.room(), 6 * MB);
+    }
+
+    #[test]
+    fn a_write_that_waits_for_room_continues_once_any_holder_shrinks_or_the_limit_rises() {
+        let reliefs: [fn(&LocalAccount, &Charge, &Charge); 3] = [
+            |_, replies, _| assert!(replies.set(0)),
+            |_, _, other| assert!(other.set(0)),
+            |tenant, _, _| tenant.set_limit(16 * MB),
+        ];
+        for relieve in reliefs {
+            let (_, tenant) = accounts();
+            tenant.set_limit(8 * MB);
+            let replies = tenant.write_reply_charge();
+            let other = tenant.connection_charge();
+            assert!(replies.set(4 * MB) && other.set(3 * MB));
+
+            // The future looks at the account again only after a signal.
+            let mut room = pin!(tenant.until_room_for_write_replies());
+            let mut context = Context::from_waker(Waker::noop());
+            assert!(room.as_mut().poll(&mut context).is_pending());
+            relieve(&tenant, &replies, &other);
+            assert!(room.as_mut().poll(&mut context).is_ready());
+        }
     }
 
     #[test]

@@ -7,10 +7,8 @@
 //! * Both exceptions end once the client has read nothing for a while.
 //! * So a tenant's limit has to act before the proposal: while such replies fill its account, writes that return values wait or fail.
 
-use std::time::Duration;
-
 use quorate_keyspace::error::CmdError;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::Session;
 use super::runs::returns_value;
@@ -20,9 +18,6 @@ const NO_ROOM_FOR_REPLY: CmdError = CmdError::fixed(
     "OOM the replies that other clients are still reading fill the tenant's local-memory; nothing was changed. Try again \
      later, or raise the limit",
 );
-
-/// The time between two looks at the account, while a write waits for it.
-const ROOM_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Session {
     /// Prepares the session for commands of which at least one may write. After an error, none of them may run.
@@ -42,13 +37,12 @@ impl Session {
 
     /// Waits until other clients have read their replies, at most for `write-timeout`.
     async fn await_room_for_replies(&mut self) -> Result<(), CmdError> {
-        let deadline = Instant::now() + self.shared.settings.write_timeout();
-        while self.shared.metrics.local.is_full_of_write_replies() {
-            if Instant::now() >= deadline || self.client.must_leave() {
-                return Err(NO_ROOM_FOR_REPLY);
-            }
-            sleep(ROOM_INTERVAL).await;
+        tokio::select! {
+            biased;
+            () = self.shared.metrics.local.until_room_for_write_replies() => Ok(()),
+            () = self.client.dismissed() => Err(NO_ROOM_FOR_REPLY),
+            () = self.client.killed() => Err(NO_ROOM_FOR_REPLY),
+            () = sleep(self.shared.settings.write_timeout()) => Err(NO_ROOM_FOR_REPLY),
         }
-        Ok(())
     }
 }
