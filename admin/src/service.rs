@@ -2,17 +2,19 @@
 //!
 //! Invariants: it never forwards a request that came from a peer, and never repeats a change of unknown outcome.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::{join, join_all};
+use futures_util::future::join_all;
 use quorate_cluster::{Cluster, peers};
 use quorate_keyspace::level::required_version;
 use quorate_link::Links;
-use quorate_raft::{ChangeError, GroupStatus, Member, MemberId, MemberStatus, Restart, Role, Service, Skips, Trouble};
+use quorate_raft::{
+    ChangeError, GroupStatus, Member, MemberId, MemberStatus, ReplicaReport, Restart, Role, Service, Skips, Trouble,
+};
 use quorate_shard::shard::Shard;
 use quorate_shard::shard::executor::ExecError;
 use quorate_shard::shard::roster::Listed;
@@ -471,15 +473,13 @@ impl AdminService {
     /// data.
     pub(super) async fn members_here(&self, ask: bool) -> MembersView {
         let status = self.backend.status().await;
-        let (applied, without_data) = if ask {
-            join(self.ask_applied(&status), self.ask_without_data(&status)).await
-        } else {
-            Default::default()
-        };
+        let reports = if ask { self.ask_other_members(&status).await } else { BTreeMap::new() };
+        let report_of = |id: MemberId| reports.get(&id).copied().unwrap_or_default();
+
         let mut members: Vec<_> =
-            status.members.iter().map(|m| member_view(m, &status, applied.get(&m.id).copied())).collect();
+            status.members.iter().map(|m| member_view(m, &status, report_of(m.id).applied)).collect();
         for view in members.iter_mut().filter(|view| view.progress.is_none()) {
-            let lacks_data = without_data.contains(&view.id) || view.id == status.id && status.damaged;
+            let lacks_data = report_of(view.id).lacks_data || view.id == status.id && status.damaged;
             // The other problems also cost the group a vote, so they come first.
             if lacks_data && ["ok", "lagging"].contains(&&*view.health) {
                 view.health = NO_DATA.to_owned();
@@ -505,18 +505,25 @@ impl AdminService {
         }
     }
 
-    async fn ask_applied(&self, status: &GroupStatus) -> BTreeMap<MemberId, u64> {
-        let asked = status.members.iter().filter(|m| m.id != status.id && m.healthy != Some(false)).map(async |m| {
-            let answer = self.ask(m.id, &Request::Status, STATUS_TIMEOUT).await.ok()?;
-            Some((m.id, answer.get("applied")?.as_u64()?))
-        });
-        join_all(asked).await.into_iter().flatten().collect()
+    async fn ask_other_members(&self, status: &GroupStatus) -> BTreeMap<MemberId, MemberReport> {
+        let reachable = status.members.iter().filter(|m| m.id != status.id && m.healthy != Some(false));
+        let asked = reachable.map(async |m| (m.id, self.ask_member(m.id).await));
+        join_all(asked).await.into_iter().collect()
     }
 
-    async fn ask_without_data(&self, status: &GroupStatus) -> BTreeSet<MemberId> {
-        let Some(shard) = self.backend.local().main() else { return BTreeSet::new() };
-        let asked = status.members.iter().filter(|m| m.id != status.id && m.healthy != Some(false)).map(|m| m.id);
-        shard.group().without_data(&asked.collect()).await
+    /// Asks a member's replica. Only an intact replica reports its applied entry, so the member's status stands in for any other.
+    async fn ask_member(&self, id: MemberId) -> MemberReport {
+        let replica = match self.backend.local().main() {
+            Some(shard) => shard.group().ask_replica(id).await,
+            None => ReplicaReport::Unknown,
+        };
+
+        let applied = match replica {
+            ReplicaReport::Applied(index) => Some(index),
+            ReplicaReport::Silent => None,
+            _ => self.ask(id, &Request::Status, STATUS_TIMEOUT).await.ok().and_then(|view| view["applied"].as_u64()),
+        };
+        MemberReport { applied, lacks_data: replica == ReplicaReport::NoData }
     }
 
     async fn add(&self, add: AddMember) -> Result<AddedView, ApiError> {
@@ -624,6 +631,13 @@ impl AdminService {
             None => json!({ "id": id }),
         }
     }
+}
+
+/// What another member has reported about its replica.
+#[derive(Clone, Copy, Default)]
+struct MemberReport {
+    applied: Option<u64>,
+    lacks_data: bool,
 }
 
 /// Offers the service to peers.

@@ -80,13 +80,11 @@ impl Holding {
     }
 
     fn of_answer(answer: &Bytes, since: u64) -> Self {
-        match answer.split_first() {
-            Some((&outcome::DONE, _)) => {
-                Condition::read(answer.slice(1..)).map_or(Self::Unknown, |condition| Self::of(condition, since))
-            }
+        match (condition_in(answer), answer.split_first()) {
+            (Some(condition), _) => Self::of(condition, since),
             // A version without repairs stops on damage.
-            Some((_, MALFORMED)) => Self::Data,
-            _ => Self::Unknown,
+            (None, Some((_, MALFORMED))) => Self::Data,
+            (None, _) => Self::Unknown,
         }
     }
 
@@ -106,6 +104,12 @@ impl Holding {
             Self::Unknown => "has not reported its data",
         }
     }
+}
+
+/// Reads the answer to [`RepairRequest::Condition`], unless the member has rejected that request.
+fn condition_in(answer: &Bytes) -> Option<Condition> {
+    let is_answered = answer.first() == Some(&outcome::DONE);
+    if is_answered { Condition::read(answer.slice(1..)).ok() } else { None }
 }
 
 /// The answers of a group's replicas.
@@ -187,10 +191,14 @@ impl Census {
 }
 
 impl GroupState {
+    async fn ask_condition(&self, id: MemberId) -> Result<Bytes, CallError> {
+        let request = GroupRequest::Repair(RepairRequest::Condition).encode(self.id);
+        self.transport.call(id, GROUPS, request, ANSWER_TIMEOUT).await
+    }
+
     /// Asks the replica on another member. Its state counts if it includes the entry `since`.
     async fn ask_holding(&self, id: MemberId, since: u64) -> Holding {
-        let request = GroupRequest::Repair(RepairRequest::Condition).encode(self.id);
-        match self.transport.call(id, GROUPS, request, ANSWER_TIMEOUT).await {
+        match self.ask_condition(id).await {
             Ok(answer) => Holding::of_answer(&answer, since),
             Err(CallError::Unknown(_)) if self.transport.was_active_within(id, self.max_silence()) => Holding::Unknown,
             Err(_) => Holding::Gone,
@@ -228,13 +236,32 @@ impl Handle {
     }
 }
 
+/// What a replica on another member reports to an operator.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ReplicaReport {
+    /// Its state is intact, and includes this entry.
+    Applied(u64),
+    /// It is damaged or unloaded, or still receives its data.
+    NoData,
+    /// Its member has responded, but has not opened the replica, or runs a version without repairs.
+    Unknown,
+    /// Its member has not responded.
+    Silent,
+}
+
 impl Group {
-    /// Returns those of these members whose replicas report that they have no state.
+    /// Asks the replica on another member how far it is.
     #[doc(hidden)]
-    pub async fn without_data(&self, members: &BTreeSet<MemberId>) -> BTreeSet<MemberId> {
-        let holdings = self.handle.holdings(members).await;
-        let lacks = |holding: &Holding| matches!(holding, Holding::Damaged | Holding::Receiving);
-        holdings.into_iter().filter(|(_, holding)| lacks(holding)).map(|(id, _)| id).collect()
+    pub async fn ask_replica(&self, id: MemberId) -> ReplicaReport {
+        let Ok(answer) = self.handle.ask_condition(id).await else { return ReplicaReport::Silent };
+
+        match condition_in(&answer) {
+            Some(Condition::Intact { applied, .. }) => ReplicaReport::Applied(applied),
+            Some(Condition::Damaged { .. } | Condition::Receiving) => ReplicaReport::NoData,
+            None => ReplicaReport::Unknown,
+        }
     }
 }
 

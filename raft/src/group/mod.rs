@@ -18,7 +18,7 @@ mod dependents;
 mod exchange;
 mod failover;
 mod hand_over;
-mod holders;
+pub(crate) mod holders;
 mod maintenance;
 mod majority;
 pub(crate) mod membership;
