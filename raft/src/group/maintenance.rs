@@ -469,6 +469,10 @@ impl Replica {
         outcome.is_ok()
     }
 
+    /// Makes one of these changes, if any is safe.
+    ///
+    /// [`Replica::change`] asks the replicas again, and only that protects the data. The first round picks the change without the lock,
+    /// and keeps an unsafe removal from starting a comparison or from moving the leadership.
     async fn change_a_role(self: &Arc<Self>, changes: &[RoleChange]) -> Result<(), ChangeError> {
         let change = self.choose_safe(changes).await?;
         if let RoleChange::Remove(id) = change {
