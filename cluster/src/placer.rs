@@ -70,6 +70,11 @@ impl Host {
     }
 }
 
+/// Whether a member has reported that its replica of a group is damaged or unloaded.
+pub(crate) fn is_damaged(hosts: &BTreeMap<MemberId, Host>, group: GroupId, id: MemberId) -> bool {
+    hosts.get(&id).is_some_and(|host| host.damaged.contains(&group))
+}
+
 /// What the placer remembers of a member while it leads.
 #[derive(Clone)]
 pub(crate) struct Sighting {
@@ -261,15 +266,11 @@ impl<'a> Placer<'a> {
         host.health == Health::Up && !host.is_draining && !is_busy && self.has_room(id, shard, FULL_PERCENT)
     }
 
-    fn is_damaged(&self, group: GroupId, id: MemberId) -> bool {
-        self.hosts.get(&id).is_some_and(|host| host.damaged.contains(&group))
-    }
-
     /// Records that a move waits, if only damaged replicas keep it from ending. The shard's leader decides that
     /// (`raft/src/group/holders.rs`).
     fn note_wait_for_repair(&mut self, group: GroupId, shard: &Shard) {
         let (damaged, intact): (Vec<MemberId>, Vec<MemberId>) =
-            shard.placed.iter().partition(|id| self.is_damaged(group, **id));
+            shard.placed.iter().partition(|id| is_damaged(self.hosts, group, **id));
         let is_copying = intact.iter().any(|id| !shard.voters.contains(id));
         if let Some(id) = damaged.first().filter(|_| !is_copying) {
             self.plan.stuck.insert(group, format!("the replica on member {id} is damaged or unloaded"));
@@ -279,7 +280,7 @@ impl<'a> Placer<'a> {
     fn may_move(&self, group: GroupId, shard: &Shard) -> bool {
         shard.is_settled()
             && !shard.is_pinned
-            && !shard.placed.iter().any(|id| self.is_damaged(group, *id))
+            && !shard.placed.iter().any(|id| is_damaged(self.hosts, group, *id))
             && !self.plan.moves.contains_key(&group)
             && !self.plan.stuck.contains_key(&group)
     }
@@ -315,7 +316,7 @@ impl<'a> Placer<'a> {
         let gone = shard.placed.iter().find_map(is_gone);
         let (may_use_source, failed) = (gone.is_some(), gone.or_else(|| shard.placed.iter().find_map(cannot_copy)));
         let drained = shard.placed.iter().filter(|id| self.hosts.get(id).is_some_and(|host| host.is_draining));
-        let drained = drained.min_by_key(|id| !self.is_damaged(group, **id));
+        let drained = drained.min_by_key(|id| !is_damaged(self.hosts, group, **id));
         let count = format!("it needs {} replicas", shard.wanted);
         let (from, why, is_urgent) = match (failed, drained) {
             (Some((id, why)), _) => (Some(id), why, true),
@@ -323,15 +324,15 @@ impl<'a> Placer<'a> {
                 (None, count, true)
             }
             // Another move may be waiting for a damaged replica, so its drain must not wait for that move.
-            (None, Some(id)) if shard.is_settled() || self.is_damaged(group, *id) => {
+            (None, Some(id)) if shard.is_settled() || is_damaged(self.hosts, group, *id) => {
                 (Some(*id), format!("member {id} is drained"), false)
             }
             _ if !shard.is_settled() => return self.note_wait_for_repair(group, shard),
             _ if shard.placed.len() > shard.wanted => {
                 let rank = |id: &&MemberId| {
                     let (is_down, bytes) = (self.hosts[*id].health != Health::Up, self.loads[*id].bytes);
-                    let is_damaged = self.is_damaged(group, **id);
-                    (is_damaged, is_down, self.neighbours(shard, **id, None), Some(**id) != shard.leader, bytes)
+                    let lacks_data = is_damaged(self.hosts, group, **id);
+                    (lacks_data, is_down, self.neighbours(shard, **id, None), Some(**id) != shard.leader, bytes)
                 };
                 (shard.placed.iter().max_by_key(rank).copied(), count, false)
             }

@@ -22,7 +22,7 @@ use crate::api::{
     ApiError, HostView, NO_DATA, ProgressView, ReplicaView, Request, ShardRequest, ShardView, ShardsView,
 };
 use crate::cluster::Cluster;
-use crate::placer::{Health, Host, Move, Placer, Plan, Shard, Sighting};
+use crate::placer::{Health, Host, Move, Placer, Plan, Shard, Sighting, is_damaged};
 use crate::resharder::Ownership;
 
 /// The pause between two rounds of the placer while replicas move, and at other times. It polls, because it has to ask the other members
@@ -503,15 +503,11 @@ impl Survey {
             };
             let voters = || lead.replicas.iter().filter(|listed| listed.votes);
             let working = voters().filter(|listed| listed.is_sound).map(|listed| listed.member).filter(is_up);
-            let (damaged, sound) = working.partition(|id| self.is_damaged(*group, *id));
+            let (damaged, sound) = working.partition(|id| is_damaged(&self.hosts, *group, *id));
             let voters: Vec<MemberId> = voters().map(|listed| listed.member).collect();
             let indexing = voters.iter().copied().filter(|id| self.indexing.contains(&(*id, *group))).collect();
             Quorum { shard, voters, sound, damaged, indexing }
         })
-    }
-
-    fn is_damaged(&self, group: GroupId, id: MemberId) -> bool {
-        self.hosts.get(&id).is_some_and(|host| host.damaged.contains(&group))
     }
 
     /// Whether a transfer of leadership should wait, because the new leader could answer no query, and the present one may stay.
@@ -572,7 +568,7 @@ impl Survey {
             let state = match listed(id) {
                 Some(_) if !is_default && tenant.number_on(id).is_none() => "leaving",
                 _ if self.silent.contains(&id) => "down",
-                _ if self.is_damaged(group, id) => NO_DATA,
+                _ if is_damaged(&self.hosts, group, id) => NO_DATA,
                 Some(listed) if listed.votes && listed.is_wanted => "voter",
                 _ if is_default => "learner",
                 _ if lead.is_none() => "unknown",
