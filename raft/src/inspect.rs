@@ -13,6 +13,7 @@ use crate::codec::system::SystemCommand;
 use crate::codec::wire::{Malformed, Reader};
 pub use crate::consensus::consistency::{gap, lost, of_another_group};
 pub use crate::consensus::log_store::DELETED;
+pub use crate::consensus::marker::damage_marker_path;
 use crate::types::{Data, LogId, Membership, Payload};
 
 /// Reads the text of the marker `group-G.damaged`. Returns the reason of the repair if the next start continues one, and `None` if

@@ -25,6 +25,7 @@ use crate::codec::system::SystemState;
 use crate::config::{Identity, LoadProgress};
 use crate::consensus::checkpoint::Checkpoints;
 use crate::consensus::consistency::{gap, lost, of_another_group};
+use crate::consensus::evidence;
 use crate::consensus::log_store::{DELETED, Durable, LogStore};
 use crate::consensus::marker::Marker;
 use crate::consensus::panics::Panics;
@@ -192,6 +193,12 @@ impl Surveyor {
     pub fn damage_mark(&self, dir: &Path, group: GroupId) -> Option<String> {
         let marker = Marker::damaged(self.place.disk.clone(), dir, group);
         marker.read().or_else(|| marker.exists().then(|| "its marker is unreadable".to_owned()))
+    }
+
+    /// Lists the files in which the member has kept disputed or outvoted states of a group.
+    #[doc(hidden)]
+    pub fn kept_files(&self, group: GroupId) -> Vec<PathBuf> {
+        evidence::kept_files(&*self.place.disk, &self.place.dir, group)
     }
 
     /// Like [`Surveyor::survey_only`], but follows the logs of `others` as far as they lead beyond the replica's own.

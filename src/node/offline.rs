@@ -24,7 +24,7 @@ use anyhow::{Context, bail};
 use bytes::Bytes;
 use quorate_common::errors::with_causes;
 use quorate_keyspace::{Restore, View};
-use quorate_raft::inspect::unfinished_repair;
+use quorate_raft::inspect::{damage_marker_path, unfinished_repair};
 use quorate_raft::{Catalog, CatalogChange, GroupId, Member, MemberId, NewGroup, NewNode, NodeDir, ReplicaId};
 use quorate_shard::backup::{self, Facts};
 use quorate_shard::catalog::{DEFAULT_TENANT, TenantRecord};
@@ -214,11 +214,13 @@ pub(crate) fn unfinished_repairs(dir: &Path) -> Vec<String> {
 }
 
 /// The replicas that are marked as damaged, each with the text of its marker.
+///
+/// A `Surveyor` would open the log and need the right to write, so this reads the files itself.
 fn damage_markers(dir: &Path) -> impl Iterator<Item = (u64, String)> {
-    let marker_of = |id: ReplicaId| (id.key(), replica_dir(dir, id).join(format!("group-{}.damaged", id.key())));
+    let marker_of = |id: ReplicaId| (id.key(), damage_marker_path(&replica_dir(dir, id), id.key()));
     let of_tenants = tenant_replicas(dir).into_iter().flatten().map(marker_of);
 
-    let paths = [(META_GROUP, dir.join(DAMAGED))].into_iter().chain(of_tenants);
+    let paths = [(META_GROUP, damage_marker_path(dir, META_GROUP))].into_iter().chain(of_tenants);
     paths.filter_map(|(group, path)| Some((group, fs::read_to_string(path).ok()?.trim().to_owned())))
 }
 

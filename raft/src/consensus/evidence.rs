@@ -81,7 +81,7 @@ impl Evidence {
             taken_ms: self.clock.now_ms(),
             ..Head::default()
         };
-        let stem = format!("group-{}-entry-{}", self.group, head.index);
+        let stem = format!("{}{}", name_prefix(self.group), head.index);
 
         let mut writer = read_state(move || Writer::begin(place, head, exhibit.view)).await?;
         while !writer.has_all_chunks() {
@@ -89,6 +89,20 @@ impl Evidence {
         }
         read_state(move || writer.finish(&stem)).await
     }
+}
+
+/// Begins the name of each complete file of a group. The index of the state's last entry follows.
+fn name_prefix(group: GroupId) -> String {
+    format!("group-{group}-entry-")
+}
+
+/// Lists the complete files of a group in a member's data directory. Blocks.
+pub(crate) fn kept_files(disk: &dyn Disk, data_dir: &Path, group: GroupId) -> Vec<PathBuf> {
+    let folder = data_dir.join(FOLDER);
+    let prefix = name_prefix(group);
+
+    let names = disk.list(&folder).unwrap_or_default();
+    names.into_iter().filter(|name| name.starts_with(&prefix)).map(|name| folder.join(name)).collect()
 }
 
 /// Runs a step on another thread. A damaged block of flash unwinds it.

@@ -13,6 +13,12 @@ pub(crate) const REPAIRING: &str = "repairing: ";
 /// Precedes the path of a file in that text, once the replica has kept the state that it gave up.
 pub(crate) const KEPT_IN: &str = ". The former data is kept in ";
 
+/// Returns the file that marks the state of the replica in `dir` as damaged.
+#[doc(hidden)]
+pub fn damage_marker_path(dir: &Path, group: GroupId) -> PathBuf {
+    dir.join(format!("group-{group}.damaged"))
+}
+
 /// A file in the data directory that records one fact about a group or the member.
 #[derive(Clone)]
 pub(crate) struct Marker {
@@ -30,7 +36,7 @@ impl Marker {
     /// Records that this member's data differs from what the log says, so that its checkpoint must not be served. Contains the
     /// reason. Unless that begins with [`REPAIRING`], the member does not start again.
     pub(crate) fn damaged(disk: Arc<dyn Disk>, dir: &Path, group: GroupId) -> Self {
-        Self { disk, path: dir.join(format!("group-{group}.damaged")) }
+        Self { disk, path: damage_marker_path(dir, group) }
     }
 
     /// Records that the replica's state is no unconfirmed copy of another one (`independence.rs`).

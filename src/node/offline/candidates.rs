@@ -8,7 +8,6 @@
 //! names them.
 
 use std::cmp::Reverse;
-use std::fs;
 use std::rc::Rc;
 
 use anyhow::anyhow;
@@ -147,13 +146,7 @@ impl Search<'_> {
 
     /// Warns of the files that comparisons have left. No marker says which side of a dispute is right.
     fn describe_disputes(&self) -> Option<String> {
-        let prefix = format!("group-{}-", self.id);
-        let kept =
-            self.dirs.iter().flat_map(|dir| fs::read_dir(dir.path().join("kept")).into_iter().flatten().flatten());
-        let file = kept
-            .filter(|entry| entry.file_name().to_string_lossy().starts_with(&prefix))
-            .map(|entry| entry.path())
-            .max()?;
+        let file = self.dirs.iter().flat_map(|dir| dir.kept_files(self.id)).max()?;
 
         Some(format!(
             "the replicas of {} have differed before, as {} shows. If they still do, name the right member's directory first, or \

@@ -142,6 +142,11 @@ impl Directory {
         self.log.damage_mark(&folder, key_in_log)
     }
 
+    /// The files in which the member has kept disputed or outvoted states of a group.
+    pub(super) fn kept_files(&self, id: GroupId) -> Vec<PathBuf> {
+        self.log.kept_files(id)
+    }
+
     /// The log of a group's replica, if it is intact. A survey of that replica reports why it is not.
     fn log_of(&self, id: GroupId) -> Option<ReplicaLog<'_>> {
         let (folder, key_in_log) = self.locate(id)?;
