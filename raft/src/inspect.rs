@@ -34,6 +34,23 @@ pub struct LogPlace {
     pub index: u64,
 }
 
+impl LogPlace {
+    /// Orders logs by their last entries, as an election does: by the term, and then by the index. If any of several logs has a
+    /// committed entry, the newest has it (Raft paper, section 5.4.1).
+    #[doc(hidden)]
+    pub fn recency(self) -> (u64, u64) {
+        (self.term, self.index)
+    }
+}
+
+/// The form that [`NewGroup`](crate::NewGroup) takes.
+#[doc(hidden)]
+impl From<LogPlace> for (u64, u64, u64) {
+    fn from(place: LogPlace) -> Self {
+        (place.term, place.leader, place.index)
+    }
+}
+
 /// The payload of an entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum EntryKind {
@@ -71,7 +88,7 @@ pub struct CheckpointFacts {
     pub state: Bytes,
 }
 
-fn place(id: &LogId) -> LogPlace {
+pub(crate) fn place(id: &LogId) -> LogPlace {
     let leader = id.committed_leader_id();
     LogPlace { term: leader.term, leader: leader.node_id, index: id.index() }
 }

@@ -16,10 +16,10 @@ use quorate_storage::wal::Inspection;
 
 use crate::api::StateMachine;
 use crate::consensus::log_store::{DELETED, read_entry, read_log_id};
-use crate::inspect;
+use crate::inspect::{self, LogPlace};
 use crate::placement::ReplicaId;
 use crate::skips::Skips;
-use crate::types::{Entry, GroupId, LeaderId, LogId, MemberId};
+use crate::types::{Entry, GroupId, LogId};
 
 /// The intact log of one replica in a stopped member's directory.
 #[doc(hidden)]
@@ -39,9 +39,9 @@ pub(super) struct Stretch<'a> {
     indexes: Range<u64>,
 }
 
-/// Orders logs as an election does: by the last term, and then by the last index.
+/// The [`LogPlace::recency`] of a log. An empty log is the oldest.
 pub(super) fn recency(last: Option<LogId>) -> Option<(u64, u64)> {
-    last.map(|id| (id.committed_leader_id().term, id.index()))
+    last.map(|id| inspect::place(&id).recency())
 }
 
 fn next_index(id: Option<LogId>) -> u64 {
@@ -73,11 +73,9 @@ impl<'a> ReplicaLog<'a> {
         Ok(Some(log))
     }
 
-    /// Returns the term, the leader and the index of the last entry, even if that is purged.
-    pub fn last_entry(&self) -> Option<(u64, MemberId, u64)> {
-        let last = self.last?;
-        let LeaderId { term, node_id } = *last.committed_leader_id();
-        Some((term, node_id, last.index()))
+    /// Returns the position of the last entry, even if that is purged.
+    pub fn last_entry(&self) -> Option<LogPlace> {
+        self.last.as_ref().map(inspect::place)
     }
 
     pub(super) fn last(&self) -> Option<LogId> {

@@ -14,8 +14,9 @@ use anyhow::anyhow;
 use quorate_common::errors::with_causes;
 use quorate_keyspace::Parcel;
 use quorate_raft::GroupId;
+use quorate_raft::inspect::LogPlace;
 
-use super::survey::{Directory, LogPosition, Replica, WHOLE_LOG};
+use super::survey::{Directory, Replica, WHOLE_LOG};
 
 /// When a recovery uses a state that is marked as damaged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,7 +47,7 @@ struct Surveys {
 }
 
 impl Surveys {
-    fn lack(&self, entry: LogPosition) -> bool {
+    fn lack(&self, entry: LogPlace) -> bool {
         self.replicas.first().is_none_or(|newest| newest.last_entry().recency() < entry.recency())
     }
 
@@ -114,13 +115,13 @@ impl Search<'_> {
     }
 
     /// The directory with the newest log of the group, and its last entry.
-    fn newest_log(&self) -> Option<(&Rc<Directory>, LogPosition)> {
+    fn newest_log(&self) -> Option<(&Rc<Directory>, LogPlace)> {
         let ends = self.dirs.iter().filter_map(|dir| Some((dir, dir.end_of_log(self.id)?)));
         ends.max_by_key(|(_, last)| last.recency())
     }
 
     /// The newest log, if no surveyed replica reaches its end.
-    fn log_beyond(&self, surveys: &Surveys) -> Option<(&Rc<Directory>, LogPosition)> {
+    fn log_beyond(&self, surveys: &Surveys) -> Option<(&Rc<Directory>, LogPlace)> {
         self.newest_log().filter(|(_, last)| surveys.lack(*last))
     }
 

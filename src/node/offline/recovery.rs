@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use quorate_keyspace::{Restore, View, cuts};
+use quorate_raft::inspect::LogPlace;
 use quorate_raft::{Catalog, CatalogChange, GroupId, Identity, NewGroup};
 use quorate_shard::catalog::TenantRecord;
 use quorate_shard::shard::engine::state_of;
@@ -16,7 +17,7 @@ use quorate_storage::disk::{Disk as _, OsDisk};
 use serde::Serialize;
 
 use super::choice::{Consent, Dropped, Recovery};
-use super::survey::{LogPosition, Replica};
+use super::survey::Replica;
 use super::{CreatedGroup, begin, finish, first_replica_dir, only_on};
 use crate::node::{META_GROUP, TENANTS, identity, users};
 
@@ -105,10 +106,10 @@ impl Recovery {
     }
 
     /// The position at which the new log of a group continues. A group without a replica begins as if this member had written one entry.
-    pub(super) fn last_of(&self, id: GroupId) -> LogPosition {
+    pub(super) fn last_of(&self, id: GroupId) -> LogPlace {
         match self.chosen(id) {
             Some(replica) => replica.last_entry(),
-            None => LogPosition { term: 1, leader: self.dirs[0].owner.member, index: 1 },
+            None => LogPlace { term: 1, leader: self.dirs[0].owner.member, index: 1 },
         }
     }
 

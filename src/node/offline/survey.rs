@@ -17,7 +17,8 @@ use quorate_common::metrics::Metrics;
 use quorate_frontend::server::catalog;
 use quorate_keyspace::cuts::History;
 use quorate_keyspace::{Decision, Keyspace, Parcel, TransactionId, View};
-use quorate_raft::{GroupId, MemberId, ReplicaId, ReplicaLog, Survey, Surveyor};
+use quorate_raft::inspect::LogPlace;
+use quorate_raft::{GroupId, ReplicaId, ReplicaLog, Survey, Surveyor};
 use quorate_shard::shard::engine::{Engine, keyspace_of, state_of};
 use quorate_storage::disk::OsDisk;
 use quorate_storage::identity::DataDir;
@@ -61,35 +62,11 @@ pub(super) struct Replica {
 /// The `end` of a survey that applies all entries.
 pub(super) const WHOLE_LOG: u64 = u64::MAX;
 
-/// Identifies an entry of a group's log.
-#[derive(Clone, Copy)]
-pub(super) struct LogPosition {
-    pub(super) term: u64,
-    /// The leader that has written the entry.
-    pub(super) leader: MemberId,
-    pub(super) index: u64,
-}
-
-/// The form that [`quorate_raft::NewGroup`] takes.
-impl From<LogPosition> for (u64, MemberId, u64) {
-    fn from(position: LogPosition) -> Self {
-        (position.term, position.leader, position.index)
-    }
-}
-
-impl LogPosition {
-    /// As in a Raft election, the newest log has the highest last term, and then the highest last index. If any of
-    /// several logs has a committed entry, the newest has it (Raft paper, section 5.4.1).
-    pub(super) fn recency(self) -> (u64, u64) {
-        (self.term, self.index)
-    }
-}
-
 impl Replica {
     /// The last entry of the replica's log. A cut does not change it, because the entries from `end` on remain as empty ones.
-    pub(super) fn last_entry(&self) -> LogPosition {
+    pub(super) fn last_entry(&self) -> LogPlace {
         let (term, leader, index) = self.survey.last;
-        LogPosition { term, leader, index }
+        LogPlace { term, leader, index }
     }
 }
 
@@ -154,9 +131,8 @@ impl Directory {
     }
 
     /// The last entry in the log of a group's replica, whether or not its state is usable.
-    pub(super) fn end_of_log(&self, id: GroupId) -> Option<LogPosition> {
-        let (term, leader, index) = self.log_of(id)?.last_entry()?;
-        Some(LogPosition { term, leader, index })
+    pub(super) fn end_of_log(&self, id: GroupId) -> Option<LogPlace> {
+        self.log_of(id)?.last_entry()
     }
 
     /// Surveys the replica of a group, up to the entry before `end`. Returns the result and the state with its keys, or `None` if the

@@ -9,6 +9,7 @@ use std::path::Path;
 use anyhow::{Context, anyhow};
 use quorate_keyspace::steps::Step;
 use quorate_keyspace::{Keyspace, Parcel, View, cuts};
+use quorate_raft::inspect::LogPlace;
 use quorate_raft::{Capture, GroupId};
 use quorate_shard::backup::changes::take_step;
 use quorate_shard::backup::{self, Existing, Facts, Source};
@@ -18,7 +19,6 @@ use quorate_shard::shard::engine::state_of;
 use quorate_storage::backup::begin_bundle;
 
 use super::choice::Recovery;
-use super::survey::LogPosition;
 
 impl Recovery {
     /// Writes and verifies a new file.
@@ -54,7 +54,7 @@ impl Recovery {
             let mut views = BTreeMap::from([(id, self.after_move(id)?.without_sites())]);
             cuts::restart(&mut views);
 
-            let LogPosition { term, leader, index } = self.last_of(id);
+            let LogPlace { term, leader, index } = self.last_of(id);
             let state = Capture { index, term, leader, view: state_of(views[&id].clone()) };
             Source::new(*owner.cluster.as_bytes(), owner.member, taken_ms, state)
                 .try_for_each(|piece| out.write_all(&piece))?;

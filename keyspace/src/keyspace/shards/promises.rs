@@ -13,7 +13,7 @@ use crate::base::level;
 use crate::base::reply::ReplyBuf;
 use crate::commands;
 use crate::cx::read_replies::Blocking;
-use crate::entry::Unit;
+use crate::entry::{Commands, Unit};
 use crate::spec::{Command, Group, Handler, Sharding, flag, keys_of};
 use crate::state::db::Slot;
 use crate::state::keyspace_state::KeyspaceState;
@@ -28,7 +28,47 @@ struct Trial {
     scripts: Option<Slot>,
 }
 
+/// The commands of a lock, as a trial needs them.
+struct LockedCommands<'a> {
+    /// The units with commands, each after its watched keys.
+    units: Vec<Commands<'a>>,
+    uses_scripts: bool,
+    /// Whether a transaction may store more than its arguments show. The commands of a pipeline may fail one by one.
+    may_outgrow_arguments: bool,
+}
+
+impl<'a> LockedCommands<'a> {
+    fn of(lock: &ShardLock<'a>) -> Result<Self, Corrupt> {
+        let mut locked = Self { units: Vec::new(), uses_scripts: false, may_outgrow_arguments: false };
+        let mut args = Vec::new();
+
+        for (_, unit) in lock.units()? {
+            let Unit::Commands(mut commands) = Unit::read(unit)? else { continue };
+            commands.skip_watches()?;
+            locked.units.push(commands.clone());
+
+            while commands.next_command(&mut args)?.is_some() {
+                let Ok((command, _)) = commands::lookup_full(&args) else { continue };
+                locked.may_outgrow_arguments |= commands.transaction && may_outgrow_arguments(command, &args);
+                locked.uses_scripts |= command.meta.group == Group::Scripting;
+            }
+        }
+        Ok(locked)
+    }
+}
+
+fn may_outgrow_arguments(command: &Command<Handler>, args: &[&[u8]]) -> bool {
+    match command.handler {
+        Handler::Script(_) => true,
+        Handler::Write(_) if matches!(command.meta.sharding, Sharding::Split(..)) => false,
+        Handler::Write(_) => !keys_of(&command.meta, args).unwrap_or_default().is_empty(),
+        _ => false,
+    }
+}
+
 /// Whether a command may have a reply that is charged only once it is complete: a read, or a write that may only read, such as SORT.
+///
+/// The rows of these writes cannot say so: all bits of the flags are taken, and the released `Meta` cannot gain a field.
 fn may_only_read(command: &Command<Handler>) -> bool {
     matches!(command.handler, Handler::Read(_))
         || matches!(command.meta.name, "sort" | "georadius" | "georadiusbymember")
@@ -84,20 +124,10 @@ impl KeyspaceState {
             return Ok(None);
         }
 
-        let mut args = Vec::new();
-        let mut units = Vec::new();
-        let mut uses_scripts = false;
-        for (_, unit) in lock.units()? {
-            let Unit::Commands(mut commands) = Unit::read(unit)? else { continue };
-            commands.skip_watches()?;
-            units.push(commands.clone());
-            while commands.next_command(&mut args)?.is_some() {
-                uses_scripts |=
-                    commands::lookup_full(&args).is_ok_and(|(command, _)| command.meta.group == Group::Scripting);
-            }
-        }
+        let LockedCommands { units, uses_scripts, .. } = LockedCommands::of(lock)?;
 
         // The writes run too, because a read may see their results, and may leave a later write too little memory.
+        let mut args = Vec::new();
         let mut out = ReplyBuf::muted();
         let mut lack = None;
         let used_before = self.entry_budget.used;
@@ -139,28 +169,12 @@ impl KeyspaceState {
     /// The bytes that a lock has to reserve, according to a trial of its units. `None` if they do not fit.
     pub(super) fn room_to_reserve(&mut self, id: TransactionId, lock: &ShardLock<'_>) -> Result<Option<u64>, Corrupt> {
         let Some(ceiling) = self.room.ceiling.filter(|_| self.needs_promise(id, lock)) else { return Ok(Some(0)) };
-        let (mut units, mut args, mut needs_trial, mut uses_scripts) = (Vec::new(), Vec::new(), false, false);
-        for (_, unit) in lock.units()? {
-            let Unit::Commands(mut commands) = Unit::read(unit)? else { continue };
-            commands.skip_watches()?;
-            let mut rest = commands.clone();
-            while rest.next_command(&mut args)?.is_some() {
-                let Ok((command, _)) = commands::lookup_full(&args) else { continue };
-                let may_outgrow_arguments = match command.handler {
-                    Handler::Script(_) => true,
-                    Handler::Write(_) if matches!(command.meta.sharding, Sharding::Split(..)) => false,
-                    Handler::Write(_) => !keys_of(&command.meta, &args).unwrap_or_default().is_empty(),
-                    _ => false,
-                };
-                // The commands of a pipeline may fail one by one.
-                needs_trial |= commands.transaction && may_outgrow_arguments;
-                uses_scripts |= command.meta.group == Group::Scripting;
-            }
-            units.push(commands);
-        }
-        if !needs_trial {
+        let LockedCommands { units, uses_scripts, may_outgrow_arguments } = LockedCommands::of(lock)?;
+        if !may_outgrow_arguments {
             return Ok(Some(0));
         }
+
+        let mut args = Vec::new();
         let (size, key_bytes) = (self.size(), self.key_bytes());
         let (mut peak, mut is_over, mut out) = (0, false, ReplyBuf::muted());
         let trial = self.begin_trial(uses_scripts);
