@@ -8,6 +8,7 @@ use quorate_keyspace::encode_setting_unit;
 use quorate_keyspace::level::required_version;
 use quorate_keyspace::settings::Settings as GroupSettings;
 use quorate_raft::ChangeError;
+use quorate_shard::shard::engine::LevelError;
 use quorate_shard::shard::executor::ExecError;
 use quorate_shard::tenant::{Router, Tenant};
 use serde_json::{Value, json};
@@ -55,15 +56,14 @@ fn check(tenant: &Tenant, router: &Router, name: &str, text: &str) -> Result<(&'
     let number = change.replicated().first().and_then(|(_, text)| tenant.settings.replicated_number(name, text));
     let number = number.ok_or_else(|| invalid(format!("{text:?} is not a value of {name}")))?;
 
-    let level = router.routes().map_or(router.level(), |routes| routes.level().min(router.level()));
     let needed = GroupSettings::level_of(name);
-    if needed > level {
-        if !router.are_levels_known() {
-            return Err(ApiError::loading());
+    router.require_level(needed).map_err(|error| match error {
+        LevelError::Loading => ApiError::loading(),
+        LevelError::TooOld => {
+            let message = format!("{name} needs version {} on all members", required_version(needed));
+            ApiError::new(409, "too_old", message, format!("{UNCHANGED}: upgrade them first"))
         }
-        let message = format!("{name} needs version {} on all members", required_version(needed));
-        return Err(ApiError::new(409, "too_old", message, format!("{UNCHANGED}: upgrade them first")));
-    }
+    })?;
     if name == "flash-ram" {
         tenant.check_flash_ram(number.unsigned_abs()).map_err(ChangeError::Refused)?;
     }

@@ -3,6 +3,7 @@
 use quorate_keyspace::level;
 use quorate_keyspace::number::parse_int;
 use quorate_keyspace::steps::{Step, StepReply};
+use quorate_shard::shard::engine::LevelError;
 use quorate_shard::shard::executor::ExecError;
 use serde_json::{Value, json};
 
@@ -16,16 +17,18 @@ impl Cluster {
     pub async fn clear_idempotency_keys(&self, name: &str) -> Result<Value, ApiError> {
         let loading = || ApiError::new(503, "loading", "this member has not loaded the tenant yet", "try again");
         let router = self.member.tenants.get(name).and_then(|tenant| tenant.ready().cloned()).ok_or_else(loading)?;
-        if !router.are_levels_known() {
-            return Err(loading());
-        }
 
+        let error = router.level_error();
         let shards = router.groups();
         if shards.iter().any(|shard| shard.engine().level() < level::CEILING) {
             let message = format!("this needs version {} on all members", level::required_version(level::CEILING));
             let hint = format!("{UNCHANGED}: upgrade all members, and check that all of them run");
-            return Err(ApiError::new(409, "too_old", message, hint));
+            return Err(match error {
+                LevelError::Loading => loading(),
+                LevelError::TooOld => ApiError::new(409, "too_old", message, hint),
+            });
         }
+
         let mut cleared = 0;
         for shard in shards {
             let state = if cleared == 0 { UNCHANGED } else { "only some shards were cleared" };

@@ -11,6 +11,7 @@ use quorate_common::metrics::usage::{ClientKind, LISTED};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::{LEVEL, Level, View};
 use quorate_shard::member::Descriptor;
+use quorate_shard::shard::engine::LevelError;
 use quorate_shard::tenant::{Router, Tenant};
 
 use crate::connection::memory::CONNECTION_BYTES;
@@ -279,6 +280,16 @@ impl Shared {
     pub(crate) fn check_level_known(&self) -> Result<(), CmdError> {
         let is_known = self.ready().is_none_or(|router| router.primary().engine().is_level_known());
         if is_known { Ok(()) } else { Err(LOADING) }
+    }
+
+    /// Checks that the primary group has reached a feature level. Fails with `-LOADING` while its level is unknown, and with
+    /// `too_old` if a member needs an upgrade.
+    pub(crate) fn require_level(&self, needed: Level, too_old: CmdError) -> Result<(), CmdError> {
+        let Some(router) = self.ready() else { return Ok(()) };
+        router.primary().engine().require_level(needed).map_err(|error| match error {
+            LevelError::Loading => LOADING,
+            LevelError::TooOld => too_old,
+        })
     }
 
     /// Returns the router. Panics while the data is loading: commands that need it are rejected before.

@@ -11,6 +11,7 @@ use quorate_keyspace::sites::Sites;
 use quorate_keyspace::{Link, LinkPosition, LinkStep, level};
 use quorate_raft::GroupId;
 use quorate_raft::services::CREDENTIALS;
+use quorate_shard::shard::engine::LevelError;
 use quorate_shard::shard::executor::Executor;
 use quorate_shard::tenant::{Router, Tenant};
 use serde::{Deserialize, Serialize};
@@ -262,10 +263,11 @@ impl Links {
 
     /// The error for a feature that the level of some shard does not allow.
     pub(crate) fn level_error(&self, feature: &str) -> Error {
-        if self.router.are_levels_known() {
-            Error::Fatal(format!("not all members run a version that supports {feature}: upgrade them"))
-        } else {
-            Error::Temporary("this member is still loading its data".into())
+        match self.router.level_error() {
+            LevelError::Loading => Error::Temporary("this member is still loading its data".into()),
+            LevelError::TooOld => {
+                Error::Fatal(format!("not all members run a version that supports {feature}: upgrade them"))
+            }
         }
     }
 

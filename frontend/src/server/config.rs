@@ -9,6 +9,7 @@ use quorate_keyspace::reply::ReplyBuf;
 use quorate_keyspace::settings::Settings as GroupSettings;
 use quorate_keyspace::spec::{Arg, Command, Group, Meta, flag};
 use quorate_keyspace::{View, encode_setting_unit};
+use quorate_shard::shard::engine::LevelError;
 
 use super::acl::set_default_password;
 use crate::context::LOADING;
@@ -60,20 +61,20 @@ async fn set_all(cx: &ServerCx<'_>, pairs: &[(&[u8], &[u8])]) -> Result<(), CmdE
         }
     }
     let change = cx.settings.plan(pairs).map_err(failed)?;
-    let level = if change.replicated().is_empty() { 0 } else { cx.executor()?.engine().level() };
-    let routes = cx.loaded_router().ok().and_then(|router| router.routes());
-    let level = routes.map_or(level, |routes| routes.level().min(level));
+    let mut only_for_this_member = Vec::new();
     for (name, text) in change.replicated() {
-        if GroupSettings::level_of(name) > level && !cx.loaded_router()?.are_levels_known() {
-            return Err(LOADING);
-        }
         // Earlier versions accept these without an effect on other members.
         let is_harmless =
             matches!(*name, "maxmemory-samples" | "lfu-log-factor" | "lfu-decay-time" | "notify-keyspace-events")
                 || text == "noeviction";
-        if GroupSettings::level_of(name) > level && !is_harmless {
-            let problem = "not all members run a version that supports this setting".to_owned();
-            return Err(failed(SetError::Failed { name: (*name).to_owned(), problem }));
+        match cx.loaded_router()?.require_level(GroupSettings::level_of(name)) {
+            Err(LevelError::Loading) => return Err(LOADING),
+            Err(LevelError::TooOld) if !is_harmless => {
+                let problem = "not all members run a version that supports this setting".to_owned();
+                return Err(failed(SetError::Failed { name: (*name).to_owned(), problem }));
+            }
+            Err(LevelError::TooOld) => only_for_this_member.push(*name),
+            Ok(()) => {}
         }
         if *name == "flash-ram" {
             let bytes = cx.settings.replicated_number(name, text).ok_or(CmdError::NOT_INTEGER)?.unsigned_abs();
@@ -85,7 +86,7 @@ async fn set_all(cx: &ServerCx<'_>, pairs: &[(&[u8], &[u8])]) -> Result<(), CmdE
         set_default_password(cx, password).await?;
     }
     for (name, text) in change.replicated() {
-        if GroupSettings::level_of(name) > level {
+        if only_for_this_member.contains(name) {
             cx.settings.set_replicated(name, text);
             continue;
         }

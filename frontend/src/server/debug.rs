@@ -16,10 +16,12 @@ use quorate_keyspace::number::{parse_double, parse_int};
 use quorate_keyspace::reply::{Proto, ReplyBuf};
 use quorate_keyspace::spec::{Command, Group, Meta, Sharding, flag};
 use quorate_keyspace::trie::Keyed;
+use quorate_shard::shard::engine::LevelError;
 use quorate_shard::shard::executor::Unit;
 
 use super::durability::checkpoint;
 use crate::connection::registry::PauseKind;
+use crate::context::LOADING;
 use crate::dispatch::{BoxFuture, Place, ServerCx, ServerHandler, read};
 
 fn debug<'a>(cx: &'a ServerCx<'_>, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> BoxFuture<'a, Result<(), CmdError>> {
@@ -96,10 +98,13 @@ fn debug<'a>(cx: &'a ServerCx<'_>, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) 
 /// Makes every member fail while it applies an entry that sets this key.
 async fn fail_in_apply(cx: &ServerCx<'_>, bug: Bug, key: &[u8]) -> Result<(), CmdError> {
     let executor = cx.executor()?;
-    cx.check_level_known()?;
-    if executor.engine().level() < bug.level() {
-        return Err(CmdError::fixed("ERR not all members run a version that can recover from this; nothing was done"));
-    }
+    executor.engine().require_level(bug.level()).map_err(|error| match error {
+        LevelError::Loading => LOADING,
+        LevelError::TooOld => {
+            CmdError::fixed("ERR not all members run a version that can recover from this; nothing was done")
+        }
+    })?;
+
     executor.commit(Unit::of_member(encode_bug_unit(bug, key))).await?;
     Ok(())
 }

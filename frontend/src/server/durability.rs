@@ -134,11 +134,8 @@ fn waitsites<'a>(
             count => u8::try_from(count).unwrap_or(u8::MAX),
         };
         let (until, router) = (Instant::now() + timeout(args[2])?.unwrap_or(FOREVER).min(FOREVER), cx.loaded_router()?);
-        cx.check_level_known()?;
         // An older leader does not know the request.
-        if router.level() < level::SITES {
-            return Err(NO_SITE);
-        }
+        cx.require_level(level::SITES, NO_SITE)?;
         out.len(router.wait_for_sites(wanted, until).await?);
         Ok(())
     })

@@ -75,6 +75,16 @@ const LONG_REPLY: usize = 1 << 20;
 /// How long the consensus thread or a session waits for the lock before it uses an alternative.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(1);
 
+/// Why a request cannot use a feature level.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LevelError {
+    /// This member does not know the level yet. The request is early, and should be repeated.
+    Loading,
+    /// Some member needs an upgrade.
+    TooOld,
+}
+
 /// The keyspace and its lock.
 pub struct Engine {
     keyspace: RwLock<Keyspace>,
@@ -403,10 +413,18 @@ impl Engine {
     /// Whether this process has seen any state of the group, in its replica or in a feed. A member that has joined, or that has
     /// started damaged, has none at first. It keeps the level when it drops its replica later.
     ///
-    /// Check this before you reject a request for the level: the request is then early, and no member needs an upgrade.
+    /// To reject a request for the level, use [`Engine::require_level`].
     #[doc(hidden)]
     pub fn is_level_known(&self) -> bool {
         self.level() > 0 || self.known(keyspace_view::View::is_created)
+    }
+
+    /// Checks that the group has reached a feature level.
+    #[doc(hidden)]
+    pub fn require_level(&self, needed: Level) -> Result<(), LevelError> {
+        // In this order, a level that arrives meanwhile cannot make the former 0 pass for an old level.
+        let error = if self.is_level_known() { LevelError::TooOld } else { LevelError::Loading };
+        if self.level() >= needed { Ok(()) } else { Err(error) }
     }
 
     /// The highest feature level that this member supports.

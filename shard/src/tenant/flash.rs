@@ -4,6 +4,7 @@ use quorate_common::metrics::process::format_size;
 use quorate_keyspace::{CmdError, MIN_FLASH_BUDGET, Setting, View, encode_setting_unit, level};
 
 use super::Tenant;
+use crate::shard::engine::LevelError;
 use crate::shard::executor::ExecError;
 use crate::shard::flash::{FlashStats, least_ram};
 
@@ -44,15 +45,13 @@ impl Tenant {
         if bytes == self.flash_ram() {
             return Ok(());
         }
-        if router.routes().map_or(router.level(), |routes| routes.level().min(router.level())) < level::FLASH {
-            if !router.are_levels_known() {
-                return Err(LOADING.to_owned());
+        router.require_level(level::FLASH).map_err(|error| match error {
+            LevelError::Loading => LOADING.to_owned(),
+            LevelError::TooOld => {
+                let version = level::required_version(level::FLASH);
+                format!("flash needs version {version} on all members; nothing was changed. Upgrade them first")
             }
-            let version = level::required_version(level::FLASH);
-            return Err(format!(
-                "flash needs version {version} on all members; nothing was changed. Upgrade them first"
-            ));
-        }
+        })?;
         if bytes == 0 {
             let stats = self.flash_stats();
             let more = stats.on_flash.saturating_sub(stats.cached);

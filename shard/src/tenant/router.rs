@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use super::large_slots::LargeSlots;
 use crate::catalog::{MAX_SHARDS, Sharding};
+use crate::shard::engine::LevelError;
 use crate::shard::executor::{ExecError, Executor};
 
 /// Finds the shards of a tenant. Sessions, Pub/Sub, links, backups and the admin service all use it. A clone is the same router.
@@ -206,10 +207,20 @@ impl Router {
         self.primary().engine().level()
     }
 
-    /// Whether this member [knows the level](crate::shard::engine::Engine::is_level_known) of each shard.
+    /// Checks that the tenant's shards have reached a feature level.
     #[doc(hidden)]
-    pub fn are_levels_known(&self) -> bool {
-        self.groups().iter().all(|shard| shard.engine().is_level_known())
+    pub fn require_level(&self, needed: Level) -> Result<(), LevelError> {
+        // In this order, a level that arrives meanwhile cannot make the former 0 pass for an old level.
+        let error = self.level_error();
+        let lowest = self.routes().map_or(self.level(), |routes| routes.level().min(self.level()));
+        if lowest >= needed { Ok(()) } else { Err(error) }
+    }
+
+    /// The error to report if the level of some shard is too low.
+    #[doc(hidden)]
+    pub fn level_error(&self) -> LevelError {
+        let are_levels_known = self.groups().iter().all(|shard| shard.engine().is_level_known());
+        if are_levels_known { LevelError::TooOld } else { LevelError::Loading }
     }
 
     /// The state of the primary shard with the totals of all shards, as far as this member knows them. For statistics.

@@ -11,6 +11,7 @@ use quorate_keyspace::{Admission, UserChange, level};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{Router, Tenant};
+use crate::shard::engine::LevelError;
 use crate::shard::executor::{ExecError, Executor, Refusal};
 
 /// Number of confirmations within the time for which one holds.
@@ -45,15 +46,17 @@ impl Router {
     /// # Errors
     /// [`Refusal::UsersChanged`] if the change was computed from other users, or if the admission no longer holds.
     pub async fn change_users(&self, admission: &Admission<'_>, change: NewUsers<'_>) -> Result<(), ExecError> {
-        let (primary, level) = (self.primary(), self.level());
-        if !primary.engine().is_level_known() {
-            return Err(ExecError::unavailable("This member is still loading the users; nothing was changed"));
-        }
-        if level < level::USERS {
-            return Err(invalid(
-                "not all members run a version that supports users; nothing was changed: upgrade them",
-            ));
-        }
+        let primary = self.primary();
+        primary.engine().require_level(level::USERS).map_err(|error| match error {
+            LevelError::Loading => {
+                ExecError::unavailable("This member is still loading the users; nothing was changed")
+            }
+            LevelError::TooOld => {
+                invalid("not all members run a version that supports users; nothing was changed: upgrade them")
+            }
+        })?;
+
+        let level = self.level();
         let NewUsers { follows, replaces, users } = change;
         if let Some((name, _)) = users.iter().find(|(_, user)| user.is_some_and(|user| user.required_level() > level)) {
             return Err(invalid(&format!(

@@ -147,12 +147,9 @@ fn compatible(cx: &ClientCx<'_>, mut options: Tracking, prefixes: &[Bytes]) -> R
         let all = if prefixes.is_empty() { BTreeSet::from([Bytes::new()]) } else { BTreeSet::new() };
         options.prefixes = Some(&add_prefixes(prefixes, known)? | &all);
     }
-    cx.shared.check_level_known()?;
-    if cx.shared.level() < SCRIPTS {
-        return Err(refused(
-            "ERR client-side caching needs a newer version on some members: it is available once all are upgraded",
-        ));
-    }
+    let too_old =
+        refused("ERR client-side caching needs a newer version on some members: it is available once all are upgraded");
+    cx.shared.require_level(SCRIPTS, too_old)?;
     Ok(options)
 }
 
