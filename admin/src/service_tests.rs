@@ -1,20 +1,23 @@
 //! Tests with fake members that call each other directly: which member answers, and how often a request is forwarded.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering::SeqCst};
 use std::time::Instant;
 
 use parking_lot::Mutex;
+use quorate_cluster::api::{AddedView, MembersView, WantedRole};
 use quorate_common::env::SystemEnv;
 use quorate_common::metrics::Metrics;
 use quorate_common::metrics::text::Page;
 use quorate_keyspace::Keyspace;
-use quorate_raft::StateMachine;
 use quorate_raft::{CallError, Capture, ChangeError, CheckReport, Comparison, HistogramSnapshot, Joined, ReadError};
+use quorate_raft::{GroupStatus, Member, MemberStatus, StateMachine, Trouble};
 use quorate_shard::backup::Source;
 use quorate_shard::shard::engine::Engine;
 use uuid::Uuid;
 
 use super::super::backend::{BoxFuture, Local};
+use super::members::member_view;
 use super::*;
 
 /// State shared by the fake members of a group.
