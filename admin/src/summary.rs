@@ -194,13 +194,15 @@ impl AdminService {
             && open.is_some_and(|open| !open.can_evict())
         {
             let state = if used > quota { "over" } else { "near" };
-            let (used, quota) = (format_size(used), format_size(quota));
+            let used = format_size(used);
+            let quota = format_size(quota);
             found.push((TroubleCode::Quota, format!("{state} its quota ({used} of {quota}), and cannot evict")));
         }
         if let Some((used, limit)) = tenant.local_bytes.zip(tenant.local_memory).filter(|_| tenant.enforced)
             && used > limit / 100 * NEAR_LOCAL_PERCENT
         {
-            let (used, limit) = (format_size(used), format_size(limit));
+            let used = format_size(used);
+            let limit = format_size(limit);
             let message = format!("near its limit of local memory on a member ({used} of {limit})");
             found.push((TroubleCode::LocalMemory, message));
         }

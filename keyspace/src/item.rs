@@ -388,9 +388,9 @@ impl Item {
                         elements.and_then(Elements::paged).map(Paged::cold_weight).filter(|cold| *cold > 0)
                 {
                     // The handles of the pages count the rest.
-                    let (footprint, resident) = (self.memory_bytes() as u64, (parts - cold - saved()) as u64);
+                    let resident = (parts - cold - saved()) as u64;
                     return Sizes {
-                        footprint,
+                        footprint: self.memory_bytes() as u64,
                         stored: (HEAD + stored) as u64,
                         heap: resident + resident / 16,
                         unloaded: cold as u64,

@@ -179,7 +179,8 @@ fn all_replicas_agree_on_the_least_budget_for_a_reply() {
         }
         let units = [member.unit(UnitKind::Transaction, &[], &["INCR n", line])];
 
-        let (mut too_little, mut enough) = (1, ENTRY_BUDGET);
+        let mut too_little = 1;
+        let mut enough = ENTRY_BUDGET;
         while enough - too_little > 1 {
             let budget = too_little.midpoint(enough);
             if apply(&mut member, budget, &units)[0].starts_with(b"*2") {

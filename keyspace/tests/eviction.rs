@@ -81,7 +81,8 @@ fn counts_decay_as_the_setting_says() {
 fn more_samples_choose_better_keys() {
     // Evicts a tenth of all keys, and counts those that are left of the oldest tenth.
     let old_keys_left = |samples: i64| {
-        let (mut member, mut evictor) = (with_policy("allkeys-lru"), Evictor::new(1));
+        let mut member = with_policy("allkeys-lru");
+        let mut evictor = Evictor::new(1);
         member.set("maxmemory-samples", samples);
         for n in 0..2000 {
             member.run(&format!("SET {n} value"));

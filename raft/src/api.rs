@@ -370,8 +370,8 @@ pub trait Service: Send + Sync + 'static {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum AnswerSize {
-    /// Those that [`Node::limit_answers`](crate::Node::limit_answers) allows.
+    /// The call accepts only the answers that [`Node::limit_answers`](crate::Node::limit_answers) allows.
     Limited,
-    /// All, because the caller could not get the answer again.
+    /// The call accepts an answer of any size, because the caller could not get the answer again.
     Any,
 }

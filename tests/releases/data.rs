@@ -100,7 +100,8 @@ pub fn record(binary: &Path, release: &Path) {
     let all: Vec<Vec<u8>> = earlier.chain([contents(&mut conn, reads)]).collect();
     fs::write(root.join("contents"), all.concat()).unwrap();
 
-    let (admin, key) = (leader.admin_url(), key_file(&root, KEY_FILE, &[KEY]));
+    let admin = leader.admin_url();
+    let key = key_file(&root, KEY_FILE, &[KEY]);
     let [plain, encrypted] = ["backup", ENCRYPTED_BACKUP].map(|name| root.join(name).display().to_string());
     succeed(binary, &["backup", "--admin", &admin, &plain]);
     succeed(binary, &["backup", "--admin", &admin, &encrypted, "--compress", "--backup-key-file", &key]);

@@ -26,7 +26,8 @@ fn wait_troubles(member: &Member, flags: &[&str], expected: &[String]) {
 #[test]
 fn a_cluster_with_only_default_reports_its_dead_members() {
     let mut cluster = group(3, "");
-    let (leader, first) = (cluster.leader(), cluster.follower());
+    let leader = cluster.leader();
+    let first = cluster.follower();
     let second = 3 - leader - first;
     let down = |at: usize| format!("replica_down: the replica on member {} is down", at + 1);
     wait_troubles(&cluster.members[leader], &[], &[]);
@@ -63,7 +64,8 @@ fn each_trouble_and_each_alert_has_a_scenario() {
     let source = read("admin/src/trouble_code.rs");
     let codes = Vec::from_iter(source.lines().filter_map(|line| line.split_once("=> \"")?.1.strip_suffix("\",")));
     assert!(codes.contains(&"no_leader"), "{codes:?}");
-    let (manual, dashboard) = (read("docs/operations.md"), read("admin/src/http/dashboard/tenants.js"));
+    let manual = read("docs/operations.md");
+    let dashboard = read("admin/src/http/dashboard/tenants.js");
     for code in codes {
         assert!(scenarios.contains(&format!("self.trouble(\"{code}\"")), "test_alerts.py never causes {code}");
         assert!(manual.contains(&format!("\n| `{code}` |")), "operations.md lacks {code}");

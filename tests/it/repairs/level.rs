@@ -15,7 +15,8 @@ fn a_member_that_starts_damaged_is_loading_and_asks_for_no_upgrade() {
     let mut cluster = group(2, "--write-timeout 2s");
     ok(&mut cluster.members[0].conn(), "CONFIG SET hash-max-listpack-entries 7");
     cluster.wait_caught_up();
-    let (key, backups) = (key_file(cluster.root(), "key", &[KEY]), cluster.root().join("backups"));
+    let key = key_file(cluster.root(), "key", &[KEY]);
+    let backups = cluster.root().join("backups");
     let backup_flags =
         ["--backup-dir", backups.to_str().unwrap(), "--backup-key-file", &key, "--backup-interval", "1s"]
             .map(str::to_owned);

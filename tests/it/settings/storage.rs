@@ -12,7 +12,8 @@ use quorate_testkit::{Member, wait_until};
 use crate::common::one_member;
 
 fn write_megabytes(member: &Member, megabytes: usize) {
-    let (mut conn, value) = (member.conn(), "x".repeat(1 << 18));
+    let mut conn = member.conn();
+    let value = "x".repeat(1 << 18);
     (0..4 * megabytes).for_each(|_| ok(&mut conn, &format!("SET k {value}")));
 }
 

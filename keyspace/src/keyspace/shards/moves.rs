@@ -172,8 +172,14 @@ impl KeyspaceState {
         if origin.layout.is_sharded() {
             self.drop_sites();
         }
-        let (layout, released, outgoing_shadows, lock_items, locks) = Default::default();
-        View { layout, released, outgoing_shadows, lock_items, locks, ..self.view }
+        View {
+            layout: Default::default(),
+            released: Default::default(),
+            outgoing_shadows: Default::default(),
+            lock_items: Default::default(),
+            locks: Default::default(),
+            ..self.view
+        }
     }
 
     pub(super) fn release(&mut self, outgoing: Move, out: &mut ReplyBuf) -> Result<(), Corrupt> {

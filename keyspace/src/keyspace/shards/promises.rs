@@ -175,8 +175,11 @@ impl KeyspaceState {
         }
 
         let mut args = Vec::new();
-        let (size, key_bytes) = (self.size(), self.key_bytes());
-        let (mut peak, mut is_over, mut out) = (0, false, ReplyBuf::muted());
+        let size = self.size();
+        let key_bytes = self.key_bytes();
+        let mut peak = 0;
+        let mut is_over = false;
+        let mut out = ReplyBuf::muted();
         let trial = self.begin_trial(uses_scripts);
         for mut commands in units {
             self.begin_locked_unit(&commands, &mut out);
@@ -210,7 +213,8 @@ impl KeyspaceState {
         if !self.needs_promise(id, lock) {
             return Ok(None);
         }
-        let (mut keys, mut code) = (0, 0);
+        let mut keys = 0;
+        let mut code = 0;
         for part in parts {
             let mut rest = match part {
                 Unit::Commands(commands) => commands.clone(),
