@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use quorate_testkit::backups::files_in;
 use quorate_testkit::cli::{run, try_run};
-use quorate_testkit::damage::{flip, wait_repaired};
+use quorate_testkit::damage::{falsify_balance, flip, local_value, wait_repaired};
 use quorate_testkit::figures::metric;
 use quorate_testkit::replies::{has, ok};
 use quorate_testkit::tenants::{create, log_in, reshard};
@@ -21,7 +21,7 @@ const ON_REQUEST: &str = "--check-interval 0";
 /// Long enough to be found in a checkpoint.
 const NEEDLE: &str = "checkpointedcheckpointedcheckpointed";
 
-/// Three members with a balance of 4000, which `DEBUG DAMAGE-MEMORY` turns into 5000. Returns the leader and the followers too.
+/// Three members with a balance of 4000, which [`falsify_balance`] turns into 5000. Returns the leader and the followers too.
 fn bank(args: &str) -> (Cluster, usize, [usize; 2]) {
     let cluster = Cluster::start(ClusterOptions::new(BINARY).args(ARGS).args(args));
     let leader = cluster.leader();
@@ -50,12 +50,6 @@ fn results(member: &Member) -> Vec<String> {
     members.iter().map(|member| member["result"].as_str().unwrap().to_owned()).collect()
 }
 
-fn local_balance(member: &Member) -> Value {
-    let mut conn = member.conn();
-    ok(&mut conn, "READONLY");
-    conn.cmd("GET balance").unwrap()
-}
-
 fn kept_file(member: &Member) -> PathBuf {
     wait_until("it has kept its state", || files_in(&member.dir.join("kept"), ".backup").pop())
 }
@@ -76,9 +70,9 @@ fn expect_restorable(cluster: &Cluster, file: &Path) {
 #[test]
 fn a_repaired_replica_and_its_wrong_source_do_not_outvote_the_right_one() {
     let (mut cluster, leader, [source, copy]) = bank(ON_REQUEST);
-    ok(&mut cluster.members[source].conn(), "DEBUG DAMAGE-MEMORY balance");
+    falsify_balance(&cluster.members[source]);
     repair_after_flipped_bit(&mut cluster.members[copy]);
-    assert_eq!(local_balance(&cluster.members[copy]), Value::bulk("5000"));
+    assert_eq!(local_value(&mut cluster.members[copy].conn(), "balance"), Value::bulk("5000"));
 
     // A restart does not make the copy a witness.
     for undecided in [1.0, 2.0] {
@@ -114,7 +108,7 @@ fn a_snapshot_of_a_wrong_leader_raises_the_alarm_by_itself_and_outvotes_nobody()
     let (mut cluster, leader, [right, copy]) = bank("--keep-log-bytes 0");
     cluster.members[copy].kill();
     let behind = metric(&cluster.members[leader], "quorate_raft_applied_index");
-    ok(&mut cluster.members[leader].conn(), "DEBUG DAMAGE-MEMORY balance");
+    falsify_balance(&cluster.members[leader]);
     wait_until("the leader has purged its log", || {
         ok(&mut cluster.members[leader].conn(), "SET other 1");
         run(&cluster.members[leader], "snapshot");
@@ -125,8 +119,8 @@ fn a_snapshot_of_a_wrong_leader_raises_the_alarm_by_itself_and_outvotes_nobody()
     wait_until("a comparison is undecided", || {
         (metric(&cluster.members[leader], "quorate_checks_undecided_total") > 0.0).then_some(())
     });
-    assert_eq!(local_balance(&cluster.members[copy]), Value::bulk("5000"));
-    assert_eq!(local_balance(&cluster.members[right]), Value::bulk("4000"));
+    assert_eq!(local_value(&mut cluster.members[copy].conn(), "balance"), Value::bulk("5000"));
+    assert_eq!(local_value(&mut cluster.members[right].conn(), "balance"), Value::bulk("4000"));
     has(&mut evidence(&cluster.members[right], &kept_file(&cluster.members[right])), "balance", "4000");
 }
 
@@ -142,11 +136,11 @@ fn a_copy_votes_once_a_comparison_has_confirmed_it() {
     cluster.members[odd].start();
     cluster.wait_healthy();
     cluster.wait_caught_up();
-    ok(&mut cluster.members[odd].conn(), "DEBUG DAMAGE-MEMORY balance");
+    falsify_balance(&cluster.members[odd]);
     assert_eq!(results(&cluster.members[leader])[odd], "differs");
 
     wait_repaired(&cluster.members[odd], 1);
-    assert_eq!(local_balance(&cluster.members[odd]), Value::bulk("4000"));
+    assert_eq!(local_value(&mut cluster.members[odd].conn(), "balance"), Value::bulk("4000"));
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use quorate_testkit::cli::said;
-use quorate_testkit::damage::all_files;
+use quorate_testkit::damage::{all_files, falsify_balance, local_value};
 use quorate_testkit::replies::ok;
 use quorate_testkit::tenants::{create, log_in};
 use quorate_testkit::{Cluster, Conn, Member, Value, copy_dir, wait_until};
@@ -26,8 +26,7 @@ fn get(conn: &mut Conn, key: &str) -> Value {
 
 /// Waits until a member's own replica has a value.
 fn wait_applied(mut conn: Conn, key: &str, value: &str) {
-    ok(&mut conn, "READONLY");
-    wait_until("the replica has the value", || (get(&mut conn, key) == Value::bulk(value)).then_some(()));
+    wait_until("the replica has the value", || (local_value(&mut conn, key) == Value::bulk(value)).then_some(()));
 }
 
 /// A cluster in which one member has a wrong balance in its memory.
@@ -35,7 +34,7 @@ fn with_wrong_balance(args: &str) -> Cluster {
     let cluster = group(3, &format!("{ARGS} {args}"));
     ok(&mut cluster.members[0].conn(), "SET balance 4000");
     [MARKED, GOOD].into_iter().for_each(|at| wait_applied(cluster.members[at].conn(), "balance", "4000"));
-    ok(&mut cluster.members[MARKED].conn(), "DEBUG DAMAGE-MEMORY balance");
+    falsify_balance(&cluster.members[MARKED]);
     cluster
 }
 

@@ -1,11 +1,12 @@
-//! Damages the files of a member or fills its disk, and has it repaired.
+//! Damages the files or the memory of a member, or fills its disk, and has it repaired.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 
-use crate::{Cluster, Member, wait_until};
+use crate::replies::ok;
+use crate::{Cluster, Conn, Member, Value, wait_until};
 
 /// The file and offset of these bytes in the member's log.
 pub fn find(dir: &Path, needle: &[u8]) -> (PathBuf, usize) {
@@ -23,6 +24,17 @@ pub fn flip(path: &Path, at: usize) {
     let mut bytes = fs::read(path).unwrap();
     bytes[at] ^= 0x10;
     fs::write(path, bytes).unwrap();
+}
+
+/// Turns a `balance` of 4000 into 5000 in the member's memory, which no checksum shows. Needs `--enable-debug-command yes`.
+pub fn falsify_balance(member: &Member) {
+    ok(&mut member.conn(), "DEBUG DAMAGE-MEMORY balance");
+}
+
+/// Reads a key from the replica of the connection's own member. The connection stays `READONLY`.
+pub fn local_value(conn: &mut Conn, key: &str) -> Value {
+    ok(conn, "READONLY");
+    conn.cmd(&format!("GET {key}")).unwrap()
 }
 
 /// Adds the files below a directory to `out`.
