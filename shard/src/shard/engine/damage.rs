@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use parking_lot::RwLockWriteGuard;
 use quorate_keyspace::{Keyspace, LocalFailure};
-use quorate_raft::{ApplyError, Integrity, Repairable};
+use quorate_raft::{ApplyError, Integrity, Repairable, Trust};
 
 use super::Engine;
 use crate::shard::flash::DAMAGED_BLOCK;
@@ -28,6 +28,17 @@ impl Engine {
         // The store has reported the damage only to its own replica. After a move, this state has blocks of the source's store.
         self.integrity.report(reason);
         ApplyError::damaged_state()
+    }
+
+    /// Handles the failure of work that has begun with `trust`, and that a repair may have overtaken.
+    #[cold]
+    pub(super) fn handle_late_failure(&self, failure: &LocalFailure, trust: Trust) {
+        // Such work has read the state that the repair has replaced. A report would make the replica drop its new one.
+        let was_repaired = !self.integrity.holds(trust) && !self.integrity.is_damaged();
+        let is_outdated = was_repaired && failure.0 == DAMAGED_BLOCK;
+        if !is_outdated {
+            self.handle_failure(failure);
+        }
     }
 
     /// Drops a state in which an entry has met a damaged block halfway, before any reader can see its keys.

@@ -363,13 +363,17 @@ impl Engine {
         self.tier.as_ref().inspect(|tier| tier.wake.notify_one());
     }
 
-    /// Runs work that may read flash. After an error, the replica is being repaired, or the member stops.
+    /// Runs a part of an entry that may read flash. After an error, the replica is being repaired, or the member stops.
     #[inline]
-    pub(in crate::shard) fn catching_failures<T>(&self, work: impl FnOnce() -> T) -> Result<T, ApplyError> {
-        catch_unwind(AssertUnwindSafe(work)).map_err(|panic| match panic.downcast::<LocalFailure>() {
-            Ok(failure) => self.handle_failure(&failure),
-            Err(panic) => resume_unwind(panic),
-        })
+    pub(super) fn catching_failures<T>(&self, work: impl FnOnce() -> T) -> Result<T, ApplyError> {
+        catch_failure(work).map_err(|failure| self.handle_failure(&failure))
+    }
+
+    /// Like [`Engine::catching_failures`], for work that runs beside the entries. Returns `None` after a failure.
+    #[inline]
+    pub(in crate::shard) fn unless_flash_fails<T>(&self, work: impl FnOnce() -> T) -> Option<T> {
+        let trust = self.integrity.trust();
+        catch_failure(work).inspect_err(|failure| self.handle_late_failure(failure, trust)).ok()
     }
 
     /// Runs work that may read flash on another thread. `None` if it has panicked or failed.
@@ -378,7 +382,7 @@ impl Engine {
         work: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> Option<T> {
         let engine = self.clone();
-        blocking(move || engine.catching_failures(|| work(&engine)).ok()).await.ok().flatten()
+        blocking(move || engine.unless_flash_fails(|| work(&engine))).await.ok().flatten()
     }
 
     /// Like [`Engine::off_thread`], for a client's read, which may fill caches.
@@ -426,7 +430,7 @@ impl Engine {
             };
             // Boxed, to keep the future of every session small.
             if !Box::pin(self.load(misses)).await {
-                return self.integrity.holds(trust).then(|| self.catching_failures(look).ok())?;
+                return self.integrity.holds(trust).then(|| self.unless_flash_fails(look))?;
             }
         }
     }
@@ -602,4 +606,10 @@ impl Engine {
         let swept = self.off_thread(write).await??;
         self.off_thread(move |engine| engine.tier.as_ref().map(|tier| engine.install_swept(tier, swept))).await?
     }
+}
+
+/// Catches the unwinding of work that could not read flash. Any other panic goes on.
+#[inline]
+fn catch_failure<T>(work: impl FnOnce() -> T) -> Result<T, Box<LocalFailure>> {
+    catch_unwind(AssertUnwindSafe(work)).map_err(|panic| panic.downcast().unwrap_or_else(|panic| resume_unwind(panic)))
 }

@@ -159,7 +159,7 @@ impl Executor {
     async fn run_in_background(&self, read: LongRead) -> Result<Option<FinishedRead>, ExecError> {
         let engine = self.engine.clone();
         let group = self.group.clone();
-        let work = move || engine.catching_failures(|| read.run(&engine, &group)).ok();
+        let work = move || engine.unless_flash_fails(|| read.run(&engine, &group));
 
         // `run` returns `None` after a panic, and `work` does so after a failure of the disk.
         let done = self.unless_disk_hangs(self.long_reads.run(Pool::Reads, work)).await?;

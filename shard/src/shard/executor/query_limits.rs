@@ -134,7 +134,7 @@ impl Executor {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Option<T> {
         let engine = self.engine.clone();
-        self.long_reads.run(pool, move || engine.catching_failures(work).ok()).await.flatten()
+        self.long_reads.run(pool, move || engine.unless_flash_fails(work)).await.flatten()
     }
 
     /// Runs a part of a query in the background. What it reserves is released when it ends.

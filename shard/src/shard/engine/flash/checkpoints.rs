@@ -250,7 +250,7 @@ impl CheckpointFiles for Saved {
             }
             Some(())
         };
-        engine.catching_failures(write).ok().flatten().is_some()
+        engine.unless_flash_fails(write).flatten().is_some()
     }
 
     fn is_urgent(&self) -> bool {
