@@ -175,13 +175,19 @@ fn a_leader_with_a_full_disk_hands_over_and_follows_as_well_as_it_can() {
     wait_until("a write succeeds again", || is_accepted(&mut conn, full_at).then_some(()));
     let leader = wait_until("another member leads", || cluster.find_leader().filter(|leader| *leader != 0));
     // The earlier connection still works: the member with the full disk serves its clients through the new leader.
-    let next = full_at + 100;
+    let mut next = full_at + 100;
     (full_at..next).for_each(|number| assert_eq!(set(&mut conn, number), Value::ok()));
+    // A checkpoint may have freed a segment meanwhile.
+    wait_until("it has no room for what came since", || {
+        assert_eq!(set(&mut conn, next), Value::ok());
+        next += 1;
+        let lags = applied(&cluster.members[0]) < applied(&cluster.members[leader]);
+        (lags && !has_room(&cluster.members[0])).then_some(())
+    });
     check(&mut conn, 0..next);
     assert!(cluster.members[0].is_running() && cluster.members[0].process().ended().is_none());
     assert_ne!(leader, 0);
     let target = applied(&cluster.members[leader]);
-    assert!(applied(&cluster.members[0]) < target, "it has no room for what came since");
 
     disk.make_room(&mut cluster.members[0]);
     wait_until("it catches up by itself", || (applied(&cluster.members[0]) >= target).then_some(()));
