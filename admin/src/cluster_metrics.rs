@@ -142,6 +142,17 @@ fn certificate_metrics(page: &mut Page, member: &Member) {
     page.gauge("quorate_certificate_expiry_time_seconds", help, end as f64);
 }
 
+fn background_metrics(page: &mut Page, member: &Member) {
+    let help = "Completed rounds in which this member has sampled its memory and all its tenants; about one a second.";
+    page.counter("quorate_samples_total", help, member.samples.get());
+
+    page.gauges(
+        "quorate_background_work",
+        "Shards or tasks of this member that have unfinished background work of a kind.",
+        member.background_work().map(|(kind, count)| (vec![("kind", kind.to_owned())], count as f64)),
+    );
+}
+
 impl AdminService {
     /// Adds nothing to the page of a single tenant.
     pub(crate) async fn cluster_metrics(&self, page: &mut Page) {
@@ -158,6 +169,7 @@ impl AdminService {
         crate::repairs::metrics(page, member);
         crate::threads::metrics(page, meta.node(), &tenants);
         certificate_metrics(page, member);
+        background_metrics(page, member);
 
         let (leads, mut shards) = (meta.group().is_leader(), Vec::new());
         if leads

@@ -45,6 +45,8 @@ pub(crate) struct Counters {
     snapshot_throttle: ErrorThrottle,
     /// When the current checkpoint began, in nanoseconds; zero: there is none.
     pub(crate) checkpoint_since: AtomicU64,
+    /// The index of the last checkpoint that has left nothing to purge; zero while a purge is due.
+    pub(crate) purged_for: AtomicU64,
     pub(crate) snapshots_sent: AtomicU64,
     pub(crate) snapshot_bytes_sent: AtomicU64,
     pub(crate) snapshots_received: AtomicU64,
@@ -85,6 +87,7 @@ impl Default for Counters {
             snapshot_refused: Mutex::new(None),
             snapshot_throttle: ErrorThrottle::default(),
             checkpoint_since: zero(),
+            purged_for: zero(),
             snapshots_sent: zero(),
             snapshot_bytes_sent: zero(),
             snapshots_received: zero(),

@@ -185,6 +185,9 @@ pub(super) async fn sample_metrics(member: Arc<Member>) {
                 sessions.evict_clients();
             }
         }
+        if is_round_of_all {
+            member.samples.inc();
+        }
         sleep(TICK).await;
     }
 }

@@ -63,6 +63,12 @@ impl Headroom {
         self.changed.until(|| !must_wait()).await;
     }
 
+    /// The number of reliefs that have not ended.
+    #[doc(hidden)]
+    pub fn running_reliefs(&self) -> usize {
+        self.reliefs.lock().running.len()
+    }
+
     /// Makes the reliefs hurry, until the result is dropped.
     pub(super) fn count_as_waiter(&self) -> Arc<()> {
         self.reliefs.lock().waiters.clone()

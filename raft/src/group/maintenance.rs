@@ -256,11 +256,12 @@ impl Maintenance {
     /// the receiver of a snapshot needs next.
     fn purge(&mut self, metrics: &Metrics) {
         let Replica { consensus, limits, .. } = &*self.replica;
-        let (Some(durable), Some(first), Some(last)) =
-            (consensus.machine.checkpoints().durable.index(), consensus.log.first_index(), metrics.last_log_index)
-        else {
+        let Some(durable) = consensus.machine.checkpoints().durable.index() else { return };
+        let (Some(first), Some(last)) = (consensus.log.first_index(), metrics.last_log_index) else {
+            consensus.counters.purged_for.store(durable, SeqCst);
             return;
         };
+
         let entries = last.saturating_sub(first) + 1;
         let average = (consensus.log.bytes() / entries).max(1);
         let (keep_bytes, keep_needed) = if self.is_full() {
@@ -276,9 +277,12 @@ impl Maintenance {
         let upto = consensus.followers.purgeable(upto).max(all_but(keep_needed)).min(upto);
         // Not for a few entries: each purge writes a record to the log.
         if upto < first + u64::from(!pins_log) || (upto - first) * average < keep_bytes / 4 {
+            consensus.counters.purged_for.store(durable, SeqCst);
             self.purge_due = None;
             return;
         }
+
+        consensus.counters.purged_for.store(0, SeqCst);
         let raft = consensus.raft.clone();
         spawn(async move {
             let _ = raft.trigger().purge_log(upto).await;

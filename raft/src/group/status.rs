@@ -250,6 +250,19 @@ impl Group {
         counts.unwrap_or_default()
     }
 
+    /// Returns whether this member's replica writes a checkpoint, or has yet to purge its log after one.
+    #[doc(hidden)]
+    pub fn is_compacting(&self) -> bool {
+        let is_compacting = |consensus: &Consensus| {
+            let is_writing = consensus.counters.checkpoint_since.load(SeqCst) != 0;
+            let durable = consensus.machine.checkpoints().durable.index().unwrap_or(0);
+            // A repair decides by itself which entries it still needs.
+            let awaits_purge = !consensus.is_damaged() && consensus.counters.purged_for.load(SeqCst) < durable;
+            is_writing || awaits_purge
+        };
+        self.handle.with(|replica| is_compacting(&replica.consensus)) == Some(true)
+    }
+
     /// Waits until this member has the entry at `index`, knows that it is committed and, with `applied`, has applied it.
     /// Returns false after the timeout.
     pub async fn reaches(&self, index: u64, applied: bool, timeout: Duration) -> bool {

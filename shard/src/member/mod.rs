@@ -3,6 +3,7 @@
 //! This is also the only place that knows how `default` differs from the other tenants. It uses the member's own settings,
 //! statistics and identity, and its users control the member.
 
+mod background;
 mod caps;
 #[cfg(not(madsim))]
 mod defrag;
@@ -17,6 +18,7 @@ use quorate_common::acl::Users;
 use quorate_common::config::{Id, Settings};
 use quorate_common::env::Env;
 use quorate_common::metrics::Metrics;
+use quorate_common::metrics::histogram::Counter;
 use quorate_common::stop::Stop;
 use quorate_common::tls::Tls;
 use quorate_raft::{GroupClock, GroupId, MemberId};
@@ -54,6 +56,9 @@ pub struct Member {
     pub flash: Arc<FlashDevice>,
     /// Its tenants.
     pub tenants: Tenants,
+    /// Counts the completed rounds in which the node samples its memory and all tenants.
+    #[doc(hidden)]
+    pub samples: Counter,
     /// All tenants share its memory for replies.
     long_reads: Arc<LongReads>,
     writers: Arc<Writers>,
@@ -88,6 +93,7 @@ impl Member {
             metrics,
             roster: Arc::new(Roster::new(settings.clone())),
             tenants: Tenants::default(),
+            samples: Counter::default(),
             long_reads: Arc::default(),
             writers: Arc::default(),
             facts: Arc::new(Mutex::new(Arc::new(ServerFacts::at_start(&settings, &*env)))),

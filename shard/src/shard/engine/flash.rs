@@ -358,6 +358,12 @@ impl Engine {
         self.used_tier().is_some_and(|tier| self.memory.member_exceeds(100) && tier.state.lock().goal(true).is_some())
     }
 
+    /// Whether the sweep has keys to unload or to load.
+    pub(crate) fn is_sweeping(&self) -> bool {
+        let is_short = self.is_short(SWEEP_PERCENT);
+        self.used_tier().is_some_and(|tier| tier.state.lock().goal(is_short).is_some())
+    }
+
     /// Makes the sweep check the settings and the usage.
     pub(in crate::shard) fn wake_sweep(&self) {
         self.tier.as_ref().inspect(|tier| tier.wake.notify_one());

@@ -173,6 +173,14 @@ impl Indexer {
         self.is_rescanning.load(SeqCst)
     }
 
+    /// Whether changes wait for a step, a step runs, or a rescan goes on. A paused rescan does not count.
+    pub(crate) fn has_work(&self) -> bool {
+        // Changes move from the engine into a step, which may begin a rescan. This order of the checks cannot miss them.
+        let has_changes = self.engine.index_changed_at_ms() != 0;
+        let is_in_step = self.indexes.try_read().is_err();
+        has_changes || is_in_step || self.is_rescanning() && self.pause().is_none()
+    }
+
     /// Why the rescan has paused, if it has.
     pub(crate) fn pause(&self) -> Option<IndexShortage> {
         self.account.pause()
