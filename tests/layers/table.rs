@@ -247,7 +247,7 @@ pub const CRATES: &[Crate] = &[
             "cases process",
             "cluster dev redis_server",
             "cli damage figures load replies tcp_proxy threads",
-            "backups flash tenants",
+            "backups flash settle tenants",
             "sites",
         ],
     },

@@ -123,6 +123,7 @@ fn a_full_member_rejects_writes_until_it_may_evict() {
     eventually(&mut conn, "SET a 3", "OOM");
 
     expect(&mut conn, "CONFIG SET maxmemory-policy allkeys-lru", "OK");
-    eventually(&mut conn, "DBSIZE", "0");
+    cluster.members[0].wait_settled();
+    expect(&mut conn, "DBSIZE", "0");
     assert_eq!(conn.info("stats", "evicted_keys"), "2");
 }

@@ -61,10 +61,9 @@ fn a_tenant_holds_more_data_than_its_ram() {
     let value = |key: usize| format!("{key:04}").repeat(1 << 16);
     let keys = 0..80;
     keys.clone().for_each(|key| expect(&mut conn, &format!("SET {key} {}", value(key)), "OK"));
-    wait_until("the tenant is within its RAM", || {
-        let [memory, data] = ["flash_memory_bytes", "flash_data_bytes"].map(|name| conn.info("flash", name));
-        (memory.parse::<u64>().unwrap() <= 16 << 20 && data != "0").then_some(())
-    });
+    cluster.members[0].wait_settled();
+    let [memory, data] = ["flash_memory_bytes", "flash_data_bytes"].map(|name| conn.info("flash", name));
+    assert!(memory.parse::<u64>().unwrap() <= 16 << 20 && data != "0", "{memory} in memory, {data} on flash");
 
     keys.for_each(|key| expect(&mut conn, &format!("GET {key}"), &value(key)));
 }

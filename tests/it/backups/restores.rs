@@ -90,6 +90,7 @@ fn a_restore_that_fails_leaves_no_tenant() {
     run(member, &format!("backup {file}"));
     let (small, _) = start(1);
     let member = &small.members[0];
+    member.wait_settled();
     let used: u64 = member.conn().info("memory", "used_memory").parse().unwrap();
     ok(&mut member.conn(), &format!("CONFIG SET maxmemory {}", used + (10 << 20)));
     let failure = try_run(member, &restore).unwrap_err();

@@ -146,10 +146,12 @@ fn info_tells_data_from_overhead() {
     let cluster = Cluster::start(ClusterOptions::new(BINARY).members(1));
     let mut conn = cluster.members[0].conn();
     let memory = |conn: &mut Conn, name: &str| -> u64 { conn.info("memory", name).parse().unwrap() };
+    cluster.members[0].wait_settled();
     let before = memory(&mut conn, "used_memory_dataset");
     for key in 0..60 {
         conn.call(&["SET", &format!("k{key}"), &"x".repeat(1 << 20)]).unwrap();
     }
+    cluster.members[0].wait_settled();
     let (dataset, startup) = (memory(&mut conn, "used_memory_dataset"), memory(&mut conn, "used_memory_startup"));
     assert!(dataset > before + (30 << 20), "{before} before, now {dataset}");
     assert!(startup > 0 && memory(&mut conn, "used_memory_overhead") >= startup);

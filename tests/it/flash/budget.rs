@@ -24,6 +24,7 @@ fn reads_of_cold_keys_stay_within_the_budget() {
     let (cluster, mut conn) = with_ram("");
     fill(&mut conn, 0..KEYS);
     wait_unloaded(&mut conn, KEYS);
+    cluster.members[0].wait_settled();
 
     let (loads, all) =
         (figure(&mut conn, "loads"), String::from_iter((0..KEYS).map(|number| format!(" key:{number}"))));
@@ -48,6 +49,7 @@ fn an_idle_large_value_does_not_make_the_active_key_thrash() {
         let (cluster, mut conn) = with_ram("");
         (0..600)
             .for_each(|n| assert_eq!(conn.cmd(&idle.replace('#', &format!("{n}{element}"))).unwrap().error(), None));
+        cluster.members[0].wait_settled();
         let writes = figure(&mut conn, "block_writes");
         (0..150).for_each(|_| assert_eq!(conn.cmd(&push).unwrap().error(), None));
         assert!(figure(&mut conn, "block_writes") - writes < 1000, "{idle}");
@@ -92,8 +94,11 @@ fn small_keys_in_many_databases_take_neither_much_disk_nor_a_large_index() {
 
     ok(&mut conn, "CONFIG SET flash-test-budget 1");
     ok(&mut conn, "SET one more");
-    wait_until("the sweep has passed all keys", || (figure(&mut conn, "index_bytes") > data / 2).then_some(()));
+    member.wait_settled();
+    assert!(figure(&mut conn, "index_bytes") > data / 2, "the sweep has passed all keys");
+
     run(member, "snapshot");
+    member.wait_settled();
     let (file, memory) = (figure(&mut conn, "file_bytes"), figure(&mut conn, "memory_bytes"));
     assert!(file < data && memory < 2 * data, "{data} bytes take {file} on disk, and {memory} in memory");
 }

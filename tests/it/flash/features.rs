@@ -74,7 +74,8 @@ fn ram_changes_in_both_directions_and_the_figures_follow() {
     refuses(member, "tenant set default --ram 0", "maxmemory");
     ok(&mut conn, "CONFIG SET maxmemory 0");
     run(member, "tenant set default --ram 0");
-    wait_until("all keys are in memory", || (figure(&mut conn, "data_bytes") == 0).then_some(()));
+    member.wait_settled();
+    assert_eq!(figure(&mut conn, "data_bytes"), 0);
     check(&mut conn, 0..KEYS);
 
     // The next checkpoint has the keys themselves again.

@@ -1,5 +1,6 @@
 //! What operators start, configure and read: the command line, settings, logs, status and metrics.
 
+mod background_work;
 mod command_line;
 mod log_lines;
 mod overview;

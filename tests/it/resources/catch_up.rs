@@ -93,7 +93,8 @@ fn a_new_member_rejects_a_snapshot_that_it_cannot_hold() {
     let mut conn = cluster.members[0].conn();
     write(&mut conn, "key", 0..250);
     ok(&mut conn, "SAVE");
-    wait_metric(&cluster.members[0], "quorate_raft_purged_index", |index| index > 0.0);
+    cluster.members[0].wait_settled();
+    assert!(figure(&mut conn, "raft_purged") > 0);
 
     let small = cluster.add_member();
     let small = &mut cluster.members[small];

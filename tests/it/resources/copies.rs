@@ -50,6 +50,7 @@ fn restart(cluster: &mut Cluster) {
     cluster.members.iter_mut().for_each(|member| member.start());
     cluster.wait_healthy();
     for member in &cluster.members {
+        member.wait_settled();
         assert_eq!(member.status().unwrap()["keys"], before);
         assert_peak_below_limit(&mut member.conn());
     }
@@ -131,8 +132,9 @@ fn a_cache_evicts_for_copies() {
             set_megabyte(&mut conn);
         }
     }
-    wait_until("eviction has caught up", || (keys(&mut conn) <= 64).then_some(()));
-    assert!(keys(&mut conn) >= 45);
+    cluster.members[0].wait_settled();
+    let kept = keys(&mut conn);
+    assert!((45..=64).contains(&kept), "{kept}");
 }
 
 #[test]

@@ -86,8 +86,8 @@ fn store_large_results_at_once(members: usize, tenants: usize, result_bytes: u64
         // This string is sparse, and its inverse is not.
         log_in(&cluster.members[0], name).call(&["SETRANGE", "zeros", &result_bytes.to_string(), "x"]).unwrap();
     }
-    // Members count the leaders once a second.
-    std::thread::sleep(Duration::from_secs(2));
+    // Members count the leaders with each sample.
+    cluster.members.iter().for_each(Member::wait_settled);
 
     // The members are paused, so that they admit all requests before the first one has a result.
     let mut conns = Vec::from_iter(names.iter().map(|name| log_in(&cluster.members[0], name)));

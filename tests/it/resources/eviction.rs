@@ -3,7 +3,7 @@
 use quorate_testkit::cli::said;
 use quorate_testkit::replies::{fails, ok};
 use quorate_testkit::resp::encode_into;
-use quorate_testkit::{Cluster, ClusterOptions, Conn, Value, http, wait_until};
+use quorate_testkit::{Cluster, ClusterOptions, Conn, Member, Value, http, wait_until};
 use serde_json::json;
 
 use crate::BINARY;
@@ -30,7 +30,8 @@ fn fill(conn: &mut Conn, prefix: &str, megabytes: u64, options: &[&str]) {
 }
 
 /// Sets `maxmemory` to that much more than the member uses.
-fn leave_room(conn: &mut Conn, bytes: u64) -> u64 {
+fn leave_room(member: &Member, conn: &mut Conn, bytes: u64) -> u64 {
+    member.wait_settled();
     let limit = figure(conn, "memory", "used_memory") + bytes;
     ok(conn, &format!("CONFIG SET maxmemory {limit}"));
     limit
@@ -55,14 +56,14 @@ fn the_smallest_voter_decides_and_a_new_leader_keeps_the_keys_that_a_follower_ha
     cluster.transfer_leader(Some(next));
 
     let mut small_conn = cluster.members[small].conn();
-    let limit = leave_room(&mut small_conn, 8 * MB);
+    let limit = leave_room(&cluster.members[small], &mut small_conn, 8 * MB);
     ok(&mut writer, "CONFIG SET maxmemory 1gb");
     events.cmd("SUBSCRIBE __keyevent@0__:evicted").unwrap();
     fill(&mut writer, "cold", 30, &[]);
     assert!(events.read().unwrap().items()[2].as_text().unwrap().starts_with("cold"));
     drop(events);
-    cluster.wait_caught_up();
-    wait_until("it is within its limit", || (figure(&mut small_conn, "memory", "used_memory") <= limit).then_some(()));
+    cluster.members[small].wait_settled();
+    assert!(figure(&mut small_conn, "memory", "used_memory") <= limit);
     assert_eq!(for_hot("EXISTS"), Value::Int(100));
     let (kept, evicted) =
         (writer.cmd("DBSIZE").unwrap().as_int().unwrap(), figure(&mut writer, "stats", "evicted_keys"));
@@ -76,6 +77,7 @@ fn the_smallest_voter_decides_and_a_new_leader_keeps_the_keys_that_a_follower_ha
     cluster.members[first].kill();
     cluster.members[first].start();
     cluster.wait_healthy();
+    cluster.members[first].wait_settled();
     assert!(writer.cmd("DBSIZE").unwrap().as_int().unwrap() > kept * 3 / 4);
 }
 
@@ -84,7 +86,7 @@ fn a_write_fails_only_if_no_key_may_be_evicted() {
     let args = "--maxmemory-policy volatile-ttl --write-timeout 60s";
     let cluster = Cluster::start(ClusterOptions::new(BINARY).members(1).args(args));
     let mut conn = cluster.members[0].conn();
-    leave_room(&mut conn, 8 * MB);
+    leave_room(&cluster.members[0], &mut conn, 8 * MB);
     fill(&mut conn, "late", 1, &["EX", "9000"]);
     fill(&mut conn, "early", 16, &["EX", "5000"]);
     assert_eq!(conn.cmd("KEYS late*").unwrap().items().len(), 100);

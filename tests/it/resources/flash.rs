@@ -153,6 +153,7 @@ fn an_idle_replica_unloads_keys_within_its_budget_near_the_limit() {
     let (cluster, mut conn) = with_flash(1, "--maxmemory 1gb");
     run(&cluster.members[0], "tenant set default --ram 200mb");
     write(&mut conn, "key", 0..40);
+    cluster.members[0].wait_settled();
     assert_eq!(figure(&mut conn, "flash_data_bytes"), 0);
 
     let resident = figure(&mut conn, "used_memory_rss");

@@ -105,5 +105,6 @@ fn a_cache_keeps_the_room_that_its_lists_save() {
         let line = [&["RPUSH".to_owned(), list.to_string()], &elements[..]].concat();
         assert_eq!(conn.call(&line).unwrap().as_int(), Some(1000));
     }
+    cluster.members[0].wait_settled();
     assert_eq!((keys(&mut conn), figure(&mut conn, "evicted_keys")), (800, 0));
 }

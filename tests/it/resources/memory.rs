@@ -44,8 +44,10 @@ fn is_rejected(reply: &Value) -> bool {
 }
 
 /// Sets `maxmemory` to somewhat less than the member uses.
-fn exceed_limit(conn: &mut Conn) {
-    wait_until("nothing waits to be freed", || (figure(conn, "mem_not_counted_for_evict") == 0).then_some(()));
+fn exceed_limit(member: &Member, conn: &mut Conn) {
+    member.wait_settled();
+    assert_eq!(figure(conn, "mem_not_counted_for_evict"), 0);
+
     let limit = figure(conn, "used_memory") - 4 * MB;
     assert_eq!(conn.cmd(&format!("CONFIG SET maxmemory {limit}")).unwrap(), Value::ok());
     assert!(is_rejected(&conn.cmd("SET k v").unwrap()));
@@ -57,7 +59,7 @@ fn a_member_reports_its_limit_and_accepts_writes_as_soon_as_keys_are_deleted() {
     let member = &cluster.members[0];
     let mut conn = member.conn();
     let batches = fill(&mut conn, 32 * MB);
-    exceed_limit(&mut conn);
+    exceed_limit(member, &mut conn);
     let doctor = |conn: &mut Conn| conn.cmd("MEMORY DOCTOR").unwrap().as_text().unwrap();
     assert!(doctor(&mut conn).contains("has reached maxmemory"));
     let ready = member.ask("/readyz?verbose").unwrap();
@@ -73,7 +75,7 @@ fn a_member_reports_its_limit_and_accepts_writes_as_soon_as_keys_are_deleted() {
 
     // The limit holds again, and a pipeline can make room for its own writes.
     assert!((0..2 * batches).any(|batch| is_rejected(&write(&mut conn, batch))));
-    exceed_limit(&mut conn);
+    exceed_limit(member, &mut conn);
     let pipeline = [&["SET", "k", "v"][..], &["FLUSHALL"], &["SET", "k", "v"]];
     conn.send_bytes(&pipeline.map(resp::encode).concat()).unwrap();
     assert!(is_rejected(&conn.read().unwrap()));
@@ -86,9 +88,10 @@ fn values_that_only_a_snapshot_holds_do_not_count() {
     let mut conn = cluster.members[0].conn();
     fill(&mut conn, 32 * MB);
     conn.cmd("SAVE").unwrap();
-    wait_until("the log is purged", || (conn.info("raft", "raft_purged") != "0").then_some(()));
-    wait_until("the checkpoint is done", || (conn.info("persistence", "rdb_saves") != "0").then_some(()));
-    exceed_limit(&mut conn);
+    exceed_limit(&cluster.members[0], &mut conn);
+    assert_ne!(conn.info("raft", "raft_purged"), "0");
+    assert_ne!(conn.info("persistence", "rdb_saves"), "0");
+
     let new = cluster.add_member();
     cluster.members[new].start();
     wait_until("a snapshot is on its way", || conn.cmd("INFO replication").ok()?.as_text()?.find("send_bulk"));
@@ -102,9 +105,11 @@ fn values_that_only_a_snapshot_holds_do_not_count() {
 #[test]
 fn a_follower_accepts_writes_as_soon_as_any_member_has_deleted_keys() {
     let cluster = start(3, "");
-    let [mut leader, mut follower] = [cluster.leader(), cluster.follower()].map(|at| cluster.members[at].conn());
+    let member = &cluster.members[cluster.follower()];
+    let mut leader = cluster.members[cluster.leader()].conn();
+    let mut follower = member.conn();
     let batches = fill(&mut follower, 12 * MB);
-    exceed_limit(&mut follower);
+    exceed_limit(member, &mut follower);
     delete(&mut leader, 0..batches);
     assert_eq!(follower.cmd("SET k v").unwrap(), Value::ok());
 }
@@ -132,9 +137,13 @@ fn a_restart_needs_no_more_memory_and_flushall_returns_memory_and_disk_space() {
     let mut cluster = start(1, "--segment-bytes 8mb --keep-log-bytes 1mb");
     let member = &mut cluster.members[0];
     let mut conn = member.conn();
+    member.wait_settled();
     let (empty, startup) = (resident(member), figure(&mut conn, "used_memory"));
+
     fill(&mut conn, DATA);
-    let (used, running) = (figure(&mut conn, "used_memory_dataset"), resident(member));
+    let running = resident(member);
+    member.wait_settled();
+    let used = figure(&mut conn, "used_memory_dataset");
     assert!((DATA..DATA * 5 / 4).contains(&used), "{used} bytes for {DATA}");
     assert_eq!(conn.cmd("SAVE").unwrap(), Value::ok());
     member.stop();
@@ -146,7 +155,9 @@ fn a_restart_needs_no_more_memory_and_flushall_returns_memory_and_disk_space() {
 
     let mut conn = member.conn();
     assert_eq!(conn.cmd("FLUSHALL").unwrap(), Value::ok());
-    wait_until("the memory is free", || (figure(&mut conn, "used_memory") < startup + DATA / 16).then_some(()));
+    member.wait_settled();
+    let left = figure(&mut conn, "used_memory");
+    assert!(left < startup + DATA / 16, "{left} bytes are left, and the start took {startup}");
     wait_until("the system has it back", || (resident(member) < empty + DATA / 4).then_some(()));
     assert_eq!(conn.cmd("SAVE").unwrap(), Value::ok());
     wait_until("the store is small", || (disk_bytes(&member.dir.join("checkpoint")) < 4 * MB).then_some(()));

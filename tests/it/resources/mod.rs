@@ -87,11 +87,12 @@ fn write(conn: &mut Conn, prefix: &str, megabytes: Range<u64>) {
 fn fill_cache(member: &Member, prefix: &str) -> u64 {
     let mut conn = member.conn();
     write(&mut conn, prefix, 0..OVERFULL);
-    assert!(figure(&mut conn, "evicted_keys") > 0);
+    member.wait_settled();
 
-    // Eviction follows the writes, and may be some hundred keys behind.
     let limit = figure(&mut conn, "maxmemory");
-    wait_until("eviction has caught up", || (figure(&mut conn, "used_memory") <= limit).then_some(()));
+    let used = figure(&mut conn, "used_memory");
+    assert!(figure(&mut conn, "evicted_keys") > 0);
+    assert!(used <= limit, "{used} of {limit}");
 
     // The overhead has room for an open checkpoint store. An idle member lends that to the cache, and a busy one takes it back.
     let lent_bytes = figure(&mut conn, "mem_account_data").saturating_sub(limit);

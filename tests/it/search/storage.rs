@@ -40,13 +40,9 @@ fn evicted_keys_leave_the_index() {
         assert_eq!(conn.cmd(&format!("HSET item:{number} n {number} padding {padding}")).unwrap(), Value::Int(2));
     }
 
-    // Eviction may continue after the last write, so compare while the number of keys stays the same.
-    let (keys, documents) = wait_until("eviction pauses", || {
-        let keys = conn.cmd("DBSIZE").unwrap();
-        let documents = count(&mut conn, "@n:[0 +inf]");
-        (conn.cmd("DBSIZE").unwrap() == keys).then(|| (keys.as_int().unwrap() as usize, documents))
-    });
-    assert_eq!(documents, keys);
+    cluster.members[0].wait_settled();
+    let keys = conn.cmd("DBSIZE").unwrap().as_int().unwrap() as usize;
+    assert_eq!(count(&mut conn, "@n:[0 +inf]"), keys);
     assert!((1..ITEMS).contains(&keys), "{keys}");
 }
 

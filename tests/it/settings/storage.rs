@@ -48,14 +48,16 @@ fn the_log_has_segments_of_that_size_and_keeps_that_much() {
 
     let written = metric(member, "quorate_raft_applied_index");
     run(member, "snapshot");
-    wait_until("the log is purged", || (metric(member, "quorate_raft_purged_index") + 4.0 > written).then_some(()));
+    member.wait_settled();
+    assert!(metric(member, "quorate_raft_purged_index") + 4.0 > written);
 }
 
 #[test]
 fn flash_ram_becomes_the_budget_of_the_replica() {
     let cluster = one_member("--flash-ram 16mb");
-    let mut conn = cluster.members[0].conn();
-    wait_until("the budget is set", || (figure(&mut conn, "budget") == 16 << 20).then_some(()));
+    let member = &cluster.members[0];
+    member.wait_settled();
+    assert_eq!(figure(&mut member.conn(), "budget"), 16 << 20);
 }
 
 #[test]

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use quorate_testkit::cli::{run, said, try_run};
 use quorate_testkit::cluster::index_of;
+use quorate_testkit::flash::wait_for_level;
 use quorate_testkit::replies::{fails, has, ok, shown};
 use quorate_testkit::tenants::{create, log_in, log_in_with, reshard};
 use quorate_testkit::{Cluster, ClusterOptions, Conn, Member, Value, wait_until};
@@ -33,10 +34,6 @@ fn add_jobs(conn: &mut Conn, id: i64) {
 fn rules_of(member: &Member, name: &str) -> Json {
     let all = member.ask("/v1/tenants").unwrap().json();
     all["tenants"].as_array().unwrap().iter().find(|tenant| tenant["name"] == name).unwrap()["colocate"].clone()
-}
-
-fn wait_for_level(member: &Member) {
-    wait_until("the cluster supports rules", || try_run(member, "tenant set default --no-colocate").ok());
 }
 
 fn scan(conn: &mut Conn) -> BTreeSet<String> {

@@ -260,6 +260,7 @@ fn keys_that_have_moved_leave_the_checkpoint_of_their_source() {
     let (member, mut conn, value) = (&cluster.members[0], cluster.members[0].conn(), "x".repeat(10_000));
     (0..100).for_each(|n| ok(&mut conn, &format!("SET k{n} {value}")));
     ok(&mut conn, "SAVE");
+    member.wait_settled();
     let size = || metric(member, "quorate_checkpoint_bytes");
     assert!(size() > 1e6);
     reshard(member, "default 2");
@@ -331,6 +332,7 @@ fn a_tenant_below_its_quota_loses_no_key_to_a_move_or_to_a_burst_in_one_shard() 
     create(member, "shop --maxmemory 16mb --maxmemory-policy allkeys-lru --shards 8");
     let (mut conn, value) = (log_in(member, "shop"), "x".repeat(32 << 10));
     (0..200).for_each(|n| ok(&mut conn, &format!("SET k{n} {value}")));
+    member.wait_settled();
     assert!(conn.info("memory", "used_memory").parse::<usize>().unwrap() >= 200 * value.len());
     assert!(member.ask("/metrics").unwrap().body.contains("quorate_tenant_keys{tenant=\"shop\"} 200\n"));
     assert!(member.ask("/v1/tenants/shop/metrics").unwrap().body.contains("quorate_db_keys{db=\"0\"} 200\n"));

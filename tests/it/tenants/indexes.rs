@@ -114,7 +114,8 @@ fn the_limit_rejects_growing_writes_until_documents_are_deleted() {
     refuses(member, "tenant set default --index-memory 1gb", "has no quota");
 
     ok(&mut conn, "FT.DROPINDEX books");
-    wait_until("the account is empty", || (index_bytes(&mut member.conn()) == 0).then_some(()));
+    member.wait_settled();
+    assert_eq!(index_bytes(&mut member.conn()), 0);
 }
 
 #[test]
@@ -138,29 +139,29 @@ fn a_member_without_a_replica_names_the_limit_and_learns_of_new_room() {
 fn a_cache_evicts_just_enough_for_its_indexes() {
     let cluster = one_member("--appendfsync no");
     let conn = shop(&cluster.members[0], "--maxmemory 100mb --maxmemory-policy allkeys-lru");
-    check_eviction_of_documents(conn);
+    check_eviction_of_documents(&cluster.members[0], conn);
 }
 
 #[test]
 fn a_cache_on_shards_and_flash_evicts_just_enough_for_its_indexes() {
     let cluster = one_member(&format!("--appendfsync no {UNLOAD_ALL}"));
     let conn = shop(&cluster.members[0], "--maxmemory 100mb --maxmemory-policy allkeys-lru --shards 2 --ram 32mb");
-    check_eviction_of_documents(conn);
+    check_eviction_of_documents(&cluster.members[0], conn);
 }
 
 /// The keys that no index covers are the least recently used ones, and must still stay.
-fn check_eviction_of_documents(mut conn: Conn) {
+fn check_eviction_of_documents(member: &Member, mut conn: Conn) {
     add_other_keys(&mut conn);
     ok(&mut conn, CREATE);
 
     try_write(&mut conn, 0..MANY).unwrap();
+    member.wait_settled();
 
-    let (documents, bytes) = wait_until("eviction has caught up", || {
-        let documents = indexed(&mut conn)?;
-        let is_settled = documents == count_keys(&mut conn, "book:[0-9]*");
-        Some((documents, index_bytes(&mut conn))).filter(|(_, bytes)| is_settled && *bytes <= LIMIT)
-    });
-    assert!(bytes > LIMIT / 2 && (100..MANY as i64).contains(&documents), "{documents} documents take {bytes} bytes");
+    let documents = wait_until("the index answers", || indexed(&mut conn));
+    let bytes = index_bytes(&mut conn);
+    let is_nearly_full = bytes > LIMIT / 2 && bytes <= LIMIT;
+    assert_eq!(documents, count_keys(&mut conn, "book:[0-9]*"));
+    assert!(is_nearly_full && (100..MANY as i64).contains(&documents), "{documents} documents take {bytes} bytes");
     assert_eq!(count_keys(&mut conn, "*other*"), 2 * OTHERS);
 }
 
@@ -181,8 +182,9 @@ fn a_cache_finds_rare_documents_among_keys_of_another_type() {
         assert_eq!(conn.call(&["JSON.SET", &format!("book:{n}"), "$", &document]).unwrap(), Value::ok());
     }
 
-    let is_evicted = |conn: &mut Conn| indexed(conn).is_some_and(|left| left < DOCUMENTS as i64);
-    wait_until("eviction has caught up", || (is_evicted(&mut conn) && index_bytes(&mut conn) <= LIMIT).then_some(()));
+    cluster.members[0].wait_settled();
+    assert!(wait_until("the index answers", || indexed(&mut conn)) < DOCUMENTS as i64);
+    assert!(index_bytes(&mut conn) <= LIMIT);
     assert_eq!(count_keys(&mut conn, "session:*"), HASHES);
 }
 
@@ -201,7 +203,8 @@ fn a_volatile_cache_rejects_writes_until_its_documents_have_ttls() {
     assert_eq!(can_evict(), 0);
 
     (0..200).for_each(|n| assert_eq!(conn.cmd(&format!("EXPIRE book:{n} 9000")).unwrap().as_int(), Some(1)));
-    wait_until("eviction has made room", || (index_bytes(&mut conn) <= LIMIT).then_some(()));
+    member.wait_settled();
+    assert!(index_bytes(&mut conn) <= LIMIT);
     ok(&mut conn, "SET key value");
     assert!(!run(member, "status").contains("cannot evict documents"));
     assert_eq!(can_evict(), 1);
@@ -309,9 +312,8 @@ fn a_rescan_pauses_far_beyond_the_limit_and_continues_once_that_is_raised() {
     try_write(&mut conn, 0..MANY).unwrap();
 
     ok(&mut conn, CREATE);
-    wait_until("the rescan has paused", || {
-        run(member, "status").contains("has paused building the index books").then_some(())
-    });
+    member.wait_settled();
+    assert!(run(member, "status").contains("has paused building the index books"));
     assert!(index_bytes(&mut conn) < 2 * LIMIT);
     fails(&mut conn, &format!("{COUNT} TIMEOUT 500"), "OOM Building the index has paused");
 
@@ -333,8 +335,8 @@ fn operators_see_each_index_and_viewers_see_no_key() {
 
     let series = r#"{tenant="default",index="b\\u{1b}ks"}"#;
     for member in [leader, follower] {
-        let line = format!("quorate_index_failed_documents{series} 1\n");
-        wait_until("the member has indexed all", || member.ask("/metrics").ok()?.body.contains(&line).then_some(()));
+        member.wait_settled();
+        assert_eq!(metric(member, &format!("quorate_index_failed_documents{series}")) as u64, 1);
     }
     assert_eq!(metric(follower, &format!("quorate_index_documents{series}")) as u64, 10);
 

@@ -349,6 +349,7 @@ fn the_limit_of_a_member_covers_tenants_while_data_is_held() {
     assert_eq!(fill(0..20), None);
     replica.send(&["SYNC"]).unwrap();
     replica.stream().peek(&mut [0]).unwrap();
+    member.wait_settled();
     let used: u64 = member.conn().info("memory", "used_memory").parse().unwrap();
     ok(&mut member.conn(), &format!("CONFIG SET maxmemory {}", used + (5 << 20)));
     assert!(fill(20..80).is_some_and(|reply| reply.error().is_some_and(|error| error.starts_with("OOM"))));

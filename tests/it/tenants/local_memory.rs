@@ -51,6 +51,7 @@ fn buffers_are_limited_and_take_no_memory_from_other_tenants() {
     until_local(member, 0..MB);
 
     run(member, "tenant set small --local-memory 256mb");
+    member.wait_settled();
     let maxmemory = number(&mut default, "used_memory") + 20 * MB;
     ok(&mut default, &format!("CONFIG SET maxmemory {maxmemory}"));
     let mut open = open_transaction(member, 40).unwrap();

@@ -3,9 +3,18 @@
 use quorate_testkit::cli::run;
 use quorate_testkit::replies::{fails, ok};
 use quorate_testkit::tenants::{create, log_in};
-use quorate_testkit::{Cluster, ClusterOptions, Value, wait_until};
+use quorate_testkit::{Cluster, ClusterOptions, Conn, Member, Value, wait_until};
 
 use crate::BINARY;
+
+/// Asserts that a new tenant rejects a value of this size.
+#[track_caller]
+fn assert_has_ceiling(member: &Member, conn: &mut Conn, bytes: u64) {
+    // The tenant's groups reach the feature level of the cluster a moment after their start.
+    member.wait_settled();
+    let reply = conn.cmd(&format!("SETRANGE a {bytes} x")).unwrap();
+    assert!(reply.error().is_some_and(|error| error.contains("quota")), "{reply:?}");
+}
 
 #[test]
 fn nothing_escapes_a_quota_and_an_operator_can_clear_idempotency_keys() {
@@ -14,11 +23,7 @@ fn nothing_escapes_a_quota_and_an_operator_can_clear_idempotency_keys() {
     for (name, shards) in [("one", 1), ("two", 2)] {
         create(member, &format!("{name} --maxmemory 256kb --local-memory 64mb --shards {shards}"));
         let mut conn = log_in(member, name);
-        // The tenant's groups reach the feature level of the cluster a moment after their start.
-        wait_until("the ceiling applies", || {
-            conn.cmd("DEL a").unwrap();
-            conn.cmd("SETRANGE a 9000000 x").unwrap().error().filter(|error| error.contains("quota")).map(drop)
-        });
+        assert_has_ceiling(member, &mut conn, 9_000_000);
         ok(&mut conn, "SET a 1");
         let large = "x".repeat(600_000);
         for line in [
@@ -59,10 +64,7 @@ fn a_full_cache_evicts_for_a_value_that_exceeds_its_headroom() {
     // The headroom is 16 MB.
     create(member, "cache --maxmemory 24mb --local-memory 256mb --maxmemory-policy allkeys-lru");
     let mut conn = log_in(member, "cache");
-    wait_until("the ceiling applies", || {
-        conn.cmd("DEL a").unwrap();
-        conn.cmd("SETRANGE a 90000000 x").unwrap().error().filter(|error| error.contains("quota")).map(drop)
-    });
+    assert_has_ceiling(member, &mut conn, 90_000_000);
     // Gaps count, so these fill the quota without traffic.
     for n in 0..23 {
         assert_eq!(conn.cmd(&format!("SETRANGE {n} {} x", 1 << 20)).unwrap().error(), None);

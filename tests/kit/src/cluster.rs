@@ -339,9 +339,14 @@ impl Member {
     /// # Errors
     /// As [`http::get`].
     pub fn ask(&self, path: &str) -> io::Result<Answer> {
+        self.ask_at(self.admin, path)
+    }
+
+    /// Like [`Member::ask`], for any member of the same cluster.
+    pub(crate) fn ask_at(&self, admin: SocketAddr, path: &str) -> io::Result<Answer> {
         let bearer = self.admin_token.as_ref().map(|token| format!("Bearer {token}"));
         let headers: Vec<(&str, &str)> = bearer.iter().map(|bearer| ("Authorization", bearer.as_str())).collect();
-        http::request(self.admin, "GET", path, None, &headers, Duration::from_secs(10))
+        http::request(admin, "GET", path, None, &headers, Duration::from_secs(10))
     }
 
     /// `GET /v1/status`; `None` on any failure.

@@ -20,6 +20,7 @@ pub mod process;
 pub mod redis_server;
 pub mod replies;
 pub mod resp;
+mod settle;
 pub mod sites;
 pub mod tcp_proxy;
 pub mod tenants;
