@@ -96,13 +96,23 @@ impl StateMachineAdapter {
 
         self.hold_given_up_state();
         self.shared.digests.reset();
-        let adapter = self.clone();
-        let drop_state = move || {
-            adapter.check_not_deleted()?;
+        self.change_unless_deleted(|adapter| {
             adapter.shared.machine.repairable().inspect(|machine| machine.drop_state());
+        })
+        .await
+    }
+
+    /// Runs a change on another thread. A deletion of the replica waits for it, as for an entry. Otherwise a slow change could
+    /// reach the replica's successor, which shares the state machine and its integrity.
+    async fn change_unless_deleted(&self, change: fn(&Self)) -> io::Result<()> {
+        let adapter = self.clone();
+        blocking(move || {
+            let _in_progress = adapter.shared.entry_in_progress.lock();
+            adapter.check_not_deleted()?;
+            change(&adapter);
             Ok(())
-        };
-        blocking(drop_state).await?
+        })
+        .await?
     }
 
     /// Replaces a damaged state with that of another replica after the entry `index`, and brings it to this replica's position.
@@ -186,15 +196,14 @@ impl StateMachineAdapter {
     pub(super) async fn end_repair(&self) -> io::Result<()> {
         self.checkpoints().assert_is_durable(self.last_applied());
 
-        let shared = self.shared.clone();
-        let tidy = move || {
+        self.change_unless_deleted(|adapter| {
+            let shared = &adapter.shared;
             shared.health.get().inspect(|health| health.remove_marker());
             shared.machine.repairable().inspect(|machine| machine.end_repair());
-        };
-        blocking(tidy).await?;
 
-        self.shared.is_stateless.store(false, SeqCst);
-        self.integrity().end_repair();
-        Ok(())
+            shared.is_stateless.store(false, SeqCst);
+            adapter.integrity().end_repair();
+        })
+        .await
     }
 }
