@@ -265,8 +265,9 @@ impl Store {
         // After an error, the next record begins another segment.
         let open = self.file.take().zip(self.segments.last_mut());
         let (file, last) = open.expect("invariant: records wait only for a segment that is open");
-        Leave::LastBytes.check(&*self.disk, &self.dir, pending.len() as u64)?;
-        file.write_at(pending, last.bytes).inspect_err(|_| self.may_be_torn = true)?;
+        let has_room = Leave::LastBytes.check(&*self.disk, &self.dir, pending.len() as u64);
+        let written = has_room.and_then(|()| file.write_at(pending, last.bytes));
+        written.inspect_err(|_| self.may_be_torn = true)?;
 
         last.bytes += std::mem::take(pending).len() as u64;
         self.file = Some(file);
