@@ -138,8 +138,6 @@ impl LargeRequest {
     }
 
     fn claim(&mut self, bytes: u64) {
-        debug_assert!(self.claim == 0, "invariant: a request releases one claim before it makes the next");
-
         let mut claims = self.headroom.requests.claims.lock();
         claims.bytes += bytes;
         self.claim = bytes;

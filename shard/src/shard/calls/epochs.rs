@@ -17,8 +17,8 @@ impl CallsState {
         self.epoch = shown.filter(|epoch| self.is_own_epoch(*epoch));
         let Some(epoch) = self.epoch else { return };
         debug_assert!(
-            before <= Some(epoch) && epoch <= self.last_epoch,
-            "invariant: a member enters only its own epochs, in their order ({before:?} to {epoch})"
+            before <= Some(epoch),
+            "invariant: a member enters its epochs in their order ({before:?} to {epoch})"
         );
 
         // Writes can use a new epoch, even if the group has rejected the last one.

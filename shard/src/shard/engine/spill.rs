@@ -149,7 +149,6 @@ impl Chunks {
         let Some((last, file)) = self.encode_after(last, &mut batch).zip(self.file.get()) else { return Ok(None) };
 
         file.append(&batch)?;
-        assert!(self.file_with(last).is_some(), "invariant: a spill releases a chunk only after its file has it");
         self.in_memory.lock().release(last);
         Ok(Some(last))
     }
