@@ -110,7 +110,7 @@ struct Shared {
     strict: AtomicBool,
     /// The replica is being deleted from this member, so nothing may change its state or its files any more.
     is_deleted: AtomicBool,
-    /// Held while an entry is applied outside of openraft's task, which a deletion does not stop.
+    /// Held while an entry or a repair changes the state outside of openraft's task, which a deletion does not stop.
     entry_in_progress: Mutex<()>,
     /// See [`StateMachineAdapter::has_deferred`].
     has_deferred: AtomicBool,
