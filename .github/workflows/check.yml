@@ -75,6 +75,23 @@ jobs:
             /usr/local/cargo/registry
           key: ${{ steps.cache.outputs.cache-primary-key }}
 
+      - if: inputs.long-step == 'public-files'
+        name: Fetch the RDB files of other projects
+        run: |
+          files=$RUNNER_TEMP/rdb
+          # fetch REPOSITORY COMMIT DIRECTORY
+          fetch() {
+            git init --quiet --bare "$RUNNER_TEMP/$1"
+            git -C "$RUNNER_TEMP/$1" fetch --quiet --depth 1 "https://github.com/$1" "$2"
+            git -C "$RUNNER_TEMP/$1" archive --prefix "${1#*/}/" "$2:$3" | tar -x -C "$files"
+          }
+
+          mkdir "$files"
+          fetch redis/librdb 35f0f1a38c4de2e6eb47b388413bed070a0b0ad0 test/dumps
+          fetch sripathikrishnan/redis-rdb-tools 548b11ec3c81a603f5b321228d07a61a0b940159 tests/dumps
+          # The test expects each file to have a valid checksum.
+          rm "$files/librdb/invalid_chksum_v8.rdb"
+          echo "QUORATE_RDB_FILES=$files" >> "$GITHUB_ENV"
       - if: inputs.long-step != ''
         name: .ci/long ${{ inputs.long-step }}
         run: |
