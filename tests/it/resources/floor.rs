@@ -3,7 +3,7 @@
 use quorate_testkit::cli::run;
 use quorate_testkit::replies::ok;
 use quorate_testkit::resp::encode_into;
-use quorate_testkit::{TIMEOUT, wait_for, wait_until};
+use quorate_testkit::wait_until;
 
 use super::{CACHE, MB, OVERFULL, Watch, figure, fill_cache, keys, wait_metric, write};
 use crate::common::one_member;
@@ -81,16 +81,17 @@ fn the_account_of_the_data_is_close_to_its_memory_for_each_type() {
             (0..1000).for_each(|_| assert_eq!(conn.read().unwrap().error(), None));
         }
 
-        let (data, full) = (figure(&mut conn, "mem_account_data"), figure(&mut conn, "allocator_allocated"));
+        cluster.members[0].wait_settled();
+        let data = figure(&mut conn, "mem_account_data");
+        let full = figure(&mut conn, "allocator_allocated");
+
         ok(&mut conn, "FLUSHALL SYNC");
-        let mut freed = 0;
-        let is_close = wait_for(TIMEOUT, || {
-            freed = full.saturating_sub(figure(&mut conn, "allocator_allocated"));
-            let is_freed = figure(&mut conn, "mem_account_background") == 0;
-            (is_freed && data <= freed + freed / 10 + MB && freed <= data + data / 4 + 2 * MB).then_some(())
-        });
+        cluster.members[0].wait_settled();
+        let freed = full.saturating_sub(figure(&mut conn, "allocator_allocated"));
+
         eprintln!("{shape}: {data} of {freed}");
-        assert!(is_close.is_some(), "{shape}: the account had {data} bytes, and {freed} were freed");
+        let is_close = data <= freed + freed / 10 + MB && freed <= data + data / 4 + 2 * MB;
+        assert!(is_close, "{shape}: the account had {data} bytes, and {freed} were freed");
     }
 }
 

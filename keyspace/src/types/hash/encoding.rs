@@ -153,7 +153,8 @@ impl Collection for Hash {
 
     const LEVEL: Level = 0;
     const LENGTH_COMMAND: (&'static str, &'static str) = ("hash", "HLEN");
-    const TABLE_OVERHEAD: Option<usize> = Some(3);
+    /// A leaf holds a quarter as many fields as the leaf of a set holds members, so each has a larger share of the nodes.
+    const TABLE_OVERHEAD: Option<usize> = Some(9);
     const FORMS: &'static [u8] = &[PACKED, TABLE, TIMED];
     const PARTS: &'static [PartReader] = &[PartReader::of::<PackedFields>()];
     const RDB_TYPES: &'static [u8] = &[
