@@ -17,6 +17,8 @@ const NAME: &str = "graphs";
 const TEMPORARY_NAME: &str = "graphs.tmp";
 /// A save must leave one of this many parts of the disk free, because the log and the checkpoints need the space more.
 const FREE_PARTS: u64 = 10;
+/// On a large disk, this much is enough.
+const MOST_FREE_BYTES: u64 = 2 << 30;
 
 /// The directory of a replica.
 #[derive(Clone)]
@@ -106,10 +108,10 @@ impl Writer {
 
 impl Directory {
     fn write(&self, bytes: &[u8]) -> io::Result<()> {
-        let reserve = self.disk.total_bytes(&self.path).unwrap_or(0) / FREE_PARTS;
+        let reserve = (self.disk.total_bytes(&self.path).unwrap_or(0) / FREE_PARTS).min(MOST_FREE_BYTES);
         let lacks_room = self.disk.free_bytes(&self.path).is_some_and(|free| free < reserve + bytes.len() as u64);
         if lacks_room {
-            return Err(io::Error::other("less than a tenth of the disk would stay free"));
+            return Err(io::Error::other(format!("less than {} MB of the disk would stay free", reserve >> 20)));
         }
 
         let written = write_file_atomically(&*self.disk, &self.path.join(NAME), bytes);
