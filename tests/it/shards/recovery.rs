@@ -7,7 +7,6 @@ use std::sync::{Arc, mpsc};
 use quorate_storage::disk::OsDisk;
 use quorate_storage::wal::{Wal, WalConfig};
 use quorate_testkit::cli::{run, said};
-use quorate_testkit::cluster::hosts_of;
 use quorate_testkit::replies::{ok, shown};
 use quorate_testkit::tenants::{create, log_in, reshard};
 use quorate_testkit::{Cluster, ClusterOptions, Member, TIMEOUT, Value, http, wait_until};
@@ -129,8 +128,11 @@ fn an_older_replica_stands_in_for_one_that_cannot_drop_a_write() {
 fn shards_that_have_spread_are_recovered_from_several_directories() {
     let mut cluster = Cluster::start(ClusterOptions::new(BINARY).members(5));
     create(&cluster.members[0], "shop --shards 4");
-    let lacks_one = |shards: &[Json], member| shards[1..].iter().any(|shard| !hosts_of(shard).contains(&member));
-    cluster.wait_placed(0, |_, shards| lacks_one(shards, 0));
+    // A member deletes its replica some time after the placement has changed.
+    let lacks_one = |shards: &[Json], member: &Member| {
+        shards[1..].iter().any(|shard| !member.dir.join(format!("tenants/{}", shard["group"])).exists())
+    };
+    let shards = cluster.wait_placed(0, |_, shards| shards.len() == 4 && lacks_one(shards, &cluster.members[0]));
     let mut conn = log_in(&cluster.members[0], "shop");
     ok(&mut conn, "MSET transfers 0 a 0 b 0 c 0 d 0 e 0 f 0 g 0 h 0");
 
@@ -143,9 +145,14 @@ fn shards_that_have_spread_are_recovered_from_several_directories() {
     cluster.members.iter_mut().for_each(Member::kill);
     let acknowledged = writer.join().unwrap() as i64;
 
+    // The placement may have changed again meanwhile.
+    let survivor = cluster.members.iter().position(|member| lacks_one(&shards, member)).unwrap();
+    cluster.members.swap(0, survivor);
+
     let dirs = Vec::from_iter(cluster.members[1..].iter().map(|member| format!("--dir={}", member.dir.display())));
     let (dirs, member) = (Vec::from_iter(dirs.iter().map(String::as_str)), &mut cluster.members[0]);
-    assert!(recover(member, &["--accept-data-loss"]).contains("--without shop"));
+    let refusal = recover(member, &["--accept-data-loss"]);
+    assert!(refusal.contains("--without shop"), "{refusal}");
     assert!(recover(member, &["--without", "shop"]).contains("shop: LOST"));
     let file = member.dir.with_extension("backup").display().to_string();
     for (flags, word) in [(&["--backup", &file][..], "verified"), (&["--accept-data-loss"], "Created")] {
