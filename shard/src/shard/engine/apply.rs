@@ -222,6 +222,9 @@ impl Engine {
         let has_succeeded = matches!(applied, Ok(Ok(_)));
         self.applying.end_entry(has_succeeded);
 
+        #[cfg(madsim)]
+        let applied = applied.map_err(pass_on_assertion);
+
         // A failed read of flash unwinds like a panic, with the failure as its payload.
         applied.map_err(|payload| match payload.downcast_ref() {
             Some(failure) => self.handle_failure(failure),
@@ -279,4 +282,16 @@ impl Engine {
         let _ = self.catching_failures(|| self.unload_for_test());
         Ok(replies)
     }
+}
+
+/// Lets a failed assertion unwind further, which ends the simulated run. [`Engine::abandon_entry`] would never release the
+/// keyspace's lock, and the next task to take it would block the simulator's only thread.
+#[cfg(madsim)]
+fn pass_on_assertion(payload: Box<dyn std::any::Any + Send>) -> Box<dyn std::any::Any + Send> {
+    let formatted = payload.downcast_ref::<String>().map(String::as_str);
+    let message = formatted.or_else(|| payload.downcast_ref::<&str>().copied());
+    if message.is_some_and(|message| message.contains("invariant: ")) {
+        std::panic::resume_unwind(payload);
+    }
+    payload
 }
