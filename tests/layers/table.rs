@@ -243,7 +243,7 @@ pub const CRATES: &[Crate] = &[
         root: "tests/kit/src/lib.rs",
         crates: &[],
         layers: &[
-            "http ports resp wait",
+            "http machine ports resp wait",
             "cases process",
             "cluster dev redis_server",
             "cli damage figures load replies tcp_proxy threads",
