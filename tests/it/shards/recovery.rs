@@ -129,10 +129,12 @@ fn shards_that_have_spread_are_recovered_from_several_directories() {
     let mut cluster = Cluster::start(ClusterOptions::new(BINARY).members(5));
     create(&cluster.members[0], "shop --shards 4");
     // A member deletes its replica some time after the placement has changed.
-    let lacks_one = |shards: &[Json], member: &Member| {
-        shards[1..].iter().any(|shard| !member.dir.join(format!("tenants/{}", shard["group"])).exists())
+    let has_replica = |member: &Member, shard: &Json| {
+        let entries = fs::read_dir(member.dir.join(format!("tenants/{}", shard["group"])));
+        entries.into_iter().flatten().flatten().any(|entry| entry.path().is_dir())
     };
-    let shards = cluster.wait_placed(0, |_, shards| shards.len() == 4 && lacks_one(shards, &cluster.members[0]));
+    let lacks_one = |shards: &[Json], member: &Member| shards[1..].iter().any(|shard| !has_replica(member, shard));
+    let shards = cluster.wait_placed(0, |_, shards| cluster.members.iter().any(|member| lacks_one(shards, member)));
     let mut conn = log_in(&cluster.members[0], "shop");
     ok(&mut conn, "MSET transfers 0 a 0 b 0 c 0 d 0 e 0 f 0 g 0 h 0");
 
