@@ -134,7 +134,7 @@ fn shards_that_have_spread_are_recovered_from_several_directories() {
         entries.into_iter().flatten().flatten().any(|entry| entry.path().is_dir())
     };
     let lacks_one = |shards: &[Json], member: &Member| shards[1..].iter().any(|shard| !has_replica(member, shard));
-    let shards = cluster.wait_placed(0, |_, shards| cluster.members.iter().any(|member| lacks_one(shards, member)));
+    let shards = cluster.wait_placed(0, |_, shards| lacks_one(shards, &cluster.members[0]));
     let mut conn = log_in(&cluster.members[0], "shop");
     ok(&mut conn, "MSET transfers 0 a 0 b 0 c 0 d 0 e 0 f 0 g 0 h 0");
 
