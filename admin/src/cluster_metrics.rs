@@ -1,6 +1,7 @@
 //! The metrics of all tenants and their shards. `default` is a tenant like the others, and no shard counts as one.
 //!
-//! Invariant: the sum of a `quorate_shard_*` size over all members counts each key once, because only a shard's leader reports it.
+//! Invariant: the sum of a `quorate_shard_*` size over all members counts each key once, because only a shard's leader
+//! reports it.
 
 use quorate_common::metrics::text::{Page, Unit};
 use quorate_keyspace::View;

@@ -10,7 +10,8 @@ pub use quorate_cluster::{forming, join, leave, moved, waiting};
 
 use crate::service::AdminService;
 
-/// [`quorate_cluster::api`] with the fields and variants of version 0.3.0. The types of both modules have the same JSON.
+/// [`quorate_cluster::api`] with the fields and variants of version 0.3.0. The types of both modules have the same
+/// JSON.
 pub mod api {
     pub use quorate_cluster::api::*;
     use quorate_shard::tenants::Tenant;

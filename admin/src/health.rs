@@ -102,8 +102,8 @@ impl AdminService {
         report("readyz", &checks, verbose, exclude)
     }
 
-    /// To become ready, a member must be ready for each tenant, so that the next one can be restarted or replaced. Later, one
-    /// tenant's trouble is only a warning, because the others still need the member.
+    /// To become ready, a member must be ready for each tenant, so that the next one can be restarted or replaced.
+    /// Later, one tenant's trouble is only a warning, because the others still need the member.
     async fn check_tenants(&self, exclude: &[String]) -> Option<Check> {
         let all = self.cluster().ok()?.tenants_and_shards();
         let tenants: Vec<_> = all.into_iter().skip(1).filter(|tenant| tenant.state != "restoring").collect();
@@ -111,7 +111,8 @@ impl AdminService {
         let main = self.backend().local().main()?.group();
         let voters = main.voters();
         let hosts = main.catalog().hosts(&voters).len();
-        // A replica that is still being copied does not count. Without a replica, only the leader knows which ones vote.
+        // A replica that is still being copied does not count. Without a replica, only the leader knows which ones
+        // vote.
         let lacks_replicas = async |tenant: &TenantView, service: &AdminService| {
             let mut voting = tenant.voters.clone();
             if !warning && service.is_elsewhere() {
@@ -229,8 +230,8 @@ fn no_leader(status: &GroupStatus) -> Option<String> {
     }
 }
 
-/// Why this member does not vote, if it will. An orchestrator replaces the next machine once this member is ready: if it did not
-/// vote by then, the group could lose its majority.
+/// Why this member does not vote, if it will. An orchestrator replaces the next machine once this member is ready: if
+/// it did not vote by then, the group could lose its majority.
 fn no_voter_yet(status: &GroupStatus) -> Option<String> {
     let own = status.members.iter().find(|member| member.id == status.id)?;
     let is_joining = own.member.wants_vote && !own.voter && !status.removed;

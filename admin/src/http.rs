@@ -1,8 +1,8 @@
 //! Serves the admin service over HTTP on its own port, with axum and hyper. Every wait and every size is bounded.
 //!
 //! This layer adds only transport and access control. Health endpoints and the dashboard's files are open; everything
-//! else needs the token, if one is set. Without a token the port listens on loopback only, and requests that a foreign web
-//! page could have sent are rejected.
+//! else needs the token, if one is set. Without a token the port listens on loopback only, and requests that a foreign
+//! web page could have sent are rejected.
 
 mod access;
 mod connection;

@@ -72,7 +72,8 @@ impl Load {
     }
 }
 
-/// Records an event for each member that has died or returned. `runs` has the last known process of those that were ever connected.
+/// Records an event for each member that has died or returned. `runs` has the last known process of those that were
+/// ever connected.
 fn note_contacts(member: &Member, runs: &mut BTreeMap<MemberId, Option<u128>>) {
     let Some(group) = member.meta().map(|meta| meta.group()) else { return };
     let known = std::mem::take(runs);

@@ -34,7 +34,8 @@ use quorate_cluster::api::{
 
 /// How long a request waits for a known leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
-/// Pause before a leader is asked again. It is no `Backoff`, because the few [`ATTEMPTS`] together must outlast a change of the leader.
+/// Pause before a leader is asked again. It is no `Backoff`, because the few [`ATTEMPTS`] together must outlast a
+/// change of the leader.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// Timeout of a membership change, which needs one or two commits.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -46,7 +47,8 @@ const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum number of leaders to try, if each has just lost its leadership.
 const ATTEMPTS: usize = 3;
 
-/// The admin service of one member, for one tenant or shard, to which it is attached. The service of `default` also serves the cluster.
+/// The admin service of one member, for one tenant or shard, to which it is attached. The service of `default` also
+/// serves the cluster.
 pub struct AdminService {
     #[doc(hidden)]
     #[deprecated = "use `Member::tenants` and `Tenant::attachments`"]
@@ -290,8 +292,8 @@ impl AdminService {
         peers::encode_answer(result)
     }
 
-    /// Answers a request on this member. The box lets handlers call it again, and keeps their state out of the callers' types,
-    /// which the compiler would inspect for each route.
+    /// Answers a request on this member. The box lets handlers call it again, and keeps their state out of the callers'
+    /// types, which the compiler would inspect for each route.
     pub(super) fn here(&self, request: Request) -> BoxFuture<'_, Result<Value, ApiError>> {
         Box::pin(self.dispatch(request))
     }
@@ -383,7 +385,8 @@ impl AdminService {
         Ok(answer)
     }
 
-    /// Lists the tenants, each with its highest local memory on any member that responds, and the figures of its flash and indexes.
+    /// Lists the tenants, each with its highest local memory on any member that responds, and the figures of its flash
+    /// and indexes.
     async fn list_tenants(&self, cluster: &Cluster) -> Result<Value, ApiError> {
         let (group, mut tenants) = (cluster.meta()?.group(), cluster.tenants());
         let mut others: Vec<MemberId> = group.members().into_iter().map(|(id, ..)| id).collect();

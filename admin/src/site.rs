@@ -12,7 +12,8 @@ use tracing::Instrument;
 use crate::link::api_error;
 use crate::trouble_code::TroubleCode;
 
-/// A site is in trouble if a peer's last round is older, or if it has more tombstones. `QuorateSiteTombstones` has the same limit.
+/// A site is in trouble if a peer's last round is older, or if it has more tombstones. `QuorateSiteTombstones` has the
+/// same limit.
 const SILENCE_MS: u64 = 60_000;
 const MANY_TOMBSTONES: u64 = 100_000;
 

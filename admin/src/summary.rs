@@ -19,7 +19,8 @@ use quorate_cluster::api::{MembersView, ShardView, ShardsView, TenantView};
 
 /// A tenant that cannot evict is in trouble above this percentage of its quota.
 const NEAR_QUOTA_PERCENT: u64 = 90;
-/// A tenant is in trouble above this percentage of its limit of local memory. From three quarters on, members reject some requests.
+/// A tenant is in trouble above this percentage of its limit of local memory. From three quarters on, members reject
+/// some requests.
 const NEAR_LOCAL_PERCENT: u64 = 70;
 /// A step of a resharding may take this long, and as long again for each GB of the tenant's data.
 const STEP_TIME: Duration = Duration::from_secs(60);

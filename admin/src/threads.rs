@@ -1,4 +1,5 @@
-//! Shows how busy the member's threads are, and finds the shards that need more than the one thread that applies their writes.
+//! Shows how busy the member's threads are, and finds the shards that need more than the one thread that applies their
+//! writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

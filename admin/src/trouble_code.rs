@@ -1,7 +1,7 @@
 //! The kinds of trouble in `cluster.troubles`.
 //!
-//! A test reads the codes from this file. It fails unless each has a row in docs/operations.md, a label in the dashboard, and a
-//! scenario in tests/deploy/test_alerts.py.
+//! A test reads the codes from this file. It fails unless each has a row in docs/operations.md, a label in the
+//! dashboard, and a scenario in tests/deploy/test_alerts.py.
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TroubleCode {

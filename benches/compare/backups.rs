@@ -15,7 +15,8 @@ const SAMPLE_EVERY: Duration = Duration::from_millis(20);
 /// The time in which idle members return their free memory.
 const SETTLE: Duration = Duration::from_secs(5);
 
-/// Seconds, then the extra megabytes of the member with the most, and the megabytes of the command line with its children.
+/// Seconds, then the extra megabytes of the member with the most, and the megabytes of the command line with its
+/// children.
 type Figures = [f64; 3];
 
 /// Runs the command line. A member's extra memory is its resident peak above the higher of its values before and after.

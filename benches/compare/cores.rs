@@ -1,8 +1,9 @@
 //! The number of cores that a member could use for writes, derived from the CPU times of its threads.
 //!
-//! A *stage* is work that only one thread at a time can do: consensus, writing the log, and applying the entries of one shard. A
-//! member with enough cores is limited by its busiest stage. So this saturates three members that have the threads of a large
-//! machine, and measures each stage's CPU time for a write. A `--baseline` takes turns, with the threads that it starts by itself.
+//! A *stage* is work that only one thread at a time can do: consensus, writing the log, and applying the entries of one
+//! shard. A member with enough cores is limited by its busiest stage. So this saturates three members that have the
+//! threads of a large machine, and measures each stage's CPU time for a write. A `--baseline` takes turns, with the
+//! threads that it starts by itself.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -44,7 +45,8 @@ enum Layout {
     Tenants(usize),
 }
 
-/// Goal for those with nine groups: the busiest stage takes at most 0.4 of its time in 0.5.0, and the whole member at most 1.15.
+/// Goal for those with nine groups: the busiest stage takes at most 0.4 of its time in 0.5.0, and the whole member at
+/// most 1.15.
 const LAYOUTS: [(&str, Layout); 3] =
     [("1 shard", Layout::Shards(1)), ("9 shards", Layout::Shards(9)), ("9 tenants", Layout::Tenants(9))];
 

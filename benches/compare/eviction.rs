@@ -1,5 +1,5 @@
-//! Uses both sides as a cache that holds a tenth of the keys: clients read keys of a Zipf distribution, and write those that
-//! they miss.
+//! Uses both sides as a cache that holds a tenth of the keys: clients read keys of a Zipf distribution, and write those
+//! that they miss.
 
 use std::fmt::Write as _;
 use std::io;

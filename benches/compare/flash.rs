@@ -1,4 +1,5 @@
-//! Measures the throughput of one member whose data is five times its `--ram`, beside Kvrocks. `flash_peak.rs` has its memory.
+//! Measures the throughput of one member whose data is five times its `--ram`, beside Kvrocks. `flash_peak.rs` has its
+//! memory.
 //!
 //! Both sides get the same memory for their caches. A thread keeps their files out of the page cache.
 

@@ -16,7 +16,8 @@ use crate::options::Options;
 
 /// The size of each list and stream at the end.
 const SEQUENCE_BYTES: u64 = 4 << 20;
-/// Each overwrite loads its key, so small values would take most of an hour without this limit for each megabyte of data.
+/// Each overwrite loads its key, so small values would take most of an hour without this limit for each megabyte of
+/// data.
 const OVERWRITES_PER_MB: u64 = 1000;
 /// Cleaning has caught up when the directory has not shrunk for this long.
 const CALM: Duration = Duration::from_secs(12);

@@ -4,10 +4,10 @@
 //! servers, and equally much from both sides. Each connection sends a round (its pipeline, and after writes a
 //! command that waits for a replica), reads all replies, records the time, and sends the next round.
 //!
-//! Requests are templates such as `SET key:# @`, encoded once. In a template, `#` is the number of one of the workload's
-//! keys, `+` a number that rises with each request and `?` a scrambled one, all with twelve digits. If a [`Server`] has its
-//! own keys, `#` is one of those, and `%` the workload's number. `@` pads its word to [`VALUE_BYTES`], or to the number of bytes
-//! that follows it.
+//! Requests are templates such as `SET key:# @`, encoded once. In a template, `#` is the number of one of the
+//! workload's keys, `+` a number that rises with each request and `?` a scrambled one, all with twelve digits. If a
+//! [`Server`] has its own keys, `#` is one of those, and `%` the workload's number. `@` pads its word to
+//! [`VALUE_BYTES`], or to the number of bytes that follows it.
 
 use hdrhistogram::Histogram;
 use mio::net::TcpStream;

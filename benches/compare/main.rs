@@ -1,8 +1,8 @@
 //! Compares Quorate with Redis and Valkey on the same machine in one run: `cargo bench --bench compare`.
 //!
-//! A peer is a primary with two replicas and `appendfsync always`, whose clients wait for one replica after each round of
-//! writes. Quorate is three `quorate serve` processes with default settings. Only the ratios matter: absolute figures depend
-//! on the machine.
+//! A peer is a primary with two replicas and `appendfsync always`, whose clients wait for one replica after each round
+//! of writes. Quorate is three `quorate serve` processes with default settings. Only the ratios matter: absolute
+//! figures depend on the machine.
 
 mod backups;
 mod bullmq;

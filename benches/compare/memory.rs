@@ -88,7 +88,8 @@ fn bytes_for_each(mut side: Side, content: &Content, options: &Options) -> Resul
         Ok(side.follower_resident_bytes())
     };
 
-    // Overwrite one key until the caches and buffers of replication have their full size: they do not grow with the data.
+    // Overwrite one key until the caches and buffers of replication have their full size: they do not grow with the
+    // data.
     side.fill("SET warm-up @1000", 20_000)?;
     let before = settled_bytes(&mut side)?;
 

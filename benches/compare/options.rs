@@ -10,7 +10,8 @@ pub struct Options {
     /// Number of rounds of each workload on each side
     #[arg(long, default_value_t = 7, value_parser = clap::value_parser!(u16).range(1..))]
     pub rounds: u16,
-    /// Seconds to measure in each round, after a warm-up; three times as long for neighbours, four for checkpoints and slow commands
+    /// Seconds to measure in each round, after a warm-up; three times as long for neighbours, four for checkpoints and
+    /// slow commands
     #[arg(long, default_value_t = 2.0)]
     pub seconds: f64,
     /// Binaries of Redis or Valkey for the workloads and the memory usage; the last one also runs with everysec
@@ -91,12 +92,13 @@ pub struct Options {
     /// Binary of Kvrocks, for flash
     #[arg(long, default_value = "kvrocks")]
     pub kvrocks: PathBuf,
-    /// Run only these parts: load, memory, restart, checkpoint, slow, eviction, kill, handover; only if listed: change-log, soak, tenants,
-    /// neighbours (a part of tenants), placement, shards, sharded-apps (the part of shards that compares four with one), sites,
-    /// scaling, cores, site-types, flash, flash-peak, backups, search
+    /// Run only these parts: load, memory, restart, checkpoint, slow, eviction, kill, handover; only if listed:
+    /// change-log, soak, tenants, neighbours (a part of tenants), placement, shards, sharded-apps (the part of shards
+    /// that compares four with one), sites, scaling, cores, site-types, flash, flash-peak, backups, search
     #[arg(long, value_delimiter = ',')]
     pub only: Vec<String>,
-    /// Run only the workload with this name, or the memory contents and rows of neighbours, scaling, cores or flash-peak whose name contains it; repeatable
+    /// Run only the workload with this name, or the memory contents and rows of neighbours, scaling, cores or
+    /// flash-peak whose name contains it; repeatable
     #[arg(long)]
     pub workload: Vec<String>,
     /// Run only one side: redis or ours

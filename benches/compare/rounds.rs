@@ -1,7 +1,7 @@
 //! The workloads, and their measurement on all sides.
 //!
-//! Each workload gets fresh servers. The sides then take turns in short rounds, in alternating order, so that a change in
-//! the machine's speed affects them alike. A ratio is the median of the ratios of the rounds.
+//! Each workload gets fresh servers. The sides then take turns in short rounds, in alternating order, so that a change
+//! in the machine's speed affects them alike. A ratio is the median of the ratios of the rounds.
 
 use crate::load::{self, GET, Mix, Plan, SET, Wait};
 use crate::options::Options;

@@ -33,8 +33,8 @@ enum Clients {
     Pipelines(&'static str),
 }
 
-/// Goals for the gain of 12 members: 1.7 for plain SET, 2.2 for plain GET, and 1.7 with the order `key`. Strict pipelines should
-/// reach 0.9 of single commands.
+/// Goals for the gain of 12 members: 1.7 for plain SET, 2.2 for plain GET, and 1.7 with the order `key`. Strict
+/// pipelines should reach 0.9 of single commands.
 const WORKLOADS: [(&str, Clients); 4] = [
     ("Cluster", Clients::Cluster),
     ("plain", Clients::Plain),

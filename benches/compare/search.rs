@@ -41,7 +41,8 @@ pub fn measure(options: &Options) -> anyhow::Result<String> {
     Ok(table)
 }
 
-/// Runs a load on the leader, and returns its rate. The time includes the wait until all members have indexed the writes.
+/// Runs a load on the leader, and returns its rate. The time includes the wait until all members have indexed the
+/// writes.
 fn write(cluster: &Cluster, plan: Plan, length: Duration) -> anyhow::Result<f64> {
     let mut outcome = load::run(cluster.members[cluster.leader()].client, plan, WARM, length)?;
     ensure!(outcome.errors == 0, "{:?}", outcome.first_error);

@@ -22,7 +22,8 @@ const ACROSS: [(&str, [&str; 2]); 2] =
 
 /// The workloads of plain clients on one shard and on four: clients, length of the pipelines, and `pipeline-order`.
 ///
-/// Goals for the ratio of four shards to one, in this order: SET 0.6, 0.2, 0.5, 0.3, 0.6; GET 0.6, 0.33, 0.33, 0.3, 0.6.
+/// Goals for the ratio of four shards to one, in this order: SET 0.6, 0.2, 0.5, 0.3, 0.6; GET 0.6, 0.33, 0.33, 0.3,
+/// 0.6.
 const PIPELINES: [(usize, usize, &str); 5] =
     [(50, 1, "strict"), (1, 100, "strict"), (1, 100, "key"), (50, 16, "strict"), (50, 16, "key")];
 

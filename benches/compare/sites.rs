@@ -41,7 +41,8 @@ fn checked(outcome: Outcome) -> anyhow::Result<Outcome> {
     Ok(outcome)
 }
 
-/// The CPU time of the first site's members in microseconds, and the bytes that it has sent. Waits for its backlog first.
+/// The CPU time of the first site's members in microseconds, and the bytes that it has sent. Waits for its backlog
+/// first.
 fn totals(dev: &Dev) -> [f64; 2] {
     let peer = wait_until("the peer has all writes", || {
         Some(dev.ask(0, 0, "/v1/site")["peers"][0].clone()).filter(|peer| peer.is_null() || peer["backlog_keys"] == 0)
@@ -178,7 +179,8 @@ fn set(keyspace: &mut Keyspace, numbers: impl Iterator<Item = u64>) -> anyhow::R
     apply(keyspace, encode_unit(head, calls.iter().map(|call| (0, &call[..]))))
 }
 
-/// The median time to find and encode 100 changed keys. This runs in the benchmark's process, because a network would hide it.
+/// The median time to find and encode 100 changed keys. This runs in the benchmark's process, because a network would
+/// hide it.
 fn round_time(keys: u64) -> anyhow::Result<Duration> {
     let begin = |own: u16| {
         let list = [1, 2].map(|id| Site { id, name: id.to_string(), ..Site::default() }).to_vec();

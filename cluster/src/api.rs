@@ -1,12 +1,13 @@
 //! The JSON types of the admin interface: requests, responses and errors. The command line uses them, too.
 //!
-//! The admin port turns an HTTP request into a [`Request`]. The member answers it itself, or passes it as JSON to the leader of the group that
-//! the request concerns ([`Request::needs_leader`]).
+//! The admin port turns an HTTP request into a [`Request`]. The member answers it itself, or passes it as JSON to the
+//! leader of the group that the request concerns ([`Request::needs_leader`]).
 //!
 //! A type whose name ends in `View` is a response, or a part of one; it has nothing to do with a keyspace's views.
 //!
-//! Invariant: members and programs of different versions exchange these types. So a new field of a response is optional or has a default.
-//! Bodies of requests reject unknown fields, so a new field of a request is omitted while it is unset.
+//! Invariant: members and programs of different versions exchange these types. So a new field of a response is optional
+//! or has a default. Bodies of requests reject unknown fields, so a new field of a request is omitted while it is
+//! unset.
 
 mod error;
 mod joining;
@@ -58,7 +59,8 @@ pub enum Request {
     Snapshot,
     /// Compare the data of all members.
     Check,
-    /// Give the user `default` all permissions again, for an operator who is locked out. Any member proposes this like a client's write.
+    /// Give the user `default` all permissions again, for an operator who is locked out. Any member proposes this like
+    /// a client's write.
     ResetDefaultUser,
     /// Confirm with a majority that this member leads. The health checks of other members send this.
     Barrier,

@@ -2,14 +2,17 @@
 
 use std::cmp::Reverse;
 
-/// A shard gives buckets away if it exceeds the mean by a quarter, and by this. Simulated tenants are small and short-lived.
+/// A shard gives buckets away if it exceeds the mean by a quarter, and by this. Simulated tenants are small and
+/// short-lived.
 const LEAST_EXCESS_BYTES: u64 = if cfg!(madsim) { 256 << 10 } else { 64 << 20 };
 /// The time from one plan of a tenant to the next.
 pub(crate) const PAUSE_MS: u64 = if cfg!(madsim) { 5_000 } else { 600_000 };
 
-/// Returns the plan after one more move, if any is worth its cost. `plan` has the shard of each bucket, and `sizes` its bytes.
+/// Returns the plan after one more move, if any is worth its cost. `plan` has the shard of each bucket, and `sizes` its
+/// bytes.
 ///
-/// Invariant: both shards end at least a tenth below the source's size. So moves come to an end, and the source keeps a bucket.
+/// Invariant: both shards end at least a tenth below the source's size. So moves come to an end, and the source keeps a
+/// bucket.
 pub(crate) fn improve(plan: &[u8], sizes: &[u64]) -> Option<Vec<u8>> {
     let buckets_of = |shard: u8| (0..plan.len()).filter(move |bucket| plan[*bucket] == shard);
     let size_of = |shard: u8| buckets_of(shard).map(|bucket| sizes[bucket]).sum();

@@ -48,8 +48,8 @@ impl Cluster {
         decode_answer(&answer.concat())
     }
 
-    /// Computes a change from the latest catalog and the voters, and commits it. Returns the catalog before it. No member is
-    /// added or removed meanwhile.
+    /// Computes a change from the latest catalog and the voters, and commits it. Returns the catalog before it. No
+    /// member is added or removed meanwhile.
     pub(crate) async fn change_catalog(
         &self,
         change: impl FnOnce(&Catalog, Vec<MemberId>) -> Result<CatalogChange, ApiError>,

@@ -39,7 +39,8 @@ pub(crate) fn check_least(name: &str, ram: u64, shards: usize, least: u64) -> Re
 }
 
 impl Cluster {
-    /// Checks the RAM that a tenant would have with these options and this number of shards, on each member that responds.
+    /// Checks the RAM that a tenant would have with these options and this number of shards, on each member that
+    /// responds.
     pub(crate) async fn check_ram(&self, name: &str, options: &TenantOptions, shards: usize) -> Result<(), ApiError> {
         let Some(ram) = options.ram else {
             let present = self.member.tenants.get(name).filter(|_| options.shards.is_some());

@@ -15,9 +15,9 @@
 //! * Only one member ever creates a group, so a second group could only arise if that member has lost its disk. It then
 //!   finds the first group through any other listed member.
 //! * A message is lost or late: without an answer from every listed member, no group is created.
-//! * Answers of one round are from different moments. A member could answer, then join through another one that loses its
-//!   disk before it answers. Two equal rounds exclude this: between them was a moment at which no listed member belonged
-//!   to a group, because a process never leaves the group that it has joined.
+//! * Answers of one round are from different moments. A member could answer, then join through another one that loses
+//!   its disk before it answers. Two equal rounds exclude this: between them was a moment at which no listed member
+//!   belonged to a group, because a process never leaves the group that it has joined.
 //! * A process that has asked a group to add it may already belong to it. It reports this, and does not count as an
 //!   empty directory.
 //! * A process is killed while it creates or joins the group. Its identity is on disk before another member can depend
@@ -45,7 +45,8 @@ use crate::waiting::Waiting;
 
 /// Timeout for the state of one member.
 const STATE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Pause between two rounds. It is constant, because the other processes may start at any time, and cannot notify this one.
+/// Pause between two rounds. It is constant, because the other processes may start at any time, and cannot notify this
+/// one.
 const PAUSE: Duration = Duration::from_millis(300);
 
 /// The result for this process.
@@ -57,8 +58,8 @@ pub enum Formed {
     Member(Identity),
 }
 
-/// The addresses in the form in which members compare them: without the scheme that an address without one has. `https`: see
-/// [`Access::https`].
+/// The addresses in the form in which members compare them: without the scheme that an address without one has.
+/// `https`: see [`Access::https`].
 pub fn sorted(initial_members: &[String], https: bool) -> Vec<String> {
     let scheme = if https { "https://" } else { "http://" };
     let plain = |url: &String| url.trim_start_matches(scheme).trim_end_matches('/').to_owned();

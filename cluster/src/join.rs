@@ -3,9 +3,10 @@
 //! Retrying after a lost response is safe: until the new member has contacted the group, the group returns the same
 //! response for the same addresses. A rejection is final; any other error is retried at the next address.
 //!
-//! `Target::request` writes its HTTP request by hand, and `httparse` reads the response. The command line's client, ureq, does not fit here:
-//! it blocks on sockets of the operating system, while the simulator runs this code on its own network. This client also has to use the
-//! member's own [`Tls`]. It only ever talks to an admin port, with one request on each connection.
+//! `Target::request` writes its HTTP request by hand, and `httparse` reads the response. The command line's client,
+//! ureq, does not fit here: it blocks on sockets of the operating system, while the simulator runs this code on its own
+//! network. This client also has to use the member's own [`Tls`]. It only ever talks to an admin port, with one request
+//! on each connection.
 
 use std::io::{Error, ErrorKind};
 use std::sync::Arc;
@@ -72,7 +73,8 @@ pub struct Access {
     pub token: Option<Arc<str>>,
     /// Needed for HTTPS.
     pub tls: Option<Arc<dyn Tls>>,
-    /// Whether an address without a scheme means `https://`. The token must not travel without TLS if members require it.
+    /// Whether an address without a scheme means `https://`. The token must not travel without TLS if members require
+    /// it.
     pub https: bool,
     /// `expected-group`. Invariant: this process asks no other group for a change, and accepts no identity from one.
     pub group: Option<Arc<str>>,

@@ -1,9 +1,9 @@
 //! Removes the member from the group that this process was before it lost its data.
 //!
-//! The group loses a replica if this removes another member. So the data directory has to show the former identity, or the
-//! member has this process's address for peers and its admin address leads to this process. A copied address, or that of a
-//! machine that is only switched off, does not. In any case the leader must not reach the member: if it answers, this process
-//! is a second one under its name.
+//! The group loses a replica if this removes another member. So the data directory has to show the former identity, or
+//! the member has this process's address for peers and its admin address leads to this process. A copied address, or
+//! that of a machine that is only switched off, does not. In any case the leader must not reach the member: if it
+//! answers, this process is a second one under its name.
 
 use std::time::Duration;
 
@@ -239,8 +239,8 @@ mod tests {
     use super::super::waiting::{Waiting, answer};
     use super::*;
 
-    /// Answers for a group in which member 1 leads and member 3 has the address `p3` for peers. Ends with the first request to
-    /// remove a member, and returns it.
+    /// Answers for a group in which member 1 leads and member 3 has the address `p3` for peers. Ends with the first
+    /// request to remove a member, and returns it.
     async fn removal(port: &TcpListener, health: &str, admin: &str, is_leader: bool) -> String {
         let member = |id: u64, health: &str, admin: &str, lag: Option<u64>| {
             json!({"id": id, "role": "follower", "voter": true, "peer": format!("p{id}"), "client": "", "admin": admin,

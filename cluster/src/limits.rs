@@ -101,7 +101,8 @@ impl Cluster {
         excess_warning(&records, members.iter().map(limit_of)).into_iter().chain(unenforced).collect()
     }
 
-    /// The warning for the response to a change of this tenant: its quota is tiny, or all quotas exceed the memory of a member.
+    /// The warning for the response to a change of this tenant: its quota is tiny, or all quotas exceed the memory of a
+    /// member.
     pub(crate) async fn quota_warning(&self, tenant: &TenantRecord) -> Option<String> {
         let meta = self.meta().ok()?;
         let members = self.member.roster.list(meta, &meta.group().status().await);

@@ -1,7 +1,8 @@
 //! Finds the other members after a restart that has changed their addresses.
 //!
-//! A member reports its new addresses to the leader. If all have changed, there is no leader, and only the admin addresses
-//! on the command line lead to the others. A wrong answer is harmless: the handshake between peers proves who is who.
+//! A member reports its new addresses to the leader. If all have changed, there is no leader, and only the admin
+//! addresses on the command line lead to the others. A wrong answer is harmless: the handshake between peers proves who
+//! is who.
 
 use std::time::Duration;
 

@@ -4,8 +4,8 @@
 //!
 //! 1. Each shard has its number of replicas, and none on a member that is lost, drained or removed.
 //! 2. No zone has a majority of a shard's replicas, if another zone could take one.
-//! 3. Members stay below 70 % of their `maxmemory` and `flash-max-bytes`. A replica with flash counts its budget against the
-//!    first, and its data against the second.
+//! 3. Members stay below 70 % of their `maxmemory` and `flash-max-bytes`. A replica with flash counts its budget
+//!    against the first, and its data against the second.
 //! 4. Members hold about the same number of bytes, and lead about the same number of shards.
 //!
 //! Rules 2 to 4 wait while a member is down, because it will probably return, and leave a shard alone while it has a

@@ -1,8 +1,9 @@
-//! Decides the next step towards the number of shards that a tenant should have. A pure function of a survey of the cluster.
+//! Decides the next step towards the number of shards that a tenant should have. A pure function of a survey of the
+//! cluster.
 //!
-//! A *plan* names the shard of each bucket. It gives all shards equal numbers, unless the catalog has one that goes by their sizes.
-//! Buckets follow it, one move at a time. Before a move, the smaller of the two shards gets its replicas on the members of the other.
-//! Every step can be repeated, so a new leader continues where the last one stopped.
+//! A *plan* names the shard of each bucket. It gives all shards equal numbers, unless the catalog has one that goes by
+//! their sizes. Buckets follow it, one move at a time. Before a move, the smaller of the two shards gets its replicas
+//! on the members of the other. Every step can be repeated, so a new leader continues where the last one stopped.
 
 use std::collections::BTreeMap;
 
@@ -207,7 +208,8 @@ impl Resharder<'_> {
             .collect()
     }
 
-    /// A better plan than the one that is fulfilled. Its move must be possible now, because a tenant that waits keeps its placement.
+    /// A better plan than the one that is fulfilled. Its move must be possible now, because a tenant that waits keeps
+    /// its placement.
     fn rebalance(&self, kept: &[Option<GroupId>], plan: &[u8]) -> Option<Result<ReshardingStep, String>> {
         // The clock of a former leader may have been far ahead.
         if self.tenant.planned_at_ms.is_some_and(|at_ms| at_ms.abs_diff(self.now_ms) < balance::PAUSE_MS) {

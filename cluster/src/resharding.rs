@@ -209,7 +209,8 @@ impl Cluster {
                 next.sharding.end_move(primary);
                 let owners = next.sharding.buckets(primary);
                 if tenant.sharding.moving.iter().any(|open| open.from != primary && !owners.contains_key(&open.from)) {
-                    // The source's tallies of transactions will be deleted with it, so a recovery needs these floors instead.
+                    // The source's tallies of transactions will be deleted with it, so a recovery needs these floors
+                    // instead.
                     let floor = |group| {
                         let reported = survey.reports.get(&group).and_then(|report| report.floor);
                         Some((group, reported.or(tenant.floors.get(&group).copied())?))

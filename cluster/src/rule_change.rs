@@ -1,8 +1,10 @@
 //! Changes the colocation rules of a tenant with several shards, on the leader of the meta group.
 //!
-//! Requests wait while the shards are locked, so the first attempt gets little time. Each further attempt gets twice as much.
+//! Requests wait while the shards are locked, so the first attempt gets little time. Each further attempt gets twice as
+//! much.
 //!
-//! Invariant: only the commit changes anything. A lost response to an earlier step therefore leaves no doubt about the outcome.
+//! Invariant: only the commit changes anything. A lost response to an earlier step therefore leaves no doubt about the
+//! outcome.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,13 +26,15 @@ use crate::resharder::FULL_PERCENT;
 const MOST_BYTES: u64 = 1 << 30;
 /// How long a shard may take to visit its keys.
 const VISIT_TIMEOUT: Duration = Duration::from_secs(180);
-/// The first attempt locks the shards for at most the sum of a base, a multiple of the time of that visit, and an allowance for the size.
+/// The first attempt locks the shards for at most the sum of a base, a multiple of the time of that visit, and an
+/// allowance for the size.
 const BASE_TIME: Duration = Duration::from_secs(3);
 const VISITS: u32 = 3;
 const MEGABYTE_TIME: Duration = Duration::from_millis(200);
 /// Maximum number of attempts.
 const ATTEMPTS: u32 = 4;
-/// The most that a retry adds to the time of the first attempt. If this member dies, the tenant stays locked until the time has passed.
+/// The most that a retry adds to the time of the first attempt. If this member dies, the tenant stays locked until the
+/// time has passed.
 const MOST_EXTRA_TIME: Duration = Duration::from_secs(60);
 /// The pause between two attempts, in which the waiting requests run and a shard can elect a leader. Both need the full
 /// pause after the first attempt too, so it is no `Backoff`.
@@ -115,7 +119,8 @@ impl Cluster {
         rules: &[String],
         time_factor: u32,
     ) -> Result<(), RuleFailure> {
-        // Each attempt measures anew: clients have written meanwhile, and a shard without a leader fails before any lock.
+        // Each attempt measures anew: clients have written meanwhile, and a shard without a leader fails before any
+        // lock.
         let began = Instant::now();
         let sizes = self.ask_sources(name, routes, rules, None).await?;
         let visit = began.elapsed();

@@ -1,7 +1,7 @@
 //! Runs the placer on the leader of the meta group, and answers requests about shards.
 //!
-//! The leader surveys the members, and writes new placements into the catalog. Each shard's leader then changes its membership
-//! (`raft/src/group/dependents.rs`), and each member opens or deletes its replica (`src/node/replicas.rs`).
+//! The leader surveys the members, and writes new placements into the catalog. Each shard's leader then changes its
+//! membership (`raft/src/group/dependents.rs`), and each member opens or deletes its replica (`src/node/replicas.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -25,8 +25,8 @@ use crate::cluster::Cluster;
 use crate::placer::{Health, Host, Move, Placer, Plan, Shard, Sighting, is_damaged};
 use crate::resharder::Ownership;
 
-/// The pause between two rounds of the placer while replicas move, and at other times. It polls, because it has to ask the other members
-/// for their progress. A change of the catalog shortens the calm pause.
+/// The pause between two rounds of the placer while replicas move, and at other times. It polls, because it has to ask
+/// the other members for their progress. A change of the catalog shortens the calm pause.
 const BUSY_PAUSE: Duration = Duration::from_millis(200);
 const CALM_PAUSE: Duration = Duration::from_secs(2);
 /// How long a member may take to report.
@@ -55,7 +55,8 @@ struct Report {
     loaded: Vec<GroupId>,
     /// The loaded groups whose replica waits for a repair.
     damaged: Vec<GroupId>,
-    /// The groups whose replica builds a search index. A paused rescan does not count, because waiting would not complete it.
+    /// The groups whose replica builds a search index. A paused rescan does not count, because waiting would not
+    /// complete it.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     indexing: Vec<GroupId>,
     used: u64,
@@ -466,8 +467,9 @@ fn shard_of(tenant: &TenantRecord, lead: Option<&(MemberId, Lead)>) -> Shard {
 }
 
 impl Survey {
-    /// Gives the shards of restored tenants their final sizes. Once keys arrive, the members' use also includes the rest, so that
-    /// full shards do not move to members whose own are still empty. Before that, it would keep the shards from spreading evenly.
+    /// Gives the shards of restored tenants their final sizes. Once keys arrive, the members' use also includes the
+    /// rest, so that full shards do not move to members whose own are still empty. Before that, it would keep the
+    /// shards from spreading evenly.
     fn expect_imports(&mut self) {
         let with_keys = self.shards.iter().filter(|(_, shard)| shard.bytes > 0);
         let begun: Vec<_> = with_keys.map(|(group, _)| self.tenants[group].shard_of).collect();
@@ -510,7 +512,8 @@ impl Survey {
         })
     }
 
-    /// Whether a transfer of leadership should wait, because the new leader could answer no query, and the present one may stay.
+    /// Whether a transfer of leadership should wait, because the new leader could answer no query, and the present one
+    /// may stay.
     fn waits_for_indexes(&self, group: GroupId, to: MemberId) -> bool {
         let may_stay = |host: &Host| host.health == Health::Up && !host.is_draining;
         let leader = self.leader_of(group).and_then(|id| self.hosts.get(&id));

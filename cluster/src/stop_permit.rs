@@ -37,7 +37,8 @@ impl Quorum {
         }
     }
 
-    /// Why the shard needs a member's complete indexes, if it does. Otherwise a rolling restart could leave no replica that has them.
+    /// Why the shard needs a member's complete indexes, if it does. Otherwise a rolling restart could leave no replica
+    /// that has them.
     fn needs_indexes_of(&self, id: MemberId) -> Option<String> {
         let has_indexes = self.sound.contains(&id) && !self.indexing.contains(&id);
         let other = self.indexing.first().filter(|_| has_indexes)?;

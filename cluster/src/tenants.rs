@@ -1,5 +1,5 @@
-//! Creates, changes, lists and deletes tenants. The leader of the meta group changes the catalog, and each member then opens or
-//! closes them (`src/node/tenants.rs`).
+//! Creates, changes, lists and deletes tenants. The leader of the meta group changes the catalog, and each member then
+//! opens or closes them (`src/node/tenants.rs`).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -79,7 +79,8 @@ fn find_for(
     }
 }
 
-/// Checks the number of groups that the cluster would have with this new or changed tenant. Shards count before they exist.
+/// Checks the number of groups that the cluster would have with this new or changed tenant. Shards count before they
+/// exist.
 fn check_groups(catalog: &Catalog, tenant: &TenantRecord) -> Result<(), ApiError> {
     let groups = |tenant: &TenantRecord| {
         let shards = Some(tenant.sharding.wanted).filter(|shards| *shards > 1).unwrap_or(0);
@@ -258,7 +259,8 @@ impl Cluster {
         self.list_where(|record, _| record.shard_of.is_none())
     }
 
-    /// Like [`Self::tenants`], but also lists each shard that is not primary, as if it were a tenant. Omits the shards of deleted tenants.
+    /// Like [`Self::tenants`], but also lists each shard that is not primary, as if it were a tenant. Omits the shards
+    /// of deleted tenants.
     pub fn tenants_and_shards(&self) -> Vec<TenantView> {
         self.list_where(|record, all| record.shard_of.is_none_or(|primary| all.contains_key(&primary)))
     }
@@ -373,7 +375,8 @@ impl Cluster {
         // The rules come before the catalog, because they cannot change once buckets move.
         self.colocate(name, options).await?;
 
-        // The catalog has no rules. A needless write to it could fail while the members are still busy with the moved keys.
+        // The catalog has no rules. A needless write to it could fail while the members are still busy with the moved
+        // keys.
         let other_options = TenantOptions { colocate: None, ..options.clone() };
         let has_only_rules = options.colocate.is_some() && other_options == TenantOptions::default();
         if !has_only_rules && let Err(error) = self.change_catalog(change).await {

@@ -3,8 +3,9 @@
 //!
 //! Without these responses, two new members that try to join through each other would both wait for a timeout.
 //!
-//! The responses are written by hand, and `httparse` reads the requests. The admin port's real server, axum, is not built for the simulator,
-//! which has to run this code: its responses decide which process creates a cluster ([`crate::forming`]).
+//! The responses are written by hand, and `httparse` reads the requests. The admin port's real server, axum, is not
+//! built for the simulator, which has to run this code: its responses decide which process creates a cluster
+//! ([`crate::forming`]).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -125,8 +126,8 @@ async fn one(stream: TcpStream, tls: Option<Arc<dyn Tls>>, waiting: &Waiting) ->
     stream.shutdown().await
 }
 
-/// The path of a GET request, and an empty one for anything else. `None` while head or body are incomplete: closing with
-/// unread bytes would discard the response.
+/// The path of a GET request, and an empty one for anything else. `None` while head or body are incomplete: closing
+/// with unread bytes would discard the response.
 fn path_of(bytes: &[u8]) -> Option<&str> {
     let mut headers = [httparse::EMPTY_HEADER; HEADERS];
     let mut request = httparse::Request::new(&mut headers);

@@ -96,8 +96,8 @@ fn is_aligned(layout: Layout) -> bool {
 /// The allocator of the server. Keys are small objects, so it determines the memory per key: see `Cargo.toml`.
 pub struct CountingAllocator;
 
-// Safety: each function passes its arguments and its result on unchanged. All blocks of mimalloc have the alignment of a word.
-// Counting neither allocates nor panics.
+// Safety: each function passes its arguments and its result on unchanged. All blocks of mimalloc have the alignment of
+// a word. Counting neither allocates nor panics.
 unsafe impl GlobalAlloc for CountingAllocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
@@ -184,16 +184,17 @@ pub fn purge_promptly() {
     mi_option_set(PURGE_DELAY, 10);
 }
 
-/// Makes the threads that start from now on give up each page that they have filled. Then new blocks fill the gaps of a few pages, and
-/// the others drain. That suits memory whose content is replaced all the time, and makes each free a little slower.
+/// Makes the threads that start from now on give up each page that they have filled. Then new blocks fill the gaps of a
+/// few pages, and the others drain. That suits memory whose content is replaced all the time, and makes each free a
+/// little slower.
 pub fn share_pages() {
     mi_option_set(PAGE_RECLAIM_ON_FREE, -1);
     mi_option_set(PAGE_FULL_RETAIN, 0);
     mi_option_set(GENERIC_COLLECT, 1000);
 }
 
-/// While this exists, freed pages return to the system at once. Large new allocations then get fresh pages, which take no
-/// memory until they are used. Only one may exist at a time.
+/// While this exists, freed pages return to the system at once. Large new allocations then get fresh pages, which take
+/// no memory until they are used. Only one may exist at a time.
 pub struct EagerPurge(c_long);
 
 impl EagerPurge {
@@ -217,10 +218,11 @@ pub fn collect(purge: bool) {
     mi_collect(purge);
 }
 
-/// A page of mimalloc: a range of addresses with blocks of one size. It returns to the system only when all of them are free.
+/// A page of mimalloc: a range of addresses with blocks of one size. It returns to the system only when all of them are
+/// free.
 ///
-/// This is computed from an address, and assumes that a page is aligned to its size. If a larger page is not, this describes the
-/// parts of two pages, which only makes defragmenting less exact.
+/// This is computed from an address, and assumes that a page is aligned to its size. If a larger page is not, this
+/// describes the parts of two pages, which only makes defragmenting less exact.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Page {
     start: usize,

@@ -2,10 +2,13 @@
 //!
 //! Work is estimated in the steps of [`quorate_keyspace::work`], before it runs.
 //!
-//! * **Long work moves.** A task that runs under [`Placement::run`] can continue on one of its tenant's [`Workers`], and return later.
-//!   Its code stays the same: sockets, timers and new tasks still belong to the IO threads. It must hold locks as briefly as there.
-//! * **Blocking work queues.** All tenants share one pool of threads for it, of which [`Workers::blocking`] takes only a few.
-//! * **Short work takes turns.** Once a tenant has used [`LONG_STEPS`], its tasks wait until the IO threads have polled their sockets.
+//! * **Long work moves.** A task that runs under [`Placement::run`] can continue on one of its tenant's [`Workers`],
+//!   and return later. Its code stays the same: sockets, timers and new tasks still belong to the IO threads. It must
+//!   hold locks as briefly as there.
+//! * **Blocking work queues.** All tenants share one pool of threads for it, of which [`Workers::blocking`] takes only
+//!   a few.
+//! * **Short work takes turns.** Once a tenant has used [`LONG_STEPS`], its tasks wait until the IO threads have polled
+//!   their sockets.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -20,7 +23,8 @@ use tokio::sync::{Notify, Semaphore};
 pub const LONG_STEPS: u64 = 30_000;
 /// A request, reply or message of this size is handled on a worker.
 pub const LARGE_BYTES: usize = 1 << 20;
-/// Number of threads that a tenant can occupy. They have normal priority, because their tasks take locks that others need.
+/// Number of threads that a tenant can occupy. They have normal priority, because their tasks take locks that others
+/// need.
 const THREADS: usize = 2;
 /// Maximum number of threads in [`Workers::blocking`], for one tenant and for all tenants of a member.
 const BLOCKING_THREADS: [usize; 2] = [4, 128];
@@ -89,8 +93,8 @@ impl Workers {
         }
     }
 
-    /// Runs all of a task on these threads. A task that has moved must not call this: it would need a thread to take up the one
-    /// that it was given, and two such tasks would wait forever.
+    /// Runs all of a task on these threads. A task that has moved must not call this: it would need a thread to take up
+    /// the one that it was given, and two such tasks would wait forever.
     pub async fn run<T: Send + 'static>(&self, task: impl Future<Output = T> + Send + 'static) -> T {
         let placement = Arc::new(Placement::default());
         placement.request(self);
@@ -140,7 +144,8 @@ impl Placement {
         }
     }
 
-    /// Polls the task on workers. While it waits, it has no thread. Returns the task as the error if it wants to go back.
+    /// Polls the task on workers. While it waits, it has no thread. Returns the task as the error if it wants to go
+    /// back.
     async fn run_on_workers<T: Send + 'static>(&self, mut task: BoxFuture<T>) -> Result<T, BoxFuture<T>> {
         let wakeup = Arc::new(Wakeup::default());
         self.is_on_worker.store(true, Relaxed);

@@ -1,6 +1,7 @@
 //! Caps on a tenant's requests and written bytes per second. A client above a cap waits, and gets no error.
 //!
-//! A request runs once all earlier ones are paid for, so one that exceeds a whole second's allowance delays only the later ones.
+//! A request runs once all earlier ones are paid for, so one that exceeds a whole second's allowance delays only the
+//! later ones.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;

@@ -16,7 +16,8 @@ use crate::connection::registry::{Client, Maintenance};
 use crate::context::Shared;
 use crate::sentinel::{Topology, is_reachable, services};
 
-/// How often a closed Sentinel port looks for the rare changes that have no signal: other voters, or a new tenant with a port.
+/// How often a closed Sentinel port looks for the rare changes that have no signal: other voters, or a new tenant with
+/// a port.
 const UNSIGNALLED_CHANGES: Duration = Duration::from_secs(1);
 /// The time for which FAILING_OVER asks clients to relax their timeouts, unless FAILED_OVER comes first.
 const TRANSFER_SECONDS: i64 = 10;
@@ -29,8 +30,8 @@ pub fn has_masters(sentinel: &Shared) -> bool {
 /// Waits until [`has_masters`] holds.
 pub async fn until_has_masters(sentinel: &Shared) {
     loop {
-        // The signals are taken before the check, so that no change in between is missed. `default` is always a service, so there
-        // is at least one.
+        // The signals are taken before the check, so that no change in between is missed. `default` is always a
+        // service, so there is at least one.
         let tenants: Vec<_> = services(sentinel).collect();
         let mut changes = Vec::new();
         for tenant in &tenants {

@@ -175,8 +175,8 @@ impl Shared {
         self.login(self.users.default_user().clone(), Proof::None)
     }
 
-    /// Closes the largest connections while all together exceed `maxmemory-clients`, or their part of the local account. Returns
-    /// whether it did.
+    /// Closes the largest connections while all together exceed `maxmemory-clients`, or their part of the local
+    /// account. Returns whether it did.
     pub fn evict_clients(&self) -> bool {
         let beside_cache =
             || self.metrics.client_limit_beside_cache().filter(|limit| self.metrics.local_bytes() > *limit);
@@ -193,13 +193,15 @@ impl Shared {
         closed + over_budget > 0
     }
 
-    /// Closes the largest connections of some tenants, until the large ones take at most this much, and so do the ordinary ones.
+    /// Closes the largest connections of some tenants, until the large ones take at most this much, and so do the
+    /// ordinary ones.
     pub fn close_largest(tenants: &[Arc<Self>], most_bytes: usize) {
         let open = tenants.iter().flat_map(|tenant| tenant.clients.list()).filter(|client| !client.is_killed());
         let mut sizes = Vec::from_iter(open.map(|client| (client.charged_bytes().0, client)));
         sizes.sort_by_key(|(bytes, _)| *bytes);
 
-        // Each class has a limit of its own, so that a few large connections cannot make the member close ordinary ones.
+        // Each class has a limit of its own, so that a few large connections cannot make the member close ordinary
+        // ones.
         let (ordinary, large) = sizes.split_at(sizes.partition_point(|(bytes, _)| *bytes <= ORDINARY_BYTES));
         for class in [ordinary, large] {
             let mut total = 0;
@@ -282,8 +284,8 @@ impl Shared {
         if is_known { Ok(()) } else { Err(LOADING) }
     }
 
-    /// Checks that the primary group has reached a feature level. Fails with `-LOADING` while its level is unknown, and with
-    /// `too_old` if a member needs an upgrade.
+    /// Checks that the primary group has reached a feature level. Fails with `-LOADING` while its level is unknown, and
+    /// with `too_old` if a member needs an upgrade.
     pub(crate) fn require_level(&self, needed: Level, too_old: CmdError) -> Result<(), CmdError> {
         let Some(router) = self.ready() else { return Ok(()) };
         router.primary().engine().require_level(needed).map_err(|error| match error {

@@ -1,6 +1,8 @@
-//! The open cursors of FT.AGGREGATE. They belong to one tenant on one member, and any connection of their user can read them.
+//! The open cursors of FT.AGGREGATE. They belong to one tenant on one member, and any connection of their user can read
+//! them.
 //!
-//! A cursor holds the remaining rows of a complete result. So its pages show one instant, and it keeps no view of the keyspace.
+//! A cursor holds the remaining rows of a complete result. So its pages show one instant, and it keeps no view of the
+//! keyspace.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -67,7 +69,8 @@ struct IdleCursor {
 pub(crate) struct Cursors(Arc<Mutex<BTreeMap<u64, IdleCursor>>>);
 
 impl Cursors {
-    /// Returns the id for a new cursor, which is never 0. Ids are random, so that the id of another member finds no cursor here.
+    /// Returns the id for a new cursor, which is never 0. Ids are random, so that the id of another member finds no
+    /// cursor here.
     pub(crate) fn new_id(&self, random: u64) -> u64 {
         let cursors = self.0.lock();
         let mut id = (random >> (u64::BITS - ID_BITS)).max(1);

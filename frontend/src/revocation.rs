@@ -26,8 +26,8 @@ pub(crate) fn close_revoked(shared: &Shared) {
     shared.clients.list().iter().filter(|client| is_revoked(shared, client)).for_each(|client| client.kill());
 }
 
-/// Closes the revoked connections after each change. While this member may miss changes, it sends nobody messages or key
-/// names. Sentinel's events go on, because clients need them most when the leader is lost.
+/// Closes the revoked connections after each change. While this member may miss changes, it sends nobody messages or
+/// key names. Sentinel's events go on, because clients need them most when the leader is lost.
 pub async fn follow_users(shared: Arc<Shared>) {
     let (users, mut seen) = (&shared.accounts().users, 0);
     loop {

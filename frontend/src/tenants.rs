@@ -17,8 +17,8 @@ pub(crate) enum Named<'a> {
     Loading,
 }
 
-/// Finds the tenant of a user name that a client of `port` has given. `shop.alice` names a user of the tenant `shop`, unless the
-/// port's tenant has a user with exactly that name. The port of a tenant leads to no other one.
+/// Finds the tenant of a user name that a client of `port` has given. `shop.alice` names a user of the tenant `shop`,
+/// unless the port's tenant has a user with exactly that name. The port of a tenant leads to no other one.
 pub(crate) fn resolve<'a>(port: &Arc<Shared>, name: &'a [u8]) -> Named<'a> {
     let here = Named::User(port.clone(), name);
     let Some((tenant, user)) = split(name).filter(|_| port.users.get(name).is_none()) else { return here };
@@ -35,7 +35,8 @@ pub(crate) fn resolve<'a>(port: &Arc<Shared>, name: &'a [u8]) -> Named<'a> {
     }
 }
 
-/// Finds the tenant and the user for a name in a certificate. All tenants trust the same authority, so the name must always include the tenant.
+/// Finds the tenant and the user for a name in a certificate. All tenants trust the same authority, so the name must
+/// always include the tenant.
 pub(crate) fn resolve_certificate<'a>(port: &Arc<Shared>, name: &'a [u8]) -> Option<Named<'a>> {
     match port.port {
         Port::Member => Some(resolve(port, name)),

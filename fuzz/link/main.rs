@@ -1,7 +1,7 @@
 //! Reads arbitrary bytes as an RDB file, an append-only file or a replication stream, and applies the result.
 //!
-//! Nothing may panic, the result must not depend on where the input is cut, every state must survive a snapshot, and its export
-//! must load.
+//! Nothing may panic, the result must not depend on where the input is cut, every state must survive a snapshot, and
+//! its export must load.
 
 #![no_main]
 #![allow(dead_code, reason = "the server uses the rest")]

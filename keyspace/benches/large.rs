@@ -1,8 +1,8 @@
 //! Measures one change of a large value: `cargo bench -p quorate-keyspace --bench large`.
 //!
-//! Changes a collection of ten million elements of each type, and a string of 256 MB, right after a view was taken, when all
-//! nodes are shared, and shows what the next checkpoint must write. Then measures their removal. Prints figures and asserts
-//! nothing.
+//! Changes a collection of ten million elements of each type, and a string of 256 MB, right after a view was taken,
+//! when all nodes are shared, and shows what the next checkpoint must write. Then measures their removal. Prints
+//! figures and asserts nothing.
 
 #![expect(clippy::disallowed_types, clippy::disallowed_methods, reason = "it measures; nothing here is applied")]
 

@@ -1,7 +1,7 @@
 //! Measures scripts: `cargo bench -p quorate-keyspace --bench scripts`.
 //!
-//! Applies calls of short scripts in entries of 16 commands, beside a million other keys. Prints CPU times of this thread and
-//! asserts nothing.
+//! Applies calls of short scripts in entries of 16 commands, beside a million other keys. Prints CPU times of this
+//! thread and asserts nothing.
 
 mod usage;
 

@@ -15,8 +15,9 @@ fn main() {
     let names = [own.clone(), format!("CFLAGS_{}", target.replace('-', "_")), "TARGET_CFLAGS".into(), "CFLAGS".into()];
     let given = names.iter().find_map(|name| env::var(name).ok()).unwrap_or_default();
     let dir = env::var("CARGO_MANIFEST_DIR").expect("cargo names the package's directory");
-    // Fused multiplications round differently, and only some machines have them. Lua tests for integer overflow after it has
-    // happened, and without `-fwrapv` the compiler removes these tests (CVE-2025-46817). Panics unwind through Lua's frames.
+    // Fused multiplications round differently, and only some machines have them. Lua tests for integer overflow after
+    // it has happened, and without `-fwrapv` the compiler removes these tests (CVE-2025-46817). Panics unwind through
+    // Lua's frames.
     let flags = format!("{given} -include \"{dir}/shim.h\" -ffp-contract=off -fwrapv -fexceptions");
     // Safety: this program has one thread.
     unsafe {

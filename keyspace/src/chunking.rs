@@ -1,11 +1,11 @@
 //! Chunking: splits large collections into chunks of bounded size. Checkpoints write chunks, snapshots send them, and
 //! digests cover them.
 //!
-//! One rule covers all of them. The keys of a slot, the fields of a large hash and the pages of a long string are elements
-//! of a trie ([`Chunked`]). A trie is cut into parts ([`crate::trie::parts`]), and each part is a chunk. A small value is
-//! stored in the chunk of its key. A value that weighs more than one part is *split*: its key only stores the number of
-//! elements, and the parts of its trie are chunks of their own. So a change of one element rewrites two chunks, however
-//! large the value is.
+//! One rule covers all of them. The keys of a slot, the fields of a large hash and the pages of a long string are
+//! elements of a trie ([`Chunked`]). A trie is cut into parts ([`crate::trie::parts`]), and each part is a chunk. A
+//! small value is stored in the chunk of its key. A value that weighs more than one part is *split*: its key only
+//! stores the number of elements, and the parts of its trie are chunks of their own. So a change of one element
+//! rewrites two chunks, however large the value is.
 //!
 //! Invariant: ids and boundaries of chunks depend only on the contents, because members compare them.
 
@@ -26,8 +26,8 @@ pub(crate) const VERSION: u8 = 2;
 /// Kind of the elements of a chunk: keys. The types of values have kinds of their own.
 pub(crate) const KEYS: u8 = 0;
 
-/// The position of a chunk. Its id consists of these fields in this order, so the chunks of a slot follow each other, and
-/// those of its keys come first.
+/// The position of a chunk. Its id consists of these fields in this order, so the chunks of a slot follow each other,
+/// and those of its keys come first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Address {
     pub(crate) db: u16,
@@ -292,7 +292,8 @@ pub(crate) trait Elements {
     fn moved(&mut self, at: u64);
     /// The work to free them: one step for each element, and one for each 4 KB.
     fn work_to_free(&self) -> usize;
-    /// Reports each part with the revision of its last change. Skips ranges without a change since the revision `since`.
+    /// Reports each part with the revision of its last change. Skips ranges without a change since the revision
+    /// `since`.
     fn parts(&self, since: Option<u64>, out: &mut ChangeCollector);
     /// Writes the part that begins at `start`, if there is one.
     fn put_part(&self, start: u32, out: &mut Vec<u8>);

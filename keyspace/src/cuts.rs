@@ -1,15 +1,19 @@
-//! Finds where the logs of a tenant's shards must end, so that each cross-shard transaction is in all its shards or in none.
+//! Finds where the logs of a tenant's shards must end, so that each cross-shard transaction is in all its shards or in
+//! none.
 //!
-//! `quorate recover` rebuilds a cluster from surviving replicas, whose logs end at unrelated moments. It replays each log into a
-//! [`History`], passes all histories to [`find`], and drops the entries after the resulting *cuts* (`src/node/offline/choice.rs`).
+//! `quorate recover` rebuilds a cluster from surviving replicas, whose logs end at unrelated moments. It replays each
+//! log into a [`History`], passes all histories to [`find`], and drops the entries after the resulting *cuts*
+//! (`src/node/offline/choice.rs`).
 //!
-//! A transaction has one *coordinator* and some *participants*, each a shard that is named by its group. Every shard first takes a *lock*.
-//! The coordinator then commits, and stores a *decision* until the participants have committed, too.
+//! A transaction has one *coordinator* and some *participants*, each a shard that is named by its group. Every shard
+//! first takes a *lock*. The coordinator then commits, and stores a *decision* until the participants have committed,
+//! too.
 //!
-//! A coordinator and a participant *agree* if the transactions that the first has decided are those that the second has committed, plus
-//! those that the new cluster can still finish, because both the lock and the decision exist. Shards forget finished transactions, but keep
-//! a *tally* for each partner: the number of their common transactions, and the sum of their ids. The ids are random, so equal tallies mean
-//! equal sets. Revisions or log positions could not replace the tallies, because a log can end in entries that its group has never committed.
+//! A coordinator and a participant *agree* if the transactions that the first has decided are those that the second has
+//! committed, plus those that the new cluster can still finish, because both the lock and the decision exist. Shards
+//! forget finished transactions, but keep a *tally* for each partner: the number of their common transactions, and the
+//! sum of their ids. The ids are random, so equal tallies mean equal sets. Revisions or log positions could not replace
+//! the tallies, because a log can end in entries that its group has never committed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,8 +26,9 @@ use crate::state::view::View;
 impl View {
     /// Whether the tallies count the transaction of a lock. All its shards must give the same answer.
     fn is_tallied(&self, id: TransactionId) -> bool {
-        // Tallies began with feature level 5. Shards reach a level at different times, so a shard's own level cannot decide this. But locks
-        // state a lifetime since the same level, and either all locks of a transaction do that, or none does.
+        // Tallies began with feature level 5. Shards reach a level at different times, so a shard's own level cannot
+        // decide this. But locks state a lifetime since the same level, and either all locks of a transaction do that,
+        // or none does.
         //
         // A backup locks whole shards to *freeze* them. It changes no data, so its locks are not counted.
         self.lock_lifetime_ms(id).is_some() && !self.is_frozen_by(id)
@@ -47,7 +52,8 @@ impl View {
 
     /// All that this state says about cross-shard transactions.
     fn transaction_facts(&self) -> BTreeSet<Fact> {
-        // `Fact::Lock` promises that the new cluster could commit the lock at once. A lock of the whole shard may not be ready for that:
+        // `Fact::Lock` promises that the new cluster could commit the lock at once. A lock of the whole shard may not
+        // be ready for that:
         // * Other transactions still have slots locked, and their parts must run first.
         // * It changes the colocation rules, and may still lack the keys that other shards send to it.
         let unready_lock =
@@ -61,8 +67,8 @@ impl View {
     }
 }
 
-/// One thing that a shard knows about transactions. [`History`] relies on the derived order: locks come first, and tallies are sorted by
-/// their partners.
+/// One thing that a shard knows about transactions. [`History`] relies on the derived order: locks come first, and
+/// tallies are sorted by their partners.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Fact {
     /// The shard holds the lock of a transaction, and could commit it.
@@ -115,7 +121,8 @@ pub enum Gap {
 }
 
 impl History {
-    /// Notes a state during the replay of a log. Call it before each entry with that entry's index, and with `None` after the last one.
+    /// Notes a state during the replay of a log. Call it before each entry with that entry's index, and with `None`
+    /// after the last one.
     pub fn observe(&mut self, view: &View, next_index: Option<u64>) {
         let facts = view.transaction_facts();
         let moves = MoveProgress { last_number: view.layout.moves, outgoing: view.layout.outgoing };
@@ -202,13 +209,16 @@ fn disagreement(shards: &BTreeMap<u64, History>, coordinator: u64, participant: 
     }
 }
 
-/// Takes the histories of all groups of a tenant, and returns the index of the first entry to drop for each log that must end early.
+/// Takes the histories of all groups of a tenant, and returns the index of the first entry to drop for each log that
+/// must end early.
 ///
-/// When a tenant gets fewer shards, a *merge* deletes a shard, and its tallies with it. The catalog then notes the revision of each remaining
-/// group in `floors`. A log that reaches its floor has at least the lock of each transaction with the deleted shard.
+/// When a tenant gets fewer shards, a *merge* deletes a shard, and its tallies with it. The catalog then notes the
+/// revision of each remaining group in `floors`. A log that reaches its floor has at least the lock of each transaction
+/// with the deleted shard.
 ///
 /// # Errors
-/// If a transaction that would have to be dropped is in a checkpoint, or precedes a move; or if a log ends before its floor.
+/// If a transaction that would have to be dropped is in a checkpoint, or precedes a move; or if a log ends before its
+/// floor.
 pub fn find(mut shards: BTreeMap<u64, History>, floors: &BTreeMap<u64, u64>) -> Result<BTreeMap<u64, u64>, Gap> {
     cut_until_all_agree(&mut shards)?;
 
@@ -224,7 +234,8 @@ pub fn find(mut shards: BTreeMap<u64, History>, floors: &BTreeMap<u64, u64>) -> 
     Ok(shards.into_iter().filter_map(|(group, history)| Some((group, history.first_dropped?))).collect())
 }
 
-/// Shortens the logs that are ahead until each pair of groups agrees, in both roles. It ends, because each step drops an entry.
+/// Shortens the logs that are ahead until each pair of groups agrees, in both roles. It ends, because each step drops
+/// an entry.
 fn cut_until_all_agree(shards: &mut BTreeMap<u64, History>) -> Result<(), Gap> {
     let groups: Vec<u64> = shards.keys().copied().collect();
     let mut unchecked: BTreeSet<u64> = shards.keys().copied().collect();
@@ -247,13 +258,15 @@ fn cut_until_all_agree(shards: &mut BTreeMap<u64, History>) -> Result<(), Gap> {
 
 /// Prepares recovered states, by their groups, to be the first states of a new cluster.
 ///
-/// The tallies begin again in agreement. Otherwise a partial transaction that the operator has accepted would hinder every later recovery.
+/// The tallies begin again in agreement. Otherwise a partial transaction that the operator has accepted would hinder
+/// every later recovery.
 pub fn restart(views: &mut BTreeMap<u64, View>) {
     let mut open_locks = Vec::new();
     for (group, view) in views.iter_mut() {
         view.tallies = Tallies::default();
 
-        // The primary shard's change log may have writes that another shard has lost. So it gets a new id, and its readers start again.
+        // The primary shard's change log may have writes that another shard has lost. So it gets a new id, and its
+        // readers start again.
         if view.has_outbox() && view.layout.is_home {
             view.change_position = Default::default();
         }
@@ -262,7 +275,8 @@ pub fn restart(views: &mut BTreeMap<u64, View>) {
         open_locks.extend(locks.map(|(id, coordinator)| (*group, coordinator, id)));
     }
 
-    // A participant will count a decided transaction when it commits its lock. The coordinator has committed already, so it counts now.
+    // A participant will count a decided transaction when it commits its lock. The coordinator has committed already,
+    // so it counts now.
     for (participant, coordinator, id) in open_locks {
         if let Some(view) = views.get_mut(&coordinator)
             && view.decision_of(id).is_some()

@@ -70,8 +70,8 @@ enum Before {
 
 /// The keyspace, for a command that may change it.
 ///
-/// Each change reports its effects ([`crate::effects`]). Methods that serve several commands take the [`Event`] that Redis
-/// announces for the command.
+/// Each change reports its effects ([`crate::effects`]). Methods that serve several commands take the [`Event`] that
+/// Redis announces for the command.
 pub struct WriteCx<'a> {
     state: &'a mut KeyspaceState,
     now_ms: u64,
@@ -112,8 +112,8 @@ impl<'a> WriteCx<'a> {
         self.now_ms
     }
 
-    /// Keys and fields that expire up to this time are gone. It is the group's time, except for the commands of a link: its
-    /// source may have renewed a key with a command that is still on its way.
+    /// Keys and fields that expire up to this time are gone. It is the group's time, except for the commands of a link:
+    /// its source may have renewed a key with a command that is still on its way.
     pub(crate) fn cutoff_ms(&self) -> u64 {
         self.cutoff_ms
     }

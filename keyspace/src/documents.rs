@@ -1,7 +1,7 @@
 //! The hashes and JSON documents of database 0, as search indexes read them.
 //!
-//! A document is seen at the time of its view's last entry, so all replicas agree on what has expired. Reading one may wait for
-//! flash, and caches nothing.
+//! A document is seen at the time of its view's last entry, so all replicas agree on what has expired. Reading one may
+//! wait for flash, and caches nothing.
 
 use std::borrow::Cow;
 
@@ -95,8 +95,8 @@ impl View {
         Document::of(item, self.now_ms)
     }
 
-    /// Passes the documents among about `count` keys of a bucket to `each`. The first cursor is 0. Returns the next cursor, or `None`
-    /// at the end. A scan across several views finds every key that stays unchanged throughout.
+    /// Passes the documents among about `count` keys of a bucket to `each`. The first cursor is 0. Returns the next
+    /// cursor, or `None` at the end. A scan across several views finds every key that stays unchanged throughout.
     pub fn scan_documents(
         &self,
         bucket: u8,

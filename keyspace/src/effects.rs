@@ -191,8 +191,8 @@ pub enum Effect {
         /// The client of this member that changed it, if the log names it ([`crate::Origin`]).
         by: Option<u64>,
     },
-    /// A command has read a key for a client of this member that the log names ([`crate::Origin`]). A script counts as the
-    /// commands that it calls.
+    /// A command has read a key for a client of this member that the log names ([`crate::Origin`]). A script counts as
+    /// the commands that it calls.
     Read {
         /// Its database.
         db: u16,
@@ -238,10 +238,11 @@ pub enum Effect {
         /// The replies to its commands.
         reply: Bytes,
     },
-    /// From now on, the group accepts blocking calls and numbered units of this epoch of this member only. `None`: it has
-    /// removed the member's waiting calls, and accepts nothing before the member opens a new epoch.
+    /// From now on, the group accepts blocking calls and numbered units of this epoch of this member only. `None`: it
+    /// has removed the member's waiting calls, and accepts nothing before the member opens a new epoch.
     Epoch(Option<u64>),
-    /// A script has run for a client that gets its reply from this member. The counts may include those of the next scripts.
+    /// A script has run for a client that gets its reply from this member. The counts may include those of the next
+    /// scripts.
     Script(Box<ScriptCalls>),
     /// With [`Interests::ALL_OWNERS`]: in the following effects, "this member" is the one with this incarnation.
     Owner(u128),
@@ -462,7 +463,8 @@ impl Effects {
         ScriptCalls::new(is_wanted || is_own, self.wanted.meets(Interests::SCRIPT_CALLS))
     }
 
-    /// Reports what a script has called. `is_final`: no earlier mark is still in use, so counts may join the last effect.
+    /// Reports what a script has called. `is_final`: no earlier mark is still in use, so counts may join the last
+    /// effect.
     pub(crate) fn script(&mut self, calls: ScriptCalls, is_final: bool) {
         if calls.is_empty() {
             return;

@@ -138,7 +138,8 @@ pub fn encode_admitted_unit<'a, A: AsRef<[u8]> + 'a>(
     out.into()
 }
 
-/// Like [`encode_admitted_unit`], without a copy of large arguments. Returns the first piece of the unit, and the others.
+/// Like [`encode_admitted_unit`], without a copy of large arguments. Returns the first piece of the unit, and the
+/// others.
 pub fn encode_unit_in_pieces<'a>(
     head: UnitHead<'_>,
     admission: &Admission<'_>,
@@ -203,8 +204,8 @@ fn put_commands<'a, A: AsRef<[u8]> + 'a>(
 pub struct Origin {
     /// The incarnation of the member that holds the client.
     pub owner: u128,
-    /// Epoch and number that this member gave to the unit, so that it does not run twice. As for a [`CallId`], the unit has no
-    /// effect in a later epoch.
+    /// Epoch and number that this member gave to the unit, so that it does not run twice. As for a [`CallId`], the unit
+    /// has no effect in a later epoch.
     pub once: Option<(u64, u64)>,
     /// The client, if the changes that the unit makes have to name it: see [`Effect::Changed`](crate::Effect::Changed).
     pub client: Option<u64>,
@@ -225,8 +226,8 @@ impl Origin {
     }
 }
 
-/// The bytes that go before a unit and its origin, so that it runs after this revision ([`record_transfer`](crate::record_transfer)). Empty if the unit
-/// cannot have a floor.
+/// The bytes that go before a unit and its origin, so that it runs after this revision
+/// ([`record_transfer`](crate::record_transfer)). Empty if the unit cannot have a floor.
 pub fn encode_floor(unit: &[u8], revision: u64) -> Vec<u8> {
     let mut out = Vec::with_capacity(64);
     if unit.first() != Some(&LEVEL) {
@@ -252,7 +253,8 @@ pub fn encode_admitted_call_unit<A: AsRef<[u8]>>(
     with_command(begin_call(CALL, id), proto, admission, db, args)
 }
 
-/// Like [`encode_admitted_call_unit`], for a call that does not wait. It needs feature level [`level::CROSS_SLOT_CALLS`].
+/// Like [`encode_admitted_call_unit`], for a call that does not wait. It needs feature level
+/// [`level::CROSS_SLOT_CALLS`].
 pub fn encode_attempt_unit(id: CallId, proto: Proto, admission: &Admission<'_>, db: u16, args: &[Bytes]) -> Bytes {
     with_command(begin_call(ATTEMPT, id), proto, admission, db, args)
 }
@@ -276,8 +278,8 @@ fn with_command<A: AsRef<[u8]>>(
     out.into()
 }
 
-/// A unit with a call that has waited before ([`Outcome::Waiting`]), or that only notifies. `$` of XREAD keeps the meaning that it had
-/// at first.
+/// A unit with a call that has waited before ([`Outcome::Waiting`]), or that only notifies. `$` of XREAD keeps the
+/// meaning that it had at first.
 ///
 /// # Errors
 /// If `call` is none.
@@ -291,8 +293,8 @@ pub fn encode_waiting_call_unit(id: CallId, call: &[u8]) -> Result<Bytes, Corrup
     Ok(encode_admitted_call_unit(id, call.proto, &call.admission, call.db, &call.args))
 }
 
-/// A unit that opens a new epoch for the blocking calls of a member. `keep`: those that wait go on waiting. Otherwise the
-/// member has restarted, and they are removed.
+/// A unit that opens a new epoch for the blocking calls of a member. `keep`: those that wait go on waiting. Otherwise
+/// the member has restarted, and they are removed.
 pub fn encode_open_unit(owner: u128, epoch: u64, keep: bool) -> Bytes {
     let mut out = begin(OPEN, owner);
     wire::put_u64(&mut out, epoch);
@@ -365,8 +367,8 @@ pub fn encode_users_unit(admission: &Admission<'_>, change: &UserChange<'_>) -> 
     out.into()
 }
 
-/// A unit that takes a step of the link with this id, if that has this version. Its reply is the link's next version, or an
-/// error. If the unit has no effect, the reply is the negated version of the link, or 0 if that does not exist.
+/// A unit that takes a step of the link with this id, if that has this version. Its reply is the link's next version,
+/// or an error. If the unit has no effect, the reply is the negated version of the link, or 0 if that does not exist.
 pub fn encode_link_unit(id: u64, version: u64, step: &LinkStep<'_>) -> Bytes {
     let mut out = vec![LINK];
     [id, version].into_iter().for_each(|field| wire::put_u64(&mut out, field));
@@ -397,7 +399,8 @@ pub enum CallReply {
         /// 0: without a limit.
         timeout_ms: u64,
     },
-    /// Nothing was done, because the member has another epoch now, or must first acknowledge the outcomes of other calls.
+    /// Nothing was done, because the member has another epoch now, or must first acknowledge the outcomes of other
+    /// calls.
     Stale,
 }
 
@@ -512,7 +515,8 @@ pub fn encode_limited_entry(level: Level, stamp: Stamp, ceiling: Option<Ceiling>
     encode_bounded_entry(level, stamp, ceiling.map(|ceiling| (ceiling, 0)), units, out);
 }
 
-/// Encodes an entry with a ceiling, and with the most bytes that it may record for the change log; 0: as many as any entry.
+/// Encodes an entry with a ceiling, and with the most bytes that it may record for the change log; 0: as many as any
+/// entry.
 pub fn encode_bounded_entry(
     level: Level,
     stamp: Stamp,

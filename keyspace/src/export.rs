@@ -67,8 +67,8 @@ pub fn knows_module(id: u64) -> bool {
 /// The last byte of a file before its checksum.
 pub const END_OF_FILE: u8 = 255;
 
-/// An RDB file of a view, in the oldest version that can hold it. It includes expired keys that were not removed yet, so that
-/// the change log can continue it.
+/// An RDB file of a view, in the oldest version that can hold it. It includes expired keys that were not removed yet,
+/// so that the change log can continue it.
 pub struct Export<'a> {
     view: &'a View,
     target: Target,
@@ -89,7 +89,8 @@ impl<'a> Export<'a> {
         }
     }
 
-    /// One shard's part of a file with the keys of these buckets. The primary shard's part also has the functions and the search indexes.
+    /// One shard's part of a file with the keys of these buckets. The primary shard's part also has the functions and
+    /// the search indexes.
     pub fn of_shard(view: &'a View, target: Target, buckets: Buckets) -> Self {
         let is_home = view.layout.is_home;
         Self { view, target, buckets: buckets & view.layout.buckets, has_functions: is_home, has_definitions: is_home }
@@ -137,8 +138,8 @@ impl<'a> Export<'a> {
         part.flow()
     }
 
-    /// Passes the same bytes as [`Export::write_part`] to `sink`, and frees the keys of each bucket once they are written. Returns
-    /// the [contents](Export::contents).
+    /// Passes the same bytes as [`Export::write_part`] to `sink`, and frees the keys of each bucket once they are
+    /// written. Returns the [contents](Export::contents).
     pub fn drain_part(view: &mut View, target: Target, buckets: Buckets, sink: Sink<'_>) -> ControlFlow<(), Contents> {
         let mut part = Dump::unchecked(sink);
         let mut contents = Export::of_shard(view, target, 0).contents();

@@ -27,9 +27,9 @@ use crate::types::value::{Value, ValueRef};
 
 /// A key and its value.
 ///
-/// The bytes after the metadata are the expiry if the key has one, the length of a long key, the key, and the value unless
-/// it has its own allocation, which is then the box. A small collection is written as the number of its elements, and the
-/// bytes that `Packed` names.
+/// The bytes after the metadata are the expiry if the key has one, the length of a long key, the key, and the value
+/// unless it has its own allocation, which is then the box. A small collection is written as the number of its
+/// elements, and the bytes that `Packed` names.
 #[derive(Clone)]
 pub struct Item(CompactArc<Fixed, Value>);
 
@@ -311,8 +311,8 @@ impl Item {
         out.finish()
     }
 
-    /// The reply of MEMORY USAGE. Scripts see it, so it depends on the contents only, unlike [`Item::memory_bytes`], and only a
-    /// new feature level can change it.
+    /// The reply of MEMORY USAGE. Scripts see it, so it depends on the contents only, unlike [`Item::memory_bytes`],
+    /// and only a new feature level can change it.
     pub(crate) fn usage(&self) -> usize {
         /// What every key takes, and a value that is not stored inline.
         const HEAD: usize = 56;
@@ -333,13 +333,15 @@ impl Item {
         HEAD + self.0.bytes().len() + self.own_value().map_or(0, of_value)
     }
 
-    /// A rougher estimate than [`Item::memory_bytes`], which takes no samples and is cheap enough for every write. It omits
-    /// the bytes in the parts of a split table. Counting them would make tenants whose quota is not enforced evict after an upgrade.
+    /// A rougher estimate than [`Item::memory_bytes`], which takes no samples and is cheap enough for every write. It
+    /// omits the bytes in the parts of a split table. Counting them would make tenants whose quota is not enforced
+    /// evict after an upgrade.
     pub(crate) fn footprint(&self) -> u64 {
         self.sizes().footprint
     }
 
-    /// What the item counts towards a quota. A sparse string counts with its gaps, because replies and copies contain them.
+    /// What the item counts towards a quota. A sparse string counts with its gaps, because replies and copies contain
+    /// them.
     ///
     /// Invariant: it decides results, so it depends on the contents only, and only a new feature level can change it.
     pub(crate) fn stored_bytes(&self) -> u64 {
@@ -424,7 +426,8 @@ impl Item {
         }
     }
 
-    /// Stores the metadata, and the value that was taken out. Copies the rest if a view shares it, or if it needs another size.
+    /// Stores the metadata, and the value that was taken out. Copies the rest if a view shares it, or if it needs
+    /// another size.
     fn store(&mut self, head: Head, value: Option<Box<Value>>) {
         let is_timed = head.expire_at != NEVER;
         let note = head.note | self.form();
@@ -545,7 +548,8 @@ impl Item {
         self.own_value()?.elements().filter(|elements| elements.is_split())
     }
 
-    /// Adds the parts of a split value that is being loaded. Returns false if parts are missing or belong to another value.
+    /// Adds the parts of a split value that is being loaded. Returns false if parts are missing or belong to another
+    /// value.
     pub(crate) fn fill(&mut self, parts: Vec<AnyPart>, at: u64) -> bool {
         let Some(mut value) = self.take_value() else { return false };
         let filled = value.elements_mut().is_some_and(|elements| elements.is_split() && elements.fill(parts, at));

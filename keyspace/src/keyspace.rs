@@ -1,7 +1,7 @@
 //! The replicated state machine of one shard: it applies log entries, and returns their replies and effects.
 //!
-//! A [`Keyspace`] wraps a `KeyspaceState`, which has the [`View`] that reads see, the indexes that are derived from it, and the *scratch
-//! data*, which lasts for only one entry, such as its budget and its effects.
+//! A [`Keyspace`] wraps a `KeyspaceState`, which has the [`View`] that reads see, the indexes that are derived from it,
+//! and the *scratch data*, which lasts for only one entry, such as its budget and its effects.
 //!
 //! This file creates a keyspace and reports on it. An entry passes through the submodules in this order:
 //!
@@ -15,8 +15,8 @@
 //!
 //! Each of the other submodules implements one feature, such as `expiry` or `blocking`.
 //!
-//! Invariant: the state after an entry depends only on the state before it and on the entry. The entry supplies the time and the random
-//! seed, and time never goes back. Reads hide an expired key at once, but only an entry removes it.
+//! Invariant: the state after an entry depends only on the state before it and on the entry. The entry supplies the
+//! time and the random seed, and time never goes back. Reads hide an expired key at once, but only an entry removes it.
 
 mod apply;
 mod blocking;
@@ -77,16 +77,16 @@ impl From<Keyspace> for Garbage {
     fn from(keyspace: Keyspace) -> Self {
         let KeyspaceState { view, due, staged_due, shadow_due, released_due, record_index, .. } = keyspace.state;
 
-        // Hidden databases have expiry indexes, too: the keys that a link loads, a site's merge state, the keys that a move has released,
-        // and the records of idempotency keys.
+        // Hidden databases have expiry indexes, too: the keys that a link loads, a site's merge state, the keys that a
+        // move has released, and the records of idempotency keys.
         let expiry_indexes = [due, staged_due, shadow_due, released_due, vec![record_index.due]];
         Garbage::databases(view.into_databases(), expiry_indexes.into_iter().flatten().collect())
     }
 }
 
 impl Keyspace {
-    /// Creates empty databases. `seed` keys the hashes of keys. It is a secret of the group, equal on every member, and part of every
-    /// view's header.
+    /// Creates empty databases. `seed` keys the hashes of keys. It is a secret of the group, equal on every member, and
+    /// part of every view's header.
     pub fn new(databases: u16, seed: [u64; 2]) -> Self {
         Self::from_view(&View::new(usize::from(databases.max(1)), seed))
     }
@@ -108,19 +108,20 @@ impl Keyspace {
         }
     }
 
-    /// A consistent, immutable view of everything, created in about a microsecond. It shares its data with the keyspace, which copies a
-    /// shared part before it changes that part.
+    /// A consistent, immutable view of everything, created in about a microsecond. It shares its data with the
+    /// keyspace, which copies a shared part before it changes that part.
     pub fn view(&self) -> View {
         self.state.view.clone()
     }
 
-    /// Sets the [pin](View::pin) of all later views. The engine charges to a pin the old data that its views keep alive.
+    /// Sets the [pin](View::pin) of all later views. The engine charges to a pin the old data that its views keep
+    /// alive.
     pub fn set_pin(&mut self, pin: Arc<dyn Any + Send + Sync + RefUnwindSafe>) {
         self.state.view.pin = Some(pin);
     }
 
-    /// The members that own blocking calls in this shard. A member registers as an owner by opening an *epoch*, a number that its calls
-    /// carry. The shard rejects the calls of any other epoch.
+    /// The members that own blocking calls in this shard. A member registers as an owner by opening an *epoch*, a
+    /// number that its calls carry. The shard rejects the calls of any other epoch.
     pub fn call_owners(&self) -> Vec<CallOwner> {
         self.state.waiters.owners().collect()
     }
@@ -151,14 +152,14 @@ impl Keyspace {
         self.state.evicted
     }
 
-    /// A counter that changes when an [`Obstacle`](crate::Obstacle), such as a lock, may have ended. Requests that have met one are then
-    /// worth a retry.
+    /// A counter that changes when an [`Obstacle`](crate::Obstacle), such as a lock, may have ended. Requests that have
+    /// met one are then worth a retry.
     pub fn unlocks(&self) -> u64 {
         self.state.unlocks
     }
 
-    /// By how much the changes that were merged from other sites have changed [`View::stored_bytes`] since the last call. The engine of a
-    /// site needs this figure to decide when to evict.
+    /// By how much the changes that were merged from other sites have changed [`View::stored_bytes`] since the last
+    /// call. The engine of a site needs this figure to decide when to evict.
     pub fn take_merged_bytes(&mut self) -> i64 {
         std::mem::take(&mut self.state.merged_bytes)
     }
@@ -168,15 +169,15 @@ impl Keyspace {
         self.state.script_work
     }
 
-    /// Takes the data that the last entry has removed, to free it on another thread. Otherwise the next entry frees it. `None` if it was
-    /// small enough to free at once.
+    /// Takes the data that the last entry has removed, to free it on another thread. Otherwise the next entry frees it.
+    /// `None` if it was small enough to free at once.
     pub fn take_garbage(&mut self) -> Option<Garbage> {
         let garbage = std::mem::take(&mut self.state.garbage);
         garbage.is_heavy().then_some(garbage)
     }
 
-    /// Flips a bit of a string, as faulty memory would, for tests of the detection of damage. Returns false if the string does not exist
-    /// or is empty.
+    /// Flips a bit of a string, as faulty memory would, for tests of the detection of damage. Returns false if the
+    /// string does not exist or is empty.
     pub fn damage(&mut self, db: u16, key: &[u8]) -> bool {
         let place = self.state.place(key);
         if db >= self.databases() {

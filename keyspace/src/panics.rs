@@ -2,8 +2,8 @@
 //!
 //! A read that panics has changed nothing, so its client gets an error and the member continues. A write that panics
 //! may leave half of its changes, and guarding every write would be costly. So the member drops its state, restarts,
-//! and applies the entry with [`KeyspaceState::guarded`], which restores the state before a unit that panics. Every member does
-//! the same, so all reach the same state.
+//! and applies the entry with [`KeyspaceState::guarded`], which restores the state before a unit that panics. Every
+//! member does the same, so all reach the same state.
 //!
 //! Invariant: a [`LocalFailure`] is never caught here. Members without that failure get the command's real result.
 

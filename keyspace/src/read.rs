@@ -65,16 +65,16 @@ pub struct Budget {
 }
 
 impl Budget {
-    /// Whether a command may have this many arguments, or a transaction this many watched keys. Check it before anything
-    /// looks at each of them.
+    /// Whether a command may have this many arguments, or a transaction this many watched keys. Check it before
+    /// anything looks at each of them.
     pub fn allows(&self, arguments: usize) -> bool {
         self.must || steps_of_arguments(arguments) <= self.steps
     }
 }
 
 impl View {
-    /// Begins the reads of a client. Returns false, with [`USERS_CHANGED`] as their only reply, if its user has changed since
-    /// their admission. End them with [`Moment::is_obstructed`].
+    /// Begins the reads of a client. Returns false, with [`USERS_CHANGED`] as their only reply, if its user has changed
+    /// since their admission. End them with [`Moment::is_obstructed`].
     #[inline]
     pub fn admit(&self, moment: &Moment, admission: &Admission<'_>, out: &mut ReplyBuf) -> bool {
         moment.no_touch.set(admission.no_touch);
@@ -132,8 +132,9 @@ impl View {
         self.read_probed(None, moment, unit, budget, out)
     }
 
-    /// Like [`View::read_unit_into`], but it drops keys from flash between the commands. Before a command loads keys beyond the shared
-    /// bytes, `reserve` gets the memory that the read then holds. If it returns false, the command fails with `-OOM`.
+    /// Like [`View::read_unit_into`], but it drops keys from flash between the commands. Before a command loads keys
+    /// beyond the shared bytes, `reserve` gets the memory that the read then holds. If it returns false, the command
+    /// fails with `-OOM`.
     pub fn read_unit_within(
         &self,
         limits: LoadLimits,
@@ -373,8 +374,8 @@ impl ReadRun {
         self.read_knowing(view, moment, (db, None), command, args, out)
     }
 
-    /// Runs the reads that fit into the budget, and prefetches their keys. Each has its command, its request, and the position
-    /// of its handler's first argument. `on_reply` gets the end of each reply.
+    /// Runs the reads that fit into the budget, and prefetches their keys. Each has its command, its request, and the
+    /// position of its handler's first argument. `on_reply` gets the end of each reply.
     pub fn read_all<'r>(
         &mut self,
         view: &View,
@@ -550,7 +551,8 @@ impl ReadRun {
         is_kept
     }
 
-    /// Keeps the reply of a read if it fits. Otherwise returns false, or replaces the reply by an error if it must be answered.
+    /// Keeps the reply of a read if it fits. Otherwise returns false, or replaces the reply by an error if it must be
+    /// answered.
     #[expect(clippy::too_many_arguments, reason = "the state before the read")]
     fn end_read(
         &mut self,

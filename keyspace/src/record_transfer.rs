@@ -1,12 +1,13 @@
 //! Merges the changes of all shards of a tenant into the change log of its primary shard.
 //!
-//! Each shard keeps its recorded commands in an *outbox*. Revisions order them across shards, as a hybrid logical clock: they rise with
-//! the time in microseconds, with transactions and moves, and with the *floor* of a unit, the highest revision that its member has seen.
-//! All parts of a transaction have the revision of its decision. That order is valid, because their slots were locked meanwhile.
+//! Each shard keeps its recorded commands in an *outbox*. Revisions order them across shards, as a hybrid logical
+//! clock: they rise with the time in microseconds, with transactions and moves, and with the *floor* of a unit, the
+//! highest revision that its member has seen. All parts of a transaction have the revision of its decision. That order
+//! is valid, because their slots were locked meanwhile.
 //!
-//! In a *round*, [`Step::Collect`](crate::steps::Step::Collect) returns each shard's records and its *watermark*: no later record can be at
-//! or below that. The records up to the lowest watermark are complete, and [`Append`] adds them to the log. It names the revision that it
-//! continues, so any member may run a round at any time.
+//! In a *round*, [`Step::Collect`](crate::steps::Step::Collect) returns each shard's records and its *watermark*: no
+//! later record can be at or below that. The records up to the lowest watermark are complete, and [`Append`] adds them
+//! to the log. It names the revision that it continues, so any member may run a round at any time.
 
 #[cfg(test)]
 mod tests;
@@ -32,7 +33,8 @@ pub const CLOCK_START: u64 = 1 << 48;
 pub(crate) const LARGEST_CHANGE: usize = 48 << 20;
 /// Further records begin another [`Append`] after this size.
 const APPEND_BYTES: usize = 4 << 20;
-/// They also do after this time, because a recovery takes all of an [`Append`] or nothing. A backlog is cut into few parts instead.
+/// They also do after this time, because a recovery takes all of an [`Append`] or nothing. A backlog is cut into few
+/// parts instead.
 const APPEND_MS: u64 = 100;
 const BACKLOG_PARTS: u64 = 8;
 /// No reply of a command begins with this.
@@ -120,8 +122,8 @@ pub struct Round {
 }
 
 impl Round {
-    /// `shards` are the replies of all groups that the catalog had after `moves` moves, the primary one first. `None` if a later move may
-    /// have taken buckets to another group.
+    /// `shards` are the replies of all groups that the catalog had after `moves` moves, the primary one first. `None`
+    /// if a later move may have taken buckets to another group.
     ///
     /// # Errors
     /// If a reply is malformed.
@@ -197,8 +199,9 @@ fn put_records(records: &[Record<'_>], out: &mut Vec<u8>) -> Option<usize> {
     Some(keyless)
 }
 
-/// Joins the parts of a transaction. Commands without keys, such as SWAPDB, are in each part: it aligns the parts at them, writes each
-/// once, and returns their number. `None` if one has not run in all shards, because no command can express that.
+/// Joins the parts of a transaction. Commands without keys, such as SWAPDB, are in each part: it aligns the parts at
+/// them, writes each once, and returns their number. `None` if one has not run in all shards, because no command can
+/// express that.
 fn put_transaction(parts: &[Record<'_>], out: &mut Vec<u8>) -> Option<usize> {
     let has_all_buckets = parts.iter().map(|part| u32::from(part.buckets)).sum::<u32>() == Buckets::BITS;
     let mut rests: Vec<(i64, &[u8])> = parts.iter().map(|part| (0, part.commands)).collect();

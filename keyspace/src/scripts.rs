@@ -1,11 +1,12 @@
-//! Runs scripts. The log's entries run those that may write ([`crate::keyspace`]), and reads run the others ([`crate::read`]).
+//! Runs scripts. The log's entries run those that may write ([`crate::keyspace`]), and reads run the others
+//! ([`crate::read`]).
 //!
-//! A script calls the commands of the keyspace's table, with the handlers that clients reach, and a few others that depend on
-//! nothing but the script. Commands that report the state of one member are refused: every member runs the script, and all
-//! must get the same replies.
+//! A script calls the commands of the keyspace's table, with the handlers that clients reach, and a few others that
+//! depend on nothing but the script. Commands that report the state of one member are refused: every member runs the
+//! script, and all must get the same replies.
 //!
-//! From [`level::MEASURED_WORK`] on, a call costs the work that it did ([`crate::base::meter`]). Below that level, it costs
-//! its estimate ([`crate::work`]).
+//! From [`level::MEASURED_WORK`] on, a call costs the work that it did ([`crate::base::meter`]). Below that level, it
+//! costs its estimate ([`crate::work`]).
 
 mod code_load;
 mod scope;
@@ -90,8 +91,8 @@ fn function(view: &View, name: &[u8], loads: &mut Loads) -> Result<(Library, Fun
 }
 
 impl View {
-    /// The flags of a call, whose arguments start with the name of the command. They are those of the command, except that a
-    /// script can declare that it does not write, or that it may need memory.
+    /// The flags of a call, whose arguments start with the name of the command. They are those of the command, except
+    /// that a script can declare that it does not write, or that it may need memory.
     pub fn flags_of_call(&self, command: &Command<Handler>, args: &[&[u8]]) -> u32 {
         let flags = command.flags();
         let (Handler::Script(script), Some(named)) = (command.handler, args.get(1)) else { return flags };
@@ -109,8 +110,8 @@ impl View {
         }
     }
 
-    /// The script of an EVAL or EVAL_RO, unless it is cached: EVALSHA must find it, but a script that only reads does not run
-    /// through the log, which would cache it. `args` starts with the name of the command.
+    /// The script of an EVAL or EVAL_RO, unless it is cached: EVALSHA must find it, but a script that only reads does
+    /// not run through the log, which would cache it. `args` starts with the name of the command.
     pub fn uncached_script<'a>(&self, command: &Command<Handler>, args: &[&'a [u8]]) -> Option<&'a [u8]> {
         let Handler::Script(Script { code: ScriptCode::Source, .. }) = command.handler else {
             return None;
@@ -412,7 +413,8 @@ impl<R: Runner> ScriptHost<'_, R> {
         Ok(work)
     }
 
-    /// The price of the arguments of a call. Most arguments name a key or an element, which the command finds or changes.
+    /// The price of the arguments of a call. Most arguments name a key or an element, which the command finds or
+    /// changes.
     fn cost_of_arguments(&self, command: &Command<Handler>, args: &[&[u8]]) -> u64 {
         let has_names = matches!(command.meta.group, Group::Hash | Group::Set | Group::SortedSet | Group::Geo);
         let value = args.get(1).filter(|_| has_names).and_then(|key| self.runner.view().value(self.db, key));

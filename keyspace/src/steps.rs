@@ -32,9 +32,11 @@ pub enum Step<'a> {
     Release(Move),
     /// Takes the buckets that the source of a move has released.
     Adopt(Adoption<'a>),
-    /// Replaces the colocation rules, and moves the keys to their new slots. With several shards, it is the part of a transaction.
+    /// Replaces the colocation rules, and moves the keys to their new slots. With several shards, it is the part of a
+    /// transaction.
     Colocate(Vec<String>),
-    /// Keeps a piece of [`Departures`](crate::Departures) for such a transaction, under its source's group and its number.
+    /// Keeps a piece of [`Departures`](crate::Departures) for such a transaction, under its source's group and its
+    /// number.
     Stage(TransactionId, [u64; 2], &'a [u8]),
     /// Deletes the released buckets of this move.
     Drop(u64),
@@ -62,7 +64,8 @@ pub enum Step<'a> {
     Abort(TransactionId),
     /// Deletes decisions that all shards have followed.
     Forget(Vec<TransactionId>),
-    /// Deletes the records of all idempotency keys, and returns their number. Needs [`level::CEILING`](crate::level::CEILING).
+    /// Deletes the records of all idempotency keys, and returns their number. Needs
+    /// [`level::CEILING`](crate::level::CEILING).
     ClearRecords,
     /// Returns the next records of the outbox, as [`Collected`](crate::record_transfer::Collected).
     Collect {
@@ -84,14 +87,16 @@ pub struct Adoption<'a> {
     pub from: u64,
     /// The buckets.
     pub buckets: Buckets,
-    /// The source's revision, time, and time of the last script. The target raises its own, so WATCH and TTLs stay valid.
+    /// The source's revision, time, and time of the last script. The target raises its own, so WATCH and TTLs stay
+    /// valid.
     pub clocks: [u64; 3],
     /// The source's outline if the target has no bucket yet, or if the tenant is a site; otherwise empty.
     pub definitions: &'a [u8],
 }
 
 impl<'a> Step<'a> {
-    /// Changes nothing, but forces a sync: members sync an entry with a step, and all before it, whatever their `appendfsync`.
+    /// Changes nothing, but forces a sync: members sync an entry with a step, and all before it, whatever their
+    /// `appendfsync`.
     pub const SYNC: Self = Self::Forget(Vec::new());
 
     /// Encodes the unit.
@@ -236,11 +241,13 @@ pub enum StepReply {
         /// The values that were asked for; `None` if they exceed [`GATHERED_BYTES`].
         values: Option<Bytes>,
     },
-    /// The transaction is committed. Holds the coordinator's decision, and the reply to the part if this step has run it.
+    /// The transaction is committed. Holds the coordinator's decision, and the reply to the part if this step has run
+    /// it.
     Committed(Decision, Bytes),
     /// The shard has neither a lock nor a decision of the transaction.
     Unknown,
-    /// The lock was not taken, and this is the transaction's reply: a watched key has changed, or a link refuses the step.
+    /// The lock was not taken, and this is the transaction's reply: a watched key has changed, or a link refuses the
+    /// step.
     Refused(Bytes),
     /// [`Step::TakeLockIfSmall`] has taken no lock, because the values have this size.
     TooLarge(u64),

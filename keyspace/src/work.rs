@@ -38,7 +38,8 @@ use crate::types::stream::commands::merge::cells_of_moves;
 use crate::types::stream::commands::sites::cells_of_acks;
 use crate::types::value::ValueRef;
 
-/// A command with more arguments, or a transaction with more watched keys, takes long in any case, and so does decoding them.
+/// A command with more arguments, or a transaction with more watched keys, takes long in any case, and so does decoding
+/// them.
 const MANY_ARGUMENTS: usize = 20_000;
 /// A larger entry takes long in any case: copying its values, or only estimating its commands.
 const LARGE_ENTRY_BYTES: usize = 4 << 20;
@@ -50,8 +51,8 @@ const RULE_PAIRS: u64 = 512;
 const CELL_STEPS: u64 = 8;
 /// Up to this number, the arguments are part of the fixed cost of a command.
 const FEW_ARGUMENTS: usize = 32;
-/// The estimate prefetches the keys of units with up to this many commands. Longer units prefetch while they run: the keys
-/// of many pipelines would push each other out of the CPU's caches before their turn.
+/// The estimate prefetches the keys of units with up to this many commands. Longer units prefetch while they run: the
+/// keys of many pipelines would push each other out of the CPU's caches before their turn.
 pub(crate) const SHORT_UNIT: usize = 3;
 
 /// The argument that is the first key of most commands.
@@ -90,8 +91,8 @@ impl EntryWork {
         self.runs_script |= other.runs_script;
     }
 
-    /// Counts the arguments of a command, or the watched keys of a transaction. Returns false if they are too many to look at
-    /// each: then the work is unknown.
+    /// Counts the arguments of a command, or the watched keys of a transaction. Returns false if they are too many to
+    /// look at each: then the work is unknown.
     fn add_arguments(&mut self, count: usize) -> bool {
         self.arguments += count as u64;
         self.most_arguments = self.most_arguments.max(count as u64);
@@ -122,7 +123,8 @@ pub(crate) struct Decoded<'a, 'e> {
     pub(crate) place: Option<Place<'e>>,
 }
 
-/// Takes the next command from what [`View::prefetch`] has returned and left in `args`. Decodes it if that batch is used up.
+/// Takes the next command from what [`View::prefetch`] has returned and left in `args`. Decodes it if that batch is
+/// used up.
 #[inline]
 pub(crate) fn next_decoded<'a, 'e>(
     commands: &mut Commands<'e>,
@@ -321,7 +323,8 @@ impl KeyspaceState {
         steps.sum::<u64>().saturating_mul(1 + copied)
     }
 
-    /// Whether a call has waited for a key since before the last change of the users. Its new permissions may take long to check.
+    /// Whether a call has waited for a key since before the last change of the users. Its new permissions may take long
+    /// to check.
     fn may_check_calls_again(&self, db: u16, key: &[u8]) -> bool {
         let Some(call) = self.waiters.oldest_call(db, key) else { return false };
         let bytes = waiters::encoded(call);

@@ -1,7 +1,7 @@
 //! Scripts lead to the same state in every build, whatever its optimizations, its platform and its C library.
 //!
-//! The digest below is that of all builds. The tests compute it with optimizations of this crate and of the interpreter;
-//! `.ci/long unoptimized` also does it without them.
+//! The digest below is that of all builds. The tests compute it with optimizations of this crate and of the
+//! interpreter; `.ci/long unoptimized` also does it without them.
 
 mod common;
 

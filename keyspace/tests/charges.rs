@@ -160,8 +160,9 @@ fn measure(member: &Member, call: &[Vec<u8>]) -> (String, f64, f64) {
 /// The calls come from the command table, so a new command takes part at once.
 ///
 /// Times count only in relation to others of this thread, with wide margins. A build without optimizations slows some
-/// commands down much more than others, so each bound has its own reference. Other processes slow even the CPU time of a thread
-/// down, through caches and shared cores. So a call counts only if it exceeds a bound each time, beside fresh references.
+/// commands down much more than others, so each bound has its own reference. Other processes slow even the CPU time of
+/// a thread down, through caches and shared cores. So a call counts only if it exceeds a bound each time, beside fresh
+/// references.
 #[test]
 fn charges_follow_the_work_and_are_the_same_after_a_snapshot() {
     let mut member = filled();

@@ -1,5 +1,5 @@
-//! Colocation rules: changing them, and what they mean for scripts, scans and moves. `determinism.rs` compares random commands
-//! with and without rules.
+//! Colocation rules: changing them, and what they mean for scripts, scans and moves. `determinism.rs` compares random
+//! commands with and without rules.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,5 @@
-//! Random calls of all commands lead to the same replies and the same state, whether or not a member restores a snapshot in
-//! between.
+//! Random calls of all commands lead to the same replies and the same state, whether or not a member restores a
+//! snapshot in between.
 //!
 //! The calls come from the syntax in the command table, so a new command is covered without a change here.
 

@@ -50,8 +50,8 @@ impl Member {
     }
 }
 
-/// Each writing command, and its events as Redis 7.2 announces them, or the first later version that has the command. `~k`
-/// is a change of `k` without an event. [`filled`] creates the keys.
+/// Each writing command, and its events as Redis 7.2 announces them, or the first later version that has the command.
+/// `~k` is a change of `k` without an event. [`filled`] creates the keys.
 pub const EVENTS: &[(&str, &str)] = &[
     ("APPEND s 2", "append s"),
     ("BITFIELD s SET u8 0 5 SET u8 8 6", "setbit s"),

@@ -1,4 +1,5 @@
-//! Entries and long reads drop what they have loaded from flash, and no result shows it. Large values leave memory when they are idle.
+//! Entries and long reads drop what they have loaded from flash, and no result shows it. Large values leave memory when
+//! they are idle.
 
 use bytes::Bytes;
 use proptest::prelude::*;

@@ -1,5 +1,5 @@
-//! Compares the keyspace's formats with the golden files of each version (`docs/internals/formats.md` describes them): log
-//! entries, and the header and chunks of a view.
+//! Compares the keyspace's formats with the golden files of each version (`docs/internals/formats.md` describes them):
+//! log entries, and the header and chunks of a view.
 
 #[path = "../../tests/formats/mod.rs"]
 pub mod golden;
@@ -637,7 +637,8 @@ fn a_site_of_level_6_gets_the_same_page_from_a_newer_one() {
     assert_eq!(old, new);
 }
 
-/// A page, and the state of the site that merges it. With more commands, that site then deletes a key and marks its peer.
+/// A page, and the state of the site that merges it. With more commands, that site then deletes a key and marks its
+/// peer.
 fn files_of_sites(level: u8, more: &[&str]) -> Vec<(String, Vec<u8>)> {
     let [mut eu, mut us] = crate::sites::sites_at(level);
     let lines = ["SET s text PX 5000", "INCRBY n -3", "INCRBYFLOAT n 0.5", "HSETEX h PX 70 FIELDS 1 f 1", "SADD m a b"];

@@ -184,7 +184,8 @@ fn a_sort_in_a_script_cannot_build_an_unbounded_reply() {
     member.expect("EXISTS x", ":0\r\n");
 }
 
-/// At that level, reads in a unit of writes run only where replies are wanted, and must not exhaust that member's memory.
+/// At that level, reads in a unit of writes run only where replies are wanted, and must not exhaust that member's
+/// memory.
 #[test]
 fn replies_of_reads_in_a_transaction_of_level_7_are_bounded() {
     let mut member = Member::at_level(7);

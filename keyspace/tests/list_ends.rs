@@ -10,8 +10,8 @@ pub fn step(shard: &mut Member, step: &Step<'_>) -> StepReply {
     StepReply::decode(shard.keyspace.apply(&entry, true).unwrap().remove(0))
 }
 
-/// Runs a move whose coordinator has the key `a` with the element `x`, and `other` the key `b`. Returns its reply. `other` gets the
-/// decision a second late.
+/// Runs a move whose coordinator has the key `a` with the element `x`, and `other` the key `b`. Returns its reply.
+/// `other` gets the decision a second late.
 fn run_move(other: &mut Member, line: &str) -> String {
     let mut coordinator = Member::newest();
     coordinator.run("RPUSH a x");

@@ -1,5 +1,5 @@
-//! What feature level 4 has changed in commands: each case before and after. `replies/` compares the results with those of
-//! Redis and Valkey.
+//! What feature level 4 has changed in commands: each case before and after. `replies/` compares the results with those
+//! of Redis and Valkey.
 
 use crate::common::{Member, fingerprint};
 use quorate_keyspace::level::{Level, NEWER_OPTIONS};

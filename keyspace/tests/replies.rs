@@ -1,6 +1,6 @@
 //! Compares replies byte for byte with those of Redis 7.0.15, and of 8.8 for newer commands (`conditional.txt`,
-//! `hash_expiry.txt`, `newer_options.txt`, and with its modules `json.txt` and `bloom.txt`). `valkey_options.txt` has those of
-//! Valkey 9.1. Payloads of strings have an older version than those of Redis: the oldest that can hold them.
+//! `hash_expiry.txt`, `newer_options.txt`, and with its modules `json.txt` and `bloom.txt`). `valkey_options.txt` has
+//! those of Valkey 9.1. Payloads of strings have an older version than those of Redis: the oldest that can hold them.
 //!
 //! Each file in `replies/` lists commands with the reply below each. `#` starts a section with an empty keyspace.
 //! `!resp3`, `!db N` and `!set NAME VALUE` apply to the following commands; `~` before a command means that the order

@@ -50,7 +50,8 @@ fn probe(peer: &Member, shards: &mut [Member; 2]) -> Progress {
     progress
 }
 
-/// Runs a command on a copy of `b`, and returns the size of that copy. `meanwhile` gets the shard of `b` before it commits.
+/// Runs a command on a copy of `b`, and returns the size of that copy. `meanwhile` gets the shard of `b` before it
+/// commits.
 fn run_across([first, second]: &mut [Member; 2], line: &str, meanwhile: impl FnOnce(&mut Member)) -> usize {
     let (part, list_ends) = (first.unit(UnitKind::Transaction, &[], &[line]), line.starts_with("LMOVE").then_some(1));
     let lock = |key| ShardLock {

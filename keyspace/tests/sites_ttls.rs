@@ -15,7 +15,8 @@ use crate::sites::{
 };
 use crate::{determinism, effects, links};
 
-/// What `a` and `b` do during a cut, and a command with its reply afterwards. A number lets that many milliseconds pass.
+/// What `a` and `b` do during a cut, and a command with its reply afterwards. A number lets that many milliseconds
+/// pass.
 const CUTS: &[(&str, &str, &str)] = &[
     ("a SET k v PX 100; sync; a PEXPIRE k 900; 200; b EXPIRE k 5; b GETEX k EX 5; b SET k w XX; b DEL k", "GET k", "v"),
     ("a SADD k v; a PEXPIRE k 100; sync; a PERSIST k; 200; b SADD j w; b SUNIONSTORE i j k", "SMEMBERS k", "v"),

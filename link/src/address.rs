@@ -16,7 +16,8 @@ pub struct Credentials {
     pub authorities: Option<String>,
     /// A client certificate and its key, in PEM format.
     pub identity: Option<String>,
-    /// A node that is known only by its IP address may have the certificate of this host. It follows from the link's addresses.
+    /// A node that is known only by its IP address may have the certificate of this host. It follows from the link's
+    /// addresses.
     #[serde(skip)]
     pub server_name: Option<String>,
 }
@@ -55,7 +56,8 @@ impl Url {
         Self::parse_with(text, None)
     }
 
-    /// Like [`Url::parse`], for a URL whose password may be given separately. In `NAME@HOST`, the name is then the user.
+    /// Like [`Url::parse`], for a URL whose password may be given separately. In `NAME@HOST`, the name is then the
+    /// user.
     ///
     /// # Errors
     /// As [`Url::parse`].

@@ -1,9 +1,11 @@
 //! A Redis Cluster as a source: which masters hold its keys, and whether keys move between them.
 //!
-//! The snapshots and streams of two masters have no common order, and a key that moves looks like a deletion in the stream that
-//! it leaves. So the link never applies a move. It keeps its copy, and loads all data again when no key moves.
+//! The snapshots and streams of two masters have no common order, and a key that moves looks like a deletion in the
+//! stream that it leaves. So the link never applies a move. It keeps its copy, and loads all data again when no key
+//! moves.
 //!
-//! Invariant: the link commits a snapshot or a deletion only after its master has confirmed that its [`Mark`] is unchanged.
+//! Invariant: the link commits a snapshot or a deletion only after its master has confirmed that its [`Mark`] is
+//! unchanged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -22,8 +24,8 @@ use crate::stream::Batch;
 
 /// How long no key must have moved before the link makes the masters fork.
 const QUIET: Duration = Duration::from_millis(250);
-/// Minimum time between two requests that confirm that a master has migrated no keys. Each batch with deletions needs such a
-/// confirmation, so this limits the load on the source.
+/// Minimum time between two requests that confirm that a master has migrated no keys. Each batch with deletions needs
+/// such a confirmation, so this limits the load on the source.
 const CONFIRM_EVERY: Duration = Duration::from_millis(20);
 
 /// The nodes of a source as they are now. Any other source than a cluster has only one shard, and nothing else.

@@ -170,7 +170,8 @@ impl Connection {
 
     /// Sends commands, and fails at once if the other side closes the connection meanwhile.
     ///
-    /// A write alone would not notice that: a proxy that closes a full connection may send no reset, and only stop reading.
+    /// A write alone would not notice that: a proxy that closes a full connection may send no reset, and only stop
+    /// reading.
     pub(crate) async fn send(&mut self, commands: &[u8]) -> Result<()> {
         let Input { source, buffer, .. } = &mut self.input;
         let (mut reader, mut writer) = tokio::io::split(source);

@@ -1,4 +1,5 @@
-//! Keeps the credentials of a link or a site outside the log: each member has them in a file, and gets them from another member.
+//! Keeps the credentials of a link or a site outside the log: each member has them in a file, and gets them from
+//! another member.
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -1,6 +1,7 @@
 //! The leader's task that replicates a source.
 //!
-//! It keeps no state of its own. After any error, and on a new leader, it starts again from the link's replicated state.
+//! It keeps no state of its own. After any error, and on a new leader, it starts again from the link's replicated
+//! state.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -27,9 +28,11 @@ use crate::spool::Spool;
 use crate::state::{Description, Shard, Writer, set_error};
 use crate::stream::{Batch, next_batch};
 
-/// The first pause before another attempt, the longest, and the longest before another load, which costs the source a fork.
+/// The first pause before another attempt, the longest, and the longest before another load, which costs the source a
+/// fork.
 const PAUSES: [Duration; 3] = [Duration::from_millis(100), Duration::from_secs(2), Duration::from_secs(30)];
-/// Interval at which the link checks whether other nodes serve the source. The replication stream does not announce that.
+/// Interval at which the link checks whether other nodes serve the source. The replication stream does not announce
+/// that.
 const WATCH_EVERY: Duration = Duration::from_secs(1);
 /// A source that is no cluster is checked only after this time without even a PING.
 const QUIET_MS: u64 = 12_000;
@@ -52,7 +55,8 @@ pub async fn run(links: Arc<Links>) {
     }
 }
 
-/// Does what the present link needs, and keeps this member's copy of the credentials current, also for a site. Never returns.
+/// Does what the present link needs, and keeps this member's copy of the credentials current, also for a site. Never
+/// returns.
 async fn attend(links: &Links, leads: bool) {
     let mut pause = PAUSES[0];
     loop {
@@ -225,7 +229,8 @@ async fn psync(
     for words in [["REPLCONF", "capa", "eof"], ["REPLCONF", "capa", "psync2"]] {
         connection.ask(&words).await?;
     }
-    // Without a version, Valkey cannot send fields with a TTL. With one, CLUSTER SETSLOT fails unless the link acknowledges it.
+    // Without a version, Valkey cannot send fields with a TTL. With one, CLUSTER SETSLOT fails unless the link
+    // acknowledges it.
     let has_field_ttls =
         |line: &String| line.split_once("keys_with_volatile_items=").is_some_and(|(_, n)| !n.starts_with('0'));
     // Quorate would take the link for Valkey, which can hold neither search indexes nor Bloom filters.

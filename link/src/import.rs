@@ -47,8 +47,8 @@ pub async fn read_file<S: Source>(
     Ok(())
 }
 
-/// Makes commands that add libraries replace those of the same name: the group, or the file of another shard, may have them.
-/// The commit still rejects a change of the group's libraries, unless the import may replace them.
+/// Makes commands that add libraries replace those of the same name: the group, or the file of another shard, may have
+/// them. The commit still rejects a change of the group's libraries, unless the import may replace them.
 fn replacing_libraries(mut commands: &[u8]) -> Vec<u8> {
     let (mut out, mut args) = (Vec::with_capacity(commands.len()), Vec::new());
     while let Ok(size) = read_command(commands, &mut args) {

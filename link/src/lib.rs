@@ -1,6 +1,7 @@
 //! Links: they copy data into a group, from files or from a live server, and exchange changes between sites.
 //!
-//! Every file or server becomes a stream of Redis commands, which the keyspace applies exactly once ([`quorate_keyspace::Link`]).
+//! Every file or server becomes a stream of Redis commands, which the keyspace applies exactly once
+//! ([`quorate_keyspace::Link`]).
 //!
 //! | module | contents |
 //! |---|---|

@@ -155,8 +155,8 @@ pub struct Links {
 }
 
 impl Links {
-    /// Also starts to answer other members. [`crate::follow::run`] and [`crate::sender::run`] do the rest. `executor` is the
-    /// primary shard of the tenant, which must be open.
+    /// Also starts to answer other members. [`crate::follow::run`] and [`crate::sender::run`] do the rest. `executor`
+    /// is the primary shard of the tenant, which must be open.
     pub fn new(tenant: Arc<Tenant>, executor: Arc<Executor>) -> Arc<Self> {
         let credentials = CredentialStore::open(tenant.settings.dir().join("link-credentials"));
         executor.node().serve(executor.group().service(CREDENTIALS), credentials.clone());
@@ -230,7 +230,8 @@ impl Links {
         }
     }
 
-    /// Waits until a link that scans has all changes so far. If it then `compares` all keys, returns how many it has repaired.
+    /// Waits until a link that scans has all changes so far. If it then `compares` all keys, returns how many it has
+    /// repaired.
     pub(crate) async fn catch_up_scan(&self, compares: bool) -> Result<u64> {
         let lost = || Error::Temporary("the link has no connection to its source: see 'quorate follow status'".into());
         let (requests, (answer, answered)) = (self.progress.lock().scan_requests.clone(), oneshot::channel());
@@ -271,7 +272,8 @@ impl Links {
         }
     }
 
-    /// Checks that a source accepts a replica, and stores its credentials for a new link. Returns the link's id, and advice.
+    /// Checks that a source accepts a replica, and stores its credentials for a new link. Returns the link's id, and
+    /// advice.
     async fn adopt(&self, origin: Origin, description: &mut Description) -> Result<(u64, Vec<String>)> {
         if origin.sources.is_empty() || !origin.sources.iter().all(|address| host_of(address).is_some()) {
             return Err(Error::Fatal("each source must be HOST:PORT".into()));

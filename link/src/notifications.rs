@@ -14,8 +14,8 @@ use crate::error::{Error, Result};
 use crate::state::Shard;
 
 const PING: &[u8] = b"*1\r\n$4\r\nPING\r\n";
-/// Maximum time between a response to PING and the next PING. An idle subscription receives nothing, so only a PING shows that its
-/// connection is broken.
+/// Maximum time between a response to PING and the next PING. An idle subscription receives nothing, so only a PING
+/// shows that its connection is broken.
 const PING_EVERY: Duration = Duration::from_secs(5);
 /// Maximum size of a [`KeySet`].
 const SET_BYTES: usize = 32 << 20;

@@ -18,7 +18,8 @@ use crate::error::{Error, Result, shown};
 
 /// How long a peer may take for a small request. Its `write-timeout` is usually shorter.
 pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
-/// The size of the parts of a page, which is below every `proto-max-bulk-len`. Also that of a write, each of which has its own timeout.
+/// The size of the parts of a page, which is below every `proto-max-bulk-len`. Also that of a write, each of which has
+/// its own timeout.
 const PART_BYTES: usize = 512 << 10;
 
 /// What the leader knows about its sender for one peer.

@@ -1,7 +1,8 @@
 //! Turns an RDB file into the commands with which a link loads it.
 //!
-//! This module knows only where values end, and where a large one can be cut. The keyspace decodes them. So memory does not
-//! grow with the file or with a collection, only with the longest element and with the templates of hashes. `docs/internals/formats.md` lists the versions.
+//! This module knows only where values end, and where a large one can be cut. The keyspace decodes them. So memory does
+//! not grow with the file or with a collection, only with the longest element and with the templates of hashes.
+//! `docs/internals/formats.md` lists the versions.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -597,8 +598,8 @@ impl<S: Source, K: Sink> Reader<'_, S, K> {
         }
     }
 
-    /// Turns a hash of Redis 8.10 into a plain one, and leaves the last piece unsent. Types 29 and 31 begin with their names, and
-    /// 30 and 32 with the id of a template. 29 and 30 have a listpack of that id and the values.
+    /// Turns a hash of Redis 8.10 into a plain one, and leaves the last piece unsent. Types 29 and 31 begin with their
+    /// names, and 30 and 32 with the id of a template. 29 and 30 have a listpack of that id and the values.
     async fn hash_with_template(&mut self, value: &mut Value, rdb_type: u8) -> Parsed {
         const DAMAGED: &str = "the file is damaged: a hash does not match its template";
         let kept_bytes = self.templates.bytes;

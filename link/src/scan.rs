@@ -1,7 +1,8 @@
 //! Follows a source that refuses PSYNC: copies its keys with SCAN and DUMP, and again when a notification names them.
 //!
-//! Invariant: the link subscribes before it scans, and takes a key from the inbox before it reads it. So a later change names the key again.
-//! Notifications are lost between connections, so each one begins with a scan. Commands that cause none show in the source's statistics.
+//! Invariant: the link subscribes before it scans, and takes a key from the inbox before it reads it. So a later change
+//! names the key again. Notifications are lost between connections, so each one begins with a scan. Commands that cause
+//! none show in the source's statistics.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::convert::Infallible;
@@ -27,13 +28,14 @@ use crate::verify::is_equal;
 
 /// Maximum number of keys in a pipeline.
 const PIPELINE: usize = 250;
-/// The number of keys after which the scan and the changed keys take turns. A turn is one write, unless its values are large.
+/// The number of keys after which the scan and the changed keys take turns. A turn is one write, unless its values are
+/// large.
 const TURN: usize = 2000;
-/// Interval at which the link reads the source's command statistics, because the commands in [`SILENT`] send no notifications.
-/// While the link waits for its rate limit, it also reports its progress at this interval.
+/// Interval at which the link reads the source's command statistics, because the commands in [`SILENT`] send no
+/// notifications. While the link waits for its rate limit, it also reports its progress at this interval.
 const POLL_EVERY: Duration = Duration::from_secs(1);
-/// Interval at which the link tests that the source still sends its notifications. The source does not announce a change of that
-/// setting.
+/// Interval at which the link tests that the source still sends its notifications. The source does not announce a
+/// change of that setting.
 const TEST_EVERY: Duration = Duration::from_secs(30);
 /// The bytes per second that the link spends on finding the changes of consumer groups.
 const GROUP_RATE: usize = 100 << 10;
@@ -86,7 +88,8 @@ struct Copier<'a> {
     /// The keys that the last scan has read, and those that it has repaired.
     scanned: u64,
     repaired: u64,
-    /// The number of calls of each kind in [`SILENT`], and those of INFO on each node, which fall if its statistics are reset.
+    /// The number of calls of each kind in [`SILENT`], and those of INFO on each node, which fall if its statistics are
+    /// reset.
     calls: Option<[u64; 3]>,
     info_calls: BTreeMap<usize, u64>,
     /// The earliest times for the next poll, test of the notifications, copy of all streams, and pipeline.
@@ -165,7 +168,8 @@ pub(crate) async fn run(
     }
 }
 
-/// A master that does not continue the former one of its slots, and lacks more than half of their share of the `copied` keys.
+/// A master that does not continue the former one of its slots, and lacks more than half of their share of the `copied`
+/// keys.
 fn emptied_node<'s>(link: &Link, copied: u64, shards: &'s [Shard], infos: &[Info]) -> Option<&'s str> {
     let (former, missing) =
         (Description::of(link).shards, infos.iter().map(Info::keys).fold(copied, u64::saturating_sub));
@@ -372,7 +376,8 @@ impl Copier<'_> {
         self.writer.send(&take(&mut self.out).0).await
     }
 
-    /// The source buffers the replies to a pipeline, and may evict keys for them. So a pipeline has one key, or about a megabyte.
+    /// The source buffers the replies to a pipeline, and may evict keys for them. So a pipeline has one key, or about a
+    /// megabyte.
     async fn copy(&mut self, db: u16, keys: &[Vec<u8>], cause: Cause) -> Result<()> {
         for mut rest in keys.chunks(self.within_rate(PIPELINE)) {
             self.pace(if cause == Cause::Change { keys.len() } else { 0 }).await;

@@ -1,6 +1,7 @@
 //! The task of a shard's leader that sends the shard's changes to the other sites.
 //!
-//! After any error, and on a new leader, it asks the peer where to continue. It only remembers how far it has got within large buckets.
+//! After any error, and on a new leader, it asks the peer where to continue. It only remembers how far it has got
+//! within large buckets.
 //! Invariant: it sends only what a majority has synced, because the revisions of a site must never go back.
 
 use std::convert::Infallible;
@@ -23,8 +24,8 @@ use crate::links::Links;
 use crate::peer::{Peer, SenderStatus};
 use crate::window::{PACE, SMALLEST_PAGE, Window};
 
-/// The time after a round with this many bytes of changes, or one that only acknowledges the peer's. Each round costs the peer
-/// a log entry, and makes concurrent writes copy what its view shares.
+/// The time after a round with this many bytes of changes, or one that only acknowledges the peer's. Each round costs
+/// the peer a log entry, and makes concurrent writes copy what its view shares.
 const BUSY_PACE: Duration = Duration::from_millis(30);
 const BUSY_BYTES: usize = 4 << 10;
 /// The time between two rounds without changes. They carry acks and time.
@@ -41,11 +42,13 @@ const PAGE_COPIES: usize = 3;
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
 /// The limit up to which that pause doubles. A site that cannot record its keys also retries after this time.
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
-/// The longest pause if an operator has to act. After a connection that has lasted longer, the pauses start again with the first.
+/// The longest pause if an operator has to act. After a connection that has lasted longer, the pauses start again with
+/// the first.
 const FATAL_PAUSE: Duration = Duration::from_secs(5);
 /// Minimum time between two checks of the list of sites.
 const LIST_PACE: Duration = Duration::from_millis(50);
-/// Interval of the requests that keep the group awake. An idle group would sleep, and delay the next write by a round trip.
+/// Interval of the requests that keep the group awake. An idle group would sleep, and delay the next write by a round
+/// trip.
 const WAKE_EVERY: Duration = Duration::from_millis(250);
 
 /// Runs on every member, as long as the shard is open. It wakes only on the leader of a site's shard.
@@ -85,8 +88,8 @@ async fn record(links: &Links) {
     }
 }
 
-/// Runs a sender for each peer. Returns when the list of sites or the credentials have changed, or when the shard has got its
-/// first bucket or lost its last.
+/// Runs a sender for each peer. Returns when the list of sites or the credentials have changed, or when the shard has
+/// got its first bucket or lost its last.
 async fn lead(links: &Links, shard: &Executor) {
     let (engine, group) = (shard.engine(), shard.group());
     if engine.is_primary() {
@@ -180,7 +183,8 @@ impl Sender<'_> {
         change(self.links.senders.lock().entry((self.shard.group().id(), self.peer.id)).or_default())
     }
 
-    /// This member may know an older or a newer state of the primary shard. Other credentials could send the token without TLS.
+    /// This member may know an older or a newer state of the primary shard. Other credentials could send the token
+    /// without TLS.
     async fn credentials(&self) -> Result<Credentials> {
         let is_current = || self.links.site_credentials_id().unwrap_or(0) == self.sites.credentials();
         let primary = &self.links.executor;

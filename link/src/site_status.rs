@@ -1,4 +1,5 @@
-//! The state of a site, for operators. The leader of each shard knows a part, and the leader of the primary shard adds them up.
+//! The state of a site, for operators. The leader of each shard knows a part, and the leader of the primary shard adds
+//! them up.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -222,7 +223,8 @@ async fn own_growth(shard: &Executor) -> Option<[u64; 3]> {
 }
 
 impl Links {
-    /// The state of the site, if the tenant is one. Only the leader knows the state of the connections, and counts the backlog.
+    /// The state of the site, if the tenant is one. Only the leader knows the state of the connections, and counts the
+    /// backlog.
     pub async fn site(&self) -> Option<SiteView> {
         if !self.executor.group().is_leader() {
             return self.site_without_backlog();
@@ -305,7 +307,8 @@ impl Links {
         }
     }
 
-    /// Reports the shards that this member leads to other members. A request is the id of a shard, and the response is JSON.
+    /// Reports the shards that this member leads to other members. A request is the id of a shard, and the response is
+    /// JSON.
     pub fn serve_status(self: &Arc<Self>) {
         async fn answer(links: Option<Arc<Links>>, request: Bytes) -> Option<Vec<u8>> {
             let (links, (id, rest)) = (links?, request.split_first_chunk()?);

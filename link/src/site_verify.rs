@@ -1,8 +1,9 @@
 //! Compares this site with each peer, while all accept writes.
 //!
-//! It scans this site's keys, and then the peer's for those that are missing here. A cell that only one site has is usually on its
-//! way. After the sites have caught up with each other, the second has that cell or a newer one. After they have caught up again,
-//! the first has the newer one too. So a cell that still is only at the first site is a real difference, however busy its key is.
+//! It scans this site's keys, and then the peer's for those that are missing here. A cell that only one site has is
+//! usually on its way. After the sites have caught up with each other, the second has that cell or a newer one. After
+//! they have caught up again, the first has the newer one too. So a cell that still is only at the first site is a real
+//! difference, however busy its key is.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
@@ -21,8 +22,8 @@ use crate::peer::Peer;
 /// A request stops scanning after this time, or when the segments to check again have this weight.
 const SCAN_FOR: Duration = Duration::from_secs(5);
 const SUSPECTS_WEIGHT: u64 = 4 * BATCH_WEIGHT;
-/// The pause before each comparison of the segments that have differed. Writes may still be on their way, and only another request
-/// shows that they have reached the other site.
+/// The pause before each comparison of the segments that have differed. Writes may still be on their way, and only
+/// another request shows that they have reached the other site.
 const RECHECK_PAUSE: Duration = Duration::from_millis(250);
 /// How long the sites may take to catch up once.
 const CATCH_UP: Duration = Duration::from_secs(30);

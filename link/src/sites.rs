@@ -29,7 +29,8 @@ const JOIN_FOR: Duration = Duration::from_secs(10);
 const JOIN_PAUSE: Duration = Duration::from_millis(200);
 /// How long `leave` waits until a peer has all writes.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(20);
-/// The pause between two checks of that delivery. Each check needs the latest state of all shards, whose leaders may be other members.
+/// The pause between two checks of that delivery. Each check needs the latest state of all shards, whose leaders may be
+/// other members.
 const CHECK_PAUSE: Duration = Duration::from_millis(100);
 
 /// The secret that all sites of a tenant share.
@@ -185,8 +186,8 @@ impl NewSite {
 }
 
 impl Links {
-    /// Records the keys that the first site had before, for about this time. Returns whether all have a shadow now. The caller holds
-    /// [`Links::recording`].
+    /// Records the keys that the first site had before, for about this time. Returns whether all have a shadow now. The
+    /// caller holds [`Links::recording`].
     pub(crate) async fn record(&self, time: Duration) -> Result<bool> {
         let deadline = Instant::now() + time;
         let shards = self.latest_shards().await?;
@@ -264,8 +265,8 @@ impl Links {
         Site { id, name: new.name.clone(), addresses: new.addresses.clone(), ..Site::default() }
     }
 
-    /// Makes the tenant the first site. It may still be recording its keys when this returns. Repeating the request returns the
-    /// same token, and waits for more keys.
+    /// Makes the tenant the first site. It may still be recording its keys when this returns. Repeating the request
+    /// returns the same token, and waits for more keys.
     ///
     /// # Errors
     /// If the tenant is another site, or has a link or an oversized element.
@@ -397,7 +398,8 @@ impl Links {
         self.checked_site().await
     }
 
-    /// Exchanges the lists of sites with the peers at these addresses. If two sites have moved, neither finds the other by itself.
+    /// Exchanges the lists of sites with the peers at these addresses. If two sites have moved, neither finds the other
+    /// by itself.
     ///
     /// # Errors
     /// If no peer answers at one of them.
@@ -498,7 +500,8 @@ impl Links {
     }
 }
 
-/// Sends a list in which this site is removed to all others. Returns false if there are some, but none knows of the removal now.
+/// Sends a list in which this site is removed to all others. Returns false if there are some, but none knows of the
+/// removal now.
 async fn announce_removal(own: u16, list: &[Site], token: &[u8], credentials: &Credentials) -> bool {
     let mut farewells = Vec::new();
     for site in list.iter().filter(|site| !site.is_removed) {

@@ -1,7 +1,7 @@
 //! Reads a source's socket as fast as it sends, and acknowledges what the group has committed.
 //!
-//! A source disconnects a replica that falls behind by a few hundred megabytes, and then starts again. So what the group cannot
-//! apply yet waits here: in memory, then in a file without a name.
+//! A source disconnects a replica that falls behind by a few hundred megabytes, and then starts again. So what the
+//! group cannot apply yet waits here: in memory, then in a file without a name.
 
 use std::fs::File;
 use std::io;
@@ -26,7 +26,8 @@ use crate::stream::BATCH_BYTES;
 const MEMORY_BYTES: usize = 8 << 20;
 /// The file leaves as much space free as it takes, and this much more.
 const RESERVE_BYTES: u64 = 1 << 30;
-/// Maximum time between two acknowledgements. A source disconnects a silent replica, so they are due even without progress.
+/// Maximum time between two acknowledgements. A source disconnects a silent replica, so they are due even without
+/// progress.
 const ACK_EVERY: Duration = Duration::from_secs(1);
 
 /// What the link and the spool's task tell each other.

@@ -172,7 +172,8 @@ fn changed() -> Error {
     Error::Temporary("the link has changed meanwhile".into())
 }
 
-/// Replaces the link by one with another error. That ends the leader's task, so a task of its own completes the transaction.
+/// Replaces the link by one with another error. That ends the leader's task, so a task of its own completes the
+/// transaction.
 pub(crate) async fn set_error(router: &Router, link: Link) -> Result<()> {
     let (router, version) = (router.clone(), link.version);
     let unit = encode_link_unit(link.id, version, &LinkStep::Set(link));

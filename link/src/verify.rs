@@ -1,7 +1,7 @@
 //! Compares the group's keys with those of the source, while both change.
 //!
-//! Each database is scanned on every shard of the source, and then here. A key that differs is compared again after the link has
-//! caught up. If it changes on the source each time, it stays unverified.
+//! Each database is scanned on every shard of the source, and then here. A key that differs is compared again after the
+//! link has caught up. If it changes on the source each time, it stays unverified.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -261,7 +261,8 @@ pub(crate) async fn is_equal(
     }
 }
 
-/// The command whose reply is compared with a key. For a value without a digest, DUMP would block the source for seconds.
+/// The command whose reply is compared with a key. For a value without a digest, DUMP would block the source for
+/// seconds.
 fn command_for(ours: Option<&KeySummary>) -> &'static str {
     match ours.map(|ours| (ours.digest.is_none(), &ours.type_name[..])) {
         None => "EXISTS",

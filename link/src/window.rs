@@ -32,7 +32,8 @@ pub(crate) struct Window {
     pub(crate) pace: Duration,
     /// The size at which rounds end their pages.
     pub(crate) page_bytes: usize,
-    /// The peer has answered a page with its cursors. Invariant: no page follows before a probe, because it could complete a bucket.
+    /// The peer has answered a page with its cursors. Invariant: no page follows before a probe, because it could
+    /// complete a bucket.
     pub(crate) is_rejected: bool,
     /// It outlasts the connection.
     pub(crate) bookmarks: Bookmarks,
@@ -52,8 +53,8 @@ impl Window {
         }
     }
 
-    /// Prepares for another connection. The peer's limits for requests and for local memory are unknown here, so pages become
-    /// smaller if a large one has failed.
+    /// Prepares for another connection. The peer's limits for requests and for local memory are unknown here, so pages
+    /// become smaller if a large one has failed.
     pub(crate) fn restart(&mut self) {
         let page_bytes = match self.largest() {
             bytes if bytes > SMALLEST_PAGE => (bytes.min(self.page_bytes) / 2).max(SMALLEST_PAGE),

@@ -39,7 +39,8 @@ impl ApplyError {
         Self { words: words.into(), of_other_version: false, panicked: false }
     }
 
-    /// The entry needs a part of the state that is damaged. For a [`Repairable`] state machine, this does not stop the member.
+    /// The entry needs a part of the state that is damaged. For a [`Repairable`] state machine, this does not stop the
+    /// member.
     #[must_use]
     pub fn damaged_state() -> Self {
         Self::new(Self::DAMAGED_STATE)
@@ -60,8 +61,8 @@ impl ApplyError {
 /// The replicated state of a group.
 ///
 /// Contract: `apply` is deterministic. Equal entries in the same order produce the same state on every member, with
-/// or without `want_replies`. `apply`, `apply_quickly`, `view` and `install` are called one at a time, but not always on
-/// the same thread.
+/// or without `want_replies`. `apply`, `apply_quickly`, `view` and `install` are called one at a time, but not always
+/// on the same thread.
 pub trait StateMachine: Send + Sync + 'static {
     /// Appends to `out` one entry with these units. Called on the leader only. This may read the clock and draw random
     /// numbers, and writes them into the entry.
@@ -88,13 +89,14 @@ pub trait StateMachine: Send + Sync + 'static {
         self.apply(entry, want_replies)
     }
 
-    /// Returns what has to happen before an entry can be applied, if it needs data from elsewhere. The group waits for it as long as
-    /// it takes, but not while it opens. The future may be dropped without a poll.
+    /// Returns what has to happen before an entry can be applied, if it needs data from elsewhere. The group waits for
+    /// it as long as it takes, but not while it opens. The future may be dropped without a poll.
     fn prepare(&self, _entry: &Bytes) -> Option<BoxFuture<()>> {
         None
     }
 
-    /// Returns whether other groups rely on an entry. Then it counts only once it is on disk, whatever the policy of the log.
+    /// Returns whether other groups rely on an entry. Then it counts only once it is on disk, whatever the policy of
+    /// the log.
     fn must_sync(&self, _entry: &Bytes) -> bool {
         false
     }
@@ -105,8 +107,8 @@ pub trait StateMachine: Send + Sync + 'static {
         entry.clone()
     }
 
-    /// Returns the size of the state if parts of it are on disk, otherwise 0. Checkpoints and comparisons of such a state cost
-    /// more, so they become rarer as it grows.
+    /// Returns the size of the state if parts of it are on disk, otherwise 0. Checkpoints and comparisons of such a
+    /// state cost more, so they become rarer as it grows.
     fn paged_bytes(&self) -> u64 {
         0
     }
@@ -114,7 +116,8 @@ pub trait StateMachine: Send + Sync + 'static {
     /// Returns a consistent, immutable view of the whole state. This must take only microseconds.
     fn view(&self) -> Arc<dyn View>;
 
-    /// Returns how much data is in files of its own, to which checkpoints only refer. That includes a restore in progress.
+    /// Returns how much data is in files of its own, to which checkpoints only refer. That includes a restore in
+    /// progress.
     fn file_bytes(&self) -> u64 {
         0
     }
@@ -141,12 +144,14 @@ pub trait StateMachine: Send + Sync + 'static {
         self.install(view);
     }
 
-    /// Returns what keeps the group's work within the member's memory. Without it, a snapshot needs room for two states.
+    /// Returns what keeps the group's work within the member's memory. Without it, a snapshot needs room for two
+    /// states.
     fn memory_limit(&self) -> Option<&dyn MemoryLimit> {
         None
     }
 
-    /// Returns what lets the group replace a damaged state with that of another replica. Without it, damage stops the member.
+    /// Returns what lets the group replace a damaged state with that of another replica. Without it, damage stops the
+    /// member.
     fn repairable(&self) -> Option<&dyn Repairable> {
         None
     }
@@ -168,13 +173,15 @@ pub trait Repairable: Send + Sync {
 pub trait MemoryLimit: Send + Sync {
     /// Returns what an entry or some chunks of this size have to wait for, if memory is short.
     ///
-    /// Invariant: that is only a [`Relief`]. openraft has one queue for entries and snapshots, so waiting for either would deadlock.
+    /// Invariant: that is only a [`Relief`]. openraft has one queue for entries and snapshots, so waiting for either
+    /// would deadlock.
     fn wait_for(&self, bytes: usize) -> Option<BoxFuture<()>>;
 
     /// Returns how many bytes of entries may wait for the disk of a follower, if memory is short.
     fn most_queued_bytes(&self) -> Option<usize>;
 
-    /// Counts the entries that this member has proposed in any group, and that have no result yet. They share its free memory.
+    /// Counts the entries that this member has proposed in any group, and that have no result yet. They share its free
+    /// memory.
     fn entries_in_flight(&self) -> &AtomicU32;
 
     /// Announces work that holds a view, and that needs only this member's disk and processors to end.
@@ -192,7 +199,8 @@ pub trait MemoryLimit: Send + Sync {
     /// Begins to keep a snapshot on the disk. Blocks.
     fn stage(&self, header: &[u8]) -> Result<Box<dyn Staging>, ApplyError>;
 
-    /// Frees the present state, to make room for a staged snapshot. Only [`StateMachine::install_at`] may follow. Blocks.
+    /// Frees the present state, to make room for a staged snapshot. Only [`StateMachine::install_at`] may follow.
+    /// Blocks.
     fn vacate(&self);
 
     /// Returns whether the member has the memory for a state. If not, a [`Repairable`] replica continues without one.
@@ -287,15 +295,16 @@ pub trait View: Send + Sync {
     fn read_ahead(&self, _chunks: &[u128]) {}
     /// Appends the bytes of a chunk.
     fn encode(&self, chunk: u128, out: &mut Vec<u8>);
-    /// Returns why a view of [`MemoryLimit::for_slow_reader`] has lost chunks. Its reader must check this before it uses what
-    /// the other methods have returned.
+    /// Returns why a view of [`MemoryLimit::for_slow_reader`] has lost chunks. Its reader must check this before it
+    /// uses what the other methods have returned.
     fn failure(&self) -> Option<String> {
         None
     }
     /// Returns a digest of a chunk's bytes. It is the same on all members with the same data. Leaves the bytes in
     /// `buffer`.
     fn digest(&self, chunk: u128, buffer: &mut Vec<u8>) -> u128;
-    /// Called before the view is written as a checkpoint, after which a restart no longer applies its entries. May block.
+    /// Called before the view is written as a checkpoint, after which a restart no longer applies its entries. May
+    /// block.
     fn before_checkpoint(&self) {}
     /// Returns the files to which a checkpoint of it refers, or to which the last one may.
     fn files(&self) -> Option<&dyn CheckpointFiles> {
@@ -307,13 +316,16 @@ pub trait View: Send + Sync {
     fn as_any(&self) -> &dyn std::any::Any;
 }
 
-/// Files of the state machine that are part of its checkpoints. A checkpoint calls these in their order, on a thread that may block.
+/// Files of the state machine that are part of its checkpoints. A checkpoint calls these in their order, on a thread
+/// that may block.
 pub trait CheckpointFiles {
     /// Returns whether the checkpoint must replace all chunks of the last one.
     fn begin(&self) -> bool;
-    /// Takes the place of [`View::read_ahead`]. Returns false if the disk has no room: the checkpoint is then tried again later.
+    /// Takes the place of [`View::read_ahead`]. Returns false if the disk has no room: the checkpoint is then tried
+    /// again later.
     fn write(&self, chunks: &[u128]) -> bool;
-    /// Returns whether entries wait for [`CheckpointFiles::write`], so that the checkpoint must not pause. It does not block.
+    /// Returns whether entries wait for [`CheckpointFiles::write`], so that the checkpoint must not pause. It does not
+    /// block.
     fn is_urgent(&self) -> bool;
     /// Makes them durable, before the commit. An error stops the member.
     fn sync(&self) -> std::io::Result<()>;

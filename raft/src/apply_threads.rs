@@ -1,14 +1,14 @@
 //! The threads that apply entries beside consensus, so that the groups of a member use several cores.
 //!
-//! Handing entries over wakes two threads, and a single client would wait for both. So the consensus thread applies short entries
-//! itself, until applying takes a large share of the member's time. From then on the threads are *active*: a group claims a free one
-//! for each series of committed entries (`consensus/state_machine/offload.rs`).
+//! Handing entries over wakes two threads, and a single client would wait for both. So the consensus thread applies
+//! short entries itself, until applying takes a large share of the member's time. From then on the threads are
+//! *active*: a group claims a free one for each series of committed entries (`consensus/state_machine/offload.rs`).
 //!
-//! While the threads are active, the consensus thread also spares itself other work. It answers no calls (`transport/requests.rs`), and
-//! it sends fewer messages to followers (`consensus/network.rs`).
+//! While the threads are active, the consensus thread also spares itself other work. It answers no calls
+//! (`transport/requests.rs`), and it sends fewer messages to followers (`consensus/network.rs`).
 //!
-//! Nothing waits for a thread. If all are claimed, the cores are in use anyway, and the group applies its entries as it would without
-//! them. So a long entry delays no other group.
+//! Nothing waits for a thread. If all are claimed, the cores are in use anyway, and the group applies its entries as it
+//! would without them. So a long entry delays no other group.
 
 use std::io;
 use std::sync::Arc;
@@ -95,14 +95,15 @@ impl ApplyThreads {
         has_threads && (self.is_always_active.load(Relaxed) || self.load.is_high(Instant::now()))
     }
 
-    /// Returns whether a thread applies entries, or may begin to at any moment. It then holds the lock of its state machine.
+    /// Returns whether a thread applies entries, or may begin to at any moment. It then holds the lock of its state
+    /// machine.
     #[inline]
     pub(crate) fn may_hold_locks(&self) -> bool {
         self.claimed.load(Relaxed) != 0 || self.are_active()
     }
 
-    /// Claims a free thread. It prefers the one with the number `last`, whose CPU caches still have the caller's data. Otherwise it
-    /// takes the first free one, so that the others can end.
+    /// Claims a free thread. It prefers the one with the number `last`, whose CPU caches still have the caller's data.
+    /// Otherwise it takes the first free one, so that the others can end.
     pub(crate) fn claim(self: &Arc<Self>, last: usize) -> Option<Claim> {
         let limit = self.limit.load(Relaxed);
         let choose = |claimed: u64| {
@@ -129,7 +130,8 @@ impl Claim {
         self.number
     }
 
-    /// Runs work on the thread, also if this future is dropped. Tasks and timers that the work starts belong to the caller's runtime.
+    /// Runs work on the thread, also if this future is dropped. Tasks and timers that the work starts belong to the
+    /// caller's runtime.
     #[cfg(not(madsim))]
     pub(crate) async fn run<T: Send + 'static>(self, work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
         let home = tokio::runtime::Handle::current();
@@ -148,7 +150,8 @@ impl Claim {
         crate::runtime::blocking(move || self.finish(work)).await
     }
 
-    /// Runs the work here, and ends the claim before the caller learns of the result. So the caller can claim the same thread again.
+    /// Runs the work here, and ends the claim before the caller learns of the result. So the caller can claim the same
+    /// thread again.
     fn finish<T>(self, work: impl FnOnce() -> T) -> T {
         let began = Instant::now();
         let result = work();
@@ -198,8 +201,8 @@ impl Drop for Pools {
     }
 }
 
-/// Measures the share of the time that a member spends on applying. Handing entries over does not change that share, so the
-/// threads do not switch on and off under a steady load, as they would with the load of the consensus thread.
+/// Measures the share of the time that a member spends on applying. Handing entries over does not change that share, so
+/// the threads do not switch on and off under a steady load, as they would with the load of the consensus thread.
 #[derive(Default)]
 struct ApplyLoad {
     /// The time of the entries that have ended in the present window.
@@ -216,7 +219,8 @@ struct Window {
 }
 
 impl ApplyLoad {
-    /// Returns whether the load was high in the last complete window. A window ends only here, so it includes any idle time before.
+    /// Returns whether the load was high in the last complete window. A window ends only here, so it includes any idle
+    /// time before.
     fn is_high(&self, now: Instant) -> bool {
         let mut window = self.window.lock();
         let window = window.get_or_insert(Window { began: now, follows_high_load: false });

@@ -1,7 +1,7 @@
 //! The pauses between retries.
 //!
-//! A loop that retries after a failure takes its pauses from a [`Backoff`]. A loop that waits for a change within this process
-//! uses a `Signal` instead.
+//! A loop that retries after a failure takes its pauses from a [`Backoff`]. A loop that waits for a change within this
+//! process uses a `Signal` instead.
 
 use std::time::Duration;
 
@@ -19,7 +19,8 @@ impl Backoff {
         Self { first, longest, next: first }
     }
 
-    /// Pauses of 10 to 100 ms, for work that a client or an operator waits for, and whose obstacle ends with an election.
+    /// Pauses of 10 to 100 ms, for work that a client or an operator waits for, and whose obstacle ends with an
+    /// election.
     pub const fn brief() -> Self {
         Self::new(Duration::from_millis(10), Duration::from_millis(100))
     }

@@ -5,7 +5,8 @@ use bytes::{Bytes, BytesMut};
 /// Data of this size is not copied on its way to the log or to a peer.
 pub(crate) const SHARED_BYTES: usize = 4 << 20;
 
-/// The consensus thread copies the data of an entry only up to this size. For shorter data, a copy costs less than another piece.
+/// The consensus thread copies the data of an entry only up to this size. For shorter data, a copy costs less than
+/// another piece.
 pub(crate) const COPIED_BYTES: usize = 8 << 10;
 
 /// Consecutive pieces of one message. Unlike [`Pieces`](crate::Pieces), it allocates nothing for a single piece.

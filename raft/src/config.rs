@@ -40,7 +40,8 @@ pub struct RaftTimings {
     /// A follower starts an election when it has heard nothing for `election_max` (the lease that it has granted) and
     /// then for a random time between `election_min` and `election_max`.
     pub election_min: Duration,
-    /// The upper bound. Also the greatest length of a leader's lease, and of the time in which a restarted member does not vote.
+    /// The upper bound. Also the greatest length of a leader's lease, and of the time in which a restarted member does
+    /// not vote.
     pub election_max: Duration,
 }
 
@@ -57,8 +58,9 @@ impl RaftTimings {
         Heartbeats { interval: self.heartbeat, spared }
     }
 
-    /// The followers of a dependent group watch their leader's process, and reads renew the lease. So its heartbeats only keep openraft
-    /// accepting writes, which takes an answer in each `election_max`. With hundreds of groups awake, they cost more than the writes.
+    /// The followers of a dependent group watch their leader's process, and reads renew the lease. So its heartbeats
+    /// only keep openraft accepting writes, which takes an answer in each `election_max`. With hundreds of groups
+    /// awake, they cost more than the writes.
     pub(crate) fn dependent_heartbeats(&self) -> Heartbeats {
         let interval = (self.election_min * 3 / 5).clamp(self.heartbeat, 3 * self.heartbeat);
         Heartbeats { interval, spared: (self.election_min.saturating_sub(interval) / 2).min(interval) }
@@ -75,7 +77,8 @@ impl Default for RaftTimings {
     }
 }
 
-/// The least time between two checkpoints or comparisons of a [paged](crate::StateMachine::paged_bytes) state: two minutes a GB.
+/// The least time between two checkpoints or comparisons of a [paged](crate::StateMachine::paged_bytes) state: two
+/// minutes a GB.
 pub(crate) fn paged_interval(bytes: u64) -> Duration {
     Duration::from_millis((bytes >> 20) * 120_000 / 1024)
 }
@@ -215,8 +218,8 @@ pub type ClientAddress = Arc<dyn Fn(MemberId, &str) -> String + Send + Sync>;
 pub struct Dependent {
     /// Its placement number.
     pub number: u32,
-    /// The first voters; the same on all members. The first one begins the group, and each of the others if those before it do
-    /// not. Empty for a group that begins with a state ([`crate::Node::seed_group`]).
+    /// The first voters; the same on all members. The first one begins the group, and each of the others if those
+    /// before it do not. Empty for a group that begins with a state ([`crate::Node::seed_group`]).
     pub founders: Vec<MemberId>,
     /// The directory for the group's markers.
     pub dir: PathBuf,

@@ -1,4 +1,5 @@
-//! Lets a batch grow while the tasks of a busy runtime add to it. On an idle runtime, it costs two polls of the sockets.
+//! Lets a batch grow while the tasks of a busy runtime add to it. On an idle runtime, it costs two polls of the
+//! sockets.
 
 use std::time::Duration;
 
@@ -21,7 +22,8 @@ pub(crate) async fn since(began: Instant, size: impl Fn() -> u64) {
     }
 }
 
-/// The first turn does not depend on the clock. So the tasks that are ready join the batch, even if the thread was preempted.
+/// The first turn does not depend on the clock. So the tasks that are ready join the batch, even if the thread was
+/// preempted.
 async fn take_turns(began: Instant, size: impl Fn() -> u64) {
     let mut quiet = 0;
     loop {

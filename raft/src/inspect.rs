@@ -16,8 +16,8 @@ pub use crate::consensus::log_store::DELETED;
 pub use crate::consensus::marker::damage_marker_path;
 use crate::types::{Data, LogId, Membership, Payload};
 
-/// Reads the text of the marker `group-G.damaged`. Returns the reason of the repair if the next start continues one, and `None` if
-/// the marker forbids a start.
+/// Reads the text of the marker `group-G.damaged`. Returns the reason of the repair if the next start continues one,
+/// and `None` if the marker forbids a start.
 #[doc(hidden)]
 pub fn unfinished_repair(marker: &str) -> Option<&str> {
     marker.strip_prefix(crate::consensus::marker::REPAIRING)
@@ -35,8 +35,8 @@ pub struct LogPlace {
 }
 
 impl LogPlace {
-    /// Orders logs by their last entries, as an election does: by the term, and then by the index. If any of several logs has a
-    /// committed entry, the newest has it (Raft paper, section 5.4.1).
+    /// Orders logs by their last entries, as an election does: by the term, and then by the index. If any of several
+    /// logs has a committed entry, the newest has it (Raft paper, section 5.4.1).
     #[doc(hidden)]
     pub fn recency(self) -> (u64, u64) {
         (self.term, self.index)

@@ -1,7 +1,8 @@
 //! Records whether a replica's state can be trusted. `docs/internals/repair.md` describes what follows if it cannot.
 //!
-//! Invariant: damage is recorded here before the state is dropped, and stays recorded until a new state is complete and durable.
-//! So a reader that takes a [`Trust`] first, and finds that it still holds afterwards, has seen an intact state.
+//! Invariant: damage is recorded here before the state is dropped, and stays recorded until a new state is complete and
+//! durable. So a reader that takes a [`Trust`] first, and finds that it still holds afterwards, has seen an intact
+//! state.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
@@ -17,7 +18,8 @@ use crate::types::GroupId;
 
 /// Part of the reason with which a member stops if no replica can repair its own.
 ///
-/// Callers search the reason for this text, because [`NodeError`](crate::NodeError) is released and cannot gain a variant.
+/// Callers search the reason for this text, because [`NodeError`](crate::NodeError) is released and cannot gain a
+/// variant.
 pub const NO_INTACT_REPLICA: &str = "no intact replica can repair it";
 /// Part of the reason with which a member stops if its data differs again soon after a repair.
 ///
@@ -114,7 +116,8 @@ impl Integrity {
         self.record_damage(reason, Proof::Certain);
     }
 
-    /// Reports that only a digest speaks against the state. The replica keeps such a state in a file before it replaces it.
+    /// Reports that only a digest speaks against the state. The replica keeps such a state in a file before it replaces
+    /// it.
     pub(crate) fn report_difference(&self, reason: &str) {
         self.record_damage(reason, Proof::DigestOnly);
     }
@@ -210,7 +213,8 @@ impl Integrity {
         self.record.lock().kept_in = Some(path);
     }
 
-    /// Records that the state is disputed. Returns whether the caller has to keep it, which is needed once in each dispute.
+    /// Records that the state is disputed. Returns whether the caller has to keep it, which is needed once in each
+    /// dispute.
     pub(crate) fn begin_dispute(&self) -> bool {
         let mut record = self.record.lock();
         let must_keep = matches!(record.dispute, Dispute::None | Dispute::Unkept);

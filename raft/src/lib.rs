@@ -5,8 +5,8 @@
 //!
 //! - [`Node`] is one process: its peer port, its write-ahead log and its checkpoints. It hosts [`Group`]s: a main
 //!   group, and the [`Dependent`] ones in its [`Catalog`].
-//! - [`Group`] is a handle on one Raft group: propose, read barriers, membership, status. It also works while this member has no
-//!   replica of the group, and then only knows the members and the leader.
+//! - [`Group`] is a handle on one Raft group: propose, read barriers, membership, status. It also works while this
+//!   member has no replica of the group, and then only knows the members and the leader.
 //! - [`StateMachine`] is what the upper layer implements.
 //!
 //! Each layer imports only those before it: the files beside this one, `codec` (bytes), `transport` (connections

@@ -88,7 +88,8 @@ fn checkpoint_error(path: &Path, error: &CheckpointError) -> NodeError {
     if error.is_damage() { NodeError::Damaged(reason) } else { NodeError::Storage(reason) }
 }
 
-/// Runs until the node is dropped, and not on the consensus thread, which waits for the disk once the log's queue is full.
+/// Runs until the node is dropped, and not on the consensus thread, which waits for the disk once the log's queue is
+/// full.
 fn watch_disk(node: Weak<Inner>) -> std::io::Result<()> {
     let mut before = [None; 2];
     runtime::repeat("disk-watch", disk_watch::SAMPLE_INTERVAL, move || {
@@ -243,7 +244,8 @@ impl Node {
         machine: Arc<dyn StateMachine>,
         start: Start,
     ) -> BoxFuture<'_, Result<Group, NodeError>> {
-        // The caller's crate compiles the body of an `async fn`. The box makes this crate compile openraft, in parallel.
+        // The caller's crate compiles the body of an `async fn`. The box makes this crate compile openraft, in
+        // parallel.
         Box::pin(async move {
             let (group, node) = (self.main_group(id), &*self.inner);
             let consensus = self.open_consensus(&group, 0, machine, &node.config, self.checkpoints().await?);
@@ -299,8 +301,8 @@ impl Node {
         LogStore::new(self.inner.wal.group(key), Durable::default())
     }
 
-    /// Gives a dependent group that has not begun anywhere a state, with this member as its only voter. Call it before the replica
-    /// opens. Blocks.
+    /// Gives a dependent group that has not begun anywhere a state, with this member as its only voter. Call it before
+    /// the replica opens. Blocks.
     pub fn seed_group(&self, id: GroupId, store: &CheckpointStore, state: &dyn crate::View) -> Result<(), NodeError> {
         let new = NewGroup::dependent(self.inner.config.identity, (0, 0, 0));
         write_group(&self.inner.wal, store, id, &new, Default::default(), &state.header(), chunks_of(state))
@@ -397,8 +399,8 @@ impl Node {
         self.inner.wal.has_room()
     }
 
-    /// Keeps a reserve of disk space for checkpoints, and rejects writes before the disk is completely full. Call it before any
-    /// group starts.
+    /// Keeps a reserve of disk space for checkpoints, and rejects writes before the disk is completely full. Call it
+    /// before any group starts.
     pub fn keep_reserve(&self, reserve: Arc<Reserve>) {
         self.inner.wal.keep_reserve(reserve);
     }
@@ -408,7 +410,8 @@ impl Node {
         crate::consensus::checkpoint::borrow(self.inner.wal.reserve(), Borrower::Start).await
     }
 
-    /// Treats a hang of the state machines' file like one of the log. `pending` identifies its oldest operation in progress.
+    /// Treats a hang of the state machines' file like one of the log. `pending` identifies its oldest operation in
+    /// progress.
     pub fn watch_file(&self, pending: impl Fn() -> Option<u64> + Send + Sync + 'static) {
         let _ = self.inner.other_file.set(Box::new(pending));
     }
@@ -423,8 +426,9 @@ impl Node {
         Box::pin(self.inner.disk.until_it_hangs(disk_watch::SAMPLE_INTERVAL))
     }
 
-    /// Makes this member wait at least `lease` after each request of a leader of a version before 0.4.0, before it takes part in
-    /// an election. Such a leader assumes that all members have its own [`election_max`](crate::RaftTimings::election_max).
+    /// Makes this member wait at least `lease` after each request of a leader of a version before 0.4.0, before it
+    /// takes part in an election. Such a leader assumes that all members have its own
+    /// [`election_max`](crate::RaftTimings::election_max).
     pub async fn honour_earlier_lease(&self, lease: Duration) {
         self.inner.promises.assume(lease).await;
     }
@@ -464,7 +468,8 @@ impl Node {
         self.inner.transport.call_unless(to, service, body, timeout, over).await
     }
 
-    /// Like [`Self::call_unless`], for a client's request, whose body may be in pieces. The member should react at once.
+    /// Like [`Self::call_unless`], for a client's request, whose body may be in pieces. The member should react at
+    /// once.
     pub fn call_with_chain(
         &self,
         to: MemberId,

@@ -163,8 +163,8 @@ impl Surveyor {
         self.survey_only(dir, copy, group, machine, &mut |_| true)
     }
 
-    /// Like [`Surveyor::survey`], but asks `applies` before each entry of the state machine, with its index. An entry that it
-    /// declines counts as empty.
+    /// Like [`Surveyor::survey`], but asks `applies` before each entry of the state machine, with its index. An entry
+    /// that it declines counts as empty.
     pub fn survey_only(
         &self,
         dir: &Path,

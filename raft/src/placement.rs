@@ -1,8 +1,8 @@
 //! Which members hold the replicas of a dependent group, and the ids of those replicas.
 //!
-//! A member may hold a group again after it has deleted its replica, and its votes with it. So each replica has a *placement
-//! number*, which the membership stores. Requests, log records and files name the group together with that number, and a request
-//! for a deleted replica never reaches its successor.
+//! A member may hold a group again after it has deleted its replica, and its votes with it. So each replica has a
+//! *placement number*, which the membership stores. Requests, log records and files name the group together with that
+//! number, and a request for a deleted replica never reaches its successor.
 
 use std::collections::BTreeMap;
 

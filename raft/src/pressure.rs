@@ -1,8 +1,9 @@
 //! Notices that a member lacks CPU time, so that it can send fewer and larger messages.
 //!
-//! In a large cluster, a member's requests spread over many shards, and most of their cost is that of their messages. A member with
-//! a CPU limit runs at full speed and then stands still, so its batches do not grow by themselves. But its timers fire late. Batches
-//! wait only while there is such *pressure*, which a slow disk or network does not cause. Pressure affects only performance, never correctness.
+//! In a large cluster, a member's requests spread over many shards, and most of their cost is that of their messages. A
+//! member with a CPU limit runs at full speed and then stands still, so its batches do not grow by themselves. But its
+//! timers fire late. Batches wait only while there is such *pressure*, which a slow disk or network does not cause.
+//! Pressure affects only performance, never correctness.
 //!
 //! A member with many peers samples its timers ([`Pressure`], driven by `group/exchange.rs`). Each group derives an
 //! [`EntryInterval`] from that, by which `consensus/backlog.rs` paces its entries.
@@ -58,7 +59,8 @@ impl Pressure {
         self.late.store(0, Relaxed);
     }
 
-    /// Adds a sample, and forgets the oldest. Only one task samples, so the load and the store need not be one atomic step.
+    /// Adds a sample, and forgets the oldest. Only one task samples, so the load and the store need not be one atomic
+    /// step.
     fn record(&self, lateness: Duration) {
         let is_late = lateness >= LATE;
         self.late.store(self.late.load(Relaxed) << 1 | u32::from(is_late), Relaxed);
@@ -99,8 +101,8 @@ impl EntryInterval {
         self.had_several_units.load(Relaxed).count_ones() >= u8::BITS / 2
     }
 
-    /// Returns the time in which the group's entries follow each other without any pacing: that of a commit, because its senders wait
-    /// for that. Zero for a single client.
+    /// Returns the time in which the group's entries follow each other without any pacing: that of a commit, because
+    /// its senders wait for that. Zero for a single client.
     pub(crate) fn unpaced(&self) -> Duration {
         if self.has_several_senders() { Duration::from_micros(self.commit_us.load(Relaxed)) } else { Duration::ZERO }
     }
@@ -111,8 +113,8 @@ impl EntryInterval {
             return Duration::ZERO;
         }
 
-        // Clients send less while they wait. So the interval must stay short on a member that stalls only now and then, and whose
-        // commits are still fast.
+        // Clients send less while they wait. So the interval must stay short on a member that stalls only now and then,
+        // and whose commits are still fast.
         let by_commits = INTERVAL_COMMITS * Duration::from_micros(self.commit_us.load(Relaxed));
         let by_pressure = LEVEL_INTERVAL * self.pressure.level();
         LONGEST_INTERVAL.min(by_pressure).min(by_commits)

@@ -112,7 +112,8 @@ pub(crate) fn random_u128() -> u128 {
 
 /// Starts a task on the runtime of the caller.
 ///
-/// tokio's `spawn` is compiled four times for each type of future. Behind a box, all futures with one output share that code.
+/// tokio's `spawn` is compiled four times for each type of future. Behind a box, all futures with one output share that
+/// code.
 #[track_caller]
 pub fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
     tokio::spawn(task.boxed())
@@ -205,7 +206,8 @@ fn spawn_erased(work: Box<dyn FnOnce() -> AnyResult + Send>) -> JoinHandle<AnyRe
 #[cfg(not(madsim))]
 type AnyResult = Box<dyn std::any::Any + Send>;
 
-/// Runs work that copies about `bytes`: on another thread, with a clone of `state`, if it would delay heartbeats on this one.
+/// Runs work that copies about `bytes`: on another thread, with a clone of `state`, if it would delay heartbeats on
+/// this one.
 pub(crate) async fn copying<S: Clone + Send + 'static, T: Send + 'static>(
     bytes: usize,
     state: &S,
@@ -224,7 +226,8 @@ pub(crate) async fn copying<S: Clone + Send + 'static, T: Send + 'static>(
     .await
 }
 
-/// Returns an error if the work unwinds on purpose, as a real thread does. A panic with a message is a bug, and ends the simulation.
+/// Returns an error if the work unwinds on purpose, as a real thread does. A panic with a message is a bug, and ends
+/// the simulation.
 #[cfg(madsim)]
 pub fn unless_unwound<T>(work: impl FnOnce() -> T) -> io::Result<T> {
     match std::panic::catch_unwind(std::panic::AssertUnwindSafe(work)) {
@@ -276,7 +279,8 @@ impl Drop for BlockingWork {
     }
 }
 
-/// Lets the running [`blocking`] work take at least this time. Returns false if the caller is on a shared thread instead.
+/// Lets the running [`blocking`] work take at least this time. Returns false if the caller is on a shared thread
+/// instead.
 #[cfg(madsim)]
 pub fn delay_blocking_work(time: Duration) -> bool {
     DELAY.set(DELAY.get().map(|delay| delay.max(time)));

@@ -86,8 +86,8 @@ impl PeerResponse for Bytes {
     }
 }
 
-/// Turns a function into a service. The transport calls it in the order of a peer's calls, so it must be quick. Each future
-/// runs in a task of its own.
+/// Turns a function into a service. The transport calls it in the order of a peer's calls, so it must be quick. Each
+/// future runs in a task of its own.
 pub fn service_fn<F>(answer: impl Fn(MemberId, Bytes) -> F + Send + Sync + 'static) -> Arc<dyn Service>
 where
     F: Future<Output = Pieces> + Send + 'static,

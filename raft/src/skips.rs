@@ -1,13 +1,13 @@
 //! The way past a committed entry that crashes or hangs every member that applies it.
 //!
-//! [`Applying`] knows the unit that is being applied, so that the process can record it when it crashes or hangs. A member
-//! with two such records for one unit pauses at its next start, and asks for an operator. The operator then takes all
-//! members through two steps, each of which restarts the member:
+//! [`Applying`] knows the unit that is being applied, so that the process can record it when it crashes or hangs. A
+//! member with two such records for one unit pauses at its next start, and asks for an operator. The operator then
+//! takes all members through two steps, each of which restarts the member:
 //!
-//! 1. [`SkipStep::Hold`]: the member promises not to apply the entry, and stays outside of the group. It refuses if it has
-//!    applied the entry.
-//! 2. [`SkipStep::Skip`]: from now on, the member reads the entry from its log without the unit. It also sends the entry
-//!    to others in this form, so members that join later need no record.
+//! 1. [`SkipStep::Hold`]: the member promises not to apply the entry, and stays outside of the group. It refuses if it
+//!    has applied the entry.
+//! 2. [`SkipStep::Skip`]: from now on, the member reads the entry from its log without the unit. It also sends the
+//!    entry to others in this form, so members that join later need no record.
 //!
 //! Invariant: no member skips a unit before all members hold it. Otherwise one could apply it, and they would diverge.
 
@@ -284,8 +284,8 @@ impl Skips {
         Ok(())
     }
 
-    /// Pauses a starting member while it holds a unit, or for `pause` if a unit has failed repeatedly. `checkpoint` is the
-    /// last entry in its checkpoint.
+    /// Pauses a starting member while it holds a unit, or for `pause` if a unit has failed repeatedly. `checkpoint` is
+    /// the last entry in its checkpoint.
     pub(crate) async fn pause_start(
         &self,
         checkpoint: Option<u64>,

@@ -33,8 +33,8 @@ pub(crate) fn prepare(stream: &TcpStream) {
     let _ = socket2::SockRef::from(stream).set_tcp_notsent_lowat(UNSENT_BYTES);
 }
 
-/// A value that only the two ends of one TLS session know (RFC 9266); empty without TLS. Members prove that they see the
-/// same value, so nobody between them can decrypt and encrypt again, even with a certificate of the same authority.
+/// A value that only the two ends of one TLS session know (RFC 9266); empty without TLS. Members prove that they see
+/// the same value, so nobody between them can decrypt and encrypt again, even with a certificate of the same authority.
 pub type Binding = Vec<u8>;
 
 /// Encrypts the connections between members. Both sides present certificates.

@@ -1,4 +1,5 @@
-//! Limits how often the same problem is logged. [`Throttle`] counts its occurrences per minute; other limits build on that count.
+//! Limits how often the same problem is logged. [`Throttle`] counts its occurrences per minute; other limits build on
+//! that count.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -55,7 +56,8 @@ impl<K: PartialEq> Throttle<K> {
 pub struct RejectionThrottle(BTreeMap<(String, String), Throttle<()>>);
 
 impl RejectionThrottle {
-    /// Maximum number of lines a minute, so that clients with ever new addresses or reasons fill neither memory nor log.
+    /// Maximum number of lines a minute, so that clients with ever new addresses or reasons fill neither memory nor
+    /// log.
     const CAPACITY: usize = 256;
 
     /// Returns whether to log this rejection now: once a minute.

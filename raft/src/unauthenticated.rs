@@ -105,8 +105,8 @@ impl Unauthenticated {
     }
 }
 
-/// The network that an address stands for when clients are counted: for IPv6 the first 64 bits, because one machine usually
-/// has all addresses that share them.
+/// The network that an address stands for when clients are counted: for IPv6 the first 64 bits, because one machine
+/// usually has all addresses that share them.
 pub fn network_of(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),

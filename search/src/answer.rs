@@ -23,7 +23,8 @@ pub struct Answer {
     pub(crate) definition_digest: u64,
     /// The number of matches.
     pub(crate) total: u64,
-    /// The count of a `KNN`, if the nearest of several shards' rows have yet to be chosen. No step has then run on the rows.
+    /// The count of a `KNN`, if the nearest of several shards' rows have yet to be chosen. No step has then run on the
+    /// rows.
     pub(crate) nearest_count: Option<usize>,
     pub(crate) rows: Vec<Row>,
     /// For FT.INFO: the encoded definition, and the figures.
@@ -32,8 +33,8 @@ pub struct Answer {
 }
 
 impl Answer {
-    /// Whether these answers cover each key once, with the same definition. If not, buckets have moved or the definition has
-    /// changed between them, and the caller has to ask again.
+    /// Whether these answers cover each key once, with the same definition. If not, buckets have moved or the
+    /// definition has changed between them, and the caller has to ask again.
     pub fn are_complete(answers: &[Self]) -> bool {
         let mut covered: Buckets = 0;
         let mut versions = None;

@@ -1,4 +1,5 @@
-//! The limits of a query. The crate has no clock and no accounts, so a query regularly asks its caller whether it may continue.
+//! The limits of a query. The crate has no clock and no accounts, so a query regularly asks its caller whether it may
+//! continue.
 
 use std::cell::Cell;
 
@@ -76,7 +77,8 @@ impl<'a> Budget<'a> {
     }
 }
 
-/// Charges a query for the largest size that one buffer reaches. The buffer can shrink and grow again without a new charge.
+/// Charges a query for the largest size that one buffer reaches. The buffer can shrink and grow again without a new
+/// charge.
 pub(crate) struct Peak<'a> {
     budget: &'a Budget<'a>,
     bytes: usize,

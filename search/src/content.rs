@@ -82,7 +82,8 @@ impl<'a> Content<'a> {
         }
     }
 
-    /// The value for a row: the field of a hash, or the first match of a path. An array or an object becomes its JSON text.
+    /// The value for a row: the field of a hash, or the first match of a path. An array or an object becomes its JSON
+    /// text.
     pub(crate) fn value(&self, selector: &Selector) -> Option<Value> {
         match (self, selector) {
             (Self::Hash(hash), Selector::Field(name)) => hash.field(name).map(|bytes| Value::Text(bytes.to_vec())),

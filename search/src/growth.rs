@@ -1,7 +1,7 @@
 //! How the long vectors of an index grow.
 //!
-//! Their capacity counts towards the limit of the indexes. If it doubled, a cache would evict up to half of its documents to make room
-//! for one more.
+//! Their capacity counts towards the limit of the indexes. If it doubled, a cache would evict up to half of its
+//! documents to make room for one more.
 
 /// A full vector grows by one of this many parts, and at least by this many elements.
 const GROWTH_PARTS: usize = 8;

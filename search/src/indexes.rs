@@ -1,7 +1,7 @@
 //! All search indexes of a replica, and how they follow its changes.
 //!
-//! Invariant: after [`Indexes::apply`], each index without a rescan equals the view of those changes. The other methods that change
-//! an index keep that true.
+//! Invariant: after [`Indexes::apply`], each index without a rescan equals the view of those changes. The other methods
+//! that change an index keep that true.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -55,11 +55,11 @@ pub struct Indexes {
 }
 
 impl Indexes {
-    /// Follows some changes. If the definitions have changed, it returns the prefixes of all indexes. The caller must then have the
-    /// keyspace watch those, and apply its next changes, before it continues a rescan.
+    /// Follows some changes. If the definitions have changed, it returns the prefixes of all indexes. The caller must
+    /// then have the keyspace watch those, and apply its next changes, before it continues a rescan.
     ///
-    /// Before each document, `may_grow` gets the bytes by which this call has grown the indexes. A document that it refuses is
-    /// left to a rescan.
+    /// Before each document, `may_grow` gets the bytes by which this call has grown the indexes. A document that it
+    /// refuses is left to a rescan.
     pub fn apply(&mut self, changes: &IndexChanges, may_grow: impl Fn(u64) -> bool) -> Option<Vec<Vec<u8>>> {
         let view = &changes.view;
         self.owned = view.layout().buckets;
@@ -108,7 +108,8 @@ impl Indexes {
         self.by_name.is_empty()
     }
 
-    /// Whether it equals this view, provided that the keyspace has reported no change since the last [`Indexes::apply`].
+    /// Whether it equals this view, provided that the keyspace has reported no change since the last
+    /// [`Indexes::apply`].
     pub fn is_current_at(&self, view: &View) -> bool {
         self.is_defined && self.next_expiry_ms().is_none_or(|expiry_ms| expiry_ms > view.now_ms())
     }
@@ -125,8 +126,8 @@ impl Indexes {
 
     /// Continues a rescan for about this long. `view` must be that of the last changes.
     pub fn rescan(&mut self, view: &View, duration_ms: usize) {
-        // All pruning comes first, and then the rescan with the least left to do. After a restart all are alike, and share one look
-        // at each key.
+        // All pruning comes first, and then the rescan with the least left to do. After a restart all are alike, and
+        // share one look at each key.
         let rescans = self.by_name.values().filter_map(|index| index.rescan);
         let Some(start) = rescans.min_by_key(|rescan| (rescan.pass(), rescan.buckets.count_ones())) else { return };
         let is_sharing = |index: &&mut Index| index.rescan == Some(start);
@@ -191,8 +192,8 @@ impl Indexes {
         self.vector_fields().any(|(_, _, vectors)| vectors.savable_nodes() > 0)
     }
 
-    /// Whether the graphs have changed so much that they should be saved. They should not while an index is incomplete, because
-    /// the saved ones may have its graph.
+    /// Whether the graphs have changed so much that they should be saved. They should not while an index is incomplete,
+    /// because the saved ones may have its graph.
     pub fn should_save_graphs(&self) -> bool {
         !self.needs_rescan() && self.vector_fields().any(|(_, _, vectors)| vectors.has_much_unsaved())
     }
@@ -215,7 +216,8 @@ impl Indexes {
         out
     }
 
-    /// Takes the graphs that are still empty from the result of [`Indexes::save_graphs`]. Damaged or outdated bytes are ignored.
+    /// Takes the graphs that are still empty from the result of [`Indexes::save_graphs`]. Damaged or outdated bytes are
+    /// ignored.
     pub fn load_graphs(&mut self, bytes: &[u8]) {
         let saved = saved_graphs(bytes).unwrap_or_default();
         for index in self.by_name.values_mut().filter(|index| index.rescan.is_none()) {
@@ -245,7 +247,8 @@ impl Indexes {
         self.by_name.values().map(|index| index.documents.count()).fold(DocumentCount::default(), larger)
     }
 
-    /// For each random number, the key of a document that the policy may evict. It returns none if there is no such document.
+    /// For each random number, the key of a document that the policy may evict. It returns none if there is no such
+    /// document.
     pub fn draw_documents(&self, policy: Policy, numbers: &[u64]) -> Vec<Arc<[u8]>> {
         // The sets of all indexes form one sequence of documents. Each set comes with the position of its first one.
         let mut sets = Vec::new();
@@ -276,7 +279,8 @@ impl Indexes {
         (index.rescan.is_some() && request.needs_complete_index()).then(|| index.status(self.owned).progress())
     }
 
-    /// Runs a request on this shard. The indexes must equal `view`, and [`Indexes::progress_before`] must have returned `None`.
+    /// Runs a request on this shard. The indexes must equal `view`, and [`Indexes::progress_before`] must have returned
+    /// `None`.
     ///
     /// # Errors
     /// The reply, if the request is invalid or exceeds its budget.
@@ -286,7 +290,8 @@ impl Indexes {
     }
 }
 
-/// During a rescan, a graph links no nodes, because a saved graph may have them. But it frees those that the rescan has removed.
+/// During a rescan, a graph links no nodes, because a saved graph may have them. But it frees those that the rescan has
+/// removed.
 fn is_graph_due(vectors: &VectorIndex, rescan: Option<Rescan>) -> bool {
     vectors.has_sweep_work() || rescan.is_none() && vectors.unlinked_count() > 0
 }

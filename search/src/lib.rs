@@ -1,8 +1,8 @@
 //! Search indexes, and the queries that use them.
 //!
-//! An index is *derived*: each replica builds its own from its keys and from the replicated definitions. No replicated byte depends
-//! on it, so a release can change everything here. The crate has no tasks, clock or IO. It reads views of the keyspace, and its
-//! caller decides when to do so (`shard/src/shard/indexer/`).
+//! An index is *derived*: each replica builds its own from its keys and from the replicated definitions. No replicated
+//! byte depends on it, so a release can change everything here. The crate has no tasks, clock or IO. It reads views of
+//! the keyspace, and its caller decides when to do so (`shard/src/shard/indexer/`).
 //!
 //! A query passes through these types:
 //!

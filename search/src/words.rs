@@ -21,7 +21,8 @@ pub(crate) fn is_word_byte(byte: u8) -> bool {
 
 /// Text in lower case. Bytes that are no UTF-8 stay as they are.
 pub(crate) fn lower_case(text: &[u8]) -> Vec<u8> {
-    // Each character is converted alone, so that a prefix of a word stays its prefix. So a final sigma has to equal any other.
+    // Each character is converted alone, so that a prefix of a word stays its prefix. So a final sigma has to equal any
+    // other.
     let lower = |character: char| if character == 'ς' { 'σ' } else { character }.to_lowercase();
     match std::str::from_utf8(text) {
         Ok(text) if !text.is_ascii() => text.chars().flat_map(lower).collect::<String>().into_bytes(),
@@ -90,7 +91,8 @@ impl Language {
     /// The stem of a word in a query.
     pub(crate) fn stem<'a>(&self, word: &'a [u8]) -> Cow<'a, [u8]> {
         let text = std::str::from_utf8(word).ok().filter(|_| word.len() <= MAX_STEMMED_BYTES);
-        // A word at which a stemmer panics has no stem. Otherwise one document would stop all indexes, on every replica.
+        // A word at which a stemmer panics has no stem. Otherwise one document would stop all indexes, on every
+        // replica.
         let stem_of = |(stemmer, text): (&Stemmer, &'a str)| std::panic::catch_unwind(|| stemmer.stem(text)).ok();
         match self.stemmer.as_ref().zip(text).and_then(stem_of) {
             Some(Cow::Owned(stem)) => stem.into_bytes().into(),

@@ -1,7 +1,7 @@
 //! The names and functions of earlier releases. Nothing in the project uses them.
 //!
-//! Up to 0.3.0, one `ProcessCx` stood for the member, a tenant, a shard and the Sentinel port. It is now a [`Tenant`], and the
-//! fields that it no longer has are reached through `Deref`.
+//! Up to 0.3.0, one `ProcessCx` stood for the member, a tenant, a shard and the Sentinel port. It is now a [`Tenant`],
+//! and the fields that it no longer has are reached through `Deref`.
 
 #![allow(deprecated, missing_docs, reason = "the replacements are documented")]
 

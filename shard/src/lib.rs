@@ -6,8 +6,8 @@
 //! | [`tenant`] | [`Tenant`](tenant::Tenant) | one database: its users, hub, statistics and shards, and the router between them |
 //! | [`member`] | [`Member`](member::Member) | the process: its settings, TLS, clock and memory budget, and all tenants |
 //!
-//! [`catalog`] has the records by which the cluster lists tenants and shards, and [`backup`] their backups, which [`packing`]
-//! compresses and encrypts, and which [`objects`] can keep in S3.
+//! [`catalog`] has the records by which the cluster lists tenants and shards, and [`backup`] their backups, which
+//! [`packing`] compresses and encrypts, and which [`objects`] can keep in S3.
 
 mod attachments;
 pub mod backup;

@@ -1,21 +1,23 @@
-//! An exhaustive model of transactions across shards, while a bucket moves. It has two shards; `locks/parallel.rs` adds a third.
+//! An exhaustive model of transactions across shards, while a bucket moves. It has two shards; `locks/parallel.rs` adds
+//! a third.
 //!
-//! 1. The client's member writes *Lock* to each shard, exactly once and in ascending order. The first shard is the *coordinator*.
+//! 1. The client's member writes *Lock* to each shard, exactly once and in ascending order. The first shard is the
+//!    *coordinator*.
 //! 2. If a Lock is rejected or late, or the locks do not cover all buckets of the command, the member writes *Abort*.
-//! 3. Otherwise it writes *Decide* to the coordinator, and never Abort. If the lock still exists, the coordinator runs its part and
-//!    keeps the decision.
+//! 3. Otherwise it writes *Decide* to the coordinator, and never Abort. If the lock still exists, the coordinator runs
+//!    its part and keeps the decision.
 //! 4. The coordinator repeats *Commit* until the other shard has no lock. Then it deletes the decision.
-//! 5. A shard with an old lock *asks* the coordinator, through its log. That aborts unless it has a decision, and the shard follows.
-//!    A coordinator that was removed has aborted.
-//! 6. *Release* waits for the locks on its bucket, and *Adopt* for a lock on the whole target. An empty shard is removed only
-//!    without a decision.
+//! 5. A shard with an old lock *asks* the coordinator, through its log. That aborts unless it has a decision, and the
+//!    shard follows. A coordinator that was removed has aborted.
+//! 6. *Release* waits for the locks on its bucket, and *Adopt* for a lock on the whole target. An empty shard is
+//!    removed only without a decision.
 //! 7. A read takes no lock. Its second round confirms that each slot is unlocked, and was neither written nor moved.
 //!
-//! Raft is taken as correct, so a shard is a sequence of steps, and a new leader repeats those of the old one. Timeouts occur at any
-//! time. Keys do not expire.
+//! Raft is taken as correct, so a shard is a sequence of steps, and a new leader repeats those of the old one. Timeouts
+//! occur at any time. Keys do not expire.
 //!
-//! The model compares the shards with one store, in which a transaction takes effect with its decision. That instant is between
-//! the request and the reply, so equality proves strict serializability.
+//! The model compares the shards with one store, in which a transaction takes effect with its decision. That instant is
+//! between the request and the reply, so equality proves strict serializability.
 
 #[path = "locks/parallel.rs"]
 mod parallel;

@@ -102,7 +102,8 @@ impl ResetDefaultUser {
 /// Compare the data of all members
 ///
 /// Every member computes a digest of its data at the same log position. A member that differs from the majority of the
-/// voters keeps its data in a file, and repairs itself. The cluster also runs this check periodically (see check-interval).
+/// voters keeps its data in a file, and repairs itself. The cluster also runs this check periodically (see
+/// check-interval).
 #[derive(Debug, Args)]
 pub(super) struct Check {
     #[command(flatten)]

@@ -31,7 +31,8 @@ pub(super) struct Backup {
     pub(super) target: Target,
     #[command(subcommand)]
     action: Option<Action>,
-    /// File or s3://BUCKET/KEY to write; with -, the backup goes to standard output, and only its checksums are verified
+    /// File or s3://BUCKET/KEY to write; with -, the backup goes to standard output, and only its checksums are
+    /// verified
     #[arg(required = true)]
     file: Option<PathBuf>,
     /// Take the backup from the member at --admin, even if it is the leader
@@ -164,8 +165,8 @@ struct Destination<'a> {
     estimated_bytes: u64,
 }
 
-/// The size of the data of `--tenant`, or of all tenants, if `file` is in a store. Returns 0 if the member does not say; the upload
-/// then has the smallest parts.
+/// The size of the data of `--tenant`, or of all tenants, if `file` is in a store. Returns 0 if the member does not
+/// say; the upload then has the smallest parts.
 pub(super) fn estimated_upload_bytes(target: &Target, file: &Path) -> u64 {
     if !objects::is_url(file) {
         return 0;
@@ -187,7 +188,8 @@ pub(super) fn check_new(file: &Path) -> Result<(), Problem> {
     Ok(())
 }
 
-/// Why a list cannot show what can be restored, and a hint. Some unreadable backups among readable ones, as in Glacier, are normal.
+/// Why a list cannot show what can be restored, and a hint. Some unreadable backups among readable ones, as in Glacier,
+/// are normal.
 fn why_incomplete(backups: &[SurveyedBackup]) -> Option<(&'static str, &'static str)> {
     if backups.iter().any(|backup| backup.lacks_key) {
         return Some(("some files cannot be decrypted", KEY_HINT));

@@ -21,7 +21,8 @@ use super::http::{Problem, refused};
 use super::key_file::KEY_HINT;
 use super::progress::Line;
 
-/// Keys go to the importer in RDB files of about this size, and changes in append-only files. It cuts large values into pieces.
+/// Keys go to the importer in RDB files of about this size, and changes in append-only files. It cuts large values into
+/// pieces.
 const FILE_BYTES: usize = 4 << 20;
 const HEADER: &[u8] = b"REDIS0012";
 /// The number of keys between two reports of progress.
@@ -30,7 +31,8 @@ const SHOW_EVERY: u64 = 1 << 14;
 /// The options for a recovery to a point in time.
 #[derive(Debug, Args)]
 pub(super) struct PointInTime {
-    /// Also apply the changes after the backup: the tenant's folder beside automatic backups, or 'changes' of one of its replicas
+    /// Also apply the changes after the backup: the tenant's folder beside automatic backups, or 'changes' of one of
+    /// its replicas
     #[arg(long, value_name = "DIR")]
     pub(super) changes: Option<PathBuf>,
     /// Apply changes up to this time (2026-01-31T12:00:00Z) or log index, inclusive
@@ -50,7 +52,8 @@ pub(super) struct BackupInput {
     changes: Option<Changes>,
 }
 
-/// Whether this is a backup that can be read twice. A file whose key is missing counts as one, so that its check reports that.
+/// Whether this is a backup that can be read twice. A file whose key is missing counts as one, so that its check
+/// reports that.
 pub(super) fn is_backup_file(path: &Path) -> bool {
     let is_file = path != "-" && path.is_file() || objects::is_url(path);
     if !is_file {
@@ -103,7 +106,8 @@ impl BackupInput {
         Ok(Self { path: path.to_owned(), file, from: from.to_owned(), tenant, is_unnamed: names.is_empty(), changes })
     }
 
-    /// Sends the search indexes, the libraries, all keys including the expired ones, and the changes. `replaces`: it first deletes all libraries.
+    /// Sends the search indexes, the libraries, all keys including the expired ones, and the changes. `replaces`: it
+    /// first deletes all libraries.
     pub(super) fn send(mut self, mut sink: impl Sink, replaces: bool) -> anyhow::Result<Summary> {
         let (runtime, mut summary) = (tokio::runtime::Builder::new_current_thread().build()?, Summary::default());
         if replaces {

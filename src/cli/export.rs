@@ -25,7 +25,8 @@ pub(super) struct Export {
     pub(super) target: Target,
     /// File or s3://BUCKET/KEY to write, or - for standard output
     file: PathBuf,
-    /// The server that will load the file. It matters only for streams, functions, Bloom filters, search indexes and TTLs of hash fields
+    /// The server that will load the file. It matters only for streams, functions, Bloom filters, search indexes and
+    /// TTLs of hash fields
     #[arg(long = "for", value_name = "SERVER", default_value = "redis", value_parser = ["redis", "valkey", "redis-6"])]
     server: String,
     /// Leave out what that server cannot hold

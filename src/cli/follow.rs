@@ -77,8 +77,8 @@ struct Source {
     /// Leave out arrays and the values of unsupported modules in the first copy
     #[arg(long)]
     skip_unsupported: bool,
-    /// For a source that refuses PSYNC: copy with SCAN and DUMP, and follow its keyspace notifications. The copy is not a
-    /// consistent view until 'promote'
+    /// For a source that refuses PSYNC: copy with SCAN and DUMP, and follow its keyspace notifications. The copy is not
+    /// a consistent view until 'promote'
     #[arg(long, requires = "urls")]
     scan: bool,
     /// Maximum number of keys, and of kilobytes, that --scan reads per second

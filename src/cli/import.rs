@@ -1,7 +1,7 @@
 //! `quorate import`: loads RDB files, append-only files or a backup into a running group.
 //!
-//! One thread reads the files and turns them into commands. The other sends these, and repeats a step through any member until
-//! it knows the outcome.
+//! One thread reads the files and turns them into commands. The other sends these, and repeats a step through any
+//! member until it knows the outcome.
 
 use std::fs;
 use std::io::{self, BufRead, BufReader, Read};
@@ -45,11 +45,13 @@ const KEEP_ALIVE: Duration = Duration::from_secs(10);
 pub(super) struct Import {
     #[command(flatten)]
     pub(super) target: Target,
-    /// RDB file, append-only file, or directory of append-only files, also as s3://BUCKET/KEY; may be compressed with gzip; - for standard input.
-    /// Several must not have a key in common, like the shards of a cluster. Or one backup file, for its keys and libraries
+    /// RDB file, append-only file, or directory of append-only files, also as s3://BUCKET/KEY; may be compressed with
+    /// gzip; - for standard input. Several must not have a key in common, like the shards of a cluster. Or one backup
+    /// file, for its keys and libraries
     #[arg(required = true, value_name = "PATH")]
     paths: Vec<PathBuf>,
-    /// Replace the databases for which the files have keys, and libraries of the same name; for a backup, all of both. Otherwise they must be empty
+    /// Replace the databases for which the files have keys, and libraries of the same name; for a backup, all of both.
+    /// Otherwise they must be empty
     #[arg(long)]
     replace: bool,
     /// Leave out arrays and the values of unsupported modules, and list their keys

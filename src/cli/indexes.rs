@@ -28,7 +28,8 @@ fn row(tenant: &TenantView, index: &IndexView) -> Vec<String> {
     ]
 }
 
-/// The table of the indexes, and the last failure of each. Empty unless a tenant has an index. The members have escaped all texts.
+/// The table of the indexes, and the last failure of each. Empty unless a tenant has an index. The members have escaped
+/// all texts.
 pub(super) fn indexes_text(tenants: &[TenantView]) -> String {
     let all = tenants.iter().flat_map(|tenant| tenant.indexes.iter().map(move |index| (tenant, index)));
     let mut indexes: Vec<(&TenantView, &IndexView)> = all.collect();

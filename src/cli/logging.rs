@@ -40,7 +40,8 @@ pub(super) fn init(settings: &Settings) -> anyhow::Result<()> {
         }
     };
     let (filter, handle) = reload::Layer::new(directives(settings.loglevel())?);
-    // The filter is a layer of its own. As the filter of `lines`, it would look up a tenant's span whenever one of its tasks runs.
+    // The filter is a layer of its own. As the filter of `lines`, it would look up a tenant's span whenever one of its
+    // tasks runs.
     tracing_subscriber::registry().with(lines).with(filter).try_init()?;
     // Log panics with a backtrace, where operators look for problems.
     std::panic::set_hook(Box::new(|panic| {
@@ -68,8 +69,8 @@ pub(super) fn check(settings: &Settings) -> anyhow::Result<()> {
     directives(settings.loglevel()).map(drop)
 }
 
-/// The reason of a panic that this machine has caused, and not a bug. tokio and the standard library report a thread that
-/// cannot start in this way.
+/// The reason of a panic that this machine has caused, and not a bug. tokio and the standard library report a thread
+/// that cannot start in this way.
 fn local_failure(panic: &PanicHookInfo<'_>) -> Option<String> {
     const NO_THREAD: [&str; 2] = ["OS can't spawn worker thread", "failed to spawn thread"];
     if let Some(LocalFailure(reason)) = panic.payload().downcast_ref() {
@@ -147,8 +148,8 @@ fn reopen_on_hangup(file: Option<LogFile>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Dependencies log at a higher minimum severity: operators want one line per event, and openraft logs every attempt. This
-/// process reports its failures itself, and an orderly stop is none.
+/// Dependencies log at a higher minimum severity: operators want one line per event, and openraft logs every attempt.
+/// This process reports its failures itself, and an orderly stop is none.
 fn directives(level: LogLevel) -> anyhow::Result<Targets> {
     let base = match level {
         LogLevel::Debug => "trace,openraft=info,sled=info,hyper=info,mio=info",

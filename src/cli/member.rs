@@ -38,8 +38,8 @@ enum Action {
     },
     /// Move all replicas of tenants, and the leadership, away from a member
     ///
-    /// The member keeps serving clients and keeps its copy of the tenant 'default'. Drain a member before you remove it,
-    /// so that no tenant has fewer replicas meanwhile.
+    /// The member keeps serving clients and keeps its copy of the tenant 'default'. Drain a member before you remove
+    /// it, so that no tenant has fewer replicas meanwhile.
     Drain {
         /// Id of the member
         id: u64,

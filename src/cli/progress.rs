@@ -8,7 +8,8 @@ use quorate_cluster::api::{ApiError, MemberView, MembersView};
 use super::http::{self, Client, Problem};
 use super::table::bytes;
 
-/// The pause between two requests for the progress. The admin interface does not push changes, and an operator is waiting.
+/// The pause between two requests for the progress. The admin interface does not push changes, and an operator is
+/// waiting.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Minimum interval between rewrites, to avoid flicker.
 const REWRITE_EVERY: Duration = Duration::from_millis(50);

@@ -113,7 +113,8 @@ pub(super) struct Recover {
     /// Rebuild the cluster, although acknowledged writes may be lost
     #[arg(long)]
     accept_data_loss: bool,
-    /// Keep all entries of these tenants, even if a cross-shard write is then in some shards only; without names, of those that cannot be recovered otherwise
+    /// Keep all entries of these tenants, even if a cross-shard write is then in some shards only; without names, of
+    /// those that cannot be recovered otherwise
     #[arg(long, value_name = "TENANT", num_args = 0..)]
     allow_partial: Option<Vec<String>>,
     /// Use data of these tenants that is marked as damaged, if no intact data is as new; without names, only for

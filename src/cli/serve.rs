@@ -16,8 +16,8 @@ use super::{logging, parent};
 use crate::node::reach::Reach;
 use crate::node::{Start, check};
 
-/// An empty file in the data directory of a member that has taken an empty variable for its secret as unset. Without it, the
-/// member would change its secret at its second start.
+/// An empty file in the data directory of a member that has taken an empty variable for its secret as unset. Without
+/// it, the member would change its secret at its second start.
 const MARKER: &str = "ignores-empty-secret";
 
 /// Not a `long_about`: with one, clap uses three lines for each setting.
@@ -142,8 +142,8 @@ impl Serve {
         matches!(&variable.argument[..], "secret" | "secret-file") && !self.has_flag(&variable.argument)
     }
 
-    /// The settings of a member whose group may run with the secret that these empty variables leave, as up to version 0.3.
-    /// With the secret of its file, this member could not reach its peers.
+    /// The settings of a member whose group may run with the secret that these empty variables leave, as up to version
+    /// 0.3. With the secret of its file, this member could not reach its peers.
     fn with_empty_secret(&self, settings: &Settings, is_valid: bool, empty: &[&EmptyVariable]) -> Option<Settings> {
         let has = |name| settings.dir().join(name).exists();
         if empty.is_empty() || !has(IDENTITY_FILE) || has(MARKER) {

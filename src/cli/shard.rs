@@ -13,7 +13,8 @@ use super::http::{self, Client, Patience, Problem, refused};
 use super::progress::{Line, removed};
 use super::table::{bytes, table};
 
-/// The pause between two requests for the progress. The admin interface does not push changes, and an operator is waiting.
+/// The pause between two requests for the progress. The admin interface does not push changes, and an operator is
+/// waiting.
 const PROGRESS_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Show where the replicas of tenants are

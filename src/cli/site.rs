@@ -17,7 +17,8 @@ use super::http::{self, Client, Problem, refused};
 use super::progress::Line;
 use super::table::{bytes, table};
 
-/// The pause between two requests for the state of the sites. The admin interface does not push changes, and an operator is waiting.
+/// The pause between two requests for the state of the sites. The admin interface does not push changes, and an
+/// operator is waiting.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a command waits without progress.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -88,7 +89,8 @@ enum Action {
 
 #[derive(Debug, Args)]
 struct Urls {
-    /// Where other sites reach this site's members. Use rediss:// for TLS. All sites must accept the same user and password
+    /// Where other sites reach this site's members. Use rediss:// for TLS. All sites must accept the same user and
+    /// password
     #[arg(value_name = "redis://USER:PASSWORD@HOST:PORT", required = true)]
     urls: Vec<String>,
     /// Password of that user. With it, a URL may be redis://USER@HOST:PORT

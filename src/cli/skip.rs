@@ -1,7 +1,7 @@
 //! `quorate skip`: takes all members past a unit that none of them can apply.
 //!
-//! The members keep the state of this procedure on their disks ([`quorate_raft::Skips`]). The command only derives the next
-//! steps from that state, so it can be interrupted and run again.
+//! The members keep the state of this procedure on their disks ([`quorate_raft::Skips`]). The command only derives the
+//! next steps from that state, so it can be interrupted and run again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -17,7 +17,8 @@ use super::progress::Line;
 use super::{ShardChoice, Target};
 
 const PATH: &str = "/v1/skip";
-/// The pause between two requests for a member's state. The admin interface does not push changes, and an operator is waiting.
+/// The pause between two requests for a member's state. The admin interface does not push changes, and an operator is
+/// waiting.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// A member that hangs may accept a connection and never respond.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -35,7 +36,8 @@ pub(super) struct Skip {
     pub(super) shard: ShardChoice,
     /// Index of the log entry, as the member's log names it
     index: u64,
-    /// Members that are permanently lost, and cannot be asked. If one has applied the entry, an acknowledged write is lost
+    /// Members that are permanently lost, and cannot be asked. If one has applied the entry, an acknowledged write is
+    /// lost
     #[arg(long, value_name = "ID,…", value_delimiter = ',')]
     without: Vec<MemberId>,
     /// Release the members after an interrupted run, without skipping anything

@@ -37,7 +37,8 @@ fn counted(count: usize, noun: &str) -> String {
 }
 
 impl Summary {
-    /// `None` if the member is still starting, or runs an older version. With `--tenant`, it has only that tenant and its troubles.
+    /// `None` if the member is still starting, or runs an older version. With `--tenant`, it has only that tenant and
+    /// its troubles.
     pub(super) fn fetch(target: &Target) -> Option<Self> {
         let mut of_cluster = target.clone();
         let tenant = of_cluster.access.tenant.take();

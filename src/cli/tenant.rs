@@ -64,8 +64,9 @@ enum Action {
     },
     /// Create a tenant from a backup
     ///
-    /// It gets the data, users and settings of the backup. The tenant must not exist: delete it first, or choose another
-    /// name. With several --shards, --colocate or --changes, a file is streamed, so no member needs memory for the whole tenant.
+    /// It gets the data, users and settings of the backup. The tenant must not exist: delete it first, or choose
+    /// another name. With several --shards, --colocate or --changes, a file is streamed, so no member needs memory for
+    /// the whole tenant.
     Restore {
         /// Name of the new tenant
         #[arg(value_parser = parse_tenant)]
@@ -107,7 +108,8 @@ struct Change {
     #[arg(long, value_name = "yes|no", num_args = 0..=1, default_missing_value = "yes")]
     #[arg(value_parser = BoolishValueParser::new(), hide_possible_values = true)]
     rebalance: Option<bool>,
-    /// Keep keys with this prefix in one slot, such as 'bull:*:'; repeat it for each rule. Replaces all rules; requests wait while keys move
+    /// Keep keys with this prefix in one slot, such as 'bull:*:'; repeat it for each rule. Replaces all rules; requests
+    /// wait while keys move
     #[arg(long, value_name = "RULE")]
     colocate: Vec<String>,
     /// Remove all colocation rules
@@ -134,7 +136,8 @@ struct Limits {
     /// Limit for the memory of its search indexes on each member; 0 means the quota
     #[arg(long, value_name = "SIZE", value_parser = size)]
     index_memory: Option<u64>,
-    /// Limit for each member's copy of its change log; its archive gets four times as much. 0 means four quotas, but at least 64mb
+    /// Limit for each member's copy of its change log; its archive gets four times as much. 0 means four quotas, but at
+    /// least 64mb
     #[arg(long, value_name = "SIZE", value_parser = size)]
     change_log_bytes: Option<u64>,
     /// Commands per second that each member runs for its clients; further ones wait. 0 means no cap

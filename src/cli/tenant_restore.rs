@@ -1,4 +1,5 @@
-//! The way of `quorate tenant restore` that streams: it creates the tenant without keys, waits for its shards, and imports the keys.
+//! The way of `quorate tenant restore` that streams: it creates the tenant without keys, waits for its shards, and
+//! imports the keys.
 
 use std::time::Duration;
 
@@ -17,7 +18,8 @@ use super::import::upload;
 use super::progress::Line;
 use super::shard::follow_resharding;
 
-/// The pause between two requests for the progress. The admin interface does not push changes, and an operator is waiting.
+/// The pause between two requests for the progress. The admin interface does not push changes, and an operator is
+/// waiting.
 const PROGRESS_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The options as the end of a URL's query.

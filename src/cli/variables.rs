@@ -1,5 +1,5 @@
-//! Empty environment variables count as unset. Compose and shell scripts turn an unset variable into an empty one, which
-//! would otherwise override a password in the configuration file.
+//! Empty environment variables count as unset. Compose and shell scripts turn an unset variable into an empty one,
+//! which would otherwise override a password in the configuration file.
 
 use std::ffi::OsString;
 

@@ -34,7 +34,8 @@ pub fn problems(settings: &Settings, start: &Start) -> Vec<String> {
     found
 }
 
-/// Why an empty directory would get no member. Only a warning: scripts check a file without the flags of the first start.
+/// Why an empty directory would get no member. Only a warning: scripts check a file without the flags of the first
+/// start.
 pub fn missing_origin(settings: &Settings, start: &Start) -> Option<String> {
     let is_new = *start == Start::Resume && matches!(identity::find(&OsDisk, settings), Ok(None));
     identity::check_new(settings, start).err().filter(|_| is_new).map(|error| error.to_string())

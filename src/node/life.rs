@@ -315,7 +315,8 @@ impl Bound {
 }
 
 impl Running<'_> {
-    /// Follows the catalog until this member is asked to stop. The error is the reason why one of its groups has failed.
+    /// Follows the catalog until this member is asked to stop. The error is the reason why one of its groups has
+    /// failed.
     pub(super) async fn until_stopped(&mut self) -> Result<(), String> {
         tokio::select! {
             biased;
@@ -327,11 +328,11 @@ impl Running<'_> {
         }
     }
 
-    /// Stops in order: leave the lists that clients get, hand over leadership, let clients move, close their connections
-    /// between two commands, take a checkpoint.
+    /// Stops in order: leave the lists that clients get, hand over leadership, let clients move, close their
+    /// connections between two commands, take a checkpoint.
     ///
-    /// Clients have `shutdown-timeout` to move. The later steps share the same time again, and their limits add up to less,
-    /// so that some is left for the checkpoint.
+    /// Clients have `shutdown-timeout` to move. The later steps share the same time again, and their limits add up to
+    /// less, so that some is left for the checkpoint.
     pub(super) async fn bring_down(self, request: StopRequest) {
         let Self { bound, loaded: Loaded { meta, mut tenants, _tasks, .. } } = self;
         let (limit, began) = (bound.member.settings.shutdown_timeout(), Instant::now());

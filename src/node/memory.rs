@@ -1,5 +1,5 @@
-//! Samples the memory of the process, and does what no single tenant or shard can do about it. [`quorate_common::headroom`] has the
-//! rules that the other work follows.
+//! Samples the memory of the process, and does what no single tenant or shard can do about it.
+//! [`quorate_common::headroom`] has the rules that the other work follows.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,8 +33,8 @@ pub(super) fn sample(member: &Member) -> u64 {
     unallocated
 }
 
-/// Samples more often while the member is short of memory. Returns freed pages to the system, and as the last resort closes the
-/// largest connections.
+/// Samples more often while the member is short of memory. Returns freed pages to the system, and as the last resort
+/// closes the largest connections.
 pub(super) async fn relieve_pressure(member: Arc<Member>) {
     let headroom = member.metrics.local.headroom();
     let is_pressed = || member.metrics.pressure_on_views() > Pressure::Low;

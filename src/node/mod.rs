@@ -1,8 +1,9 @@
 //! Assembles a member: data directory, group, sessions and admin service, and controls its start and stop.
 //!
-//! `life` has the steps of a start and a stop. `identity` decides which member a data directory is, `rebuild` replaces a
-//! damaged one, and `offline` works on a directory without a running member. `tenants` opens and deletes the tenants in the
-//! catalog, `replicas` this member's copies of their data, and `services` starts what serves a tenant or a shard.
+//! `life` has the steps of a start and a stop. `identity` decides which member a data directory is, `rebuild` replaces
+//! a damaged one, and `offline` works on a directory without a running member. `tenants` opens and deletes the tenants
+//! in the catalog, `replicas` this member's copies of their data, and `services` starts what serves a tenant or a
+//! shard.
 
 #[cfg(not(madsim))]
 pub mod check;

@@ -87,7 +87,8 @@ pub fn restore(file: &Path, dir: &Path) -> anyhow::Result<(CreatedGroup, Facts)>
     restore_with(file, dir, |view, _| Ok((view, 0)))
 }
 
-/// Like [`restore`], after `change` has changed the backup's state. It gets that state and the backup's log index, and returns the new ones.
+/// Like [`restore`], after `change` has changed the backup's state. It gets that state and the backup's log index, and
+/// returns the new ones.
 ///
 /// # Errors
 /// As [`restore`], and those of `change`.

@@ -22,8 +22,8 @@ use super::unix_socket::{self, SocketFile};
 pub(super) const NO_ADDRESS: &str = "'bind' is empty: set at least one address, for example 127.0.0.1";
 /// Time until the operating system releases a closed port.
 const RELEASE_DELAY: Duration = Duration::from_millis(100);
-/// How often a member checks whether its Sentinel port should stay open. It does not close on a signal, because a moment between two
-/// connections to a peer should not send all subscribers away.
+/// How often a member checks whether its Sentinel port should stay open. It does not close on a signal, because a
+/// moment between two connections to a peer should not send all subscribers away.
 const SENTINEL_CHECK: Duration = Duration::from_millis(100);
 
 /// See the module's documentation.
@@ -91,7 +91,8 @@ impl Ports {
         }
     }
 
-    /// Opens the Sentinel port now if the member can name a master, and returns when that is done. It waits for no other member.
+    /// Opens the Sentinel port now if the member can name a master, and returns when that is done. It waits for no
+    /// other member.
     pub(super) async fn open_sentinel(&mut self) {
         for port in &self.sentinel_ports {
             let (asker, done) = oneshot::channel();
@@ -152,8 +153,8 @@ impl SentinelPort {
     }
 }
 
-/// Listens only while the member can name a master. Many clients ask the next Sentinel only if a connection is refused. Ends when
-/// its [`SentinelPort`] is dropped.
+/// Listens only while the member can name a master. Many clients ask the next Sentinel only if a connection is refused.
+/// Ends when its [`SentinelPort`] is dropped.
 async fn serve_sentinel(sentinel: Arc<Shared>, address: SocketAddr, mut checks: mpsc::Receiver<oneshot::Sender<()>>) {
     let mut open = None;
     let mut failures = Throttle::default();

@@ -9,8 +9,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 /// Number of file descriptors that `maxclients` leaves for files, other members and admin connections.
 const RESERVED: u64 = 512;
 
-/// Raises the limit of open files for `maxclients`, now and when the setting changes. As in Redis, `maxclients` falls to what
-/// the system allows.
+/// Raises the limit of open files for `maxclients`, now and when the setting changes. As in Redis, `maxclients` falls
+/// to what the system allows.
 pub(super) fn allow_clients(settings: &Settings) {
     // The Sentinel port has a limit of its own.
     let ports = 1 + u64::from(settings.sentinel_port() != 0);
@@ -34,7 +34,8 @@ pub(super) fn allow_clients(settings: &Settings) {
     });
 }
 
-/// Raises the limit of open files as far as possible, because each tenant has files, a port and `maxclients` of its own.
+/// Raises the limit of open files as far as possible, because each tenant has files, a port and `maxclients` of its
+/// own.
 pub(super) fn allow_tenants() {
     let _ = allow(1 << 20);
 }

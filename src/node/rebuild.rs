@@ -5,8 +5,8 @@
 //! member first. Then its data is set aside, and the directory joins as if it were empty.
 //!
 //! After an interruption, the next start with `--rebuild` continues. Invariants: it never changes an intact directory,
-//! nor one whose member the group needs for a majority. It deletes nothing. A directory with data that was set aside never creates a
-//! cluster. So a supervisor may always pass the flag.
+//! nor one whose member the group needs for a majority. It deletes nothing. A directory with data that was set aside
+//! never creates a cluster. So a supervisor may always pass the flag.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -54,8 +54,8 @@ const ASIDE: &str = "damaged-";
 const ADVICE: &str = "To rebuild this member from the others, start it with --rebuild --join http://HOST:ADMIN-PORT of \
                       an intact member: it joins as a new member with a new id, and its old data is kept";
 
-/// Whether a start failed because data on disk is damaged or lost, and a rebuild would help. A full disk or a locked directory
-/// does not count.
+/// Whether a start failed because data on disk is damaged or lost, and a rebuild would help. A full disk or a locked
+/// directory does not count.
 pub(super) fn is_damage(error: &anyhow::Error) -> bool {
     error.chain().any(|cause| {
         let node = matches!(cause.downcast_ref(), Some(NodeError::Damaged(why)) if would_help(why));
@@ -91,8 +91,8 @@ pub(super) fn advise_stopped(reason: &str) -> anyhow::Error {
     if disk && would_help(reason) { anyhow::anyhow!("{words}. {ADVICE}") } else { anyhow::anyhow!(words) }
 }
 
-/// Turns forming into joining, if a rebuild has emptied the directory. Its cluster may live on in members that are not listed, so
-/// even if all listed ones are empty, they must not create another.
+/// Turns forming into joining, if a rebuild has emptied the directory. Its cluster may live on in members that are not
+/// listed, so even if all listed ones are empty, they must not create another.
 pub(super) fn without_founding(start: &Start, dir: &Path) -> Start {
     let Start::Form { members, rebuild: true } = start else { return start.clone() };
     let is_aside = |entry: fs::DirEntry| entry.file_name().to_string_lossy().starts_with(ASIDE);

@@ -1,7 +1,7 @@
 //! Opens and deletes this member's replicas of all shards but the meta group.
 //!
-//! Invariant: a member deletes a replica only if its catalog has allocated it and no longer lists it, and if the shard's leader
-//! confirms that the group has removed it. Until then the group may need its vote.
+//! Invariant: a member deletes a replica only if its catalog has allocated it and no longer lists it, and if the
+//! shard's leader confirms that the group has removed it. Until then the group may need its vote.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

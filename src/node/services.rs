@@ -1,5 +1,5 @@
-//! Opens a tenant or a shard with all that serves it: sessions, the admin service, the link and their tasks. `default` takes the
-//! same way as the other tenants.
+//! Opens a tenant or a shard with all that serves it: sessions, the admin service, the link and their tasks. `default`
+//! takes the same way as the other tenants.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -47,8 +47,8 @@ pub(super) struct ServedShard {
     pub(super) admin: Arc<AdminService>,
 }
 
-/// A tenant whose admin service answers already, and whose primary shard is not open yet. Between these two steps, a member that
-/// starts opens its log.
+/// A tenant whose admin service answers already, and whose primary shard is not open yet. Between these two steps, a
+/// member that starts opens its log.
 pub(super) struct OpeningTenant {
     sessions: Arc<Shared>,
     pub(super) skips: Arc<Skips>,
@@ -98,8 +98,8 @@ impl OpeningTenant {
     }
 }
 
-/// Opens another shard of a tenant, still without a replica. `name` is that of its record, and `dir` its directory. `group` registers
-/// its Raft group.
+/// Opens another shard of a tenant, still without a replica. `name` is that of its record, and `dir` its directory.
+/// `group` registers its Raft group.
 pub(super) fn open_shard(
     environment: &dyn MemberEnvironment,
     sessions: &Arc<Shared>,

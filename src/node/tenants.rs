@@ -1,4 +1,5 @@
-//! Makes this member's tenants and shards match the catalog. It serves the clients of each tenant, and has replicas of some shards.
+//! Makes this member's tenants and shards match the catalog. It serves the clients of each tenant, and has replicas of
+//! some shards.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,8 +25,8 @@ use super::replicas::{Job, Replicas};
 use super::services::{self, OpeningTenant, ServedShard};
 use super::{META_GROUP, ports, rebuild, tenant_dir};
 
-/// The pause before this member tries again what has failed. The usual causes, such as a port in use or a full disk, last until an
-/// operator acts, so earlier attempts would not help.
+/// The pause before this member tries again what has failed. The usual causes, such as a port in use or a full disk,
+/// last until an operator acts, so earlier attempts would not help.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// The clients of a tenant on this member. Dropping this disconnects them.

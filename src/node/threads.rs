@@ -6,10 +6,12 @@
 //!
 //! A session with long work continues on a thread of its tenant (`common/src/offload.rs`).
 //!
-//! Consensus also applies short entries, and answers the light requests of pools, because a hand-over would cost more. A busy member with
-//! more than two cores moves both away: entries to the apply threads (`raft/src/apply_threads.rs`), and requests to the IO threads.
+//! Consensus also applies short entries, and answers the light requests of pools, because a hand-over would cost more.
+//! A busy member with more than two cores moves both away: entries to the apply threads (`raft/src/apply_threads.rs`),
+//! and requests to the IO threads.
 //!
-//! Large entries are built and read on other threads (`runtime::copying`). Long messages between members travel in fragments, with heartbeats between them (`raft/src/transport/lanes.rs`).
+//! Large entries are built and read on other threads (`runtime::copying`). Long messages between members travel in
+//! fragments, with heartbeats between them (`raft/src/transport/lanes.rs`).
 
 mod purge;
 

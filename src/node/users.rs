@@ -9,8 +9,8 @@ use quorate_storage::identity::DataDir;
 
 use super::identity;
 
-/// An empty file in the data directory of a member whose group has users. Until its data is loaded, such a member does not
-/// know who may connect.
+/// An empty file in the data directory of a member whose group has users. Until its data is loaded, such a member does
+/// not know who may connect.
 const MARKER: &str = "has-users";
 
 /// Call this before the ports open.

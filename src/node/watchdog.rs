@@ -36,8 +36,8 @@ type Watched = Vec<(Weak<Skips>, Option<UnitId>, u32)>;
 
 static WATCHED: Mutex<Option<Watched>> = Mutex::new(None);
 
-/// Watches a group until it drops `skips`. The first call is for the main group: a unit that runs for its `timeout` counts as
-/// hanging.
+/// Watches a group until it drops `skips`. The first call is for the main group: a unit that runs for its `timeout`
+/// counts as hanging.
 pub(super) fn start(skips: &Arc<Skips>, timeout: Duration) -> io::Result<()> {
     let mut watched = WATCHED.lock();
     if watched.is_none() {

@@ -32,7 +32,8 @@ const PIECE_HEAD_BYTES: usize = 17;
 /// Maximum chunk bytes per piece.
 pub const PIECE_BYTES: usize = 256 << 10;
 const MAX_BODY_BYTES: usize = 64 << 20;
-/// No valid chunk is larger; snapshots have the same limit. Without it, a small compressed file could hold an endless chunk.
+/// No valid chunk is larger; snapshots have the same limit. Without it, a small compressed file could hold an endless
+/// chunk.
 const MAX_CHUNK_BYTES: u64 = 4 << 30;
 
 const HEAD: u8 = 1;
@@ -183,7 +184,8 @@ fn crc(kind: u8, length: u32, body: &[u8]) -> u32 {
     crc.finalize()
 }
 
-/// Reads a backup from start to end and verifies every byte. In a bundle, [`Reader::next_file`] leads to each further one.
+/// Reads a backup from start to end and verifies every byte. In a bundle, [`Reader::next_file`] leads to each further
+/// one.
 #[derive(Debug)]
 pub struct Reader<R> {
     input: R,
@@ -225,8 +227,8 @@ impl<R: Read> Reader<R> {
         Ok(reader)
     }
 
-    /// Continues with the next backup of a bundle, once [`Reader::next_chunk`] has returned `None`. Returns false if there is
-    /// none.
+    /// Continues with the next backup of a bundle, once [`Reader::next_chunk`] has returned `None`. Returns false if
+    /// there is none.
     ///
     /// # Errors
     /// If its head is damaged.

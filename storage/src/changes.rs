@@ -1,7 +1,7 @@
 //! The files of the change log: a directory of numbered segments, each with consecutive records.
 //!
-//! The log may have gaps, and segments may end with a torn record. Each record names the one before it, so a reader gets an
-//! unbroken series or nothing. `docs/internals/formats.md` specifies the bytes.
+//! The log may have gaps, and segments may end with a torn record. Each record names the one before it, so a reader
+//! gets an unbroken series or nothing. `docs/internals/formats.md` specifies the bytes.
 
 use std::io;
 use std::path::PathBuf;
@@ -137,7 +137,8 @@ fn number_of(name: &str) -> Option<u64> {
 pub struct Store {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
-    /// In the order of their records. Invariant: if a full segment is followed by the next number, no record is missing between them.
+    /// In the order of their records. Invariant: if a full segment is followed by the next number, no record is missing
+    /// between them.
     segments: Vec<ChangeSegment>,
     /// The last segment, if this process has written all of it.
     file: Option<Arc<dyn DiskFile>>,
@@ -322,7 +323,8 @@ impl Store {
         self.segments.iter().any(|segment| segment.first.series == series)
     }
 
-    /// The gaps within its series, and before its first record. Reads only segments that may end at one, and each only once.
+    /// The gaps within its series, and before its first record. Reads only segments that may end at one, and each only
+    /// once.
     pub fn gaps(&mut self) -> io::Result<Vec<Gap>> {
         let (mut gaps, mut after) = (Vec::new(), 0);
         for at in 0..self.segments.len() {

@@ -1,8 +1,9 @@
 //! Checkpoints: the state of each group as chunks, stored in rows of at most about 12 KB and committed by epoch.
 //!
-//! A *chunk* is a numbered piece of a group's state. A *row* is a key and a value in the underlying store (`rows.rs`). A group's
-//! checkpoints are numbered by their *epoch*, and the *manifest* row names the current one. The *witness* repeats that epoch in a file
-//! outside the store, so that a store which has fallen back to an earlier state is noticed.
+//! A *chunk* is a numbered piece of a group's state. A *row* is a key and a value in the underlying store (`rows.rs`).
+//! A group's checkpoints are numbered by their *epoch*, and the *manifest* row names the current one. The *witness*
+//! repeats that epoch in a file outside the store, so that a store which has fallen back to an earlier state is
+//! noticed.
 //!
 //! An incremental checkpoint adds only the changed chunks, under the number of the next epoch. It takes effect when its
 //! manifest is durable. Until then, and if it is abandoned, the previous checkpoint stays intact. The rows that it
@@ -28,11 +29,11 @@
 //! removal of old rows. If a crash undoes a removal, the old rows are back but do not count. A tombstone (a row that
 //! says "removed") is itself removed only after the next sync.
 //!
-//! The underlying store is *suspended* while it is closed to save memory. It is *damaged* if its content is unknown, and *broken* after
-//! damage or a failed write. Only a full checkpoint mends either.
+//! The underlying store is *suspended* while it is closed to save memory. It is *damaged* if its content is unknown,
+//! and *broken* after damage or a failed write. Only a full checkpoint mends either.
 //!
-//! This file starts readers (`read.rs`) and writers (`write.rs`). `group.rs` has the index of a checkpoint, `format.rs` its bytes, and
-//! `room.rs` the rules for disk space. None of them interprets a chunk.
+//! This file starts readers (`read.rs`) and writers (`write.rs`). `group.rs` has the index of a checkpoint, `format.rs`
+//! its bytes, and `room.rs` the rules for disk space. None of them interprets a chunk.
 
 #[cfg(test)]
 mod damage_tests;
@@ -147,15 +148,16 @@ impl CheckpointStore {
         Ok(Self::over(Arc::new(rows)))
     }
 
-    /// Stands for a store that [`CheckpointStore::open`] has found to be damaged. Nothing can be read from it, and its files stay
-    /// until a full checkpoint replaces them.
+    /// Stands for a store that [`CheckpointStore::open`] has found to be damaged. Nothing can be read from it, and its
+    /// files stay until a full checkpoint replaces them.
     pub fn open_damaged(path: &Path, config: CheckpointConfig) -> Result<Self, CheckpointError> {
         let rows = sled_rows::SledRows::damaged(path, config)?;
         Ok(Self::over(Arc::new(rows)))
     }
 
-    /// Returns the caller's manifests by group, without opening the store. A large store, which is slow to open, keeps a copy of
-    /// each in a file. A group is left out if its copy is missing, damaged or outdated; [`CheckpointStore::open`] deals with that.
+    /// Returns the caller's manifests by group, without opening the store. A large store, which is slow to open, keeps
+    /// a copy of each in a file. A group is left out if its copy is missing, damaged or outdated;
+    /// [`CheckpointStore::open`] deals with that.
     #[must_use]
     pub fn peek(path: &Path) -> BTreeMap<u64, Bytes> {
         let current = |(group, witness, row): (u64, Vec<u8>, Vec<u8>)| {
@@ -230,10 +232,12 @@ impl CheckpointStore {
         }
         check_room(&*self.rows, 0, GROWTH_RESERVED_BYTES)?;
 
-        // Register the writer. `false` says that its checkpoint is not full, so it may run beside those of other groups.
+        // Register the writer. `false` says that its checkpoint is not full, so it may run beside those of other
+        // groups.
         let mut writer = Writer::enter(self, &found, false)?;
 
-        // An incremental checkpoint relies on the old rows. If some are lost, the caller still has all data for a full one.
+        // An incremental checkpoint relies on the old rows. If some are lost, the caller still has all data for a full
+        // one.
         if let Err(error) = self.reopen_and_verify(&found, known_epoch) {
             let has_lost_data = self.rows.is_damaged() || (known_epoch.is_some() && error.is_damage());
             if !has_lost_data {
@@ -254,7 +258,8 @@ impl CheckpointStore {
         Ok(writer)
     }
 
-    /// Reopens a suspended store, and checks that it still has the epoch that this process has last read or written, if any.
+    /// Reopens a suspended store, and checks that it still has the epoch that this process has last read or written, if
+    /// any.
     fn reopen_and_verify(&self, group: &Group, known_epoch: Option<u64>) -> Result<(), CheckpointError> {
         self.rows.resume().map_err(|error| group.write_error(error))?;
 

@@ -26,8 +26,8 @@ pub trait Disk: Send + Sync + 'static {
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>>;
     /// Creates a file, or truncates an existing one, and opens it for reading and writing.
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>>;
-    /// Creates a file that disappears with its handle. Its callers transfer only whole, aligned pages of 4 KB, so it may bypass
-    /// the page cache.
+    /// Creates a file that disappears with its handle. Its callers transfer only whole, aligned pages of 4 KB, so it
+    /// may bypass the page cache.
     fn create_swap(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
         let file = self.create(path)?;
         self.remove(path)?;

@@ -1,7 +1,8 @@
 //! The flash file: swap space for the blocks of a member that are in no [segment](crate::segments).
 //!
-//! The file has no name, no format and no checksums, and is never synced. A block takes whole pages, as direct IO requires.
-//! Adjacent blocks form a [`Run`], which takes one system call. The caller may transfer several runs in parallel.
+//! The file has no name, no format and no checksums, and is never synced. A block takes whole pages, as direct IO
+//! requires. Adjacent blocks form a [`Run`], which takes one system call. The caller may transfer several runs in
+//! parallel.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -137,8 +138,8 @@ impl Pages {
 /// A run that has its pages, and must be passed to [`FlashFile::write`].
 pub struct NewRun(Run, Pages);
 
-/// A run with the memory for [`FlashFile::read`]. Create it on the thread that needs the blocks: the allocator keeps a heap for
-/// each thread, so a pool that allocated them would hold megabytes on each of its threads.
+/// A run with the memory for [`FlashFile::read`]. Create it on the thread that needs the blocks: the allocator keeps a
+/// heap for each thread, so a pool that allocated them would hold megabytes on each of its threads.
 pub struct RunBuffer(Run, Pages);
 
 impl RunBuffer {

@@ -1,7 +1,7 @@
 //! Temporary files for chunks that do not fit in memory.
 //!
-//! Such a file has no name, so it disappears with its handle or its process. Its index and its checksums stay in memory, and it
-//! needs no format.
+//! Such a file has no name, so it disappears with its handle or its process. Its index and its checksums stay in
+//! memory, and it needs no format.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -14,8 +14,8 @@ use crate::space::Leave;
 
 /// A file has this name for a moment. A crash can leave it behind empty, and the next file replaces it.
 const NAME: &str = "scratch.tmp";
-/// Free disk space that these files leave in any case. [`Leave::Margin`] is less on a small disk, and a temporary file that
-/// reached it would make the member reject writes.
+/// Free disk space that these files leave in any case. [`Leave::Margin`] is less on a small disk, and a temporary file
+/// that reached it would make the member reject writes.
 const LEAST_FREE_BYTES: u64 = 128 << 20;
 /// A container's memory includes the pages that are not written yet. So a file is synced after this many bytes.
 const SYNC_BYTES: u64 = 16 << 20;

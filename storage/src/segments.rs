@@ -1,10 +1,12 @@
-//! The segments of flash: append-only files with the blocks of one replica. Its checkpoints refer to them, so its data is on disk only once.
+//! The segments of flash: append-only files with the blocks of one replica. Its checkpoints refer to them, so its data
+//! is on disk only once.
 //!
-//! An address is the random id of a segment, and an offset in it. Each write begins a new page, so it never touches a synced sector. A
-//! segment has no format of its own: the index has the length and the checksum of each block.
+//! An address is the random id of a segment, and an offset in it. Each write begins a new page, so it never touches a
+//! synced sector. A segment has no format of its own: the index has the length and the checksum of each block.
 //!
-//! A segment is deleted once none of its blocks is in use and no checkpoint *holds* it. To empty one, its owner writes the remaining
-//! blocks again. A *mirror* is a nameless copy of each segment on a faster disk, which serves the reads and may fail at any time.
+//! A segment is deleted once none of its blocks is in use and no checkpoint *holds* it. To empty one, its owner writes
+//! the remaining blocks again. A *mirror* is a nameless copy of each segment on a faster disk, which serves the reads
+//! and may fail at any time.
 //!
 //! Invariant: a segment is synced and held before a checkpoint that names it commits, and until a later full one has.
 
@@ -315,7 +317,8 @@ impl Segments {
         Leave::LastBytes.usable_bytes(&*self.disk, &self.config.dir).saturating_sub(checkpoint_bytes)
     }
 
-    /// Like [`Segments::emptier_than`], but only the segments with the fewest blocks in use, as many as fit into `room`.
+    /// Like [`Segments::emptier_than`], but only the segments with the fewest blocks in use, as many as fit into
+    /// `room`.
     pub fn emptiest(&self, percent: u64, mut room: u64) -> Vec<Range<u64>> {
         let mut found = self.emptier_than(percent);
         let state = self.state.lock();
@@ -506,7 +509,8 @@ impl Segments {
         unused.into_iter().try_for_each(|(id, _)| self.disk.remove(&self.path_of(id)))
     }
 
-    /// Begins a checkpoint. The segments of an earlier attempt stay held if it was synced, because its commit may have reached the disk.
+    /// Begins a checkpoint. The segments of an earlier attempt stay held if it was synced, because its commit may have
+    /// reached the disk.
     pub fn begin_checkpoint(&self) {
         self.state.lock().segments.values_mut().for_each(|segment| segment.is_named = false);
     }

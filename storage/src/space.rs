@@ -2,14 +2,15 @@
 //!
 //! Writers stop in this order:
 //!
-//! 1. Backups, temporary files and writes that add data leave the *margin*. From there on, the disk counts as full. The margin
-//!    takes the blocks and the checkpoint of the writes that were accepted, and the log of deletions.
+//! 1. Backups, temporary files and writes that add data leave the *margin*. From there on, the disk counts as full. The
+//!    margin takes the blocks and the checkpoint of the writes that were accepted, and the log of deletions.
 //! 2. New segments of the log, blocks and the change log leave the *last bytes*.
-//! 3. Only a start, and a checkpoint that is no larger than the one that it replaces, use those up (`checkpoint/room.rs`).
+//! 3. Only a start, and a checkpoint that is no larger than the one that it replaces, use those up
+//!    (`checkpoint/room.rs`).
 //!
-//! Other programs follow no such rules. So the [`Reserve`], a file without content, keeps the last bytes from them. It gives its
-//! space back only during a [`Loan`]: a program that has filled the disk may still be writing. Such a program can take what a
-//! checkpoint has borrowed, so a part of the reserve is only for a start.
+//! Other programs follow no such rules. So the [`Reserve`], a file without content, keeps the last bytes from them. It
+//! gives its space back only during a [`Loan`]: a program that has filled the disk may still be writing. Such a program
+//! can take what a checkpoint has borrowed, so a part of the reserve is only for a start.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -177,7 +178,8 @@ impl Reserve {
         (space.free_bytes + state.held_bytes).saturating_sub(space.margin_bytes + beyond_margin)
     }
 
-    /// Takes as much of the missing space as the disk has, unless it is lent. After an error, the next call tries again.
+    /// Takes as much of the missing space as the disk has, unless it is lent. After an error, the next call tries
+    /// again.
     pub(crate) fn fill(&self) {
         let mut state = self.state.lock();
         if self.loans.load(SeqCst) > 0

@@ -13,15 +13,16 @@
 //!
 //! # How it works
 //!
-//! A [`Wal`] is the whole log, and a [`GroupLog`] is one group's part of it. Besides its entries, a group has three *marks*: its vote,
-//! how far its log is committed, and how far it is purged. This file opens and closes the log. `group_log.rs` has a group's
-//! operations, and `read.rs` its reads.
+//! A [`Wal`] is the whole log, and a [`GroupLog`] is one group's part of it. Besides its entries, a group has three
+//! *marks*: its vote, how far its log is committed, and how far it is purged. This file opens and closes the log.
+//! `group_log.rs` has a group's operations, and `read.rs` its reads.
 //!
 //! A call changes the in-memory state (`state.rs`, under one lock) and joins the queue. From then on entries can be
-//! read. The *driver* ([`WalDriver`]) takes the queued operations of all groups, writes them as one batch with one write
-//! and one sync, and runs the callbacks in order. It runs on the log's own thread (`thread.rs`), or in a task of the
-//! simulator. Batches go to *segments*: preallocated files (`segment.rs`) in the format of `format.rs`. A second thread
-//! prepares the next file before it is needed. Callers can write the data of a large entry there in advance (`ahead.rs`).
+//! read. The *driver* ([`WalDriver`]) takes the queued operations of all groups, writes them as one batch with one
+//! write and one sync, and runs the callbacks in order. It runs on the log's own thread (`thread.rs`), or in a task of
+//! the simulator. Batches go to *segments*: preallocated files (`segment.rs`) in the format of `format.rs`. A second
+//! thread prepares the next file before it is needed. Callers can write the data of a large entry there in advance
+//! (`ahead.rs`).
 //!
 //! A committed mark needs no sync: it is written with the next batch, or when the log idles.
 //!
@@ -158,7 +159,8 @@ struct Shared {
 }
 
 impl Shared {
-    /// Recovers the log in `dir`. Returns its state, the position at which the driver continues, and what the log holds.
+    /// Recovers the log in `dir`. Returns its state, the position at which the driver continues, and what the log
+    /// holds.
     fn open(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -242,7 +244,8 @@ impl Shared {
     }
 }
 
-/// Closes the log when the last [`Wal`] or [`GroupLog`] is dropped. The log's threads hold only [`Shared`], so they do not keep it open.
+/// Closes the log when the last [`Wal`] or [`GroupLog`] is dropped. The log's threads hold only [`Shared`], so they do
+/// not keep it open.
 struct Handle {
     shared: Arc<Shared>,
     /// `None` if the caller drives the log.
@@ -360,8 +363,8 @@ impl Wal {
         self.handle.shared.state.lock().failed.clone()
     }
 
-    /// False if the disk had no room for the next segment at the last attempt, or only its [margin](Wal::keep_reserve) is left:
-    /// the caller should reject proposals that add data.
+    /// False if the disk had no room for the next segment at the last attempt, or only its [margin](Wal::keep_reserve)
+    /// is left: the caller should reject proposals that add data.
     /// The log keeps retrying. Meanwhile accepted operations go to the rest of the current segment, and then wait in
     /// the queue; none fails.
     #[must_use]
@@ -369,8 +372,8 @@ impl Wal {
         self.handle.shared.has_room()
     }
 
-    /// Returns a number for the batch that callers wait for, if any. A watchdog that sees the same number for long knows that the
-    /// disk hangs. Operations that wait for room on a full disk do not count.
+    /// Returns a number for the batch that callers wait for, if any. A watchdog that sees the same number for long
+    /// knows that the disk hangs. Operations that wait for room on a full disk do not count.
     #[must_use]
     pub fn pending_batch(&self) -> Option<u64> {
         let shared = &self.handle.shared;

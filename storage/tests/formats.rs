@@ -1,5 +1,5 @@
-//! Compares the formats on disk with the golden files of each format version (`docs/internals/formats.md` describes them). Old
-//! files must decode correctly, and today's encoder must produce identical bytes.
+//! Compares the formats on disk with the golden files of each format version (`docs/internals/formats.md` describes
+//! them). Old files must decode correctly, and today's encoder must produce identical bytes.
 
 #[path = "../../tests/formats/mod.rs"]
 mod golden;

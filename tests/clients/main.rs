@@ -1,9 +1,9 @@
-//! Queues and a lock of popular client libraries, unchanged, while ten leaders are killed under load; libraries that search;
-//! and clients with TLS.
+//! Queues and a lock of popular client libraries, unchanged, while ten leaders are killed under load; libraries that
+//! search; and clients with TLS.
 //!
-//! Each program for a queue or a lock runs its library's producers and workers until its standard input ends. Then it waits
-//! until all acknowledged jobs are done, and fails if one is lost. Needs `install.sh`, so Cargo runs this target only on
-//! request: `cargo test --workspace --profile optimized --test clients`.
+//! Each program for a queue or a lock runs its library's producers and workers until its standard input ends. Then it
+//! waits until all acknowledged jobs are done, and fails if one is lost. Needs `install.sh`, so Cargo runs this target
+//! only on request: `cargo test --workspace --profile optimized --test clients`.
 
 mod balancer;
 mod colocation;

@@ -3,9 +3,9 @@
 //!
 //! Tests wait for conditions with one generous timeout, and assert nothing about speed.
 //!
-//! Each folder has one subject, which its `mod.rs` describes. No file imports from a file with tests. A helper that several
-//! files of one folder use is in its `helpers.rs` or `mod.rs`. A helper of several subjects is in the kit (`tests/kit`), or
-//! in [`common`] if it starts the binary of this build.
+//! Each folder has one subject, which its `mod.rs` describes. No file imports from a file with tests. A helper that
+//! several files of one folder use is in its `helpers.rs` or `mod.rs`. A helper of several subjects is in the kit
+//! (`tests/kit`), or in [`common`] if it starts the binary of this build.
 
 mod backups;
 mod commands;

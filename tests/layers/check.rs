@@ -1,6 +1,7 @@
-//! Fails when an import runs against the layers of its crate. `table.rs` holds the layers, `imports.rs` reads the imports.
-//! `suite.rs` checks the folders of `tests/it`.
+//! Fails when an import runs against the layers of its crate. `table.rs` holds the layers, `imports.rs` reads the
+//! imports. `suite.rs` checks the folders of `tests/it`, and `comments.rs` the width of comments.
 
+mod comments;
 mod imports;
 mod suite;
 mod table;
@@ -29,7 +30,8 @@ fn layer(layers: &[&str], module: &[String]) -> Option<usize> {
     found.max_by_key(|(depth, _)| *depth).map(|(_, at)| at)
 }
 
-/// Describes every import of a crate that runs against its layers, and every difference between the crate and the table.
+/// Describes every import of a crate that runs against its layers, and every difference between the crate and the
+/// table.
 fn violations(of: &Crate, read: &dyn Fn(&Path) -> Option<String>) -> Vec<String> {
     let names: Vec<_> = CRATES.iter().map(|one| one.name).chain(of.crates.iter().copied()).collect();
     let modules = Modules::read(Path::new(of.root), read);

@@ -1,5 +1,5 @@
-//! Reads the imports of a crate from its syntax trees. Grouped, relative and re-exported names all lead to the file that
-//! defines them.
+//! Reads the imports of a crate from its syntax trees. Grouped, relative and re-exported names all lead to the file
+//! that defines them.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::path::{Path, PathBuf};
@@ -155,8 +155,8 @@ impl Modules {
         imports
     }
 
-    /// The module that defines what `path` names, seen from the module `at`. A name that no module defines may come from a
-    /// macro: unless `strict`, it counts for the last module on its path.
+    /// The module that defines what `path` names, seen from the module `at`. A name that no module defines may come
+    /// from a macro: unless `strict`, it counts for the last module on its path.
     fn find(
         &self,
         mut at: usize,

@@ -1,4 +1,5 @@
-//! A group follows a real cluster that moves slots. Run these tests with Redis 8.8 and Valkey too, which move slots atomically.
+//! A group follows a real cluster that moves slots. Run these tests with Redis 8.8 and Valkey too, which move slots
+//! atomically.
 
 use quorate_testkit::ports::PortBlock;
 use quorate_testkit::{Cluster, Conn, RedisServer, Value, wait_until};

@@ -1,4 +1,5 @@
-//! A redis.conf may have each setting that the server knows. CI also runs this with the newest servers, by its filter `files::`.
+//! A redis.conf may have each setting that the server knows. CI also runs this with the newest servers, by its filter
+//! `files::`.
 
 use std::process::Command;
 

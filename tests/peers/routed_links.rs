@@ -1,4 +1,5 @@
-//! A tenant with several shards follows a real Redis, and imports files. Four shards own one each of the keys a, b, c and d.
+//! A tenant with several shards follows a real Redis, and imports files. Four shards own one each of the keys a, b, c
+//! and d.
 
 use quorate_testkit::ports::PortBlock;
 use quorate_testkit::resp::encode;

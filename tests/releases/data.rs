@@ -241,8 +241,8 @@ enum Origin {
     Import,
 }
 
-/// Starts the member, and compares its replies with those of the release. A restored backup has no change log, and lists the
-/// keys of several shards in another order. An import chooses encodings anew, as a restart of Redis does.
+/// Starts the member, and compares its replies with those of the release. A restored backup has no change log, and
+/// lists the keys of several shards in another order. An import chooses encodings anew, as a restart of Redis does.
 fn compare(cluster: &mut Cluster, release: &Path, origin: Origin) {
     let contents = fs::read(cluster.root().join("contents")).unwrap();
     let member = &mut cluster.members[0];

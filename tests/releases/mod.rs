@@ -1,4 +1,5 @@
-//! What releases have promised: their interfaces still exist, and their data still opens. `README.md` describes the files.
+//! What releases have promised: their interfaces still exist, and their data still opens. `README.md` describes the
+//! files.
 
 mod data;
 mod interface;
@@ -194,7 +195,8 @@ fn upgrade(cluster: &mut Cluster, at: usize, flags: &[&str]) {
     cluster.wait_healthy();
 }
 
-/// Restores the oldest backup in a `backup-dir` with its changes. Returns the folder of the changes if the result has this many keys.
+/// Restores the oldest backup in a `backup-dir` with its changes. Returns the folder of the changes if the result has
+/// this many keys.
 fn restores(binary: &Path, backup_dir: &Path, flags: &[&str], keys: usize) -> Option<PathBuf> {
     let backup = files_in(backup_dir, ".backup").into_iter().next()?;
     let changes = files_in(backup_dir, "-changes").pop()?;

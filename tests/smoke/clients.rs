@@ -75,7 +75,8 @@ fn a_write_on_one_member_reaches_clients_that_wait_on_another() {
     expect(&mut writer, "PUBLISH news hello", "1");
     assert_eq!(text(&subscriber.read().unwrap()), "message news hello");
 
-    // If tracking began while the member was applying an entry, it has invalidated everything. That entry is complete by now.
+    // If tracking began while the member was applying an entry, it has invalidated everything. That entry is complete
+    // by now.
     cache.send(&["PING"]).unwrap();
     while text(&cache.read().unwrap()) != "PONG" {}
 

@@ -1,4 +1,5 @@
-//! Uses each feature once, with real processes and little data. `cargo test` runs these; `tests/it` has the thorough tests.
+//! Uses each feature once, with real processes and little data. `cargo test` runs these; `tests/it` has the thorough
+//! tests.
 //!
 //! A new feature adds one short test here. It must pass with a server that is not optimized.
 

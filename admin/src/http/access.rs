@@ -57,8 +57,8 @@ fn same(given: &[u8], wanted: &[u8]) -> bool {
     std::hint::black_box(differ) == 0
 }
 
-/// A web page in a local browser can reach loopback, too. Its requests name another site in `Origin` or `Sec-Fetch-Site`,
-/// or, after DNS rebinding, have a host name in `Host`.
+/// A web page in a local browser can reach loopback, too. Its requests name another site in `Origin` or
+/// `Sec-Fetch-Site`, or, after DNS rebinding, have a host name in `Host`.
 pub(super) fn check_origin(headers: &HeaderMap) -> Result<(), ApiError> {
     let host = direct_host(headers).ok_or_else(foreign_origin)?;
     let is_own = |origin: &str| ["http://", "https://"].iter().any(|scheme| origin.strip_prefix(scheme) == Some(host));

@@ -1,4 +1,5 @@
-//! Tells balancers and clients whether to use a tenant's site. Like the other health checks, these routes need no token.
+//! Tells balancers and clients whether to use a tenant's site. Like the other health checks, these routes need no
+//! token.
 //!
 //! Two of them imitate Redis Enterprise, for the `LagAwareHealthCheck` of redis-py.
 

@@ -37,8 +37,8 @@ const READ_TIMEOUT: Duration = Duration::from_secs(60);
 const ACTIVATIONS: u32 = 33;
 /// Maximum size that a restore can announce, so that the placer's sums do not overflow.
 const MAX_IMPORT_BYTES: u64 = 1 << 50;
-/// How often a restore checks whether the other members have the data. It polls, because the answer also depends on which members are
-/// connected.
+/// How often a restore checks whether the other members have the data. It polls, because the answer also depends on
+/// which members are connected.
 const COPIED_EVERY: Duration = Duration::from_millis(50);
 
 /// Lets a route of one group concern the tenant in its path.

@@ -65,7 +65,8 @@ impl AdminService {
         join_all(asked).await.into_iter().collect()
     }
 
-    /// Asks a member's replica. Only an intact replica reports its applied entry, so the member's status stands in for any other.
+    /// Asks a member's replica. Only an intact replica reports its applied entry, so the member's status stands in for
+    /// any other.
     async fn ask_member(&self, id: MemberId) -> MemberReport {
         let replica = match self.backend.local().main() {
             Some(shard) => shard.group().ask_replica(id).await,

@@ -1,6 +1,7 @@
 //! The error of the admin interface, and its conversions from the errors of Raft.
 //!
-//! Programs and other members act on an error's `code`, so a released code never changes. The `message` and the `hint` are for operators.
+//! Programs and other members act on an error's `code`, so a released code never changes. The `message` and the `hint`
+//! are for operators.
 
 use quorate_raft::{CallError, ChangeError, ReadError};
 use serde::{Deserialize, Serialize};
@@ -9,7 +10,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{message}")]
 pub struct ApiError {
-    /// The HTTP status. Members send it to each other. The admin port sets it to 0 in the body of a response, which omits the field.
+    /// The HTTP status. Members send it to each other. The admin port sets it to 0 in the body of a response, which
+    /// omits the field.
     #[serde(skip_serializing_if = "is_zero", default)]
     pub status: u16,
     /// Error code for programs.
@@ -25,7 +27,8 @@ fn is_zero(status: &u16) -> bool {
 }
 
 impl ApiError {
-    /// The code of the error that a member may not stop now: a shard needs that member, or another member has the permit to stop.
+    /// The code of the error that a member may not stop now: a shard needs that member, or another member has the
+    /// permit to stop.
     pub const NO_PERMIT: &str = "no_permit";
     /// The code of [`ApiError::no_leader`].
     pub const NO_LEADER: &str = "no_leader";
@@ -129,7 +132,8 @@ impl From<ReadError> for ApiError {
     }
 }
 
-/// A request that was passed to another member has got no response. What matters is whether that member can have received it.
+/// A request that was passed to another member has got no response. What matters is whether that member can have
+/// received it.
 impl From<CallError> for ApiError {
     fn from(error: CallError) -> Self {
         match error {

@@ -1,7 +1,8 @@
 //! The admin interface's types for a process that becomes a member.
 //!
-//! The process sends an [`AddMember`] to any member, and stores the identity in the [`AddedView`] that it gets back ([`mod@crate::join`]).
-//! Until then, its own admin port answers [`NotJoined`], from which the initial members of a new cluster learn of each other.
+//! The process sends an [`AddMember`] to any member, and stores the identity in the [`AddedView`] that it gets back
+//! ([`mod@crate::join`]). Until then, its own admin port answers [`NotJoined`], from which the initial members of a new
+//! cluster learn of each other.
 
 use hmac::{Hmac, Mac};
 use quorate_keyspace::Level;
@@ -35,8 +36,8 @@ pub struct AddMember {
     /// Voter or learner.
     #[serde(default)]
     pub role: WantedRole,
-    /// The highest feature level that the new member supports. Builds without feature levels omit this field, and reject requests that
-    /// contain it: see [`AddMember::for_old_group`].
+    /// The highest feature level that the new member supports. Builds without feature levels omit this field, and
+    /// reject requests that contain it: see [`AddMember::for_old_group`].
     #[serde(default, skip_serializing_if = "is_zero_level")]
     pub level: Level,
     /// Proves that the new member has the group's `secret`: see [`AddMember::prove`]. Without it, the group detects a
@@ -78,8 +79,8 @@ impl AddMember {
         self.proof.as_ref().is_none_or(|proof| *proof == self.proof_for(secret))
     }
 
-    /// A keyed hash of the peer address, which does not reveal the secret. It is not a credential, because anyone who intercepts it could
-    /// replay it. It only detects a wrong setting early.
+    /// A keyed hash of the peer address, which does not reveal the secret. It is not a credential, because anyone who
+    /// intercepts it could replay it. It only detects a wrong setting early.
     fn proof_for(&self, secret: &str) -> String {
         let mut mac = Hmac::<Sha256>::new_from_slice(secret.as_bytes()).expect("HMAC takes keys of any length");
         mac.update(b"quorate join: ");
@@ -135,8 +136,8 @@ pub struct AddedView {
     pub id: u64,
     /// The group's UUID.
     pub group: String,
-    /// A random UUID, which both the group and the member's data directory store. A member that has lost its disk no longer has it, so the
-    /// group notices that loss.
+    /// A random UUID, which both the group and the member's data directory store. A member that has lost its disk no
+    /// longer has it, so the group notices that loss.
     pub incarnation: String,
     /// All members, including the new one.
     pub members: Vec<AddressView>,

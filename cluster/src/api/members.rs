@@ -1,5 +1,5 @@
-//! The admin interface's types for the members of a group: their status, their list, the transfer of leadership, and the comparison of
-//! their data.
+//! The admin interface's types for the members of a group: their status, their list, the transfer of leadership, and
+//! the comparison of their data.
 
 use quorate_keyspace::Level;
 use quorate_raft::{ChangeError, CheckReport, Comparison, SnapshotProgress};
@@ -18,7 +18,8 @@ pub struct StatusView {
     pub id: u64,
     /// The group's UUID.
     pub group: String,
-    /// `leader`, `follower`, `learner`, `candidate` or `stopped`; `proxy` if the member has no replica of the tenant, and only forwards.
+    /// `leader`, `follower`, `learner`, `candidate` or `stopped`; `proxy` if the member has no replica of the tenant,
+    /// and only forwards.
     pub role: String,
     /// The leader's id, if known.
     pub leader: Option<u64>,
@@ -55,8 +56,8 @@ pub struct StatusView {
     /// null before the first comparison.
     #[serde(default)]
     pub clock_skew_ms: Option<i64>,
-    /// How far the group's clock, by which keys expire, is ahead of the time that the voters agree on, in milliseconds. The group's clock
-    /// never goes back, so it runs slower until the two meet.
+    /// How far the group's clock, by which keys expire, is ahead of the time that the voters agree on, in milliseconds.
+    /// The group's clock never goes back, so it runs slower until the two meet.
     #[serde(default)]
     pub time_ahead_ms: u64,
     /// Problems that need an operator, such as settings that have no effect, and what to do about them.
@@ -78,7 +79,8 @@ pub struct ProgressView {
 
 impl From<SnapshotProgress> for ProgressView {
     fn from(sent: SnapshotProgress) -> Self {
-        // The sender knows only the number of chunks in advance, so it assumes that the rest are as large as those so far.
+        // The sender knows only the number of chunks in advance, so it assumes that the rest are as large as those so
+        // far.
         let total = (sent.bytes_sent * sent.chunks_total).checked_div(sent.chunks_done).unwrap_or(0);
         Self { bytes: sent.bytes_sent, total: total.max(sent.bytes_sent) }
     }

@@ -1,7 +1,7 @@
 //! The admin interface's types for shards: on which members their replicas are, and what moves at present.
 //!
-//! The leader of the meta group runs the *placer*, which decides where the replicas go. Some requests come from an operator. The others
-//! are that leader's requests to other members.
+//! The leader of the meta group runs the *placer*, which decides where the replicas go. Some requests come from an
+//! operator. The others are that leader's requests to other members.
 
 use serde::{Deserialize, Serialize};
 
@@ -15,20 +15,23 @@ pub enum ShardRequest {
     List,
     /// Begin or end the drain of a member, which moves its replicas to other members.
     Drain { id: u64, drains: bool },
-    /// Grant a member the permit to stop; without options, release the permit. Only one member has it at a time, so that a rolling restart
-    /// costs no shard its majority.
+    /// Grant a member the permit to stop; without options, release the permit. Only one member has it at a time, so
+    /// that a rolling restart costs no shard its majority.
     Permit { id: u64, options: Option<PermitOptions> },
     /// Asks a member for the report on its replicas that the placer needs.
     Report,
     /// Asks a member to transfer the leadership of groups. Each pair is a group and its next leader.
     Lead { moves: Vec<(u64, u64)> },
-    /// Asks the leader of `group`, the target of the move with this `number`, to have its replicas checkpoint the adopted buckets. The
-    /// source may drop its copy only afterwards. The response lists the members that are not done yet.
+    /// Asks the leader of `group`, the target of the move with this `number`, to have its replicas checkpoint the
+    /// adopted buckets. The source may drop its copy only afterwards. The response lists the members that are not done
+    /// yet.
     Settle { group: u64, number: u64 },
-    /// A part of a change of the colocation `rules`, which gives keys other slots. Asks the leader of `group` how many bytes of its keys would
-    /// go to each of the `targets`. A target is a group and its buckets, with one bit for each bucket.
+    /// A part of a change of the colocation `rules`, which gives keys other slots. Asks the leader of `group` how many
+    /// bytes of its keys would go to each of the `targets`. A target is a group and its buckets, with one bit for each
+    /// bucket.
     ///
-    /// With a `lock`, the leader sends those keys instead. It consists of the id of the change's transaction and the revision of its lock.
+    /// With a `lock`, the leader sends those keys instead. It consists of the id of the change's transaction and the
+    /// revision of its lock.
     Depart {
         tenant: String,
         group: u64,

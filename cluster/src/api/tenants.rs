@@ -1,7 +1,7 @@
 //! The admin interface's types for tenants: their options, their state, and the requests that change them.
 //!
-//! Two limits apply to a tenant's memory. Its *quota* limits the data that it stores. The limit of its *local memory* applies to what its
-//! clients cause on each member, such as buffers.
+//! Two limits apply to a tenant's memory. Its *quota* limits the data that it stores. The limit of its *local memory*
+//! applies to what its clients cause on each member, such as buffers.
 
 use quorate_shard::catalog::TenantRecord;
 use serde::{Deserialize, Serialize};
@@ -42,7 +42,8 @@ pub struct TenantOptions {
     /// Whether its shards are balanced by size.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rebalance: Option<bool>,
-    /// The bytes of its data that stay in memory, counting one replica of each shard. Its other keys move to flash. 0: no flash.
+    /// The bytes of its data that stay in memory, counting one replica of each shard. Its other keys move to flash. 0:
+    /// no flash.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ram: Option<u64>,
     /// The limit of its change log in bytes; 0: it follows from the quota.
@@ -124,8 +125,8 @@ pub struct TenantView {
     pub local_bytes: Option<u64>,
     /// The limit of `local_bytes`.
     pub local_memory: Option<u64>,
-    /// Whether both limits are enforced. Otherwise the quota limits only `used_memory`, without the contents of large hashes, sets
-    /// and sorted sets.
+    /// Whether both limits are enforced. Otherwise the quota limits only `used_memory`, without the contents of large
+    /// hashes, sets and sorted sets.
     #[serde(default)]
     pub enforced: bool,
     /// Whether its shards are balanced by size.
@@ -154,7 +155,8 @@ pub struct TenantView {
     pub indexes: Vec<IndexView>,
 }
 
-/// The figures of a search index, from the members that respond. Sizes count one replica of each shard. Texts are escaped and cut.
+/// The figures of a search index, from the members that respond. Sizes count one replica of each shard. Texts are
+/// escaped and cut.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct IndexView {
     /// Its name.
@@ -213,7 +215,8 @@ pub enum TenantRequest {
     Create { name: String, options: TenantOptions },
     /// Change a tenant.
     Set { name: String, options: TenantOptions },
-    /// Delete a tenant; with `group`, only if that is still its primary group, so that a newer tenant of the same name stays.
+    /// Delete a tenant; with `group`, only if that is still its primary group, so that a newer tenant of the same name
+    /// stays.
     Delete { name: String, group: Option<u64> },
     /// The first step of a restore: add a tenant without clients, whose data `member` supplies.
     Reserve { name: String, options: TenantOptions, member: u64 },
@@ -223,7 +226,8 @@ pub enum TenantRequest {
     Activate { name: String, group: u64 },
     /// Asks a member whether it can open a tenant's port. `is_new`: the tenant does not have that port yet.
     Probe { tenant: TenantRecord, is_new: bool },
-    /// Asks a member to respond once it has acted on this version of the catalog, and serves the named tenant if that exists.
+    /// Asks a member to respond once it has acted on this version of the catalog, and serves the named tenant if that
+    /// exists.
     Follow { version: u64, name: String },
     /// Asks a member for the recent requests of a tenant that several shards would refuse.
     CrossSlot { name: String },

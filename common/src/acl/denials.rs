@@ -57,7 +57,8 @@ impl DenialLog {
     /// Records and counts a denial.
     pub fn add(&self, denied: Denied<'_>, mut client: String, now_ms: u64, metrics: &Metrics) {
         let Denied { reason, context, object, user } = denied;
-        // Libraries try this on every connection. Redis rejects it as unknown, so rules written for Redis never permit it.
+        // Libraries try this on every connection. Redis rejects it as unknown, so rules written for Redis never permit
+        // it.
         if (reason, object) == ("command", b"client|maint_notifications") {
             return;
         }

@@ -1,7 +1,8 @@
 //! The users as this member knows them: who may connect, and under which rules.
 //!
-//! Definitions are replicated state ([`quorate_keyspace::acl`]). The engine copies them here when it has applied a change.
-//! `dispatch::admit` checks each command against this copy, and the group rejects a unit whose copy was outdated.
+//! Definitions are replicated state ([`quorate_keyspace::acl`]). The engine copies them here when it has applied a
+//! change. `dispatch::admit` checks each command against this copy, and the group rejects a unit whose copy was
+//! outdated.
 
 mod attempts;
 mod denials;
@@ -269,8 +270,8 @@ impl Users {
         self.get(name).filter(|user| self.accepts(user, proof))
     }
 
-    /// Whether a connection has to end: its user was removed, or it got in only because this member learned late of a change.
-    /// As in Redis, a later change of passwords ends no connection.
+    /// Whether a connection has to end: its user was removed, or it got in only because this member learned late of a
+    /// change. As in Redis, a later change of passwords ends no connection.
     pub fn is_revoked(&self, login: &Login) -> bool {
         let was_late = login.superseded.get().is_some_and(|at_ms| login.unconfirmed_at_ms > Some(*at_ms));
         login.user.is_removed() || was_late && !self.accepts(&login.user, login.proof)

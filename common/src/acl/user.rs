@@ -130,7 +130,8 @@ impl User {
         self.replace(unstored(self.name.clone(), definition), u64::MAX);
     }
 
-    /// Whether the user may run a command, given by its full name. Ignores the rules about categories, keys and channels.
+    /// Whether the user may run a command, given by its full name. Ignores the rules about categories, keys and
+    /// channels.
     pub fn may_run(&self, command: &str) -> bool {
         let args: Vec<&[u8]> = command.split('|').map(str::as_bytes).collect();
         self.stored().definition.check(&Request { args: &args, flags: 0, categories: 0, keys: Vec::new() }).is_ok()

@@ -2,7 +2,8 @@
 
 use quorate_raft::ApplyThreads;
 
-/// The number of cores within the process's affinity mask and the CPU limit of its control group. A part of a core does not count.
+/// The number of cores within the process's affinity mask and the CPU limit of its control group. A part of a core does
+/// not count.
 pub fn usable_cores() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
@@ -12,8 +13,8 @@ pub(super) fn io_threads_for(cores: usize) -> usize {
     cores.saturating_sub(1).max(1)
 }
 
-/// Apply threads only help if a core is left beside those of consensus and of one IO thread. They share such cores with the other IO
-/// threads, because the mix of reads and writes is not known.
+/// Apply threads only help if a core is left beside those of consensus and of one IO thread. They share such cores with
+/// the other IO threads, because the mix of reads and writes is not known.
 pub(super) fn apply_threads_for(cores: usize) -> usize {
     cores.saturating_sub(2).min(ApplyThreads::MOST)
 }

@@ -1,7 +1,8 @@
 //! Loads the initial settings from the file and the flags.
 //!
-//! It accepts more spellings than CONFIG SET, which follows Redis. Some values that releases accept are probably not what the
-//! operator means. They are *doubts*: a new member refuses them, and an existing one keeps their meaning and warns.
+//! It accepts more spellings than CONFIG SET, which follows Redis. Some values that releases accept are probably not
+//! what the operator means. They are *doubts*: a new member refuses them, and an existing one keeps their meaning and
+//! warns.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -255,7 +256,8 @@ impl Loader {
         }
     }
 
-    /// Reads a secret from its file, unless a flag overrides that. `was_in_file`: whether the configuration file sets it.
+    /// Reads a secret from its file, unless a flag overrides that. `was_in_file`: whether the configuration file sets
+    /// it.
     fn settle_secret(&mut self, secret: Id, file: Id, was_in_file: bool) {
         let (name, path) = (self.settings.spec_at(secret as usize).name, self.settings.text(file));
         let is_overridden = self.settings.is_by_flag(secret as usize) && !self.settings.is_by_flag(file as usize);

@@ -15,7 +15,8 @@ use crate::resp::split_args;
 /// Maximum depth of `include`.
 const DEPTH: usize = 16;
 
-/// Settings of Redis and Valkey whose loss would leave the member less secure, or without commands, and what to do instead.
+/// Settings of Redis and Valkey whose loss would leave the member less secure, or without commands, and what to do
+/// instead.
 const UNSUPPORTED: &[(&str, &str)] = &[
     ("loadmodule", "Quorate runs no modules, and has JSON and Bloom filters built in"),
     ("sentinel", "this is the file of a Sentinel, and members answer Sentinel clients on 'sentinel-port'"),
@@ -30,8 +31,8 @@ const UNSUPPORTED: &[(&str, &str)] = &[
     ("tls-client-key-file-pass", "members use 'tls-key-file' in both directions"),
 ];
 
-/// Other settings of Redis 8.8 and Valkey 9.1 that CONFIG does not know here. They tune what Quorate does not have. The last two
-/// lines have the obsolete settings that those versions still skip, and the settings of modules.
+/// Other settings of Redis 8.8 and Valkey 9.1 that CONFIG does not know here. They tune what Quorate does not have. The
+/// last two lines have the obsolete settings that those versions still skip, and the settings of modules.
 const WITHOUT_EFFECT: &str = "active-defrag-* aof-* array-* cluster-* rdma-* repl-* replica-* slot-migration-* \
     stream-idmp-* tls-session-* *cpulist dual-channel-replication-enabled extended-redis-compatibility gopher-enabled hash-seed \
     hide-user-data-from-log import-mode key-memory-histograms locale-collate log-timestamp-format lookahead \
@@ -161,7 +162,8 @@ impl RedisConf {
         Ok(())
     }
 
-    /// Reads the files that a pattern names. Redis looks in its working directory; people also mean that of the including file.
+    /// Reads the files that a pattern names. Redis looks in its working directory; people also mean that of the
+    /// including file.
     fn include(&mut self, from: &Path, pattern: &str, depth: usize) -> Result<(), String> {
         if depth == DEPTH {
             // Ends all other includes, too.

@@ -30,9 +30,9 @@ pub enum RewriteError {
 }
 
 impl Settings {
-    /// CONFIG REWRITE: writes the current values to the file, and preserves its format, comments, order and the spelling
-    /// of values that have not changed. Leaves out group settings, and secrets
-    /// that came from flags. Replaces the file atomically.
+    /// CONFIG REWRITE: writes the current values to the file, and preserves its format, comments, order and the
+    /// spelling of values that have not changed. Leaves out group settings, and secrets that came from flags. Replaces
+    /// the file atomically.
     pub fn rewrite(&self) -> Result<(), RewriteError> {
         let path = self.file().ok_or(RewriteError::NoFile)?;
         let _one_at_a_time = self.inner.changing.lock();
@@ -79,7 +79,8 @@ fn is_name_of(spec: &Spec, name: &str) -> bool {
     [spec.name, spec.alias].contains(&&name.to_ascii_lowercase().replace('_', "-")[..])
 }
 
-/// Changes a file in the format of redis.conf. A value replaces its lines, or goes to the end if an `include` could override it.
+/// Changes a file in the format of redis.conf. A value replaces its lines, or goes to the end if an `include` could
+/// override it.
 fn change_lines(text: &[u8], mut changes: Vec<(&Spec, String)>) -> Vec<u8> {
     if changes.iter().any(|(spec, _)| spec.name == "appendfsync") {
         // Otherwise it would have no effect.

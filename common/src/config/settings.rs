@@ -178,7 +178,8 @@ impl Settings {
         *self.inner.warnings.lock() = warnings;
     }
 
-    /// What the operator should know about the initial settings: how doubtful values were read, and which have no effect.
+    /// What the operator should know about the initial settings: how doubtful values were read, and which have no
+    /// effect.
     pub fn warnings(&self) -> Vec<String> {
         self.inner.warnings.lock().clone()
     }

@@ -42,7 +42,8 @@ const ASSIGNED: [Id; 9] = [
 /// Settings that a tenant may only read, because client libraries do.
 const READABLE: [Id; 7] =
     [Id::Appendfsync, Id::Appendonly, Id::ClusterEnabled, Id::Databases, Id::Maxclients, Id::Maxmemory, Id::Port];
-/// Group settings that protect the member, with their names. A tenant starts with the member's values, and cannot exceed them.
+/// Group settings that protect the member, with their names. A tenant starts with the member's values, and cannot
+/// exceed them.
 pub const CAPPED_SETTINGS: [(Id, &str); 3] = [
     (Id::IdempotencyMemoryLimit, "idempotency-memory-limit"),
     (Id::ScriptWorkLimit, "script-work-limit"),
@@ -54,7 +55,8 @@ fn is_among(ids: &[Id], index: usize) -> bool {
 }
 
 impl Settings {
-    /// The initial settings of a tenant of this member. The caller [assigns](Settings::assign) its directory, quota and port.
+    /// The initial settings of a tenant of this member. The caller [assigns](Settings::assign) its directory, quota and
+    /// port.
     #[must_use]
     pub fn for_tenant(&self) -> Self {
         let tenant = Self::default();
@@ -96,8 +98,8 @@ impl Settings {
         self.index(name).is_some_and(|index| self.is_tenants_own(index) || is_among(&READABLE, index))
     }
 
-    /// Why the users of a tenant of this member may not set a value, if that is so. Accepts unknown names and invalid values,
-    /// which [`Settings::plan`] reports.
+    /// Why the users of a tenant of this member may not set a value, if that is so. Accepts unknown names and invalid
+    /// values, which [`Settings::plan`] reports.
     pub fn refusal_for_tenant(&self, name: &str, value: &str) -> Option<String> {
         let index = self.index(name)?;
         if !self.is_tenants_own(index) || index == Id::FlashRam as usize {

@@ -686,8 +686,8 @@ impl Settings {
         if self.yes(Id::ApplyThreadsAlwaysActive) { Activation::Always } else { Activation::UnderLoad }
     }
 
-    /// The longest time for which this member may miss a change that concerns cached values or users. An election usually ends
-    /// before. A notice can wait for one more election timeout, while a command of the client is pending.
+    /// The longest time for which this member may miss a change that concerns cached values or users. An election
+    /// usually ends before. A notice can wait for one more election timeout, while a command of the client is pending.
     pub fn staleness_limit(&self) -> Duration {
         self.election_timeout().0 * 9
     }

@@ -1,5 +1,5 @@
-//! Limits how many backups clients download at a time. A backup that has spilled its view still keeps its buffers, and the index of its
-//! temporary file.
+//! Limits how many backups clients download at a time. A backup that has spilled its view still keeps its buffers, and
+//! the index of its temporary file.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;

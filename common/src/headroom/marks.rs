@@ -7,7 +7,8 @@
 //!                                                                |--- reserve ----------|
 //! ```
 //!
-//! The *reserve* is for the kernel's buffers, and for work that can neither fail nor wait. The last three marks are half a reserve apart.
+//! The *reserve* is for the kernel's buffers, and for work that can neither fail nor wait. The last three marks are
+//! half a reserve apart.
 
 /// What a member needs beside its data: this much, and a quarter of the data.
 const FIXED_BYTES: u64 = 150 << 20;
@@ -81,8 +82,8 @@ impl Marks {
         self.share().min(self.exhausted().saturating_sub(resident_bytes))
     }
 
-    /// The bytes that requests may allocate. They get a share of the reserve, so that a full member still accepts deletions. They
-    /// never exhaust the memory, because the member would then close their connections.
+    /// The bytes that requests may allocate. They get a share of the reserve, so that a full member still accepts
+    /// deletions. They never exhaust the memory, because the member would then close their connections.
     pub(super) fn room_for_requests(self, resident_bytes: u64) -> u64 {
         self.free(resident_bytes).max(self.remaining_share(resident_bytes))
     }
@@ -93,8 +94,9 @@ impl Marks {
         let free = self.free(resident_bytes);
         let of_free = free.checked_shr(earlier_entries + 1).unwrap_or(0);
 
-        // Halving alone would leave nothing for results of a moderate size, under pressure or with many busy shards. So the entries
-        // also divide a pool. It has at least a share, for as long as the first half of the reserve has room for that.
+        // Halving alone would leave nothing for results of a moderate size, under pressure or with many busy shards. So
+        // the entries also divide a pool. It has at least a share, for as long as the first half of the reserve has
+        // room for that.
         let pool = self.remaining_share(resident_bytes).max(free / POOL_PARTS);
         let of_pool = pool / (u64::from(earlier_entries) + 1);
 

@@ -1,7 +1,7 @@
 //! The memory that a member may take before the kernel kills it, and what is left of it.
 //!
-//! `memory-limit` is that number. `maxmemory` limits only the data; the rest is the *headroom*, which the member's work shares.
-//! Three rules keep the member below the limit:
+//! `memory-limit` is that number. `maxmemory` limits only the data; the rest is the *headroom*, which the member's work
+//! shares. Three rules keep the member below the limit:
 //!
 //! * Each cache and each kind of buffer takes at most a [share](Headroom::share) of the headroom.
 //! * Work that can fail asks for the [free bytes](Headroom::free_bytes) first.
@@ -71,7 +71,8 @@ pub struct Headroom {
     maxmemory: AtomicU64,
     /// See [`Headroom::data_limit`]; 0: none.
     data_limit: AtomicU64,
-    /// The resident bytes that were not allocated at the last sample: code, stacks, interpreters, and gaps between keys.
+    /// The resident bytes that were not allocated at the last sample: code, stacks, interpreters, and gaps between
+    /// keys.
     unallocated: AtomicU64,
     /// See [`Headroom::announce_data`].
     announced_data: AtomicU64,
@@ -110,8 +111,8 @@ impl Headroom {
         self.limit.load(Relaxed)
     }
 
-    /// The data from which the member rejects growing writes, whatever the tenants' policies are. Without `maxmemory`, it takes the
-    /// place of that setting.
+    /// The data from which the member rejects growing writes, whatever the tenants' policies are. Without `maxmemory`,
+    /// it takes the place of that setting.
     #[inline]
     pub(crate) fn data_limit(&self) -> Option<u64> {
         Some(self.data_limit.load(Relaxed)).filter(|limit| *limit > 0)
@@ -148,8 +149,8 @@ impl Headroom {
         self.scratch_dir.get().filter(|_| self.limit() > 0)
     }
 
-    /// Records a sample, and returns the part of it that is not allocated. Asking the kernel is too slow for each request, so the
-    /// allocator's count shows the growth since then.
+    /// Records a sample, and returns the part of it that is not allocated. Asking the kernel is too slow for each
+    /// request, so the allocator's count shows the growth since then.
     pub fn note_resident(&self, resident: u64) -> u64 {
         let unallocated = resident.saturating_sub(allocated_bytes());
         self.unallocated.store(unallocated, Relaxed);
@@ -170,7 +171,8 @@ impl Headroom {
 
     /// The memory that the commands of the next entry may create; 0: any amount.
     ///
-    /// The entries in flight have not used their budgets yet, and neither have those of other leaders. So all these divide the memory.
+    /// The entries in flight have not used their budgets yet, and neither have those of other leaders. So all these
+    /// divide the memory.
     pub fn entry_budget(&self) -> u64 {
         self.entry_budget_beside(0)
     }
@@ -187,7 +189,8 @@ impl Headroom {
         (of_all_leaders / leaders).max(1)
     }
 
-    /// The memory for the replies of the reads in an entry that is applied now. Other threads may be applying entries, too.
+    /// The memory for the replies of the reads in an entry that is applied now. Other threads may be applying entries,
+    /// too.
     #[inline]
     pub fn room_for_reads(&self) -> u64 {
         self.free_bytes() / READ_PARTS
@@ -223,7 +226,8 @@ impl Headroom {
         self.marks().map_or(Pressure::Low, pressure)
     }
 
-    /// Whether half of the reserve is used. The member then gives up work that it has accepted, and closes large connections.
+    /// Whether half of the reserve is used. The member then gives up work that it has accepted, and closes large
+    /// connections.
     pub fn is_exhausted(&self) -> bool {
         self.marks().is_some_and(|marks| self.resident_bytes() >= marks.exhausted())
     }

@@ -1,4 +1,5 @@
-//! Work that gives memory back: a checkpoint, a spill, the freeing of deleted values. Entries can wait for such work, and for nothing else.
+//! Work that gives memory back: a checkpoint, a spill, the freeing of deleted values. Entries can wait for such work,
+//! and for nothing else.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -52,7 +53,8 @@ impl Headroom {
         Relief { headroom: self.clone(), number }
     }
 
-    /// Waits while the caller `needs` what a relief frees. Later reliefs do not count, so a series of them cannot stop it for good.
+    /// Waits while the caller `needs` what a relief frees. Later reliefs do not count, so a series of them cannot stop
+    /// it for good.
     pub async fn until_relieved(&self, needs: impl Fn(Frees) -> bool) {
         let _waiting = self.count_as_waiter();
         // Work that reacts to the pressure should not wait for the next sample.

@@ -1,7 +1,8 @@
 //! Keeps the large requests of all clients within the headroom.
 //!
-//! A request is in memory three times: in its buffer, in the log and as a value. While all large requests fit like that, they arrive
-//! in parallel. Otherwise they take turns, and TCP holds back those that wait. Only a request that does not fit alone is rejected.
+//! A request is in memory three times: in its buffer, in the log and as a value. While all large requests fit like
+//! that, they arrive in parallel. Otherwise they take turns, and TCP holds back those that wait. Only a request that
+//! does not fit alone is rejected.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,8 +14,8 @@ use tokio::time::timeout;
 
 use super::Headroom;
 
-/// A request waits this long for earlier ones. Then their claims lapse, because their clients may have stalled. If entries are
-/// waiting for a relief, the request first waits for that relief, and then this long again.
+/// A request waits this long for earlier ones. Then their claims lapse, because their clients may have stalled. If
+/// entries are waiting for a relief, the request first waits for that relief, and then this long again.
 const LONGEST_TURN: Duration = Duration::from_secs(1);
 /// How long freed memory may take to show in the samples.
 const SETTLE_TIME: Duration = Duration::from_millis(500);
@@ -95,7 +96,8 @@ impl Headroom {
             return false;
         }
 
-        // The earlier requests may be waiting for a relief, and not for their clients. More requests would only pile up behind them.
+        // The earlier requests may be waiting for a relief, and not for their clients. More requests would only pile up
+        // behind them.
         self.until_relieved(|_| !may_begin()).await;
         one_turn().await.is_ok()
     }
@@ -117,8 +119,9 @@ impl LargeRequest {
         requests.ended.notify();
         let is_alone = || requests.claims.lock().bytes == 0;
 
-        // Reject a request that cannot fit before it joins the queue, where it would delay the others. Each earlier request
-        // frees about as much as it has claimed when it ends, so only the bytes beyond those claims must fit now.
+        // Reject a request that cannot fit before it joins the queue, where it would delay the others. Each earlier
+        // request frees about as much as it has claimed when it ends, so only the bytes beyond those claims must fit
+        // now.
         let beyond_claims = bytes.saturating_sub(requests.claims.lock().bytes);
         if !headroom.make_room_for(beyond_claims).await {
             return false;

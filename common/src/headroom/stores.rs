@@ -1,5 +1,5 @@
-//! Limits how many checkpoint stores are open at a time. Each takes tens of megabytes that no setting reduces, and cannot wait once
-//! it is open.
+//! Limits how many checkpoint stores are open at a time. Each takes tens of megabytes that no setting reduces, and
+//! cannot wait once it is open.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
@@ -24,7 +24,8 @@ pub(super) struct Stores {
 pub struct StoreTurn(Arc<Headroom>);
 
 impl Headroom {
-    /// Waits until no other checkpoint is written, or the member has plenty of memory for all. The others hurry meanwhile.
+    /// Waits until no other checkpoint is written, or the member has plenty of memory for all. The others hurry
+    /// meanwhile.
     pub async fn store_turn(self: &Arc<Self>) -> StoreTurn {
         let _waiting = self.count_as_waiter();
         let _first = self.stores.queue.lock().await;
@@ -35,7 +36,8 @@ impl Headroom {
         StoreTurn(self.clone())
     }
 
-    /// How many replicas may load their checkpoints at a time. The free memory cannot tell, because their data is still to come.
+    /// How many replicas may load their checkpoints at a time. The free memory cannot tell, because their data is still
+    /// to come.
     pub fn parallel_loads(&self) -> usize {
         (self.share().saturating_mul(LOADING_SHARES) / STORE_BYTES as usize).max(1)
     }

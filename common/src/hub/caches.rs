@@ -4,8 +4,8 @@
 //! earlier or later than the leader that answers the read. So each cached value has a revision of the keyspace: only
 //! changes with a later one invalidate it. The session registers keys before it reads them (`Caches::begin`), and
 //! compares the revision of the reply with the changes that its member has seen meanwhile (`Caches::end`).
-//! Reads within a log entry, among them those of scripts, need neither step: the member learns of them when it applies the
-//! entry, in their order among the changes (`Caches::read`).
+//! Reads within a log entry, among them those of scripts, need neither step: the member learns of them when it applies
+//! the entry, in their order among the changes (`Caches::read`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -28,12 +28,13 @@ const NAME_BYTES_PER_KEY: usize = 256;
 /// Approximate memory of a tracked key in addition to its name, and of each client's value of it.
 const KEY_BYTES: usize = 160;
 const VALUE_BYTES: usize = 96;
-/// The tracked keys may take one of this many parts of the local account, and so may an entry's invalidations for BCAST.
+/// The tracked keys may take one of this many parts of the local account, and so may an entry's invalidations for
+/// BCAST.
 const ACCOUNT_PARTS: usize = 4;
 /// Keys under one lock. The thread that applies entries waits for it.
 pub(super) const STEP_KEYS: usize = 256;
-/// Maximum steps of matching an entry's keys with prefixes and permissions, about 10 ms. Beyond it, clients with BCAST get an
-/// invalidation of all keys.
+/// Maximum steps of matching an entry's keys with prefixes and permissions, about 10 ms. Beyond it, clients with BCAST
+/// get an invalidation of all keys.
 const BROADCAST_STEPS: u64 = 100_000;
 /// This many lookups of prefixes are part of the cost of a change. Each further one takes [`PREFIX_STEPS`].
 const FREE_PREFIXES: usize = 16;
@@ -244,7 +245,8 @@ impl Caches {
         false
     }
 
-    /// Updates a client's holder of a key, if it has one. Removes it if `update` returns false, but not from the client.
+    /// Updates a client's holder of a key, if it has one. Removes it if `update` returns false, but not from the
+    /// client.
     fn update_holder(&mut self, key: &Key, client: u64, update: impl FnOnce(&mut Holder) -> bool) {
         let Some(holders) = self.keys.get_mut(key) else { return };
         let Ok(at) = holders.binary_search_by_key(&client, |holder| holder.client) else { return };
@@ -396,7 +398,8 @@ impl Caches {
             let authors: BTreeSet<u64> = changes.values().flatten().copied().collect();
             for client in self.prefixes.get(&prefix).into_iter().flatten() {
                 let Some(tracker) = self.trackers.get(client) else { continue };
-                // Each session encodes its own copy. If those overdrew the account, clients that read promptly would be closed.
+                // Each session encodes its own copy. If those overdrew the account, clients that read promptly would be
+                // closed.
                 let Some(rest) = room.checked_sub(bytes + keys.len() * INVALIDATED_KEY_BYTES) else {
                     tracker.invalidate(None, post);
                     continue;
@@ -449,7 +452,8 @@ impl Caches {
         (std::mem::take(&mut self.keys), sets)
     }
 
-    /// Invalidates some keys if there are too many, each time the next ones in their order. Returns whether the limit is met.
+    /// Invalidates some keys if there are too many, each time the next ones in their order. Returns whether the limit
+    /// is met.
     pub(super) fn evict(&mut self, post: Post<'_>) -> bool {
         let max = if self.max_keys == 0 { usize::MAX } else { self.max_keys };
         for _ in 0..STEP_KEYS {

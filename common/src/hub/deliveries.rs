@@ -61,8 +61,8 @@ impl Deliveries {
         Self { charge, ..Self::default() }
     }
 
-    /// Adds the effects of an entry, and the keyspace's revision after it. Returns how many effects are lost because too
-    /// many wait.
+    /// Adds the effects of an entry, and the keyspace's revision after it. Returns how many effects are lost because
+    /// too many wait.
     pub(super) fn push(&self, mut effects: Vec<Effect>, revision: u64, leader: Option<MemberId>) -> usize {
         let bytes = effects.iter().map(bytes).sum();
         let mut queue = self.queue.lock();

@@ -1,11 +1,11 @@
 //! Takes the effects of applied entries, and turns their events and messages into deliveries.
 //!
-//! The thread that applies an entry calls [`Hub::invalidate_changes`], which invalidates cached values at once (`tracking.rs`). Then
-//! it calls [`Hub::announce_from`], which only queues the events and messages (`deliveries.rs`). The task of [`Hub::run`] delivers
-//! them in the order of the log (`posting.rs`).
+//! The thread that applies an entry calls [`Hub::invalidate_changes`], which invalidates cached values at once
+//! (`tracking.rs`). Then it calls [`Hub::announce_from`], which only queues the events and messages (`deliveries.rs`).
+//! The task of [`Hub::run`] delivers them in the order of the log (`posting.rs`).
 //!
-//! The hub remembers up to which revision it has delivered, so that a session can wait for the messages of earlier entries. Each shard
-//! has its own revisions, and the hub counts only those of the primary shard.
+//! The hub remembers up to which revision it has delivered, so that a session can wait for the messages of earlier
+//! entries. Each shard has its own revisions, and the hub counts only those of the primary shard.
 
 use std::sync::Arc;
 
@@ -27,13 +27,14 @@ const EFFECTS: usize = 1024;
 /// The messages that announce some effects.
 struct Announcements {
     messages: Vec<Message>,
-    /// Empty unless subscribers have shares of the events. Otherwise it has an element for each message, which is set for events.
+    /// Empty unless subscribers have shares of the events. Otherwise it has an element for each message, which is set
+    /// for events.
     sources: Vec<Option<Source>>,
 }
 
 impl Table {
-    /// Returns the messages that announce effects. An event becomes up to two, on Redis' channels for keyspace notifications.
-    /// `leader` is the member that led the shard when the entry was proposed.
+    /// Returns the messages that announce effects. An event becomes up to two, on Redis' channels for keyspace
+    /// notifications. `leader` is the member that led the shard when the entry was proposed.
     fn announcements(&self, effects: &[Effect], leader: Option<MemberId>) -> Announcements {
         let mut messages = Vec::with_capacity(effects.len());
         let mut sources = Vec::new();
@@ -80,28 +81,29 @@ impl Table {
 
 impl Hub {
     /// Invalidates what an entry has changed, and queues its messages and events. `wanted` is the result of
-    /// [`Hub::interests`] from before the entry was applied, and `revision` is the keyspace's revision afterwards. Returns the
-    /// number of messages and events that are lost because too many wait.
+    /// [`Hub::interests`] from before the entry was applied, and `revision` is the keyspace's revision afterwards.
+    /// Returns the number of messages and events that are lost because too many wait.
     pub fn publish(&self, effects: &[Effect], wanted: Interests, revision: u64) -> usize {
         self.invalidate_changes(effects, wanted, revision);
         self.announce(effects, revision)
     }
 
-    /// Queues events and messages, as [`Hub::publish`] does. Pass 0 as `revision` if they belong to no entry of the tenant's primary
-    /// shard; [`Hub::delivered`] then does not advance.
+    /// Queues events and messages, as [`Hub::publish`] does. Pass 0 as `revision` if they belong to no entry of the
+    /// tenant's primary shard; [`Hub::delivered`] then does not advance.
     pub fn announce(&self, effects: &[Effect], revision: u64) -> usize {
         self.announce_from(effects, revision, None)
     }
 
     /// Like [`Hub::announce`], for an entry that the member `leader` has proposed. Subscribers with an
-    /// [`EventShare`](super::EventShare) may then get its events from another member instead. `None` means that no other member
-    /// announces them.
+    /// [`EventShare`](super::EventShare) may then get its events from another member instead. `None` means that no
+    /// other member announces them.
     pub fn announce_from(&self, effects: &[Effect], revision: u64, leader: Option<MemberId>) -> usize {
         let is_queued = |effect: &&Effect| matches!(effect, Effect::Event { .. } | Effect::Message { .. });
         self.deliveries.push(effects.iter().filter(is_queued).cloned().collect(), revision, leader)
     }
 
-    /// Notes that no listener needs the effects of the entries up to this revision. They count as delivered once the queued ones are.
+    /// Notes that no listener needs the effects of the entries up to this revision. They count as delivered once the
+    /// queued ones are.
     pub fn skip(&self, revision: u64) {
         self.deliveries.push(Vec::new(), revision, None);
     }
@@ -116,11 +118,11 @@ impl Hub {
         self.deliveries.advanced.until(|| self.delivered() >= revision).await;
     }
 
-    /// Delivers the messages and events of entries, until the task is aborted. It also sends the invalidation for a FLUSHALL or
-    /// FLUSHDB that has waited too long for some of the shards (`flushes.rs`).
+    /// Delivers the messages and events of entries, until the task is aborted. It also sends the invalidation for a
+    /// FLUSHALL or FLUSHDB that has waited too long for some of the shards (`flushes.rs`).
     pub async fn run(self: Arc<Self>) {
-        // A `Placement` decides on which thread a task runs. It polls the deliveries, so that they can move to a worker thread for a
-        // large message.
+        // A `Placement` decides on which thread a task runs. It polls the deliveries, so that they can move to a worker
+        // thread for a large message.
         let placement = Arc::new(Placement::default());
         let deliver: BoxFuture<()> = {
             let hub = self.clone();

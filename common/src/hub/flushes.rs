@@ -1,7 +1,8 @@
 //! Turns the flushes of a tenant's shards into one invalidation.
 //!
-//! FLUSHALL changes each shard in an entry of its own. The invalidation waits for the last one, because until then a local read can
-//! still return an old value. Invariant: an invalidation follows each shard's flush within [`WAIT`], whatever the other shards do.
+//! FLUSHALL changes each shard in an entry of its own. The invalidation waits for the last one, because until then a
+//! local read can still return an old value. Invariant: an invalidation follows each shard's flush within [`WAIT`],
+//! whatever the other shards do.
 
 use std::time::Duration;
 

@@ -296,7 +296,8 @@ impl Mailbox {
         self.post_shared(notice, None, limit);
     }
 
-    /// Like [`Mailbox::post`], for messages that other mailboxes may get too. `fanout` then charges their bytes once for all.
+    /// Like [`Mailbox::post`], for messages that other mailboxes may get too. `fanout` then charges their bytes once
+    /// for all.
     pub(super) fn post_shared(&self, notice: Notice, fanout: Option<Arc<Fanout>>, limit: BufferLimit) {
         let mut queue = self.queue.lock();
         if self.is_closed() {
@@ -400,8 +401,8 @@ impl Mailbox {
         is_empty
     }
 
-    /// Takes notices into `out`, without copying all of a message that is longer than `bytes`. Returns whether the mailbox is empty.
-    /// Also returns the rest of such a message, which must follow `out`.
+    /// Takes notices into `out`, without copying all of a message that is longer than `bytes`. Returns whether the
+    /// mailbox is empty. Also returns the rest of such a message, which must follow `out`.
     pub fn take_with_rest(&self, take: Take, bytes: usize, out: &mut ReplyBuf) -> (bool, Bytes) {
         let (mut queue, mut rest) = (self.queue.lock(), Bytes::new());
         queue.end_sending();

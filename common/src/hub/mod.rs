@@ -1,14 +1,15 @@
 //! Delivers the effects of applied entries to listening clients of this member. Each tenant has one hub, for all its
 //! shards. This file has its state, its locks and its settings.
 //!
-//! A *listener* is a client that subscribes, monitors, or caches values (CLIENT TRACKING). Its session registers the client's
-//! [`Mailbox`] here, and later sends the [`Notice`]s that arrive in it. Before the engine of a shard applies an entry, it asks for the
-//! [`Interests`] of all listeners, so that the entry records only the *effects* that somebody needs. Afterwards it publishes those
-//! effects. So every member serves its own clients in the order of the log, whichever member leads.
+//! A *listener* is a client that subscribes, monitors, or caches values (CLIENT TRACKING). Its session registers the
+//! client's [`Mailbox`] here, and later sends the [`Notice`]s that arrive in it. Before the engine of a shard applies
+//! an entry, it asks for the [`Interests`] of all listeners, so that the entry records only the *effects* that somebody
+//! needs. Afterwards it publishes those effects. So every member serves its own clients in the order of the log,
+//! whichever member leads.
 //!
-//! In this folder, *the group* is the tenant's primary group. It stores the replicated settings, and each member's numbers of
-//! subscribers, so that a script's PUBLISH counts the same receivers on every replica. A *master* is a member that Cluster clients
-//! see as the owner of some slots.
+//! In this folder, *the group* is the tenant's primary group. It stores the replicated settings, and each member's
+//! numbers of subscribers, so that a script's PUBLISH counts the same receivers on every replica. A *master* is a
+//! member that Cluster clients see as the owner of some slots.
 //!
 //! | job | files |
 //! |---|---|
@@ -22,10 +23,10 @@
 //!
 //! Invariants:
 //!
-//! * The invalidations of an entry are posted before any reply to it leaves. Its messages and events are only queued, and the task
-//!   of [`Hub::run`] delivers them.
-//! * No lock is held for long, because the thread that applies entries needs them, and also sends Raft's heartbeats. So work that
-//!   grows with the number of clients, topics or keys proceeds in portions.
+//! * The invalidations of an entry are posted before any reply to it leaves. Its messages and events are only queued,
+//!   and the task of [`Hub::run`] delivers them.
+//! * No lock is held for long, because the thread that applies entries needs them, and also sends Raft's heartbeats. So
+//!   work that grows with the number of clients, topics or keys proceeds in portions.
 //! * Locks are taken in this order: `flushes`, `table`, `caches`.
 
 pub mod caches;
@@ -106,7 +107,8 @@ impl Hub {
         Self::charging(settings, &Arc::default())
     }
 
-    /// A hub without listeners that charges tracked keys and queued messages to `account`. Sessions charge their own subscriptions.
+    /// A hub without listeners that charges tracked keys and queued messages to `account`. Sessions charge their own
+    /// subscriptions.
     pub fn charging(settings: Settings, account: &Arc<LocalAccount>) -> Self {
         let hub = Self {
             settings,
@@ -131,7 +133,8 @@ impl Hub {
 
     /// Copies the replicated settings and the colocation rules from the group's state into this process.
     pub fn adopt_settings(&self, keyspace: &View) {
-        // Version 0 means that the tenant has never had rules. The table starts without rules, so it needs no change then.
+        // Version 0 means that the tenant has never had rules. The table starts without rules, so it needs no change
+        // then.
         if keyspace.colocation().version() > 0 {
             self.change_table(|table| table.colocation = keyspace.colocation().clone());
         }
@@ -142,16 +145,16 @@ impl Hub {
             }
         }
 
-        // The group stores the letters of `notify-keyspace-events` as bits, and always sets the lowest bit. So 0 means that the
-        // group has no value, and then this member's own applies.
+        // The group stores the letters of `notify-keyspace-events` as bits, and always sets the lowest bit. So 0 means
+        // that the group has no value, and then this member's own applies.
         if let Some(letters) = keyspace.get_setting(EVENTS).filter(|letters| *letters != 0) {
             self.settings.set_replicated(EVENTS, &self.settings.replicated_text(EVENTS, letters));
             self.follow_settings();
         }
     }
 
-    /// Applies the settings of this process to the hub, if they have changed. [`Hub::interests`] does so too, but this member may
-    /// apply no entry for a long time.
+    /// Applies the settings of this process to the hub, if they have changed. [`Hub::interests`] does so too, but this
+    /// member may apply no entry for a long time.
     pub fn follow_settings(&self) {
         if self.generation.load(SeqCst) != self.settings.generation() {
             self.read_settings();
@@ -194,13 +197,14 @@ impl Hub {
         result
     }
 
-    /// Changes the caches, and updates their charge and the interests. `change` also gets what it needs to post invalidations.
+    /// Changes the caches, and updates their charge and the interests. `change` also gets what it needs to post
+    /// invalidations.
     fn with_caches<T>(&self, change: impl FnOnce(&mut Caches, Post<'_>) -> T) -> T {
         let table = self.table.read();
         let mut caches = self.caches.lock();
 
-        // With CLIENT TRACKING REDIRECT, another connection gets a client's invalidations. If that one is a subscriber, it can
-        // take them as messages.
+        // With CLIENT TRACKING REDIRECT, another connection gets a client's invalidations. If that one is a subscriber,
+        // it can take them as messages.
         let post = Post { limit: table.limit, subscribers: &|client| table.has_subscriber(client) };
         let result = change(&mut caches, post);
 
@@ -268,8 +272,8 @@ impl Hub {
         self.outbound.has_lanes() && self.settings.site_pubsub()
     }
 
-    /// Queues the messages of this site's clients for the other sites. Each is given as the fields of a [`Message`]: `sharded`, the
-    /// channel and the payload. Returns how many are lost because too many wait.
+    /// Queues the messages of this site's clients for the other sites. Each is given as the fields of a [`Message`]:
+    /// `sharded`, the channel and the payload. Returns how many are lost because too many wait.
     #[inline]
     pub fn send_to_sites<'m>(&self, messages: impl Iterator<Item = (bool, &'m Bytes, &'m Bytes)>) -> usize {
         if !self.reaches_sites() {

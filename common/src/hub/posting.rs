@@ -1,11 +1,12 @@
 //! Posts messages into the mailboxes of their subscribers.
 //!
-//! Messages are delivered in *runs*: adjacent messages on one channel, which a subscriber gets as one notice. A run goes first to
-//! the subscribers of its channel, and then to those of each matching pattern. It has nothing to do with a session's run of commands.
+//! Messages are delivered in *runs*: adjacent messages on one channel, which a subscriber gets as one notice. A run
+//! goes first to the subscribers of its channel, and then to those of each matching pattern. It has nothing to do with
+//! a session's run of commands.
 //!
-//! One message may have very many receivers, but the table's lock must not be held for long. So a delivery counts its work in
-//! *steps*, and releases the lock after each *portion* of [`DELIVERY_STEPS`]. A [`Cursor`] says where the next portion continues.
-//! It holds names and ids instead of references, because the table may change between two portions.
+//! One message may have very many receivers, but the table's lock must not be held for long. So a delivery counts its
+//! work in *steps*, and releases the lock after each *portion* of [`DELIVERY_STEPS`]. A [`Cursor`] says where the next
+//! portion continues. It holds names and ids instead of references, because the table may change between two portions.
 
 use bytes::Bytes;
 use tokio::task::yield_now;
@@ -16,7 +17,8 @@ use super::subscriptions::{Subscribers, Table};
 use super::{Hub, Kind, Message, Notice, Topic, fits};
 use crate::offload::LARGE_BYTES;
 
-/// The steps of one portion of a delivery, which takes about 2 ms. Posting a notice is one step, and other work counts as well.
+/// The steps of one portion of a delivery, which takes about 2 ms. Posting a notice is one step, and other work counts
+/// as well.
 pub const DELIVERY_STEPS: usize = 10_000;
 /// The number of encoded bytes that counts as a step.
 const STEP_BYTES: usize = 1024;
@@ -38,8 +40,8 @@ enum Posted {
 struct Cursor {
     /// Number of messages in the run; 0 before it has begun.
     run_length: usize,
-    /// The leader and the bucket from which the run's keyspace events come. Set only if some subscribers have shares of the events,
-    /// and so may get these from another member (`shares.rs`).
+    /// The leader and the bucket from which the run's keyspace events come. Set only if some subscribers have shares of
+    /// the events, and so may get these from another member (`shares.rs`).
     source: Option<Source>,
     /// Continue with the subscribers of this pattern. `None`: with the subscribers of the channel.
     pattern: Option<Bytes>,
@@ -47,7 +49,8 @@ struct Cursor {
     client: u64,
     /// Number of receivers so far. A client counts once for each subscription that fits.
     receivers: usize,
-    /// The run is a large message, which has to be encoded for this topic before the next portion, without the table's lock.
+    /// The run is a large message, which has to be encoded for this topic before the next portion, without the table's
+    /// lock.
     to_encode: Option<Topic>,
     /// The result of that, and the topic for which it is valid.
     encoded: Option<(Topic, Bytes)>,
@@ -56,8 +59,9 @@ struct Cursor {
 impl Table {
     /// Returns how many messages at the start of `messages` form a run, at least one.
     fn run_length(&self, messages: &[Message]) -> usize {
-        // A client may match a message through its channel and through patterns, and must get all those copies before the next
-        // message. A run is posted topic by topic, which would break that order. So there are no longer runs while patterns exist.
+        // A client may match a message through its channel and through patterns, and must get all those copies before
+        // the next message. A run is posted topic by topic, which would break that order. So there are no longer runs
+        // while patterns exist.
         let first = &messages[0];
         if !first.sharded && self.has_kind(Kind::Pattern) {
             return 1;
@@ -111,7 +115,8 @@ impl Table {
                 return Posted::Partly;
             }
 
-            // The comparison counts only now. Otherwise a costly one could use up every portion before anything is posted.
+            // The comparison counts only now. Otherwise a costly one could use up every portion before anything is
+            // posted.
             *steps_left = steps_left.saturating_sub(matching_steps);
         }
         Posted::All
@@ -178,7 +183,8 @@ impl Hub {
         self.deliver_from(messages, &[]).await
     }
 
-    /// Like [`Hub::deliver`], but respects the subscribers' shares of events. `sources` is empty, or has one element for each message.
+    /// Like [`Hub::deliver`], but respects the subscribers' shares of events. `sources` is empty, or has one element
+    /// for each message.
     pub(super) async fn deliver_from(&self, messages: &[Message], sources: &[Option<Source>]) -> Vec<usize> {
         // It has a count for each delivered message, so its length is the position of the next one.
         let mut receivers = Vec::with_capacity(messages.len());
@@ -194,8 +200,8 @@ impl Hub {
         receivers
     }
 
-    /// Continues a delivery under one acquisition of the table's lock, and adds a count to `receivers` for each message that it
-    /// completes.
+    /// Continues a delivery under one acquisition of the table's lock, and adds a count to `receivers` for each message
+    /// that it completes.
     fn deliver_portion(
         &self,
         messages: &[Message],
@@ -211,8 +217,8 @@ impl Hub {
             if cursor.run_length == 0 {
                 cursor.run_length = table.run_length(rest);
 
-                // A subscriber gets all of a run or nothing, so the run ends before the first message with another source. If
-                // `sources` is empty, the pattern does not match, and the run has no source.
+                // A subscriber gets all of a run or nothing, so the run ends before the first message with another
+                // source. If `sources` is empty, the pattern does not match, and the run has no source.
                 if let Some(sources @ [first, ..]) = sources.get(receivers.len()..) {
                     cursor.run_length =
                         sources.iter().take(cursor.run_length).take_while(|source| *source == first).count();

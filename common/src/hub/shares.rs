@@ -1,8 +1,8 @@
 //! Divides the keyspace events among the masters, for Cluster clients that subscribe on each.
 //!
-//! Every member learns of all events. The member that has led when an entry was logged sends its events, so a change of leaders
-//! neither loses nor repeats one. If the client does not know that member, the former master of the key sends them.
-//! It cannot know when the client subscribes on the new master too, so only a repeated subscription ends that.
+//! Every member learns of all events. The member that has led when an entry was logged sends its events, so a change of
+//! leaders neither loses nor repeats one. If the client does not know that member, the former master of the key sends
+//! them. It cannot know when the client subscribes on the new master too, so only a repeated subscription ends that.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,9 +1,10 @@
 //! Who subscribes to what on this member. Sessions change the [`Table`], and `posting.rs` reads it to deliver messages.
 //!
-//! A Cluster client subscribes to keyspace events on every master, but every member learns of all events. So such a subscription has
-//! a *share*, which selects the events that this member sends (`shares.rs`).
+//! A Cluster client subscribes to keyspace events on every master, but every member learns of all events. So such a
+//! subscription has a *share*, which selects the events that this member sends (`shares.rs`).
 //!
-//! Invariant: the table has each subscription twice, under its topic and under its client. A topic without subscribers has no entry.
+//! Invariant: the table has each subscription twice, under its topic and under its client. A topic without subscribers
+//! has no entry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -81,8 +82,8 @@ pub(super) struct Table {
     clients: BTreeMap<u64, Subscriptions>,
     /// Number of topics of each [`Kind`].
     kinds: [usize; 3],
-    /// The topics whose numbers of subscribers the group does not know yet. If more topics have changed than exist, it reports all
-    /// of them anew; so `note` takes the number of topics.
+    /// The topics whose numbers of subscribers the group does not know yet. If more topics have changed than exist, it
+    /// reports all of them anew; so `note` takes the number of topics.
     pub(super) unreported: Unreported,
     /// The subscriptions that get only a share of the keyspace events (`shares.rs`).
     pub(super) shares: BTreeMap<Topic, Shares>,
@@ -234,8 +235,8 @@ impl Hub {
         self.subscribe_with(client, mailbox, topic, None)
     }
 
-    /// Like [`Hub::subscribe`], for a client that may get only a share of the keyspace events. That replaces the share of an
-    /// existing subscription.
+    /// Like [`Hub::subscribe`], for a client that may get only a share of the keyspace events. That replaces the share
+    /// of an existing subscription.
     pub fn subscribe_with(
         &self,
         client: u64,
@@ -276,14 +277,14 @@ impl Hub {
         names.iter().map(|name| name.len() + TOPIC_BYTES).sum()
     }
 
-    /// Returns the names of one kind that clients of this member subscribe to. It takes the lock for one portion at a time, so a
-    /// name that comes or goes meanwhile may or may not be included.
+    /// Returns the names of one kind that clients of this member subscribe to. It takes the lock for one portion at a
+    /// time, so a name that comes or goes meanwhile may or may not be included.
     pub fn names(&self, kind: Kind) -> Vec<Bytes> {
         let mut names = Vec::<Bytes>::new();
         let mut from = Bound::Included(kind.first_topic());
         loop {
-            // Growing a long list copies it, which should not happen under the lock. Most lists are short, so the first portion
-            // reserves nothing.
+            // Growing a long list copies it, which should not happen under the lock. Most lists are short, so the first
+            // portion reserves nothing.
             names.reserve(LISTED_TOPICS.min(names.len()));
             let full_length = names.len() + LISTED_TOPICS;
 

@@ -171,8 +171,8 @@ fn a_cached_key_is_invalidated_once_and_by_later_changes_only() {
     assert_eq!(read(&mailbox), ">2 invalidate *1 a");
 }
 
-/// A follower's client reads through the leader. Each row: the follower's revision when the read begins, that of a change
-/// that it applies meanwhile, and that of the reply.
+/// A follower's client reads through the leader. Each row: the follower's revision when the read begins, that of a
+/// change that it applies meanwhile, and that of the reply.
 #[test]
 fn a_reply_that_may_lack_a_change_is_invalidated_behind_it() {
     for (began_at, change, reply, outdated) in [(5, 6, 6, false), (5, 6, 7, false), (5, 7, 6, true), (6, 0, 5, true)] {

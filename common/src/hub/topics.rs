@@ -7,21 +7,22 @@ use super::mailbox::encode_message;
 
 /// Approximate memory of a subscription in addition to its name.
 pub(super) const TOPIC_BYTES: usize = 256;
-/// Maximum work of comparing a channel with a pattern, roughly in compared bytes; see [`glob::matches_within`]. Only patterns and
-/// channels of many kilobytes exceed it, and then count as not matching.
+/// Maximum work of comparing a channel with a pattern, roughly in compared bytes; see [`glob::matches_within`]. Only
+/// patterns and channels of many kilobytes exceed it, and then count as not matching.
 const PATTERN_WORK: usize = 1 << 22;
 /// The amount of that work that counts as one step of a delivery (`posting.rs`).
 const PATTERN_WORK_PER_STEP: usize = 64;
 
-/// A topic that a client can subscribe to. Topics sort by kind first, so those of one kind are adjacent in an ordered set.
+/// A topic that a client can subscribe to. Topics sort by kind first, so those of one kind are adjacent in an ordered
+/// set.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Topic {
     /// Messages on a channel.
     Channel(Bytes),
     /// Messages on all channels that match a pattern.
     Pattern(Bytes),
-    /// Messages on a *shard channel*, which is Redis' name for a channel of SSUBSCRIBE and SPUBLISH. Such channels have their own
-    /// namespace, also in a tenant with one shard.
+    /// Messages on a *shard channel*, which is Redis' name for a channel of SSUBSCRIBE and SPUBLISH. Such channels have
+    /// their own namespace, also in a tenant with one shard.
     ShardChannel(Bytes),
 }
 

@@ -1,7 +1,7 @@
 //! The hub's part of client-side caching (CLIENT TRACKING). `caches.rs` has the table of cached keys and its rules.
 //!
-//! Sessions call these functions around their reads, and the engine calls them after each entry. They add the locking, and divide
-//! long work into portions of [`STEP_KEYS`] keys.
+//! Sessions call these functions around their reads, and the engine calls them after each entry. They add the locking,
+//! and divide long work into portions of [`STEP_KEYS`] keys.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,8 +17,9 @@ impl Hub {
     pub fn track(&self, client: u64, mailbox: &Arc<Mailbox>, options: Arc<Tracking>) {
         mailbox.open();
 
-        // The invalidation for a FLUSHALL or FLUSHDB waits until all shards have reported it (`flushes.rs`). Shards report nothing
-        // while no client tracks. So a flush may still be waiting since the last client left, and must end before this one begins.
+        // The invalidation for a FLUSHALL or FLUSHDB waits until all shards have reported it (`flushes.rs`). Shards
+        // report nothing while no client tracks. So a flush may still be waiting since the last client left, and must
+        // end before this one begins.
         if !self.has_caches() {
             self.end_flush();
         }
@@ -37,8 +38,8 @@ impl Hub {
         self.with_caches(|caches, _| caches.untrack(client))
     }
 
-    /// Registers keys that a client is about to read, so that no change during the read is missed. `revision` must return the
-    /// present revision of this member's keyspace. Always pass the result to [`Hub::end_read`].
+    /// Registers keys that a client is about to read, so that no change during the read is missed. `revision` must
+    /// return the present revision of this member's keyspace. Always pass the result to [`Hub::end_read`].
     pub fn begin_read(&self, client: u64, keys: BTreeSet<Key>, revision: impl FnOnce() -> u64) -> Reading {
         let mut rest = keys.iter();
         while rest.len() > 0 {
@@ -56,7 +57,8 @@ impl Hub {
     ///
     /// * `None`: the read has failed, so the client has got no values.
     /// * `Some(None)`: this member has answered, so they are at least as new as the revision of [`Hub::begin_read`].
-    /// * `Some(Some(revision))`: they are at least as new as this revision, for example because another member has answered.
+    /// * `Some(Some(revision))`: they are at least as new as this revision, for example because another member has
+    ///   answered.
     pub fn end_read(&self, client: u64, reading: Reading, seen: Option<Option<u64>>) {
         let Reading { keys, began_at } = reading;
         let mut rest = keys.into_iter();
@@ -98,7 +100,8 @@ impl Hub {
         self.caches.lock().facts()
     }
 
-    /// Invalidates the cached values that an entry has changed. This is the first half of [`Hub::publish`], and has its arguments.
+    /// Invalidates the cached values that an entry has changed. This is the first half of [`Hub::publish`], and has its
+    /// arguments.
     pub fn invalidate_changes(&self, effects: &[Effect], wanted: Interests, revision: u64) {
         if wanted.meets(Interests::CHANGES) {
             self.invalidate(effects, revision);
@@ -111,8 +114,8 @@ impl Hub {
 
     /// Passes the changes and the reads of an entry to the caches, in the order in which they have happened.
     fn invalidate(&self, effects: &[Effect], revision: u64) {
-        // A flush or SWAPDB invalidates all keys, which covers the entry's other changes. That invalidation may wait for the
-        // tenant's other shards (`flushes.rs`).
+        // A flush or SWAPDB invalidates all keys, which covers the entry's other changes. That invalidation may wait
+        // for the tenant's other shards (`flushes.rs`).
         if effects.iter().any(|effect| matches!(effect, Effect::DatabaseChanged { .. })) {
             return self.shard_flushed();
         }
@@ -121,8 +124,8 @@ impl Hub {
             // Clients that track prefixes (BCAST) get the keys of the whole entry together.
             let mut broadcast = Broadcast::default();
 
-            // `by` is the id of the client of this member that has sent the command. Its session sets the bit `NOT_CACHING` in the id
-            // if the client does not cache these reads, and is named only because of NOLOOP.
+            // `by` is the id of the client of this member that has sent the command. Its session sets the bit
+            // `NOT_CACHING` in the id if the client does not cache these reads, and is named only because of NOLOOP.
             for effect in effects {
                 match effect {
                     Effect::Changed { db, key, by } => {

@@ -13,7 +13,8 @@ use super::text::Page;
 /// An archive of changes is nearly full from this percentage of its limit on.
 const NEARLY_FULL_PERCENT: u64 = 80;
 
-/// The start of each warning about a failed job or an unreadable backup, by which `quorate status` finds those of all members.
+/// The start of each warning about a failed job or an unreadable backup, by which `quorate status` finds those of all
+/// members.
 pub const BACKUP_WARNING: &str = "automatic backups: ";
 
 /// A part of the automatic backups that runs in rounds, each of which can fail.

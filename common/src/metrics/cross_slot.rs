@@ -1,4 +1,5 @@
-//! The requests that a tenant with one shard has served, and that one with several would refuse with `-CROSSSLOT`, or run slowly.
+//! The requests that a tenant with one shard has served, and that one with several would refuse with `-CROSSSLOT`, or
+//! run slowly.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -15,13 +16,15 @@ pub const BLOCKING_COMMAND: &str = "a blocking command with keys of several slot
 pub const SCRIPT: &str = "a script that uses undeclared keys of other slots";
 /// Starts the kind of the other scripts. The common prefix of the last one's keys follows.
 pub const SCRIPT_WITH_PREFIX: &str = "a script that uses undeclared keys with the prefix ";
-/// The kind of the requests that copy more than [`LARGE_COPY_BYTES`] between shards. The rule that avoids it follows, if there is one.
+/// The kind of the requests that copy more than [`LARGE_COPY_BYTES`] between shards. The rule that avoids it follows,
+/// if there is one.
 pub const LARGE_COPY: &str = "a request with large values in several slots";
 /// A sixteenth of what a request may copy.
 pub const LARGE_COPY_BYTES: usize = 1 << 20;
 /// The kind of the pipelines that would span shards. They do not fail.
 pub const PIPELINE: &str = "a pipeline with keys of many slots";
-/// In a tenant with one shard, these two kinds count in one of this many batches. It is a prime, to fit no client's rhythm.
+/// In a tenant with one shard, these two kinds count in one of this many batches. It is a prime, to fit no client's
+/// rhythm.
 pub const SAMPLED_BATCHES: u64 = 61;
 /// Scripts that would need further rules count as [`SCRIPT`].
 const MAX_RULES: usize = 32;

@@ -1,8 +1,9 @@
 //! The memory of search indexes, and a tenant's limit for it.
 //!
-//! Each replica builds its own indexes, and their sizes differ. So the quota cannot count them. They count towards the member's limits
-//! like data, and their sum over a tenant's replicas on this member has its own limit, `--index-memory`. For that limit, a cache
-//! evicts only documents. A site defers that for the part of its data that it has just merged, as it does for its other limits.
+//! Each replica builds its own indexes, and their sizes differ. So the quota cannot count them. They count towards the
+//! member's limits like data, and their sum over a tenant's replicas on this member has its own limit,
+//! `--index-memory`. For that limit, a cache evicts only documents. A site defers that for the part of its data that it
+//! has just merged, as it does for its other limits.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -14,8 +15,8 @@ use super::memory::{AHEAD_PARTS, Documents, NEAR_PERCENT, SLACK_PARTS};
 use super::process::format_size;
 use crate::headroom::Pressure;
 
-/// A rescan pauses beyond a limit by one of this many parts. The margin lets a restarted member rebuild indexes that were at their
-/// limit.
+/// A rescan pauses beyond a limit by one of this many parts. The margin lets a restarted member rebuild indexes that
+/// were at their limit.
 const MARGIN_PARTS: u64 = 8;
 
 /// Why a replica must not add more of its keys to an index.
@@ -74,7 +75,8 @@ impl Metrics {
         self.limits.index_bytes.load(Relaxed)
     }
 
-    /// Records the memory of this replica's indexes, without their removed documents. Calls for one replica must not overlap.
+    /// Records the memory of this replica's indexes, without their removed documents. Calls for one replica must not
+    /// overlap.
     pub fn note_indexes(&self, bytes: u64) {
         let change = bytes.wrapping_sub(self.own_index_bytes());
         self.note_indexes_in_ledger(bytes);
@@ -108,7 +110,8 @@ impl Metrics {
         self.index_bytes().saturating_sub(self.limits.deferred_index_bytes.load(Relaxed))
     }
 
-    /// Signals to all replicas of the tenant that its indexes exceed their limit. An idle one may have the only documents to evict.
+    /// Signals to all replicas of the tenant that its indexes exceed their limit. An idle one may have the only
+    /// documents to evict.
     pub fn index_limit_exceeded(&self) -> &Signal {
         &self.limits.index_limit_exceeded
     }
@@ -119,7 +122,8 @@ impl Metrics {
         }
     }
 
-    /// Whether the tenant's indexes take at most half of their limit. They then also fit with the changes that they have yet to follow.
+    /// Whether the tenant's indexes take at most half of their limit. They then also fit with the changes that they
+    /// have yet to follow.
     pub fn do_indexes_fit_easily(&self) -> bool {
         self.index_limit() == 0 || self.index_bytes() <= self.index_limit() / 2
     }
@@ -164,7 +168,8 @@ impl Metrics {
         }
     }
 
-    /// Whether this replica's indexes count towards a limit for which it may evict now. They do not count towards a quota.
+    /// Whether this replica's indexes count towards a limit for which it may evict now. They do not count towards a
+    /// quota.
     pub fn do_indexes_count_for_eviction(&self) -> bool {
         let has_quota = self.shard_sizes().is_some();
         let exceeds_other_limit = || self.beyond_index_limit() > 0 || self.beyond_other_limits() > 0;
@@ -177,8 +182,8 @@ impl Metrics {
         self.beyond_index_limit() > self.index_limit() / SLACK_PARTS && self.excess_documents().is_some()
     }
 
-    /// The number of documents that this replica has to evict for the limit of the indexes, if any. All replicas of the tenant shrink
-    /// in proportion.
+    /// The number of documents that this replica has to evict for the limit of the indexes, if any. All replicas of the
+    /// tenant shrink in proportion.
     pub(super) fn excess_documents(&self) -> Option<u64> {
         let beyond = self.beyond_index_limit();
         if beyond == 0 || !self.evicts() {

@@ -7,12 +7,12 @@
 //! | the clients of `default`, and *unexplained* bytes | yes | up to a fifth of the room that the other tenants' data leaves |
 //! | other tenants' clients, feeds, work with a [`Purpose`], and what a [`Hold`] covers | no | no |
 //!
-//! Invariant: with a policy, only stored data can take the other four fifths. So a cache has a *floor*, which no buffer moves.
-//! Unexplained bytes count only once they have lasted for some seconds, so the copies of entries in flight evict nothing. Nor do
-//! those that the sessions of other tenants may have caused.
+//! Invariant: with a policy, only stored data can take the other four fifths. So a cache has a *floor*, which no buffer
+//! moves. Unexplained bytes count only once they have lasted for some seconds, so the copies of entries in flight evict
+//! nothing. Nor do those that the sessions of other tenants may have caused.
 //!
-//! Invariant: data counts at least as its estimate, which is what a restart or a snapshot needs. The allocator sees less while values
-//! share memory, as after COPY.
+//! Invariant: data counts at least as its estimate, which is what a restart or a snapshot needs. The allocator sees
+//! less while values share memory, as after COPY.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering::Relaxed, Ordering::SeqCst};
@@ -29,8 +29,8 @@ use crate::allocator::touched_bytes;
 const BUFFER_PARTS: u64 = 5;
 /// With a policy, this much of what does not count is left out of `used_memory` too, like the overhead.
 const UNREPORTED_BYTES: u64 = 32 << 20;
-/// With a policy, the count follows the data until it is wrong by one of this many parts of `maxmemory`, or by [`TOLERANCE_BYTES`] if
-/// that is more.
+/// With a policy, the count follows the data until it is wrong by one of this many parts of `maxmemory`, or by
+/// [`TOLERANCE_BYTES`] if that is more.
 const TOLERANCE_PARTS: u64 = 200;
 const TOLERANCE_BYTES: u64 = 1 << 20;
 /// Room for a few of the largest requests.
@@ -47,9 +47,10 @@ static HELD: AtomicU64 = AtomicU64::new(0);
 /// More than any member has, and small enough for a million holds.
 const UNBOUNDED: u64 = 1 << 44;
 
-/// Exists as long as background work holds data that may no longer be part of the state: a view, removed values that wait to be
-/// freed, or a snapshot that is arriving. The allocator cannot tell these bytes from others, so all unexplained growth is put down to
-/// them, up to their bound. A deletion thus makes room at once, as in Redis, which does not count the memory of its child processes.
+/// Exists as long as background work holds data that may no longer be part of the state: a view, removed values that
+/// wait to be freed, or a snapshot that is arriving. The allocator cannot tell these bytes from others, so all
+/// unexplained growth is put down to them, up to their bound. A deletion thus makes room at once, as in Redis, which
+/// does not count the memory of its child processes.
 #[derive(Debug)]
 pub struct Hold(u64);
 
@@ -159,7 +160,8 @@ impl Metrics {
         self.ledger.indexes.own()
     }
 
-    /// The stored data and the indexes of all tenants if these metrics measure the process, and otherwise [`Metrics::own_data`].
+    /// The stored data and the indexes of all tenants if these metrics measure the process, and otherwise
+    /// [`Metrics::own_data`].
     fn data(&self) -> u64 {
         if self.measures_process() { self.ledger.data.total() + self.ledger.indexes.total() } else { self.own_data() }
     }
@@ -174,17 +176,20 @@ impl Metrics {
         self.of_member().data()
     }
 
-    /// Records what the member needs besides data and clients. Under a policy, that is its [overhead](Metrics::overhead).
+    /// Records what the member needs besides data and clients. Under a policy, that is its
+    /// [overhead](Metrics::overhead).
     pub fn note_needs(&self, bytes: u64) {
         self.ledger.needs.store(bytes, Relaxed);
     }
 
-    /// The size of the effects that the member keeps for the feeds of others. Their own limit applies, and not `maxmemory`.
+    /// The size of the effects that the member keeps for the feeds of others. Their own limit applies, and not
+    /// `maxmemory`.
     pub fn feed_bytes(&self) -> &Arc<AtomicUsize> {
         &self.of_member().ledger.feed_bytes
     }
 
-    /// Whether the memory is that of the whole process, as the allocator counts it. Otherwise it is the estimated size of the data.
+    /// Whether the memory is that of the whole process, as the allocator counts it. Otherwise it is the estimated size
+    /// of the data.
     pub fn measures_process(&self) -> bool {
         self.member.is_none()
     }
@@ -222,8 +227,8 @@ impl Metrics {
         self.all_allocated_bytes().saturating_sub(self.overhead.get())
     }
 
-    /// The least that counts: the estimate of the data, and without a policy the log's cache and the tables. The rest of the overhead
-    /// is too rough a figure.
+    /// The least that counts: the estimate of the data, and without a policy the log's cache and the tables. The rest
+    /// of the overhead is too rough a figure.
     #[inline]
     pub(super) fn least_counted_bytes(&self) -> u64 {
         if self.is_cache() { self.data() } else { self.data() + self.log_and_table_bytes() }
@@ -315,7 +320,8 @@ impl Metrics {
         counted.min(allocated)
     }
 
-    /// The bytes by which clients and unexplained memory keep a cache above `maxmemory`, because its floor stops eviction.
+    /// The bytes by which clients and unexplained memory keep a cache above `maxmemory`, because its floor stops
+    /// eviction.
     pub fn bytes_beyond_floor(&self) -> u64 {
         let limit = self.memory_limit.get();
         if !self.is_cache() || limit == 0 {
@@ -325,13 +331,15 @@ impl Metrics {
         (self.counted_in_cache().min(limit) + uncounted).saturating_sub(limit.saturating_add(UNREPORTED_BYTES))
     }
 
-    /// The most that the clients of a tenant without any limit may take beside a cache, which cannot make room for more.
+    /// The most that the clients of a tenant without any limit may take beside a cache, which cannot make room for
+    /// more.
     pub fn client_limit_beside_cache(&self) -> Option<u64> {
         let (member, limit) = (self.of_member(), self.of_member().memory_limit.get());
         (member.is_cache() && limit > 0 && self.local.limit().is_none()).then(|| limit.max(LEAST_CLIENT_LIMIT))
     }
 
-    /// Whether the member would exceed `maxmemory` even if `default` evicted all its keys. Every unexplained byte counts at once.
+    /// Whether the member would exceed `maxmemory` even if `default` evicted all its keys. Every unexplained byte
+    /// counts at once.
     pub fn exceeds_limit_without_cache(&self) -> bool {
         let (member, limit) = (self.of_member(), self.of_member().memory_limit.get());
         let evictable = if member.has_evictable_keys() { member.cache_data() } else { 0 };
@@ -343,7 +351,8 @@ impl Metrics {
         self.memory_at_start.set(self.refresh_memory());
     }
 
-    /// Samples the allocated bytes and returns them. For a tenant, that is the size of its data, wherever its shards are.
+    /// Samples the allocated bytes and returns them. For a tenant, that is the size of its data, wherever its shards
+    /// are.
     pub fn refresh_memory(&self) -> u64 {
         if self.measures_process() {
             self.correct();
@@ -383,8 +392,8 @@ impl Metrics {
     }
 
     /// Returns the name and the bytes of each account. A member's accounts cover all tenants. Together with the
-    /// [unexplained bytes](Metrics::unexplained_bytes), they add up to its allocated memory. A tenant other than `default` has
-    /// accounts only for its own clients, work and indexes.
+    /// [unexplained bytes](Metrics::unexplained_bytes), they add up to its allocated memory. A tenant other than
+    /// `default` has accounts only for its own clients, work and indexes.
     pub fn memory_accounts(&self) -> Vec<(&'static str, u64)> {
         let mut accounts = vec![("clients", self.local_bytes())];
         if !self.measures_process() {

@@ -1,6 +1,7 @@
 //! The local account: the memory that the clients of one tenant cause on this member.
 //!
-//! Everything that a client can make grow holds a [`Charge`]. If the tenant has a limit, these rules keep the account below it:
+//! Everything that a client can make grow holds a [`Charge`]. If the tenant has a limit, these rules keep the account
+//! below it:
 //!
 //! | account | what happens |
 //! |---|---|
@@ -8,8 +9,8 @@
 //! | above 7/8 | the largest connections are closed |
 //! | above the limit | a large connection that grows is closed at once |
 //!
-//! The replies to writes are the exception, because their writes have taken effect. While their clients read them, they close no
-//! connection. Instead, [further such writes wait](LocalAccount::is_full_of_write_replies).
+//! The replies to writes are the exception, because their writes have taken effect. While their clients read them, they
+//! close no connection. Instead, [further such writes wait](LocalAccount::is_full_of_write_replies).
 //!
 //! Logs, queues and tables that belong to no connection keep within a [share](Charge::share) of the limit.
 //!
@@ -139,7 +140,8 @@ impl LocalAccount {
         bytes as u64 <= self.headroom().free_bytes()
     }
 
-    /// Whether replies to writes have helped to use up the [room](Self::room). No write with a long reply may begin then.
+    /// Whether replies to writes have helped to use up the [room](Self::room). No write with a long reply may begin
+    /// then.
     #[doc(hidden)]
     #[inline]
     pub fn is_full_of_write_replies(&self) -> bool {
@@ -149,7 +151,8 @@ impl LocalAccount {
     /// Waits until the account is not [full of replies to writes](Self::is_full_of_write_replies).
     #[doc(hidden)]
     pub async fn until_room_for_write_replies(&self) {
-        // Without the lock, the figures of two changes could mix and show a full account, whose end nothing would signal.
+        // Without the lock, the figures of two changes could mix and show a full account, whose end nothing would
+        // signal.
         let has_room = || {
             let _used = self.used.lock();
             !self.is_full_of_write_replies()
@@ -169,7 +172,8 @@ impl LocalAccount {
         (self.closable(used.all) > most).then(|| most.saturating_sub(used.shared).max(limit / 4))
     }
 
-    /// The bytes of the messages that wait for several connections. They count for the [budget](Self::connection_budget).
+    /// The bytes of the messages that wait for several connections. They count for the
+    /// [budget](Self::connection_budget).
     pub fn message_bytes(&self) -> usize {
         self.used.lock().messages
     }
@@ -269,7 +273,8 @@ impl Charge {
         account.limit().unwrap_or_else(of_headroom) / parts
     }
 
-    /// Records the present size. Returns false if the holder is large, and has grown beyond the account's limit or the member's.
+    /// Records the present size. Returns false if the holder is large, and has grown beyond the account's limit or the
+    /// member's.
     #[inline]
     pub fn set(&self, bytes: usize) -> bool {
         let bytes = bytes - bytes % STEP_BYTES;

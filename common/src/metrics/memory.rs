@@ -1,9 +1,10 @@
 //! Decides whether a member has reached `maxmemory`, or a tenant its quota, and how much to evict.
 //!
-//! The member's limit applies to all tenants together; `ledger.rs` says which bytes count. The quota of a tenant applies to the size of
-//! its data alone (`quota.rs`).
+//! The member's limit applies to all tenants together; `ledger.rs` says which bytes count. The quota of a tenant
+//! applies to the size of its data alone (`quota.rs`).
 //!
-//! A replica with flash reports only the data that is in memory. All its data counts towards the quota and `flash-max-bytes`.
+//! A replica with flash reports only the data that is in memory. All its data counts towards the quota and
+//! `flash-max-bytes`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering::Relaxed};
@@ -146,7 +147,8 @@ impl Metrics {
         }
     }
 
-    /// Records the data that this replica could evict, but for an import or the tombstones of its site. Only its own tenant gets `-OOM` for that.
+    /// Records the data that this replica could evict, but for an import or the tombstones of its site. Only its own
+    /// tenant gets `-OOM` for that.
     pub fn note_paused_data(&self, bytes: u64) {
         if self.shard_sizes().is_none() {
             self.note(|metrics| &metrics.accounting.paused_data, bytes);
@@ -177,7 +179,8 @@ impl Metrics {
         shard
     }
 
-    /// Sets the size down to which this shard has to shrink while its tenant exceeds the quota. `None`: to the quota itself.
+    /// Sets the size down to which this shard has to shrink while its tenant exceeds the quota. `None`: to the quota
+    /// itself.
     pub fn set_share(&self, bytes: Option<u64>) {
         self.accounting.share.store(bytes.map_or(0, |bytes| bytes.max(1)), Relaxed);
     }
@@ -250,7 +253,8 @@ impl Metrics {
         }
     }
 
-    /// Sets how much memory the data and the indexes of this replica may take, so that the other members with a replica can hold theirs.
+    /// Sets how much memory the data and the indexes of this replica may take, so that the other members with a replica
+    /// can hold theirs.
     pub fn set_peer_limit(&self, bytes: Option<u64>) {
         self.accounting.peer_limit.store(bytes.map_or(0, |bytes| bytes.max(1)), Relaxed);
     }
@@ -335,8 +339,8 @@ impl Metrics {
         of_limit.max(with_ahead(self.beyond_other_limits())).div_ceil(shards)
     }
 
-    /// What eviction should remove next, if anything: first [the excess memory](Metrics::excess_memory), and then the documents that
-    /// exceed the limit of the indexes.
+    /// What eviction should remove next, if anything: first [the excess memory](Metrics::excess_memory), and then the
+    /// documents that exceed the limit of the indexes.
     pub fn excess(&self) -> Option<Excess> {
         match self.excess_memory() {
             0 => self.excess_documents().map(Excess::Documents),

@@ -1,7 +1,7 @@
 //! The statistics of this member, for INFO, SLOWLOG, LATENCY and the Prometheus page.
 //!
-//! Each tenant has one [`Metrics`], passed by reference. Only the figures of memory are global, so one simulated process
-//! can run many members. Recording never waits for a reader.
+//! Each tenant has one [`Metrics`], passed by reference. Only the figures of memory are global, so one simulated
+//! process can run many members. Recording never waits for a reader.
 //!
 //! This folder also decides about memory, because those decisions read the same counters:
 //!

@@ -52,7 +52,8 @@ fn parse_stat(text: &str) -> Option<CpuTimes> {
     Some(CpuTimes { user: next()?, system: next()?, user_children: next()?, system_children: next()? })
 }
 
-/// Formats a size for operators, in the powers of 1024 that settings use: `1.5 KB`, `100 MB`. The dashboard's `bytes` does the same.
+/// Formats a size for operators, in the powers of 1024 that settings use: `1.5 KB`, `100 MB`. The dashboard's `bytes`
+/// does the same.
 pub fn format_size(bytes: u64) -> String {
     const UNITS: [&str; 5] = ["B", "KB", "MB", "GB", "TB"];
     let power = (bytes.max(1).ilog2() as usize / 10).min(UNITS.len() - 1);

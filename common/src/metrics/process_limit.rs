@@ -9,7 +9,8 @@ use crate::allocator;
 use crate::headroom::{Pressure, detect_limit, fitting_maxmemory};
 
 impl Metrics {
-    /// Applies a member's `memory-limit` and `maxmemory`, and warns if they do not fit together. A limit of 0 is detected.
+    /// Applies a member's `memory-limit` and `maxmemory`, and warns if they do not fit together. A limit of 0 is
+    /// detected.
     pub fn set_process_limit(&self, configured: u64, maxmemory: u64) {
         // Simulated members share one process, and must not depend on the machine.
         let limit = if configured > 0 || cfg!(madsim) { configured } else { detect_limit(machine_bytes()) };
@@ -47,8 +48,8 @@ impl Metrics {
 
     /// The pressure for the views and the deleted values of the member, and for the entries that make them keep more.
     ///
-    /// What they free mostly becomes gaps, which later entries fill, but which stay resident. So the allocated bytes decide before the
-    /// resident ones do, and entries continue as soon as a view has released a part.
+    /// What they free mostly becomes gaps, which later entries fill, but which stay resident. So the allocated bytes
+    /// decide before the resident ones do, and entries continue as soon as a view has released a part.
     #[inline]
     pub fn pressure_on_views(&self) -> Pressure {
         let headroom = self.local.headroom();
@@ -67,7 +68,8 @@ impl Metrics {
         }
     }
 
-    /// Whether the member has as much data as its limit allows. With `maxmemory`, that happens only if eviction fails or lags.
+    /// Whether the member has as much data as its limit allows. With `maxmemory`, that happens only if eviction fails
+    /// or lags.
     #[inline]
     pub(super) fn is_process_full(&self) -> bool {
         let member = self.of_member();

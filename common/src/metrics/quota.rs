@@ -1,7 +1,7 @@
 //! The stored account of a tenant: its size, and the ceiling above which its shards roll writes back.
 //!
-//! Sessions reject commands that need memory above the quota. The ceiling is somewhat higher, so that a script that has begun can
-//! finish, and eviction has time. `keyspace/src/state/room.rs` enforces it.
+//! Sessions reject commands that need memory above the quota. The ceiling is somewhat higher, so that a script that has
+//! begun can finish, and eviction has time. `keyspace/src/state/room.rs` enforces it.
 
 use quorate_keyspace::{Ceiling, View};
 
@@ -47,8 +47,8 @@ impl Metrics {
         }
     }
 
-    /// The sizes to which a quota applies: all that is stored, or the estimate of the keys if the tenant is not enforced. `None` for
-    /// `default`, which has no quota.
+    /// The sizes to which a quota applies: all that is stored, or the estimate of the keys if the tenant is not
+    /// enforced. `None` for `default`, which has no quota.
     pub fn shard_sizes(&self) -> Option<&ShardSizes> {
         let sizes = if self.is_enforced() { &self.accounting.stored_sizes } else { &self.accounting.shard_sizes };
         (self.is_of_tenant() && !self.accounting.shares_limit).then_some(sizes)
@@ -63,8 +63,8 @@ impl Metrics {
         self.accounting.shard_sizes.note(view.footprint(), view.layout());
         sizes.note(own, view.layout());
         let excess = self.enforced_quota().filter(|quota| is_local && sizes.total() > *quota).map_or(0, |quota| {
-            // Shards that grow at the same moment can each reach the ceiling. The cap keeps a quota that was lowered from lifting
-            // the member's limit further. A site also merges what each site has stored.
+            // Shards that grow at the same moment can each reach the ceiling. The cap keeps a quota that was lowered
+            // from lifting the member's limit further. A site also merges what each site has stored.
             let sites = view.sites().map_or(0, |sites| sites.peers().count() as u64 + 1);
             let most = (sizes.owners() + sites).saturating_mul(quota.saturating_add(2 * self.headroom(quota))) - quota;
             let all = sizes.total().max(own).max(1);
@@ -74,8 +74,8 @@ impl Metrics {
         self.note_excess(excess);
     }
 
-    /// Records this replica's part of what its tenant stores above the quota. That does not count towards the member's `maxmemory`,
-    /// so no other tenant evicts keys or gets `-OOM` for it.
+    /// Records this replica's part of what its tenant stores above the quota. That does not count towards the member's
+    /// `maxmemory`, so no other tenant evicts keys or gets `-OOM` for it.
     pub fn note_excess(&self, bytes: u64) {
         if self.is_of_tenant() {
             self.note(|metrics| &metrics.accounting.excess, bytes);
@@ -99,14 +99,16 @@ impl Metrics {
         (quota / HEADROOM_PARTS).max(quota.min(least))
     }
 
-    /// The ceiling for this shard's next entry. It includes all the room that the others leave; the keyspace takes a share of that.
+    /// The ceiling for this shard's next entry. It includes all the room that the others leave; the keyspace takes a
+    /// share of that.
     pub fn ceiling(&self) -> Option<Ceiling> {
         let quota = self.enforced_quota()?;
         let most = quota.saturating_add(self.headroom(quota) + self.deferred_by_all());
         Some(Ceiling { bytes: most.saturating_sub(self.accounting.stored_sizes.of_others()), quota })
     }
 
-    /// Whether the tenant can store these bytes below its ceiling, after eviction if necessary, as far as this member knows.
+    /// Whether the tenant can store these bytes below its ceiling, after eviction if necessary, as far as this member
+    /// knows.
     pub fn is_below_ceiling_with(&self, bytes: u64) -> bool {
         self.ceiling().is_none_or(|ceiling| {
             self.accounting.stored_sizes.own() + bytes <= ceiling.bytes
@@ -114,8 +116,8 @@ impl Metrics {
         })
     }
 
-    /// The bytes that this shard has to evict before a write of this size, which the ceiling would otherwise refuse. Half of the
-    /// headroom stays free for other writes. `None` if the write fits, or if eviction cannot make it fit.
+    /// The bytes that this shard has to evict before a write of this size, which the ceiling would otherwise refuse.
+    /// Half of the headroom stays free for other writes. `None` if the write fits, or if eviction cannot make it fit.
     pub fn eviction_before(&self, bytes: u64) -> Option<u64> {
         let quota = self.enforced_quota().filter(|quota| bytes <= *quota && self.has_evictable_keys())?;
         let sizes = &self.accounting.stored_sizes;

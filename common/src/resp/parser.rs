@@ -63,7 +63,8 @@ impl Command {
         Command { args, wire_bytes }
     }
 
-    /// Parses the request that begins at `start`, if it is a complete array in the usual form. All other input needs a [`Parser`].
+    /// Parses the request that begins at `start`, if it is a complete array in the usual form. All other input needs a
+    /// [`Parser`].
     #[inline]
     pub fn parse_whole(input: &Bytes, start: usize, limits: &Limits) -> Option<Self> {
         let mut args = SmallVec::new();
@@ -150,7 +151,8 @@ impl Parser {
         self.found.len() * LISTED_BYTES
     }
 
-    /// Lower bounds for the incomplete request, from its headers so far: the size of its arguments, and the memory that it needs.
+    /// Lower bounds for the incomplete request, from its headers so far: the size of its arguments, and the memory that
+    /// it needs.
     pub fn announced(&self) -> (usize, usize) {
         if self.discarding.is_some() {
             return (0, 0);
@@ -159,14 +161,15 @@ impl Parser {
         (self.announced + self.found.len(), lists.saturating_add(self.at + self.bulk.unwrap_or(0)))
     }
 
-    /// The names of the command and the subcommand of the incomplete request, as far as they have arrived. It has at least one
-    /// argument, which may be empty.
+    /// The names of the command and the subcommand of the incomplete request, as far as they have arrived. It has at
+    /// least one argument, which may be empty.
     pub fn beginning(&self, buf: &BytesMut) -> Command {
         let name = |&(start, end): &(usize, usize)| Bytes::copy_from_slice(&buf[start..end.min(start + NAME_BYTES)]);
         Command::from_args(self.found.iter().take(2).map(name).chain(self.found.is_empty().then(Bytes::new)))
     }
 
-    /// Drops the incomplete request, and returns its [beginning](Parser::beginning). [`Parser::next`] drops the rest as it arrives.
+    /// Drops the incomplete request, and returns its [beginning](Parser::beginning). [`Parser::next`] drops the rest as
+    /// it arrives.
     pub fn discard(&mut self, buf: &mut BytesMut) -> Command {
         let (beginning, args_left, missing) = (self.beginning(buf), self.args_left, self.bulk.map_or(0, |len| len + 2));
         buf.advance(self.at);
@@ -367,7 +370,8 @@ impl Parser {
     }
 }
 
-/// Finds the arguments of a complete array, and returns its end. Returns `None` for anything that is incomplete, unusual or wrong.
+/// Finds the arguments of a complete array, and returns its end. Returns `None` for anything that is incomplete,
+/// unusual or wrong.
 #[inline]
 fn scan(buf: &[u8], start: usize, limits: &Limits, mut found: impl FnMut(usize, usize)) -> Option<usize> {
     let (count, mut at) = length_at(buf, start, b'*')?;

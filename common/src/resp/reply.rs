@@ -1,7 +1,7 @@
 //! Replies in RESP2 and RESP3: finds their end, and decodes them.
 //!
-//! Sessions only split a sequence of replies ([`split_replies`]). Links, tools and tests find the end of each with a [`ReplyScanner`],
-//! and decode it with [`parse_reply`]. None of these recurses.
+//! Sessions only split a sequence of replies ([`split_replies`]). Links, tools and tests find the end of each with a
+//! [`ReplyScanner`], and decode it with [`parse_reply`]. None of these recurses.
 
 use bytes::Bytes;
 
@@ -81,8 +81,8 @@ impl ReplyScanner {
         Ok(Some(length))
     }
 
-    /// What `buf` is still waiting for, after [`ReplyScanner::next`] has found it incomplete. A reader of untrusted replies
-    /// limits this.
+    /// What `buf` is still waiting for, after [`ReplyScanner::next`] has found it incomplete. A reader of untrusted
+    /// replies limits this.
     pub fn awaited(&self, buf: &[u8]) -> Awaited {
         let mut searched = self.searched;
         let (line_bytes, string_bytes) = match header_at(buf, self.at, &mut searched) {

@@ -102,9 +102,9 @@ impl Port {
     }
 }
 
-/// Runs each step of a handshake in turn with the others on the same port. A client without credentials can begin any number
-/// of handshakes, and a step takes up to a millisecond of CPU time. With turns, handshakes use at most half of the
-/// `io-threads`, and other tasks run in between.
+/// Runs each step of a handshake in turn with the others on the same port. A client without credentials can begin any
+/// number of handshakes, and a step takes up to a millisecond of CPU time. With turns, handshakes use at most half of
+/// the `io-threads`, and other tasks run in between.
 ///
 /// Invariant: a handshake has no turn while it waits for the other side, so a silent connection holds up nobody.
 async fn in_turn<T>(turns: Arc<Semaphore>, handshake: impl Future<Output = T>) -> T {
@@ -215,8 +215,8 @@ impl Certificates {
         true
     }
 
-    /// Completes the handshake of a connection to this port. Logs why it failed, unless the other side has just closed the
-    /// connection, as some health checks do.
+    /// Completes the handshake of a connection to this port. Logs why it failed, unless the other side has just closed
+    /// the connection, as some health checks do.
     fn accept_on<T: Send + 'static>(
         &self,
         port: &Port,

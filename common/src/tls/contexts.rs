@@ -175,8 +175,8 @@ pub(super) struct Validity {
 }
 
 impl Validity {
-    /// Reads it from a certificate. rustls returns these times only in errors, so this lets it verify the certificate long
-    /// before and long after them. It checks the time first, so the authority does not matter.
+    /// Reads it from a certificate. rustls returns these times only in errors, so this lets it verify the certificate
+    /// long before and long after them. It checks the time first, so the authority does not matter.
     fn of(certificate: &CertificateDer<'static>) -> Option<Self> {
         let verifier = Authorities::of(vec![certificate.clone()]).ok()?.for_any_name();
         let error_at = |seconds| {

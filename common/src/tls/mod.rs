@@ -1,8 +1,8 @@
 //! TLS for clients, admin HTTP and other members.
 //!
-//! The rest of the server sees only streams and the trait [`Tls`]. `certificates` implements it with what `contexts` makes of
-//! the files. `trust` verifies the other side, and `x509` reads the fields of a certificate that rustls does not return. The
-//! simulator has no TLS.
+//! The rest of the server sees only streams and the trait [`Tls`]. `certificates` implements it with what `contexts`
+//! makes of the files. `trust` verifies the other side, and `x509` reads the fields of a certificate that rustls does
+//! not return. The simulator has no TLS.
 
 #[cfg(not(madsim))]
 mod certificates;
@@ -34,7 +34,8 @@ pub const SYSTEM_AUTHORITIES: [&str; 3] =
 pub trait Tls: PeerTls {
     /// Accepts a client on `tls-port`.
     fn accept_client(&self, stream: TcpStream) -> BoxFuture<io::Result<Stream>>;
-    /// Accepts a client on `tls-port`, and also returns the user names in the client's certificate, as `tls-auth-clients-user` selects them.
+    /// Accepts a client on `tls-port`, and also returns the user names in the client's certificate, as
+    /// `tls-auth-clients-user` selects them.
     fn accept_named_client(&self, stream: TcpStream) -> BoxFuture<io::Result<(Stream, Vec<Vec<u8>>)>> {
         let accepted = self.accept_client(stream);
         Box::pin(async { Ok((accepted.await?, Vec::new())) })
@@ -45,7 +46,8 @@ pub trait Tls: PeerTls {
     fn connect_admin(&self, host: &str, stream: TcpStream) -> BoxFuture<io::Result<Stream>>;
     /// Begins a session on a connection to the target of a MIGRATE, if `tls-cluster` is set.
     fn connect_target(&self, stream: TcpStream) -> BoxFuture<io::Result<Stream>>;
-    /// When this member's certificate becomes valid and when it expires, in seconds since 1970. `None` without a certificate.
+    /// When this member's certificate becomes valid and when it expires, in seconds since 1970. `None` without a
+    /// certificate.
     fn validity(&self) -> Option<(u64, u64)> {
         None
     }

@@ -84,7 +84,8 @@ impl Authorities {
         Ok(Arc::new(config.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth()))
     }
 
-    /// Begins a session with a server that has a certificate for `host`. `identity` holds a client certificate and its key.
+    /// Begins a session with a server that has a certificate for `host`. `identity` holds a client certificate and its
+    /// key.
     ///
     /// # Errors
     /// If the identity is invalid, or the handshake fails.

@@ -1,8 +1,8 @@
 //! Decides how strict pipelines span shards.
 //!
-//! As a transaction, a pipeline takes four commits for any length, and those of one member share them. But the transactions of
-//! different members wait for each other's locks. Under such *contention*, pipelines run command by command instead, in units that they
-//! share with other clients. Only speed depends on the choice.
+//! As a transaction, a pipeline takes four commits for any length, and those of one member share them. But the
+//! transactions of different members wait for each other's locks. Under such *contention*, pipelines run command by
+//! command instead, in units that they share with other clients. Only speed depends on the choice.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +11,8 @@ use parking_lot::Mutex;
 use quorate_shard::tenant::Routes;
 use tokio::time::Instant;
 
-/// Contention needs this many pipelines at once on this member, and a cluster of this size. The simulator has few clients.
+/// Contention needs this many pipelines at once on this member, and a cluster of this size. The simulator has few
+/// clients.
 const PIPELINES: usize = if cfg!(madsim) { 2 } else { 8 };
 const MEMBERS: usize = 4;
 /// How long a verdict holds.

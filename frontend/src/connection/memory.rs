@@ -1,5 +1,5 @@
-//! The memory of one connection, in the [local account](quorate_common::metrics::local) of its tenant. Its mailbox has a charge of
-//! its own.
+//! The memory of one connection, in the [local account](quorate_common::metrics::local) of its tenant. Its mailbox has
+//! a charge of its own.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
@@ -36,7 +36,8 @@ pub(super) struct Memory {
     charge: Charge,
     /// Takes its place once the client turns out to be a replica or another site.
     of_replica: OnceLock<Charge>,
-    /// Takes the place of [`Part::Replies`] while the client reads long replies to writes. It is no reason to close the connection.
+    /// Takes the place of [`Part::Replies`] while the client reads long replies to writes. It is no reason to close the
+    /// connection.
     pub(super) write_replies: Charge,
 }
 

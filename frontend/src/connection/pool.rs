@@ -1,8 +1,8 @@
 //! Pools of plain connections. A session lends its stream to a pool, whose task serves all ready connections together
 //! (`session/plain.rs`).
 //!
-//! A lent [`Connection`] has one owner at a time: its [`Slot`] while it waits for a request, and otherwise the task that serves it.
-//! Only that owner returns it to the session, so a recall never interrupts a command.
+//! A lent [`Connection`] has one owner at a time: its [`Slot`] while it waits for a request, and otherwise the task
+//! that serves it. Only that owner returns it to the session, so a recall never interrupts a command.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::{Pin, pin};
@@ -128,7 +128,8 @@ impl Ready {
         task.into_iter().for_each(Waker::wake);
     }
 
-    /// Adds the ready slots to `slots`. Pending while there is none, and no `other` work. Returns false once the pool has no sessions.
+    /// Adds the ready slots to `slots`. Pending while there is none, and no `other` work. Returns false once the pool
+    /// has no sessions.
     pub(crate) fn poll_take(&self, slots: &mut VecDeque<Arc<Slot>>, other: Poll<()>, cx: &Context<'_>) -> Poll<bool> {
         let mut queue = self.0.lock();
         slots.append(&mut queue.slots);
@@ -154,7 +155,8 @@ impl Wake for Slot {
 }
 
 impl Slot {
-    /// Reads the client's next requests. Returns `None` if there are none, or if the connection has gone back to its session.
+    /// Reads the client's next requests. Returns `None` if there are none, or if the connection has gone back to its
+    /// session.
     pub(crate) fn receive(&self, input: &mut (impl BufMut + Send)) -> Option<Box<Connection>> {
         // Only one task receives, so the lock is contended only when a session is dropped.
         let mut connection = self.waiting.lock().take()?;
@@ -252,7 +254,8 @@ impl Connection {
             self.back.send(Returned { stream: self.stream, input, output, partial: Vec::new(), history: self.history });
     }
 
-    /// Returns the connection in the middle of a pipeline. Its session runs the remaining commands, and sends all replies.
+    /// Returns the connection in the middle of a pipeline. Its session runs the remaining commands, and sends all
+    /// replies.
     pub(crate) fn give_back_partial(self, partial: Vec<Progress>) {
         let Self { stream, history, back, .. } = self;
         let _ = back.send(Returned { stream, input: Bytes::new(), output: None, partial, history });

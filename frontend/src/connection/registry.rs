@@ -260,8 +260,8 @@ impl Client {
         view.monitor || view.subscriptions != [0; 3] || view.tracking.as_ref().is_some_and(|on| on.prefixes.is_some())
     }
 
-    /// Whether it is StackExchange.Redis, which sends no write to a replica, and asks for roles only once a minute. Its older versions
-    /// have only the default name.
+    /// Whether it is StackExchange.Redis, which sends no write to a replica, and asks for roles only once a minute. Its
+    /// older versions have only the default name.
     pub(crate) fn needs_master(&self) -> bool {
         let view = self.view.lock();
         view.lib_name.starts_with("SE.Redis") || view.lib_name.is_empty() && view.name.contains("(SE.Redis-v")
@@ -531,7 +531,8 @@ impl Clients {
         self.list().iter().for_each(|client| client.dismiss());
     }
 
-    /// The client has to authenticate within this time. Until then, its connection may be closed to make room for others.
+    /// The client has to authenticate within this time. Until then, its connection may be closed to make room for
+    /// others.
     pub fn expect_authentication(&self, client: &Client, timeout: Option<Duration>) {
         let mailbox = client.mailbox.clone();
         let pending = self.unauthenticated.add(client.addr.ip(), move || mailbox.close());

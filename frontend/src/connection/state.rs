@@ -155,7 +155,8 @@ pub struct State {
     pub subscriptions: [usize; 3],
     /// The client may have published a message with its last write to the log.
     pub has_published: bool,
-    /// A revision that includes the client's acknowledged writes, if this member may not have applied them yet; otherwise 0.
+    /// A revision that includes the client's acknowledged writes, if this member may not have applied them yet;
+    /// otherwise 0.
     pub written: u64,
     /// EXEC runs its server commands, and none of them may wait.
     pub in_exec: bool,

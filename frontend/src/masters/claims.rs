@@ -1,11 +1,12 @@
 //! Which buckets each master must list for scans of all masters. Pure state; times are group time in milliseconds.
 //!
-//! A *claim* obliges a member to list some buckets until a time, even if it no longer leads them. There are two sources:
+//! A *claim* obliges a member to list some buckets until a time, even if it no longer leads them. There are two
+//! sources:
 //!
-//! * A scan that begins claims each bucket for its present master. So the first scan of a client fixes a division of all buckets,
-//!   which the client's scans of the other masters still cover.
-//! * When a member becomes a master that the last list of masters lacks, that list becomes claims. Its clients do not scan the new one.
-//!   Each scan renews these claims, until a client gets a new list.
+//! * A scan that begins claims each bucket for its present master. So the first scan of a client fixes a division of
+//!   all buckets, which the client's scans of the other masters still cover.
+//! * When a member becomes a master that the last list of masters lacks, that list becomes claims. Its clients do not
+//!   scan the new one. Each scan renews these claims, until a client gets a new list.
 //!
 //! Claims for the present masters change nothing, so a calm cluster lists each key once.
 
@@ -110,13 +111,14 @@ impl Claims {
     pub(super) fn covered(&mut self, me: MemberId, masters: &Assignment, now: u64) -> Buckets {
         // The client's list is outdated, and may be older than any claim.
         let Some(own) = masters.get(&me) else { return ALL_BUCKETS };
-        // A client that gets a new list between two scans omits a former master, and may have scanned its successor already.
+        // A client that gets a new list between two scans omits a former master, and may have scanned its successor
+        // already.
         let is_mine = |id: &MemberId| *id == me || !masters.contains_key(id);
         self.current(now).keys().filter(|(id, _)| is_mine(id)).fold(*own, |all, (_, buckets)| all | buckets)
     }
 
-    /// Begins a scan of one of this many masters. Each scan costs a claim some time, so that scans without a pause cannot keep it
-    /// indefinitely. The scans of all masters together cost half of [`LIFETIME_MS`].
+    /// Begins a scan of one of this many masters. Each scan costs a claim some time, so that scans without a pause
+    /// cannot keep it indefinitely. The scans of all masters together cost half of [`LIFETIME_MS`].
     pub(super) fn begin(&mut self, masters: usize, now: u64) -> Pass {
         let cost = LIFETIME_MS / 2 / masters.max(1) as u64;
         let left = self.current(now).iter().map(|(claim, until)| (*claim, (until - now).saturating_sub(cost)));
@@ -128,8 +130,8 @@ impl Claims {
         self.merge(pass.left.iter().map(|(claim, left)| (*claim, now + left)), now)
     }
 
-    /// Keeps a scan until its next page, and returns its cursor. If another scan has this cursor, it gets a slightly lower one, which
-    /// can only repeat keys.
+    /// Keeps a scan until its next page, and returns its cursor. If another scan has this cursor, it gets a slightly
+    /// lower one, which can only repeat keys.
     pub(super) fn suspend(&mut self, cursor: u64, pass: Pass, now: u64) -> u64 {
         if self.passes.len() >= CURSORS
             && let Some(oldest) = self.passes.iter().min_by_key(|(_, (at, _))| *at).map(|(cursor, _)| *cursor)

@@ -1,10 +1,11 @@
 //! What each master returns to Cluster clients, which ask all masters and combine the replies.
 //!
-//! A Redis master keeps its slots through a failover, whereas a member gains and loses shards. So the keys that a member lists
-//! also depend on *claims* (`claims.rs`), and its keyspace events on the [`EventShare`] of each subscription.
+//! A Redis master keeps its slots through a failover, whereas a member gains and loses shards. So the keys that a
+//! member lists also depend on *claims* (`claims.rs`), and its keyspace events on the [`EventShare`] of each
+//! subscription.
 //!
-//! Members exchange claims without the log. Invariant: a scan records its claims before it asks the other members for theirs. So of
-//! two scans that begin together, at least one covers what the other has claimed.
+//! Members exchange claims without the log. Invariant: a scan records its claims before it asks the other members for
+//! theirs. So of two scans that begin together, at least one covers what the other has claimed.
 
 mod claims;
 mod wire;
@@ -64,7 +65,8 @@ impl Masters {
         Arc::new(Self { tenant, claims: Mutex::default(), unreported: Mutex::default(), changed: Signal::default() })
     }
 
-    /// Answers the other members, and notes when a list of masters becomes outdated. Call it once the primary shard is open.
+    /// Answers the other members, and notes when a list of masters becomes outdated. Call it once the primary shard is
+    /// open.
     pub async fn run(self: Arc<Self>) {
         let Some(router) = self.tenant.router() else { return };
         router.primary().group().serve(Arc::downgrade(&self), Self::answer);
@@ -154,7 +156,8 @@ impl Masters {
         self.claims.lock().current(now).clone()
     }
 
-    /// Records that a client gets this list of masters. Reports it even if it is not new, because a member may have missed it.
+    /// Records that a client gets this list of masters. Reports it even if it is not new, because a member may have
+    /// missed it.
     pub(crate) fn note_list(&self, masters: Assignment) {
         self.claims.lock().list(&masters, self.now());
         self.unreported.lock().list = Some(masters);

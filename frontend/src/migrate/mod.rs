@@ -9,7 +9,8 @@
 //!
 //! MIGRATE runs in the session's task, on the member that the client is connected to. That member asks the leader for
 //! the keys and for their removal, and holds no lock while it sends. It keeps one piece in memory: 1 MB of keys, or a
-//! part of a longer value. Only a member without a current replica gets such a value whole, within `reply-memory-limit`.
+//! part of a longer value. Only a member without a current replica gets such a value whole, within
+//! `reply-memory-limit`.
 
 mod plan;
 mod target;

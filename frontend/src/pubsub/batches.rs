@@ -1,4 +1,5 @@
-//! Joins the messages of concurrent publishers, so that each subscriber gets them in one write, and each member in one call.
+//! Joins the messages of concurrent publishers, so that each subscriber gets them in one write, and each member in one
+//! call.
 //!
 //! The first publisher of a batch waits for others, and publishes for all.
 

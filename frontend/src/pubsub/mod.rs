@@ -1,14 +1,14 @@
 //! Publish and subscribe across the members of a group.
 //!
-//! Each member delivers messages to its own subscribers ([`quorate_common::hub`]). The member that gets a PUBLISH delivers the
-//! message and sends it to all others at once, without the log. It adds up the receivers that they report. A member
-//! that does not respond counts as 0, and publishers wait for it only once. As in Redis, delivery is at most once: a
-//! message is lost if the subscriber's member is unreachable. Messages of one publisher arrive in order.
+//! Each member delivers messages to its own subscribers ([`quorate_common::hub`]). The member that gets a PUBLISH
+//! delivers the message and sends it to all others at once, without the log. It adds up the receivers that they report.
+//! A member that does not respond counts as 0, and publishers wait for it only once. As in Redis, delivery is at most
+//! once: a message is lost if the subscriber's member is unreachable. Messages of one publisher arrive in order.
 //!
 //! In a transaction or a script, a message is an effect of the log entry (`Effect::Message`) and only counts the
-//! receivers that [`reports`] has put into the log. If the same client then uses PUBLISH, each member delivers that message after it has applied the entry.
-//! The reverse order has an exception: if a member does not respond to a PUBLISH in time, it may deliver the messages
-//! of the client's next transaction first.
+//! receivers that [`reports`] has put into the log. If the same client then uses PUBLISH, each member delivers that
+//! message after it has applied the entry. The reverse order has an exception: if a member does not respond to a
+//! PUBLISH in time, it may deliver the messages of the client's next transaction first.
 
 mod batches;
 mod outbox;

@@ -1,9 +1,9 @@
-//! CLUSTER: shows a tenant with one shard as a primary with replicas. With several, each member is the master of the buckets that it
-//! leads. Clients expect one role for each address, so only members that lead no shard appear as replicas. Without those, a client could
-//! learn of a single master, and be lost when that dies.
+//! CLUSTER: shows a tenant with one shard as a primary with replicas. With several, each member is the master of the
+//! buckets that it leads. Clients expect one role for each address, so only members that lead no shard appear as
+//! replicas. Without those, a client could learn of a single master, and be lost when that dies.
 //!
-//! Only on `cluster-client-port`, or with `cluster-enabled` or `follower-mode redirect`. Otherwise it replies like Redis without cluster support,
-//! because some plain clients probe with CLUSTER NODES.
+//! Only on `cluster-client-port`, or with `cluster-enabled` or `follower-mode redirect`. Otherwise it replies like
+//! Redis without cluster support, because some plain clients probe with CLUSTER NODES.
 
 use std::sync::Arc;
 
@@ -89,8 +89,8 @@ struct Nodes {
 }
 
 impl Nodes {
-    /// Without a leader that responds, the first member that serves counts as the primary, so that the slots always have an
-    /// owner. It forwards or redirects commands once the election is over.
+    /// Without a leader that responds, the first member that serves counts as the primary, so that the slots always
+    /// have an owner. It forwards or redirects commands once the election is over.
     async fn of(cx: &ServerCx<'_>) -> Result<Self, CmdError> {
         enabled(cx)?;
         cx.caller.inspect(|client| client.update(|view| view.knows_cluster = true));

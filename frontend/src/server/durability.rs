@@ -1,7 +1,8 @@
 //! Durability: checkpoints under Redis' command names, and WAIT.
 //!
 //! Every acknowledged write is already on the disks of a majority, unless `appendfsync` says otherwise. A checkpoint
-//! shortens recovery but makes no write safer. WAIT reports how many more voters have a write, and WAITSITES how many other sites.
+//! shortens recovery but makes no write safer. WAIT reports how many more voters have a write, and WAITSITES how many
+//! other sites.
 
 use std::time::Duration;
 
@@ -120,7 +121,8 @@ fn wait<'a>(cx: &'a ServerCx<'_>, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) -
     })
 }
 
-/// Like WAIT, it covers the earlier writes of all clients. So it needs no record of how this connection's writes have run.
+/// Like WAIT, it covers the earlier writes of all clients. So it needs no record of how this connection's writes have
+/// run.
 fn waitsites<'a>(
     cx: &'a ServerCx<'_>,
     args: &'a [&'a [u8]],

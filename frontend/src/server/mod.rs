@@ -1,9 +1,8 @@
 //! Commands about the server and not about keys: COMMAND, INFO, CONFIG, SLOWLOG, WAIT and others, and the table rows of
 //! the commands that the session runs itself.
 //!
-//! Each file ends with the table of its commands, like the keyspace's command files. [`catalog()`] combines the tables of
-//! both crates; use it to find a command by name. A handler sees a [`ServerCx`] and its
-//! arguments, never a socket.
+//! Each file ends with the table of its commands, like the keyspace's command files. [`catalog()`] combines the tables
+//! of both crates; use it to find a command by name. A handler sees a [`ServerCx`] and its arguments, never a socket.
 
 pub mod docs_page;
 

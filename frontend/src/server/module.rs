@@ -7,7 +7,8 @@ use quorate_keyspace::spec::{Command, Group, Meta, flag};
 
 use crate::dispatch::{Place, ServerCx, ServerHandler};
 
-/// The modules of Redis whose commands are built in, each with the version that these follow. Libraries choose their commands by it.
+/// The modules of Redis whose commands are built in, each with the version that these follow. Libraries choose their
+/// commands by it.
 pub(super) const MODULES: [(&str, Group, i64); 3] =
     [("ReJSON", Group::Json, 80800), ("bf", Group::Bloom, 80800), ("search", Group::Search, 21020)];
 

@@ -1,5 +1,5 @@
-//! Table rows of the commands that read a search index. The session runs them (`session/search.rs`). The commands that change
-//! definitions belong to the keyspace.
+//! Table rows of the commands that read a search index. The session runs them (`session/search.rs`). The commands that
+//! change definitions belong to the keyspace.
 
 use quorate_keyspace::level;
 use quorate_keyspace::spec::{Arg, Command, Group, Meta, acl, flag};

@@ -1,5 +1,5 @@
-//! Tests of the server commands on a group of one: replies in both protocol versions, and the tables compared with those
-//! of a real Redis.
+//! Tests of the server commands on a group of one: replies in both protocol versions, and the tables compared with
+//! those of a real Redis.
 
 use quorate_common::acl::{DEFAULT, Rules};
 use quorate_common::resp::Reply;

@@ -129,7 +129,8 @@ impl Caller<'_> {
         }
     }
 
-    /// Commands that are measured together get one entry, which shows the first without the `fast` flag and the number of the others.
+    /// Commands that are measured together get one entry, which shows the first without the `fast` flag and the number
+    /// of the others.
     #[cold]
     fn log<'c>(&self, log: &SlowLog, amount: u64, run: impl Iterator<Item = Call<'c>> + Clone) {
         let run = run.filter(|call| !call.entry.has(flag::SKIP_SLOWLOG));

@@ -1,10 +1,12 @@
 //! Runs the calls of a batch in order. `mod.rs` explains the terms.
 //!
-//! Each pass of [`Session::run_batch`] looks at the first call without a reply. If the connection is in an ordinary state, that
-//! call and similar ones after it form a run. Otherwise the call runs alone (`single.rs`), which handles all states and errors.
+//! Each pass of [`Session::run_batch`] looks at the first call without a reply. If the connection is in an ordinary
+//! state, that call and similar ones after it form a run. Otherwise the call runs alone (`single.rs`), which handles
+//! all states and errors.
 //!
-//! A pass may answer fewer calls than it has taken, for example because their keys have moved to another shard. It notes their
-//! number in `Session::unanswered`, and the next pass dispatches them again, with new routes and permissions.
+//! A pass may answer fewer calls than it has taken, for example because their keys have moved to another shard. It
+//! notes their number in `Session::unanswered`, and the next pass dispatches them again, with new routes and
+//! permissions.
 
 use std::sync::Arc;
 
@@ -24,9 +26,9 @@ use crate::connection::state::ReplyMode;
 use crate::dispatch::{Admitted, Class, Entry, Resolved, admit_in};
 
 impl Session {
-    /// Runs the commands of a batch in order, until all have replies or the connection has to close. The caller sends the last
-    /// replies. `refusal` is the reply to a batch that consists of the beginning of a discarded request. Returns how many commands have
-    /// replies.
+    /// Runs the commands of a batch in order, until all have replies or the connection has to close. The caller sends
+    /// the last replies. `refusal` is the reply to a batch that consists of the beginning of a discarded request.
+    /// Returns how many commands have replies.
     pub(super) async fn run_batch(&mut self, batch: &[Command], refusal: Option<CmdError>) -> std::io::Result<usize> {
         if batch.is_empty() {
             self.note_incomplete_request();
@@ -39,8 +41,8 @@ impl Session {
             self.client.charge(Part::Batch, batch.iter().map(running_bytes).sum());
         }
 
-        // Notices must precede the replies to later requests: both the invalidations of writes that this member has acknowledged,
-        // and the messages that were published before the request was sent.
+        // Notices must precede the replies to later requests: both the invalidations of writes that this member has
+        // acknowledged, and the messages that were published before the request was sent.
         if self.client.mailbox.in_use() {
             self.await_invalidations().await;
             self.socket.send_waiting_notices(self.state.proto).await?;
@@ -99,8 +101,9 @@ impl Session {
         self.large_request = None;
         self.end_batch(&calls);
 
-        // Let the other sessions run before the caller flushes. The replies to their reads then leave in one burst, as those to
-        // the writes of one entry do, which wakes the clients' threads less often. A session on a worker also frees that worker.
+        // Let the other sessions run before the caller flushes. The replies to their reads then leave in one burst, as
+        // those to the writes of one entry do, which wakes the clients' threads less often. A session on a worker also
+        // frees that worker.
         let began_with_read = calls[0].as_ref().is_ok_and(|call| call.entry.class == Class::Read);
         if began_with_read || self.socket.stream.placement.has_moved() {
             let_others_run().await;
@@ -132,16 +135,17 @@ impl Session {
             self.offload().await;
         }
 
-        // If this command may wait, the client must not wait for the earlier replies too. If it ends subscriptions, their last
-        // messages must come before its reply.
+        // If this command may wait, the client must not wait for the earlier replies too. If it ends subscriptions,
+        // their last messages must come before its reply.
         let needs_flush = self.shared.clients.has_pause()
             || call.as_ref().is_ok_and(|call| may_block(call) || ends_subscriptions(call));
         if needs_flush {
             self.flush().await?;
         }
 
-        // A tenant that has joined other sites refuses most commands until it has a first copy of their data. That copy may be
-        // complete on the leaders already, so catch up with them. The rare waits are boxed, to keep every session's future small.
+        // A tenant that has joined other sites refuses most commands until it has a first copy of their data. That copy
+        // may be complete on the leaders already, so catch up with them. The rare waits are boxed, to keep every
+        // session's future small.
         if self.shared.is_joining() {
             Box::pin(self.see_first_copy(call)).await;
         }
@@ -158,8 +162,8 @@ impl Session {
         Ok(())
     }
 
-    /// Runs the first of `calls`, and the following ones that can join it. `request` belongs to the first call. Returns how many
-    /// calls were answered, which may be none.
+    /// Runs the first of `calls`, and the following ones that can join it. `request` belongs to the first call. Returns
+    /// how many calls were answered, which may be none.
     async fn run_next(&mut self, request: &Command, calls: &[Resolved<'_>]) -> usize {
         let replied_before = self.replied_bytes();
 
@@ -192,7 +196,8 @@ impl Session {
         self.client.sent_bytes.get() as usize + self.out.bytes().len()
     }
 
-    /// Returns the run that begins with the first call, with its permissions checked. `None`: that call has to run alone.
+    /// Returns the run that begins with the first call, with its permissions checked. `None`: that call has to run
+    /// alone.
     fn next_run<'a>(&mut self, calls: &'a [Resolved<'a>]) -> Option<Admitted<'a>> {
         let entry = calls[0].as_ref().ok()?.entry;
         if !self.may_begin_run(entry) {
@@ -230,7 +235,8 @@ impl Session {
             return false;
         }
 
-        // A call without a route needs its error. A site that still copies its data accepts SITE MERGE, but no command on keys.
+        // A call without a route needs its error. A site that still copies its data accepts SITE MERGE, but no command
+        // on keys.
         let has_no_route = matches!(self.route.target, Target::Nowhere(_));
         if has_no_route || !is_server_command && self.shared.is_joining() {
             return false;
@@ -241,15 +247,17 @@ impl Session {
             return false;
         }
 
-        // For some commands, such as local reads, no leader checks the user again. They need a recent copy of the users here.
+        // For some commands, such as local reads, no leader checks the user again. They need a recent copy of the users
+        // here.
         let needs_newer_users = self.relies_on_copy(entry) && self.shared.users.is_outdated();
         !needs_newer_users
     }
 
-    /// Ends the state that lasts for one command. `call` is the last one that was answered, and `was_caching` says whether CLIENT
-    /// CACHING was in effect before it ran.
+    /// Ends the state that lasts for one command. `call` is the last one that was answered, and `was_caching` says
+    /// whether CLIENT CACHING was in effect before it ran.
     fn end_command(&mut self, request: &Command, call: &Resolved<'_>, was_caching: bool) {
-        // Record how long a move of its keys has delayed the command. For a blocking command, that would include its wait for data.
+        // Record how long a move of its keys has delayed the command. For a blocking command, that would include its
+        // wait for data.
         if let Some(pause) = self.route.retries.end()
             && !call.as_ref().is_ok_and(may_block)
         {
@@ -270,7 +278,8 @@ impl Session {
         self.deletion = Deletion::default();
     }
 
-    /// Publishes the state that a batch has left, charges the memory of that state, and decides whether a pool takes over.
+    /// Publishes the state that a batch has left, charges the memory of that state, and decides whether a pool takes
+    /// over.
     fn end_batch(&mut self, calls: &[Resolved<'_>]) {
         let last_call = calls.iter().rev().find_map(|call| call.as_ref().ok());
         let last_command = last_call.map(|call| call.entry.full_name.as_str());

@@ -191,7 +191,8 @@ impl Session {
     }
 }
 
-/// Runs a call, and proposes it to the next `owner` of its keys when they move. It keeps its timeout and what it waits for.
+/// Runs a call, and proposes it to the next `owner` of its keys when they move. It keeps its timeout and what it waits
+/// for.
 async fn follow_moves(
     mut group: Arc<Executor>,
     owner: impl Fn() -> Option<Arc<Executor>>,

@@ -1,5 +1,5 @@
-//! Blocking commands with keys of several slots. The session drives the rounds of a [`CrossSlotCall`], and ends it between two of
-//! them, so a timeout never leaves an unknown outcome.
+//! Blocking commands with keys of several slots. The session drives the rounds of a [`CrossSlotCall`], and ends it
+//! between two of them, so a timeout never leaves an unknown outcome.
 
 use std::time::Duration;
 
@@ -23,7 +23,8 @@ impl Session {
         self.shared.level() >= CROSS_SLOT_CALLS
     }
 
-    /// Whether a run that needs several shards is such a command. Without BLOCK, reads of streams count too, to avoid copies.
+    /// Whether a run that needs several shards is such a command. Without BLOCK, reads of streams count too, to avoid
+    /// copies.
     pub(super) fn is_cross_slot_call(&self, run: Admitted<'_>) -> bool {
         run.len() == 1 && run.first().entry.has(flag::BLOCKING) && self.has_cross_slot_calls()
     }
@@ -35,7 +36,8 @@ impl Session {
         self.divided_call(permit, command, None).await;
     }
 
-    /// Runs a blocking command with keys of several slots, once it is parsed. `waiting_since`: when it began to wait in the tenant's only shard.
+    /// Runs a blocking command with keys of several slots, once it is parsed. `waiting_since`: when it began to wait in
+    /// the tenant's only shard.
     pub(super) async fn divided_call(
         &mut self,
         permit: Permit<'_>,
@@ -48,7 +50,8 @@ impl Session {
         };
         self.state.written = self.route.group(&self.shared).acknowledged();
         let cached = self.begin_read(self.shared.groups().primary(), std::iter::once((self.state.db, permit)));
-        // The shards have not tracked these reads, and revision 0 invalidates them at once. A client may cache a null reply too.
+        // The shards have not tracked these reads, and revision 0 invalidates them at once. A client may cache a null
+        // reply too.
         let seen = matches!(end, Some(End::Reply(_) | End::Timeout)).then_some(Some(0));
         self.end_blocking(end).await;
         self.end_read(cached, seen);

@@ -1,7 +1,8 @@
-//! Estimates the work of a session's commands, so that long ones leave the IO thread ([`quorate_common::offload`]). Rejects requests
-//! that are too large before they have arrived.
+//! Estimates the work of a session's commands, so that long ones leave the IO thread ([`quorate_common::offload`]).
+//! Rejects requests that are too large before they have arrived.
 //!
-//! The executor estimates what commands do with keys. This is about the rest: parsing, permissions, encoding and server commands.
+//! The executor estimates what commands do with keys. This is about the rest: parsing, permissions, encoding and server
+//! commands.
 
 use quorate_common::headroom::no_room_for_request;
 use quorate_common::offload::{LARGE_BYTES, LONG_STEPS};
@@ -25,7 +26,8 @@ const SERVER_STEPS: u64 = 1000;
 const SUBSCRIPTION_STEPS: u64 = 10;
 /// The assumed size of an argument in a transaction, whose arguments are not counted.
 const QUEUED_ARGUMENT_BYTES: usize = 12;
-/// The read buffer grows to the size of a large argument once one of this many parts has arrived. An announcement takes no memory.
+/// The read buffer grows to the size of a large argument once one of this many parts has arrived. An announcement takes
+/// no memory.
 const PROOF_PARTS: usize = 16;
 /// A connection may receive this much of a request, whatever memory its member has.
 const UNCHECKED_BYTES: usize = 24 << 10;
@@ -69,7 +71,8 @@ impl Session {
         Box::pin(self.shared.long_reads.workers().next_turn())
     }
 
-    /// Whether the rest of a batch, which begins with this call, may take long. Charges the tenant for a server command.
+    /// Whether the rest of a batch, which begins with this call, may take long. Charges the tenant for a server
+    /// command.
     #[inline]
     pub(super) fn is_long(&self, call: &Resolved<'_>) -> bool {
         let mut steps = self.steps_of(self.batch_size);
@@ -119,8 +122,8 @@ impl Session {
         self.steps_of_transaction().saturating_add(subscriptions + tracking)
     }
 
-    /// Looks at an incomplete request. If it is too large, discards it, and returns its beginning and the reply. Otherwise makes
-    /// room for a large argument, so that the buffer is not copied while it grows.
+    /// Looks at an incomplete request. If it is too large, discards it, and returns its beginning and the reply.
+    /// Otherwise makes room for a large argument, so that the buffer is not copied while it grows.
     pub(super) async fn check_size(&mut self, parser: &mut Parser) -> Option<(Command, CmdError)> {
         let mut refusal = self.refusal_for_size(parser);
         if refusal.is_none() && self.socket.stream.input.len() >= UNCHECKED_BYTES {
@@ -155,7 +158,8 @@ impl Session {
     fn refusal_for_size(&self, parser: &Parser) -> Option<CmdError> {
         let metrics = &self.shared.metrics;
         let (bytes, memory) = parser.announced();
-        // While a command runs, the local account counts a copy of its arguments. Near its limit, it closes connections.
+        // While a command runs, the local account counts a copy of its arguments. Near its limit, it closes
+        // connections.
         let memory = memory.saturating_add(bytes);
         let limit = metrics.local_limit() / 4 * 3;
         if metrics.is_enforced() && limit > 0 && memory as u64 > limit {
@@ -179,8 +183,8 @@ impl Session {
     }
 }
 
-/// The steps of a server command's handler, according to its row. Nothing shows beforehand how many items a listing has.
-/// Unlike in Redis, PUBSUB NUMPAT lists all patterns, to compare them with those of other members.
+/// The steps of a server command's handler, according to its row. Nothing shows beforehand how many items a listing
+/// has. Unlike in Redis, PUBSUB NUMPAT lists all patterns, to compare them with those of other members.
 pub(super) fn steps_of_handler(entry: &Entry) -> u64 {
     if entry.class != Class::Server || entry.has(flag::FAST) || entry.session_op().is_some() {
         0

@@ -1,4 +1,5 @@
-//! Conditions that delay, reject or redirect a command: CLIENT PAUSE, rate caps, `maxmemory`, and `follower-mode redirect`.
+//! Conditions that delay, reject or redirect a command: CLIENT PAUSE, rate caps, `maxmemory`, and
+//! `follower-mode redirect`.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -91,7 +92,8 @@ impl Session {
         must_wait_for_copy.then_some(JOINING)
     }
 
-    /// Asks the leaders whether the first copy of a site is complete. Another member may have served the client already.
+    /// Asks the leaders whether the first copy of a site is complete. Another member may have served the client
+    /// already.
     pub(super) async fn see_first_copy(&mut self, call: &Resolved<'_>) {
         if call.as_ref().is_ok_and(|call| !may_run_while_joining(call.entry)) {
             let mut shards = self.shared.groups().groups();
@@ -127,8 +129,9 @@ impl Session {
         unpaused.is_some()
     }
 
-    /// Waits while CLIENT PAUSE delays a run. Returns false if the run must not begin: the connection has closed, or the users may
-    /// have changed meanwhile. In the second case, its commands are left unanswered, so that they are checked again.
+    /// Waits while CLIENT PAUSE delays a run. Returns false if the run must not begin: the connection has closed, or
+    /// the users may have changed meanwhile. In the second case, its commands are left unanswered, so that they are
+    /// checked again.
     pub(super) async fn may_begin(&mut self, run: Admitted<'_>) -> bool {
         let was_outdated = self.shared.users.is_outdated();
         if !self.unpaused(self.may_change(run)).await {
@@ -141,8 +144,8 @@ impl Session {
         self.unanswered == 0
     }
 
-    /// Waits until the tenant's caps admit a batch, or the connection has to close. Little is read meanwhile, so the client cannot
-    /// run ahead.
+    /// Waits until the tenant's caps admit a batch, or the connection has to close. Little is read meanwhile, so the
+    /// client cannot run ahead.
     pub(super) async fn await_rate_caps(&mut self, calls: &[Resolved<'_>]) {
         let writes = calls.iter().flatten().filter(|call| call.entry.class == Class::Write);
         let written_bytes: usize = writes.map(|call| call.request.wire_bytes()).sum();
@@ -211,7 +214,8 @@ impl Session {
         self.shared.redirects(Some(&self.client))
     }
 
-    /// Whether to redirect the client to the leader (`follower-mode redirect`, `cluster-client-port`, CLIENT CAPA redirect).
+    /// Whether to redirect the client to the leader (`follower-mode redirect`, `cluster-client-port`, CLIENT CAPA
+    /// redirect).
     pub(super) fn must_redirect(&self, run: Admitted<'_>) -> bool {
         let first = run.first();
         let group = || self.route.group(&self.shared).group();
@@ -240,7 +244,8 @@ impl Session {
         needs_memory && self.shared.is_loaded() && self.state.user.is_some()
     }
 
-    /// Delays a command that needs memory while eviction is far behind, at most for `write-timeout`. As in Redis, it then runs.
+    /// Delays a command that needs memory while eviction is far behind, at most for `write-timeout`. As in Redis, it
+    /// then runs.
     pub(super) async fn await_eviction(&mut self, call: &Resolved<'_>) {
         if call.as_ref().is_ok_and(|call| self.may_need_memory(call)) {
             self.route.group(&self.shared).await_room(Metrics::is_eviction_behind).await;
@@ -287,8 +292,8 @@ impl Session {
     }
 
     /// Replies with `-MOVED` to each command that names a key. Returns false if none does, or during an election or
-    /// a transfer of the leadership: then the run is forwarded, and waits for the leader. So is a run with a key under a
-    /// colocation rule, because the client computes another slot for it.
+    /// a transfer of the leadership: then the run is forwarded, and waits for the leader. So is a run with a key under
+    /// a colocation rule, because the client computes another slot for it.
     pub(super) fn redirect(&mut self, run: Admitted<'_>) -> bool {
         let group = self.route.group(&self.shared).group();
         let Some((id, leader)) = group.leader().filter(|(id, _)| *id != group.member_id()) else { return false };

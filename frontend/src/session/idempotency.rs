@@ -1,6 +1,7 @@
 //! CLIENT IDEMPOTENCY-KEY: which command a key belongs to. The keyspace keeps the records.
 //!
-//! Invariant: a write whose key was refused does not run, because clients send both without waiting for the first reply.
+//! Invariant: a write whose key was refused does not run, because clients send both without waiting for the first
+//! reply.
 
 use quorate_common::resp::Command;
 use quorate_keyspace::error::CmdError;
@@ -43,8 +44,8 @@ impl Session {
         lacks_key.then(|| self.shared.check_level_known().err().unwrap_or(WAS_REFUSED))
     }
 
-    /// Drops the key once its command has a reply. Commands about the connection and the server leave it, and so do reads
-    /// between WATCH and MULTI.
+    /// Drops the key once its command has a reply. Commands about the connection and the server leave it, and so do
+    /// reads between WATCH and MULTI.
     pub(super) fn spend_key(&mut self, request: &Command, call: &Resolved<'_>) {
         use SessionOp::{Discard, Exec, Migrate, Unwatch};
         let leaves = |call: &Call<'_>| match call.entry.class {

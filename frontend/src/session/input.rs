@@ -31,12 +31,13 @@ impl Pause<'_> {
 }
 
 impl Session {
-    /// Waits for requests and sends notices meanwhile. Returns false if the connection has to be closed, and true without new
-    /// input if a [`Pause::Until`] has ended.
+    /// Waits for requests and sends notices meanwhile. Returns false if the connection has to be closed, and true
+    /// without new input if a [`Pause::Until`] has ended.
     pub(super) async fn read(&mut self, mut pause: Pause<'_>) -> std::io::Result<bool> {
         let room = if matches!(pause, Pause::Idle) { IDLE_READ_BYTES } else { READ_BYTES };
         let mut has_ticked = false;
-        // A new `timeout` wakes the session, and counts from here. Other pauses are short, or end with each piece of a request.
+        // A new `timeout` wakes the session, and counts from here. Other pauses are short, or end with each piece of a
+        // request.
         let mut idle_since = matches!(pause, Pause::Idle).then(Instant::now);
         loop {
             if self.socket.stream.input.len() > self.unread.after_batch {

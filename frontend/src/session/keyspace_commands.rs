@@ -1,10 +1,12 @@
-//! Runs reads, writes, scripts and PUBLISH, once `batch.rs` or `single.rs` has checked their permissions and found their route.
+//! Runs reads, writes, scripts and PUBLISH, once `batch.rs` or `single.rs` has checked their permissions and found
+//! their route.
 //!
-//! [`Session::keyspace_run`] chooses the [`Way`] of a run. The two usual ways are in this file: writes go through the shard's log,
-//! and reads run inside its executor. Either adds the replies to the session's output, or leaves the last commands of the run
-//! unanswered, so that `batch.rs` dispatches them again.
+//! [`Session::keyspace_run`] chooses the [`Way`] of a run. The two usual ways are in this file: writes go through the
+//! shard's log, and reads run inside its executor. Either adds the replies to the session's output, or leaves the last
+//! commands of the run unanswered, so that `batch.rs` dispatches them again.
 //!
-//! While a command waits, `Socket::meanwhile` sends the client's notices. A [`Take`] selects those that may precede the reply.
+//! While a command waits, `Socket::meanwhile` sends the client's notices. A [`Take`] selects those that may precede the
+//! reply.
 
 use quorate_common::config::ReadMode;
 use quorate_common::hub::Take;
@@ -41,8 +43,8 @@ enum Way {
 }
 
 impl Session {
-    /// Runs adjacent keyspace commands, and records their statistics. The first command gives the run its class; a run of writes
-    /// may include a few quick reads.
+    /// Runs adjacent keyspace commands, and records their statistics. The first command gives the run its class; a run
+    /// of writes may include a few quick reads.
     pub(super) async fn keyspace_run(&mut self, run: Admitted<'_>) {
         // `redirect` and `out_of_memory` write the error replies if they return true.
         let class = run.first().entry.class;
@@ -50,8 +52,8 @@ impl Session {
             return;
         }
 
-        // A write with an idempotency key may have run before. It must then get its recorded reply even if memory is used up, so
-        // only the shard can refuse it.
+        // A write with an idempotency key may have run before. It must then get its recorded reply even if memory is
+        // used up, so only the shard can refuse it.
         let has_idempotency_key = self.state.idempotency_key.is_some() && class != Class::Read;
         if class == Class::Write && !has_idempotency_key && self.out_of_memory(run) {
             return;
@@ -73,13 +75,14 @@ impl Session {
         let mut began = Instant::now();
         let replies_start = self.out.bytes().len();
         if self.route.routes.is_none() {
-            // Before an operator splits this only shard, a check reports which commands would fail or become slow on several shards.
-            // Count those that would fail, and look at a sample of the runs for those that would be slow.
+            // Before an operator splits this only shard, a check reports which commands would fail or become slow on
+            // several shards. Count those that would fail, and look at a sample of the runs for those that would be
+            // slow.
             self.note_cross_slot(run);
             samples::sample(&self.shared, self.state.db, run);
         } else if run.iter().any(|permit| permit.entry.runs_script) {
-            // Cache a new script in all shards, so that EVALSHA finds it for any key. Here and below, rare ways are boxed, to keep
-            // the future of every session small.
+            // Cache a new script in all shards, so that EVALSHA finds it for any key. Here and below, rare ways are
+            // boxed, to keep the future of every session small.
             Box::pin(self.spread_scripts(run.iter())).await;
         }
 
@@ -168,7 +171,8 @@ impl Session {
         while left > 0 {
             left = self.writes(run.range(run.len() - left..run.len())).await;
 
-            // Other commands may have used up the memory meanwhile. The next dispatch waits for room, or rejects the rest.
+            // Other commands may have used up the memory meanwhile. The next dispatch waits for room, or rejects the
+            // rest.
             let lacks_memory = || {
                 self.memory_is_used_up()
                     || self.memory().is_eviction_behind()
@@ -181,12 +185,13 @@ impl Session {
         }
     }
 
-    /// Runs commands through the log, as one unit. Returns how many at their end the shard has *deferred*: it ends a unit early
-    /// if its scripts have used up their limit of work, or the entry its budget of memory. Deferred commands have not run.
+    /// Runs commands through the log, as one unit. Returns how many at their end the shard has *deferred*: it ends a
+    /// unit early if its scripts have used up their limit of work, or the entry its budget of memory. Deferred commands
+    /// have not run.
     async fn writes(&mut self, run: Admitted<'_>) -> usize {
-        // `MAY_REPLICATE` marks scripts, which can publish; for the few other commands with it, these steps do no harm. The
-        // client's next PUBLISH must follow the script's messages (`has_published`). And the script's count of receivers must
-        // include the client's own subscriptions, so the primary shard must know them first.
+        // `MAY_REPLICATE` marks scripts, which can publish; for the few other commands with it, these steps do no harm.
+        // The client's next PUBLISH must follow the script's messages (`has_published`). And the script's count of
+        // receivers must include the client's own subscriptions, so the primary shard must know them first.
         let publishes = run.iter().any(|permit| permit.entry.has(flag::MAY_REPLICATE));
         self.state.has_published |= publishes;
         if publishes {
@@ -197,14 +202,16 @@ impl Session {
         let unit = unit_of(self.state.proto, self.state.db, &self.write_admission(run.iter()), run)
             .sent_by(self.sender(run.iter()));
 
-        // The messages that a script publishes, and the invalidations that the unit causes, must come after its replies.
+        // The messages that a script publishes, and the invalidations that the unit causes, must come after its
+        // replies.
         let notices = self.may_notify(if publishes { Take::Nothing } else { Take::BeforeInvalidation });
         let written = self.socket.meanwhile(notices, shard.commit_pipeline(unit)).await;
 
         // The leader may have answered before this member has applied the unit. Local reads wait for this revision.
         self.state.written = shard.acknowledged();
         if run.iter().any(|permit| scripts::manages_scripts(&permit)) {
-            // The session looks up scripts in this member's state, so that must have the change before the next command.
+            // The session looks up scripts in this member's state, so that must have the change before the next
+            // command.
             self.state.see_writes(shard).await;
         }
 
@@ -214,15 +221,16 @@ impl Session {
                 deferred
             }
             Err(error) => {
-                // This leaves the commands unanswered if new routes or users may help. Otherwise each gets the error as its reply.
+                // This leaves the commands unanswered if new routes or users may help. Otherwise each gets the error as
+                // its reply.
                 self.fail(error, run.len()).await;
                 0
             }
         }
     }
 
-    /// Runs the reads of a run in pieces with a limited number of commands and reply bytes, so that a client cannot make
-    /// the member buffer the replies to a pipeline of large values. A socket error closes the connection.
+    /// Runs the reads of a run in pieces with a limited number of commands and reply bytes, so that a client cannot
+    /// make the member buffer the replies to a pipeline of large values. A socket error closes the connection.
     pub(super) async fn reads_in_pieces(&mut self, run: Admitted<'_>) {
         let mut at = 0;
         while at < run.len() {
@@ -250,8 +258,8 @@ impl Session {
                 }
             }
 
-            // After a piece that was cut short, the next one may take long, and only a write to the socket reveals that the
-            // client has disconnected. Replies that CLIENT REPLY suppresses must not be sent early.
+            // After a piece that was cut short, the next one may take long, and only a write to the socket reveals that
+            // the client has disconnected. Replies that CLIENT REPLY suppresses must not be sent early.
             let wants_replies = self.state.reply == ReplyMode::On;
             let is_flush_due = was_cut_short || self.out.bytes().len() >= FLUSH_BYTES;
             if wants_replies && is_flush_due && self.flush().await.is_err() {
@@ -279,8 +287,9 @@ impl Session {
         // CLIENT TRACKING registers the keys before the read, so that it misses no change in between.
         let tracked = self.begin_read(shard, run.iter().map(|permit| (db, permit)));
 
-        // The executor calls the first closure to read here, or the second one to get a unit for another member or thread.
-        // The admission names the user, whom the keyspace checks again. `moment` has the time at which the reads run.
+        // The executor calls the first closure to read here, or the second one to get a unit for another member or
+        // thread. The admission names the user, whom the keyspace checks again. `moment` has the time at which the
+        // reads run.
         let admission = self.state.admission();
         let reading = shard.read(
             mode,
@@ -309,7 +318,8 @@ impl Session {
         answered
     }
 
-    /// How this client's reads make sure that they are current. READONLY allows stale ones, unless `linearizable-readonly` is set.
+    /// How this client's reads make sure that they are current. READONLY allows stale ones, unless
+    /// `linearizable-readonly` is set.
     pub(super) fn read_mode(&self) -> ReadMode {
         let settings = &self.shared.settings;
         let accepts_stale_reads = self.state.read_only && !settings.linearizable_readonly();

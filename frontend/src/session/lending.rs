@@ -1,16 +1,17 @@
 //! When a session lends its connection to a pool (`plain.rs`), and how it continues when the connection returns.
 //!
-//! A connection or a command is *plain* if a pool can serve it: see [`is_plain`] and `plain/conditions.rs`. The *terms* of a pool
-//! are what all its connections have in common, such as the user, the database and the protocol.
+//! A connection or a command is *plain* if a pool can serve it: see [`is_plain`] and `plain/conditions.rs`. The *terms*
+//! of a pool are what all its connections have in common, such as the user, the database and the protocol.
 //!
 //! 1. After each batch, [`Session::consider_lending`] decides whether a pool could have run it.
-//! 2. If so, [`Session::lend`] hands over the stream as soon as the session is between two requests. The session's task then sleeps.
-//! 3. The pool returns the connection when it meets something unusual. The session *recalls* it when a notice, a kill or the idle
-//!    timeout needs the session.
+//! 2. If so, [`Session::lend`] hands over the stream as soon as the session is between two requests. The session's task
+//!    then sleeps.
+//! 3. The pool returns the connection when it meets something unusual. The session *recalls* it when a notice, a kill
+//!    or the idle timeout needs the session.
 //! 4. [`Session::take_back`] finishes what the pool has begun.
 //!
-//! Invariant: a pool runs no command that changes the connection's `State`. What the session must know of the commands that a pool
-//! has run comes back as their `History`, for example whether they have written.
+//! Invariant: a pool runs no command that changes the connection's `State`. What the session must know of the commands
+//! that a pool has run comes back as their `History`, for example whether they have written.
 
 use std::io::Result;
 use std::sync::Arc;
@@ -30,8 +31,8 @@ use crate::connection::registry::Client;
 use crate::connection::state::{ReplyMode, State};
 use crate::dispatch::Resolved;
 
-/// After a pool has returned a connection without running a command, the session runs this many plain batches itself. Otherwise a
-/// client that alternates between plain and other commands would pay for two hand-overs each time.
+/// After a pool has returned a connection without running a command, the session runs this many plain batches itself.
+/// Otherwise a client that alternates between plain and other commands would pay for two hand-overs each time.
 const BATCHES_AFTER_FUTILE_LOAN: u8 = 8;
 
 /// What a session remembers about lending its connection.
@@ -89,7 +90,8 @@ fn is_plain(state: &State) -> bool {
 async fn until_idle_for(client: &Client, timeout: Option<Duration>) {
     let Some(timeout) = timeout else { return std::future::pending().await };
 
-    // The pool keeps no timers, and only notes the time of each command. So the deadline may have moved during the sleep.
+    // The pool keeps no timers, and only notes the time of each command. So the deadline may have moved during the
+    // sleep.
     loop {
         let deadline = client.update(|view| view.active) + timeout;
         if deadline <= Instant::now() {
@@ -100,12 +102,12 @@ async fn until_idle_for(client: &Client, timeout: Option<Duration>) {
 }
 
 impl Session {
-    /// Decides whether to lend the connection after the batch of `calls`. Clients tend to continue with similar commands, so the
-    /// session lends it if a pool could have run this batch.
+    /// Decides whether to lend the connection after the batch of `calls`. Clients tend to continue with similar
+    /// commands, so the session lends it if a pool could have run this batch.
     pub(super) fn consider_lending(&mut self, calls: &[Resolved<'_>]) {
         self.lending.terms = None;
-        // This guard is set if the batch had a strict span (`pipelines.rs`, which also explains *contention*). It counts the batch
-        // as running until this function returns.
+        // This guard is set if the batch had a strict span (`pipelines.rs`, which also explains *contention*). It
+        // counts the batch as running until this function returns.
         let strict_pipeline = self.route.strict_pipeline.take();
 
         let Some(pipeline) = self.as_plain_pipeline(calls) else { return };
@@ -163,8 +165,8 @@ impl Session {
         Terms::new(&self.state, follows_redirects, settings.timeout(), lane)
     }
 
-    /// Lends the connection until it needs its session again. Call it between two requests, with empty buffers. Returns false if the
-    /// connection has to be closed.
+    /// Lends the connection until it needs its session again. Call it between two requests, with empty buffers. Returns
+    /// false if the connection has to be closed.
     pub(super) async fn lend(&mut self) -> Result<bool> {
         let Some(terms) = self.lending.terms.take() else { return Ok(true) };
 
@@ -178,13 +180,15 @@ impl Session {
         let stream = self.socket.take_stream();
         let (claim, mut returned) = self.lending.pool.insert(pool).lend(stream, self.client.clone());
 
-        // A recall only asks for the connection. It then comes back like any other, once its commands have their replies.
+        // A recall only asks for the connection. It then comes back like any other, once its commands have their
+        // replies.
         let client = &self.client;
         let seen_notices = self.socket.seen;
         let recall = async {
             tokio::select! {
                 biased;
-                // Ends at the first notice that the session has not seen yet. A kill closes the mailbox, which ends it too.
+                // Ends at the first notice that the session has not seen yet. A kill closes the mailbox, which ends it
+                // too.
                 () = client.mailbox.beyond(seen_notices) => {}
                 () = until_idle_for(client, terms.timeout) => {}
             }
@@ -209,11 +213,11 @@ impl Session {
         Ok(is_open && !has_timed_out)
     }
 
-    /// Resumes with a connection that a pool has returned, and sends the replies that the pool has left. Returns false if the
-    /// connection has to be closed.
+    /// Resumes with a connection that a pool has returned, and sends the replies that the pool has left. Returns false
+    /// if the connection has to be closed.
     async fn take_back(&mut self, Returned { stream, input, output, partial, history }: Returned) -> Result<bool> {
-        // The session's loop finds the requests that have not run as new input. They are copied, because they are a slice of the
-        // pool's buffer, which a slow client must not keep in memory.
+        // The session's loop finds the requests that have not run as new input. They are copied, because they are a
+        // slice of the pool's buffer, which a slow client must not keep in memory.
         self.socket.stream.inner = stream;
         self.socket.stream.input.extend_from_slice(&input);
         self.unread = Unread::default();
@@ -223,7 +227,8 @@ impl Session {
             self.lending.batches_to_keep = BATCHES_AFTER_FUTILE_LOAN;
         }
         self.state.has_published |= history.has_published;
-        // Local reads wait for this revision. With several shards, `find_route` sets it again for the shard of each command.
+        // Local reads wait for this revision. With several shards, `find_route` sets it again for the shard of each
+        // command.
         if history.has_written {
             self.state.written = self.shared.groups().primary().acknowledged();
             self.socket.owe_write_replies();
@@ -249,10 +254,11 @@ impl Session {
         Ok(!history.has_ended && !self.state.closing && !self.client.must_leave())
     }
 
-    /// Completes a pipeline of which a pool has run only some commands, because some of their shards have refused them. Runs the
-    /// others, and sends all replies in the order of the requests.
+    /// Completes a pipeline of which a pool has run only some commands, because some of their shards have refused them.
+    /// Runs the others, and sends all replies in the order of the requests.
     async fn complete(&mut self, pipeline: Vec<Progress>) -> Result<()> {
-        // Commands that have not run are collected until the next reply is due. An empty reply at the end runs the last ones.
+        // Commands that have not run are collected until the next reply is due. An empty reply at the end runs the last
+        // ones.
         let mut not_run = Vec::new();
         for progress in pipeline.into_iter().chain([Progress::Answered(Bytes::new())]) {
             match progress {

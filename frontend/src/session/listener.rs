@@ -119,8 +119,8 @@ impl Origin {
 
 async fn accept(shared: &Arc<Shared>, incoming: Incoming, origin: Origin) {
     let Ok(mut open) = Open::new(shared, origin) else {
-        // Like Redis, sends nothing on a TLS port: there would be no limit on the number of handshakes. A new socket takes the reply at
-        // once, and must be closed before the next one takes another descriptor.
+        // Like Redis, sends nothing on a TLS port: there would be no limit on the number of handshakes. A new socket
+        // takes the reply at once, and must be closed before the next one takes another descriptor.
         if let Incoming::Ready(mut stream) = incoming {
             refuse(&mut stream, TOO_MANY).await;
         }
@@ -198,8 +198,8 @@ pub(super) async fn close(stream: &mut (impl AsyncWrite + Unpin)) {
     let _ = tokio::time::timeout(CLOSING, stream.shutdown()).await;
 }
 
-/// Reads until the client closes, after [`close`]. Closing with unread requests resets the connection, and the client could
-/// lose the last replies.
+/// Reads until the client closes, after [`close`]. Closing with unread requests resets the connection, and the client
+/// could lose the last replies.
 pub(super) async fn linger(stream: &mut (impl AsyncRead + Unpin)) {
     let mut ignored = vec![0; 4096];
     let _ = tokio::time::timeout(CLOSING, async { while let Ok(1..) = stream.read(&mut ignored).await {} }).await;

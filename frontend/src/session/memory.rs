@@ -22,8 +22,8 @@ pub(super) struct QueueMemory {
 }
 
 impl QueueMemory {
-    /// Counts the commands of the last batch, and returns the total. They are slices of a read buffer of `buffer_bytes`, so they
-    /// are copied unless they fill most of it.
+    /// Counts the commands of the last batch, and returns the total. They are slices of a read buffer of
+    /// `buffer_bytes`, so they are copied unless they fill most of it.
     pub(super) fn update(&mut self, multi: &mut Multi, buffer_bytes: usize) -> usize {
         let new = multi.queued.get_mut(self.commands..).unwrap_or_default();
         let wire_bytes: usize = new.iter().map(|queued| queued.command.wire_bytes()).sum();

@@ -1,5 +1,5 @@
-//! Commits the pipelined pages of another site together. One by one, they would queue up whenever a commit takes longer than the
-//! time between two rounds.
+//! Commits the pipelined pages of another site together. One by one, they would queue up whenever a commit takes longer
+//! than the time between two rounds.
 
 use bytes::Bytes;
 use futures_util::future::join_all;

@@ -23,22 +23,23 @@
 //! A command passes through these files:
 //!
 //! 1. `input.rs` waits for the client, and `parsing.rs` takes a batch from the read buffer.
-//! 2. `batch.rs` divides the batch into runs, with the help of `routing.rs`, `runs.rs` and `pipelines.rs`. A command that joins no
-//!    run goes through the checks of `single.rs`.
+//! 2. `batch.rs` divides the batch into runs, with the help of `routing.rs`, `runs.rs` and `pipelines.rs`. A command
+//!    that joins no run goes through the checks of `single.rs`.
 //! 3. `keyspace_commands.rs` or `server_commands.rs` runs it.
 //! 4. `output.rs` sends the replies.
 //!
-//! While a client sends only plain reads and writes, its session lends the connection to a pool (`lending.rs`, `plain.rs`).
+//! While a client sends only plain reads and writes, its session lends the connection to a pool (`lending.rs`,
+//! `plain.rs`).
 //!
 //! Invariants:
 //!
 //! * A run begins only when the one before it has ended. So a read sees the client's earlier writes.
-//! * A session changes the keyspace only through units, and its reads run inside the executor. It looks at this member's state
-//!   directly only for hints, such as the flags of a script.
+//! * A session changes the keyspace only through units, and its reads run inside the executor. It looks at this
+//!   member's state directly only for hints, such as the flags of a script.
 //! * A session holds the output of at most one batch: the client must take the replies before the next batch runs.
 //! * No lack of memory keeps the reply to a write from a client that reads it (`write_replies.rs`).
-//! * Notices wait in the client's mailbox ([`quorate_common::hub`]), and leave only between two replies: after each batch, while
-//!   the client is idle, and while a command waits.
+//! * Notices wait in the client's mailbox ([`quorate_common::hub`]), and leave only between two replies: after each
+//!   batch, while the client is idle, and while a command waits.
 
 mod account;
 mod batch;
@@ -109,7 +110,8 @@ pub use listener::{Listener, listen};
 
 /// The commands of a smaller batch need less memory than the read buffer, and are not charged to the local account.
 const CHARGED_BATCH_BYTES: usize = 2 << 10;
-/// On the Sentinel port, the maximum number of a request's arguments, of a batch's commands and of a connection's subscriptions.
+/// On the Sentinel port, the maximum number of a request's arguments, of a batch's commands and of a connection's
+/// subscriptions.
 const SENTINEL_ITEMS: usize = 64;
 /// Maximum size of a subscription's name on the Sentinel port. The names of all its events are shorter.
 const SENTINEL_NAME_BYTES: usize = 64;
@@ -168,8 +170,8 @@ fn serve(port: Arc<Shared>, stream: Stream, open: Open) -> impl Future<Output = 
         let _ = session.run().await;
         Box::pin(session.close()).await;
 
-        // An evicted client may still be sending, and unread input would reset the connection, which loses the replies to its writes.
-        // The session's memory must not wait for that.
+        // An evicted client may still be sending, and unread input would reset the connection, which loses the replies
+        // to its writes. The session's memory must not wait for that.
         if session.client.is_evicted() && session.socket.has_written() {
             let mut stream = session.socket.take_stream();
             drop(session);
@@ -183,7 +185,8 @@ fn serve(port: Arc<Shared>, stream: Stream, open: Open) -> impl Future<Output = 
 }
 
 impl Session {
-    /// The session of a new connection. It is logged in already if its certificate names a user, or no password is required.
+    /// The session of a new connection. It is logged in already if its certificate names a user, or no password is
+    /// required.
     fn new(shared: Arc<Shared>, stream: Stream, client: Arc<Client>) -> Self {
         let state = State::new(None);
         let login = client.login().or_else(|| shared.default_login());
@@ -247,14 +250,14 @@ impl Session {
         self.route = Route::default();
     }
 
-    /// Runs requests until the client has sent nothing for a while, or a pool can take over. Returns false if the connection has to
-    /// be closed.
+    /// Runs requests until the client has sent nothing for a while, or a pool can take over. Returns false if the
+    /// connection has to be closed.
     async fn run_until_idle(&mut self) -> std::io::Result<bool> {
         let mut parser = Parser::default();
         let mut batch = Vec::new();
 
-        // An idle connection reads into a small buffer. If that is full, more may wait, and belongs into the same batch.
-        // If this read finds the end of the connection instead, the next one finds it again.
+        // An idle connection reads into a small buffer. If that is full, more may wait, and belongs into the same
+        // batch. If this read finds the end of the connection instead, the next one finds it again.
         if self.socket.stream.input.len() >= IDLE_READ_BYTES {
             self.socket.read(READ_BYTES).now_or_never().transpose()?;
         }
@@ -286,8 +289,8 @@ impl Session {
         }
     }
 
-    /// Runs and answers all complete requests in the read buffer, batch by batch. Returns false if the connection has to be closed.
-    /// `batch` is empty between two calls, and only saves allocations.
+    /// Runs and answers all complete requests in the read buffer, batch by batch. Returns false if the connection has
+    /// to be closed. `batch` is empty between two calls, and only saves allocations.
     #[inline]
     async fn run_buffered_requests(&mut self, parser: &mut Parser, batch: &mut Vec<Command>) -> std::io::Result<bool> {
         loop {
@@ -295,7 +298,8 @@ impl Session {
             let protocol_error = self.parse(parser, batch);
             self.unread.after_batch = self.socket.stream.input.len();
 
-            // An incomplete request may already be too large. Its beginning then stands for it, as a batch that is refused.
+            // An incomplete request may already be too large. Its beginning then stands for it, as a batch that is
+            // refused.
             let mut refusal = None;
             if batch.is_empty()
                 && protocol_error.is_none()
@@ -310,7 +314,8 @@ impl Session {
             self.run_batch(batch, refusal).await?;
             batch.clear();
 
-            // What remains is the parser's list of the arguments of an incomplete request, and the allocation of `batch`.
+            // What remains is the parser's list of the arguments of an incomplete request, and the allocation of
+            // `batch`.
             self.client.charge(Part::Batch, parser.list_bytes() + batch.capacity() * size_of::<Command>());
 
             // The requests before a protocol error have run, and its reply follows theirs.
@@ -347,8 +352,8 @@ impl Session {
 
         listener::close(&mut self.socket.stream.inner).await;
 
-        // The server dismisses clients when it stops serving their tenant. Such a client may still be sending, and unread input
-        // would reset the connection, which loses replies.
+        // The server dismisses clients when it stops serving their tenant. Such a client may still be sending, and
+        // unread input would reset the connection, which loses replies.
         let is_dismissed = self.client.must_leave() && !self.client.is_killed();
         if is_dismissed {
             listener::linger(&mut self.socket.stream.inner).await;

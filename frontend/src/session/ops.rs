@@ -17,7 +17,8 @@ use crate::dispatch::{Call, Permit, SessionOp};
 use crate::migrate::{Migration, Outcome, Plan};
 use crate::server::check_name;
 
-/// Minimum interval at which a long MIGRATE checks its client's connection. Only a read reveals that the client has closed it.
+/// Minimum interval at which a long MIGRATE checks its client's connection. Only a read reveals that the client has
+/// closed it.
 const WATCH_EVERY: Duration = Duration::from_secs(1);
 
 const NOT_AN_INT: CmdError =
@@ -131,7 +132,8 @@ impl Session {
                     () = migration.send() => true,
                 }
             });
-            // Not at once: a client may close its side, and still wait for a quick reply. Notices need the election timeout.
+            // Not at once: a client may close its side, and still wait for a quick reply. Notices need the election
+            // timeout.
             let notices = self.may_notify(Take::All);
             let period = WATCH_EVERY + shared.settings.election_timeout().0;
             loop {

@@ -24,7 +24,8 @@ impl Session {
         self.client.charge(Part::Output, 0);
     }
 
-    /// Charges the buffer, less the replies to writes that EXEC has put into it. Their room may have doubled as it grew.
+    /// Charges the buffer, less the replies to writes that EXEC has put into it. Their room may have doubled as it
+    /// grew.
     #[inline]
     pub(super) fn charge_output(&self) {
         let of_writes = 2 * self.client.write_reply_bytes();

@@ -1,7 +1,7 @@
 //! Takes a batch of requests from the read buffer, and finds their commands. `batch.rs` then runs them.
 //!
-//! The limits here bound what one client can make the member parse and hold. `effort.rs` rejects a single request that is too
-//! large before it has arrived.
+//! The limits here bound what one client can make the member parse and hold. `effort.rs` rejects a single request that
+//! is too large before it has arrived.
 
 use quorate_common::resp::{Command, Limits, Parser};
 use quorate_keyspace::error::CmdError;
@@ -16,7 +16,8 @@ use crate::server::catalog_of;
 const BATCH_COMMANDS: usize = 1024;
 /// A batch ends with the command that reaches this size.
 const BATCH_BYTES: usize = 1 << 20;
-/// Maximum size of an argument on the Sentinel port. That port is often open without a password, and shares memory with the data.
+/// Maximum size of an argument on the Sentinel port. That port is often open without a password, and shares memory with
+/// the data.
 const SENTINEL_BULK_BYTES: usize = 1024;
 
 /// The number of unparsed bytes in the read buffer. CLIENT LIST shows it, and `input.rs` recognizes new input by it.
@@ -35,8 +36,8 @@ struct BatchLimits {
 }
 
 impl Session {
-    /// Moves complete requests from the read buffer into `batch`, until that is full. If it meets a protocol error, it returns
-    /// the error's text; the requests before the error are in `batch`.
+    /// Moves complete requests from the read buffer into `batch`, until that is full. If it meets a protocol error, it
+    /// returns the error's text; the requests before the error are in `batch`.
     pub(super) fn parse(&mut self, parser: &mut Parser, batch: &mut Vec<Command>) -> Option<Vec<u8>> {
         let batch_limits = self.batch_limits();
         let request_limits = self.request_limits();
@@ -68,8 +69,8 @@ impl Session {
     /// The size at which the next batch ends.
     #[inline]
     fn batch_limits(&self) -> BatchLimits {
-        // A batch waits for the tenant's rate caps as a whole. So it is limited to a *portion*, the amount that one client may
-        // take at once while others wait. The Sentinel port has no rate caps.
+        // A batch waits for the tenant's rate caps as a whole. So it is limited to a *portion*, the amount that one
+        // client may take at once while others wait. The Sentinel port has no rate caps.
         let caps = &self.shared.rate_caps;
         if caps.are_set() {
             return BatchLimits {
@@ -110,11 +111,12 @@ impl Session {
         self.state.closing = true;
     }
 
-    /// Returns whether the client exceeds `client-query-buffer-limit`, and if so, counts and logs that its connection closes.
+    /// Returns whether the client exceeds `client-query-buffer-limit`, and if so, counts and logs that its connection
+    /// closes.
     ///
-    /// `unfinished` is the size of its incomplete request. The watched keys and the commands queued for EXEC count too. (Redis 7.0
-    /// counts only the current argument, and stores earlier ones without a limit.) An unauthenticated client never reaches the
-    /// limit, because the parser rejects more than ten small arguments.
+    /// `unfinished` is the size of its incomplete request. The watched keys and the commands queued for EXEC count too.
+    /// (Redis 7.0 counts only the current argument, and stores earlier ones without a limit.) An unauthenticated client
+    /// never reaches the limit, because the parser rejects more than ten small arguments.
     pub(super) fn check_query_limit(&self, unfinished: usize) -> bool {
         let queued = self.state.multi.as_ref().map_or(0, |multi| multi.bytes) + self.state.watches.bytes();
         if unfinished + queued <= self.shared.settings.client_query_buffer_limit() {
@@ -138,7 +140,8 @@ impl Session {
     pub(super) fn note_incomplete_request(&self) {
         self.client.update(|view| view.input_bytes = self.unread.after_batch as u64);
 
-        // The request may have pushed the tenant over `maxmemory`. No command runs yet, so wake the task that evicts keys.
+        // The request may have pushed the tenant over `maxmemory`. No command runs yet, so wake the task that evicts
+        // keys.
         if let Some(router) = self.shared.ready()
             && self.shared.metrics.is_eviction_behind()
         {
@@ -146,8 +149,8 @@ impl Session {
         }
     }
 
-    /// Finds the command of each request, or its error. A command is unknown if the settings disable it, or if it needs a higher
-    /// feature level.
+    /// Finds the command of each request, or its error. A command is unknown if the settings disable it, or if it needs
+    /// a higher feature level.
     pub(super) fn resolve<'a>(&self, batch: &'a [Command]) -> impl Iterator<Item = Resolved<'a>> {
         let level = self.shared.level();
         let catalog = catalog_of(&self.shared);

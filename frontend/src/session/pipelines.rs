@@ -1,7 +1,7 @@
 //! Runs of a pipeline that span shards, so that a change of shard does not cost a round trip.
 //!
-//! A run usually ends where the shard changes, so a pipeline proceeds *shard by shard*. A *span* is a run that continues across
-//! such changes. `pipeline-order` says what other clients may see of it:
+//! A run usually ends where the shard changes, so a pipeline proceeds *shard by shard*. A *span* is a run that
+//! continues across such changes. `pipeline-order` says what other clients may see of it:
 //!
 //! | order | writes | reads |
 //! |---|---|---|
@@ -11,8 +11,9 @@
 //! Strict spans from different members wait for each other's locks. If many run at once, there is *contention*
 //! (`connection/contention.rs`), and it is faster to run them command by command in a pool.
 //!
-//! `batch.rs` calls [`Session::sharded_run_end`], which decides whether a span saves time. `keyspace_commands.rs` then calls
-//! [`Session::run_span`]. Commands that a span leaves unanswered are dispatched again, shard by shard if it has answered few.
+//! `batch.rs` calls [`Session::sharded_run_end`], which decides whether a span saves time. `keyspace_commands.rs` then
+//! calls [`Session::run_span`]. Commands that a span leaves unanswered are dispatched again, shard by shard if it has
+//! answered few.
 
 mod parallel;
 
@@ -35,13 +36,13 @@ use super::runs::{returns_value, value_bytes};
 use super::{READ_COMMANDS, Session};
 use crate::dispatch::{Admitted, Call, Class, Resolved};
 
-/// The round trips of a strict span of writes: a cross-shard transaction takes this many commits. Writes that change the shard at
-/// most this often are cheaper shard by shard.
+/// The round trips of a strict span of writes: a cross-shard transaction takes this many commits. Writes that change
+/// the shard at most this often are cheaper shard by shard.
 pub(super) const TRANSACTION_ROUNDS: usize = 4;
 /// The round trips of a strict span of reads: one reads the keys, and one checks that they have not changed.
 const READ_ROUNDS: usize = 2;
-/// If a span answers fewer commands than this, the rest runs shard by shard. A span of reads ends early if its replies are long, and
-/// most of the next span would be wasted too. A span of writes answers all its commands or none.
+/// If a span answers fewer commands than this, the rest runs shard by shard. A span of reads ends early if its replies
+/// are long, and most of the next span would be wasted too. A span of writes answers all its commands or none.
 const FEW_READS: usize = 8;
 
 /// A run that spans shards.
@@ -60,7 +61,8 @@ struct Home {
     is_cross_shard: bool,
 }
 
-/// Whether a run may include a shard. Otherwise its commands may wait or fail, which must not affect those of other shards.
+/// Whether a run may include a shard. Otherwise its commands may wait or fail, which must not affect those of other
+/// shards.
 pub(super) fn is_ready(shard: &Executor, class: Class) -> bool {
     let group = shard.group();
     let has_leader = group.is_leader() || group.leader_id().is_some();
@@ -138,12 +140,14 @@ impl SpanShards<'_> {
 impl Session {
     /// Like [`Session::run_end`] in a tenant with several shards. Notes in the route whether the run spans shards.
     pub(super) fn sharded_run_end(&mut self, calls: &[Resolved<'_>], class: Class) -> usize {
-        // `within_shard` looks at about `AHEAD` commands. If they all have one shard, their run is long enough without a span.
+        // `within_shard` looks at about `AHEAD` commands. If they all have one shard, their run is long enough without
+        // a span.
         let in_first_shard = self.within_shard(calls);
         let changes_shard_soon = in_first_shard.len() < calls.len().min(AHEAD);
 
         if changes_shard_soon && let Some(span) = self.span(calls, class) {
-            // Under contention, a pool serves strict pipelines better than transactions do. A pool takes at most `AHEAD` commands.
+            // Under contention, a pool serves strict pipelines better than transactions do. A pool takes at most
+            // `AHEAD` commands.
             let is_for_pool = span.order == Order::Strict && span.end <= AHEAD && self.count_strict_pipeline();
             if !is_for_pool {
                 self.route.span = Some(span.order);
@@ -156,7 +160,8 @@ impl Session {
         self.run_end(in_first_shard, class)
     }
 
-    /// Counts a strict pipeline until the end of its batch. Returns whether the contention among such pipelines is high.
+    /// Counts a strict pipeline until the end of its batch. Returns whether the contention among such pipelines is
+    /// high.
     fn count_strict_pipeline(&mut self) -> bool {
         let contention = &self.shared.pools.contention;
         self.route.strict_pipeline = Some(contention.count());
@@ -230,8 +235,9 @@ impl Session {
         saves_time.then_some(Span { order, end })
     }
 
-    /// Estimates the size of the values that a call returns, as `runs.rs` does within one shard. If this member cannot look them up,
-    /// they count as `ANSWER_BYTES`, which is the limit for the whole span. `None` if the routes lack the call's shard.
+    /// Estimates the size of the values that a call returns, as `runs.rs` does within one shard. If this member cannot
+    /// look them up, they count as `ANSWER_BYTES`, which is the limit for the whole span. `None` if the routes lack the
+    /// call's shard.
     #[inline]
     fn returned_bytes(&self, routes: &Routes, home: Home, call: &Call<'_>) -> Option<usize> {
         let engine = routes.group(home.shard)?.engine();
@@ -282,7 +288,8 @@ impl Session {
             Err(error) if error.is_outdated() || matches!(error, ExecError::Unknown(_)) => {
                 return self.fail(error, run.len()).await;
             }
-            // Nothing has run. The refusal may concern only one of the shards, so the others get their chance shard by shard.
+            // Nothing has run. The refusal may concern only one of the shards, so the others get their chance shard by
+            // shard.
             Err(_) => 0,
         };
 

@@ -1,13 +1,15 @@
 //! The task of a pool. It serves all ready connections together, so that they share the fixed costs of a request.
 //!
-//! Sessions lend their connections to it (`lending.rs`), and `connection/pool.rs` tells it which of them have input. The task works
-//! in *rounds*. A round reads each ready connection once; the commands of one such read are a *pipeline*, even if there is only one.
-//! All reads then run under one lock and one check of the leader's lease. The writes of all pipelines with a single command form one
-//! unit, as do all single scripts. The connections have no buffers and no timers of their own.
+//! Sessions lend their connections to it (`lending.rs`), and `connection/pool.rs` tells it which of them have input.
+//! The task works in *rounds*. A round reads each ready connection once; the commands of one such read are a
+//! *pipeline*, even if there is only one. All reads then run under one lock and one check of the leader's lease. The
+//! writes of all pipelines with a single command form one unit, as do all single scripts. The connections have no
+//! buffers and no timers of their own.
 //!
-//! This is only a shorter way to the same handlers, permits and executor. Whenever something is unusual, the pool *gives back* the
-//! connection to its session, with the requests that have not run: after another kind of command, a long read, an incomplete
-//! request or a slow reader. So giving back is always safe for commands that have not run, and the pool needs no retries of its own.
+//! This is only a shorter way to the same handlers, permits and executor. Whenever something is unusual, the pool
+//! *gives back* the connection to its session, with the requests that have not run: after another kind of command, a
+//! long read, an incomplete request or a slow reader. So giving back is always safe for commands that have not run, and
+//! the pool needs no retries of its own.
 //!
 //! | file in `plain/` | job |
 //! |---|---|
@@ -17,8 +19,8 @@
 //! | `sharded.rs` | queues the commands by shard instead, if the tenant has several |
 //! | `replies.rs` | sends the replies, and records the statistics |
 //!
-//! Invariant: a connection travels with its pipeline, in a [`Received`], until the commands have their replies. Only then does it
-//! return to the pool and is read again, so its requests keep their order.
+//! Invariant: a connection travels with its pipeline, in a [`Received`], until the commands have their replies. Only
+//! then does it return to the pool and is read again, so its requests keep their order.
 
 mod conditions;
 mod reads;
@@ -47,7 +49,8 @@ use crate::dispatch::{Admitted, Call, Entry, Resolved, admit_in};
 /// The steps of a connection's two system calls: reading its requests, and sending their replies.
 const CONNECTION_STEPS: u64 = 40;
 
-/// Returns the pool for connections with these terms, and starts its task if it is new. `state` belongs to one such connection.
+/// Returns the pool for connections with these terms, and starts its task if it is new. `state` belongs to one such
+/// connection.
 pub(super) fn join(shared: &Arc<Shared>, terms: Terms, state: &State) -> Arc<Pool> {
     shared.pools.join(terms, |ready| {
         let state = State {
@@ -61,8 +64,8 @@ pub(super) fn join(shared: &Arc<Shared>, terms: Terms, state: &State) -> Arc<Poo
     })
 }
 
-/// Starts a task that is exempt from tokio's cooperative budget. Otherwise a socket would report "not ready" after some calls, and
-/// the pool would mistake its client for a slow reader.
+/// Starts a task that is exempt from tokio's cooperative budget. Otherwise a socket would report "not ready" after some
+/// calls, and the pool would mistake its client for a slow reader.
 fn spawn(task: impl Future<Output = ()> + Send + 'static) {
     #[cfg(not(madsim))]
     let task = tokio::task::unconstrained(task);
@@ -79,7 +82,8 @@ struct Received {
 }
 
 impl Received {
-    /// Returns the connection to its session, which then runs the whole pipeline. None of its commands must have had an effect.
+    /// Returns the connection to its session, which then runs the whole pipeline. None of its commands must have had an
+    /// effect.
     fn give_back(self) {
         self.connection.give_back(self.input, None);
     }
@@ -129,7 +133,8 @@ impl PoolServer {
     /// Runs rounds whenever a connection is ready or a shard has answered, until no session holds the pool.
     async fn run(self: Arc<Self>, ready: Arc<Ready>) {
         let workers = self.shared.long_reads.workers();
-        // The ready connections that no round has taken yet. A `Slot` holds a waiting connection; it is not the slot of a key.
+        // The ready connections that no round has taken yet. A `Slot` holds a waiting connection; it is not the slot of
+        // a key.
         let mut slots = VecDeque::new();
         let mut sharded = Sharded::new(self.clone());
 
@@ -166,7 +171,8 @@ impl PoolServer {
         self.shared.groups().primary()
     }
 
-    /// Checks the permissions of the pool's user. Returns `None` if any call is denied. The sessions then find out which.
+    /// Checks the permissions of the pool's user. Returns `None` if any call is denied. The sessions then find out
+    /// which.
     fn admit<'a>(&self, calls: &'a [Resolved<'a>]) -> Option<Admitted<'a>> {
         let run = admit_in(self.state.db, self.state.user.as_deref(), calls).ok()?;
         let are_all_admitted = run.len() == calls.len();

@@ -124,8 +124,8 @@ impl Session {
         Ok(())
     }
 
-    /// Sends records from an offset on, and returns the offset that it has reached. A slow replica gets only some of them if
-    /// other readers need their memory.
+    /// Sends records from an offset on, and returns the offset that it has reached. A slow replica gets only some of
+    /// them if other readers need their memory.
     async fn send_records(&mut self, log: &ChangeLog, records: Vec<Record>, mut offset: u64) -> io::Result<u64> {
         let mut next = 0;
         while next < records.len() {

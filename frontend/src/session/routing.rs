@@ -1,7 +1,8 @@
 //! Finds the shard of a command, and runs those that need several.
 //!
-//! The runs of a pipeline follow each other, so it takes effect in order. A run stays within one shard, unless `pipelines.rs` extends
-//! it. If a shard refuses a run because its keys have moved, the session dispatches the same commands again.
+//! The runs of a pipeline follow each other, so it takes effect in order. A run stays within one shard, unless
+//! `pipelines.rs` extends it. If a shard refuses a run because its keys have moved, the session dispatches the same
+//! commands again.
 
 use std::sync::Arc;
 
@@ -352,8 +353,8 @@ fn is_sort(call: &Call<'_>) -> bool {
     call.entry.meta.sharding == Sharding::Patterns
 }
 
-/// Cluster clients send FUNCTION LOAD, RESTORE and DELETE to every master, but the first has changed all shards. Returns the reply to such a
-/// repetition.
+/// Cluster clients send FUNCTION LOAD, RESTORE and DELETE to every master, but the first has changed all shards.
+/// Returns the reply to such a repetition.
 fn repeated_function_change(primary: &Executor, call: &Call<'_>, reply: &[u8]) -> Option<Bytes> {
     let error = CmdError::of_reply(reply)?;
     if call.entry.full_name == "function|delete" {

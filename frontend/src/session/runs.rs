@@ -120,8 +120,8 @@ impl Session {
     }
 
     /// Limits a run of writes that return values. The replies of a unit are built and held together, so such commands
-    /// share a unit only while the values are small. Only the sizes of existing strings are known, so the number of other
-    /// values is limited.
+    /// share a unit only while the values are small. Only the sizes of existing strings are known, so the number of
+    /// other values is limited.
     fn bounded(&self, run: &[Resolved<'_>]) -> usize {
         if run.iter().flatten().filter(|call| returns_value(call)).nth(1).is_none() {
             return run.len();

@@ -1,4 +1,5 @@
-//! SCAN in a tenant with several shards. A shard ends its page where its buckets end, and the session continues in the next one.
+//! SCAN in a tenant with several shards. A shard ends its page where its buckets end, and the session continues in the
+//! next one.
 
 use bytes::Bytes;
 use quorate_common::config::ReadMode;
@@ -73,7 +74,8 @@ impl Session {
         }
     }
 
-    /// A transaction locks only the slot at which a SCAN begins. This waits for the earlier locks on the rest of that shard.
+    /// A transaction locks only the slot at which a SCAN begins. This waits for the earlier locks on the rest of that
+    /// shard.
     pub(super) async fn prepare_scan_in_transaction(
         &mut self,
         scan: Permit<'_>,
@@ -87,7 +89,8 @@ impl Session {
         self.socket.meanwhile(notices, shard.prepare_listing(mode)).await
     }
 
-    /// The next cursor, the number of keys, and their encoding. `None` if it has passed on an error or a huge page instead.
+    /// The next cursor, the number of keys, and their encoding. `None` if it has passed on an error or a huge page
+    /// instead.
     async fn scan_buckets(
         &mut self,
         routes: &Routes,

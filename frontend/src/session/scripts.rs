@@ -13,8 +13,8 @@ use quorate_shard::shard::executor::{Executor, Unit};
 use super::Session;
 use crate::dispatch::{Admitted, Call, Class, Permit, slices};
 
-/// Whether a call is a subcommand of SCRIPT or FUNCTION. A follower applies their changes before it replies, because sessions
-/// look up scripts and their flags in the member's own state.
+/// Whether a call is a subcommand of SCRIPT or FUNCTION. A follower applies their changes before it replies, because
+/// sessions look up scripts and their flags in the member's own state.
 pub(super) fn manages_scripts(call: &Call<'_>) -> bool {
     call.entry.meta.group == Group::Scripting && !call.entry.runs_script
 }

@@ -38,10 +38,12 @@ const REDEFINED: CmdError = CmdError::fixed(
      FT.INFO before you repeat the command",
 );
 
-/// The progress of FT.DROPINDEX DD. It lasts until the reply, because new routes or users make the session dispatch the command again.
+/// The progress of FT.DROPINDEX DD. It lasts until the reply, because new routes or users make the session dispatch the
+/// command again.
 #[derive(Default)]
 pub(super) struct Deletion {
-    /// Identifies the index of the first batch. An alias that moves meanwhile must not lead to the documents of another one.
+    /// Identifies the index of the first batch. An alias that moves meanwhile must not lead to the documents of another
+    /// one.
     definition_digest: Option<u64>,
     has_deleted: bool,
 }
@@ -110,8 +112,8 @@ impl Session {
         self.end_bound(limit)
     }
 
-    /// Runs FT.INFO. Libraries rely on its count of documents right after FT.CREATE, so it waits briefly for a complete index.
-    /// After that, it reports the progress instead.
+    /// Runs FT.INFO. Libraries rely on its count of documents right after FT.CREATE, so it waits briefly for a complete
+    /// index. After that, it reports the progress instead.
     async fn index_info(&mut self, request: Arc<Request>) -> Result<SearchResult, CmdError> {
         let waiting = self.parse_request(&[b"FT.INFO", request.index(), b"TIMEOUT", INFO_WAIT_MS])?;
         match self.search(waiting).await {

@@ -37,7 +37,8 @@ async fn login_to(default: &Tenant, name: &[u8], proof: Proof) -> Result<Login, 
 }
 
 impl Session {
-    /// Closes the connection instead of saying that this member is loading or cut off. Clients would give up after such an error.
+    /// Closes the connection instead of saying that this member is loading or cut off. Clients would give up after such
+    /// an error.
     pub(super) fn fails_like_a_sentinel(&mut self, error: &CmdError) -> bool {
         let is_down = self.shared.is_on_sentinel_port()
             && ["CLUSTERDOWN ", "LOADING "].iter().any(|code| error.text().starts_with(code));

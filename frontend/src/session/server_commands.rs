@@ -21,7 +21,8 @@ use tokio::time::Instant;
 use super::{FLUSH_BYTES, Session};
 use crate::dispatch::{Admitted, ClientCx, Entry, Permit, Place, ServerCx, SessionOp};
 
-/// Maximum size of the reply to a subcommand, as of CLIENT or COMMAND, on the Sentinel port for a client without a password.
+/// Maximum size of the reply to a subcommand, as of CLIENT or COMMAND, on the Sentinel port for a client without a
+/// password.
 const SENTINEL_REPLY_BYTES: usize = 64 << 10;
 
 /// The result of asking the leader to run a command.
@@ -47,8 +48,8 @@ impl Session {
             None => self.run_server_handler(permit).await,
         };
 
-        // On the Sentinel port, `fails_like_a_sentinel` closes the connection instead of replying with LOADING or CLUSTERDOWN.
-        // Clients then try the next Sentinel.
+        // On the Sentinel port, `fails_like_a_sentinel` closes the connection instead of replying with LOADING or
+        // CLUSTERDOWN. Clients then try the next Sentinel.
         if let Err(error) = done {
             // The handler may have begun a reply.
             self.out.truncate(before_reply);
@@ -65,8 +66,8 @@ impl Session {
             }
         }
 
-        // The reply to SUBSCRIBE, CLIENT TRACKING and the like promises that the client misses nothing. So each shard of which
-        // this member has no replica must first know which effects to send here.
+        // The reply to SUBSCRIBE, CLIENT TRACKING and the like promises that the client misses nothing. So each shard
+        // of which this member has no replica must first know which effects to send here.
         if let Some(router) = self.shared.ready() {
             if self.route.routes.is_some() {
                 let shards = router.groups();
@@ -112,7 +113,8 @@ impl Session {
         }
 
         loop {
-            // What the handler reads counts only if the replica stays intact from here on. `trust` notes its state, for `holds`.
+            // What the handler reads counts only if the replica stays intact from here on. `trust` notes its state, for
+            // `holds`.
             let engine = self.route.group(&self.shared).engine().clone();
             let trust = engine.integrity().trust();
             let before_reply = self.out.mark();
@@ -131,8 +133,8 @@ impl Session {
         }
     }
 
-    /// Whether server commands that read keys run on the leader. They do unless the client accepts local reads, and this member
-    /// has an intact replica.
+    /// Whether server commands that read keys run on the leader. They do unless the client accepts local reads, and
+    /// this member has an intact replica.
     pub(super) fn asks_leader(&self) -> bool {
         if self.read_mode() != ReadMode::Local {
             return true;
@@ -163,8 +165,8 @@ impl Session {
 
     /// Runs a handler on this member, and sends notices while it waits.
     async fn run_handler_here(&mut self, permit: Permit<'_>) -> Result<(), CmdError> {
-        // INFO and others report this member's state. A follower may have acknowledged writes that it has not applied yet, so
-        // wait for those. Commands with the flag `FAST`, such as PING, do not wait.
+        // INFO and others report this member's state. A follower may have acknowledged writes that it has not applied
+        // yet, so wait for those. Commands with the flag `FAST`, such as PING, do not wait.
         if self.shared.is_loaded() && !permit.entry.has(flag::FAST) {
             for shard in self.shared.groups().groups() {
                 shard.until_applied(shard.acknowledged()).await;
@@ -188,8 +190,8 @@ impl Session {
         self.end_bound(limit).and(done)
     }
 
-    /// Limits the size of the next reply. It could be huge, because some commands add a long part for each argument or connection.
-    /// Returns the limit, which the caller must pass to [`Session::end_bound`].
+    /// Limits the size of the next reply. It could be huge, because some commands add a long part for each argument or
+    /// connection. Returns the limit, which the caller must pass to [`Session::end_bound`].
     pub(super) fn bound_reply(&mut self, entry: &Entry) -> usize {
         let is_anonymous_subcommand = entry.is_sub && self.shared.is_anonymous(&self.client);
         let limit = if is_anonymous_subcommand { SENTINEL_REPLY_BYTES } else { LARGEST };

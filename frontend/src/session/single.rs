@@ -1,9 +1,11 @@
 //! Runs one command, in any state of the connection.
 //!
-//! `batch.rs` sends here whatever cannot join a run: server commands, invalid or denied requests, and all commands of a connection
-//! that is in a transaction, subscribes, monitors or has turned replies off. The command is refused, queued for EXEC, or run.
+//! `batch.rs` sends here whatever cannot join a run: server commands, invalid or denied requests, and all commands of a
+//! connection that is in a transaction, subscribes, monitors or has turned replies off. The command is refused, queued
+//! for EXEC, or run.
 //!
-//! The order of the checks decides which error a client sees if several apply. Most conditions themselves are in `gate.rs`.
+//! The order of the checks decides which error a client sees if several apply. Most conditions themselves are in
+//! `gate.rs`.
 
 use quorate_common::resp::Command;
 use quorate_keyspace::error::CmdError;
@@ -30,8 +32,8 @@ impl Session {
             return;
         }
 
-        // CLIENT REPLY OFF and SKIP suppress the reply. The command that turns replies on is answered, and subscriptions are
-        // confirmed in any case.
+        // CLIENT REPLY OFF and SKIP suppress the reply. The command that turns replies on is answered, and
+        // subscriptions are confirmed in any case.
         let is_silent = mode_before != ReplyMode::On && self.state.reply != ReplyMode::On;
         if is_silent && !call.as_ref().is_ok_and(is_confirmed) {
             self.out.truncate(before_reply);
@@ -84,7 +86,8 @@ impl Session {
             return self.refuse(request, &error, Some(entry));
         }
 
-        // Wait for the end of CLIENT PAUSE. If `may_begin` fails, the connection has closed, or the command is dispatched again.
+        // Wait for the end of CLIENT PAUSE. If `may_begin` fails, the connection has closed, or the command is
+        // dispatched again.
         let may_be_paused = self.shared.clients.has_pause() && !entry.has(flag::IGNORES_PAUSE);
         if may_be_paused && !self.may_begin(admitted).await {
             return;
@@ -110,8 +113,8 @@ impl Session {
             return;
         }
 
-        // MIGRATE is the only server command that several shards may refuse because of its keys. Count such calls for the
-        // operator, as `keyspace_run` does for other commands.
+        // MIGRATE is the only server command that several shards may refuse because of its keys. Count such calls for
+        // the operator, as `keyspace_run` does for other commands.
         if entry.session_op() == Some(SessionOp::Migrate) {
             self.note_cross_slot(admitted);
         }
@@ -124,8 +127,8 @@ impl Session {
             // A web page can make a browser send HTTP to this port. The body of its request must not run as commands.
             self.hang_up();
         } else if self.may_know_later(request) {
-            // This member has no state, and does not know the feature level yet. Clients retry after LOADING, but not after
-            // "unknown command".
+            // This member has no state, and does not know the feature level yet. Clients retry after LOADING, but not
+            // after "unknown command".
             self.refuse(request, &LOADING, None);
         } else {
             self.refuse(request, error, None);

@@ -71,8 +71,8 @@ impl BufferedStream {
         Poll::Ready(Ok(read > 0))
     }
 
-    /// Writes some bytes. Reads requests as long as the client takes none, up to `client-query-buffer-limit`: many clients
-    /// send a whole pipeline before they read a reply.
+    /// Writes some bytes. Reads requests as long as the client takes none, up to `client-query-buffer-limit`: many
+    /// clients send a whole pipeline before they read a reply.
     async fn write(&mut self, shared: &Shared, client: &Client, bytes: &[u8]) -> Result<usize> {
         let mut has_ended = false;
         poll_fn(|cx| {
@@ -118,7 +118,8 @@ impl BufferedStream {
     }
 }
 
-/// Waits until the member has closed other connections, or this one. Thousands of connections could grow faster than it does that.
+/// Waits until the member has closed other connections, or this one. Thousands of connections could grow faster than it
+/// does that.
 async fn await_closings(shared: &Shared, client: &Client) {
     let headroom = shared.metrics.local.headroom();
     let may_continue = || !headroom.is_exhausted() || client.is_killed();
@@ -206,7 +207,8 @@ impl Socket {
         poll_fn(|cx| self.stream.poll_read(&self.shared, &self.client, room, cx)).await
     }
 
-    /// Waits while the member's memory is exhausted, before the connection takes more. Returns false if it was closed meanwhile.
+    /// Waits while the member's memory is exhausted, before the connection takes more. Returns false if it was closed
+    /// meanwhile.
     #[inline]
     pub(super) async fn may_grow(&mut self) -> bool {
         if !self.shared.metrics.local.headroom().is_exhausted() {
@@ -259,8 +261,9 @@ impl Socket {
 
     /// Waits for the result of a command. Meanwhile sends notices if that is allowed.
     ///
-    /// Invalidations that have to follow the reply are also sent ahead of it after `election-timeout-ms`. Otherwise a slow
-    /// command would let the client use outdated values for longer than `quorate_shard::tasks::cached_values` promises.
+    /// Invalidations that have to follow the reply are also sent ahead of it after `election-timeout-ms`. Otherwise a
+    /// slow command would let the client use outdated values for longer than `quorate_shard::tasks::cached_values`
+    /// promises.
     pub(super) async fn meanwhile<T>(&mut self, notices: Option<(Proto, Take)>, work: impl Future<Output = T>) -> T {
         let Some((proto, take)) = notices else { return work.await };
         let mailbox = self.client.mailbox.clone();
@@ -325,8 +328,8 @@ impl Socket {
     }
 
     /// Returns when the socket has taken all bytes. Like Redis, closes the connection if the client takes nothing for
-    /// `timeout`, or leaves more than the soft limit waiting for that limit's time. `behind` is the number of bytes that
-    /// follow; `soft` holds the limit and the end of its time.
+    /// `timeout`, or leaves more than the soft limit waiting for that limit's time. `behind` is the number of bytes
+    /// that follow; `soft` holds the limit and the end of its time.
     pub(super) async fn send(&mut self, bytes: &[u8], behind: usize, soft: Option<(u64, Instant)>) -> Result<()> {
         // Most replies fit into the socket's buffer, and need no timer.
         let sent = self.stream.write(&self.shared, &self.client, bytes).now_or_never().unwrap_or(Ok(0))?;

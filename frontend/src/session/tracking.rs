@@ -16,8 +16,8 @@ use super::Session;
 use crate::dispatch::{Class, Permit, slices};
 
 impl Session {
-    /// If the client caches values, waits until this member has applied the writes that it has acknowledged to any client. As in
-    /// Redis, their invalidations then precede the client's next reply. Only followers have to wait.
+    /// If the client caches values, waits until this member has applied the writes that it has acknowledged to any
+    /// client. As in Redis, their invalidations then precede the client's next reply. Only followers have to wait.
     pub(super) async fn await_invalidations(&mut self) {
         if self.state.tracking.is_none() || !self.shared.is_loaded() {
             return;
@@ -35,8 +35,8 @@ impl Session {
         self.state.tracking.as_deref().filter(|tracking| !(tracking.opt_in && !asked || tracking.opt_out && asked))
     }
 
-    /// Whether a script that only reads has to run through the log too, because this member must learn which keys it reads.
-    /// Where the log is no option, the client tracks all keys that the call names.
+    /// Whether a script that only reads has to run through the log too, because this member must learn which keys it
+    /// reads. Where the log is no option, the client tracks all keys that the call names.
     pub(super) fn tracks_scripts(&self) -> bool {
         self.caching().is_some_and(|tracking| tracking.prefixes.is_none())
             && self.read_mode() != ReadMode::Local
@@ -87,7 +87,8 @@ impl Session {
             .collect()
     }
 
-    /// Like [`Session::end_read`]. Reads that have run in the log are tracked there, unless one shard has read for others.
+    /// Like [`Session::end_read`]. Reads that have run in the log are tracked there, unless one shard has read for
+    /// others.
     pub(super) fn end_cross_shard_reads(&self, readings: Vec<(GroupId, Reading)>, joined: Option<&CrossShardReply>) {
         for (id, reading) in readings {
             let shown = |joined: &CrossShardReply| {

@@ -38,7 +38,8 @@ const UNKNOWN_REVISION: u64 = u64::MAX;
 const WATCH_KEYS: usize = 4096;
 /// As in Redis, which allows SUBSCRIBE.
 const SSUBSCRIBE_IN_MULTI: CmdError = CmdError::fixed("ERR SSUBSCRIBE isn't allowed for a DENY BLOCKING client");
-/// In [`Session::try_reads`], the replies may take one of this many parts of the free memory. An entry's budget allows as much.
+/// In [`Session::try_reads`], the replies may take one of this many parts of the free memory. An entry's budget allows
+/// as much.
 const REPLY_PARTS: u64 = 6;
 const READS_TOO_LARGE: CmdError = CmdError::fixed(
     "OOM the replies to the reads of this transaction exceed the available memory (reply-memory-limit, memory-limit); nothing \
@@ -205,7 +206,8 @@ impl Session {
             }
         }
         let calls = |name| steps.iter().flat_map(|step| &step.call).any(|call| call.first().entry.full_name == name);
-        // The keyspace commands run before CLIENT CACHING and CLIENT TRACKING, so the client may cache more than it asks for.
+        // The keyspace commands run before CLIENT CACHING and CLIENT TRACKING, so the client may cache more than it
+        // asks for.
         let opts_in = self.state.tracking.as_ref().is_some_and(|tracking| tracking.opt_in);
         self.state.caching |= opts_in && calls("client|caching");
         let began = Instant::now();
@@ -239,8 +241,8 @@ impl Session {
         Ok(())
     }
 
-    /// Runs only the reads of a transaction, and fails if their replies do not fit. Below [`CHARGED_READS`], the log cannot undo the
-    /// writes for such a read, so this is the last chance to refuse them.
+    /// Runs only the reads of a transaction, and fails if their replies do not fit. Below [`CHARGED_READS`], the log
+    /// cannot undo the writes for such a read, so this is the last chance to refuse them.
     async fn try_reads(&mut self, plan: &Plan<'_>) -> Result<(), CmdError> {
         let is_read = |call: &Admitted<'_>| call.first().entry.class == Class::Read && !call.first().entry.runs_script;
         let steps = Vec::from_iter(plan.steps.iter().filter(|step| step.call.as_ref().is_ok_and(is_read)).cloned());

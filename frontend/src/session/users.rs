@@ -56,8 +56,8 @@ impl Session {
         self.state.users_version = 0;
     }
 
-    /// Call this before each permission check: its units name the version that it reads. Returns false if the connection
-    /// has to end.
+    /// Call this before each permission check: its units name the version that it reads. Returns false if the
+    /// connection has to end.
     #[inline]
     pub(super) fn follow_users(&mut self) -> bool {
         let version = self.shared.users.version();
@@ -97,7 +97,8 @@ impl Session {
             || entry.runs_on_leader() && self.asks_leader();
         let shows_users = entry.meta.needs_users
             || entry.full_name == "config|set" && call.request.args().iter().any(|arg| is(arg, "requirepass"));
-        // A tenant that sleeps confirms its users regularly only while it has listeners, and the last confirmation may be about to expire.
+        // A tenant that sleeps confirms its users regularly only while it has listeners, and the last confirmation may
+        // be about to expire.
         let listens = (matches!(entry.session_op(), Some(SessionOp::Subscribe(_) | SessionOp::Monitor))
             || entry.full_name == "client|tracking")
             && self.shared.may_sleep();
@@ -146,7 +147,8 @@ impl Session {
         if may_retry { Ok(()) } else { Err(error) }
     }
 
-    /// Replies with an error to the last `count` commands of a run, or leaves them unanswered if they must be checked again.
+    /// Replies with an error to the last `count` commands of a run, or leaves them unanswered if they must be checked
+    /// again.
     pub(super) async fn fail(&mut self, error: impl Into<CmdError>, count: usize) {
         match self.readmit(error.into()).await {
             Ok(()) => self.unanswered = count,
@@ -154,8 +156,8 @@ impl Session {
         }
     }
 
-    /// Records in ACL LOG that the user may not make a call, if that is so, and returns why. `running` is the command that the
-    /// client has sent.
+    /// Records in ACL LOG that the user may not make a call, if that is so, and returns why. `running` is the command
+    /// that the client has sent.
     pub(super) fn log_denial(&self, db: u16, call: &Call<'_>, running: &'static str) -> Option<Denial> {
         let user = self.state.user.as_ref()?;
         let args = slices(call.request);

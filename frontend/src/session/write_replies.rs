@@ -1,11 +1,13 @@
-//! A write has taken effect when its reply exists, so no lack of memory may keep that reply from a client that reads it.
+//! A write has taken effect when its reply exists, so no lack of memory may keep that reply from a client that reads
+//! it.
 //!
 //! * A session notes that it *owes* such replies before it proposes a write, and until it has sent them.
 //! * Meanwhile its long replies count in the local account, but close no connection (`output.rs`).
-//! * If the connection is closed for its other memory, the session begins no further command, but still sends its replies (`socket.rs`),
-//!   and waits for the result of a blocking pop (`blocking.rs`).
+//! * If the connection is closed for its other memory, the session begins no further command, but still sends its
+//!   replies (`socket.rs`), and waits for the result of a blocking pop (`blocking.rs`).
 //! * Both exceptions end once the client has read nothing for a while.
-//! * So a tenant's limit has to act before the proposal: while such replies fill its account, writes that return values wait or fail.
+//! * So a tenant's limit has to act before the proposal: while such replies fill its account, writes that return values
+//!   wait or fail.
 
 use quorate_keyspace::error::CmdError;
 use tokio::time::sleep;

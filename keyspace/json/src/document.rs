@@ -159,8 +159,8 @@ impl<'a> Document<'a> {
         })
     }
 
-    /// From the start of an element, finds the nth comma between it and its siblings, or else the end of their parent. Returns that
-    /// offset, and the number of commas up to it.
+    /// From the start of an element, finds the nth comma between it and its siblings, or else the end of their parent.
+    /// Returns that offset, and the number of commas up to it.
     pub(crate) fn seek(&self, mut at: usize, wanted: usize) -> Result<(usize, usize)> {
         let (mut depth, mut commas) = (0_i64, 0);
         loop {

@@ -22,7 +22,8 @@ impl<'a> Edit<'a> {
         Self { range, text: text.into() }
     }
 
-    /// Orders edits, and drops those within a range that another one replaces. Insertions at one offset keep their order.
+    /// Orders edits, and drops those within a range that another one replaces. Insertions at one offset keep their
+    /// order.
     pub fn settle(edits: &mut Vec<Self>) {
         edits.sort_by_key(|edit| (edit.range.start, !edit.range.is_empty(), usize::MAX - edit.range.end));
         let mut end = 0;

@@ -1,7 +1,8 @@
-//! JSON documents as *canonical text*: the compact form that `JSON.GET` returns. There is no tree. A value is an offset in the
-//! text, and a change is a list of [`Edit`]s.
+//! JSON documents as *canonical text*: the compact form that `JSON.GET` returns. There is no tree. A value is an offset
+//! in the text, and a change is a list of [`Edit`]s.
 //!
-//! Writes and scripts depend on this crate, so only a new feature level can change its results or the work that it counts.
+//! Writes and scripts depend on this crate, so only a new feature level can change its results or the work that it
+//! counts.
 //!
 //! | module | contents |
 //! |---|---|

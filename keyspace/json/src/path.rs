@@ -8,7 +8,8 @@ use crate::parse::{quote, unquote};
 use crate::pattern::Pattern;
 use crate::rules::Rules;
 
-/// Limits of a path: its length, its regular expressions, and the levels of its filters and parentheses. They bound its memory.
+/// Limits of a path: its length, its regular expressions, and the levels of its filters and parentheses. They bound its
+/// memory.
 const MAX_BYTES: usize = 64 << 10;
 const MAX_PATTERNS: usize = 16;
 const MAX_NESTING: usize = 32;

@@ -4,7 +4,8 @@
 
 use crate::error::Error;
 
-/// A replayed command has already succeeded elsewhere, and a refusal would stop its link. So its limits are this many times higher.
+/// A replayed command has already succeeded elsewhere, and a refusal would stop its link. So its limits are this many
+/// times higher.
 const REPLAY_FACTOR: usize = 16;
 
 /// How a command reads its paths, and what it may spend on them.
@@ -17,7 +18,8 @@ pub enum Rules {
     Revised,
     /// A command from Quorate's change log, which has the results of [`Rules::Original`].
     ReplayOriginal,
-    /// A command from Redis before 8.10, where a malformed pattern matches nothing, and so does one with a backslash or a quote.
+    /// A command from Redis before 8.10, where a malformed pattern matches nothing, and so does one with a backslash or
+    /// a quote.
     ReplayOlderRedis,
     /// A command from a later Redis, where only a malformed pattern matches nothing.
     ReplayRedis,

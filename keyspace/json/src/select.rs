@@ -92,7 +92,8 @@ impl<'a> Selection<'_, 'a> {
         Ok(nodes)
     }
 
-    /// Takes a step from a value, and from each array and object in it. A recursion here would multiply with that of nested filters.
+    /// Takes a step from a value, and from each array and object in it. A recursion here would multiply with that of
+    /// nested filters.
     fn step_in_descendants(&self, step: &PathStep, top: Node, found: &mut Vec<Node>) -> Result<()> {
         self.step(step, top, found)?;
 

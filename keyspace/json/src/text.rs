@@ -1,7 +1,7 @@
 //! Canonical text in pages.
 //!
-//! Invariant: each page but the last ends with a comma outside of strings. So no token spans two pages, and neither do a name and the
-//! start of its value.
+//! Invariant: each page but the last ends with a comma outside of strings. So no token spans two pages, and neither do
+//! a name and the start of its value.
 
 use crate::parse::plain_bytes;
 

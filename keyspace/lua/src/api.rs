@@ -1,12 +1,12 @@
 //! The interface between the interpreter and the keyspace.
 //!
-//! Scripts can observe their addresses and charges, so both belong to a feature level. Lua's source is unchanged; `shim.h` adds the
-//! charges and the security fixes.
+//! Scripts can observe their addresses and charges, so both belong to a feature level. Lua's source is unchanged;
+//! `shim.h` adds the charges and the security fixes.
 
 /// The functions that a script can call outside its interpreter.
 pub trait Host {
-    /// Runs a command for `redis.call` or `redis.pcall`, and appends its reply to `reply`: in RESP3 if `resp3` is set, which
-    /// `redis.setresp(3)` does. A command that fails replies with an error, as it would to a client.
+    /// Runs a command for `redis.call` or `redis.pcall`, and appends its reply to `reply`: in RESP3 if `resp3` is set,
+    /// which `redis.setresp(3)` does. A command that fails replies with an error, as it would to a client.
     ///
     /// Returns the command's work in units of the budget.
     ///
@@ -19,8 +19,8 @@ pub trait Host {
         false
     }
 
-    /// Whether results become replies as before version 0.4.0: arrays are searched for fields such as `err`, which is charged, and
-    /// the reply for a weak table can have fewer elements than it announces.
+    /// Whether results become replies as before version 0.4.0: arrays are searched for fields such as `err`, which is
+    /// charged, and the reply for a weak table can have fewer elements than it announces.
     fn has_legacy_replies(&self) -> bool {
         true
     }
@@ -116,7 +116,8 @@ pub struct Function {
     pub flags: Flags,
 }
 
-/// A failure of this machine, such as a refused mapping. Other machines would get a result, so it must never become one.
+/// A failure of this machine, such as a refused mapping. Other machines would get a result, so it must never become
+/// one.
 ///
 /// It is a panic with this type as the payload. Code that turns panics into errors must let it pass.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -5,11 +5,11 @@
 //! multiple of 4 GiB: Lua hashes and prints only the lower half of addresses, which then is the place in the region. So
 //! scripts observe the same memory on every machine.
 //!
-//! Most of an image is strings, compiled code and read-only tables, which only the collector changes. If the same image is
-//! restored twice in a row and the collector has not run, only the rest is copied.
+//! Most of an image is strings, compiled code and read-only tables, which only the collector changes. If the same image
+//! is restored twice in a row and the collector has not run, only the rest is copied.
 //!
-//! Only the used part of a region is mapped, because limits of the process count even inaccessible address space. The rest
-//! stays free: regions lie at low addresses, and Linux places other mappings from the top down.
+//! Only the used part of a region is mapped, because limits of the process count even inaccessible address space. The
+//! rest stays free: regions lie at low addresses, and Linux places other mappings from the top down.
 
 #![allow(unsafe_code)]
 
@@ -33,11 +33,11 @@ const STARTS: Range<usize> = 8..1 << 14;
 const REGION: usize = 1 << 31;
 /// Bytes that a script may hold at a time.
 pub const MEMORY: usize = 256 << 20;
-// Lua's lexer counts the `=` of a long bracket in an `int`, and doubles the count (CVE-2025-46819). It also keeps them in
-// memory, so this limit ends the script first.
+// Lua's lexer counts the `=` of a long bracket in an `int`, and doubles the count (CVE-2025-46819). It also keeps them
+// in memory, so this limit ends the script first.
 const _: () = assert!(MEMORY < 1 << 29);
-/// Beyond this place in the region, a script ends. The rest is for native functions, which must not fail in the middle: one
-/// step of theirs takes at most twice [`MEMORY`].
+/// Beyond this place in the region, a script ends. The rest is for native functions, which must not fail in the middle:
+/// one step of theirs takes at most twice [`MEMORY`].
 const LAST: usize = REGION / 2;
 /// Memory that an idle interpreter keeps, and the step in which a region grows. A multiple of every page size.
 const IDLE: usize = 1 << 20;
@@ -372,8 +372,8 @@ impl Arena {
         if !is_same {
             self.changing = Some(image.changing.clone());
         }
-        // Safety: the interpreter does not run. The image has the same addresses, because it is of this region, and its ranges
-        // lie within it.
+        // Safety: the interpreter does not run. The image has the same addresses, because it is of this region, and its
+        // ranges lie within it.
         unsafe {
             let Header { mapped, disturbed, .. } = *self.header();
             sanitizer::poison(start, mapped as usize);
@@ -431,8 +431,8 @@ impl Drop for Arena {
     }
 }
 
-/// Whether a native function may take a step that needs up to this many bytes for a string, besides what a table needs to
-/// grow.
+/// Whether a native function may take a step that needs up to this many bytes for a string, besides what a table needs
+/// to grow.
 pub fn has_room(header: &Header, bytes: usize) -> bool {
     bytes <= MEMORY && header.top <= LAST
 }

@@ -1,7 +1,7 @@
 //! Replacements for some of Lua's basic functions, for compatibility with Redis or to enforce the budget.
 //!
-//! These are no [`Native`](crate::frame::Native)s: they call Lua in protected mode, or Lua's own functions. Nothing in them has to
-//! be dropped, so errors may pass.
+//! These are no [`Native`](crate::frame::Native)s: they call Lua in protected mode, or Lua's own functions. Nothing in
+//! them has to be dropped, so errors may pass.
 
 #![allow(unsafe_code)]
 
@@ -81,8 +81,8 @@ unsafe extern "C-unwind" fn setmetatable(state: *mut lua_State) -> c_int {
     }
 }
 
-/// `coroutine.create` and `coroutine.wrap`. A coroutine may run some time before the budget's hook counts its instructions.
-/// `shim.h` measures that time.
+/// `coroutine.create` and `coroutine.wrap`. A coroutine may run some time before the budget's hook counts its
+/// instructions. `shim.h` measures that time.
 unsafe extern "C-unwind" fn new_coroutine(state: *mut lua_State) -> c_int {
     // Safety: as in `guard`.
     unsafe {
@@ -102,7 +102,8 @@ unsafe extern "C-unwind" fn newproxy(state: *mut lua_State) -> c_int {
     }
 }
 
-/// Estimates a collection, unless `shim.h` measures it. The collector's pace stays as it is: one that never rests would cost more than the allocator charges.
+/// Estimates a collection, unless `shim.h` measures it. The collector's pace stays as it is: one that never rests would
+/// cost more than the allocator charges.
 unsafe extern "C-unwind" fn collectgarbage(state: *mut lua_State) -> c_int {
     // Safety: an option is a text, or not one of these.
     unsafe {

@@ -32,8 +32,8 @@ pub fn limit_code_of_threads(bytes: usize) {
     BUDGET_OF_THREADS.store(bytes, Relaxed);
 }
 
-/// Lets this thread keep the code of its running request beyond the budget. A request pays only once for loading the same code, so
-/// it must not have to load that again and again.
+/// Lets this thread keep the code of its running request beyond the budget. A request pays only once for loading the
+/// same code, so it must not have to load that again and again.
 #[inline]
 pub fn keep_for_request(bytes: usize) {
     REQUEST_BYTES.set(bytes);
@@ -156,8 +156,8 @@ impl CodeCache {
         Self { account: Box::new(account), entries: Mutex::default() }
     }
 
-    /// Makes this thread use the cache until the result is dropped. The code that it uses stays until then, however small the
-    /// limit is: a unit pays only once for loading the same code.
+    /// Makes this thread use the cache until the result is dropped. The code that it uses stays until then, however
+    /// small the limit is: a unit pays only once for loading the same code.
     pub fn enter(self: &Arc<Self>) -> Scope {
         let outer = CURRENT.replace(Current { owner: Some(self.clone()), entries: Entries::default() });
         Scope { outer, _same_thread: PhantomData }

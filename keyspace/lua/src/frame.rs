@@ -1,8 +1,8 @@
 //! Native functions: safe Rust that scripts call.
 //!
-//! Lua raises errors with `longjmp`, which must not pass Rust values that need to be dropped. So a [`Native`] returns its errors,
-//! and [`enter`] raises them once everything is dropped. A [`Frame`] offers only what cannot raise. Panics unwind through
-//! Lua, which cannot catch them, and the interpreter is discarded.
+//! Lua raises errors with `longjmp`, which must not pass Rust values that need to be dropped. So a [`Native`] returns
+//! its errors, and [`enter`] raises them once everything is dropped. A [`Frame`] offers only what cannot raise. Panics
+//! unwind through Lua, which cannot catch them, and the interpreter is discarded.
 
 #![allow(unsafe_code)]
 
@@ -43,7 +43,8 @@ pub enum Error {
     Message(Vec<u8>),
     /// An argument (the first is 1) with a wrong value: `bad argument #1 to 'f' (…)`.
     Argument(i32, Vec<u8>),
-    /// An argument of a wrong type, with the name of the expected one: `bad argument #1 to 'f' (number expected, got nil)`.
+    /// An argument of a wrong type, with the name of the expected one:
+    /// `bad argument #1 to 'f' (number expected, got nil)`.
     Type(i32, &'static str),
     /// The topmost value.
     Value,
@@ -97,8 +98,8 @@ pub struct Context<'a> {
     pub functions: Option<Vec<Function>>,
 }
 
-/// The view that a native function has of its call. Its arguments have the indices from 1 on; negative indices count from the
-/// topmost value (-1).
+/// The view that a native function has of its call. Its arguments have the indices from 1 on; negative indices count
+/// from the topmost value (-1).
 ///
 /// Texts of arguments live as long as the call, because nothing can replace an argument.
 pub struct Frame<'a> {
@@ -437,7 +438,8 @@ impl<'a> Frame<'a> {
     pub fn set_upvalue(&mut self, number: i32) {
         self.check_pop(1);
         assert!((1..200).contains(&number));
-        // Safety: there is a value. The interpreter ignores an upvalue that does not exist only in theory, so look first.
+        // Safety: there is a value. The interpreter ignores an upvalue that does not exist only in theory, so look
+        // first.
         unsafe {
             let index = LUA_GLOBALSINDEX - 1 - number;
             assert!(!matches!(lua_type(self.state, index), LUA_TNONE | LUA_TSTRING), "upvalue {number} stays");
@@ -578,8 +580,8 @@ impl<'a> Frame<'a> {
         if status == 0 { Ok(()) } else { Err(self.end(Ending::Memory)) }
     }
 
-    /// Pushes a pair of a table, the key first, in the order of `next`. Starts with the place 0 and returns the place of the
-    /// next pair, or `None` after the last. The table must not get new keys meanwhile.
+    /// Pushes a pair of a table, the key first, in the order of `next`. Starts with the place 0 and returns the place
+    /// of the next pair, or `None` after the last. The table must not get new keys meanwhile.
     pub fn pair(&mut self, table: i32, place: i32) -> Result<Option<i32>, Error> {
         let table = self.check_table(table);
         self.room(0, 2)?;
@@ -636,7 +638,8 @@ impl<'a> Frame<'a> {
         Ok(())
     }
 
-    /// Pops a function and arguments above it, calls it, and pushes this number of results, or all of them if it is `None`.
+    /// Pops a function and arguments above it, calls it, and pushes this number of results, or all of them if it is
+    /// `None`.
     ///
     /// # Errors
     /// Return them: the error value is on top.
@@ -655,8 +658,8 @@ impl<'a> Frame<'a> {
         if status == 0 { Ok(()) } else { Err(Error::Caught) }
     }
 
-    /// Like [`call`](Frame::call) with one result. An error goes through the function at the index `handler`, or not if that is 0.
-    /// Returns whether the call succeeded. If not, the error is on top.
+    /// Like [`call`](Frame::call) with one result. An error goes through the function at the index `handler`, or not if
+    /// that is 0. Returns whether the call succeeded. If not, the error is on top.
     pub fn try_call(&mut self, arguments: i32, handler: i32) -> Result<bool, Error> {
         self.check_pop(arguments + 1);
         self.room(0, 1)?;
@@ -718,8 +721,8 @@ impl<'a> Frame<'a> {
         Ok(())
     }
 
-    /// Where the function at a level was called: the source and the line. Level 1 is the function that called this one. `None`
-    /// if there is no such level.
+    /// Where the function at a level was called: the source and the line. Level 1 is the function that called this one.
+    /// `None` if there is no such level.
     pub fn caller(&self, level: i32) -> Option<Caller> {
         // Safety: plain data, which Lua fills in.
         unsafe {

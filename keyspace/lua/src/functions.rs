@@ -43,8 +43,8 @@ pub fn add_flag(flags: &mut Flags, name: &[u8]) -> bool {
 
 /// Completes the set-up for libraries. The globals are on top.
 ///
-/// Functions see them through an empty table, so that a library that loads can see others: only `redis`, with what may be used
-/// then.
+/// Functions see them through an empty table, so that a library that loads can see others: only `redis`, with what may
+/// be used then.
 pub fn set_up(frame: &mut Frame, names: redis::Names) -> Result<(), Error> {
     frame.push_value(-1)?;
     frame.keep(GLOBALS)?;
@@ -89,7 +89,8 @@ fn show(frame: &mut Frame, globals: i32) -> Result<(), Error> {
     Ok(())
 }
 
-/// Runs the code of a library, which registers functions. Returns whether that succeeded. If not, the message is on top.
+/// Runs the code of a library, which registers functions. Returns whether that succeeded. If not, the message is on
+/// top.
 pub fn load(frame: &mut Frame, source: &[u8]) -> Result<bool, Error> {
     frame.context().functions = Some(Vec::new());
     show(frame, LOADING)?;

@@ -3,8 +3,9 @@
 use crate::api::{Call, Halt, Host, Rules, Stop};
 use crate::program::{Library, Program, run, run_function};
 
-/// The choices for each placeholder, separated by `|`: `$S` statement, `$E` expression, `$V` variable, `$F` function, `$N`
-/// number, `$T` text, `$P` pattern, `$I` item of a pattern, `$M` metamethod, `$O` operator. The first choice ends the recursion.
+/// The choices for each placeholder, separated by `|`: `$S` statement, `$E` expression, `$V` variable, `$F` function,
+/// `$N` number, `$T` text, `$P` pattern, `$I` item of a pattern, `$M` metamethod, `$O` operator. The first choice ends
+/// the recursion.
 const GRAMMAR: &[(u8, &str)] = &[
     (
         b'S',
@@ -132,8 +133,8 @@ fn outcome(source: &[u8], rules: Rules, budget: u64, resp3: bool) -> (Vec<u8>, R
     result.map_or_else(|error| (error.0, Ok(0)), |work| (out, work))
 }
 
-/// Runs the script that an input describes. The first byte chooses the rules, the protocol, the budget, and whether the rest is
-/// a source or choices for [`generate`].
+/// Runs the script that an input describes. The first byte chooses the rules, the protocol, the budget, and whether the
+/// rest is a source or choices for [`generate`].
 ///
 /// # Panics
 /// If the interpreter panics, the script exceeds its budget, or a second run has another result.

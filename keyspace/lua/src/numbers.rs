@@ -68,8 +68,8 @@ unsafe extern "C" fn quorate_digits(text: *const c_char, end: *mut *mut c_char, 
     number
 }
 
-/// Parses an integer at the start of a text, after blanks and a sign. Negative ones wrap around, and the largest stands for
-/// all that do not fit. Returns the number and where it ends; 0 if there is none.
+/// Parses an integer at the start of a text, after blanks and a sign. Negative ones wrap around, and the largest stands
+/// for all that do not fit. Returns the number and where it ends; 0 if there is none.
 fn digits(text: &[u8], base: u32) -> (u64, usize) {
     let (is_negative, mut at) = sign(text);
     let value = |at: usize| text.get(at).and_then(|&byte| char::from(byte).to_digit(base));
@@ -263,7 +263,8 @@ fn general(magnitude: f64, precision: usize, keeps_zeros: bool) -> String {
     text
 }
 
-/// Nanoseconds that [`Layout::float`] takes. Beyond 17 digits, each needs arithmetic with as many bits as the exponent says.
+/// Nanoseconds that [`Layout::float`] takes. Beyond 17 digits, each needs arithmetic with as many bits as the exponent
+/// says.
 pub fn writing_time(value: f64, conversion: u8, precision: usize) -> usize {
     let exponent = if value.is_finite() { libm::frexp(value).1 } else { 0 };
     let digits = precision.saturating_add_signed(if conversion == b'f' { exponent as isize * 3 / 10 } else { 0 });

@@ -120,8 +120,8 @@ pub fn check_memory() -> Result<(), LocalFailure> {
     Arena::new()?.reserve(MEMORY)
 }
 
-/// Runs a script and appends its result to `out` as one RESP reply. An error that the script raises or returns is an error
-/// reply.
+/// Runs a script and appends its result to `out` as one RESP reply. An error that the script raises or returns is an
+/// error reply.
 ///
 /// Returns the work of the run.
 ///

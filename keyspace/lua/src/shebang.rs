@@ -3,8 +3,8 @@
 use crate::api::Flags;
 use crate::functions::{NAME_ERROR, add_flag, is_name};
 
-/// Splits a line into words like Redis' inline commands: quotes keep blanks, and a backslash in them the next character.
-/// Returns `None` if a quote does not end.
+/// Splits a line into words like Redis' inline commands: quotes keep blanks, and a backslash in them the next
+/// character. Returns `None` if a quote does not end.
 fn words(line: &[u8]) -> Option<Vec<Vec<u8>>> {
     let mut words = Vec::new();
     let mut word: Option<Vec<u8>> = None;

@@ -1,7 +1,7 @@
 //! Reads and pops Lua's stack in place.
 //!
-//! A [`Frame`](crate::frame::Frame) checks every index, type and push. As calls of C, these checks would cost more than the
-//! operations that they guard.
+//! A [`Frame`](crate::frame::Frame) checks every index, type and push. As calls of C, these checks would cost more than
+//! the operations that they guard.
 //!
 //! Invariant: the types here match the start of Lua's own. `shim.h` asserts the same offsets.
 
@@ -100,7 +100,8 @@ impl Stack {
         unsafe { (*self.0).top = (*self.0).top.sub(count as usize) };
     }
 
-    /// Like `quorate_checkstack`, without its charge. Returns false, and changes nothing, if the stack would have to grow.
+    /// Like `quorate_checkstack`, without its charge. Returns false, and changes nothing, if the stack would have to
+    /// grow.
     #[inline]
     pub fn reserve(self, values: c_int) -> bool {
         // Safety: all pointers are of the same stack, and the new top of the call is before its end.

@@ -1,7 +1,7 @@
 //! The interpreter: sets it up and runs scripts.
 //!
-//! Every run starts from an [`Image`]: of the state after the set-up, with a script or a library in it. Compiling again instead
-//! leads to the same memory, so it does not matter which images the [`cache`] has.
+//! Every run starts from an [`Image`]: of the state after the set-up, with a script or a library in it. Compiling again
+//! instead leads to the same memory, so it does not matter which images the [`cache`] has.
 
 #![allow(unsafe_code)]
 
@@ -177,7 +177,8 @@ impl Interpreter {
         unsafe { &mut *self.arena.header() }
     }
 
-    /// Runs `work` on the interpreter's memory as it is, with a budget in nanoseconds. Returns its result and what is left.
+    /// Runs `work` on the interpreter's memory as it is, with a budget in nanoseconds. Returns its result and what is
+    /// left.
     fn work<T>(
         &mut self,
         budget: i64,
@@ -525,7 +526,8 @@ pub mod tests {
         }
     }
 
-    /// Runs a script. Returns its reply, or why it ended, and a digest of where its values were in memory and of its work.
+    /// Runs a script. Returns its reply, or why it ended, and a digest of where its values were in memory and of its
+    /// work.
     pub fn run(source: &str, argv: &[&[u8]], budget: u64) -> (String, u64) {
         run_under(Rules::Estimated, source, argv, budget)
     }
@@ -744,9 +746,9 @@ pub mod tests {
 
     /// The digests hold on every machine, in builds with and without optimisation, and whatever ran before.
     ///
-    /// A change of them, by another charge, function or version of Lua, lets members of different builds disagree on which
-    /// scripts exceed a limit and on the order of `pairs`. Once a release with scripts is out, such a change needs a feature
-    /// level, until which members keep the old behaviour.
+    /// A change of them, by another charge, function or version of Lua, lets members of different builds disagree on
+    /// which scripts exceed a limit and on the order of `pairs`. Once a release with scripts is out, such a change
+    /// needs a feature level, until which members keep the old behaviour.
     #[allow(clippy::disallowed_methods, reason = "another thread has another interpreter")]
     #[test]
     fn memory_is_the_same_everywhere() {
@@ -822,7 +824,8 @@ pub mod tests {
         assert_eq!(redis::sha1(outcomes.as_bytes()), "e55d98ef955a5f01b134258c40569c132b1f1b6d");
     }
 
-    /// A script that does random things with tables, strings, functions and the collector, and returns what it sees of them.
+    /// A script that does random things with tables, strings, functions and the collector, and returns what it sees of
+    /// them.
     fn random_script(seed: u64) -> String {
         let mut state = seed;
         let mut random = |below: u64| {

@@ -1,7 +1,7 @@
 //! Lists the C functions of Lua itself that a script can reach.
 //!
-//! Before adding one, read its source: it must not depend on the machine, must check its integers, and must not work for long
-//! without reaching a charge in `shim.h`.
+//! Before adding one, read its source: it must not depend on the machine, must check its integers, and must not work
+//! for long without reaching a charge in `shim.h`.
 
 #![allow(unsafe_code)]
 
@@ -21,8 +21,8 @@ const STOCK: &str = "assert collectgarbage* coroutine.create* coroutine.resume* 
     string.lower string.reverse string.sub string.upper table.concat table.foreach table.foreachi table.getn table.insert \
     table.maxn table.remove table.setn table.sort tonumber tostring type unpack xpcall*";
 
-/// Visits all values breadth first: fields, keys, metatables, environments, upvalues, and the results of calls. Each C function
-/// gets the name of the first path to it.
+/// Visits all values breadth first: fields, keys, metatables, environments, upvalues, and the results of calls. Each C
+/// function gets the name of the first path to it.
 const WALK: &str = r#"
 local inspect = ...
 local queue, seen, called, found = {}, {}, {}, {}
@@ -67,8 +67,8 @@ table.sort(found)
 return table.concat(found, " ")
 "#;
 
-/// Without an argument, returns the registry. Otherwise returns what identifies a C function's code, the suffix of its name if
-/// the code is Lua's, and the value's metatable, environment and upvalues.
+/// Without an argument, returns the registry. Otherwise returns what identifies a C function's code, the suffix of its
+/// name if the code is Lua's, and the value's metatable, environment and upvalues.
 fn inspect(frame: &mut Frame) -> Result<usize, Error> {
     let state = frame.state();
     // Safety: a C function has room for 20 values, and allocations succeed.

@@ -5,7 +5,8 @@
 use std::cell::Cell;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
-/// A script needs a turn to grow beyond this size. It has then used up the budget of an attempt that blocks other clients.
+/// A script needs a turn to grow beyond this size. It has then used up the budget of an attempt that blocks other
+/// clients.
 pub const SMALL_BYTES: usize = 8 << 20;
 
 struct Queue {

@@ -1,7 +1,7 @@
 //! The definition of a user, in the rule language of Redis' ACL: passwords, and selectors that permit calls.
 //!
-//! Definitions are replicated state, and scripts check their calls against them. So the meaning of a rule belongs to a feature
-//! level. Rules name commands and categories; no command table is needed to evaluate them.
+//! Definitions are replicated state, and scripts check their calls against them. So the meaning of a rule belongs to a
+//! feature level. Rules name commands and categories; no command table is needed to evaluate them.
 
 mod selector;
 
@@ -220,7 +220,8 @@ impl Definition {
         self.check_in(0, request)
     }
 
-    /// Checks a call in a database. If no selector permits it, the denial is that of the selector that has got furthest.
+    /// Checks a call in a database. If no selector permits it, the denial is that of the selector that has got
+    /// furthest.
     ///
     /// # Errors
     /// The denial.

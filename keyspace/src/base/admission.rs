@@ -1,8 +1,9 @@
 //! The admission of a unit: for which user, and under which version of the users, a member has accepted its commands.
 //!
-//! Sessions check permissions against their member's copy of the users. The keyspace rejects a unit whose user has changed since; the
-//! session then waits for the new users and checks again. Every replica checks the calls of a script against the same rules. Local reads
-//! and server commands rely on the copy alone, so the member regularly confirms it with the leader.
+//! Sessions check permissions against their member's copy of the users. The keyspace rejects a unit whose user has
+//! changed since; the session then waits for the new users and checks again. Every replica checks the calls of a script
+//! against the same rules. Local reads and server commands rely on the copy alone, so the member regularly confirms it
+//! with the leader.
 
 use bytes::BufMut;
 
@@ -32,8 +33,8 @@ pub struct Admission<'a> {
     pub no_touch: bool,
     /// CLIENT IDEMPOTENCY-KEY.
     pub idempotency_key: Option<&'a [u8]>,
-    /// The member has reached `maxmemory`. With an idempotency key, only a repetition gets a reply. Without one, the first write of a
-    /// script must not need memory.
+    /// The member has reached `maxmemory`. With an idempotency key, only a repetition gets a reply. Without one, the
+    /// first write of a script must not need memory.
     pub has_no_memory: bool,
 }
 

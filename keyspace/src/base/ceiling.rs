@@ -8,8 +8,8 @@ const WORKING_BYTES: u64 = 1 << 20;
 /// See the module's documentation. It needs [`level::CEILING`](crate::level::CEILING).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ceiling {
-    /// The most that this shard may store ([`View::stored_bytes`](crate::View::stored_bytes)). Unlike the remaining bytes, it
-    /// stays right while earlier entries are in flight.
+    /// The most that this shard may store ([`View::stored_bytes`](crate::View::stored_bytes)). Unlike the remaining
+    /// bytes, it stays right while earlier entries are in flight.
     pub bytes: u64,
     /// The quota of the whole tenant.
     pub quota: u64,

@@ -19,10 +19,11 @@ pub(crate) const MARKER: u8 = 0x7f;
 /// The bits of a SCAN cursor below the version of the rules.
 const POSITION_BITS: u32 = 46;
 
-/// Maps the keys of a tenant to slots. Use it instead of the plain [`slot_of`] wherever a slot locates a key. A clone is cheap.
+/// Maps the keys of a tenant to slots. Use it instead of the plain [`slot_of`] wherever a slot locates a key. A clone
+/// is cheap.
 ///
-/// A rule is a prefix, in which `*` matches any bytes up to the rule's next byte. The first rule that matches a key decides, and
-/// the key has the slot of the matched bytes.
+/// A rule is a prefix, in which `*` matches any bytes up to the rule's next byte. The first rule that matches a key
+/// decides, and the key has the slot of the matched bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Colocation(Option<Arc<Rules>>);
 

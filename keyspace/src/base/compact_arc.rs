@@ -1,11 +1,12 @@
-//! A shared allocation with a header, bytes, and optionally a box. Each key and each member of a large sorted set is one.
+//! A shared allocation with a header, bytes, and optionally a box. Each key and each member of a large sorted set is
+//! one.
 //!
 //! ```text
 //! count u32 · shape u32 · header · [box] · bytes
 //! ```
 //!
-//! triomphe's `ThinArc` has the same use, but its count and its length take 8 bytes each, and a box in its header takes 8 bytes even
-//! if it is missing. For a short key, those 16 bytes are a quarter of its memory.
+//! triomphe's `ThinArc` has the same use, but its count and its length take 8 bytes each, and a box in its header takes
+//! 8 bytes even if it is missing. For a short key, those 16 bytes are a quarter of its memory.
 
 #![allow(unsafe_code, reason = "no safe type has a thin pointer, a 32-bit count and an optional field")]
 
@@ -34,8 +35,8 @@ struct Prefix<H> {
 
 /// A counted reference to a header `H`, some bytes, and perhaps a `Box<B>`.
 ///
-/// Invariant: `start` comes from `alloc` with the layout of the prefix's shape, and all of the allocation is initialized. The count is
-/// the number of references, and the content changes only through [`CompactArc::get_mut`].
+/// Invariant: `start` comes from `alloc` with the layout of the prefix's shape, and all of the allocation is
+/// initialized. The count is the number of references, and the content changes only through [`CompactArc::get_mut`].
 pub(crate) struct CompactArc<H, B = Infallible> {
     start: NonNull<Prefix<H>>,
     owned: PhantomData<(H, Box<B>)>,
@@ -70,8 +71,8 @@ impl<H, B> CompactArc<H, B> {
         let start = unsafe { alloc::alloc(layout) };
         let Some(start) = NonNull::new(start.cast::<Prefix<H>>()) else { alloc::handle_alloc_error(layout) };
 
-        // Safety: the layout has aligned room for the prefix, for the box if there is one, and for all pieces after them. The
-        // allocation is new, so it overlaps no piece.
+        // Safety: the layout has aligned room for the prefix, for the box if there is one, and for all pieces after
+        // them. The allocation is new, so it overlaps no piece.
         unsafe {
             start.write(Prefix { count: AtomicU32::new(1), shape, header });
             if boxed.is_some() {
@@ -154,7 +155,8 @@ impl<H, B> CompactArc<H, B> {
 
         let boxed = self.box_pointer();
         let mut bytes = self.bytes_pointer();
-        // Safety: this is the only reference, and it is borrowed exclusively, so nothing can clone it. The three parts do not overlap.
+        // Safety: this is the only reference, and it is borrowed exclusively, so nothing can clone it. The three parts
+        // do not overlap.
         unsafe {
             Some(Unshared {
                 header: &mut (*self.start.as_ptr()).header,
@@ -214,7 +216,8 @@ impl<H, B> Clone for CompactArc<H, B> {
 impl<H, B> Drop for CompactArc<H, B> {
     #[inline]
     fn drop(&mut self) {
-        // Another thread may free the allocation as soon as the count has fallen. So only the count is borrowed, as in `Arc`.
+        // Another thread may free the allocation as soon as the count has fallen. So only the count is borrowed, as in
+        // `Arc`.
         // Safety: this reference still counts.
         let count = unsafe { &(*self.start.as_ptr()).count };
         if count.fetch_sub(1, Release) != 1 {

@@ -1,7 +1,8 @@
-//! Tells a session that the last commands of its pipeline have not run, because earlier commands have used up the time or the memory.
+//! Tells a session that the last commands of its pipeline have not run, because earlier commands have used up the time
+//! or the memory.
 //!
-//! These commands have no replies, and the session sends them again. Their number follows the replies to the others: `u32`
-//! LE, then a byte that cannot end a reply.
+//! These commands have no replies, and the session sends them again. Their number follows the replies to the others:
+//! `u32` LE, then a byte that cannot end a reply.
 //!
 //! Another such byte may come last. It marks a unit that has changed nothing, because it has exceeded the
 //! budget of its entry (`entry_budget.rs`). The next entry may have a larger one. Clients see neither trailer.
@@ -52,7 +53,8 @@ pub fn take_over_budget(replies: &mut [Bytes]) -> bool {
     is_marked
 }
 
-/// Whether this is the reply of a cross-shard transaction that has changed nothing, because it has exceeded the budget of an entry.
+/// Whether this is the reply of a cross-shard transaction that has changed nothing, because it has exceeded the budget
+/// of an entry.
 #[doc(hidden)]
 pub fn is_over_budget(reply: &[u8]) -> bool {
     reply.strip_prefix(b"-").is_some_and(|line| line.starts_with(NO_HEADROOM.text().as_bytes()))

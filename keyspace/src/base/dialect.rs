@@ -1,7 +1,7 @@
 //! The kinds of servers whose commands a link replays.
 //!
-//! Some commands on documents and filters have different effects in different servers, which still replicate them as they are. From
-//! [`level::DIALECTS`](crate::level::DIALECTS) on, a link therefore runs each command as its source did.
+//! Some commands on documents and filters have different effects in different servers, which still replicate them as
+//! they are. From [`level::DIALECTS`](crate::level::DIALECTS) on, a link therefore runs each command as its source did.
 
 use crate::base::resp::put_command;
 
@@ -9,8 +9,8 @@ use crate::base::resp::put_command;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Dialect {
-    /// Quorate's change log. Its commands mean what they did at feature level 6: where a later level differs, it records the result.
-    /// A link that began at that level has no dialect, and keeps this meaning.
+    /// Quorate's change log. Its commands mean what they did at feature level 6: where a later level differs, it
+    /// records the result. A link that began at that level has no dialect, and keeps this meaning.
     #[default]
     Quorate = 1,
     /// Redis before 8.0, and Valkey: `JSON.DEL` keeps a document that it has emptied.

@@ -1,12 +1,14 @@
 //! Bounds the memory that the clients' commands in one entry may create together.
 //!
-//! `write-memory-limit` applies to each unit, but an entry has the units of many clients, and a few bytes in each can stand for a large
-//! reply or copy. So the leader writes a *budget* into the entry, which follows its free memory. A write that exceeds the
-//! budget changes nothing. In a pipeline it is deferred to a later entry; if it does not fit alone, it fails with [`NO_HEADROOM`].
-//! The executor then sends its unit a few more times, because the leader divides the memory among the entries in flight.
+//! `write-memory-limit` applies to each unit, but an entry has the units of many clients, and a few bytes in each can
+//! stand for a large reply or copy. So the leader writes a *budget* into the entry, which follows its free memory. A
+//! write that exceeds the budget changes nothing. In a pipeline it is deferred to a later entry; if it does not fit
+//! alone, it fails with [`NO_HEADROOM`]. The executor then sends its unit a few more times, because the leader divides
+//! the memory among the entries in flight.
 //!
-//! Invariant: what decides about writes depends only on the entry and the state. So a read that only some members run must not use this
-//! budget. Such reads have a [`ReadBudget`], which influences no write; `cx/read_replies.rs` says which reads these are.
+//! Invariant: what decides about writes depends only on the entry and the state. So a read that only some members run
+//! must not use this budget. Such reads have a [`ReadBudget`], which influences no write; `cx/read_replies.rs` says
+//! which reads these are.
 
 use super::error::CmdError;
 
@@ -23,9 +25,11 @@ const BYTES_PER_REQUEST_BYTE: u64 = 2;
 /// A unit's *allowance* is what it may create in any case, so that one client's large result does not make the
 /// commands of others fail.
 const ALLOWANCE_BYTES: u64 = 64 << 10;
-/// The allowance once an entry has overdrawn its budget. Thousands of units must not add up to much, and a connection takes more than this.
+/// The allowance once an entry has overdrawn its budget. Thousands of units must not add up to much, and a connection
+/// takes more than this.
 const OVERDRAWN_ALLOWANCE_BYTES: u64 = 4 << 10;
-/// Several entries are in flight. So commands that can wait do so once the entry has used one of this many parts of its budget.
+/// Several entries are in flight. So commands that can wait do so once the entry has used one of this many parts of its
+/// budget.
 const SHARED_PARTS: u64 = 8;
 
 /// What happens to a write that exceeds the budget.
@@ -89,7 +93,8 @@ fn allowance(budget: u64, used: u64) -> u64 {
 }
 
 impl EntryBudget {
-    /// Begins an entry of this length. A budget of 0 is none. Reads may take `room_for_reads` instead, if this member has that much.
+    /// Begins an entry of this length. A budget of 0 is none. Reads may take `room_for_reads` instead, if this member
+    /// has that much.
     pub(crate) fn new(budget: u64, entry_bytes: usize, room_for_reads: u64) -> Self {
         let of_requests = BYTES_PER_REQUEST_BYTE * entry_bytes as u64;
         let bytes = (budget > 0).then(|| budget.saturating_add(of_requests));
@@ -126,8 +131,8 @@ impl EntryBudget {
         self.has_deferred |= self.is_shared();
     }
 
-    /// Whether a script should be deferred without an attempt. A script learns only by running that it does not fit. If hundreds of
-    /// them did so in each entry, their work would grow with the square of their number.
+    /// Whether a script should be deferred without an attempt. A script learns only by running that it does not fit. If
+    /// hundreds of them did so in each entry, their work would grow with the square of their number.
     #[inline]
     pub(crate) fn defers_scripts(&self) -> bool {
         self.has_deferred && self.is_shared()
@@ -150,8 +155,8 @@ impl EntryBudget {
         self.left() / REPLY_COPIES
     }
 
-    /// Whether the budget may have made the running command fail, if the other limits leave it this many bytes. A handler can give up
-    /// after a look at [`EntryBudget::left`], without asking for the bytes.
+    /// Whether the budget may have made the running command fail, if the other limits leave it this many bytes. A
+    /// handler can give up after a look at [`EntryBudget::left`], without asking for the bytes.
     pub(crate) fn may_have_failed(&self, other_limit: u64) -> bool {
         self.has_refused || self.left() < other_limit
     }

@@ -53,8 +53,8 @@ impl Settings {
     }
 }
 
-/// How a key was used, in 24 bits. 0: not since its last write. With [`COUNTED`], 15 bits hold the minute of the last use
-/// and 8 bits a logarithmic count. Otherwise 23 bits hold the second of the last read.
+/// How a key was used, in 24 bits. 0: not since its last write. With [`COUNTED`], 15 bits hold the minute of the last
+/// use and 8 bits a logarithmic count. Otherwise 23 bits hold the second of the last read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Access(pub(crate) u32);
 

@@ -30,9 +30,11 @@ pub mod flag {
     pub const NO_MULTI: u32 = 1 << 23;
     /// Not shown in COMMAND INFO: the command accesses keys that it does not name.
     pub const TOUCHES_ARBITRARY_KEYS: u32 = 1 << 24;
-    /// Not shown in COMMAND INFO: a write whose reply may hold values or elements. Sessions limit how many run together.
+    /// Not shown in COMMAND INFO: a write whose reply may hold values or elements. Sessions limit how many run
+    /// together.
     pub const RETURNS_VALUE: u32 = 1 << 25;
-    /// Not shown in COMMAND INFO: Redis marks the command neither as `write` nor as `readonly`, whatever its handler does.
+    /// Not shown in COMMAND INFO: Redis marks the command neither as `write` nor as `readonly`, whatever its handler
+    /// does.
     pub const UNMARKED: u32 = 1 << 26;
     /// Not shown in COMMAND INFO: the read does not count as a use of its keys.
     pub const NO_TOUCH: u32 = 1 << 27;

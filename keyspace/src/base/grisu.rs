@@ -1,8 +1,8 @@
 //! The digits of doubles in replies.
 //!
-//! Redis 7.2 finds them with Grisu2 (Florian Loitsch, "Printing Floating-Point Numbers Quickly and Accurately with Integers",
-//! 2010). For one double in some hundred the result is not the shortest one, or not the nearest, so Rust's own formatting
-//! would differ from Redis'. This module uses integers only.
+//! Redis 7.2 finds them with Grisu2 (Florian Loitsch, "Printing Floating-Point Numbers Quickly and Accurately with
+//! Integers", 2010). For one double in some hundred the result is not the shortest one, or not the nearest, so Rust's
+//! own formatting would differ from Redis'. This module uses integers only.
 
 /// The exponent of the first power of ten in [`POWERS`], and the distance to the next.
 const FIRST: i32 = -348;

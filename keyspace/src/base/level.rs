@@ -73,7 +73,8 @@ pub const IDEMPOTENCY_KEYS: Level = 4;
 /// From this level on, a group can have an eviction policy.
 pub const EVICTION: Level = 4;
 
-/// From this level on, a group can have a link and a change log, and payloads have the versions of Redis 8.8 and Valkey 9.
+/// From this level on, a group can have a link and a change log, and payloads have the versions of Redis 8.8 and
+/// Valkey 9.
 pub const LINKS: Level = 4;
 
 /// From this level on, a group can have a catalog of tenants.
@@ -94,7 +95,8 @@ pub const PER_MASTER: Level = 5;
 /// From this level on, the load of a link changes the script cache only when it commits.
 pub(crate) const STAGED_SCRIPTS: Level = 5;
 
-/// From this level on, each shard logs only its own commands of a link, buckets move while a link follows, and a link can scan.
+/// From this level on, each shard logs only its own commands of a link, buckets move while a link follows, and a link
+/// can scan.
 pub const ROUTED_LINKS: Level = 5;
 
 /// From this level on, the change log omits strings that GEORADIUS names as a destination but does not replace.
@@ -118,10 +120,12 @@ pub const COLOCATION: Level = 5;
 /// From this level on, a group has a list of commands that its scripts cannot call.
 pub const DISABLED_COMMANDS: Level = 5;
 
-/// From this level on, a lock states its lifetime, and can hold the units of several clients. A group has `pipeline-order`.
+/// From this level on, a lock states its lifetime, and can hold the units of several clients. A group has
+/// `pipeline-order`.
 pub const SHARED_TRANSACTIONS: Level = 5;
 
-/// From this level on, a shard has no keys of other shards between entries. Version 0.3.0 has left copies of watched keys.
+/// From this level on, a shard has no keys of other shards between entries. Version 0.3.0 has left copies of watched
+/// keys.
 pub(crate) const ONLY_OWN_KEYS: Level = 5;
 
 /// From this level on, a blocking call can only notify, or not wait. Commands with keys of several slots need both.
@@ -139,7 +143,8 @@ pub const EXACT_SCRIPT_REPLIES: Level = 5;
 /// From this level on, a tenant can have [sites](crate::sites).
 pub const SITES: Level = 5;
 
-/// From this level on, a tenant with several shards can have a [change log](crate::record_transfer), and each encodes its part of an export.
+/// From this level on, a tenant with several shards can have a [change log](crate::record_transfer), and each encodes
+/// its part of an export.
 pub const OUTBOXES: Level = 5;
 
 /// From this level on, a group has `flash-ram`.
@@ -148,26 +153,28 @@ pub const FLASH: Level = 5;
 /// From this level on, buckets that a shard adopts add to its share of the tenant's room within the same entry.
 pub(crate) const ADOPTED_ROOM: Level = 6;
 
-/// From this level on, the ceiling of an entry also limits what it records for the change log. A tenant's catalog record can limit
-/// that log and the tenant's rates.
+/// From this level on, the ceiling of an entry also limits what it records for the change log. A tenant's catalog
+/// record can limit that log and the tenant's rates.
 pub const RESOURCE_LIMITS: Level = 6;
 
-/// From this level on, a site packs its cells, deletes an expired key only to overwrite it, and merges pages of version 2. It
-/// also has `site-pubsub`, and remembers whether it has its first copy and which sites were rolled back.
+/// From this level on, a site packs its cells, deletes an expired key only to overwrite it, and merges pages of
+/// version 2. It also has `site-pubsub`, and remembers whether it has its first copy and which sites were rolled back.
 pub const SITES_V2: Level = 6;
 
-/// From this level on, a site records the times of its writes, and merges pages of version 3. So a write survives a deadline that had
-/// passed without its site knowing it.
+/// From this level on, a site records the times of its writes, and merges pages of version 3. So a write survives a
+/// deadline that had passed without its site knowing it.
 pub(crate) const LATE_WRITES: Level = 7;
 
-/// From this level on, no member returns to a version that cannot read [block descriptors](crate::snapshot::Description), so the checkpoints of
-/// replicas with flash have them. It changes no result.
+/// From this level on, no member returns to a version that cannot read [block
+/// descriptors](crate::snapshot::Description), so the checkpoints of replicas with flash have them. It changes no
+/// result.
 pub const DESCRIPTORS: Level = 6;
 
 /// From this level on, an outline has the [size of the data](crate::View::data_bytes). It changes no result.
 pub(crate) const OUTLINED_DATA: Level = 7;
 
-/// From this level on, a leader accepts writes that must not wait for locks, so pools also serve several shards. It changes no result.
+/// From this level on, a leader accepts writes that must not wait for locks, so pools also serve several shards. It
+/// changes no result.
 pub const SHARED_UNITS: Level = 6;
 
 /// From this level on, the colocation rules can change while a tenant has several shards.
@@ -176,15 +183,16 @@ pub const SHARDED_RULES: Level = 6;
 /// From this level on, a tenant can store `notify-keyspace-events`.
 pub const STORED_EVENTS: Level = 6;
 
-/// From this level on, there are Valkey's names in Lua, its SCRIPT SHOW and its commands on slots, and the change log has no hexadecimal
-/// numbers, which Valkey rejects.
+/// From this level on, there are Valkey's names in Lua, its SCRIPT SHOW and its commands on slots, and the change log
+/// has no hexadecimal numbers, which Valkey rejects.
 pub const VALKEY: Level = 6;
 
 /// JSON documents and Bloom filters.
 pub const DOCUMENTS: Level = 6;
 
-/// From this level on, filters in JSON paths unescape their strings and know Unicode, and integers stay exact up to `u64`. Documents
-/// and Bloom filters have higher limits of work and other charges, and a tenant has the settings `bf-*`.
+/// From this level on, filters in JSON paths unescape their strings and know Unicode, and integers stay exact up to
+/// `u64`. Documents and Bloom filters have higher limits of work and other charges, and a tenant has the settings
+/// `bf-*`.
 pub(crate) const REVISED_DOCUMENTS: Level = 7;
 
 /// From this level on, a link runs commands in the [`Dialect`](crate::Dialect) of their source.
@@ -199,22 +207,25 @@ pub const SIZED_LOCKS: Level = 7;
 /// From this level on, requests that load scripts or functions share their locks of whole shards. It changes no result.
 pub const SHARED_LOADS: Level = 7;
 
-/// From this level on, the error for a script's undeclared key suggests a colocation rule without a merge of the shards.
+/// From this level on, the error for a script's undeclared key suggests a colocation rule without a merge of the
+/// shards.
 pub(crate) const ADVICE_WITHOUT_MERGE: Level = 7;
 
 /// From this level on, an entry has a [budget](crate::entry::EntryLimits::budget) of memory.
 pub(crate) const ENTRY_BUDGET: Level = 7;
 
-/// From this level on, every replica charges the replies of an entry's reads to its budget, and an excess undoes their transaction or
-/// script. No reply is replaced by an error after its write.
+/// From this level on, every replica charges the replies of an entry's reads to its budget, and an excess undoes their
+/// transaction or script. No reply is replaced by an error after its write.
 #[doc(hidden)]
 pub const CHARGED_READS: Level = 8;
 
-/// From this level on, every member reads compressed and encrypted backups and archives, so members write them. It changes no result.
+/// From this level on, every member reads compressed and encrypted backups and archives, so members write them. It
+/// changes no result.
 pub const PACKED_BACKUPS: Level = 7;
 
 /// From this level on, a tenant can have the definitions of search indexes.
 pub const SEARCH: Level = 7;
 
-/// From this level on, COPY is charged for the memory that its copy takes after a restart, although it shares the value until then.
+/// From this level on, COPY is charged for the memory that its copy takes after a restart, although it shares the value
+/// until then.
 pub(crate) const CHARGED_COPIES: Level = 8;

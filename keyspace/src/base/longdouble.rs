@@ -2,7 +2,8 @@
 //!
 //! Redis uses C's `long double`; with 64 bits clients would see other digits. Rust has no such type, so this module
 //! implements parsing, addition and printing with integers: exact, and rounded once to the nearest, ties to even, as
-//! the hardware does. Replicas on different platforms therefore agree. Invariant: no native float arithmetic is used here.
+//! the hardware does. Replicas on different platforms therefore agree. Invariant: no native float arithmetic is used
+//! here.
 
 use std::cmp::Ordering;
 
@@ -37,8 +38,8 @@ impl LongDouble {
     /// Positive infinity.
     pub const INFINITY: Self = Self { negative: false, kind: Kind::Infinite };
 
-    /// Like [`LongDouble::parse`]. Charges the work of parsing the number and of formatting one of its size, which is quadratic
-    /// in the number of digits that it has without an exponent.
+    /// Like [`LongDouble::parse`]. Charges the work of parsing the number and of formatting one of its size, which is
+    /// quadratic in the number of digits that it has without an exponent.
     pub(crate) fn parse_metered(text: &[u8], meter: &mut Meter) -> Option<Self> {
         let text_or_none = if text.len() < MAX_TEXT { text } else { &[] };
         let mark = text_or_none.iter().rposition(|byte| matches!(byte, b'e' | b'E' | b'p' | b'P'));

@@ -1,11 +1,11 @@
 //! Measures the work of a command that a script calls.
 //!
 //! The script pays for the arguments and for the reply of each call ([`crate::scripts`]). A handler charges all further
-//! work to the [`Meter`] of its reply buffer: in advance if it knows the amount, otherwise for each element that it visits.
-//! Outside scripts, the meter has no limit and nobody reads it.
+//! work to the [`Meter`] of its reply buffer: in advance if it knows the amount, otherwise for each element that it
+//! visits. Outside scripts, the meter has no limit and nobody reads it.
 //!
-//! Invariant: charges are replicated. They depend on contents and encodings, never on the layout in memory, and only a new
-//! feature level can change them.
+//! Invariant: charges are replicated. They depend on contents and encodings, never on the layout in memory, and only a
+//! new feature level can change them.
 
 use crate::base::error::CmdError;
 use crate::base::glob;

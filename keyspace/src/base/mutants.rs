@@ -1,4 +1,5 @@
-//! Deliberate faults for the simulator and for unit tests, like `quorate_storage::mutants`. This crate must not depend on that one.
+//! Deliberate faults for the simulator and for unit tests, like `quorate_storage::mutants`. This crate must not depend
+//! on that one.
 
 use std::cell::Cell;
 

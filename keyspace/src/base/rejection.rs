@@ -1,7 +1,8 @@
 //! Why a shard has not run a unit.
 //!
-//! The log and the messages between members carry only reply bytes, so a rejection has a reply of its own, which replaces all replies
-//! of its unit. No reply of a command equals it, because those end with a newline. The executor decodes it, and no client sees it.
+//! The log and the messages between members carry only reply bytes, so a rejection has a reply of its own, which
+//! replaces all replies of its unit. No reply of a command equals it, because those end with a newline. The executor
+//! decodes it, and no client sees it.
 //!
 //! Invariant: these bytes never change, because members of older versions send and expect them.
 

@@ -92,7 +92,8 @@ impl Mover<'_> {
         self.plan.note_copy(copy);
     }
 
-    /// Moves an `Arc` if the plan includes it, and returns its content. `None` if it is shared. `take` fills the new allocation.
+    /// Moves an `Arc` if the plan includes it, and returns its content. `None` if it is shared. `take` fills the new
+    /// allocation.
     pub(crate) fn arc<'t, T>(&mut self, arc: &'t mut Arc<T>, take: impl FnOnce(&mut T) -> T) -> Option<&'t mut T> {
         let allocation = Allocation::of_arc(arc);
         let content = Arc::get_mut(arc)?;
@@ -146,7 +147,8 @@ pub(crate) trait Relocate {
     fn relocate(&mut self, at: Position, mover: &mut Mover<'_>) -> Option<Position>;
 }
 
-/// Implements [`Relocate`] for a type whose allocations are all in one field. Each pattern binds that field for a variant.
+/// Implements [`Relocate`] for a type whose allocations are all in one field. Each pattern binds that field for a
+/// variant.
 macro_rules! relocate_field {
     ($Type:ty: $($pattern:pat => $field:ident),+) => {
         const _: () = {

@@ -1,7 +1,8 @@
 //! Replies, encoded directly as RESP2 or RESP3.
 //!
 //! A muted buffer discards everything, so that followers can apply entries without the cost of replies. A buffer can
-//! also have a limit, which it checks before it allocates memory. If a follower needs the size of a reply, its buffer only *counts*.
+//! also have a limit, which it checks before it allocates memory. If a follower needs the size of a reply, its buffer
+//! only *counts*.
 //!
 //! Every handler gets a buffer, so the buffer also holds the meter for the work of its command.
 
@@ -306,7 +307,8 @@ impl ReplyBuf {
         }
     }
 
-    /// Starts a reply of `parts` other replies. Charges them in advance, and discards them if they exceed the meter's limit.
+    /// Starts a reply of `parts` other replies. Charges them in advance, and discards them if they exceed the meter's
+    /// limit.
     fn begin(&mut self, kind: u8, len: usize, parts: usize) {
         if !self.meter.allows((parts as u64).saturating_mul(cost::VISIT)) {
             self.overflow = Some(Overflow::Bound);
@@ -314,8 +316,8 @@ impl ReplyBuf {
         self.line(kind, len as i64);
     }
 
-    /// Writes a line with a number, for which there is room. Most numbers are short lengths: their lines have a constant
-    /// size, so that copying them needs no call.
+    /// Writes a line with a number, for which there is room. Most numbers are short lengths: their lines have a
+    /// constant size, so that copying them needs no call.
     #[inline]
     fn put_line(&mut self, kind: u8, n: i64) {
         let digit = |unit: i64| b'0' + (n / unit % 10) as u8;
@@ -350,8 +352,8 @@ impl ReplyBuf {
         self.text(b'+', text.as_bytes());
     }
 
-    /// The reply to the subcommand HELP of a container: a title, these lines, and the entry of HELP itself. Descriptions are
-    /// indented by four blanks.
+    /// The reply to the subcommand HELP of a container: a title, these lines, and the entry of HELP itself.
+    /// Descriptions are indented by four blanks.
     pub fn help(&mut self, container: &str, lines: &[&str]) {
         self.array(lines.len() + 3);
         self.simple(&format!("{container} <subcommand> [<arg> [value] [opt] ...]. Subcommands are:"));

@@ -32,8 +32,8 @@ pub enum NoCommand {
     Malformed,
 }
 
-/// Reads the command at the start of `bytes` into `args`, and returns its size. An empty line, which servers send to keep a
-/// connection alive, and the `#` line of an append-only file count as commands without arguments.
+/// Reads the command at the start of `bytes` into `args`, and returns its size. An empty line, which servers send to
+/// keep a connection alive, and the `#` line of an append-only file count as commands without arguments.
 ///
 /// # Errors
 /// If there is none.

@@ -166,7 +166,8 @@ impl Settings {
         self.disabled.iter().map(|name| &name[DISABLE.len()..])
     }
 
-    /// The names and values to set, so that exactly these commands are disabled. They need [`level::DISABLED_COMMANDS`].
+    /// The names and values to set, so that exactly these commands are disabled. They need
+    /// [`level::DISABLED_COMMANDS`].
     pub fn changes_to_disable(&self, commands: &[String]) -> Vec<(String, i64)> {
         let wanted: BTreeSet<String> = commands.iter().map(|command| format!("{DISABLE}{command}")).collect();
         wanted.symmetric_difference(&self.disabled).map(|name| (name.clone(), wanted.contains(name).into())).collect()

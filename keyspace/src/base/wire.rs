@@ -24,7 +24,8 @@ pub(crate) fn put_bytes(out: &mut impl BufMut, bytes: &[u8]) {
     out.put_slice(bytes);
 }
 
-/// The integer that [`put_u64`] wrote at this position, and the position after it. For buffers in memory, which are sound.
+/// The integer that [`put_u64`] wrote at this position, and the position after it. For buffers in memory, which are
+/// sound.
 #[inline]
 pub(crate) fn u64_at(bytes: &[u8], at: usize) -> (u64, usize) {
     if bytes[at] < 0x80 {

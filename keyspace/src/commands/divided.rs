@@ -1,4 +1,5 @@
-//! Divides a blocking command by key, for a member that runs it on several slots (`quorate_shard::tenant::CrossSlotCall`).
+//! Divides a blocking command by key, for a member that runs it on several slots
+//! (`quorate_shard::tenant::CrossSlotCall`).
 
 use std::ops::Range;
 
@@ -133,8 +134,8 @@ impl DividedCommand {
         }
     }
 
-    /// A cheap read of the nth source. It returns the type of a list or a sorted set, the last entry for XREAD, and an error
-    /// if XREADGROUP would find no group.
+    /// A cheap read of the nth source. It returns the type of a list or a sorted set, the last entry for XREAD, and an
+    /// error if XREADGROUP would find no group.
     pub fn probe(&self, nth: usize) -> Vec<Bytes> {
         let (word, key) = (Bytes::from_static, self.sources()[nth].clone());
         match self.operation {

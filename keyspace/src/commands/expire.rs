@@ -110,8 +110,8 @@ fn persist(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Res
     Ok(())
 }
 
-/// Replies with -2 for a missing key, -1 without a TTL, and otherwise with `convert` of the expiry in milliseconds since
-/// 1970.
+/// Replies with -2 for a missing key, -1 without a TTL, and otherwise with `convert` of the expiry in milliseconds
+/// since 1970.
 fn reply_expiry(item: Option<&Item>, out: &mut ReplyBuf, convert: impl FnOnce(u64) -> u64) {
     let answer = match item.map(Item::expire_at) {
         None => -2,

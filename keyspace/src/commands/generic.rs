@@ -153,8 +153,8 @@ fn charge_for_copy(item: &Item, level: level::Level) -> usize {
         return weight;
     }
 
-    // A checkpoint or a snapshot loads each copy on its own. The bound keeps the longest string within `write-memory-limit`, and
-    // the estimate of a table from following an unusual sample.
+    // A checkpoint or a snapshot loads each copy on its own. The bound keeps the longest string within
+    // `write-memory-limit`, and the estimate of a table from following an unusual sample.
     let most = if is_string { value.len() } else { item.stored_bytes() as usize };
     weight.max(value.memory_bytes().min(most))
 }

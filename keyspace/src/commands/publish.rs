@@ -1,5 +1,5 @@
-//! PUBLISH and SPUBLISH in transactions and scripts: each member delivers the message to its own subscribers when it applies
-//! the entry. Elsewhere, the server sends messages without the log and never calls these handlers.
+//! PUBLISH and SPUBLISH in transactions and scripts: each member delivers the message to its own subscribers when it
+//! applies the entry. Elsewhere, the server sends messages without the log and never calls these handlers.
 
 use crate::base::args::Args;
 use crate::base::error::CmdError;

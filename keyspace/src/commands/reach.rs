@@ -51,8 +51,8 @@ pub fn reach(command: &Command<Handler>, args: &[&[u8]]) -> Reach {
 }
 
 impl Colocation {
-    /// The keys that decide where a call runs, and which slots it locks. They are [`named_keys`], except for some scripts: one
-    /// without KEYS has its first argument that matches a rule.
+    /// The keys that decide where a call runs, and which slots it locks. They are [`named_keys`], except for some
+    /// scripts: one without KEYS has its first argument that matches a rule.
     pub fn keys<'a>(&self, command: &Command<Handler>, args: &[&'a [u8]]) -> Vec<&'a [u8]> {
         if let Some(key) = (args.len() > 1).then(|| only_key(command, args)).flatten() {
             return vec![key];

@@ -1,11 +1,12 @@
 //! How the change log records each write.
 //!
-//! A replica applies the commands later, and may be Redis 7.0. So they depend on no clock and no randomness, and use no newer
-//! syntax than the data needs. The expired keys of a command are removed before it runs: then the replica has the same keys as
-//! the command sees, and most commands can be recorded as they are. A site keeps such keys, and records the results instead.
+//! A replica applies the commands later, and may be Redis 7.0. So they depend on no clock and no randomness, and use no
+//! newer syntax than the data needs. The expired keys of a command are removed before it runs: then the replica has the
+//! same keys as the command sees, and most commands can be recorded as they are. A site keeps such keys, and records
+//! the results instead.
 //!
-//! The Raft log cannot serve such readers, because the results of its commands depend on the state. The offset and the checksum of the
-//! change log are part of the state, so every member has the same bytes.
+//! The Raft log cannot serve such readers, because the results of its commands depend on the state. The offset and the
+//! checksum of the change log are part of the state, so every member has the same bytes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -158,8 +159,8 @@ pub(crate) fn record_expiry(cx: &mut WriteCx<'_>, key: &[u8]) {
     }
 }
 
-/// Records the expiries of fields as they are now, and `with_values` these too. Removals come last, because the key must not
-/// vanish in between.
+/// Records the expiries of fields as they are now, and `with_values` these too. Removals come last, because the key
+/// must not vanish in between.
 pub(crate) fn record_fields<'a>(
     cx: &mut WriteCx<'_>,
     key: &[u8],

@@ -1,7 +1,9 @@
-//! The commands that manage the definitions of search indexes. Queries are server commands, because they need a replica's index.
+//! The commands that manage the definitions of search indexes. Queries are server commands, because they need a
+//! replica's index.
 //!
-//! Redis sends its replicas forms of these commands that succeed if there is nothing to do, such as `FT._CREATEIFNX`. Links accept
-//! those forms, and the change log records them. The errors have RediSearch's texts, which libraries compare.
+//! Redis sends its replicas forms of these commands that succeed if there is nothing to do, such as `FT._CREATEIFNX`.
+//! Links accept those forms, and the change log records them. The errors have RediSearch's texts, which libraries
+//! compare.
 
 use crate::acl::IndexUse;
 use crate::base::args::{Args, is};

@@ -36,7 +36,8 @@ impl Changes<'_> {
         Ok(())
     }
 
-    /// Adds a command for the additions to the change log, and one for the removals. `score` returns what precedes a member.
+    /// Adds a command for the additions to the change log, and one for the removals. `score` returns what precedes a
+    /// member.
     pub(crate) fn record_each(
         &self,
         cx: &mut WriteCx<'_>,

@@ -6,8 +6,8 @@
 //! changes nothing. The budget is per unit and not per entry, because an entry contains units of many clients, and no
 //! client may make the commands of others fail. The entry's [budget](crate::base::entry_budget) bounds their sum.
 //!
-//! From [`level::MEASURED_WORK`] on, each script of a pipeline has a budget of its own, and a transaction that exceeds its
-//! budget is rolled back.
+//! From [`level::MEASURED_WORK`] on, each script of a pipeline has a budget of its own, and a transaction that exceeds
+//! its budget is rolled back.
 //!
 //! Below [`level::BOUNDED`] members have to apply entries as earlier builds do. They reject only commands that no
 //! machine could execute.
@@ -65,7 +65,8 @@ impl WriteCx<'_> {
         if fits { Ok(()) } else { Err(CmdError::TOO_MUCH_MEMORY) }
     }
 
-    /// Announces bytes that will count towards the quota, whether they take memory or not. Call it before anything has changed.
+    /// Announces bytes that will count towards the quota, whether they take memory or not. Call it before anything has
+    /// changed.
     pub(crate) fn reserve_room(&mut self, bytes: u64) -> Result<(), CmdError> {
         if self.state.room.ceiling.is_some_and(|ceiling| bytes > ceiling.largest()) {
             return Err(CmdError::OVER_QUOTA);
@@ -101,8 +102,8 @@ impl WriteCx<'_> {
         self.reserve_reply(count.saturating_mul(MOST).saturating_add(bytes))
     }
 
-    /// Begins the reply of a write command that only reads, such as SORT without STORE. Its size is unknown in advance, so it
-    /// is bounded like that of a read.
+    /// Begins the reply of a write command that only reads, such as SORT without STORE. Its size is unknown in advance,
+    /// so it is bounded like that of a read.
     pub(crate) fn begin_read_reply(&self, out: &mut ReplyBuf) -> Option<ReadReply> {
         self.state.begin_read_reply(out, Blocking::Never)
     }
@@ -119,8 +120,8 @@ impl WriteCx<'_> {
         self.charge(created.saturating_add(read / READ_PER_BYTE))
     }
 
-    /// Charges steps of work ([`crate::work`]) that a command is about to spend on stored collections: a few arguments can
-    /// name a large one many times. Call it before the work begins. A script pays with its meter instead.
+    /// Charges steps of work ([`crate::work`]) that a command is about to spend on stored collections: a few arguments
+    /// can name a large one many times. Call it before the work begins. A script pays with its meter instead.
     pub(crate) fn reserve_work(&mut self, steps: u64, meter: &Meter) -> Result<(), CmdError> {
         if meter.is_limited() {
             return Ok(());
@@ -128,7 +129,8 @@ impl WriteCx<'_> {
         self.charge(usize::try_from(steps).unwrap_or(usize::MAX).saturating_mul(BYTES_PER_STEP))
     }
 
-    /// Charges steps that a command has spent, and could not know in advance. They limit only the later commands of its unit.
+    /// Charges steps that a command has spent, and could not know in advance. They limit only the later commands of its
+    /// unit.
     pub(crate) fn charge_spent_work(&mut self, steps: u64, meter: &Meter) {
         if !meter.is_limited() {
             self.charge_created(steps.saturating_mul(BYTES_PER_STEP as u64));
@@ -163,8 +165,8 @@ impl WriteCx<'_> {
         if length > self.longest_string() { Err(CmdError::TOO_LONG) } else { Ok(()) }
     }
 
-    /// Charges the growth of a string of `length` bytes. `writes` pieces with `bytes` bytes in total are written to it, and the
-    /// last one ends at `end`.
+    /// Charges the growth of a string of `length` bytes. `writes` pieces with `bytes` bytes in total are written to it,
+    /// and the last one ends at `end`.
     pub(crate) fn reserve_write(
         &mut self,
         length: usize,

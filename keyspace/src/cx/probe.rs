@@ -1,7 +1,8 @@
-//! What one shard's part of a read across shards has seen, so that its member can tell whether all parts saw one instant.
+//! What one shard's part of a read across shards has seen, so that its member can tell whether all parts saw one
+//! instant.
 //!
-//! The member reads each part, and then probes the same keys again. If no slot has changed in between and no key has expired, all
-//! keys had these values between the two rounds.
+//! The member reads each part, and then probes the same keys again. If no slot has changed in between and no key has
+//! expired, all keys had these values between the two rounds.
 
 use bytes::{Buf, Bytes};
 

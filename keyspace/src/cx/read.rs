@@ -186,8 +186,9 @@ impl Moment {
         self.misses.get()
     }
 
-    /// The number of keys and fields that the reads skipped because they expired after the last entry's time. The clock of another
-    /// leader may be behind and show them again, so the reply must wait until the group's time has passed this moment.
+    /// The number of keys and fields that the reads skipped because they expired after the last entry's time. The clock
+    /// of another leader may be behind and show them again, so the reply must wait until the group's time has passed
+    /// this moment.
     pub fn hidden(&self) -> u64 {
         self.hidden.get()
     }
@@ -273,7 +274,8 @@ impl<'a> ReadCx<'a> {
         self.user
     }
 
-    /// Whether the reply may depend on this member. Inside a log entry it must not, because the reply can become part of the state.
+    /// Whether the reply may depend on this member. Inside a log entry it must not, because the reply can become part
+    /// of the state.
     pub(crate) fn is_local(&self) -> bool {
         self.moment.is_some()
     }
@@ -365,10 +367,11 @@ impl<'a> ReadCx<'a> {
         !expired
     }
 
-    /// Records that a read omits something that has expired, unless only a source can remove it. See [`Moment::hidden`].
+    /// Records that a read omits something that has expired, unless only a source can remove it. See
+    /// [`Moment::hidden`].
     ///
-    /// With sites, the removal waits for the horizon, so an entry helps only if it advances the group's time past the expiry.
-    /// `was_live` returns whether the omitted data was still live at the time of the last entry.
+    /// With sites, the removal waits for the horizon, so an entry helps only if it advances the group's time past the
+    /// expiry. `was_live` returns whether the omitted data was still live at the time of the last entry.
     pub(crate) fn hide(&self, was_live: impl FnOnce(u64) -> bool) {
         let needs_entry = !self.view.follows() && (self.view.sites.is_none() || was_live(self.view.now_ms));
         if let Some(moment) = self.moment.filter(|_| needs_entry) {
@@ -383,7 +386,8 @@ impl<'a> ReadCx<'a> {
         }
     }
 
-    /// Invariant: each look at a slot passes here or [`ReadCx::enter_all`], so no read outside the log can miss an obstacle.
+    /// Invariant: each look at a slot passes here or [`ReadCx::enter_all`], so no read outside the log can miss an
+    /// obstacle.
     #[inline]
     fn enter(&self, slot: u16, item: Option<&Item>) {
         if let Some(moment) = self.moment.filter(|moment| self.view.has_obstacles() || moment.probe.get().is_some()) {
@@ -401,8 +405,9 @@ impl<'a> ReadCx<'a> {
         }
     }
 
-    /// Call this before a look at the whole database. Under a probe, the look ignores locks, because a busy shard always has some.
-    /// The leader has then waited for the locks that it found when the read arrived ([`Claim::is_listing`](crate::Claim::is_listing)).
+    /// Call this before a look at the whole database. Under a probe, the look ignores locks, because a busy shard
+    /// always has some. The leader has then waited for the locks that it found when the read arrived
+    /// ([`Claim::is_listing`](crate::Claim::is_listing)).
     pub(crate) fn enter_all(&self) {
         if let Some(moment) = self.moment.filter(|moment| self.view.has_obstacles() && moment.probe.get().is_none()) {
             moment.obstacle.update(|first| first.or_else(|| self.view.obstacle_to_all()));
@@ -496,8 +501,8 @@ impl<'a> ReadCx<'a> {
         scan(keys.into_iter().flatten()).map(|(_, item)| item).filter(move |item| cx.shows(item))
     }
 
-    /// Passes about `count` items from `cursor` on to `each`, and returns the next cursor, 0 at the end. A scan finds every
-    /// key that exists from its beginning to its end.
+    /// Passes about `count` items from `cursor` on to `each`, and returns the next cursor, 0 at the end. A scan finds
+    /// every key that exists from its beginning to its end.
     pub(crate) fn scan_page(&self, cursor: u64, count: usize, mut each: impl FnMut(Cow<'a, Item>)) -> u64 {
         let Some(slot) = u16::try_from(cursor >> 32).ok().filter(|slot| usize::from(*slot) < SLOTS) else { return 0 };
         self.enter(slot, None);

@@ -1,14 +1,15 @@
-//! Bounds the replies of the reads in an entry, such as that of LRANGE in a transaction. SORT without STORE is such a read, too.
+//! Bounds the replies of the reads in an entry, such as that of LRANGE in a transaction. SORT without STORE is such a
+//! read, too.
 //!
 //! A transaction may delete what it has read, so a read must not fail for lack of memory while the writes commit. From
-//! [`level::CHARGED_READS`] on, a read therefore pays for its reply as a pop does: to `write-memory-limit`, and to the entry's budget.
-//! An excess rolls a transaction back, and defers the rest of a pipeline. All replicas must decide that alike, so each runs the read.
-//! Those that need no reply only count its bytes.
+//! [`level::CHARGED_READS`] on, a read therefore pays for its reply as a pop does: to `write-memory-limit`, and to the
+//! entry's budget. An excess rolls a transaction back, and defers the rest of a pipeline. All replicas must decide that
+//! alike, so each runs the read. Those that need no reply only count its bytes.
 //!
 //! Invariant: the reply of a read in an entry depends only on the entry and the state (`ReadCx::is_local`).
 //!
-//! Below that level, only the members that need the reply run a read, within a budget of their own. So does a blocking read at any
-//! level: it is a unit by itself, and changes nothing.
+//! Below that level, only the members that need the reply run a read, within a budget of their own. So does a blocking
+//! read at any level: it is a unit by itself, and changes nothing.
 
 use crate::base::error::CmdError;
 use crate::base::level;
@@ -22,8 +23,8 @@ const FRAMING_BYTES: usize = 1024;
 /// Whether a command may wait if it finds nothing, as BLPOP or XREAD BLOCK can.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Blocking {
-    /// The command is a blocking call. It leaves the keys that it waits for in [`KeyspaceState::wait`]. Waiting calls are replicated
-    /// state, so even a read runs on every replica.
+    /// The command is a blocking call. It leaves the keys that it waits for in [`KeyspaceState::wait`]. Waiting calls
+    /// are replicated state, so even a read runs on every replica.
     Allowed,
     /// The command replies at once.
     Never,
@@ -52,14 +53,15 @@ pub(crate) struct ReadReply {
 }
 
 impl KeyspaceState {
-    /// Whether every replica runs a read, and charges its reply. A script pays for its own reply instead, and a link has none.
+    /// Whether every replica runs a read, and charges its reply. A script pays for its own reply instead, and a link
+    /// has none.
     #[inline]
     pub(crate) fn charges_read(&self, blocking: Blocking) -> bool {
         self.level >= level::CHARGED_READS && blocking == Blocking::Never && !self.account.in_script && !self.in_link
     }
 
-    /// Bounds a buffer for the reply of a read. [`KeyspaceState::end_read_reply`] must follow. Returns `None` in a script, whose
-    /// interpreter has its own limit.
+    /// Bounds a buffer for the reply of a read. [`KeyspaceState::end_read_reply`] must follow. Returns `None` in a
+    /// script, whose interpreter has its own limit.
     #[inline]
     pub(crate) fn begin_read_reply(&self, out: &mut ReplyBuf, blocking: Blocking) -> Option<ReadReply> {
         if self.account.in_script {
@@ -109,9 +111,9 @@ impl KeyspaceState {
         Ok(())
     }
 
-    /// The bound of a buffer for the reply of a write or a script. An overflow would replace the reply after the change. So from
-    /// [`level::CHARGED_READS`] on, the only limits are those that are checked before. A call within a script is the exception: its
-    /// overflow undoes the whole script, and nothing else bounds the reply of its SORT.
+    /// The bound of a buffer for the reply of a write or a script. An overflow would replace the reply after the
+    /// change. So from [`level::CHARGED_READS`] on, the only limits are those that are checked before. A call within a
+    /// script is the exception: its overflow undoes the whole script, and nothing else bounds the reply of its SORT.
     #[inline]
     pub(crate) fn bound_of_write(&self) -> usize {
         if self.level < level::CHARGED_READS {

@@ -23,7 +23,8 @@ impl WriteCx<'_> {
         self.state.records_cells()
     }
 
-    /// Whether expired keys and fields stay unless the command overwrites them. Another site may have extended their TTLs.
+    /// Whether expired keys and fields stay unless the command overwrites them. Another site may have extended their
+    /// TTLs.
     #[inline]
     pub(crate) fn keeps_expired(&self) -> bool {
         self.has_sites() && self.state.level >= level::SITES_V2
@@ -47,8 +48,8 @@ impl WriteCx<'_> {
         self.state.sites.as_ref().filter(|sites| sites.list().len() > 1).map(|sites| sites.own())
     }
 
-    /// Reports the parts of a key that the command writes, even if they keep their values. Call it directly before or after
-    /// the change, when nothing can fail any more. Without it, a change counts as a write of the whole key.
+    /// Reports the parts of a key that the command writes, even if they keep their values. Call it directly before or
+    /// after the change, when nothing can fail any more. Without it, a change counts as a write of the whole key.
     #[inline]
     pub(crate) fn touch<T: IntoIterator<Item = Touch>>(&mut self, key: &[u8], touches: impl FnOnce() -> T) {
         if self.has_sites() {

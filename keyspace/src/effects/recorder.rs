@@ -1,5 +1,5 @@
-//! Collects the changes of an entry as Redis commands, for the change log. Unlike other effects, they are the same on all
-//! members.
+//! Collects the changes of an entry as Redis commands, for the change log. Unlike other effects, they are the same on
+//! all members.
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -7,7 +7,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use crate::base::number::{INT_LEN, write_int};
 use crate::base::resp::put_command;
 
-/// Maximum size of an entry's commands. A few bytes can cause many, so a larger entry ends the series instead of the memory.
+/// Maximum size of an entry's commands. A few bytes can cause many, so a larger entry ends the series instead of the
+/// memory.
 const LARGEST: usize = 768 << 20;
 
 /// The end of the change log. Part of the state, so that readers can continue on any member.
@@ -50,8 +51,8 @@ pub(crate) struct Order {
 #[derive(Default)]
 pub(crate) struct Recorder {
     pub(super) bytes: Vec<u8>,
-    /// The offsets in `bytes` at which records for the outbox begin. Commands before the first cut, or after a cut without an
-    /// order, go to the change log itself.
+    /// The offsets in `bytes` at which records for the outbox begin. Commands before the first cut, or after a cut
+    /// without an order, go to the change log itself.
     cuts: Vec<(usize, Option<Order>)>,
     /// A lower limit than [`LARGEST`].
     limit: Option<usize>,

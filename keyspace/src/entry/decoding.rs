@@ -71,7 +71,8 @@ fn step_in(unit: &[u8]) -> Option<Reader<'_>> {
     (reader.u8().ok()? == STEP).then_some(reader)
 }
 
-/// Whether a unit is a pipeline or a transaction. Only the replies to these may have a [trailer](crate::base::deferred).
+/// Whether a unit is a pipeline or a transaction. Only the replies to these may have a
+/// [trailer](crate::base::deferred).
 pub fn is_commands(unit: &[u8]) -> bool {
     matches!(unit.first(), Some(&(BATCH | TRANSACTION)))
 }
@@ -374,8 +375,8 @@ impl<'a> KeyList<'a> {
 /// Database, key and revision of a watched key.
 type WatchRef<'a> = (u16, &'a [u8], u64);
 
-/// The commands of a batch or transaction, after its watched keys. Opening it costs the same however many there are, because
-/// a caller that holds the keyspace's lock has to know their number first.
+/// The commands of a batch or transaction, after its watched keys. Opening it costs the same however many there are,
+/// because a caller that holds the keyspace's lock has to know their number first.
 #[derive(Clone)]
 pub(crate) struct Commands<'a> {
     pub(crate) transaction: bool,
@@ -425,8 +426,8 @@ impl<'a> Commands<'a> {
         Ok(())
     }
 
-    /// Passes the next commands while they have the name and number of these arguments, and each argument is short. Returns how many
-    /// it has passed.
+    /// Passes the next commands while they have the name and number of these arguments, and each argument is short.
+    /// Returns how many it has passed.
     pub(crate) fn pass_alike(&mut self, args: &[&[u8]]) -> Result<usize, Corrupt> {
         let short = |bytes: &'a [u8]| match bytes {
             [len @ ..0x80, rest @ ..] => rest.split_at_checked(usize::from(*len)),

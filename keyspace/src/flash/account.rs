@@ -49,8 +49,8 @@ impl Account {
 /// In place of the cached bytes of a charge that has ended.
 const RETIRED: u32 = u32::MAX;
 
-/// What one handle counts in an account. It is *retired* when the live keyspace drops the handle, because the sweep cannot
-/// free what only a view holds.
+/// What one handle counts in an account. It is *retired* when the live keyspace drops the handle, because the sweep
+/// cannot free what only a view holds.
 pub(crate) struct Charge {
     pub(crate) account: Arc<Account>,
     index: u32,

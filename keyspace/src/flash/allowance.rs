@@ -1,14 +1,16 @@
 //! Decides when an entry or a long read drops what it has loaded.
 //!
-//! A cache stays as long as any view has its handle. So only the first loads fill the *shared* handles. Before later commands, the cold
-//! keys get *private* handles. The work drops those whenever their caches reach its *allowance*, which ends a *round*.
+//! A cache stays as long as any view has its handle. So only the first loads fill the *shared* handles. Before later
+//! commands, the cold keys get *private* handles. The work drops those whenever their caches reach its *allowance*,
+//! which ends a *round*.
 
 use std::collections::BTreeSet;
 
 use super::misses::{loaded_bytes, loaded_page_bytes};
 use super::store::Flash;
 
-/// How much an entry or a long read keeps of what it loads, beside the keys of its running command. No entry's result depends on it.
+/// How much an entry or a long read keeps of what it loads, beside the keys of its running command. No entry's result
+/// depends on it.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LoadLimits {
     /// Its first loads, which stay cached for other requests.
@@ -17,7 +19,8 @@ pub struct LoadLimits {
     pub private_bytes: u64,
     /// If it loads the same keys again, `private_bytes` grows up to this size.
     pub repeated_bytes: u64,
-    /// What one command of a long read may load of pages, and of keys that it does not name. Beyond that, it fails with `-OOM`.
+    /// What one command of a long read may load of pages, and of keys that it does not name. Beyond that, it fails with
+    /// `-OOM`.
     pub unforeseen_bytes: u64,
 }
 

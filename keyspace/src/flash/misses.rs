@@ -113,8 +113,8 @@ impl Misses {
         bytes + BLOCK_BYTES * self.list.len().min(WINDOW) as u64
     }
 
-    /// Loads the keys and values into their caches, until these have grown by about `limit` bytes. It waits for the store, and
-    /// needs no lock.
+    /// Loads the keys and values into their caches, until these have grown by about `limit` bytes. It waits for the
+    /// store, and needs no lock.
     pub fn load(&self, limit: u64) {
         let (mut rest, mut bytes) = (&self.list[..], 0);
         while !rest.is_empty() && bytes < limit {
@@ -135,8 +135,9 @@ impl Misses {
 
 thread_local!(static RECORDED: RefCell<Option<Misses>> = const { RefCell::new(None) });
 
-/// Runs `look` without waiting for flash. A key that is not in memory appears to be missing, a split value appears to be an
-/// empty string, and a scan ends early. So discard the result unless the misses are empty; then load them, and look again.
+/// Runs `look` without waiting for flash. A key that is not in memory appears to be missing, a split value appears to
+/// be an empty string, and a scan ends early. So discard the result unless the misses are empty; then load them, and
+/// look again.
 ///
 /// It still waits for the pages of large lists and streams: [`try_without_io`] does not.
 ///

@@ -1,4 +1,5 @@
-//! The pages of a large list or stream on flash. Each has its own block, so a command loads only those that it looks at.
+//! The pages of a large list or stream on flash. Each has its own block, so a command loads only those that it looks
+//! at.
 //!
 //! Invariant: only a split value has such pages.
 

@@ -25,7 +25,8 @@ pub struct Span {
     pub len: u32,
 }
 
-/// Space for blocks. It needs no checksums. Unless checkpoints refer to it, it may discard its content when the process ends.
+/// Space for blocks. It needs no checksums. Unless checkpoints refer to it, it may discard its content when the process
+/// ends.
 pub trait BlockStore: Send + Sync {
     /// Writes blocks, preferably in parallel. Returns the address of each, or `None` if its write has failed.
     fn write(&self, blocks: &[Vec<u8>]) -> Vec<Option<u64>>;
@@ -188,7 +189,8 @@ pub(crate) fn decoded<T>(result: Result<T, Corrupt>) -> T {
     result.unwrap_or_else(|error| fail(&error.to_string()))
 }
 
-/// A stored block. Dropping it frees the block. The checksum stays in memory, so it also detects lost and misdirected writes.
+/// A stored block. Dropping it frees the block. The checksum stays in memory, so it also detects lost and misdirected
+/// writes.
 pub(crate) struct Extent {
     flash: Flash,
     address: u64,

@@ -1,6 +1,7 @@
 //! Defragments an item ([`crate::base::relocate`]).
 //!
-//! An item is a single piece. That leaves out a split value, which can have any size; the pass visits its pieces separately.
+//! An item is a single piece. That leaves out a split value, which can have any size; the pass visits its pieces
+//! separately.
 
 use super::Item;
 use crate::base::compact_arc::CompactArc;

@@ -1,4 +1,5 @@
-//! Items whose split value is on flash: as a whole ([`crate::flash::value`]), or page by page ([`crate::flash::pages`]).
+//! Items whose split value is on flash: as a whole ([`crate::flash::value`]), or page by page
+//! ([`crate::flash::pages`]).
 
 use std::borrow::Cow;
 

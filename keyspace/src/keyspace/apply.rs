@@ -1,18 +1,22 @@
-//! Applies one log entry: resets the scratch data, runs the entry's units in order, and collects their replies and effects.
+//! Applies one log entry: resets the scratch data, runs the entry's units in order, and collects their replies and
+//! effects.
 //!
-//! The shard's engine calls [`Keyspace::apply_with`] for each committed entry, on every replica. `unit_kinds` runs each unit.
+//! The shard's engine calls [`Keyspace::apply_with`] for each committed entry, on every replica. `unit_kinds` runs each
+//! unit.
 //!
-//! Replicas pass different [`ApplyOptions`]: for example, a member needs only the replies that it has to deliver. Invariant: apart from
-//! [`ApplyOptions::index`], the options change what is returned, but never the state.
+//! Replicas pass different [`ApplyOptions`]: for example, a member needs only the replies that it has to deliver.
+//! Invariant: apart from [`ApplyOptions::index`], the options change what is returned, but never the state.
 //!
 //! Terms:
-//! * The *owner* of a unit is the member to which its client is connected. The log names a member by its *incarnation*, a UUID.
-//! * The *origin* of a unit names its owner, and may give the unit a number. If the response to the unit is lost, the owner looks for that
-//!   number in its own copy of the log. A number is valid for one *epoch*: once the owner has opened the next one, the unit cannot run.
-//! * The *ceiling* is the most that the shard may store under its tenant's quota (`state/room.rs`). The *budget* is the most memory that
-//!   the entry's commands may create (`base/entry_budget.rs`). The leader writes both into the entry.
-//! * The *recorder* collects the entry's changes for the change log. With several shards, it splits them into ordered *records*, which
-//!   wait in the shard's *outbox* ([`record_transfer`](crate::record_transfer)).
+//! * The *owner* of a unit is the member to which its client is connected. The log names a member by its *incarnation*,
+//!   a UUID.
+//! * The *origin* of a unit names its owner, and may give the unit a number. If the response to the unit is lost, the
+//!   owner looks for that number in its own copy of the log. A number is valid for one *epoch*: once the owner has
+//!   opened the next one, the unit cannot run.
+//! * The *ceiling* is the most that the shard may store under its tenant's quota (`state/room.rs`). The *budget* is the
+//!   most memory that the entry's commands may create (`base/entry_budget.rs`). The leader writes both into the entry.
+//! * The *recorder* collects the entry's changes for the change log. With several shards, it splits them into ordered
+//!   *records*, which wait in the shard's *outbox* ([`record_transfer`](crate::record_transfer)).
 
 use std::mem::take;
 
@@ -49,12 +53,13 @@ pub struct ApplyOptions<'a> {
     pub replies: bool,
     /// Which effects to collect, such as keyspace events and changed keys.
     pub effects: Interests,
-    /// Whether to roll back units that panic. That costs a view per unit, so a running member asks for it only after a panic.
+    /// Whether to roll back units that panic. That costs a view per unit, so a running member asks for it only after a
+    /// panic.
     pub guard: bool,
     /// The incarnation of this member. The effects contain the outcomes of the blocking calls that it owns.
     pub owner: Option<u128>,
-    /// Whether a client waits for the reply to the unit that this member has sent under this number ([`Origin::once`]). The
-    /// effects contain these replies.
+    /// Whether a client waits for the reply to the unit that this member has sent under this number ([`Origin::once`]).
+    /// The effects contain these replies.
     pub awaits: Option<&'a dyn Fn(u64) -> bool>,
     /// Gets the state before a long script, so that reads can use it until the entry is applied. Called once at most.
     pub show: Option<&'a ShowView>,
@@ -63,19 +68,20 @@ pub struct ApplyOptions<'a> {
     /// Shows the simulator's oracles the state after each unit.
     #[cfg(madsim)]
     pub after_unit: Option<&'a dyn Fn(&View)>,
-    /// The entry's index in the log. Unlike the other options, it must be equal on all replicas: while the change log is on, the state
-    /// stores the index of the last recorded entry.
+    /// The entry's index in the log. Unlike the other options, it must be equal on all replicas: while the change log
+    /// is on, the state stores the index of the last recorded entry.
     pub index: u64,
 }
 
 impl ApplyOptions<'_> {
-    /// The number under which the effects must report the reply of a unit. `None` if no client can be waiting for that reply.
+    /// The number under which the effects must report the reply of a unit. `None` if no client can be waiting for that
+    /// reply.
     pub(crate) fn awaited(&self, origin: Option<Origin>) -> Option<u64> {
         let origin = origin?;
         let (_epoch, number) = origin.once?;
 
-        // This replica may collect effects for other members, such as those without a replica. It cannot know which replies their clients
-        // wait for, so it reports all.
+        // This replica may collect effects for other members, such as those without a replica. It cannot know which
+        // replies their clients wait for, so it reports all.
         if self.effects.meets(Interests::ALL_OWNERS) {
             return Some(number);
         }
@@ -105,8 +111,8 @@ impl Keyspace {
         self.apply_with(entry, ApplyOptions { replies, ..ApplyOptions::default() }).map(|applied| applied.replies)
     }
 
-    /// Sets the memory that this member can spare for the replies of those reads in each later entry that other members skip. They
-    /// get the entry's budget, if that is more.
+    /// Sets the memory that this member can spare for the replies of those reads in each later entry that other members
+    /// skip. They get the entry's budget, if that is more.
     pub fn set_room_for_reads(&mut self, bytes: u64) {
         self.room_for_reads = bytes;
     }
@@ -117,7 +123,8 @@ impl Keyspace {
     /// If a command panics without a guard. The state may then be half changed and must not be used: load it again, and
     /// apply the entry with [`ApplyOptions::guard`].
     pub fn apply_with(&mut self, entry: &[u8], options: ApplyOptions<'_>) -> Result<Applied, Corrupt> {
-        // A read can give up when a key is on flash. A half-applied entry cannot, so the caller must allow it to wait for the disk.
+        // A read can give up when a key is on flash. A half-applied entry cannot, so the caller must allow it to wait
+        // for the disk.
         misses::assert_may_wait();
 
         let entry_bytes = entry.len();
@@ -151,7 +158,8 @@ struct EntryRun<'a, 'e> {
     state: &'a mut KeyspaceState,
     /// The entry's header, and the units that have not run yet.
     entry: Entry<'e>,
-    /// The length of the encoded entry. The budget and the shard's room grow with it, so that commands can store their own arguments.
+    /// The length of the encoded entry. The budget and the shard's room grow with it, so that commands can store their
+    /// own arguments.
     entry_bytes: usize,
     options: ApplyOptions<'a>,
     /// The buckets that the shard had when its share of the room below the ceiling was computed.
@@ -179,8 +187,8 @@ impl<'a, 'e> EntryRun<'a, 'e> {
         // Frees what the previous entry has removed, if the caller has not taken it.
         state.garbage = Garbage::default();
 
-        // The *room* is the free space below the ceiling. All shards of a tenant may see the same room at once, and could fill it several
-        // times over. So each shard takes only a share, which grows with its number of buckets.
+        // The *room* is the free space below the ceiling. All shards of a tenant may see the same room at once, and
+        // could fill it several times over. So each shard takes only a share, which grows with its number of buckets.
         state.room = Room::default();
         let buckets_of_share = state.layout.buckets;
         state.withhold_room(entry.ceiling, entry_bytes);
@@ -206,8 +214,9 @@ impl<'a, 'e> EntryRun<'a, 'e> {
     /// Applies the unit at this position of the entry, and delivers its reply.
     #[inline]
     fn apply_unit(&mut self, position: usize, origin: Option<Origin>, unit: Unit<'e>) -> Result<(), Corrupt> {
-        // The change log of several shards is ordered by revisions. A unit's floor is the highest revision that its member has seen in
-        // any shard, so the unit must get a later one. A *step* is a unit that belongs to a protocol between shards, such as a move.
+        // The change log of several shards is ordered by revisions. A unit's floor is the highest revision that its
+        // member has seen in any shard, so the unit must get a later one. A *step* is a unit that belongs to a protocol
+        // between shards, such as a move.
         if self.entry.floor > 0 || self.state.has_outbox() {
             let is_step = matches!(unit, Unit::Step(_));
             self.state.order_unit(self.entry.floor, is_step, self.entry_bytes);
@@ -246,7 +255,8 @@ impl<'a, 'e> EntryRun<'a, 'e> {
         Ok(())
     }
 
-    /// Whether a unit is from an epoch that has ended. Its owner may have sent it again in a later epoch, so it must not run.
+    /// Whether a unit is from an epoch that has ended. Its owner may have sent it again in a later epoch, so it must
+    /// not run.
     #[inline]
     fn is_stale(&self, origin: Origin) -> bool {
         origin.once.is_some_and(|(epoch, _number)| self.state.waiters.epoch(origin.owner) != Some(epoch))
@@ -298,7 +308,8 @@ impl<'a, 'e> EntryRun<'a, 'e> {
         Ok(())
     }
 
-    /// Moves the reply of the last unit to the effects if it is `awaited` under a number, and to the entry's replies if those are wanted.
+    /// Moves the reply of the last unit to the effects if it is `awaited` under a number, and to the entry's replies if
+    /// those are wanted.
     #[inline]
     fn deliver_reply(&mut self, awaited: Option<u64>) {
         let is_large = self.out.capacity() > KEPT_REPLY_BYTES;
@@ -325,11 +336,12 @@ impl<'a, 'e> EntryRun<'a, 'e> {
         let Self { state, entry, options, out, replies, panicked, .. } = self;
         *spare_buffer = out.into_inner();
 
-        // `rounds` limits how much of the data that this entry has loaded from flash stays in memory. The next entry gets its own limit.
+        // `rounds` limits how much of the data that this entry has loaded from flash stays in memory. The next entry
+        // gets its own limit.
         state.rounds = None;
 
-        // A record notes how many buckets the shard had while its commands ran. So it must be stored before a move releases buckets below.
-        // The recorder's cuts are the boundaries between its records.
+        // A record notes how many buckets the shard had while its commands ran. So it must be stored before a move
+        // releases buckets below. The recorder's cuts are the boundaries between its records.
         let has_records = state.effects.recorder.has_cuts();
         if has_records {
             state.store_records();
@@ -342,8 +354,8 @@ impl<'a, 'e> EntryRun<'a, 'e> {
         // The quota also counts data other than keys, such as scripts and users.
         state.note_other_bytes();
 
-        // Only the primary shard (`is_home`) has the change log. The changes of the other shards reach it through their outboxes.
-        // If the change log starts anew with this entry, the entry's random seed becomes its id.
+        // Only the primary shard (`is_home`) has the change log. The changes of the other shards reach it through their
+        // outboxes. If the change log starts anew with this entry, the entry's random seed becomes its id.
         let has_change_log = state.settings.get(Setting::ChangeLog) != 0 && state.layout.is_home;
         let recorder = take(&mut state.effects.recorder);
         let changes = state.change_position.advance(recorder, has_change_log, options.index, entry.stamp.seed);

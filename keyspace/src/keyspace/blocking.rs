@@ -116,8 +116,8 @@ impl KeyspaceState {
         }
     }
 
-    /// Whether the state keeps the outcome of a call, unless it is an error. A read, or a call that has failed, has changed
-    /// nothing, so a member that misses its outcome sends it again.
+    /// Whether the state keeps the outcome of a call, unless it is an error. A read, or a call that has failed, has
+    /// changed nothing, so a member that misses its outcome sends it again.
     fn keeps_outcome_of(&self, args: &[&[u8]]) -> bool {
         self.level >= level::KEPT_OUTCOMES
             && commands::lookup_full(args).is_ok_and(|(command, _)| matches!(command.handler, Handler::Write(_)))
@@ -155,8 +155,8 @@ impl KeyspaceState {
         self.add_call(id, &Call { keys, args, kind, timeout_ms, on_removal, ..*call })
     }
 
-    /// Runs the calls that wait for keys that have become ready. They share an account, so that the commands of the unit
-    /// neither pay for them nor gain from them.
+    /// Runs the calls that wait for keys that have become ready. They share an account, so that the commands of the
+    /// unit neither pay for them nor gain from them.
     #[inline]
     pub(super) fn serve_ready(&mut self) -> Result<(), Corrupt> {
         if self.waiters.ready() == 0 { Ok(()) } else { self.serve_ready_keys() }
@@ -243,8 +243,8 @@ impl KeyspaceState {
         Ok(())
     }
 
-    /// Cancels calls. Also reports calls that no longer wait, because their outcome was reported before. A call that was
-    /// served cannot be cancelled, even if its outcome is still held.
+    /// Cancels calls. Also reports calls that no longer wait, because their outcome was reported before. A call that
+    /// was served cannot be cancelled, even if its outcome is still held.
     pub(super) fn cancel_calls(&mut self, owner: u128, numbers: &[u64]) -> Result<(), Corrupt> {
         for &number in numbers {
             self.remove_call(owner, number);

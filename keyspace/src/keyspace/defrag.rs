@@ -1,6 +1,7 @@
 //! Walks through all databases in small pieces, to survey or to move their allocations ([`crate::base::relocate`]).
 //!
-//! Entries may be applied between two pieces. A pass can then miss some data or visit it twice, which only lowers its gain.
+//! Entries may be applied between two pieces. A pass can then miss some data or visit it twice, which only lowers its
+//! gain.
 
 use super::Keyspace;
 use crate::base::relocate::{Allocation, MoveCounts, MovePlan, Mover, Position, Relocate};
@@ -126,7 +127,8 @@ fn relocate_value(view: &mut View, key: KeyPlace, at: Position, mover: &mut Move
 }
 
 impl Keyspace {
-    /// Reports the allocations of one piece, which has about the size of a chunk. Returns the next piece, unless the pass is over.
+    /// Reports the allocations of one piece, which has about the size of a chunk. Returns the next piece, unless the
+    /// pass is over.
     pub fn survey(&self, cursor: DefragCursor, census: &mut dyn FnMut(Allocation)) -> Option<DefragCursor> {
         let view = &self.state.view;
         let next = match cursor.0 {
@@ -153,7 +155,8 @@ impl Keyspace {
 
     /// Moves the allocations of one piece that the plan includes. Returns the next piece, unless the pass is over.
     ///
-    /// No revision, chunk or estimate changes. Data that a view shares stays in place, and nothing is loaded from flash.
+    /// No revision, chunk or estimate changes. Data that a view shares stays in place, and nothing is loaded from
+    /// flash.
     pub fn defragment(
         &mut self,
         cursor: DefragCursor,

@@ -1,7 +1,7 @@
 //! Eviction. The leader chooses keys by its own records of their use, and an entry removes them on all members.
 //!
-//! A read records its access in the item itself, and members exchange these records outside the log. Invariant: they are in no chunk,
-//! and never influence the result of an entry.
+//! A read records its access in the item itself, and members exchange these records outside the log. Invariant: they
+//! are in no chunk, and never influence the result of an entry.
 
 use std::borrow::Cow;
 
@@ -80,8 +80,8 @@ impl Evictor {
 
     /// A unit that evicts this many documents of search indexes, or a part of them. It waits for keys on flash.
     ///
-    /// Documents may be rare among the keys, so the indexes supply the candidates: for each random number, `draw` returns the key of
-    /// a document that the policy may evict.
+    /// Documents may be rare among the keys, so the indexes supply the candidates: for each random number, `draw`
+    /// returns the key of a document that the policy may evict.
     pub fn choose_documents<K: AsRef<[u8]>>(
         &mut self,
         view: &View,

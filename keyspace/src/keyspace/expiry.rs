@@ -1,13 +1,14 @@
 //! Removes expired keys through the log.
 //!
-//! The leader sleeps until [`Keyspace::next_due_ms`], lists keys with [`Keyspace::due`], and proposes them as an *expire unit*. Every
-//! replica then checks each key again, because an entry in between may have changed it.
+//! The leader sleeps until [`Keyspace::next_due_ms`], lists keys with [`Keyspace::due`], and proposes them as an
+//! *expire unit*. Every replica then checks each key again, because an entry in between may have changed it.
 //!
-//! A key is *due* if it has expired, or if some of its elements have, such as the fields of a hash. An expire unit also cleans two kinds of
-//! hidden databases: the records of idempotency keys, and the *shadows*, which hold a site's merge state and its tombstones.
+//! A key is *due* if it has expired, or if some of its elements have, such as the fields of a hash. An expire unit also
+//! cleans two kinds of hidden databases: the records of idempotency keys, and the *shadows*, which hold a site's merge
+//! state and its tombstones.
 //!
-//! The *horizon* is the time up to which keys may be removed. Without sites it is the present. A site stays at the time up to which it has
-//! all writes of the other sites, because a late write may still extend a TTL.
+//! The *horizon* is the time up to which keys may be removed. Without sites it is the present. A site stays at the time
+//! up to which it has all writes of the other sites, because a late write may still extend a TTL.
 
 use bytes::Bytes;
 
@@ -21,20 +22,21 @@ use crate::state::keyspace_state::KeyspaceState;
 use crate::state::records::RECORDS;
 use crate::trie::Keyed;
 
-/// The number of elements that each mention of a key in an expire unit removes. Part of the replicated rules: members that
-/// removed more or fewer would diverge.
+/// The number of elements that each mention of a key in an expire unit removes. Part of the replicated rules: members
+/// that removed more or fewer would diverge.
 const EXPIRE_ELEMENTS: usize = 128;
 
 impl Keyspace {
-    /// Keys for an expire unit, with their databases, about `limit` at most. A key is repeated if one mention cannot remove all its expired
-    /// elements. While a link follows a live Redis, only that source expires keys, so this lists only the items of hidden databases.
+    /// Keys for an expire unit, with their databases, about `limit` at most. A key is repeated if one mention cannot
+    /// remove all its expired elements. While a link follows a live Redis, only that source expires keys, so this lists
+    /// only the items of hidden databases.
     pub fn due(&self, now_ms: u64, limit: usize) -> Vec<(u16, Bytes)> {
         let databases = if self.follows() { 0 } else { self.databases() };
         self.due_in(databases, now_ms, limit)
     }
 
-    /// Like [`Keyspace::due`], for the first `databases` databases, even while a link follows a source. The simulator calls this to check
-    /// that its tests notice a group that expires its source's keys.
+    /// Like [`Keyspace::due`], for the first `databases` databases, even while a link follows a source. The simulator
+    /// calls this to check that its tests notice a group that expires its source's keys.
     pub fn due_in(&self, databases: u16, now_ms: u64, limit: usize) -> Vec<(u16, Bytes)> {
         let state = &self.state;
         // Reads never use a time before that of the last entry, and this must find everything that a read hides.
@@ -66,8 +68,8 @@ impl Keyspace {
         } else {
             state.dbs.iter().zip(&state.due).filter_map(|(slots, expiries)| first_due_ms(slots, expiries)).min()
         };
-        // Time alone does not move the horizon past the writes that have arrived from other sites; only an entry does. So a key that is due
-        // after the furthest possible horizon needs no timer.
+        // Time alone does not move the horizon past the writes that have arrived from other sites; only an entry does.
+        // So a key that is due after the furthest possible horizon needs no timer.
         let of_keys = of_keys.filter(|due_ms| *due_ms <= self.horizon_ms(u64::MAX));
 
         // For the same reason, a tombstone is due at once or not at all.

@@ -1,10 +1,11 @@
 //! Calls the handler of one command within an entry, and turns its error into a reply.
 //!
-//! Pipelines, transactions and blocking calls enter at [`KeyspaceState::answer`]. Scripts and links have looked up their command already,
-//! and treat errors in their own way, so they enter at [`KeyspaceState::run_handler`].
+//! Pipelines, transactions and blocking calls enter at [`KeyspaceState::answer`]. Scripts and links have looked up
+//! their command already, and treat errors in their own way, so they enter at [`KeyspaceState::run_handler`].
 //!
-//! Where no reply is needed, the reply buffer is *muted*. A write runs on every replica anyway. `cx/read_replies.rs` says where a read in
-//! the log runs, such as a GET in a transaction. Invariant: a read that is skipped leaves the same state as one that runs.
+//! Where no reply is needed, the reply buffer is *muted*. A write runs on every replica anyway. `cx/read_replies.rs`
+//! says where a read in the log runs, such as a GET in a transaction. Invariant: a read that is skipped leaves the same
+//! state as one that runs.
 
 use std::cell::RefCell;
 
@@ -23,7 +24,8 @@ use crate::state::keyspace_state::KeyspaceState;
 use crate::{commands, panics};
 
 impl KeyspaceState {
-    /// Runs a command and writes its reply. If the command fails, its error replaces the partial reply, and is also returned.
+    /// Runs a command and writes its reply. If the command fails, its error replaces the partial reply, and is also
+    /// returned.
     ///
     /// `known` is one of the command's keys with its slot and its hash, if a prefetch has computed them already.
     #[inline(always)]
@@ -42,8 +44,9 @@ impl KeyspaceState {
         let done = self.run_command(db, args, known, out, blocking);
         self.effects.recorder.end_atomic(record_start);
 
-        // A session proposes only commands that its build knows. If this build lacks the command, other replicas have run it, so this
-        // member must stop. Below `BOUNDED`, the result stays an error reply, as in the builds of that level.
+        // A session proposes only commands that its build knows. If this build lacks the command, other replicas have
+        // run it, so this member must stop. Below `BOUNDED`, the result stays an error reply, as in the builds of that
+        // level.
         if done.is_err() && self.level >= level::BOUNDED && !commands::is_known(args) {
             return Err(Corrupt::Unknown { what: "command" });
         }
@@ -54,23 +57,24 @@ impl KeyspaceState {
         Ok(Some(error))
     }
 
-    /// Replaces an error about memory with `NO_HEADROOM`, if the entry's budget has caused it. The command can then be deferred or retried.
-    /// Handlers and scripts report one error for all limits of memory, because they cannot tell them apart.
+    /// Replaces an error about memory with `NO_HEADROOM`, if the entry's budget has caused it. The command can then be
+    /// deferred or retried. Handlers and scripts report one error for all limits of memory, because they cannot tell
+    /// them apart.
     #[cold]
     fn name_memory_limit(&self, error: CmdError) -> CmdError {
         let budget = &self.entry_budget;
         let unit_limit = self.settings.limit(Setting::WriteMemoryLimit) as u64;
         let has_stopped_command = error == CmdError::TOO_MUCH_MEMORY && budget.may_have_failed(unit_limit);
 
-        // The interpreter has a limit of its own, so `unit_limit` says nothing about a script. The budget is the cause if it has refused
-        // an allocation, or if earlier commands have used up the part of it that pipelines share.
+        // The interpreter has a limit of its own, so `unit_limit` says nothing about a script. The budget is the cause
+        // if it has refused an allocation, or if earlier commands have used up the part of it that pipelines share.
         let has_stopped_script = error == End::Memory.into() && (budget.has_refused || budget.is_shared());
 
         if has_stopped_command || has_stopped_script { NO_HEADROOM } else { error }
     }
 
-    /// Returns the result of a command, or an error if it has succeeded but its reply has exceeded the bound of the buffer. Handlers do
-    /// not notice that: the buffer only stops growing.
+    /// Returns the result of a command, or an error if it has succeeded but its reply has exceeded the bound of the
+    /// buffer. Handlers do not notice that: the buffer only stops growing.
     #[inline]
     pub(super) fn with_overflow(
         &self,
@@ -112,8 +116,9 @@ impl KeyspaceState {
         out: &mut ReplyBuf,
         blocking: Blocking,
     ) -> Result<(), CmdError> {
-        // With flash, an entry may keep only a limited amount of loaded data in memory. So it may have to unload earlier keys before this
-        // command loads its own. A script has done that already, because it looks at the keys to estimate the work of the command.
+        // With flash, an entry may keep only a limited amount of loaded data in memory. So it may have to unload
+        // earlier keys before this command loads its own. A script has done that already, because it looks at the keys
+        // to estimate the work of the command.
         let limits_loads = self.rounds.is_some();
         if limits_loads && !self.account.in_script {
             self.prepare_command(db, command, args.all());
@@ -141,7 +146,8 @@ impl KeyspaceState {
         known: Option<Place<'_>>,
         out: &mut ReplyBuf,
     ) -> Result<(), CmdError> {
-        // Below `level::BOUNDED`, only this bound limits the reply. From that level on, `write-memory-limit` covers the reply, too.
+        // Below `level::BOUNDED`, only this bound limits the reply. From that level on, `write-memory-limit` covers the
+        // reply, too.
         out.bound(self.bound_of_write());
 
         if let Some(refusal) = self.read_only()
@@ -154,13 +160,15 @@ impl KeyspaceState {
         // The handler sets `changed` if it changes anything. The statistic `writes` counts only such commands.
         self.changed = false;
 
-        // Under a quota, the size of the database before and after the command shows whether the command has to be undone.
+        // Under a quota, the size of the database before and after the command shows whether the command has to be
+        // undone.
         let flags = command.meta.flags;
         let has_quota = self.room.ceiling.is_some();
         let bytes_before = if has_quota { Some(self.begin_write(db, flags, args.all())) } else { None };
 
         let done = if self.records_cells() {
-            // A site also keeps a *cell* of merge state for each element that the command writes, so that other sites can merge it.
+            // A site also keeps a *cell* of merge state for each element that the command writes, so that other sites
+            // can merge it.
             self.write_with_sites(db, &command.meta, handler, args, out)
         } else {
             // Hashing the only key here spares the handler a hash for each look at it.
@@ -180,10 +188,11 @@ impl KeyspaceState {
         }
     }
 
-    /// Whether the running command may write while the group rejects the writes of clients, for example because it follows a source.
+    /// Whether the running command may write while the group rejects the writes of clients, for example because it
+    /// follows a source.
     ///
-    /// The commands of a link may, and so may those that merge the changes of other sites. A site also puts back the elements that it has
-    /// popped for a client that has gone.
+    /// The commands of a link may, and so may those that merge the changes of other sites. A site also puts back the
+    /// elements that it has popped for a client that has gone.
     #[inline]
     fn may_write_while_read_only(&self) -> bool {
         self.in_link || (self.puts_back && self.sites.is_some())
@@ -202,7 +211,8 @@ impl KeyspaceState {
         out: &mut ReplyBuf,
         blocking: Blocking,
     ) -> Result<(), CmdError> {
-        // Every replica draws the seed, even if it skips the read. Otherwise later commands would get different random numbers.
+        // Every replica draws the seed, even if it skips the read. Otherwise later commands would get different random
+        // numbers.
         let seed = self.rng.next_u64();
 
         // A client with CLIENT TRACKING must learn of later changes to the keys that it reads.
@@ -219,7 +229,8 @@ impl KeyspaceState {
         let cx = ReadCx::new(self, self.now_ms, seed, db).of_client(self.account.user.as_deref(), counts_as_use);
         let cx = cx.waiting(&wait).called_by_script(self.account.in_script).knowing(known);
 
-        // A skipped read still looks at its keys if eviction ranks keys by their use, in case this member becomes the leader.
+        // A skipped read still looks at its keys if eviction ranks keys by their use, in case this member becomes the
+        // leader.
         if out.is_muted() && !may_wait && !self.charges_read(blocking) {
             if counts_as_use && self.settings.ranks_by_use() {
                 let keys = keys_of(&command.meta, args.all()).unwrap_or_default();

@@ -1,7 +1,8 @@
 //! Tells a replica's indexer what has changed in database 0 since it last asked.
 //!
-//! Most changes concern single keys, which the dirty set lists. The others replace whole buckets or the whole database. They raise a
-//! *floor* of the database, as checkpoints need it too, so this file compares the floors with those that the indexer has seen.
+//! Most changes concern single keys, which the dirty set lists. The others replace whole buckets or the whole database.
+//! They raise a *floor* of the database, as checkpoints need it too, so this file compares the floors with those that
+//! the indexer has seen.
 
 use super::Keyspace;
 use crate::base::buckets::{ALL_BUCKETS, Buckets};
@@ -59,7 +60,8 @@ impl Keyspace {
             || seen.bucket_floors.as_ref() != self.dbs[0].bucket_floors()
     }
 
-    /// Returns the changes since the last call, and lists the changes of keys with these prefixes from now on. `None` keeps the prefixes.
+    /// Returns the changes since the last call, and lists the changes of keys with these prefixes from now on. `None`
+    /// keeps the prefixes.
     pub fn take_index_changes(&mut self, prefixes: Option<Vec<Vec<u8>>>) -> IndexChanges {
         let now = Seen {
             definitions_digest: self.state.script_use.definitions().digest,

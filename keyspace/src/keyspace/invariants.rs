@@ -1,7 +1,8 @@
-//! Checks what each entry must preserve, in builds with debug assertions. The checks of single changes stand beside those changes.
+//! Checks what each entry must preserve, in builds with debug assertions. The checks of single changes stand beside
+//! those changes.
 //!
-//! Only an entry that breaks an invariant fails a check. A state that has broken it before may have come from a file or a peer.
-//! No check visits keys.
+//! Only an entry that breaks an invariant fails a check. A state that has broken it before may have come from a file or
+//! a peer. No check visits keys.
 
 use crate::base::buckets::Buckets;
 use crate::base::level::{self, Level};

@@ -1,9 +1,11 @@
 //! Applies the units of a [`Link`], and divides its commands among shards.
 //!
-//! In a tenant with several shards, each unit is a transaction on all of them. A [`Batch`] gives each shard only its own commands.
+//! In a tenant with several shards, each unit is a transaction on all of them. A [`Batch`] gives each shard only its
+//! own commands.
 //!
-//! Below [`level::ROUTED_LINKS`], and for a command that arrives in pieces, all shards get the same commands, and each runs those on
-//! its own keys. None runs if the keys of one span shards. Any other failure stops only its shard, so the link then needs a new load.
+//! Below [`level::ROUTED_LINKS`], and for a command that arrives in pieces, all shards get the same commands, and each
+//! runs those on its own keys. None runs if the keys of one span shards. Any other failure stops only its shard, so the
+//! link then needs a new load.
 
 mod batch;
 mod call;
@@ -39,8 +41,8 @@ use crate::state::scripts::cache::{Kept, ScriptUse};
 use crate::state::view::View;
 use crate::trie::Keyed;
 
-/// The keys of [`View::link_items`]: the start of a command or a transaction, and the commands on functions that wait for the
-/// end of a load.
+/// The keys of [`View::link_items`]: the start of a command or a transaction, and the commands on functions that wait
+/// for the end of a load.
 const PARTIAL: &[u8] = b"partial";
 const FUNCTIONS: &[u8] = b"functions";
 /// See [`LinkRoute::progress`](crate::LinkRoute::progress).
@@ -314,7 +316,8 @@ impl KeyspaceState {
         let (start, mut args) = (self.effects.recorder.begin_atomic(), Vec::new());
         self.in_link = true;
         self.dialect = Some(link.dialect(shard).unwrap_or_default());
-        // Each command has the limits of a unit. Together they may use them once more, so that a few bytes cannot stop the group.
+        // Each command has the limits of a unit. Together they may use them once more, so that a few bytes cannot stop
+        // the group.
         let (limit, mut memory, mut work) = (self.settings.limit(Setting::WriteMemoryLimit) as u64, 0, 0);
         while !rest.is_empty() && link.error.is_empty() && memory < limit && work < self.script_work_limit() {
             self.open_account();
@@ -418,7 +421,8 @@ impl KeyspaceState {
         }
     }
 
-    /// For each database, whether it has keys and whether the load has any for it. During a commit, this covers all shards.
+    /// For each database, whether it has keys and whether the load has any for it. During a commit, this covers all
+    /// shards.
     pub(super) fn use_of_databases(&self) -> Vec<u8> {
         let has_staged = |db: u16| self.staged.get(usize::from(db)).is_some_and(|staged| staged.len() > 0);
         let flags = |db: u16| u8::from(self.dbsize(db) > 0) * HAS_KEYS + u8::from(has_staged(db)) * HAS_STAGED;
@@ -445,7 +449,8 @@ impl KeyspaceState {
         Ok([args[0]].into_iter().chain(kept.flatten().copied()).collect())
     }
 
-    /// Looks a command up at the group's level, so that all members get one result, even those that know commands of later levels.
+    /// Looks a command up at the group's level, so that all members get one result, even those that know commands of
+    /// later levels.
     fn known_command(&self, args: &[&[u8]]) -> Option<(&'static Command<Handler>, usize)> {
         commands::lookup_full(args).ok().filter(|(command, _)| command.meta.level <= self.level)
     }

@@ -1,8 +1,8 @@
 //! Scripts in the log's entries.
 //!
-//! A script is part of its unit, like a command: what it changes becomes visible at once, and waiting calls run after it. If it
-//! exceeds a limit, everything that it changed is rolled back, on all members alike. As in Redis, an error that the script
-//! raises rolls back nothing.
+//! A script is part of its unit, like a command: what it changes becomes visible at once, and waiting calls run after
+//! it. If it exceeds a limit, everything that it changed is rolled back, on all members alike. As in Redis, an error
+//! that the script raises rolls back nothing.
 
 use std::mem::replace;
 use std::sync::Arc;
@@ -26,10 +26,11 @@ use crate::state::view::View;
 
 /// Work after which a script is stopped, to show readers the state before it, and then run again. About a millisecond.
 const LONG: u64 = 1000;
-/// Like [`LONG`], for the scripts of an entry together, none of which runs again. It exceeds a typical batch of short scripts,
-/// because every write after the view copies the path to its key.
+/// Like [`LONG`], for the scripts of an entry together, none of which runs again. It exceeds a typical batch of short
+/// scripts, because every write after the view copies the path to its key.
 const LONG_TOGETHER: u64 = 15 * LONG;
-/// Like [`LONG`], for loading the code of a unit's scripts. Most of that work is charged, but not done: the code is cached.
+/// Like [`LONG`], for loading the code of a unit's scripts. Most of that work is charged, but not done: the code is
+/// cached.
 const LONG_LOADS: u64 = 100 * LONG;
 
 /// Makes a transaction start again, after readers have got the state before it. No client sees it.
@@ -99,8 +100,8 @@ impl KeyspaceState {
         Ok(())
     }
 
-    /// Runs a script with a part of its limit or with all of it. Returns its work. If it exceeds that, undoes its changes,
-    /// unless its transaction is going to do so.
+    /// Runs a script with a part of its limit or with all of it. Returns its work. If it exceeds that, undoes its
+    /// changes, unless its transaction is going to do so.
     fn attempt_script(
         &mut self,
         invocation: &Invocation<'_>,
@@ -206,7 +207,8 @@ impl Runner for Writing<'_> {
         mut args: Args<'_>,
         out: &mut ReplyBuf,
     ) -> Result<(), End> {
-        // Handlers do not charge their arguments, because a client's request is admitted with them. Those of a script were not.
+        // Handlers do not charge their arguments, because a client's request is admitted with them. Those of a script
+        // were not.
         if command.meta.flags & flag::DENYOOM != 0 {
             let argument_bytes: usize = args.all().iter().map(|argument| argument.len()).sum();
             if !self.state.entry_budget.take(argument_bytes as u64) {
@@ -219,7 +221,8 @@ impl Runner for Writing<'_> {
         let known = known.map(|(known, key)| Place { key, ..known });
         let done = self.state.run_handler(db, command, &mut args, known, out, Blocking::Never);
 
-        // An error would end the script without undoing its writes, and its client would not get what these have removed.
+        // An error would end the script without undoing its writes, and its client would not get what these have
+        // removed.
         let undoes_overflow = self.state.level >= level::CHARGED_READS && !self.state.in_link;
         if undoes_overflow && out.take_overflow().is_some() {
             return Err(End::Memory);

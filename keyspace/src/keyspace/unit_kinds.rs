@@ -1,12 +1,13 @@
 //! Checks that a unit can run, and passes it to the code for its kind.
 //!
-//! `apply` calls [`KeyspaceState::run_any_unit`] for each unit of an entry. Most units hold a client's commands, which `units` runs.
-//! Members propose the other kinds, for example to expire keys or to take a step of a move. In `entry.rs`, the function that encodes a
-//! kind describes it.
+//! `apply` calls [`KeyspaceState::run_any_unit`] for each unit of an entry. Most units hold a client's commands, which
+//! `units` runs. Members propose the other kinds, for example to expire keys or to take a step of a move. In
+//! `entry.rs`, the function that encodes a kind describes it.
 //!
 //! Two checks can reject a unit before it changes anything:
 //! * It meets an *obstacle*: another shard owns its keys, or a cross-shard transaction has locked them.
-//! * Its *admission*, which names its user and the version of the users that the session has checked it against, is out of date.
+//! * Its *admission*, which names its user and the version of the users that the session has checked it against, is out
+//!   of date.
 //!
 //! The reply is then a [`Rejection`](crate::Rejection), which the executor decodes. No client sees it.
 
@@ -27,8 +28,8 @@ use crate::state::keyspace_state::KeyspaceState;
 use crate::state::users::UserChange;
 
 impl KeyspaceState {
-    /// Runs a unit of any kind, unless it meets an obstacle, and writes its reply to `out`. `args` is scratch space for the arguments of
-    /// its commands.
+    /// Runs a unit of any kind, unless it meets an obstacle, and writes its reply to `out`. `args` is scratch space for
+    /// the arguments of its commands.
     pub(super) fn run_any_unit<'e>(
         &mut self,
         unit: Unit<'e>,
@@ -36,8 +37,9 @@ impl KeyspaceState {
         args: &mut Vec<&'e [u8]>,
         out: &mut ReplyBuf,
     ) -> Result<(), Corrupt> {
-        // `account` holds the client of the running unit, and what its scripts have used. It is no memory account of the tenant.
-        // `admit` fills in the client, if this unit has one. `open_account` gives the unit fresh limits of work and memory.
+        // `account` holds the client of the running unit, and what its scripts have used. It is no memory account of
+        // the tenant. `admit` fills in the client, if this unit has one. `open_account` gives the unit fresh limits of
+        // work and memory.
         self.account.user = None;
         self.account.no_touch = false;
         self.account.has_no_memory = false;
@@ -55,7 +57,8 @@ impl KeyspaceState {
         self.run_unobstructed(unit, sender, args, out)
     }
 
-    /// Runs a unit without a search for obstacles. A cross-shard transaction calls this for its part, which its own lock would obstruct.
+    /// Runs a unit without a search for obstacles. A cross-shard transaction calls this for its part, which its own
+    /// lock would obstruct.
     pub(super) fn run_unobstructed<'e>(
         &mut self,
         unit: Unit<'e>,
@@ -73,17 +76,20 @@ impl KeyspaceState {
             Unit::Step(step) => {
                 // A step of a protocol between shards, such as a cross-shard transaction or a move.
                 self.run_step(*step, sender, out)?;
-                // Other shards may have learned this shard's revision from the step. So later commands need a record with a later one.
+                // Other shards may have learned this shard's revision from the step. So later commands need a record
+                // with a later one.
                 self.begin_record();
                 return Ok(());
             }
             Unit::Link { id, version, step } => {
-                // The link's source has run the commands already, so none may fail here. The link stops at the quota instead.
+                // The link's source has run the commands already, so none may fail here. The link stops at the quota
+                // instead.
                 self.room.ceiling = None;
                 return self.run_link(id, version, step, out);
             }
             Unit::Subscribers(report) => {
-                // A member reports its numbers of subscribers, for the reply of PUBLISH. After -1, it must send a complete report.
+                // A member reports its numbers of subscribers, for the reply of PUBLISH. After -1, it must send a
+                // complete report.
                 let is_applied = self.report_subscribers(&report);
                 out.int(if is_applied { self.revision as i64 } else { -1 });
                 return Ok(());
@@ -107,15 +113,17 @@ impl KeyspaceState {
             Unit::Script(source) => self.keep_script(source),
             Unit::Setting(name, value) => {
                 self.settings.set(name, value)?;
-                // The setting may have switched the change log on. All shards must then begin their outboxes at one revision: that
-                // of the cross-shard transaction's decision. `users_version` is set only in such a transaction, to that revision plus 1.
+                // The setting may have switched the change log on. All shards must then begin their outboxes at one
+                // revision: that of the cross-shard transaction's decision. `users_version` is set only in such a
+                // transaction, to that revision plus 1.
                 let outbox_start = self.users_version.map_or(self.revision, |version| version - 1);
                 self.follow_change_log(outbox_start);
             }
             Unit::Create(databases, seed) => self.create(databases, seed),
             Unit::Level(level) => self.raise_level(level),
             Unit::Bug(bug, key) => {
-                // Only tests propose this unit. It writes a key and then fails, so that they can check that the write is undone.
+                // Only tests propose this unit. It writes a key and then fails, so that they can check that the write
+                // is undone.
                 WriteCx::new(self, self.now_ms, 0).set_string(key, b"half done", Ttl::Clear, Event::NONE);
                 panics::trigger(bug);
             }
@@ -149,8 +157,8 @@ impl KeyspaceState {
         Ok(())
     }
 
-    /// Makes the client of an admission the client of the running unit. Returns false, and writes the rejection, if its user has changed
-    /// since the session checked its commands.
+    /// Makes the client of an admission the client of the running unit. Returns false, and writes the rejection, if its
+    /// user has changed since the session checked its commands.
     #[inline]
     pub(super) fn admit(&mut self, admission: &Admission<'_>, out: &mut ReplyBuf) -> bool {
         let Ok(user) = self.view.restricted_user(admission) else {
@@ -158,7 +166,8 @@ impl KeyspaceState {
             return false;
         };
 
-        // The session could not check the commands that a script will call. So the account keeps the user, to check them as they run.
+        // The session could not check the commands that a script will call. So the account keeps the user, to check
+        // them as they run.
         self.account.user = user.cloned();
         self.account.no_touch = admission.no_touch;
         self.account.has_no_memory = admission.has_no_memory;
@@ -202,7 +211,8 @@ impl KeyspaceState {
 
     /// Raises the group's feature level. The level never falls.
     pub(super) fn raise_level(&mut self, new: Level) {
-        // Below `ONLY_OWN_KEYS`, a shard could keep copies of other shards' keys. From that level on, it must have none.
+        // Below `ONLY_OWN_KEYS`, a shard could keep copies of other shards' keys. From that level on, it must have
+        // none.
         if self.level < level::ONLY_OWN_KEYS && new >= level::ONLY_OWN_KEYS {
             self.drop_foreign_keys();
         }
@@ -218,7 +228,8 @@ fn on_excess(unit: &Unit<'_>) -> OnExcess {
         Unit::Commands(commands) if !commands.transaction && commands.admission.idempotency_key.is_none() => {
             OnExcess::Defer
         }
-        // A call without a user is a member's own: it puts back what was popped for a client that has gone. A failure would lose data.
+        // A call without a user is a member's own: it puts back what was popped for a client that has gone. A failure
+        // would lose data.
         Unit::Call(_, commands) if commands.admission.user.is_none() => OnExcess::Run,
         Unit::Commands(_) | Unit::Call(..) => OnExcess::Fail,
         // The other kinds create little, or repeat what has already run on a source or on other shards.

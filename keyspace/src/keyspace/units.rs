@@ -1,15 +1,16 @@
 //! Runs the commands of a pipeline or a transaction, and decides what happens when they reach a limit.
 //!
-//! `unit_kinds` has admitted the unit before; `handlers` runs each command. The limits are the work of scripts (`script-work-limit`), the
-//! memory that a unit creates (`write-memory-limit`), the entry's memory budget, and the tenant's quota. The `account` of the state counts
-//! what the unit's scripts have used.
+//! `unit_kinds` has admitted the unit before; `handlers` runs each command. The limits are the work of scripts
+//! (`script-work-limit`), the memory that a unit creates (`write-memory-limit`), the entry's memory budget, and the
+//! tenant's quota. The `account` of the state counts what the unit's scripts have used.
 //!
-//! * In a **pipeline**, each script has the whole limit. So that one client cannot stall the group with many scripts, the pipeline ends
-//!   once they have used up one limit together. Its remaining commands are *deferred*: the session sends them again.
+//! * In a **pipeline**, each script has the whole limit. So that one client cannot stall the group with many scripts,
+//!   the pipeline ends once they have used up one limit together. Its remaining commands are *deferred*: the session
+//!   sends them again.
 //! * A **transaction** cannot end early, so it is rolled back if it exceeds a limit.
 //!
-//! Both rules hold from [`level::MEASURED_WORK`] on. Below that level, the commands of a unit share the limits, and those that exceed them
-//! fail one by one.
+//! Both rules hold from [`level::MEASURED_WORK`] on. Below that level, the commands of a unit share the limits, and
+//! those that exceed them fail one by one.
 
 use crate::base::deferred;
 use crate::base::entry_budget::{NO_HEADROOM, OnExcess};
@@ -30,8 +31,8 @@ use crate::state::scripts::cache::ScriptUse;
 use crate::steps::TOO_MUCH_TO_GATHER;
 use crate::work::{Decoded, SHORT_UNIT, next_decoded};
 
-/// The incarnation of the member and the id of the client that have sent a unit. The log names them only if the unit's effects need them,
-/// as those of CLIENT TRACKING do.
+/// The incarnation of the member and the id of the client that have sent a unit. The log names them only if the unit's
+/// effects need them, as those of CLIENT TRACKING do.
 pub(super) type Sender = Option<(u128, u64)>;
 
 /// Why a transaction is rolled back.
@@ -41,12 +42,13 @@ pub(super) enum Abort {
     Work,
     /// It exceeds `write-memory-limit`, or a script exceeds the memory limit of the interpreter.
     Memory,
-    /// It exceeds the entry's budget. A pipeline ends for this reason, too; then only its last command is undone, and is deferred.
+    /// It exceeds the entry's budget. A pipeline ends for this reason, too; then only its last command is undone, and
+    /// is deferred.
     EntryBudget,
     /// It makes the shard store more than the tenant's quota allows.
     Quota,
-    /// It has reached a long script. Reads must neither wait for the script nor see half a transaction. So the shard rolls the transaction
-    /// back, shows that state to reads, and runs the transaction again.
+    /// It has reached a long script. Reads must neither wait for the script nor see half a transaction. So the shard
+    /// rolls the transaction back, shows that state to reads, and runs the transaction again.
     Long,
     /// It is a cross-shard transaction, and its changes to the keys of other shards are too large to send to them.
     Changes,
@@ -55,7 +57,8 @@ pub(super) enum Abort {
 impl Abort {
     /// The abort that the error of a command causes. `None` for an ordinary error, which is only that command's reply.
     fn of(error: &CmdError, args: &[&[u8]], level: Level) -> Option<Self> {
-        // Below that level, reads run only on members that need their replies, so their errors must not decide anything.
+        // Below that level, reads run only on members that need their replies, so their errors must not decide
+        // anything.
         let is_read =
             || commands::lookup_full(args).is_ok_and(|(command, _)| matches!(command.handler, Handler::Read(_)));
         let is_replicated = || level >= level::CHARGED_READS || !is_read();
@@ -91,8 +94,8 @@ impl KeyspaceState {
     ) -> Result<(), Corrupt> {
         out.set_proto(commands.proto);
 
-        // The watched keys precede the commands in the unit's bytes, so all of them have to be read. The check draws no random
-        // numbers, so the seed of its `Moment` is 0.
+        // The watched keys precede the commands in the unit's bytes, so all of them have to be read. The check draws no
+        // random numbers, so the seed of its `Moment` is 0.
         let mut has_watched_key_changed = false;
         while let Some((db, key, revision)) = commands.next_watch()? {
             has_watched_key_changed |= self.has_changed(&Moment::new(self.now_ms, 0), db, key, revision);
@@ -111,7 +114,8 @@ impl KeyspaceState {
         } else {
             let abort = self.run_commands(&mut commands, sender, args, out)?;
 
-            // `commands` now holds those that have not run. If there are any, their number follows the replies, and the session sends them again.
+            // `commands` now holds those that have not run. If there are any, their number follows the replies, and the
+            // session sends them again.
             let is_last_undone = abort == Some(Abort::EntryBudget);
             deferred::put(commands.len() + usize::from(is_last_undone), out);
         }
@@ -121,8 +125,8 @@ impl KeyspaceState {
 
     /// Runs all commands of a transaction, or none.
     ///
-    /// `fits` sees the state after the last command, while a rollback is still possible. A cross-shard transaction collects its changes to
-    /// the keys of other shards there, and returns false if they are too large.
+    /// `fits` sees the state after the last command, while a rollback is still possible. A cross-shard transaction
+    /// collects its changes to the keys of other shards there, and returns false if they are too large.
     pub(super) fn run_transaction<'e>(
         &mut self,
         commands: &Commands<'e>,
@@ -139,8 +143,8 @@ impl KeyspaceState {
         self.account.is_atomic = true;
         self.keep_changes();
 
-        // The quota is checked at the end, too: several small writes can exceed it together. `has_outgrown(0, 0)` means that the keys have
-        // grown at all, and that the shard is above its ceiling.
+        // The quota is checked at the end, too: several small writes can exceed it together. `has_outgrown(0, 0)` means
+        // that the keys have grown at all, and that the shard is above its ceiling.
         let mut remaining = commands.clone();
         let abort = match self.run_commands(&mut remaining, sender, args, out)? {
             Some(abort) => Some(abort),
@@ -153,8 +157,8 @@ impl KeyspaceState {
         self.stop_keeping(is_complete);
         let Some(abort) = abort else { return Ok(()) };
 
-        // The keys are rolled back. Restore the script cache with its index (`script_use`), and the last time that a script has seen.
-        // Then reset the unit's limits.
+        // The keys are rolled back. Restore the script cache with its index (`script_use`), and the last time that a
+        // script has seen. Then reset the unit's limits.
         self.script_use = ScriptUse::of(&script_cache_before)?;
         self.view.script_us = script_time_before;
         self.view.scripts = script_cache_before;
@@ -163,8 +167,9 @@ impl KeyspaceState {
         let commands_run = commands.len() - remaining.len();
         let error = match abort {
             Abort::Long => {
-                // A replica without `ApplyOptions::show` runs the transaction only once. Invariant: the second run draws the same random
-                // numbers as such a single run. It cannot abort for this reason again, because the state is shown only once.
+                // A replica without `ApplyOptions::show` runs the transaction only once. Invariant: the second run
+                // draws the same random numbers as such a single run. It cannot abort for this reason again, because
+                // the state is shown only once.
                 self.rng = rng_before;
                 self.show_state();
                 out.truncate(reply_start);
@@ -185,8 +190,8 @@ impl KeyspaceState {
         Ok(())
     }
 
-    /// Runs commands until none is left, a pipeline has to end, or a transaction has to be rolled back. Commands that have not
-    /// run stay in `commands`.
+    /// Runs commands until none is left, a pipeline has to end, or a transaction has to be rolled back. Commands that
+    /// have not run stay in `commands`.
     pub(super) fn run_commands<'e>(
         &mut self,
         commands: &mut Commands<'e>,
@@ -199,8 +204,9 @@ impl KeyspaceState {
         }
         let unit_len = commands.len();
 
-        // A long unit is decoded in batches, whose keys are fetched into the CPU cache together. The estimate of the entry's work has done
-        // that for short units. Invariant: no command changes the colocation rules or the hash seed, so the computed places stay valid.
+        // A long unit is decoded in batches, whose keys are fetched into the CPU cache together. The estimate of the
+        // entry's work has done that for short units. Invariant: no command changes the colocation rules or the hash
+        // seed, so the computed places stay valid.
         let mut prefetched = Vec::new().into_iter();
         loop {
             if prefetched.len() == 0 && commands.len() > SHORT_UNIT {
@@ -208,7 +214,8 @@ impl KeyspaceState {
             }
             let Some(Decoded { db, args, place }) = next_decoded(commands, &mut prefetched, args)? else { break };
 
-            // The sender is set only while its own command runs: the blocking calls that are served afterwards belong to other clients.
+            // The sender is set only while its own command runs: the blocking calls that are served afterwards belong
+            // to other clients.
             let reply_start = out.mark();
             self.entry_budget.begin_command();
             self.effects.set_sender(sender);
@@ -227,12 +234,14 @@ impl KeyspaceState {
                 }
                 continue;
             }
-            // A transaction without a rollback, as below `MEASURED_WORK`, runs to its end. No blocking call may run in between.
+            // A transaction without a rollback, as below `MEASURED_WORK`, runs to its end. No blocking call may run in
+            // between.
             if commands.transaction {
                 continue;
             }
 
-            // This is a pipeline. A command that exceeds the budget has changed nothing, so only its error has to be taken back.
+            // This is a pipeline. A command that exceeds the budget has changed nothing, so only its error has to be
+            // taken back.
             let is_first = commands.len() + 1 == unit_len;
             if abort == Some(Abort::EntryBudget) && self.may_fit_later_entry(is_first) {
                 self.entry_budget.note_deferral();
@@ -240,7 +249,8 @@ impl KeyspaceState {
                 return Ok(abort);
             }
 
-            // The first command keeps its error. The others are deferred, so that the executor can send the whole unit again.
+            // The first command keeps its error. The others are deferred, so that the executor can send the whole unit
+            // again.
             if abort == Some(Abort::EntryBudget) && is_first {
                 self.entry_budget.has_stopped_unit = true;
                 break;
@@ -261,8 +271,8 @@ impl KeyspaceState {
         Ok(None)
     }
 
-    /// Whether a command of a pipeline that has exceeded the budget should be deferred, and not fail. A retry helps only if earlier commands,
-    /// of this unit or of others, have used the budget.
+    /// Whether a command of a pipeline that has exceeded the budget should be deferred, and not fail. A retry helps
+    /// only if earlier commands, of this unit or of others, have used the budget.
     fn may_fit_later_entry(&self, is_first_of_unit: bool) -> bool {
         let budget = &self.entry_budget;
         budget.on_excess == OnExcess::Defer && (budget.is_shared() || !is_first_of_unit)

@@ -45,8 +45,8 @@ impl View {
 }
 
 impl KeyspaceState {
-    /// Checks that a change fits below the ceiling. A password that replaces another needs no room, and an operator can always
-    /// reset one.
+    /// Checks that a change fits below the ceiling. A password that replaces another needs no room, and an operator can
+    /// always reset one.
     pub(super) fn check_room_for_users(
         &self,
         admission: &Admission<'_>,

@@ -26,7 +26,8 @@ pub type Sink<'s> = &'s mut dyn FnMut(&[u8]) -> ControlFlow<()>;
 /// Which encodings a payload uses.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Encodings {
-    /// The encodings of Redis 7.2, under version 10. Below [`LINKS`](crate::base::level::LINKS), scripts must get these bytes.
+    /// The encodings of Redis 7.2, under version 10. Below [`LINKS`](crate::base::level::LINKS), scripts must get these
+    /// bytes.
     Released,
     /// The oldest ones that lose nothing.
     Lossless,
@@ -62,7 +63,8 @@ impl<'s> Dump<'s> {
         Self { encodings, out, version, now_ms, sink: None, first: None, crc: 0, has_checksum: true, is_stopped: false }
     }
 
-    /// A portable payload for another server, which goes to `sink`. Its memory does not grow with the bytes that it writes.
+    /// A portable payload for another server, which goes to `sink`. Its memory does not grow with the bytes that it
+    /// writes.
     pub(crate) fn streaming(now_ms: u64, sink: Sink<'s>) -> Self {
         Self { sink: Some(sink), ..Self::at(now_ms, Encodings::Portable) }
     }

@@ -13,7 +13,8 @@ const MAX_HASH_BITS: u32 = 14;
 /// Returns the bytes of a string from one position to before another.
 pub(crate) type Ranges<'r, 'a> = &'r dyn Fn(usize, usize) -> Cow<'a, [u8]>;
 
-/// Compresses a string that is not empty. Each piece of the result stands for about `step` bytes, and reads little more.
+/// Compresses a string that is not empty. Each piece of the result stands for about `step` bytes, and reads little
+/// more.
 ///
 /// Invariant: the joined pieces do not depend on `step`. Scripts see them, so they belong to a feature level.
 pub(super) fn pack(total: usize, range: Ranges<'_, '_>, step: usize) -> impl Iterator<Item = Vec<u8>> {
@@ -84,8 +85,8 @@ pub fn unpack(bytes: &[u8], length: usize) -> Option<Vec<u8>> {
     unpack_start(bytes, &mut out).map(|_| out)
 }
 
-/// Decompresses the complete elements at the start of `bytes`, and returns their size. `out` must end with the last 8 KiB of
-/// the earlier output, and grows by at most 88 times that size. Returns `None` for an invalid reference.
+/// Decompresses the complete elements at the start of `bytes`, and returns their size. `out` must end with the last
+/// 8 KiB of the earlier output, and grows by at most 88 times that size. Returns `None` for an invalid reference.
 pub fn unpack_start(bytes: &[u8], out: &mut Vec<u8>) -> Option<usize> {
     let mut input = bytes;
     loop {

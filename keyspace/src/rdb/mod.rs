@@ -1,8 +1,8 @@
 //! The value format of DUMP and RESTORE: Redis' RDB encoding of one value, a version and a checksum.
 //!
-//! This module writes and reads the strings, lengths and packed lists that all types use; each type builds its own encodings
-//! from them. A payload comes from a client, and the checksum is no secret: reading must be safe for any bytes. Reading
-//! depends on the bytes alone, so every replica restores the same value.
+//! This module writes and reads the strings, lengths and packed lists that all types use; each type builds its own
+//! encodings from them. A payload comes from a client, and the checksum is no secret: reading must be safe for any
+//! bytes. Reading depends on the bytes alone, so every replica restores the same value.
 
 mod crc64;
 mod dump;
@@ -30,7 +30,8 @@ use crate::base::level::{self, Level};
 const NEWEST_BEFORE_COLLECTIONS: u16 = 11;
 /// The version of Redis 8.10, which adds the templates of hashes.
 pub const TEMPLATES_VERSION: u16 = 15;
-/// The newest version of Redis that is accepted. Redis gives each new encoding a new type, so the known types keep their meaning.
+/// The newest version of Redis that is accepted. Redis gives each new encoding a new type, so the known types keep
+/// their meaning.
 pub const NEWEST_VERSION: u16 = 19;
 /// The version of Valkey 9. Above type 21, its numbers have other meanings than those of Redis.
 pub const VALKEY_VERSION: u16 = 80;
@@ -87,8 +88,8 @@ pub(crate) struct Payload<'a> {
 }
 
 impl<'a> Payload<'a> {
-    /// Checks the version and the checksum. All compressed strings together may expand to `room` bytes, and the value may
-    /// take `limit` bytes of memory.
+    /// Checks the version and the checksum. All compressed strings together may expand to `room` bytes, and the value
+    /// may take `limit` bytes of memory.
     pub(crate) fn open(payload: &'a [u8], room: usize, limit: usize) -> Option<Self> {
         let (body, footer) = payload.split_at_checked(payload.len().checked_sub(FOOTER)?)?;
         let mut footer = Input(footer);

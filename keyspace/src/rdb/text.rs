@@ -1,5 +1,5 @@
-//! Elements in the encoding of listpacks. Pages of lists hold the same bytes, so integers take a fraction of their digits,
-//! and DUMP copies whole pages.
+//! Elements in the encoding of listpacks. Pages of lists hold the same bytes, so integers take a fraction of their
+//! digits, and DUMP copies whole pages.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;

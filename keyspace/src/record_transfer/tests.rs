@@ -1,4 +1,5 @@
-//! Interleaves the steps of clients, transactions, moves and two transfers at random, and replays the change log on another keyspace.
+//! Interleaves the steps of clients, transactions, moves and two transfers at random, and replays the change log on
+//! another keyspace.
 
 use std::collections::VecDeque;
 
@@ -23,7 +24,8 @@ fn unit(kind: UnitKind, db: u16, lines: &[String]) -> Bytes {
     )
 }
 
-/// A round in progress: the shards that it has yet to ask, the last move that it knows, the replies, and then its steps.
+/// A round in progress: the shards that it has yet to ask, the last move that it knows, the replies, and then its
+/// steps.
 #[derive(Default)]
 struct Transfer {
     waiting: Vec<usize>,

@@ -1,7 +1,8 @@
 //! The *definition* of a search index: which keys it covers, and which of their fields it indexes.
 //!
-//! Definitions are replicated state. The indexes themselves are not: the crate `search` derives them on each replica. A definition is
-//! stored as the arguments of the FT.CREATE that creates it, so only a new feature level can change what `parse.rs` accepts.
+//! Definitions are replicated state. The indexes themselves are not: the crate `search` derives them on each replica. A
+//! definition is stored as the arguments of the FT.CREATE that creates it, so only a new feature level can change what
+//! `parse.rs` accepts.
 
 mod arguments;
 mod parse;

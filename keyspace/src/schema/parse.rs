@@ -1,6 +1,7 @@
 //! Parses the arguments of FT.CREATE and FT.ALTER.
 //!
-//! Invariant: every replica parses them, so what this file accepts, and the texts of its errors, belong to a feature level.
+//! Invariant: every replica parses them, so what this file accepts, and the texts of its errors, belong to a feature
+//! level.
 
 use std::ops::RangeInclusive;
 
@@ -160,7 +161,8 @@ impl Field {
         }
     }
 
-    /// Takes the next argument if it is an option of this field. Otherwise it begins the next field, and this returns false.
+    /// Takes the next argument if it is an option of this field. Otherwise it begins the next field, and this returns
+    /// false.
     fn parse_option(&mut self, args: &mut Args<'_>) -> Result<bool, CmdError> {
         let mut rest = args.clone();
         let Some(option) = rest.optional() else { return Ok(false) };

@@ -1,4 +1,5 @@
-//! Recognizes calls of SCRIPT LOAD and FUNCTION LOAD that would change nothing, so that a member can answer them without the log.
+//! Recognizes calls of SCRIPT LOAD and FUNCTION LOAD that would change nothing, so that a member can answer them
+//! without the log.
 
 use bytes::Bytes;
 
@@ -44,7 +45,8 @@ impl<'a> CodeLoad<'a> {
         self.source
     }
 
-    /// Whether a shard has the code already. A script that only EVAL has cached does not count, because it can be evicted.
+    /// Whether a shard has the code already. A script that only EVAL has cached does not count, because it can be
+    /// evicted.
     pub fn is_stored_in(&self, view: &View) -> bool {
         match self.kind {
             LoadKind::Script => view.script_and_permanence(self.sha1.as_bytes()).is_some_and(|(_, stays)| stays),

@@ -64,8 +64,8 @@ impl<'a> Scope<'a> {
         }
     }
 
-    /// Records a call that is not allowed. Returns the common prefix of the declared keys and of the keys of all such calls so far.
-    /// For a script without KEYS, the most similar argument counts as declared.
+    /// Records a call that is not allowed. Returns the common prefix of the declared keys and of the keys of all such
+    /// calls so far. For a script without KEYS, the most similar argument counts as declared.
     pub(super) fn shared_prefix(&mut self, command: &Command<Handler>, args: &[&[u8]]) -> &'a [u8] {
         let first = only_key(command, args);
         let others = if first.is_some() { Vec::new() } else { prefixes(command, args) };

@@ -1,7 +1,7 @@
 //! The commands of the server, as scripts see them.
 //!
-//! Every member runs a script, so a reply may depend on the replicated state only: not on the member, nor on its build. The
-//! table here holds the commands that have such a reply. All others are refused.
+//! Every member runs a script, so a reply may depend on the replicated state only: not on the member, nor on its build.
+//! The table here holds the commands that have such a reply. All others are refused.
 
 use crate::base::args::{Args, is};
 use crate::base::error::CmdError;
@@ -233,8 +233,8 @@ pub(super) fn names_at(level: crate::Level) -> impl Iterator<Item = &'static str
     SERVER_COMMANDS.iter().copied().filter(move |name| level_of(name) <= level)
 }
 
-/// The commands that are not in the keyspace's table at all levels. Besides those above, scripts may call `echo`, `ping`, `select`, `time`
-/// and `wait`.
+/// The commands that are not in the keyspace's table at all levels. Besides those above, scripts may call `echo`,
+/// `ping`, `select`, `time` and `wait`.
 pub const SERVER_COMMANDS: &[&str] = &[
     "acl",
     "asking",

@@ -40,8 +40,8 @@ impl<P: Page> Sequence<P> {
         self.pages.load_ahead(positions.start, WINDOW, |page| Some(page.end).filter(|next| *next < positions.end));
     }
 
-    /// From the page that starts at a position, passes those whose [`Page::first_key`] is accepted. Returns the position after them.
-    /// It loads no page from flash.
+    /// From the page that starts at a position, passes those whose [`Page::first_key`] is accepted. Returns the
+    /// position after them. It loads no page from flash.
     pub(crate) fn pass_pages(&self, position: usize, mut passes: impl FnMut(u64) -> bool) -> usize {
         let Pages::Trie(pages) = &self.pages else { return position };
         let Some(first) = pages.trie().search(|start| start.before.len <= position) else { return position };

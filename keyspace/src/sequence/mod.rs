@@ -5,13 +5,14 @@
 //! position of a key, and the start of a range each cost one descent of a few steps. Elements before and after need no
 //! change when one is inserted or removed.
 //!
-//! As everywhere in the keyspace, a clone is a view that costs one reference. The first write after it copies one path and
-//! one page. A large sequence is cut into chunks like other values: one changed element rewrites one chunk.
+//! As everywhere in the keyspace, a clone is a view that costs one reference. The first write after it copies one path
+//! and one page. A large sequence is cut into chunks like other values: one changed element rewrites one chunk.
 //!
-//! To store a type of elements, implement [`Page`], and [`StoredPage`] if snapshots contain it. [`Strings`] is an example.
+//! To store a type of elements, implement [`Page`], and [`StoredPage`] if snapshots contain it. [`Strings`] is an
+//! example.
 //!
-//! Invariant: which elements share a page, and under which label, is replicated state. `rules` holds all decisions about
-//! it.
+//! Invariant: which elements share a page, and under which label, is replicated state. `rules` holds all decisions
+//! about it.
 
 mod bulk;
 mod chunks;
@@ -72,8 +73,8 @@ impl<P: Page> Sequence<P> {
         self.range(position..).next()
     }
 
-    /// Iterates over the elements at these positions, as far as they exist. Use `rev` for the opposite order. O(log n) for
-    /// each page, so hardly more than the elements cost.
+    /// Iterates over the elements at these positions, as far as they exist. Use `rev` for the opposite order. O(log n)
+    /// for each page, so hardly more than the elements cost.
     pub fn range(&self, positions: impl RangeBounds<usize>) -> Range<'_, P> {
         let (from, to) = self.clamp(positions);
         Range::new(self, from, to)
@@ -84,19 +85,21 @@ impl<P: Page> Sequence<P> {
         self.range(..)
     }
 
-    /// Returns the position of the first element for which `before` is false, or the length if there is none. The elements
-    /// must be sorted such that `before` is true for a run of them from the first one on.
+    /// Returns the position of the first element for which `before` is false, or the length if there is none. The
+    /// elements must be sorted such that `before` is true for a run of them from the first one on.
     ///
-    /// `key` is the number that [`Page::first_key`] gives to the wanted key: `before` must be true for smaller numbers and
-    /// false for greater ones. It spares most look-ups of elements. O(log n).
+    /// `key` is the number that [`Page::first_key`] gives to the wanted key: `before` must be true for smaller numbers
+    /// and false for greater ones. It spares most look-ups of elements. O(log n).
     ///
-    /// This finds the rank of a key, the bounds of a range of keys (inclusive or exclusive), and the place for a new element.
+    /// This finds the rank of a key, the bounds of a range of keys (inclusive or exclusive), and the place for a new
+    /// element.
     pub fn partition_point(&self, key: u64, before: impl Fn(P::Element<'_>) -> bool) -> usize {
         let place = self.pages.before_key(key, &before);
         place.start + place.page.partition_point(before)
     }
 
-    /// Returns the element before [`Sequence::partition_point`] with its position, and reads its page only once. O(log n).
+    /// Returns the element before [`Sequence::partition_point`] with its position, and reads its page only once. O(log
+    /// n).
     pub(crate) fn last_before(
         &self,
         key: u64,
@@ -252,8 +255,8 @@ impl<P: Page> Sequence<P> {
         self.remove(self.len().checked_sub(1)?, read)
     }
 
-    /// Removes the elements at these positions, and returns them as a sequence of their own: to read them, or to free them
-    /// later. O(log n), however many there are.
+    /// Removes the elements at these positions, and returns them as a sequence of their own: to read them, or to free
+    /// them later. O(log n), however many there are.
     pub fn remove_range(&mut self, positions: impl RangeBounds<usize>) -> Self {
         let (from, to) = self.clamp(positions);
         if from >= to {

@@ -37,14 +37,15 @@ pub trait Page: Clone + Default + Send + Sync + 'static {
     /// Size in bytes. Replicated state: it must depend on the elements alone.
     fn weight(&self) -> usize;
 
-    /// The part of the weight that takes no memory. Invariant: the page saves at least as much once it is loaded from a chunk.
+    /// The part of the weight that takes no memory. Invariant: the page saves at least as much once it is loaded from a
+    /// chunk.
     #[doc(hidden)]
     fn saved_bytes(&self) -> usize {
         0
     }
 
-    /// What decides when pages split and join. A type that compresses its elements counts more than their weight, so that a
-    /// search in a page stays short.
+    /// What decides when pages split and join. A type that compresses its elements counts more than their weight, so
+    /// that a search in a page stays short.
     fn load(&self) -> usize {
         self.weight()
     }
@@ -84,8 +85,9 @@ pub trait Page: Clone + Default + Send + Sync + 'static {
         }
     }
 
-    /// A number that ascends with the keys of the elements: that of the first element here. Two keys may share a number.
-    /// Only types that call [`super::Sequence::partition_point`] need it. Others can keep any fact about the page in it.
+    /// A number that ascends with the keys of the elements: that of the first element here. Two keys may share a
+    /// number. Only types that call [`super::Sequence::partition_point`] need it. Others can keep any fact about the
+    /// page in it.
     fn first_key(&self) -> u64 {
         0
     }

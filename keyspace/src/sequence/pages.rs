@@ -117,8 +117,8 @@ impl<P: Page> Pages<P> {
         }
     }
 
-    /// Loads the pages on flash for up to `count` pages together, if the first one is not in memory. `next` returns a position in the
-    /// page to visit after the one with these positions.
+    /// Loads the pages on flash for up to `count` pages together, if the first one is not in memory. `next` returns a
+    /// position in the page to visit after the one with these positions.
     pub(super) fn load_ahead(&self, first: usize, count: usize, next: impl Fn(Range<usize>) -> Option<usize>) {
         let Self::Trie(pages) = self else { return };
         let at = |position| pages.trie().search(|start| start.before.len <= position);

@@ -1,8 +1,9 @@
 //! The replicated rules: when a page splits, when two join, and which labels pages get.
 //!
-//! Members must hold the same pages under the same labels, or their chunks differ. So these rules depend on labels and on
-//! the weights of pages and elements alone, never on what a view shares, on capacities of buffers, or on the nodes of the
-//! trie. They are frozen: a group that runs with them must not see others. `docs/internals/formats.md` describes them.
+//! Members must hold the same pages under the same labels, or their chunks differ. So these rules depend on labels and
+//! on the weights of pages and elements alone, never on what a view shares, on capacities of buffers, or on the nodes
+//! of the trie. They are frozen: a group that runs with them must not see others. `docs/internals/formats.md` describes
+//! them.
 //!
 //! To change a rule, add a version. A sequence then needs a field for the version that it began with, and new sequences
 //! get the new one from the feature level on that knows it.
@@ -46,13 +47,13 @@ pub(super) fn label_between(before: Option<u32>, after: Option<u32>) -> Option<u
     }
 }
 
-/// The distance between labels where the sequence is short. Every distance is a power of 4, because four full pages fill a
-/// part of the trie.
+/// The distance between labels where the sequence is short. Every distance is a power of 4, because four full pages
+/// fill a part of the trie.
 const WIDEST: u32 = 1 << 26;
 
-/// Returns the distance to the next label at an end of a sequence, where `space` labels are left. The first 16 pages are
-/// far apart, which keeps the trie flat: most sequences stay that short. The next 512 and 16,384 pages are closer. The
-/// million pages after them are 256 labels apart, so that new pages still fit between them.
+/// Returns the distance to the next label at an end of a sequence, where `space` labels are left. The first 16 pages
+/// are far apart, which keeps the trie flat: most sequences stay that short. The next 512 and 16,384 pages are closer.
+/// The million pages after them are 256 labels apart, so that new pages still fit between them.
 fn step(space: u32) -> u32 {
     let halvings = space.leading_zeros().saturating_sub(1).min(3);
     WIDEST >> (6 * halvings)

@@ -11,10 +11,11 @@ use crate::rdb::Text;
 
 /// A page of byte strings, in the encoding of listpacks.
 ///
-/// Each element has its length on both sides. So both ends of a page are equally near: a pop at the end does not read the
-/// page from its start.
+/// Each element has its length on both sides. So both ends of a page are equally near: a pop at the end does not read
+/// the page from its start.
 ///
-/// Ids, URLs and JSON documents in one list tend to begin alike, so a page stores the common prefix of its strings once.
+/// Ids, URLs and JSON documents in one list tend to begin alike, so a page stores the common prefix of its strings
+/// once.
 /// Invariant: the prefix only saves memory. It can differ between members, so weights and chunks never depend on it.
 #[derive(Clone, Default)]
 pub struct Strings {

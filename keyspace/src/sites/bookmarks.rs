@@ -1,4 +1,5 @@
-//! How far a peer has got within buckets that take several pages, so that a round after an interruption continues there.
+//! How far a peer has got within buckets that take several pages, so that a round after an interruption continues
+//! there.
 
 use std::collections::BTreeMap;
 

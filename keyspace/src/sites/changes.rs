@@ -1,7 +1,7 @@
 //! The cells of one key that a peer lacks, in the format of a page.
 //!
-//! They follow each other by *section* and name. The sections are the kinds of live cells, of tombstones, and then both again for the
-//! cells of a deleted generation.
+//! They follow each other by *section* and name. The sections are the kinds of live cells, of tombstones, and then both
+//! again for the cells of a deleted generation.
 
 use std::collections::VecDeque;
 

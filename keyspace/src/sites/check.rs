@@ -19,9 +19,9 @@ use crate::types::value::Variant;
 pub struct Contents {
     /// Its type.
     pub kind: Kind,
-    /// The name, value and expiry of each element, in the order of the list or of the names. Strings and list elements have
-    /// no name, members of a set have no value, and a score is text. `u64::MAX` stands for no expiry. A stream has its
-    /// last id, its groups and its entries, with the names of their cells.
+    /// The name, value and expiry of each element, in the order of the list or of the names. Strings and list elements
+    /// have no name, members of a set have no value, and a score is text. `u64::MAX` stands for no expiry. A stream has
+    /// its last id, its groups and its entries, with the names of their cells.
     pub elements: Vec<(Vec<u8>, Vec<u8>, u64)>,
     /// Its expiry, or `u64::MAX`.
     pub expiry: u64,

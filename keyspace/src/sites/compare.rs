@@ -1,6 +1,8 @@
-//! The queries with which sites compare their keys: a scan lists *ranges* of cells, and each site computes their digests.
+//! The queries with which sites compare their keys: a scan lists *ranges* of cells, and each site computes their
+//! digests.
 //!
-//! A range ([`Segment`]) covers adjacent cells of one key. Cells have the same order at all sites, so a key of any size takes bounded steps.
+//! A range ([`Segment`]) covers adjacent cells of one key. Cells have the same order at all sites, so a key of any size
+//! takes bounded steps.
 
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -94,7 +96,8 @@ pub struct Digest {
     pub is_damaged: bool,
     /// Whether the range has more cells than the hashes cover.
     pub is_partial: bool,
-    /// The hashes of the cells in ascending order, or their sum. A hash includes revisions, so it never returns after a write.
+    /// The hashes of the cells in ascending order, or their sum. A hash includes revisions, so it never returns after a
+    /// write.
     pub hashes: Vec<u64>,
 }
 
@@ -277,8 +280,8 @@ impl View {
     }
 }
 
-/// Hashes only what is live, because sites collect the rest at different times. Each write and each site's increments have their
-/// own hash, because a later increment would hide a difference in the others without repairing it.
+/// Hashes only what is live, because sites collect the rest at different times. Each write and each site's increments
+/// have their own hash, because a later increment would hide a difference in the others without repairing it.
 fn hash_cells(item: Option<&Item>, cells: &Cells, positions: std::ops::Range<usize>) -> Vec<u64> {
     let (mut bytes, mut hashes) = (Vec::new(), Vec::with_capacity(positions.len()));
     for record in cells.records().range(positions) {

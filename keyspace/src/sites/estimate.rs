@@ -54,7 +54,8 @@ impl View {
         [sizes.stored, sizes.heap]
     }
 
-    /// Estimates the size of a large key's shadow from the number of its elements, and the bytes that cells repeat of them.
+    /// Estimates the size of a large key's shadow from the number of its elements, and the bytes that cells repeat of
+    /// them.
     fn large_shadow_bytes(&self, item: &Item) -> u64 {
         let each = if Encoding::at(self.level) == Encoding::Packed { 5 } else { 36 };
         let mut names = 0;

@@ -1,5 +1,5 @@
-//! The rules of the steps that create a site or change the list of sites. They change no view, so that all shards can check a
-//! step before any of them runs it.
+//! The rules of the steps that create a site or change the list of sites. They change no view, so that all shards can
+//! check a step before any of them runs it.
 
 use super::page::{NO_SITES, OTHER_LIST, REMOVED};
 use super::{MAX_SITES, Reply, Site, Sites, Step};

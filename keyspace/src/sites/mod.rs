@@ -1,7 +1,7 @@
 //! Sites: tenants of several clusters that all accept writes, and converge by CRDTs.
 //!
-//! Handlers work on the ordinary databases. Hidden *shadow* databases hold each key's *cells*, which are both the CRDT state
-//! and the backlog. Invariant: a key's visible value is a function of its cells ([`View::check_shadow`]).
+//! Handlers work on the ordinary databases. Hidden *shadow* databases hold each key's *cells*, which are both the CRDT
+//! state and the backlog. Invariant: a key's visible value is a function of its cells ([`View::check_shadow`]).
 //!
 //! | to | use |
 //! |---|---|
@@ -11,8 +11,8 @@
 //! | compare keys with a peer | [`View::compare`] |
 //! | report the state | [`View::sites`], [`View::site_counts`], [`View::backlog`] |
 //!
-//! A site's revisions must never go back. So a round may use only a view whose entries a majority has synced, and a restored
-//! tenant has no sites ([`View::without_sites`]).
+//! A site's revisions must never go back. So a round may use only a view whose entries a majority has synced, and a
+//! restored tenant has no sites ([`View::without_sites`]).
 
 mod bookmarks;
 mod changes;
@@ -99,7 +99,8 @@ impl View {
         self.shadows.iter().map(|shadows| shadows.bucket_changed_at(bucket)).max().unwrap_or(0)
     }
 
-    /// This site has written no key of a bucket after this revision. Merges do not count, because peers acknowledge them late.
+    /// This site has written no key of a bucket after this revision. Merges do not count, because peers acknowledge
+    /// them late.
     pub fn bucket_written_at(&self, bucket: u8) -> u64 {
         self.shadows.iter().map(|slots| slots.written_at(bucket.into())).max().unwrap_or(0)
     }

@@ -120,7 +120,8 @@ impl Destination {
     }
 }
 
-/// Whether the receiver must sync a page before it replies. Its sender does not repeat it, not even on a new connection.
+/// Whether the receiver must sync a page before it replies. Its sender does not repeat it, not even on a new
+/// connection.
 pub fn needs_sync(page: &[u8]) -> bool {
     skim(page).is_ok_and(|(head, _)| head.version >= Version::Two && !head.is_last)
 }
@@ -147,9 +148,11 @@ pub(crate) struct Head {
     pub(crate) buckets: Buckets,
     /// Whether it completes them.
     pub(crate) is_last: bool,
-    /// The number of buckets that the sender expects in the receiver's other shards. So it also learns of shards that merge.
+    /// The number of buckets that the sender expects in the receiver's other shards. So it also learns of shards that
+    /// merge.
     pub(crate) elsewhere: u64,
-    /// The revision and the group time of the sender's view. A probe has the revision 0, and may offer a version as its time.
+    /// The revision and the group time of the sender's view. A probe has the revision 0, and may offer a version as its
+    /// time.
     pub(crate) revision: u64,
     pub(crate) time_ms: u64,
     /// For each bucket, the revision after which the round starts, and the sender's ack.

@@ -7,7 +7,8 @@ use crate::base::level::Level;
 use crate::base::wire::Reader;
 use crate::state::sites::peers::{BUCKETS, Sites, indexes, put_runs, read_runs};
 
-/// Some shards of a peer, and for each of their buckets the revision of the sender up to which the peer has all changes.
+/// Some shards of a peer, and for each of their buckets the revision of the sender up to which the peer has all
+/// changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Progress {
     /// The buckets of each shard. Invariant: the sets are disjoint, and none is empty.
@@ -49,7 +50,8 @@ impl Progress {
         cursors.is_some_and(|of| indexes(self.buckets() & sites.buckets).any(|at| self.revisions[at] < of[at].ack))
     }
 
-    /// Whether the peer has changes of these buckets beyond a revision. If that is the present one, this site has lost them.
+    /// Whether the peer has changes of these buckets beyond a revision. If that is the present one, this site has lost
+    /// them.
     pub fn is_beyond(&self, buckets: Buckets, revision: u64) -> bool {
         indexes(self.buckets() & buckets).any(|bucket| self.revisions[bucket] > revision)
     }

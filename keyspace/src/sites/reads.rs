@@ -1,4 +1,5 @@
-//! The keys that a site's clients have read, for the eviction at other sites. Invariant: they never influence the result of an entry.
+//! The keys that a site's clients have read, for the eviction at other sites. Invariant: they never influence the
+//! result of an entry.
 
 use crate::base::error::Corrupt;
 use crate::base::wire::{self, Reader};
@@ -11,7 +12,8 @@ const KEY_BYTES: usize = 4096;
 /// A database, a key, and the site's logarithmic count of its uses.
 pub type Read<'a> = (u16, &'a [u8], u8);
 
-/// Appends a read of this member. Each site has its own hash function, so the others need the name of the key. It does no IO.
+/// Appends a read of this member. Each site has its own hash function, so the others need the name of the key. It does
+/// no IO.
 pub fn put(view: &View, read: &KeyUse, out: &mut Vec<u8>) {
     for (db, key, count) in view.keys_of_use(read).filter(|(_, key, _)| key.len() <= KEY_BYTES) {
         wire::put_u64(out, db.into());

@@ -1,7 +1,7 @@
 //! Rounds: the cells that have changed since a peer's cursors, all from one view, as pages.
 //!
-//! A round skips unchanged buckets, slots and parts by their revisions, so its work depends on the changes and not on the
-//! number of keys. Only the first round after a restart can visit all keys, because loaded parts count as changed.
+//! A round skips unchanged buckets, slots and parts by their revisions, so its work depends on the changes and not on
+//! the number of keys. Only the first round after a restart can visit all keys, because loaded parts count as changed.
 
 use std::mem::take;
 
@@ -29,7 +29,8 @@ const REMOVED_CELLS: usize = 512;
 pub struct Page {
     /// Its bytes.
     pub bytes: Bytes,
-    /// It completes a bucket that has earlier pages in this round. Send it only after the peer has accepted all of those.
+    /// It completes a bucket that has earlier pages in this round. Send it only after the peer has accepted all of
+    /// those.
     pub must_wait: bool,
     /// How many of the bytes are keys and cells.
     pub changed_bytes: usize,
@@ -39,13 +40,15 @@ pub struct Page {
     pub receipt: Receipt,
 }
 
-/// The pages of a round: at least one for each shard of the peer that it covers. It holds its view, and encodes each page on demand.
+/// The pages of a round: at least one for each shard of the peer that it covers. It holds its view, and encodes each
+/// page on demand.
 pub struct Round {
     view: View,
     peer: u16,
     since: Progress,
     page_bytes: usize,
-    /// The buckets that it covers, those that it has yet to encode, and the encoded ones that no page has completed yet.
+    /// The buckets that it covers, those that it has yet to encode, and the encoded ones that no page has completed
+    /// yet.
     covered: Buckets,
     left: Buckets,
     finished: Buckets,
@@ -75,7 +78,8 @@ impl View {
         Some(self.encode_page(sites, peer, &head, &[]).into())
     }
 
-    /// The changes that a peer lacks, in pages of about `page_bytes` and at most [`PAGE_BYTES`]. `None` if that is no peer.
+    /// The changes that a peer lacks, in pages of about `page_bytes` and at most [`PAGE_BYTES`]. `None` if that is no
+    /// peer.
     pub fn round(&self, peer: u16, since: &Progress, page_bytes: usize) -> Option<Round> {
         self.sites()?.cursors(peer)?;
         let released = self.layout.released().filter(|_| mutant!(ReleasedBucketSent)).map_or(0, |open| open.buckets);
@@ -96,8 +100,8 @@ impl View {
         })
     }
 
-    /// The number of keys with changes that a peer has not acknowledged, counted up to `most`. It can be too high, because
-    /// collection also changes shadows.
+    /// The number of keys with changes that a peer has not acknowledged, counted up to `most`. It can be too high,
+    /// because collection also changes shadows.
     pub fn backlog(&self, peer: u16, most: usize) -> usize {
         let cursors = self.sites().and_then(|sites| sites.cursors(peer)).into_iter().flatten();
         let unacknowledged = cursors.enumerate().filter(|(_, cursor)| cursor.ack < self.shadow_state.changed_at);
@@ -111,7 +115,8 @@ impl View {
 }
 
 impl Round {
-    /// Omits the peer's shards for which nothing has changed, because each page costs a log entry. Call it before the first page.
+    /// Omits the peer's shards for which nothing has changed, because each page costs a log entry. Call it before the
+    /// first page.
     #[must_use]
     pub fn without_idle_shards(self) -> Self {
         let has_changed = |bucket: usize| self.view.bucket_changed_at(bucket) > self.since.revisions[bucket];
@@ -234,8 +239,8 @@ impl Iterator for Round {
         let next = self.bookmarks.first_of(self.left);
         let shard = *self.since.shards.iter().find(|shard| *shard & (next | self.finished) != 0)?;
         for bucket in indexes(shard & next) {
-            // An earlier round has stopped here, perhaps at a full peer. That peer needs the acks of the buckets before this
-            // one to collect them, so they must not share a page that it rejects again.
+            // An earlier round has stopped here, perhaps at a full peer. That peer needs the acks of the buckets before
+            // this one to collect them, so they must not share a page that it rejects again.
             let since = &self.since.revisions;
             if self.finished.checked_ilog2().is_some_and(|last| since[bucket] < since[last as usize]) {
                 break;

@@ -15,14 +15,14 @@ pub const MAX_SITES: usize = 8;
 /// The kind of a unit with a step.
 pub(crate) const SITE: u8 = 25;
 
-/// A change of a site, at feature level [`level::SITES`](crate::level::SITES) or higher. Each may be repeated safely. The
-/// caller checks the token of a request from another site. There is no `Debug`, because steps hold the token.
+/// A change of a site, at feature level [`level::SITES`](crate::level::SITES) or higher. Each may be repeated safely.
+/// The caller checks the token of a request from another site. There is no `Debug`, because steps hold the token.
 ///
 /// [`Step::Record`] and [`Step::Merge`] are for one shard. The others must run in all shards, in one transaction.
 #[derive(Clone)]
 pub enum Step<'a> {
-    /// Makes the tenant a site. With only itself in the list, it is the first one and must [record](Step::Record) its keys.
-    /// With the reply to [`Step::Add`] as the list, it joins, and must be empty.
+    /// Makes the tenant a site. With only itself in the list, it is the first one and must [record](Step::Record) its
+    /// keys. With the reply to [`Step::Add`] as the list, it joins, and must be empty.
     Begin {
         /// The secret of all sites.
         token: &'a [u8],
@@ -34,7 +34,8 @@ pub enum Step<'a> {
         list: Vec<Site>,
     },
     /// Records the next batch of keys. Replies [`Reply::Recording`] until all have a shadow. If it finds an
-    /// oversized element, it fails and removes the site. With several shards, the caller must do that with [`Step::Leave`].
+    /// oversized element, it fails and removes the site. With several shards, the caller must do that with
+    /// [`Step::Leave`].
     Record,
     /// Adds a site that is about to join. Replies with the list.
     Add {
@@ -158,7 +159,8 @@ pub enum Reply {
     List(Vec<Site>),
     /// The page was a probe, or does not fit the cursors. Nothing has changed, and the sender continues from here.
     Resume(Box<Progress>),
-    /// The receiver has another list, or does not know the sender yet. Nothing has changed: send `SITE HELLO`, and retry.
+    /// The receiver has another list, or does not know the sender yet. Nothing has changed: send `SITE HELLO`, and
+    /// retry.
     OtherList,
     /// The receiver has removed the sender. Nothing has changed.
     Removed,

@@ -1,7 +1,8 @@
-//! The checkpoint of a replica with flash. In place of the chunks with keys and pages, it has *block descriptors*, which name
-//! their blocks. Within this file, "descriptor" always means these, and never a file descriptor.
+//! The checkpoint of a replica with flash. In place of the chunks with keys and pages, it has *block descriptors*,
+//! which name their blocks. Within this file, "descriptor" always means these, and never a file descriptor.
 //!
-//! Descriptors are local to a member, so no snapshot, backup or digest contains one. `docs/internals/formats.md` has their bytes.
+//! Descriptors are local to a member, so no snapshot, backup or digest contains one. `docs/internals/formats.md` has
+//! their bytes.
 
 use triomphe::Arc;
 
@@ -36,7 +37,8 @@ const PAGE_RUNS_AT_ONCE: usize = 4;
 /// Set in the revision of a descriptor, so that it differs from that of a chunk with the same id.
 const DESCRIBED: u64 = 1 << 63;
 
-/// What precedes a key: its item follows; the same with its value's blocks; a further block; from here on, the earlier blocks.
+/// What precedes a key: its item follows; the same with its value's blocks; a further block; from here on, the earlier
+/// blocks.
 const ITEM: u64 = 0;
 const VALUE: u64 = 1;
 const NEW_BLOCK: u64 = 2;
@@ -132,7 +134,8 @@ impl<'a> Description<'a> {
         Change { ids: first.id()..=Address { value: Some(u64::MAX), start: u32::MAX, ..first }.id(), chunks }
     }
 
-    /// Writes the keys and pages of the first chunks to the store, unless they are there. `None` if it has rejected a block.
+    /// Writes the keys and pages of the first chunks to the store, unless they are there. `None` if it has rejected a
+    /// block.
     pub fn describe(self, ids: &[u128], saving: Saving) -> Option<Described> {
         let unload = if saving == Saving::Keep { Unload::Save } else { Unload::SaveCold };
         let (policy, mut visits, mut counts) =

@@ -23,8 +23,8 @@ pub(super) const HEADER_VERSION: u8 = 2;
 
 /// The number of the database in the ids of chunks with items that are no keys. No database has it.
 pub(super) const SYSTEM: u16 = u16::MAX;
-/// The slots of that database: waiting calls, scripts, the subscribers of channels and of patterns, users, the link, locks, and
-/// the outbox.
+/// The slots of that database: waiting calls, scripts, the subscribers of channels and of patterns, users, the link,
+/// locks, and the outbox.
 pub(super) const WAITING: u16 = 0;
 pub(super) const SCRIPTS: u16 = 1;
 pub(super) const CHANNELS: u16 = 2;

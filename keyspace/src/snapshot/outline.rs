@@ -1,5 +1,5 @@
-//! The *outline* of a view: all that sessions look up themselves. It has the users, scripts and settings, and of the databases only
-//! their totals. A member without a replica keeps one.
+//! The *outline* of a view: all that sessions look up themselves. It has the users, scripts and settings, and of the
+//! databases only their totals. A member without a replica keeps one.
 
 use crate::base::error::Corrupt;
 use crate::base::level;

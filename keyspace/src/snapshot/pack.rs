@@ -23,8 +23,8 @@ impl View {
         }
     }
 
-    /// A view of the same tenant and moment with only these items, each in its database. It has no colocation rules, because the receiver
-    /// places each item again.
+    /// A view of the same tenant and moment with only these items, each in its database. It has no colocation rules,
+    /// because the receiver places each item again.
     pub(crate) fn with_only<'v>(&self, items: impl Iterator<Item = (u16, &'v Item)>) -> Self {
         let (mut view, due) = (Self { colocation: Colocation::NONE, ..self.blank() }, &mut Expiries::default());
         for (db, item) in items {

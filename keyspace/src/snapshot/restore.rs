@@ -195,14 +195,15 @@ impl Restore {
         &self.view.settings
     }
 
-    /// Moves keys to flash as their chunks are decoded, and split values as they are placed. Both steps then wait for the
-    /// store. Call it before [`Restore::decoder`].
+    /// Moves keys to flash as their chunks are decoded, and split values as they are placed. Both steps then wait for
+    /// the store. Call it before [`Restore::decoder`].
     #[must_use]
     pub fn with_flash(self, flash: Flash) -> Self {
         self.with_tier(flash, None)
     }
 
-    /// Like [`Self::with_flash`], for the chunks of a [`Description`](super::Description), whose blocks are in `described`.
+    /// Like [`Self::with_flash`], for the chunks of a [`Description`](super::Description), whose blocks are in
+    /// `described`.
     #[must_use]
     pub fn with_descriptors(self, flash: Flash, described: Flash) -> Self {
         self.with_tier(flash, Some(described))

@@ -1,7 +1,7 @@
 //! The optional sections at the end of a view's header.
 //!
-//! The first byte of a section is its tag. Sections come in a fixed order, each at most once. The layout and the link have
-//! flags in their tags; a new section takes the next free tag below those here.
+//! The first byte of a section is its tag. Sections come in a fixed order, each at most once. The layout and the link
+//! have flags in their tags; a new section takes the next free tag below those here.
 
 use std::sync::Arc;
 

@@ -32,7 +32,8 @@ pub enum Record {
 pub enum Sharding {
     /// In one piece, on the keys that it names.
     Keys,
-    /// Each shard runs it for its own keys. The number counts the arguments for each key. Each shard also gets those after the last key.
+    /// Each shard runs it for its own keys. The number counts the arguments for each key. Each shard also gets those
+    /// after the last key.
     Split(usize, Join),
     /// Split in that way only in the stream of a link, whose source has already checked the command's condition.
     SplitInLinks(usize),

@@ -61,7 +61,8 @@ struct Totals {
     heap: u64,
     /// The sum of [`Item::stored_bytes`].
     stored: u64,
-    /// The part of `heap` in values that are too large for flash, and the [`Item::tier_bytes`] on flash. No part of the state.
+    /// The part of `heap` in values that are too large for flash, and the [`Item::tier_bytes`] on flash. No part of the
+    /// state.
     large: u64,
     unloaded: u64,
 }
@@ -399,7 +400,8 @@ impl Slots {
         self.totals.footprint
     }
 
-    /// The memory that all keys and values have allocated, with the index of their expiries, and with the handles and caches of flash.
+    /// The memory that all keys and values have allocated, with the index of their expiries, and with the handles and
+    /// caches of flash.
     pub(crate) fn heap_bytes(&self) -> u64 {
         let Tiers { index, resident, cached, .. } = self.tiers();
         index + resident + cached + Expiries::ENTRY_BYTES * self.totals.expires
@@ -485,7 +487,8 @@ pub(crate) struct Database<'a> {
     pub(crate) dirty_keys: Option<&'a mut DirtyKeys>,
 }
 
-/// The record of a key's use after a write. The entry's own random numbers are not drawn, because results depend on them.
+/// The record of a key's use after a write. The entry's own random numbers are not drawn, because results depend on
+/// them.
 fn written(frequency: Frequency, item: &Item, revision: u64) -> Access {
     frequency.used(item.frequency(frequency), Rng::new(revision).next_u64())
 }
@@ -570,8 +573,8 @@ impl<'a> Database<'a> {
         replaced
     }
 
-    /// Changes an item's value in place. The caller has checked that the key exists, because a miss would mark its slot as
-    /// changed.
+    /// Changes an item's value in place. The caller has checked that the key exists, because a miss would mark its slot
+    /// as changed.
     pub(crate) fn edit<R>(&mut self, place: Place<'_>, revision: u64, edit: impl FnOnce(&mut Item) -> R) -> Option<R> {
         let slot = Self::slot_to_change(self.slots, place, revision);
         let (mut before, mut after) = (Counted::NONE, Counted::NONE);

@@ -1,8 +1,8 @@
 //! The definitions of search indexes, and their aliases.
 //!
-//! They are items beside the cached scripts and the libraries ([`cache`](crate::state::scripts::cache)). So every shard has a copy,
-//! and checkpoints, moves and backups carry them. The item of an index holds its [encoded](Definition::encode) definition, and that
-//! of an alias holds the name of its index.
+//! They are items beside the cached scripts and the libraries ([`cache`](crate::state::scripts::cache)). So every shard
+//! has a copy, and checkpoints, moves and backups carry them. The item of an index holds its
+//! [encoded](Definition::encode) definition, and that of an alias holds the name of its index.
 
 use std::borrow::Cow;
 
@@ -129,8 +129,8 @@ impl KeyspaceState {
         Ok(())
     }
 
-    /// Stores again an item that [`View::definition_items`] has returned. Returns false, and changes nothing, if its name now has
-    /// another meaning.
+    /// Stores again an item that [`View::definition_items`] has returned. Returns false, and changes nothing, if its
+    /// name now has another meaning.
     pub(crate) fn restore_definition_item(&mut self, item: &Item) -> bool {
         let present = [INDEX, ALIAS].into_iter().find_map(|kind| self.system_item(kind, name_of(item)));
         if let Some(present) = present {

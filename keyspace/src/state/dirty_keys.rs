@@ -1,4 +1,5 @@
-//! The *dirty set*: the keys of database 0 that have changed since this replica's indexer last looked. It is no part of the state.
+//! The *dirty set*: the keys of database 0 that have changed since this replica's indexer last looked. It is no part of
+//! the state.
 //!
 //! Only keys with a watched prefix are listed, so a tenant without an index pays one comparison for each write.
 

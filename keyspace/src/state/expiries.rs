@@ -9,8 +9,8 @@ pub(crate) use self::relocate::ExpiryRun;
 use crate::base::buckets::{BUCKET_SLOTS, Buckets};
 use crate::trie::FreeInSteps;
 
-/// The time at which a key or the next of its elements expires, with slot and hash of the key. Keys with the same hash share
-/// an entry.
+/// The time at which a key or the next of its elements expires, with slot and hash of the key. Keys with the same hash
+/// share an entry.
 pub(super) type Due = (u64, u16, u32);
 
 /// The index of a database: a set for each bucket, so that it moves with that.

@@ -28,8 +28,8 @@ impl Garbage {
         Self { dbs, pieces, ..Self::default() }
     }
 
-    /// Adds a database that was flushed. One with few keys is freed at once, except for large values: a script can fill and
-    /// flush it very often.
+    /// Adds a database that was flushed. One with few keys is freed at once, except for large values: a script can fill
+    /// and flush it very often.
     pub(crate) fn database(&mut self, (slots, expiries): (Slots, Expiries)) {
         if slots.len() < HEAVY as u64 {
             slots.keys().for_each(|(_, key)| _ = self.item(key.resident().cloned()));

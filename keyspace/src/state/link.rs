@@ -1,10 +1,10 @@
 //! The state of a link, which copies data from files or from another server into the group.
 //!
-//! A link applies streams of Redis commands. Each of its units names the link's version and raises it, so data and position
-//! change together, and a unit that is repeated or outdated has no effect.
+//! A link applies streams of Redis commands. Each of its units names the link's version and raises it, so data and
+//! position change together, and a unit that is repeated or outdated has no effect.
 //!
-//! While a link loads, its commands change hidden *staged* databases. One unit then swaps them in, so a load that fails has
-//! changed nothing.
+//! While a link loads, its commands change hidden *staged* databases. One unit then swaps them in, so a load that fails
+//! has changed nothing.
 //!
 //! For a link's commands nothing has expired, because a renewal may be on its way (`WriteCx::cutoff_ms`).
 
@@ -41,7 +41,8 @@ pub struct Link {
     pub skips: bool,
     /// One for each shard of the source.
     pub positions: Vec<LinkPosition>,
-    /// What else the member that runs the link needs to know, as text. A zero byte and the dialect of each position may follow.
+    /// What else the member that runs the link needs to know, as text. A zero byte and the dialect of each position may
+    /// follow.
     pub description: Vec<u8>,
 }
 
@@ -102,7 +103,8 @@ impl Link {
     /// The description of an import that also replaces the databases for which it has no keys.
     pub const REPLACES_ALL: &[u8] = b"all";
 
-    /// In [`Link::failed_shard`]: all shards of the tenant have stopped at the same position, for another reason than a command.
+    /// In [`Link::failed_shard`]: all shards of the tenant have stopped at the same position, for another reason than a
+    /// command.
     pub const BETWEEN_COMMANDS: u64 = u64::MAX;
 
     /// Whether its load replaces all that the group has, and not only the databases for which it has keys.

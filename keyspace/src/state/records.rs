@@ -1,8 +1,8 @@
 //! The records of writes with an idempotency key.
 //!
-//! They form a hidden database, in which a record has the slot of its command's first key. Its key is the user's name, a
-//! space and the idempotency key. Its value is a digest of the commands, followed by the reply if that was stored. Records
-//! expire like keys.
+//! They form a hidden database, in which a record has the slot of its command's first key. Its key is the user's name,
+//! a space and the idempotency key. Its value is a digest of the commands, followed by the reply if that was stored.
+//! Records expire like keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,11 +1,11 @@
 //! Keeps what a shard stores below the [`Ceiling`] of the entry.
 //!
-//! A command, script or transaction that makes the keys larger and ends above the ceiling is rolled back. That copies what a
-//! command changes, so a single command gets a rollback point only if its arguments or its reservations may not fit. If it grows
-//! more than these show, such as by a change of the encoding, the next command finds no room.
+//! A command, script or transaction that makes the keys larger and ends above the ceiling is rolled back. That copies
+//! what a command changes, so a single command gets a rollback point only if its arguments or its reservations may not
+//! fit. If it grows more than these show, such as by a change of the encoding, the next command finds no room.
 //!
-//! Scripts, users, records and waiting calls are checked before they are added. Each of these kinds may always use the ceiling's
-//! spare room, so that clients can still wait for elements and delete keys.
+//! Scripts, users, records and waiting calls are checked before they are added. Each of these kinds may always use the
+//! ceiling's spare room, so that clients can still wait for elements and delete keys.
 //!
 //! All shards of a tenant may get the same room at the same moment, so an entry may use only a share of it
 //! ([`KeyspaceState::withhold_room`]).
@@ -34,8 +34,8 @@ pub(crate) fn bytes_of_arguments(args: &[&[u8]]) -> u64 {
 }
 
 impl View {
-    /// The size of all that counts towards a quota: keys, scripts, functions, users, idempotency records and waiting calls.
-    /// Unlike [`View::footprint`], it is equal on all members.
+    /// The size of all that counts towards a quota: keys, scripts, functions, users, idempotency records and waiting
+    /// calls. Unlike [`View::footprint`], it is equal on all members.
     pub fn stored_bytes(&self) -> u64 {
         self.key_bytes() + self.record_bytes() + self.other_bytes
     }
@@ -69,7 +69,8 @@ impl KeyspaceState {
         bytes == 0 || self.room.ceiling.is_none_or(|ceiling| self.size().saturating_add(bytes) <= ceiling.bytes)
     }
 
-    /// Checks that an addition to a kind other than keys fits below the ceiling, or in the spare room. That kind has the size `of_kind`.
+    /// Checks that an addition to a kind other than keys fits below the ceiling, or in the spare room. That kind has
+    /// the size `of_kind`.
     pub(crate) fn check_room_beside(&self, of_kind: u64, bytes: u64) -> Result<(), CmdError> {
         let fits = self.room.ceiling.is_none_or(|ceiling| of_kind.saturating_add(bytes) <= ceiling.spare());
         if fits || self.has_room(bytes) { Ok(()) } else { Err(CmdError::OVER_QUOTA) }
@@ -82,7 +83,8 @@ impl KeyspaceState {
         }
     }
 
-    /// Begins an entry of this length, or its rest after an adoption. It may add the shard's size, its buckets' part of the room, and what the requests hold.
+    /// Begins an entry of this length, or its rest after an adoption. It may add the shard's size, its buckets' part of
+    /// the room, and what the requests hold.
     ///
     /// Invariant: over all shards, the first two add up to the tenant's ceiling, and local accounts limit the requests.
     pub(crate) fn withhold_room(&mut self, ceiling: Option<Ceiling>, entry_bytes: usize) {
@@ -94,7 +96,8 @@ impl KeyspaceState {
         self.room.withheld = of_others.saturating_sub(size + STORED_PER_REQUEST_BYTE * entry_bytes as u64);
     }
 
-    /// Makes room for the part of a lock, which came with an earlier entry. The `reserved` bytes fit whatever the ceiling is now.
+    /// Makes room for the part of a lock, which came with an earlier entry. The `reserved` bytes fit whatever the
+    /// ceiling is now.
     pub(crate) fn make_room_for_part(&mut self, part_bytes: usize, reserved: u64) {
         let released = self.room.withheld.min(STORED_PER_REQUEST_BYTE * part_bytes as u64 + reserved);
         self.room.withheld -= released;
@@ -147,7 +150,8 @@ impl KeyspaceState {
         self.dbs[usize::from(db)].stored_bytes() + self.shadows.get(usize::from(db)).map_or(0, Slots::stored_bytes)
     }
 
-    /// Ends that write. After [`CmdError::OVER_QUOTA`] it has changed nothing, or its script or transaction must be rolled back.
+    /// Ends that write. After [`CmdError::OVER_QUOTA`] it has changed nothing, or its script or transaction must be
+    /// rolled back.
     #[inline]
     pub(crate) fn end_write(
         &mut self,
@@ -183,7 +187,8 @@ impl KeyspaceState {
         done
     }
 
-    /// Whether the keys have grown by more than `growth` since the rollback point, to more than `excess` above the ceiling.
+    /// Whether the keys have grown by more than `growth` since the rollback point, to more than `excess` above the
+    /// ceiling.
     pub(crate) fn has_outgrown(&self, growth: u64, excess: u64) -> bool {
         let Some((ceiling, point)) = self.room.ceiling.zip(self.rollback.as_ref()) else { return false };
         self.key_bytes() > point.key_bytes.saturating_add(growth) && self.size() > ceiling.bytes.saturating_add(excess)

@@ -1,7 +1,7 @@
 //! The number of subscribers on each member, so that PUBLISH in an entry has the same reply on all members.
 //!
-//! Members report their subscriptions through the log, so the numbers lag a little. Each report names the one before it.
-//! If a report was lost or comes late, the next one has no effect, and the member starts again with a complete one.
+//! Members report their subscriptions through the log, so the numbers lag a little. Each report names the one before
+//! it. If a report was lost or comes late, the next one has no effect, and the member starts again with a complete one.
 
 use crate::base::glob;
 use crate::base::wire::{self, Reader};

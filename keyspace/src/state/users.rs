@@ -1,7 +1,7 @@
 //! The users of the group. Each is an item, from which a view also keeps the parsed definition.
 //!
-//! `default` has an item only once it was changed. One more item marks the last change: its revision is the *version* of
-//! the users. All shards of a tenant need the same versions, so there each item ends with the revision that counts.
+//! `default` has an item only once it was changed. One more item marks the last change: its revision is the *version*
+//! of the users. All shards of a tenant need the same versions, so there each item ends with the revision that counts.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -46,7 +46,8 @@ pub struct StoredUsers {
     pub were_loaded: bool,
 }
 
-/// What a user with a name and a definition of this size counts towards a quota. Members also keep the parsed definition.
+/// What a user with a name and a definition of this size counts towards a quota. Members also keep the parsed
+/// definition.
 pub(crate) fn stored_bytes_of_user(bytes: usize) -> u64 {
     2 * bytes as u64 + 256
 }

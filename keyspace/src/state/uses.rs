@@ -57,7 +57,8 @@ impl View {
         }
     }
 
-    /// The database and the names of the keys that a read may mean, and this member's count of their uses. It does no IO.
+    /// The database and the names of the keys that a read may mean, and this member's count of their uses. It does no
+    /// IO.
     pub(crate) fn keys_of_use(&self, read: &KeyUse) -> impl Iterator<Item = (u16, &[u8], u8)> {
         let (db, slot, hash, access) = decode(read);
         let keys = self.dbs.get(usize::from(db)).and_then(|slots| slots.slot(slot));
@@ -92,7 +93,8 @@ impl View {
         self.policy_covers_keys() && !self.tombstone_sizes().is_excessive
     }
 
-    /// Whether the policy allows to evict any key. A site may have to collect its [tombstones](View::tombstone_sizes) first.
+    /// Whether the policy allows to evict any key. A site may have to collect its [tombstones](View::tombstone_sizes)
+    /// first.
     pub fn policy_covers_keys(&self) -> bool {
         let Some(policy) = self.settings.policy().filter(|_| self.may_evict()) else { return false };
         self.dbs.iter().any(|slots| if policy.is_volatile { slots.expires() } else { slots.len() } > 0)

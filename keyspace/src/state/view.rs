@@ -24,8 +24,8 @@ use crate::state::sites::peers::{ShadowState, Sites};
 use crate::state::users::StoredUsers;
 use crate::types::value::ValueRef;
 
-/// The whole keyspace at one moment. A clone costs a few pointers and never changes. The live keyspace dereferences to a view,
-/// so commands read both in the same way.
+/// The whole keyspace at one moment. A clone costs a few pointers and never changes. The live keyspace dereferences to
+/// a view, so commands read both in the same way.
 #[derive(Clone)]
 pub struct View {
     pub(crate) dbs: Vec<Slots>,
@@ -45,14 +45,16 @@ pub struct View {
     pub(crate) link: Option<Arc<Link>>,
     pub(crate) link_items: Slot,
     pub(crate) staged: Vec<Slots>,
-    /// The state of a site, and the cells of its keys ([`crate::state::sites::peers`], [`crate::state::sites::shadows`]).
+    /// The state of a site, and the cells of its keys ([`crate::state::sites::peers`],
+    /// [`crate::state::sites::shadows`]).
     pub(crate) sites: Option<Arc<Sites>>,
     pub(crate) shadows: Vec<Slots>,
     pub(crate) shadow_state: ShadowState,
     /// What this shard owns, and the keys and then the records that it has released ([`crate::state::shards::layout`]).
     pub(crate) layout: Layout,
     pub(crate) released: Vec<Slots>,
-    /// Shadows on their way to another shard: those of the released keys, or those of copies. They do not depend on `sites`.
+    /// Shadows on their way to another shard: those of the released keys, or those of copies. They do not depend on
+    /// `sites`.
     pub(crate) outgoing_shadows: Vec<Slots>,
     /// Locks and decisions ([`crate::state::shards::locks`]): their items, and the index of those.
     pub(crate) lock_items: Slot,
@@ -121,8 +123,8 @@ impl View {
         }
     }
 
-    /// What the owner of the keyspace has attached with [`Keyspace::set_pin`](crate::Keyspace::set_pin). Every clone shares it, so the
-    /// owner knows of each view, and can account for the old data that it keeps in memory.
+    /// What the owner of the keyspace has attached with [`Keyspace::set_pin`](crate::Keyspace::set_pin). Every clone
+    /// shares it, so the owner knows of each view, and can account for the old data that it keeps in memory.
     #[inline]
     pub fn pin(&self) -> Option<&Arc<dyn Any + Send + Sync + RefUnwindSafe>> {
         self.pin.as_ref()
@@ -236,8 +238,8 @@ impl View {
         self.staged.iter().map(Slots::len).sum()
     }
 
-    /// A clone with only the totals of the staged databases, so it is of no use for a checkpoint. A load changes nodes all over
-    /// these databases, and would have to copy each one that a clone shares.
+    /// A clone with only the totals of the staged databases, so it is of no use for a checkpoint. A load changes nodes
+    /// all over these databases, and would have to copy each one that a clone shares.
     #[must_use]
     pub fn for_readers(&self) -> Self {
         Self { staged: self.staged.iter().map(Slots::totals).collect(), ..self.clone() }
@@ -281,21 +283,23 @@ impl View {
         self.charged().map(Slots::footprint).sum()
     }
 
-    /// The estimated size of all keys and values, in memory or on flash. Unlike the [footprint](View::footprint), it includes the
-    /// contents of large hashes, sets and sorted sets. Not part of the state.
+    /// The estimated size of all keys and values, in memory or on flash. Unlike the [footprint](View::footprint), it
+    /// includes the contents of large hashes, sets and sorted sets. Not part of the state.
     pub fn data_bytes(&self) -> u64 {
         // The stored size includes the gaps of sparse strings, and the occupied size includes the allocator's overhead.
         let occupied_bytes = self.charged().map(Slots::occupied_bytes).sum();
         self.footprint().max(self.key_bytes().min(occupied_bytes))
     }
 
-    /// The memory that the stored data takes after a load, without the [tables](View::table_bytes), if no key is on flash. The
-    /// allocator counts up to a quarter more, and less while copies share their values. Not part of the state.
+    /// The memory that the stored data takes after a load, without the [tables](View::table_bytes), if no key is on
+    /// flash. The allocator counts up to a quarter more, and less while copies share their values. Not part of the
+    /// state.
     pub fn heap_bytes(&self) -> u64 {
         self.charged().map(Slots::heap_bytes).sum::<u64>() + self.records.heap_bytes() + self.other_bytes
     }
 
-    /// The stored bytes of each bucket that this shard owns, by its number. They include keys on flash, and a site's shadows.
+    /// The stored bytes of each bucket that this shard owns, by its number. They include keys on flash, and a site's
+    /// shadows.
     pub fn bucket_bytes(&self) -> impl Iterator<Item = (u8, u64)> + '_ {
         let owned = (0..128).filter(|bucket| self.layout.buckets >> bucket & 1 == 1);
         owned.map(|bucket| (bucket, self.charged().map(|slots| slots.bucket_bytes(bucket)).sum()))
@@ -326,8 +330,8 @@ impl View {
         self.dbs.len() as u16
     }
 
-    /// Visits the keys that store more than `least` bytes, with that size, among the next `count` at a cursor. Returns the next
-    /// cursor, or 0. It loads nothing, so it misses the small values on flash.
+    /// Visits the keys that store more than `least` bytes, with that size, among the next `count` at a cursor. Returns
+    /// the next cursor, or 0. It loads nothing, so it misses the small values on flash.
     pub fn scan_large_keys(
         &self,
         db: u16,

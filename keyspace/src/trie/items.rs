@@ -8,8 +8,8 @@ const STEP: usize = 8;
 /// The default of [`Items::LEAF_MAX`].
 pub(super) const LEAF_MAX: usize = 64;
 
-/// Capacity of a leaf with `len` items. Few distinct sizes let one leaf reuse the memory of another; doubling throughout
-/// would waste a third on average.
+/// Capacity of a leaf with `len` items. Few distinct sizes let one leaf reuse the memory of another; doubling
+/// throughout would waste a third on average.
 pub(super) fn capacity_for(len: usize) -> usize {
     if len <= 8 { len.next_power_of_two() } else { len.next_multiple_of(STEP) }
 }

@@ -38,8 +38,8 @@ impl<I: Items> Trie<I> {
         self.iter_from(tag).take_while(move |(other, _)| *other == tag).map(|(_, item)| item)
     }
 
-    /// Calls `each` for at least `count` items from the tag `from` on, and for all that share a tag with the last of them.
-    /// Returns the tag to continue from, or None at the end.
+    /// Calls `each` for at least `count` items from the tag `from` on, and for all that share a tag with the last of
+    /// them. Returns the tag to continue from, or None at the end.
     pub fn scan_page<'a>(&'a self, from: u32, count: usize, mut each: impl FnMut(I::Ref<'a>)) -> Option<u32> {
         let mut last = None;
         for (seen, (tag, item)) in self.iter_from(from).enumerate() {

@@ -105,7 +105,8 @@ impl<T: Keyed> Trie<Vec<T>> {
 }
 
 impl<I: Items> Trie<I> {
-    /// Builds a trie from the tags and items of its leaves, without a look at any key. `None` if no trie has these leaves.
+    /// Builds a trie from the tags and items of its leaves, without a look at any key. `None` if no trie has these
+    /// leaves.
     pub(crate) fn of_leaves(leaves: Vec<(Vec<u32>, I)>, at: u64) -> Option<Self> {
         let is_sound =
             |(tags, items): &(Vec<u32>, I)| !tags.is_empty() && tags.len() == items.len() && tags.is_sorted();

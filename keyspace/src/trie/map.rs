@@ -123,9 +123,9 @@ impl<I: Items> Trie<I> {
         if let Node::Leaf(leaf) = node { Some(LeafAhead { leaf, shift }) } else { None }
     }
 
-    /// Changes or inserts an item in one descent. `edit` gets the items of the leaf, and the position of the key: `Ok` if it
-    /// exists, else `Err` where it belongs. It may change or insert that item alone, and returns whether it inserted it. A
-    /// path that a view shares is copied first. Returns whether an item was added.
+    /// Changes or inserts an item in one descent. `edit` gets the items of the leaf, and the position of the key: `Ok`
+    /// if it exists, else `Err` where it belongs. It may change or insert that item alone, and returns whether it
+    /// inserted it. A path that a view shares is copied first. Returns whether an item was added.
     pub(crate) fn change(
         &mut self,
         tag: u32,
@@ -177,8 +177,8 @@ impl<T: Keyed> Trie<Vec<T>> {
         result
     }
 
-    /// Looks up, changes and inserts in one descent. `edit` gets the item of the key, if there is one, and may change it
-    /// in place or return an item of the same key that replaces it. Returns whether an item was added.
+    /// Looks up, changes and inserts in one descent. `edit` gets the item of the key, if there is one, and may change
+    /// it in place or return an item of the same key that replaces it. Returns whether an item was added.
     pub fn upsert(&mut self, tag: u32, key: &[u8], edit: impl FnOnce(Option<&mut T>) -> Option<T>) -> bool {
         self.change(tag, key, |items, place| {
             let new = edit(place.ok().map(|at| &mut items[at]));

@@ -5,8 +5,8 @@ use triomphe::Arc;
 use super::items::{self, Items};
 use super::totals::{Keyed, PART_WEIGHT, Summary, Totals};
 
-/// Tag bits that one level of branches consumes. A small fan-out keeps leaves well filled after a split (16 items, where
-/// 16 children would leave 4) and makes the copied path short.
+/// Tag bits that one level of branches consumes. A small fan-out keeps leaves well filled after a split (16 items,
+/// where 16 children would leave 4) and makes the copied path short.
 pub(super) const BITS: u32 = 2;
 pub(super) const FANOUT: usize = 1 << BITS;
 pub(super) const TAG_BITS: u32 = 32;
@@ -60,8 +60,8 @@ pub(super) fn child_of(tag: u32, shift: u32) -> usize {
 
 impl<I: Items> Leaf<I> {
     /// Returns the index of the first tag that is not below `tag`. The tags of a leaf differ in their last `shift` bits
-    /// only, and hashes spread them evenly. So the search starts at an estimate and moves a step or two: that reads one or
-    /// two cache lines, where a binary search would read three or four.
+    /// only, and hashes spread them evenly. So the search starts at an estimate and moves a step or two: that reads one
+    /// or two cache lines, where a binary search would read three or four.
     pub(super) fn lower_bound(&self, tag: u32, shift: u32) -> usize {
         let (len, mut at) = (self.tags.len(), self.guess(tag, shift));
         while at > 0 && self.tags[at - 1] >= tag {
@@ -180,8 +180,8 @@ fn split_leaf<I: Items>(node: &mut Node<I>, shift: u32, at: u64) {
     }
 }
 
-/// Replaces a branch by a leaf where few items are left below it. One item alone is always in a leaf: where parts are cut
-/// depends on it.
+/// Replaces a branch by a leaf where few items are left below it. One item alone is always in a leaf: where parts are
+/// cut depends on it.
 pub(super) fn merge_if_small<I: Items>(node: &mut Node<I>, totals: &Totals<I::Summary>, shift: u32, at: u64) {
     let left = totals.len as usize;
     if left <= 1 || left <= LEAF_MERGE && totals.weight <= PART_WEIGHT as u64 / 2 {
@@ -202,8 +202,8 @@ fn collect<I: Items>(node: &Node<I>, tags: &mut Vec<u32>, items: &mut I) {
     }
 }
 
-/// Changes or inserts an item, as `Trie::change` does. `totals` belongs to the node and is kept up to date; its `changed_at`
-/// is the moment of this change.
+/// Changes or inserts an item, as `Trie::change` does. `totals` belongs to the node and is kept up to date; its
+/// `changed_at` is the moment of this change.
 pub(super) fn change<I: Items, F: FnOnce(&mut I, Result<usize, usize>) -> bool>(
     node: &mut Node<I>,
     totals: &mut Totals<I::Summary>,

@@ -33,7 +33,8 @@ pub trait Packing: 'static {
     fn item(bytes: &[u8]) -> Self::Item<'_>;
 }
 
-/// Items with more bytes have an allocation of their own. Copies of a leaf share it, and changes of other items do not move it.
+/// Items with more bytes have an allocation of their own. Copies of a leaf share it, and changes of other items do not
+/// move it.
 const LONG: usize = 1024;
 
 /// An item that is too large for the bytes of its leaf, or empty.
@@ -215,8 +216,8 @@ impl<P: Packing> Items for Packed<P> {
 }
 
 impl<P: Packing> Trie<Packed<P>> {
-    /// Looks up and changes or inserts in one descent. `edit` gets the item of the key, if there is one, and may return an
-    /// item of the same key to store. Returns whether an item was added.
+    /// Looks up and changes or inserts in one descent. `edit` gets the item of the key, if there is one, and may return
+    /// an item of the same key to store. Returns whether an item was added.
     pub fn upsert_packed<'n>(
         &mut self,
         tag: u32,

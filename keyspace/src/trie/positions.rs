@@ -49,7 +49,8 @@ impl<I: Items> Trie<I> {
         }
     }
 
-    /// Removes and returns the items at these positions, which must ascend. Visits only nodes that contain some of them.
+    /// Removes and returns the items at these positions, which must ascend. Visits only nodes that contain some of
+    /// them.
     pub fn remove_at(&mut self, positions: &[u32]) -> Vec<I::Removed> {
         let (at, mut removed) = (self.totals.changed_at, Vec::with_capacity(positions.len()));
         remove_at(&mut self.root, &mut self.totals, TAG_BITS, (0, positions), at, &mut removed);
@@ -57,7 +58,8 @@ impl<I: Items> Trie<I> {
     }
 }
 
-/// Moves items below a node to `removed`. `first` is the position of its first item; all `positions` are below the node.
+/// Moves items below a node to `removed`. `first` is the position of its first item; all `positions` are below the
+/// node.
 fn remove_at<I: Items>(
     node: &mut Node<I>,
     totals: &mut Totals<I::Summary>,

@@ -10,8 +10,8 @@ use super::node::{BITS, Leaf, Node, TAG_BITS, WithTotals, branch_of, merge_if_sm
 use super::totals::{Keyed, Totals};
 
 impl<T: Keyed> Trie<Vec<T>> {
-    /// Removes all items whose tags are in the range, and returns them as a trie. Costs two descents, however many items
-    /// there are: whole subtrees change hands.
+    /// Removes all items whose tags are in the range, and returns them as a trie. Costs two descents, however many
+    /// items there are: whole subtrees change hands.
     pub fn take_range(&mut self, tags: RangeInclusive<u32>) -> Self {
         let at = self.totals.changed_at;
         let (root, totals) = take(&mut self.root, &mut self.totals, 0, TAG_BITS, &tags, at);

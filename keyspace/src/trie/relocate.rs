@@ -1,4 +1,5 @@
-//! Defragments a trie ([`crate::base::relocate`]). A position is a tag, and its piece is the node in which a look-up ends.
+//! Defragments a trie ([`crate::base::relocate`]). A position is a tag, and its piece is the node in which a look-up
+//! ends.
 
 use triomphe::Arc;
 

@@ -68,8 +68,8 @@ fn last_reached<'a, T: Keyed + 'a>(
     chosen
 }
 
-/// Passes selected items of a node to `each`, with their tags and positions; the node begins at `position`. Returns false
-/// as soon as `each` does.
+/// Passes selected items of a node to `each`, with their tags and positions; the node begins at `position`. Returns
+/// false as soon as `each` does.
 fn select<'a, I: Items>(
     node: &'a Node<I>,
     mut position: usize,
@@ -121,8 +121,8 @@ impl<T: Keyed> Trie<Vec<T>> {
         leaf.tags.last().copied().zip(leaf.items.last())
     }
 
-    /// Returns the last item that `reaches` accepts, or the first item if it accepts none. `reaches` must accept a run of
-    /// items from the first one on, and a subtree if it accepts the first item in it. Costs one descent.
+    /// Returns the last item that `reaches` accepts, or the first item if it accepts none. `reaches` must accept a run
+    /// of items from the first one on, and a subtree if it accepts the first item in it. Costs one descent.
     pub fn search(&self, reaches: impl Fn(&Start<'_, T>) -> bool) -> Option<Found<'_, T>> {
         let (mut node, mut before) = (&self.root, T::Summary::EMPTY);
         loop {

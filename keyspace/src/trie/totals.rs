@@ -20,7 +20,8 @@ pub trait Keyed: Clone {
         false
     }
 
-    /// Takes out the elements of a large value, to be freed in steps. Call it only on an item that is about to be dropped.
+    /// Takes out the elements of a large value, to be freed in steps. Call it only on an item that is about to be
+    /// dropped.
     fn take_content(&mut self) -> Option<Box<dyn FreeInSteps>> {
         None
     }

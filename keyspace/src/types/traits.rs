@@ -32,7 +32,8 @@ pub(crate) trait ValueType {
     /// The number of elements; of a string, its bytes.
     fn len(&self) -> usize;
 
-    /// Estimates its memory in bytes, for MEMORY USAGE. Scripts see it, so it is a function of contents and encoding only.
+    /// Estimates its memory in bytes, for MEMORY USAGE. Scripts see it, so it is a function of contents and encoding
+    /// only.
     fn memory_bytes(&self) -> usize;
 
     /// The steps of work (`spec::Work`) to visit all of it.
@@ -40,20 +41,22 @@ pub(crate) trait ValueType {
         (self.len() + self.weight() / STEP_BYTES) as u64
     }
 
-    /// The price ([`cost`]) of finding an element by its name. The search in a listpack reads one element after the other.
+    /// The price ([`cost`]) of finding an element by its name. The search in a listpack reads one element after the
+    /// other.
     fn cost_to_find(&self) -> u64 {
         let passed = if self.encoding(0).starts_with("listpack") { self.len() / 4 } else { 0 };
         cost::FIND + passed as u64 * cost::SCAN
     }
 
-    /// Calls `each` with the parts of each element, for DEBUG DIGEST. Invariant: equal contents give the same calls, in any
-    /// order. A type whose elements have an order adds the position to the parts.
+    /// Calls `each` with the parts of each element, for DEBUG DIGEST. Invariant: equal contents give the same calls, in
+    /// any order. A type whose elements have an order adds the position to the parts.
     fn for_each_element(&self, each: &mut dyn FnMut(&[&[u8]]));
 
     /// Writes the value as DUMP returns it, beginning with the RDB type.
     fn dump(&self, out: &mut Dump<'_>);
 
-    /// The form of the value in the chunk of its key. Each form belongs to one type: `docs/internals/formats.md` lists them.
+    /// The form of the value in the chunk of its key. Each form belongs to one type: `docs/internals/formats.md` lists
+    /// them.
     fn form(&self) -> u8;
 
     /// Writes what the chunk of the key holds: everything, or only the head of a split value.
@@ -121,8 +124,8 @@ pub(crate) trait Collection: Default + 'static {
     /// complete once [`Elements::fill`] has added its elements.
     fn read(form: u8, reader: &mut Reader<'_>, split: bool, hasher: &Hasher, at: u64) -> Result<Self, Corrupt>;
 
-    /// Reads a value of one of the [`Collection::RDB_TYPES`] from a payload that may be hostile. Returns `None` if it is
-    /// malformed or [gone](Collection::is_gone), or as soon as [`Payload::account`] does.
+    /// Reads a value of one of the [`Collection::RDB_TYPES`] from a payload that may be hostile. Returns `None` if it
+    /// is malformed or [gone](Collection::is_gone), or as soon as [`Payload::account`] does.
     fn restore(rdb_type: u8, payload: &mut Payload<'_>, group: GroupState<'_>) -> Option<Self>;
 
     /// Adds the next piece of a large value that a link loads. Returns false unless all its elements are new.

@@ -17,7 +17,8 @@ use quorate_keyspace::{
     encode_unit, snapshot::Restore,
 };
 
-/// With the environment variable `FLASH`, members move all keys to this store after each entry, and when they are restored.
+/// With the environment variable `FLASH`, members move all keys to this store after each entry, and when they are
+/// restored.
 #[expect(clippy::disallowed_methods, reason = "no result may depend on it, which is what such a run tests")]
 static FLASH: LazyLock<Option<Flash>> =
     LazyLock::new(|| std::env::var("FLASH").is_ok().then(|| Flash::new(Arc::new(MemoryStore::default()))));

@@ -125,8 +125,8 @@ impl GroupClock {
         (mapping.at(now) - mapping.agreed.upper - now).max(0)
     }
 
-    /// Returns whether any clocks have agreed since this member started. Until then its time lacks the outage, if all members
-    /// were down.
+    /// Returns whether any clocks have agreed since this member started. Until then its time lacks the outage, if all
+    /// members were down.
     pub(super) fn is_bounded(&self) -> bool {
         self.read().agreed != UNKNOWN
     }

@@ -1,8 +1,8 @@
 //! Group time, by which keys expire, and how it follows the members' wall clocks.
 //!
-//! The leader stamps each entry, and time never goes back. A majority of the voters' wall clocks bounds it, so a minority of wrong
-//! clocks changes nothing. Until a member has heard that majority since its start, the voters of a group that it leads take its place.
-//! Reads hide expired keys at once; only log entries remove them.
+//! The leader stamps each entry, and time never goes back. A majority of the voters' wall clocks bounds it, so a
+//! minority of wrong clocks changes nothing. Until a member has heard that majority since its start, the voters of a
+//! group that it leads take its place. Reads hide expired keys at once; only log entries remove them.
 
 mod agreement;
 mod group_clock;

@@ -2,9 +2,9 @@
 //!
 //! Wall clocks decide nothing but this bound on group time: see [`GroupClock`].
 //!
-//! Invariant: former voters agree on nothing. A member that replays the log passes through old memberships, in which one wrong
-//! clock can be a majority. So it ignores the clocks of members that know a later one. Every majority of former voters has such
-//! a member, because a majority of them has stored the change.
+//! Invariant: former voters agree on nothing. A member that replays the log passes through old memberships, in which
+//! one wrong clock can be a majority. So it ignores the clocks of members that know a later one. Every majority of
+//! former voters has such a member, because a majority of them has stored the change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -152,8 +152,9 @@ impl Clocks {
         }
     }
 
-    /// Bounds group time by the voters of a dependent group that this member leads, unless a majority of all members has done
-    /// that. They may return first after an outage, and serve clients for any time. One clock alone is never believed.
+    /// Bounds group time by the voters of a dependent group that this member leads, unless a majority of all members
+    /// has done that. They may return first after an outage, and serve clients for any time. One clock alone is never
+    /// believed.
     pub(crate) fn agree_at_first(&self, voters: impl Iterator<Item = MemberId>) {
         if self.clock.is_bounded() {
             return;

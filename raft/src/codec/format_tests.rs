@@ -1,5 +1,5 @@
-//! Compares this crate's encodings with the golden files of each format version (`docs/internals/formats.md` describes them): log
-//! entries and marks, the checkpoint's manifest, and a snapshot between members.
+//! Compares this crate's encodings with the golden files of each format version (`docs/internals/formats.md` describes
+//! them): log entries and marks, the checkpoint's manifest, and a snapshot between members.
 
 #[path = "../../../tests/formats/mod.rs"]
 mod golden;

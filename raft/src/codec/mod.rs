@@ -1,4 +1,5 @@
-//! Entries, memberships, checkpoints and messages between peers as bytes. `docs/internals/formats.md` describes the formats.
+//! Entries, memberships, checkpoints and messages between peers as bytes. `docs/internals/formats.md` describes the
+//! formats.
 
 pub(crate) mod catalog;
 pub(crate) mod comparison;

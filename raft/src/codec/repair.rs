@@ -1,4 +1,5 @@
-//! The messages with which a damaged replica copies the state of an intact one, and the file with a checkpoint's position.
+//! The messages with which a damaged replica copies the state of an intact one, and the file with a checkpoint's
+//! position.
 
 use bytes::{BufMut, Bytes, BytesMut};
 

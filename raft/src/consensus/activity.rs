@@ -29,8 +29,8 @@ impl Activity {
         }
     }
 
-    /// Returns whether there was a request since the last call. Invariant: if the leader `may_sleep`, each later request
-    /// notifies [`Activity::look`].
+    /// Returns whether there was a request since the last call. Invariant: if the leader `may_sleep`, each later
+    /// request notifies [`Activity::look`].
     pub(crate) fn take_request(&self, may_sleep: bool) -> bool {
         self.may_sleep.store(may_sleep, SeqCst);
         self.is_requested.swap(false, SeqCst)

@@ -1,15 +1,16 @@
 //! Holds the units that wait for an entry, and decides when the next entry is *due*.
 //!
-//! Callers add units from their own threads. The proposer's task, the *worker*, waits in [`Backlog::due`] and then takes them. An entry
-//! is *in flight* from then until its callers are answered.
+//! Callers add units from their own threads. The proposer's task, the *worker*, waits in [`Backlog::due`] and then
+//! takes them. An entry is *in flight* from then until its callers are answered.
 //!
-//! Each entry costs every member a write, a sync and two messages, whatever its size. So three rules let small entries grow:
+//! Each entry costs every member a write, a sync and two messages, whatever its size. So three rules let small entries
+//! grow:
 //!
-//! * *Gathering*: the entry waits while the callers' runtime keeps adding units, for about a millisecond at most (`gather.rs`).
-//!   A single client does not wait for this.
+//! * *Gathering*: the entry waits while the callers' runtime keeps adding units, for about a millisecond at most
+//!   (`gather.rs`). A single client does not wait for this.
 //! * *Nagle's rule* (RFC 896): the entry waits while it has fewer bytes than are in flight.
-//! * *Pacing* replaces both rules on a member that lacks CPU time. The entry waits for an interval (`pressure.rs`), and until none
-//!   is in flight.
+//! * *Pacing* replaces both rules on a member that lacks CPU time. The entry waits for an interval (`pressure.rs`), and
+//!   until none is in flight.
 //!
 //! Invariant: each change that can make an entry due ends in [`Backlog::wake_if_due`], so the worker needs no polling.
 
@@ -33,7 +34,8 @@ use crate::runtime::{Instant, Spawner, sleep};
 
 /// An entry of this size does not wait to grow.
 const LARGE_BYTES: usize = 64 << 10;
-/// For Nagle's rule, sizes that differ by less than this count as equal. So two clients with short commands do not wait for each other.
+/// For Nagle's rule, sizes that differ by less than this count as equal. So two clients with short commands do not wait
+/// for each other.
 const SIMILAR_BYTES: usize = 256;
 /// After this many units in a row have found no other unit waiting or in flight, the backlog assumes a single client.
 const LONE_UNITS: u64 = 4;
@@ -74,8 +76,8 @@ struct Queue {
     is_gathering: bool,
     /// While entries are paced: the end of the interval after the last one.
     paced_until: Option<Instant>,
-    /// The runtime of the last [`Gathering`], which is where the callers run. `None` while entries are paced, because no gathering
-    /// may start then.
+    /// The runtime of the last [`Gathering`], which is where the callers run. `None` while entries are paced, because
+    /// no gathering may start then.
     gathered_on: Option<Spawner>,
     /// The task that waits in [`Backlog::due`].
     worker: Option<Waker>,
@@ -121,9 +123,9 @@ impl Drop for Sent {
             "invariant: no bytes are in flight without an entry"
         );
 
-        // The clients of this entry are about to send their next units. If units wait, with less than twice the bytes of this
-        // entry, gathering lets old and new units share one entry. Without that, the clients would stay divided between two small
-        // entries that alternate.
+        // The clients of this entry are about to send their next units. If units wait, with less than twice the bytes
+        // of this entry, gathering lets old and new units share one entry. Without that, the clients would stay divided
+        // between two small entries that alternate.
         let few_wait = (1..2 * self.bytes).contains(&queue.bytes);
         if few_wait
             && !queue.is_gathering
@@ -193,7 +195,8 @@ impl Backlog {
     /// Holds the next entry back while a runtime keeps adding units.
     fn gather(self: &Arc<Self>, mut queue: MutexGuard<'_, Queue>, runtime: &Spawner) {
         queue.is_gathering = true;
-        // A large entry is due despite the gathering. This also releases the lock, which a `Gathering` takes when it is dropped.
+        // A large entry is due despite the gathering. This also releases the lock, which a `Gathering` takes when it is
+        // dropped.
         self.wake_if_due(queue);
         runtime.spawn(Gathering(self.clone()).run(Instant::now()));
     }

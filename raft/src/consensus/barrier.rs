@@ -2,9 +2,9 @@
 //!
 //! Callers share rounds. A round begins after all callers that it serves have arrived.
 //!
-//! openraft matches responses to requests by their log positions. If it took an old response for a new one, a leader that was
-//! replaced during a pause would still confirm its leadership. Therefore a majority must also have answered requests that were
-//! sent after the round began, counted one by one (`lease.rs`).
+//! openraft matches responses to requests by their log positions. If it took an old response for a new one, a leader
+//! that was replaced during a pause would still confirm its leadership. Therefore a majority must also have answered
+//! requests that were sent after the round began, counted one by one (`lease.rs`).
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,13 +1,15 @@
 //! The checkpoints of one group, which let it purge its log (dissertation, §5.1).
 //!
-//! A checkpoint is a *view* of the state: a frozen copy that shares its memory with the live state. A view consists of *chunks*. Each has an
-//! id, and a *revision* that changes with its content. An *incremental* checkpoint writes only the chunks whose revision differs from
-//! the last checkpoint's; a *full* one writes all of them to a new store (`storage/src/checkpoint.rs`).
+//! A checkpoint is a *view* of the state: a frozen copy that shares its memory with the live state. A view consists of
+//! *chunks*. Each has an id, and a *revision* that changes with its content. An *incremental* checkpoint writes only
+//! the chunks whose revision differs from the last checkpoint's; a *full* one writes all of them to a new store
+//! (`storage/src/checkpoint.rs`).
 //!
-//! This file has what outlasts a single checkpoint. When openraft asks for one, `builder.rs` decides whether it is needed and handles
-//! its outcome, and `job.rs` writes it in the background.
+//! This file has what outlasts a single checkpoint. When openraft asks for one, `builder.rs` decides whether it is
+//! needed and handles its outcome, and `job.rs` writes it in the background.
 //!
-//! Invariant: [`Checkpoints::durable`] rises only after the position is on disk, because the log may then be purged up to it.
+//! Invariant: [`Checkpoints::durable`] rises only after the position is on disk, because the log may then be purged up
+//! to it.
 
 mod builder;
 mod job;
@@ -63,7 +65,8 @@ impl Applied {
     }
 }
 
-/// What the last durable checkpoint holds. The next one compares its view with this, to find the chunks that have changed.
+/// What the last durable checkpoint holds. The next one compares its view with this, to find the chunks that have
+/// changed.
 #[derive(Default)]
 pub(crate) struct Contents {
     /// The checkpoint's position. `None` if there is no checkpoint.
@@ -95,7 +98,8 @@ pub(crate) struct Checkpoints {
     limits: OnceLock<Limits>,
     /// A caller waits for the checkpoint, so it is written at full speed.
     hurry: AtomicBool,
-    /// A move of keys between shards waits until the log is purged (`group/compaction.rs`), so the checkpoint is written faster.
+    /// A move of keys between shards waits until the log is purged (`group/compaction.rs`), so the checkpoint is
+    /// written faster.
     pub(crate) ends_move: AtomicBool,
     /// A snapshot is being installed, or waits for that. A running checkpoint is older, and ends.
     pub(crate) installing: AtomicBool,
@@ -114,7 +118,8 @@ pub(crate) struct Checkpoints {
     pub(crate) integrity: Arc<Integrity>,
     /// Records whether the state, and so the next checkpoint, is a copy of another replica's.
     pub(crate) independence: Independence,
-    /// The file with a copy of the last checkpoint's position: see [`Marker::position`]. `None` if the replica cannot be repaired.
+    /// The file with a copy of the last checkpoint's position: see [`Marker::position`]. `None` if the replica cannot
+    /// be repaired.
     position: Option<Marker>,
 }
 
@@ -163,7 +168,8 @@ impl Checkpoints {
         );
     }
 
-    /// Copies the position of a durable checkpoint to its own file, so that a replica can start if the checkpoint is damaged. Blocks.
+    /// Copies the position of a durable checkpoint to its own file, so that a replica can start if the checkpoint is
+    /// damaged. Blocks.
     ///
     /// A failure must not keep the log from being purged, which frees a full disk. A start recognizes an outdated copy.
     pub(crate) fn save_position(&self, applied: &Applied) {
@@ -182,7 +188,8 @@ impl Checkpoints {
 
     /// Makes only the position durable, so that a replica without a state can purge its log. Blocks.
     pub(crate) fn advance_without_state(&self, contents: &mut Contents, applied: &Applied) -> io::Result<()> {
-        // A repair may have ended since the caller decided. An intact state needs its log until a real checkpoint replaces it.
+        // A repair may have ended since the caller decided. An intact state needs its log until a real checkpoint
+        // replaces it.
         let (Some(file), Some(index)) = (&self.position, applied.index()) else { return Ok(()) };
         if !self.integrity.needs_repair() || self.durable.index() >= Some(index) {
             return Ok(());
@@ -230,14 +237,16 @@ impl Checkpoints {
     }
 }
 
-/// Calls [`Reserve::lend`] on another thread, because it blocks. Returns `None` if there is no reserve, or it lends nothing.
+/// Calls [`Reserve::lend`] on another thread, because it blocks. Returns `None` if there is no reserve, or it lends
+/// nothing.
 pub(crate) async fn borrow(reserve: Option<&Arc<Reserve>>, borrower: Borrower) -> Option<Loan> {
     let reserve = reserve?.clone();
     runtime::blocking(move || reserve.lend(borrower)).await.ok()?
 }
 
-/// Waits until the member has the memory to open a checkpoint store, and returns a guard to keep until the checkpoint ends.
-/// Returns `None` if the member's memory has no limit. See [`MemoryLimit::store_turn`](crate::MemoryLimit::store_turn).
+/// Waits until the member has the memory to open a checkpoint store, and returns a guard to keep until the checkpoint
+/// ends. Returns `None` if the member's memory has no limit. See
+/// [`MemoryLimit::store_turn`](crate::MemoryLimit::store_turn).
 pub(crate) async fn store_turn(machine: &dyn StateMachine) -> Option<Box<dyn Send>> {
     Some(machine.memory_limit()?.store_turn().await)
 }

@@ -100,7 +100,8 @@ impl Digests {
         self.state.lock().work
     }
 
-    /// Returns whether the digest at a position is still wanted: no later one was marked, and the state was not replaced.
+    /// Returns whether the digest at a position is still wanted: no later one was marked, and the state was not
+    /// replaced.
     fn is_running(&self, index: u64) -> bool {
         self.state.lock().running == Some(index)
     }
@@ -132,7 +133,8 @@ impl Digests {
             let job_old = old;
             let begun = Instant::now();
             let job = runtime::blocking(move || {
-                // The step may have waited for its thread. Damage in a state that is gone must not start another repair.
+                // The step may have waited for its thread. Damage in a state that is gone must not start another
+                // repair.
                 if !this.is_running(index) {
                     return None;
                 }

@@ -1,15 +1,18 @@
-//! Finds out whether an entry that this member has proposed, and a later leader has removed from its log, can still take effect.
+//! Finds out whether an entry that this member has proposed, and a later leader has removed from its log, can still
+//! take effect.
 //!
-//! The removal alone proves nothing: another member may have a copy, win an election and commit it (figure 3.7 of the Raft dissertation).
-//! But leaders appear in the log in ascending order. So once an entry of a later leader is committed, the proposal is before it, or lost for good.
+//! The removal alone proves nothing: another member may have a copy, win an election and commit it (figure 3.7 of the
+//! Raft dissertation). But leaders appear in the log in ascending order. So once an entry of a later leader is
+//! committed, the proposal is before it, or lost for good.
 
 use openraft::async_runtime::WatchReceiver;
 
 use crate::consensus::state_machine::RaftHandle;
 use crate::types::{LeaderId, LogId, MemberId};
 
-/// Waits until this member has applied an entry of a later leader. Returns the last index at which the discarded entry may have been committed,
-/// or `before` if there is none. `before` is an index that was applied before the proposal. `None`: the group has stopped.
+/// Waits until this member has applied an entry of a later leader. Returns the last index at which the discarded entry
+/// may have been committed, or `before` if there is none. `before` is an index that was applied before the proposal.
+/// `None`: the group has stopped.
 pub(super) async fn last_possible_index(raft: RaftHandle, before: u64) -> Option<u64> {
     let later = raft.with_raft_state(|state| *state.vote_ref().leader_id()).await.ok()?;
 

@@ -1,5 +1,5 @@
-//! Notices a disk that hangs: an operation of the log or of the flash file does not return. Such a disk reports no error, and the
-//! member's connections stay alive.
+//! Notices a disk that hangs: an operation of the log or of the flash file does not return. Such a disk reports no
+//! error, and the member's connections stay alive.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::SeqCst};
 use std::time::Duration;
@@ -11,7 +11,8 @@ use crate::signal::Signal;
 
 /// The pause between two calls of [`DiskWatch::look`].
 pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
-/// After this many looks without progress, the disk hangs. Counting them instead of time excuses a pause of the process.
+/// After this many looks without progress, the disk hangs. Counting them instead of time excuses a pause of the
+/// process.
 const LOOKS: u32 = 10;
 /// What a member whose disk hangs tells the others.
 pub(crate) const HANGS: &str = "the disk of this member hangs";

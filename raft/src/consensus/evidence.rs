@@ -1,7 +1,8 @@
-//! Keeps a state that a comparison has called into question, as a backup file in the folder `kept` of the data directory.
+//! Keeps a state that a comparison has called into question, as a backup file in the folder `kept` of the data
+//! directory.
 //!
-//! A majority can be wrong, and a disputed replica can be moved, or replaced by a snapshot. The file outlasts all that, and
-//! `quorate import` reads it. Only an operator deletes it.
+//! A majority can be wrong, and a disputed replica can be moved, or replaced by a snapshot. The file outlasts all that,
+//! and `quorate import` reads it. Only an operator deletes it.
 //!
 //! Invariant: a file gets its name only when it is complete and durable, and never replaces another one.
 
@@ -56,7 +57,8 @@ pub(crate) struct Evidence {
 }
 
 impl Evidence {
-    /// Writes a state to a new file, and returns its path. Callers take turns, because the group has one temporary file.
+    /// Writes a state to a new file, and returns its path. Callers take turns, because the group has one temporary
+    /// file.
     pub(crate) async fn keep(&self, exhibit: Exhibit, leave: Leave) -> Result<PathBuf, KeepError> {
         let folder = self.data_dir.join(FOLDER);
         let path = folder.join(format!("group-{}.part", self.group));

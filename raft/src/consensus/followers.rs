@@ -70,8 +70,9 @@ struct NeededLog {
 /// The members that this member replicates to.
 #[derive(Default)]
 pub(crate) struct Followers {
-    /// A request to some follower has lacked the commit of entries that the leader had yet to apply. The streams only set this, because
-    /// one does not know what the others have sent. The group's watch clears it, and sends heartbeats.
+    /// A request to some follower has lacked the commit of entries that the leader had yet to apply. The streams only
+    /// set this, because one does not know what the others have sent. The group's watch clears it, and sends
+    /// heartbeats.
     pub(crate) lack_commit: AtomicBool,
     matched: Mutex<BTreeMap<MemberId, Matched>>,
     disks: Mutex<BTreeMap<MemberId, DiskReport>>,
@@ -102,8 +103,8 @@ impl Followers {
         self.served.lock().insert(id, Instant::now());
     }
 
-    /// Returns whether nobody has waited for a member's acknowledgement of an entry: the leader and other voters have a majority
-    /// without it, and the member serves no clients. This only decides about latency, never about a commit.
+    /// Returns whether nobody has waited for a member's acknowledgement of an entry: the leader and other voters have a
+    /// majority without it, and the member serves no clients. This only decides about latency, never about a commit.
     pub(crate) fn is_spare(&self, id: MemberId, vote: Vote, index: u64) -> bool {
         let voters = self.voters.lock();
         let matched = self.matched.lock();
@@ -129,8 +130,8 @@ impl Followers {
         self.disks.lock().get(&id).filter(|disk| disk.reported.elapsed() < REPORT_LASTS).map(|disk| disk.trouble)
     }
 
-    /// Ends the stream of entries to a member with an error, if there is one. openraft never purges entries that a stream
-    /// still covers.
+    /// Ends the stream of entries to a member with an error, if there is one. openraft never purges entries that a
+    /// stream still covers.
     pub(crate) fn cut_stream(&self, id: MemberId) {
         *self.cuts.lock().entry(id).or_default() += 1;
         self.was_cut.notify();
@@ -162,7 +163,8 @@ impl Followers {
         !self.request_failed(id, error) || self.disks.lock().get_mut(&id).is_some_and(|disk| disk.throttle.is_due(()))
     }
 
-    /// Records that the log of a member's replica matches this one up to `index`. A replica that was removed may still answer.
+    /// Records that the log of a member's replica matches this one up to `index`. A replica that was removed may still
+    /// answer.
     pub(crate) fn matches(&self, id: MemberId, replica: u32, vote: Vote, index: u64) {
         let mut all = self.matched.lock();
         if all.get(&id).is_none_or(|matched| (matched.vote, matched.replica, matched.index) < (vote, replica, index)) {

@@ -1,7 +1,8 @@
 //! Lets other tasks stop a leader's new entries for a while, and wait for the entries that have left already.
 //!
-//! The proposer passes the gate before each entry. An entry is *in flight* from when it passes until its callers are answered. While the
-//! gate is closed, units stay in the backlog. Three tasks close it, because they need a log that no longer grows:
+//! The proposer passes the gate before each entry. An entry is *in flight* from when it passes until its callers are
+//! answered. While the gate is closed, units stay in the backlog. Three tasks close it, because they need a log that no
+//! longer grows:
 //!
 //! * a transfer of leadership (`group/hand_over.rs`),
 //! * a pause, in which a member reads all groups at one instant (`group/pause.rs`),
@@ -62,8 +63,8 @@ impl Gate {
     /// Waits until the gate is open, and counts one more entry as in flight.
     pub(super) async fn pass(self: &Arc<Self>) -> InFlight {
         loop {
-            // Invariant: the entry counts before the check. So another thread that closes the gate either holds the entry back,
-            // or waits for it in `drained`.
+            // Invariant: the entry counts before the check. So another thread that closes the gate either holds the
+            // entry back, or waits for it in `drained`.
             self.in_flight.fetch_add(1, SeqCst);
             let entry = InFlight(self.clone());
             if self.closed.load(SeqCst) == 0 {
@@ -81,7 +82,8 @@ impl Gate {
         self.became_empty.until(|| self.in_flight.load(SeqCst) == 0).await;
     }
 
-    /// Makes the proposer stop waiting for the entries that are in flight now. They stay in the log, and may still be committed.
+    /// Makes the proposer stop waiting for the entries that are in flight now. They stay in the log, and may still be
+    /// committed.
     pub(super) fn abandon(&self) {
         self.abandonments.fetch_add(1, SeqCst);
         self.on_abandon.wake();

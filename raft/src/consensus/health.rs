@@ -17,7 +17,8 @@ use crate::integrity::{Integrity, KEPT_AS_EVIDENCE};
 use crate::runtime::{self, Instant};
 use crate::types::GroupId;
 
-/// If the data differs again within this time, a bug or faulty memory is likely, and another repair would only hide that.
+/// If the data differs again within this time, a bug or faulty memory is likely, and another repair would only hide
+/// that.
 const RELAPSE_WITHIN: Duration = Duration::from_secs(24 * 3600);
 
 /// Where a difference in a replica's data may have arisen.
@@ -118,8 +119,8 @@ impl Health {
         }
     }
 
-    /// Reports that this member's data differs from what the log says. No checksum shows that, so a marker keeps a restart from
-    /// trusting the checkpoint.
+    /// Reports that this member's data differs from what the log says. No checksum shows that, so a marker keeps a
+    /// restart from trusting the checkpoint.
     pub(crate) async fn report_damage(&self, reason: String, suspect: Suspect) {
         let reason = match &self.integrity {
             None => reason,
@@ -141,9 +142,11 @@ impl Health {
         self.fail(reason);
     }
 
-    /// Returns whether a recent difference with the same suspect was repaired already. Several comparisons may report the same one.
+    /// Returns whether a recent difference with the same suspect was repaired already. Several comparisons may report
+    /// the same one.
     ///
-    /// A wrong copy does not speak against this member. A second one does, because an outvoted replica copies from a right one.
+    /// A wrong copy does not speak against this member. A second one does, because an outvoted replica copies from a
+    /// right one.
     fn note_difference(&self, integrity: &Integrity, suspect: Suspect) -> bool {
         let repairs = integrity.status().repairs;
         let mut last = self.last_differences.lock();

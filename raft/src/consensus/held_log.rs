@@ -1,8 +1,10 @@
-//! Keeps a voter's log at the length that it has reported to a candidate, until that candidate's vote request has arrived.
+//! Keeps a voter's log at the length that it has reported to a candidate, until that candidate's vote request has
+//! arrived.
 //!
-//! In a fast failover (`group/failover.rs`), the voters compare their logs in a *canvass*, before one of them starts an election. The
-//! suspected leader can return in between. With one more of its entries, the voter would reject the candidate, whose log is then shorter
-//! (dissertation, §3.6.1). The candidate's higher term would still depose the leader, and the group would have none.
+//! In a fast failover (`group/failover.rs`), the voters compare their logs in a *canvass*, before one of them starts an
+//! election. The suspected leader can return in between. With one more of its entries, the voter would reject the
+//! candidate, whose log is then shorter (dissertation, §3.6.1). The candidate's higher term would still depose the
+//! leader, and the group would have none.
 //!
 //! Safety: to Raft, an entry that is held back looks like an entry that the network delays.
 
@@ -28,7 +30,8 @@ struct Hold {
 }
 
 impl HeldLog {
-    /// Holds back the entries of this leader for some time. Its heartbeats pass, and so do the entries of its successor.
+    /// Holds back the entries of this leader for some time. Its heartbeats pass, and so do the entries of its
+    /// successor.
     pub(crate) fn hold(&self, leader: Vote, time: Duration) {
         #[cfg(madsim)]
         if mutants::on(Mutant::SupporterTakesEntries) {

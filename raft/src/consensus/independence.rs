@@ -1,9 +1,11 @@
 //! Records whether a replica's state is a witness of its own in a comparison.
 //!
-//! A state that a replica has computed from the log is *independent*: damage on another member cannot have reached it. A *copy* has
-//! any silent damage of its source, so the two would outvote a right state. A copy becomes independent when a comparison confirms it.
+//! A state that a replica has computed from the log is *independent*: damage on another member cannot have reached it.
+//! A *copy* has any silent damage of its source, so the two would outvote a right state. A copy becomes independent
+//! when a comparison confirms it.
 //!
-//! Invariant: the marker is removed durably before a copy can be loaded from the disk. A missing marker only costs a vote.
+//! Invariant: the marker is removed durably before a copy can be loaded from the disk. A missing marker only costs a
+//! vote.
 
 use std::io;
 

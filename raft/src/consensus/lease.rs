@@ -1,19 +1,21 @@
 //! The leader's lease: until it expires, reads on this member can't be stale (dissertation, §6.4.1).
 //!
-//! The network records each answer of a follower in [`LastContact`]. The group's watch (`group/watch.rs`) derives [`LeaseFacts`] from
-//! these answers and openraft's metrics, and passes them to [`Lease::update`]. A read then only compares the clock with one atomic.
-//! `docs/internals/consensus.md` has the whole argument.
+//! The network records each answer of a follower in [`LastContact`]. The group's watch (`group/watch.rs`) derives
+//! [`LeaseFacts`] from these answers and openraft's metrics, and passes them to [`Lease::update`]. A read then only
+//! compares the clock with one atomic. `docs/internals/consensus.md` has the whole argument.
 //!
-//! With each answer, a follower promises not to vote for another leader for some time (`promise.rs`). The leader counts that
-//! time from when it SENT the request, and relies on nine tenths of it, because clocks may differ in speed: one may be 5 % too
-//! slow and another 5 % too fast. The lease lasts while a majority is bound. The lease's clock continues while the machine
-//! is suspended. A read checks the lease after it has run, so the check also detects a pause of the process during the read.
+//! With each answer, a follower promises not to vote for another leader for some time (`promise.rs`). The leader counts
+//! that time from when it SENT the request, and relies on nine tenths of it, because clocks may differ in speed: one
+//! may be 5 % too slow and another 5 % too fast. The lease lasts while a majority is bound. The lease's clock continues
+//! while the machine is suspended. A read checks the lease after it has run, so the check also detects a pause of the
+//! process during the read.
 //!
-//! The leader is part of that majority. openraft's *guard* makes it reject votes for its own `election_max` after a majority has
-//! answered. openraft only estimates that moment, from the log positions in the answers. [`LastContact`] records it for each request,
-//! and the lease uses the earlier of the two times.
+//! The leader is part of that majority. openraft's *guard* makes it reject votes for its own `election_max` after a
+//! majority has answered. openraft only estimates that moment, from the log positions in the answers. [`LastContact`]
+//! records it for each request, and the lease uses the earlier of the two times.
 //!
-//! Entries and heartbeats extend the lease. A read that finds half of it gone asks for a renewal, because promises can be short.
+//! Entries and heartbeats extend the lease. A read that finds half of it gone asks for a renewal, because promises can
+//! be short.
 //!
 //! A follower of a version before 0.4.0 does not state its promise, so the leader counts it as a promise of zero time.
 //!
@@ -56,7 +58,8 @@ struct Contact {
     promise: Duration,
 }
 
-/// This member, and the time with which it counts towards a majority. A leader sends no requests to itself, so it has no [`Contact`].
+/// This member, and the time with which it counts towards a majority. A leader sends no requests to itself, so it has
+/// no [`Contact`].
 #[derive(Clone, Copy)]
 struct OwnTime {
     member: MemberId,
@@ -91,7 +94,8 @@ impl LastContact {
         self.majority_time(configs, OwnTime { member: me, time: Instant::now() }, under, |contact| contact.sent)
     }
 
-    /// Returns until when a majority of each configuration is bound by its promises. This member is bound until `own.time`.
+    /// Returns until when a majority of each configuration is bound by its promises. This member is bound until
+    /// `own.time`.
     fn bound_until(&self, configs: &[BTreeSet<MemberId>], own: OwnTime, under: &Vote) -> Option<Instant> {
         #[cfg(madsim)]
         if mutants::on(Mutant::OwnTimeoutAssumed) {
@@ -99,12 +103,13 @@ impl LastContact {
         }
         let bound = self.majority_time(configs, own, under, |contact| contact.sent + reliable(contact.promise))?;
 
-        // Even if the followers alone are bound for longer, the lease must end before this member may vote for another leader.
+        // Even if the followers alone are bound for longer, the lease must end before this member may vote for another
+        // leader.
         Some(bound.min(own.time))
     }
 
-    /// Gives each voter a time, and returns the latest time that a majority of each configuration reaches. Returns `None` if too few
-    /// voters have answered during the leadership `under`.
+    /// Gives each voter a time, and returns the latest time that a majority of each configuration reaches. Returns
+    /// `None` if too few voters have answered during the leadership `under`.
     fn majority_time(
         &self,
         configs: &[BTreeSet<MemberId>],
@@ -143,7 +148,8 @@ pub(crate) struct Lease {
     pub(crate) wanted: Notify,
     /// Signals that the lease ends later than before.
     pub(crate) extended: Signal,
-    /// Terms below this one get no lease: in the last of them a transfer has begun, or this member has voted for another leader.
+    /// Terms below this one get no lease: in the last of them a transfer has begun, or this member has voted for
+    /// another leader.
     revoked: AtomicU64,
     /// For a mutant: the end that the previous update has computed.
     #[cfg(madsim)]
@@ -159,7 +165,8 @@ impl Lease {
         self.holds_at(Instant::now().as_nanos())
     }
 
-    /// Like [`Lease::holds`], but also asks for a renewal once half of the lease is gone, because more reads are likely to follow.
+    /// Like [`Lease::holds`], but also asks for a renewal once half of the lease is gone, because more reads are likely
+    /// to follow.
     pub(crate) fn covers_read(&self) -> bool {
         let now = Instant::now().as_nanos();
 
@@ -230,8 +237,8 @@ impl Lease {
         let until = if is_revoked() { 0 } else { until };
         let before = self.until.swap(until, SeqCst);
 
-        // A `revoke` may have run since the check, and the swap would have undone it. It stores `revoked` first, so either this
-        // second check sees it, or its own store to `until` comes after the swap.
+        // A `revoke` may have run since the check, and the swap would have undone it. It stores `revoked` first, so
+        // either this second check sees it, or its own store to `until` comes after the swap.
         if is_revoked() {
             self.until.store(0, SeqCst);
         } else if until > before {
@@ -261,7 +268,8 @@ pub(crate) struct LeaseFacts {
 }
 
 impl LeaseFacts {
-    /// Derives the facts from openraft's metrics and the followers' answers. `election_max` is the length of openraft's guard.
+    /// Derives the facts from openraft's metrics and the followers' answers. `election_max` is the length of openraft's
+    /// guard.
     pub(crate) fn of(me: MemberId, metrics: &Metrics, last_contact: &LastContact, election_max: Duration) -> Self {
         let leader = metrics.vote.leader_id();
         let leads = metrics.state.is_leader() && metrics.current_leader == Some(me) && leader.node_id == me;
@@ -276,7 +284,8 @@ impl LeaseFacts {
         let votes = configs.iter().any(|voters| voters.contains(&me));
         let alone = votes && matches!(&configs[..], [voters] if voters.len() == 1);
 
-        // openraft only estimates when a majority has answered, but starts this member's guard from there. So the earlier time counts.
+        // openraft only estimates when a majority has answered, but starts this member's guard from there. So the
+        // earlier time counts.
         let counted = last_contact.by_majorities(configs, me, &metrics.vote);
         let acked = metrics.last_quorum_acked.zip(counted).map(|(openraft, here)| here.min(*openraft));
 

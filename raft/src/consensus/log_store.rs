@@ -35,7 +35,8 @@ use crate::types::{Data, Entry, LeaderId, LogId, Membership, Payload, TypeConfig
 
 /// Maximum bytes of entries in one message to a follower, and in one step of reading.
 const READ_BYTES: u64 = 1 << 20;
-/// Entries that wait to be applied keep their data until they hold this much. So a single large entry is read only once.
+/// Entries that wait to be applied keep their data until they hold this much. So a single large entry is read only
+/// once.
 const WAITING_BYTES: u64 = 1 << 20;
 /// Stands for the data of an entry that waits to be applied.
 const LEFT_OUT: Payload = Payload::Normal(Data::App(Bytes::new()));
@@ -73,7 +74,8 @@ pub(crate) struct LogStore {
     replays: bool,
     /// The bytes of data in the entries that wait to be applied.
     waiting_bytes: Arc<AtomicU64>,
-    /// The last large entry, until it is applied. It exceeds the log's cache, so each reader would get a copy from the disk.
+    /// The last large entry, until it is applied. It exceeds the log's cache, so each reader would get a copy from the
+    /// disk.
     large: Arc<Mutex<Option<Entry>>>,
     pub(super) own_flush: Arc<OwnFlush>,
     /// The last vote that openraft has saved through this handle.
@@ -304,8 +306,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
         self.next_entries(start, end).await
     }
 
-    /// openraft collects all committed entries before it applies the first, and a lagging member may have gigabytes of them. So
-    /// most come without their data, until [`LogStore::complete`].
+    /// openraft collects all committed entries before it applies the first, and a lagging member may have gigabytes of
+    /// them. So most come without their data, until [`LogStore::complete`].
     async fn entries_stream<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
@@ -507,7 +509,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.forget_large(..=upto.index());
         let (done, durable) = wait();
         self.log.purge(upto.index(), log_id_bytes(&upto), done);
-        // openraft sends and answers no heartbeats while it waits here, and nothing depends on when a purge reaches the disk.
+        // openraft sends and answers no heartbeats while it waits here, and nothing depends on when a purge reaches the
+        // disk.
         durable.now_or_never().unwrap_or(Ok(()))
     }
 }

@@ -33,8 +33,8 @@ impl Marker {
         Self { disk, path: dir.join(format!("group-{group}.begun")) }
     }
 
-    /// Records that this member's data differs from what the log says, so that its checkpoint must not be served. Contains the
-    /// reason. Unless that begins with [`REPAIRING`], the member does not start again.
+    /// Records that this member's data differs from what the log says, so that its checkpoint must not be served.
+    /// Contains the reason. Unless that begins with [`REPAIRING`], the member does not start again.
     pub(crate) fn damaged(disk: Arc<dyn Disk>, dir: &Path, group: GroupId) -> Self {
         Self { disk, path: damage_marker_path(dir, group) }
     }
@@ -44,7 +44,8 @@ impl Marker {
         Self { disk, path: dir.join(format!("group-{group}.independent")) }
     }
 
-    /// Holds the position and the membership of the last checkpoint, so that the replica can vote without that checkpoint.
+    /// Holds the position and the membership of the last checkpoint, so that the replica can vote without that
+    /// checkpoint.
     pub(crate) fn position(disk: Arc<dyn Disk>, dir: &Path, group: GroupId) -> Self {
         Self { disk, path: dir.join(format!("group-{group}.position")) }
     }

@@ -1,8 +1,8 @@
 //! One group's consensus on this member: openraft between its log, its state machine and its network.
 //!
-//! A write takes this path: `proposer` combines the units that wait in `backlog` into one entry, openraft appends it to `log_store`
-//! and sends it through `network`, and `state_machine` applies it once a majority has it. `lease` and `barrier` decide
-//! whether a read is current. `requests` answers the other members.
+//! A write takes this path: `proposer` combines the units that wait in `backlog` into one entry, openraft appends it to
+//! `log_store` and sends it through `network`, and `state_machine` applies it once a majority has it. `lease` and
+//! `barrier` decide whether a read is current. `requests` answers the other members.
 //!
 //! `docs/internals/consensus.md` explains why leases and the fast failover are safe.
 

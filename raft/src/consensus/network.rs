@@ -54,9 +54,11 @@ const WINDOW_BYTES: usize = 16 << 20;
 /// The pauses after failed requests.
 const FIRST_BACKOFF: Duration = Duration::from_millis(10);
 const LONGEST_BACKOFF: Duration = Duration::from_millis(200);
-/// How long entries wait for a connection. After each failure, every group tries again at once, but only then can it purge them.
+/// How long entries wait for a connection. After each failure, every group tries again at once, but only then can it
+/// purge them.
 const CONNECTION_TIMEOUT: Duration = Duration::from_millis(500);
-/// A vote may take this many election timeouts, because the voter syncs it first. openraft ignores votes for an earlier term.
+/// A vote may take this many election timeouts, because the voter syncs it first. openraft ignores votes for an earlier
+/// term.
 const VOTE_TIMEOUTS: u32 = 4;
 /// Longer than a follower forwards its reads after one has waited in vain.
 const CLIENTS_STAY: Duration = Duration::from_millis(500);
@@ -88,11 +90,12 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    /// The time between entries, by which the pauses of a member's stream grow (`paced_input.rs`). Zero for a member whose clients wait
-    /// for it to apply entries. The member has just acknowledged the entries up to `acknowledged`.
+    /// The time between entries, by which the pauses of a member's stream grow (`paced_input.rs`). Zero for a member
+    /// whose clients wait for it to apply entries. The member has just acknowledged the entries up to `acknowledged`.
     fn interval_for(&self, member: MemberId, acknowledged: LogId) -> Duration {
-        // Beside apply threads, the consensus thread limits the writes of all groups, and most of its work is for messages. But if the
-        // leader's own disk lags, commits need every follower: a pause would then lengthen the commits, and so itself.
+        // Beside apply threads, the consensus thread limits the writes of all groups, and most of its work is for
+        // messages. But if the leader's own disk lags, commits need every follower: a pause would then lengthen the
+        // commits, and so itself.
         let mut interval = self.interval.get();
         if self.transport.apply_threads().are_active() && self.own_flush.has_reported(acknowledged) {
             interval = interval.max(self.interval.unpaced());
@@ -203,8 +206,8 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendStream<S>
 
     async fn send(&mut self, mut request: AppendEntriesRequest<TypeConfig>) -> Result<(), RpcError> {
         self.vote = Some(request.vote);
-        // Invariant: a follower never applies an entry before the leader. Otherwise a client that has seen its effect on
-        // the follower could miss it in the next read, which the leader serves. The next message reports the rest.
+        // Invariant: a follower never applies an entry before the leader. Otherwise a client that has seen its effect
+        // on the follower could miss it in the next read, which the leader serves. The next message reports the rest.
         let applied = self.network.machine.last_applied();
         if applied < request.leader_commit && request.entries.is_empty() {
             self.network.followers.lack_commit.store(true, Relaxed);

@@ -1,7 +1,8 @@
 //! Reports the leader's own writes to openraft together with the answer of a follower.
 //!
-//! The leader's disk is usually done first, but that alone commits nothing. Reporting it at once would cost a wake-up of the
-//! consensus thread and a round of openraft for each entry. A late report is always safe: it looks like a slower disk.
+//! The leader's disk is usually done first, but that alone commits nothing. Reporting it at once would cost a wake-up
+//! of the consensus thread and a round of openraft for each entry. A late report is always safe: it looks like a slower
+//! disk.
 
 use std::io;
 

@@ -1,7 +1,7 @@
 //! Decides when an append stream takes its next request from openraft.
 //!
-//! openraft builds a request when it is asked, from all new entries and the latest commit index. So asking later saves both
-//! messages and the work of building them.
+//! openraft builds a request when it is asked, from all new entries and the latest commit index. So asking later saves
+//! both messages and the work of building them.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -20,8 +20,8 @@ use crate::runtime::branch::Branch;
 /// writes, so they may learn of a commit slightly later. A separate message for each commit would double the traffic of
 /// a busy group.
 const COMMIT_DELAY: Duration = Duration::from_millis(2);
-/// Time between two requests to a member that the majority does not need. It then writes and syncs several entries at once. If a
-/// needed member stalls, commits wait at most this long, and the two change roles.
+/// Time between two requests to a member that the majority does not need. It then writes and syncs several entries at
+/// once. If a needed member stalls, commits wait at most this long, and the two change roles.
 const SPARE_INTERVAL: Duration = Duration::from_millis(3);
 /// A request of this size, or with this many entries, shows that the member lags, so the next one follows at once.
 const SPARE_BYTES: usize = 512 << 10;
@@ -29,17 +29,19 @@ const SPARE_ENTRIES: usize = 64;
 
 pub(super) struct PacedInput<S> {
     requests: S,
-    /// The time between entries, on a member that is busy or lacks CPU time. Both pauses grow with it, so that they still last
-    /// until the next entries.
+    /// The time between entries, on a member that is busy or lacks CPU time. Both pauses grow with it, so that they
+    /// still last until the next entries.
     pub(super) interval: Duration,
     branch: Branch,
-    /// Whether the member's last answer was not needed; see [`Followers::is_spare`](super::followers::Followers::is_spare).
+    /// Whether the member's last answer was not needed; see
+    /// [`Followers::is_spare`](super::followers::Followers::is_spare).
     pub(super) is_spare: bool,
     /// When a spare member gets its next request.
     spare_until: Option<Instant>,
     /// The end of the log, as the last request had it.
     last_index: Option<u64>,
-    /// openraft had nothing at the last poll. Invariant: only then may a pause follow, because only then does a new entry wake the task.
+    /// openraft had nothing at the last poll. Invariant: only then may a pause follow, because only then does a new
+    /// entry wake the task.
     was_empty: bool,
     held_until: Option<Instant>,
     /// One timer for all pauses. Moving it is cheap, while a new one would wake the runtime with a system call.

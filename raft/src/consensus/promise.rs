@@ -1,17 +1,20 @@
 //! A follower's promise not to elect another leader, on which its leader's lease rests (`lease.rs`).
 //!
-//! Each answer to a leader states for how long it binds this member, because members may have different timeouts. openraft keeps such
-//! promises with its *guard*: it rejects votes for this member's `election_max` after it has heard from a leader (dissertation, §4.2.3),
-//! and also after a restart. [`Promise::binds`] covers the two cases in which a promise is longer than the guard:
+//! Each answer to a leader states for how long it binds this member, because members may have different timeouts.
+//! openraft keeps such promises with its *guard*: it rejects votes for this member's `election_max` after it has heard
+//! from a leader (dissertation, §4.2.3), and also after a restart. [`Promise::binds`] covers the two cases in which a
+//! promise is longer than the guard:
 //!
-//! * *Inherited*: the member has restarted with a shorter timeout. A small file, the *marker*, holds the longest promise that may bind it.
+//! * *Inherited*: the member has restarted with a shorter timeout. A small file, the *marker*, holds the longest
+//!   promise that may bind it.
 //! * *Assumed*: the leader runs a version before 0.4.0, which assumes that its followers have its own timeout.
 //!
-//! For a fast failover, a member gives *short* promises, which end long before the guard. To vote despite the guard, it first
-//! *withdraws*: it promises nothing more, and waits until all that it has promised has ended.
+//! For a fast failover, a member gives *short* promises, which end long before the guard. To vote despite the guard, it
+//! first *withdraws*: it promises nothing more, and waits until all that it has promised has ended.
 //!
-//! Invariant: this member votes for no other leader, not even for itself, while one of its promises lasts, unless the leader has
-//! handed over. `docs/internals/consensus.md` has the whole argument. A leader is named by its [`Vote`]: its term and its member.
+//! Invariant: this member votes for no other leader, not even for itself, while one of its promises lasts, unless the
+//! leader has handed over. `docs/internals/consensus.md` has the whole argument. A leader is named by its [`Vote`]: its
+//! term and its member.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
@@ -27,12 +30,14 @@ use crate::consensus::state_machine::RaftHandle;
 use crate::runtime::{self, Instant, spawn};
 use crate::types::Vote;
 
-/// The longest promise that a member gives. So an operator who corrects a far too long timeout does not wait long for elections.
-/// A leader of an earlier version is taken to assume this duration too, until such a leader has reported its own.
+/// The longest promise that a member gives. So an operator who corrects a far too long timeout does not wait long for
+/// elections. A leader of an earlier version is taken to assume this duration too, until such a leader has reported its
+/// own.
 const LONGEST: Duration = Duration::from_secs(5);
 /// A short promise lasts for `election_min` divided by this number.
 const SHORT_PARTS: u32 = 4;
-/// On a slow network, a short promise lasts for this many round trips instead. It would otherwise end before the leader renews it.
+/// On a slow network, a short promise lasts for this many round trips instead. It would otherwise end before the leader
+/// renews it.
 const ROUND_TRIPS: u32 = 4;
 /// The reason that a member reports when a promise keeps it out of an election.
 pub(crate) const BOUND: &str = "a leader may still rely on the promise of this member";
@@ -45,9 +50,11 @@ pub(crate) struct Promises {
     shortest: Option<Duration>,
     /// The promises of the previous process last until then.
     inherited_until: Instant,
-    /// The longest lease that a leader of an earlier version has reported, in milliseconds. Zero before the first report.
+    /// The longest lease that a leader of an earlier version has reported, in milliseconds. Zero before the first
+    /// report.
     assumed_ms: AtomicU64,
-    /// The file from which the next process reads for how long the promises of this one may last. The lock orders its writes.
+    /// The file from which the next process reads for how long the promises of this one may last. The lock orders its
+    /// writes.
     marker: tokio::sync::Mutex<Marker>,
 }
 
@@ -104,7 +111,8 @@ impl Promises {
         Duration::from_millis(self.assumed_ms.load(SeqCst))
     }
 
-    /// Writes to the marker the longest time for which a promise can outlast this process, if the process stops now or later.
+    /// Writes to the marker the longest time for which a promise can outlast this process, if the process stops now or
+    /// later.
     async fn update_marker(&self) {
         let marker = self.marker.lock().await;
         let inherited = self.inherited_until - Instant::now();
@@ -112,7 +120,8 @@ impl Promises {
     }
 }
 
-/// Returns whether the marker was written. A failure is only logged, because a member must be able to start on a full disk.
+/// Returns whether the marker was written. A failure is only logged, because a member must be able to start on a full
+/// disk.
 async fn write_marker(marker: &Marker, promise: Duration) -> bool {
     let marker = marker.clone();
     let written = runtime::blocking(move || marker.write(&promise.as_millis().to_string())).await;
@@ -141,7 +150,8 @@ struct Given {
     withdrawals: usize,
     /// This member's vote after its last withdrawal.
     ///
-    /// Invariant: leaders before that vote get no promise. An answer to one of them may still have been waiting for the disk.
+    /// Invariant: leaders before that vote get no promise. An answer to one of them may still have been waiting for the
+    /// disk.
     floor: Option<Vote>,
     /// The last leader that has got a short promise.
     short_to: Option<Vote>,
@@ -164,8 +174,8 @@ impl Promise {
         Self { member, assumed_at: 0.into(), given: given.into() }
     }
 
-    /// Records a promise for an answer that leaves now, and returns its duration. `round_trip` is `None` if the leader's version
-    /// is not prepared for short promises.
+    /// Records a promise for an answer that leaves now, and returns its duration. `round_trip` is `None` if the
+    /// leader's version is not prepared for short promises.
     pub(crate) fn give(&self, leader: Vote, round_trip: Option<Duration>) -> Duration {
         let mut given = self.given.lock();
         let has_withdrawn = given.withdrawals > 0 || Some(leader) < given.floor;
@@ -182,7 +192,8 @@ impl Promise {
         };
         let duration = short.unwrap_or(Duration::MAX).min(self.member.duration);
 
-        // A longer promise from an earlier answer still binds. A late answer to an earlier leader must not move `short_to` back.
+        // A longer promise from an earlier answer still binds. A late answer to an earlier leader must not move
+        // `short_to` back.
         given.until = given.until.max(Instant::now() + duration);
         if short.is_some() && Some(leader) > given.short_to {
             given.short_to = Some(leader);
@@ -190,7 +201,8 @@ impl Promise {
         duration
     }
 
-    /// Returns whether a fast failover may replace this leader: it gets short promises, and no inherited or assumed one lasts.
+    /// Returns whether a fast failover may replace this leader: it gets short promises, and no inherited or assumed one
+    /// lasts.
     pub(crate) fn is_short_to(&self, leader: Vote) -> bool {
         self.given.lock().short_to == Some(leader) && !self.binds()
     }
@@ -200,13 +212,15 @@ impl Promise {
         self.given.lock().consent = Some(Consent { leader, until: Instant::now() + self.member.duration });
     }
 
-    /// Returns the leader against which this member may vote despite openraft's guard. It must [withdraw](Promise::withdrawn) for that.
+    /// Returns the leader against which this member may vote despite openraft's guard. It must
+    /// [withdraw](Promise::withdrawn) for that.
     pub(crate) fn consented(&self) -> Option<Vote> {
         let consent = self.given.lock().consent?;
         if Instant::now() < consent.until { Some(consent.leader) } else { None }
     }
 
-    /// Waits until the promises so far have ended. A promise that is given during the wait may still be valid afterwards.
+    /// Waits until the promises so far have ended. A promise that is given during the wait may still be valid
+    /// afterwards.
     pub(crate) async fn outlast(&self) {
         let until = self.given.lock().until;
         // Promises are measured with `Instant`. Timers use another clock, so a sleep may end before `until`.
@@ -228,8 +242,8 @@ impl Promise {
         let voting_since = Instant::now();
         let outcome = vote.await;
 
-        // This request queues behind the vote, so it sees the vote's effect. It fails only if openraft has stopped. The withdrawal then
-        // never ends, which is safe.
+        // This request queues behind the vote, so it sees the vote's effect. It fails only if openraft has stopped. The
+        // withdrawal then never ends, which is safe.
         if let Ok(current) = raft.with_raft_state(|state| *state.vote_ref()).await {
             let mut given = self.given.lock();
             assert!(
@@ -254,12 +268,14 @@ impl Promise {
         }
     }
 
-    /// Records a request of a leader that does not read the duration in the answer, and so assumes a promise from now on.
+    /// Records a request of a leader that does not read the duration in the answer, and so assumes a promise from now
+    /// on.
     pub(crate) fn renew_assumed(&self) {
         self.assumed_at.store(Instant::now().as_nanos(), SeqCst);
     }
 
-    /// Returns whether an inherited or assumed promise lasts. This member must then neither vote nor ask for votes, even if openraft would.
+    /// Returns whether an inherited or assumed promise lasts. This member must then neither vote nor ask for votes,
+    /// even if openraft would.
     pub(crate) fn binds(&self) -> bool {
         let now = Instant::now();
         if now < self.member.inherited_until {

@@ -1,8 +1,9 @@
 //! Turns the units of a leader's clients into log entries, and returns each unit's result to its caller.
 //!
-//! [`Proposer::propose`] adds a unit to the backlog (`backlog.rs`), which decides when the next entry is due. One task for each group,
-//! the [`Worker`], then passes the gate (`gate.rs`), encodes the waiting units as one entry, and hands that to openraft. It does not wait
-//! for the commit, so several entries are *in flight*. openraft answers once this member has applied an entry, with a reply for each unit.
+//! [`Proposer::propose`] adds a unit to the backlog (`backlog.rs`), which decides when the next entry is due. One task
+//! for each group, the [`Worker`], then passes the gate (`gate.rs`), encodes the waiting units as one entry, and hands
+//! that to openraft. It does not wait for the commit, so several entries are *in flight*. openraft answers once this
+//! member has applied an entry, with a reply for each unit.
 //!
 //! A caller gets one of these results:
 //!
@@ -15,7 +16,8 @@
 //! | openraft had stopped before it got the entry | `Stopped` | has not run |
 //! | anything else | `Unknown` | may have run |
 //!
-//! Invariant: a caller hears that its unit has not run only if that is certain, because the executor then retries the unit.
+//! Invariant: a caller hears that its unit has not run only if that is certain, because the executor then retries the
+//! unit.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -82,13 +84,14 @@ impl Proposer {
         &self.gate
     }
 
-    /// Answers the callers of all entries in flight that the outcome is unknown. A member calls this when it is cut off from the
-    /// majority, because it may then never learn whether these entries are committed.
+    /// Answers the callers of all entries in flight that the outcome is unknown. A member calls this when it is cut off
+    /// from the majority, because it may then never learn whether these entries are committed.
     pub(crate) fn abandon(&self) {
         self.gate.abandon();
     }
 
-    /// Queues a unit, and waits for its reply. If the caller stops waiting before the unit is in an entry, the unit does not run.
+    /// Queues a unit, and waits for its reply. If the caller stops waiting before the unit is in an entry, the unit
+    /// does not run.
     pub(crate) async fn propose(&self, unit: Chain) -> Outcome {
         let outcome = self.backlog.add(unit)?;
 
@@ -128,9 +131,11 @@ struct Proposed {
     /// The callers, in the order of their units in the entry.
     batch: Vec<Proposal>,
     answer: OneshotReceiverOf<TypeConfig, Answer>,
-    /// The value of [`Gate::abandonments`] before the entry was encoded. Once that count differs, the entry is abandoned.
+    /// The value of [`Gate::abandonments`] before the entry was encoded. Once that count differs, the entry is
+    /// abandoned.
     abandonments: u64,
-    /// The highest index that is known to be applied, and to lie before this entry. openraft does not report the entry's own index.
+    /// The highest index that is known to be applied, and to lie before this entry. openraft does not report the
+    /// entry's own index.
     applied_before: u64,
     /// Once openraft has discarded the entry: the search for the last index at which it may have been committed anyway.
     search: Option<BoxFuture<Option<u64>>>,
@@ -163,8 +168,8 @@ impl Drop for MemoryClaim {
 impl Proposed {
     /// Polls openraft's answer. `None` means that the group has stopped without one.
     ///
-    /// openraft *discards* an entry when a later leader overwrites it. Another member may still commit its copy (dissertation,
-    /// figure 3.7), so the answer then waits for a search in the log.
+    /// openraft *discards* an entry when a later leader overwrites it. Another member may still commit its copy
+    /// (dissertation, figure 3.7), so the answer then waits for a search in the log.
     fn poll_answer(&mut self, raft: &RaftHandle, cx: &mut Context<'_>) -> Poll<Option<Answer>> {
         let search = match &mut self.search {
             Some(search) => search,
@@ -216,7 +221,8 @@ impl Worker {
             let in_flight = self.gate.pass().await;
             let (mut batch, sent) = self.backlog.take();
 
-            // A batch is empty if its callers have gone. A follower could leave the refusal to openraft, but this is cheaper.
+            // A batch is empty if its callers have gone. A follower could leave the refusal to openraft, but this is
+            // cheaper.
             if batch.is_empty() || !self.raft.is_leader() {
                 refuse(batch, None);
                 continue;
@@ -256,7 +262,8 @@ impl Worker {
         None
     }
 
-    /// Answers the callers of each entry that has a result or was abandoned, and removes it from `proposed`. Ready once none is left.
+    /// Answers the callers of each entry that has a result or was abandoned, and removes it from `proposed`. Ready once
+    /// none is left.
     fn poll_answers(&self, proposed: &mut Vec<Proposed>, cx: &mut Context<'_>) -> Poll<()> {
         // Registering before the read ensures that no abandonment is missed.
         self.gate.wake_on_abandon(cx.waker());
@@ -264,8 +271,8 @@ impl Worker {
 
         let mut last_applied = 0;
         proposed.retain_mut(|entry| {
-            // `proposed` is in the order of the log, so this entry lies after each earlier one that was applied. If it is discarded,
-            // the search for it can begin there.
+            // `proposed` is in the order of the log, so this entry lies after each earlier one that was applied. If it
+            // is discarded, the search for it can begin there.
             entry.applied_before = entry.applied_before.max(last_applied);
             let answer = entry.poll_answer(&self.raft, cx);
             if let Poll::Ready(Some(Ok(response))) = &answer {
@@ -295,8 +302,8 @@ impl Worker {
         if proposed.is_empty() { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// Answers the callers of an entry with [`settle`]. If there are several, that runs as one task on their runtime, because each
-    /// reply from this thread would take a system call to wake their thread.
+    /// Answers the callers of an entry with [`settle`]. If there are several, that runs as one task on their runtime,
+    /// because each reply from this thread would take a system call to wake their thread.
     #[inline]
     fn deliver(&self, batch: Vec<Proposal>, answer: Option<Answer>) {
         if batch.len() > 1
@@ -352,7 +359,8 @@ fn unknown(batch: Vec<Proposal>, why: &'static str, counters: &Counters) {
     }
 }
 
-/// Turns openraft's answer to an entry into the result of each of its units. `None`: the group has stopped without an answer.
+/// Turns openraft's answer to an entry into the result of each of its units. `None`: the group has stopped without an
+/// answer.
 fn settle(batch: Vec<Proposal>, answer: Option<Answer>, counters: &Counters) {
     match answer {
         Some(Ok(response)) => {

@@ -4,8 +4,8 @@
 //! has come, the totals are right, and openraft has accepted it. If the connection breaks, the complete chunks are kept
 //! for a while, and the sender resumes from there.
 //!
-//! A member without the memory for two states keeps the chunks on its disk instead (`staged.rs`). If it finds that out only on
-//! the way, it rejects the snapshot, and stages the next one.
+//! A member without the memory for two states keeps the chunks on its disk instead (`staged.rs`). If it finds that out
+//! only on the way, it rejects the snapshot, and stages the next one.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -373,7 +373,8 @@ impl SnapshotReceiver {
     /// Checks that the disk has room for the log, and for the last snapshot that was rejected.
     fn check_log_and_room(&self) -> Result<(), Rejected> {
         self.store.check_room(self.wanted_room.bytes()).map_err(|error| self.no_room(&error))?;
-        // A snapshot replaces the log, and may be the only way to learn of deletions. But it needs the reserve for that.
+        // A snapshot replaces the log, and may be the only way to learn of deletions. But it needs the reserve for
+        // that.
         if self.log.has_room() || self.log.reserve().is_some() {
             Ok(())
         } else {
@@ -403,8 +404,8 @@ impl SnapshotReceiver {
     }
 }
 
-/// Estimates the checkpoint of a state of which `total` bytes have arrived. Data that the state machine has added to its files since they
-/// had `file_bytes` needs only a short description.
+/// Estimates the checkpoint of a state of which `total` bytes have arrived. Data that the state machine has added to
+/// its files since they had `file_bytes` needs only a short description.
 pub(crate) fn checkpoint_bytes(machine: &dyn StateMachine, file_bytes: u64, total: u64) -> u64 {
     let in_files = machine.file_bytes().saturating_sub(file_bytes).min(total);
     total - in_files + in_files / DESCRIPTION_PARTS

@@ -3,16 +3,17 @@
 //! This runs before openraft starts, which then replays the log after the checkpoint. There are three results:
 //!
 //! * The checkpoint is intact, and the log continues it. The replica starts with that state.
-//! * The checkpoint is damaged or too large for the memory, but the log is intact. Such a replica has lost no vote and no entry. So it
-//!   starts without a state, and votes while it repairs itself (`docs/internals/repair.md`).
-//! * The member must stop. [`NodeError::Damaged`] says that data is lost, so that `--rebuild` may set the directory aside and join anew.
-//!   [`NodeError::Storage`] says that the data may still be usable.
+//! * The checkpoint is damaged or too large for the memory, but the log is intact. Such a replica has lost no vote and
+//!   no entry. So it starts without a state, and votes while it repairs itself (`docs/internals/repair.md`).
+//! * The member must stop. [`NodeError::Damaged`] says that data is lost, so that `--rebuild` may set the directory
+//!   aside and join anew. [`NodeError::Storage`] says that the data may still be usable.
 //!
-//! A *position* is a log id, with the membership and the *system state* there ([`Applied`]). The system state is this crate's own
-//! replicated state, as opposed to the application's.
+//! A *position* is a log id, with the membership and the *system state* there ([`Applied`]). The system state is this
+//! crate's own replicated state, as opposed to the application's.
 //! A [`Marker`] is a small file with one fact that a start needs before it reads the log.
 //!
-//! Invariant: a replica starts only from a position that its log continues. Guessing the membership would risk two majorities.
+//! Invariant: a replica starts only from a position that its log continues. Guessing the membership would risk two
+//! majorities.
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -46,7 +47,8 @@ pub(super) struct Recovery {
 pub(super) struct Recovered {
     /// The state machine at the position of its checkpoint, with or without a state.
     pub(super) machine: StateMachineAdapter,
-    /// Why that state must not be served. The caller reports this after the replay of the log, so that the whole state is kept.
+    /// Why that state must not be served. The caller reports this after the replay of the log, so that the whole state
+    /// is kept.
     pub(super) difference: Option<String>,
 }
 
@@ -87,7 +89,8 @@ impl Recovery {
                 *applied
             }
             Found::Damaged(reason) => self.start_damaged(reason, &position)?,
-            // If the replica cannot start without a state, its data is still intact. So the error must not allow a rebuild.
+            // If the replica cannot start without a state, its data is still intact. So the error must not allow a
+            // rebuild.
             Found::TooLarge => self
                 .start_damaged(TOO_LARGE.to_owned(), &position)
                 .map_err(|_| NodeError::Storage(too_large_to_continue(group)))?,
@@ -122,8 +125,8 @@ impl Recovery {
         })
     }
 
-    /// Reads the text of [`Marker::damaged`]. Returns the reason of a repair that the last process has not finished, which this one
-    /// continues. Any other text records damage that no repair mends, and forbids the start.
+    /// Reads the text of [`Marker::damaged`]. Returns the reason of a repair that the last process has not finished,
+    /// which this one continues. Any other text records damage that no repair mends, and forbids the start.
     fn unfinished_repair(&self, text: &str) -> Result<String, NodeError> {
         let dir = self.config.dir.display();
         let member = self.config.identity.member;
@@ -170,7 +173,8 @@ impl Recovery {
         })
     }
 
-    /// Prepares a start without a state, and returns the position from which the replica continues. Fails if no repair can follow.
+    /// Prepares a start without a state, and returns the position from which the replica continues. Fails if no repair
+    /// can follow.
     fn start_damaged(&self, reason: String, position: &Marker) -> Result<Applied, NodeError> {
         let checkpoints = &self.checkpoints;
 
@@ -202,7 +206,8 @@ impl Recovery {
         Ok(applied)
     }
 
-    /// Returns the position of the last checkpoint without loading it, or `None` if the log does not continue that position.
+    /// Returns the position of the last checkpoint without loading it, or `None` if the log does not continue that
+    /// position.
     fn last_position(&self, position: &Marker) -> Option<Applied> {
         // The checkpoint's manifest has the position, and the marker has a copy. Either may be damaged or outdated.
         let manifest = self.checkpoints.store.manifest(self.checkpoints.group).ok().flatten();
@@ -222,8 +227,8 @@ impl Recovery {
         is_continued.then_some(latest)
     }
 
-    /// Fails if the log is empty although this member has had one. With its vote forgotten, it could vote twice in a term
-    /// (dissertation, §3.8). The marker `begun` exists if this directory has ever held a log of the group.
+    /// Fails if the log is empty although this member has had one. With its vote forgotten, it could vote twice in a
+    /// term (dissertation, §3.8). The marker `begun` exists if this directory has ever held a log of the group.
     fn check_log(&self, applied: &Applied, begun: &Marker) -> Result<(), NodeError> {
         let Some(reason) = lost(self.log.is_empty(), begun.exists(), applied.index()) else { return Ok(()) };
 

@@ -49,8 +49,8 @@ pub(crate) struct Requests {
 }
 
 impl Requests {
-    /// Answers a request without entries. openraft answers none while it installs a snapshot, but the leader may need this
-    /// member for its lease. So this gives the same answer as soon as openraft's state allows it.
+    /// Answers a request without entries. openraft answers none while it installs a snapshot, but the leader may need
+    /// this member for its lease. So this gives the same answer as soon as openraft's state allows it.
     async fn heartbeat(&self, request: Append) -> Result<AppendAnswer, String> {
         let vote = request.vote;
         let last = request.prev_log_id;
@@ -153,7 +153,8 @@ impl Requests {
         Ok(response)
     }
 
-    /// Fails a stream of entries or a snapshot once the disk has hung for `grace` longer. The leader would keep its log for it.
+    /// Fails a stream of entries or a snapshot once the disk has hung for `grace` longer. The leader would keep its log
+    /// for it.
     async fn unless_disk_hangs(&self, grace: Duration, answers: &Answers, work: impl Future<Output = ()>) {
         tokio::select! {
             biased;

@@ -78,7 +78,8 @@ impl Outgoing {
         self.integrity.holds(self.trust)
     }
 
-    /// Encodes the chunk at this position, and some after it. That takes another thread, because they may be on the disk.
+    /// Encodes the chunk at this position, and some after it. That takes another thread, because they may be on the
+    /// disk.
     pub(super) async fn encode_from(&self, first: usize) -> Result<VecDeque<Vec<u8>>, String> {
         let ids: Vec<u128> = self.ids[first..].iter().take(READ_AHEAD_CHUNKS).copied().collect();
         let view = self.view.clone();
@@ -86,7 +87,8 @@ impl Outgoing {
         let trust = self.trust;
 
         let encode = move || {
-            // The replica may have repaired itself meanwhile. Damage in the state that it has dropped must not start another repair.
+            // The replica may have repaired itself meanwhile. Damage in the state that it has dropped must not start
+            // another repair.
             if !integrity.holds(trust) {
                 return Err(DAMAGED.to_owned());
             }

@@ -1,8 +1,8 @@
 //! A snapshot that waits on the disk, because the member has no memory for two states.
 //!
-//! openraft may still reject such a snapshot, so the present state stays until `install_snapshot`. Then the state machine frees it,
-//! and builds the new one. The last checkpoint and the log stay until the new state is durable, so a restart meanwhile finds the
-//! former state, and asks for another snapshot.
+//! openraft may still reject such a snapshot, so the present state stays until `install_snapshot`. Then the state
+//! machine frees it, and builds the new one. The last checkpoint and the log stay until the new state is durable, so a
+//! restart meanwhile finds the former state, and asks for another snapshot.
 
 use std::io;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! Members that should lead only if no other member can: those with priority 0, a damaged state, or many entries to apply.
+//! Members that should lead only if no other member can: those with priority 0, a damaged state, or many entries to
+//! apply.
 //!
 //! Such a member withholds its pre-vote requests for a while, so that any other voter that can win does so first. It
 //! votes as usual, and accepts a transfer that names it. Safety: a withheld request is the same as a lost one.
@@ -69,8 +70,8 @@ impl StandBack {
         self.contains(self.me) || backlog > BACKLOG || self.is_damaged.load(Relaxed)
     }
 
-    /// Records that this member wants to request pre-votes for `term`, and returns whether it must not do so yet. `backlog`: the
-    /// entries that it has not applied.
+    /// Records that this member wants to request pre-votes for `term`, and returns whether it must not do so yet.
+    /// `backlog`: the entries that it has not applied.
     pub(crate) fn withholds_request(&self, term: u64, backlog: u64, now: Instant) -> bool {
         if !self.applies(backlog) {
             return false;

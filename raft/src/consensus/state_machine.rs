@@ -1,8 +1,8 @@
 //! Adapts the application's [`StateMachine`] to openraft, which calls it with committed entries and with snapshots.
 //!
-//! The adapter keeps the *position* ([`Applied`]): the last applied entry, with the membership and this crate's own replicated state
-//! there. The application keeps the *state*. openraft's snapshots are our checkpoints (`checkpoint.rs`), but a member that lags gets a
-//! fresh view of the state, never a file.
+//! The adapter keeps the *position* ([`Applied`]): the last applied entry, with the membership and this crate's own
+//! replicated state there. The application keeps the *state*. openraft's snapshots are our checkpoints
+//! (`checkpoint.rs`), but a member that lags gets a fresh view of the state, never a file.
 //!
 //! This file has the shared fields and openraft's traits. The work is in its submodules:
 //!
@@ -15,8 +15,8 @@
 //! | `damage.rs` | *passes over* entries while the state is damaged, which advances only the position; installs a repair |
 //! | `keeping.rs` | keeps a state in a file if a comparison calls it into question |
 //!
-//! Invariant: openraft has one queue for entries and snapshots, so only one of them changes the state at a time. An error that is
-//! returned to openraft stops the member, with the reason.
+//! Invariant: openraft has one queue for entries and snapshots, so only one of them changes the state at a time. An
+//! error that is returned to openraft stops the member, with the reason.
 
 mod apply;
 mod damage;
@@ -92,7 +92,8 @@ impl SnapshotData {
 #[derive(Clone)]
 pub(crate) struct StateMachineAdapter {
     shared: Arc<Shared>,
-    /// The log, from which `apply` reads the data of entries. Only openraft's own clone has it: see [`StateMachineAdapter::applying`].
+    /// The log, from which `apply` reads the data of entries. Only openraft's own clone has it: see
+    /// [`StateMachineAdapter::applying`].
     log: Option<LogStore>,
 }
 
@@ -118,13 +119,15 @@ struct Shared {
     is_stateless: AtomicBool,
     /// Counts changes of the system state and of the membership.
     version: AtomicU64,
-    /// The index of the last entry that was handed to the application. Reads may see its effects before it counts as applied.
+    /// The index of the last entry that was handed to the application. Reads may see its effects before it counts as
+    /// applied.
     begun: AtomicU64,
     /// Signals a change of the last applied entry.
     advanced: Signal,
     /// Digests of the state, with which the leader compares the replicas.
     digests: Arc<Digests>,
-    /// Where the replica keeps a state that a comparison calls into question. Set when the replica is attached to its group.
+    /// Where the replica keeps a state that a comparison calls into question. Set when the replica is attached to its
+    /// group.
     evidence: OnceLock<Evidence>,
     /// Held while such a state is written.
     keeping: tokio::sync::Mutex<()>,
@@ -229,8 +232,8 @@ impl StateMachineAdapter {
     /// Records that openraft has started and the log is replayed. Damage found from now on is reported to `health`.
     pub(crate) fn go_live(&self, health: Arc<Health>) {
         let _ = self.shared.health.set(health);
-        // The total of the replay's progress includes entries that were not committed, and are applied later. They must not keep
-        // the progress below 100 %.
+        // The total of the replay's progress includes entries that were not committed, and are applied later. They must
+        // not keep the progress below 100 %.
         if let Some(replay) = self.shared.replay.get() {
             replay.applied(u64::MAX);
         }
@@ -257,7 +260,8 @@ impl StateMachineAdapter {
         self.last_applied().as_ref().map(LogId::index)
     }
 
-    /// Returns an index that covers all that a read on this member may have seen, including an entry that is being applied.
+    /// Returns an index that covers all that a read on this member may have seen, including an entry that is being
+    /// applied.
     pub(crate) fn visible_index(&self) -> u64 {
         self.shared.begun.load(SeqCst).max(self.applied_index().unwrap_or(0))
     }
@@ -286,7 +290,8 @@ impl StateMachineAdapter {
         &self.shared.checkpoints.independence
     }
 
-    /// Records durably that the state will have data of another replica after the entry `since`. Call this before it has.
+    /// Records durably that the state will have data of another replica after the entry `since`. Call this before it
+    /// has.
     pub(crate) async fn note_copy(&self, since: u64) -> io::Result<()> {
         // A verdict about the former state must not apply to the copy.
         self.shared.digests.reset();
@@ -298,7 +303,8 @@ impl StateMachineAdapter {
         self.shared.machine.paged_bytes()
     }
 
-    /// Returns whether the application wants a checkpoint ([`StateMachine::wants_checkpoint`]), or a full disk calls for a smaller store.
+    /// Returns whether the application wants a checkpoint ([`StateMachine::wants_checkpoint`]), or a full disk calls
+    /// for a smaller store.
     pub(crate) fn wants_checkpoint(&self) -> bool {
         self.shared.machine.wants_checkpoint() || self.checkpoints().wants_rewrite.load(SeqCst)
     }
@@ -318,8 +324,8 @@ impl StateMachineAdapter {
         self.shared.digests.at(index, self.applied_index())
     }
 
-    /// Returns whether the replay has ended early, at an entry that needs data of another group ([`StateMachine::prepare`]). That entry
-    /// and the later ones have to wait until openraft has started.
+    /// Returns whether the replay has ended early, at an entry that needs data of another group
+    /// ([`StateMachine::prepare`]). That entry and the later ones have to wait until openraft has started.
     pub(crate) fn has_deferred(&self) -> bool {
         self.shared.has_deferred.load(SeqCst)
     }
@@ -331,8 +337,8 @@ impl StateMachineAdapter {
         self.shared.checkpoints.installing.store(true, SeqCst);
     }
 
-    /// Waits for an entry that another thread has begun before [`StateMachineAdapter::mark_deleted`]. The application may reuse its
-    /// state machine for a new replica, which that entry must not change.
+    /// Waits for an entry that another thread has begun before [`StateMachineAdapter::mark_deleted`]. The application
+    /// may reuse its state machine for a new replica, which that entry must not change.
     pub(crate) async fn until_last_entry_ends(&self) {
         if self.shared.entry_in_progress.try_lock().is_some() {
             return;
@@ -348,7 +354,8 @@ impl StateMachineAdapter {
         if self.shared.is_deleted.load(SeqCst) { Err(io::Error::other("the group was deleted")) } else { Ok(()) }
     }
 
-    /// Reads the data of an entry if it lacks that. To save memory, the log gives openraft most entries of a long series without it.
+    /// Reads the data of an entry if it lacks that. To save memory, the log gives openraft most entries of a long
+    /// series without it.
     async fn with_data(&self, (entry, responder): Committed) -> io::Result<Committed> {
         let Some(log) = &self.log else { return Ok((entry, responder)) };
         Ok((log.complete(entry).await?, responder))
@@ -431,7 +438,8 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
         self.install(meta, snapshot).await
     }
 
-    /// Returns the last checkpoint's position during the start. Afterwards returns the present state, for a member that lags.
+    /// Returns the last checkpoint's position during the start. Afterwards returns the present state, for a member that
+    /// lags.
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
         if self.shared.health.get().is_none() {
             // While it starts, openraft purges the log up to this position: it must be durable.
@@ -445,7 +453,8 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
         }
         let meta = applied.meta();
 
-        // A damaged state must not be sent. Without any snapshot, openraft would stop; without a view, it tries again later.
+        // A damaged state must not be sent. Without any snapshot, openraft would stop; without a view, it tries again
+        // later.
         let view = if self.integrity().needs_repair() { None } else { Some(self.shared.machine.view()) };
         Ok(Some(Snapshot { meta, snapshot: SnapshotData { view, system: applied.system, ..SnapshotData::default() } }))
     }

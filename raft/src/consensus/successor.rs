@@ -1,9 +1,9 @@
 //! Protects a leader's lease from late requests of an earlier transfer.
 //!
 //! A leader that transfers its leadership announces its successor to all voters. The successor then asks for their
-//! votes although the leader was active a moment ago, and marks its request. The mark does not say which leader has named
-//! it, so a voter must not ignore a lease for it: a request that arrives late would replace a newer leader, whose reads rely
-//! on that lease.
+//! votes although the leader was active a moment ago, and marks its request. The mark does not say which leader has
+//! named it, so a voter must not ignore a lease for it: a request that arrives late would replace a newer leader, whose
+//! reads rely on that lease.
 //!
 //! When a leader names its successor, openraft ends that leader's lease on each voter, and then grants the successor's
 //! request without a mark. So the mark only makes the request wait if it overtook the leader's message.

@@ -31,8 +31,8 @@ impl Group {
         decode(self.handle.transport.call_unless(to, self.service(R::SERVICE), request.encode(), timeout, over).await?)
     }
 
-    /// Like [`Node::serve`](crate::Node::serve). Each call gets a clone of `state`, and is decoded and answered in a task of its
-    /// own.
+    /// Like [`Node::serve`](crate::Node::serve). Each call gets a clone of `state`, and is decoded and answered in a
+    /// task of its own.
     pub fn serve<S, R, F>(&self, state: S, answer: fn(S, MemberId, Result<R, Malformed>) -> F)
     where
         S: Clone + Send + Sync + 'static,

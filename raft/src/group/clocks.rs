@@ -14,7 +14,8 @@ use crate::clock::{GroupClock, Reading, Voters, monotonic_us};
 use crate::services::CLOCKS;
 use crate::types::MemberId;
 
-/// The pause between two rounds of readings, for each other voter, so that a member's traffic does not grow with the cluster.
+/// The pause between two rounds of readings, for each other voter, so that a member's traffic does not grow with the
+/// cluster.
 const PAUSE_PER_VOTER: Duration = Duration::from_millis(250);
 /// It counts at least and at most this many. A reading is valid for ten seconds.
 const COUNTED_VOTERS: (usize, usize) = (2, 12);
@@ -25,8 +26,9 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 /// A clock that is off by more deserves a warning. In milliseconds.
 const WARN_ABOVE_MS: u64 = 1000;
 
-/// Returns this member's clocks to another: its wall clock in microseconds, group time in milliseconds, and the index of its latest
-/// membership. A member of an older version omits the index, or does not offer the service and counts as silent.
+/// Returns this member's clocks to another: its wall clock in microseconds, group time in milliseconds, and the index
+/// of its latest membership. A member of an older version omits the index, or does not offer the service and counts as
+/// silent.
 pub(crate) async fn answer(clock: Arc<GroupClock>) -> Pieces {
     let answer = [clock.wall_us().cast_unsigned(), clock.now_ms(), clock.membership.load(Relaxed)];
     vec![answer.map(u64::to_be_bytes).concat().into()]

@@ -1,4 +1,5 @@
-//! Removes an entry from the logs of all replicas, so that none applies it again: not after a restart, and not as a new member.
+//! Removes an entry from the logs of all replicas, so that none applies it again: not after a restart, and not as a new
+//! member.
 
 use std::sync::atomic::Ordering::SeqCst;
 
@@ -13,9 +14,9 @@ use crate::services::GROUPS;
 use crate::types::MemberId;
 
 impl Group {
-    /// Has each replica take the next step towards a checkpoint that includes an entry, and a log without it. Returns the members
-    /// that are not there yet; call it until there are none. Fails while no majority of the voters has the data. Leader
-    /// only.
+    /// Has each replica take the next step towards a checkpoint that includes an entry, and a log without it. Returns
+    /// the members that are not there yet; call it until there are none. Fails while no majority of the voters has the
+    /// data. Leader only.
     pub async fn compact(&self, index: u64) -> Result<Vec<MemberId>, ChangeError> {
         let replica = self.leading_replica()?;
         let listed = || {

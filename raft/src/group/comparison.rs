@@ -38,7 +38,8 @@ use crate::runtime::Instant;
 use crate::services::GROUPS;
 use crate::types::MemberId;
 
-/// The pause between two questions to a member that still computes its digest. No message announces the end of that work.
+/// The pause between two questions to a member that still computes its digest. No message announces the end of that
+/// work.
 const ASK_EVERY: Duration = Duration::from_millis(100);
 /// How long the leader waits for a member that does not answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);

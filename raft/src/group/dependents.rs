@@ -1,10 +1,10 @@
 //! Groups that depend on the main group. Its catalog lists them, and their members follow their [`Placement`].
 //!
-//! A dependent group stores only the ids and placement numbers of its members; addresses and incarnations are those of the main
-//! group.
+//! A dependent group stores only the ids and placement numbers of its members; addresses and incarnations are those of
+//! the main group.
 //!
-//! Invariant: the main group removes a member only after all dependent groups have. Afterwards nobody could reach it, and they
-//! could lack a majority for good.
+//! Invariant: the main group removes a member only after all dependent groups have. Afterwards nobody could reach it,
+//! and they could lack a majority for good.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,7 +31,8 @@ use crate::types::{GroupId, Member, MemberId, Metrics};
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(12);
 /// How long each founder waits for the one before it.
 const FOUNDER_TIMEOUT: Duration = Duration::from_secs(3);
-/// The pause between two questions whether the other founders have opened a group. It is short, because a new tenant waits for that.
+/// The pause between two questions whether the other founders have opened a group. It is short, because a new tenant
+/// waits for that.
 const ASK_EVERY: Duration = Duration::from_millis(10);
 
 /// The next step towards the placement.
@@ -59,7 +60,8 @@ impl Group {
         &self.handle.catalog_changed
     }
 
-    /// Changes the catalog, if it still has the version `follows`. Otherwise returns [`ChangeError::Busy`]. Leader only.
+    /// Changes the catalog, if it still has the version `follows`. Otherwise returns [`ChangeError::Busy`]. Leader
+    /// only.
     pub async fn change_catalog(&self, follows: u64, change: CatalogChange) -> Result<(), ChangeError> {
         self.leading_replica()?.change_catalog(follows, change).await
     }
@@ -82,8 +84,8 @@ impl Group {
         self.handle.with(Replica::number)
     }
 
-    /// Returns whether this member's replica is open, and gets the group's entries: it belongs to the group, and leads or is not
-    /// about to be removed.
+    /// Returns whether this member's replica is open, and gets the group's entries: it belongs to the group, and leads
+    /// or is not about to be removed.
     pub fn keeps_replica(&self) -> bool {
         let is_kept = |replica: &Replica| {
             !replica.is_dependent()
@@ -130,8 +132,8 @@ impl Replica {
         if answer.is_empty() { Ok(()) } else { Err(ChangeError::Busy) }
     }
 
-    /// Waits until all dependent groups have removed a member. The caller holds `changing`. Once it releases that, maintenance
-    /// clears the mark, and the groups add the member again if it still belongs to the main group.
+    /// Waits until all dependent groups have removed a member. The caller holds `changing`. Once it releases that,
+    /// maintenance clears the mark, and the groups add the member again if it still belongs to the main group.
     pub(super) async fn remove_from_dependents(&self, id: MemberId) -> Result<(), ChangeError> {
         // A new leader may not have applied the latest catalog.
         let last = self.consensus.metrics().last_log_index;
@@ -171,8 +173,8 @@ impl Replica {
         is_absent() && self.consensus.barrier.wait().await.is_ok() && is_absent()
     }
 
-    /// Compares the members of this leader's group with its placement. A voter goes only after all new ones vote, unless its
-    /// member leaves the cluster or needs the place for its next replica.
+    /// Compares the members of this leader's group with its placement. A voter goes only after all new ones vote,
+    /// unless its member leaves the cluster or needs the place for its next replica.
     pub(super) fn next_adjustment(&self, main: &Replica, metrics: &Metrics) -> Option<Adjustment> {
         let main = main.consensus.machine.applied();
         let own = metrics.membership_config.membership();
@@ -210,8 +212,8 @@ impl Replica {
         (!changes.is_empty()).then_some(Adjustment::AnyOf(changes))
     }
 
-    /// Writes the first entry of a new group, unless another founder does. That entry is the same on all of them, so it is safe
-    /// if several write it.
+    /// Writes the first entry of a new group, unless another founder does. That entry is the same on all of them, so it
+    /// is safe if several write it.
     pub(crate) async fn found(self: Arc<Self>, founders: Vec<MemberId>) {
         let Some(rank) = founders.iter().position(|id| *id == self.me.member && self.number() == 0) else { return };
         let is_needed = || !self.is_stopping() && self.consensus.log.vote().is_none();

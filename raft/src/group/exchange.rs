@@ -1,6 +1,7 @@
 //! Keeps [`Siblings`] up to date: polls each other member, and tells the groups what has changed.
 //!
-//! A poll waits for a change, and any message is a sign of life. So only members that have nothing to tell each other need pings.
+//! A poll waits for a change, and any message is a sign of life. So only members that have nothing to tell each other
+//! need pings.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering::SeqCst;
@@ -23,7 +24,8 @@ const QUIET_PARTS: u32 = 16;
 const MANY_PEERS: usize = 3;
 
 impl Siblings<Handle> {
-    /// Registers a dependent group, or the main group while it has no replica. The exchanges run as long as there is one.
+    /// Registers a dependent group, or the main group while it has no replica. The exchanges run as long as there is
+    /// one.
     pub(crate) fn add(self: &Arc<Self>, group: &Arc<Handle>, main: &Arc<Handle>, consensus: &Spawner) {
         let mut groups = self.groups.lock();
         groups.insert(group.id, Arc::downgrade(group));
@@ -40,8 +42,8 @@ impl Siblings<Handle> {
         while self.is_needed() {
             let has_changed = self.round(&main.state, last_round);
             let version = main.with(|main| main.consensus.machine.version());
-            // The end of a connection is no news yet: the member soon connects again or counts as dead. Until then, the groups
-            // that it led need the CPU time for their elections.
+            // The end of a connection is no news yet: the member soon connects again or counts as dead. Until then, the
+            // groups that it led need the CPU time for their elections.
             let connections = main.transport.connections_begun();
             let is_removed = main.removed.load(SeqCst);
             let now = Some((version, connections, is_removed));
@@ -90,7 +92,8 @@ impl Siblings<Handle> {
             let run = main.transport.connected_run(id);
             let is_active = main.transport.was_active_within(id, last_round.elapsed() + timings.heartbeat);
             peer.silent_rounds = if is_active { 0 } else { peer.silent_rounds.saturating_add(1) };
-            // A member that is still connected may only be busy, and elections in all of its groups would make that worse.
+            // A member that is still connected may only be busy, and elections in all of its groups would make that
+            // worse.
             let limit = if run.is_some() { timings.election_max * 2 } else { timings.election_min };
             let is_dead = timings.heartbeat * peer.silent_rounds > limit;
             has_changed |= std::mem::replace(&mut peer.is_dead, is_dead) != is_dead;

@@ -3,15 +3,17 @@
 //! Each voter that suspects the leader (`transport/suspicion.rs`) runs a *campaign*:
 //!
 //! 1. It waits until its promises to that leader have ended.
-//! 2. It *canvasses* the other voters, as in a pre-vote (dissertation, §9.6). Voters that suspect the leader too become its
-//!    *supporters*, and name their last entries.
-//! 3. It ranks the supporters, and *stands* for election only if it is the best that can win. Voters with the same supporters reach
-//!    the same result, so no random wait is needed to avoid a split vote (§3.4).
+//! 2. It *canvasses* the other voters, as in a pre-vote (dissertation, §9.6). Voters that suspect the leader too become
+//!    its *supporters*, and name their last entries.
+//! 3. It ranks the supporters, and *stands* for election only if it is the best that can win. Voters with the same
+//!    supporters reach the same result, so no random wait is needed to avoid a split vote (§3.4).
 //!
-//! Safety rests on `consensus/promise.rs` alone: a wrong suspicion costs only an election. Whatever fails here, openraft's own election
-//! follows. A leader is named by its [`Vote`], so that nothing here affects a later term of the same member.
+//! Safety rests on `consensus/promise.rs` alone: a wrong suspicion costs only an election. Whatever fails here,
+//! openraft's own election follows. A leader is named by its [`Vote`], so that nothing here affects a later term of the
+//! same member.
 //!
-//! An election deposes the leader even if it fails. So a candidate stands only while its supporters hold their logs (`consensus/held_log.rs`).
+//! An election deposes the leader even if it fails. So a candidate stands only while its supporters hold their logs
+//! (`consensus/held_log.rs`).
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -36,7 +38,8 @@ use crate::types::{LogId, MemberId, Metrics, Vote};
 const ROUNDS: usize = 3;
 /// A voter counts as stalled if it answers no ping within `election_min` divided by this number, plus two round trips.
 const STALLED_PARTS: u32 = 20;
-/// Limits for how long a supporter holds its log. If the leader returns and no election follows, its writes wait that long.
+/// Limits for how long a supporter holds its log. If the leader returns and no election follows, its writes wait that
+/// long.
 const LONGEST_HOLD: Duration = Duration::from_secs(1);
 
 /// The result of one round of canvassing.
@@ -85,7 +88,8 @@ impl Replica {
             // Listen again before the campaign, so that a suspicion during it is not missed.
             suspicion = Box::pin(self.transport.suspicion().next());
 
-            // The signal fires for any peer, so check that it concerns the leader. A follower's stored vote names its leader.
+            // The signal fires for any peer, so check that it concerns the leader. A follower's stored vote names its
+            // leader.
             let leader = self.consensus.metrics().vote;
             if self.suspects(leader) {
                 #[cfg(madsim)]
@@ -97,13 +101,15 @@ impl Replica {
         }
     }
 
-    /// Returns whether this leader seems to be gone, and this member has given it only short promises, which a failover can wait out.
+    /// Returns whether this leader seems to be gone, and this member has given it only short promises, which a failover
+    /// can wait out.
     fn suspects(&self, leader: Vote) -> bool {
         let seems_gone = self.transport.suspects(leader.leader_id().node_id) || self.has_restarted(leader);
         seems_gone && self.consensus.requests.promise.is_short_to(leader)
     }
 
-    /// Returns whether the leader's member is connected with another process than the one that was elected. The new process does not lead.
+    /// Returns whether the leader's member is connected with another process than the one that was elected. The new
+    /// process does not lead.
     fn has_restarted(&self, leader: Vote) -> bool {
         #[cfg(madsim)]
         if mutants::on(Mutant::RestartClearsSuspicion) {
@@ -115,7 +121,8 @@ impl Replica {
         connected.zip(self.consensus.activity.run_of(leader)).is_some_and(|(connected, elected)| connected != elected)
     }
 
-    /// Returns for how long a supporter holds its log. The canvass may use the first half, and leaves the rest for the vote.
+    /// Returns for how long a supporter holds its log. The canvass may use the first half, and leaves the rest for the
+    /// vote.
     fn hold_time(&self) -> Duration {
         self.timings.election_min.min(LONGEST_HOLD)
     }
@@ -127,7 +134,8 @@ impl Replica {
 
     /// Tries to replace this leader. Returns whether this member has started an election, whatever its result.
     async fn campaign(&self, leader: Vote) -> bool {
-        // The answers to these pings show which voters are worth waiting for. If there is only one, it is needed in any case.
+        // The answers to these pings show which voters are worth waiting for. If there is only one, it is needed in any
+        // case.
         let pinged = Instant::now();
         let voters = self.other_voters(&self.consensus.metrics(), leader);
         if voters.len() > 1 {
@@ -136,7 +144,8 @@ impl Replica {
             }
         }
 
-        // No election is possible before the promises end. The wait also lets the leader's last entries reach the voters' logs.
+        // No election is possible before the promises end. The wait also lets the leader's last entries reach the
+        // voters' logs.
         self.consensus.requests.promise.outlast().await;
 
         for round in 0..ROUNDS {
@@ -163,8 +172,8 @@ impl Replica {
         metrics.membership_config.voter_ids().filter(is_other).collect()
     }
 
-    /// Collects supporters until all voters have answered, or a majority agrees and the others stall. `own` is this member as a
-    /// supporter, and `pinged` is when the campaign has pinged the voters.
+    /// Collects supporters until all voters have answered, or a majority agrees and the others stall. `own` is this
+    /// member as a supporter, and `pinged` is when the campaign has pinged the voters.
     async fn canvass(&self, own: Supporter, metrics: &Metrics, leader: Vote, pinged: Instant) -> Canvass {
         let mut missing = self.other_voters(metrics, leader);
         let ask = |id| async move { (id, self.ask_for_support(id, leader).await) };
@@ -214,7 +223,8 @@ impl Replica {
             return None;
         }
 
-        // The voter may wait for its own suspicion before it answers. The timeout is twice the time that this should take.
+        // The voter may wait for its own suspicion before it answers. The timeout is twice the time that this should
+        // take.
         let expected = self.patience() + 4 * self.transport.round_trip(id);
         let request = GroupRequest::Replace(leader).encode(self.id);
         let answer = self.transport.call(id, GROUPS, request, 2 * expected).await.ok()?;
@@ -223,8 +233,8 @@ impl Replica {
 
     /// Answers another voter's canvass, [`GroupRequest::Replace`].
     pub(super) async fn answer_canvass(&self, leader: Vote) -> Bytes {
-        // The sender's suspicion can shorten this member's wait for its own suspicion, but does not replace it. The leader may be
-        // unreachable from the sender alone.
+        // The sender's suspicion can shorten this member's wait for its own suspicion, but does not replace it. The
+        // leader may be unreachable from the sender alone.
         self.transport.share_suspicion(leader.leader_id().node_id);
         let suspected = self.transport.suspicion().until(|| self.suspects(leader));
         if timeout(self.patience(), suspected).await.is_err() {
@@ -239,8 +249,8 @@ impl Replica {
         }
     }
 
-    /// Consents to the replacement of a leader, and returns this member as a supporter. Returns `None` unless this member is a
-    /// voter that still follows and suspects that leader.
+    /// Consents to the replacement of a leader, and returns this member as a supporter. Returns `None` unless this
+    /// member is a voter that still follows and suspects that leader.
     async fn support(&self, leader: Vote) -> Option<Supporter> {
         let consensus = &self.consensus;
         let id = self.me.member;
@@ -250,8 +260,8 @@ impl Replica {
         let (vote, last_entry) = state.await.ok()?;
         let metrics = consensus.metrics();
 
-        // A member can lose its replica of a dependent group and get a new one. `is_listed` checks that the membership names the
-        // present replica, and not an earlier one. A hanging disk cannot store a vote.
+        // A member can lose its replica of a dependent group and get a new one. `is_listed` checks that the membership
+        // names the present replica, and not an earlier one. A hanging disk cannot store a vote.
         let is_voter = metrics.membership_config.voter_ids().any(|voter| voter == id);
         let may_vote = is_voter && (!self.is_dependent() || self.is_listed(&metrics));
         let still_follows = vote == leader;
@@ -269,7 +279,8 @@ impl Replica {
 
     /// Returns the supporters that can win an election, the best first.
     fn candidates(&self, metrics: &Metrics, mut supporters: Vec<Supporter>) -> Vec<Supporter> {
-        // The order of ties is the same on all voters, but differs between groups, so that the new leaders spread over the members.
+        // The order of ties is the same on all voters, but differs between groups, so that the new leaders spread over
+        // the members.
         supporters.sort_by_key(|one| one.id);
         let first = self.id as usize % supporters.len();
         supporters.rotate_left(first);
@@ -288,7 +299,8 @@ impl Replica {
     async fn stand(&self, leader: Vote, first_answer: Option<Instant>) -> bool {
         let raft = &self.consensus.raft;
         let elect = async {
-            // The withdrawal may have waited. Meanwhile the leader may have returned, or the supporters' holds may be near their end.
+            // The withdrawal may have waited. Meanwhile the leader may have returned, or the supporters' holds may be
+            // near their end.
             if self.support(leader).await.is_none() {
                 return false;
             }

@@ -1,5 +1,5 @@
-//! Hands leadership to another member: on request, before a stop, when this member is removed, when its state is damaged, and when
-//! its disk is full or hangs. This is the leadership transfer of the dissertation, §3.10.
+//! Hands leadership to another member: on request, before a stop, when this member is removed, when its state is
+//! damaged, and when its disk is full or hangs. This is the leadership transfer of the dissertation, §3.10.
 //!
 //! Writes continue until the successor lacks only the last few entries. Only then new writes wait, for at most one
 //! election timeout. So a successor that hangs or has just died does not affect the group. A successor must also have
@@ -25,7 +25,8 @@ use crate::types::{MemberId, Metrics};
 
 /// How long a successor may take to catch up while writes continue.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a voter may take to answer whether it is fit, when this member must hand over because of its disk or its state.
+/// How long a voter may take to answer whether it is fit, when this member must hand over because of its disk or its
+/// state.
 const FIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the index of the last entry that a member is known to hold. Only a leader knows that.
@@ -79,7 +80,8 @@ enum Fitness {
 impl Replica {
     /// Hands leadership over, and returns the new leader.
     ///
-    /// [`ChangeError::Unknown`] means that the transfer has begun, but the successor does not lead. After any other error, nothing has changed.
+    /// [`ChangeError::Unknown`] means that the transfer has begun, but the successor does not lead. After any other
+    /// error, nothing has changed.
     pub(crate) async fn hand_over(&self, to: Target) -> Result<MemberId, ChangeError> {
         let metrics = self.leading()?;
         if to == Target::Only(self.me.member) {
@@ -106,24 +108,24 @@ impl Replica {
         self.consensus.lease.revoke(term);
         self.consensus.raft.trigger().transfer_leader(target).await.map_err(|_| ChangeError::Stopped)?;
 
-        // The successor's vote request waits on this member until `name` is called (`consensus/successor.rs`). openraft rejects that
-        // request while it leads, so the vote of `step_aside` must reach it first. `join` polls in order, so `name` runs as soon as that
-        // vote is on its way.
+        // The successor's vote request waits on this member until `name` is called (`consensus/successor.rs`). openraft
+        // rejects that request while it leads, so the vote of `step_aside` must reach it first. `join` polls in order,
+        // so `name` runs as soon as that vote is on its way.
         join(self.step_aside(term, target), async { self.consensus.successor.name(term, target) }).await;
 
         self.await_new_leader(term, target).await
     }
 
-    /// Waits until the entries in flight are answered, and the successor has the whole log. The gate must be closed. Fails if that takes
-    /// longer than an election would, or if this member no longer leads in `term`.
+    /// Waits until the entries in flight are answered, and the successor has the whole log. The gate must be closed.
+    /// Fails if that takes longer than an election would, or if this member no longer leads in `term`.
     async fn replicate_rest(&self, term: u64, target: MemberId) -> Result<(), ChangeError> {
         let most = self.timings.election_max;
         #[cfg(madsim)]
         let most = if mutants::on(Mutant::SuccessorNotProbed) { CATCH_UP_TIMEOUT } else { most };
         let deadline = Instant::now() + most;
 
-        // An entry that waits for a hanging file of flash never drains. Waiting for it would keep this member the leader for good,
-        // because its heartbeats go on.
+        // An entry that waits for a hanging file of flash never drains. Waiting for it would keep this member the
+        // leader for good, because its heartbeats go on.
         if !self.consensus.disk.only_file_hangs() {
             let drained = self.consensus.proposer.gate().drained();
             tokio::time::timeout(deadline - Instant::now(), drained).await.map_err(|_| too_slow(target))?;
@@ -154,12 +156,13 @@ impl Replica {
         }
     }
 
-    /// Votes for the successor at once. openraft would wait for its request. If that request never came, this member would
-    /// reject every write until the transfer has timed out.
+    /// Votes for the successor at once. openraft would wait for its request. If that request never came, this member
+    /// would reject every write until the transfer has timed out.
     async fn step_aside(&self, term: u64, successor: MemberId) {
         assert!(self.consensus.lease.is_revoked_in(term), "invariant: the lease of term {term} ends before a transfer");
 
-        // The lease of a leader that has stepped down ends anyway, a few milliseconds later. That would hide `LeaseDuringTransfer`.
+        // The lease of a leader that has stepped down ends anyway, a few milliseconds later. That would hide
+        // `LeaseDuringTransfer`.
         #[cfg(madsim)]
         if mutants::on(Mutant::LeaderWaitsForSuccessor) || mutants::on(Mutant::LeaseDuringTransfer) {
             self.allow_elections(!mutants::on(Mutant::LeaderWaitsForSuccessor));
@@ -168,8 +171,8 @@ impl Replica {
         self.step_down(term, Some(successor)).await;
     }
 
-    /// Returns the other voters that have answered lately, the best successor first: those that have caught up, do not stand back
-    /// (`consensus/stand_back.rs`) and will keep their replica. Among equals, the longer log comes first.
+    /// Returns the other voters that have answered lately, the best successor first: those that have caught up, do not
+    /// stand back (`consensus/stand_back.rs`) and will keep their replica. Among equals, the longer log comes first.
     fn successors(&self, metrics: &Metrics) -> Vec<MemberId> {
         let mut candidates: Vec<_> = self.answering(metrics).into_iter().filter(|id| *id != self.me.member).collect();
         candidates.sort_by_key(|id| {
@@ -181,7 +184,8 @@ impl Replica {
         candidates
     }
 
-    /// Chooses a voter that answers right now. The metrics do not show that: a hanging one still counts as healthy for a while.
+    /// Chooses a voter that answers right now. The metrics do not show that: a hanging one still counts as healthy for
+    /// a while.
     async fn choose_successor(&self, to: Target, metrics: &Metrics) -> Result<MemberId, ChangeError> {
         let preferred = match to {
             Target::Only(id) => return self.await_successor(id, metrics).await.map(|()| id),
@@ -239,7 +243,8 @@ impl Replica {
         // The successor must have applied nearly as much as this member.
         let index = self.consensus.machine.applied_index().unwrap_or(0).saturating_sub(CAUGHT_UP);
         match self.ask_if_fit(id, index, self.timings.election_min * 2).await.split_first() {
-            // An answer is an outcome and a text. Released builds have no outcome for a replica that is not open, so only the text shows it.
+            // An answer is an outcome and a text. Released builds have no outcome for a replica that is not open, so
+            // only the text shows it.
             Some((_, NOT_OPEN)) => Fitness::Absent,
             Some((&outcome::DONE, _)) => Fitness::Fit,
             Some((&outcome::NOT_YET, _)) | None => Fitness::NotYet,
@@ -247,14 +252,16 @@ impl Replica {
         }
     }
 
-    /// Sends [`GroupRequest::Fit`], and returns the answer: an [`outcome`] and perhaps a reason. It is empty if there is none.
+    /// Sends [`GroupRequest::Fit`], and returns the answer: an [`outcome`] and perhaps a reason. It is empty if there
+    /// is none.
     pub(super) async fn ask_if_fit(&self, id: MemberId, index: u64, timeout: Duration) -> Bytes {
         self.transport.call(id, GROUPS, GroupRequest::Fit(index).encode(self.id), timeout).await.unwrap_or_default()
     }
 
     /// Hands leadership to the first voter that reports an intact state, because this member's is damaged.
     pub(crate) async fn hand_over_for_repair(&self) -> Result<MemberId, ChangeError> {
-        // All voters are asked at once, because a damaged one delays its answer. Index 0 asks only about the disk and the state.
+        // All voters are asked at once, because a damaged one delays its answer. Index 0 asks only about the disk and
+        // the state.
         let ask = async |id| (id, self.ask_if_fit(id, 0, FIT_TIMEOUT).await);
         let mut answers: FuturesUnordered<_> = self.successors(&self.leading()?).into_iter().map(ask).collect();
 

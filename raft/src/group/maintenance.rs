@@ -1,5 +1,5 @@
-//! Periodic maintenance: every member takes checkpoints and purges the log before them. A leader also completes interrupted
-//! membership changes, promotes learners, and transfers leadership when it should not keep it.
+//! Periodic maintenance: every member takes checkpoints and purges the log before them. A leader also completes
+//! interrupted membership changes, promotes learners, and transfers leadership when it should not keep it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::{Discriminant, discriminant};
@@ -33,7 +33,8 @@ const FIRST_ENTRY_EVERY: Duration = Duration::from_millis(3);
 const ADDRESSES_TIMEOUT: Duration = Duration::from_millis(500);
 /// Minimum time between two checkpoints because of the size of the log.
 const CHECKPOINT_PAUSE: Duration = Duration::from_secs(5);
-/// How much of the log is kept for the receivers of snapshots. If more is written meanwhile, they need another snapshot.
+/// How much of the log is kept for the receivers of snapshots. If more is written meanwhile, they need another
+/// snapshot.
 const SNAPSHOT_LOG_BYTES: u64 = 1 << 30;
 /// For a paged state, that limit and `checkpoint_log_bytes` are at least one of this many parts of its size.
 const PAGED_LOG_PARTS: u64 = 8;
@@ -157,7 +158,8 @@ impl Maintenance {
         self.start_task(metrics, leader);
     }
 
-    /// Only the log notices a disk that hangs, and it has no work of its own while the leader waits for a snapshot's receiver.
+    /// Only the log notices a disk that hangs, and it has no work of its own while the leader waits for a snapshot's
+    /// receiver.
     fn probe_disk(&mut self) {
         let consensus = &self.replica.consensus;
         if !consensus.requests.snapshots.is_receiving() || consensus.disk.hangs() {
@@ -290,8 +292,8 @@ impl Maintenance {
         self.cut_streams_before(upto, metrics);
     }
 
-    /// A purge waits for each member whose stream still covers the entries. A member that makes progress may delay it while the
-    /// log is not too large. Otherwise its stream ends, and it gets a snapshot.
+    /// A purge waits for each member whose stream still covers the entries. A member that makes progress may delay it
+    /// while the log is not too large. Otherwise its stream ends, and it gets a snapshot.
     fn cut_streams_before(&mut self, upto: u64, metrics: &Metrics) {
         #[cfg(madsim)]
         if mutants::on(Mutant::StalledStreamKept) {
@@ -475,8 +477,8 @@ impl Replica {
 
     /// Makes one of these changes, if any is safe.
     ///
-    /// [`Replica::change`] asks the replicas again, and only that protects the data. The first round picks the change without the lock,
-    /// and keeps an unsafe removal from starting a comparison or from moving the leadership.
+    /// [`Replica::change`] asks the replicas again, and only that protects the data. The first round picks the change
+    /// without the lock, and keeps an unsafe removal from starting a comparison or from moving the leadership.
     async fn change_a_role(self: &Arc<Self>, changes: &[RoleChange]) -> Result<(), ChangeError> {
         let change = self.choose_safe(changes).await?;
         if let RoleChange::Remove(id) = change {

@@ -32,7 +32,8 @@ use crate::types::{Data, Member, MemberId, Metrics, TypeConfig, leader_of, owned
 
 /// A change takes two entries. If it takes longer than this, the majority is gone.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// The pauses before a change that could not begin is tried again. They stay short, because the obstacle usually ends with one commit.
+/// The pauses before a change that could not begin is tried again. They stay short, because the obstacle usually ends
+/// with one commit.
 const RETRY_PAUSES: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(20));
 /// How long a change waits for the one before it.
 const TURN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -69,8 +70,8 @@ fn role_change(changes: &Changes) -> Option<RoleChange> {
 
 impl Group {
     /// Adds a member: allocates its id, makes it a learner and, if `voter`, a voter as soon as it has caught up. Sets
-    /// `member.incarnation` and `member.wants_vote`. `fits` decides on the state of the group just before the change; if it
-    /// returns false, the result is [`ChangeError::Busy`]. Leader only.
+    /// `member.incarnation` and `member.wants_vote`. `fits` decides on the state of the group just before the change;
+    /// if it returns false, the result is [`ChangeError::Busy`]. Leader only.
     pub async fn add_member(
         &self,
         member: Member,
@@ -224,7 +225,8 @@ impl Replica {
         }
     }
 
-    /// Changes the membership. One voter comes or goes in a single entry; earlier versions may have left a joint configuration.
+    /// Changes the membership. One voter comes or goes in a single entry; earlier versions may have left a joint
+    /// configuration.
     pub(crate) async fn change(&self, changes: Changes, retain: bool) -> Result<(), ChangeError> {
         let deadline = Instant::now() + TIMEOUT;
         let mut backoff = RETRY_PAUSES;

@@ -28,20 +28,23 @@ pub(crate) enum GroupRequest {
     Addresses(Member),
     /// Asks for the digest of a member's state at a position. Only for comparisons with members before 0.7.0.
     Digest(u64),
-    /// Tells a member that differs what the majority has at that position. Only for comparisons with members before 0.7.0.
+    /// Tells a member that differs what the majority has at that position. Only for comparisons with members before
+    /// 0.7.0.
     Verdict(u64, Digest),
     /// Compares the replicas' states.
     Comparison(ComparisonRequest),
     /// Asks a replica for help with the sender's damaged one.
     Repair(RepairRequest),
-    /// Asks whether a member is fit to lead: its disk has room, and it has applied this index, or soon does. Released builds ignore
-    /// the index.
+    /// Asks whether a member is fit to lead: its disk has room, and it has applied this index, or soon does. Released
+    /// builds ignore the index.
     Fit(u64),
-    /// Asks a member to pause the writes of all its groups. It answers with the id and the last index of those that it leads.
+    /// Asks a member to pause the writes of all its groups. It answers with the id and the last index of those that it
+    /// leads.
     Pause,
     /// Ends that pause.
     Resume,
-    /// Asks the leader to confirm that the group does not have the replica of a member with this placement number, or with any.
+    /// Asks the leader to confirm that the group does not have the replica of a member with this placement number, or
+    /// with any.
     Lacks(MemberId, Option<u32>),
     /// Asks the replica with this placement number to remove the entries up to an index from its log.
     Compact(u64, u32),

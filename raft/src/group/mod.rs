@@ -7,7 +7,8 @@
 //! losing data; `comparison` finds members whose data differs, and `repair` mends them; `clocks` keeps group time.
 //! Members ask each other through `messages` and `service`.
 //!
-//! A node has one *main* group, and may have many `dependents`. These `sleep` while they are idle, and rely on `siblings`.
+//! A node has one *main* group, and may have many `dependents`. These `sleep` while they are idle, and rely on
+//! `siblings`.
 
 mod calls;
 pub(crate) mod clocks;
@@ -70,7 +71,8 @@ pub struct Capture {
     pub view: Arc<dyn View>,
 }
 
-/// A handle on one Raft group; cheap to clone. While this member has no replica, it acts like a follower without any state.
+/// A handle on one Raft group; cheap to clone. While this member has no replica, it acts like a follower without any
+/// state.
 #[derive(Clone)]
 pub struct Group {
     pub(crate) handle: Arc<Handle>,
@@ -173,13 +175,14 @@ impl Group {
         }
     }
 
-    /// Returns an index that includes every write that any client may have seen, if this member holds the lease. Another member
-    /// serves linearizable reads once it has [applied](Group::until_applied) it.
+    /// Returns an index that includes every write that any client may have seen, if this member holds the lease.
+    /// Another member serves linearizable reads once it has [applied](Group::until_applied) it.
     pub fn leased_index(&self) -> Option<u64> {
         self.visible_index().filter(|_| self.lease_ready())
     }
 
-    /// Returns an index that includes every write that a read on this member may have seen. It does not check the leadership.
+    /// Returns an index that includes every write that a read on this member may have seen. It does not check the
+    /// leadership.
     pub fn visible_index(&self) -> Option<u64> {
         self.handle.with(|replica| replica.consensus.machine.visible_index())
     }
@@ -271,8 +274,8 @@ impl Group {
         now.state.is_leader().then_some(now.current_term)
     }
 
-    /// Returns a number that identifies the running process of another member. `None` while this member is not connected to
-    /// it. A member that restarts gets another number.
+    /// Returns a number that identifies the running process of another member. `None` while this member is not
+    /// connected to it. A member that restarts gets another number.
     pub fn connected_run(&self, id: MemberId) -> Option<u128> {
         self.handle.transport.connected_run(id)
     }
@@ -318,9 +321,9 @@ impl Group {
         self.handle.transfers.load(SeqCst)
     }
 
-    /// Signals that [`Group::leader`], [`Group::transfers`], [`Group::cut_off`], [`Group::is_removed`], the placement or
-    /// this member's replica may have changed. A dependent group also signals changes of its members and their health, and new
-    /// connections to them.
+    /// Signals that [`Group::leader`], [`Group::transfers`], [`Group::cut_off`], [`Group::is_removed`], the placement
+    /// or this member's replica may have changed. A dependent group also signals changes of its members and their
+    /// health, and new connections to them.
     pub fn leadership(&self) -> &Signal {
         &self.handle.leader_changed
     }
@@ -342,8 +345,8 @@ impl Group {
         self.leadership().find(reason).await
     }
 
-    /// Returns the members in order of their ids, and whether each votes. For a dependent group these are all members of the
-    /// cluster, because each serves its clients.
+    /// Returns the members in order of their ids, and whether each votes. For a dependent group these are all members
+    /// of the cluster, because each serves its clients.
     pub fn members(&self) -> Vec<(MemberId, Member, bool)> {
         let handle = &self.handle;
         let own = self.handle.with(|replica| replica.consensus.metrics().membership_config);
@@ -372,7 +375,8 @@ impl Group {
         membership.nodes().find(|(_, member)| is_it(member)).map(|(id, _)| *id)
     }
 
-    /// Returns the time that this member's replica has spent on applying entries since it opened. Only one thread at a time does that.
+    /// Returns the time that this member's replica has spent on applying entries since it opened. Only one thread at a
+    /// time does that.
     pub fn apply_time(&self) -> Option<Duration> {
         let replica = self.handle.replica()?;
         Some(Duration::from_micros(replica.consensus.counters.apply_us.sum()))
@@ -388,8 +392,8 @@ impl Group {
         id == self.member_id() || self.handle.siblings.is_alive(id)
     }
 
-    /// Returns the [`Group::voters`] without those that an unfinished change adds or removes. Until it ends, a new voter
-    /// cannot stand in for an old one.
+    /// Returns the [`Group::voters`] without those that an unfinished change adds or removes. Until it ends, a new
+    /// voter cannot stand in for an old one.
     pub fn settled_voters(&self) -> Vec<MemberId> {
         let mut voters = self.voters();
         if let Some(metrics) = self.handle.with(|replica| replica.consensus.metrics()) {

@@ -1,7 +1,7 @@
 //! Holds back the new entries of all groups for a moment, so that a member can read them at one instant.
 //!
-//! A pause ends by itself after a timeout, and a new leader knows nothing of it. So its caller must check that no group has
-//! changed.
+//! A pause ends by itself after a timeout, and a new leader knows nothing of it. So its caller must check that no group
+//! has changed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

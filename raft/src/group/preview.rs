@@ -1,4 +1,5 @@
-//! Reads the members and the catalog of the main group without its data, so that clients can be served while that loads.
+//! Reads the members and the catalog of the main group without its data, so that clients can be served while that
+//! loads.
 
 use std::io;
 

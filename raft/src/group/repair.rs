@@ -1,7 +1,7 @@
 //! Repairs a damaged replica with a copy of any intact one. `docs/internals/repair.md` has the argument.
 //!
-//! The replica votes and appends as usual meanwhile. It may even have to lead, if no intact one has all committed entries. Then it
-//! serves nothing, and hands over as soon as another voter has its log.
+//! The replica votes and appends as usual meanwhile. It may even have to lead, if no intact one has all committed
+//! entries. Then it serves nothing, and hands over as soon as another voter has its log.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -35,7 +35,8 @@ use crate::types::{MemberId, Metrics};
 const CONDITION_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long it may take to hold a view, or to encode some chunks.
 const COPY_TIMEOUT: Duration = Duration::from_secs(30);
-/// The pause between two attempts. It does not grow, because each attempt also samples the conditions of the other replicas.
+/// The pause between two attempts. It does not grow, because each attempt also samples the conditions of the other
+/// replicas.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// After an attempt that lacked memory or disk space, the pause is this many times as long as the attempt.
 const PAUSE_AFTER_OVERFLOW: u32 = 10;
@@ -198,7 +199,8 @@ impl Replica {
         }
     }
 
-    /// openraft purges the log only up to the checkpoints that it has asked for, and it has not asked for that of the repair.
+    /// openraft purges the log only up to the checkpoints that it has asked for, and it has not asked for that of the
+    /// repair.
     async fn announce_checkpoint(&self) {
         let consensus = &self.consensus;
         let durable = consensus.machine.checkpoints().durable.index();
@@ -267,7 +269,8 @@ impl Replica {
         }
     }
 
-    /// Keeps a repair that waits from filling the disk. Invariant: a majority of the voters has all purged entries in intact states.
+    /// Keeps a repair that waits from filling the disk. Invariant: a majority of the voters has all purged entries in
+    /// intact states.
     async fn shorten_log(&self, others: &Conditions) {
         let consensus = &self.consensus;
         if !consensus.is_damaged() {
@@ -279,7 +282,8 @@ impl Replica {
             consensus.log.bytes().max(consensus.log.pinned_bytes()) > usual_bytes || !consensus.log.has_room();
         let purgeable = match consensus.machine.given_up_index() {
             None if is_long => self.applied_by_majority(others),
-            // A restart needs the log to build that state again. But a log that cannot grow would stall all groups of this member.
+            // A restart needs the log to build that state again. But a log that cannot grow would stall all groups of
+            // this member.
             Some(given_up) if !consensus.log.has_room_to_delete(0) => {
                 self.applied_by_majority(others).min(Some(given_up))
             }
@@ -366,8 +370,8 @@ impl Replica {
             return Err(Obstacle::too_large());
         }
 
-        // A replica that was outvoted may have copied its state from one that is still wrong. The leader comes last, because it has
-        // the most work.
+        // A replica that was outvoted may have copied its state from one that is still wrong. The leader comes last,
+        // because it has the most work.
         let responding = others.iter().filter(|(_, condition)| condition.is_ok()).map(|(id, _)| *id);
         let right = self.known_to_be_right(responding.collect()).await;
         let leader = self.known_leader().map(|(id, _)| id);
@@ -407,7 +411,8 @@ impl Replica {
 
         let offer = Offer::read(self.ask_for_repair(source, RepairRequest::Hold).await?).map_err(text)?;
         let _copying = self.copying.clone();
-        // A lack of room on this member shows only late in a copy, so it stays in the status until a copy has succeeded.
+        // A lack of room on this member shows only late in a copy, so it stays in the status until a copy has
+        // succeeded.
         let integrity = consensus.machine.integrity();
         integrity.set_obstacle(integrity.status().obstacle.filter(|obstacle| obstacle.starts_with(NO_ROOM)));
         tracing::info!(group = self.id, from = source, index = offer.index, "copying the data for a repair");

@@ -61,7 +61,8 @@ impl Handle {
         self.replica.read().clone()
     }
 
-    /// Whether the replica knows no less about the leadership than the other members say. One that is new or was removed does not.
+    /// Whether the replica knows no less about the leadership than the other members say. One that is new or was
+    /// removed does not.
     #[inline]
     pub(crate) fn is_informed(&self, replica: &Replica) -> bool {
         let heard = self.leader_hint.term.load(SeqCst);

@@ -1,7 +1,8 @@
 //! Decides which units a leader accepts while disks are full.
 //!
-//! A follower cannot choose among its entries. If the leader accepted writes while a majority had full disks, these would use up
-//! the rest of their logs, and no deletion could commit any more. So the leader asks the voters while its log grows.
+//! A follower cannot choose among its entries. If the leader accepted writes while a majority had full disks, these
+//! would use up the rest of their logs, and no deletion could commit any more. So the leader asks the voters while its
+//! log grows.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -17,7 +18,8 @@ use crate::error::ProposeError;
 use crate::runtime::spawn;
 use crate::types::{MemberId, Metrics};
 
-/// The reason with which a member answers [`GroupRequest::Fit`](super::messages::GroupRequest::Fit). All versions use these words.
+/// The reason with which a member answers [`GroupRequest::Fit`](super::messages::GroupRequest::Fit). All versions use
+/// these words.
 pub(super) const DISK_IS_FULL: &str = "its disk is full";
 /// The reason if even deletions could use up its log. It ends with [`DISK_IS_FULL`].
 pub(super) const LOG_IS_FULL: &str = "its log cannot grow, and its disk is full";
@@ -26,7 +28,8 @@ const ASK_EVERY_BYTES: u64 = 256 << 10;
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Group {
-    /// Like [`Group::propose_chain`], for a unit that adds no data. A full disk accepts it while the log has room to delete.
+    /// Like [`Group::propose_chain`], for a unit that adds no data. A full disk accepts it while the log has room to
+    /// delete.
     pub async fn propose_deletion(&self, unit: Chain) -> Result<Bytes, ProposeError> {
         self.hand_in(unit, Replica::has_room_to_delete).await
     }

@@ -31,8 +31,8 @@ pub(crate) async fn answer(groups: Weak<Groups>, from: MemberId, body: Bytes) ->
         }
         GroupRequest::Fit(_) if !replica.consensus.log.has_room() => Err(ChangeError::Refused(DISK_IS_FULL.into())),
         GroupRequest::Fit(_) if replica.consensus.disk.hangs() => Err(ChangeError::Refused("its disk hangs".into())),
-        // A leader overrides a refusal for a member that was named, but not this answer. It asks again at once, so the wait
-        // paces its questions, and the one after the repair gets a fresh answer.
+        // A leader overrides a refusal for a member that was named, but not this answer. It asks again at once, so the
+        // wait paces its questions, and the one after the repair gets a fresh answer.
         GroupRequest::Fit(_) if replica.consensus.is_damaged() => {
             let repaired = replica.consensus.machine.integrity().until_intact();
             let _ = tokio::time::timeout(replica.timings.heartbeat, repaired).await;

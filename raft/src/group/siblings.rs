@@ -1,8 +1,8 @@
 //! What the groups of a node share: which members are alive, and which groups each of them leads.
 //!
-//! One exchange between each pair of members stands for the heartbeats of all dependent groups. So their number causes no
-//! traffic, and a busy member loses no leadership because a heartbeat is late. Only availability depends on this, never
-//! safety: leases still need the heartbeats of their own group.
+//! One exchange between each pair of members stands for the heartbeats of all dependent groups. So their number causes
+//! no traffic, and a busy member loses no leadership because a heartbeat is late. Only availability depends on this,
+//! never safety: leases still need the heartbeats of their own group.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -18,7 +18,8 @@ use crate::pressure::Pressure;
 use crate::signal::Signal;
 use crate::types::{GroupId, MemberId};
 
-/// Maximum number of dependent groups that write a checkpoint at the same time. Each open store takes tens of megabytes.
+/// Maximum number of dependent groups that write a checkpoint at the same time. Each open store takes tens of
+/// megabytes.
 const CHECKPOINTS: usize = 2;
 /// How long a request waits for a change of the groups that its receiver leads.
 pub(super) const LONGEST_POLL: Duration = Duration::from_secs(10);
@@ -129,8 +130,9 @@ impl<G> Siblings<G> {
     }
 }
 
-/// A request has the version of the list that its sender knows. The answer has the current version and, if that is another one,
-/// the id and the term of each group that this member leads. With a further byte, the request waits for another version.
+/// A request has the version of the list that its sender knows. The answer has the current version and, if that is
+/// another one, the id and the term of each group that this member leads. With a further byte, the request waits for
+/// another version.
 impl<G: Send + Sync + 'static> Service for Siblings<G> {
     fn call(&self, _from: MemberId, body: Bytes) -> BoxFuture<Pieces> {
         let own = self.own.clone();

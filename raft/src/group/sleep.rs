@@ -2,8 +2,8 @@
 //!
 //! * A **follower** has no election timer, and rejects pre-votes, while the leader's process confirms that it leads
 //!   (`siblings.rs`).
-//! * A **leader** stops its heartbeats when it has applied its log and nothing has happened for an election timeout, and its lease runs out. A request
-//!   wakes it, and waits for one round trip to a majority.
+//! * A **leader** stops its heartbeats when it has applied its log and nothing has happened for an election timeout,
+//!   and its lease runs out. A request wakes it, and waits for one round trip to a majority.
 
 use std::sync::Arc;
 
@@ -33,8 +33,8 @@ impl Sleep {
         Self { position: (None, None), active_at: Instant::now(), gate: None, has_served: false }
     }
 
-    /// Call this whenever the metrics or the siblings have changed. Returns whether the lease or the heartbeats need another
-    /// call soon.
+    /// Call this whenever the metrics or the siblings have changed. Returns whether the lease or the heartbeats need
+    /// another call soon.
     pub(super) fn check(&mut self, replica: &Arc<Replica>, now: &Metrics, facts: &LeaseFacts) -> bool {
         let consensus = &replica.consensus;
         let me = replica.me.member;
@@ -49,8 +49,8 @@ impl Sleep {
         if !facts.leads {
             self.gate = None;
         }
-        // This precedes `lead`, so the timers resume only in the call after the one that wakes the group. In the waking call,
-        // the barrier sends a heartbeat, which would wait behind the timer's.
+        // This precedes `lead`, so the timers resume only in the call after the one that wakes the group. In the waking
+        // call, the barrier sends a heartbeat, which would wait behind the timer's.
         self.resume_timers(replica);
 
         if facts.leads {

@@ -111,8 +111,8 @@ impl Replica {
         if raft.is_initialized().await.map_err(|e| NodeError::Raft(e.to_string()))? {
             return Ok(());
         }
-        // This returns when the entry is on disk. The caller records that the group exists, and a member with that record and an
-        // empty log could never continue.
+        // This returns when the entry is on disk. The caller records that the group exists, and a member with that
+        // record and an empty log could never continue.
         let initialized = raft.initialize(BTreeMap::from([(me.member, Arc::new(own))])).await;
         initialized.map_err(|e| NodeError::Raft(format!("the group can't be bootstrapped: {e}")))
     }

@@ -263,8 +263,8 @@ impl Group {
         self.handle.with(|replica| is_compacting(&replica.consensus)) == Some(true)
     }
 
-    /// Waits until this member has the entry at `index`, knows that it is committed and, with `applied`, has applied it.
-    /// Returns false after the timeout.
+    /// Waits until this member has the entry at `index`, knows that it is committed and, with `applied`, has applied
+    /// it. Returns false after the timeout.
     pub async fn reaches(&self, index: u64, applied: bool, timeout: Duration) -> bool {
         let has_reached = |metrics: &Metrics| {
             let last = if applied { &metrics.last_applied } else { &metrics.local_committed };

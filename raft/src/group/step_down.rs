@@ -4,9 +4,10 @@
 //! can reach a majority, and its clients would wait in vain. openraft only rejects new proposals of such a leader, and
 //! has no call that ends a leadership. A vote does: a member that votes in a later term no longer leads.
 //!
-//! Here the *silence* is the time for which a leader has had no answer of a majority, or a follower no sign of its leader. `watch.rs`
-//! measures it with a [`QuorumWatch`]. After a long silence, a task pings the voters. If no majority answers, this member is *cut off*
-//! (`cut_off.rs`), whether it has led or followed, until it reaches a leader or a majority again.
+//! Here the *silence* is the time for which a leader has had no answer of a majority, or a follower no sign of its
+//! leader. `watch.rs` measures it with a [`QuorumWatch`]. After a long silence, a task pings the voters. If no majority
+//! answers, this member is *cut off* (`cut_off.rs`), whether it has led or followed, until it reaches a leader or a
+//! majority again.
 //!
 //! If any member can reach a majority, such a member becomes leader within about ten times `election-timeout-ms`.
 
@@ -29,8 +30,8 @@ use crate::types::{LeaderId, LogId, MemberId, Vote};
 
 /// No member has this id. A vote for it elects no member, and any member's own request in the same term outranks it.
 const NOBODY: MemberId = 0;
-/// One check adds at most this much to the silence. A longer gap means that this process was paused, which says nothing about
-/// the other members.
+/// One check adds at most this much to the silence. A longer gap means that this process was paused, which says nothing
+/// about the other members.
 const MAX_CHECK_GAP: Duration = Duration::from_millis(100);
 
 /// Measures how long this member has been unable to serve clients: as leader without an answer of a majority, as
@@ -115,8 +116,8 @@ impl QuorumWatch {
 }
 
 impl Replica {
-    /// Pings the voters after a long silence. If no majority answers, this member is cut off until this function returns.
-    /// `led_term` is the term in which it led during the silence.
+    /// Pings the voters after a long silence. If no majority answers, this member is cut off until this function
+    /// returns. `led_term` is the term in which it led during the silence.
     async fn ask_for_signs_of_life(&self, led_term: Option<u64>) {
         // If a majority answers pings, its members are only too busy for heartbeats, and an election would not help.
         let Err(why) = self.reach_majority(self.timings.election_min).await else { return };
@@ -135,7 +136,8 @@ impl Replica {
             None => {}
         }
 
-        // Wake the waiting clients, so that they get an error. This member may never learn whether its entries in flight are committed.
+        // Wake the waiting clients, so that they get an error. This member may never learn whether its entries in
+        // flight are committed.
         self.cut_off.begin(why);
         self.leader_changed.notify();
         self.consensus.proposer.abandon();
@@ -156,12 +158,14 @@ impl Replica {
     }
 
     /// Ends this member's leadership of `term` by a vote in the next term, for `successor` or for no member. Returns
-    /// false if this member no longer led. Without a successor, openraft also rejects the vote if a majority has answered lately.
+    /// false if this member no longer led. Without a successor, openraft also rejects the vote if a majority has
+    /// answered lately.
     pub(crate) async fn step_down(&self, term: u64, successor: Option<MemberId>) -> bool {
         let next = LeaderId { term: term + 1, node_id: successor.unwrap_or(NOBODY) };
 
-        // The request is made up, and goes only to this member's own openraft. A voter rejects a candidate with a shorter log
-        // (dissertation, §3.6.1), so the request claims the greatest possible one. A successor's real request has its real log.
+        // The request is made up, and goes only to this member's own openraft. A voter rejects a candidate with a
+        // shorter log (dissertation, §3.6.1), so the request claims the greatest possible one. A successor's real
+        // request has its real log.
         let mut request = VoteRequest::new(Vote::new(next.term, next.node_id), Some(LogId::new(next, u64::MAX)));
         // This mark makes openraft grant the vote although a majority has answered lately.
         request.leadership_transfer_from = successor.map(|_| Vote::new_committed(term, self.me.member));
@@ -169,8 +173,8 @@ impl Replica {
         self.consensus.raft.vote(request).await.is_ok_and(|answer| answer.vote_granted)
     }
 
-    /// Pings the other voters, and waits until those that answer are a majority together with this member. After `timeout`, the
-    /// error says who is silent.
+    /// Pings the other voters, and waits until those that answer are a majority together with this member. After
+    /// `timeout`, the error says who is silent.
     async fn reach_majority(&self, timeout: Duration) -> Result<(), String> {
         let metrics = self.consensus.metrics();
         let me = self.me.member;

@@ -24,10 +24,11 @@ use crate::types::{LogId, Member, MemberId, Metrics, TypeConfig, Vote, owned};
 
 /// Minimum time between two looks at openraft's metrics, which change with every batch.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(3);
-/// The looks in an election timeout at a busy group whose leader and members have not changed lately. Each wakes the thread.
+/// The looks in an election timeout at a busy group whose leader and members have not changed lately. Each wakes the
+/// thread.
 const STEADY_LOOKS: u32 = 16;
-/// The looks in an election timeout at a busy dependent group that this member leads. A member may lead hundreds of such groups.
-/// Their leaders watch no other member's silence, and these few looks keep their leases fresh.
+/// The looks in an election timeout at a busy dependent group that this member leads. A member may lead hundreds of
+/// such groups. Their leaders watch no other member's silence, and these few looks keep their leases fresh.
 const DEPENDENT_LEADER_LOOKS: u32 = 4;
 /// Maximum time between two looks.
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -55,7 +56,8 @@ struct Watch {
     troubles: [bool; 3],
 }
 
-/// The metrics whose change needs a look at once. The rest of [`RaftServerMetrics`] changes with each message of the leader.
+/// The metrics whose change needs a look at once. The rest of [`RaftServerMetrics`] changes with each message of the
+/// leader.
 #[derive(PartialEq)]
 struct Roles(Vote, ServerState, Option<MemberId>, [Option<LogId>; 2]);
 
@@ -102,7 +104,8 @@ pub(super) async fn watch(replica: Arc<Replica>) {
     }
 }
 
-/// Sends heartbeats whenever reads ask for them. Unlike a barrier, that does not wait for an entry that is being applied.
+/// Sends heartbeats whenever reads ask for them. Unlike a barrier, that does not wait for an entry that is being
+/// applied.
 async fn renew_lease(replica: &Replica) {
     let consensus = &replica.consensus;
     loop {

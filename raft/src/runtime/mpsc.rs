@@ -1,7 +1,7 @@
 //! A channel with many senders and one receiver, for openraft and the transport.
 //!
-//! Nearly all of its users share the consensus thread, so its lock is hardly ever contended. That makes it several times
-//! cheaper than tokio's lock-free list and semaphore.
+//! Nearly all of its users share the consensus thread, so its lock is hardly ever contended. That makes it several
+//! times cheaper than tokio's lock-free list and semaphore.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;

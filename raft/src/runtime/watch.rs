@@ -1,7 +1,7 @@
 //! openraft's `watch` channel. Each entry changes about twenty of them, and polls far more.
 //!
-//! tokio's notifies eight lists at each change, and wakes its waiters in an order that no seed decides. This one has a single
-//! list, and a receiver stays in it between two waits. So polling an unchanged value takes no lock.
+//! tokio's notifies eight lists at each change, and wakes its waiters in an order that no seed decides. This one has a
+//! single list, and a receiver stays in it between two waits. So polling an unchanged value takes no lock.
 
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::SeqCst};
@@ -152,7 +152,8 @@ impl<T> Receiver<T> {
         Self { shared: shared.clone(), seen, registered: None }
     }
 
-    /// Lets the sender show each new value to `observer`, which costs less than waking a task. A channel keeps its first observer.
+    /// Lets the sender show each new value to `observer`, which costs less than waking a task. A channel keeps its
+    /// first observer.
     pub(crate) fn observe(&self, observer: impl Fn(&T) + Send + Sync + 'static) {
         self.shared.observer.get_or_init(|| Box::new(observer));
     }

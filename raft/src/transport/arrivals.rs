@@ -1,7 +1,7 @@
 //! When data has arrived on a connection, and since when more is overdue.
 //!
-//! An outage does not begin with the last data: an idle leader sends nothing between its heartbeats. Counting from there would take a
-//! short outage for a long one.
+//! An outage does not begin with the last data: an idle leader sends nothing between its heartbeats. Counting from
+//! there would take a short outage for a long one.
 
 use std::time::Duration;
 

@@ -72,8 +72,8 @@ impl Directory {
     /// Checks whether a dialler may connect.
     ///
     /// An id that this node does not know yet may belong to a member that joined while this node lagged. It knows the
-    /// secret and the group, so it may connect. That includes an id whose allocation is the last entry that this node has:
-    /// its owner may lead by now.
+    /// secret and the group, so it may connect. That includes an id whose allocation is the last entry that this node
+    /// has: its owner may lead by now.
     pub(crate) fn judge(&self, hello: &Hello) -> Result<(), (Refusal, String)> {
         let me = &self.me;
         if self.groups.lock().is_empty() {

@@ -8,9 +8,9 @@
 //! 32 the number is the sender's, in the others the receiver's. A frame that is too long or of an unknown kind ends the
 //! connection.
 //!
-//! A frame of more than [`FRAGMENT_BYTES`] travels in fragments, so that heartbeats can pass it. Each fragment is the body
-//! of a frame of its own, with the number of its queue as the group. Both limits apply: to each frame that carries a
-//! fragment, and to the frame that the fragments make up.
+//! A frame of more than [`FRAGMENT_BYTES`] travels in fragments, so that heartbeats can pass it. Each fragment is the
+//! body of a frame of its own, with the number of its queue as the group. Both limits apply: to each frame that carries
+//! a fragment, and to the frame that the fragments make up.
 
 use std::io;
 
@@ -106,7 +106,8 @@ pub(crate) fn encode(kind: Kind, group: u64, request: u64, body: impl FnOnce(&mu
     encode_pieces(kind, group, request, whole).0
 }
 
-/// Encodes a frame whose body continues with the pieces that `body` returns. Returns the start of the frame, and these pieces.
+/// Encodes a frame whose body continues with the pieces that `body` returns. Returns the start of the frame, and these
+/// pieces.
 pub(super) fn encode_pieces(
     kind: Kind,
     group: u64,
@@ -230,8 +231,8 @@ fn take(buffer: &mut BytesMut, limit: usize) -> io::Result<Option<Frame>> {
         return Err(invalid(format!("a frame of {length} bytes (allowed: {HEAD_BYTES} to {limit})")));
     }
     if buffer.len() < 4 + length {
-        // A wrong length must not take memory for data that never arrives. But a buffer that grows in steps is copied, and
-        // that delays heartbeats.
+        // A wrong length must not take memory for data that never arrives. But a buffer that grows in steps is copied,
+        // and that delays heartbeats.
         let missing = 4 + length - buffer.len();
         buffer.reserve(if buffer.len() < PROOF_BYTES { missing.min(PROOF_BYTES) } else { missing });
         return Ok(None);

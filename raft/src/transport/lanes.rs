@@ -4,8 +4,8 @@
 //! entries and to pieces of snapshots. Then entries and the answers to calls take turns, so that neither starves the
 //! other. Calls, snapshots and large answers come last. Each queue keeps the order of each group.
 //!
-//! Entries and calls can be long: their frames leave in fragments, and the other queues get their turns in between. So does
-//! bulk data while a long entry leaves, and so do the short frames of other groups in the same queue.
+//! Entries and calls can be long: their frames leave in fragments, and the other queues get their turns in between. So
+//! does bulk data while a long entry leaves, and so do the short frames of other groups in the same queue.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
@@ -131,7 +131,8 @@ impl Queue {
         Some(Outgoing::plain(fragment))
     }
 
-    /// Moves the short frames of other groups ahead of the long frame of `group`. Frames for the whole node (group 0) keep their place.
+    /// Moves the short frames of other groups ahead of the long frame of `group`. Frames for the whole node (group 0)
+    /// keep their place.
     fn let_others_pass(&mut self, group: u64) {
         let mut blocked = BTreeSet::from([0, group]);
         let mut has_ended = false;

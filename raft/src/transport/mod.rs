@@ -255,7 +255,8 @@ impl Transport {
         self.shared.peer(id).and_then(|peer| peer.connection()).inspect(|connection| connection.ping_if_quiet(time));
     }
 
-    /// Call this regularly for a member that should keep sending. It becomes suspect if its machine is silent for `silence`.
+    /// Call this regularly for a member that should keep sending. It becomes suspect if its machine is silent for
+    /// `silence`.
     pub(crate) fn check_silence(&self, id: MemberId, timings: &RaftTimings, silence: Option<Duration>) {
         if let Some(peer) = self.shared.peer(id) {
             suspicion::check(&self.shared, peer, timings, silence);
@@ -269,7 +270,8 @@ impl Transport {
         }
     }
 
-    /// Records that another voter suspects a member. That voter has measured the outage, so the silence here counts from the last data.
+    /// Records that another voter suspects a member. That voter has measured the outage, so the silence here counts
+    /// from the last data.
     pub(crate) fn share_suspicion(&self, id: MemberId) {
         if let Some(peer) = self.shared.peer(id).filter(|peer| !peer.is_suspected())
             && let Some(connection) = peer.connection()
@@ -294,8 +296,8 @@ impl Transport {
         self.shared.round_trip(id)
     }
 
-    /// Returns [`Transport::round_trip`] as a function, for a handler of requests. The transport owns its handlers, so the
-    /// function must not keep the transport alive.
+    /// Returns [`Transport::round_trip`] as a function, for a handler of requests. The transport owns its handlers, so
+    /// the function must not keep the transport alive.
     pub(crate) fn round_trips(&self) -> RoundTrips {
         let shared = Arc::downgrade(&self.shared);
         Box::new(move |id| shared.upgrade().map(|shared| shared.round_trip(id)).unwrap_or_default())
@@ -355,8 +357,8 @@ impl Transport {
         self.shared.frame_limit.saturating_sub(64)
     }
 
-    /// Like [`Self::call`], for long answers, and also through another member if this node does not reach the peer. Calls
-    /// may overtake each other then. Gives up when `over` returns a reason before the answer begins.
+    /// Like [`Self::call`], for long answers, and also through another member if this node does not reach the peer.
+    /// Calls may overtake each other then. Gives up when `over` returns a reason before the answer begins.
     pub(crate) async fn call_unless(
         &self,
         to: MemberId,

@@ -1,7 +1,8 @@
 //! For the simulator: how Linux' TCP behaves when a machine's link drops all packets for a while.
 //!
-//! madsim's own cuts refuse a connection at once, and repeat lost data after a millisecond. Linux repeats a SYN after a second and data after
-//! about 200 ms, and doubles these pauses. So a connection can stall for much longer than the outage.
+//! madsim's own cuts refuse a connection at once, and repeat lost data after a millisecond. Linux repeats a SYN after a
+//! second and data after about 200 ms, and doubles these pauses. So a connection can stall for much longer than the
+//! outage.
 
 use std::cell::RefCell;
 use std::io;

@@ -61,8 +61,8 @@ pub(crate) struct Peer {
     wanted: AtomicBool,
     connection: Mutex<Option<Arc<Connection>>>,
     pub(super) dialling: AtomicBool,
-    /// The last dial with TLS failed. Perhaps the peer lacks TLS or rejects the certificate, so the next dial does not use
-    /// TLS, unless it is required.
+    /// The last dial with TLS failed. Perhaps the peer lacks TLS or rejects the certificate, so the next dial does not
+    /// use TLS, unless it is required.
     pub(super) dials_plain: AtomicBool,
     pub(super) backoff: Mutex<DialBackoff>,
     /// When the last connection ended, or when this node first knew the peer.

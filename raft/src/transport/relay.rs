@@ -107,7 +107,8 @@ fn failure(code: u8, why: &str) -> Pieces {
 }
 
 /// Calls a service of a member through the members that this node is connected to, one after the other. `None` if this
-/// member was reachable a moment ago, or if no other one reaches it. Makes no further attempt after `over` has returned.
+/// member was reachable a moment ago, or if no other one reaches it. Makes no further attempt after `over` has
+/// returned.
 pub(super) async fn call(
     shared: &Arc<Shared>,
     to: &Peer,

@@ -161,7 +161,8 @@ impl Requests {
         let lanes = self.lanes.clone();
         let room = self.room.clone();
 
-        // Beside apply threads, even a light call could wait for a lock. This thread is then also the one that all groups need.
+        // Beside apply threads, even a light call could wait for a lock. This thread is then also the one that all
+        // groups need.
         let is_light = handler.is_light(&frame.body) && !self.shared.apply_threads.may_hold_locks();
         let home = if is_light { &self.shared.home } else { &home };
         let work = handler.call(self.from, frame.body);

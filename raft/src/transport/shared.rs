@@ -179,8 +179,8 @@ impl Shared {
         self.groups.lock().get(&group).cloned()
     }
 
-    /// Finds a service. Earlier builds name no group in a call and know only one, so their calls go to the first group that
-    /// offers the service.
+    /// Finds a service. Earlier builds name no group in a call and know only one, so their calls go to the first group
+    /// that offers the service.
     pub(super) fn service(&self, id: ServiceId) -> Option<RunningService> {
         let services = self.services.lock();
         let last = ServiceId { group: if id.group == 0 { GroupId::MAX } else { id.group }, ..id };

@@ -1,10 +1,12 @@
-//! Probes a peer that has fallen quiet, to tell a lost machine from a stalled process and from a short outage of the network.
+//! Probes a peer that has fallen quiet, to tell a lost machine from a stalled process and from a short outage of the
+//! network.
 //!
-//! A peer is *quiet* while nothing arrives from it. The *silence* is the configured time without any sign of its machine, after which
-//! it is *suspected*. A group's suspicion of its leader starts a fast failover (`group/failover.rs`). A peer has at most one probe.
+//! A peer is *quiet* while nothing arrives from it. The *silence* is the configured time without any sign of its
+//! machine, after which it is *suspected*. A group's suspicion of its leader starts a fast failover
+//! (`group/failover.rs`). A peer has at most one probe.
 //!
-//! A probe sends a ping, and *knocks* until that is answered: it opens connections to the peer's port, and closes them again. Each knock is a
-//! new connection, because the kernel repeats a lost SYN only after a second.
+//! A probe sends a ping, and *knocks* until that is answered: it opens connections to the peer's port, and closes them
+//! again. Each knock is a new connection, because the kernel repeats a lost SYN only after a second.
 //!
 //! | the knocks | so | the probe |
 //! |---|---|---|
@@ -14,7 +16,8 @@
 //!
 //! `dial.rs` also suspects a peer whose port refuses connections.
 //!
-//! Invariant: a suspicion decides only when an election is tried. Firewalls and proxies cause the same signs while the peer serves.
+//! Invariant: a suspicion decides only when an election is tried. Firewalls and proxies cause the same signs while the
+//! peer serves.
 
 use std::future::pending;
 use std::net::SocketAddr;
@@ -37,7 +40,8 @@ use super::shared::Shared;
 use crate::config::RaftTimings;
 use crate::runtime::{Instant, sleep};
 
-/// A silence and a probe's other times last for at least this many round trips, so that a distant peer is not suspected.
+/// A silence and a probe's other times last for at least this many round trips, so that a distant peer is not
+/// suspected.
 const ROUND_TRIPS: u32 = 8;
 /// The number of knocks that a probe sends in each [`Probe::period`].
 const KNOCKS: u32 = 4;
@@ -45,7 +49,8 @@ const KNOCKS: u32 = 4;
 const KNOCKS_OF_OUTAGE: u32 = 2;
 /// The last knock leaves this long before the silence ends, so that its answer arrives in time on a local network.
 const LAST_KNOCK_LEAD: Duration = Duration::from_millis(3);
-/// Within this time plus a round trip, Linux retransmits a lost TCP segment for the first time. It then waits twice as long.
+/// Within this time plus a round trip, Linux retransmits a lost TCP segment for the first time. It then waits twice as
+/// long.
 const FIRST_RETRANSMISSION: Duration = Duration::from_millis(220);
 
 /// Starts a probe if a peer should have sent something by now. Without a `silence`, the probe never suspects it.
@@ -53,9 +58,11 @@ pub(super) fn check(shared: &Arc<Shared>, peer: Arc<Peer>, timings: &RaftTimings
     let least = ROUND_TRIPS * peer.round_trip();
     let silence = silence.map(|silence| silence.max(least));
 
-    // `tolerable` is how long a connection may stall. Even with a long silence, it must resume before the election timeouts end.
+    // `tolerable` is how long a connection may stall. Even with a long silence, it must resume before the election
+    // timeouts end.
     let tolerable = timings.election_min.max(3 * timings.heartbeat).max(least);
-    // The probe begins after half of the silence, or of `tolerable` if that is shorter. The other half is left for its knocks.
+    // The probe begins after half of the silence, or of `tolerable` if that is shorter. The other half is left for its
+    // knocks.
     let period = silence.unwrap_or(tolerable).min(tolerable) / 2;
 
     let is_due = peer.quiet_for() >= period && !peer.is_suspected();
@@ -88,8 +95,8 @@ impl Probe {
         self.peer.is_probed.store(false, SeqCst);
     }
 
-    /// Waits until the probe has no more purpose: the ping is answered or has failed. Without a connection, waits until the peer
-    /// has one, is stopped, or is suspected.
+    /// Waits until the probe has no more purpose: the ping is answered or has failed. Without a connection, waits until
+    /// the peer has one, is stopped, or is suspected.
     async fn until_obsolete(&self) {
         match &self.connection {
             // Only the answer to a ping shows that both directions have resumed.
@@ -98,14 +105,16 @@ impl Probe {
         }
     }
 
-    /// Knocks until an outage has ended, and then replaces the connection. [`Probe::run`] cancels this if the ping is answered first.
+    /// Knocks until an outage has ended, and then replaces the connection. [`Probe::run`] cancels this if the ping is
+    /// answered first.
     async fn examine(&self) {
         let began = Instant::now();
-        // The first silence counts from when the peer's data became overdue, but at the latest from the start of the probe.
+        // The first silence counts from when the peer's data became overdue, but at the latest from the start of the
+        // probe.
         let mut failed_knocks = self.knock_or_suspect(|| self.overdue_since().min(began)).await;
 
-        // Each round ends with a knock that has connected. If few have failed before it, the machine is reachable and only the
-        // process stalls. The machine can still vanish, so the rounds go on, each with a silence of its own.
+        // Each round ends with a knock that has connected. If few have failed before it, the machine is reachable and
+        // only the process stalls. The machine can still vanish, so the rounds go on, each with a silence of its own.
         while failed_knocks < KNOCKS_OF_OUTAGE || self.connection.is_none() {
             sleep(self.period).await;
             let resumed = Instant::now();
@@ -119,7 +128,8 @@ impl Probe {
             return;
         }
 
-        // TCP's next retransmission is far away, so a new connection is faster. Resetting the backoff lets `dial.rs` open it soon.
+        // TCP's next retransmission is far away, so a new connection is faster. Resetting the backoff lets `dial.rs`
+        // open it soon.
         if let Some(connection) = &self.connection {
             tracing::info!(peer = self.peer.id, "replacing a connection that has not resumed after a network outage");
             self.peer.backoff.lock().pauses.reset();
@@ -135,8 +145,8 @@ impl Probe {
         }
     }
 
-    /// Knocks until the peer's machine answers. Suspects the peer meanwhile, once the silence has passed since `silent_since`, and
-    /// goes on knocking. Returns how many knocks were sent before the one that has connected.
+    /// Knocks until the peer's machine answers. Suspects the peer meanwhile, once the silence has passed since
+    /// `silent_since`, and goes on knocking. Returns how many knocks were sent before the one that has connected.
     async fn knock_or_suspect(&self, silent_since: impl Fn() -> Instant) -> u32 {
         let address = self.peer.address.lock().clone().unwrap_or_default();
         // One lookup serves all knocks, because each takes a thread.
@@ -211,7 +221,8 @@ async fn resolve(address: String) -> Vec<SocketAddr> {
     lookup_host(address).await.map(Iterator::collect).unwrap_or_default()
 }
 
-/// Returns whether the peer's kernel accepts a connection at any of its addresses, which it does even while the process stalls.
+/// Returns whether the peer's kernel accepts a connection at any of its addresses, which it does even while the process
+/// stalls.
 async fn knock(addresses: Vec<SocketAddr>) -> bool {
     for address in addresses {
         #[cfg(madsim)]

@@ -181,7 +181,8 @@ async fn a_voter_is_not_settled_before_its_promotion_is_committed() {
     let second = Relayed::new(&cut).await;
     let (_first_node, leader) = first.found_group().await;
     let (_second_node, learner) = second.join_as_learner(&leader).await;
-    // A learner may apply entries before it has synced them, and the leader promotes it only after that acknowledgement.
+    // A learner may apply entries before it has synced them, and the leader promotes it only after that
+    // acknowledgement.
     eventually("it has applied and acknowledged all entries", || {
         let status = now(leader.status());
         let is_acknowledged = status.members.last()?.matched == status.last_log;

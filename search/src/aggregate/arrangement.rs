@@ -49,8 +49,8 @@ impl Arrangement {
         by_keys.find(|ordering| ordering.is_ne()).unwrap_or_else(by_rank)
     }
 
-    /// The first rows in its order, including those before its offset. It keeps only about twice as many at a time, and charges
-    /// the `unpaid_bytes` of those.
+    /// The first rows in its order, including those before its offset. It keeps only about twice as many at a time, and
+    /// charges the `unpaid_bytes` of those.
     pub(crate) fn first_rows(
         &self,
         rows: impl Iterator<Item = Result<Row, CmdError>>,

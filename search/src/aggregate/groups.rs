@@ -1,6 +1,7 @@
 //! GROUPBY. It keeps no rows, but only its groups with what their reducers need.
 //!
-//! A shard can group its own rows, and send each group as a *partial row*: the keys, and then the state of each reducer.
+//! A shard can group its own rows, and send each group as a *partial row*: the keys, and then the state of each
+//! reducer.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
 //! The steps of FT.AGGREGATE.
 //!
-//! Each shard loads the fields of its matches, and runs the steps that concern single rows. It also begins the step after those, so
-//! that it sends few rows. The member that merges the shards' rows does the rest.
+//! Each shard loads the fields of its matches, and runs the steps that concern single rows. It also begins the step
+//! after those, so that it sends few rows. The member that merges the shards' rows does the rest.
 
 mod arrangement;
 mod expression;

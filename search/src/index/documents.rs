@@ -1,10 +1,10 @@
 //! The documents of an index, and their numbers.
 //!
-//! A document gets the next number whenever it changes, so the structures of the fields only ever append. Its old number becomes
-//! *dead*: queries ignore it, and the next compaction removes it from those structures.
+//! A document gets the next number whenever it changes, so the structures of the fields only ever append. Its old
+//! number becomes *dead*: queries ignore it, and the next compaction removes it from those structures.
 //!
-//! Documents share words, so only a compaction shows how much memory the dead ones took. Until then, their *weight* estimates their
-//! part: the number of their words, tags and other values.
+//! Documents share words, so only a compaction shows how much memory the dead ones took. Until then, their *weight*
+//! estimates their part: the number of their words, tags and other values.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;

@@ -46,7 +46,8 @@ pub(crate) struct Update<'a> {
     selectors: Option<Vec<Selector>>,
     /// The documents from this number on were indexed from this view.
     first_new_number: u32,
-    /// Whether the index may take another changed document. If not, that is left to a rescan of the `postponed` buckets.
+    /// Whether the index may take another changed document. If not, that is left to a rescan of the `postponed`
+    /// buckets.
     has_room: &'a dyn Fn(&Index) -> bool,
     postponed: Buckets,
 }
@@ -87,8 +88,8 @@ impl Index {
         Update { index: self, view, selectors: None, first_new_number, has_room: &|_| true, postponed: 0 }
     }
 
-    /// Follows the changes of some keys, and the expiry of those that are still stored. For the documents that find no room,
-    /// it begins a rescan instead, which can pause.
+    /// Follows the changes of some keys, and the expiry of those that are still stored. For the documents that find no
+    /// room, it begins a rescan instead, which can pause.
     pub(crate) fn follow<'k>(
         &mut self,
         view: &View,

@@ -115,7 +115,8 @@ impl NumberIndex {
     }
 }
 
-/// The latitude and the longitude of each place, with its document. A query looks at the band of latitudes that its circle covers.
+/// The latitude and the longitude of each place, with its document. A query looks at the band of latitudes that its
+/// circle covers.
 #[derive(Default)]
 pub(crate) struct PlaceIndex(BTreeSet<(u64, u64, u32)>);
 

@@ -1,10 +1,10 @@
 //! A *rescan* compares the keys of some buckets with the index, when their changes are not known one by one.
 //!
-//! Its first pass removes the documents whose keys are gone, and its second one indexes the new and changed keys. In this order, the
-//! index never holds the old and the new documents together, which could exceed its limit.
+//! Its first pass removes the documents whose keys are gone, and its second one indexes the new and changed keys. In
+//! this order, the index never holds the old and the new documents together, which could exceed its limit.
 //!
-//! It runs in pieces, each on a newer view. That is exact, because the changes between two pieces reach the index as usual: a key
-//! either stays unchanged until the scan finds it, or is indexed because it has changed.
+//! It runs in pieces, each on a newer view. That is exact, because the changes between two pieces reach the index as
+//! usual: a key either stays unchanged until the scan finds it, or is indexed because it has changed.
 
 use quorate_keyspace::{ALL_BUCKETS, Buckets, Document};
 
@@ -85,7 +85,8 @@ impl Index {
 }
 
 impl Update<'_> {
-    /// Compares a document that the rescan has found with the index. Returns the work of indexing it, in about tenths of a microsecond.
+    /// Compares a document that the rescan has found with the index. Returns the work of indexing it, in about tenths
+    /// of a microsecond.
     pub(crate) fn found(&mut self, document: &Document<'_>, pass: Pass) -> usize {
         let definition = &self.index.definition;
         if document.source() != definition.source || !definition.covers(document.key()) {

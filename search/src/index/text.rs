@@ -14,7 +14,8 @@ const WORD_BYTES: usize = 100;
 /// The documents of a word, in ascending order.
 #[derive(Default)]
 pub(crate) struct Postings {
-    /// For each document: the difference between its number and the previous one, and the frequency. Both are variable-length integers.
+    /// For each document: the difference between its number and the previous one, and the frequency. Both are
+    /// variable-length integers.
     bytes: Vec<u8>,
     last_document: u32,
     len: u32,

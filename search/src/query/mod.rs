@@ -21,7 +21,8 @@ pub(crate) type Parameters = BTreeMap<Vec<u8>, Vec<u8>>;
 /// The version of the grammar.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Dialect {
-    /// `|` binds more tightly than a space, except between plain words, and `-` or a field covers all the words after it.
+    /// `|` binds more tightly than a space, except between plain words, and `-` or a field covers all the words after
+    /// it.
     #[default]
     One,
     /// A space binds more tightly than `|`, and `-` or a field covers one term.

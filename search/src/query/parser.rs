@@ -1,6 +1,7 @@
 //! Parses the text of a query by recursive descent.
 //!
-//! A stopword is no term. So the functions here return `None` for an expression that has only stopwords, and its parent omits it.
+//! A stopword is no term. So the functions here return `None` for an expression that has only stopwords, and its parent
+//! omits it.
 
 use quorate_keyspace::CmdError;
 use quorate_keyspace::schema::{Definition, FieldKind};

@@ -1,4 +1,5 @@
-//! Scores the matches of a query by its words. The statistics count only live documents, so all replicas of a shard agree.
+//! Scores the matches of a query by its words. The statistics count only live documents, so all replicas of a shard
+//! agree.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! The commands that read an index, with their parsed arguments. Only a shard can parse the query itself, because that needs the schema.
+//! The commands that read an index, with their parsed arguments. Only a shard can parse the query itself, because that
+//! needs the schema.
 
 mod aggregate;
 mod options;
@@ -38,8 +39,9 @@ pub(crate) enum Kind {
 }
 
 impl Request {
-    /// Parses FT.SEARCH, FT.AGGREGATE, FT.INFO or FT.TAGVALS. For FT.DROPINDEX, the request asks each shard for some of the index's
-    /// keys. Each shard checks that the `user` may use the index; `None` stands for a user without restrictions.
+    /// Parses FT.SEARCH, FT.AGGREGATE, FT.INFO or FT.TAGVALS. For FT.DROPINDEX, the request asks each shard for some of
+    /// the index's keys. Each shard checks that the `user` may use the index; `None` stands for a user without
+    /// restrictions.
     ///
     /// # Errors
     /// The reply, if the arguments are invalid.

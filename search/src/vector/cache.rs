@@ -1,7 +1,8 @@
 //! Saves a graph, so that a member that restarts need not build it again.
 //!
-//! The bytes are only a cache, and have no vectors. A saved node is matched with a present one by the digest of its vector. Present
-//! nodes without a match are linked as usual, and links to saved nodes without a match go to one of their neighbors instead.
+//! The bytes are only a cache, and have no vectors. A saved node is matched with a present one by the digest of its
+//! vector. Present nodes without a match are linked as usual, and links to saved nodes without a match go to one of
+//! their neighbors instead.
 
 use std::collections::HashMap;
 

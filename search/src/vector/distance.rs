@@ -1,6 +1,7 @@
 //! Distances between vectors, with the widest vector instructions that the processor has.
 //!
-//! Invariant: every processor gets the same result. So the sums run in a fixed number of lanes, and without fused multiplication.
+//! Invariant: every processor gets the same result. So the sums run in a fixed number of lanes, and without fused
+//! multiplication.
 
 use multiversion::multiversion;
 use quorate_keyspace::schema::Metric;
@@ -8,7 +9,8 @@ use quorate_keyspace::schema::Metric;
 /// Enough independent sums for four AVX2 registers, which hides the latency of an addition.
 const LANES: usize = 32;
 
-/// The distance between two vectors of one length. For the cosine, both must have been [prepared](super::elements::prepare).
+/// The distance between two vectors of one length. For the cosine, both must have been
+/// [prepared](super::elements::prepare).
 #[multiversion(targets("x86_64+avx+avx2"))]
 pub(super) fn between(metric: Metric, one: &[f32], other: &[f32]) -> f32 {
     match metric {

@@ -1,7 +1,8 @@
-//! An HNSW graph (Malkov and Yashunin, 2016): each node links to some near nodes, in the bottom layer and in ever sparser upper ones.
+//! An HNSW graph (Malkov and Yashunin, 2016): each node links to some near nodes, in the bottom layer and in ever
+//! sparser upper ones.
 //!
-//! The graph knows only nodes, and no documents. A search takes a predicate that says which nodes may be results. The others still
-//! guide it.
+//! The graph knows only nodes, and no documents. A search takes a predicate that says which nodes may be results. The
+//! others still guide it.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -162,7 +163,8 @@ impl Graph {
         visited.clear();
         visited.insert(start.number);
 
-        // The top of `open` is the nearest node whose links are unexplored. The top of `results` is the farthest result.
+        // The top of `open` is the nearest node whose links are unexplored. The top of `results` is the farthest
+        // result.
         let mut open = BinaryHeap::from([Reverse(start)]);
         let mut results: BinaryHeap<Neighbor> = accepts(start.number).then_some(start).into_iter().collect();
         let is_too_far = |results: &BinaryHeap<Neighbor>, node: Neighbor| {
@@ -238,7 +240,8 @@ impl Graph {
         self.set_links(from, layer, &links);
     }
 
-    /// Replaces a node's links to `doomed` nodes by links to living neighbors of those. Returns the number of candidates.
+    /// Replaces a node's links to `doomed` nodes by links to living neighbors of those. Returns the number of
+    /// candidates.
     pub(super) fn bypass(
         &mut self,
         store: &Store,
@@ -326,10 +329,11 @@ fn choose_links(store: &Store, candidates: &[Neighbor], most: usize) -> Vec<u32>
     links
 }
 
-/// Adds links in many directions: a candidate is left out if it is nearer to a node that is already linked. The candidates must be
-/// sorted.
+/// Adds links in many directions: a candidate is left out if it is nearer to a node that is already linked. The
+/// candidates must be sorted.
 ///
-/// Copies of one vector get at most half of the links. Otherwise they would link only to each other, and trap every search.
+/// Copies of one vector get at most half of the links. Otherwise they would link only to each other, and trap every
+/// search.
 fn extend_links(store: &Store, links: &mut Vec<u32>, candidates: &[Neighbor], most: usize) {
     for candidate in candidates {
         if links.len() >= most {

@@ -1,7 +1,7 @@
 //! The index of a vector field.
 //!
-//! Each vector is a *node*, which belongs to one document. Adding or removing one is quick, and leaves the costly work on the graph
-//! to [`VectorIndex::work_on_graph`]. So a node is in one of these states:
+//! Each vector is a *node*, which belongs to one document. Adding or removing one is quick, and leaves the costly work
+//! on the graph to [`VectorIndex::work_on_graph`]. So a node is in one of these states:
 //!
 //! | state | a query |
 //! |---|---|
@@ -156,8 +156,8 @@ impl VectorIndex {
         self.sweep.is_some() || self.needs_sweep()
     }
 
-    /// Removes dead nodes from the graph, or links new ones, until about this much work is done. One unit takes a few hundredths of a
-    /// microsecond.
+    /// Removes dead nodes from the graph, or links new ones, until about this much work is done. One unit takes a few
+    /// hundredths of a microsecond.
     pub(crate) fn work_on_graph(&mut self, work: usize) {
         if self.sweep.is_none() && self.needs_sweep() {
             self.sweep = Some(Sweep { doomed: self.dead.clone(), pending: self.linked.clone() });

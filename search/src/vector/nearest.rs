@@ -13,8 +13,8 @@ use crate::renumbering::NONE;
 const FIRST_RANGE_RESULTS: usize = 32;
 const GROWTH: usize = 4;
 
-/// Collects the nearest documents. It keeps all that tie with the last of them, so that the caller can choose among those in a way
-/// that all replicas share.
+/// Collects the nearest documents. It keeps all that tie with the last of them, so that the caller can choose among
+/// those in a way that all replicas share.
 struct Nearest<'a> {
     count: usize,
     found: Vec<Neighbor>,
@@ -71,7 +71,8 @@ impl<'a> Nearest<'a> {
 }
 
 impl VectorIndex {
-    /// The `count` nearest of the `documents`, and any that tie with the last of those. `ef` replaces the field's `EF_RUNTIME`.
+    /// The `count` nearest of the `documents`, and any that tie with the last of those. `ef` replaces the field's
+    /// `EF_RUNTIME`.
     pub(crate) fn nearest(
         &self,
         vector: &[f32],
@@ -128,7 +129,8 @@ impl VectorIndex {
         let graph = self.graph.as_ref()?;
         let candidates = documents.len() as f64;
 
-        // The fewer nodes belong to the documents, the more of them the search has to visit. Jumping between them is slower, too.
+        // The fewer nodes belong to the documents, the more of them the search has to visit. Jumping between them is
+        // slower, too.
         let nodes = (self.linked.len() + self.dead.len()) as f64;
         let visited = (ef * graph.capacity(0)) as f64 * (nodes / candidates).max(1.0);
         let compared = 2.0 * visited + self.unlinked.len() as f64;

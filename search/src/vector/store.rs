@@ -96,8 +96,8 @@ impl Store {
         Neighbor { distance: distance::between(self.metric, from, self.get(node)), number: node }
     }
 
-    /// The distances of some scattered nodes, in their order. Waiting for memory would take most of the time, so the processor
-    /// fetches the starts of all vectors at once, and then each vector during the distance before it.
+    /// The distances of some scattered nodes, in their order. Waiting for memory would take most of the time, so the
+    /// processor fetches the starts of all vectors at once, and then each vector during the distance before it.
     #[inline]
     pub(super) fn neighbors(&self, from: &[f32], nodes: &[u32]) -> impl Iterator<Item = Neighbor> {
         let starts = nodes.iter().map(|node| self.get(*node)[0]);

@@ -1,7 +1,8 @@
 //! Keeps one tenant's change log beside the automatic backups.
 //!
-//! The files alone say what an archive lacks, so a restart loses nothing. It continues past records that no connected member has,
-//! and keeps asking for them. At its limit, it drops its oldest records, and the gap makes the member take an extra backup.
+//! The files alone say what an archive lacks, so a restart loses nothing. It continues past records that no connected
+//! member has, and keeps asking for them. At its limit, it drops its oldest records, and the gap makes the member take
+//! an extra backup.
 //!
 //! An archive ends when the cluster turns out to have another [history](super::history). Three checks find that:
 //!
@@ -218,7 +219,8 @@ impl Archive {
             return Err(Stop::Diverged(Divergence::AtRecord));
         }
 
-        // A later history begins with its first backup, because the replicas' files may still have records of the one before.
+        // A later history begins with its first backup, because the replicas' files may still have records of the one
+        // before.
         if self.history > FIRST_HISTORY && self.end == 0 && needs.backups.is_empty() {
             return Ok(Copied::Enough);
         }
@@ -331,7 +333,8 @@ impl Archive {
         self.trim(needs).await
     }
 
-    /// Removes old records, and takes stock. Records that cannot be removed must not keep new ones out, so that is only reported.
+    /// Removes old records, and takes stock. Records that cannot be removed must not keep new ones out, so that is only
+    /// reported.
     async fn trim(&mut self, needs: Needs<'_>) -> io::Result<()> {
         let Needs { obsolete, limit_bytes, .. } = needs;
         let work = move |folder: &mut ArchiveFolder| {

@@ -1,4 +1,5 @@
-//! The files of one archive, with the checksum to which they lead. It accepts only records of its own [history](super::history).
+//! The files of one archive, with the checksum to which they lead. It accepts only records of its own
+//! [history](super::history).
 //!
 //! All methods block, except for those that only return a field.
 
@@ -13,7 +14,8 @@ use super::segments::ArchiveStore;
 use super::stall::Progress;
 use crate::packing::Packing;
 
-/// The least time between two writes of the [`HistoryFile`]. After a start, the records since the last one are read again.
+/// The least time between two writes of the [`HistoryFile`]. After a start, the records since the last one are read
+/// again.
 const SAVE_EVERY: Duration = Duration::from_secs(60);
 
 /// Why an archive cannot go on.
@@ -95,8 +97,8 @@ impl ArchiveFolder {
         Ok(records.into_iter().next().filter(|record| record.index == index))
     }
 
-    /// Adds consecutive records, unless they fail to lead from the earlier ones, or from one of `backups`, to `live`: the end of the
-    /// cluster's change log.
+    /// Adds consecutive records, unless they fail to lead from the earlier ones, or from one of `backups`, to `live`:
+    /// the end of the cluster's change log.
     pub(super) fn add(
         &mut self,
         records: &[Record],
@@ -125,7 +127,8 @@ impl ArchiveFolder {
         Ok(())
     }
 
-    /// Verifies the checksum against the cluster's, which must be that of the last record. After a gap, it adopts the cluster's.
+    /// Verifies the checksum against the cluster's, which must be that of the last record. After a gap, it adopts the
+    /// cluster's.
     pub(super) fn verify(&mut self, live: Mark) -> Result<(), Stop> {
         if self.tip.is_some_and(|tip| tip != live) {
             return Err(Stop::Diverged(Divergence::ByChecksum));

@@ -1,4 +1,5 @@
-//! Runs the archives of all tenants with a change log, including those of which this member has no replica: its backups have them all.
+//! Runs the archives of all tenants with a change log, including those of which this member has no replica: its backups
+//! have them all.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -25,7 +26,8 @@ use crate::tenant::Tenant;
 
 /// The pause between two rounds.
 const COPY_EVERY: Duration = Duration::from_secs(1);
-/// The pause with an object store, where each request costs money. `docs/recovery.md` derives from both what a restore can lose.
+/// The pause with an object store, where each request costs money. `docs/recovery.md` derives from both what a restore
+/// can lose.
 const UPLOAD_EVERY: Duration = Duration::from_secs(5);
 /// Maximum number of archives that copy at the same time.
 const PARALLEL: usize = 4;
@@ -77,7 +79,8 @@ impl Kept {
     }
 }
 
-/// The name of a tenant's archive, without the member's prefix. It has the group, because a later tenant may have the same name.
+/// The name of a tenant's archive, without the member's prefix. It has the group, because a later tenant may have the
+/// same name.
 pub(super) fn folder_of(tenant: &Tenant, history: u32) -> Option<String> {
     let group = tenant.router()?.primary().group();
     let name =
@@ -132,7 +135,8 @@ impl Space {
         }
     }
 
-    /// The limit of an archive of this size: what the others leave, but at least an equal part. So the largest ones shrink.
+    /// The limit of an archive of this size: what the others leave, but at least an equal part. So the largest ones
+    /// shrink.
     fn limit_of(&self, tenant: &Tenant, bytes: u64) -> u64 {
         let of_others = self.used.saturating_sub(bytes);
         // The present history matters more than the abandoned ones, so it always gets half.

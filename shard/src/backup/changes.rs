@@ -111,8 +111,8 @@ impl Changes {
         )
     }
 
-    /// Passes the records to `take`, a few megabytes at a time. Returns the log index and the time that they lead to. Only its
-    /// success shows that they all belong to the backup's history.
+    /// Passes the records to `take`, a few megabytes at a time. Returns the log index and the time that they lead to.
+    /// Only its success shows that they all belong to the backup's history.
     ///
     /// # Errors
     /// If they have a gap, end too early or mix two histories, or if `take` fails. The text is for operators.
@@ -185,8 +185,8 @@ impl Changes {
     }
 }
 
-/// Applies the records in `dir` to the state of a backup with its log index, and returns the new ones. `show` gets the index and
-/// the time of some records.
+/// Applies the records in `dir` to the state of a backup with its log index, and returns the new ones. `show` gets the
+/// index and the time of some records.
 ///
 /// # Errors
 /// If the records do not continue the backup without a gap. The text is for operators.
@@ -198,7 +198,8 @@ pub fn replay(
 ) -> anyhow::Result<(View, u64)> {
     let changes = Changes::open(dir, &view, index, until)?;
     let mut keyspace = Keyspace::from_view(&without_link(view)?);
-    // The cluster may have been upgraded after the backup, so its changes may need the commands and limits of a later level.
+    // The cluster may have been upgraded after the backup, so its changes may need the commands and limits of a later
+    // level.
     apply_unit(&mut keyspace, 0, encode_level_unit(level::LEVEL))?;
 
     let mut link =
@@ -221,8 +222,8 @@ pub fn replay(
     Ok((keyspace.view(), index))
 }
 
-/// Prepares a restored state for the import of its keys: it gets the feature level and at least the limits of `default`, and no
-/// change log. Also returns the former values of the changed settings.
+/// Prepares a restored state for the import of its keys: it gets the feature level and at least the limits of
+/// `default`, and no change log. Also returns the former values of the changed settings.
 ///
 /// # Errors
 /// Never for a state that was loaded.
@@ -307,8 +308,8 @@ pub fn with_flash_ram(view: View, ram: u64) -> anyhow::Result<View> {
     apply_unit(&mut keyspace, 0, encode_setting_unit("flash-ram", value)).map(|()| keyspace.view())
 }
 
-/// The state of a backup without its link, which would replace the restored data with that of its source. It also loses its sites,
-/// because the revisions of a site must never go back.
+/// The state of a backup without its link, which would replace the restored data with that of its source. It also loses
+/// its sites, because the revisions of a site must never go back.
 ///
 /// # Errors
 /// Never for a state that was loaded.

@@ -1,7 +1,7 @@
 //! Takes views of all tenants at one instant.
 //!
-//! After it has taken all views, this member asks each leader for its latest revision. If none has changed, all groups had
-//! these states at the moment between the two steps. A pause of the writes only makes that likely.
+//! After it has taken all views, this member asks each leader for its latest revision. If none has changed, all groups
+//! had these states at the moment between the two steps. A pause of the writes only makes that likely.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,7 +24,8 @@ use crate::tenant::Router;
 
 /// Maximum number of pauses for one backup.
 const ATTEMPTS: u32 = 5;
-/// The pause between two attempts. It is no `Backoff`, because shorter pauses would use up the few [`ATTEMPTS`] during an election.
+/// The pause between two attempts. It is no `Backoff`, because shorter pauses would use up the few [`ATTEMPTS`] during
+/// an election.
 const RETRY_PAUSE: Duration = Duration::from_millis(300);
 
 /// The states of all tenants at one instant.

@@ -1,7 +1,7 @@
 //! A shard's state for an export, which may read it several times and slowly.
 //!
-//! If the member needs the memory that the view keeps, a task writes the shard's part of the RDB file to a temporary file, and
-//! frees the view on the way. Both have the same bytes, so a reader continues in that file at its offset.
+//! If the member needs the memory that the view keeps, a task writes the shard's part of the RDB file to a temporary
+//! file, and frees the view on the way. Both have the same bytes, so a reader continues in that file at its offset.
 
 use std::io;
 use std::ops::ControlFlow::{Break, Continue};

@@ -1,10 +1,11 @@
 //! Tells the histories of a change log apart.
 //!
-//! A cluster whose disks go back to an earlier state keeps the id of its series, and uses the same log indexes again for other
-//! writes. It has then begun another *history*. Only the chained checksum of the commands proves to which history a record belongs.
+//! A cluster whose disks go back to an earlier state keeps the id of its series, and uses the same log indexes again
+//! for other writes. It has then begun another *history*. Only the chained checksum of the commands proves to which
+//! history a record belongs.
 //!
-//! Invariant: an archive's folder holds one history, and the next history gets new folders. Members of version 0.5.0 do not keep
-//! that invariant, so a restore also verifies the records against all known [`Mark`]s.
+//! Invariant: an archive's folder holds one history, and the next history gets new folders. Members of version 0.5.0 do
+//! not keep that invariant, so a restore also verifies the records against all known [`Mark`]s.
 
 use std::io::{self, Read};
 use std::path::Path;

@@ -44,7 +44,8 @@ pub struct SurveyedBackup {
     /// What can be restored from it.
     #[serde(flatten)]
     pub listed: ListedBackup,
-    /// 1, and one more for each time that its cluster had gone back to an earlier state. `None` unless it is an automatic backup.
+    /// 1, and one more for each time that its cluster had gone back to an earlier state. `None` unless it is an
+    /// automatic backup.
     pub history: Option<u32>,
     /// Why its head cannot be read, although it may be intact.
     pub unreadable: Option<String>,

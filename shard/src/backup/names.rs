@@ -1,7 +1,7 @@
 //! The names of automatic backups and of their archives.
 //!
-//! Each name begins with `quorate-CLUSTER-OWNER-`. From the second [history](super::history) on, `hNUMBER-` follows. A file with
-//! any other name is foreign: no member reads or deletes it.
+//! Each name begins with `quorate-CLUSTER-OWNER-`. From the second [history](super::history) on, `hNUMBER-` follows. A
+//! file with any other name is foreign: no member reads or deletes it.
 
 use std::path::{Path, PathBuf};
 
@@ -81,7 +81,8 @@ pub(super) enum BackupKind {
     Extra,
 }
 
-/// What the name of a backup says. Older backups are less: the log index only grows within a history, while a clock may be wrong.
+/// What the name of a backup says. Older backups are less: the log index only grows within a history, while a clock may
+/// be wrong.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct BackupName {
     pub(super) history: u32,

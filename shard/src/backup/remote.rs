@@ -36,12 +36,13 @@ const KEEP_EVERY: Duration = Duration::from_secs(5);
 /// JSON. An answer begins with 1, unless the request has failed.
 #[derive(Serialize, Deserialize)]
 enum ViewRequest {
-    /// Takes a view that includes this entry. The answer has its revision, its number of keys, whether it is one of several
-    /// shards, and the end of its change log.
+    /// Takes a view that includes this entry. The answer has its revision, its number of keys, whether it is one of
+    /// several shards, and the end of its change log.
     Hold(u64),
     /// Like `Hold`, for only the buckets that the group has released in this move.
     HoldReleased(u64),
-    /// Asks for the header of the view, and then for its next chunks, each with its id and its length; there are none at the end.
+    /// Asks for the header of the view, and then for its next chunks, each with its id and its length; there are none
+    /// at the end.
     Chunks,
     /// Asks for the next piece of the backup; there is none at its end.
     Next(Label),
@@ -211,7 +212,8 @@ impl HeldState {
         Self::ask(executor, ViewRequest::HoldReleased(number)).await
     }
 
-    /// Tells the holder that the state is for an export. If it ran short of memory before the first job, it would spill a backup.
+    /// Tells the holder that the state is for an export. If it ran short of memory before the first job, it would spill
+    /// a backup.
     pub(crate) async fn announce_export(&self, job: Job) {
         // The first job reports a failure.
         self.holder.ask(ViewRequest::Export(job)).await;

@@ -1,4 +1,5 @@
-//! Reports the outcome of each round of a job, so that none fails in silence: in the metrics, in `quorate status`, and in the log.
+//! Reports the outcome of each round of a job, so that none fails in silence: in the metrics, in `quorate status`, and
+//! in the log.
 
 use std::fmt::Display;
 use std::path::Path;

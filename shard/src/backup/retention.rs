@@ -2,8 +2,8 @@
 //!
 //! Invariants:
 //!
-//! * Retention runs only after a backup that can be read back, and removes only older files. So the last good backup stays, and
-//!   two members that share a store never delete each other's newest one.
+//! * Retention runs only after a backup that can be read back, and removes only older files. So the last good backup
+//!   stays, and two members that share a store never delete each other's newest one.
 //! * An unreadable backup displaces no readable one. While its positions are unknown, all archives stay.
 //! * A file that cannot be deleted does not keep the others.
 
@@ -59,7 +59,8 @@ impl Retention {
 
     /// The backups before the newest `keep` regular ones, and the extra ones except for each archive's newest.
     fn expired(&self, inventory: &Inventory) -> Vec<BackupName> {
-        // An extra backup belongs to the archives in which it is the first of a series. Otherwise it follows a gap: `None`.
+        // An extra backup belongs to the archives in which it is the first of a series. Otherwise it follows a gap:
+        // `None`.
         let mut seen = BTreeSet::new();
         let mut candidates = Vec::new();
         for (name, stored) in inventory.backups.range(..=&self.just) {
@@ -88,12 +89,14 @@ impl Retention {
         expired
     }
 
-    /// Removes the positions of deleted backups, and the archives that only those had. `deleted` are the backups of this round.
+    /// Removes the positions of deleted backups, and the archives that only those had. `deleted` are the backups of
+    /// this round.
     fn remove_unused(&self, inventory: &Inventory, deleted: &BTreeMap<BackupName, Stored>) -> io::Result<()> {
         let positions = deleted.values().flat_map(|stored| stored.positions.iter().flatten());
         let mut released = BTreeSet::from_iter(positions.map(|(folder, _)| folder.clone()));
 
-        // Positions appear before their backup, so those among the kept backups may belong to one that another member still writes.
+        // Positions appear before their backup, so those among the kept backups may belong to one that another member
+        // still writes.
         let oldest = inventory.backups.keys().next().unwrap_or(&self.just);
         let is_orphan = |name: BackupName| name < *oldest || deleted.contains_key(&name);
 

@@ -27,8 +27,8 @@ pub struct Scanned {
     pub index_bytes: u64,
 }
 
-/// Verifies a backup, visits the keys of the wanted tenants, and returns the last of these tenants. `is_wanted` gets the name of each
-/// tenant, or `None` if the backup has only one.
+/// Verifies a backup, visits the keys of the wanted tenants, and returns the last of these tenants. `is_wanted` gets
+/// the name of each tenant, or `None` if the backup has only one.
 ///
 /// # Errors
 /// If the file cannot be restored, or `visit` fails. The caller must then discard the keys.

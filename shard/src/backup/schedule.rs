@@ -1,4 +1,5 @@
-//! Periodic backups that a member writes to a directory or a store. Failures are reported and retried, and never affect clients.
+//! Periodic backups that a member writes to a directory or a store. Failures are reported and retried, and never affect
+//! clients.
 //!
 //! An *extra* backup gives an archive or a history its start. Tenants can cause those, so they neither displace nor
 //! delay the regular ones.
@@ -33,7 +34,8 @@ use crate::objects::{self, is_url};
 use crate::packing::Packing;
 use crate::tenant::Tenant;
 
-/// The pause after an extra backup. It doubles with each one up to [`RETRY`], and starts again after that long without a need.
+/// The pause after an extra backup. It doubles with each one up to [`RETRY`], and starts again after that long without
+/// a need.
 const EXTRA_PAUSE: Duration = Duration::from_secs(5);
 /// How long the first backup of a turn waits until the history is verified. Without a leader, it cannot be.
 const VERIFY_WITHIN: Duration = Duration::from_secs(20);
@@ -82,7 +84,8 @@ impl Context {
 
     /// The folder that `backup-dir` means.
     async fn locate(&self, dir: PathBuf) -> PathBuf {
-        // A member with data only warns about another scheme, and keeps the local folder that earlier releases have made of it.
+        // A member with data only warns about another scheme, and keeps the local folder that earlier releases have
+        // made of it.
         if is_url(&dir) && !dir.to_string_lossy().to_lowercase().starts_with("s3:") {
             return Path::new(".").join(dir);
         }
@@ -267,7 +270,8 @@ impl Schedule {
         self.inventory = inventory;
     }
 
-    /// Begins a new history if the log ends before the newest backup. Returns false if only a leader can tell, and none does.
+    /// Begins a new history if the log ends before the newest backup. Returns false if only a leader can tell, and none
+    /// does.
     async fn verify_history(&self) -> bool {
         let group = &self.context.group;
         let Some((newest, _)) = self.inventory.newest() else { return true };

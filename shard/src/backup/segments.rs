@@ -1,9 +1,10 @@
 //! The two layouts of an archive of changes: files that grow, and objects that never change.
 //!
-//! An object's name describes its records, so a listing shows all gaps, and two members that write at once only cause overlaps.
+//! An object's name describes its records, so a listing shows all gaps, and two members that write at once only cause
+//! overlaps.
 //!
-//! Only objects can be compressed and encrypted, so a local folder changes to that layout with its first packed record. Its older
-//! files stay readable until no backup needs them.
+//! Only objects can be compressed and encrypted, so a local folder changes to that layout with its first packed record.
+//! Its older files stay readable until no backup needs them.
 
 use std::fs;
 use std::io::{self, BufReader, Read};
@@ -28,9 +29,11 @@ const RECORD_SIZE_AT: usize = 44;
 const LEAST_BYTES: usize = 256 << 10;
 /// Maximum size of a record's commands. The change log has none above 768 MB.
 const MAX_COMMAND_BYTES: u64 = 1 << 30;
-/// Maximum size of an object's records before its last one. A writer adds about 4 MB at once, to less than [`LEAST_BYTES`].
+/// Maximum size of an object's records before its last one. A writer adds about 4 MB at once, to less than
+/// [`LEAST_BYTES`].
 const MAX_EARLIER_BYTES: usize = 16 << 20;
-/// Maximum number of objects that one call deletes in a store. New records wait meanwhile, and a backup can make thousands obsolete.
+/// Maximum number of objects that one call deletes in a store. New records wait meanwhile, and a backup can make
+/// thousands obsolete.
 const DELETIONS: usize = 16;
 
 /// The folder of an archive. The methods are those of [`Store`], and block.
@@ -323,7 +326,8 @@ impl Objects {
         objects::write(&self.dir.join(name), stored)
     }
 
-    /// Like [`Store::trim`], but it deletes at most [`DELETIONS`] objects in a store, and goes on after one that the store refuses to delete.
+    /// Like [`Store::trim`], but it deletes at most [`DELETIONS`] objects in a store, and goes on after one that the
+    /// store refuses to delete.
     fn trim(&mut self, bytes: u64, index: u64) -> io::Result<()> {
         let mut total = self.bytes();
         let mut refused = 0;
@@ -358,8 +362,8 @@ enum Unpacked {
     TooLarge,
 }
 
-/// Adds the records of an object up to the index `last`. It unpacks one at a time, and stops at the first that is out of place or
-/// beyond the limits, because gzip can expand a file a thousandfold.
+/// Adds the records of an object up to the index `last`. It unpacks one at a time, and stops at the first that is out
+/// of place or beyond the limits, because gzip can expand a file a thousandfold.
 fn unpack_records(stored: &[u8], last: u64, records: &mut Vec<Record>) -> io::Result<Unpacked> {
     let mut content = BufReader::new(Unpacker::new(stored)?);
     let mut magic = [0; MAGIC.len()];

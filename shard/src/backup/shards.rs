@@ -1,8 +1,8 @@
 //! Takes views of all shards of a tenant at one instant.
 //!
-//! A transaction locks them all, and commits once this member has the views. So no view has half of another transaction, and each
-//! bucket is in exactly one. If the transaction was aborted meanwhile, the views are of no use. The change log catches up under the
-//! locks, so its position in the view of the primary shard continues all views.
+//! A transaction locks them all, and commits once this member has the views. So no view has half of another
+//! transaction, and each bucket is in exactly one. If the transaction was aborted meanwhile, the views are of no use.
+//! The change log catches up under the locks, so its position in the view of the primary shard continues all views.
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
 //! Notices work that waits for a store or a disk that hangs.
 //!
-//! A blocked thread cannot be cancelled, and another attempt would only block another thread. So the work goes on, and the stall is
-//! reported until it ends.
+//! A blocked thread cannot be cancelled, and another attempt would only block another thread. So the work goes on, and
+//! the stall is reported until it ends.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -30,8 +30,8 @@ impl Progress {
         *self.0.lock() = Instant::now() + time;
     }
 
-    /// Awaits the work. It calls `on_stall` with a description for each [`STALLED_AFTER`] without progress, and `on_resume` if the
-    /// work then goes on.
+    /// Awaits the work. It calls `on_stall` with a description for each [`STALLED_AFTER`] without progress, and
+    /// `on_resume` if the work then goes on.
     pub(super) async fn watch<T>(
         &self,
         work: impl Future<Output = T>,

@@ -21,7 +21,8 @@ use crate::packing::Packing;
 
 /// How long a backup waits for this member's state.
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// The test load shows no progress, and runs at the lowest priority. It may take this many times as long as the writing.
+/// The test load shows no progress, and runs at the lowest priority. It may take this many times as long as the
+/// writing.
 const TEST_LOAD_FACTOR: u32 = 10;
 /// The least time that the test load gets.
 const TEST_LOAD_TIME: Duration = Duration::from_secs(60);

@@ -1,7 +1,7 @@
 //! Chooses one of the members that share a store to take the backups and to write the archives.
 //!
-//! That member keeps changing one object. Another takes over once the object stays the same, so no clocks are compared. Two may
-//! both think that it is their turn for a moment, which only doubles the work.
+//! That member keeps changing one object. Another takes over once the object stays the same, so no clocks are compared.
+//! Two may both think that it is their turn for a moment, which only doubles the work.
 
 use std::io::{self, Read};
 use std::path::PathBuf;
@@ -90,8 +90,8 @@ impl Turn {
         Self { path, member, seen: Vec::new(), unchanged: 0 }
     }
 
-    /// Reads the object, and returns whether it names this member. With a time, it also keeps the turn or claims a free one; the
-    /// next step shows who has written last. Blocks.
+    /// Reads the object, and returns whether it names this member. With a time, it also keeps the turn or claims a free
+    /// one; the next step shows who has written last. Blocks.
     fn step(&mut self, claim_at_ms: Option<u64>) -> io::Result<bool> {
         let mut found = Vec::new();
         let read = objects::open(&self.path).and_then(|object| object.take(MAX_BYTES).read_to_end(&mut found));

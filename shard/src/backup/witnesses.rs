@@ -1,9 +1,9 @@
 //! Verifies that the records of a restore belong to the [history](super::history) of its backup.
 //!
-//! A record that does not begin where the one before it ends shows another history at once. Two histories can also have writes of
-//! equal sizes at equal indexes. Only a *witness* tells those apart: a position with its checksum, from the archive's own file or
-//! from another backup beside it. A witness that agrees proves all records before it. One that disagrees may merely belong to
-//! another history, so it counts only if no later one agrees.
+//! A record that does not begin where the one before it ends shows another history at once. Two histories can also have
+//! writes of equal sizes at equal indexes. Only a *witness* tells those apart: a position with its checksum, from the
+//! archive's own file or from another backup beside it. A witness that agrees proves all records before it. One that
+//! disagrees may merely belong to another history, so it counts only if no later one agrees.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -30,7 +30,8 @@ pub(super) struct Witnesses {
 }
 
 impl Witnesses {
-    /// Reads the archive's file and the backups beside it. What will never be readable leaves a [doubt](Self::doubt). Blocks.
+    /// Reads the archive's file and the backups beside it. What will never be readable leaves a [doubt](Self::doubt).
+    /// Blocks.
     pub(super) fn gather(dir: &Path, start: Mark) -> io::Result<Self> {
         let mut witnesses =
             Self { start, file: HistoryFile::default(), later: BTreeMap::new(), has_successor: false, doubt: None };

@@ -83,8 +83,8 @@ pub struct TenantRecord {
     /// The revisions of its groups after a shard has last lost all buckets. See [`quorate_keyspace::cuts::find`].
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub floors: BTreeMap<GroupId, u64>,
-    /// Set if the record is not a tenant's, but that of a shard of the tenant with this primary group. Its name is that of
-    /// the tenant, a colon and its own group.
+    /// Set if the record is not a tenant's, but that of a shard of the tenant with this primary group. Its name is that
+    /// of the tenant, a colon and its own group.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub shard_of: Option<GroupId>,
     /// Only in the record of `default`.
@@ -148,7 +148,8 @@ impl Default for TenantRecord {
 }
 
 impl TenantRecord {
-    /// The limit of the memory that its clients cause on each member. By default it follows from the quota, if there is one.
+    /// The limit of the memory that its clients cause on each member. By default it follows from the quota, if there is
+    /// one.
     pub fn local_limit(&self) -> Option<u64> {
         let (least, most) = DEFAULT_LOCAL_BYTES;
         self.local_memory.or((self.maxmemory > 0).then_some(self.maxmemory.clamp(least, most)))
@@ -163,12 +164,14 @@ impl TenantRecord {
         }
     }
 
-    /// The limit of the memory that its search indexes take on each member. By default it is the quota, if there is one.
+    /// The limit of the memory that its search indexes take on each member. By default it is the quota, if there is
+    /// one.
     pub fn index_limit(&self) -> Option<u64> {
         [self.index_memory, self.maxmemory].into_iter().find(|bytes| *bytes > 0)
     }
 
-    /// Whether a restore still copies the first state to its replicas. Its placement and its shards must stay meanwhile.
+    /// Whether a restore still copies the first state to its replicas. Its placement and its shards must stay
+    /// meanwhile.
     pub fn is_seeding(&self) -> bool {
         self.restoring_on.is_some() && self.importing.is_none()
     }

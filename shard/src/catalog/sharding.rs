@@ -55,7 +55,8 @@ impl Sharding {
         all
     }
 
-    /// The [plan](super::TenantRecord::plan) that needs no move after the open one, if the tenant then has its number of shards.
+    /// The [plan](super::TenantRecord::plan) that needs no move after the open one, if the tenant then has its number
+    /// of shards.
     pub fn as_plan(&self, primary: GroupId) -> Option<Vec<u8>> {
         let mut after = self.clone();
         after.end_move(primary);

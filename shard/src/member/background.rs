@@ -1,7 +1,8 @@
-//! Counts the background work that a member has yet to finish. Its figures of memory and disk change until that has ended.
+//! Counts the background work that a member has yet to finish. Its figures of memory and disk change until that has
+//! ended.
 //!
-//! The counts come from local state only, so no idle shard wakes up. They leave out work that waits for a timer, such as the next
-//! checkpoint, and work that a client or another site can prolong, such as a backup.
+//! The counts come from local state only, so no idle shard wakes up. They leave out work that waits for a timer, such
+//! as the next checkpoint, and work that a client or another site can prolong, such as a backup.
 
 use super::Member;
 use crate::shard::Shard;

@@ -1,7 +1,7 @@
 //! Lowers the settings of tenants that exceed their caps, which are the values of `default`.
 //!
-//! The leader of a tenant's primary shard proposes the lower value. A tenant that is not enforced follows only a cap that was
-//! lowered while this member was running, so that an upgrade alone changes nothing.
+//! The leader of a tenant's primary shard proposes the lower value. A tenant that is not enforced follows only a cap
+//! that was lowered while this member was running, so that an upgrade alone changes nothing.
 
 use std::sync::Arc;
 

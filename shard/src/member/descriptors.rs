@@ -1,7 +1,7 @@
 //! Keeps clients from taking the file descriptors that the log, checkpoints, peers and admin requests need.
 //!
-//! The system gives each new file the lowest free number. So the number of a connection shows how many descriptors are in use, whatever
-//! has opened them, and the numbers that no client may keep stay free for the member.
+//! The system gives each new file the lowest free number. So the number of a connection shows how many descriptors are
+//! in use, whatever has opened them, and the numbers that no client may keep stay free for the member.
 
 use rustix::process::{Resource, getrlimit};
 
@@ -10,8 +10,8 @@ use super::Member;
 /// The member's reserve, and what each open shard adds to it.
 const RESERVE: u64 = 384;
 const RESERVE_OF_SHARD: u64 = 2;
-/// A tenant gets another connection while it has fewer than this many for each descriptor that is left for clients. So tenants with
-/// many always leave some for those with few.
+/// A tenant gets another connection while it has fewer than this many for each descriptor that is left for clients. So
+/// tenants with many always leave some for those with few.
 const CONNECTIONS_PER_FREE: u64 = 8;
 
 /// The number of a client's socket. The simulator has none, and uses the default.

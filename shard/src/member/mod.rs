@@ -1,7 +1,7 @@
 //! The process: what all tenants share, and the only registry of them.
 //!
-//! This is also the only place that knows how `default` differs from the other tenants. It uses the member's own settings,
-//! statistics and identity, and its users control the member.
+//! This is also the only place that knows how `default` differs from the other tenants. It uses the member's own
+//! settings, statistics and identity, and its users control the member.
 
 mod background;
 mod caps;
@@ -134,8 +134,8 @@ impl Member {
         tenant
     }
 
-    /// A tenant for the Sentinel port, with its own password, channels and statistics. It is not registered and never gets a
-    /// shard, so its clients cannot reach any data.
+    /// A tenant for the Sentinel port, with its own password, channels and statistics. It is not registered and never
+    /// gets a shard, so its clients cannot reach any data.
     pub fn sentinel_tenant(self: &Arc<Self>, commands: Vec<String>) -> Arc<Tenant> {
         let provision = Provision {
             users: Users::with_password(self.settings.clone(), Id::SentinelRequirepass),

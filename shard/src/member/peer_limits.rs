@@ -1,8 +1,9 @@
 //! Keeps this member's clients from storing more than another member can hold.
 //!
-//! A replica applies all entries, whatever its own limit is. So each member announces its *capacity*, and the others add up the shards
-//! that it has. If these reach the capacity, they count as full: they evict keys, or reject growing writes. That needs no message
-//! from the full member, so it also protects a learner, a member that lags, and one that is down.
+//! A replica applies all entries, whatever its own limit is. So each member announces its *capacity*, and the others
+//! add up the shards that it has. If these reach the capacity, they count as full: they evict keys, or reject growing
+//! writes. That needs no message from the full member, so it also protects a learner, a member that lags, and one that
+//! is down.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -56,8 +57,8 @@ fn can_evict_all_keys(view: &View) -> bool {
 }
 
 impl Member {
-    /// Gives each replica the limit that follows from the other members' capacities. Returns whether any of them is half full, so that
-    /// the next call should follow soon.
+    /// Gives each replica the limit that follows from the other members' capacities. Returns whether any of them is
+    /// half full, so that the next call should follow soon.
     pub fn follow_peer_capacities(&self) -> bool {
         let shards = self.shard_sizes();
         let peers = self.endangered_peers(&shards);

@@ -71,7 +71,8 @@ impl Tenants {
         all
     }
 
-    /// Finds a shard by the name of its record: `shop` for the primary shard of that tenant, and `shop:7` for its shard 7.
+    /// Finds a shard by the name of its record: `shop` for the primary shard of that tenant, and `shop:7` for its
+    /// shard 7.
     pub fn shard(&self, name: &str) -> Option<(Arc<Tenant>, Arc<Shard>)> {
         let (tenant, id) = name.split_once(':').map_or((name, None), |(tenant, id)| (tenant, Some(id)));
         let tenant = self.get(tenant)?;

@@ -1,4 +1,5 @@
-//! Fetches credentials from the agent of a container platform, such as EKS Pod Identity. Only a variable can name its URL.
+//! Fetches credentials from the agent of a container platform, such as EKS Pod Identity. Only a variable can name its
+//! URL.
 
 use std::io::{self, Read};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

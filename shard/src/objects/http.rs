@@ -20,7 +20,8 @@ pub(super) struct Response {
 }
 
 impl Response {
-    /// Reads the body, and fails if it or the status is an error. S3 also reports errors after it has sent the status 200.
+    /// Reads the body, and fails if it or the status is an error. S3 also reports errors after it has sent the
+    /// status 200.
     ///
     /// The kind of an error is `ResourceBusy` if another attempt may succeed.
     pub(super) fn text(&mut self) -> io::Result<String> {
@@ -108,7 +109,8 @@ fn unreachable_host(url: &str, error: &ureq::Error) -> io::Error {
     let host = url.split('/').nth(2).unwrap_or_default();
     let text = format!("cannot reach {host}: {error}");
 
-    // No retry would help. ureq passes on every error of rustls with the same kind, so only the text identifies this one.
+    // No retry would help. ureq passes on every error of rustls with the same kind, so only the text identifies this
+    // one.
     if text.contains("invalid peer certificate") {
         let hint = "if a private authority has signed its certificate, set AWS_CA_BUNDLE";
         return io::Error::new(io::ErrorKind::PermissionDenied, format!("{text}; {hint}"));
@@ -139,7 +141,8 @@ fn agent_config() -> ureq::config::Config {
         .build()
 }
 
-/// The pool for `https://`. It is replaced when the file with the authorities changes, so a new authority needs no restart.
+/// The pool for `https://`. It is replaced when the file with the authorities changes, so a new authority needs no
+/// restart.
 #[cfg(not(madsim))]
 fn secure_agent() -> io::Result<ureq::Agent> {
     use quorate_common::tls::{Authorities, SYSTEM_AUTHORITIES};

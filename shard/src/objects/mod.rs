@@ -1,4 +1,5 @@
-//! Files that may be objects in an S3-compatible store: each function takes a local path, or `s3://BUCKET/KEY`. All of them block.
+//! Files that may be objects in an S3-compatible store: each function takes a local path, or `s3://BUCKET/KEY`. All of
+//! them block.
 //!
 //! | module | contents |
 //! |---|---|
@@ -78,8 +79,8 @@ pub fn list(dir: &Path, prefix: &str) -> io::Result<Vec<Entry>> {
     }
 }
 
-/// The spelling of a folder that its store accepts. Some stores reject a URL with doubled slashes, and then it loses them.
-/// Sends nothing for any other URL.
+/// The spelling of a folder that its store accepts. Some stores reject a URL with doubled slashes, and then it loses
+/// them. Sends nothing for any other URL.
 ///
 /// # Errors
 /// If the store accepts neither spelling.

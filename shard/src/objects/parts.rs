@@ -1,7 +1,7 @@
 //! Chooses the size of an upload's parts. The uploader holds one part in memory.
 //!
-//! A store allows 10,000 parts, and R2 requires one size for all but the last. So the size follows from an estimate of the whole
-//! object. If that was far too low, the last 2,000 parts grow, which other stores accept.
+//! A store allows 10,000 parts, and R2 requires one size for all but the last. So the size follows from an estimate of
+//! the whole object. If that was far too low, the last 2,000 parts grow, which other stores accept.
 
 const MB: u64 = 1 << 20;
 const LEAST_BYTES: u64 = 8 * MB;

@@ -46,7 +46,8 @@ fn is_ip_address(host: &str) -> bool {
     host.starts_with('[') || name.parse::<std::net::Ipv4Addr>().is_ok()
 }
 
-/// Fails if there is a KMS key, and the response to a PUT does not confirm it. A store may ignore headers that it does not know.
+/// Fails if there is a KMS key, and the response to a PUT does not confirm it. A store may ignore headers that it does
+/// not know.
 pub(super) fn check_encryption(response: &Headers) -> io::Result<()> {
     let is_confirmed = response.get(ENCRYPTION).is_some_and(|kind| kind.starts_with(KMS));
     if kms_key()?.is_some() && !is_confirmed {
@@ -143,8 +144,8 @@ impl Object {
         send(method, url.trim_end_matches('?'), &headers, body)
     }
 
-    /// Sends a request that creates the object or begins its upload, with retries. Asks the store to encrypt the object if there is a
-    /// KMS key. The caller must pass a response to [`check_encryption`].
+    /// Sends a request that creates the object or begins its upload, with retries. Asks the store to encrypt the object
+    /// if there is a KMS key. The caller must pass a response to [`check_encryption`].
     pub(super) fn create(
         &self,
         method: &str,

@@ -49,8 +49,8 @@ fn hmac(key: &[u8], text: &str) -> sha2::digest::Output<Sha256> {
     mac.chain_update(text).finalize().into_bytes()
 }
 
-/// Returns the headers with the signature. That covers the digest of the body, so the store rejects a damaged one. `time` is like
-/// `20260131T120000Z`.
+/// Returns the headers with the signature. That covers the digest of the body, so the store rejects a damaged one.
+/// `time` is like `20260131T120000Z`.
 pub(super) fn sign(request: Request<'_>, credentials: &Credentials, region: &str, time: &str) -> Headers {
     let Request { method, path, query, mut headers, body } = request;
     let digest = format!("{:x}", Sha256::digest(body));

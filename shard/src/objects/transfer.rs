@@ -36,7 +36,8 @@ impl Upload {
         Self::begin_sized(path, 0)
     }
 
-    /// Like [`Upload::begin`], for an object of about this size. Some stores accept more than 62 GB only with an estimate.
+    /// Like [`Upload::begin`], for an object of about this size. Some stores accept more than 62 GB only with an
+    /// estimate.
     ///
     /// # Errors
     /// If the URL is invalid, or the store fails.
@@ -81,7 +82,8 @@ impl Upload {
         let kind = [("content-type", "application/xml")];
         let completed = self.object.call("POST", &[("uploadId", &self.id)], &kind, body.as_bytes());
 
-        // Only the object tells: after a lost response, the store no longer knows the upload, and a cut one can look like a success.
+        // Only the object tells: after a lost response, the store no longer knows the upload, and a cut one can look
+        // like a success.
         let found = self.object.call("HEAD", &[], &[], &[]);
         if !found.as_ref().is_ok_and(|(headers, _)| headers.get(MARK) == Some(&self.mark)) {
             return completed.and(found).and(Err(io::Error::other("the store has another object of this name")));

@@ -1,6 +1,7 @@
 //! The keys of this process, in a file as `age-keygen` writes it. The first key encrypts, and all keys decrypt.
 //!
-//! Like the credentials of a store, the file belongs to the process, and is read for each use. So a new key needs no restart.
+//! Like the credentials of a store, the file belongs to the process, and is read for each use. So a new key needs no
+//! restart.
 
 use std::fs::{self, File};
 use std::io::{self, Read};

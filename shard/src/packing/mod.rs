@@ -1,7 +1,8 @@
 //! Compresses and encrypts backups and archives of changes: first with gzip, then with age. Each step is optional.
 //!
-//! Both formats are unchanged, so `age --decrypt` and `gunzip` open the files. Readers recognize each layer by its first bytes, so
-//! they need no option, and plain files pass through. Either direction takes less than 1 MB of memory. All functions block.
+//! Both formats are unchanged, so `age --decrypt` and `gunzip` open the files. Readers recognize each layer by its
+//! first bytes, so they need no option, and plain files pass through. Either direction takes less than 1 MB of memory.
+//! All functions block.
 //!
 //! | module | contents |
 //! |---|---|

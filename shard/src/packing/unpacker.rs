@@ -15,7 +15,8 @@ const MAX_HEADER_BYTES: usize = 16 << 10;
 
 /// Reads the content of a file that may be packed.
 ///
-/// A damaged or incomplete layer causes an error of the kind `InvalidData`. Only the end of the content proves that a layer is whole.
+/// A damaged or incomplete layer causes an error of the kind `InvalidData`. Only the end of the content proves that a
+/// layer is whole.
 pub struct Unpacker<R>(Decompressor<Peeked<Decrypter<Peeked<R>>>>);
 
 enum Decompressor<R> {
@@ -146,8 +147,8 @@ fn header_error(error: DecryptError) -> io::Error {
     }
 }
 
-/// Separates damage from failures of the input. Callers must never see `UnexpectedEof`: after the last byte of the content, they
-/// would take it for the proper end.
+/// Separates damage from failures of the input. Callers must never see `UnexpectedEof`: after the last byte of the
+/// content, they would take it for the proper end.
 fn layer_error(error: io::Error) -> io::Error {
     use io::ErrorKind::{InvalidData, InvalidInput, UnexpectedEof};
 

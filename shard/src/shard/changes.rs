@@ -1,9 +1,10 @@
 //! This member's copy of the change log: the latest records in memory, and the others on disk.
 //!
-//! Invariant: applying an entry never waits for the copy. If the disk fails or lags, the copy gets a gap, and its readers learn
-//! of that.
+//! Invariant: applying an entry never waits for the copy. If the disk fails or lags, the copy gets a gap, and its
+//! readers learn of that.
 //!
-//! A reader on disk loads a whole file of the change log, a *segment*. So readers take turns, and each reserves its memory first.
+//! A reader on disk loads a whole file of the change log, a *segment*. So readers take turns, and each reserves its
+//! memory first.
 
 use std::collections::VecDeque;
 use std::io;
@@ -29,7 +30,8 @@ const RECENT_BYTES: usize = 4 << 20;
 const QUEUE_BYTES: usize = 64 << 20;
 /// A reader is slow if it takes this long for a piece.
 const SLOW_READER: Duration = Duration::from_millis(250);
-/// Minimum time between two writes to the files, so that one write takes many records. New records signal the next write.
+/// Minimum time between two writes to the files, so that one write takes many records. New records signal the next
+/// write.
 const WRITE_EVERY: Duration = Duration::from_millis(50);
 
 /// This member lacks the next records, or their series has ended.
@@ -41,7 +43,8 @@ pub struct Trimmed;
 pub(crate) enum Durability {
     /// Readers find the records in the files, but a power failure may lose them.
     Written,
-    /// The records survive a power failure. A checkpoint needs this, because the entries before it are not applied again.
+    /// The records survive a power failure. A checkpoint needs this, because the entries before it are not applied
+    /// again.
     Synced,
 }
 
@@ -247,7 +250,8 @@ impl ChangeLog {
         blocking(work).await.unwrap_or_default()
     }
 
-    /// Lets a slow reader keep its records. Ends when it should drop them and read them again later, because others need the memory.
+    /// Lets a slow reader keep its records. Ends when it should drop them and read them again later, because others
+    /// need the memory.
     ///
     /// A lowered limit alone does not end the wait. It takes effect as soon as another reader needs memory.
     pub async fn until_wanted_back(&self, records: &[Record]) {
@@ -270,8 +274,8 @@ impl ChangeLog {
         self.memory_wanted.until(is_wanted_back).await;
     }
 
-    /// This member's earliest consecutive records between two indexes, of any series. Only archives ask, one call each. They do not
-    /// queue behind the tenant's clients, because all archives of a member take their steps together.
+    /// This member's earliest consecutive records between two indexes, of any series. Only archives ask, one call each.
+    /// They do not queue behind the tenant's clients, because all archives of a member take their steps together.
     pub(crate) async fn between(self: &Arc<Self>, after: u64, before: u64) -> Vec<Record> {
         let (series, cursor) = (self.end().id, Cursor::Index(after));
         let read = move |store: &Store| match store.read(series, cursor) {

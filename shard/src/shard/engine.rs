@@ -3,7 +3,8 @@
 //! Applying an entry needs no clock, because the entry contains the time. This module uses no socket.
 //!
 //! An entry holds the lock only briefly, unless it is long. A separate thread applies such an entry, and reads see the
-//! previous state, or that before one of its scripts, until it is done. This is linearizable, because no client has received a reply to the entry yet.
+//! previous state, or that before one of its scripts, until it is done. This is linearizable, because no client has
+//! received a reply to the entry yet.
 
 mod announcements;
 mod apply;
@@ -129,7 +130,8 @@ pub struct Engine {
     lacks_data: AtomicBool,
     /// Whether the tenant is a site.
     is_site: AtomicBool,
-    /// Changes when a link begins, stops, resumes or ends, when a site begins, ends or gets other credentials, and with the outbox.
+    /// Changes when a link begins, stops, resumes or ends, when a site begins, ends or gets other credentials, and with
+    /// the outbox.
     link_state: AtomicU64,
     pub(super) reconfigured: Signal,
     pub(super) feed: Feed,
@@ -198,7 +200,8 @@ impl Engine {
         Self { clock, applying, ..self }
     }
 
-    /// Makes this the engine of a shard that owns nothing at first, and publishes no users or settings. The primary shard does.
+    /// Makes this the engine of a shard that owns nothing at first, and publishes no users or settings. The primary
+    /// shard does.
     #[must_use]
     pub(crate) fn without_buckets(self, memory: Arc<Metrics>) -> Self {
         Self { keyspace: RwLock::new(self.keyspace.into_inner().without_buckets()), memory, is_primary: false, ..self }
@@ -238,7 +241,8 @@ impl Engine {
         &self.memory
     }
 
-    /// Whether this is a primary shard: one that began with all buckets, and publishes its users and settings to the process.
+    /// Whether this is a primary shard: one that began with all buckets, and publishes its users and settings to the
+    /// process.
     pub fn is_primary(&self) -> bool {
         self.is_primary
     }
@@ -282,8 +286,8 @@ impl Engine {
         }
     }
 
-    /// Copies replicated state into the process, before any reply to the entry that has changed it. Until the keyspace is
-    /// created, the process keeps its own settings, because they may become those of the group.
+    /// Copies replicated state into the process, before any reply to the entry that has changed it. Until the keyspace
+    /// is created, the process keeps its own settings, because they may become those of the group.
     pub(super) fn share_settings(&self, is_snapshot: bool) {
         let Some(hub) = self.hub.get().filter(|_| self.is_primary && self.is_informed()) else { return };
         self.known(|keyspace| {
@@ -338,8 +342,9 @@ impl Engine {
         self.link_state.swap(state, Ordering::Relaxed) != state
     }
 
-    /// Signals that the eviction policy or the outbox has begun or ended, that a link has begun, stopped, resumed or ended, or that a site has
-    /// begun, ended or got other credentials. Unlike [`Engine::progress`], it wakes nobody for each entry.
+    /// Signals that the eviction policy or the outbox has begun or ended, that a link has begun, stopped, resumed or
+    /// ended, or that a site has begun, ended or got other credentials. Unlike [`Engine::progress`], it wakes nobody
+    /// for each entry.
     pub fn reconfigured(&self) -> &Signal {
         &self.reconfigured
     }
@@ -380,8 +385,8 @@ impl Engine {
             return None;
         }
 
-        // On a saturated shard, one short entry follows another. Expiry and eviction must still get their turn, so this outwaits an
-        // entry unless that is known to be long.
+        // On a saturated shard, one short entry follows another. Expiry and eviction must still get their turn, so this
+        // outwaits an entry unless that is known to be long.
         let is_long_entry = self.before.lock().is_some();
         let timeout = if is_long_entry { LOCK_TIMEOUT } else { LOCK_TIMEOUT + apply::LONG_ENTRY };
         let keyspace = self.keyspace.try_read_for(timeout)?;
@@ -400,18 +405,20 @@ impl Engine {
         self.unless_busy(Keyspace::closed_call_owners).unwrap_or_default()
     }
 
-    /// A view that, unlike [`Engine::current`], never contains a part of an entry. `None` while a long entry is applied.
+    /// A view that, unlike [`Engine::current`], never contains a part of an entry. `None` while a long entry is
+    /// applied.
     pub fn between_entries(&self) -> Option<keyspace_view::View> {
         self.unless_busy(Keyspace::view)
     }
 
-    /// The group's feature level, or 0 while that is [unknown](Engine::is_level_known). That is enough to choose an older protocol.
+    /// The group's feature level, or 0 while that is [unknown](Engine::is_level_known). That is enough to choose an
+    /// older protocol.
     pub fn level(&self) -> Level {
         self.level.load(Ordering::Relaxed)
     }
 
-    /// Whether this process has seen any state of the group, in its replica or in a feed. A member that has joined, or that has
-    /// started damaged, has none at first. It keeps the level when it drops its replica later.
+    /// Whether this process has seen any state of the group, in its replica or in a feed. A member that has joined, or
+    /// that has started damaged, has none at first. It keeps the level when it drops its replica later.
     ///
     /// To reject a request for the level, use [`Engine::require_level`].
     #[doc(hidden)]
@@ -449,12 +456,14 @@ impl Engine {
         }
     }
 
-    /// A view of the latest state. Reading it blocks nothing. An owner that can take long should follow [`until_revoked`].
+    /// A view of the latest state. Reading it blocks nothing. An owner that can take long should follow
+    /// [`until_revoked`].
     pub fn current(&self) -> keyspace_view::View {
         self.with(keyspace_view::View::clone)
     }
 
-    /// Expired keys for an expire unit, about `limit` at most. `None` while a long entry is applied. It may wait for flash.
+    /// Expired keys for an expire unit, about `limit` at most. `None` while a long entry is applied. It may wait for
+    /// flash.
     pub fn due(&self, now_ms: u64, limit: usize) -> Option<Vec<(u16, Bytes)>> {
         #[cfg(madsim)]
         if mutants::on(Mutant::FollowerExpires) {

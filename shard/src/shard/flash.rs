@@ -1,7 +1,7 @@
 //! Connects keyspaces with the member's flash disk, and counts their IO. `engine/flash.rs` decides when keys move.
 //!
-//! A replica keeps its blocks in its own segments. All other blocks share the member's flash file: those of copies, of tools, and
-//! of groups whose members may still return to version 0.4.0.
+//! A replica keeps its blocks in its own segments. All other blocks share the member's flash file: those of copies, of
+//! tools, and of groups whose members may still return to version 0.4.0.
 
 mod home;
 
@@ -33,10 +33,11 @@ pub(super) use self::home::{DAMAGED_BLOCK, Home, Leaving};
 /// The threads that transfer the runs of a batch in parallel.
 #[cfg(not(madsim))]
 const THREADS: usize = 32;
-/// Maximum number of reads that wait for the disk at a time, of one tenant and of all. Each holds a thread of a pool that other
-/// work needs, too.
+/// Maximum number of reads that wait for the disk at a time, of one tenant and of all. Each holds a thread of a pool
+/// that other work needs, too.
 const WAITING_READS: [usize; 2] = [64, 256];
-/// The default of `flash-max-bytes` is one of this many parts of the file system: checkpoints and the log need the others.
+/// The default of `flash-max-bytes` is one of this many parts of the file system: checkpoints and the log need the
+/// others.
 const DISK_PARTS: u64 = 5;
 
 /// See [`BlockStore::least_block`]: about twice the memory of a handle.
@@ -56,14 +57,14 @@ pub(crate) fn index_bytes(keys: u64, expires: u64) -> u64 {
     32 * keys + 36 * expires
 }
 
-/// The size of the leaves of these keys, if the keys of each database spread over its slots. A leaf that stays in memory takes
-/// about as much.
+/// The size of the leaves of these keys, if the keys of each database spread over its slots. A leaf that stays in
+/// memory takes about as much.
 fn leaf_bytes(totals: &View) -> u64 {
     LEAST_BLOCK * totals.keys_by_database().map(|keys| keys.min(SLOTS as u64)).sum::<u64>()
 }
 
-/// The smallest `flash-ram` that works for a tenant with these totals, in whole megabytes. `known_index`: the size of the index of
-/// those shards that already use flash.
+/// The smallest `flash-ram` that works for a tenant with these totals, in whole megabytes. `known_index`: the size of
+/// the index of those shards that already use flash.
 pub(crate) fn least_ram(totals: &View, shards: u64, known_index: u64) -> u64 {
     let expires: u64 = (0..totals.databases()).map(|db| totals.keyspace_info(db, 0).expires).sum();
     let of_keys = index_bytes(totals.keys(), expires).max(leaf_bytes(totals).min(totals.footprint()));
@@ -408,7 +409,8 @@ pub struct TenantFlash {
     store: Arc<Store>,
     /// The member's flash file.
     pub(super) flash: Flash,
-    /// The data of the shards that have `flash-ram`, including those without a replica here, and the number of their buckets.
+    /// The data of the shards that have `flash-ram`, including those without a replica here, and the number of their
+    /// buckets.
     pub(super) data: AtomicU64,
     pub(super) buckets: AtomicU64,
     read_turns: Arc<Semaphore>,
@@ -470,8 +472,8 @@ impl TenantFlash {
     }
 }
 
-/// Begins to restore a state that no member serves. If it has `flash-ram`, its keys go to a nameless file in `dir`. `ram`
-/// decides instead of that setting.
+/// Begins to restore a state that no member serves. If it has `flash-ram`, its keys go to a nameless file in `dir`.
+/// `ram` decides instead of that setting.
 ///
 /// # Errors
 /// If the header is damaged.
@@ -481,8 +483,8 @@ pub fn scratch_restore(dir: &Path, ram: Option<u64>, header: &[u8]) -> Result<Re
     Ok(if has_flash { restore.with_flash(TenantFlash::scratch(dir).flash.clone()) } else { restore })
 }
 
-/// Like [`scratch_restore`], for the checkpoint of the stopped replica in `dir`. It reads and verifies each block to which the
-/// checkpoint refers.
+/// Like [`scratch_restore`], for the checkpoint of the stopped replica in `dir`. It reads and verifies each block to
+/// which the checkpoint refers.
 ///
 /// # Errors
 /// If the header is damaged, or a segment cannot be opened.

@@ -1,7 +1,7 @@
 //! A tenant's share of the member's log and processors. It limits nothing unless another tenant has written lately.
 //!
-//! * A leader has at most [`WINDOW_BYTES`] of the tenant's large units in flight. The others wait in the tenant's own queue, and not in
-//!   front of other tenants' entries in the log.
+//! * A leader has at most [`WINDOW_BYTES`] of the tenant's large units in flight. The others wait in the tenant's own
+//!   queue, and not in front of other tenants' entries in the log.
 //! * A replica applies long scripts with a low priority.
 
 use std::sync::Arc;
@@ -23,8 +23,8 @@ const WRITING_MS: u64 = 10_000;
 pub(super) const LARGE_UNIT_BYTES: usize = 4 << 10;
 /// A larger unit is in flight alone.
 const WINDOW_BYTES: usize = 1 << 20;
-/// After a unit that takes most of the window, the tenant's next large unit pauses for as long as that unit took, but at most for
-/// this time. The pause waits for no event: it leaves the log to the other tenants.
+/// After a unit that takes most of the window, the tenant's next large unit pauses for as long as that unit took, but
+/// at most for this time. The pause waits for no event: it leaves the log to the other tenants.
 const LONGEST_PAUSE: Duration = Duration::from_millis(20);
 /// The scripts of an entry are long from this work on: about 10 ms.
 pub(super) const LONG_SCRIPTS: u64 = 10_000;

@@ -76,7 +76,8 @@ pub(crate) struct Resources {
     pub(crate) flash: Arc<TenantFlash>,
     pub(crate) log_share: Arc<LogShare>,
     pub(crate) active_expire: Arc<AtomicBool>,
-    /// The highest revision that this member has seen in any shard of the owner, once these have had outboxes; otherwise 0.
+    /// The highest revision that this member has seen in any shard of the owner, once these have had outboxes;
+    /// otherwise 0.
     pub(crate) floor: Arc<AtomicU64>,
     /// Counts its commands, together with those of the owner's other shards.
     pub(crate) statistics: Arc<Metrics>,
@@ -214,8 +215,8 @@ impl Shard {
         &self.executor
     }
 
-    /// Waits at most for `timeout` until the calls of blocked clients are cancelled. Call it after the clients have disconnected,
-    /// and before the node stops.
+    /// Waits at most for `timeout` until the calls of blocked clients are cancelled. Call it after the clients have
+    /// disconnected, and before the node stops.
     pub async fn until_calls_end(&self, timeout: Duration) {
         // Otherwise the group would pop elements for disconnected clients.
         let _ = tokio::time::timeout(timeout, self.executor.engine().calls().finished()).await;

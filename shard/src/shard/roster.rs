@@ -17,8 +17,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::shard::executor::Executor;
 
-/// Interval at which the meta group's roster is checked for changes. There, health depends on how long a member has been silent, so
-/// it can change without a notification.
+/// Interval at which the meta group's roster is checked for changes. There, health depends on how long a member has
+/// been silent, so it can change without a notification.
 const HEALTH_SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 /// From this feature level on, every member sends its profile.
 const ALL_SEND: Level = 4;
@@ -146,7 +146,8 @@ impl Roster {
         group.set_stands_back(from, announcement.profile.priority == 0);
         let members = group.members();
         let mut others = self.others.lock();
-        // Ids only grow. A higher one belongs to a member whose join this one has not seen yet, and who sends no second profile.
+        // Ids only grow. A higher one belongs to a member whose join this one has not seen yet, and who sends no second
+        // profile.
         others
             .retain(|known, _| members.iter().any(|(id, ..)| id == known) || members.iter().all(|(id, ..)| id < known));
         others.insert(from, (group.connected_run(from), announcement));
@@ -159,7 +160,8 @@ impl Roster {
         self.others.lock().iter().filter_map(|(id, (_, announced))| Some((*id, announced.capacity?))).collect()
     }
 
-    /// Whether another member is known to have an incomplete search index, so that it could answer no query as the leader.
+    /// Whether another member is known to have an incomplete search index, so that it could answer no query as the
+    /// leader.
     pub(crate) fn is_indexing(&self, id: MemberId) -> bool {
         self.others.lock().get(&id).is_some_and(|(_, announced)| announced.indexing)
     }
@@ -235,8 +237,8 @@ impl Roster {
         }
     }
 
-    /// The voter that should follow the leader: of those that serve, the one with complete search indexes, then with the highest
-    /// priority, and then with the longest log. A voter with priority 0 comes last.
+    /// The voter that should follow the leader: of those that serve, the one with complete search indexes, then with
+    /// the highest priority, and then with the longest log. A voter with priority 0 comes last.
     pub fn successor(&self, executor: &Executor, status: &GroupStatus) -> Option<Listed> {
         let may_lead = |member: &Listed| {
             member.serves()

@@ -1,9 +1,10 @@
 //! Requests whose keys are in several shards.
 //!
-//! `plan` divides a request into a part for each shard, and joins their replies. `read` runs the parts without the log, and `commit`
-//! runs them as a transaction, which `batches` lets several requests share. `pipeline` does both for the commands of a pipeline.
-//! `recovery` ends the transactions of members that have died. `blocking` waits for keys of several slots. `link` sends the commands of a link.
-//! `rules` changes the colocation rules. `loads` avoids repeated loads of scripts and functions.
+//! `plan` divides a request into a part for each shard, and joins their replies. `read` runs the parts without the log,
+//! and `commit` runs them as a transaction, which `batches` lets several requests share. `pipeline` does both for the
+//! commands of a pipeline. `recovery` ends the transactions of members that have died. `blocking` waits for keys of
+//! several slots. `link` sends the commands of a link. `rules` changes the colocation rules. `loads` avoids repeated
+//! loads of scripts and functions.
 
 mod batches;
 mod blocking;
@@ -70,7 +71,8 @@ impl Routes {
     /// Runs commands on several shards, at one instant.
     ///
     /// # Errors
-    /// Like [`Executor::commit`](crate::shard::executor::Executor::commit). After [`ExecError::MOVED`], get the routes again.
+    /// Like [`Executor::commit`](crate::shard::executor::Executor::commit). After [`ExecError::MOVED`], get the routes
+    /// again.
     pub async fn run<'a, P: Permitted<'a>>(
         &self,
         request: CrossShardRequest<'a, P>,
@@ -171,8 +173,8 @@ impl Routes {
         }
     }
 
-    /// Keeps all keys and the metadata of the tenant as they are, for twice the lifetime of other locks at most. Each of the
-    /// caller's `failures` doubles that.
+    /// Keeps all keys and the metadata of the tenant as they are, for twice the lifetime of other locks at most. Each
+    /// of the caller's `failures` doubles that.
     pub(crate) async fn freeze(&self, failures: u32) -> Result<Locked, ExecError> {
         let parts = plan::everywhere(self, &encode_ping_unit());
         let mut attempt = Attempt { doublings: 1 + failures, ..Attempt::default() };

@@ -1,7 +1,7 @@
 //! RDB files of a tenant's data, and keys for MIGRATE, encoded as fast as their receiver reads them.
 //!
-//! A member with a replica encodes each shard, and stops when the receiver is dropped. A member runs only a few at a time, and ends the
-//! oldest if slow ones keep too much old data.
+//! A member with a replica encodes each shard, and stops when the receiver is dropped. A member runs only a few at a
+//! time, and ends the oldest if slow ones keep too much old data.
 
 use std::io;
 use std::ops::ControlFlow::{Break, Continue};
@@ -24,8 +24,8 @@ use crate::backup::{HeldState, State, states};
 use crate::shard::engine::{keyspace_of, state_of};
 use crate::shard::executor::{ExecError, Executor, ExportTurn, LARGE_BYTES, Portable};
 
-/// The name under which clients know a series of the change log, as a replication id of Redis. It includes the group's UUID,
-/// so a group that was restored or recovered has another one.
+/// The name under which clients know a series of the change log, as a replication id of Redis. It includes the group's
+/// UUID, so a group that was restored or recovered has another one.
 pub fn series_id(group: &str, series: u64) -> String {
     let group: String = group.chars().filter(char::is_ascii_hexdigit).take(24).collect();
     format!("{group:0>24}{series:016x}")
@@ -218,7 +218,8 @@ impl Export {
         size
     }
 
-    /// The pieces of the file. They end early if the member fails that holds a shard, or if a view is revoked: see [`Export::outcome`].
+    /// The pieces of the file. They end early if the member fails that holds a shard, or if a view is revoked: see
+    /// [`Export::outcome`].
     pub fn pieces(self) -> mpsc::Receiver<Bytes> {
         let (sender, pieces) = mpsc::channel(1);
         spawn(async move {
@@ -282,8 +283,8 @@ impl OutgoingKey {
         Ok(found.into_iter().map(|key| key.map(encoded)).collect())
     }
 
-    /// Reads a key from this member's replica. `None` if the leader must decide: the replica lags, or the key is missing,
-    /// locked or moved, or parts of it have expired.
+    /// Reads a key from this member's replica. `None` if the leader must decide: the replica lags, or the key is
+    /// missing, locked or moved, or parts of it have expired.
     async fn of_replica(executor: &Executor, db: u16, key: &[u8]) -> Result<Option<Self>, ExecError> {
         let turn = executor.export_turn().await?;
         let revision = executor.catch_up().await?;

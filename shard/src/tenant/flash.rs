@@ -14,8 +14,8 @@ impl Tenant {
         self.shards().iter().map(|shard| shard.executor().engine().flash_stats()).sum()
     }
 
-    /// The reads on this member that found their key, and the writes that its replicas have applied. Each of them may have
-    /// loaded a key, so they are the base of the hit ratio.
+    /// The reads on this member that found their key, and the writes that its replicas have applied. Each of them may
+    /// have loaded a key, so they are the base of the hit ratio.
     pub fn flash_accesses(&self) -> u64 {
         let writes: u64 = self.shards().iter().map(|shard| shard.executor().engine().with(View::writes)).sum();
         self.metrics.hits.get() + writes

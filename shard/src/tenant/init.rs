@@ -13,13 +13,15 @@ use tokio::time::sleep;
 use super::{NewUsers, Router, Tenant};
 use crate::shard::executor::{ExecError, Executor, Rounds, Unit};
 
-/// Minimum time between two checks whether a shard lacks a step of its initialization. Once no step is missing, the leader checks
-/// only as [`Rounds`] wakes it.
+/// Minimum time between two checks whether a shard lacks a step of its initialization. Once no step is missing, the
+/// leader checks only as [`Rounds`] wakes it.
 const CHECK_EVERY: Duration = Duration::from_millis(100);
 /// Interval at which the leader checks whether every member supports a newer feature level, until the group has reached
-/// the leader's level. The meta group's leader must ask the members for their levels. The other groups follow the meta group.
+/// the leader's level. The meta group's leader must ask the members for their levels. The other groups follow the meta
+/// group.
 const LEVEL_EVERY: Duration = Duration::from_secs(1);
-/// The pauses after a step of a new group's initialization has failed. Only another attempt shows whether the cause has gone.
+/// The pauses after a step of a new group's initialization has failed. Only another attempt shows whether the cause has
+/// gone.
 const RETRY_PAUSES: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_millis(200));
 
 /// Initializes one shard.
@@ -40,7 +42,8 @@ impl Initializer {
         self.turn.lock().await
     }
 
-    /// Takes the missing steps while this member leads: the member that has created the group may have failed before them.
+    /// Takes the missing steps while this member leads: the member that has created the group may have failed before
+    /// them.
     pub(super) async fn keep_initialized(self: Arc<Self>) {
         let (group, mut rounds) = (self.shard.group(), Rounds::new(&self.shard, CHECK_EVERY));
         loop {
@@ -50,8 +53,8 @@ impl Initializer {
         }
     }
 
-    /// Returns whether a step was missing. `is_founder`: this member begins the group and has served no client yet, so an earlier
-    /// start may have ended between two of the entries.
+    /// Returns whether a step was missing. `is_founder`: this member begins the group and has served no client yet, so
+    /// an earlier start may have ended between two of the entries.
     pub(super) async fn initialize(&self, is_founder: bool, _turn: MutexGuard<'_, ()>) -> bool {
         let (users, is_new) = (&self.tenant.users, !self.shard.engine().with(View::is_created));
         // A replica that has dropped its damaged state only looks new.
@@ -83,8 +86,8 @@ impl Initializer {
         had_changes || users.awaits_seeding()
     }
 
-    /// Makes scripts obey this member's `rename-command`. Every member runs them, so they cannot read a member's own list. Returns
-    /// whether the group had another one.
+    /// Makes scripts obey this member's `rename-command`. Every member runs them, so they cannot read a member's own
+    /// list. Returns whether the group had another one.
     async fn share_disabled_commands(&self) -> bool {
         if self.shard.engine().level() < level::DISABLED_COMMANDS {
             return false;
@@ -97,8 +100,8 @@ impl Initializer {
         !changes.is_empty()
     }
 
-    /// Gives the primary shard its secret hash seed, its databases, and the settings of this member. Repeating it changes nothing
-    /// that has been done.
+    /// Gives the primary shard its secret hash seed, its databases, and the settings of this member. Repeating it
+    /// changes nothing that has been done.
     async fn create_keyspace(&self) -> Result<(), ExecError> {
         let (Tenant { env, settings, configured, .. }, engine) = (&*self.tenant, self.shard.engine());
         // Zero means that the keyspace is not initialized.
@@ -119,7 +122,8 @@ impl Initializer {
         Ok(())
     }
 
-    /// The meta group asks all members. The others take its level, which all members support, even if some do not run now.
+    /// The meta group asks all members. The others take its level, which all members support, even if some do not run
+    /// now.
     async fn next_level(&self) -> Result<(), ExecError> {
         if !self.shard.group().is_dependent() {
             return self.shard.raise_level().await;

@@ -1,4 +1,5 @@
-//! Remembers which slots have large values, so that a request with remote reads runs beside them and copies only the small ones.
+//! Remembers which slots have large values, so that a request with remote reads runs beside them and copies only the
+//! small ones.
 //!
 //! The sizes come from the replies to locks. Only speed depends on them.
 
@@ -11,11 +12,12 @@ use tokio::time::Instant;
 
 /// Smaller values cost less to copy than another attempt. The simulator has only small ones.
 pub(super) const LARGE_BYTES: usize = if cfg!(madsim) { 160 } else { 64 << 10 };
-/// A coordinator returns no values, so its own may have shrunk unseen. After this time, its size no longer outweighs a new one.
+/// A coordinator returns no values, so its own may have shrunk unseen. After this time, its size no longer outweighs a
+/// new one.
 const TRUSTED_FOR: Duration = Duration::from_secs(10);
 
-/// A low estimate for the copy of large values of which a shard has reported only the stored size. That size counts the overhead of
-/// each element and the gaps of a sparse string, so it must not outweigh the real size of another copy.
+/// A low estimate for the copy of large values of which a shard has reported only the stored size. That size counts the
+/// overhead of each element and the gaps of a sparse string, so it must not outweigh the real size of another copy.
 pub(super) fn least_copy_bytes(stored_bytes: u64) -> usize {
     const OVERHEAD_FACTOR: usize = 16;
     (stored_bytes.min(GATHERED_BYTES as u64) as usize / OVERHEAD_FACTOR).max(LARGE_BYTES)

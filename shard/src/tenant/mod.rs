@@ -1,4 +1,5 @@
-//! One database: what its clients share on this member, and the shards that hold its keys. `default` is a tenant like the others.
+//! One database: what its clients share on this member, and the shards that hold its keys. `default` is a tenant like
+//! the others.
 //!
 //! | module | contents |
 //! |---|---|
@@ -13,7 +14,8 @@
 //! | `flash` | checks and changes `flash-ram` |
 //! | [`export`] | RDB files of the tenant's data |
 //!
-//! The *metadata* are the users, the settings, the link and the list of sites. Every shard has a copy, and the *primary* shard publishes its own.
+//! The *metadata* are the users, the settings, the link and the list of sites. Every shard has a copy, and the
+//! *primary* shard publishes its own.
 
 pub(crate) mod cross_shard;
 pub mod export;
@@ -64,7 +66,8 @@ use crate::shard::flash::{FlashDevice, TenantFlash};
 use crate::shard::log_share::LogShare;
 use crate::shard::roster::{Listed, Roster};
 
-/// A tenant on this member. It is *loading* until its primary shard is open and has its users, and *ready* from then on.
+/// A tenant on this member. It is *loading* until its primary shard is open and has its users, and *ready* from then
+/// on.
 pub struct Tenant {
     /// Its own settings, and copies of the member's.
     pub settings: Settings,
@@ -196,7 +199,8 @@ impl Tenant {
         self.record.lock().port_with(offset)
     }
 
-    /// Whether its users may control the member: change its settings, use its files, and stop it. The users of `default` may.
+    /// Whether its users may control the member: change its settings, use its files, and stop it. The users of
+    /// `default` may.
     #[inline]
     pub fn controls_member(&self) -> bool {
         self.controls_member
@@ -229,7 +233,8 @@ impl Tenant {
         &self.became_ready
     }
 
-    /// Whether its groups sleep while they are idle. Then a request that only confirms something wakes them, so avoid it.
+    /// Whether its groups sleep while they are idle. Then a request that only confirms something wakes them, so avoid
+    /// it.
     pub fn may_sleep(&self) -> bool {
         self.router().is_some_and(|router| router.primary().group().is_dependent())
     }
@@ -244,7 +249,8 @@ impl Tenant {
         self.shards.read().values().cloned().collect()
     }
 
-    /// Routes requests as the catalog says. It lists the shards `listed` besides the primary one, and `next_group` is its next id.
+    /// Routes requests as the catalog says. It lists the shards `listed` besides the primary one, and `next_group` is
+    /// its next id.
     pub fn follow_routes(&self, sharding: &Sharding, listed: &[GroupId], next_group: GroupId) {
         let Some(router) = self.router() else { return };
         let open = listed.iter().filter_map(|id| Some(self.shard(*id)?.executor().clone())).collect();

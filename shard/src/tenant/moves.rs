@@ -1,8 +1,9 @@
-//! Gets the buckets of a move to its target: the leader of the source proposes their adoption, and each replica fetches them.
+//! Gets the buckets of a move to its target: the leader of the source proposes their adoption, and each replica fetches
+//! them.
 //!
-//! The placer puts both shards on the same members first, so that the replica only takes pointers from the source's replica. That
-//! makes a move quick, but its safety does not depend on it: a replica without a source nearby copies the buckets from the source's
-//! leader, and applies no further entry meanwhile.
+//! The placer puts both shards on the same members first, so that the replica only takes pointers from the source's
+//! replica. That makes a move quick, but its safety does not depend on it: a replica without a source nearby copies the
+//! buckets from the source's leader, and applies no further entry meanwhile.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -19,7 +20,8 @@ use crate::task::Task;
 
 /// How long a replica waits for the source's replica on its member before it also begins to copy.
 const NEARBY_TIMEOUT: Duration = Duration::from_secs(2);
-/// The pauses between attempts to find the source, or to copy from it. They stay short, because the target applies no entry meanwhile.
+/// The pauses between attempts to find the source, or to copy from it. They stay short, because the target applies no
+/// entry meanwhile.
 const RETRY_PAUSES: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(50));
 
 /// Has the target adopt the buckets that this shard has released, while this member leads. Runs until the shard closes.

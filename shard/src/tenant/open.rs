@@ -98,8 +98,8 @@ impl OpenShard {
         &self.tenant
     }
 
-    /// Loads a replica and takes part in the group. `machine` is the engine, or wraps it. Without `changes`, the change log keeps
-    /// only its latest records, in memory.
+    /// Loads a replica and takes part in the group. `machine` is the engine, or wraps it. Without `changes`, the change
+    /// log keeps only its latest records, in memory.
     pub async fn load(
         &self,
         replica: Replica,
@@ -107,7 +107,8 @@ impl OpenShard {
         changes: Option<Store>,
     ) -> Result<(), NodeError> {
         let creates = matches!(replica, Replica::Main(Start::Bootstrap(_)));
-        // The tasks run already. If one began to initialize the keyspace, clients would be served before it has finished.
+        // The tasks run already. If one began to initialize the keyspace, clients would be served before it has
+        // finished.
         let turn = if creates { Some(self.initializer.turn().await) } else { None };
         self.shard.load_replica(replica, machine, changes).await?;
         if let Some(turn) = turn {

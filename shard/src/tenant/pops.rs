@@ -1,4 +1,5 @@
-//! Puts back the elements that were popped for clients that have disconnected. Their key may be in another shard by then.
+//! Puts back the elements that were popped for clients that have disconnected. Their key may be in another shard by
+//! then.
 
 use std::sync::Arc;
 

@@ -8,7 +8,8 @@ use tokio::time::sleep;
 
 use super::{Router, Tenant};
 
-/// Minimum time between two divisions of the quota. Each entry of any shard signals the next one, so this limits their rate.
+/// Minimum time between two divisions of the quota. Each entry of any shard signals the next one, so this limits their
+/// rate.
 const SHARE_EVERY: Duration = Duration::from_millis(100);
 
 /// Below the quota, each shard is sure of an equal part of the rest. Above it, each has to shrink in proportion.
@@ -17,7 +18,8 @@ fn share(quota: u64, own: u64, all: u64, shards: u64) -> u64 {
     quota.checked_sub(all).map_or_else(shrunk, |rest| own + rest / shards)
 }
 
-/// Runs until the task is aborted. The shards of `default` have no quota: the limit of each member applies to all that it holds.
+/// Runs until the task is aborted. The shards of `default` have no quota: the limit of each member applies to all that
+/// it holds.
 pub(super) async fn share_quota(tenant: Arc<Tenant>, router: Router) {
     if tenant.metrics.shard_sizes().is_none() {
         return;

@@ -27,8 +27,8 @@ const PER_SHARD: Duration = Duration::from_millis(2);
 const ROUND_BYTES: u64 = 16 << 20;
 /// Timeout of a request for a round.
 const ROUND_REQUEST_TIMEOUT: Duration = Duration::from_millis(100);
-/// The pause after a round has failed. A round needs the leaders of all shards, and only another attempt shows whether they
-/// answer. The pause does not grow, so that the change log resumes soon after a failover.
+/// The pause after a round has failed. A round needs the leaders of all shards, and only another attempt shows whether
+/// they answer. The pause does not grow, so that the change log resumes soon after a failover.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// How far a round has got.
@@ -41,7 +41,8 @@ struct Progress {
 }
 
 impl Router {
-    /// Returns once the change log has all writes that were acknowledged before, with a revision of the primary shard that shows it.
+    /// Returns once the change log has all writes that were acknowledged before, with a revision of the primary shard
+    /// that shows it.
     ///
     /// # Errors
     /// If a shard does not respond, or the log lags by more than `write-timeout`.

@@ -1,6 +1,7 @@
 //! Maps keys to the shard that owns them.
 //!
-//! The routes come from the catalog. A stale one costs a retry, because a shard refuses what it does not own ([`ExecError::MOVED`]).
+//! The routes come from the catalog. A stale one costs a retry, because a shard refuses what it does not own
+//! ([`ExecError::MOVED`]).
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
@@ -18,7 +19,8 @@ use crate::catalog::{MAX_SHARDS, Sharding};
 use crate::shard::engine::LevelError;
 use crate::shard::executor::{ExecError, Executor};
 
-/// Finds the shards of a tenant. Sessions, Pub/Sub, links, backups and the admin service all use it. A clone is the same router.
+/// Finds the shards of a tenant. Sessions, Pub/Sub, links, backups and the admin service all use it. A clone is the
+/// same router.
 #[derive(Clone)]
 pub struct Router(Arc<Table>);
 
@@ -160,8 +162,8 @@ impl Router {
         id < *next_group && routes.as_ref().is_none_or(|routes| routes.group(id).is_none())
     }
 
-    /// Follows the catalog. `shards` are all other groups of the tenant, and no group from `next_group` on exists yet. Returns false, and
-    /// keeps the routes, if one that they need is missing.
+    /// Follows the catalog. `shards` are all other groups of the tenant, and no group from `next_group` on exists yet.
+    /// Returns false, and keeps the routes, if one that they need is missing.
     pub fn follow(&self, sharding: &Sharding, shards: Vec<Arc<Executor>>, next_group: GroupId) -> bool {
         self.follow_open(sharding, shards, next_group, true)
     }
@@ -233,7 +235,8 @@ impl Router {
     }
 }
 
-/// Opens an epoch in the target of a move if this member writes to its source. Otherwise its clients would wait for that, too.
+/// Opens an epoch in the target of a move if this member writes to its source. Otherwise its clients would wait for
+/// that, too.
 fn prepare_target(source: Option<&Arc<Executor>>, target: &Arc<Executor>) {
     let has_epoch = |shard: &Arc<Executor>| shard.engine().calls().epoch().is_some();
     if !has_epoch(target) && source.is_some_and(|source| has_epoch(source) || source.group().is_leader()) {

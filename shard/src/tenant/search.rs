@@ -1,7 +1,7 @@
 //! Runs a search query on all shards of a tenant, and merges their answers.
 //!
-//! Each answer shows one instant of its shard, and names the buckets that the shard owned then. A move between two answers leaves a
-//! gap or an overlap, and the query runs again.
+//! Each answer shows one instant of its shard, and names the buckets that the shard owned then. A move between two
+//! answers leaves a gap or an overlap, and the query runs again.
 
 use std::sync::Arc;
 
@@ -22,8 +22,8 @@ pub struct SearchResult {
 }
 
 impl Router {
-    /// Runs a query. It sees every write that was acknowledged before this call, also in the mode `Local`. Dropping the future
-    /// cancels the work on this member.
+    /// Runs a query. It sees every write that was acknowledged before this call, also in the mode `Local`. Dropping the
+    /// future cancels the work on this member.
     ///
     /// # Errors
     /// The reply, if any shard rejects the query, or has no complete answer by the timeout.

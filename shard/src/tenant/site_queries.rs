@@ -18,8 +18,8 @@ use crate::shard::executor::{ExecError, Executor, Receipt};
 const MOVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the leaders may take to answer after a wait has ended.
 const GRACE: Duration = Duration::from_millis(500);
-/// Minimum time between two requests to the shards while each has enough peers with the writes, but not the same ones. A shard
-/// then answers at once, so its own wait does not pace the requests.
+/// Minimum time between two requests to the shards while each has enough peers with the writes, but not the same ones.
+/// A shard then answers at once, so its own wait does not pace the requests.
 const PAUSE: Duration = Duration::from_millis(20);
 
 impl Router {
@@ -38,8 +38,8 @@ impl Router {
         *error == ExecError::MOVED || parts.iter().any(|(shard, _)| self.group(shard.group().id()).is_none())
     }
 
-    /// Waits until `wanted` other sites have all writes that this site has acknowledged so far, or until a time. Returns
-    /// how many have them.
+    /// Waits until `wanted` other sites have all writes that this site has acknowledged so far, or until a time.
+    /// Returns how many have them.
     ///
     /// # Errors
     /// If the tenant is no site, or a shard has no leader for `write-timeout`.

@@ -10,7 +10,8 @@ use tokio::time::timeout;
 use super::router::Router;
 use crate::shard::executor::{ExecError, Executor, Refusal, Unit};
 
-/// Held while this member changes the list. The senders of all shards bring the same news at once, and only the first needs the log.
+/// Held while this member changes the list. The senders of all shards bring the same news at once, and only the first
+/// needs the log.
 #[derive(Default)]
 struct ListChange(tokio::sync::Mutex<()>);
 
@@ -35,7 +36,8 @@ impl Router {
         {
             return Ok(reply.encode());
         }
-        // In a task of its own: the step restarts the sender that proposes it, and the other shards must not stay locked then.
+        // In a task of its own: the step restarts the sender that proposes it, and the other shards must not stay
+        // locked then.
         let (router, unit) = (self.clone(), step.encode());
         let done = spawn(async move { router.change_metadata(unit).await }).await;
         primary.until_applied(primary.acknowledged()).await;

@@ -1,4 +1,5 @@
-//! Reports this member's subscriptions through the log, so that PUBLISH in a transaction or a script can count receivers.
+//! Reports this member's subscriptions through the log, so that PUBLISH in a transaction or a script can count
+//! receivers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

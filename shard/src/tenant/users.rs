@@ -120,7 +120,8 @@ impl Tenant {
         self.confirm_users(executor, self.settings.read_mode() != ReadMode::Quorum).await
     }
 
-    /// Whether this member is sure of the users, for a client that has waited. In a tenant that sleeps, nobody else may have asked.
+    /// Whether this member is sure of the users, for a client that has waited. In a tenant that sleeps, nobody else may
+    /// have asked.
     pub async fn has_current_users(&self) -> bool {
         if let Some(router) = self.router().filter(|_| self.may_sleep() && self.users.is_outdated()) {
             let _ = self.catch_up_with_users(router.primary()).await;

@@ -1,5 +1,5 @@
-//! Flips bits in the blocks and checkpoints of all replicas but one. Their logs stay intact, so no operator has to help.
-//! Also flips one bit in memory, which no checksum shows.
+//! Flips bits in the blocks and checkpoints of all replicas but one. Their logs stay intact, so no operator has to
+//! help. Also flips one bit in memory, which no checksum shows.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -58,7 +58,8 @@ fn damage(machine: &Arc<Machine>, chance: &mut Chance) {
     }
 }
 
-/// Damages the canary on one machine that has it. That happens once in a run, because two wrong replicas are a true majority.
+/// Damages the canary on one machine that has it. That happens once in a run, because two wrong replicas are a true
+/// majority.
 pub fn corrupt(run: &Run, chance: &mut Chance) {
     let copies = run.oracles.copies.lock();
     let holders = copies.holders();

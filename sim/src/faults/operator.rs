@@ -53,7 +53,8 @@ pub fn drain(run: &Arc<Run>, machine: &Arc<Machine>, chance: &mut Chance) {
     });
 }
 
-/// Changes the number of shards of the plan's tenant again and again. That is no fault, so it also happens in calm runs.
+/// Changes the number of shards of the plan's tenant again and again. That is no fault, so it also happens in calm
+/// runs.
 pub async fn reshard(run: Arc<Run>) {
     let mut chance = Chance::new(run.plan.seed.rotate_left(36));
     while !run.is_healed() {
@@ -160,7 +161,8 @@ async fn renew(run: Arc<Run>, machine: Arc<Machine>, id: u64) {
     machine.under_repair.store(false, Relaxed);
 }
 
-/// After the removal of a dead member has failed for this long, the operator looks for repairs that wait for that member.
+/// After the removal of a dead member has failed for this long, the operator looks for repairs that wait for that
+/// member.
 const BLOCKED_REMOVAL: Duration = Duration::from_secs(5);
 
 /// Returns true once the member is no longer in the group.

@@ -1,6 +1,7 @@
 //! Partitions between sites, and the operator who lets sites join and leave.
 //!
-//! A request can time out and still take effect. So the operator decides each step by the state of the clusters, not by replies.
+//! A request can time out and still take effect. So the operator decides each step by the state of the clusters, not by
+//! replies.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -77,7 +78,8 @@ fn addresses(site: &Run) -> Vec<String> {
     site.machines().iter().take(site.plan.machines).map(|machine| machine.address(port)).collect()
 }
 
-/// Creates the first site, or joins through another one. Each attempt has a new name, so a late removal affects no later one.
+/// Creates the first site, or joins through another one. Each attempt has a new name, so a late removal affects no
+/// later one.
 async fn begin(site: &Run, via: Option<&Run>, chance: &mut Chance) -> Result<(), String> {
     let name = format!("site{}-{}", site.plan.site, site.trace.now().as_millis());
     let via = via.map(addresses).unwrap_or_default();
@@ -109,8 +111,8 @@ async fn flush(site: &Run, chance: &mut Chance) -> Result<(), String> {
     connection.reply(TIMEOUT).await.map(drop)
 }
 
-/// Succeeds if all these clusters are sites, and have no other peers. Otherwise takes one step towards that, and returns
-/// what was missing.
+/// Succeeds if all these clusters are sites, and have no other peers. Otherwise takes one step towards that, and
+/// returns what was missing.
 pub async fn repair(sites: &[Arc<Run>], chance: &mut Chance) -> Result<(), String> {
     let ids: Vec<u16> = sites.iter().filter_map(|site| site.site_id()).collect();
     let active: Vec<Arc<Run>> = sites.iter().filter(|site| site.is_active_site()).cloned().collect();

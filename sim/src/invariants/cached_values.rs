@@ -29,8 +29,8 @@ pub struct Look {
     pub at: u64,
 }
 
-/// Returns a value from a cache, and the increment that it lacks. `limit`: how long after an acknowledged increment a cache
-/// may hold an earlier value.
+/// Returns a value from a cache, and the increment that it lacks. `limit`: how long after an acknowledged increment a
+/// cache may hold an earlier value.
 pub fn judge(looks: &[Look], limit: u64) -> Result<(), (&Look, &Look)> {
     let mut sorted: Vec<&Look> = looks.iter().collect();
     sorted.sort_by_key(|look| if look.seen == Seen::Counted { look.at + limit } else { look.at });

@@ -1,5 +1,5 @@
-//! A write with a definite error never takes effect: if its client was informed that nothing happened, no read ever shows
-//! it.
+//! A write with a definite error never takes effect: if its client was informed that nothing happened, no read ever
+//! shows it.
 //!
 //! The Raft paper does not cover this; Jepsen calls the anomaly an aborted read. Every write has a unique text, so the
 //! oracle searches all reads for the texts of failed writes.

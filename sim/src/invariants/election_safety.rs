@@ -27,7 +27,8 @@ pub type Process = (usize, u64);
 #[derive(Default)]
 pub struct Elections {
     leader_ids: Mutex<BTreeMap<LeaderId, Process>>,
-    /// The vote in the log of each machine and placement number: term, member, and whether it was elected (`raft/src/codec/wire.rs`).
+    /// The vote in the log of each machine and placement number: term, member, and whether it was elected
+    /// (`raft/src/codec/wire.rs`).
     votes: Mutex<BTreeMap<(usize, u32), Vec<u8>>>,
     /// The term in each machine's log when its process started.
     promised: Mutex<BTreeMap<usize, u64>>,
@@ -48,7 +49,8 @@ impl Elections {
         self.replica_voted(machine, 0, vote, trace);
     }
 
-    /// Records the vote in the log of the replica with that placement number. A later replica knows nothing of its vote.
+    /// Records the vote in the log of the replica with that placement number. A later replica knows nothing of its
+    /// vote.
     pub fn replica_voted(&self, machine: usize, replica: u32, vote: &[u8], trace: &Trace) {
         // The numbers are big endian, so the byte order is the order of votes.
         let before = self.votes.lock().insert((machine, replica), vote.to_vec());

@@ -2,11 +2,12 @@
 //! removed members have no influence (Raft paper, section 6; Ongaro's dissertation, section 4.1, and its later
 //! correction: no change before the leader has committed an entry of its own term).
 //!
-//! * Adjacent committed configurations differ by one step: by one voter, after an entry of the same leader; into a joint
-//!   configuration that changes one voter, or out of it (or on to the next one over the shared set); or not in their voters.
+//! * Adjacent committed configurations differ by one step: by one voter, after an entry of the same leader; into a
+//!   joint configuration that changes one voter, or out of it (or on to the next one over the shared set); or not in
+//!   their voters.
 //! * A leader's log never holds more than one uncommitted configuration of its own term.
-//! * Once a member's removal is committed, it is never elected in a later term, and no entry of it is committed there. A
-//!   tenant may add it again with a new replica.
+//! * Once a member's removal is committed, it is never elected in a later term, and no entry of it is committed there.
+//!   A tenant may add it again with a new replica.
 //!
 //! The steps are checked at the end, in log order, from the committed entries seen on any member.
 
@@ -87,8 +88,8 @@ impl Members {
         self.committed.entry(index).or_insert_with(|| (leader_id, configuration(bytes)));
     }
 
-    /// Records the last elected leader when a configuration is seen to be committed. A later leader may commit an entry, and
-    /// until then the member that it removes can still be elected.
+    /// Records the last elected leader when a configuration is seen to be committed. A later leader may commit an
+    /// entry, and until then the member that it removes can still be elected.
     pub fn committed_under(&mut self, index: u64, leader: impl FnOnce() -> Option<LeaderId>) {
         if let Some((author, Some(_))) = self.committed.get(&index) {
             self.leader_at_commit.entry(index).or_insert_with(|| leader().unwrap_or(*author));

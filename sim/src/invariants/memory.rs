@@ -1,7 +1,8 @@
-//! Eviction keeps the data near the smallest voter's `maxmemory`, and no write gets `-OOM` (`docs/memory.md`, "Eviction").
+//! Eviction keeps the data near the smallest voter's `maxmemory`, and no write gets `-OOM` (`docs/memory.md`,
+//! "Eviction").
 //!
-//! A simulated member's memory is what its data has allocated, including the stored replies of idempotent writes. What the policy
-//! protects never fills the limit, so there is always a key to evict.
+//! A simulated member's memory is what its data has allocated, including the stored replies of idempotent writes. What
+//! the policy protects never fills the limit, so there is always a key to evict.
 
 use crate::plan::LEAST_MAXMEMORY;
 use crate::record::history::{Op, Outcome};

@@ -1,9 +1,9 @@
-//! Publish and subscribe: a subscriber gets the messages of a publisher in their order, at most once, and only if they were
-//! published: those of a transaction or a script if it was committed. Nothing is missing unless there were faults or a
-//! connection has ended. Keyspace events are messages, too: those of a key arrive in the order of its writes.
+//! Publish and subscribe: a subscriber gets the messages of a publisher in their order, at most once, and only if they
+//! were published: those of a transaction or a script if it was committed. Nothing is missing unless there were faults
+//! or a connection has ended. Keyspace events are messages, too: those of a key arrive in the order of its writes.
 //!
-//! Redis promises this for one server. During faults, a message may be lost on its way to another member. PUBLISH returns
-//! how many subscribers a message has reached, so these must get it at any time.
+//! Redis promises this for one server. During faults, a message may be lost on its way to another member. PUBLISH
+//! returns how many subscribers a message has reached, so these must get it at any time.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -3,8 +3,8 @@
 //! gone before the reply to the pop has arrived.
 //!
 //! The Raft paper does not cover this. It follows from what Redis documents about BLPOP, for a group that acts like one
-//! server. Clients cannot know when their command has begun to wait, so the oracle looks that up in the log: each element
-//! and each blocking command has a unique text.
+//! server. Clients cannot know when their command has begun to wait, so the oracle looks that up in the log: each
+//! element and each blocking command has a unique text.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -118,8 +118,8 @@ impl Log {
         self.last(element).max(returned)
     }
 
-    /// Whether a client may have taken an element without getting it. One whose command is not in the log has not. A member
-    /// that has answered `-UNKNOWN` and lives on puts the element back.
+    /// Whether a client may have taken an element without getting it. One whose command is not in the log has not. A
+    /// member that has answered `-UNKNOWN` and lives on puts the element back.
     fn may_have_lost(&self, job: &Job) -> bool {
         let (Kind::Take { .. }, Outcome::Unknown(why)) = (job.kind, &job.outcome) else { return false };
         let is_put_back = why.starts_with("UNKNOWN") && self.survivors.contains(&(job.machine, job.life));
@@ -168,8 +168,8 @@ impl Log {
     }
 }
 
-/// Checks all queues, and returns how many clients got an element that they had waited for. `calm_since`: from this time
-/// on there are no faults, and no client waits.
+/// Checks all queues, and returns how many clients got an element that they had waited for. `calm_since`: from this
+/// time on there are no faults, and no client waits.
 pub fn check(jobs: &[Job], log: &Log, calm_since: u64, trace: &Trace) -> usize {
     check_each(jobs, trace, |jobs| judge(jobs, log, calm_since));
     let waited = |job: &&Job| log.waiting(job).is_some() && job.got().is_some_and(|elements| !elements.is_empty());

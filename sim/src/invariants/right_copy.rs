@@ -1,7 +1,8 @@
 //! The last right copy is never given up. Faults may destroy it, but no repair and no removal may.
 //!
-//! A run with silent damage has a *canary*: a key that no client touches. Its first byte flips in the memory of one machine, once.
-//! Repairs and snapshots then spread the wrong value. This oracle follows which replicas have which value, and checks that:
+//! A run with silent damage has a *canary*: a key that no client touches. Its first byte flips in the memory of one
+//! machine, once. Repairs and snapshots then spread the wrong value. This oracle follows which replicas have which
+//! value, and checks that:
 //!
 //! * no replica with the right value is outvoted;
 //! * a replica that gives up its state for a digest keeps that state in a file first;

@@ -1,8 +1,9 @@
 //! Queries are linearizable reads of each document.
 //!
-//! A write is *visible* once it is acknowledged, or once a read has shown any of its documents. For each key, a read must agree with
-//! a version that was not *superseded* when the read began. Two events supersede a visible version: a write that began later becomes
-//! visible, or a later read finds the document gone. The second one covers expiry without a clock.
+//! A write is *visible* once it is acknowledged, or once a read has shown any of its documents. For each key, a read
+//! must agree with a version that was not *superseded* when the read began. Two events supersede a visible version: a
+//! write that began later becomes visible, or a later read finds the document gone. The second one covers expiry
+//! without a clock.
 //!
 //! A query sees one instant of each shard, so it may show a part of a concurrent transaction.
 

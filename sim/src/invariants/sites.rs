@@ -1,12 +1,13 @@
 //! Sites converge, and lose no write of a site that remains.
 //!
-//! After each entry, every key equals the value of its shadow, and the value that the [oracle](super::site_oracle) expects.
-//! The oracle reads commands from the log. It never reads a page: when a cursor advances, the site must have everything that
-//! the peer had seen of that bucket at that revision. That holds while each bucket of a round fits into one page.
-//! Nor does it read the copies of a transaction across shards. It runs the commands itself, on each key when its shard commits.
+//! After each entry, every key equals the value of its shadow, and the value that the [oracle](super::site_oracle)
+//! expects. The oracle reads commands from the log. It never reads a page: when a cursor advances, the site must have
+//! everything that the peer had seen of that bucket at that revision. That holds while each bucket of a round fits into
+//! one page. Nor does it read the copies of a transaction across shards. It runs the commands itself, on each key when
+//! its shard commits.
 //!
-//! The clients' side is checked separately. Each [`Increment`] adds to its own digit of a counter, so the final sum shows how
-//! often it has counted.
+//! The clients' side is checked separately. Each [`Increment`] adds to its own digit of a counter, so the final sum
+//! shows how often it has counted.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -122,7 +123,8 @@ pub struct History {
 }
 
 impl History {
-    /// Checks an entry that was applied for the first time. Reports only the first failure, because later ones follow from it.
+    /// Checks an entry that was applied for the first time. Reports only the first failure, because later ones follow
+    /// from it.
     pub fn applied(&mut self, before: &View, entry: &Bytes, after: &View, shards: &Shards, trace: &Trace) {
         if !self.has_failed
             && let Err((invariant, text)) = self.check_entry(before, entry, after, shards)

@@ -1,4 +1,5 @@
-//! Queues whose keys are in several shards. Their consumers have no strict order, so these rules replace that of `queues.rs`:
+//! Queues whose keys are in several shards. Their consumers have no strict order, so these rules replace that of
+//! `queues.rs`:
 //!
 //! * A command never passes over an element that was there at its start, neither for a later key nor for its timeout.
 //! * Without faults, no client waits for long while one of its keys has an element.
@@ -12,7 +13,8 @@ use crate::record::trace::Trace;
 
 /// How long a client may wait beside an element, in nanoseconds: a few commits, and a move of its keys.
 const GRACE: u64 = 1_500_000_000;
-/// It also gets this many times the network's latency. A round of XREADGROUP is a transaction, and waits for those of other consumers.
+/// It also gets this many times the network's latency. A round of XREADGROUP is a transaction, and waits for those of
+/// other consumers.
 const HOPS: u64 = 100;
 
 /// Checks all such queues. `calm_latency`: the longest latency of a packet, if the run has no faults.

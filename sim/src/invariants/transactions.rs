@@ -4,8 +4,8 @@
 //! The value of an append-only key shows the order of its writes, so no search is needed. The oracle builds a graph
 //! with an edge for each order that is known: write before write, write before the read that shows it, read before the
 //! write that it does not show, reply before a later call. A cycle means that no order explains the history. A
-//! transaction after WATCH has also read what it watched. The operations of a pipeline must also take effect in the order in
-//! which they were sent.
+//! transaction after WATCH has also read what it watched. The operations of a pipeline must also take effect in the
+//! order in which they were sent.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -174,8 +174,8 @@ fn arrows(ops: &[Op], reads: &[(Key, &str, usize)], versions: &BTreeMap<Key, Ver
     arrows
 }
 
-/// Adds the order within pipelines, whose operations have the same client and call time, and follow each other in the history. One
-/// with an unknown outcome may take effect after later ones.
+/// Adds the order within pipelines, whose operations have the same client and call time, and follow each other in the
+/// history. One with an unknown outcome may take effect after later ones.
 fn add_pipelines(ops: &[Op], order: PipelineOrder, arrows: &mut Arrows) {
     let mut last_done = BTreeMap::new();
     for (at, op) in ops.iter().enumerate() {

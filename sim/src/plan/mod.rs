@@ -40,10 +40,11 @@ pub struct Tuning {
     pub load_ms: u64,
     /// The highest feature level that machines support initially.
     pub known_level: Level,
-    /// The first machines start with one command line (`--initial-members`) and are interrupted while they form the group.
-    /// Otherwise the first machine founds it.
+    /// The first machines start with one command line (`--initial-members`) and are interrupted while they form the
+    /// group. Otherwise the first machine founds it.
     pub forms: bool,
-    /// At each start, a machine draws its own timeouts, up to [`MOST_UNEVEN`] times those above, and its own `read-mode`.
+    /// At each start, a machine draws its own timeouts, up to [`MOST_UNEVEN`] times those above, and its own
+    /// `read-mode`.
     pub is_uneven: bool,
     /// The time between two regular comparisons of the replicas.
     pub check_interval_s: u64,
@@ -318,8 +319,8 @@ impl Plan {
         }
     }
 
-    /// Replaces the faults with silent damage, and one kind that makes replicas copy each other. The copies are slow, and the operator
-    /// removes and drains members meanwhile.
+    /// Replaces the faults with silent damage, and one kind that makes replicas copy each other. The copies are slow,
+    /// and the operator removes and drains members meanwhile.
     pub fn use_two_faults(&mut self) {
         let mut chance = Chance::new(self.seed.rotate_left(26));
         let second = *chance.pick(&[Fault::Damage, Fault::Damage, Fault::Kill, Fault::EmptyDisk]);
@@ -335,7 +336,8 @@ impl Plan {
         self.fault_every = chance.millis(400, 1000);
     }
 
-    /// Whether the replica that gets no damage may be removed, get silent damage, or fall behind the logs of all others.
+    /// Whether the replica that gets no damage may be removed, get silent damage, or fall behind the logs of all
+    /// others.
     pub fn may_lose_intact_replica(&self) -> bool {
         const REMOVALS: [Fault; 4] = [Fault::Membership, Fault::EmptyDisk, Fault::DiskTrouble, Fault::Corruption];
         let purges = self.tuning.keep_log_bytes < WHOLE_LOG_BYTES || self.has_tenant;
@@ -376,7 +378,8 @@ impl Plan {
         tuning.batch_units = tuning.batch_units.max(4);
     }
 
-    /// Like [`Self::use_sites`], with tenants that keep resharding. Of four machines, one lacks the replica of each shard.
+    /// Like [`Self::use_sites`], with tenants that keep resharding. Of four machines, one lacks the replica of each
+    /// shard.
     pub fn use_sharded_sites(&mut self) {
         self.use_sites();
         (self.has_tenant, self.has_shards, self.machines) = (true, true, if self.machines == 1 { 1 } else { 4 });
@@ -610,7 +613,8 @@ impl Plan {
         // Without faults no write may time out, so the log must take more than a few in each round trip.
         if plan.faults.is_empty() {
             plan.tuning.batch_units = plan.tuning.batch_units.max(8_usize.div_ceil(plan.tuning.in_flight));
-            // A transaction on three shards takes five rounds of the log, each up to 400 ms here. That needs the default timeout.
+            // A transaction on three shards takes five rounds of the log, each up to 400 ms here. That needs the
+            // default timeout.
             if plan.has_shards && (plan.latency_ms.1 > 10 || plan.tuning.step_us > 0) {
                 plan.tuning.write_timeout_ms = 5000;
             }

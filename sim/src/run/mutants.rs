@@ -180,8 +180,8 @@ fn with_users(plan: &mut Plan) {
     (plan.clients, plan.admins, plan.tuning.known_level) = (0, 4, LEVEL);
 }
 
-/// All deliberate faults. Comments name scenarios that a fault breaks (`--scenarios NAME --mutant FAULT`). A scenario that
-/// passes with such a fault no longer reproduces its situation.
+/// All deliberate faults. Comments name scenarios that a fault breaks (`--scenarios NAME --mutant FAULT`). A scenario
+/// that passes with such a fault no longer reproduces its situation.
 pub const ROWS: &[MutantSpec] = &[
     // Breaks `after_the_leaders_death`, `a_follower_that_restarts`, `a_full_disk_refuses`, `a_change_survives`.
     MutantSpec {
@@ -238,9 +238,9 @@ pub const ROWS: &[MutantSpec] = &[
         within: 10,
         oracles: LINEAR,
         faults: &[Fault::LeaseEnd, Fault::Drift],
-        // The leader's clock is 5 % slow, the clock of the voter that elects its successor 5 % fast. A promise of length
-        // E then ends at E / 1.05 = 0.952 E. The lease ends at 0.9 E / 0.95 = 0.947 E, but without its margin at 1.053 E.
-        // So an election, a write and a read must fit into a tenth of the lease.
+        // The leader's clock is 5 % slow, the clock of the voter that elects its successor 5 % fast. A promise of
+        // length E then ends at E / 1.05 = 0.952 E. The lease ends at 0.9 E / 0.95 = 0.947 E, but without its margin at
+        // 1.053 E. So an election, a write and a read must fit into a tenth of the lease.
         needs: |plan| {
             long_lease(plan);
             plan.opposite_clocks = true;
@@ -266,8 +266,8 @@ pub const ROWS: &[MutantSpec] = &[
         words: "the leader checks its lease before a pause, but not after it",
         within: 10,
         oracles: LINEAR,
-        // Any check between the arrival of a read and its reply is safe. So this fault uses the check before the last one,
-        // and the leader pauses until another leader has accepted a write.
+        // Any check between the arrival of a read and its reply is safe. So this fault uses the check before the last
+        // one, and the leader pauses until another leader has accepted a write.
         faults: &[Fault::PauseThroughElection],
         needs: |plan| {
             plan.fault_every = Duration::from_millis(300);

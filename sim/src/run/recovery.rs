@@ -15,14 +15,17 @@ use crate::workloads::client::Client;
 use crate::world::damage;
 use crate::world::run::Run;
 
-/// With flash or apply threads, a member can apply entries this many times more slowly than a leader without them has written them.
+/// With flash or apply threads, a member can apply entries this many times more slowly than a leader without them has
+/// written them.
 const SLOWDOWN: u32 = 5;
 
-/// When the members must have recovered. Scripts, and all entries with flash or apply threads, run on the simulator's slow threads. So a replay can
-/// take as long as the run that wrote the log, or longer. The time in which some member gets on with that does not count.
+/// When the members must have recovered. Scripts, and all entries with flash or apply threads, run on the simulator's
+/// slow threads. So a replay can take as long as the run that wrote the log, or longer. The time in which some member
+/// gets on with that does not count.
 fn recovery_deadline(run: &Arc<Run>) -> impl Fn() -> Duration + Clone + Send + use<> {
     const SAMPLE: Duration = Duration::from_millis(100);
-    // A repair learns that its source has restarted only after the pause for its last piece, which may be the whole small state.
+    // A repair learns that its source has restarted only after the pause for its last piece, which may be the whole
+    // small state.
     let copies = if run.plan.has_damage() { 2 } else { 1 };
     let end = run.trace.now() + convergence::BACK * copies;
     let samples = Arc::new(AtomicU32::new(0));

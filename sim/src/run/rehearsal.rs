@@ -1,7 +1,8 @@
-//! Runs the real `quorate recover` on the disks that `world/remains.rs` has copied during a repair, and checks its choice.
+//! Runs the real `quorate recover` on the disks that `world/remains.rs` has copied during a repair, and checks its
+//! choice.
 //!
-//! It must not return the wrong canary unless an unmarked checkpoint has that, which no member could know. And it must not refuse
-//! while some member has an unmarked, whole checkpoint that its log continues.
+//! It must not return the wrong canary unless an unmarked checkpoint has that, which no member could know. And it must
+//! not refuse while some member has an unmarked, whole checkpoint that its log continues.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -54,7 +55,8 @@ fn is_whole(remains: &Remains) -> bool {
     is_continued && canary_in(&remains.checkpoint).is_some()
 }
 
-/// A manifest begins with its version and the id of its last entry, which take this many bytes. A position has a checksum before them.
+/// A manifest begins with its version and the id of its last entry, which take this many bytes. A position has a
+/// checksum before them.
 const LOG_ID_END: usize = 26;
 
 fn canary_in(checkpoint: &Checkpoint) -> Option<Canary> {

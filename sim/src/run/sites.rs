@@ -1,4 +1,5 @@
-//! Directs a run with sites. Each site is a [`Run`] of its own, with its machines, its nemesis and the oracles of its group.
+//! Directs a run with sites. Each site is a [`Run`] of its own, with its machines, its nemesis and the oracles of its
+//! group.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -98,8 +99,8 @@ pub async fn direct(first: &Arc<Run>) -> Figures {
     figures
 }
 
-/// Waits until the clusters are sites that have all of each other's writes, and stay so for a time. Returns their states.
-/// Reports a violation if that takes too long.
+/// Waits until the clusters are sites that have all of each other's writes, and stay so for a time. Returns their
+/// states. Reports a violation if that takes too long.
 async fn settle(sites: Vec<Arc<Run>>, stays: Duration) -> Option<Vec<Shards>> {
     let (trace, mut chance) = (&sites[0].trace, Chance::new(sites[0].plan.seed.rotate_left(6)));
     let written: BTreeMap<u16, Shards> =

@@ -56,8 +56,8 @@ pub async fn blocked_clients_keep_their_place_under_new_leaders(s: Stage) -> Sce
     Ok(())
 }
 
-/// The leader commits a pop and dies before the client's member hears of it. The client gets that element, and the check of
-/// queues finds the next one still there.
+/// The leader commits a pop and dies before the client's member hears of it. The client gets that element, and the
+/// check of queues finds the next one still there.
 pub async fn a_pop_whose_reply_is_lost_takes_one_element(s: Stage) -> ScenarioResult {
     let leader = s.leader().await?;
     let (mut producer, deaf) = (s.worker(leader), s.others(leader)[0]);
@@ -100,8 +100,8 @@ pub async fn blocked_clients_that_leave_take_no_element(s: Stage) -> ScenarioRes
     Ok(())
 }
 
-/// A client whose member is cut off waits for a job. The group moves one for it, so its time must not end as if nothing had
-/// happened.
+/// A client whose member is cut off waits for a job. The group moves one for it, so its time must not end as if nothing
+/// had happened.
 pub async fn a_timeout_without_a_leader_is_an_unknown_outcome(s: Stage) -> ScenarioResult {
     let leader = s.leader().await?;
     let away = s.others(leader)[0];
@@ -146,8 +146,8 @@ pub(super) async fn all_are_served(clients: Vec<JoinHandle<Job>>) -> ScenarioRes
     Ok(())
 }
 
-/// The group serves the clients of a member that is cut off, and purges these entries. More clients come while the snapshot
-/// arrives. Each gets an element.
+/// The group serves the clients of a member that is cut off, and purges these entries. More clients come while the
+/// snapshot arrives. Each gets an element.
 pub async fn blocked_clients_get_their_elements_through_a_snapshot(s: Stage) -> ScenarioResult {
     let leader = s.leader().await?;
     let (away, queues) = (s.others(leader)[0], &QUEUES[..3]);
@@ -177,8 +177,8 @@ pub async fn blocked_clients_get_their_elements_through_a_snapshot(s: Stage) -> 
     s.until("the snapshot is installed", || snapshots() > before).await
 }
 
-/// The link between the leader and one other member is broken, so the log does not reach that member. Its clients block all
-/// the same.
+/// The link between the leader and one other member is broken, so the log does not reach that member. Its clients block
+/// all the same.
 pub async fn blocked_clients_are_served_through_another_member(s: Stage) -> ScenarioResult {
     let leader = s.leader().await?;
     let (apart, queues) = (s.others(leader)[0], &QUEUES[..3]);
@@ -198,8 +198,8 @@ pub async fn blocked_clients_are_served_through_another_member(s: Stage) -> Scen
     expect(s.leader().await? == leader, "another member leads")
 }
 
-/// Members take different times to apply long entries. Once a client has got an element, whichever member serves it, nobody
-/// sees the element in the list.
+/// Members take different times to apply long entries. Once a client has got an element, whichever member serves it,
+/// nobody sees the element in the list.
 pub async fn a_served_element_is_gone_for_all_readers(s: Stage) -> ScenarioResult {
     let leader = s.leader().await?;
     for round in 0..40 {

@@ -1,7 +1,8 @@
 //! The change log under random faults.
 //!
-//! Writers raise `tally` with INCRBYFLOAT, which the log records as SET with the new value. So a reader must get each number
-//! once, in order. It changes members all the time, and sometimes reads old records again, which must be the same.
+//! Writers raise `tally` with INCRBYFLOAT, which the log records as SET with the new value. So a reader must get each
+//! number once, in order. It changes members all the time, and sometimes reads old records again, which must be the
+//! same.
 
 use std::collections::BTreeMap;
 

@@ -69,7 +69,8 @@ pub async fn a_repaired_replica_and_its_source_outvote_nobody(s: Stage) -> Scena
     has(&mut s.connection(leader).await?, KEY, RIGHT).await
 }
 
-/// The operator runs `recover` on the disks of that moment too. The wrong one comes first, and its checkpoint has the damage.
+/// The operator runs `recover` on the disks of that moment too. The wrong one comes first, and its checkpoint has the
+/// damage.
 pub async fn an_outvoted_replica_keeps_its_state_and_is_not_recovered(s: Stage) -> ScenarioResult {
     let (leader, _) = begin(&s).await?;
     let odd = s.others(leader)[0];
@@ -146,7 +147,8 @@ pub async fn a_drain_during_a_repair_keeps_the_right_state(s: Stage) -> Scenario
     s.admin(asked, Request::Shards(ShardRequest::Drain { id: s.id(right)?, drains: true })).await?;
     s.until("the replica has moved", || !has_replica(&right)).await?;
 
-    // A replica or a file must have the right value. The oracle excuses faults that are so close to the removal, so this checks it.
+    // A replica or a file must have the right value. The oracle excuses faults that are so close to the removal, so
+    // this checks it.
     s.wait(500).await;
     let copies = s.run.oracles.copies.lock();
     let has_right_replica = copies.holders().iter().any(|holder| copies.of(holder) == Some(Canary::Right));

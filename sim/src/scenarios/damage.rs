@@ -55,7 +55,8 @@ pub async fn a_comparison_finds_damage_on_both_followers(s: Stage) -> ScenarioRe
     expect_no_restart(&s)
 }
 
-/// The leader and a follower have damage in the same key. Each kind of request meets it, and one in the middle of its entry.
+/// The leader and a follower have damage in the same key. Each kind of request meets it, and one in the middle of its
+/// entry.
 pub async fn damaged_blocks_on_two_of_three_replicas_cause_no_error(s: Stage) -> ScenarioResult {
     let text = |text: &str| Reply::Bulk(text.as_bytes().to_vec().into());
     let requests = [
@@ -122,7 +123,8 @@ pub async fn a_damaged_leader_serves_nothing_and_hands_its_log_over(s: Stage) ->
     s.leads_with(leader, &kept).await
 }
 
-/// First a chunk is damaged, and then the manifest with the membership. The third member is down, so each write needs this one.
+/// First a chunk is damaged, and then the manifest with the membership. The third member is down, so each write needs
+/// this one.
 pub async fn a_replica_with_a_damaged_checkpoint_votes_through_restarts(s: Stage) -> ScenarioResult {
     let mut kept = Vec::new();
     for hits_manifest in [false, true] {

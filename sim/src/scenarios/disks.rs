@@ -11,8 +11,8 @@ async fn status(s: &Stage, number: usize) -> Result<GroupStatus, String> {
     Ok(s.machine(number)?.group().ok_or("it does not serve")?.status().await)
 }
 
-/// The leader purges before the follower has noticed the stall, as it must for a follower of an earlier version. Later both
-/// report the disk.
+/// The leader purges before the follower has noticed the stall, as it must for a follower of an earlier version. Later
+/// both report the disk.
 pub async fn a_follower_whose_disk_stalls_does_not_keep_the_leaders_log(s: Stage) -> ScenarioResult {
     let leader = s.leader().await?;
     let (stalled, mut writer) = (s.others(leader)[0], s.client(leader));

@@ -41,7 +41,8 @@ fn reject(s: &Stage, leader: usize, member: usize) -> ScenarioResult {
     Ok(())
 }
 
-/// One follower is cut off first, and is free to stand when the other one is rejected. That one may hear from the leader again before it votes.
+/// One follower is cut off first, and is free to stand when the other one is rejected. That one may hear from the
+/// leader again before it votes.
 pub async fn a_rejected_leader_serves_no_stale_read(s: Stage) -> ScenarioResult {
     let promise_ms = s.run.plan.tuning.election_ms / 4;
     for (early, late, returns) in [(2, 3, false), (3, 2, false), (2, 3, true), (3, 2, true)].repeat(2) {
@@ -92,8 +93,8 @@ pub async fn doubts_unseat_no_leader(s: Stage) -> ScenarioResult {
     s.mend()
 }
 
-/// A voter syncs its vote before it answers, and half of the syncs take longer than an election timeout here. A pre-vote can still
-/// overtake a vote, which costs a term.
+/// A voter syncs its vote before it answers, and half of the syncs take longer than an election timeout here. A
+/// pre-vote can still overtake a vote, which costs a term.
 pub async fn slow_disks_cause_few_elections(s: Stage) -> ScenarioResult {
     const FAILOVERS: u64 = 40;
     let term_of = |number| Ok::<_, String>(s.machine(number)?.group().ok_or("it does not serve")?.term());
@@ -136,7 +137,8 @@ pub async fn a_lost_follower_wakes_no_tenant(s: Stage) -> ScenarioResult {
     s.serves(follower).await
 }
 
-/// The lease rests on the leader itself and one follower. The other follower deposes the leader, and wins with its vote.
+/// The lease rests on the leader itself and one follower. The other follower deposes the leader, and wins with its
+/// vote.
 pub async fn a_deposed_leader_ends_its_lease_before_it_votes(s: Stage) -> ScenarioResult {
     s.wait(SETTLE_MS).await;
     let leader = s.leader().await?;

@@ -1,4 +1,5 @@
-//! Members whose keys are on flash. After each entry, the oracles compare their digests, wherever each member has its keys.
+//! Members whose keys are on flash. After each entry, the oracles compare their digests, wherever each member has its
+//! keys.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -126,7 +127,8 @@ pub async fn the_flash_file_fills_and_empties(s: Stage) -> ScenarioResult {
     Ok(())
 }
 
-/// Each write loads a split value, changes one of its chunks, and unloads it. An incremental checkpoint must have all of them.
+/// Each write loads a split value, changes one of its chunks, and unloads it. An incremental checkpoint must have all
+/// of them.
 pub async fn a_checkpoint_has_the_changes_of_a_value_in_flash(s: Stage) -> ScenarioResult {
     let (leader, mut client) = begin(&s).await?;
     let pairs = |count, value: &str| (0..count).map(|number| format!(" {number} {value}")).collect::<String>();
@@ -152,7 +154,8 @@ pub async fn a_checkpoint_has_the_changes_of_a_value_in_flash(s: Stage) -> Scena
     Ok(())
 }
 
-/// The machines lose power while clients overwrite keys, checkpoints run, and cleaning moves the blocks of lists and of keys that stay.
+/// The machines lose power while clients overwrite keys, checkpoints run, and cleaning moves the blocks of lists and of
+/// keys that stay.
 pub async fn power_cuts_during_cleaning_lose_no_key_on_flash(s: Stage) -> ScenarioResult {
     let (_, mut client) = begin(&s).await?;
     let value = |number: u64| format!("{number:04}").repeat(500);

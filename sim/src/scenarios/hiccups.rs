@@ -103,7 +103,8 @@ pub async fn a_candidate_that_raises_the_term_wins(s: Stage) -> ScenarioResult {
     expect(elections > 0, "there was no election")
 }
 
-/// The limit is the one for three voters. Each of the four followers stalls once, so also the one that would have stood.
+/// The limit is the one for three voters. Each of the four followers stalls once, so also the one that would have
+/// stood.
 pub async fn a_stalled_voter_delays_no_failover(s: Stage) -> ScenarioResult {
     for stalled in s.others(1) {
         s.wait(SETTLE_MS).await;
@@ -155,7 +156,8 @@ fn latest_term(s: &Stage) -> u64 {
     s.run.machines().iter().filter_map(|machine| Some(machine.group()?.term())).max().unwrap_or(0)
 }
 
-/// Takes a machine's link down while each member has two clients, which must get no error. Returns the number of new terms in the main group.
+/// Takes a machine's link down while each member has two clients, which must get no error. Returns the number of new
+/// terms in the main group.
 async fn interrupt_clients(s: &Stage, number: usize, outage_ms: u64, tenant: Option<&str>) -> Result<u64, String> {
     let before = latest_term(s);
     let end = s.run.trace.now() + Duration::from_millis(WARM_UP_MS + outage_ms + 100);

@@ -16,8 +16,8 @@ use crate::plan::TENANT;
 use crate::workloads::caller::Caller;
 use crate::workloads::source::{self, READ, Source};
 
-/// A member returns by snapshot in the middle of the first load, and then random faults begin. Every read returns a state that
-/// the source has had. In the end, all members have its last one.
+/// A member returns by snapshot in the middle of the first load, and then random faults begin. Every read returns a
+/// state that the source has had. In the end, all members have its last one.
 pub async fn a_following_group_holds_a_state_of_its_source(s: Stage) -> ScenarioResult {
     let source = Arc::new(Source::default());
     source.holds_load.store(true, Relaxed);
@@ -44,8 +44,8 @@ pub async fn a_following_group_holds_a_state_of_its_source(s: Stage) -> Scenario
     follow_through_faults(&s, &source, &readers).await
 }
 
-/// A following tenant holds a state of its source while its number of shards changes, and while an operator resumes and skips commands
-/// that fail.
+/// A following tenant holds a state of its source while its number of shards changes, and while an operator resumes and
+/// skips commands that fail.
 pub async fn following_shards_hold_a_state_of_their_source(s: Stage) -> ScenarioResult {
     let source = Arc::new(Source::default());
     source.sends_errors.store(true, Relaxed);
@@ -108,7 +108,8 @@ async fn follow_through_faults(s: &Stage, source: &Source, readers: &[JoinHandle
     Ok(())
 }
 
-/// Checks reads, and tries writes, which must have no effect. Only local reads may go back, even to the time before the link.
+/// Checks reads, and tries writes, which must have no effect. Only local reads may go back, even to the time before the
+/// link.
 async fn read(mut client: Caller, source: Arc<Source>, is_local: bool) {
     let mut least = 1;
     while client.goes_on(80).await {

@@ -84,8 +84,8 @@ pub async fn transactions_on_many_shards_commit_with_slow_disks(s: Stage) -> Sce
     Ok(())
 }
 
-/// A dead member has left a lock with a long lifetime. A transaction waits for it at its coordinator. If it had locked its other shard
-/// meanwhile, that would give up, and the coordinator would commit alone.
+/// A dead member has left a lock with a long lifetime. A transaction waits for it at its coordinator. If it had locked
+/// its other shard meanwhile, that would give up, and the coordinator would commit alone.
 pub async fn a_transaction_waits_out_the_lifetime_of_a_lock(s: Stage) -> ScenarioResult {
     const LIFETIME_MS: u64 = 2500;
     reshard(&s, TENANT, 4).await?;
@@ -138,7 +138,8 @@ pub async fn requests_that_share_a_transaction_keep_their_users(s: Stage) -> Sce
     expect(runs == Some(CLIENTS * TURNS), format!("the script has run {runs:?} times"))
 }
 
-/// The clients of `workloads/listings.rs` check their own replies. Slow disks keep the locks of the other shards for longer.
+/// The clients of `workloads/listings.rs` check their own replies. Slow disks keep the locks of the other shards for
+/// longer.
 pub async fn listings_include_the_transactions_that_a_client_has_seen(s: Stage) -> ScenarioResult {
     reshard(&s, TENANT, 4).await?;
     s.run.until_placed().await?;

@@ -100,8 +100,8 @@ pub async fn a_machine_that_comes_first_waits_for_the_group(s: Stage) -> Scenari
     s.client(new.number).must_find(NOTES, &[kept]).await
 }
 
-/// Three machines start with the same command line and are interrupted while they form the group. Then each loses its disk,
-/// the founder too: it returns to the same group under a new id.
+/// Three machines start with the same command line and are interrupted while they form the group. Then each loses its
+/// disk, the founder too: it returns to the same group under a new id.
 pub async fn machines_with_one_command_line_form_one_group(s: Stage) -> ScenarioResult {
     let group = |number: usize| Ok::<_, String>(s.machine(number)?.group().ok_or("it does not serve")?.cluster());
     let mut kept = vec![s.client(1).write(NOTES).await?];
@@ -148,7 +148,8 @@ pub async fn two_that_are_to_join_do_not_wait_for_each_other(s: Stage) -> Scenar
     Ok(())
 }
 
-/// The leader dies just after it has written the removal of a member that is down. That member learns of it when it returns.
+/// The leader dies just after it has written the removal of a member that is down. That member learns of it when it
+/// returns.
 pub async fn an_interrupted_removal_reaches_the_member(s: Stage) -> ScenarioResult {
     s.hand_over(1).await?;
     let (id, removed, follower) = (s.id(3)?, s.machine(3)?, s.machine(2)?.group().ok_or("it does not run")?);

@@ -146,8 +146,8 @@ pub async fn a_leader_that_is_cut_off_answers_its_clients(s: Stage) -> ScenarioR
     Ok(())
 }
 
-/// An isolated follower knows only the leader that it cannot reach. It soon rejects requests. A write that it has forwarded
-/// waits until its timeout, because the log may still show the outcome.
+/// An isolated follower knows only the leader that it cannot reach. It soon rejects requests. A write that it has
+/// forwarded waits until its timeout, because the log may still show the outcome.
 pub async fn a_follower_that_is_cut_off_answers_its_clients(s: Stage) -> ScenarioResult {
     for round in 0..4 {
         let leader = s.leader().await?;

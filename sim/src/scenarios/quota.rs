@@ -1,5 +1,5 @@
-//! A tenant whose clients keep running into its quota. The oracles compare its replicas after each entry, and so after each
-//! rollback.
+//! A tenant whose clients keep running into its quota. The oracles compare its replicas after each entry, and so after
+//! each rollback.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};

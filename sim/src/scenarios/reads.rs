@@ -142,8 +142,8 @@ pub async fn a_restart_never_shows_an_empty_store(s: Stage) -> ScenarioResult {
     Ok(())
 }
 
-/// No member serves an empty result when the leader dies during a membership change. A new member is empty until it has applied its
-/// membership.
+/// No member serves an empty result when the leader dies during a membership change. A new member is empty until it has
+/// applied its membership.
 pub async fn a_change_with_a_crash_never_shows_an_empty_store(s: Stage) -> ScenarioResult {
     let kept = s.client(1).write(NOTES).await?;
     for round in 0..3 {

@@ -1,4 +1,5 @@
-//! Search indexes follow their replicas. In most of these scenarios, the clients of `workloads/search` check their own replies.
+//! Search indexes follow their replicas. In most of these scenarios, the clients of `workloads/search` check their own
+//! replies.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -87,7 +88,8 @@ pub async fn queries_stay_linearizable_under_random_faults(s: Stage) -> Scenario
     await_queries(&s, 10).await
 }
 
-/// The vectors are points on a line, and none is removed. Each then links to its two neighbours, so that even the graph is exact.
+/// The vectors are points on a line, and none is removed. Each then links to its two neighbours, so that even the graph
+/// is exact.
 pub async fn queries_find_vectors_that_the_graph_lacks(s: Stage) -> ScenarioResult {
     // The huge EF_CONSTRUCTION makes the indexer link only one vector in each slice of its work.
     const LINE: &str = "line SCHEMA point VECTOR HNSW 12 TYPE UINT8 DIM 1 DISTANCE_METRIC L2 M 2 EF_RUNTIME 1 \
@@ -139,8 +141,8 @@ pub async fn queries_omit_a_document_as_soon_as_it_expires(s: Stage) -> Scenario
     Ok(())
 }
 
-/// A leader whose clock is ahead omits an expired document, and dies before active expiry removes it. The document must stay gone
-/// under a leader with a correct clock.
+/// A leader whose clock is ahead omits an expired document, and dies before active expiry removes it. The document must
+/// stay gone under a leader with a correct clock.
 pub async fn a_document_that_queries_have_omitted_stays_gone(s: Stage) -> ScenarioResult {
     let leader = s.leader().await?;
     let mut client = s.connection(leader).await?;

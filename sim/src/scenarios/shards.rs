@@ -129,7 +129,8 @@ pub async fn a_bank_keeps_its_total_while_shards_come_and_go(s: Stage) -> Scenar
     Ok(())
 }
 
-/// Transfers stay whole while the bank changes its rules, with one shard or several. The rules move the tokens and the counter.
+/// Transfers stay whole while the bank changes its rules, with one shard or several. The rules move the tokens and the
+/// counter.
 pub async fn a_bank_keeps_its_total_while_its_colocation_rules_change(s: Stage) -> ScenarioResult {
     let mut bank = Bank::open(&s, 1).await?;
     let stage = s.clone();
@@ -164,8 +165,8 @@ fn split_with_rule(rule: &str) -> Request {
     Request::Tenant(TenantRequest::Set { name: BANK.to_owned(), options })
 }
 
-/// All members lose their power, each time at another step of a transaction. Chance alone seldom hits the moment at which a
-/// decision is deleted.
+/// All members lose their power, each time at another step of a transaction. Chance alone seldom hits the moment at
+/// which a decision is deleted.
 pub async fn blackouts_leave_no_lock_and_no_half_transaction(s: Stage) -> ScenarioResult {
     let (mut bank, mut chance) = (Bank::open(&s, 3).await?, s.caller().chance);
     for round in 0..16 {

@@ -68,7 +68,8 @@ pub async fn sites_add_up_increments_after_a_partition_and_a_failover(s: Stage) 
     Ok(())
 }
 
-/// A write reaches one peer, and then its site is removed. That peer relays the write. In the end, the removed site joins again.
+/// A write reaches one peer, and then its site is removed. That peer relays the write. In the end, the removed site
+/// joins again.
 pub async fn sites_relay_the_writes_of_a_removed_site(s: Stage) -> ScenarioResult {
     let sites = s.run.sites();
     let id = sites[2].site_id().ok_or("site 2 has not joined")?;

@@ -82,7 +82,8 @@ pub async fn clients_blocked_on_several_shards_are_notified_through_another_memb
     s.mend()
 }
 
-/// A client is notified of two elements and takes one. Later it is notified while its member hangs. Neither delays the next client.
+/// A client is notified of two elements and takes one. Later it is notified while its member hangs. Neither delays the
+/// next client.
 pub async fn a_notified_client_keeps_no_element_from_the_next(s: Stage) -> ScenarioResult {
     const BOTH_KEYS: &str = "redis.call('rpush', KEYS[1], 1); return redis.call('rpush', KEYS[2], 2)";
     split(&s, 2).await?;

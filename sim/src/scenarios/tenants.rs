@@ -1,7 +1,7 @@
 //! Tenants: groups that follow the catalog, sleep, and share its log.
 //!
-//! The oracles watch only `default`, so these scripts check the tenants themselves. A writer adds the keys `k1`, `k2` and so on,
-//! each until it is acknowledged. The number of keys then tells what a tenant holds.
+//! The oracles watch only `default`, so these scripts check the tenants themselves. A writer adds the keys `k1`, `k2`
+//! and so on, each until it is acknowledged. The number of keys then tells what a tenant holds.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed};
@@ -22,7 +22,8 @@ pub(super) const PASSWORD: &str = "sesame";
 /// Longer than any leader stays awake.
 const NAP_MS: u64 = 1200;
 
-/// Two tenants keep their writes and agree with their backups, while a third one is deleted and created again and again.
+/// Two tenants keep their writes and agree with their backups, while a third one is deleted and created again and
+/// again.
 pub async fn tenants_keep_their_writes_under_random_faults(s: Stage) -> ScenarioResult {
     for name in ["a", "b"] {
         create(&s, name).await?;

@@ -50,7 +50,8 @@ pub async fn an_upgrade_member_by_member_uses_new_features_at_its_end(s: Stage) 
     s.client(3).must_find(NOTES, &kept).await
 }
 
-/// Clients send pipelines and transactions across shards throughout. A shard below level 5 stops at a lock that needs that level.
+/// Clients send pipelines and transactions across shards throughout. A shard below level 5 stops at a lock that needs
+/// that level.
 pub async fn shards_use_new_locks_only_after_the_last_upgrade(s: Stage) -> ScenarioResult {
     reshard(&s, TENANT, 4).await?;
     for number in s.numbers() {

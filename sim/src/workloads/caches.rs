@@ -1,5 +1,5 @@
-//! Clients that cache counters (CLIENT TRACKING), and increment them. `invariants/cached_values.rs` judges what is in their
-//! caches.
+//! Clients that cache counters (CLIENT TRACKING), and increment them. `invariants/cached_values.rs` judges what is in
+//! their caches.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -131,8 +131,8 @@ impl Cache {
     }
 }
 
-/// How long after a change a cached value may be outdated: the documented limit by the slowest clock, and the time after
-/// which a client notices that its member is paused.
+/// How long after a change a cached value may be outdated: the documented limit by the slowest clock, and the time
+/// after which a client notices that its member is paused.
 pub fn limit(plan: &Plan) -> Duration {
     Duration::from_millis(plan.longest_election_ms() * 10) * 20 / 19 + 2 * TIMEOUT
 }

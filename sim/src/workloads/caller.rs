@@ -44,8 +44,8 @@ impl Caller {
         !self.run.clients_stop()
     }
 
-    /// Sends commands on its connection, which a timeout closes. Semicolons separate the commands, and spaces the words.
-    /// Returns no replies unless it has got all.
+    /// Sends commands on its connection, which a timeout closes. Semicolons separate the commands, and spaces the
+    /// words. Returns no replies unless it has got all.
     pub async fn send(&mut self, text: &str, timeout: Duration) -> Option<Vec<Reply>> {
         self.send_commands(&pipeline(text), timeout).await
     }

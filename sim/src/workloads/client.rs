@@ -557,7 +557,8 @@ impl Client {
         }
     }
 
-    /// WATCH, a read, and a transaction that may run only if the value is unchanged. A script compares the value itself.
+    /// WATCH, a read, and a transaction that may run only if the value is unchanged. A script compares the value
+    /// itself.
     async fn watched(&mut self) {
         let Some(draft) = operations::draw_watched(&mut self.chance, &mut self.written, self.number) else {
             return;

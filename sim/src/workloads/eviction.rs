@@ -1,6 +1,7 @@
 //! Eviction: a client writes many times `maxmemory` in keys with a TTL, under a `volatile` policy.
 //!
-//! No other key has a TTL in such a run, so the other checks prove that protected keys stay and that members remain equal.
+//! No other key has a TTL in such a run, so the other checks prove that protected keys stay and that members remain
+//! equal.
 
 use std::time::Duration;
 

@@ -1,7 +1,8 @@
 //! Listings on shards: KEYS, DBSIZE and a whole SCAN include each write that a client has seen before they began.
 //!
-//! One client repeats a transaction that creates four keys in any shards, records their number, and counts itself. Another client
-//! reads the number and the count, and then lists keys at once. The other shards may still hold their locks at that moment.
+//! One client repeats a transaction that creates four keys in any shards, records their number, and counts itself.
+//! Another client reads the number and the count, and then lists keys at once. The other shards may still hold their
+//! locks at that moment.
 
 use std::collections::BTreeSet;
 

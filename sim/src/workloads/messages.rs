@@ -234,8 +234,8 @@ fn message(parts: &[Reply]) -> Option<Message> {
     }
 }
 
-/// After all faults: each machine gets a publisher and a subscriber, and no message may be missing. Returns the time from
-/// which on that holds.
+/// After all faults: each machine gets a publisher and a subscriber, and no message may be missing. Returns the time
+/// from which on that holds.
 pub async fn close(run: Arc<Run>) -> u64 {
     if run.plan.messengers == 0 {
         return u64::MAX;

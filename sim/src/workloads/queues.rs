@@ -17,8 +17,8 @@ use crate::record::trace::{Kind as EventKind, Lane};
 use crate::workloads::client::{Connection, moved_to, of_error};
 use crate::world::run::{Allowed, Run};
 
-/// The commands on a queue. `@` stands for a new element, `%` for the timeout in milliseconds, and `~` for the timeout in
-/// seconds, which is unique and so names the command.
+/// The commands on a queue. `@` stands for a new element, `%` for the timeout in milliseconds, and `~` for the timeout
+/// in seconds, which is unique and so names the command.
 #[derive(Debug)]
 pub struct Queue {
     /// All keys of queues begin with [`crate::invariants::queue_entries::PREFIX`].
@@ -349,8 +349,8 @@ impl Worker {
         }
     }
 
-    /// After all other operations: adds elements that no client waits for, and reads what is left of each queue. Returns
-    /// the time from which on nothing may be lost.
+    /// After all other operations: adds elements that no client waits for, and reads what is left of each queue.
+    /// Returns the time from which on nothing may be lost.
     async fn close(&mut self, queues: Vec<&'static Queue>) -> u64 {
         sleep(SETTLED).await;
         let calm_since = self.run.trace.now();

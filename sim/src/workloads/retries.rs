@@ -1,7 +1,7 @@
 //! Idempotency keys: a write runs exactly once however often it is sent, and each repetition gets the first reply.
 //!
-//! A client increments a counter of its own, and retries each increment on any machine until it has a reply. So every reply
-//! to increment number n must be n. An increment that is lost or runs twice changes the reply to the next one.
+//! A client increments a counter of its own, and retries each increment on any machine until it has a reply. So every
+//! reply to increment number n must be n. An increment that is lost or runs twice changes the reply to the next one.
 //! Some clients count with the length of a JSON array, and with the items of a Bloom filter.
 
 use quorate::resp::Reply;
@@ -15,7 +15,8 @@ pub const NAME: &str = "writes with an idempotency key run exactly once";
 /// Ways to increment. `#` stands for the command with the idempotency key, and `@` for the counter.
 const WAYS: &[&str] = &["#; INCR @", "#; EVAL return{redis.call('INCR',KEYS[1])} 1 @", "#; MULTI; INCR @; EXEC"];
 
-/// Like [`WAYS`], for a document and a filter. `%` stands for a new text, so that they soon have several pages and layers.
+/// Like [`WAYS`], for a document and a filter. `%` stands for a new text, so that they soon have several pages and
+/// layers.
 const WAYS_OF_MODULES: &[&str] =
     &["#; MULTI; JSON.SET {@} $ [] NX; BF.INSERT {@}:seen CAPACITY 4 ERROR 1e-15 ITEMS %; \
     JSON.ARRAPPEND {@} . \"%\"; BF.CARD {@}:seen; EXEC"];

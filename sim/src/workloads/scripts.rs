@@ -1,8 +1,8 @@
 //! Scripts that run the operations of clients. The oracles judge them like transactions.
 //!
 //! There is one script for all operations. It can compare a value before it writes, as locks and rate limiters do, run
-//! several commands on several keys, and go on until it exceeds its budget. Clients send it as text, or load it under a new
-//! name for all clients.
+//! several commands on several keys, and go on until it exceeds its budget. Clients send it as text, or load it under a
+//! new name for all clients.
 
 use std::iter::once;
 

@@ -66,7 +66,8 @@ pub async fn check_queue(mut client: Caller) {
     client.violation(DELIVERY, "the group cannot be read");
 }
 
-/// Calls WAITSITES after an acknowledged increment. `ids` are those of all sites before it. Returns whether a peer has it.
+/// Calls WAITSITES after an acknowledged increment. `ids` are those of all sites before it. Returns whether a peer has
+/// it.
 pub async fn confirm(client: &mut Caller, nth: usize, sites: &[Arc<Run>], ids: &[Option<u16>]) -> bool {
     let text = format!("WAITSITES {} {}", client.chance.between(1, 2), client.chance.between(1, 300));
     let Some(&[Reply::Int(count @ 1..)]) = client.ask(&text).await.as_deref() else { return false };

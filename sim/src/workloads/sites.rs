@@ -1,4 +1,5 @@
-//! Clients of a site. All sites write to the same few keys, so that writes conflict. `invariants/sites.rs` checks the results.
+//! Clients of a site. All sites write to the same few keys, so that writes conflict. `invariants/sites.rs` checks the
+//! results.
 
 use std::sync::Arc;
 

@@ -1,7 +1,8 @@
 //! A fake Redis for a link to follow. Its data depends only on the number of its steps, so clients can check any read.
 //!
-//! Each step also renews the short TTL of the key `lease`. That key never expires here, but its renewal may arrive late. Until
-//! the faults end, the source stalls, drops connections within commands, and answers some PSYNCs with a full sync.
+//! Each step also renews the short TTL of the key `lease`. That key never expires here, but its renewal may arrive
+//! late. Until the faults end, the source stalls, drops connections within commands, and answers some PSYNCs with a
+//! full sync.
 
 use std::io;
 use std::sync::Arc;

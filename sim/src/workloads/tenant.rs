@@ -1,4 +1,5 @@
-//! Creates the tenant on which the clients of some runs work. Only three machines have its replicas, so the others are fed.
+//! Creates the tenant on which the clients of some runs work. Only three machines have its replicas, so the others are
+//! fed.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,9 +1,10 @@
-//! Users: a permission ends on all members when its revocation is acknowledged (`docs/security.md`, "When a change applies").
+//! Users: a permission ends on all members when its revocation is acknowledged (`docs/security.md`, "When a change
+//! applies").
 //!
-//! An administrator creates a user, who connects to every machine and keeps sending commands. The administrator revokes and
-//! grants the user's permissions, and finally deletes the user. A command that begins after a revocation was acknowledged
-//! must fail, unless a grant was sent before its reply. Local reads get the documented time limit. After the same time, the
-//! connections of a deleted user must be closed or unusable.
+//! An administrator creates a user, who connects to every machine and keeps sending commands. The administrator revokes
+//! and grants the user's permissions, and finally deletes the user. A command that begins after a revocation was
+//! acknowledged must fail, unless a grant was sent before its reply. Local reads get the documented time limit. After
+//! the same time, the connections of a deleted user must be closed or unusable.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -55,9 +55,11 @@ pub fn gave_up(machine: &Arc<Machine>, words: &str) {
     });
 }
 
-/// Handles damaged members that wait for a member which will never start again. They cannot know that, so they do not give up.
+/// Handles damaged members that wait for a member which will never start again. They cannot know that, so they do not
+/// give up.
 ///
-/// As after [`gave_up`], the run continues with the true bits, but only if its other faults may remove the intact replica.
+/// As after [`gave_up`], the run continues with the true bits, but only if its other faults may remove the intact
+/// replica.
 pub async fn end_wait_for_lost_member(machine: &Arc<Machine>) {
     let plan = &machine.context.plan;
     let may_be_unrepairable = plan.has_damage() && plan.may_lose_intact_replica();

@@ -1,4 +1,5 @@
-//! Wraps the server's engine: shows every change to the oracles, and injects the deliberate faults of the state machine.
+//! Wraps the server's engine: shows every change to the oracles, and injects the deliberate faults of the state
+//! machine.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -84,7 +85,8 @@ impl CheckedEngine {
         *self.files_before.lock() = Some(canary::kept_files(&self.machine).len());
     }
 
-    /// Checks at the end of a repair that the state which it has replaced is in a file. Flipped bits may have made that unreadable.
+    /// Checks at the end of a repair that the state which it has replaced is in a file. Flipped bits may have made that
+    /// unreadable.
     fn check_kept(&self) {
         let Some(before) = self.files_before.lock().take() else { return };
         if canary::kept_files(&self.machine).len() == before && !self.machine.damage.has_happened() {

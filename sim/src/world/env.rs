@@ -1,4 +1,5 @@
-//! The server's view of its machine: a clock with an offset and a drift, seeded randomness, and memory that may run out.
+//! The server's view of its machine: a clock with an offset and a drift, seeded randomness, and memory that may run
+//! out.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;

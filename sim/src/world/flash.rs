@@ -16,8 +16,8 @@ use crate::world::memory::{TemporaryFile, is_temporary};
 /// A machine's disk, with the flash file and the temporary files beside it.
 pub struct WithFlash(pub Arc<dyn Disk>, pub Weak<Machine>);
 
-/// Oracles keep views, and so this file, beyond the end of a process. So it must not keep its machine alive. For the same
-/// reason, it has its own copy of a segment, and only writes to the one on the machine's disk.
+/// Oracles keep views, and so this file, beyond the end of a process. So it must not keep its machine alive. For the
+/// same reason, it has its own copy of a segment, and only writes to the one on the machine's disk.
 struct FlashFile(Mutex<Vec<u8>>, Weak<Machine>, Option<FlashSegment>);
 
 /// A segment on the machine's disk.

@@ -1,7 +1,7 @@
 //! The flipped bits in the blocks and checkpoints of a machine. They outlast its processes.
 //!
-//! Most of a segment is garbage, so a bit of it flips when the server is about to read it. The flips are kept beside the files,
-//! because the oracles need the true data.
+//! Most of a segment is garbage, so a bit of it flips when the server is about to read it. The flips are kept beside
+//! the files, because the oracles need the true data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

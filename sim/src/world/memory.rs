@@ -1,6 +1,7 @@
 //! A machine with little headroom: its resident memory, and the temporary files to which its member spills and stages.
 //!
-//! Simulated members share one allocator, and have little data. So the machine makes up how near its member is to the limit.
+//! Simulated members share one allocator, and have little data. So the machine makes up how near its member is to the
+//! limit.
 
 use std::io;
 use std::path::Path;

@@ -1,6 +1,8 @@
-//! Copies the disks of a cluster in the middle of a repair, as an operator would find them if all members died at that moment.
+//! Copies the disks of a cluster in the middle of a repair, as an operator would find them if all members died at that
+//! moment.
 //!
-//! `quorate recover` works on real files, with threads. So `run/rehearsal.rs` runs it on these copies after the simulation has ended.
+//! `quorate recover` works on real files, with threads. So `run/rehearsal.rs` runs it on these copies after the
+//! simulation has ended.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

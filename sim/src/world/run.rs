@@ -133,7 +133,8 @@ impl Run {
         leader.filter(|_| chance.one_in(2)).unwrap_or_else(|| chance.pick(&self.machines()).clone())
     }
 
-    /// Why the replicas of the tenants are not where they belong: each has three that vote, on machines that run, and no others.
+    /// Why the replicas of the tenants are not where they belong: each has three that vote, on machines that run, and
+    /// no others.
     pub async fn misplaced(&self) -> Option<String> {
         let Some(main) = self.leader().and_then(|leader| leader.group()) else { return Some("no leader".to_owned()) };
         let wanted = main.voters().len().min(3);
@@ -185,7 +186,8 @@ impl Run {
         let mut moves = self.moves_of_buckets();
 
         loop {
-            // Each move waits for checkpoints, which some plans make very slow. So a series of moves only has to advance.
+            // Each move waits for checkpoints, which some plans make very slow. So a series of moves only has to
+            // advance.
             let moves_now = self.moves_of_buckets();
             if moves_now > moves {
                 moves = moves_now;

@@ -1,7 +1,9 @@
 //! A model of parallel locks. That needs three shards, so it leaves out moves, reads and values.
 //!
-//! 1. The member locks the coordinator, and then all other shards at once. These locks fail if they have to wait for long.
-//! 2. If one fails, the member waits until all have returned. Then it aborts, and locks in ascending order under a new id.
+//! 1. The member locks the coordinator, and then all other shards at once. These locks fail if they have to wait for
+//!    long.
+//! 2. If one fails, the member waits until all have returned. Then it aborts, and locks in ascending order under a new
+//!    id.
 
 use std::collections::BTreeSet;
 

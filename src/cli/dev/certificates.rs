@@ -8,8 +8,8 @@ use rcgen::{
     KeyPair, KeyUsagePurpose,
 };
 
-/// The files of one certificate, which all members use, and of its authority. The authority's key is never stored, so nobody
-/// can issue further certificates.
+/// The files of one certificate, which all members use, and of its authority. The authority's key is never stored, so
+/// nobody can issue further certificates.
 #[derive(Clone, Debug)]
 pub(super) struct Certificates {
     pub(super) authority: PathBuf,

@@ -15,7 +15,8 @@ const DEFAULT_MEMBERS: u16 = 3;
 const DEFAULT_BASE_PORT: u16 = 7001;
 pub(super) const MAX_BASE_PORT: u16 = 55_000;
 pub(super) const MAX_SITES: u16 = quorate_keyspace::sites::MAX_SITES as u16;
-/// The distance between the ports of two sites. By default, all stay below 7100, where the manual puts the ports of tenants.
+/// The distance between the ports of two sites. By default, all stay below 7100, where the manual puts the ports of
+/// tenants.
 const SITE_PORTS: u16 = 10;
 
 /// The requested options; `None` keeps the previous value or uses the default.

@@ -78,7 +78,8 @@ fn check_installation(hook: &Hook, plan: &Plan, record: Option<&Record>) -> anyh
     check_inherited_claims(hook, claims)
 }
 
-/// With fewer pods than an earlier release had, they might lack the majority of its cluster, or be empty and create another one.
+/// With fewer pods than an earlier release had, they might lack the majority of its cluster, or be empty and create
+/// another one.
 fn check_inherited_claims(hook: &Hook, claims: Vec<Claim>) -> anyhow::Result<()> {
     let surplus: Vec<Claim> =
         claims.into_iter().filter(|claim| claim.ordinal >= hook.wanted() && !claim.is_leaving).collect();
@@ -116,7 +117,8 @@ fn names(claims: &[Claim]) -> String {
     format!("the claims {}", names.join(", "))
 }
 
-/// A subchart keeps its former name only if Helm finds that StatefulSet. After an uninstallation or under Argo CD, it does not.
+/// A subchart keeps its former name only if Helm finds that StatefulSet. After an uninstallation or under Argo CD, it
+/// does not.
 fn check_former_name(hook: &Hook, plan: &Plan) -> anyhow::Result<()> {
     let Some(former) = &plan.former_name else { return Ok(()) };
     let claims = hook.claims_of(former)?;
@@ -136,7 +138,8 @@ fn was_restored_as_planned(plan: &Plan, record: Option<&Record>) -> bool {
     record.and_then(|record| record.get::<Vec<String>>(Record::RESTORE)).is_some_and(|restore| restore == plan.restore)
 }
 
-/// The value may stay after a restore, and may be corrected while the restore fails. Otherwise it would silently do nothing.
+/// The value may stay after a restore, and may be corrected while the restore fails. Otherwise it would silently do
+/// nothing.
 fn check_changed_restore(hook: &Hook, plan: &Plan, set: &StatefulSet, record: Option<&Record>) -> anyhow::Result<()> {
     let present = set.arguments(RESTORE);
     if plan.restore.is_empty() || plan.restore == present || was_restored_as_planned(plan, record) {

@@ -119,8 +119,8 @@ impl Members {
 
     /// Succeeds if the first pod may create a cluster from a backup.
     ///
-    /// A restore bypasses [`forming`], so this applies its rule: all others are empty, twice in a row and without a restart in
-    /// between. They stay empty, because they create no cluster without the first pod.
+    /// A restore bypasses [`forming`], so this applies its rule: all others are empty, twice in a row and without a
+    /// restart in between. They stay empty, because they create no cluster without the first pod.
     pub(super) fn check_vacant(&self) -> anyhow::Result<()> {
         let runs = || self.urls.iter().skip(1).map(|url| self.run_of_empty(url)).collect::<anyhow::Result<Vec<u64>>>();
         ensure!(runs()? == runs()?, "a pod has restarted");

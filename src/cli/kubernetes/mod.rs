@@ -1,7 +1,7 @@
 //! `quorate kubernetes`: the hooks of the Helm chart, so that it needs no second image.
 //!
-//! Helm runs `prepare`, applies the manifests, and runs `finish`. Any of these can fail or be interrupted, and the next operation
-//! may want the opposite. So the hooks keep these invariants:
+//! Helm runs `prepare`, applies the manifests, and runs `finish`. Any of these can fail or be interrupted, and the next
+//! operation may want the opposite. So the hooks keep these invariants:
 //!
 //! * `prepare` validates before it changes anything, and makes only changes that `finish` can undo.
 //! * Each step looks at the present state, and is repeated until nothing is left to do.
@@ -126,7 +126,8 @@ fn prepare(steps: &Steps, hook: &Hook, plan: &Plan) -> anyhow::Result<()> {
         steps.repeat(|| create_secret(hook))?;
     }
 
-    // The manifests will stop the surplus pods at once. If they were still voters then, the others might lack a majority.
+    // The manifests will stop the surplus pods at once. If they were still voters then, the others might lack a
+    // majority.
     let surplus = steps.repeat(|| shrink::surplus_pods(hook))?;
     if surplus.is_empty() {
         return Ok(());
@@ -157,7 +158,8 @@ fn shrink_and_delete(steps: &Steps, hook: &Hook) -> anyhow::Result<()> {
     steps.repeat(|| surplus.iter().try_for_each(|pod| shrink::delete_volume(hook, pod)))
 }
 
-/// The Job of an earlier operation runs on if Helm has timed out or was killed. It would undo what this operation prepares.
+/// The Job of an earlier operation runs on if Helm has timed out or was killed. It would undo what this operation
+/// prepares.
 fn stop_earlier_finish(hook: &Hook) -> anyhow::Result<()> {
     let job = format!("jobs/{}-roll", hook.name);
     hook.api.delete(&format!("{job}?propagationPolicy=Foreground"))?;

@@ -129,10 +129,11 @@ impl Claim {
     }
 }
 
-/// The ConfigMap in which the hooks keep what they know about the cluster. It exists once a hook has seen a leader, and Kubernetes
-/// deletes it with the StatefulSet.
+/// The ConfigMap in which the hooks keep what they know about the cluster. It exists once a hook has seen a leader, and
+/// Kubernetes deletes it with the StatefulSet.
 ///
-/// Its key `group` gives the pods their `expected-group`. The other keys hold JSON, and the hooks of 0.5.0 do not write them.
+/// Its key `group` gives the pods their `expected-group`. The other keys hold JSON, and the hooks of 0.5.0 do not write
+/// them.
 pub(super) struct Record(pub(super) Value);
 
 impl Record {

@@ -82,10 +82,12 @@ impl<'a> Roll<'a> {
         (0..self.hook.wanted()).map(find).collect()
     }
 
-    /// Nobody can grant a permit, and no pod serves, so stopping any number of them does no harm. The change may be their cure.
+    /// Nobody can grant a permit, and no pod serves, so stopping any number of them does no harm. The change may be
+    /// their cure.
     fn replace_without_leader(&self, set: &StatefulSet, pods: &[Pod]) -> anyhow::Result<()> {
         for (pod, state) in pods.iter().zip(self.hook.members.states()) {
-            // The list of members is not part of the pods' template. A process with an old list waits for pods that are gone.
+            // The list of members is not part of the pods' template. A process with an old list waits for pods that are
+            // gone.
             let has_old_list = matches!(&state, PodState::Candidate(other) if !self.hook.members.are_listed_by(other));
             if has_old_list || pod.is_outdated(set) {
                 self.hook.evict(pod)?;

@@ -1,7 +1,7 @@
 //! Validates the members' flags, and applies those that are replicated.
 //!
-//! The flag of a replicated setting counts only when a cluster is created. So `finish` sets each one whose value in the chart has
-//! changed. It leaves the others alone, and with them whatever an operator has set with `CONFIG SET`.
+//! The flag of a replicated setting counts only when a cluster is created. So `finish` sets each one whose value in the
+//! chart has changed. It leaves the others alone, and with them whatever an operator has set with `CONFIG SET`.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,8 @@ use super::steps::Rejection;
 use crate::cli::flags::SettingFlags;
 use crate::cli::http::Problem;
 
-/// Settings with the values that the hooks have given them. `None`: a hook was about to change the value, so it is unknown.
+/// Settings with the values that the hooks have given them. `None`: a hook was about to change the value, so it is
+/// unknown.
 type Applied = BTreeMap<String, Option<String>>;
 
 /// Splits `--NAME=VALUE`.

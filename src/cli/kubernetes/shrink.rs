@@ -1,7 +1,7 @@
 //! Removes members, and deletes their volumes.
 //!
-//! `prepare` marks the claim of each surplus pod, and then drains and removes its member. The operation may fail at any point after
-//! that, so `finish` decides from the marks:
+//! `prepare` marks the claim of each surplus pod, and then drains and removes its member. The operation may fail at any
+//! point after that, so `finish` decides from the marks:
 //!
 //! | a marked claim | its pod is wanted | its pod is not wanted |
 //! |---|---|---|

@@ -7,9 +7,11 @@
 //! 2. For each tenant, it chooses the newest intact replica of each shard. A tenant of which no directory has anything
 //!    is dropped, with a warning.
 //! 3. It checks that the chosen replicas hold each of the tenant's buckets exactly once (`completeness.rs`).
-//! 4. It shortens their logs until each cross-shard transaction is in all its shards or in none (`whole_transactions.rs`).
+//! 4. It shortens their logs until each cross-shard transaction is in all its shards or in none
+//!    (`whole_transactions.rs`).
 //!
-//! `recovery.rs` and `to_backup.rs` then write the result. Invariant: planning changes no data, so every error leaves the directories usable.
+//! `recovery.rs` and `to_backup.rs` then write the result. Invariant: planning changes no data, so every error leaves
+//! the directories usable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -39,8 +41,8 @@ pub struct Dropped {
 /// The losses that the operator accepts.
 #[derive(Default)]
 pub(crate) struct Consent<'a> {
-    /// `--allow-partial`: tenants that keep all entries, even if that leaves a transaction in some shards only. The flag without names gives
-    /// an empty list, which stands for all tenants whose transactions cannot be kept whole.
+    /// `--allow-partial`: tenants that keep all entries, even if that leaves a transaction in some shards only. The
+    /// flag without names gives an empty list, which stands for all tenants whose transactions cannot be kept whole.
     pub(crate) partial: Option<&'a [String]>,
     /// `--allow-damaged`: tenants that may use a replica that is marked as damaged, also to keep more entries. The
     /// flag without names gives an empty list, which stands for all shards without an intact replica.
@@ -84,11 +86,11 @@ impl Consent<'_> {
 pub(crate) struct Recovery {
     /// The directories, in the operator's order. The first one gets the new cluster.
     pub(super) dirs: Vec<Rc<Directory>>,
-    /// All groups of the newest catalog. The record of a tenant's primary group describes the tenant; those of its other shards name that
-    /// group in `shard_of`.
+    /// All groups of the newest catalog. The record of a tenant's primary group describes the tenant; those of its
+    /// other shards name that group in `shard_of`.
     pub(super) records: BTreeMap<GroupId, TenantRecord>,
-    /// The groups that stay, each with its usable replicas, the chosen one first. The target of an open move may have none,
-    /// and then begins empty.
+    /// The groups that stay, each with its usable replicas, the chosen one first. The target of an open move may have
+    /// none, and then begins empty.
     pub(super) replicas: BTreeMap<GroupId, Vec<Replica>>,
     /// By the name of a shard: the entries that it loses to keep transactions whole.
     pub(super) dropped: BTreeMap<String, Dropped>,
@@ -168,8 +170,8 @@ impl Recovery {
         dir.read(id, end, self.parcel_for(id)?, other_logs)?.context("a directory has changed meanwhile")
     }
 
-    /// If a group is the target of an open move: the *parcel*, which holds the keys that the source has released. These keys are in no log
-    /// entry, so the target's log cannot be replayed without the parcel.
+    /// If a group is the target of an open move: the *parcel*, which holds the keys that the source has released. These
+    /// keys are in no log entry, so the target's log cannot be replayed without the parcel.
     fn parcel_for(&self, id: GroupId) -> anyhow::Result<Option<Parcel>> {
         for record in self.records.values() {
             if let Some(open_move) = &record.sharding.moving
@@ -183,7 +185,8 @@ impl Recovery {
         Ok(None)
     }
 
-    /// Surveys the meta group. While `default` merges into one shard, this group is the target of a move, and its log may need a parcel.
+    /// Surveys the meta group. While `default` merges into one shard, this group is the target of a move, and its log
+    /// may need a parcel.
     fn find_meta_replicas(&mut self, marked_use: MarkedUse) -> anyhow::Result<()> {
         let without_parcel = self.find_replicas(META_GROUP, DEFAULT_TENANT, marked_use);
         let are_all_readable = without_parcel.is_ok() && self.warnings.is_empty();
@@ -209,8 +212,8 @@ impl Recovery {
         Ok(())
     }
 
-    /// The record of `default` in the newest catalog. This needs no parcel: a survey that ends at 0 skips all entries of the keyspace, but
-    /// still applies those of the catalog.
+    /// The record of `default` in the newest catalog. This needs no parcel: a survey that ends at 0 skips all entries
+    /// of the keyspace, but still applies those of the catalog.
     fn newest_record_of_default(&self) -> Option<TenantRecord> {
         let replicas = self.dirs.iter().filter_map(|dir| dir.read(META_GROUP, 0, None, &self.dirs).ok().flatten());
         let newest = replicas.map(|(replica, _keys)| replica).max_by_key(|replica| replica.last_entry().recency())?;
@@ -224,8 +227,9 @@ impl Recovery {
         let (mut found, warnings) = search.run(marked_use)?;
         self.warnings.extend(warnings);
 
-        // Older replicas are kept in case the newest has a transaction that it cannot drop. They must have its catalog and its buckets,
-        // because the rest of the plan is based on those. Only the meta group has a catalog; that of other groups is empty.
+        // Older replicas are kept in case the newest has a transaction that it cannot drop. They must have its catalog
+        // and its buckets, because the rest of the plan is based on those. Only the meta group has a catalog; that of
+        // other groups is empty.
         let topology = |replica: &Replica| (replica.survey.catalog().version, replica.outline.layout());
         let newest_topology = found.first().map(topology);
         found.retain(|replica| Some(topology(replica)) == newest_topology);
@@ -238,7 +242,8 @@ impl Recovery {
     fn add_tenant(&mut self, primary: GroupId, tenant: &TenantRecord, consent: &Consent<'_>) -> anyhow::Result<()> {
         let move_target = tenant.sharding.moving.as_ref().map(|open_move| open_move.to);
 
-        // The target of a move is read last, because it needs a parcel from its source. `plan` has read the meta group already.
+        // The target of a move is read last, because it needs a parcel from its source. `plan` has read the meta group
+        // already.
         let mut groups = Vec::from_iter(self.records.keys().copied().filter(|id| self.primary_of(*id) == primary));
         groups.sort_by_key(|id| Some(*id) == move_target);
         for id in groups.iter().filter(|id| **id != META_GROUP) {
@@ -247,8 +252,8 @@ impl Recovery {
                 .with_context(|| format!("cannot read {name}"))?;
         }
 
-        // A shard without a replica leaves the plan. If it had buckets, `is_complete` fails below. Only the target of a move stays without a
-        // replica, because the new cluster finishes the move.
+        // A shard without a replica leaves the plan. If it had buckets, `is_complete` fails below. Only the target of a
+        // move stays without a replica, because the new cluster finishes the move.
         let is_tenant_lost = groups.iter().all(|id| self.chosen(*id).is_none());
         for id in &groups {
             let begins_empty = Some(*id) == move_target && !is_tenant_lost;
@@ -272,8 +277,8 @@ impl Recovery {
         Ok(())
     }
 
-    /// Warns if the target of a move is missing after the source has released the buckets. The source still has their keys, but not the
-    /// writes that the target may have accepted since.
+    /// Warns if the target of a move is missing after the source has released the buckets. The source still has their
+    /// keys, but not the writes that the target may have accepted since.
     fn warn_of_lost_move_target(&mut self, tenant: &TenantRecord) {
         let Some(open_move) = &tenant.sharding.moving else { return };
         let is_target_lost = self.chosen(open_move.to).is_none();
@@ -289,8 +294,8 @@ impl Recovery {
         }
     }
 
-    /// The members on which the catalog has placed these groups, with their peer addresses. They tell the operator where to look for more
-    /// directories.
+    /// The members on which the catalog has placed these groups, with their peer addresses. They tell the operator
+    /// where to look for more directories.
     pub(super) fn holders_of(&self, groups: &[GroupId]) -> String {
         let members = self.chosen(META_GROUP).into_iter().flat_map(|meta| &meta.survey.members);
         let addresses = BTreeMap::from_iter(members.map(|(id, member, _votes)| (*id, &member.peer)));

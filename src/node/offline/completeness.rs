@@ -1,12 +1,14 @@
-//! Checks that the replicas that a recovery has chosen hold all of a tenant's keys, and explains what is missing otherwise.
+//! Checks that the replicas that a recovery has chosen hold all of a tenant's keys, and explains what is missing
+//! otherwise.
 //!
-//! A tenant's slots are grouped into 128 *buckets*, and each shard's *layout* says which of them it owns. In a *move*, the source releases
-//! buckets but keeps their keys, the target adopts them, and the source then drops the keys. Moves are numbered, and the catalog has at most
-//! one open move for a tenant. In the catalog, `moves` is the number of the last move that has begun. In a layout, it is the number of the
-//! last move in which that shard has released or adopted buckets.
+//! A tenant's slots are grouped into 128 *buckets*, and each shard's *layout* says which of them it owns. In a *move*,
+//! the source releases buckets but keeps their keys, the target adopts them, and the source then drops the keys. Moves
+//! are numbered, and the catalog has at most one open move for a tenant. In the catalog, `moves` is the number of the
+//! last move that has begun. In a layout, it is the number of the last move in which that shard has released or adopted
+//! buckets.
 //!
-//! The catalog and each shard have their own logs, so the chosen replicas may end on different sides of a move. A bucket may then be in two
-//! shards, or in none.
+//! The catalog and each shard have their own logs, so the chosen replicas may end on different sides of a move. A
+//! bucket may then be in two shards, or in none.
 
 use quorate_keyspace::{ALL_BUCKETS, Buckets, Layout};
 use quorate_raft::GroupId;
@@ -20,7 +22,8 @@ impl Recovery {
         let last_move = tenant.sharding.moves;
         let open_move = tenant.sharding.moving.as_ref();
 
-        // These two groups are needed even without buckets: one has the tenant's metadata, and the other has to finish the move.
+        // These two groups are needed even without buckets: one has the tenant's metadata, and the other has to finish
+        // the move.
         let has_primary = self.chosen(primary).is_some();
         let has_move_source = open_move.is_none_or(|open_move| self.chosen(open_move.from).is_some());
         if !has_primary || !has_move_source {
@@ -32,7 +35,8 @@ impl Recovery {
         });
         let buckets_of = |id: GroupId| {
             let Some(layout) = self.layout_in_use(id, primary) else { return 0 };
-            // The new cluster could not finish a move that its catalog does not know, so such a shard counts as missing.
+            // The new cluster could not finish a move that its catalog does not know, so such a shard counts as
+            // missing.
             if layout.moves > last_move {
                 return 0;
             }
@@ -46,15 +50,16 @@ impl Recovery {
         has_each_bucket_once(self.groups_of(primary).into_iter().map(buckets_of))
     }
 
-    /// The layout of a group's chosen replica. `None` also for a new shard before its first entry, whose blank state claims all buckets.
-    /// For the primary group that claim is right, because a tenant begins with all buckets there.
+    /// The layout of a group's chosen replica. `None` also for a new shard before its first entry, whose blank state
+    /// claims all buckets. For the primary group that claim is right, because a tenant begins with all buckets there.
     fn layout_in_use(&self, id: GroupId, primary: GroupId) -> Option<Layout> {
         let outline = &self.chosen(id)?.outline;
         let is_in_use = id == primary || outline.is_created();
         is_in_use.then_some(outline.layout())
     }
 
-    /// The error for a tenant that is not complete. It has a line for each shard for which another directory could help.
+    /// The error for a tenant that is not complete. It has a line for each shard for which another directory could
+    /// help.
     pub(super) fn describe_incomplete(&self, primary: GroupId, tenant: &TenantRecord) -> String {
         let name = &tenant.name;
         let or_without =
@@ -64,7 +69,8 @@ impl Recovery {
              with --dir,{or_without} or restore a backup"
         );
 
-        // The buckets that the catalog expects in each shard. The primary group and both sides of a move matter even if they own none.
+        // The buckets that the catalog expects in each shard. The primary group and both sides of a move matter even if
+        // they own none.
         let moving = Vec::from_iter(tenant.sharding.moving.iter().flat_map(|open_move| [open_move.from, open_move.to]));
         let mut expected = tenant.sharding.buckets(primary);
         for id in moving.iter().chain([&primary]) {

@@ -1,8 +1,8 @@
 //! Carries out the plan of a recovery (`choice.rs`): reports it to the operator, and makes a new cluster of it.
 //!
-//! The new cluster has one member, which keeps the id of the first directory's owner, and a new UUID, so that no member of the old cluster can
-//! talk to it. Each group that stays begins with its recovered state as a checkpoint. The parent module moves the new cluster into place,
-//! and keeps the old data beside it.
+//! The new cluster has one member, which keeps the id of the first directory's owner, and a new UUID, so that no member
+//! of the old cluster can talk to it. Each group that stays begins with its recovered state as a checkpoint. The parent
+//! module moves the new cluster into place, and keeps the old data beside it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -47,7 +47,8 @@ pub struct Report {
     /// The tenants other than `default`, and all further shards, by name. `None` for those that are lost or left out.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub tenants: BTreeMap<String, Option<TenantReport>>,
-    /// By the name of a shard: the end of its log that is dropped, because another shard lacks its part of a transaction.
+    /// By the name of a shard: the end of its log that is dropped, because another shard lacks its part of a
+    /// transaction.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub dropped: BTreeMap<String, Dropped>,
     /// The tenants whose cross-shard writes may be in some shards only.
@@ -105,7 +106,8 @@ impl Recovery {
         &self.replicas[&META_GROUP][0]
     }
 
-    /// The position at which the new log of a group continues. A group without a replica begins as if this member had written one entry.
+    /// The position at which the new log of a group continues. A group without a replica begins as if this member had
+    /// written one entry.
     pub(super) fn last_of(&self, id: GroupId) -> LogPlace {
         match self.chosen(id) {
             Some(replica) => replica.last_entry(),
@@ -164,14 +166,17 @@ impl Recovery {
         let new_owner = identity::of_new_group(member);
         let meta_group = self.new_meta_group(new_owner.identity());
 
-        // `begin` creates the temporary folder `part`, and `node` writes the log and the checkpoints of the new groups into it.
+        // `begin` creates the temporary folder `part`, and `node` writes the log and the checkpoints of the new groups
+        // into it.
         let part = begin(dir, |node, part| {
-            // `finish` moves an old folder aside only if a new one replaces it. So these two must exist, even if they stay empty.
+            // `finish` moves an old folder aside only if a new one replaces it. So these two must exist, even if they
+            // stay empty.
             for name in [TENANTS, BLOCKS_DIR].into_iter().filter(|name| dir.join(name).exists()) {
                 OsDisk.create_dir_all(&part.join(name))?;
             }
 
-            // The meta group is written last, when its catalog says which groups stay, and that this member has their only replicas.
+            // The meta group is written last, when its catalog says which groups stay, and that this member has their
+            // only replicas.
             let mut catalog = self.first_catalog();
             for (id, record) in self.records.iter().filter(|(id, _)| **id != META_GROUP) {
                 if views.contains_key(id) {
@@ -186,8 +191,9 @@ impl Recovery {
             Ok(node.add(part, META_GROUP, &meta_group, catalog, &*state_of_group(&META_GROUP))?)
         })?;
 
-        // A marker file tells a member that its data has users, so that it does not trust its configured ones while it loads. The first
-        // directory may lack that file, because the recovered users may come from another one. `mark` returns the function that writes it.
+        // A marker file tells a member that its data has users, so that it does not trust its configured ones while it
+        // loads. The first directory may lack that file, because the recovered users may come from another one. `mark`
+        // returns the function that writes it.
         if Restore::new(&views[&META_GROUP].header())?.has_users() {
             users::mark(&self.dirs[0].lock)()?;
         }
@@ -202,7 +208,8 @@ impl Recovery {
     fn first_states(&self) -> anyhow::Result<BTreeMap<GroupId, View>> {
         let mut views = BTreeMap::new();
         for id in self.replicas.keys() {
-            // A tenant stops being a site. Other sites may have received writes that it has now lost, and it would use their revisions again.
+            // A tenant stops being a site. Other sites may have received writes that it has now lost, and it would use
+            // their revisions again.
             views.insert(*id, self.load(*id)?.without_sites());
         }
 
@@ -228,8 +235,8 @@ impl Recovery {
         }
     }
 
-    /// The old catalog without what only applied to the old cluster: its drains, and the floors of `default` ([`cuts::find`]), which
-    /// refer to the old logs. `only_on` clears the floors of the other tenants.
+    /// The old catalog without what only applied to the old cluster: its drains, and the floors of `default`
+    /// ([`cuts::find`]), which refer to the old logs. `only_on` clears the floors of the other tenants.
     fn first_catalog(&self) -> Catalog {
         let mut catalog = Catalog { draining: BTreeSet::new(), ..self.meta_replica().survey.catalog().clone() };
 

@@ -1,9 +1,11 @@
 //! Reads the replicas in the directory of a stopped member, without changing them.
 //!
-//! This is the first step of `quorate recover`. A *survey* loads a replica's checkpoint into a temporary engine, and applies the log after
-//! it, including the entries that the member did not know to be committed: they may have been acknowledged. `choice.rs` compares the results.
+//! This is the first step of `quorate recover`. A *survey* loads a replica's checkpoint into a temporary engine, and
+//! applies the log after it, including the entries that the member did not know to be committed: they may have been
+//! acknowledged. `choice.rs` compares the results.
 //!
-//! The keys of all replicas may not fit into memory together. So a [`Replica`] keeps none, and the chosen one is read again later.
+//! The keys of all replicas may not fit into memory together. So a [`Replica`] keeps none, and the chosen one is read
+//! again later.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -46,7 +48,8 @@ pub(super) struct Replica {
     pub(super) other_logs: Vec<Rc<Directory>>,
     /// Why its member has marked its state as damaged, if it has.
     pub(super) mark: Option<String>,
-    /// The ends of its log and of its checkpoint, its members and its catalog. `survey.view` is empty; use `outline` instead.
+    /// The ends of its log and of its checkpoint, its members and its catalog. `survey.view` is empty; use `outline`
+    /// instead.
     pub(super) survey: Survey,
     /// The index from which the survey has skipped the entries, or [`WHOLE_LOG`].
     pub(super) end: u64,
@@ -63,7 +66,8 @@ pub(super) struct Replica {
 pub(super) const WHOLE_LOG: u64 = u64::MAX;
 
 impl Replica {
-    /// The last entry of the replica's log. A cut does not change it, because the entries from `end` on remain as empty ones.
+    /// The last entry of the replica's log. A cut does not change it, because the entries from `end` on remain as empty
+    /// ones.
     pub(super) fn last_entry(&self) -> LogPlace {
         let (term, leader, index) = self.survey.last;
         LogPlace { term, leader, index }
@@ -91,8 +95,8 @@ impl Directory {
         let lock = DataDir::open(Arc::new(OsDisk), path)?;
         let owner = identity::read(&lock)?.with_context(|| format!("{} belongs to no member", path.display()))?;
 
-        // `log_problem` reports a log that is missing, or that belongs to another member. That is no error here: the surveys then use only
-        // the checkpoints.
+        // `log_problem` reports a log that is missing, or that belongs to another member. That is no error here: the
+        // surveys then use only the checkpoints.
         let log = Surveyor::new(&node_dir(path), log_problem(&lock)?, owner.cluster).with_context(|| unusable(path))?;
         let replicas = tenant_replicas(path).with_context(|| unusable(path))?;
         Ok(Rc::new(Self { lock, owner, log, replicas }))
@@ -135,11 +139,12 @@ impl Directory {
         self.log_of(id)?.last_entry()
     }
 
-    /// Surveys the replica of a group, up to the entry before `end`. Returns the result and the state with its keys, or `None` if the
-    /// directory has no data of the group. The survey follows the `other_logs` as far as they lead beyond the replica's
-    /// own.
+    /// Surveys the replica of a group, up to the entry before `end`. Returns the result and the state with its keys, or
+    /// `None` if the directory has no data of the group. The survey follows the `other_logs` as far as they lead beyond
+    /// the replica's own.
     ///
-    /// The log of a move's target only says that it has adopted buckets. Their keys are in the `parcel` that the source has released.
+    /// The log of a move's target only says that it has adopted buckets. Their keys are in the `parcel` that the source
+    /// has released.
     pub(super) fn read(
         self: &Rc<Self>,
         id: GroupId,
@@ -151,8 +156,8 @@ impl Directory {
         let others: Vec<ReplicaLog<'_>> = other_logs.iter().filter_map(|dir| dir.log_of(id)).collect();
         let engine = self.temporary_engine(&folder)?;
 
-        // The survey calls this before each entry, and applies the entry only if it returns true. The parcel cannot be offered earlier,
-        // because loading the checkpoint replaces the engine's keyspace.
+        // The survey calls this before each entry, and applies the entry only if it returns true. The parcel cannot be
+        // offered earlier, because loading the checkpoint replaces the engine's keyspace.
         let mut history = History::default();
         let before_entry = &mut |index| {
             if let Some(parcel) = parcel.take() {
@@ -162,7 +167,8 @@ impl Directory {
             index < end
         };
 
-        // The survey opens a copy of the checkpoint, in a temporary folder. That folder is deleted before any error is returned.
+        // The survey opens a copy of the checkpoint, in a temporary folder. That folder is deleted before any error is
+        // returned.
         let scratch = new_part(self.path())?;
         let copy = scratch.join(CHECKPOINT);
         let surveyed = copy_store(&folder.join(CHECKPOINT), &copy)
@@ -193,7 +199,8 @@ impl Directory {
         Ok(Some((replica, view)))
     }
 
-    /// An empty engine for the replica in `folder`. It reads the replica's blocks of flash, but writes new ones to temporary files.
+    /// An empty engine for the replica in `folder`. It reads the replica's blocks of flash, but writes new ones to
+    /// temporary files.
     fn temporary_engine(&self, folder: &Path) -> anyhow::Result<Arc<Engine>> {
         let metrics = Arc::new(Metrics::new(catalog().names()));
         let engine = Engine::new(Keyspace::new(1, [0, 0]), Arc::new(SystemEnv), metrics);

@@ -1,6 +1,7 @@
 //! Writes what a recovery has found as a backup. It holds one shard in memory at a time, or the two of a move.
 //!
-//! A backup has no open transaction and no open move, so this takes the steps that the leaders of a new cluster would take.
+//! A backup has no open transaction and no open move, so this takes the steps that the leaders of a new cluster would
+//! take.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};

@@ -1,8 +1,9 @@
 //! Makes a recovery keep each cross-shard transaction of a tenant in all its shards or in none.
 //!
-//! The chosen replicas of the shards end at different moments, so one may have a transaction that another lacks. [`cuts::find`] computes
-//! where each log has to be *cut* to avoid that. A cut loses all later entries of that shard, even unrelated ones. So the operator may
-//! prefer partial transactions (`--allow-partial`), and has to accept them if no cuts exist.
+//! The chosen replicas of the shards end at different moments, so one may have a transaction that another lacks.
+//! [`cuts::find`] computes where each log has to be *cut* to avoid that. A cut loses all later entries of that shard,
+//! even unrelated ones. So the operator may prefer partial transactions (`--allow-partial`), and has to accept them if
+//! no cuts exist.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,7 +39,8 @@ impl Recovery {
         tenant: &TenantRecord,
         consent: &Consent<'_>,
     ) -> anyhow::Result<()> {
-        // The search for cuts sees only transactions that the shards have counted. Others may stay partial, so the report has to warn.
+        // The search for cuts sees only transactions that the shards have counted. Others may stay partial, so the
+        // report has to warn.
         let groups = self.groups_of(primary);
         if groups.iter().filter_map(|id| self.chosen(*id)).any(has_uncounted_transactions) {
             self.partial.insert(tenant.name.clone());
@@ -49,7 +51,8 @@ impl Recovery {
             return Ok(());
         }
 
-        // `--allow-partial NAME` keeps all entries of that tenant, even if cuts exist. Without names, the flag applies only if none exist.
+        // `--allow-partial NAME` keeps all entries of that tenant, even if cuts exist. Without names, the flag applies
+        // only if none exist.
         let is_named = consent.partial.is_some_and(|names| names.contains(&tenant.name));
         let is_last_resort = found.is_err() && consent.partial.is_some_and(<[String]>::is_empty);
         let may_be_partial = self.has_one_version_of_rules(primary);
@@ -97,8 +100,8 @@ impl Recovery {
         }
     }
 
-    /// Whether all shards in use have the same colocation rules. A change of rules is a transaction that moves keys between shards, so
-    /// keeping only a part of it would lose old data. No flag accepts that.
+    /// Whether all shards in use have the same colocation rules. A change of rules is a transaction that moves keys
+    /// between shards, so keeping only a part of it would lose old data. No flag accepts that.
     fn has_one_version_of_rules(&self, primary: GroupId) -> bool {
         let mut versions = BTreeSet::new();
         for id in self.groups_of(primary) {
@@ -132,7 +135,8 @@ impl Recovery {
         )
     }
 
-    /// Chooses a group's replica with this rank, up to the entry before `end`, and reports what that loses of the newest replica's log.
+    /// Chooses a group's replica with this rank, up to the entry before `end`, and reports what that loses of the
+    /// newest replica's log.
     fn cut(&mut self, id: GroupId, rank: usize, end: u64) -> anyhow::Result<()> {
         let replicas = self.replicas.entry(id).or_default();
         let newest = replicas[0].last_entry();
@@ -141,8 +145,8 @@ impl Recovery {
         replicas.drain(..rank);
         let (replica, _) = self.read_chosen_again(id, end)?;
 
-        // Two logs that end in the same term are equal up to the shorter one's end. A log that ends in an earlier term may differ after the
-        // last entry that it knew to be committed.
+        // Two logs that end in the same term are equal up to the shorter one's end. A log that ends in an earlier term
+        // may differ after the last entry that it knew to be committed.
         let chosen = replica.last_entry();
         let last_shared = if chosen.term == newest.term { chosen.index } else { replica.survey.committed.unwrap_or(0) };
 

@@ -21,7 +21,8 @@ const ROUNDS: u32 = 3;
 /// How long a task occupies a worker, so that the other workers wake up and take the other tasks.
 const OCCUPY: Duration = Duration::from_millis(1);
 
-/// The apply threads of this process's member, once that is up. They belong to its node, which opens after the purges have begun.
+/// The apply threads of this process's member, once that is up. They belong to its node, which opens after the purges
+/// have begun.
 static APPLY_THREADS: Mutex<Weak<ApplyThreads>> = Mutex::new(Weak::new());
 
 /// Makes these threads take part in all later purges.
@@ -55,8 +56,8 @@ fn unused_bytes() -> i64 {
 }
 
 async fn purge(consensus: &quorate_raft::Spawner) {
-    // Returning a gigabyte takes long. So the threads for which writes wait first only give up the allocator's empty segments, and a
-    // thread for blocking work returns them. That leaves the gaps in the other segments.
+    // Returning a gigabyte takes long. So the threads for which writes wait first only give up the allocator's empty
+    // segments, and a thread for blocking work returns them. That leaves the gaps in the other segments.
     on_apply_threads(|| allocator::collect(false));
     let _ = consensus
         .spawn(async {
@@ -69,8 +70,8 @@ async fn purge(consensus: &quorate_raft::Spawner) {
 
     let workers = Handle::current().metrics().num_workers();
     if workers == 1 {
-        // This is the main thread. A purge there would adopt the heap segments of all ended threads, and consensus could no
-        // longer fill their gaps.
+        // This is the main thread. A purge there would adopt the heap segments of all ended threads, and consensus
+        // could no longer fill their gaps.
         return allocator::collect(false);
     }
     for _ in 0..workers {
@@ -81,7 +82,8 @@ async fn purge(consensus: &quorate_raft::Spawner) {
     }
 }
 
-/// Does not wait, because an apply thread may be in a long entry. The next round covers what it frees too late for this one.
+/// Does not wait, because an apply thread may be in a long entry. The next round covers what it frees too late for this
+/// one.
 fn on_apply_threads(work: fn()) {
     let threads = APPLY_THREADS.lock().upgrade();
     if let Some(threads) = threads {

@@ -104,7 +104,8 @@ pub(super) fn encode_row(key: &[u8], parts: u32, data: &[u8]) -> (Vec<u8>, u32) 
     (value, crc)
 }
 
-/// Returns the checksum of a row, without the first four bytes of its value. It includes the key, so a misplaced value is noticed.
+/// Returns the checksum of a row, without the first four bytes of its value. It includes the key, so a misplaced value
+/// is noticed.
 fn row_crc(key: &[u8], value: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(key);

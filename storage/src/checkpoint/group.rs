@@ -1,7 +1,9 @@
-//! What a store knows in memory about one group: which rows make up its current checkpoint, and which are waiting to be removed.
+//! What a store knows in memory about one group: which rows make up its current checkpoint, and which are waiting to be
+//! removed.
 //!
-//! The [`Directory`] is the index of the checkpoint. It also lists three kinds of rows that do not count, each of which may be removed at
-//! a different time. [`Usage`] records the readers and writers of the whole store, so that none removes rows which another needs.
+//! The [`Directory`] is the index of the checkpoint. It also lists three kinds of rows that do not count, each of which
+//! may be removed at a different time. [`Usage`] records the readers and writers of the whole store, so that none
+//! removes rows which another needs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -220,7 +222,8 @@ impl Group {
         Ok(directory.epoch)
     }
 
-    /// Creates the index of a group without a manifest. Any rows that it has were never committed, so they become leftovers.
+    /// Creates the index of a group without a manifest. Any rows that it has were never committed, so they become
+    /// leftovers.
     pub(super) fn start_empty(&self) -> Result<(), CheckpointError> {
         let (from, to) = group_range(self.id);
         let mut directory = Directory::default();

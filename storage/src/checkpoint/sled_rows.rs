@@ -70,10 +70,11 @@ const LOCK_TRIES: u32 = 500;
 const LOCK_PAUSE: Duration = Duration::from_millis(10);
 
 /// sled evicts from a cache shard only after 64 accesses to that shard, and there are 256 shards: 128 MB of rows that
-/// are written once would stay in memory, and 2 GB of those that a scan reads. So each row is read this many more times.
+/// are written once would stay in memory, and 2 GB of those that a scan reads. So each row is read this many more
+/// times.
 const EXTRA_READS: usize = 8;
-/// An incremental checkpoint often changes only one row of a page. Then that row has to cause all these accesses, or each shard
-/// would keep seven pages.
+/// An incremental checkpoint often changes only one row of a page. Then that row has to cause all these accesses, or
+/// each shard would keep seven pages.
 const SCATTERED_READS: usize = 64;
 
 /// sled allocates 41 histograms of 512 KB when it first opens, and keeps them. It writes to only a few of their pages.

@@ -203,8 +203,8 @@ fn one_writer_at_a_time_and_a_dropped_one_leaves_nothing() {
     assert_eq!(store.manifest(1).unwrap().unwrap(), (1, Bytes::from_static(b"m")));
 }
 
-/// Copies files that are in use. sled removes some of its files in the background, and a copy without one of them shows no
-/// moment at all, so it begins again.
+/// Copies files that are in use. sled removes some of its files in the background, and a copy without one of them shows
+/// no moment at all, so it begins again.
 fn copy_live(from: &Path, to: &Path) {
     while let Err(error) = copy_dir(from, to) {
         assert_eq!(error.kind(), std::io::ErrorKind::NotFound, "{error}");

@@ -1,9 +1,11 @@
-//! Writes the data of a large entry before the entry is appended, so that the batches of other groups do not wait for it.
+//! Writes the data of a large entry before the entry is appended, so that the batches of other groups do not wait for
+//! it.
 //!
-//! The data goes into the prepared segment, to where it lies if the entry is that segment's first batch. When the entry comes, the
-//! driver switches to the segment, and writes only the bytes around the data. Until then no batch header refers to the data, so
-//! recovery treats it like the old bytes of a reused segment: a client chooses those too, and cannot know the salt of a valid header.
-//! A prepared segment with such data is removed at the next start. Neither the format nor the order of operations changes.
+//! The data goes into the prepared segment, to where it lies if the entry is that segment's first batch. When the entry
+//! comes, the driver switches to the segment, and writes only the bytes around the data. Until then no batch header
+//! refers to the data, so recovery treats it like the old bytes of a reused segment: a client chooses those too, and
+//! cannot know the salt of a valid header. A prepared segment with such data is removed at the next start. Neither the
+//! format nor the order of operations changes.
 //!
 //! Invariant: nothing is written or synced here once the driver has taken the segment.
 
@@ -21,7 +23,8 @@ use super::{GroupLog, WalError};
 
 /// Bytes between two syncs, so that syncs of the log do not wait long.
 const STEP_BYTES: usize = 1 << 20;
-/// An entry is written ahead if it fills one of this many parts of a segment. The rest of the active segment stays unused.
+/// An entry is written ahead if it fills one of this many parts of a segment. The rest of the active segment stays
+/// unused.
 const SEGMENT_PARTS: u64 = 4;
 /// How long an entry waits for a prepared segment that no other entry has claimed.
 const SEGMENT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -108,8 +111,8 @@ impl Ahead {
 }
 
 impl GroupLog {
-    /// Whether an entry of this size would delay other groups unless it is [written ahead](GroupLog::write_ahead). Never with a
-    /// manual driver, which may share the thread that the write would block.
+    /// Whether an entry of this size would delay other groups unless it is [written ahead](GroupLog::write_ahead).
+    /// Never with a manual driver, which may share the thread that the write would block.
     #[must_use]
     pub fn delays_others(&self, bytes: usize) -> bool {
         let shared = &self.handle.shared;
@@ -117,8 +120,8 @@ impl GroupLog {
         is_large && self.handle.threads.is_some() && shared.state.lock().groups.len() > 1
     }
 
-    /// Writes the second piece of an entry that [`GroupLog::append_pieces`] is going to get, after a first one of `head_bytes`.
-    /// Blocks on the disk. It is harmless if the entry never comes. An error ends the log.
+    /// Writes the second piece of an entry that [`GroupLog::append_pieces`] is going to get, after a first one of
+    /// `head_bytes`. Blocks on the disk. It is harmless if the entry never comes. An error ends the log.
     pub fn write_ahead(&self, head_bytes: usize, tail: &Bytes) {
         let shared = &self.handle.shared;
         let mut offer = shared.ahead.offer.lock();

@@ -362,7 +362,8 @@ impl WalDriver {
         Vec::new()
     }
 
-    /// Writes the builder's batch to the end of the active segment. `has_tail`: the data of its only entry is there already.
+    /// Writes the builder's batch to the end of the active segment. `has_tail`: the data of its only entry is there
+    /// already.
     fn write_built(&mut self, sync: bool, has_tail: bool) -> Result<(), WalError> {
         let numbers =
             BatchNumbers { number: self.at.number + 1, synced: self.synced, base: self.at.base, chain: self.at.chain };

@@ -224,7 +224,8 @@ impl BatchBuilder {
         crc
     }
 
-    /// Passes the pieces of a complete batch to `write`, in order, each with whether it is a tail. They fill whole blocks.
+    /// Passes the pieces of a complete batch to `write`, in order, each with whether it is a tail. They fill whole
+    /// blocks.
     pub(super) fn write<E>(&mut self, mut write: impl FnMut(&[u8], bool) -> Result<(), E>) -> Result<(), E> {
         let mut written = 0;
         for (at, tail) in self.tails.drain(..) {

@@ -1,7 +1,7 @@
 //! The operations of one group on the shared log, and what it can ask without a read from the disk.
 //!
-//! Each operation changes the state in memory and joins the queue, under one lock. So all readers see it at once, and the disk gets
-//! the operations in the same order. `wal.rs` lists the guarantees.
+//! Each operation changes the state in memory and joins the queue, under one lock. So all readers see it at once, and
+//! the disk gets the operations in the same order. `wal.rs` lists the guarantees.
 
 use std::io;
 use std::sync::Arc;
@@ -20,14 +20,14 @@ impl GroupLog {
         self.group
     }
 
-    /// Runs `act` under the lock, and wakes the driver. `act` either queues its operation with `done`, or returns `done` with the
-    /// reason for a refusal. Blocks while the queue is too long.
+    /// Runs `act` under the lock, and wakes the driver. `act` either queues its operation with `done`, or returns
+    /// `done` with the reason for a refusal. Blocks while the queue is too long.
     fn submit(&self, done: Done, act: impl FnOnce(&mut LogState, Done) -> Result<(), (WalError, Done)>) {
         let shared = &self.handle.shared;
         let mut state = shared.state.lock();
 
-        // Block callers that are faster than the disk. The log's own thread never blocks, because it is the one that makes room, and
-        // neither does a caller that drives the log itself.
+        // Block callers that are faster than the disk. The log's own thread never blocks, because it is the one that
+        // makes room, and neither does a caller that drives the log itself.
         while state.queue_bytes > shared.config.queue_bytes
             && Shared::refusal(&state).is_none()
             && self.handle.threads.as_ref().is_some_and(|threads| !threads.is_current())
@@ -57,8 +57,9 @@ impl GroupLog {
         self.append_pieces(entries.into_iter().map(|(index, entry)| (index, entry, None)), done);
     }
 
-    /// Like [`GroupLog::append`], for entries whose bytes may come in two pieces: a head, and a tail that follows it. The caller's
-    /// thread copies neither. The log's thread copies a tail of less than 4 MB, so that the cache keeps no larger buffer.
+    /// Like [`GroupLog::append`], for entries whose bytes may come in two pieces: a head, and a tail that follows it.
+    /// The caller's thread copies neither. The log's thread copies a tail of less than 4 MB, so that the cache keeps no
+    /// larger buffer.
     pub fn append_pieces(&self, entries: impl Iterator<Item = (u64, Bytes, Option<Bytes>)>, done: Done) {
         let entries = entries.map(|(index, head, tail)| (index, Payload { head, tail: tail.map(Box::new) })).collect();
         let batch_bytes = self.handle.shared.config.batch_bytes;
@@ -89,7 +90,8 @@ impl GroupLog {
         state::check_bytes(self.group, committed.len())?;
 
         // A mark is saved after almost every commit, so this avoids waking the driver.
-        // The driver finds the mark by itself if it has other work, or if it is the log's thread and waits only for `idle_after`.
+        // The driver finds the mark by itself if it has other work, or if it is the log's thread and waits only for
+        // `idle_after`.
         let is_driven_by_caller = shared.wake.is_some();
         let must_wake = state.is_queue_empty() && (state.is_asleep || is_driven_by_caller);
         state.committed(self.group, committed);
@@ -110,9 +112,9 @@ impl GroupLog {
         });
     }
 
-    /// Moves all entries to the end of the log in one batch, so that a group with few writes does not keep old segments from being
-    /// reused. Does nothing if the entries change meanwhile, or exceed half a segment: the disk may have no room for a larger one.
-    /// May block on the disk.
+    /// Moves all entries to the end of the log in one batch, so that a group with few writes does not keep old segments
+    /// from being reused. Does nothing if the entries change meanwhile, or exceed half a segment: the disk may have no
+    /// room for a larger one. May block on the disk.
     ///
     /// # Errors
     /// As [`GroupLog::read`].
@@ -122,9 +124,9 @@ impl GroupLog {
 
         let (first, count, _) = version;
 
-        // The read runs without the lock. `version` changes with the entries, so it shows afterwards whether they are still current.
-        // The read has an end, because `version` does not show an entry that is appended and truncated meanwhile.
-        // Each entry is copied, because a slice would keep the whole buffer of the read in the cache.
+        // The read runs without the lock. `version` changes with the entries, so it shows afterwards whether they are
+        // still current. The read has an end, because `version` does not show an entry that is appended and truncated
+        // meanwhile. Each entry is copied, because a slice would keep the whole buffer of the read in the cache.
         let read = self.read(first..first + count as u64)?;
         let entries = read.into_iter().map(|(index, entry)| (index, Bytes::copy_from_slice(&entry).into())).collect();
 
@@ -211,7 +213,8 @@ impl GroupLog {
         self.with(|group| Some(group.bytes)).unwrap_or(0)
     }
 
-    /// Size of the segments that cannot be reused as long as this group keeps its first entry. 0 if it is the only group.
+    /// Size of the segments that cannot be reused as long as this group keeps its first entry. 0 if it is the only
+    /// group.
     #[must_use]
     pub fn pinned_bytes(&self) -> u64 {
         let shared = &self.handle.shared;

@@ -1,4 +1,5 @@
-//! Watches the [margin](crate::space) of the disk. The log's writer does that, because it sees all growth, and sleeps without any.
+//! Watches the [margin](crate::space) of the disk. The log's writer does that, because it sees all growth, and sleeps
+//! without any.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
@@ -85,7 +86,8 @@ impl GroupLog {
         self.handle.shared.margin.reserve.get()
     }
 
-    /// Whether the log [has room](Wal::has_room) for an entry of this size. An entry that waits for room delays all later ones.
+    /// Whether the log [has room](Wal::has_room) for an entry of this size. An entry that waits for room delays all
+    /// later ones.
     #[must_use]
     pub fn has_room_for(&self, bytes: usize) -> bool {
         let has_fitted = || self.handle.shared.margin.spare_bytes.load(Relaxed) >= bytes as u64;
@@ -94,8 +96,8 @@ impl GroupLog {
         self.has_room() && (bytes < LARGE_ENTRY_BYTES || has_fitted() || fits())
     }
 
-    /// Whether an entry that deletes data fits into the segments that exist. It leaves half of the last one, so that the
-    /// entries of [`GroupLog::has_reserve`] still fit after any number of deletions.
+    /// Whether an entry that deletes data fits into the segments that exist. It leaves half of the last one, so that
+    /// the entries of [`GroupLog::has_reserve`] still fit after any number of deletions.
     #[must_use]
     pub fn has_room_to_delete(&self, bytes: usize) -> bool {
         let shared = &self.handle.shared;

@@ -17,7 +17,8 @@ impl Payload {
         self.head.len() + self.tail.as_ref().map_or(0, |tail| tail.len())
     }
 
-    /// Copies an entry with a short tail into one piece. Such a tail may be a slice of a larger buffer, which the cache must not keep.
+    /// Copies an entry with a short tail into one piece. Such a tail may be a slice of a larger buffer, which the cache
+    /// must not keep.
     pub(super) fn join_if_short(&mut self) {
         if let Some(tail) = self.tail.take_if(|tail| tail.len() < LONG_TAIL_BYTES) {
             self.head = [&self.head[..], &tail[..]].concat().into();

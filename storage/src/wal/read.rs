@@ -1,7 +1,7 @@
 //! Reads a group's entries: recent ones from the cache, and the others from their segment files.
 //!
-//! A [`Slot`] is the place of an entry: its segment, offset and size. A read finds the slots under the log's lock, and reads the disk
-//! without it. Entries that lie close together in one segment form a [`Run`], which takes a single read.
+//! A [`Slot`] is the place of an entry: its segment, offset and size. A read finds the slots under the log's lock, and
+//! reads the disk without it. Entries that lie close together in one segment form a [`Run`], which takes a single read.
 //!
 //! Invariant: an entry from the disk is returned only if its checksum, its group and its index match.
 
@@ -60,7 +60,8 @@ impl GroupLog {
         Ok(entries.into_iter().map(|(index, entry)| (index, entry.joined())).collect())
     }
 
-    /// Like [`GroupLog::read_limited`], but an entry of [`GroupLog::append_pieces`] may still come as its head and its tail.
+    /// Like [`GroupLog::read_limited`], but an entry of [`GroupLog::append_pieces`] may still come as its head and its
+    /// tail.
     ///
     /// # Errors
     /// As [`GroupLog::read`].
@@ -162,7 +163,8 @@ impl GroupLog {
         read.map_err(|error| WalError::io("read", &segment.path, error))?;
         let bytes = Bytes::from(bytes);
 
-        // A slice keeps the whole buffer, also while it waits for a slow peer. So entries among many other records are copied.
+        // A slice keeps the whole buffer, also while it waits for a slow peer. So entries among many other records are
+        // copied.
         let own_bytes: usize = run.entries.iter().map(|(_, slot)| slot.bytes as usize + RECORD_HEADER_BYTES).sum();
         let is_sparse = own_bytes < bytes.len() / 2;
 

@@ -24,8 +24,9 @@
 //!
 //! # The steps
 //!
-//! A *segment* is one file of the log, and `seq` is its number. Each batch names the *base*: the oldest segment that is still needed.
-//! The *salt* is a random number of the log, which is mixed into the checksums of its batches and records.
+//! A *segment* is one file of the log, and `seq` is its number. Each batch names the *base*: the oldest segment that is
+//! still needed. The *salt* is a random number of the log, which is mixed into the checksums of its batches and
+//! records.
 //!
 //! 1. `scan.rs` reads the valid batches of a segment, and looks for batch headers in the rest of the file.
 //! 2. `plan.rs` finds the base and the end of the log, and applies the rule.
@@ -161,8 +162,8 @@ fn make_end_durable(plan: &RecoveryPlan, position: &Position) -> Result<(), WalE
     let accepted = &scan.batches[..plan.end.batches];
     let failed = |what| move |error| WalError::io(what, &active.path, error);
 
-    // No later batch proves the last ones durable, so they may have come from the page cache. Rewriting them makes their pages dirty,
-    // so that the sync covers them.
+    // No later batch proves the last ones durable, so they may have come from the page cache. Rewriting them makes
+    // their pages dirty, so that the sync covers them.
     let proven = accepted.last().map_or(0, |last| last.header.numbers.synced);
     if let Some(first) = accepted.iter().find(|batch| batch.header.numbers.number > proven) {
         let mut bytes = vec![0; (position.end - first.offset) as usize];

@@ -1,4 +1,5 @@
-//! Compressed and encrypted backups and archives: every reader opens them with the key, and none changes anything without it.
+//! Compressed and encrypted backups and archives: every reader opens them with the key, and none changes anything
+//! without it.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -59,7 +60,8 @@ fn restart_with(member: &mut Member, args: &str) {
     member.wait_ready();
 }
 
-/// Waits until `restore --changes` of the oldest backup in `dir` has this many keys. Returns the backup and its archive.
+/// Waits until `restore --changes` of the oldest backup in `dir` has this many keys. Returns the backup and its
+/// archive.
 fn wait_restorable(dir: &Path, flags: &str, keys: usize) -> (String, String) {
     wait_until("the archive has all writes", || {
         let backup = files_in(dir, ".backup").first()?.display().to_string();

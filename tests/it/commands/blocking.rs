@@ -290,8 +290,8 @@ fn produce(addrs: &[SocketAddr], number: usize, stop: &AtomicBool, command: &str
     jobs.filter(|job| client.call(&format!("{command} {job}")).is_some()).collect()
 }
 
-/// Runs producers and workers through three kills of the leader. Returns the acknowledged jobs and what the workers return.
-/// A worker ends when `is_over` says so, after the producers.
+/// Runs producers and workers through three kills of the leader. Returns the acknowledged jobs and what the workers
+/// return. A worker ends when `is_over` says so, after the producers.
 fn process<T: Send>(
     cluster: &mut Cluster,
     add: &str,

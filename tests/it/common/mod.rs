@@ -1,5 +1,6 @@
-//! Helpers of several subjects that cannot be in the kit (`tests/kit`), which has all others: they start the binary of this
-//! build, or need a crate that the kit does not link. Also the scenarios that `tests/releases` repeats with a release.
+//! Helpers of several subjects that cannot be in the kit (`tests/kit`), which has all others: they start the binary of
+//! this build, or need a crate that the kit does not link. Also the scenarios that `tests/releases` repeats with a
+//! release.
 
 pub mod certificates;
 pub mod replaced_leader;

@@ -91,7 +91,8 @@ impl Site {
         Site { cluster, place, route }
     }
 
-    /// Members whose sessions share one thread, so that a blocked thread affects all clients. Writes have a long timeout.
+    /// Members whose sessions share one thread, so that a blocked thread affects all clients. Writes have a long
+    /// timeout.
     fn with_keys(place: Place) -> Site {
         let site = Site::start(place, "--io-threads 1 --write-timeout 60s");
         let mut conn = site.conn(0);

@@ -1,5 +1,5 @@
-//! After a failed sync the member stops, names the file, and acknowledges nothing more. During a sync that hangs, it says so, and
-//! the group goes on without it.
+//! After a failed sync the member stops, names the file, and acknowledges nothing more. During a sync that hangs, it
+//! says so, and the group goes on without it.
 //!
 //! `strace` injects the failure: `cargo test --workspace --profile optimized --test it failing_disk -- --ignored`.
 
@@ -124,7 +124,8 @@ fn a_founder_whose_first_start_fails_stores_its_settings_at_the_next() {
     }
 }
 
-/// Makes each sync of a member hang while the group takes writes, until the leader has purged entries that the member lacks.
+/// Makes each sync of a member hang while the group takes writes, until the leader has purged entries that the member
+/// lacks.
 fn goes_on_beside_a_disk_that_hangs(choose: fn(&Cluster) -> usize) {
     let args = "--segment-bytes 1mb --keep-log-bytes 1mb --checkpoint-log-bytes 1mb";
     let mut cluster = Cluster::start(ClusterOptions::new(BINARY).args(args));

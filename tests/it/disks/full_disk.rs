@@ -77,7 +77,8 @@ fn is_accepted(conn: &mut Conn, number: usize) -> bool {
     }
 }
 
-/// Waits until the log has its next segment, or has failed to create it. Writes that overtake that thread would wait for room.
+/// Waits until the log has its next segment, or has failed to create it. Writes that overtake that thread would wait
+/// for room.
 fn has_room(member: &Member) -> bool {
     wait_until("the log has tried to create its next segment", || {
         let page = member.ask("/metrics").ok()?.body;

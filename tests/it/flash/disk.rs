@@ -141,7 +141,8 @@ fn an_indexer_that_meets_damage_builds_its_index_after_the_repair() {
     wait_for_level(member);
     let mut conn = member.conn();
 
-    // Only the indexer may read the blocks. So one entry leaves none for cleaning, and no other member needs a copy for a repair.
+    // Only the indexer may read the blocks. So one entry leaves none for cleaning, and no other member needs a copy for
+    // a repair.
     let fill = "for n = 1, ARGV[1] do redis.call('HSET', 'item:' .. n, 'n', n) end return 1";
     assert_eq!(conn.call(&["EVAL", fill, "0", &DOCUMENTS.to_string()]).unwrap(), Value::Int(1));
     cluster.wait_caught_up();

@@ -1,4 +1,5 @@
-//! What operators see of a cluster with tenants and shards: `quorate status`, `--shard`, metrics and the dashboard's data.
+//! What operators see of a cluster with tenants and shards: `quorate status`, `--shard`, metrics and the dashboard's
+//! data.
 
 use quorate_testkit::cli::{run, try_run};
 use quorate_testkit::figures::metric;

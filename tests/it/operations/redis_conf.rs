@@ -119,7 +119,8 @@ fn empty_variables_remove_no_password() {
 
 #[test]
 fn an_empty_variable_never_changes_the_secret_of_a_member() {
-    // The first group has the secret of the file. The second has none, like one that version 0.3 runs with this variable.
+    // The first group has the secret of the file. The second has none, like one that version 0.3 runs with this
+    // variable.
     for is_new in [true, false] {
         let mut cluster =
             Cluster::start(ClusterOptions::new(BINARY).members(1).args(if is_new { "--secret one" } else { "" }));

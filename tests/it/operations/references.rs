@@ -1,4 +1,5 @@
-//! The pages of settings and metrics are generated. `UPDATE=1 cargo test --workspace --test it references` rewrites them.
+//! The pages of settings and metrics are generated. `UPDATE=1 cargo test --workspace --test it references` rewrites
+//! them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;

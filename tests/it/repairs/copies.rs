@@ -1,4 +1,5 @@
-//! A copy of a replica repeats its silent damage. So a copy outvotes nobody, and no state is given up without a file that keeps it.
+//! A copy of a replica repeats its silent damage. So a copy outvotes nobody, and no state is given up without a file
+//! that keeps it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -21,7 +22,8 @@ const ON_REQUEST: &str = "--check-interval 0";
 /// Long enough to be found in a checkpoint.
 const NEEDLE: &str = "checkpointedcheckpointedcheckpointed";
 
-/// Three members with a balance of 4000, which [`falsify_balance`] turns into 5000. Returns the leader and the followers too.
+/// Three members with a balance of 4000, which [`falsify_balance`] turns into 5000. Returns the leader and the
+/// followers too.
 fn bank(args: &str) -> (Cluster, usize, [usize; 2]) {
     let cluster = Cluster::start(ClusterOptions::new(BINARY).args(ARGS).args(args));
     let leader = cluster.leader();

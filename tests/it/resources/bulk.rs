@@ -1,4 +1,5 @@
-//! Every feature that moves bulk data, in a full cache and in a small tenant beside one. A new feature adds its row to [`FEATURES`].
+//! Every feature that moves bulk data, in a full cache and in a small tenant beside one. A new feature adds its row to
+//! [`FEATURES`].
 //!
 //! The member has the smallest `memory-limit` that suits its cache.
 
@@ -71,7 +72,8 @@ impl Stage {
         try_run(self.member(), &format!("{line} --tenant {}", self.tenant))
     }
 
-    /// Whether a second copy of the tenant's keys fits beside them. The small tenant has the quota for it; the cache is full.
+    /// Whether a second copy of the tenant's keys fits beside them. The small tenant has the quota for it; the cache is
+    /// full.
     fn has_room_for_a_copy(&self) -> bool {
         self.tenant != "default"
     }

@@ -1,4 +1,5 @@
-//! A full member stays below its `memory-limit` while it catches up, and other members give it no more data than it can hold.
+//! A full member stays below its `memory-limit` while it catches up, and other members give it no more data than it can
+//! hold.
 
 use quorate_testkit::cli::run;
 use quorate_testkit::damage::wait_repaired;

@@ -76,8 +76,8 @@ fn writes_with_large_replies_take_turns() {
     assert_peak_below_limit(&mut member.conn());
 }
 
-/// Creates tenants, and lets each of them store a result of this size at the same moment, with a request of a few bytes.
-/// Returns how many results were stored.
+/// Creates tenants, and lets each of them store a result of this size at the same moment, with a request of a few
+/// bytes. Returns how many results were stored.
 fn store_large_results_at_once(members: usize, tenants: usize, result_bytes: u64) -> usize {
     let mut cluster = group(members, "--maxmemory 200mb --memory-limit 400mb");
     let names = Vec::from_iter((0..tenants).map(|number| format!("tenant{number}")));
@@ -154,7 +154,8 @@ fn scripts_of_several_tenants_that_need_much_memory_take_turns() {
     assert_peak_below_limit(&mut member.conn());
 }
 
-/// Lets many clients send a request that reads `source`, while no result can be applied. `#` in the request is the client's number.
+/// Lets many clients send a request that reads `source`, while no result can be applied. `#` in the request is the
+/// client's number.
 fn admit_all_before_the_first_result(source_bytes: usize, clients: usize, request: &[&str]) {
     raise_open_files_limit();
     let mut cluster =

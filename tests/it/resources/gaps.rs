@@ -12,8 +12,8 @@ use crate::common::group;
 
 /// One of this many old values stays.
 const KEPT: usize = 20;
-/// An allowance for the part of `allocator_frag_bytes` that moving values cannot free: stacks, the spare pages of threads, and gaps
-/// in the cache of the checkpoint store.
+/// An allowance for the part of `allocator_frag_bytes` that moving values cannot free: stacks, the spare pages of
+/// threads, and gaps in the cache of the checkpoint store.
 const OTHER_GAPS: u64 = 45 * MB;
 
 /// Starts a member. Writes wait for checkpoints near its limit, and these take long in a build without optimizations.
@@ -34,7 +34,8 @@ fn wait_for_gaps_below(conn: &mut Conn, bytes: u64) {
     eprintln!("{} MB of gaps are left after {} moves", left / MB, figure(conn, "active_defrag_hits"));
 }
 
-/// Runs a command for each number, in pipelines of about a megabyte. `#` stands for the number, and `%` for a value of this size.
+/// Runs a command for each number, in pipelines of about a megabyte. `#` stands for the number, and `%` for a value of
+/// this size.
 fn run_each(conn: &mut Conn, command: &str, value_bytes: usize, numbers: impl Iterator<Item = usize>) {
     let value = "v".repeat(value_bytes);
     for pipeline in Vec::from_iter(numbers).chunks(1_000_000 / value_bytes.max(1000)) {

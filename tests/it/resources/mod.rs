@@ -45,7 +45,8 @@ fn figure(conn: &mut Conn, name: &str) -> u64 {
     conn.info("all", name).parse().unwrap()
 }
 
-/// This much of the mapped program counts. The builds of tests map over 40 MB, for which the kernel would kill no process.
+/// This much of the mapped program counts. The builds of tests map over 40 MB, for which the kernel would kill no
+/// process.
 const PROGRAM_BYTES: u64 = 20 * MB;
 
 fn mapped_file_bytes(pid: u32) -> u64 {
@@ -94,7 +95,8 @@ fn fill_cache(member: &Member, prefix: &str) -> u64 {
     assert!(figure(&mut conn, "evicted_keys") > 0);
     assert!(used <= limit, "{used} of {limit}");
 
-    // The overhead has room for an open checkpoint store. An idle member lends that to the cache, and a busy one takes it back.
+    // The overhead has room for an open checkpoint store. An idle member lends that to the cache, and a busy one takes
+    // it back.
     let lent_bytes = figure(&mut conn, "mem_account_data").saturating_sub(limit);
     keys(&mut conn) - lent_bytes / VALUE.len() as u64
 }

@@ -84,7 +84,8 @@ fn what_a_tenant_merges_above_its_quota_evicts_no_key_of_the_cache() {
         assert!((0..OVERFULL).any(|n| try_write(&mut conn, &format!("{prefix}{n}")).is_err()));
     }
 
-    // The last writes have exceeded the quota. That excess could keep `used_memory` above the limit that `fill_cache` checks.
+    // The last writes have exceeded the quota. That excess could keep `used_memory` above the limit that `fill_cache`
+    // checks.
     let mut shop = sites[0].conn();
     let mut numbers = 0..100;
     while figure(&mut shop, "used_memory") > figure(&mut shop, "maxmemory") {

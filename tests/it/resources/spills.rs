@@ -1,4 +1,5 @@
-//! A slow backup, export or snapshot keeps a full member below its `memory-limit`, and still gets the state at which it began.
+//! A slow backup, export or snapshot keeps a full member below its `memory-limit`, and still gets the state at which it
+//! began.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;

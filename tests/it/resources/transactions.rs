@@ -53,7 +53,8 @@ fn a_transaction_whose_reads_exceed_the_memory_changes_nothing_in_any_shard() {
     create(member, "sharded --shards 2");
     let huge_read = format!("MGET{}", " a".repeat(450));
 
-    // With shards, `a` and `b` are in different ones. Each runs its part of DEL, but one shard runs all of a transaction with RENAME.
+    // With shards, `a` and `b` are in different ones. Each runs its part of DEL, but one shard runs all of a
+    // transaction with RENAME.
     for mut conn in [member.conn(), log_in(member, "sharded")] {
         for last in ["DEL a b", "RENAME b a"] {
             ok(&mut conn, "MSET a small b job");

@@ -12,7 +12,8 @@ use quorate_testkit::{Conn, Value};
 use super::helpers::{add_items, count, create_index, found, item, patiently};
 use crate::common::{one_member, three_members, two_sites, with_proxy};
 
-/// Writes an item through each connection, and looks for it through all. `items` exist before; returns their new number.
+/// Writes an item through each connection, and looks for it through all. `items` exist before; returns their new
+/// number.
 #[track_caller]
 fn write_and_find(conns: &mut [Conn], mut items: usize) -> usize {
     for writer in 0..conns.len() {

@@ -1,7 +1,7 @@
 //! Names for each documented setting a test that fails if the server ignores it.
 //!
-//! A test that only passes the setting, or reads it with `CONFIG GET`, does not count. To check a new entry, make the code use the
-//! default, and see that the test fails.
+//! A test that only passes the setting, or reads it with `CONFIG GET`, does not count. To check a new entry, make the
+//! code use the default, and see that the test fails.
 
 use std::collections::BTreeSet;
 use std::fs;

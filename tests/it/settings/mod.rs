@@ -1,4 +1,5 @@
-//! Each documented setting has an effect. `coverage` names the test of each; the other files have those that fit no other subject.
+//! Each documented setting has an effect. `coverage` names the test of each; the other files have those that fit no
+//! other subject.
 
 mod coverage;
 mod helpers;

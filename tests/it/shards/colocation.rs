@@ -166,8 +166,9 @@ fn rules_change_while_a_tenant_has_shards() {
     }
 }
 
-/// Changes the rules of `default`, and calls `disturb` with the attempt's timeout once the shards are locked. Each change must succeed.
-/// The keys may have moved before the disturbance, so this repeats until the leader has logged a retry.
+/// Changes the rules of `default`, and calls `disturb` with the attempt's timeout once the shards are locked. Each
+/// change must succeed. The keys may have moved before the disturbance, so this repeats until the leader has logged a
+/// retry.
 fn disturb_changes(cluster: &mut Cluster, disturb: impl Fn(&mut Cluster, Duration)) {
     const KEYS: i64 = 3000;
     wait_for_level(&cluster.members[0]);

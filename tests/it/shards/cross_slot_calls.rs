@@ -1,5 +1,5 @@
-//! Blocking commands whose keys are in several slots and shards. With four shards, `a`, `b`, `c` and `d` are in different ones,
-//! and `a` and `e` share one.
+//! Blocking commands whose keys are in several slots and shards. With four shards, `a`, `b`, `c` and `d` are in
+//! different ones, and `a` and `e` share one.
 
 use quorate_testkit::replies::{block, fails, ok, shown};
 use quorate_testkit::tenants::reshard;

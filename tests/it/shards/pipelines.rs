@@ -202,7 +202,8 @@ fn strict_pipelines_of_many_members_keep_their_order_without_locks() {
         pooled_commands(&mut observer)
     };
 
-    // In a slow round, the verdict of contention expires, and few commands are pooled. So each step has a deadline of its own.
+    // In a slow round, the verdict of contention expires, and few commands are pooled. So each step has a deadline of
+    // its own.
     for goal in (400..=2000).step_by(400) {
         wait_until("pools run the pipelines", || (run_round() > goal).then_some(()));
     }

@@ -49,7 +49,8 @@ fn recover(member: &Member, flags: &[&str]) -> String {
     said(&quorate(&[&["recover", "--dir", member.dir.to_str().unwrap()], flags].concat()))
 }
 
-/// Starts the member, and returns the total and the number of transfers. Checks that another recovery would find no gap.
+/// Starts the member, and returns the total and the number of transfers. Checks that another recovery would find no
+/// gap.
 fn audit_after_start(member: &mut Member, check: impl FnOnce(&Member)) -> (i64, i64) {
     member.start();
     member.wait_ready();

@@ -31,7 +31,8 @@ fn check_all_shards(conn: &mut Conn, command: &str, name: &Value, result: usize)
 
 #[test]
 fn hundreds_of_clients_load_their_code_at_once() {
-    // Each shard has one member without a replica. Twelve replicas compile each library, which takes long on a busy machine.
+    // Each shard has one member without a replica. Twelve replicas compile each library, which takes long on a busy
+    // machine.
     let cluster = group(4, "");
     create(&cluster.members[0], "mail --maxmemory 100mb");
     reshard(&cluster.members[0], "mail 4");

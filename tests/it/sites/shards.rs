@@ -36,7 +36,8 @@ fn wait_collected(site: &Site, keys: usize) {
 /// With two shards or more, `a` and `b` are in different ones.
 const ADD_TO_BOTH: &str = "EVAL \"redis.call('incr', KEYS[1]) return redis.call('incr', KEYS[2])\" 2 a b";
 
-/// Writes across shards until `stop`. Returns the number of rounds, each of which adds 2 to `a` and `b`, and an element to `{b}done`.
+/// Writes across shards until `stop`. Returns the number of rounds, each of which adds 2 to `a` and `b`, and an element
+/// to `{b}done`.
 fn write_across_shards(mut conn: Conn, queue: usize, stop: &AtomicBool) -> usize {
     let mut rounds = 0;
     while !stop.load(SeqCst) {

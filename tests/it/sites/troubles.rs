@@ -1,4 +1,5 @@
-//! Troubles of sites that clients and operators must not miss: a rollback, a wrong clock, an incomplete copy, a bad network.
+//! Troubles of sites that clients and operators must not miss: a rollback, a wrong clock, an incomplete copy, a bad
+//! network.
 
 use std::path::Path;
 use std::process::Command;

@@ -1,7 +1,7 @@
 //! Runs the public compatibility cases: command lines and their expected replies.
 //!
-//! They are the file `cases.json` of the tair-opensource project "compatibility-test-suite-for-redis", which is not part of
-//! this repository. `QUORATE_CASES` names it.
+//! They are the file `cases.json` of the tair-opensource project "compatibility-test-suite-for-redis", which is not
+//! part of this repository. `QUORATE_CASES` names it.
 
 use crate::resp::{Conn, Value, split_line, unescape};
 use serde_json::Value as Json;

@@ -16,8 +16,8 @@ use std::process::{Command, ExitStatus, Output};
 use std::time::Duration;
 use tempfile::TempDir;
 
-/// Each start fills its segments with zeros, which at the default size takes most of a short test. And a stop waits for the
-/// connections that a test keeps open.
+/// Each start fills its segments with zeros, which at the default size takes most of a short test. And a stop waits for
+/// the connections that a test keeps open.
 const FOR_SHORT_TESTS: &str = "--segment-bytes 4mb --shutdown-timeout 5";
 
 /// How long members wait for a leader and for each other, unless a test sets these flags itself.
@@ -392,7 +392,8 @@ impl Member {
     }
 }
 
-/// Fails the test if an assertion has failed in the member. The member may have restarted, or only a task may have ended.
+/// Fails the test if an assertion has failed in the member. The member may have restarted, or only a task may have
+/// ended.
 impl Drop for Member {
     fn drop(&mut self) {
         self.process = None;
@@ -462,8 +463,8 @@ impl Cluster {
         self.members.len() - 1
     }
 
-    /// Starts one more member with more arguments, or the first one after [`Cluster::prepare`], and waits until it votes.
-    /// Returns its index.
+    /// Starts one more member with more arguments, or the first one after [`Cluster::prepare`], and waits until it
+    /// votes. Returns its index.
     pub fn grow(&mut self, args: &str) -> usize {
         let at = if self.running().is_empty() { 0 } else { self.add_member() };
         self.members[at].command.extend(args.split_whitespace().map(str::to_owned));

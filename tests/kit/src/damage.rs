@@ -26,7 +26,8 @@ pub fn flip(path: &Path, at: usize) {
     fs::write(path, bytes).unwrap();
 }
 
-/// Turns a `balance` of 4000 into 5000 in the member's memory, which no checksum shows. Needs `--enable-debug-command yes`.
+/// Turns a `balance` of 4000 into 5000 in the member's memory, which no checksum shows. Needs
+/// `--enable-debug-command yes`.
 pub fn falsify_balance(member: &Member) {
     ok(&mut member.conn(), "DEBUG DAMAGE-MEMORY balance");
 }

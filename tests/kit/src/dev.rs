@@ -24,7 +24,8 @@ pub struct Dev {
 }
 
 impl Dev {
-    /// Starts it with more arguments, and waits until it has printed how to connect. With `--sites`, it has ports for two.
+    /// Starts it with more arguments, and waits until it has printed how to connect. With `--sites`, it has ports for
+    /// two.
     ///
     /// # Panics
     /// If it ends instead, or takes too long.

@@ -1,4 +1,5 @@
-//! What a few tests need from the machine. Without it, such a test is skipped on a developer's machine, and fails in CI.
+//! What a few tests need from the machine. Without it, such a test is skipped on a developer's machine, and fails in
+//! CI.
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};

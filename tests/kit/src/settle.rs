@@ -1,6 +1,7 @@
 //! Waits until a member has settled, so that a test can read its figures once.
 //!
-//! Every step waits for a fact that the member reports on its admin port. None waits for a time, or for two equal readings.
+//! Every step waits for a fact that the member reports on its admin port. None waits for a time, or for two equal
+//! readings.
 
 use std::time::Duration;
 
@@ -19,12 +20,14 @@ impl Member {
     /// Waits until this member has settled:
     ///
     /// 1. Each of its replicas has applied all that its leader had logged before this call.
-    /// 2. It has opened the tenants of the catalog, and raised their feature levels. It has finished evicting, indexing, moving keys
-    ///    to flash, freeing deleted values, writing checkpoints, and purging the log after them.
-    /// 3. It has sampled its memory and all tenants since, and that sample has caused no new work. That takes one or two seconds.
+    /// 2. It has opened the tenants of the catalog, and raised their feature levels. It has finished evicting,
+    ///    indexing, moving keys to flash, freeing deleted values, writing checkpoints, and purging the log after them.
+    /// 3. It has sampled its memory and all tenants since, and that sample has caused no new work. That takes one or
+    ///    two seconds.
     ///
-    /// Stop the test's own writes first. The following go on regardless, so wait for their effects with [`crate::wait_until`]: what
-    /// other members and sites do, the closing of connections, the return of free pages to the system, and work that waits for a timer.
+    /// Stop the test's own writes first. The following go on regardless, so wait for their effects with
+    /// [`crate::wait_until`]: what other members and sites do, the closing of connections, the return of free pages to
+    /// the system, and work that waits for a timer.
     ///
     /// # Panics
     /// If it does not settle in time, as without a leader. The message says what has not settled.

@@ -146,7 +146,8 @@ fn pump(mut from: TcpStream, mut into: TcpStream, gate: &Gate) {
     let _ = into.shutdown(Shutdown::Both);
 }
 
-/// Starts three members whose connections to each other pass a TCP proxy for each member. `prepare` changes their flags.
+/// Starts three members whose connections to each other pass a TCP proxy for each member. `prepare` changes their
+/// flags.
 pub fn three_members_behind_tcp_proxies(
     options: ClusterOptions,
     prepare: impl Fn(&mut Member),

@@ -34,7 +34,8 @@ impl Call {
         std::iter::once(self).chain(&self.parts)
     }
 
-    /// Whether the call, or one that it runs, contains any of these lower-case words. The text of a script escapes punctuation.
+    /// Whether the call, or one that it runs, contains any of these lower-case words. The text of a script escapes
+    /// punctuation.
     pub fn mentions(&self, words: &[&str]) -> bool {
         let text: Vec<u8> = self.all().flat_map(|call| call.words.concat()).collect();
         let text = String::from_utf8_lossy(&text).to_lowercase();

@@ -1,7 +1,7 @@
 //! Random sequences of commands on few keys, compared reply by reply on both servers.
 //!
-//! The calls come from the syntax in the command table, so a new command takes part without a change here. `rules` holds
-//! what the syntax cannot say. A difference is shrunk to a short sequence that shows it.
+//! The calls come from the syntax in the command table, so a new command takes part without a change here. `rules`
+//! holds what the syntax cannot say. A difference is shrunk to a short sequence that shows it.
 //!
 //! Each run takes other sequences. `QUORATE_TEST_COMMANDS` sets about how many commands to send, and
 //! `QUORATE_TEST_REDIS_SERVER` another redis-server to compare with:
@@ -10,8 +10,8 @@
 //! QUORATE_TEST_COMMANDS=1000000 cargo test --workspace --profile optimized --test peers random
 //! ```
 //!
-//! Each sequence has its own seed, which the report of a difference names. `QUORATE_TEST_SEED` sets the first one, so this
-//! repeats a single sequence:
+//! Each sequence has its own seed, which the report of a difference names. `QUORATE_TEST_SEED` sets the first one, so
+//! this repeats a single sequence:
 //!
 //! ```sh
 //! QUORATE_TEST_COMMANDS=1 QUORATE_TEST_SEED=12345 cargo test --workspace --profile optimized --test peers random

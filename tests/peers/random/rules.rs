@@ -48,15 +48,16 @@ pub const LEFT_OUT_ARGS: &[(&str, &str)] = &[
 /// From this version on, scripts can call blocking commands.
 pub const BLOCKING_IN_SCRIPTS: [u32; 2] = [7, 2];
 
-/// Whether the reply or the result of a call depends on the clock, on the C library, or on the order in which Redis' hash
-/// tables return their elements.
+/// Whether the reply or the result of a call depends on the clock, on the C library, or on the order in which Redis'
+/// hash tables return their elements.
 pub fn is_random(name: &str, words: &[String]) -> bool {
     let has = |option: &str| words.iter().any(|word| word == option);
     let by = words.iter().position(|word| word == "BY").and_then(|at| words.get(at + 1));
     // Without an asterisk, Redis does not sort. Otherwise it compares the elements themselves only for numbers.
     let has_order_of_table =
         name.starts_with("sort") && by.is_some_and(|pattern| !pattern.contains('*') || has("ALPHA"));
-    // A relative TTL ends later if a millisecond has passed, which decides GT and LT. EXPIREAT and its variants cover the options.
+    // A relative TTL ends later if a millisecond has passed, which decides GT and LT. EXPIREAT and its variants cover
+    // the options.
     let is_relative = matches!(name, "expire" | "pexpire" | "hexpire" | "hpexpire");
     // STOREDIST shows the last bits of sine and cosine; lines/geo.txt covers it.
     has_order_of_table || has("STOREDIST") || is_relative && (has("GT") || has("LT"))
@@ -98,7 +99,8 @@ pub enum Compare {
     Parts,
 }
 
-/// Whether Redis may convert a value to its largest encoding although the call changes nothing. Here only a change does that.
+/// Whether Redis may convert a value to its largest encoding although the call changes nothing. Here only a change does
+/// that.
 pub fn converts_idly(name: &str, words: &[Vec<u8>]) -> bool {
     let has = |option: &[u8]| words.iter().any(|word| word.eq_ignore_ascii_case(option));
     matches!(name, "bitfield" | "linsert" | "setbit" | "sort" | "sort_ro")

@@ -1,7 +1,7 @@
 //! Gives both servers the same random user, and compares its definition and the calls that it is denied.
 //!
-//! The rules leave out three deliberate differences. Quorate treats read and write access to `*` as `allkeys` however it is
-//! written, rejects `%R` or `%W` without `~`, and gives quotes in a selector no meaning.
+//! The rules leave out three deliberate differences. Quorate treats read and write access to `*` as `allkeys` however
+//! it is written, rejects `%R` or `%W` without `~`, and gives quotes in a selector no meaning.
 
 use quorate_keyspace::{commands, spec::keys_of};
 use quorate_testkit::Conn;
@@ -115,8 +115,9 @@ fn compare(conns: &mut [Conn; 2], calls: &[Call], is_old: bool) -> io::Result<Op
     Ok(first)
 }
 
-/// Leaves out deliberate differences. Redis guesses the keys if their count is malformed, and checks no destination that has
-/// no source. Quorate's denials are text, so they change a binary key. A malformed BITFIELD is a write in Redis.
+/// Leaves out deliberate differences. Redis guesses the keys if their count is malformed, and checks no destination
+/// that has no source. Quorate's denials are text, so they change a binary key. A malformed BITFIELD is a write in
+/// Redis.
 fn has_clear_keys(call: &Call) -> bool {
     let args: Vec<&[u8]> = call.words.iter().map(Vec::as_slice).collect();
     let command = commands::lookup(args[0]).filter(|command| command.meta.arity_fits(args.len()));

@@ -1,5 +1,5 @@
-//! The memory of the member's work for a tenant. It never counts towards `maxmemory`, and closes no connection. Instead, each purpose
-//! has its own limit, at which the work waits or fails.
+//! The memory of the member's work for a tenant. It never counts towards `maxmemory`, and closes no connection.
+//! Instead, each purpose has its own limit, at which the work waits or fails.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -24,7 +24,8 @@ pub enum Purpose {
     Segments,
     /// Pages on their way to other sites.
     Pages,
-    /// The buffers of `default`'s connections with replicas and other sites. Other tenants count such buffers as client memory.
+    /// The buffers of `default`'s connections with replicas and other sites. Other tenants count such buffers as client
+    /// memory.
     Replicas,
     /// Loads from flash, and loaded keys above the budget.
     Flash,
@@ -71,13 +72,15 @@ impl LocalAccount {
         self.charge(Holder::Work(purpose))
     }
 
-    /// The limit for reservations of one purpose: half of the local limit, but between 16 and 64 MB. A small headroom lowers it too.
+    /// The limit for reservations of one purpose: half of the local limit, but between 16 and 64 MB. A small headroom
+    /// lowers it too.
     pub fn work_limit(&self) -> usize {
         let of_tenant = self.limit().map_or(usize::MAX, |limit| limit / 2);
         of_tenant.min(self.headroom().share()).clamp(LEAST_LIMIT, LARGEST_LIMIT)
     }
 
-    /// Waits until these bytes fit below the limit, or nothing else is charged, and charges them. Callers continue in their order.
+    /// Waits until these bytes fit below the limit, or nothing else is charged, and charges them. Callers continue in
+    /// their order.
     pub async fn reserve(self: &Arc<Self>, purpose: Purpose, bytes: usize) -> Charge {
         let account = &self.work.accounts[purpose as usize];
         let _first = account.queue.lock().await;
@@ -99,7 +102,8 @@ impl LocalAccount {
         self.work.accounts[purpose as usize].of_member.load(Relaxed)
     }
 
-    /// The bytes of all tenants' work, for the purposes whose bytes are known and not estimated. Call it on the account of `default`.
+    /// The bytes of all tenants' work, for the purposes whose bytes are known and not estimated. Call it on the account
+    /// of `default`.
     pub(in crate::metrics) fn measured_work(&self) -> u64 {
         self.work.measured.load(Relaxed)
     }

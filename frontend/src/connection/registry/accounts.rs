@@ -22,7 +22,8 @@ impl Client {
         (own + self.mailbox.size().1 as usize, own + self.mailbox.charged_bytes())
     }
 
-    /// Records how much memory the connection needs for a purpose. Closes it if the tenant's local account cannot hold that.
+    /// Records how much memory the connection needs for a purpose. Closes it if the tenant's local account cannot hold
+    /// that.
     #[inline]
     pub(crate) fn charge(&self, part: Part, bytes: usize) {
         if !self.memory.set(part, bytes) {
@@ -39,7 +40,8 @@ impl Client {
         }
     }
 
-    /// Like [`Client::kill`], for lack of memory. The client still gets the replies to the writes that have begun, if it reads them.
+    /// Like [`Client::kill`], for lack of memory. The client still gets the replies to the writes that have begun, if
+    /// it reads them.
     fn evict(&self) {
         self.is_evicted.store(true, Ordering::SeqCst);
         self.kill();
@@ -52,7 +54,8 @@ impl Client {
         self.is_evicted.load(Ordering::SeqCst)
     }
 
-    /// Like [`Client::charge`] for [`Part::Replies`], if they include replies to writes. These bytes close no connection.
+    /// Like [`Client::charge`] for [`Part::Replies`], if they include replies to writes. These bytes close no
+    /// connection.
     #[inline]
     pub(crate) fn charge_write_replies(&self, bytes: usize) {
         self.memory.write_replies.set(bytes);
@@ -71,8 +74,8 @@ impl Client {
         self.charge(Part::Replies, 0);
     }
 
-    /// Records that the client is a replica or another site, so that its buffers evict no key. In tenants other than `default`,
-    /// client buffers never evict keys, and stay within the tenant's local limit.
+    /// Records that the client is a replica or another site, so that its buffers evict no key. In tenants other than
+    /// `default`, client buffers never evict keys, and stay within the tenant's local limit.
     pub(crate) fn count_as_replica(&self, metrics: &Metrics) {
         if !metrics.is_of_tenant() {
             self.memory.count_as_replica(&metrics.local);
@@ -91,8 +94,8 @@ impl Client {
 }
 
 impl Clients {
-    /// Closes connections, the one with the largest buffers first, until the others take at most `limit` bytes. Returns their
-    /// number.
+    /// Closes connections, the one with the largest buffers first, until the others take at most `limit` bytes. Returns
+    /// their number.
     pub(crate) fn evict(&self, limit: u64) -> u64 {
         let open = self.list().into_iter().filter(|client| !client.is_killed());
         let mut sizes: Vec<(u64, Arc<Client>)> =

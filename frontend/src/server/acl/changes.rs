@@ -1,7 +1,7 @@
 //! The ACL commands that change users, and the files that hold users.
 //!
-//! This member computes the new definitions from its copy of the users. If that was outdated, the group rejects the change,
-//! and the session runs the command again.
+//! This member computes the new definitions from its copy of the users. If that was outdated, the group rejects the
+//! change, and the session runs the command again.
 
 use std::io::Read;
 use std::path::Path;

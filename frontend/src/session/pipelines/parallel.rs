@@ -1,12 +1,14 @@
-//! Runs a span of writes under `pipeline-order key`: each shard gets its commands as one unit, and all units are under way at once.
+//! Runs a span of writes under `pipeline-order key`: each shard gets its commands as one unit, and all units are under
+//! way at once.
 //!
-//! The shards succeed and fail independently, so the answered commands need not be the first ones of the run. `batch.rs` can
-//! dispatch only the end of a run again. So this file repeats commands itself, in *rounds*, until each has a reply.
+//! The shards succeed and fail independently, so the answered commands need not be the first ones of the run.
+//! `batch.rs` can dispatch only the end of a run again. So this file repeats commands itself, in *rounds*, until each
+//! has a reply.
 //!
 //! The first command without a reply is the *gap*: the replies behind it must wait, because replies leave in order.
 //!
-//! Invariant: in each round, the commands on one key are in one unit, in their order. A shard runs the first commands of its unit
-//! and defers the rest, so no command overtakes an earlier one on its key.
+//! Invariant: in each round, the commands on one key are in one unit, in their order. A shard runs the first commands
+//! of its unit and defers the rest, so no command overtakes an earlier one on its key.
 
 use std::sync::Arc;
 
@@ -46,12 +48,14 @@ struct ShardPart<'a> {
 struct Writes<'a> {
     /// The commands that have not run. Between two rounds, they are in their order.
     left: Vec<Numbered<'a>>,
-    /// The reply to each command of the run. It is empty before the command has run, and after the reply has gone to the output.
+    /// The reply to each command of the run. It is empty before the command has run, and after the reply has gone to
+    /// the output.
     replies: Vec<Bytes>,
 }
 
 impl<'a> Writes<'a> {
-    /// Records the outcome of one shard's unit. Returns its error if the commands must be checked again before the next round.
+    /// Records the outcome of one shard's unit. Returns its error if the commands must be checked again before the next
+    /// round.
     fn record(&mut self, mut calls: Vec<Numbered<'a>>, outcome: Result<WriteReplies, ExecError>) -> Option<ExecError> {
         match outcome {
             Ok(WriteReplies { replies: mut pieces, deferred }) => {
@@ -141,7 +145,8 @@ impl Session {
         self.answer(writes.replies).await;
     }
 
-    /// Waits for eviction before the next round, and rejects the commands that need memory in a shard that has none left.
+    /// Waits for eviction before the next round, and rejects the commands that need memory in a shard that has none
+    /// left.
     async fn check_memory_again(&mut self, writes: &mut Writes<'_>) {
         for ShardPart { shard, calls } in self.divide_among_shards(std::mem::take(&mut writes.left)) {
             if shard.engine().memory().is_eviction_behind() {
@@ -182,8 +187,9 @@ impl Session {
             .sent_by(self.sender(permits()))
     }
 
-    /// Waits for newer routes or users, and checks the remaining commands again. A command that must not run gets its error as a reply.
-    /// `refusal` is the error of a shard that has rejected its unit because the keys have moved or the user has changed.
+    /// Waits for newer routes or users, and checks the remaining commands again. A command that must not run gets its
+    /// error as a reply. `refusal` is the error of a shard that has rejected its unit because the keys have moved or
+    /// the user has changed.
     async fn readmit_each(&mut self, refusal: ExecError, writes: &mut Writes<'_>) {
         // If the wait fails or the login is revoked, all commands get that error.
         let mut verdict = self.readmit(refusal.into()).await;
@@ -209,12 +215,14 @@ impl Session {
 fn divide<'a>(routes: &Routes, calls: Vec<Numbered<'a>>) -> Vec<ShardPart<'a>> {
     let mut parts = Vec::new();
 
-    // The owner of a bucket can change during this loop. It is looked up once, so that the commands on one key stay together.
+    // The owner of a bucket can change during this loop. It is looked up once, so that the commands on one key stay
+    // together.
     let mut part_of_bucket = [None; SLOTS / BUCKET_SLOTS as usize];
     for call in calls {
         let slot = match reach_of(routes.colocation(), &call.permit).0 {
             Reach::Slot(slot) => slot,
-            // New colocation rules have given it several slots. Any shard will do, because it rejects keys that it does not own.
+            // New colocation rules have given it several slots. Any shard will do, because it rejects keys that it does
+            // not own.
             _ => 0,
         };
 

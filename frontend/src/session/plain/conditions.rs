@@ -1,7 +1,7 @@
 //! What a pool can serve: which commands ([`Pipeline`]), and in which states of the tenant ([`is_usual`]).
 //!
-//! A session checks both before it lends its connection, to avoid a futile loan. The pool checks them again for each request, and
-//! only that check decides. The conditions on the connection itself are in `lending.rs`.
+//! A session checks both before it lends its connection, to avoid a futile loan. The pool checks them again for each
+//! request, and only that check decides. The conditions on the connection itself are in `lending.rs`.
 
 use quorate_common::config::ReadMode;
 use quorate_keyspace::level::{EXACT_SCRIPT_REPLIES, SHARED_UNITS};
@@ -52,14 +52,16 @@ impl Pipeline {
 /// The kind of a call, or `None` if it needs a session.
 #[inline]
 fn kind_of(shared: &Shared, call: &Call<'_>) -> Option<Kind> {
-    // Sessions do extra work for commands that wait, publish or administer, for scripts and search indexes, and for the patterns of SORT.
+    // Sessions do extra work for commands that wait, publish or administer, for scripts and search indexes, and for the
+    // patterns of SORT.
     let entry = call.entry;
     let is_plain = !entry.has(flag::BLOCKING | flag::MAY_REPLICATE | flag::ADMIN)
         && !matches!(entry.meta.group, Group::Scripting | Group::Search)
         && entry.meta.sharding != Sharding::Patterns;
 
-    // Below that level, a script's reply can be incomplete. Splitting the replies of a shared unit would then add those of other
-    // clients to it. The first argument identifies the script: its source, its digest or the name of its function.
+    // Below that level, a script's reply can be incomplete. Splitting the replies of a shared unit would then add those
+    // of other clients to it. The first argument identifies the script: its source, its digest or the name of its
+    // function.
     let is_known_writer =
         || shared.level() >= EXACT_SCRIPT_REPLIES && shared.writing_scripts.contains(&call.request[1]);
 
@@ -71,7 +73,8 @@ fn kind_of(shared: &Shared, call: &Call<'_>) -> Option<Kind> {
     }
 }
 
-/// False if the tenant or the member is in a state that sessions must handle. `terms` and `state` describe the connections.
+/// False if the tenant or the member is in a state that sessions must handle. `terms` and `state` describe the
+/// connections.
 pub(in crate::session) fn is_usual(shared: &Shared, terms: &Terms, state: &State) -> bool {
     let Some(router) = shared.ready() else { return false };
 

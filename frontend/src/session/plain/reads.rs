@@ -1,8 +1,9 @@
 //! Runs the reads of a pool's round, in a tenant with one shard.
 //!
-//! The reads of all connections form one run, and positions in this file count its calls. A *pass* executes a part of the run under
-//! one acquisition of the keyspace's lock, and one check of the lease. It ends early when its budget is used up. It answers nothing
-//! if any of its reads needs more than a quick look, such as a long read or a key on flash; such a read goes back to its session.
+//! The reads of all connections form one run, and positions in this file count its calls. A *pass* executes a part of
+//! the run under one acquisition of the keyspace's lock, and one check of the lease. It ends early when its budget is
+//! used up. It answers nothing if any of its reads needs more than a quick look, such as a long read or a key on flash;
+//! such a read goes back to its session.
 //!
 //! Reads have no effects, so it does no harm if a session repeats one whose reply the pool has dropped.
 
@@ -88,15 +89,16 @@ struct Reader<'a> {
     db: u16,
     admission: Admission<'a>,
     replies: Replies,
-    /// Whether a pass may continue into the pipelines of later connections. It becomes false once such a pass has answered nothing.
+    /// Whether a pass may continue into the pipelines of later connections. It becomes false once such a pass has
+    /// answered nothing.
     reads_ahead: bool,
     /// The average time of a read in the last pass, for the statistics.
     time_per_read: Duration,
 }
 
 impl Reader<'_> {
-    /// Executes passes until the calls of one pipeline have replies. Stops early at a read that needs the session, or once the
-    /// pipeline's replies are long. Returns the position after its last call with a reply.
+    /// Executes passes until the calls of one pipeline have replies. Stops early at a read that needs the session, or
+    /// once the pipeline's replies are long. Returns the position after its last call with a reply.
     #[inline]
     fn answer(&mut self, pipeline: Range<usize>) -> usize {
         // The earlier pipelines are done, so the buffer is free unless a pass has read ahead into this one.
@@ -125,7 +127,8 @@ impl Reader<'_> {
         pipeline.end.min(self.replies.next_call())
     }
 
-    /// Executes one pass, from the first call without a reply up to at most position `end`. Returns the number of new replies.
+    /// Executes one pass, from the first call without a reply up to at most position `end`. Returns the number of new
+    /// replies.
     #[inline]
     fn pass(&mut self, end: usize) -> u32 {
         let start = self.replies.next_call();
@@ -142,7 +145,8 @@ impl Reader<'_> {
             read_all(view, moment, budget, self.db, calls, out, |reply_end| ends.push(reply_end))
         });
 
-        // The executor may discard the replies that the closure has written, for example if the lease has ended. Drop their ends too.
+        // The executor may discard the replies that the closure has written, for example if the lease has ended. Drop
+        // their ends too.
         ends.truncate(replies_before + answered as usize);
         if answered > 0 {
             self.time_per_read = began.elapsed() / answered;
@@ -152,7 +156,8 @@ impl Reader<'_> {
 }
 
 impl PoolServer {
-    /// Catches up with the leader once for all reads of a bundle, and then runs them here. `began` is when they arrived.
+    /// Catches up with the leader once for all reads of a bundle, and then runs them here. `began` is when they
+    /// arrived.
     pub(super) async fn read_on_follower(self: Arc<Self>, bundle: Bundle, began: Instant) {
         match self.primary().follower_reads(bundle.pipelines.len()).await {
             Some(quick) => {
@@ -164,8 +169,8 @@ impl PoolServer {
         }
     }
 
-    /// Runs the reads of a bundle, and replies to each connection in turn. `waited` is how long they have waited for the leader.
-    /// `now` is the present time, which becomes the time of each client's last command.
+    /// Runs the reads of a bundle, and replies to each connection in turn. `waited` is how long they have waited for
+    /// the leader. `now` is the present time, which becomes the time of each client's last command.
     pub(super) fn read(&self, bundle: Bundle, quick: &QuickReads<'_>, now: Instant, waited: Duration) {
         let Bundle { pipelines, commands } = bundle;
         debug_assert!(
@@ -176,7 +181,8 @@ impl PoolServer {
         let calls = calls_of(&commands);
         let Some(run) = self.admit(&calls) else { return give_back_all(pipelines) };
 
-        // Some pipelines are examined for what would be slow with several shards (`samples.rs`). That needs those of one client.
+        // Some pipelines are examined for what would be slow with several shards (`samples.rs`). That needs those of
+        // one client.
         sample(&self.shared, self.state.db, run.range(0..pipelines[0].commands));
 
         let mut reader = Reader {

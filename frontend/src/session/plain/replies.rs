@@ -1,7 +1,7 @@
 //! Sends the replies of a pool, and records the statistics of their commands.
 //!
-//! A pool never waits for a socket. It tries one write, and leaves the rest of the replies to the connection's session, which
-//! enforces the limits for slow readers.
+//! A pool never waits for a socket. It tries one write, and leaves the rest of the replies to the connection's session,
+//! which enforces the limits for slow readers.
 
 use std::time::Duration;
 
@@ -14,7 +14,8 @@ use crate::dispatch::Admitted;
 use crate::session::account::Caller;
 use crate::session::{FLUSH_BYTES, KEEP_OUTPUT_BYTES};
 
-/// When commands have ended, and how long they took. Many connections share one, which saves reading the clock for each.
+/// When commands have ended, and how long they took. Many connections share one, which saves reading the clock for
+/// each.
 #[derive(Clone, Copy)]
 pub(super) struct Timing {
     pub(super) now: Instant,
@@ -31,8 +32,8 @@ impl Timing {
 }
 
 impl PoolServer {
-    /// Sends the replies to `run`, which has the first commands of a pipeline. The connection stays in the pool only if these are
-    /// all its commands, and the socket takes all replies.
+    /// Sends the replies to `run`, which has the first commands of a pipeline. The connection stays in the pool only if
+    /// these are all its commands, and the socket takes all replies.
     pub(super) fn reply(&self, received: Received, run: Admitted<'_>, replies: &[u8], timing: Timing) {
         let Received { mut connection, input, commands } = received;
         self.account(&mut connection, run, replies, timing);
@@ -41,12 +42,13 @@ impl PoolServer {
         let caller = Caller { shared: &self.shared, client: &connection.client };
         caller.note_large(run.iter().map(|permit| *permit), input.len(), replies.len());
 
-        // Only the session checks long replies against `client-output-buffer-limit`, so the pool sends none of their bytes. That
-        // setting has a limit for each class of clients, and index 0 is the class `normal`.
+        // Only the session checks long replies against `client-output-buffer-limit`, so the pool sends none of their
+        // bytes. That setting has a limit for each class of clients, and index 0 is the class `normal`.
         let needs_check =
             replies.len() > KEEP_OUTPUT_BYTES && self.shared.settings.client_output_buffer_limits()[0].hard_bytes > 0;
 
-        // An error holds the number of bytes that the stream has taken. That can be all of them, if only its flush is missing.
+        // An error holds the number of bytes that the stream has taken. That can be all of them, if only its flush is
+        // missing.
         let sent = if needs_check {
             Err(0)
         } else {
@@ -73,7 +75,8 @@ impl PoolServer {
         }
     }
 
-    /// Like [`PoolServer::reply`], for replies that the log has returned in pieces. Leaves long ones to the session, without a copy.
+    /// Like [`PoolServer::reply`], for replies that the log has returned in pieces. Leaves long ones to the session,
+    /// without a copy.
     pub(super) fn reply_in_pieces(&self, mut received: Received, run: Admitted<'_>, replies: &[Bytes], timing: Timing) {
         let reply_bytes: usize = replies.iter().map(Bytes::len).sum();
         if reply_bytes < FLUSH_BYTES {
@@ -91,7 +94,8 @@ impl PoolServer {
         received.connection.give_back(input_after(&received.input, run), Some(replies.to_vec()));
     }
 
-    /// Records commands that have run, as their session would: in the statistics, and for CLIENT LIST and the idle timeout.
+    /// Records commands that have run, as their session would: in the statistics, and for CLIENT LIST and the idle
+    /// timeout.
     pub(super) fn account(&self, connection: &mut Connection, run: Admitted<'_>, replies: &[u8], timing: Timing) {
         let caller = Caller { shared: &self.shared, client: &connection.client };
         caller.account(self.state.db, run, timing.took, replies);

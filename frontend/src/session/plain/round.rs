@@ -1,7 +1,7 @@
 //! One round of a pool: reads the ready sockets, parses their pipelines, and starts what can run together.
 //!
-//! A round never waits. Reads on the leader run within it. Everything that needs another member or the log continues in a task of
-//! its own, or in the queues of `sharded.rs`.
+//! A round never waits. Reads on the leader run within it. Everything that needs another member or the log continues in
+//! a task of its own, or in the queues of `sharded.rs`.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -21,7 +21,8 @@ use crate::session::READ_COMMANDS;
 use crate::session::effort::Size;
 use crate::session::socket::READ_BYTES;
 
-/// A round takes no further connection once its requests have this many steps: about a millisecond with their system calls.
+/// A round takes no further connection once its requests have this many steps: about a millisecond with their system
+/// calls.
 const ROUND_STEPS: u64 = 4000;
 
 thread_local! {
@@ -36,8 +37,8 @@ struct Bundles {
     reads: Bundle,
     /// The single writes, which share a unit.
     writes: Bundle,
-    /// The single scripts. If a script crashes every member, an operator has to skip its unit in the log. That must not discard plain
-    /// writes, so scripts have their own unit.
+    /// The single scripts. If a script crashes every member, an operator has to skip its unit in the log. That must not
+    /// discard plain writes, so scripts have their own unit.
     scripts: Bundle,
     /// The pipelines that need a unit each.
     units: Vec<Bundle>,
@@ -52,9 +53,9 @@ impl Bundles {
             return;
         }
 
-        // The commands of a unit share its `write-memory-limit`, so one may fail because of other clients. A single command can
-        // then be repeated, but several could not be repeated in their order. Also, the replies of a unit are in memory together,
-        // so a write that returns a value of any size gets its own unit.
+        // The commands of a unit share its `write-memory-limit`, so one may fail because of other clients. A single
+        // command can then be repeated, but several could not be repeated in their order. Also, the replies of a unit
+        // are in memory together, so a write that returns a value of any size gets its own unit.
         let can_share_unit = received.commands == 1 && !pipeline.returns_value;
         if can_share_unit {
             let bundle = if pipeline.kind == Some(Kind::Scripts) { &mut self.scripts } else { &mut self.writes };
@@ -75,8 +76,8 @@ struct Accepted {
 }
 
 impl PoolServer {
-    /// Serves ready connections from the front of `slots`, until the round has done enough work. Returns the steps of that work, for
-    /// the tenant's turn. They exclude running the commands, which the executor charges itself.
+    /// Serves ready connections from the front of `slots`, until the round has done enough work. Returns the steps of
+    /// that work, for the tenant's turn. They exclude running the commands, which the executor charges itself.
     pub(super) fn round(self: &Arc<Self>, slots: &mut VecDeque<Arc<Slot>>, sharded: &mut Sharded) -> u64 {
         let routes = self.shared.groups().routes();
         let mut buffer = INPUT.take();
@@ -113,8 +114,8 @@ impl PoolServer {
         }
         INPUT.set(buffer);
 
-        // `send` and `start` check `is_usual`. That must follow the reads of the sockets: a client may have sent its request because
-        // it knows of a change, such as CLIENT PAUSE.
+        // `send` and `start` check `is_usual`. That must follow the reads of the sockets: a client may have sent its
+        // request because it knows of a change, such as CLIENT PAUSE.
         sharded.send();
 
         // Without steps, no connection had input.
@@ -125,7 +126,8 @@ impl PoolServer {
         steps
     }
 
-    /// Reads the connection that waits in `slot` once. Returns `None` if it has no input, or has gone back to its session.
+    /// Reads the connection that waits in `slot` once. Returns `None` if it has no input, or has gone back to its
+    /// session.
     #[inline]
     fn receive(&self, slot: &Slot, buffer: &mut BytesMut) -> Option<Received> {
         debug_assert!(buffer.is_empty(), "invariant: the read buffer has no input of another connection");
@@ -142,8 +144,8 @@ impl PoolServer {
         Some(Received { connection, input, commands: 0 })
     }
 
-    /// Appends the commands in `input` to `commands`. Returns `None` if the pipeline needs a session; the caller must then remove
-    /// what was appended.
+    /// Appends the commands in `input` to `commands`. Returns `None` if the pipeline needs a session; the caller must
+    /// then remove what was appended.
     fn parse(&self, input: &Bytes, commands: &mut Vec<Parsed>) -> Option<Accepted> {
         let limits = Limits { max_bulk_bytes: self.shared.settings.proto_max_bulk_len(), ..Limits::DEFAULT };
         let catalog = catalog_of(&self.shared);

@@ -1,20 +1,22 @@
-//! The part of a pool that serves a tenant with several shards. Like a proxy in front of a Redis Cluster, it collects the commands
-//! of many clients by shard, and sends them together.
+//! The part of a pool that serves a tenant with several shards. Like a proxy in front of a Redis Cluster, it collects
+//! the commands of many clients by shard, and sends them together.
 //!
-//! 1. [`Sharded::add`] makes a [`Plan`] for each pipeline. Usually the pipeline becomes a *job* (`job.rs`), and its commands wait as
-//!    *tickets* in *queues*: one for the reads of each shard, and one for its writes.
+//! 1. [`Sharded::add`] makes a [`Plan`] for each pipeline. Usually the pipeline becomes a *job* (`job.rs`), and its
+//!    commands wait as *tickets* in *queues*: one for the reads of each shard, and one for its writes.
 //! 2. At the end of a round, [`Sharded::send`] turns each queue into one unit.
 //! 3. [`Sharded::poll_answers`] drives the units, within the pool's task.
-//! 4. Before the next round, [`Sharded::settle`] hands their replies to the jobs. A job ends when its last ticket returns.
+//! 4. Before the next round, [`Sharded::settle`] hands their replies to the jobs. A job ends when its last ticket
+//!    returns.
 //!
-//! Many clients share the unit of a queue, so the shard waits for no lock and no long read. It runs only the unit's first commands,
-//! perhaps none. The commands that have not run go back to their sessions.
+//! Many clients share the unit of a queue, so the shard waits for no lock and no long read. It runs only the unit's
+//! first commands, perhaps none. The commands that have not run go back to their sessions.
 //!
-//! The order of two commands *matters* if they are in one pipeline, and either share a key or `pipeline-order` is `strict`.
+//! The order of two commands *matters* if they are in one pipeline, and either share a key or `pipeline-order` is
+//! `strict`.
 //!
-//! Invariant: writes whose order matters are never under way together in shared units. So any of them can fail alone, and its session
-//! repeats it. Reads whose order matters run one by one, or share a unit, which ends at the first read that it cannot answer. So no
-//! read that has run is repeated.
+//! Invariant: writes whose order matters are never under way together in shared units. So any of them can fail alone,
+//! and its session repeats it. Reads whose order matters run one by one, or share a unit, which ends at the first read
+//! that it cannot answer. So no read that has run is repeated.
 
 mod job;
 
@@ -111,7 +113,8 @@ impl Sharded {
             Plan::OwnUnit => self.write_alone(routes, shards[0], Bundle { pipelines: vec![received], commands }),
             Plan::AllAtOnce => self.begin(Job::new(received, commands, kind, shards, None)),
             Plan::OneByOne => {
-                // The job keeps this guard, which counts it as a running strict pipeline. Otherwise the contention would seem to end.
+                // The job keeps this guard, which counts it as a running strict pipeline. Otherwise the contention
+                // would seem to end.
                 let counted = self.server.shared.pools.contention.count();
                 self.begin(Job::new(received, commands, kind, shards, Some(counted)));
             }
@@ -119,7 +122,8 @@ impl Sharded {
         }
     }
 
-    /// Decides how a pipeline of reads or of writes runs. `slots` and `shards` have one element for each of its commands.
+    /// Decides how a pipeline of reads or of writes runs. `slots` and `shards` have one element for each of its
+    /// commands.
     #[inline]
     fn plan(&self, routes: &Routes, pipeline: &Pipeline, slots: Slots, shards: &[GroupId]) -> Plan {
         let commands = shards.len();
@@ -127,8 +131,8 @@ impl Sharded {
         let has_one_shard = shard_changes == 0;
         let is_writes = pipeline.kind == Some(Kind::Writes);
 
-        // In a shared unit, one write can fail while the next succeeds, so several writes would lose their order. And a long reply
-        // must not be held together with those of other clients.
+        // In a shared unit, one write can fail while the next succeeds, so several writes would lose their order. And a
+        // long reply must not be held together with those of other clients.
         let needs_own_unit = is_writes && (commands > 1 || pipeline.returns_value);
         if has_one_shard && needs_own_unit {
             return Plan::OwnUnit;
@@ -144,14 +148,14 @@ impl Sharded {
             return Plan::AllAtOnce;
         }
 
-        // Under `pipeline-order key`, only commands on one key must keep their order. Such reads do, because they share a queue.
-        // Writes in different slots cannot have a common key.
+        // Under `pipeline-order key`, only commands on one key must keep their order. Such reads do, because they share
+        // a queue. Writes in different slots cannot have a common key.
         if order_of(routes) == Order::Key && (!is_writes || are_distinct(slots)) {
             return Plan::AllAtOnce;
         }
 
-        // The order matters. The session would use a transaction, or one unit for each change of shard. One round trip for each
-        // command is better only if transactions contend for locks, and most commands change the shard anyway.
+        // The order matters. The session would use a transaction, or one unit for each change of shard. One round trip
+        // for each command is better only if transactions contend for locks, and most commands change the shard anyway.
         let changes_shard_often = 2 * shard_changes >= commands;
         if changes_shard_often && self.server.shared.pools.contention.is_high(routes) {
             return Plan::OneByOne;
@@ -185,7 +189,8 @@ impl Sharded {
         self.queues.entry(id).or_default().push(ticket);
     }
 
-    /// The shard of a queue, unless its commands need their sessions: for a redirect, or to wait for a leader or for memory.
+    /// The shard of a queue, unless its commands need their sessions: for a redirect, or to wait for a leader or for
+    /// memory.
     fn ready_shard(&self, routes: &Routes, id: QueueId) -> Option<Arc<Executor>> {
         let shard = routes.group(id.shard)?;
         let class = if id.kind == Kind::Reads { Class::Read } else { Class::Write };
@@ -203,7 +208,8 @@ impl Sharded {
             return;
         }
 
-        // The tenant may have changed since a job has begun. Without routes, no shard is ready, and all commands go back.
+        // The tenant may have changed since a job has begun. Without routes, no shard is ready, and all commands go
+        // back.
         let routes = if self.server.is_usual() { self.server.shared.groups().routes() } else { None };
         while let Some((id, tickets)) = self.queues.pop_first() {
             let shard = routes.as_ref().and_then(|routes| self.ready_shard(routes, id));
@@ -211,8 +217,9 @@ impl Sharded {
         }
     }
 
-    /// Returns the future that runs the commands of `tickets` on a shard. Without a shard, or if any command is denied, it answers
-    /// at once that none has run. [`Sharded::distribute`] then leaves the commands to their sessions, as after any other answer.
+    /// Returns the future that runs the commands of `tickets` on a shard. Without a shard, or if any command is denied,
+    /// it answers at once that none has run. [`Sharded::distribute`] then leaves the commands to their sessions, as
+    /// after any other answer.
     #[inline]
     fn run_unit(&self, id: QueueId, shard: Option<Arc<Executor>>, tickets: Vec<Ticket>) -> BoxFuture<Answer> {
         let Some(shard) = shard else { return answer_of(id, tickets, async { Bytes::new() }) };
@@ -223,7 +230,8 @@ impl Sharded {
             return answer_of(id, tickets, commit(shard, unit, commands));
         }
 
-        // If a forwarded unit has only reads that take constant time, the leader runs it without a hand-over to another thread.
+        // If a forwarded unit has only reads that take constant time, the leader runs it without a hand-over to another
+        // thread.
         let reads = tickets.iter().filter_map(|ticket| self.jobs.command(*ticket));
         let fast = reads.filter(|read| read.entry.has(flag::FAST)).count();
         answer_of(id, tickets, async move { shard.read_shared(unit, commands, fast).await })
@@ -243,7 +251,8 @@ impl Sharded {
     pub(super) fn poll_answers(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let workers = self.server.shared.long_reads.workers();
         while !self.units.is_empty() {
-            // The reads of a shard that this member leads run within the poll, so polling must end with the tenant's turn.
+            // The reads of a shard that this member leads run within the poll, so polling must end with the tenant's
+            // turn.
             let has_enough = !self.answers.is_empty() && (self.answers.len() >= ROUND_UNITS || workers.is_turn_over());
             if has_enough {
                 break;
@@ -256,8 +265,8 @@ impl Sharded {
         if self.answers.is_empty() { Poll::Pending } else { Poll::Ready(()) }
     }
 
-    /// Hands the collected answers to their jobs, and replies to the clients of the jobs that end. Returns the steps of sending
-    /// those replies, for the tenant's turn.
+    /// Hands the collected answers to their jobs, and replies to the clients of the jobs that end. Returns the steps of
+    /// sending those replies, for the tenant's turn.
     pub(super) fn settle(&mut self) -> u64 {
         let jobs_before = self.jobs.count();
         while let Some(answer) = self.answers.pop() {
@@ -276,10 +285,11 @@ impl Sharded {
         let all_replies = answer.replies.expect("a unit has panicked, so the outcome of its commands is unknown");
         let is_reads = answer.queue.kind == Kind::Reads;
 
-        // A unit that has answered some reads may only have used up its budget, so the others are queued again. They go to their
-        // sessions once a unit answers none.
+        // A unit that has answered some reads may only have used up its budget, so the others are queued again. They go
+        // to their sessions once a unit answers none.
         let may_read_on = is_reads && !all_replies.is_empty();
-        // A write that exceeds the unit's `write-memory-limit` has changed nothing, and other clients may have used up that limit.
+        // A write that exceeds the unit's `write-memory-limit` has changed nothing, and other clients may have used up
+        // that limit.
         let is_over_limit = |reply: &[u8]| !is_reads && CmdError::of_reply(reply) == Some(CmdError::TOO_MUCH_MEMORY);
 
         let mut replies = split_replies(&all_replies);
@@ -328,8 +338,8 @@ async fn commit(shard: Arc<Executor>, unit: Unit, commands: usize) -> Bytes {
     }
 }
 
-/// Wraps the future of a unit's replies. A panic in it becomes part of the answer, because units are polled outside of a round,
-/// where it would end the pool's task.
+/// Wraps the future of a unit's replies. A panic in it becomes part of the answer, because units are polled outside of
+/// a round, where it would end the pool's task.
 fn answer_of(
     queue: QueueId,
     tickets: Vec<Ticket>,

@@ -2,8 +2,8 @@
 //!
 //! Invariant: a bundle has either one pipeline of any length, or several pipelines of one command each.
 //!
-//! A connection goes back to its session only with commands that have certainly changed nothing. If the outcome of a unit is
-//! unknown, each of its commands gets that error.
+//! A connection goes back to its session only with commands that have certainly changed nothing. If the outcome of a
+//! unit is unknown, each of its commands gets that error.
 
 use std::sync::Arc;
 
@@ -38,7 +38,8 @@ impl PoolServer {
         let calls = calls_of(&commands);
         let Some(run) = self.admit(&calls) else { return give_back_all(pipelines) };
 
-        // Some pipelines are examined for what would be slow with several shards (`samples.rs`). That needs those of one client.
+        // Some pipelines are examined for what would be slow with several shards (`samples.rs`). That needs those of
+        // one client.
         sample(&self.shared, self.state.db, run.range(0..pipelines[0].commands));
         note_writes(&mut pipelines, &commands);
 
@@ -53,8 +54,9 @@ impl PoolServer {
 
         let WriteReplies { replies, deferred } = match outcome {
             Ok(written) => written,
-            // Nothing has run. After an outdated route or user, the sessions retry with new ones. A leader with a full disk rejects
-            // a unit that adds data, but it still accepts a client's deletion when its session sends that alone.
+            // Nothing has run. After an outdated route or user, the sessions retry with new ones. A leader with a full
+            // disk rejects a unit that adds data, but it still accepts a client's deletion when its session sends that
+            // alone.
             Err(error) if error.is_outdated() || error.is_disk_full() => return give_back_all(pipelines),
             // One of the commands has to wait, which its session can do without delaying the others.
             Err(ExecError::NotDone(Refusal::Locked)) => return give_back_all(pipelines),
@@ -64,9 +66,9 @@ impl PoolServer {
             }
         };
 
-        // The sessions send deferred commands again. In a shared unit, each pipeline has one command, so as many pipelines have
-        // replies as commands have run. A single longer pipeline goes back here only if none of its commands has run. Otherwise
-        // `reply_in_pieces` sends its replies, and gives back its remaining commands.
+        // The sessions send deferred commands again. In a shared unit, each pipeline has one command, so as many
+        // pipelines have replies as commands have run. A single longer pipeline goes back here only if none of its
+        // commands has run. Otherwise `reply_in_pieces` sends its replies, and gives back its remaining commands.
         let run = run.range(0..run.len() - deferred);
         let answered_pipelines = run.len().min(pipelines.len());
         give_back_all(pipelines.drain(answered_pipelines..));
@@ -81,8 +83,8 @@ impl PoolServer {
 
     /// Answers the pipelines of a shared unit, which have one command each.
     async fn reply_to_each(&self, pipelines: Vec<Received>, run: Admitted<'_>, replies: Pieces, began: Instant) {
-        // Copying large replies would hold up the IO thread. If the other thread fails, there are no replies, and the check below
-        // closes the connections.
+        // Copying large replies would hold up the IO thread. If the other thread fails, there are no replies, and the
+        // check below closes the connections.
         let replies = if replies.iter().map(Bytes::len).sum::<usize>() < LARGE_BYTES {
             separate(replies)
         } else {
@@ -99,8 +101,8 @@ impl PoolServer {
 
         let timing = Timing::since(began);
         for (at, (received, reply)) in pipelines.into_iter().zip(replies).enumerate() {
-            // A write that exceeds the unit's `write-memory-limit` has changed nothing. Other clients may have used up that limit,
-            // so its session tries it alone. A script has its own limit, and may have written.
+            // A write that exceeds the unit's `write-memory-limit` has changed nothing. Other clients may have used up
+            // that limit, so its session tries it alone. A script has its own limit, and may have written.
             let is_over_limit = CmdError::of_reply(&reply) == Some(CmdError::TOO_MUCH_MEMORY);
             if is_over_limit && !run.first().entry.runs_script {
                 received.give_back();
@@ -111,7 +113,8 @@ impl PoolServer {
     }
 }
 
-/// Notes for each session that its client has written, and charges large pipelines to their clients while the unit is under way.
+/// Notes for each session that its client has written, and charges large pipelines to their clients while the unit is
+/// under way.
 #[inline]
 fn note_writes(pipelines: &mut [Received], commands: &[Parsed]) {
     let mut start = 0;
@@ -132,7 +135,8 @@ fn separate(mut pieces: Pieces) -> Vec<Bytes> {
     let joined = if pieces.len() == 1 { pieces.swap_remove(0) } else { pieces.concat().into() };
     drop(pieces);
 
-    // A long reply waits in its session for the client. It becomes a copy, so that a slow reader does not keep all others in memory.
+    // A long reply waits in its session for the client. It becomes a copy, so that a slow reader does not keep all
+    // others in memory.
     let own = |reply: &[u8]| if reply.len() < FLUSH_BYTES { joined.slice_ref(reply) } else { reply.to_vec().into() };
     split_replies(&joined).map(own).collect()
 }

@@ -10,7 +10,8 @@ use super::syntax::too_large;
 use crate::document::Document;
 use crate::error::Result;
 
-/// The most states and subexpressions after all repetitions are written out. A state takes about 32 bytes, with its part of a search.
+/// The most states and subexpressions after all repetitions are written out. A state takes about 32 bytes, with its
+/// part of a search.
 const MAX_PARTS: usize = 100_000;
 
 /// The work to compile a part, to read a character, to visit a state, and to search Unicode's tables.

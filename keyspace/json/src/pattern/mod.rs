@@ -1,7 +1,7 @@
 //! The regular expressions of `=~`.
 //!
-//! `regex-syntax` parses them, as in Redis. The matcher is our own, because no library reports the work that a search has done, and
-//! a charge for the worst case would refuse common patterns.
+//! `regex-syntax` parses them, as in Redis. The matcher is our own, because no library reports the work that a search
+//! has done, and a charge for the worst case would refuse common patterns.
 
 mod automaton;
 mod original;

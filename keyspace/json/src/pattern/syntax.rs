@@ -1,7 +1,7 @@
 //! Parses a pattern within limits of memory and work.
 //!
-//! The syntax tree is proportional to the text, but its translation is not: `\w` becomes 800 ranges, and `(?i)` visits each
-//! character of a class. Nothing can interrupt the translation, so a pass over the tree pays for it first.
+//! The syntax tree is proportional to the text, but its translation is not: `\w` becomes 800 ranges, and `(?i)` visits
+//! each character of a class. Nothing can interrupt the translation, so a pass over the tree pays for it first.
 
 use regex_syntax::ast::parse::ParserBuilder;
 use regex_syntax::ast::{self, Ast, ClassPerl, ClassPerlKind, ClassSetBinaryOp, ClassSetItem, Flag, Flags};
@@ -22,7 +22,8 @@ const ALL_CHARS: usize = 0x11_0000;
 const NAMED_RANGES: usize = 1000;
 const CASED_CHARS: usize = 3000;
 
-/// The work for any pattern, for a byte of it, for a class with a name, for a range in a union, and for a folded character.
+/// The work for any pattern, for a byte of it, for a class with a name, for a range in a union, and for a folded
+/// character.
 const PATTERN_WORK: usize = 2000;
 const BYTE_WORK: usize = 500;
 const NAMED_WORK: usize = 200_000;

@@ -418,8 +418,8 @@ impl Decoder<'_> {
         }
     }
 
-    /// Puts the topmost value into its container, as often as containers end after it. Returns the first token of the next
-    /// value.
+    /// Puts the topmost value into its container, as often as containers end after it. Returns the first token of the
+    /// next value.
     fn finish(&mut self, frame: &mut Frame) -> Result<Option<Token>, Error> {
         while let Some(level) = self.levels.last_mut() {
             let (end, expected) = match level {

@@ -52,7 +52,8 @@ fn pack(frame: &mut Frame) -> Result<usize, Error> {
     Ok(1)
 }
 
-/// Appends a number of elements or bytes in the shortest form: a part of the first byte, or 8, 16 or 32 bits after a mark.
+/// Appends a number of elements or bytes in the shortest form: a part of the first byte, or 8, 16 or 32 bits after a
+/// mark.
 fn put_length(out: &mut Vec<u8>, length: usize, (fixed, most): (u8, usize), marks: [Option<u8>; 3]) {
     let bytes = (length as u32).to_be_bytes();
     match marks {
@@ -143,8 +144,8 @@ fn encode_table(frame: &mut Frame, out: &mut Buffer, level: usize) -> Result<(),
     Ok(())
 }
 
-/// Unpacks up to `limit` values from an offset on, and returns the next offset before them, or -1 at the end. Without limit
-/// and offset it unpacks all, and returns only them.
+/// Unpacks up to `limit` values from an offset on, and returns the next offset before them, or -1 at the end. Without
+/// limit and offset it unpacks all, and returns only them.
 fn unpack(frame: &mut Frame, limit: i64, offset: i64) -> Result<usize, Error> {
     let data = frame.string(1)?;
     if offset < 0 || limit < 0 {

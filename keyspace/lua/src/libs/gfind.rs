@@ -1,8 +1,8 @@
 //! `string.gfind`, the old name of `string.gmatch`.
 //!
-//! Under [`Rules::Estimated`](crate::Rules::Estimated) it was Lua's C function, whose matching is not charged. Scripts can
-//! observe charges and allocations, so this module makes the same calls of Lua as that function. Only the matcher differs:
-//! it needs no stack, avoids exponential time where it can, and stops when the script is killed.
+//! Under [`Rules::Estimated`](crate::Rules::Estimated) it was Lua's C function, whose matching is not charged. Scripts
+//! can observe charges and allocations, so this module makes the same calls of Lua as that function. Only the matcher
+//! differs: it needs no stack, avoids exponential time where it can, and stops when the script is killed.
 
 #![allow(unsafe_code)]
 

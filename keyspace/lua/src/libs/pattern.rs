@@ -103,8 +103,8 @@ impl<'a> Matcher<'a> {
         }
     }
 
-    /// Lets the next [`find`](Matcher::find) skip attempts that have failed before, so that it takes polynomial time. Does
-    /// nothing if that needs more memory than `bytes`, or if the outcome of an attempt may depend on captures.
+    /// Lets the next [`find`](Matcher::find) skip attempts that have failed before, so that it takes polynomial time.
+    /// Does nothing if that needs more memory than `bytes`, or if the outcome of an attempt may depend on captures.
     pub fn skip_repeated_attempts(&mut self, bytes: usize) {
         let words = ((self.text.len() + 1) * self.pattern.len()).div_ceil(64);
         if 8 * words <= bytes && !self.pattern.windows(2).any(|pair| matches!(pair, [b'%', b'0'..=b'9'])) {
@@ -112,8 +112,8 @@ impl<'a> Matcher<'a> {
         }
     }
 
-    /// Records an attempt. Returns whether it was made before. Then it has failed, because a match never returns to an item
-    /// without backtracking.
+    /// Records an attempt. Returns whether it was made before. Then it has failed, because a match never returns to an
+    /// item without backtracking.
     fn is_repeated(&mut self, at: usize, item: usize) -> bool {
         let bit = item * (self.text.len() + 1) + at;
         let Some(word) = self.tried.get_mut(bit / 64) else { return false };

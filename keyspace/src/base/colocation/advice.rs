@@ -7,8 +7,8 @@ use super::MAX_RULE_BYTES;
 /// A shorter word is probably common to the keys by accident.
 const SHORTEST_WORD: usize = 3;
 
-/// A rule that gives one slot to all keys with this prefix. It keeps the first name, and has a `*` for each further one that ends
-/// with a colon, so that it also covers other queues or users.
+/// A rule that gives one slot to all keys with this prefix. It keeps the first name, and has a `*` for each further one
+/// that ends with a colon, so that it also covers other queues or users.
 pub fn rule_for(prefix: &[u8]) -> Option<String> {
     let is_letter = |byte: &&u8| byte.is_ascii_alphabetic() || matches!(byte, b'_' | b'-');
     let (len, shortest) = match prefix.iter().position(|byte| *byte == b':') {

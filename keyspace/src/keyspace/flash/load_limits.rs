@@ -9,11 +9,13 @@ use crate::state::flash::rounds::ReadRounds;
 use crate::state::keyspace_state::KeyspaceState;
 use crate::state::view::View;
 
-/// While an entry has loaded little, commands with up to this many arguments do not pay for a second look at their keys.
+/// While an entry has loaded little, commands with up to this many arguments do not pay for a second look at their
+/// keys.
 const FEW_ARGUMENTS: usize = 4;
 
 impl Keyspace {
-    /// Lets the next entry move keys back to `flash` between its commands. Call it on the thread that applies that entry.
+    /// Lets the next entry move keys back to `flash` between its commands. Call it on the thread that applies that
+    /// entry.
     pub fn limit_loads(&mut self, flash: Flash, limits: LoadLimits) {
         self.state.rounds = Some(Box::new(EntryRounds { flash, allowance: Allowance::new(limits) }));
     }
@@ -47,7 +49,8 @@ impl KeyspaceState {
 }
 
 impl ReadRounds<'_> {
-    /// Call this before anything looks at the keys of a command. Returns false if the member lacks the memory to load them.
+    /// Call this before anything looks at the keys of a command. Returns false if the member lacks the memory to load
+    /// them.
     pub(crate) fn prepare_command(&mut self, db: u16, command: &Command<Handler>, args: &[&[u8]]) -> bool {
         let keys = self.view().named_keys(db, command, args);
         let is_loaded = |missing: &Missing| matches!(missing, Missing::Key(_)) || uses_values(&command.meta);

@@ -1,4 +1,5 @@
-//! The sweep moves keys to flash and empties caches ([`crate::flash`]). It visits the leaves of all databases in a circle.
+//! The sweep moves keys to flash and empties caches ([`crate::flash`]). It visits the leaves of all databases in a
+//! circle.
 //!
 //! Each batch has three steps, so that no IO happens under the keyspace's lock: [`Sweeper::plan`] needs read access,
 //! [`SweepPlan::run`] none, and [`Keyspace::install`] write access.
@@ -40,14 +41,16 @@ pub struct FlashUsage {
     pub index: u64,
     /// Data that is only in memory, and all of `large`.
     pub resident: u64,
-    /// The part of `resident` that does not move to flash: shadows, idempotency records, scripts, users, waiting calls, and `large`.
+    /// The part of `resident` that does not move to flash: shadows, idempotency records, scripts, users, waiting calls,
+    /// and `large`.
     pub fixed: u64,
-    /// Values above 16 MB in memory, except lists and streams. The sweep moves them only if [`Sweeper::take_large_values`] allows it.
+    /// Values above 16 MB in memory, except lists and streams. The sweep moves them only if
+    /// [`Sweeper::take_large_values`] allows it.
     pub large: u64,
     /// Data on flash that is in memory, too, without `large`.
     pub cached: u64,
-    /// Data on flash, as a quota counts it but without the gaps of sparse strings. The store needs more, for whole pages and
-    /// outdated keys.
+    /// Data on flash, as a quota counts it but without the gaps of sparse strings. The store needs more, for whole
+    /// pages and outdated keys.
     pub on_flash: u64,
 }
 
@@ -57,7 +60,8 @@ impl FlashUsage {
         self.index + self.resident + self.cached
     }
 
-    /// Whether entries should wait for the sweep: memory exceeds the budget by a thirty-second, and the sweep can free an eighth of it.
+    /// Whether entries should wait for the sweep: memory exceeds the budget by a thirty-second, and the sweep can free
+    /// an eighth of it.
     pub fn needs_backpressure(&self, budget: u64) -> bool {
         self.memory() > budget.saturating_add(budget / 32) && self.resident - self.fixed + self.cached > budget / 8
     }
@@ -156,8 +160,9 @@ impl Sweeper {
         plan
     }
 
-    /// Like [`Self::plan`], for *cleaning*. It rewrites the blocks that are [leaving](crate::flash::BlockStore::leaving), those of other stores, and
-    /// those with many outdated keys. Nothing enters or leaves memory.
+    /// Like [`Self::plan`], for *cleaning*. It rewrites the blocks that are
+    /// [leaving](crate::flash::BlockStore::leaving), those of other stores, and those with many outdated keys. Nothing
+    /// enters or leaves memory.
     pub fn plan_cleaning(&mut self, view: &View) -> SweepPlan {
         self.plan_for(view, Some(Unload::Clean))
     }

@@ -1,7 +1,7 @@
 //! Divides the commands of a link into a part for each shard. This runs on the sender, outside the log.
 //!
-//! Only the link writes its keys, so the sender can read them without a lock. It runs each command across shards on copies
-//! (`copies.rs`), and puts the effects into the parts. So no part needs the keys of another shard.
+//! Only the link writes its keys, so the sender can read them without a lock. It runs each command across shards on
+//! copies (`copies.rs`), and puts the effects into the parts. So no part needs the keys of another shard.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -104,8 +104,8 @@ fn ends(commands: &[u8]) -> impl Iterator<Item = (usize, bool)> {
     })
 }
 
-/// The size of the transactions at the start of `commands` that fit into `limit`. If there are none, that of the commands that
-/// fit, or of the first command.
+/// The size of the transactions at the start of `commands` that fit into `limit`. If there are none, that of the
+/// commands that fit, or of the first command.
 pub fn prefix_len(commands: &[u8], limit: usize) -> usize {
     if commands.len() <= limit {
         return commands.len();

@@ -1,6 +1,7 @@
 //! Runs a batch's commands across shards on copies of their keys, and returns their effects as commands on single keys.
 //!
-//! A move between lists becomes a pop and a push. Any other command becomes the new values of the keys that it has changed.
+//! A move between lists becomes a pop and a push. Any other command becomes the new values of the keys that it has
+//! changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
@@ -30,7 +31,8 @@ use crate::trie::Keyed;
 /// Keys, each with commands that change it. These begin with SELECT.
 type KeyEffects<'a> = Vec<(&'a [u8], Vec<u8>)>;
 
-/// Marks the calls on which a later one across shards depends, and leaves each only the keys that matter. Returns the keys to copy.
+/// Marks the calls on which a later one across shards depends, and leaves each only the keys that matter. Returns the
+/// keys to copy.
 pub(super) fn needs<'a>(calls: &mut [Call<'a>]) -> BTreeMap<&'a [u8], Need> {
     let mut needs = BTreeMap::<&[u8], Need>::new();
     for call in calls.iter_mut().rev().skip_while(|call| call.target != Target::Across) {

@@ -33,8 +33,8 @@ impl KeyspaceState {
         Ok(())
     }
 
-    /// Adds the staged definitions to the group's, or replaces those if the link replaces all data. After an error, the caller
-    /// must restore the group's definitions.
+    /// Adds the staged definitions to the group's, or replaces those if the link replaces all data. After an error, the
+    /// caller must restore the group's definitions.
     pub(super) fn commit_definitions(&mut self, link: &Link) -> Result<(), CmdError> {
         if self.level < level::SEARCH {
             return Ok(());

@@ -243,7 +243,8 @@ impl KeySummary {
         })
     }
 
-    /// Whether a payload of DUMP has the value of its digest. `tenant` provides the settings, and `limit` bounds the memory.
+    /// Whether a payload of DUMP has the value of its digest. `tenant` provides the settings, and `limit` bounds the
+    /// memory.
     pub fn has_value_of(&self, tenant: &View, payload: &[u8], limit: usize) -> bool {
         let theirs = tenant.digest_of_payload(payload, (self.type_name == "string").then_some(self.length), limit);
         theirs.is_some_and(|(type_name, digest)| type_name == self.type_name && Some(digest) == self.digest)

@@ -1,7 +1,8 @@
 //! One shard's part of a link's commands ([`LinkStep::Routed`]).
 //!
-//! While the link follows, the lock runs the part as a *trial*, and rolls it back. If a command fails, the shard refuses the lock,
-//! and the sender ends its batch before that command. So all shards stop at the same position, and continue from there.
+//! While the link follows, the lock runs the part as a *trial*, and rolls it back. If a command fails, the shard
+//! refuses the lock, and the sender ends its batch before that command. So all shards stop at the same position, and
+//! continue from there.
 
 use super::PROGRESS;
 use crate::base::buckets::Buckets;

@@ -1,7 +1,7 @@
 //! Locks with a batch: the units of several clients, or a pipeline, share one transaction across shards.
 //!
-//! Each unit runs as it would alone, with its own admission, client, limits and reply. Waiting calls run between the units, and
-//! between the commands of a pipeline.
+//! Each unit runs as it would alone, with its own admission, client, limits and reply. Waiting calls run between the
+//! units, and between the commands of a pipeline.
 
 use crate::base::error::{CmdError, Corrupt};
 #[cfg(madsim)]
@@ -18,8 +18,8 @@ use crate::state::shards::locks::{Decision, ShardLock, TransactionId};
 const HAS_WAITING_CALLS: CmdError = CmdError::fixed("ERR a call waits for a key of the batch");
 
 impl KeyspaceState {
-    /// Whether the coordinator of a batch may get copies of these keys. If not, writes the reply. This shard would learn only the
-    /// result of all units, so one could take an element for which a call has waited.
+    /// Whether the coordinator of a batch may get copies of these keys. If not, writes the reply. This shard would
+    /// learn only the result of all units, so one could take an element for which a call has waited.
     pub(super) fn lends_to_batch(&self, keys: &[&[u8]], out: &mut ReplyBuf) -> bool {
         let is_awaited = |key: &&[u8]| (0..self.databases()).any(|db| self.waiters.steps(db, key, 1) > 0);
         let has_calls = !self.waiters.is_empty() && keys.iter().any(is_awaited);

@@ -1,6 +1,7 @@
 //! The slots that a unit needs, so that a leader can let it wait for locks before it takes room in the log.
 //!
-//! Invariant: a claim decides only when a unit is proposed. Whether it runs is decided when it is applied (`obstacles.rs`).
+//! Invariant: a claim decides only when a unit is proposed. Whether it runs is decided when it is applied
+//! (`obstacles.rs`).
 
 use std::collections::BTreeSet;
 
@@ -63,8 +64,8 @@ impl Claim {
         Some(Self { slots, buckets, coordinator, whole, is_parallel })
     }
 
-    /// Whether a unit of reads begins with a *listing*: KEYS, DBSIZE, RANDOMKEY or SCAN. A listing names no keys, so any lock of
-    /// the shard may hide one of its results.
+    /// Whether a unit of reads begins with a *listing*: KEYS, DBSIZE, RANDOMKEY or SCAN. A listing names no keys, so
+    /// any lock of the shard may hide one of its results.
     pub fn is_listing(unit: &[u8]) -> bool {
         let Ok(mut reads) = open_commands(unit.strip_prefix(&[PROBE]).unwrap_or(unit)) else { return false };
         if reads.watches() > 0 {

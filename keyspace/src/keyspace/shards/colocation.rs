@@ -1,12 +1,12 @@
 //! Changes a tenant's colocation rules, and moves its keys to their new slots.
 //!
-//! With several shards, that is a transaction on all of them. While they are locked, each stages its departing keys at their next
-//! shards (`departures.rs`). A shard without buckets gets the rules with its first ones.
+//! With several shards, that is a transaction on all of them. While they are locked, each stages its departing keys at
+//! their next shards (`departures.rs`). A shard without buckets gets the rules with its first ones.
 //!
 //! Invariant: the rules change only while no other lock, and no hidden database, depends on a slot.
 //!
-//! Keys keep their revisions, so WATCH notices nothing. Waiting calls stay, unless their keys leave the shard. An idempotency
-//! record does not know its key, so it keeps its slot, and the next split waits until it has expired.
+//! Keys keep their revisions, so WATCH notices nothing. Waiting calls stay, unless their keys leave the shard. An
+//! idempotency record does not know its key, so it keeps its slot, and the next split waits until it has expired.
 
 use crate::base::buckets::{Obstacle, bucket_of};
 use crate::base::colocation::Colocation;

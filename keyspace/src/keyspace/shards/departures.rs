@@ -1,6 +1,7 @@
 //! The keys that new colocation rules give to other shards, in pieces that fit into log entries.
 //!
-//! A *piece* is a part of a packed view. Only its first piece has the view's header, so a value of any size can span several.
+//! A *piece* is a part of a packed view. Only its first piece has the view's header, so a value of any size can span
+//! several.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -1,8 +1,8 @@
 //! Moves elements between lists of different shards without copying the lists.
 //!
-//! N moves can reach only N elements at each end of a list. So a lock with [`ShardLock::list_ends`] returns an *excerpt* of a longer
-//! list: these elements, with a marker between them. The coordinator runs the commands on it as on any copy. At the commit, the list's own
-//! shard replaces its ends by the elements on each side of the marker.
+//! N moves can reach only N elements at each end of a list. So a lock with [`ShardLock::list_ends`] returns an
+//! *excerpt* of a longer list: these elements, with a marker between them. The coordinator runs the commands on it as
+//! on any copy. At the commit, the list's own shard replaces its ends by the elements on each side of the marker.
 //!
 //! The marker is the id of the transaction: a random number that is drawn after all elements were stored.
 
@@ -39,7 +39,8 @@ pub(super) fn is_cut(item: &Item, ends: usize) -> bool {
 }
 
 impl KeyspaceState {
-    /// The number of elements that excerpts keep of each end. A site needs one more: a push derives its position from its neighbour.
+    /// The number of elements that excerpts keep of each end. A site needs one more: a push derives its position from
+    /// its neighbour.
     pub(super) fn ends_of(&self, lock: &ShardLock<'_>) -> Option<usize> {
         lock.list_ends.map(|ends| usize::from(ends) + usize::from(self.sites.is_some()))
     }

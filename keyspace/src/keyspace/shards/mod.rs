@@ -1,6 +1,7 @@
 //! Applies the entries that concern several shards: transactions, moves of buckets, and the tenant's change log.
 //!
-//! Start at [`obstacles`], which decides whether a unit may run here. [`transactions`] and [`moves`] have the two protocols.
+//! Start at [`obstacles`], which decides whether a unit may run here. [`transactions`] and [`moves`] have the two
+//! protocols.
 
 mod batches;
 pub(super) mod claims;

@@ -1,11 +1,14 @@
-//! Moves buckets between two shards in three steps: the source releases them, the target adopts them, and the source drops them.
+//! Moves buckets between two shards in three steps: the source releases them, the target adopts them, and the source
+//! drops them.
 //!
-//! The keys do not travel through a log. The source keeps them unchanged in hidden databases, and each replica of the target takes
-//! their pointers from the source's replica in its process. So a move takes the same time whatever the size of the values.
+//! The keys do not travel through a log. The source keeps them unchanged in hidden databases, and each replica of the
+//! target takes their pointers from the source's replica in its process. So a move takes the same time whatever the
+//! size of the values.
 //! Invariant: the source drops them only when no replica of the target can apply the adoption again.
 //!
-//! At a site, the shadows move in the same way, and the adoption has the cursors. They stay valid, because the list of sites changes
-//! only while each bucket has an owner, and because the target continues after the revision and the time of the source.
+//! At a site, the shadows move in the same way, and the adoption has the cursors. They stay valid, because the list of
+//! sites changes only while each bucket has an owner, and because the target continues after the revision and the time
+//! of the source.
 
 use std::mem::take;
 use std::sync::Arc;
@@ -120,8 +123,8 @@ impl Keyspace {
         number > self.layout.moves && self.state.parcel.as_ref().is_none_or(|(offered, _)| *offered != number)
     }
 
-    /// Makes the state of a tenant with one shard from views of all its groups, the first group first. They must have been taken
-    /// under one lock of all buckets. Visits all keys.
+    /// Makes the state of a tenant with one shard from views of all its groups, the first group first. They must have
+    /// been taken under one lock of all buckets. Visits all keys.
     ///
     /// # Errors
     /// Unless each bucket is in exactly one view.
@@ -320,8 +323,8 @@ impl KeyspaceState {
         parts
     }
 
-    /// Deletes the keys in buckets of other shards ([`level::ONLY_OWN_KEYS`]). After their owner has deleted them, a move or a
-    /// transaction with remote reads would bring them back.
+    /// Deletes the keys in buckets of other shards ([`level::ONLY_OWN_KEYS`]). After their owner has deleted them, a
+    /// move or a transaction with remote reads would bring them back.
     pub(in crate::keyspace) fn drop_foreign_keys(&mut self) {
         let filled = self.dbs.iter().fold(0, |all, slots| all | slots.filled_buckets());
         let foreign = filled & !self.layout.buckets;

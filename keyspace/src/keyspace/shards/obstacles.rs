@@ -1,7 +1,7 @@
 //! Checks that a shard owns what a unit needs, and that no transaction holds it.
 //!
-//! The check covers the whole unit before any of it runs, so its member can send it elsewhere. Reads outside the log check each key
-//! when they look it up (`cx/read.rs`).
+//! The check covers the whole unit before any of it runs, so its member can send it elsewhere. Reads outside the log
+//! check each key when they look it up (`cx/read.rs`).
 
 use crate::base::buckets::{Obstacle, bucket_of};
 use crate::base::error::Corrupt;

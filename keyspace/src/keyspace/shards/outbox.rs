@@ -1,4 +1,5 @@
-//! One shard's part in the change log of a tenant with several: it orders its changes, and takes the steps of the [record transfer](crate::record_transfer).
+//! One shard's part in the change log of a tenant with several: it orders its changes, and takes the steps of the
+//! [record transfer](crate::record_transfer).
 
 use crate::base::buckets::Buckets;
 use crate::base::error::Corrupt;
@@ -17,8 +18,8 @@ use crate::trie::Keyed;
 
 /// Further units begin another record after this size.
 const RECORD_BYTES: usize = 64 << 10;
-/// An outbox may hold this much, and more for each bucket, but at most twice what an entry may record. Then it is emptied, which
-/// ends the series.
+/// An outbox may hold this much, and more for each bucket, but at most twice what an entry may record. Then it is
+/// emptied, which ends the series.
 const OUTBOX_BYTES: u64 = 64 << 20;
 const BUCKET_BYTES: u64 = 2 << 20;
 
@@ -53,7 +54,8 @@ impl KeyspaceState {
         let open = self.effects.recorder.open_record();
         if open.is_none_or(|(order, bytes)| order.revision <= floor || bytes >= RECORD_BYTES) {
             if entry_bytes >= RECORD_BYTES && self.has_outbox() {
-                // All records of one revision must fit into one step, so each shard has its own revisions for large ones.
+                // All records of one revision must fit into one step, so each shard has its own revisions for large
+                // ones.
                 self.raise_to_time();
                 let first_bucket = u64::from(self.layout.buckets.trailing_zeros());
                 self.revision = self.revision.next_multiple_of(Buckets::BITS.into()) + first_bucket;
@@ -132,7 +134,8 @@ impl KeyspaceState {
         self.effects.recorder = recorder;
     }
 
-    /// Opens or closes the outbox, after a change of the settings or the buckets. All later records of the tenant exceed `revision`.
+    /// Opens or closes the outbox, after a change of the settings or the buckets. All later records of the tenant
+    /// exceed `revision`.
     pub(in crate::keyspace) fn follow_change_log(&mut self, revision: u64) {
         let is_on = self.settings.get(Setting::ChangeLog) != 0;
         if is_on && self.outbox.is_none() && !self.has_whole_tenant() {

@@ -1,11 +1,13 @@
-//! The room for a transaction across shards. A part cannot fail after the decision, so its lock checks that the arguments fit.
+//! The room for a transaction across shards. A part cannot fail after the decision, so its lock checks that the
+//! arguments fit.
 //!
-//! Arguments do not show all growth, such as that of COPY or a script. So the lock also runs the part as a *trial*, rolls it back,
-//! and reserves the room that it took. The keys are locked, so only the time or random numbers can make the real run take more.
-//! A transaction that gathers needs no promise, because its coordinator can roll all of it back.
+//! Arguments do not show all growth, such as that of COPY or a script. So the lock also runs the part as a *trial*,
+//! rolls it back, and reserves the room that it took. The keys are locked, so only the time or random numbers can make
+//! the real run take more. A transaction that gathers needs no promise, because its coordinator can roll all of it
+//! back.
 //!
-//! The replies of a part's reads must not fail after the decision either. Another trial measures them, and the lock refuses a part that
-//! exceeds the entry's budget or `write-memory-limit`.
+//! The replies of a part's reads must not fail after the decision either. Another trial measures them, and the lock
+//! refuses a part that exceeds the entry's budget or `write-memory-limit`.
 
 use crate::base::entry_budget::{NO_HEADROOM, OnExcess};
 use crate::base::error::{CmdError, Corrupt};
@@ -66,9 +68,11 @@ fn may_outgrow_arguments(command: &Command<Handler>, args: &[&[u8]]) -> bool {
     }
 }
 
-/// Whether a command may have a reply that is charged only once it is complete: a read, or a write that may only read, such as SORT.
+/// Whether a command may have a reply that is charged only once it is complete: a read, or a write that may only read,
+/// such as SORT.
 ///
-/// The rows of these writes cannot say so: all bits of the flags are taken, and the released `Meta` cannot gain a field.
+/// The rows of these writes cannot say so: all bits of the flags are taken, and the released `Meta` cannot gain a
+/// field.
 fn may_only_read(command: &Command<Handler>) -> bool {
     matches!(command.handler, Handler::Read(_))
         || matches!(command.meta.name, "sort" | "georadius" | "georadiusbymember")
@@ -95,7 +99,8 @@ impl KeyspaceState {
         Ok(())
     }
 
-    /// Whether a lock has to run as a trial, to measure the replies of a transaction's reads. A read in a pipeline may fail alone.
+    /// Whether a lock has to run as a trial, to measure the replies of a transaction's reads. A read in a pipeline may
+    /// fail alone.
     pub(crate) fn needs_trial_of_reads(&self, lock: &ShardLock<'_>) -> Result<bool, Corrupt> {
         if self.level < level::CHARGED_READS || lock.gathers {
             return Ok(false);
@@ -151,7 +156,8 @@ impl KeyspaceState {
             return Ok(lack);
         }
 
-        // The parts of this entry's locks are likely to run together, too. So later locks must see what this one has used.
+        // The parts of this entry's locks are likely to run together, too. So later locks must see what this one has
+        // used.
         self.entry_budget.used += part_bytes;
         Ok(None)
     }

@@ -1,12 +1,13 @@
 //! One shard's steps in a transaction across shards.
 //!
-//! The client's member first locks the *coordinator*, and then the other shards. The transaction is committed if and only if the
-//! coordinator applies `Decide` while it still has the lock. Then each shard runs its part. A part cannot fail as a whole, so a
-//! command that exceeds a limit fails alone. Only the ceiling of a quota and the replies of reads are checked before, with the
-//! lock (`promises.rs`).
+//! The client's member first locks the *coordinator*, and then the other shards. The transaction is committed if and
+//! only if the coordinator applies `Decide` while it still has the lock. Then each shard runs its part. A part cannot
+//! fail as a whole, so a command that exceeds a limit fails alone. Only the ceiling of a quota and the replies of reads
+//! are checked before, with the lock (`promises.rs`).
 //!
-//! If a command needs values of several shards, the transaction *gathers*: locks return the values, the coordinator runs all
-//! commands on copies, and its decision has what they have changed. `sim/tests/locks.rs` is a model of the protocol.
+//! If a command needs values of several shards, the transaction *gathers*: locks return the values, the coordinator
+//! runs all commands on copies, and its decision has what they have changed. `sim/tests/locks.rs` is a model of the
+//! protocol.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -52,7 +53,8 @@ impl KeyspaceState {
             }
             Step::Found(..) => {}
             Step::Release(outgoing) => return self.release(outgoing, out),
-            // The source may have committed the same transaction already, and its part would run on these buckets twice.
+            // The source may have committed the same transaction already, and its part would run on these buckets
+            // twice.
             Step::Adopt(adoption) if self.locks.whole.is_some() && adoption.number > self.layout.moves => {
                 Obstacle::Locked.put(out);
                 return Ok(());

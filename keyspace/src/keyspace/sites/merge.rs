@@ -93,7 +93,8 @@ impl KeyspaceState {
         Ok(Reply::Done)
     }
 
-    /// Prepares the merge of a key's TTL. Removes the key if it had expired before the sender has created or written its own.
+    /// Prepares the merge of a key's TTL. Removes the key if it had expired before the sender has created or written
+    /// its own.
     fn begin_ttl_merge(&mut self, place: Place<'_>, head: &Head, incoming: &PageKey<'_>) -> TtlMerge {
         let ttl = cells_of(self.shadow(incoming.db, place)).cell(Kind::Expiry, &[]);
         let data_ends_ms = self.dbs[usize::from(incoming.db)].get(place).map(Item::last_element_expiry);

@@ -1,7 +1,8 @@
 //! The shadows of the keys that a transaction across shards copies.
 //!
-//! The coordinator gets them with the keys, and records its commands as usual. Its decision returns the cells that have changed.
-//! Recording the returned keys as whole writes instead would lose concurrent increments, and duplicate list elements.
+//! The coordinator gets them with the keys, and records its commands as usual. Its decision returns the cells that have
+//! changed. Recording the returned keys as whole writes instead would lose concurrent increments, and duplicate list
+//! elements.
 //!
 //! Invariant: a returned cell gets revisions above that of its own shard, whose rounds have continued meanwhile.
 
@@ -19,7 +20,8 @@ use crate::trie::Keyed;
 use crate::types::cells::{Cell, Cells, Encoding, Kind};
 use crate::types::stream::sites::Part;
 
-/// The cells of a shadow that commands can reach. With `ends`, they match the key's [excerpt](crate::keyspace::shards::list_ends).
+/// The cells of a shadow that commands can reach. With `ends`, they match the key's
+/// [excerpt](crate::keyspace::shards::list_ends).
 fn copy_of(shadow: &Item, ends: Option<usize>, encoding: Encoding) -> Option<Item> {
     let cells = cells_of(Some(shadow));
     // No position is used twice, so no command needs the tombstones of a list. A queue can have very many.

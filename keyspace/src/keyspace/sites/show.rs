@@ -1,4 +1,5 @@
-//! Changes a visible key to match its cells. Clients and the change log see this like the commands that would do the same.
+//! Changes a visible key to match its cells. Clients and the change log see this like the commands that would do the
+//! same.
 //!
 //! Additions precede removals, so that a key does not vanish in between. No limit applies, so nothing here can fail.
 

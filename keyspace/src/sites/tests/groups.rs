@@ -134,8 +134,8 @@ fn entries_with_other_fields_interleave_within_the_size_of_pages() {
     }
 }
 
-/// Sites with skewed clocks produce and consume while pages are lost. Then one site takes over, perhaps after the removal of
-/// another. Returns whether each of its entries was acknowledged somewhere.
+/// Sites with skewed clocks produce and consume while pages are lost. Then one site takes over, perhaps after the
+/// removal of another. Returns whether each of its entries was acknowledged somewhere.
 fn delivers_all(seed: u64) -> bool {
     let (rng, mut queue, mut done) = (&mut Rng::new(seed), Queue::new(), BTreeSet::new());
     queue.0.iter_mut().for_each(|member| member.now_ms += rng.below(40));

@@ -1,6 +1,7 @@
 //! A write survives if its site's clock was past a deadline that it did not know.
 //!
-//! The oracle corrects TTLs as the sites do, so both could lose the same write. These tests also look for the write itself.
+//! The oracle corrects TTLs as the sites do, so both could lose the same write. These tests also look for the write
+//! itself.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 

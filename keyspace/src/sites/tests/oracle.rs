@@ -1,5 +1,5 @@
-//! An oracle for sites. It keeps every operation with all that its site had seen, and forgets nothing. It knows no cursors,
-//! runs or tombstones.
+//! An oracle for sites. It keeps every operation with all that its site had seen, and forgets nothing. It knows no
+//! cursors, runs or tombstones.
 //!
 //! It uses only `std`, so that the simulator can include this file. Numbers are integers, and fields have no TTL.
 //!
@@ -28,7 +28,8 @@ pub const TTL: u8 = 7;
 /// The expiry of a key without a TTL.
 pub const NEVER: u64 = u64::MAX;
 
-/// The name of the path that has the time of each site's last write. Its kind is [`TTL`], because it travels with the TTL.
+/// The name of the path that has the time of each site's last write. Its kind is [`TTL`], because it travels with the
+/// TTL.
 const TRACES: &[u8] = b"traces";
 
 /// A kind, and a field, a member or a list position.
@@ -114,7 +115,8 @@ impl Oracle {
         keys.iter().filter_map(of_key).collect()
     }
 
-    /// A site has merged a page from this time. It sees all that the sender had seen of the elements that the page `covers`.
+    /// A site has merged a page from this time. It sees all that the sender had seen of the elements that the page
+    /// `covers`.
     pub fn deliver(&mut self, at: Place, (sent, sent_ms): (&Seen, u64), covers: impl Fn(&str, &Path) -> bool) {
         for (key, theirs) in sent {
             let covered = Paths::from_iter(theirs.clone().into_iter().filter(|(path, _)| covers(key, path)));
@@ -271,8 +273,8 @@ impl Oracle {
         Some(Value { kind, elements, expiry: expiries.max().unwrap_or(NEVER) })
     }
 
-    /// The time of the earliest operation on a key that a peer has seen but the site has not, by one of the `authors`. The
-    /// site must not expire the key after that time.
+    /// The time of the earliest operation on a key that a peer has seen but the site has not, by one of the `authors`.
+    /// The site must not expire the key after that time.
     pub fn earliest_unseen(&self, site: u16, peer: u16, key: &str, authors: &[u16]) -> u64 {
         let numbers = |site| self.paths(site, key).flat_map(|(_, numbers)| numbers).collect::<BTreeSet<_>>();
         let (own, others) = (numbers(site), numbers(peer));

@@ -239,7 +239,8 @@ impl World {
         })
     }
 
-    /// Causal order: a page must bring all that its sender had seen of the cells in it, and of the buckets that it completes.
+    /// Causal order: a page must bring all that its sender had seen of the cells in it, and of the buckets that it
+    /// completes.
     fn deliver(&mut self, round: &mut SentRound, index: usize) {
         let Page { bytes, must_wait, .. } = &round.pages[index];
         let is_early = *must_wait && (0..index).any(|earlier| !round.merged.contains(&earlier));

@@ -18,8 +18,8 @@ use crate::state::view::View;
 use crate::trie::Keyed;
 use crate::trie::parts::Subtree;
 
-/// Checks chunks like a [`Restore`], but passes each key on. It holds one value, the names of a slot's large values, and all that is
-/// no key.
+/// Checks chunks like a [`Restore`], but passes each key on. It holds one value, the names of a slot's large values,
+/// and all that is no key.
 pub struct KeyStream {
     metadata: Restore,
     decoder: Decoder,

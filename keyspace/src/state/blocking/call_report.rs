@@ -26,7 +26,8 @@ pub struct CallReport {
     pub epoch: Option<u64>,
     /// Its calls are suspended.
     pub is_suspended: bool,
-    /// Revision, number and outcome of each call, the oldest first. A held or ready call also appears as a waiting one before.
+    /// Revision, number and outcome of each call, the oldest first. A held or ready call also appears as a waiting one
+    /// before.
     pub calls: Vec<(u64, u64, Outcome)>,
 }
 

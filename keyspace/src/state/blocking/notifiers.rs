@@ -1,9 +1,11 @@
 //! Waiting calls that only *notify*: they take nothing, and report that a key has something for their client.
 //!
-//! A command with keys of several slots leaves one in each of its shards, and its member then takes the element. At the end of an
-//! entry, each key that has changed, or has gained or lost a call, notifies its first calls: as many as it has elements.
+//! A command with keys of several slots leaves one in each of its shards, and its member then takes the element. At the
+//! end of an entry, each key that has changed, or has gained or lost a call, notifies its first calls: as many as it
+//! has elements.
 //!
-//! Invariant: a notification is only an effect. A call stays in its place until its member cancels it, so it needs no state.
+//! Invariant: a notification is only an effect. A call stays in its place until its member cancels it, so it needs no
+//! state.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -3,9 +3,10 @@
 //!
 //! They are items beside the waiting calls, so a member that skips entries still finds them. An outcome has two stages:
 //!
-//! 1. *Held*: a waiting call has popped elements, and its member may have died unnoticed. The member must not reply yet,
-//!    so the group can still put the elements back.
-//! 2. *Final*: the member may reply. Calls that have not waited, or that leave their elements in the keyspace, begin here.
+//! 1. *Held*: a waiting call has popped elements, and its member may have died unnoticed. The member must not reply
+//!    yet, so the group can still put the elements back.
+//! 2. *Final*: the member may reply. Calls that have not waited, or that leave their elements in the keyspace, begin
+//!    here.
 //!
 //! An acknowledgement makes a held outcome final, and removes a final one.
 

@@ -1,8 +1,8 @@
 //! The blocking calls that wait, with their clients and keys, in order of arrival.
 //!
-//! They are replicated state, so that every member serves them in the same order, and the next leader knows them too. The
-//! state is a trie of items like those of a database ([`View::waiting`](crate::state::view::View)), so checkpoints, snapshots and
-//! digests treat it like keys. Three kinds of items are in it:
+//! They are replicated state, so that every member serves them in the same order, and the next leader knows them too.
+//! The state is a trie of items like those of a database ([`View::waiting`](crate::state::view::View)), so checkpoints,
+//! snapshots and digests treat it like keys. Three kinds of items are in it:
 //!
 //! * a member: a [`CallOwner`]. Calls and writes of another epoch are rejected ([`CallId`]);
 //! * a call: its arguments. The revision of its item is its position in the order of arrival;
@@ -26,8 +26,8 @@ use crate::state::db::Slot;
 use crate::state::view::View;
 use crate::trie::Keyed;
 
-/// Memory that the calls of one member may take, and those of all members. No group can have this many clients that wait
-/// for a few keys each; the limits keep calls with very many keys from filling the memory of every member.
+/// Memory that the calls of one member may take, and those of all members. No group can have this many clients that
+/// wait for a few keys each; the limits keep calls with very many keys from filling the memory of every member.
 const OWNER_BYTES: usize = 64 << 20;
 const ALL_BYTES: usize = 256 << 20;
 /// Maximum size of a call. It also bounds the work of a write that serves it.
@@ -96,8 +96,8 @@ pub struct Wait {
     pub timeout_ms: u64,
     /// Run the command again even if its key was removed or has another type now.
     pub on_removal: bool,
-    /// These replace the last arguments of the command when it runs again: `$` of XREAD stands for the last id at the time
-    /// of the call.
+    /// These replace the last arguments of the command when it runs again: `$` of XREAD stands for the last id at the
+    /// time of the call.
     pub last_args: Vec<Vec<u8>>,
 }
 
@@ -517,8 +517,8 @@ impl Waiters {
         self.ready = earlier;
     }
 
-    /// The next call after `last`, in order of arrival, that waits for this key and can use a value of this type (0: the
-    /// key does not exist).
+    /// The next call after `last`, in order of arrival, that waits for this key and can use a value of this type (0:
+    /// the key does not exist).
     pub(crate) fn next_call(&self, db: u16, key: &[u8], kind: u16, last: u64) -> Option<Item> {
         let queue = self.queues.get(&db)?.get(key)?;
         let order = [ANY, kind].into_iter().filter_map(|kind| queue.next(kind, last)).min()?;
@@ -562,7 +562,8 @@ impl View {
         (keys.len(), keys.values().filter(|on_removal| **on_removal).count())
     }
 
-    /// The epoch of a member, and its waiting calls with their timeouts and in the form of [`Waiting`](crate::Outcome::Waiting).
+    /// The epoch of a member, and its waiting calls with their timeouts and in the form of
+    /// [`Waiting`](crate::Outcome::Waiting).
     pub fn calls_of(&self, owner: u128) -> (Option<u64>, BTreeMap<u64, (u64, Bytes)>) {
         let (mut epoch, mut calls) = (None, BTreeMap::new());
         for (_, item) in self.waiting.iter() {

@@ -68,7 +68,8 @@ impl Slots {
         })
     }
 
-    /// Moves items of the leaf with this tag between memory and flash. `edit` also gets the tags. Nothing counts as changed.
+    /// Moves items of the leaf with this tag between memory and flash. `edit` also gets the tags. Nothing counts as
+    /// changed.
     pub(crate) fn rearrange(&mut self, slot: u16, tag: u32, edit: impl FnOnce(&[u32], &mut KeyItems)) {
         let Some((tags, leaf)) = self.slot_mut(slot).leaf_mut(tag) else { return };
         let of_resident = |leaf: &KeyItems| {

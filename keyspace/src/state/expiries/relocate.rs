@@ -1,7 +1,8 @@
-//! Defragments the index of expiries ([`crate::base::relocate`]). Its nodes would otherwise keep the pages of small keys in use.
+//! Defragments the index of expiries ([`crate::base::relocate`]). Its nodes would otherwise keep the pages of small
+//! keys in use.
 //!
-//! `BTreeSet` hides its nodes. But entries with adjacent addresses are in one leaf, and a run of entries gets new nodes if it is
-//! removed and inserted again. Only the gain depends on these assumptions.
+//! `BTreeSet` hides its nodes. But entries with adjacent addresses are in one leaf, and a run of entries gets new nodes
+//! if it is removed and inserted again. Only the gain depends on these assumptions.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +19,8 @@ const LEAF_BYTES: usize = 16 + 11 * size_of::<Due>();
 pub(crate) struct ExpiryRun {
     bucket: usize,
     first: Due,
-    /// The runs that the pass may still visit in this bucket, once it has begun there. New entries must not prolong it without end.
+    /// The runs that the pass may still visit in this bucket, once it has begun there. New entries must not prolong it
+    /// without end.
     runs_left: Option<usize>,
 }
 

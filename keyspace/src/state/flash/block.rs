@@ -1,7 +1,7 @@
 //! The handle of a block of keys, and the stubs that point into it ([`crate::flash`]).
 //!
-//! A block holds items in their chunk encoding, each after its length. The handle has the weight and the [`Facts`] of each, so that
-//! totals, splits, merges and checkpoints need no IO, and its record of use, for eviction.
+//! A block holds items in their chunk encoding, each after its length. The handle has the weight and the [`Facts`] of
+//! each, so that totals, splits, merges and checkpoints need no IO, and its record of use, for eviction.
 //!
 //! Invariant: a handle belongs to one live leaf. A split gives each new leaf its own handle of the same block.
 

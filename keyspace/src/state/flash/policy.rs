@@ -16,7 +16,8 @@ use crate::types::value::Value;
 
 /// A larger value that loads as a whole always stays in memory.
 const LARGEST_VALUE: u64 = 2 << 30;
-/// A list or a stream moves page by page from this multiple of [`BlockStore::least_block`](crate::flash::BlockStore::least_block) on.
+/// A list or a stream moves page by page from this multiple of
+/// [`BlockStore::least_block`](crate::flash::BlockStore::least_block) on.
 const PAGED_BLOCKS: u64 = 320;
 /// Its first and last page stay in memory for this long after a write.
 const ACTIVE_SECONDS: u64 = 10;
@@ -26,7 +27,8 @@ const MOST_BLOCKS: usize = 4;
 /// The purpose of a visit.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Unload {
-    /// Unloads resident items that were not written after this revision, and cached ones without a use since the last visit.
+    /// Unloads resident items that were not written after this revision, and cached ones without a use since the last
+    /// visit.
     Unused(u64),
     All,
     /// Writes what a checkpoint needs, and keeps it in memory.
@@ -104,7 +106,8 @@ impl Policy {
         !self.trims() || is_used && self.unload != Unload::All
     }
 
-    /// Whether a cached key stays so. While the policy trims, this clears the key's mark of use, which begins a new period.
+    /// Whether a cached key stays so. While the policy trims, this clears the key's mark of use, which begins a new
+    /// period.
     pub(crate) fn keeps_key(&self, stub: Stub<'_>) -> bool {
         !self.trims() || self.keeps(stub.take_use())
     }

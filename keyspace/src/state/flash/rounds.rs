@@ -1,8 +1,10 @@
 //! Gives keys private handles, and drops what was loaded into them. [`crate::flash::allowance`] decides when.
 //!
-//! An entry does this in the live keyspace, and writes its changed keys to flash as the sweep would. A long read has a copy of its view.
+//! An entry does this in the live keyspace, and writes its changed keys to flash as the sweep would. A long read has a
+//! copy of its view.
 //!
-//! Invariant: like the sweep, it changes no revision, no chunk and no stored size. So replicas may differ in their rounds.
+//! Invariant: like the sweep, it changes no revision, no chunk and no stored size. So replicas may differ in their
+//! rounds.
 
 use std::collections::BTreeSet;
 
@@ -167,7 +169,8 @@ impl<'v> ReadRounds<'v> {
         self.copy.as_ref().unwrap_or(self.shared)
     }
 
-    /// Makes room for the keys of the next command, which loads this many bytes. Returns false if the member lacks that memory.
+    /// Makes room for the keys of the next command, which loads this many bytes. Returns false if the member lacks that
+    /// memory.
     pub(crate) fn prepare_keys(&mut self, keys: &[NamedKey], bytes: u64) -> bool {
         self.foreseen_bytes = bytes;
         match self.allowance.prepare(keys) {

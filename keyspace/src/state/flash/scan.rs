@@ -13,7 +13,8 @@ use crate::trie::Keyed;
 /// A scan looks at no more keys than this to find the next blocks.
 const LOOKAHEAD: usize = 64 * WINDOW;
 
-/// The items of these keys, each with the label of its key. Within [`misses::without_io`], they end before the first miss.
+/// The items of these keys, each with the label of its key. Within [`misses::without_io`], they end before the first
+/// miss.
 pub(crate) fn scan<'a, T>(keys: impl Iterator<Item = (T, Key<'a>)>) -> impl Iterator<Item = (T, Cow<'a, Item>)> {
     Scan { keys: keys.fuse(), ahead: VecDeque::new(), blocks: ReadAhead::default() }
 }

@@ -1,10 +1,11 @@
-//! Undoes what a script or a transaction has changed when it exceeds a limit. Both are called a script here, and so is a
-//! command that may exceed the ceiling ([`room`](crate::state::room)).
+//! Undoes what a script or a transaction has changed when it exceeds a limit. Both are called a script here, and so is
+//! a command that may exceed the ceiling ([`room`](crate::state::room)).
 //!
-//! The first change of a key keeps the former item. So a script pays for what it changes, not for a view, which would copy the
-//! path to each key. FLUSHDB keeps the whole database instead, and SWAPDB renumbers what is kept.
+//! The first change of a key keeps the former item. So a script pays for what it changes, not for a view, which would
+//! copy the path to each key. FLUSHDB keeps the whole database instead, and SWAPDB renumbers what is kept.
 //!
-//! A script that takes longer than a millisecond is also undone. It runs again once readers have a view of the state before it.
+//! A script that takes longer than a millisecond is also undone. It runs again once readers have a view of the state
+//! before it.
 
 use std::mem::{replace, take};
 
@@ -35,7 +36,8 @@ impl KeyspaceState {
         });
     }
 
-    /// Ends a script, and restores the state before it unless the script is `complete`. The work depends on what it has changed.
+    /// Ends a script, and restores the state before it unless the script is `complete`. The work depends on what it has
+    /// changed.
     pub(crate) fn stop_keeping(&mut self, complete: bool) {
         let Some(before) = self.rollback.take() else { return };
         self.room.sure = 0;
@@ -43,8 +45,8 @@ impl KeyspaceState {
             before.dbs.into_iter().filter_map(|former| former.flushed).for_each(|all| self.garbage.database(all));
             return;
         }
-        // Invariant: no chunk has a later revision than the view, because later commands get the same revisions again. So
-        // everything counts as changed by the last command before the script.
+        // Invariant: no chunk has a later revision than the view, because later commands get the same revisions again.
+        // So everything counts as changed by the last command before the script.
         self.view.revision = before.revision;
         let restored: Vec<_> = before.dbs.into_iter().map(|former| self.restore(former)).collect();
         for (number, slots, due) in restored {

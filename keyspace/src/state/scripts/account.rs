@@ -69,8 +69,8 @@ const FIND_BYTES: usize = 2048;
 
 /// Charges a unit for compiling scripts and loading libraries.
 ///
-/// What a member's caches hold must not decide a charge. So each unit pays as if they were empty at its start, and emptied
-/// whenever they are full. The real caches miss no more often, up to a small factor.
+/// What a member's caches hold must not decide a charge. So each unit pays as if they were empty at its start, and
+/// emptied whenever they are full. The real caches miss no more often, up to a small factor.
 #[derive(Default)]
 pub(crate) struct Loads {
     /// The work so far.
@@ -82,7 +82,8 @@ pub(crate) struct Loads {
 }
 
 impl Loads {
-    /// `is_hurried`: return [`SLOW_CODE`] instead of code that may take long to load. Only for reads: it depends on the cache.
+    /// `is_hurried`: return [`SLOW_CODE`] instead of code that may take long to load. Only for reads: it depends on the
+    /// cache.
     pub(crate) fn new(is_hurried: bool) -> Self {
         Self { is_hurried, ..Self::default() }
     }

@@ -1,7 +1,7 @@
 //! Cached scripts and function libraries, which EVALSHA and FCALL look up.
 //!
-//! They are replicated state, so that every member finds them, also after a restart. Like the waiting calls, they are a trie
-//! of items ([`View::scripts`]). The first byte of a key says what the item is:
+//! They are replicated state, so that every member finds them, also after a restart. Like the waiting calls, they are a
+//! trie of items ([`View::scripts`]). The first byte of a key says what the item is:
 //!
 //! * a script: its SHA-1 follows; the value is a [`Kept`] and the source;
 //! * a library: its name follows; the value is the source;
@@ -216,8 +216,8 @@ impl View {
         found.into_iter().filter_map(|item| Some(item.as_str()?.whole())).collect()
     }
 
-    /// The number of cached scripts, of libraries and of functions, then the approximate memory in bytes of the scripts, and
-    /// of the libraries with their functions.
+    /// The number of cached scripts, of libraries and of functions, then the approximate memory in bytes of the
+    /// scripts, and of the libraries with their functions.
     pub fn script_counts(&self) -> [usize; 5] {
         let mut counts = [0; 5];
         for (_, item) in self.scripts.iter() {

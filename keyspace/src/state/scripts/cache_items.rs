@@ -58,7 +58,8 @@ impl KeyspaceState {
         Ok(())
     }
 
-    /// Returns an error if there is no room for this many more bytes of libraries or loaded scripts, whose items take `stored` bytes.
+    /// Returns an error if there is no room for this many more bytes of libraries or loaded scripts, whose items take
+    /// `stored` bytes.
     pub(crate) fn check_script_room(&self, bytes: usize, stored: usize) -> Result<(), CmdError> {
         let loaded = self.script_use.loaded_bytes;
         if loaded.saturating_add(bytes).saturating_add(ITEM_HEAD) > LOADED_BYTES {

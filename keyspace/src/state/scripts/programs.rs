@@ -10,7 +10,8 @@ use crate::base::level::{self, Level};
 
 /// A longer source would push its own image out of the cache.
 const MOST_BYTES: usize = 16 << 20;
-/// The work that a library may do while it loads, in units of [`quorate_lua::Call::budget`]. As in Redis, half a second.
+/// The work that a library may do while it loads, in units of [`quorate_lua::Call::budget`]. As in Redis, half a
+/// second.
 const LOAD_BUDGET: u64 = 500_000;
 /// The work that a stored library may do while it loads again. It may have first loaded under rules that charged less.
 const RELOAD_BUDGET: u64 = 10 * LOAD_BUDGET;

@@ -1,7 +1,7 @@
 //! The buckets that a shard owns, and the move in which it gives some away.
 //!
-//! Each shard decides in its own log what it owns. Invariant: a bucket has at most one owner, because the target of a move adopts
-//! it only after the source has released it.
+//! Each shard decides in its own log what it owns. Invariant: a bucket has at most one owner, because the target of a
+//! move adopts it only after the source has released it.
 
 use crate::base::buckets::{ALL_BUCKETS, Buckets};
 use crate::base::error::Corrupt;

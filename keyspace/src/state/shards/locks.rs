@@ -1,7 +1,7 @@
 //! The locks of transactions across shards, and the decisions of those that this shard has coordinated.
 //!
-//! Each is an item. Its key is a byte for its kind and the id of the transaction. [`Locks`] is derived from the items, and is part
-//! of a view, because reads of locked slots have to wait.
+//! Each is an item. Its key is a byte for its kind and the id of the transaction. [`Locks`] is derived from the items,
+//! and is part of a view, because reads of locked slots have to wait.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -45,8 +45,8 @@ pub struct ShardLock<'a> {
     pub part: &'a [u8],
     /// How long leaders wait for the transaction's decision before they abort it. `None`: a second.
     pub lifetime_ms: Option<u64>,
-    /// The transaction may already have locks in later shards, so this one must not wait long. At the coordinator, it makes
-    /// others give way instead.
+    /// The transaction may already have locks in later shards, so this one must not wait long. At the coordinator, it
+    /// makes others give way instead.
     pub is_parallel: bool,
     /// `part` holds any number of units ([`encode_batch`](crate::steps::encode_batch)).
     pub is_batch: bool,

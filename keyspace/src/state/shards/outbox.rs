@@ -1,4 +1,5 @@
-//! The changes of a shard that the tenant's change log does not have yet. [`crate::record_transfer`] explains their way there.
+//! The changes of a shard that the tenant's change log does not have yet. [`crate::record_transfer`] explains their way
+//! there.
 //!
 //! Each record is an item. Its key is its [`Order`] and a number that keeps equal ones in sequence.
 

@@ -9,7 +9,8 @@ fn revision_of(key: &[u8; 32]) -> u64 {
 }
 
 impl View {
-    /// Whether the shard's changes reach the change log through the record transfer. [`View::change_position`] may then lag behind the keys.
+    /// Whether the shard's changes reach the change log through the record transfer. [`View::change_position`] may then
+    /// lag behind the keys.
     pub fn has_outbox(&self) -> bool {
         self.outbox.is_some()
     }
@@ -79,7 +80,8 @@ impl KeyspaceState {
         }
     }
 
-    /// The encoded records up to a revision, or about `limit` bytes of them, and the revision up to which they are complete.
+    /// The encoded records up to a revision, or about `limit` bytes of them, and the revision up to which they are
+    /// complete.
     pub(crate) fn outbox_records(&self, revision: u64, limit: usize) -> (Vec<u8>, u64) {
         let (mut out, mut last) = (Vec::new(), 0);
         for key in self.outbox_index.iter().take_while(|key| revision_of(key) <= revision) {

@@ -1,6 +1,7 @@
 //! What a shard remembers of all cross-shard transactions that it has committed. Only [`crate::cuts`] reads it.
 //!
-//! The description of the format calls these tallies the *ledger* of a shard. They have nothing to do with the ledger of memory.
+//! The description of the format calls these tallies the *ledger* of a shard. They have nothing to do with the ledger
+//! of memory.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,10 +1,10 @@
 //! The replicated state of a site: its identity, the list of all sites, and a cursor for each peer and bucket.
 //!
-//! The list only grows, so lists merge by union. Invariant: a change of its ids or removal marks resets all acks and times.
-//! Collection and expiry then wait until every peer has sent a round with the same list.
+//! The list only grows, so lists merge by union. Invariant: a change of its ids or removal marks resets all acks and
+//! times. Collection and expiry then wait until every peer has sent a round with the same list.
 //!
-//! Each shard has its own copy. The cursors and the numbers of tombstones are valid only for the buckets that it owns, and move
-//! with them.
+//! Each shard has its own copy. The cursors and the numbers of tombstones are valid only for the buckets that it owns,
+//! and move with them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hasher as _;
@@ -230,7 +230,8 @@ impl Sites {
         self.uncopied & self.buckets != 0
     }
 
-    /// Whether the disks of a site went back to an earlier state. That lasts until an operator removes it, or all its peers.
+    /// Whether the disks of a site went back to an earlier state. That lasts until an operator removes it, or all its
+    /// peers.
     pub fn is_rolled_back(&self, id: u16) -> bool {
         self.rolled_back.contains(&id)
     }
@@ -245,7 +246,8 @@ impl Sites {
         self.cursor_in(peer, self.buckets)
     }
 
-    /// Like [`Self::cursor`], for those of these buckets that the shard owns. All numbers are 0 if it owns none of them.
+    /// Like [`Self::cursor`], for those of these buckets that the shard owns. All numbers are 0 if it owns none of
+    /// them.
     pub fn cursor_in(&self, peer: u16, buckets: Buckets) -> Option<Cursor> {
         let cursors = self.cursors.get(&peer)?;
         let owned = indexes(buckets & self.buckets).map(|bucket| cursors[bucket]);
@@ -260,8 +262,8 @@ impl Sites {
         self.cursors.get(&peer)
     }
 
-    /// The revision up to which all peers have this site's changes in a bucket. Each bucket has its own, so that a full site
-    /// can collect the first buckets of a round to make room for the others.
+    /// The revision up to which all peers have this site's changes in a bucket. Each bucket has its own, so that a full
+    /// site can collect the first buckets of a round to make room for the others.
     pub(crate) fn stable(&self, bucket: usize) -> u64 {
         let acks = self.cursors.values().map(|cursors| cursors[bucket].ack);
         let stable = if mutant!(OneAckIsEnough) { acks.max() } else { acks.min() };

@@ -23,8 +23,8 @@ pub(crate) fn kind_of(value: ValueRef<'_>) -> Option<Kind> {
     value.exchange().cell_kind()
 }
 
-/// Maximum size of a key, a string, a field, a member or an element. A page must fit into a unit of 64 MB, and cannot split a
-/// share, which has up to three of them. Part of the replicated rules.
+/// Maximum size of a key, a string, a field, a member or an element. A page must fit into a unit of 64 MB, and cannot
+/// split a share, which has up to three of them. Part of the replicated rules.
 pub(crate) const ELEMENT_BYTES: usize = 16 << 20;
 
 /// From this number of cells on, a key is deleted or written in bulk. Part of the replicated rules.
@@ -46,7 +46,8 @@ pub(crate) fn why_unsupported(item: &Item) -> Option<&'static str> {
     is_large.then_some("has a name, a string or an element of more than 16 MB")
 }
 
-/// The bytes of a visible element as its cell has them, and its own expiry. A list needs the index, other types the name.
+/// The bytes of a visible element as its cell has them, and its own expiry. A list needs the index, other types the
+/// name.
 pub(crate) fn element<'a>(value: ValueRef<'a>, name: &[u8], index: usize) -> Option<(Cow<'a, [u8]>, u64)> {
     value.exchange().cell_value(name, index)
 }
@@ -150,7 +151,8 @@ impl<'a> Shadow<'a> {
         }
     }
 
-    /// Gives a field an empty tombstone if it has no cell. Collection finds the TTL of a field only through its tombstone.
+    /// Gives a field an empty tombstone if it has no cell. Collection finds the TTL of a field only through its
+    /// tombstone.
     pub(crate) fn anchor_field(&mut self, name: &[u8]) {
         let revision = self.author.revision;
         if self.cells.find(Kind::Hash, name).is_none() {
@@ -174,7 +176,8 @@ impl<'a> Shadow<'a> {
 
     /// Cancels this many cells, which are all that hold data, without changing each. Returns false if it has not.
     fn delete_in_bulk(&mut self, data: usize) -> bool {
-        // A second generation could grow without a limit while a peer is away. The TTLs of fields must outlive their data.
+        // A second generation could grow without a limit while a peer is away. The TTLs of fields must outlive their
+        // data.
         let is_possible = data >= MANY_CELLS
             && self.encoding == Encoding::Packed
             && !self.is_copy

@@ -1,7 +1,7 @@
 //! The shadow databases of a tenant with sites. Each has the keys of its visible database, and their cells as values.
 //!
-//! The expiry of a shadow is no time, but the revision that must be stable before it has something to collect. So the index
-//! of expiries finds tombstones.
+//! The expiry of a shadow is no time, but the revision that must be stable before it has something to collect. So the
+//! index of expiries finds tombstones.
 
 use std::mem::take;
 
@@ -212,7 +212,8 @@ impl KeyspaceState {
         self.view.sites = Some(sites.into());
     }
 
-    /// Removes the sites and empties the shadows. These stay in the view, so that the next checkpoint removes their chunks.
+    /// Removes the sites and empties the shadows. These stay in the view, so that the next checkpoint removes their
+    /// chunks.
     pub(crate) fn drop_sites(&mut self) {
         for (slots, due) in self.view.shadows.iter_mut().zip(&mut self.shadow_due) {
             self.garbage.database((take(slots), take(due)));

@@ -10,8 +10,8 @@ use crate::types::stream::sites::{Acks, Mark, Part, last_id_value};
 use crate::types::stream::{Id, Stream};
 use crate::types::value::Variant;
 
-/// The touches for the groups that have advanced on a copy of a stream. Its coordinator lacks the cursors of the key, so it
-/// cannot mark the entries of other sites.
+/// The touches for the groups that have advanced on a copy of a stream. Its coordinator lacks the cursors of the key,
+/// so it cannot mark the entries of other sites.
 pub(crate) fn acks_on_copy(hasher: &Hasher, old: Option<&Item>, new: Option<&Item>) -> Option<Touched> {
     let (new, old) = (Stream::from_ref(new?.value())?, Stream::from_ref(old?.value())?);
     let groups = new.parts().skip(1).map_while(|part| if let Part::Group(name) = part { Some(name) } else { None });
@@ -62,7 +62,8 @@ impl Shadow<'_> {
         }
     }
 
-    /// Lets a group begin again. A peer can acknowledge for its predecessor only while that has a cell, if only a tombstone.
+    /// Lets a group begin again. A peer can acknowledge for its predecessor only while that has a cell, if only a
+    /// tombstone.
     fn begin_group(&mut self, name: &[u8], mut acks: Acks) {
         let old = self.cells.cell(Kind::Stream, &Part::Group(name).name());
         if !old.shares.is_empty() {

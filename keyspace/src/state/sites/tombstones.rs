@@ -1,5 +1,5 @@
-//! The memory of a site's tombstones. Eviction cannot free it: an evicted key leaves its shadow behind until all peers have
-//! acknowledged the removal.
+//! The memory of a site's tombstones. Eviction cannot free it: an evicted key leaves its shadow behind until all peers
+//! have acknowledged the removal.
 
 use crate::state::db::Slots;
 use crate::state::view::View;

@@ -1,7 +1,9 @@
-//! Limits the work of a command on a filter, in nanoseconds, from [`level::REVISED_DOCUMENTS`](crate::level::REVISED_DOCUMENTS) on.
+//! Limits the work of a command on a filter, in nanoseconds, from
+//! [`level::REVISED_DOCUMENTS`](crate::level::REVISED_DOCUMENTS) on.
 //!
-//! At most half of a layer's bits are set, so a test usually leaves the layer after two of them. A command pays for that in advance,
-//! before it changes anything. A filter with made-up bits can need all its hashes, so the command also pays for each further probe.
+//! At most half of a layer's bits are set, so a test usually leaves the layer after two of them. A command pays for
+//! that in advance, before it changes anything. A filter with made-up bits can need all its hashes, so the command also
+//! pays for each further probe.
 
 use super::value::{Bloom, Hashes, Header};
 use crate::base::error::CmdError;
@@ -61,7 +63,8 @@ impl Budget {
         meter.charge(self.paid)
     }
 
-    /// The paid work that the number of items does not explain, in [steps](crate::work). All commands of a unit share a limit for it.
+    /// The paid work that the number of items does not explain, in [steps](crate::work). All commands of a unit share a
+    /// limit for it.
     pub(super) fn excess_steps(&self) -> u64 {
         self.paid.saturating_sub(self.factor * ITEM_LIMIT * self.items) / cost::VISIT
     }

@@ -47,7 +47,8 @@ impl Options {
         }
     }
 
-    /// Returns the defaults for options that a write omits. For commands from Quorate's change log, they never depend on settings.
+    /// Returns the defaults for options that a write omits. For commands from Quorate's change log, they never depend
+    /// on settings.
     fn defaults(cx: &WriteCx<'_>) -> Self {
         let has_settings = cx.group().level >= level::REVISED_DOCUMENTS && cx.dialect() != Some(Dialect::Quorate);
         if has_settings { Self::of_settings(cx.settings()) } else { Self::DEFAULT }

@@ -1,4 +1,5 @@
-//! Bloom filters and the commands on them. They have the exact bits of RedisBloom, so that imported filters keep working.
+//! Bloom filters and the commands on them. They have the exact bits of RedisBloom, so that imported filters keep
+//! working.
 
 mod budget;
 pub(crate) mod commands;

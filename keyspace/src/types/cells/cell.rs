@@ -128,7 +128,8 @@ pub(super) struct Sum {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Share {
     pub(crate) site: u16,
-    /// The revision and the time of its last write. A cancelled write has no time, and that of a TTL is its [birth](super::ttl).
+    /// The revision and the time of its last write. A cancelled write has no time, and that of a TTL is its
+    /// [birth](super::ttl).
     pub(super) written: u64,
     pub(super) time_ms: u64,
     pub(crate) content: Content,
@@ -137,7 +138,8 @@ pub(crate) struct Share {
     pub(super) total: Sum,
     /// The total that was cancelled.
     pub(super) reset: Sum,
-    /// The time of the last increment, which shows [late writes](super::late). It is 0 if unknown, or if that increment is cancelled.
+    /// The time of the last increment, which shows [late writes](super::late). It is 0 if unknown, or if that increment
+    /// is cancelled.
     pub(super) added_ms: u64,
 }
 
@@ -213,7 +215,8 @@ pub(crate) fn join(ours: &[Share], theirs: &[Share]) -> Vec<Share> {
     shares
 }
 
-/// Like `join`, at a feature level. Below [`SITES_V2`], a write keeps its first content, even if that is an implied one.
+/// Like `join`, at a feature level. Below [`SITES_V2`], a write keeps its first content, even if that is an implied
+/// one.
 pub(crate) fn join_at(level: Level, ours: &[Share], theirs: &[Share]) -> Vec<Share> {
     let mut shares = join(ours, theirs);
     for own in ours.iter().filter(|own| level < SITES_V2 && own.has_write()) {

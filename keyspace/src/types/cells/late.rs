@@ -1,10 +1,12 @@
 //! The times that show *late writes*: those made after a deadline that their site did not know.
 //!
-//! To such a write, the expiry is a concurrent delete, so the write must survive it. The [merge of TTLs](super::ttl) ensures that.
+//! To such a write, the expiry is a concurrent delete, so the write must survive it. The [merge of TTLs](super::ttl)
+//! ensures that.
 //!
-//! A write of a key's data leaves a *trace* in the cell of the key's TTL: an increment without an amount, which has a time. Traces
-//! merge and travel like other increments. A command that writes the TTL or removes the key cancels the traces that it has seen.
-//! So a deadline that was set in the knowledge of a write applies to that write, whatever the clocks show.
+//! A write of a key's data leaves a *trace* in the cell of the key's TTL: an increment without an amount, which has a
+//! time. Traces merge and travel like other increments. A command that writes the TTL or removes the key cancels the
+//! traces that it has seen. So a deadline that was set in the knowledge of a write applies to that write, whatever the
+//! clocks show.
 //!
 //! A field needs no trace. Setting it also sets its TTL, and its increments have a time of their own.
 

@@ -1,7 +1,7 @@
 //! A record: an encoded cell with its path.
 //!
-//! A *plain* record is complete by itself. A *packed* one states only how it differs from the record before it, so elements that
-//! one site has written in a row share their metadata.
+//! A *plain* record is complete by itself. A *packed* one states only how it differs from the record before it, so
+//! elements that one site has written in a row share their metadata.
 
 use std::cmp::Reverse;
 use std::ops::Deref;
@@ -21,7 +21,8 @@ const SHORT: usize = 24;
 /// The load of a packed record without its rest and a long name. It limits a page to about 60 records.
 const PACKED_LOAD: usize = 14;
 
-/// The first byte of a packed record has this bit, which no tag of a plain one has. The other bits say which fields follow.
+/// The first byte of a packed record has this bit, which no tag of a plain one has. The other bits say which fields
+/// follow.
 const PACKED: u8 = 0x40;
 const TAG: u8 = 0x01;
 const ORIGIN: u8 = 0x02;
@@ -29,8 +30,8 @@ const CHANGED: u8 = 0x04;
 const REVISION: u8 = 0x08;
 const TIME: u8 = 0x10;
 const REST: u8 = 0x20;
-/// The name is a list position or a stream id that mostly follows from the stamp. Any other is the [successor](Name::successor) of
-/// the last one.
+/// The name is a list position or a stream id that mostly follows from the stamp. Any other is the
+/// [successor](Name::successor) of the last one.
 const NUMBERED: u8 = 0x80;
 /// In place of the byte that holds both lengths of a name.
 const LONG_LENGTHS: u8 = 0xff;

@@ -1,11 +1,12 @@
 //! How two sites' TTLs of a key or a field merge.
 //!
-//! The longest live write of a TTL cell counts. Alone, that rule would let a deleted key lengthen the life of other data, and a new
-//! key revive data that has expired. It would also let a deadline remove a [late write](super::late). So a merge also looks at both
-//! sides, and corrects the result by ordinary writes and cancellations. Sites therefore converge even if only some of them make
-//! these corrections.
+//! The longest live write of a TTL cell counts. Alone, that rule would let a deleted key lengthen the life of other
+//! data, and a new key revive data that has expired. It would also let a deadline remove a [late write](super::late).
+//! So a merge also looks at both sides, and corrects the result by ordinary writes and cancellations. Sites therefore
+//! converge even if only some of them make these corrections.
 //!
-//! The time of a TTL's write is its *birth*: since then, the data has existed at that site without a gap. It is 0 if unknown.
+//! The time of a TTL's write is its *birth*: since then, the data has existed at that site without a gap. It is 0 if
+//! unknown.
 
 use super::cell::{Cell, Content, Kind, Share, bytes_of, expiry_bytes, expiry_of, join, share_of};
 use super::late::last_live_ms;
@@ -127,7 +128,8 @@ pub(crate) struct TtlMerge {
     pub(crate) joined: Cell,
     /// The birth, if no write can state it.
     unwritten_birth_ms: u64,
-    /// Set if one side has written after the data of the other had expired. That counts as creating the key or the field again.
+    /// Set if one side has written after the data of the other had expired. That counts as creating the key or the
+    /// field again.
     rebirth: Option<Rebirth>,
 }
 
@@ -181,7 +183,8 @@ impl TtlMerge {
         follows(&self.ours, &self.theirs) || follows(&self.theirs, &self.ours)
     }
 
-    /// Gives a late write the TTL that it had at its own side. This must be the last correction, because others can shorten the TTL.
+    /// Gives a late write the TTL that it had at its own side. This must be the last correction, because others can
+    /// shorten the TTL.
     pub(crate) fn keep_late_write(&mut self, author: Author) {
         if let Some(Rebirth { birth_ms, expiry_ms }) = self.rebirth {
             self.joined.restore_ttl(author, birth_ms, expiry_ms);
@@ -220,8 +223,8 @@ impl TtlMerge {
             || precedes(data_ends_ms, other.ttl.birth_ms())
     }
 
-    /// A field without a TTL has no cell for that. If it was set or created concurrently with a TTL, this adds the write of
-    /// "no TTL" that a key would have. Each site derives the same share.
+    /// A field without a TTL has no cell for that. If it was set or created concurrently with a TTL, this adds the
+    /// write of "no TTL" that a key would have. Each site derives the same share.
     pub(crate) fn add_implied(&mut self, our_field: &[Share], their_field: &[Share]) {
         let sides = [(&mut self.ours, our_field, their_field), (&mut self.theirs, their_field, our_field)];
         let has_ttl = self.joined.is_live();

@@ -1,8 +1,10 @@
 //! The cells of one key: a sequence with the live cells in the order of their paths, and then the tombstones.
 //!
-//! A *path* is a kind and a name. The visible type comes first, so the position of a list's cell is the index of its element.
+//! A *path* is a kind and a name. The visible type comes first, so the position of a list's cell is the index of its
+//! element.
 //!
-//! The removal of a large key changes no cell. It begins a new *generation* in front of them, and they count as cancelled.
+//! The removal of a large key changes no cell. It begins a new *generation* in front of them, and they count as
+//! cancelled.
 
 use std::cmp::Reverse;
 use std::ops::Range;

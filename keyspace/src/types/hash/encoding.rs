@@ -153,7 +153,8 @@ impl Collection for Hash {
 
     const LEVEL: Level = 0;
     const LENGTH_COMMAND: (&'static str, &'static str) = ("hash", "HLEN");
-    /// A leaf holds a quarter as many fields as the leaf of a set holds members, so each has a larger share of the nodes.
+    /// A leaf holds a quarter as many fields as the leaf of a set holds members, so each has a larger share of the
+    /// nodes.
     const TABLE_OVERHEAD: Option<usize> = Some(9);
     const FORMS: &'static [u8] = &[PACKED, TABLE, TIMED];
     const PARTS: &'static [PartReader] = &[PartReader::of::<PackedFields>()];
@@ -314,8 +315,8 @@ impl<'a> Restored<'a> {
         self.hash.insert(Entry { name, value, end }, &self.limits).is_none().then_some(())
     }
 
-    /// Takes the next item of a list in which each field consists of its name, its value, and in a list of `width` 3 of its
-    /// expiry, 0 for none.
+    /// Takes the next item of a list in which each field consists of its name, its value, and in a list of `width` 3 of
+    /// its expiry, 0 for none.
     fn take(&mut self, item: Cow<'a, [u8]>, width: usize, payload: &mut Payload<'_>) -> Option<()> {
         self.parts.push(item);
         if self.parts.len() < width {

@@ -27,8 +27,8 @@ pub struct HashLimits {
     revision: u64,
 }
 
-/// Upper bound of both settings for packed hashes. Each access searches all fields, so without it one long HSET could keep
-/// every member busy for hours, and again at each start.
+/// Upper bound of both settings for packed hashes. Each access searches all fields, so without it one long HSET could
+/// keep every member busy for hours, and again at each start.
 const PACKED_MAX: usize = 8192;
 
 impl HashLimits {
@@ -298,7 +298,8 @@ impl<'a> HashRef<'a> {
         }
     }
 
-    /// When the last field expires, and the hash with it; [`NEVER`] if some field has no TTL, or if there are no fields.
+    /// When the last field expires, and the hash with it; [`NEVER`] if some field has no TTL, or if there are no
+    /// fields.
     pub fn last_expiry(self) -> u64 {
         match self.0 {
             ReprRef::Packed(packed) => packed.last_expiry(),
@@ -378,8 +379,8 @@ impl<'a> HashRef<'a> {
         }
     }
 
-    /// Passes at least `count` fields from `cursor` on to `each` (all of them while packed), and returns the next cursor, 0 at
-    /// the end. A scan finds every field that exists from its beginning to its end.
+    /// Passes at least `count` fields from `cursor` on to `each` (all of them while packed), and returns the next
+    /// cursor, 0 at the end. A scan finds every field that exists from its beginning to its end.
     pub fn scan(self, cursor: u64, count: usize, each: impl FnMut(Entry<'a>)) -> u64 {
         match self.0 {
             ReprRef::Packed(_) => {

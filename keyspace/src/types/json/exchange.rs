@@ -9,7 +9,8 @@ use crate::types::cells::{Content, Kind};
 use crate::types::exchange::{CellValue, Exchange, Target, VisitCell};
 use crate::types::traits::NEVER;
 
-/// Visits each value without children, with a hash of its path. Redis reorders members, and changes the last digits of floats.
+/// Visits each value without children, with a hash of its path. Redis reorders members, and changes the last digits of
+/// floats.
 fn for_each_leaf(document: &Document<'_>, node: Node, path: u64, each: &mut dyn FnMut(&[&[u8]])) -> Result<(), Error> {
     match document.number(node)? {
         Some(Number::Float(float)) => each(&[&path.to_le_bytes(), &(float as f32).to_le_bytes(), &[]]),

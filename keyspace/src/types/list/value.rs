@@ -37,7 +37,8 @@ impl ListLimits {
         }
     }
 
-    /// The limits below which a list becomes a listpack again: half as high, so that the encoding does not change often.
+    /// The limits below which a list becomes a listpack again: half as high, so that the encoding does not change
+    /// often.
     fn of_shrunk(self) -> Self {
         match self.elements {
             usize::MAX => Self { bytes: self.bytes / 2, ..self },
@@ -59,8 +60,8 @@ relocate_field!(List: Self(large) => large);
 #[derive(Clone)]
 struct Large {
     elements: Sequence<Strings>,
-    /// The encoding in Redis' terms. It depends on earlier sizes and settings, so it is part of the state. How the elements
-    /// are stored does not depend on it.
+    /// The encoding in Redis' terms. It depends on earlier sizes and settings, so it is part of the state. How the
+    /// elements are stored does not depend on it.
     is_quicklist: bool,
 }
 

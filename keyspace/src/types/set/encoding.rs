@@ -174,8 +174,8 @@ impl Collection for Set {
     }
 }
 
-/// The integers of an intset: the size of each and their number, both in 32 bits, then the integers. All is little endian.
-/// `None` unless they ascend.
+/// The integers of an intset: the size of each and their number, both in 32 bits, then the integers. All is little
+/// endian. `None` unless they ascend.
 fn ints(intset: &[u8]) -> Option<impl Iterator<Item = i64>> {
     let (head, body) = intset.split_first_chunk::<8>()?;
     let [width, len] = [&head[..4], &head[4..]].map(|part| int_le(part) as u32 as usize);

@@ -286,7 +286,8 @@ impl<'a> SetRef<'a> {
         }
     }
 
-    /// All members: integers in ascending order and strings in the order of insertion while it is small, else in hash order.
+    /// All members: integers in ascending order and strings in the order of insertion while it is small, else in hash
+    /// order.
     pub(crate) fn iter(self) -> Members<'a> {
         Members(match self.0 {
             ReprRef::Small(small) => MembersOf::Small(small.iter()),
@@ -339,8 +340,8 @@ impl<'a> SetRef<'a> {
         }
     }
 
-    /// Passes at least `count` members from `cursor` on to `each` (all of them while small), and returns the next cursor, 0 at
-    /// the end. A scan finds every member that exists from its beginning to its end.
+    /// Passes at least `count` members from `cursor` on to `each` (all of them while small), and returns the next
+    /// cursor, 0 at the end. A scan finds every member that exists from its beginning to its end.
     pub(super) fn scan(self, cursor: u64, count: usize, mut each: impl FnMut(Member<'a>)) -> u64 {
         match self.0 {
             ReprRef::Small(small) => {

@@ -10,11 +10,12 @@
 //! | 2 | id of a pending entry of this group | its consumer, time and count of deliveries |
 //! | 2 + C | id of a pending entry of consumer C | – |
 //!
-//! So an entry is found by group and by consumer, and the positions in the sequence count both. XACK removes one record of
-//! either kind, which changes two chunks.
+//! So an entry is found by group and by consumer, and the positions in the sequence count both. XACK removes one record
+//! of either kind, which changes two chunks.
 //!
-//! A pending entry that XNACK has released has no owner in Redis. Here it has the delivery time 0 and belongs to the consumer
-//! with the empty name, which is hidden until a client uses that name. Older versions of Redis can store the same.
+//! A pending entry that XNACK has released has no owner in Redis. Here it has the delivery time 0 and belongs to the
+//! consumer with the empty name, which is hidden until a client uses that name. Older versions of Redis can store the
+//! same.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -238,8 +239,8 @@ impl Stream {
         self.put(member(directory, number), &values);
     }
 
-    /// Records that a consumer has called a command, and creates it if it is new. Returns its number, its state, which the
-    /// caller must store with [`Stream::update`], and whether it is new.
+    /// Records that a consumer has called a command, and creates it if it is new. Returns its number, its state, which
+    /// the caller must store with [`Stream::update`], and whether it is new.
     pub fn call_of(
         &mut self,
         hasher: &Hasher,
@@ -343,8 +344,8 @@ impl Stream {
         true
     }
 
-    /// Appends the records of a group that is being loaded. The consumers have the numbers from 1 on; the pending entries are
-    /// sorted.
+    /// Appends the records of a group that is being loaded. The consumers have the numbers from 1 on; the pending
+    /// entries are sorted.
     pub fn load_group(
         records: &mut Sequence<Records>,
         hasher: &Hasher,
@@ -370,8 +371,8 @@ impl Stream {
         owned.into_iter().for_each(|(consumer, id)| put(Key { kind: kind(group, PENDING + consumer), id }, &[]));
     }
 
-    /// Passes what Redis replicates exactly, besides the entries, to `each`: the last id, each group with its last id, and
-    /// each pending id with its group and owner. Two copies of a stream can differ in all else.
+    /// Passes what Redis replicates exactly, besides the entries, to `each`: the last id, each group with its last id,
+    /// and each pending id with its group and owner. Two copies of a stream can differ in all else.
     pub fn for_each_replicated_fact(&self, each: &mut dyn FnMut(&[&[u8]])) {
         each(&[&self.head().last_id.to_bytes()]);
         for group in self.members::<Group>(GROUPS) {

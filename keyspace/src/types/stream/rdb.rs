@@ -1,8 +1,8 @@
 //! Streams in the payloads of DUMP and RESTORE.
 //!
-//! Redis keeps entries in nodes, and dumps each as a listpack. Such a node begins with the number of its entries, the number
-//! of deleted ones, and the field names of its first entry, its *master*. An entry has the difference of its id from the id of
-//! the node. If its field names are those of the master, it has only their values.
+//! Redis keeps entries in nodes, and dumps each as a listpack. Such a node begins with the number of its entries, the
+//! number of deleted ones, and the field names of its first entry, its *master*. An entry has the difference of its id
+//! from the id of the node. If its field names are those of the master, it has only their values.
 
 use std::borrow::Cow;
 
@@ -251,8 +251,9 @@ impl Stream {
         put_stream(self, rdb_type, out);
     }
 
-    /// Loads a piece of a large stream: a number of nodes and these nodes. In the last piece, the rest of the encoding follows.
-    /// The stream is valid after each piece, even a malformed one, and the work does not depend on the earlier pieces.
+    /// Loads a piece of a large stream: a number of nodes and these nodes. In the last piece, the rest of the encoding
+    /// follows. The stream is valid after each piece, even a malformed one, and the work does not depend on the earlier
+    /// pieces.
     pub(crate) fn extend_from(&mut self, rdb_type: u8, payload: &mut Payload<'_>, group: GroupState<'_>) -> Option<()> {
         read_nodes(self, rdb_type, payload, group.level)?;
         if payload.is_empty() { Some(()) } else { read_rest(self, rdb_type, payload, group) }

@@ -3,8 +3,8 @@
 //! A record is written as the difference from the one before it in the page. An entry repeats neither the milliseconds
 //! nor the field names of the entry before, so one with a short value takes about five bytes in addition to the value.
 //!
-//! Invariant: removing a record never makes the others longer than all of them were before. So no page outgrows its limit
-//! except by an insertion, which the sequence checks.
+//! Invariant: removing a record never makes the others longer than all of them were before. So no page outgrows its
+//! limit except by an insertion, which the sequence checks.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -34,8 +34,8 @@ pub struct Key {
 }
 
 impl Key {
-    /// A number that ascends with the keys, for [`Page::first_key`]: one bit for entries, then the milliseconds; else 11
-    /// bits of the group, 8 of the part, and 44 of the milliseconds.
+    /// A number that ascends with the keys, for [`Page::first_key`]: one bit for entries, then the milliseconds; else
+    /// 11 bits of the group, 8 of the part, and 44 of the milliseconds.
     pub fn number(&self) -> u64 {
         const ENTRY: u64 = 1 << 63;
         if self.kind == RecordKind::ENTRIES {

@@ -1,9 +1,10 @@
 //! What sites exchange about a stream: its last id, its entries, and what each group has acknowledged.
 //!
-//! Consumers, pending entries and counters stay within their site. An entry can arrive behind the last one that a group has
-//! delivered. Such a *late* entry is pending for the consumer [`LATE`] until XREADGROUP delivers it.
+//! Consumers, pending entries and counters stay within their site. An entry can arrive behind the last one that a group
+//! has delivered. Such a *late* entry is pending for the consumer [`LATE`] until XREADGROUP delivers it.
 //!
-//! Invariant: an entry up to a group's last id is pending, unless some site has acknowledged it or a command has skipped it.
+//! Invariant: an entry up to a group's last id is pending, unless some site has acknowledged it or a command has
+//! skipped it.
 
 use std::collections::BTreeMap;
 
@@ -94,7 +95,8 @@ pub(crate) struct Mark {
 
 /// The entries that a group need not deliver at any site.
 ///
-/// One id would not do, because an entry with a lower id may still be on its way. But each site's own entries arrive in order.
+/// One id would not do, because an entry with a lower id may still be on its way. But each site's own entries arrive in
+/// order.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(crate) struct Acks {
     /// 0 for a new group. It rises when the group is moved or created again, and the higher one wins.
@@ -172,7 +174,8 @@ impl Stream {
         self.count_members(GROUPS) + self.len()
     }
 
-    /// A part as all sites show it: the last id, nothing for a group, or the fields and values with spaces between them.
+    /// A part as all sites show it: the last id, nothing for a group, or the fields and values with spaces between
+    /// them.
     pub(crate) fn describe(&self, part: Part<'_>) -> Vec<u8> {
         match part {
             Part::LastId => self.head().last_id.with_text(<[u8]>::to_vec),

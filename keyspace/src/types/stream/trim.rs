@@ -53,8 +53,8 @@ pub struct Trimmed {
     pub gaps: Vec<Id>,
 }
 
-/// `~` lets Redis keep entries that share a node with others that must stay. We have no such nodes, but a client sees their
-/// size in the reply and in the length of the stream. So `~` computes where the nodes of Redis would end.
+/// `~` lets Redis keep entries that share a node with others that must stay. We have no such nodes, but a client sees
+/// their size in the reply and in the length of the stream. So `~` computes where the nodes of Redis would end.
 #[derive(Clone, Copy, Debug)]
 pub struct About {
     /// Maximum number of entries to remove.
@@ -128,8 +128,8 @@ impl Stream {
         }
     }
 
-    /// Removes what [`Stream::surplus`] has found. `with_gaps`: entries after the first remaining one count as deleted by
-    /// XDEL.
+    /// Removes what [`Stream::surplus`] has found. `with_gaps`: entries after the first remaining one count as deleted
+    /// by XDEL.
     pub fn trim(&mut self, trim: &Trim, surplus: &[Range<usize>], with_gaps: bool) -> Trimmed {
         let mut trimmed = Trimmed::default();
         if trim.references == References::Delete

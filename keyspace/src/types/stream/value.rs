@@ -1,8 +1,9 @@
 //! The data structure of a stream: one sequence of records.
 //!
-//! The records are sorted by their [`Key`]: first those of the consumer groups (`groups`), then the entries. So everything
-//! that may become large shares one trie and its chunks, a change of any record rewrites one chunk, and an entry is found in
-//! O(log N). The alternative, a trie for each group, would need an address of its own in the ids of chunks.
+//! The records are sorted by their [`Key`]: first those of the consumer groups (`groups`), then the entries. So
+//! everything that may become large shares one trie and its chunks, a change of any record rewrites one chunk, and an
+//! entry is found in O(log N). The alternative, a trie for each group, would need an address of its own in the ids of
+//! chunks.
 //!
 //! A stream can be empty: its last id and its groups remain.
 

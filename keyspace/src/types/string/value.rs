@@ -131,7 +131,8 @@ pub(crate) fn read_flat<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], Corrupt
 }
 
 impl Str<'_> {
-    /// Writes the string without its RDB type. A sparse rope is far longer than its memory, so it is never copied whole.
+    /// Writes the string without its RDB type. A sparse rope is far longer than its memory, so it is never copied
+    /// whole.
     pub(crate) fn dump_bytes(self, out: &mut Dump<'_>) {
         match self {
             Str::Flat(bytes) => out.string(bytes),
@@ -208,8 +209,8 @@ impl ValueType for Str<'_> {
     }
 }
 
-/// Finds several pieces before it returns the first of them. Each page of a rope has its own allocations, and their cache misses then
-/// overlap.
+/// Finds several pieces before it returns the first of them. Each page of a rope has its own allocations, and their
+/// cache misses then overlap.
 fn prefetched<'a>(mut pieces: impl Iterator<Item = &'a [u8]>) -> impl Iterator<Item = &'a [u8]> {
     const AT_ONCE: usize = 16;
 

@@ -1,8 +1,8 @@
 //! Scores and entries: their order and their bytes.
 //!
-//! An entry is the varint `9 × length of the member + size of the score`, the score and the member. Most scores are small
-//! integers: an integer takes as few bytes as it needs (two's complement, LE, none for 0), up to seven. Every other score
-//! takes the eight bytes of its double.
+//! An entry is the varint `9 × length of the member + size of the score`, the score and the member. Most scores are
+//! small integers: an integer takes as few bytes as it needs (two's complement, LE, none for 0), up to seven. Every
+//! other score takes the eight bytes of its double.
 
 use std::ops::Deref;
 

@@ -1,7 +1,7 @@
 //! A large sorted set: its members with their scores in a hash trie, and the order of the members in a sequence.
 //!
-//! Only the trie is stored and compared between members of the group. The order follows from it: a restore sorts the members
-//! again. Both refer to the same allocations, so the order takes some twenty bytes for each member.
+//! Only the trie is stored and compared between members of the group. The order follows from it: a restore sorts the
+//! members again. Both refer to the same allocations, so the order takes some twenty bytes for each member.
 
 mod relocate;
 
@@ -66,7 +66,8 @@ impl Element for Member {
     }
 }
 
-/// A reference to a member, with its score. Searches read the member, which costs a cache miss, only if scores are equal.
+/// A reference to a member, with its score. Searches read the member, which costs a cache miss, only if scores are
+/// equal.
 #[derive(Clone)]
 pub(super) struct Ref {
     /// See [`score::ascending`].
@@ -97,7 +98,8 @@ pub(super) struct Refs(Vec<Ref>);
 
 /// Maximum number of members in a page.
 const PAGE_MEMBERS: usize = 64;
-/// A reference weighs as much as an element of a full page of other sequences, so that the trie of the pages has their shape.
+/// A reference weighs as much as an element of a full page of other sequences, so that the trie of the pages has their
+/// shape.
 const REF_WEIGHT: usize = sequence::PAGE_WEIGHT / PAGE_MEMBERS;
 /// Pages grow by this many references.
 const STEP: usize = 8;

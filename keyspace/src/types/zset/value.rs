@@ -301,8 +301,8 @@ impl<'a> ZSetRef<'a> {
         }
     }
 
-    /// Passes at least `count` members from `cursor` on to `each` (all of them while packed), and returns the next cursor, 0
-    /// at the end. A scan finds every member that exists from its beginning to its end.
+    /// Passes at least `count` members from `cursor` on to `each` (all of them while packed), and returns the next
+    /// cursor, 0 at the end. A scan finds every member that exists from its beginning to its end.
     pub fn scan(self, cursor: u64, count: usize, mut each: impl FnMut(Entry<'a>)) -> u64 {
         match self.0 {
             ReprRef::Packed(packed) => {

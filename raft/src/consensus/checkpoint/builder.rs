@@ -1,7 +1,7 @@
 //! Answers openraft's request for a snapshot: writes a checkpoint if one is needed, and decides what its failure means.
 //!
-//! openraft stops the member on any error. So most failures return the position of the previous checkpoint instead. The log then
-//! keeps its entries, and `group/maintenance.rs` asks for another checkpoint later.
+//! openraft stops the member on any error. So most failures return the position of the previous checkpoint instead. The
+//! log then keeps its entries, and `group/maintenance.rs` asks for another checkpoint later.
 
 use std::io;
 use std::sync::Arc;
@@ -30,13 +30,14 @@ pub(crate) struct Builder {
 }
 
 impl Builder {
-    /// Writes the checkpoint if it is needed. Returns the position of the last durable checkpoint, which may be the previous one.
+    /// Writes the checkpoint if it is needed. Returns the position of the last durable checkpoint, which may be the
+    /// previous one.
     pub(crate) async fn build(&mut self) -> io::Result<SnapshotMeta> {
         let checkpoints = self.checkpoints.clone();
         let view = self.view.take().ok_or_else(|| io::Error::other("a checkpoint is built once"))?;
 
-        // The view keeps old data in memory until the checkpoint ends. The relief announces that this memory will be freed, so
-        // that entries can wait for it when the member is short of memory.
+        // The view keeps old data in memory until the checkpoint ends. The relief announces that this memory will be
+        // freed, so that entries can wait for it when the member is short of memory.
         let relief = self.machine.memory_limit().map(|limit| limit.begin_relief());
         let contents = checkpoints.contents.clone().lock_owned().await;
         let before = contents.meta.clone();
@@ -48,7 +49,8 @@ impl Builder {
         let outcome = if is_needed {
             let job = Job::new(checkpoints.clone(), view, contents, &self.applied, Extent::Changed);
             match job.run(relief.as_deref()).await {
-                // An unreadable block of flash unwinds a step, or makes it fail as on a full disk. A repair deals with that.
+                // An unreadable block of flash unwinds a step, or makes it fail as on a full disk. A repair deals with
+                // that.
                 Err(_) | Ok(Err(CheckpointError::NoRoom(_))) if !self.is_intact() => Ok(Outcome::Abandoned),
                 outcome => outcome?,
             }
@@ -77,7 +79,8 @@ impl Builder {
     fn is_needed(&self, before: Option<&SnapshotMeta>) -> bool {
         // A snapshot may have been installed since the view was taken; it is newer.
         let is_newer = before.is_none_or(|old| old.last_log_id < self.applied.last);
-        // Without new entries there is nothing to write, unless a checkpoint is wanted or the store has lost the last one.
+        // Without new entries there is nothing to write, unless a checkpoint is wanted or the store has lost the last
+        // one.
         let is_same = before.is_some_and(|old| old.last_log_id == self.applied.last);
         let is_useful = is_newer || (is_same && (self.is_wanted || self.checkpoints.store.is_damaged()));
 

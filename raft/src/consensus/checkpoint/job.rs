@@ -1,14 +1,14 @@
 //! Writes one checkpoint in the background: in small steps, at the pace of `pace.rs`.
 //!
-//! A [`Job`] goes through the [`Stage`]s in their order. Each *step* does a little work on a thread of low priority, and
-//! between steps nothing runs. The job releases the parts of the view that are written, so that entries applied meanwhile don't have
-//! to keep the old data in memory.
+//! A [`Job`] goes through the [`Stage`]s in their order. Each *step* does a little work on a thread of low priority,
+//! and between steps nothing runs. The job releases the parts of the view that are written, so that entries applied
+//! meanwhile don't have to keep the old data in memory.
 //!
-//! Until the commit, the previous checkpoint stays valid, so a job can be dropped at any point. The stages after it only free space.
-//! The store keeps each chunk in one or more *rows* (`storage/src/checkpoint.rs`).
+//! Until the commit, the previous checkpoint stays valid, so a job can be dropped at any point. The stages after it
+//! only free space. The store keeps each chunk in one or more *rows* (`storage/src/checkpoint.rs`).
 //!
-//! The slow pace must not delay other work. So an arriving snapshot ends the job. The job speeds up if a caller waits for it, or if the
-//! member needs the memory of its view.
+//! The slow pace must not delay other work. So an arriving snapshot ends the job. The job speeds up if a caller waits
+//! for it, or if the member needs the memory of its view.
 
 use std::io;
 use std::sync::Arc;
@@ -43,7 +43,8 @@ const DISCARD_BYTES: u64 = 1 << 20;
 /// Which chunks a checkpoint must write.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Extent {
-    /// Only the chunks that have changed since the last checkpoint. The job writes all chunks anyway if that is cheaper or necessary.
+    /// Only the chunks that have changed since the last checkpoint. The job writes all chunks anyway if that is cheaper
+    /// or necessary.
     Changed,
     /// All chunks, because the view does not descend from the last checkpoint.
     Full,
@@ -195,7 +196,8 @@ impl Job {
 
     /// Writes the checkpoint at its pace. `relief` says when the member needs the memory of the view.
     ///
-    /// The outer error means that a step did not return, because it has unwound or the runtime stops. The inner error is the store's.
+    /// The outer error means that a step did not return, because it has unwound or the runtime stops. The inner error
+    /// is the store's.
     pub(super) async fn run(mut self, relief: Option<&dyn Relief>) -> io::Result<Result<Outcome, CheckpointError>> {
         let checkpoints = self.checkpoints.clone();
         // A thread for this checkpoint alone: the memory that it has freed goes back to the system when it ends.
@@ -215,7 +217,8 @@ impl Job {
                 continue;
             }
 
-            // The job moves to another thread for the step, and comes back. Only the background thread has a low priority.
+            // The job moves to another thread for the step, and comes back. Only the background thread has a low
+            // priority.
             let steps = if lacks_memory { URGENT_STEPS } else { 1 };
             let work = move || {
                 let outcome = (0..steps).try_for_each(|_| self.step());
@@ -270,7 +273,8 @@ impl Job {
         pace::decide(limits, &seen)
     }
 
-    /// Begins a stage with `total` units of work. The pace is measured anew for each stage. `what` names the stage in the debug log.
+    /// Begins a stage with `total` units of work. The pace is measured anew for each stage. `what` names the stage in
+    /// the debug log.
     fn enter(&mut self, what: &str, stage: Stage, total: u64) {
         tracing::debug!(group = self.checkpoints.group, total, "next stage of the checkpoint: {what}");
         self.stage = stage;
@@ -310,8 +314,9 @@ impl Job {
         let mut changes =
             if must_be_full { Changes::all(&*self.view) } else { Changes::since(&self.contents, &*self.view) };
 
-        // The store prefers a full checkpoint once half of the chunks have changed. For a state on flash, that pays off from a fifth
-        // already. So the job passes only two fifths of such a state's chunks as the total: half of that is a fifth.
+        // The store prefers a full checkpoint once half of the chunks have changed. For a state on flash, that pays off
+        // from a fifth already. So the job passes only two fifths of such a state's chunks as the total: half of that
+        // is a fifth.
         let chunks = self.contents.chunks.len().max(changes.puts.len());
         let weighed = if self.view.is_paged() { chunks * 2 / 5 } else { chunks };
         let full = must_be_full || store.should_be_full_without(group, changes.puts.len(), weighed, &changes.removals);
@@ -370,7 +375,8 @@ impl Job {
             self.done += 1;
         }
 
-        // Free the written part of the view. The view of a snapshot that is being installed is shared, and can't release anything.
+        // Free the written part of the view. The view of a snapshot that is being installed is shared, and can't
+        // release anything.
         if let (Some(id), Some(view)) = (last_written, Arc::get_mut(&mut self.view)) {
             view.release(id);
         }
@@ -389,7 +395,8 @@ impl Job {
             view.release(u128::MAX);
         }
 
-        // The files to which the chunks refer must be durable before the manifest is. They may free space only afterwards.
+        // The files to which the chunks refer must be durable before the manifest is. They may free space only
+        // afterwards.
         let files = self.view.files();
         if let Some(files) = files {
             files.sync().map_err(|error| CheckpointError::Disk(error.to_string()))?;
@@ -410,7 +417,8 @@ impl Job {
         self.contents.meta = Some(self.applied.meta());
         self.contents.revision = self.revision;
 
-        // Copy the position before `durable` allows a purge. A start can use the copy only if the log still continues it.
+        // Copy the position before `durable` allows a purge. A start can use the copy only if the log still continues
+        // it.
         if let Some(last) = &self.applied.last {
             checkpoints.save_position(&self.applied);
             checkpoints.durable.raise(last.index());
@@ -456,8 +464,8 @@ impl Job {
     }
 }
 
-/// Prepares the first [`READ_AHEAD_CHUNKS`] of `puts` together, for a state that is partly on disk. The application writes their data to
-/// its own files, if the checkpoint refers to these, and otherwise reads the data ahead.
+/// Prepares the first [`READ_AHEAD_CHUNKS`] of `puts` together, for a state that is partly on disk. The application
+/// writes their data to its own files, if the checkpoint refers to these, and otherwise reads the data ahead.
 fn prepare_paged_chunks(view: &dyn View, puts: &[(u128, u64)]) -> Result<(), CheckpointError> {
     let next = Vec::from_iter(puts.iter().take(READ_AHEAD_CHUNKS).map(|(id, _)| *id));
     let Some(files) = view.files() else {

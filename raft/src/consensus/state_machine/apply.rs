@@ -1,11 +1,11 @@
 //! Applies one committed entry, and advances the position.
 //!
-//! An entry belongs to the application, to this crate's system state or to the membership, or it is blank. The application's entries
-//! run on openraft's thread if they are short, and on another thread if they would delay heartbeats. On a busy member, `offload.rs`
-//! takes most of them instead.
+//! An entry belongs to the application, to this crate's system state or to the membership, or it is blank. The
+//! application's entries run on openraft's thread if they are short, and on another thread if they would delay
+//! heartbeats. On a busy member, `offload.rs` takes most of them instead.
 //!
-//! Invariant: the position advances entry by entry, without a gap or a repetition. A repair applies the entries that were passed over
-//! with [`ApplyReason::Missed`], which leaves the position as it is.
+//! Invariant: the position advances entry by entry, without a gap or a repetition. A repair applies the entries that
+//! were passed over with [`ApplyReason::Missed`], which leaves the position as it is.
 
 use std::io;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
@@ -21,7 +21,8 @@ use crate::consensus::checkpoint::corrupt;
 use crate::runtime::{self, Instant};
 use crate::types::{Data, LogId, Payload, Replies, StoredMembership};
 
-/// How often an entry that waits for data checks whether its group still runs. A stop has no signal, and this delays it little.
+/// How often an entry that waits for data checks whether its group still runs. A stop has no signal, and this delays it
+/// little.
 const CHECK_STOP_EVERY: Duration = Duration::from_millis(100);
 /// Approximate size of an entry in the log in addition to its payload.
 const ENTRY_HEAD_BYTES: u64 = 64;
@@ -72,7 +73,8 @@ impl StateMachineAdapter {
 
     /// Waits for the data that an entry needs from elsewhere, unless the group stops or its state is damaged meanwhile.
     async fn prepare(&self, mut preparation: BoxFuture<()>) -> io::Result<()> {
-        // Before openraft has started, end the replay instead: the data may come from a group that opens only after this one.
+        // Before openraft has started, end the replay instead: the data may come from a group that opens only after
+        // this one.
         let Some(health) = self.shared.health.get() else {
             self.shared.has_deferred.store(true, SeqCst);
             return Err(io::Error::other("the next entry needs data of another group"));
@@ -99,8 +101,8 @@ impl StateMachineAdapter {
         let Shared { machine, panics, entry_in_progress, .. } = &*self.shared;
         let _in_progress = entry_in_progress.lock();
 
-        // An entry that has panicked before would stop this member at each start. So it runs *guarded*: a unit that panics again has no
-        // effect, and gets an error as its reply.
+        // An entry that has panicked before would stop this member at each start. So it runs *guarded*: a unit that
+        // panics again has no effect, and gets an error as its reply.
         let applied = self.apply_one(payload, log_id, apply_reason, |bytes| {
             Some(if panics.needs_guard(log_id.index()) {
                 machine.apply_guarded(bytes, want_replies)
@@ -111,8 +113,8 @@ impl StateMachineAdapter {
         Ok(applied.unwrap_or_default())
     }
 
-    /// Applies an entry of any kind, and advances the position. `apply` runs an entry of the application; if it declines with `None`,
-    /// so does this function, and the entry is still to be applied.
+    /// Applies an entry of any kind, and advances the position. `apply` runs an entry of the application; if it
+    /// declines with `None`, so does this function, and the entry is still to be applied.
     fn apply_one(
         &self,
         payload: &Payload,
@@ -211,7 +213,8 @@ impl StateMachineAdapter {
         Ok(Some(replies))
     }
 
-    /// Returns the error for an entry on which the application has failed. After a panic, this may restart the process instead.
+    /// Returns the error for an entry on which the application has failed. After a panic, this may restart the process
+    /// instead.
     #[cold]
     fn handle_failure(&self, error: ApplyError, index: u64) -> io::Error {
         // `damage.rs` recognizes this error, and begins a repair.
@@ -229,8 +232,8 @@ impl StateMachineAdapter {
         let shared = &*self.shared;
         let command = SystemCommand::decode(bytes.clone()).map_err(corrupt)?;
 
-        // A check makes each replica compute a digest of its state at this index. A replayed check is outdated, and a damaged
-        // replica has no state to compare.
+        // A check makes each replica compute a digest of its state at this index. A replayed check is outdated, and a
+        // damaged replica has no state to compare.
         if let (SystemCommand::Check { hurry }, Some(health)) = (&command, shared.health.get())
             && !self.integrity().needs_repair()
         {

@@ -1,7 +1,8 @@
 //! The state machine of a replica whose state is damaged. All of this runs in openraft's queue, between two entries.
 //!
-//! The position, the membership and the system state go on as usual, so openraft notices nothing. Only the entries of the state
-//! machine are *passed over*. They stay in the log, and a repair applies those that its copy of another state lacks.
+//! The position, the membership and the system state go on as usual, so openraft notices nothing. Only the entries of
+//! the state machine are *passed over*. They stay in the log, and a repair applies those that its copy of another state
+//! lacks.
 //!
 //! Invariant: the state is dropped before the first entry is passed over. So no state ever appears newer than it is.
 
@@ -20,7 +21,8 @@ use crate::integrity::TOO_LARGE;
 use crate::runtime::blocking;
 use crate::types::{Data, Entry, Payload, Replies};
 
-/// The result of installing a repair's copy. Unless it is intact, the replica has dropped the copy, and needs a new one.
+/// The result of installing a repair's copy. Unless it is intact, the replica has dropped the copy, and needs a new
+/// one.
 pub(crate) enum Rebuilt {
     Intact,
     /// The copy is damaged too, or the log no longer continues it.
@@ -69,7 +71,8 @@ impl StateMachineAdapter {
         Ok(())
     }
 
-    /// Treats the state as damaged if it has outgrown the member's memory, so that the replica drops it. A leader rejects writes instead.
+    /// Treats the state as damaged if it has outgrown the member's memory, so that the replica drops it. A leader
+    /// rejects writes instead.
     pub(super) fn check_fit(&self, apply_reason: ApplyReason) -> io::Result<()> {
         let may_unload = apply_reason != ApplyReason::Awaited && self.checkpoints().is_repairable();
         if !may_unload || can_hold(&*self.shared.machine, Residency::Loaded) {
@@ -102,8 +105,8 @@ impl StateMachineAdapter {
         .await
     }
 
-    /// Runs a change on another thread. A deletion of the replica waits for it, as for an entry. Otherwise a slow change could
-    /// reach the replica's successor, which shares the state machine and its integrity.
+    /// Runs a change on another thread. A deletion of the replica waits for it, as for an entry. Otherwise a slow
+    /// change could reach the replica's successor, which shares the state machine and its integrity.
     async fn change_unless_deleted(&self, change: fn(&Self)) -> io::Result<()> {
         let adapter = self.clone();
         blocking(move || {
@@ -115,7 +118,8 @@ impl StateMachineAdapter {
         .await?
     }
 
-    /// Replaces a damaged state with that of another replica after the entry `index`, and brings it to this replica's position.
+    /// Replaces a damaged state with that of another replica after the entry `index`, and brings it to this replica's
+    /// position.
     ///
     /// An error stops the member.
     pub(crate) async fn repair_with(&self, index: u64, view: Arc<dyn View>) -> io::Result<Rebuilt> {
@@ -146,8 +150,8 @@ impl StateMachineAdapter {
     async fn rebuild_from(&self, index: u64, view: Arc<dyn View>) -> io::Result<Rebuilt> {
         self.install_and_catch_up(index, view).await?;
 
-        // A checkpoint at `index` could be older than the last one, up to which openraft may purge the log. It does not wait for room:
-        // that would hold up all entries, including those that delete the data.
+        // A checkpoint at `index` could be older than the last one, up to which openraft may purge the log. It does not
+        // wait for room: that would hold up all entries, including those that delete the data.
         match self.write_copy(&self.shared.machine.view(), &self.applied()).await? {
             Ok(_contents) => Ok(Rebuilt::Intact),
             Err(no_room) => Ok(Rebuilt::NoRoom(no_room)),
@@ -156,7 +160,8 @@ impl StateMachineAdapter {
 
     /// Installs a state after the entry `index`, and applies the entries up to this replica's position.
     pub(super) async fn install_and_catch_up(&self, index: u64, view: Arc<dyn View>) -> io::Result<()> {
-        // Taking the lock waits until a checkpoint of the damaged state has ended. A deletion of the replica waits for this lock too.
+        // Taking the lock waits until a checkpoint of the damaged state has ended. A deletion of the replica waits for
+        // this lock too.
         let contents = self.checkpoints().contents.lock().await;
         self.check_not_deleted()?;
         self.shared.is_stateless.store(false, SeqCst);

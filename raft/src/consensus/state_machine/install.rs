@@ -1,8 +1,8 @@
 //! Replaces the state with a snapshot from the leader, for a replica that lacks entries which the leader has purged
 //! (dissertation, §5.1). `receive_snapshot.rs` has received the snapshot before.
 //!
-//! Invariant: the snapshot is durable as a full checkpoint before the position moves to it, because openraft purges the log up to
-//! that position.
+//! Invariant: the snapshot is durable as a full checkpoint before the position moves to it, because openraft purges the
+//! log up to that position.
 
 use std::io;
 use std::sync::Arc;
@@ -19,7 +19,8 @@ use crate::consensus::staged::{Loaded, StagedSnapshot};
 use crate::runtime;
 use crate::types::SnapshotMeta;
 
-/// How often a snapshot that waits for room on the disk is tried again. Nothing signals free space, and each attempt may write much.
+/// How often a snapshot that waits for room on the disk is tried again. Nothing signals free space, and each attempt
+/// may write much.
 const ROOM_EVERY: Duration = Duration::from_secs(1);
 
 impl StateMachineAdapter {
@@ -64,7 +65,8 @@ impl StateMachineAdapter {
         let new_meta = meta.clone();
         let installed = runtime::blocking(move || {
             shared.machine.install_at(new_meta.last_log_id.map_or(0, |id| id.index()), view);
-            // The next checkpoint compares revisions of the installed state, which need not be those of the received view.
+            // The next checkpoint compares revisions of the installed state, which need not be those of the received
+            // view.
             *contents = Contents::of(new_meta, &*shared.machine.view());
             *shared.applied.lock() = applied;
         });
@@ -113,8 +115,8 @@ impl StateMachineAdapter {
         Ok(())
     }
 
-    /// Writes a snapshot as a full checkpoint. If the disk has filled up, this waits for room: openraft would stop the member on an
-    /// error, and has no way to reject the snapshot any more.
+    /// Writes a snapshot as a full checkpoint. If the disk has filled up, this waits for room: openraft would stop the
+    /// member on an error, and has no way to reject the snapshot any more.
     async fn write_snapshot(&self, view: &Arc<dyn View>, applied: &Applied) -> io::Result<OwnedMutexGuard<Contents>> {
         let checkpoints = &self.shared.checkpoints;
         loop {
@@ -133,8 +135,9 @@ impl StateMachineAdapter {
         self.shared.health.get().is_some_and(|health| !health.is_stopping())
     }
 
-    /// Writes the copy of another replica's state as a full checkpoint, at full speed. Returns the lock of the checkpoint's contents, so
-    /// that no other checkpoint begins before the caller has finished. The inner error says that the disk has no room.
+    /// Writes the copy of another replica's state as a full checkpoint, at full speed. Returns the lock of the
+    /// checkpoint's contents, so that no other checkpoint begins before the caller has finished. The inner error says
+    /// that the disk has no room.
     pub(super) async fn write_copy(
         &self,
         view: &Arc<dyn View>,
@@ -142,7 +145,8 @@ impl StateMachineAdapter {
     ) -> io::Result<Result<OwnedMutexGuard<Contents>, CheckpointError>> {
         let checkpoints = &self.shared.checkpoints;
 
-        // A member that returns may get snapshots of many groups at once. `install_turn` limits how many it writes at the same time.
+        // A member that returns may get snapshots of many groups at once. `install_turn` limits how many it writes at
+        // the same time.
         let _turn = match checkpoints.install_turn.get() {
             Some(turns) => turns.acquire().await.ok(),
             None => None,

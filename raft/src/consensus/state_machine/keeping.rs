@@ -1,7 +1,8 @@
 //! Keeps the states that comparisons call into question. `evidence.rs` writes the files.
 //!
-//! Invariant: a replica that has given up its state for a digest holds that state in memory, and keeps its checkpoint, until the state is
-//! in a file. If the process ends before, the next start builds the state from the checkpoint and the log again, and keeps that.
+//! Invariant: a replica that has given up its state for a digest holds that state in memory, and keeps its checkpoint,
+//! until the state is in a file. If the process ends before, the next start builds the state from the checkpoint and
+//! the log again, and keeps that.
 
 use std::io;
 use std::path::PathBuf;
@@ -22,7 +23,8 @@ impl StateMachineAdapter {
         let _ = self.shared.evidence.set(evidence);
     }
 
-    /// Holds on to the state that is about to be dropped, if it was given up for its digest. Call this between two entries.
+    /// Holds on to the state that is about to be dropped, if it was given up for its digest. Call this between two
+    /// entries.
     pub(super) fn hold_given_up_state(&self) {
         #[cfg(madsim)]
         if mutants::on(Mutant::OutvotedStateNotKept) {
@@ -40,8 +42,8 @@ impl StateMachineAdapter {
         self.shared.given_up.lock().as_ref().map(|exhibit| exhibit.last.index())
     }
 
-    /// Applies the entries that were passed over to that state, which nobody reads. So a file that lacks room shrinks when clients delete
-    /// keys, and needs no old entries. Call this between two entries. An error stops the member.
+    /// Applies the entries that were passed over to that state, which nobody reads. So a file that lacks room shrinks
+    /// when clients delete keys, and needs no old entries. Call this between two entries. An error stops the member.
     pub(crate) async fn update_given_up_state(&self) -> io::Result<()> {
         let _one = self.shared.keeping.lock().await;
         let given_up = self.shared.given_up.lock().clone();

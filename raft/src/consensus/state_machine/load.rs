@@ -55,8 +55,8 @@ impl StateMachineAdapter {
             return Ok(Applied::default());
         };
 
-        // The manifest has the position, and the header with which the application begins to build its state. `true` lets
-        // the application use all processors for that, because no client is served yet.
+        // The manifest has the position, and the header with which the application begins to build its state. `true`
+        // lets the application use all processors for that, because no client is served yet.
         let (meta, system, header) = decode_manifest(loaded.manifest).map_err(unreadable_manifest)?;
         let mut restore = machine.restore(&header, true).map_err(|error| unreadable(&error, error.of_other_version))?;
 
@@ -67,7 +67,8 @@ impl StateMachineAdapter {
             restore.add(id, &bytes).map_err(corrupt)?;
             reporter.loaded(bytes.len() as u64);
 
-            // Give up before the kernel kills the process. Only a replica that can be repaired can go on without a state.
+            // Give up before the kernel kills the process. Only a replica that can be repaired can go on without a
+            // state.
             loaded_bytes += bytes.len() as u64;
             if checkpoints.is_repairable() && !can_hold(machine, Residency::Loading(loaded_bytes)) {
                 return Err(io::Error::new(io::ErrorKind::OutOfMemory, TOO_LARGE));
@@ -125,8 +126,8 @@ impl Replay {
     }
 }
 
-/// Returns the error for data that cannot be read. Data of another version is not damage: nothing may be rebuilt or set aside
-/// because of it.
+/// Returns the error for data that cannot be read. Data of another version is not damage: nothing may be rebuilt or set
+/// aside because of it.
 pub(super) fn unreadable(error: impl std::fmt::Display, of_other_version: bool) -> io::Error {
     let kind = if of_other_version { io::ErrorKind::Unsupported } else { io::ErrorKind::InvalidData };
     io::Error::new(kind, error.to_string())

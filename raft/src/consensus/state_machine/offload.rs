@@ -1,10 +1,11 @@
 //! Applies committed entries on an apply thread (`apply_threads.rs`), while those threads are active.
 //!
-//! The thread gets a *series* of entries at once, so that they share the cost of waking it. It takes only the application's entries
-//! that are *ready*, which need no wait first. The series returns at any other entry, and `apply.rs` takes that one as usual.
+//! The thread gets a *series* of entries at once, so that they share the cost of waking it. It takes only the
+//! application's entries that are *ready*, which need no wait first. The series returns at any other entry, and
+//! `apply.rs` takes that one as usual.
 //!
-//! Invariant: openraft's call of `apply` ends only after the thread has returned the series. A snapshot pairs the position with a
-//! view, and only openraft's queue keeps entries from running in between.
+//! Invariant: openraft's call of `apply` ends only after the thread has returned the series. A snapshot pairs the
+//! position with a view, and only openraft's queue keeps entries from running in between.
 
 use std::collections::VecDeque;
 use std::io;

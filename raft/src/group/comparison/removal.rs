@@ -1,8 +1,8 @@
 //! Compares the replicas before a removal that could leave only copies of one silently damaged state.
 //!
-//! Two independent states are not both wrong after one fault, so a removal that leaves two needs no comparison. Otherwise it waits
-//! for one. That either confirms the copies, or makes each replica keep its state in a file. The removal goes on in both cases: it is
-//! how an operator ends a dispute.
+//! Two independent states are not both wrong after one fault, so a removal that leaves two needs no comparison.
+//! Otherwise it waits for one. That either confirms the copies, or makes each replica keep its state in a file. The
+//! removal goes on in both cases: it is how an operator ends a dispute.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -135,7 +135,8 @@ impl Replica {
                 Report::Standing(Standing::Copy { since }) => newest_copy = newest_copy.max(Some(since)),
                 // An earlier version may have a copy of unknown age, so any comparison will do.
                 Report::EarlierVersion => newest_copy = newest_copy.or(Some(0)),
-                // A disputed replica does not say whether it is a copy. Its dispute has included all that responded then.
+                // A disputed replica does not say whether it is a copy. Its dispute has included all that responded
+                // then.
                 Report::UnkeptDispute | Report::NoState => {}
             }
             if independent >= 2 {

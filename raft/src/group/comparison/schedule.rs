@@ -14,7 +14,8 @@ use crate::runtime::Instant;
 
 /// The next comparison waits for this many times the work of the last one, so that they take less than 1 % of a core.
 const REST: u32 = 150;
-/// The pause between two checks whether a comparison is due. That depends on the clock and on the cost of the last digest.
+/// The pause between two checks whether a comparison is due. That depends on the clock and on the cost of the last
+/// digest.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// What a copy has asked for. A new leader knows nothing of it, so the term is a part of it.
@@ -24,7 +25,8 @@ struct Plea {
     term: u64,
 }
 
-/// Compares the replicas while this member leads, and asks for comparisons while it has a copy. Runs as long as the replica.
+/// Compares the replicas while this member leads, and asks for comparisons while it has a copy. Runs as long as the
+/// replica.
 pub(crate) async fn watch(group: Weak<Replica>, every: Duration) {
     if every.is_zero() {
         return;

@@ -1,8 +1,8 @@
 //! Decides from the digests of a comparison which state is right.
 //!
-//! A copy repeats the silent damage of its source, so equal digests alone prove nothing. A digest is *corroborated* if two independent
-//! replicas have it: at least one of them is not the source of any given copy. It is also corroborated if every replica has it,
-//! because no other state is left to protect.
+//! A copy repeats the silent damage of its source, so equal digests alone prove nothing. A digest is *corroborated* if
+//! two independent replicas have it: at least one of them is not the source of any given copy. It is also corroborated
+//! if every replica has it, because no other state is left to protect.
 //!
 //! Invariant: a replica is outvoted only by a corroborated digest that a majority of the voters has.
 
@@ -89,8 +89,8 @@ impl Tally {
 mod tests {
     use super::*;
 
-    /// Each letter is a replica: upper case for an independent state, lower case for a copy, and `-` for no answer. Those after a
-    /// space are learners. The result has a letter for each verdict, and `.` for none.
+    /// Each letter is a replica: upper case for an independent state, lower case for a copy, and `-` for no answer.
+    /// Those after a space are learners. The result has a letter for each verdict, and `.` for none.
     fn verdicts(replicas: &str) -> String {
         let testimony = |letter: u8| {
             let standing =

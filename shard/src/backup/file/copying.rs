@@ -35,8 +35,8 @@ pub(super) fn copy(
     Ok((Facts { bytes: stored.bytes, ..facts }, starts))
 }
 
-/// Measures the size of a file. It accepts nothing after an error, because buffers and compressors write once more when they are
-/// dropped, and a store would repeat all its attempts.
+/// Measures the size of a file. It accepts nothing after an error, because buffers and compressors write once more when
+/// they are dropped, and a store would repeat all its attempts.
 struct CountedOutput<'a> {
     output: &'a mut dyn Write,
     bytes: u64,

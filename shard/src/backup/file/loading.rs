@@ -17,8 +17,8 @@ fn scratch_dir(path: &Path) -> &Path {
     if objects::is_url(path) { Path::new(".") } else { path.parent().unwrap_or(path) }
 }
 
-/// Where a restore into `target` keeps the keys of tenants with flash while it loads the backup `path`. A process with a key file
-/// uses the volume of the target, because decrypted keys must not reach that of the backup.
+/// Where a restore into `target` keeps the keys of tenants with flash while it loads the backup `path`. A process with
+/// a key file uses the volume of the target, because decrypted keys must not reach that of the backup.
 pub fn flash_dir_for<'a>(path: &'a Path, target: &'a Path) -> &'a Path {
     if packing::key_file().is_none() {
         return scratch_dir(path);
@@ -34,8 +34,8 @@ pub fn load(path: &Path) -> Result<(View, Facts), FileError> {
     load_first(scratch_dir(path), path, |view| view)
 }
 
-/// Like [`load`], for a state that the change log continues. It drops the elements that are held for blocked clients, because the
-/// changes put back those that were not delivered.
+/// Like [`load`], for a state that the change log continues. It drops the elements that are held for blocked clients,
+/// because the changes put back those that were not delivered.
 ///
 /// # Errors
 /// As [`load`].
@@ -43,7 +43,8 @@ pub fn load_for_changes(path: &Path) -> Result<(View, Facts), FileError> {
     load_first(scratch_dir(path), path, View::without_calls)
 }
 
-/// Like [`load`], with the nameless file in `flash_dir`. `prepare` can change the state of each shard before they are joined.
+/// Like [`load`], with the nameless file in `flash_dir`. `prepare` can change the state of each shard before they are
+/// joined.
 ///
 /// # Errors
 /// As [`load`].
@@ -59,8 +60,8 @@ pub fn load_first(flash_dir: &Path, path: &Path, prepare: fn(View) -> View) -> R
     Ok((first.expect("every backup has a first state"), facts))
 }
 
-/// Verifies a backup, and passes each state that is wanted to `take`, with its tenant unless that is the first. `is_wanted` gets
-/// the name of each tenant, or `None` if the backup has only one.
+/// Verifies a backup, and passes each state that is wanted to `take`, with its tenant unless that is the first.
+/// `is_wanted` gets the name of each tenant, or `None` if the backup has only one.
 ///
 /// # Errors
 /// As [`load`], and those of `take`.
@@ -73,8 +74,8 @@ pub fn load_tenants<E: From<FileError>>(
     load_tenants_in(scratch_dir(path), None, path, input, is_wanted, take)
 }
 
-/// Like [`load_tenants`], but the keys of a tenant with flash go to a nameless file in `flash_dir`. `ram` decides instead of
-/// the backup whether a tenant has flash.
+/// Like [`load_tenants`], but the keys of a tenant with flash go to a nameless file in `flash_dir`. `ram` decides
+/// instead of the backup whether a tenant has flash.
 ///
 /// # Errors
 /// As [`load_tenants`].

@@ -169,8 +169,8 @@ pub fn save(path: &Path, input: impl Read, progress: impl FnMut(u64, u64, u64)) 
     save_packed(path, input, &Packing::PLAIN, 0, progress)
 }
 
-/// Like [`save`], with compression or encryption. `estimated_bytes` is the size of the data, from which an upload chooses that of
-/// its parts, or 0 if it is unknown.
+/// Like [`save`], with compression or encryption. `estimated_bytes` is the size of the data, from which an upload
+/// chooses that of its parts, or 0 if it is unknown.
 ///
 /// # Errors
 /// As [`save`].

@@ -1,8 +1,9 @@
 //! Closes the gaps that removed data leaves in the allocator's pages.
 //!
-//! A page holds blocks of one size, and stays resident while one of them is in use. So if the sizes of values change, a few old keys
-//! can keep all their memory. All tenants and shards share the pages, so one task of the member watches the gaps (`policy`). A *pass*
-//! (`pass`) scans all replicas to find the sparse pages (`plan`), and scans them again to move their data.
+//! A page holds blocks of one size, and stays resident while one of them is in use. So if the sizes of values change, a
+//! few old keys can keep all their memory. All tenants and shards share the pages, so one task of the member watches
+//! the gaps (`policy`). A *pass* (`pass`) scans all replicas to find the sparse pages (`plan`), and scans them again to
+//! move their data.
 
 mod pass;
 mod plan;

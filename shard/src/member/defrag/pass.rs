@@ -1,6 +1,7 @@
 //! One pass through the replicas of all tenants. It blocks its thread.
 //!
-//! Invariant: a pass ends by itself, because entries may wait for it. Each wait for a lock, a view or a purge has a deadline.
+//! Invariant: a pass ends by itself, because entries may wait for it. Each wait for a lock, a view or a purge has a
+//! deadline.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -107,8 +108,8 @@ impl<'a> Pass<'a> {
         });
     }
 
-    /// Returns the emptied pages to the system, which only the threads that own them can do. Waits a little for the gaps to reach
-    /// `goal`, and returns them.
+    /// Returns the emptied pages to the system, which only the threads that own them can do. Waits a little for the
+    /// gaps to reach `goal`, and returns them.
     fn purge(&self, goal: u64) -> u64 {
         allocator::collect(true);
         allocator::PURGE_REQUESTS.notify_one();
@@ -138,7 +139,8 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Returns the share of a core for the next step. Once the member is under pressure, the rest of the pass runs at full speed.
+    /// Returns the share of a core for the next step. Once the member is under pressure, the rest of the pass runs at
+    /// full speed.
     fn adjust_speed(&mut self) -> Option<u32> {
         let headroom = self.member.metrics.local.headroom();
         // Entries wait for a relief, which is in vain if the gaps are a small part of the memory.

@@ -1,7 +1,8 @@
 //! Finds the allocator's sparse pages from the addresses of the data, and chooses those to empty.
 //!
-//! mimalloc can tell how full a page is only to the thread that owns it. Nor can a caller choose the page of a copy. But mimalloc fills
-//! one page before it takes another. So a chosen page that receives a copy is about to become full, and leaves the plan.
+//! mimalloc can tell how full a page is only to the thread that owns it. Nor can a caller choose the page of a copy.
+//! But mimalloc fills one page before it takes another. So a chosen page that receives a copy is about to become full,
+//! and leaves the plan.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -25,7 +26,8 @@ fn page_of(allocation: Allocation) -> Option<Page> {
 pub(super) struct Census(HashMap<Page, u64>);
 
 impl Census {
-    /// Makes room for the pages of this much memory, because the table would otherwise grow under the lock of a keyspace.
+    /// Makes room for the pages of this much memory, because the table would otherwise grow under the lock of a
+    /// keyspace.
     pub(super) fn for_bytes(bytes: u64) -> Self {
         Self(HashMap::with_capacity(bytes as usize / Page::SMALLEST_BYTES))
     }
@@ -43,8 +45,8 @@ impl Census {
         }
     }
 
-    /// Chooses the sparsest pages, with up to `budget` bytes of data. A page is free only once its last block has moved, so all
-    /// copies may need new memory first.
+    /// Chooses the sparsest pages, with up to `budget` bytes of data. A page is free only once its last block has
+    /// moved, so all copies may need new memory first.
     pub(super) fn plan(self, budget: u64) -> Plan {
         let mut sparse = Vec::from_iter(self.0.into_iter().filter(|(page, used)| is_sparse(*page, *used)));
         let mut gaps_by_size = BTreeMap::<u64, u64>::new();

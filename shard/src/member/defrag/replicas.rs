@@ -1,7 +1,8 @@
 //! The replicas of all tenants, divided by whether their data can move now.
 //!
-//! A page is free only once all its blocks have moved. A view keeps some blocks in nearly every page of its replica, so moving the
-//! others would only take more memory. Such a replica waits until its views have ended, which they do soon under pressure.
+//! A page is free only once all its blocks have moved. A view keeps some blocks in nearly every page of its replica, so
+//! moving the others would only take more memory. Such a replica waits until its views have ended, which they do soon
+//! under pressure.
 
 use std::sync::{Arc, Weak};
 

@@ -12,7 +12,8 @@ use bytes::Bytes;
 
 use super::{Calls, CallsState};
 
-/// A member acknowledges outcomes at once when their replies have this size, because the group keeps only a limited amount.
+/// A member acknowledges outcomes at once when their replies have this size, because the group keeps only a limited
+/// amount.
 const URGENT_BYTES: usize = 1 << 20;
 
 /// A call that has run after its client disconnected.
@@ -39,8 +40,8 @@ impl Calls {
         self.on_undelivered.notify_one();
     }
 
-    /// Waits for outcomes that have to be acknowledged, and returns the revision up to which this member has seen all outcomes.
-    /// Only one task may call this.
+    /// Waits for outcomes that have to be acknowledged, and returns the revision up to which this member has seen all
+    /// outcomes. Only one task may call this.
     pub async fn to_acknowledge(&self, delay: Duration) -> u64 {
         self.until_outcomes(1).await;
 
@@ -72,14 +73,14 @@ impl Calls {
         }
     }
 
-    /// Queues calls for the next [`Calls::to_cancel`], for example because their cancellation has failed. It wakes no task,
-    /// because the task that cancels calls is usually the caller. Any other caller must wake that task.
+    /// Queues calls for the next [`Calls::to_cancel`], for example because their cancellation has failed. It wakes no
+    /// task, because the task that cancels calls is usually the caller. Any other caller must wake that task.
     pub fn cancel_later(&self, numbers: Vec<u64>) {
         self.state.lock().to_cancel.extend(numbers);
     }
 
-    /// Waits for calls whose clients have disconnected, and returns them in the order in which they ran. Only one task may call
-    /// this. Its next call shows that it has put their elements back.
+    /// Waits for calls whose clients have disconnected, and returns them in the order in which they ran. Only one task
+    /// may call this. Its next call shows that it has put their elements back.
     pub async fn undelivered(&self) -> Vec<UndeliveredReply> {
         loop {
             let undelivered = self.take_undelivered();

@@ -1,6 +1,7 @@
 //! Passes what the log shows about this member's calls on to their sessions.
 //!
-//! The engine calls [`Calls::apply`] after each entry. To *settle* a call is to move it to the phase that its outcome implies.
+//! The engine calls [`Calls::apply`] after each entry. To *settle* a call is to move it to the phase that its outcome
+//! implies.
 
 use std::sync::atomic::Ordering::SeqCst;
 
@@ -35,7 +36,8 @@ impl Calls {
                     state.end_epochs_before(epoch.unwrap_or(u64::MAX));
                     self.begin_epoch(state, *epoch);
                 }
-                // The report has shown this epoch or a later one, in which writes may be on their way. Only earlier writes end.
+                // The report has shown this epoch or a later one, in which writes may be on their way. Only earlier
+                // writes end.
                 Effect::Epoch(Some(epoch)) => state.end_epochs_before(*epoch),
                 _ => {}
             }
@@ -60,8 +62,8 @@ impl Calls {
             return self.settle_without_client(state, number, outcome);
         };
 
-        // Two outcomes leave the call waiting. After `Held`, the reply follows once this member has acknowledged the pop. `Ready`
-        // only says that a key has something for the client.
+        // Two outcomes leave the call waiting. After `Held`, the reply follows once this member has acknowledged the
+        // pop. `Ready` only says that a key has something for the client.
         match outcome {
             Outcome::Held => slot.may_be_final.store(true, SeqCst),
             Outcome::Ready => {
@@ -125,13 +127,15 @@ impl Calls {
         }
     }
 
-    /// Ends all calls because this member was removed from its group, and will not learn their outcomes. Calls that begin
-    /// afterwards are not affected, so call this repeatedly. It assumes that the group puts no popped elements back.
+    /// Ends all calls because this member was removed from its group, and will not learn their outcomes. Calls that
+    /// begin afterwards are not affected, so call this repeatedly. It assumes that the group puts no popped elements
+    /// back.
     pub fn end(&self) {
         self.end_at(0);
     }
 
-    /// Like [`Calls::end`], in a group with this feature level. The level decides whether the group puts popped elements back.
+    /// Like [`Calls::end`], in a group with this feature level. The level decides whether the group puts popped
+    /// elements back.
     pub(crate) fn end_at(&self, level: Level) {
         let mut state = self.state.lock();
         state.to_cancel.clear();
@@ -147,7 +151,8 @@ impl Calls {
         }
         state.settle_writes(|_| true, &Fate::Missed);
 
-        // The calls that still wait have no lasting effect. They become new, and their sessions report that nothing was done.
+        // The calls that still wait have no lasting effect. They become new, and their sessions report that nothing was
+        // done.
         self.begin_epoch(&mut state, None);
     }
 }

@@ -1,17 +1,20 @@
 //! The epochs of this member.
 //!
-//! Each proposal of a call or a write names an *epoch* of its member, and the group rejects it unless that is the member's latest one.
-//! A member *opens* an epoch with an entry. So once it has applied a later epoch, it has seen every proposal of an earlier one that
-//! will ever run, and may repeat the others. `proposals.rs` and `once.rs` rely on this when a response is lost.
+//! Each proposal of a call or a write names an *epoch* of its member, and the group rejects it unless that is the
+//! member's latest one. A member *opens* an epoch with an entry. So once it has applied a later epoch, it has seen
+//! every proposal of an earlier one that will ever run, and may repeat the others. `proposals.rs` and `once.rs` rely on
+//! this when a response is lost.
 //!
-//! Invariant: only epochs that this process has proposed count. The log may still deliver those of the process before a restart.
+//! Invariant: only epochs that this process has proposed count. The log may still deliver those of the process before a
+//! restart.
 
 use std::time::Duration;
 
 use super::{Calls, CallsState, Phase};
 
 impl CallsState {
-    /// Adopts the epoch that the log or a report shows for this member. An epoch of an earlier process counts as `None`.
+    /// Adopts the epoch that the log or a report shows for this member. An epoch of an earlier process counts as
+    /// `None`.
     pub(super) fn enter_epoch(&mut self, shown: Option<u64>) {
         let before = self.epoch;
         self.epoch = shown.filter(|epoch| self.is_own_epoch(*epoch));
@@ -49,7 +52,8 @@ impl Calls {
         self.state.lock().is_own_epoch(epoch)
     }
 
-    /// Waits until this member has applied an epoch after `seen`, or any epoch if that is `None`. Returns false after `timeout`.
+    /// Waits until this member has applied an epoch after `seen`, or any epoch if that is `None`. Returns false after
+    /// `timeout`.
     pub async fn epoch_after(&self, seen: Option<u64>, timeout: Duration) -> bool {
         let opened = async {
             loop {
@@ -68,7 +72,8 @@ impl Calls {
     }
 
     /// Allocates the next epoch: at least `least`, and greater than all that this process has allocated. Also returns
-    /// whether calls that already wait keep waiting. The caller chooses `least` above the epochs of the previous process.
+    /// whether calls that already wait keep waiting. The caller chooses `least` above the epochs of the previous
+    /// process.
     pub fn next_epoch(&self, least: u64) -> (u64, bool) {
         let mut state = self.state.lock();
         let epoch = least.max(state.last_epoch + 1);
@@ -83,12 +88,13 @@ impl Calls {
         (epoch, keeps_calls)
     }
 
-    /// Handles the beginning of an epoch in the log. `None` means that the group has removed this member's waiting calls, and
-    /// accepts no others until the member opens a new epoch.
+    /// Handles the beginning of an epoch in the log. `None` means that the group has removed this member's waiting
+    /// calls, and accepts no others until the member opens a new epoch.
     pub(super) fn begin_epoch(&self, state: &mut CallsState, epoch: Option<u64>) {
         state.enter_epoch(epoch);
 
-        // An answered call was kept only to recognize its outcome. All calls of earlier epochs are now applied, or never will be.
+        // An answered call was kept only to recognize its outcome. All calls of earlier epochs are now applied, or
+        // never will be.
         state.slots.retain(|_, slot| *slot.phase.lock() != Phase::Answered);
 
         if epoch.is_none() {

@@ -1,12 +1,14 @@
 //! The blocking calls of this member's clients.
 //!
-//! A *call* is one blocking command, such as BLPOP. Waiting calls are part of the group's state. The log determines their
-//! *outcomes* ([`quorate_keyspace::Outcome`]), and each member learns those of its own calls when it applies the log. So an election
-//! does not affect blocked clients. The log names a call by its *owner*, which identifies the member, and by a number.
+//! A *call* is one blocking command, such as BLPOP. Waiting calls are part of the group's state. The log determines
+//! their *outcomes* ([`quorate_keyspace::Outcome`]), and each member learns those of its own calls when it applies the
+//! log. So an election does not affect blocked clients. The log names a call by its *owner*, which identifies the
+//! member, and by a number.
 //!
-//! A call is *settled* once it no longer waits. The group keeps each outcome until the member *acknowledges* it with an entry. If a
-//! call pops elements after waiting, the group *holds* them until that acknowledgement, and only then reports the reply. So it can put
-//! them back if the member is lost. A *report* is a summary of a member's calls and their outcomes, from the leader or a snapshot.
+//! A call is *settled* once it no longer waits. The group keeps each outcome until the member *acknowledges* it with an
+//! entry. If a call pops elements after waiting, the group *holds* them until that acknowledgement, and only then
+//! reports the reply. So it can put them back if the member is lost. A *report* is a summary of a member's calls and
+//! their outcomes, from the leader or a snapshot.
 //!
 //! [`Calls`] has all state, and these files have its methods:
 //!
@@ -20,11 +22,12 @@
 //! | `chores.rs` | hands the executor's tasks their work: acknowledging, cancelling, and putting elements back |
 //! | `writes.rs` | the ordinary writes in flight, which use the same epochs |
 //!
-//! The other files extend the executor. `proposals.rs` puts calls into the log, `outcomes.rs` acknowledges their outcomes, and
-//! `sweep.rs` removes those of lost members. `once.rs` runs ordinary writes exactly once. `notifying.rs` serves commands with keys of
-//! several hash slots.
+//! The other files extend the executor. `proposals.rs` puts calls into the log, `outcomes.rs` acknowledges their
+//! outcomes, and `sweep.rs` removes those of lost members. `once.rs` runs ordinary writes exactly once. `notifying.rs`
+//! serves commands with keys of several hash slots.
 //!
-//! Invariant: each outcome reaches its client, or this module returns it to the executor, which gives popped elements back.
+//! Invariant: each outcome reaches its client, or this module returns it to the executor, which gives popped elements
+//! back.
 //!
 //! Lock order: `Calls::state` comes before the phase of a slot.
 
@@ -59,10 +62,11 @@ pub use ticket::{CallOutcome, CallStart, Step, Ticket};
 use writes::AwaitedWrite;
 pub use writes::{Fate, SentWrite};
 
-/// The period of recurring proposals. Each costs an entry, so this limits their rate, and lets one entry cover more work.
+/// The period of recurring proposals. Each costs an entry, so this limits their rate, and lets one entry cover more
+/// work.
 ///
-/// It paces the deletion of decisions about cross-shard transactions, and the search for unfinished transactions. It also paces a
-/// blocking command on several hash slots while that has no waiting call to wake it.
+/// It paces the deletion of decisions about cross-shard transactions, and the search for unfinished transactions. It
+/// also paces a blocking command on several hash slots while that has no waiting call to wake it.
 pub(crate) const PAUSE: Duration = Duration::from_millis(100);
 
 /// The calls and writes that this member's clients have in progress in one shard. See the module's documentation.
@@ -90,7 +94,8 @@ pub struct Calls {
     opening_epoch: tokio::sync::Mutex<()>,
 }
 
-/// The part of [`Calls`] that changes under its lock. A restart loses it, so "this process" excludes the member's earlier runs.
+/// The part of [`Calls`] that changes under its lock. A restart loses it, so "this process" excludes the member's
+/// earlier runs.
 #[derive(Default)]
 struct CallsState {
     // Epochs.
@@ -112,7 +117,8 @@ struct CallsState {
     confirmed_revision: u64,
     /// The last epoch of this process that the log or a report has shown.
     reached_epoch: u64,
-    /// This member lags so far that it knows no epoch that the group accepts. Its writes go without one until it sees a new one.
+    /// This member lags so far that it knows no epoch that the group accepts. Its writes go without one until it sees a
+    /// new one.
     is_behind: bool,
 
     // Calls and writes in progress.

@@ -1,5 +1,5 @@
-//! The two kinds of calls from which a member builds a blocking command with keys of several slots: one that only notifies, and one
-//! that never waits.
+//! The two kinds of calls from which a member builds a blocking command with keys of several slots: one that only
+//! notifies, and one that never waits.
 
 use std::sync::atomic::Ordering::SeqCst;
 

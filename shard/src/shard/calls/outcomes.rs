@@ -1,7 +1,7 @@
 //! Gets the outcomes of blocking calls to this member, from feature level [`KEPT_OUTCOMES`] on.
 //!
-//! The group keeps each outcome until this member acknowledges it. Usually the member sees it in the log. While the member
-//! lags, or reaches the leader only through a third member, it asks the leader for reports of its calls instead.
+//! The group keeps each outcome until this member acknowledges it. Usually the member sees it in the log. While the
+//! member lags, or reaches the leader only through a third member, it asks the leader for reports of its calls instead.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -17,8 +17,8 @@ use crate::shard::executor::{Executor, OnLock, Unit};
 
 /// How long an acknowledgement waits for further outcomes, if no client waits for it.
 const ACKNOWLEDGE_DELAY: Duration = Duration::from_millis(200);
-/// Time between two checks whether this member needs a report, while it has calls in progress. A member that lags by less needs
-/// none. No signal serves, because the check looks for entries that have failed to arrive.
+/// Time between two checks whether this member needs a report, while it has calls in progress. A member that lags by
+/// less needs none. No signal serves, because the check looks for entries that have failed to arrive.
 const REPORT_EVERY: Duration = Duration::from_millis(100);
 
 impl Executor {
@@ -36,8 +36,8 @@ impl Executor {
         }
     }
 
-    /// Asks the leader for reports while calls are in progress and the log does not show their outcomes in time. Runs until
-    /// the shard closes.
+    /// Asks the leader for reports while calls are in progress and the log does not show their outcomes in time. Runs
+    /// until the shard closes.
     pub async fn follow_calls(&self) {
         let calls = self.engine.calls();
         loop {

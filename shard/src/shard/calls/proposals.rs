@@ -1,9 +1,9 @@
 //! Proposes blocking calls, and cancels those of disconnected clients.
 //!
-//! A member proposes its calls, and other writes, in an *epoch* (`epochs.rs`), and the group rejects those of an earlier one.
-//! If the outcome of a proposal is unknown, the member opens a new epoch. Once it has applied that epoch, either it has seen
-//! the call's outcome in the log, or the call can never run. So clients keep waiting when the leader changes, and no
-//! call runs twice.
+//! A member proposes its calls, and other writes, in an *epoch* (`epochs.rs`), and the group rejects those of an
+//! earlier one. If the outcome of a proposal is unknown, the member opens a new epoch. Once it has applied that epoch,
+//! either it has seen the call's outcome in the log, or the call can never run. So clients keep waiting when the leader
+//! changes, and no call runs twice.
 
 use std::time::Duration;
 
@@ -19,8 +19,8 @@ use crate::shard::executor::{ExecError, Executor, Unit};
 
 /// How long to wait until this member has applied its new epoch.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
-/// Calls with a timeout of at least five ticks end at a tick, as in an idle Redis. Workers that wait for nothing then share the
-/// entries that cancel and repeat their calls.
+/// Calls with a timeout of at least five ticks end at a tick, as in an idle Redis. Workers that wait for nothing then
+/// share the entries that cancel and repeat their calls.
 const TIMEOUT_TICK_MS: u64 = 100;
 /// Maximum number of calls that one entry cancels.
 const CANCEL_CALLS: usize = 10_000;

@@ -80,8 +80,8 @@ impl Calls {
         }
     }
 
-    /// Whether a call began to wait before the revision `applied`, and this member has not seen it. Then it has ended without
-    /// a kept outcome, in entries that this member has skipped, and only another report can show that.
+    /// Whether a call began to wait before the revision `applied`, and this member has not seen it. Then it has ended
+    /// without a kept outcome, in entries that this member has skipped, and only another report can show that.
     pub fn has_skipped_a_call(&self, applied: u64) -> bool {
         let state = &mut *self.state.lock();
         let is_proposed = |slot: &Slot| matches!(*slot.phase.lock(), Phase::Proposed { .. });

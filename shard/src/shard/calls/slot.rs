@@ -1,7 +1,7 @@
 //! One call, as its session and the thread that applies entries share it.
 //!
-//! A call that blocks passes the phases `New`, `Proposed`, `Waiting`, `Done` and `Over`. A call that finds an element at once
-//! usually gets its reply in the leader's response, and goes from `Proposed` through `Answered` to `Over`.
+//! A call that blocks passes the phases `New`, `Proposed`, `Waiting`, `Done` and `Over`. A call that finds an element
+//! at once usually gets its reply in the leader's response, and goes from `Proposed` through `Answered` to `Over`.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -26,7 +26,8 @@ pub(super) enum Phase {
     Waiting(u64),
     /// This member will never see the outcome, for example because a snapshot has replaced it. The call may have run.
     Missed,
-    /// The call has run, and its session has not taken the reply yet. `call` is the encoded call, which shows how to undo a pop.
+    /// The call has run, and its session has not taken the reply yet. `call` is the encoded call, which shows how to
+    /// undo a pop.
     Done { reply: Bytes, call: Bytes },
     /// The client has received the reply from the leader. The log will show the outcome later.
     Answered,
@@ -45,10 +46,12 @@ pub(super) struct Slot {
     pub(super) is_read: bool,
     /// A revision by which the last proposal had begun to wait, according to the leader; 0 if unknown.
     pub(super) waited_by: AtomicU64,
-    /// Set once this member has seen that the group holds elements for the call, or has asked to cancel the call. An acknowledgement
-    /// or a cancellation may then be on its way. After either, the group no longer puts popped elements back.
+    /// Set once this member has seen that the group holds elements for the call, or has asked to cancel the call. An
+    /// acknowledgement or a cancellation may then be on its way. After either, the group no longer puts popped elements
+    /// back.
     pub(super) may_be_final: AtomicBool,
-    /// For a call that pops nothing, and only watches its keys (`notifying.rs`): one of the keys has something for the client.
+    /// For a call that pops nothing, and only watches its keys (`notifying.rs`): one of the keys has something for the
+    /// client.
     pub(super) is_ready: AtomicBool,
     /// Wakes the session after a change of `phase` or `is_ready`.
     pub(super) changed: Notify,
@@ -68,8 +71,8 @@ impl Slot {
         }
     }
 
-    /// Keeps the form in which the call first began to wait. If the call is proposed again, it must wait for the same thing. For
-    /// example, the `$` of XREAD must still stand for the entry that was the last one at first.
+    /// Keeps the form in which the call first began to wait. If the call is proposed again, it must wait for the same
+    /// thing. For example, the `$` of XREAD must still stand for the entry that was the last one at first.
     pub(super) fn remember_call(&self, call: &Bytes) {
         self.call.get_or_init(|| call.clone());
     }

@@ -14,8 +14,8 @@ use quorate_storage::mutants::{self, Mutant};
 use super::connections::Runs;
 use crate::shard::executor::{Attempt, Executor, OnLock, Rounds, Unit};
 
-/// Minimum time between two sweeps for the calls of lost members. A sweep follows an event of the shard ([`Rounds`]). It repeats
-/// without one while it has work, because a member's silence causes no event.
+/// Minimum time between two sweeps for the calls of lost members. A sweep follows an event of the shard ([`Rounds`]).
+/// It repeats without one while it has work, because a member's silence causes no event.
 const SWEEP_EVERY: Duration = Duration::from_millis(200);
 
 impl Executor {
@@ -41,7 +41,8 @@ impl Executor {
         }
     }
 
-    /// `silent` are the members that did not answer at the last sweep. Returns whether to sweep again even if nothing changes.
+    /// `silent` are the members that did not answer at the last sweep. Returns whether to sweep again even if nothing
+    /// changes.
     async fn sweep(&self, silent: &mut BTreeSet<u128>) -> bool {
         let calls = &self.engine.calls;
         let owners = self.engine.call_owners();
@@ -72,9 +73,9 @@ impl Executor {
         self.group.member_with(owner).is_none()
     }
 
-    /// Suspends the blocked clients of members that have disconnected from this leader or restarted. Otherwise the next write
-    /// could serve a client that has gone, and its element would be lost. Every write calls this first; it does nothing unless
-    /// a connection has begun or ended, or the leader has changed.
+    /// Suspends the blocked clients of members that have disconnected from this leader or restarted. Otherwise the next
+    /// write could serve a client that has gone, and its element would be lost. Every write calls this first; it does
+    /// nothing unless a connection has begun or ended, or the leader has changed.
     pub(in crate::shard) fn follow_connections(&self) {
         let seen = &self.engine.calls.connections;
         let now = (self.group.leading_term().unwrap_or(0), self.group.connection_changes());
@@ -90,8 +91,8 @@ impl Executor {
         seen.changes.store(now.1, SeqCst);
     }
 
-    /// Proposes what [`Executor::follow_connections`] describes, and does not wait for the outcome: the next sweep looks again.
-    /// Followers only remember which process each epoch belongs to.
+    /// Proposes what [`Executor::follow_connections`] describes, and does not wait for the outcome: the next sweep
+    /// looks again. Followers only remember which process each epoch belongs to.
     fn suspend_lost(&self, runs: &mut Runs, owners: &[CallOwner]) {
         runs.retain(|id, _| owners.iter().any(|owner| owner.id == *id));
         let leads = self.group.is_leader();
@@ -128,7 +129,8 @@ impl Executor {
         }
     }
 
-    /// Resumes the calls of this member's clients. Only the process that holds the clients can know that they are there.
+    /// Resumes the calls of this member's clients. Only the process that holds the clients can know that they are
+    /// there.
     pub(super) async fn resume_own(&self, epoch: u64) {
         let calls = self.engine.calls();
         if let Some(owner) = calls.owner().filter(|_| calls.has_named(epoch)) {
@@ -148,7 +150,8 @@ impl Executor {
         group.members().into_iter().map(|(id, member, _)| (id, member.incarnation.as_u128(), responds(id))).collect()
     }
 
-    /// Removes the calls of members that were silent in the last sweep too, if this member leads. Returns the silent ones.
+    /// Removes the calls of members that were silent in the last sweep too, if this member leads. Returns the silent
+    /// ones.
     ///
     /// After a pause of this process, no member seems to respond, and there may be another leader.
     async fn remove_silent(&self, owners: Vec<CallOwner>, before: &BTreeSet<u128>) -> BTreeSet<u128> {
@@ -160,8 +163,8 @@ impl Executor {
         let answers = |owner| {
             member(owner).is_some_and(|(.., responds)| *responds || self.engine.calls.connections.has_heard(owner))
         };
-        // The caller has filtered by an earlier list of members. Check again, so that an owner without calls is removed only if
-        // the current list lacks it too.
+        // The caller has filtered by an earlier list of members. Check again, so that an owner without calls is removed
+        // only if the current list lacks it too.
         let is_silent = |owner: &CallOwner| !answers(owner.id) && (owner.has_calls || member(owner.id).is_none());
         let silent: Vec<_> = owners.into_iter().filter(is_silent).collect();
         if silent.is_empty() || self.barrier::<()>(self.deadline()).await.is_some() {

@@ -1,7 +1,7 @@
 //! The session's side of a call.
 //!
-//! A session gets a [`Ticket`] from [`Calls::enter`]. The executor then follows [`Ticket::next`] until the call is in the log
-//! (`proposals.rs`), and waits in [`Ticket::settled`]. If the group loses the call, both steps repeat.
+//! A session gets a [`Ticket`] from [`Calls::enter`]. The executor then follows [`Ticket::next`] until the call is in
+//! the log (`proposals.rs`), and waits in [`Ticket::settled`]. If the group loses the call, both steps repeat.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
@@ -21,7 +21,8 @@ pub enum CallStart {
     Waiting(Option<Duration>),
 }
 
-/// What the executor must do next for a call without a reply. It has nothing to do with the steps of work across shards.
+/// What the executor must do next for a call without a reply. It has nothing to do with the steps of work across
+/// shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
     /// Open an epoch after this one, or any epoch if it is `None`.
@@ -71,8 +72,8 @@ impl Calls {
         let mut state = self.state.lock();
         let phase = std::mem::replace(&mut *slot.phase.lock(), Phase::Cancelled);
 
-        // The slot of an answered call stays until the log shows the outcome. Otherwise the reply would count as undelivered, and
-        // its elements would go back although the client has them.
+        // The slot of an answered call stays until the log shows the outcome. Otherwise the reply would count as
+        // undelivered, and its elements would go back although the client has them.
         if phase == Phase::Answered {
             *slot.phase.lock() = phase;
             return;
@@ -103,8 +104,8 @@ impl Ticket {
             (Phase::Waiting(timeout_ms), _) => Step::Wait(*timeout_ms),
 
             (Phase::New, None) => Step::Open(None),
-            // This process has proposed several epochs as its first, and a later one may still be on its way. That epoch would
-            // remove the call and its outcome, so the call waits for it.
+            // This process has proposed several epochs as its first, and a later one may still be on its way. That
+            // epoch would remove the call and its outcome, so the call waits for it.
             (Phase::New, Some(epoch)) if epoch < state.last_reset => Step::Open(Some(epoch)),
             // The last proposal may still reach the log. Only a later epoch rules that out.
             (Phase::Proposed { epoch, .. }, current) if current.is_none_or(|current| current == *epoch) => {
@@ -151,8 +152,8 @@ impl Ticket {
         *phase = if log_has_shown_outcome { Phase::Over } else { Phase::Answered };
     }
 
-    /// Records the leader's response that the call waits. `revision` includes the call. If this member passes that revision without
-    /// seeing the call, it has skipped the entry ([`Calls::has_skipped_a_call`]).
+    /// Records the leader's response that the call waits. `revision` includes the call. If this member passes that
+    /// revision without seeing the call, it has skipped the entry ([`Calls::has_skipped_a_call`]).
     pub fn waited_by(&self, revision: u64) {
         let mut state = self.calls.state.lock();
         let is_unseen = matches!(*self.slot.phase.lock(), Phase::Proposed { .. });
@@ -208,7 +209,8 @@ impl Ticket {
         }
     }
 
-    /// Returns the outcome of a settled call. Taking a reply ends the call, so that dropping the ticket puts no element back.
+    /// Returns the outcome of a settled call. Taking a reply ends the call, so that dropping the ticket puts no element
+    /// back.
     fn take_outcome(&self) -> Option<CallOutcome> {
         let mut phase = self.slot.phase.lock();
         match &mut *phase {

@@ -1,10 +1,10 @@
 //! Writes in flight whose clients wait for a reply.
 //!
-//! Usually the leader's response brings the reply. If that is lost, the log shows whether the write has run. For this, each
-//! write carries a number and the epoch in which it was sent ([`Origin::once`](quorate_keyspace::Origin::once)).
+//! Usually the leader's response brings the reply. If that is lost, the log shows whether the write has run. For this,
+//! each write carries a number and the epoch in which it was sent ([`Origin::once`](quorate_keyspace::Origin::once)).
 //!
-//! A member that lags may use an epoch as soon as the leader has confirmed it. Invariant: no entry before that epoch settles such
-//! a write. These entries may belong to the previous process, which has used the same numbers.
+//! A member that lags may use an epoch as soon as the leader has confirmed it. Invariant: no entry before that epoch
+//! settles such a write. These entries may belong to the previous process, which has used the same numbers.
 
 use std::collections::btree_map::Entry;
 use std::sync::Arc;

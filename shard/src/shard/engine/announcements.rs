@@ -1,8 +1,9 @@
-//! Passes the *effects* of an applied entry on to their listeners. Effects are what clients learn of an entry besides its replies:
-//! invalidations, keyspace events, messages, the outcomes of blocking calls, and the commands that scripts have called.
+//! Passes the *effects* of an applied entry on to their listeners. Effects are what clients learn of an entry besides
+//! its replies: invalidations, keyspace events, messages, the outcomes of blocking calls, and the commands that scripts
+//! have called.
 //!
-//! The listeners on this member get the effects from one source at a time: from the replica, or from the leader's feed while the
-//! member is *fed* (`feed/`). The replica also records its effects, to feed other members.
+//! The listeners on this member get the effects from one source at a time: from the replica, or from the leader's feed
+//! while the member is *fed* (`feed/`). The replica also records its effects, to feed other members.
 //!
 //! Invariant: listeners get the effects once reads see the entry, and before any reply to it leaves.
 
@@ -15,7 +16,8 @@ use super::entry_changes::Changed;
 use crate::shard::feed::share_of;
 
 impl Engine {
-    /// Announces an entry that was applied with these options. `wanted_here` are the effects that this member's listeners want.
+    /// Announces an entry that was applied with these options. `wanted_here` are the effects that this member's
+    /// listeners want.
     pub(super) fn announce(
         &self,
         applied: &Applied,
@@ -26,8 +28,8 @@ impl Engine {
         // Fed members keep a copy of the settings and of the shard's buckets, which such an entry outdates.
         let redefines_shard = changed.has_new_settings || changed.moves.is_some();
 
-        // `record` keeps the effects for feeds, and returns a guard. While that exists, the member cannot switch between its replica
-        // and a feed. So no effect is lost or arrives twice.
+        // `record` keeps the effects for feeds, and returns a guard. While that exists, the member cannot switch
+        // between its replica and a feed. So no effect is lost or arrives twice.
         let source = self.record(changed.position, options.effects, &applied.effects, redefines_shard);
         if !self.is_fed() {
             if changed.has_new_settings {
@@ -36,7 +38,8 @@ impl Engine {
             }
             self.deliver_own_effects(&applied.effects, wanted_here, options, changed.position.revision);
             if changed.moves.is_some() {
-                // A move invalidates all values that clients have cached. Unlike after a flush, the hub waits for no other shard.
+                // A move invalidates all values that clients have cached. Unlike after a flush, the hub waits for no
+                // other shard.
                 self.report_move();
             }
         }
@@ -63,8 +66,8 @@ impl Engine {
         if includes_other_members {
             let mut own = share_of(effects, self.calls.owner().unwrap_or_default(), wanted);
 
-            // Only the leader asks for the replies. Its statistics count the commands that scripts have called for the clients of
-            // all members. So it takes those effects from the whole entry.
+            // Only the leader asks for the replies. Its statistics count the commands that scripts have called for the
+            // clients of all members. So it takes those effects from the whole entry.
             if options.replies {
                 let is_script = |effect: &Effect| matches!(effect, Effect::Script(_));
                 own.retain(|effect| !is_script(effect));

@@ -1,8 +1,8 @@
 //! Applies a committed entry to the keyspace. Consensus calls this through `state_machine.rs`, for one entry at a time.
 //!
-//! Unless the member's apply threads are active, the consensus thread tries first, which saves waking another thread. It also sends
-//! heartbeats, so it gives up on a *long* entry before anything has changed, and a thread that may block takes over.
-//! [`Engine::apply_within`] has the steps:
+//! Unless the member's apply threads are active, the consensus thread tries first, which saves waking another thread.
+//! It also sends heartbeats, so it gives up on a *long* entry before anything has changed, and a thread that may block
+//! takes over. [`Engine::apply_within`] has the steps:
 //!
 //! 1. Lock the keyspace, and estimate the work.
 //! 2. If reads would wait long for the lock, *show* them a view of the state before the entry.
@@ -41,8 +41,8 @@ pub(super) enum Thread {
     Consensus,
     /// A thread that may take long, such as an apply thread.
     Blocking,
-    /// A thread that may take long, and may even stand still while it holds the lock: the entry needs keys that are on flash, or the
-    /// thread has a low priority.
+    /// A thread that may take long, and may even stand still while it holds the lock: the entry needs keys that are on
+    /// flash, or the thread has a low priority.
     Slow,
 }
 
@@ -65,8 +65,8 @@ fn time_of_arguments(count: u64) -> Duration {
 }
 
 impl Engine {
-    /// Applies an entry on the present thread, and returns the reply to each unit if `asked.replies` is set. Of the other options in
-    /// `asked`, only `guard` counts, which rolls back a unit that panics.
+    /// Applies an entry on the present thread, and returns the reply to each unit if `asked.replies` is set. Of the
+    /// other options in `asked`, only `guard` counts, which rolls back a unit that panics.
     ///
     /// On the consensus thread, returns `None` and changes nothing if the entry would delay that thread.
     pub(super) fn apply_within(
@@ -79,8 +79,9 @@ impl Engine {
         let mut keyspace = self.lock_for_entry(thread, entry)?;
         keyspace.set_room_for_reads(self.room_for_reads());
 
-        // The keyspace collects only the effects that have listeners: on this member, or on members that this replica feeds.
-        // (`and` is the union of two sets.) The effects also include the replies that this member's numbered writes await.
+        // The keyspace collects only the effects that have listeners: on this member, or on members that this replica
+        // feeds. (`and` is the union of two sets.) The effects also include the replies that this member's numbered
+        // writes await.
         let wanted_here = self.interests();
         let awaits = |number| self.calls.awaits(number);
         let mut options = ApplyOptions {
@@ -107,16 +108,17 @@ impl Engine {
             return None;
         }
 
-        // While a view shares the data, the entry must copy each part that it changes. So readers get a view only if they could
-        // wait long. With flash, any script may wait for the disk. Without flash, the keyspace calls `show` itself once a script
-        // turns out to be long.
+        // While a view shares the data, the entry must copy each part that it changes. So readers get a view only if
+        // they could wait long. With flash, any script may wait for the disk. Without flash, the keyspace calls `show`
+        // itself once a script turns out to be long.
         let may_delay_reads = estimate.has_long_command || (work.runs_script && self.uses_flash());
         if may_delay_reads {
             Self::show_readers(&mut keyspace, &mut options);
         }
 
-        // The records for the change log get their charge only after the entry. Until then, those of a long entry would count as
-        // unexplained memory, and cause eviction. While a `Hold` exists, such growth is attributed to temporary work instead.
+        // The records for the change log get their charge only after the entry. Until then, those of a long entry would
+        // count as unexplained memory, and cause eviction. While a `Hold` exists, such growth is attributed to
+        // temporary work instead.
         let before = Before::of(&keyspace, self.memory.own_data());
         let may_record_much = before.has_change_log() && estimate.is_long;
         let _recording = if may_record_much { Some(Hold::default()) } else { None };
@@ -152,7 +154,8 @@ impl Engine {
     /// The memory for the replies of those reads in an entry that other replicas skip.
     #[inline]
     fn room_for_reads(&self) -> u64 {
-        // Below that level, these include the reads of transactions. Their writes commit in any case, so the reply has to be built.
+        // Below that level, these include the reads of transactions. Their writes commit in any case, so the reply has
+        // to be built.
         let headroom = self.metrics.local.headroom();
         if self.level() < level::CHARGED_READS { headroom.last_bytes() } else { headroom.room_for_reads() }
     }
@@ -193,8 +196,8 @@ impl Engine {
         }
     }
 
-    /// Runs the units of an entry. The inner error means that the entry's bytes are malformed. The outer error means that a unit has
-    /// unwound, and has left the state half changed.
+    /// Runs the units of an entry. The inner error means that the entry's bytes are malformed. The outer error means
+    /// that a unit has unwound, and has left the state half changed.
     fn run_entry(
         &self,
         keyspace: &mut Keyspace,
@@ -245,8 +248,9 @@ impl Engine {
         error
     }
 
-    /// Applies an entry on a thread of low priority, and waits for it. Returns `None` and changes nothing unless the tenant's scripts
-    /// keep the processors from other tenants. Even then, a short entry keeps its priority, and is applied on this thread.
+    /// Applies an entry on a thread of low priority, and waits for it. Returns `None` and changes nothing unless the
+    /// tenant's scripts keep the processors from other tenants. Even then, a short entry keeps its priority, and is
+    /// applied on this thread.
     #[cfg(not(madsim))]
     pub(super) fn apply_in_background(&self, entry: &Bytes, replies: bool) -> Option<Result<Vec<Bytes>, ApplyError>> {
         let (share, this) = self.log_share.get()?;
@@ -254,7 +258,8 @@ impl Engine {
             return None;
         }
 
-        // An apply thread gets all entries, not only those that the consensus thread has declined. So this asks as that thread does.
+        // An apply thread gets all entries, not only those that the consensus thread has declined. So this asks as that
+        // thread does.
         let options = move || ApplyOptions { replies, ..ApplyOptions::default() };
         if let Some(applied) = self.apply_within(Thread::Consensus, entry, options()) {
             return Some(applied);
@@ -273,7 +278,8 @@ impl Engine {
         entry: &Bytes,
         asked: ApplyOptions<'_>,
     ) -> Result<Vec<Bytes>, ApplyError> {
-        // The keys that the entry names are loaded from flash before the lock is taken, so that reads do not wait for the disk.
+        // The keys that the entry names are loaded from flash before the lock is taken, so that reads do not wait for
+        // the disk.
         let may_wait_for_disk = self.catching_failures(|| self.load_entry(entry))?;
         let thread = if may_wait_for_disk { Thread::Slow } else { thread };
         let replies = self.apply_within(thread, entry, asked).expect("it does not give up")?;
@@ -284,8 +290,8 @@ impl Engine {
     }
 }
 
-/// Lets a failed assertion unwind further, which ends the simulated run. [`Engine::abandon_entry`] would never release the
-/// keyspace's lock, and the next task to take it would block the simulator's only thread.
+/// Lets a failed assertion unwind further, which ends the simulated run. [`Engine::abandon_entry`] would never release
+/// the keyspace's lock, and the next task to take it would block the simulator's only thread.
 #[cfg(madsim)]
 fn pass_on_assertion(payload: Box<dyn std::any::Any + Send>) -> Box<dyn std::any::Any + Send> {
     let formatted = payload.downcast_ref::<String>().map(String::as_str);

@@ -1,6 +1,7 @@
 //! The engine's part in the repair of its replica: it drops the damaged state, and is fed until it has a new one.
 //!
-//! The keyspace is empty or incomplete meanwhile. So a read counts only if the [`Integrity`] has held from its start to its end.
+//! The keyspace is empty or incomplete meanwhile. So a read counts only if the [`Integrity`] has held from its start to
+//! its end.
 
 use std::sync::Arc;
 
@@ -25,7 +26,8 @@ impl Engine {
             return ApplyError::new(reason);
         }
 
-        // The store has reported the damage only to its own replica. After a move, this state has blocks of the source's store.
+        // The store has reported the damage only to its own replica. After a move, this state has blocks of the
+        // source's store.
         self.integrity.report(reason);
         ApplyError::damaged_state()
     }

@@ -25,7 +25,8 @@ fn step(mut cursor: DefragCursor, mut visit: impl FnMut(DefragCursor) -> Option<
 }
 
 impl Engine {
-    /// Whether a view shares the replica's data. It does not wait for the lock, because an entry opens the pin of such a view.
+    /// Whether a view shares the replica's data. It does not wait for the lock, because an entry opens the pin of such
+    /// a view.
     pub(crate) fn has_views(&self) -> bool {
         let owners = self.keyspace.try_read().and_then(|keyspace| keyspace.pin().map(Arc::strong_count));
         owners.is_some_and(|owners| owners > 1) || self.pins.has_open()

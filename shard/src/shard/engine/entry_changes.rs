@@ -1,11 +1,11 @@
 //! Brings the engine up to date with an entry that `apply.rs` has just run.
 //!
-//! The engine keeps copies of some facts about the keyspace, such as its size and feature level, so that tasks can read them without
-//! the lock. The keyspace does not say what an entry has changed. So the engine takes a [`Before`], and compares it with the state
-//! afterwards.
+//! The engine keeps copies of some facts about the keyspace, such as its size and feature level, so that tasks can read
+//! them without the lock. The keyspace does not say what an entry has changed. So the engine takes a [`Before`], and
+//! compares it with the state afterwards.
 //!
-//! Invariant: [`Engine::note_changes`] runs under the lock, before reads see the entry. [`Engine::release`] wakes tasks only after the
-//! lock is released, so that they find the new state.
+//! Invariant: [`Engine::note_changes`] runs under the lock, before reads see the entry. [`Engine::release`] wakes tasks
+//! only after the lock is released, so that they find the new state.
 
 use std::sync::atomic::Ordering;
 
@@ -88,8 +88,8 @@ pub(super) struct Changed {
     pub(super) moves: Option<u64>,
     /// The settings, the users or the colocation rules have changed.
     pub(super) has_new_settings: bool,
-    /// A link or a site has changed, or the shard has begun or ceased to keep an *outbox*. That holds the shard's records on their
-    /// way to the tenant's change log. See [`Engine::reconfigured`].
+    /// A link or a site has changed, or the shard has begun or ceased to keep an *outbox*. That holds the shard's
+    /// records on their way to the tenant's change log. See [`Engine::reconfigured`].
     has_new_link: bool,
     /// A cross-shard lock has ended.
     has_unlocked: bool,
@@ -101,8 +101,8 @@ pub(super) struct Changed {
 }
 
 impl Engine {
-    /// Updates what the engine knows about the keyspace, after the entry with this index. `applied` is `None` if the entry was
-    /// malformed.
+    /// Updates what the engine knows about the keyspace, after the entry with this index. `applied` is `None` if the
+    /// entry was malformed.
     pub(super) fn note_changes(
         &self,
         keyspace: &mut Keyspace,
@@ -159,7 +159,8 @@ impl Engine {
         changed
     }
 
-    /// Records that the tenant writes or runs long scripts. Tenants take turns only while several are busy (`log_share.rs`).
+    /// Records that the tenant writes or runs long scripts. Tenants take turns only while several are busy
+    /// (`log_share.rs`).
     #[inline]
     fn note_log_use(&self, keyspace: &Keyspace, before: &Before) {
         let Some(share) = self.log_share() else { return };
@@ -186,7 +187,8 @@ impl Engine {
         self.metrics.expired_fields.add(keyspace.expired_fields().saturating_sub(before.expired_fields));
     }
 
-    /// Follows a move out of this shard. The shard first releases the keys, and drops them once the other shard has them.
+    /// Follows a move out of this shard. The shard first releases the keys, and drops them once the other shard has
+    /// them.
     #[inline]
     fn note_released_keys(&self, keyspace: &Keyspace, before: &Before, index: u64) {
         let has_released = keyspace.layout().released().is_some();
@@ -207,8 +209,8 @@ impl Engine {
         // Freeing large values takes long, so it must not happen under the lock.
         let garbage = keyspace.take_garbage();
 
-        // `self.before` is the view of the old state, if reads were shown one. They must stop seeing it before the lock is released,
-        // and before any client gets a reply to the entry.
+        // `self.before` is the view of the old state, if reads were shown one. They must stop seeing it before the lock
+        // is released, and before any client gets a reply to the entry.
         let shown = self.before.lock().take();
         drop(keyspace);
         if let Some(shown) = shown {
@@ -240,7 +242,8 @@ impl Engine {
         let result_bytes = (reply_bytes + applied.changes.len()) as i64;
         let data_growth = self.memory.own_data().cast_signed() - before.data_bytes.cast_signed();
 
-        // Without views, the thread's allocations would have grown only by the entry's results and by the growth of the data.
+        // Without views, the thread's allocations would have grown only by the entry's results and by the growth of the
+        // data.
         self.pins.add(before.allocated.bytes() - result_bytes - data_growth);
     }
 }

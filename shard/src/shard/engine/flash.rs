@@ -1,6 +1,7 @@
 //! The engine's part in the flash tier: it sweeps keys to flash, and loads them on threads that may wait.
 //!
-//! Invariant: [`Engine::uses_flash`] holds before any reader can see a stub. Only code that holds the keyspace's lock changes it.
+//! Invariant: [`Engine::uses_flash`] holds before any reader can see a stub. Only code that holds the keyspace's lock
+//! changes it.
 
 mod checkpoints;
 mod cleaning;
@@ -34,15 +35,18 @@ use self::relief::SweepRelief;
 use super::Engine;
 use crate::shard::flash::{FlashStats, TenantFlash, budget};
 
-/// The keys in use may take one of this many parts of the budget, however much cannot move. Otherwise each write would unload its key.
+/// The keys in use may take one of this many parts of the budget, however much cannot move. Otherwise each write would
+/// unload its key.
 const WORKING_PARTS: u64 = 8;
 /// One of this many parts of the budget is left for the allocator's unused space, and for buffers.
 const SPARE_PARTS: u64 = 8;
 /// So is this part of the index. Its small blocks keep changing their sizes, and leave more gaps than keys do.
 const INDEX_SPARE_PARTS: u64 = 5;
-/// While a view exists, the sweep begins later by this part of the budget. It cannot free what the view has, so it would empty the cache.
+/// While a view exists, the sweep begins later by this part of the budget. It cannot free what the view has, so it
+/// would empty the cache.
 const VIEW_PARTS: u64 = 16;
-/// An entry or a load waits at most this long for a checkpoint to make room. The simulator has no other thread meanwhile.
+/// An entry or a load waits at most this long for a checkpoint to make room. The simulator has no other thread
+/// meanwhile.
 const CHECKPOINT_WAIT: Duration = Duration::from_millis(if cfg!(madsim) { 0 } else { 50 });
 /// Maximum number of batches that an entry or a load waits for.
 const BACKPRESSURE_BATCHES: usize = 64;
@@ -55,7 +59,8 @@ const LEAST_GAIN_PARTS: u64 = 64;
 const LEAST_GAIN_BYTES: u64 = 16 << 20;
 /// Idle shards check their share of `flash-ram` when the tenant's data passes a multiple of this size.
 const SHARE_STEP_BYTES: u64 = 4 << 20;
-/// The pause after a batch of the sweep has failed, or a whole circle has loaded no key. Nothing signals that the disk works again.
+/// The pause after a batch of the sweep has failed, or a whole circle has loaded no key. Nothing signals that the disk
+/// works again.
 const NO_PROGRESS_PAUSE: Duration = Duration::from_secs(1);
 
 /// The flash tier of one replica.
@@ -94,7 +99,8 @@ struct TierState {
     budget: Option<u64>,
     /// The old data that views keep.
     pinned_bytes: u64,
-    /// The part of [`movable`] that stayed after a circle that unloaded everything, such as the keys of very small leaves.
+    /// The part of [`movable`] that stayed after a circle that unloaded everything, such as the keys of very small
+    /// leaves.
     stuck_bytes: u64,
     /// What reads have loaded since `usage` was recorded. It grows while a long entry holds the lock.
     unrecorded_bytes: u64,
@@ -288,8 +294,8 @@ impl Engine {
         }
     }
 
-    /// Records where the data is, and wakes the sweep if it has work. The caller holds the lock of `keyspace`. `may_be_new`: it
-    /// may have got stubs from elsewhere.
+    /// Records where the data is, and wakes the sweep if it has work. The caller holds the lock of `keyspace`.
+    /// `may_be_new`: it may have got stubs from elsewhere.
     #[inline]
     pub(super) fn note_flash(&self, keyspace: &View, may_be_new: bool) {
         if let Some(tier) = &self.tier
@@ -338,8 +344,8 @@ impl Engine {
         }
     }
 
-    /// Keeps the next entry off the consensus thread: it adopts buckets that may have stubs, and the first ones also bring
-    /// `flash-ram`. The caller holds the lock of the keyspace.
+    /// Keeps the next entry off the consensus thread: it adopts buckets that may have stubs, and the first ones also
+    /// bring `flash-ram`. The caller holds the lock of the keyspace.
     pub(super) fn expect_stubs(&self) {
         if let Some(tier) = self.tier.as_ref().filter(|tier| tier.tenant.buckets.load(Relaxed) > 0) {
             tier.set_used(true);
@@ -417,8 +423,9 @@ impl Engine {
         }
     }
 
-    /// Repeats `look` until all that it needs is in memory, without blocking this thread. It must read one view, whose caches
-    /// only grow, and must not scan. The server does not call this, because its replicas must survive a damaged block.
+    /// Repeats `look` until all that it needs is in memory, without blocking this thread. It must read one view, whose
+    /// caches only grow, and must not scan. The server does not call this, because its replicas must survive a damaged
+    /// block.
     ///
     /// # Panics
     /// If a block is damaged.
@@ -441,8 +448,8 @@ impl Engine {
         }
     }
 
-    /// Reads the latest state [once its keys are loaded](Engine::when_loaded). Returns the moment of the last attempt. A damaged
-    /// state appears to be empty, so the caller must check the [integrity](Engine::integrity).
+    /// Reads the latest state [once its keys are loaded](Engine::when_loaded). Returns the moment of the last attempt.
+    /// A damaged state appears to be empty, so the caller must check the [integrity](Engine::integrity).
     pub(crate) async fn look_at<T>(
         self: &Arc<Self>,
         moment: Moment,
@@ -496,7 +503,8 @@ impl Engine {
         }
     }
 
-    /// Makes room for an entry, and loads the keys that it names. Returns whether applying it may still wait for the disk.
+    /// Makes room for an entry, and loads the keys that it names. Returns whether applying it may still wait for the
+    /// disk.
     pub(super) fn load_entry(&self, entry: &[u8]) -> bool {
         if !self.uses_flash() {
             return false;

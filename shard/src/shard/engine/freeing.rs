@@ -28,8 +28,8 @@ pub(crate) fn hurry_under_pressure(member: &Arc<Metrics>) {
     }
 }
 
-/// Frees the state before a long entry, which owns the nodes that the entry has copied. If the thread is behind, the caller does
-/// it, which costs about as much as the copying did. So a series of long entries cannot pile up old states.
+/// Frees the state before a long entry, which owns the nodes that the entry has copied. If the thread is behind, the
+/// caller does it, which costs about as much as the copying did. So a series of long entries cannot pile up old states.
 pub(super) fn free_replaced(view: View) {
     if PENDING.load(Relaxed) < BEHIND {
         free(view);
@@ -111,8 +111,8 @@ impl<T: Into<Garbage>> FreedInBackground<T> {
 impl FreedInBackground<View> {
     /// A slow client can keep a view for any time, so its hold has a bound.
     ///
-    /// The view's pin has a hold too, but only from the first change of the keyspace on. This hold begins with the view, so it
-    /// also covers the buffers of a checkpoint while nothing is written.
+    /// The view's pin has a hold too, but only from the first change of the keyspace on. This hold begins with the
+    /// view, so it also covers the buffers of a checkpoint while nothing is written.
     pub(super) fn of_view(view: View) -> Self {
         /// For the buffers of a checkpoint, and the error in the size.
         const MARGIN_BYTES: u64 = 128 << 20;

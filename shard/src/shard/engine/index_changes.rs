@@ -61,7 +61,8 @@ impl Engine {
 
     /// See [`Keyspace::take_index_changes`]. Returns `None` if the process is ending.
     ///
-    /// The indexer's own threads do not take the lock. They have a low priority, and could stand still while they hold it.
+    /// The indexer's own threads do not take the lock. They have a low priority, and could stand still while they hold
+    /// it.
     pub(in crate::shard) async fn take_index_changes(
         self: &Arc<Self>,
         prefixes: Option<Vec<Vec<u8>>>,

@@ -1,7 +1,7 @@
 //! Loads a state on several threads, which the keyspace crate itself does not have.
 //!
-//! The caller reads the chunks, and workers decode batches of them in turn. The caller inserts their results in the same order, so
-//! only a bounded number of chunks is in memory besides the state.
+//! The caller reads the chunks, and workers decode batches of them in turn. The caller inserts their results in the
+//! same order, so only a bounded number of chunks is in memory besides the state.
 
 use std::sync::mpsc::{Receiver, Sender, channel};
 

@@ -40,14 +40,15 @@ fn is_short_of(metrics: &Metrics, bytes: usize) -> bool {
     !metrics.local.has_headroom_for(bytes) || metrics.pressure_on_views() == Pressure::Critical
 }
 
-/// A member that is always near its limit must not stop its writes for each checkpoint. But even a view that keeps nothing delays the
-/// defragmenting. The simulator does not measure what views keep.
+/// A member that is always near its limit must not stop its writes for each checkpoint. But even a view that keeps
+/// nothing delays the defragmenting. The simulator does not measure what views keep.
 fn views_matter(metrics: &Metrics) -> bool {
     let headroom = metrics.local.headroom();
     cfg!(madsim) || metrics.held_bytes() > headroom.share() as u64 / 2 || headroom.is_exhausted()
 }
 
-/// Slows large entries down under high pressure. So the free memory lasts longer, and small writes continue until a relief ends.
+/// Slows large entries down under high pressure. So the free memory lasts longer, and small writes continue until a
+/// relief ends.
 #[inline]
 fn delay_for(metrics: &Metrics, bytes: usize) -> Duration {
     let headroom = metrics.local.headroom();

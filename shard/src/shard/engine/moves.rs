@@ -41,7 +41,8 @@ impl Engine {
         self.moves.changed_at.store(index, SeqCst);
     }
 
-    /// The index of the entry in which the replica last dropped buckets, or 0. [`Engine::reconfigured`] signals a change.
+    /// The index of the entry in which the replica last dropped buckets, or 0. [`Engine::reconfigured`] signals a
+    /// change.
     pub(crate) fn dropped_at(&self) -> u64 {
         self.moves.dropped_at.load(SeqCst)
     }
@@ -82,7 +83,8 @@ impl Engine {
         Some(self.moves.supplier.get()?(adoption.number, adoption.from))
     }
 
-    /// The parcel that this replica has released in a move. The error is a view of it, if its keys have to be indexed again.
+    /// The parcel that this replica has released in a move. The error is a view of it, if its keys have to be indexed
+    /// again.
     pub(crate) fn take_parcel(&self, number: u64) -> Option<Result<Parcel, View>> {
         let view = self.with(|view| view.released(number)).filter(|_| !self.integrity.is_damaged())?;
         Some(

@@ -1,14 +1,15 @@
 //! Accounts for the old data that views keep in memory.
 //!
-//! The keyspace carries a [`Pin`], which every view of it shares, however it was cloned. If views have the pin when the keyspace
-//! changes, the pin is *opened*, and the keyspace gets a new one. Until its last view is dropped, an open pin has a [`Hold`], so nothing
-//! that it keeps counts towards `maxmemory`.
+//! The keyspace carries a [`Pin`], which every view of it shares, however it was cloned. If views have the pin when the
+//! keyspace changes, the pin is *opened*, and the keyspace gets a new one. Until its last view is dropped, an open pin
+//! has a [`Hold`], so nothing that it keeps counts towards `maxmemory`.
 //!
-//! What a change allocates without adding it to the data is old data that it could not free. That is charged to the newest open pin,
-//! because older views can share only what the newest has. Once the views that can be revoked keep more than one copy of the data
-//! together, the oldest is revoked. So a single one never is.
+//! What a change allocates without adding it to the data is old data that it could not free. That is charged to the
+//! newest open pin, because older views can share only what the newest has. Once the views that can be revoked keep
+//! more than one copy of the data together, the oldest is revoked. So a single one never is.
 //!
-//! A member that is short of memory cannot wait that long. Then the owners of views spill them (`spill.rs`), or give them up.
+//! A member that is short of memory cannot wait that long. Then the owners of views spill them (`spill.rs`), or give
+//! them up.
 
 use std::any::Any;
 use std::panic::RefUnwindSafe;
@@ -88,8 +89,8 @@ pub fn until_revoked(view: &View) -> impl Future<Output = ()> + Send + use<> {
     async move { revocation.revoked.until(|| revocation.is_revoked.load(SeqCst)).await }
 }
 
-/// Ends when the member is short of memory, and this view keeps a share of its headroom. It is for an owner that can continue with a
-/// newer view. The future does not keep the view.
+/// Ends when the member is short of memory, and this view keeps a share of its headroom. It is for an owner that can
+/// continue with a newer view. The future does not keep the view.
 pub fn until_too_costly(view: &View) -> impl Future<Output = ()> + Send + use<> {
     let watch = PinWatch::of(view);
     async move {

@@ -1,8 +1,8 @@
 //! Keeps a site that is a cache from evicting for what other sites or its own tombstones have added.
 //!
-//! An eviction deletes the key at all sites. If each made room for the others' keys at once, as after a partition, together they would
-//! delete all keys. So merged bytes above the limit are *deferred*, and count only in small steps. Before each step, all peers must have
-//! acknowledged the last one; their own evictions have arrived by then.
+//! An eviction deletes the key at all sites. If each made room for the others' keys at once, as after a partition,
+//! together they would delete all keys. So merged bytes above the limit are *deferred*, and count only in small steps.
+//! Before each step, all peers must have acknowledged the last one; their own evictions have arrived by then.
 //!
 //! Tombstones are deferred, too. If they become excessive, eviction pauses until they are collected.
 
@@ -12,10 +12,12 @@ use quorate_keyspace::sites::Sites;
 
 /// In one step, all sites together evict one of this many parts of their data.
 const STEP_PARTS: u64 = 32;
-/// Writes wait this long for a collection, which is several times the interval of rounds and of retries. Then they get `-OOM`.
+/// Writes wait this long for a collection, which is several times the interval of rounds and of retries. Then they get
+/// `-OOM`.
 const LONGEST_PAUSE_MS: u64 = 5000;
 
-/// What a replica remembers between entries. Other members may differ, because only the voter with the least room decides.
+/// What a replica remembers between entries. Other members may differ, because only the voter with the least room
+/// decides.
 #[derive(Default)]
 pub(super) struct SiteEviction {
     /// The merged bytes that are deferred, as a quota counts them.

@@ -19,8 +19,8 @@ enum Eviction {
     Stalled,
 }
 
-/// What is read under the keyspace's lock, and [recorded](Engine::note_data) once the removed data is freed. The default is that of no
-/// replica.
+/// What is read under the keyspace's lock, and [recorded](Engine::note_data) once the removed data is freed. The
+/// default is that of no replica.
 #[derive(Clone, Copy, Default)]
 pub(super) struct DataSize {
     bytes: u64,
@@ -80,7 +80,8 @@ impl Engine {
         size
     }
 
-    /// Records the size of the data, and whether keys can be evicted. Invariant: see [`Metrics::note_data`](super::Metrics::note_data).
+    /// Records the size of the data, and whether keys can be evicted. Invariant: see
+    /// [`Metrics::note_data`](super::Metrics::note_data).
     pub(super) fn note_data(&self, size: DataSize) {
         let DataSize { bytes, outbox_bytes, eviction, is_policy_volatile, deferred, backlog_bytes, stored_bytes } =
             size;
@@ -106,7 +107,8 @@ impl Engine {
         }
     }
 
-    /// Follows the beginning or the end of a move. The released keys count as the other shard's data, and no longer as this one's.
+    /// Follows the beginning or the end of a move. The released keys count as the other shard's data, and no longer as
+    /// this one's.
     pub(super) fn hold_released(&self, view: &View) {
         let released = view.layout().released().and_then(|outgoing| view.released(outgoing.number));
         *self.released.lock() = released.map(|keys| Hold::at_most(2 * keys.heap_bytes()));

@@ -1,8 +1,8 @@
 //! A view for a reader that cannot be hurried: a backup, or the receiver of a snapshot.
 //!
-//! Such a view keeps all that entries replace, up to a copy of the data. If the member needs that memory, a task *spills* the view:
-//! it writes the unread chunks to a temporary file at full speed, and releases them. The reader continues with that file. If the
-//! disk has no room, the view is dropped, and the reader fails.
+//! Such a view keeps all that entries replace, up to a copy of the data. If the member needs that memory, a task
+//! *spills* the view: it writes the unread chunks to a temporary file at full speed, and releases them. The reader
+//! continues with that file. If the disk has no room, the view is dropped, and the reader fails.
 
 use std::any::Any;
 use std::collections::VecDeque;

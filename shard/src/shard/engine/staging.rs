@@ -1,7 +1,7 @@
 //! Keeps the chunks of a snapshot in a temporary file, until the present state can make room for them.
 //!
-//! Each chunk is decoded once on its way there. So a snapshot that is malformed or too large is rejected while the member still has
-//! its state.
+//! Each chunk is decoded once on its way there. So a snapshot that is malformed or too large is rejected while the
+//! member still has its state.
 
 use std::io;
 use std::sync::Arc;

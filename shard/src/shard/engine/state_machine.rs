@@ -18,12 +18,14 @@ use super::freeing::FreedInBackground;
 use super::views::{KeyspaceRestore, KeyspaceView, failed};
 use crate::shard::feed::Position;
 
-/// The records that one entry adds to the tenant's change log may take at most that log's size limit, divided by this number.
+/// The records that one entry adds to the tenant's change log may take at most that log's size limit, divided by this
+/// number.
 const RECORD_PARTS: u64 = 2;
 
 impl StateMachine for Engine {
     fn encode_batch(&self, units: &[Bytes], out: &mut BytesMut) {
-        // All replicas must get the same result, so the leader writes its time, its randomness and its limits into the entry.
+        // All replicas must get the same result, so the leader writes its time, its randomness and its limits into the
+        // entry.
         let stamp = Stamp { time_ms: self.now_ms(), seed: self.env.random() };
         let record_limit = || self.memory.change_log_limit().map_or(0, |limit| limit / RECORD_PARTS);
         let quota = self.memory.ceiling().map(|ceiling| (ceiling, record_limit()));
@@ -102,8 +104,8 @@ impl StateMachine for Engine {
     fn restore(&self, header: &[u8], fast: bool) -> Result<Box<dyn Restore>, ApplyError> {
         let (restore, has_flash) = self.begin_restore(header).map_err(failed)?;
 
-        // `fast` means that this member serves no clients meanwhile, so the loader may use all processors. The simulator lacks the
-        // loader's threads.
+        // `fast` means that this member serves no clients meanwhile, so the loader may use all processors. The
+        // simulator lacks the loader's threads.
         #[cfg(not(madsim))]
         if fast || has_flash {
             return super::loader::restore(restore);
@@ -132,7 +134,8 @@ impl StateMachine for Engine {
         // `adapt` adds what this engine knows besides the snapshot, such as the highest feature level that it supports.
         let mut keyspace = self.adapt(Keyspace::from_view(state));
 
-        // As after an entry, the engine updates its copies before reads see the new state. Any part of it may have changed.
+        // As after an entry, the engine updates its copies before reads see the new state. Any part of it may have
+        // changed.
         self.note_moved_at(index);
         self.clock.observe(keyspace.now_ms());
         let size = self.measure(&mut keyspace);
@@ -150,8 +153,8 @@ impl StateMachine for Engine {
         self.note_install();
         self.note_data(size);
 
-        // Listeners never get the effects of the skipped entries, and must assume that everything has changed. While the guard
-        // `source` exists, the member cannot switch between its replica and a feed.
+        // Listeners never get the effects of the skipped entries, and must assume that everything has changed. While
+        // the guard `source` exists, the member cannot switch between its replica and a feed.
         let source = self.restart_history(Position { index, revision: state.revision() });
         let former_level = self.level.fetch_max(state.level(), Ordering::Relaxed);
         if !self.is_fed() {

@@ -1,10 +1,12 @@
 //! The deadline of a request, and the pauses between its attempts.
 //!
-//! A request takes its deadline from [`Executor::begin`]. Then it makes one [`Attempt`] after the other, each with the leader of
-//! that moment, and passes each to [`Executor::end_of`]. That function returns the result, or waits until another attempt may succeed.
+//! A request takes its deadline from [`Executor::begin`]. Then it makes one [`Attempt`] after the other, each with the
+//! leader of that moment, and passes each to [`Executor::end_of`]. That function returns the result, or waits until
+//! another attempt may succeed.
 //!
-//! A deadline moves back while the group works through committed entries. [`Executor::extended`] returns the moved deadline, and a
-//! request is *overdue* once that has passed. [`Executor::within`] waits for some work until then. Both are in `backlog.rs`.
+//! A deadline moves back while the group works through committed entries. [`Executor::extended`] returns the moved
+//! deadline, and a request is *overdue* once that has passed. [`Executor::within`] waits for some work until then. Both
+//! are in `backlog.rs`.
 
 use std::future::Ready;
 use std::time::Duration;
@@ -19,15 +21,16 @@ pub(in crate::shard) const RESPONSE_GRACE: Duration = Duration::from_millis(500)
 /// The argument of [`Executor::ask`] for reads. They do not wait for the former leader, because they can be retried.
 /// The type only gives the `None` some future.
 pub(super) const NO_GRACE: Option<Ready<()>> = None;
-/// Pause before another attempt with the same leader, because nothing signals that a leader is ready again. A new leader ends the
-/// pause. It does not grow, because a client waits.
+/// Pause before another attempt with the same leader, because nothing signals that a leader is ready again. A new
+/// leader ends the pause. It does not grow, because a client waits.
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
 /// The result of one attempt to run a request.
 pub(in crate::shard) enum Attempt<T> {
     /// The request has ended, with a result or with an error for the client.
     Done(Result<T, ExecError>),
-    /// The attempt has had no effect, for example because it has reached a member that no longer leads. Retry after a pause.
+    /// The attempt has had no effect, for example because it has reached a member that no longer leads. Retry after a
+    /// pause.
     Again,
 }
 
@@ -57,14 +60,15 @@ impl Executor {
         Instant::now() + self.write_timeout()
     }
 
-    /// Begins a request that needs a leader, and returns the deadline for all its attempts. Fails at once if this member is cut
-    /// off, so that its client can turn to another member without waiting for the timeout.
+    /// Begins a request that needs a leader, and returns the deadline for all its attempts. Fails at once if this
+    /// member is cut off, so that its client can turn to another member without waiting for the timeout.
     pub(in crate::shard) fn begin(&self) -> Result<Instant, ExecError> {
         self.check_reach()?;
         Ok(self.deadline())
     }
 
-    /// Returns the final result of a request after this attempt, or `None` after a pause if another attempt should follow.
+    /// Returns the final result of a request after this attempt, or `None` after a pause if another attempt should
+    /// follow.
     pub(in crate::shard) async fn end_of<T>(
         &self,
         attempt: Attempt<T>,

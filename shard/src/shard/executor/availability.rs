@@ -1,4 +1,5 @@
-//! Finds out where a request must run, and whether this member can serve it. No function here waits or asks another member.
+//! Finds out where a request must run, and whether this member can serve it. No function here waits or asks another
+//! member.
 
 use std::sync::atomic::Ordering;
 
@@ -8,8 +9,8 @@ use quorate_raft::{GroupId, MemberId};
 use super::{ExecError, Executor, Refusal};
 
 impl Executor {
-    /// The leader, if it is another member. `None` if this member leads, or knows no leader. In both cases a request runs here,
-    /// and consensus rejects it unless this member leads.
+    /// The leader, if it is another member. `None` if this member leads, or knows no leader. In both cases a request
+    /// runs here, and consensus rejects it unless this member leads.
     pub(in crate::shard) fn leader_elsewhere(&self) -> Option<MemberId> {
         if self.group.is_leader() {
             return None;
@@ -17,13 +18,15 @@ impl Executor {
         self.group.leader_id().filter(|id| *id != self.group.member_id())
     }
 
-    /// Whether entries can reach this member. Requests can travel through a third member, but entries need a direct connection
-    /// with the leader. (`connected_run` identifies the leader's process, and is `None` without such a connection.)
+    /// Whether entries can reach this member. Requests can travel through a third member, but entries need a direct
+    /// connection with the leader. (`connected_run` identifies the leader's process, and is `None` without such a
+    /// connection.)
     pub(in crate::shard) fn receives_log(&self) -> bool {
         self.leader_elsewhere().is_none_or(|leader| self.group.connected_run(leader).is_some())
     }
 
-    /// Whether this member can learn the outcomes of its blocking calls: from the log, or by asking a leader that keeps them.
+    /// Whether this member can learn the outcomes of its blocking calls: from the log, or by asking a leader that keeps
+    /// them.
     pub(in crate::shard) fn learns_outcomes(&self) -> bool {
         self.engine.level() >= KEPT_OUTCOMES || self.receives_log()
     }
@@ -33,8 +36,8 @@ impl Executor {
         if self.engine.is_primary() { None } else { Some(self.group.id()) }
     }
 
-    /// Fails if this member was removed from the group. It then receives no more entries, so its clients must neither wait nor
-    /// get stale data.
+    /// Fails if this member was removed from the group. It then receives no more entries, so its clients must neither
+    /// wait nor get stale data.
     pub(in crate::shard) fn check_membership(&self) -> Result<(), ExecError> {
         if !self.group.is_removed() {
             return Ok(());
@@ -46,8 +49,8 @@ impl Executor {
             return Err(ExecError::MOVED);
         }
 
-        // All groups but the meta group are *dependent*: the catalog decides whether they exist. A dependent primary group also
-        // ends when its tenant is deleted.
+        // All groups but the meta group are *dependent*: the catalog decides whether they exist. A dependent primary
+        // group also ends when its tenant is deleted.
         let may_be_deleted_tenant = self.engine.is_primary() && self.group.is_dependent();
         if may_be_deleted_tenant {
             return Err(ExecError::unavailable("The tenant was deleted, or this member was removed; nothing was done"));

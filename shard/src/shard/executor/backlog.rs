@@ -1,9 +1,9 @@
 //! Extends `write-timeout` while the group works through committed entries.
 //!
-//! The timeout limits the wait for a leader and a majority. A request behind long entries has both, and only waits for its
-//! turn. So requests that have used half of their time sample how far the leader and this member have committed and applied
-//! the log. If either has a backlog, the timeout of all requests begins anew. Without a majority nothing is committed, so
-//! the backlog ends.
+//! The timeout limits the wait for a leader and a majority. A request behind long entries has both, and only waits for
+//! its turn. So requests that have used half of their time sample how far the leader and this member have committed and
+//! applied the log. If either has a backlog, the timeout of all requests begins anew. Without a majority nothing is
+//! committed, so the backlog ends.
 
 use std::future::pending;
 use std::time::Duration;
@@ -60,8 +60,8 @@ pub(super) struct Backlog {
 }
 
 impl Executor {
-    /// Waits for `work`, at most for `write-timeout` and while the group has a backlog. `work` must end once this member knows
-    /// the outcomes of its calls.
+    /// Waits for `work`, at most for `write-timeout` and while the group has a backlog. `work` must end once this
+    /// member knows the outcomes of its calls.
     pub async fn within_timeout<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let deadline = self.deadline();
         tokio::select! {

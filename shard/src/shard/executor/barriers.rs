@@ -2,10 +2,12 @@
 //!
 //! A deposed leader may not know of its successor, and would return stale data. Two things rule that out:
 //!
-//! * A *barrier* (Raft's read index) has a majority confirm the leadership, and waits until the committed entries are applied.
+//! * A *barrier* (Raft's read index) has a majority confirm the leadership, and waits until the committed entries are
+//!   applied.
 //! * The *lease* is a majority's promise to elect no other leader for a while. While it lasts, a read needs no message.
 //!
-//! The functions that only confirm return `None` on success. Otherwise they return the failure with which the caller ends its attempt.
+//! The functions that only confirm return `None` on success. Otherwise they return the failure with which the caller
+//! ends its attempt.
 
 use quorate_keyspace::{Moment, Obstacle};
 use quorate_raft::ReadError;
@@ -19,8 +21,8 @@ impl Executor {
         self.confirm(self.group.read_index(), deadline).await
     }
 
-    /// Like [`Executor::barrier`], for reads that may rely on the lease. Unlike a barrier, a renewal of the lease does not wait
-    /// for a long entry.
+    /// Like [`Executor::barrier`], for reads that may rely on the lease. Unlike a barrier, a renewal of the lease does
+    /// not wait for a long entry.
     pub(super) async fn lease_or_barrier<T>(&self, deadline: Instant) -> Option<Attempt<T>> {
         if self.group.lease_ready() {
             return None;
@@ -43,11 +45,11 @@ impl Executor {
         }
     }
 
-    /// Makes one attempt to read the latest state: passes a barrier, and runs `look`, which returns its result and the moment that
-    /// it has used.
+    /// Makes one attempt to read the latest state: passes a barrier, and runs `look`, which returns its result and the
+    /// moment that it has used.
     ///
-    /// If `look` has hidden keys (`expiry.rs`), this advances group time, and runs `look` again with the time of the last applied
-    /// entry. Only a later time than that can hide a key, so a third run is never needed.
+    /// If `look` has hidden keys (`expiry.rs`), this advances group time, and runs `look` again with the time of the
+    /// last applied entry. Only a later time than that can hide a key, so a third run is never needed.
     pub(super) async fn fresh<T, F: Future<Output = (T, Moment)>>(
         &self,
         deadline: Instant,
@@ -63,7 +65,8 @@ impl Executor {
                 Err(error) => return Attempt::Done(Err(error)),
             };
 
-            // The moment records whether a key belongs to another shard by now, or is locked by a cross-shard transaction.
+            // The moment records whether a key belongs to another shard by now, or is locked by a cross-shard
+            // transaction.
             match used.obstacle() {
                 Some(Obstacle::Moved(_)) => return Attempt::Done(Err(ExecError::MOVED)),
                 Some(Obstacle::Locked) => return Attempt::Again,

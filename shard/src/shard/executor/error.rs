@@ -29,7 +29,8 @@ pub enum Refusal {
     /// The leader's queue is full.
     #[error("BUSY Too many writes are pending; nothing was done")]
     Overloaded,
-    /// The leader's disk is full, or the disks of too many followers are. The code is Redis'; clients do not retry it automatically.
+    /// The leader's disk is full, or the disks of too many followers are. The code is Redis'; clients do not retry it
+    /// automatically.
     #[error(
         "MISCONF The leader's disk is full, or too many other disks are; nothing was done. Free disk space, or delete keys"
     )]
@@ -77,12 +78,14 @@ impl ExecError {
     /// See [`Refusal::Moved`].
     pub const MOVED: Self = Self::NotDone(Refusal::Moved);
 
-    /// Whether the command was refused because this member's routes or users were out of date. Its session dispatches it again.
+    /// Whether the command was refused because this member's routes or users were out of date. Its session dispatches
+    /// it again.
     pub fn is_outdated(&self) -> bool {
         matches!(self, Self::NotDone(Refusal::Moved | Refusal::UsersChanged))
     }
 
-    /// Whether a full disk has refused the unit. If it has the commands of several clients, their deletions may still run alone.
+    /// Whether a full disk has refused the unit. If it has the commands of several clients, their deletions may still
+    /// run alone.
     pub fn is_disk_full(&self) -> bool {
         match self {
             Self::NotDone(Refusal::Forwarded(line)) => line.starts_with("MISCONF "),

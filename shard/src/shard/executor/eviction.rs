@@ -1,7 +1,8 @@
-//! Makes room: a voter that exceeds its `maxmemory` asks the leader to evict keys. So the voter with the least room decides.
+//! Makes room: a voter that exceeds its `maxmemory` asks the leader to evict keys. So the voter with the least room
+//! decides.
 //!
-//! The leader ignores a member that has not applied the last eviction. Requests of several members, or of one that lags,
-//! therefore do not add up. A new leader assumes that its predecessor has just evicted.
+//! The leader ignores a member that has not applied the last eviction. Requests of several members, or of one that
+//! lags, therefore do not add up. A new leader assumes that its predecessor has just evicted.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
@@ -20,10 +21,12 @@ use super::wire::Request;
 use super::{Attempt, ExecError, Executor};
 use crate::shard::engine::Engine;
 
-/// Interval of the checks for excess memory that no signal announces. A member's memory also grows without entries, for example in
-/// the buffers of clients. The data that a quota limits does not, so its shards check this way only while eviction is stuck.
+/// Interval of the checks for excess memory that no signal announces. A member's memory also grows without entries, for
+/// example in the buffers of clients. The data that a quota limits does not, so its shards check this way only while
+/// eviction is stuck.
 const MEMORY_SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
-/// Somewhat more than an empty member allocates. If it starts with data, the measurement includes the error of its estimate.
+/// Somewhat more than an empty member allocates. If it starts with data, the measurement includes the error of its
+/// estimate.
 const MAX_FIXED_BYTES: u64 = 40 << 20;
 /// The headroom of a quota absorbs smaller writes, and eviction follows them.
 pub(super) const LARGE_WRITE_BYTES: usize = 256 << 10;
@@ -116,7 +119,8 @@ impl Executor {
         }
     }
 
-    /// Updates [`Metrics::overhead`]. Its fixed part is the least that this member has needed besides data, log and tables.
+    /// Updates [`Metrics::overhead`]. Its fixed part is the least that this member has needed besides data, log and
+    /// tables.
     pub fn note_overhead(&self) {
         if !self.engine.memory().measures_process() {
             return;
@@ -142,8 +146,8 @@ impl Executor {
         self.note_overhead();
     }
 
-    /// Asks for one batch of keys to be evicted, and waits until this member has applied that. Returns whether anything has
-    /// changed.
+    /// Asks for one batch of keys to be evicted, and waits until this member has applied that. Returns whether anything
+    /// has changed.
     async fn make_room(&self, seen: u64, excess: Excess) -> Result<bool, ExecError> {
         // Only a group at the feature level of search has documents, so its leader knows the second request.
         let request = match excess {
@@ -157,8 +161,8 @@ impl Executor {
         if self.engine.applied() < revision { Err(self.too_late()) } else { Ok(revision > seen) }
     }
 
-    /// On the leader: evicts keys until a write of this size fits below the tenant's ceiling. Returns false if the write has to be
-    /// retried, because this member no longer leads or the deadline has passed.
+    /// On the leader: evicts keys until a write of this size fits below the tenant's ceiling. Returns false if the
+    /// write has to be retried, because this member no longer leads or the deadline has passed.
     pub(super) async fn evict_before(&self, bytes: usize, deadline: Instant) -> bool {
         while let Some(lack) = self.engine.memory().eviction_before(bytes as u64) {
             let evicted = self.metrics.evicted_keys.get();

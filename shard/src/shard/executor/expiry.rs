@@ -1,11 +1,11 @@
 //! Proposes the entries that remove expired keys.
 //!
-//! Only an entry can expire a key for good, because the replicated state knows only the time of its last entry. A read uses the
-//! present time instead. It *hides* a key that has expired between the two, and [`Moment::hidden`](quorate_keyspace::Moment::hidden)
-//! counts such keys.
+//! Only an entry can expire a key for good, because the replicated state knows only the time of its last entry. A read
+//! uses the present time instead. It *hides* a key that has expired between the two, and
+//! [`Moment::hidden`](quorate_keyspace::Moment::hidden) counts such keys.
 //!
-//! Invariant: a linearizable read that has hidden a key is answered only after an entry with a later time is committed. Otherwise a
-//! new leader with a slower clock could show the key again.
+//! Invariant: a linearizable read that has hidden a key is answered only after an entry with a later time is committed.
+//! Otherwise a new leader with a slower clock could show the key again.
 
 use bytes::Bytes;
 use quorate_keyspace::encode_expire_unit;
@@ -17,9 +17,11 @@ use super::{Attempt, ExecError, Executor};
 const EXPIRE_KEYS: usize = 1000;
 
 impl Executor {
-    /// Advances group time to the present with an entry, for a read that has hidden keys. The error ends the read's attempt.
+    /// Advances group time to the present with an entry, for a read that has hidden keys. The error ends the read's
+    /// attempt.
     pub(super) async fn advance_time<T>(&self, deadline: Instant) -> Result<(), Attempt<T>> {
-        // Only the entry's time matters. It removes expired keys too if they can be listed now, so that later reads need no entry.
+        // Only the entry's time matters. It removes expired keys too if they can be listed now, so that later reads
+        // need no entry.
         let listed = self.unless_disk_hangs(self.engine.load_due(EXPIRE_KEYS)).await;
         let due = listed.ok().flatten().unwrap_or_default();
         self.remove_expired(&due, deadline).await
@@ -43,7 +45,8 @@ impl Executor {
         }
     }
 
-    /// Proposes an entry that removes these keys, each with its database, if they have expired by the time of the entry.
+    /// Proposes an entry that removes these keys, each with its database, if they have expired by the time of the
+    /// entry.
     async fn remove_expired<T>(&self, due: &[(u16, Bytes)], deadline: Instant) -> Result<(), Attempt<T>> {
         // Reads depend on this unit, so it is proposed as *upkeep*, which may use the reserve of a full disk.
         let unit = encode_expire_unit(due.iter().map(|(db, key)| (*db, &key[..])));

@@ -1,5 +1,5 @@
-//! Limits how many exports run at once, because each has a thread and a view. Full syncs of Redis replicas and migrations of large
-//! keys count as exports.
+//! Limits how many exports run at once, because each has a thread and a view. Full syncs of Redis replicas and
+//! migrations of large keys count as exports.
 
 use std::sync::Arc;
 

@@ -1,10 +1,11 @@
 //! Lets a follower answer linearizable reads from its own replica.
 //!
-//! In a *round*, the follower asks the leader for its *read index*, the last entry that clients may have seen. The follower then
-//! waits until it has applied that entry. One round runs at a time, and it serves all reads that arrived before its request left. So
-//! the leader works once for each round, not for each read.
+//! In a *round*, the follower asks the leader for its *read index*, the last entry that clients may have seen. The
+//! follower then waits until it has applied that entry. One round runs at a time, and it serves all reads that arrived
+//! before its request left. So the leader works once for each round, not for each read.
 //!
-//! Forwarding needs no wait for the log. So a read that is alone is forwarded, and so are all reads while this member lags.
+//! Forwarding needs no wait for the log. So a read that is alone is forwarded, and so are all reads while this member
+//! lags.
 
 use std::future::pending;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::SeqCst};
@@ -69,15 +70,16 @@ impl FollowerReads {
 }
 
 impl Executor {
-    /// Returns true once this member's state includes every write that a client saw before this call, and false if the read
-    /// must be forwarded.
+    /// Returns true once this member's state includes every write that a client saw before this call, and false if the
+    /// read must be forwarded.
     pub(super) async fn catch_up_for_read(&self, leader: MemberId) -> bool {
         // The leader may run a version that does not know `Request::ReadIndex`.
         if self.engine.level() < USERS {
             return false;
         }
 
-        // A round that has already begun cannot serve this read: the leader may have answered it before a write that the client saw.
+        // A round that has already begun cannot serve this read: the leader may have answered it before a write that
+        // the client saw.
         let rounds = &self.follower_reads;
         let begun_at_arrival = rounds.begun.load(SeqCst);
         let mut results = rounds.results.lock().await;
@@ -90,7 +92,8 @@ impl Executor {
             return false;
         }
 
-        // This read runs the next round. It yields first, so that the reads of other ready connections arrive in time to share it.
+        // This read runs the next round. It yields first, so that the reads of other ready connections arrive in time
+        // to share it.
         tokio::task::yield_now().await;
         let number = rounds.begun.fetch_add(1, SeqCst) + 1;
         let has_caught_up = Box::pin(self.reach_read_index(leader)).await.is_some();
@@ -103,7 +106,8 @@ impl Executor {
         has_caught_up
     }
 
-    /// Runs one round: asks the leader for its read index, and waits until this member has applied it. `None` if either fails.
+    /// Runs one round: asks the leader for its read index, and waits until this member has applied it. `None` if either
+    /// fails.
     async fn reach_read_index(&self, leader: MemberId) -> Option<()> {
         // Without a direct connection, the entries cannot arrive.
         self.group.connected_run(leader)?;
@@ -124,7 +128,8 @@ impl Executor {
         timeout(MAX_LAG, self.group.until_applied(index)).await.ok()
     }
 
-    /// The leader's response to [`Request::ReadIndex`]: the index and group time. The caller has confirmed that this member leads.
+    /// The leader's response to [`Request::ReadIndex`]: the index and group time. The caller has confirmed that this
+    /// member leads.
     pub(super) fn state_read_index(&self) -> Response {
         let Some(index) = self.group.visible_index() else { return Response::NotLeader };
         let numbers = [index, self.engine.now_ms()];

@@ -1,7 +1,8 @@
 //! *Inspections*: reads of this member's replica by server commands, which have no handler in the keyspace.
 //!
-//! An inspection is never forwarded, and passes no barrier. A caller that needs the latest keys uses [`Executor::run_on_leader`]
-//! first. As for any read, a key that the leader reports as expired stays expired under the next leader (`expiry.rs`).
+//! An inspection is never forwarded, and passes no barrier. A caller that needs the latest keys uses
+//! [`Executor::run_on_leader`] first. As for any read, a key that the leader reports as expired stays expired under the
+//! next leader (`expiry.rs`).
 
 use quorate_keyspace::{Moment, View};
 use tokio::time::Instant;
@@ -9,8 +10,8 @@ use tokio::time::Instant;
 use super::{ExecError, Executor};
 
 impl Executor {
-    /// Runs `look` on this member's state. It may run several times, and only its last run counts. The caller has passed a barrier
-    /// if it needs one.
+    /// Runs `look` on this member's state. It may run several times, and only its last run counts. The caller has
+    /// passed a barrier if it needs one.
     pub async fn inspect(&self, look: &mut (dyn FnMut(&View, &Moment) + Send)) -> Result<(), ExecError> {
         let deadline = self.begin()?;
         let mut moment = self.engine.moment();
@@ -22,7 +23,8 @@ impl Executor {
         }
     }
 
-    /// Like [`Executor::inspect`], but on another thread, so that `look` may scan keys on flash. Returns the result of the last run.
+    /// Like [`Executor::inspect`], but on another thread, so that `look` may scan keys on flash. Returns the result of
+    /// the last run.
     pub async fn inspect_off_thread<T: Send + 'static>(
         &self,
         look: impl Fn(&View, &Moment) -> T + Clone + Send + 'static,
@@ -42,8 +44,8 @@ impl Executor {
         }
     }
 
-    /// Judges an inspection by the moment that it has used. Returns `None` if its result is valid, and otherwise the moment at which
-    /// to repeat it.
+    /// Judges an inspection by the moment that it has used. Returns `None` if its result is valid, and otherwise the
+    /// moment at which to repeat it.
     async fn next_inspection(&self, used: Moment, deadline: Instant) -> Result<Option<Moment>, ExecError> {
         // This check follows the inspection, so that it also finds a replica that has gone meanwhile.
         if !self.group.is_leader() {
@@ -64,7 +66,8 @@ impl Executor {
             return Ok(Some(self.engine.applied_moment()));
         };
 
-        // The entry has failed. Either the error is final, or the inspection starts again at the present time, after a pause.
+        // The entry has failed. Either the error is final, or the inspection starts again at the present time, after a
+        // pause.
         match self.end_of(failure, deadline).await {
             Some(result) => result.map(|()| None),
             None => Ok(Some(self.engine.moment())),

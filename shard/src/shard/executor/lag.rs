@@ -12,8 +12,8 @@ use super::{ExecError, Executor};
 const MAX_WAIT: Duration = Duration::from_secs(1);
 
 impl Executor {
-    /// Asks the leader for the latest revision, waits for it like [`Executor::until_applied`], and returns it. That wait can
-    /// give up, so compare the result with a view's revision if the view must be current.
+    /// Asks the leader for the latest revision, waits for it like [`Executor::until_applied`], and returns it. That
+    /// wait can give up, so compare the result with a view's revision if the view must be current.
     pub async fn catch_up(&self) -> Result<u64, ExecError> {
         let latest = self.latest_revision().await?;
         self.until_applied(latest).await;

@@ -1,8 +1,9 @@
-//! Asks the leader about its latest state, for requests that are not commands on keys: WATCH, the version of the users, and server
-//! commands.
+//! Asks the leader about its latest state, for requests that are not commands on keys: WATCH, the version of the users,
+//! and server commands.
 //!
-//! A query has two halves. The first runs on the client's member, and finds the leader with [`Executor::at_leader`]. The second,
-//! whose name ends in `_here`, runs on the leader. `peers.rs` calls it for other members, so it returns its result in encoded form.
+//! A query has two halves. The first runs on the client's member, and finds the leader with [`Executor::at_leader`].
+//! The second, whose name ends in `_here`, runs on the leader. `peers.rs` calls it for other members, so it returns its
+//! result in encoded form.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quorate_keyspace::level::USERS;
@@ -14,8 +15,8 @@ use super::wire::Request;
 use super::{Attempt, ExecError, Executor, NO_GRACE};
 
 impl Executor {
-    /// Repeats a request that changes nothing until a leader has answered it. `here` answers it if this member leads. Otherwise
-    /// `request` goes to the leader, and `accept` converts the response.
+    /// Repeats a request that changes nothing until a leader has answered it. `here` answers it if this member leads.
+    /// Otherwise `request` goes to the leader, and `accept` converts the response.
     pub(super) async fn at_leader<T, F: Future<Output = Attempt<T>>>(
         &self,
         request: impl Fn() -> Request,
@@ -98,8 +99,8 @@ impl Executor {
         }
     }
 
-    /// A version of the users that includes every change that was acknowledged before this call. With `by_lease`, the leader may
-    /// rely on its lease, and then does not wait for long entries.
+    /// A version of the users that includes every change that was acknowledged before this call. With `by_lease`, the
+    /// leader may rely on its lease, and then does not wait for long entries.
     ///
     /// # Errors
     /// If no leader confirms it in time.

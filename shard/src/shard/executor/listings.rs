@@ -1,10 +1,13 @@
-//! Lets *listings* (KEYS, DBSIZE, RANDOMKEY and SCAN) include the transactions across shards that clients have already seen.
+//! Lets *listings* (KEYS, DBSIZE, RANDOMKEY and SCAN) include the transactions across shards that clients have already
+//! seen.
 //!
-//! A client can see one part of a transaction while the other shards still hold their locks, and have not run their parts. A read of
-//! a key waits until its hash slot is unlocked. A listing cannot wait for all slots, because a busy shard always has locks.
+//! A client can see one part of a transaction while the other shards still hold their locks, and have not run their
+//! parts. A read of a key waits until its hash slot is unlocked. A listing cannot wait for all slots, because a busy
+//! shard always has locks.
 //!
-//! Invariant: a transaction has locked all its shards before any part runs. So it is enough that the leader waits for the locks that
-//! it finds when the listing arrives. Buckets move only without locks, so no part that has yet to run can escape to another shard.
+//! Invariant: a transaction has locked all its shards before any part runs. So it is enough that the leader waits for
+//! the locks that it finds when the listing arrives. Buckets move only without locks, so no part that has yet to run
+//! can escape to another shard.
 
 use quorate_common::config::ReadMode;
 use quorate_keyspace::entry::{UnitHead, UnitKind, encode_admitted_unit};
@@ -37,8 +40,8 @@ impl AwaitedLocks {
 }
 
 impl Executor {
-    /// Waits until this shard has run its part of each transaction that a client has seen. Call this before a listing that does not
-    /// pass [`Executor::read_unit`].
+    /// Waits until this shard has run its part of each transaction that a client has seen. Call this before a listing
+    /// that does not pass [`Executor::read_unit`].
     ///
     /// # Errors
     /// Like [`Executor::read`].
@@ -47,14 +50,14 @@ impl Executor {
         let head = UnitHead { kind: UnitKind::Batch, proto: Proto::Resp2, watches: &[] };
         let dbsize = encode_admitted_unit(head, &Admission::MEMBER, std::iter::once((0, &["DBSIZE"][..])));
 
-        // A plain read of the whole database is rejected while any lock exists. A *probe*, which is one shard's part of a read
-        // across shards, is not. So the locks that begin after the wait do not delay this unit.
+        // A plain read of the whole database is rejected while any lock exists. A *probe*, which is one shard's part of
+        // a read across shards, is not. So the locks that begin after the wait do not delay this unit.
         self.read_unit(mode, Unit::of_member(Probe::unit(&dbsize))).await?;
         Ok(())
     }
 
-    /// On the leader: waits until the locks that exist now have ended. Returns the result of the attempt if that fails, otherwise
-    /// `None`.
+    /// On the leader: waits until the locks that exist now have ended. Returns the result of the attempt if that fails,
+    /// otherwise `None`.
     pub(super) async fn pass_present_locks<T>(&self, mode: ReadMode, deadline: Instant) -> Option<Attempt<T>> {
         // A new or deposed leader may not have applied all locks.
         let failure = match mode {
@@ -68,8 +71,8 @@ impl Executor {
             return None;
         }
 
-        // A waiting read may occupy one of the requests that another member can have in flight, and the steps that end the locks
-        // need those too. So the number of waiting reads is limited.
+        // A waiting read may occupy one of the requests that another member can have in flight, and the steps that end
+        // the locks need those too. So the number of waiting reads is limited.
         let Some(_place) = self.lock_queue.try_add_reader() else { return Some(Attempt::Again) };
 
         // The client's member must get the refusal before its own timeout.

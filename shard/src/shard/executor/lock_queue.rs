@@ -1,19 +1,21 @@
 //! The leader's queue of units that wait for locks.
 //!
-//! Without it, all that wait for a slot would race for it through the log whenever its lock ends: each attempt would take a unit,
-//! and the leader's own clients would always win. So a unit is proposed once no lock delays it, and all earlier units that
-//! conflict with it are applied.
+//! Without it, all that wait for a slot would race for it through the log whenever its lock ends: each attempt would
+//! take a unit, and the leader's own clients would always win. So a unit is proposed once no lock delays it, and all
+//! earlier units that conflict with it are applied.
 //!
-//! A lock of the whole shard waits only for others of its kind, and only at its coordinator, where it keeps no shard waiting. Then
-//! the log promises it the shard (`keyspace/src/keyspace/shards/transactions.rs`). If it had to wait, it first leaves the shards free for as
-//! long as the last one has held them. Otherwise a series of them would starve all other requests, including reads.
+//! A lock of the whole shard waits only for others of its kind, and only at its coordinator, where it keeps no shard
+//! waiting. Then the log promises it the shard (`keyspace/src/keyspace/shards/transactions.rs`). If it had to wait, it
+//! first leaves the shards free for as long as the last one has held them. Otherwise a series of them would starve all
+//! other requests, including reads.
 //!
 //! Reads take no place. They run when the lock on their keys ends, before the next one has passed the log.
 //!
-//! Transactions that lock in ascending order cannot deadlock: a unit waits only for earlier ones of its shard, and for transactions
-//! that have already passed that shard. One that locks slots in parallel waits only briefly. Whole shards are locked in parallel too,
-//! and any transaction with locks elsewhere soon gives way to them. It also gives way to a coordinator's lock that is marked as parallel:
-//! that one *insists* on shards that come earlier. Only fairness depends on the queue, so it is lost with the leadership.
+//! Transactions that lock in ascending order cannot deadlock: a unit waits only for earlier ones of its shard, and for
+//! transactions that have already passed that shard. One that locks slots in parallel waits only briefly. Whole shards
+//! are locked in parallel too, and any transaction with locks elsewhere soon gives way to them. It also gives way to a
+//! coordinator's lock that is marked as parallel: that one *insists* on shards that come earlier. Only fairness depends
+//! on the queue, so it is lost with the leadership.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,8 +31,8 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::Executor;
 
-/// A transaction that has locks in other shards waits for this time. Then it gives them up, before their leaders abort it
-/// (`tenant/cross_shard/recovery.rs`).
+/// A transaction that has locks in other shards waits for this time. Then it gives them up, before their leaders abort
+/// it (`tenant/cross_shard/recovery.rs`).
 const LONGEST_WAIT: Duration = Duration::from_millis(500);
 /// Replaces [`LONGEST_WAIT`] for a transaction whose wait may be part of a deadlock.
 pub(super) const BRIEF_WAIT: Duration = Duration::from_millis(20);
@@ -175,8 +177,8 @@ impl Executor {
     /// Waits until a unit should be proposed.
     ///
     /// # Errors
-    /// If a lock gives way, or one of the whole shard has waited in vain. In the log, that could take the time that is left to
-    /// others.
+    /// If a lock gives way, or one of the whole shard has waited in vain. In the log, that could take the time that is
+    /// left to others.
     pub(super) async fn turn_of(&self, unit: &[u8]) -> Result<Option<Place<'_>>, GaveWay> {
         let has_locks = |claim: &Claim| claim.coordinator().is_some_and(|first| first != self.group.id());
         let waits_here =
@@ -204,7 +206,8 @@ impl Executor {
                 self.lock_queue.leave_shard_free(has_waited, self.longest_wait() / 2).await;
             }
         };
-        // A unit that is proposed out of turn loses its place, so it waits while its member does. The rest is for the log.
+        // A unit that is proposed out of turn loses its place, so it waits while its member does. The rest is for the
+        // log.
         let longest = if has_locks(claim) { self.longest_wait() } else { self.write_timeout() * 3 / 4 };
         tokio::select! {
             biased;

@@ -1,8 +1,8 @@
 //! Runs long reads, for example KEYS, BITCOUNT of a long string, or reads with a long reply.
 //!
-//! They run on a view of their own, without the keyspace's lock, on a few threads of low priority. A client runs one such command
-//! at a time, and its next one queues behind those of other clients. So no client can occupy the threads permanently. A read is
-//! skipped if its client has disconnected.
+//! They run on a view of their own, without the keyspace's lock, on a few threads of low priority. A client runs one
+//! such command at a time, and its next one queues behind those of other clients. So no client can occupy the threads
+//! permanently. A read is skipped if its client has disconnected.
 //!
 //! The read is linearizable if this member led when it took the view, however long the read takes. So a long read is
 //! never repeated because a lease expires.
@@ -31,8 +31,8 @@ const MORE_STEPS: u64 = 1000;
 /// A unit of reads on its way to a background thread.
 struct LongRead {
     unit: Bytes,
-    /// Whether this member must hold the lease when the view is taken. A local read needs no lease, and neither does a read
-    /// for which the leadership was confirmed after it arrived.
+    /// Whether this member must hold the lease when the view is taken. A local read needs no lease, and neither does a
+    /// read for which the leadership was confirmed after it arrived.
     needs_lease: bool,
     /// Whether scripts may call commands that need memory.
     may_need_memory: bool,
@@ -56,11 +56,13 @@ impl LongRead {
         let moment = engine.moment().with_switch(engine.scripts().begin());
         let term = group.leading_term();
 
-        // The view keeps the data that entries replace meanwhile. If memory is short, entries can wait for the end of this read.
+        // The view keeps the data that entries replace meanwhile. If memory is short, entries can wait for the end of
+        // this read.
         let _relief = engine.memory().local.headroom().begin_view_relief();
         let view = engine.current();
 
-        // The lease is checked after the view is taken, so that a pause of the process in between cannot hide a new leader.
+        // The lease is checked after the view is taken, so that a pause of the process in between cannot hide a new
+        // leader.
         if self.needs_lease && !group.lease_ready() {
             return None;
         }
@@ -115,8 +117,8 @@ impl Executor {
             return failure;
         }
 
-        // The loop runs a second time only if the lease is missing. The wait for a thread and the read itself may take any time, so
-        // each later wait for the group gets a new deadline.
+        // The loop runs a second time only if the lease is missing. The wait for a thread and the read itself may take
+        // any time, so each later wait for the group gets a new deadline.
         let mut needs_lease = mode == ReadMode::Lease;
         loop {
             let reservation = self.reply_memory().begin(&self.metrics.local);
@@ -137,7 +139,8 @@ impl Executor {
             #[cfg(madsim)]
             tokio::time::sleep(self.engine.time_of(moment.steps())).await;
 
-            // The expiry of hidden keys must be committed (`expiry.rs`). Unlike a quick read, a long one does not run again then.
+            // The expiry of hidden keys must be committed (`expiry.rs`). Unlike a quick read, a long one does not run
+            // again then.
             if mode != ReadMode::Local && moment.hidden() > 0 {
                 if let Err(failure) = self.advance_time(self.deadline()).await {
                     return failure;
@@ -155,7 +158,8 @@ impl Executor {
         }
     }
 
-    /// Waits until a background thread has called [`LongRead::run`]. Fails if the disk hangs or fails, or if the read panics.
+    /// Waits until a background thread has called [`LongRead::run`]. Fails if the disk hangs or fails, or if the read
+    /// panics.
     async fn run_in_background(&self, read: LongRead) -> Result<Option<FinishedRead>, ExecError> {
         let engine = self.engine.clone();
         let group = self.group.clone();
@@ -210,8 +214,8 @@ impl Default for LongReads {
 }
 
 impl LongReads {
-    /// Returns the resources for another tenant. That tenant shares the reply memory and the member's limit of exports. It gets its
-    /// own threads, so that the reads of one tenant do not wait for those of another.
+    /// Returns the resources for another tenant. That tenant shares the reply memory and the member's limit of exports.
+    /// It gets its own threads, so that the reads of one tenant do not wait for those of another.
     #[must_use]
     pub(crate) fn with_own_threads(&self) -> Self {
         Self {

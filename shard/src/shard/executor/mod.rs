@@ -1,7 +1,9 @@
-//! The [`Executor`] runs the commands of sessions on one shard: here if this member leads, otherwise through the leader.
+//! The [`Executor`] runs the commands of sessions on one shard: here if this member leads, otherwise through the
+//! leader.
 //!
-//! A session hands over a [`Unit`] of writes, or some adjacent reads. The executor makes *attempts* until one has a result or the
-//! deadline has passed. This file has the executor's state. Each of the other files adds the methods for one job:
+//! A session hands over a [`Unit`] of writes, or some adjacent reads. The executor makes *attempts* until one has a
+//! result or the deadline has passed. This file has the executor's state. Each of the other files adds the methods for
+//! one job:
 //!
 //! | job | files |
 //! |---|---|
@@ -16,20 +18,21 @@
 //! The executor's files use these terms:
 //!
 //! * A *revision* numbers the states of a shard. It grows with each write.
-//! * A member is *fed* while it has no usable replica of the shard. The leader then sends it the *effects* of entries, such as
-//!   invalidations and the outcomes of calls (`feed/`).
+//! * A member is *fed* while it has no usable replica of the shard. The leader then sends it the *effects* of entries,
+//!   such as invalidations and the outcomes of calls (`feed/`).
 //! * A *call* is a blocking command, such as BLPOP (`calls/`).
-//! * A *step* is a unit that a member writes for work across shards, such as locking a shard for a transaction. In a budget, *steps*
-//!   are instead the measure of estimated work.
+//! * A *step* is a unit that a member writes for work across shards, such as locking a shard for a transaction. In a
+//!   budget, *steps* are instead the measure of estimated work.
 //! * A *bucket* is a range of 128 hash slots. A shard owns whole buckets, and resharding *moves* them.
 //! * *Group time* is the clock that a group's members share. The leader writes it into each entry.
-//! * A *moment* has the group time at which reads see the keys. It also collects what those reads find, such as hits and locks.
+//! * A *moment* has the group time at which reads see the keys. It also collects what those reads find, such as hits
+//!   and locks.
 //! * A *long entry* takes so long to apply that it runs on another thread. Reads may see the state before it meanwhile.
 //!
 //! Rules that the layers above rely on:
 //!
-//! * A write is retried only if it has certainly not run and never will. If the leader's response is lost, the log shows
-//!   whether it has run (`calls/once.rs`). If nothing shows it in time, the reply is `-UNKNOWN`.
+//! * A write is retried only if it has certainly not run and never will. If the leader's response is lost, the log
+//!   shows whether it has run (`calls/once.rs`). If nothing shows it in time, the reply is `-UNKNOWN`.
 //! * A read may be retried until the timeout, because it changes nothing.
 //! * No request times out while the group works through committed entries (`backlog.rs`).
 //! * A request from another member is executed here or rejected, never forwarded ([`wire`]).
@@ -109,11 +112,11 @@ pub use unit::{ClientCommand, Permitted, Unit};
 pub(crate) use writes::BUDGET_PAUSES;
 pub use writes::WriteReplies;
 
-/// Adjacent reads stop running once their replies have this size, so the last reply may exceed it. The remaining reads run when
-/// the client, or the member that has forwarded them, has taken those replies.
+/// Adjacent reads stop running once their replies have this size, so the last reply may exceed it. The remaining reads
+/// run when the client, or the member that has forwarded them, has taken those replies.
 pub const ANSWER_BYTES: usize = 256 << 10;
-/// Maximum number of forwarded requests in flight. The leader accepts 1024 requests of a member at once, and some must be left for
-/// [`wire::Request::Position`], by which late requests ask the leader about its backlog.
+/// Maximum number of forwarded requests in flight. The leader accepts 1024 requests of a member at once, and some must
+/// be left for [`wire::Request::Position`], by which late requests ask the leader about its backlog.
 const MAX_FORWARDED: usize = 1000;
 
 /// Connects commands with consensus. One per shard.
@@ -129,7 +132,8 @@ pub struct Executor {
     lag: Lag,
     follower_reads: follower_reads::FollowerReads,
     read_batches: read_batches::Queue,
-    /// When the executor was created. Longer timeouts of blocking calls are rounded up to regular ticks, which count from here.
+    /// When the executor was created. Longer timeouts of blocking calls are rounded up to regular ticks, which count
+    /// from here.
     pub(super) created: Instant,
     /// Extends deadlines while the group works through committed entries.
     backlog: Backlog,
@@ -140,9 +144,11 @@ pub struct Executor {
     /// Limits the search queries that this member runs for others.
     forwarded_queries: Semaphore,
     eviction: eviction::Eviction,
-    /// The highest number of a move of buckets that a rejection by this shard has named. The replica may not have applied it yet.
+    /// The highest number of a move of buckets that a rejection by this shard has named. The replica may not have
+    /// applied it yet.
     heard_moves: AtomicU64,
-    /// The decisions to commit or abort cross-shard transactions that all participants have carried out. This shard may delete them.
+    /// The decisions to commit or abort cross-shard transactions that all participants have carried out. This shard may
+    /// delete them.
     followed: steps::Followed,
     lock_queue: lock_queue::LockQueue,
     /// Whether the catalog no longer lists this shard.
@@ -223,8 +229,8 @@ impl Executor {
         })
     }
 
-    /// Records that the catalog no longer lists this shard. Call it before the group ends, so that the requests that the end
-    /// interrupts look for the keys' new shard (`check_membership`).
+    /// Records that the catalog no longer lists this shard. Call it before the group ends, so that the requests that
+    /// the end interrupts look for the keys' new shard (`check_membership`).
     pub(crate) fn set_deleted(&self) {
         self.is_deleted.store(true, Ordering::SeqCst);
         self.deleted.notify();

@@ -26,7 +26,8 @@ pub(in crate::shard) const NO_TIMEOUT: Duration = Duration::from_secs(24 * 3600)
 pub trait ServerCommandRunner: Send + Sync + 'static {
     /// Runs the command and returns its reply.
     fn run(&self, proto: Proto, db: u16, args: Vec<Bytes>) -> BoxFuture<Bytes>;
-    /// Closes the connections that exceed `maxmemory-clients`, so that their buffers evict no key. Returns whether it did.
+    /// Closes the connections that exceed `maxmemory-clients`, so that their buffers evict no key. Returns whether it
+    /// did.
     fn evict_clients(&self) -> bool {
         false
     }
@@ -47,7 +48,8 @@ impl Executor {
     }
 
     /// Sends a request to another member, and waits until that stops leading or becomes unreachable. If the reply is
-    /// lost, a read can be retried. The outcome of a write is unknown, so this waits for its reply until `response_grace` ends.
+    /// lost, a read can be retried. The outcome of a write is unknown, so this waits for its reply until
+    /// `response_grace` ends.
     pub(super) async fn ask(
         &self,
         leader: MemberId,
@@ -82,7 +84,8 @@ impl Executor {
             _ = &mut over => return Attempt::Again,
         };
 
-        // A write has taken effect when its reply arrives, so this member accepts that reply however little memory it has.
+        // A write has taken effect when its reply arrives, so this member accepts that reply however little memory it
+        // has.
         let size = if is_write { AnswerSize::Any } else { AnswerSize::Limited };
         match self
             .node

@@ -1,7 +1,8 @@
 //! Reads the keys for MIGRATE behind a barrier, in pieces of bounded size.
 //!
 //! This module only reads. The code that sends and removes the keys holds no lock, and at most one piece in memory.
-//! Large values count against `reply-memory-limit` here; a member with a replica streams them instead (`tenant/export.rs`).
+//! Large values count against `reply-memory-limit` here; a member with a replica streams them instead
+//! (`tenant/export.rs`).
 
 use std::ops::ControlFlow::{Break, Continue};
 

@@ -1,4 +1,5 @@
-//! Reads that neither wait nor retry, for a caller that serves many clients and leaves all other reads to [`Executor::read`].
+//! Reads that neither wait nor retry, for a caller that serves many clients and leaves all other reads to
+//! [`Executor::read`].
 
 use quorate_common::config::ReadMode;
 use quorate_keyspace::reply::ReplyBuf;
@@ -31,7 +32,8 @@ impl Executor {
 }
 
 impl QuickReads<'_> {
-    /// Calls `run` once, as [`Executor::read`] does. Returns the number of replies, which is 0 if any read needs that function.
+    /// Calls `run` once, as [`Executor::read`] does. Returns the number of replies, which is 0 if any read needs that
+    /// function.
     pub fn run(&self, out: &mut ReplyBuf, run: impl FnMut(&View, &Moment, Budget, &mut ReplyBuf) -> u32) -> u32 {
         let executor = self.executor;
         let engine = &self.executor.engine;

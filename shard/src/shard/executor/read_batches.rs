@@ -1,11 +1,11 @@
 //! Sends the reads of many sessions to the leader in one request, while this member has no usable replica.
 //!
-//! One *batch* is in flight, and the next one grows meanwhile. So that no client delays the others, the leader waits only for its
-//! lease, and answers only the quick reads. A session whose reads the batch has not answered forwards them alone. After a batch has
-//! failed, all sessions do so for a while.
+//! One *batch* is in flight, and the next one grows meanwhile. So that no client delays the others, the leader waits
+//! only for its lease, and answers only the quick reads. A session whose reads the batch has not answered forwards them
+//! alone. After a batch has failed, all sessions do so for a while.
 //!
-//! The response has a *head* for each unit, and then the replies of all units in their order. A head consists of two big-endian
-//! `u32`: how many commands have run (0 if the unit must be forwarded alone), and the size of their replies.
+//! The response has a *head* for each unit, and then the replies of all units in their order. A head consists of two
+//! big-endian `u32`: how many commands have run (0 if the unit must be forwarded alone), and the size of their replies.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -72,15 +72,16 @@ impl Executor {
 
             let has_response = self.send_read_batch(units, sessions).await;
             if !has_response {
-                // The next batch would probably fail too, and only delay its reads. Dropped reads return to their sessions at once.
+                // The next batch would probably fail too, and only delay its reads. Dropped reads return to their
+                // sessions at once.
                 let drop_all = async { while queue.recv().await.is_some() {} };
                 let _ = timeout(ALONE_FOR, drop_all).await;
             }
         }
     }
 
-    /// Sends one batch, and passes the replies to each unit on to the session at the same position. Returns whether the leader
-    /// has responded.
+    /// Sends one batch, and passes the replies to each unit on to the session at the same position. Returns whether the
+    /// leader has responded.
     async fn send_read_batch(&self, units: Vec<(Bytes, bool)>, sessions: Vec<oneshot::Sender<ReadReplies>>) -> bool {
         let Some(answers) = self.ask_for_reads(units.len(), &Request::Reads(units)).await else { return false };
 
@@ -94,9 +95,9 @@ impl Executor {
         true
     }
 
-    /// Sends the leader a [`Request::Reads`] or [`Request::FastReads`] with this many units, and returns the result of each.
-    /// `None` if no other member leads, or if no valid response arrives in time. Both requests have the same response.
-    /// `FastReads` is for a few commands that take constant time.
+    /// Sends the leader a [`Request::Reads`] or [`Request::FastReads`] with this many units, and returns the result of
+    /// each. `None` if no other member leads, or if no valid response arrives in time. Both requests have the same
+    /// response. `FastReads` is for a few commands that take constant time.
     pub(super) async fn ask_for_reads(&self, units: usize, request: &Request) -> Option<Vec<ReadReplies>> {
         let leader = self.leader_elsewhere()?;
         let response = self.group.ask_unless(leader, request, RESPONSE_TIMEOUT, self.group.lost(leader)).await;
@@ -120,7 +121,8 @@ impl Executor {
         Some(answers)
     }
 
-    /// The leader's response to a batch. Each unit comes with its flag `no_memory`. The caller has confirmed that this member leads.
+    /// The leader's response to a batch. Each unit comes with its flag `no_memory`. The caller has confirmed that this
+    /// member leads.
     pub(super) async fn answer_read_batch(&self, units: Vec<(Bytes, bool)>) -> Response {
         let mut heads = BytesMut::with_capacity(units.len() * HEAD_BYTES);
         let mut replies = BytesMut::new();

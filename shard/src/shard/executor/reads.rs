@@ -8,8 +8,8 @@
 //! | on the leader, with the reads of other sessions | `read_batches.rs` |
 //! | on the leader, alone | this file, and `peers.rs` for the leader's side |
 //!
-//! The session's [`ReadMode`] says what makes a state recent enough. `Lease` accepts the leader's lease, `Quorum` demands a barrier
-//! (`barriers.rs`), and `Local` accepts whatever this member has applied.
+//! The session's [`ReadMode`] says what makes a state recent enough. `Lease` accepts the leader's lease, `Quorum`
+//! demands a barrier (`barriers.rs`), and `Local` accepts whatever this member has applied.
 //!
 //! Invariant: an attempt that is repeated leaves nothing in the caller's buffer.
 
@@ -75,7 +75,8 @@ impl<'a, R, U> Reads<'a, R, U> {
     }
 }
 
-/// Returns the function [`Reads::run`] for an encoded unit. A malformed unit counts as a long read, which reports the error.
+/// Returns the function [`Reads::run`] for an encoded unit. A malformed unit counts as a long read, which reports the
+/// error.
 pub(super) fn reads_of_bytes(unit: &Bytes) -> impl FnMut(&View, &Moment, Budget, &mut ReplyBuf) -> u32 {
     move |view, moment, budget, out| view.read_unit_into(moment, unit, budget, out).unwrap_or(0)
 }
@@ -116,12 +117,12 @@ impl Executor {
         Ok(answer)
     }
 
-    /// Runs some of a client's adjacent reads, from the first on, and at least one. The caller then calls this again for the rest.
-    /// The replies of quick reads go to `out`. Long and forwarded reads return their replies.
+    /// Runs some of a client's adjacent reads, from the first on, and at least one. The caller then calls this again
+    /// for the rest. The replies of quick reads go to `out`. Long and forwarded reads return their replies.
     ///
-    /// `run` gets the keyspace, the moment (the time and randomness of the reads) and a budget. It writes replies and returns their
-    /// number, or 0 if the first read exceeds the budget. It runs again if its result may have been stale. `unit` encodes the same
-    /// reads, for the leader and for the threads of long reads.
+    /// `run` gets the keyspace, the moment (the time and randomness of the reads) and a budget. It writes replies and
+    /// returns their number, or 0 if the first read exceeds the budget. It runs again if its result may have been
+    /// stale. `unit` encodes the same reads, for the leader and for the threads of long reads.
     #[inline]
     pub fn read(
         &self,
@@ -170,8 +171,8 @@ impl Executor {
             let is_fed = self.engine.is_fed();
             reads.mode = mode;
             if is_local && is_fed {
-                // Without a replica, even a local read needs the leader. The feed records that, because a replica that this
-                // member gets later may at first be older than the state that the client sees now.
+                // Without a replica, even a local read needs the leader. The feed records that, because a replica that
+                // this member gets later may at first be older than the state that the client sees now.
                 self.engine.feed.read_ahead();
                 reads.mode = ReadMode::Lease;
             } else if is_local && self.engine.feed.has_read_ahead() {
@@ -211,23 +212,24 @@ impl Executor {
                 }
             };
 
-            // A shard that cannot run the reads, for example because their keys are locked, puts a rejection in place of the replies.
+            // A shard that cannot run the reads, for example because their keys are locked, puts a rejection in place
+            // of the replies.
             let in_buffer = reads.out.bytes().get(start..).unwrap_or_default();
             let Some(rejection) = Rejection::of(in_buffer).or_else(|| Rejection::of_pieces(&answer.replies)) else {
                 return Ok(answer);
             };
             reads.out.truncate(mark);
 
-            // The leader has answered, and may let the next attempt wait. So that attempt gets a deadline of its own, and the
-            // first deadline limits the wait for locks.
+            // The leader has answered, and may let the next attempt wait. So that attempt gets a deadline of its own,
+            // and the first deadline limits the wait for locks.
             let deadline = reads.deadline.take().unwrap_or_else(|| self.deadline());
             let lock_deadline = *reads.lock_deadline.get_or_insert(deadline);
             Box::pin(self.wait_after(rejection, unlocks, lock_deadline, self.write_timeout())).await?;
         }
     }
 
-    /// Makes one attempt while another member leads: on this replica once it has caught up, or else at the leader. Fails if the
-    /// reads need the leader, and this member is cut off.
+    /// Makes one attempt while another member leads: on this replica once it has caught up, or else at the leader.
+    /// Fails if the reads need the leader, and this member is cut off.
     async fn read_as_follower<R, U>(
         &self,
         leader: MemberId,
@@ -240,13 +242,14 @@ impl Executor {
         let is_fed = self.engine.is_fed();
         let reading = self.follower_reads.enter();
 
-        // Concurrent reads can share one request to the leader. The leader answers such a request under its lease, and lets none of
-        // its reads wait for locks. So reads that need a barrier or wait for locks go alone.
+        // Concurrent reads can share one request to the leader. The leader answers such a request under its lease, and
+        // lets none of its reads wait for locks. So reads that need a barrier or wait for locks go alone.
         let waits_for_locks = reads.lock_deadline.is_some() || reads.awaited_locks == AwaitedLocks::AllPresent;
         let may_share = reads.mode == ReadMode::Lease && !reading.is_alone && !waits_for_locks;
 
         if may_share && !is_fed && self.catch_up_for_read(leader).await {
-            // Only the leader can commit the expiry of hidden keys (`expiry.rs`). The replica may also have gone meanwhile.
+            // Only the leader can commit the expiry of hidden keys (`expiry.rs`). The replica may also have gone
+            // meanwhile.
             let is_valid = |moment: &Moment| moment.hidden() == 0 && !self.engine.is_fed();
             let mut quick = self.read_quickly(reads, is_valid);
 
@@ -261,8 +264,8 @@ impl Executor {
             }
         }
 
-        // Misses refer to blocks of flash, and keep in memory whatever other reads load from those. So they are dropped before the
-        // wait for the leader.
+        // Misses refer to blocks of flash, and keep in memory whatever other reads load from those. So they are dropped
+        // before the wait for the leader.
         reads.misses = None;
         let forwarding = if may_share && is_fed { Forwarding::InBatch } else { Forwarding::Alone };
         Box::pin(self.forward_reads(leader, forwarding, reads)).await
@@ -286,8 +289,8 @@ impl Executor {
         forwarding: Forwarding,
         reads: &mut Reads<'_, R, U>,
     ) -> Result<Attempt<ReadReplies>, ExecError> {
-        // The request has two flags: `revision` asks for the leader's revision, and `no_memory` keeps scripts from calling commands
-        // that need memory. Below this feature level, the leader may run a version that knows neither.
+        // The request has two flags: `revision` asks for the leader's revision, and `no_memory` keeps scripts from
+        // calling commands that need memory. Below this feature level, the leader may run a version that knows neither.
         let knows_flags = self.engine.level() >= SCRIPTS;
         let no_memory = knows_flags && !reads.may_need_memory;
         let unit = (reads.unit)().bytes.joined();
@@ -308,8 +311,8 @@ impl Executor {
         }
     }
 
-    /// Counts the memory of the leader's replies until the client has taken them. Fails if they exceed `reply-memory-limit` or
-    /// the tenant's account.
+    /// Counts the memory of the leader's replies until the client has taken them. Fails if they exceed
+    /// `reply-memory-limit` or the tenant's account.
     fn charge_forwarded(&self, answer: ReadReplies) -> Result<ReadReplies, ExecError> {
         match self.reply_memory().hold(&self.metrics.local, answer.replies) {
             Some(replies) => Ok(ReadReplies { replies, ..answer }),

@@ -1,7 +1,8 @@
 //! Decides whether to send a unit again that its shard has rejected.
 //!
-//! A rejected unit has not run. If a cross-shard transaction has locked its keys, the executor waits and sends it again. The other
-//! rejections return to the session, which must find the keys' new shard, or check the client's permissions again.
+//! A rejected unit has not run. If a cross-shard transaction has locked its keys, the executor waits and sends it
+//! again. The other rejections return to the session, which must find the keys' new shard, or check the client's
+//! permissions again.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -11,7 +12,8 @@ use tokio::time::{Instant, timeout};
 
 use super::{ExecError, Executor};
 
-/// How long a request waits to see a lock end before it tries again anyway. A follower learns of the end later than the leader.
+/// How long a request waits to see a lock end before it tries again anyway. A follower learns of the end later than the
+/// leader.
 const UNLOCK_TIMEOUT: Duration = Duration::from_millis(4);
 /// The pause on a member without a replica. That member never sees a lock end, so it tries again sooner.
 const BLIND_PAUSE: Duration = Duration::from_millis(1);
@@ -21,8 +23,8 @@ const WAIT_PER_PAUSE: u32 = 8;
 impl Executor {
     /// Waits until a rejected unit may be sent again.
     ///
-    /// `unlocks` is the engine's count of ended locks from before the unit was sent. The request may wait for locks during
-    /// `lock_timeout` in total, and that time ends at `lock_deadline`.
+    /// `unlocks` is the engine's count of ended locks from before the unit was sent. The request may wait for locks
+    /// during `lock_timeout` in total, and that time ends at `lock_deadline`.
     ///
     /// # Errors
     /// If the unit must not be sent to this shard again, or the deadline has passed.

@@ -1,13 +1,14 @@
 //! Runs reads on this member's replica, for its own clients and for those of other members.
 //!
-//! Most reads are *quick*: they run at once under the keyspace's shared lock, within a small budget of work and reply bytes. A read
-//! that exceeds the budget becomes a long read (`long_reads.rs`).
+//! Most reads are *quick*: they run at once under the keyspace's shared lock, within a small budget of work and reply
+//! bytes. A read that exceeds the budget becomes a long read (`long_reads.rs`).
 //!
-//! Invariant: the lease is checked after the reads and before their replies leave, so that one check covers a pause of the process
-//! at any point. Without a lease, the reads run again after a barrier. Long reads are checked when their view is taken.
+//! Invariant: the lease is checked after the reads and before their replies leave, so that one check covers a pause of
+//! the process at any point. Without a lease, the reads run again after a barrier. Long reads are checked when their
+//! view is taken.
 //!
-//! A quick read never waits for flash. It records the keys that are not in memory as its *misses*, and runs again once they are
-//! loaded. After a second miss, it becomes a long read.
+//! A quick read never waits for flash. It records the keys that are not in memory as its *misses*, and runs again once
+//! they are loaded. After a second miss, it becomes a long read.
 
 use std::future::ready;
 
@@ -113,8 +114,8 @@ impl Executor {
         self.read_long(reads.mode, (reads.unit)().bytes.joined(), reads.may_need_memory, deadline).await
     }
 
-    /// Confirms that this member leads, and then runs quick reads. Returns `None` if the reads exceed their budget, or need keys
-    /// on flash.
+    /// Confirms that this member leads, and then runs quick reads. Returns `None` if the reads exceed their budget, or
+    /// need keys on flash.
     async fn confirm_and_read<R, U>(
         &self,
         reads: &mut Reads<'_, R, U>,
@@ -157,7 +158,8 @@ impl Executor {
         }
     }
 
-    /// Runs quick reads now. Keeps their replies only if `is_current`, which runs afterwards, confirms that they are not stale.
+    /// Runs quick reads now. Keeps their replies only if `is_current`, which runs afterwards, confirms that they are
+    /// not stale.
     pub(super) fn read_quickly<R, U>(
         &self,
         reads: &mut Reads<'_, R, U>,
@@ -180,8 +182,8 @@ impl Executor {
         if answered == 0 { Quick::Long } else { Quick::Unconfirmed }
     }
 
-    /// Runs reads under the keyspace's lock, and returns how many have a reply. Returns 0 if the first read exceeds the budget,
-    /// or if any read needs a key on flash; `reads.misses` then names those keys.
+    /// Runs reads under the keyspace's lock, and returns how many have a reply. Returns 0 if the first read exceeds the
+    /// budget, or if any read needs a key on flash; `reads.misses` then names those keys.
     fn run_reads<R, U>(&self, reads: &mut Reads<'_, R, U>, moment: &mut Moment) -> u32
     where
         R: FnMut(&View, &Moment, Budget, &mut ReplyBuf) -> u32,
@@ -199,7 +201,8 @@ impl Executor {
             if self.engine.uses_flash() { run_in_memory(&mut run, &mut reads.misses) } else { run() }
         });
 
-        // The work counts even if its result is dropped: as time in the simulator, and towards the tenant's share of the threads.
+        // The work counts even if its result is dropped: as time in the simulator, and towards the tenant's share of
+        // the threads.
         self.engine.worked(moment.steps());
         self.long_reads.workers().charge(moment.steps());
 
@@ -213,7 +216,8 @@ impl Executor {
         if moment.is_obstructed(mark, reads.out) { 1 } else { answered }
     }
 
-    /// Whether reads that have just run need no barrier: this member holds the lease, and they have hidden no key (`expiry.rs`).
+    /// Whether reads that have just run need no barrier: this member holds the lease, and they have hidden no key
+    /// (`expiry.rs`).
     pub(super) fn is_leased(&self, moment: &Moment) -> bool {
         self.group.lease_ready() && moment.hidden() == 0
     }
@@ -223,8 +227,8 @@ impl Executor {
     where
         R: FnMut(&View, &Moment, Budget, &mut ReplyBuf) -> u32,
     {
-        // Before a load waits for memory, it drops the misses, because they keep loaded keys in memory. After the wait, it calls
-        // this closure to learn what the reads still miss. The replies of that run are discarded.
+        // Before a load waits for memory, it drops the misses, because they keep loaded keys in memory. After the wait,
+        // it calls this closure to learn what the reads still miss. The replies of that run are discarded.
         let look_again = || {
             self.read_quickly(reads, |_| false);
             reads.misses.take().map(|misses| *misses)
@@ -244,7 +248,8 @@ impl Executor {
         }
     }
 
-    /// Records the statistics of reads, and publishes their `keymiss` events. Call it only for the run whose replies the client gets.
+    /// Records the statistics of reads, and publishes their `keymiss` events. Call it only for the run whose replies
+    /// the client gets.
     pub(super) fn count(&self, moment: &Moment) {
         if moment.hits() > 0 {
             self.metrics.hits.add(moment.hits());
@@ -256,8 +261,8 @@ impl Executor {
     }
 }
 
-/// Runs reads without waiting for flash. After a miss, stores the misses in `missed` and returns 0. Not inlined, so that tenants
-/// without flash do not pay for it.
+/// Runs reads without waiting for flash. After a miss, stores the misses in `missed` and returns 0. Not inlined, so
+/// that tenants without flash do not pay for it.
 #[inline(never)]
 fn run_in_memory(run: &mut dyn FnMut() -> u32, missed: &mut Option<Box<Misses>>) -> u32 {
     match try_without_io(run) {

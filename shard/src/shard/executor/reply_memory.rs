@@ -1,11 +1,12 @@
 //! Memory for long replies. All long replies that are being built, or that wait for a client or another member, share
-//! one limit. A tenant with a limit of local memory shares it with no other tenant, and its replies must also fit into its account.
+//! one limit. A tenant with a limit of local memory shares it with no other tenant, and its replies must also fit into
+//! its account.
 //!
 //! A read gets an error if it would exceed that limit, or the member's headroom.
 //! Short replies are not counted, because a connection holds few of them.
 //!
-//! Replies to writes are never rejected here, because the write has already taken effect. The *budget* that the leader writes into
-//! each entry bounds them instead, while the entry is applied (`keyspace/src/base/entry_budget.rs`).
+//! Replies to writes are never rejected here, because the write has already taken effect. The *budget* that the leader
+//! writes into each entry bounds them instead, while the entry is applied (`keyspace/src/base/entry_budget.rs`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};

@@ -7,8 +7,8 @@ use tokio::time::{sleep, timeout};
 
 use super::Executor;
 
-/// The rounds of one task. After a round that has left no work, the next one waits for an *event*: the shard applies an entry, or
-/// its leader, its members or their health change, or a member connects.
+/// The rounds of one task. After a round that has left no work, the next one waits for an *event*: the shard applies an
+/// entry, or its leader, its members or their health change, or a member connects.
 ///
 /// Invariant: an event during a round causes another round.
 pub struct Rounds<'a> {

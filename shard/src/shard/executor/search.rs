@@ -1,7 +1,8 @@
 //! Gets one shard's answer to a search query: from this member's indexes, or from the leader's.
 //!
-//! A query first makes sure that the replica is recent enough, as other reads do. It names no keys, so it also waits for the
-//! cross-shard locks that it finds, like a listing. Then it runs on indexes that include that state (`indexer/`).
+//! A query first makes sure that the replica is recent enough, as other reads do. It names no keys, so it also waits
+//! for the cross-shard locks that it finds, like a listing. Then it runs on indexes that include that state
+//! (`indexer/`).
 //!
 //! Only the leader waits for locks, for rescans, and for the entry that expires keys. A follower forwards such queries.
 
@@ -23,7 +24,8 @@ use super::{Attempt, ExecError, Executor, NO_GRACE, ReadReplies, Refusal, left, 
 use crate::shard::engine::lacks_data;
 use crate::shard::indexer::{IndexedView, Indexer};
 
-/// Maximum number of queries that the leader runs for other members. They can wait long, and must leave room for other requests.
+/// Maximum number of queries that the leader runs for other members. They can wait long, and must leave room for other
+/// requests.
 pub(super) const MAX_FORWARDED_QUERIES: usize = 256;
 /// How long after its timeout a query waits for the leader's error, which names the cause.
 const ERROR_GRACE: Duration = Duration::from_millis(500);
@@ -119,7 +121,8 @@ impl Executor {
         self.pass_present_locks(mode, deadline).await
     }
 
-    /// Waits until an index is complete. Returns the result of the attempt if the query times out, or the leadership ends.
+    /// Waits until an index is complete. Returns the result of the attempt if the query times out, or the leadership
+    /// ends.
     async fn await_rescan<T>(&self, query: &Query, index: &[u8]) -> Option<Attempt<T>> {
         let waited = tokio::select! {
             biased;
@@ -200,7 +203,8 @@ impl Executor {
         }
         check_view(&indexed.view, &query.request)?;
 
-        // While the query waits for a thread, the indexes stay here. So it can release them if it ends, or holds up the indexer.
+        // While the query waits for a thread, the indexes stay here. So it can release them if it ends, or holds up the
+        // indexer.
         let waiting = Arc::new(Mutex::new(Some(indexed)));
         let handover = Arc::downgrade(&waiting);
         let displaced = async {
@@ -217,7 +221,8 @@ impl Executor {
                 return Ok(Run::Displaced);
             };
 
-            // The view keeps the data that entries replace meanwhile. If memory is short, entries can wait for the end of the query.
+            // The view keeps the data that entries replace meanwhile. If memory is short, entries can wait for the end
+            // of the query.
             let _relief = headroom.begin_view_relief();
             let mut run = answer(indexed, &request, floor, &limits.holding(indexer))?;
             if let Run::Answered(answer, _) = &mut run {
@@ -244,7 +249,8 @@ impl Executor {
         query: &Query,
         deadline: Instant,
     ) -> Attempt<(Answer, QueryMemory)> {
-        // The leader may run a version that does not know the request. If it does, this member soon learns the new level.
+        // The leader may run a version that does not know the request. If it does, this member soon learns the new
+        // level.
         if self.engine.level() < level::SEARCH {
             return Attempt::Again;
         }

@@ -1,5 +1,5 @@
-//! Runs units that have the commands of several clients. No client may delay the others, so these units wait neither for a lock
-//! nor for a long read. The caller runs their commands separately then.
+//! Runs units that have the commands of several clients. No client may delay the others, so these units wait neither
+//! for a lock nor for a long read. The caller runs their commands separately then.
 
 use bytes::Bytes;
 use quorate_keyspace::Rejection;
@@ -9,7 +9,8 @@ use super::reads::reads_of_bytes;
 use super::wire::Request;
 use super::{ExecError, Executor, OnLock, ReadReplies, Refusal, Unit, joined};
 
-/// A follower runs this many reads itself. For fewer, forwarding them costs no more than asking for the leader's position.
+/// A follower runs this many reads itself. For fewer, forwarding them costs no more than asking for the leader's
+/// position.
 const FOLLOWER_READS: usize = 8;
 /// The leader's consensus thread runs at most this many fast reads at once, which takes about as long as a hand-over.
 const FAST_READS: usize = 128;
@@ -28,7 +29,8 @@ impl Executor {
         }
     }
 
-    /// Runs this many reads under the lease, of which `fast` have that flag. Returns the replies to those that have run, counted from the first.
+    /// Runs this many reads under the lease, of which `fast` have that flag. Returns the replies to those that have
+    /// run, counted from the first.
     pub async fn read_shared(&self, unit: Unit, reads: usize, fast: usize) -> Bytes {
         let unit = unit.bytes.joined();
         let mut quick = self.leased_reads();

@@ -1,4 +1,5 @@
-//! A shard's part in transactions across shards and in moves: it takes their steps, and deletes the decisions that nobody needs.
+//! A shard's part in transactions across shards and in moves: it takes their steps, and deletes the decisions that
+//! nobody needs.
 
 use parking_lot::Mutex;
 use quorate_keyspace::TransactionId;
@@ -27,7 +28,8 @@ impl Executor {
     /// Like [`Executor::step`], on behalf of a client. See [`Unit::sent_by`].
     pub(crate) async fn step_of(&self, client: Option<u64>, step: &Step<'_>) -> Result<StepReply, ExecError> {
         let lock_timeout = match step {
-            // The transaction has other locks. From level 5 on, the leader's queue decides whether it may wait for longer.
+            // The transaction has other locks. From level 5 on, the leader's queue decides whether it may wait for
+            // longer.
             Step::TakeLock(_, lock, _) | Step::TakeLockIfSmall { lock, .. }
                 if lock.slots.is_some() && lock.coordinator != self.group.id() =>
             {
@@ -47,7 +49,8 @@ impl Executor {
         Ok(StepReply::decode(if let [whole] = &reply[..] { whole.clone() } else { reply.concat().into() }))
     }
 
-    /// Waits for the transactions that have a lock now. Their coordinator may have replied before this shard has run its part.
+    /// Waits for the transactions that have a lock now. Their coordinator may have replied before this shard has run
+    /// its part.
     pub(super) async fn end_of_present_locks(&self) {
         let held = self.engine.with(|view| Vec::from_iter(view.lock_holders()));
         let have_ended = || self.engine.with(|view| view.lock_holders().all(|lock| held.binary_search(&lock).is_err()));

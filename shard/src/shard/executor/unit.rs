@@ -13,8 +13,8 @@ pub trait ClientCommand<'a> {
     fn args(&self) -> &'a [Bytes];
 }
 
-/// A command that has passed the permission check. Only the permits of `quorate_frontend::dispatch` implement this, and the
-/// parts into which a tenant divides such a command.
+/// A command that has passed the permission check. Only the permits of `quorate_frontend::dispatch` implement this, and
+/// the parts into which a tenant divides such a command.
 pub trait Permitted<'a>: ClientCommand<'a> {}
 
 /// A unit of the log (`quorate_keyspace::entry`). A client's command needs its permit to become part of a unit.
@@ -103,7 +103,8 @@ impl Unit {
         Self { is_call: true, ..Self::of_member(unit) }
     }
 
-    /// Names the client that has sent the commands, so that the changes that they make name it too ([`Origin::client`]).
+    /// Names the client that has sent the commands, so that the changes that they make name it too
+    /// ([`Origin::client`]).
     pub fn sent_by(self, client: Option<u64>) -> Self {
         Self { client, ..self }
     }

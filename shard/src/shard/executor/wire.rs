@@ -25,9 +25,11 @@ pub enum Request {
         unit: Bytes,
         /// Whether to confirm leadership with a majority even if the lease is valid.
         quorum: bool,
-        /// Whether the response should have a revision. Builds below feature level 3 know neither this nor the next flag.
+        /// Whether the response should have a revision. Builds below feature level 3 know neither this nor the next
+        /// flag.
         revision: bool,
-        /// Whether scripts may not call commands that need memory, because `maxmemory` of the client's member is exceeded.
+        /// Whether scripts may not call commands that need memory, because `maxmemory` of the client's member is
+        /// exceeded.
         no_memory: bool,
     },
     /// The revisions of these keys (WATCH). Without keys, that of the keyspace and the version of the users.
@@ -50,8 +52,8 @@ pub enum Request {
     },
     /// The highest feature level that the member supports, as one byte. Any member answers it.
     Level,
-    /// The index of the last committed entry, that of the last applied one, and the position of the running unit in the next
-    /// entry, as big-endian numbers.
+    /// The index of the last committed entry, that of the last applied one, and the position of the running unit in the
+    /// next entry, as big-endian numbers.
     Position,
     /// A [`CallReport`](quorate_keyspace::snapshot::CallReport) for the sender.
     Calls {
@@ -76,12 +78,13 @@ pub enum Request {
     },
     /// The index that a follower must apply before it reads, and group time, as big-endian numbers. Needs the lease.
     ReadIndex,
-    /// Units of reads from several clients, each with the flag `no_memory` of [`Request::Read`]. `executor::read_batches` has
-    /// the response.
+    /// Units of reads from several clients, each with the flag `no_memory` of [`Request::Read`].
+    /// `executor::read_batches` has the response.
     Reads(Vec<(Bytes, bool)>),
     /// Like [`Request::Reads`], for a few commands that take constant time. Needs feature level 6.
     FastReads(Vec<(Bytes, bool)>),
-    /// Asks which other sites have some writes. `executor::sites` has the encoding of the receipt, which is also the response.
+    /// Asks which other sites have some writes. `executor::sites` has the encoding of the receipt, which is also the
+    /// response.
     Receipt {
         /// The writes.
         receipt: Bytes,
@@ -108,7 +111,8 @@ pub enum Request {
         /// The command.
         args: Vec<Bytes>,
     },
-    /// Like [`Request::Evict`], for documents of search indexes. Needs [`level::SEARCH`](quorate_keyspace::level::SEARCH).
+    /// Like [`Request::Evict`], for documents of search indexes. Needs
+    /// [`level::SEARCH`](quorate_keyspace::level::SEARCH).
     EvictDocuments {
         /// The sender's revision.
         seen: u64,

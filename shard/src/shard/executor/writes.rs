@@ -2,10 +2,12 @@
 //!
 //! 1. [`Executor::commit`] makes attempts until the unit has run, or the deadline has passed.
 //! 2. `write_once` (`calls/once.rs`) numbers an attempt, so that the log shows its outcome if the response is lost.
-//! 3. [`Executor::write_on`] sends the unit to the leader with [`Executor::ask`] (`peers.rs`), unless this member leads.
+//! 3. [`Executor::write_on`] sends the unit to the leader with [`Executor::ask`] (`peers.rs`), unless this member
+//!    leads.
 //! 4. [`Executor::write_here`] runs on the leader. It waits until the unit may enter the log, and proposes it.
 //!
-//! A unit travels as a [`Chain`] of pieces, so that large arguments are not copied. The piece `first` begins with the unit's kind.
+//! A unit travels as a [`Chain`] of pieces, so that large arguments are not copied. The piece `first` begins with the
+//! unit's kind.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -38,8 +40,8 @@ pub(crate) const BUDGET_PAUSES: Backoff = Backoff::new(Duration::from_millis(2),
 pub struct WriteReplies {
     /// The replies to the commands that have run.
     pub replies: Pieces,
-    /// The number of commands at the end that have not run, because the scripts before them took long, or the entry's budget was
-    /// used up. Send them again.
+    /// The number of commands at the end that have not run, because the scripts before them took long, or the entry's
+    /// budget was used up. Send them again.
     pub deferred: usize,
 }
 
@@ -56,8 +58,8 @@ impl WriteReplies {
 pub(super) enum Resend {
     /// It is sent again: after a lock for at most this time, and after an exceeded budget for [`BUDGET_PATIENCE`].
     Within(Duration),
-    /// It has the commands of several clients, which must not wait for each other. It fails with [`Refusal::Locked`] in both cases,
-    /// so that the caller runs the commands separately.
+    /// It has the commands of several clients, which must not wait for each other. It fails with [`Refusal::Locked`] in
+    /// both cases, so that the caller runs the commands separately.
     Never,
 }
 
@@ -72,8 +74,8 @@ impl Executor {
         self.commit(unit).await.map(WriteReplies::of)
     }
 
-    /// Like [`Executor::commit_pipeline`], for the commands of several clients, none of which may delay the others. Fails with
-    /// [`Refusal::Locked`] instead of sending the unit again.
+    /// Like [`Executor::commit_pipeline`], for the commands of several clients, none of which may delay the others.
+    /// Fails with [`Refusal::Locked`] instead of sending the unit again.
     pub async fn commit_bundle(&self, unit: Unit) -> Result<WriteReplies, ExecError> {
         self.commit_with(unit, Resend::Never).await.map(WriteReplies::of)
     }
@@ -105,7 +107,8 @@ impl Executor {
             let Some(result) = self.end_of(attempt, deadline).await else { continue };
             let mut replies = result?;
 
-            // The budget of an entry is small while many others are in flight. The replies to other kinds of units may end in any byte.
+            // The budget of an entry is small while many others are in flight. The replies to other kinds of units may
+            // end in any byte.
             if is_commands(&unit.bytes.first) && deferred::take_over_budget(&mut replies) {
                 if matches!(resend, Resend::Never) {
                     return Err(Rejection::Locked.into());
@@ -124,13 +127,14 @@ impl Executor {
             };
             Box::pin(self.wait_after(rejection, unlocks, began + lock_timeout, lock_timeout)).await?;
 
-            // The leader has answered, and may let the next attempt wait in its queue. So that attempt gets a new deadline.
+            // The leader has answered, and may let the next attempt wait in its queue. So that attempt gets a new
+            // deadline.
             deadline = self.deadline();
         }
     }
 
-    /// Gives the other entries in flight the time to end, and eviction the time to make room. Returns false at once if a
-    /// request that `began` then should not be sent again.
+    /// Gives the other entries in flight the time to end, and eviction the time to make room. Returns false at once if
+    /// a request that `began` then should not be sent again.
     pub(crate) async fn wait_for_larger_budget(&self, began: Instant, pauses: &mut Backoff) -> bool {
         // A full member would not admit the unit again.
         if began.elapsed() >= BUDGET_PATIENCE || self.engine.memory().is_memory_used_up() {
@@ -144,8 +148,9 @@ impl Executor {
         true
     }
 
-    /// The *origin* of a unit, which names its member and its client in the log. `None` if the group's feature level has no
-    /// origins, if this member still replays its log, or if this kind of unit cannot have one, such as a blocking call.
+    /// The *origin* of a unit, which names its member and its client in the log. `None` if the group's feature level
+    /// has no origins, if this member still replays its log, or if this kind of unit cannot have one, such as a
+    /// blocking call.
     #[inline]
     fn origin_of(&self, unit: &Unit) -> Option<Origin> {
         if self.engine.level() < SCRIPTS {
@@ -161,8 +166,8 @@ impl Executor {
 
     /// Makes one attempt to write a unit: on `leader`, or here if that is `None`.
     ///
-    /// If `leader` loses its leadership or is overdue, it may still report the outcome. The attempt then polls `response_grace`,
-    /// and keeps waiting for the response until that future ends.
+    /// If `leader` loses its leadership or is overdue, it may still report the outcome. The attempt then polls
+    /// `response_grace`, and keeps waiting for the response until that future ends.
     pub(in crate::shard) async fn write_on(
         &self,
         leader: Option<MemberId>,
@@ -193,8 +198,9 @@ impl Executor {
 
     /// Encodes what precedes a unit in the log: the floor, and then the origin.
     ///
-    /// The *floor* is the highest revision that this member has seen in any shard of the tenant. It makes the change log order
-    /// the unit after all that its client may have read. Only tenants with a change log and several shards have a floor.
+    /// The *floor* is the highest revision that this member has seen in any shard of the tenant. It makes the change
+    /// log order the unit after all that its client may have read. Only tenants with a change log and several shards
+    /// have a floor.
     #[inline]
     fn prefix_of(&self, unit: &Unit, origin: Option<Origin>) -> Option<Bytes> {
         let origin = origin.map(|origin| origin.encode());
@@ -212,7 +218,8 @@ impl Executor {
         on_lock: OnLock,
         deadline: Instant,
     ) -> Attempt<Bytes> {
-        // Most units skip all waits before the proposal. The waits are boxed, to keep the future of every session small.
+        // Most units skip all waits before the proposal. The waits are boxed, to keep the future of every session
+        // small.
         let mut unit: Chain = unit.into();
 
         // Eviction usually follows the writes, but one large write could exceed the tenant's ceiling by far.
@@ -241,14 +248,15 @@ impl Executor {
             unit = unit.joined().into();
             place = match Box::pin(self.turn_of(&unit.first)).await {
                 Ok(place) => place,
-                // The unit would take locks, and has left the queue to avoid a deadlock, or after waiting in vain. The sender may
-                // be another member, which expects the reply that the log would have given.
+                // The unit would take locks, and has left the queue to avoid a deadlock, or after waiting in vain. The
+                // sender may be another member, which expects the reply that the log would have given.
                 Err(GaveWay) => return Attempt::Done(Ok(Bytes::from_static(Obstacle::LOCKED_REPLY))),
             };
         }
 
-        // A tenant's large units take turns in the log (`log_turn`). A cross-shard transaction takes one turn for all its steps,
-        // and may hold it while it waits behind this unit in the lock queue. So neither a step nor a unit with a place waits for one.
+        // A tenant's large units take turns in the log (`log_turn`). A cross-shard transaction takes one turn for all
+        // its steps, and may hold it while it waits behind this unit in the lock queue. So neither a step nor a unit
+        // with a place waits for one.
         let needs_log_turn = unit.size() >= LARGE_UNIT_BYTES && place.is_none() && !is_step(&unit.first);
         let _log_turn = if needs_log_turn { Box::pin(self.log_turn(unit.size(), deadline)).await } else { None };
 
@@ -261,8 +269,8 @@ impl Executor {
         self.propose(self.group.propose_chain(unit), deadline).await
     }
 
-    /// Rejects a unit if no memory can be freed for its copies in the log and in the data. The session's own check of the
-    /// headroom does not suffice: it covers one command at a time, and may have run on another member.
+    /// Rejects a unit if no memory can be freed for its copies in the log and in the data. The session's own check of
+    /// the headroom does not suffice: it covers one command at a time, and may have run on another member.
     async fn check_headroom(&self, unit: &Chain) -> Result<(), ExecError> {
         // A step belongs to work that has begun, and that must be able to end.
         if is_step(&unit.first) {
@@ -276,8 +284,8 @@ impl Executor {
         Err(ExecError::NotDone(Refusal::of(&no_room_for_request(bytes))))
     }
 
-    /// Makes a large unit wait for the tenant's earlier ones while other tenants write, because all tenants share the member's
-    /// log. Keep the turn until the unit is applied. `None` means that the unit proceeds without a turn.
+    /// Makes a large unit wait for the tenant's earlier ones while other tenants write, because all tenants share the
+    /// member's log. Keep the turn until the unit is applied. `None` means that the unit proceeds without a turn.
     pub(crate) async fn log_turn(&self, bytes: usize, deadline: Instant) -> Option<Turn<'_>> {
         let share = self.engine.log_share()?;
         let must_wait = bytes >= LARGE_UNIT_BYTES && share.is_contended(self.engine.now_ms());

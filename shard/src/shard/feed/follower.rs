@@ -15,14 +15,15 @@ use super::wire::{FeedRequest, Poll, code, decode_update};
 use super::{Follower, Position};
 use crate::shard::executor::{ExecError, Executor, NO_TIMEOUT, RETRY_PAUSE};
 
-/// A replica that lacks fewer entries is about to reach the feed. It always learns of commits later, so the feed waits for it.
+/// A replica that lacks fewer entries is about to reach the feed. It always learns of commits later, so the feed waits
+/// for it.
 const NEARLY_CAUGHT_UP: u64 = 200;
 /// The feed waits at most this long.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(50);
 /// The timeout of requests that do not wait for entries.
 const TIMEOUT: Duration = Duration::from_secs(1);
-/// The pause after a leader has not answered a poll or a request for its revision, for example because it runs an earlier version.
-/// Nothing signals that the same leader would answer now.
+/// The pause after a leader has not answered a poll or a request for its revision, for example because it runs an
+/// earlier version. Nothing signals that the same leader would answer now.
 const FAILURE_PAUSE: Duration = Duration::from_millis(50);
 
 enum Polled {
@@ -124,7 +125,8 @@ impl Executor {
         self.within(self.begin()?, caught_up).await.ok_or_else(|| self.too_late())
     }
 
-    /// Returns the present interests. Meanwhile none counts as confirmed, so that a new listener cannot rely on one that ends.
+    /// Returns the present interests. Meanwhile none counts as confirmed, so that a new listener cannot rely on one
+    /// that ends.
     fn drop_ended_interests(&self) -> Interests {
         let (before, interests) = (self.follower().confirmed.swap(0, SeqCst), self.engine.interests());
         self.follower().confirmed.fetch_or(before & interests.bits(), SeqCst);
@@ -220,7 +222,8 @@ impl Executor {
         Polled::Done
     }
 
-    /// Tells all members what to collect for this one, so that any of them can feed it later. Runs until the shard closes.
+    /// Tells all members what to collect for this one, so that any of them can feed it later. Runs until the shard
+    /// closes.
     pub(crate) async fn spread_interests(&self) {
         let (engine, group) = (&self.engine, &self.group);
         // The run of each member's process, and what it has confirmed.

@@ -1,7 +1,7 @@
 //! The effects of a replica's latest entries, for members that have no replica.
 //!
-//! Every replica keeps them by log index, so such a member continues on another one without a gap. Invariant: the records hold
-//! all collected effects of the entries after `since`.
+//! Every replica keeps them by log index, so such a member continues on another one without a gap. Invariant: the
+//! records hold all collected effects of the entries after `since`.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -15,7 +15,8 @@ use tokio::time::Instant;
 
 /// How long a record stays.
 pub(crate) const KEPT_FOR: Duration = Duration::from_secs(10);
-/// Maximum size of the records of all groups in a process, unless its headroom is small. Recent ones may take as much again.
+/// Maximum size of the records of all groups in a process, unless its headroom is small. Recent ones may take as much
+/// again.
 const PROCESS_BYTES: usize = 64 << 20;
 /// A member that is connected has fetched a record after this time.
 const RECENT: Duration = Duration::from_secs(2);

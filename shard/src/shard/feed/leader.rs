@@ -1,7 +1,7 @@
 //! Feeds the members that have no replica: collects what they need, and answers their polls.
 //!
-//! A poll waits until an effect is urgent, or its sender needs a revision. Otherwise it is answered a while after the next entry, so
-//! plain writes cause no messages of their own, and an idle group none at all.
+//! A poll waits until an effect is urgent, or its sender needs a revision. Otherwise it is answered a while after the
+//! next entry, so plain writes cause no messages of their own, and an idle group none at all.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +22,8 @@ use crate::shard::executor::Executor;
 
 /// How long effects that are not urgent wait.
 const DELAY: Duration = Duration::from_secs(1);
-/// How often the room is checked while there are writes, or while clients wait for memory, which can become free without an entry.
+/// How often the room is checked while there are writes, or while clients wait for memory, which can become free
+/// without an entry.
 const CHECK_EVERY_MS: u64 = 50;
 
 fn answer_request(executor: Option<Arc<Executor>>, from: MemberId, body: Bytes) -> impl Future<Output = Pieces> {
@@ -68,7 +69,8 @@ impl Executor {
         self.collect_for(&self.engine.feed.listeners.lock());
     }
 
-    /// Any member can lose its replica of a tenant, so their replicas always collect. A replica that replays its log does not.
+    /// Any member can lose its replica of a tenant, so their replicas always collect. A replica that replays its log
+    /// does not.
     fn collect_for(&self, listeners: &Listeners) {
         let own =
             if self.group.is_dependent() || self.engine.is_fed() { Interests::ALL_OWNERS } else { Interests::NONE };

@@ -1,13 +1,14 @@
-//! Where this member's clients get the effects of entries: from its replica, or from the *feed* of another member's replica.
+//! Where this member's clients get the effects of entries: from its replica, or from the *feed* of another member's
+//! replica.
 //!
-//! A member is *fed* while it has no replica, or one that loads, is damaged, makes room for a snapshot, or is about to go.
-//! It then keeps an outline of the state, and its
-//! replica reports nothing. Invariant: listeners get each entry's effects once and in order, unless a restart announces a gap. So
-//! the source changes only at a position that both sources have, and only under the lock that each report holds.
+//! A member is *fed* while it has no replica, or one that loads, is damaged, makes room for a snapshot, or is about to
+//! go. It then keeps an outline of the state, and its replica reports nothing. Invariant: listeners get each entry's
+//! effects once and in order, unless a restart announces a gap. So the source changes only at a position that both
+//! sources have, and only under the lock that each report holds.
 //!
-//! Every replica keeps the effects of its latest entries (`history.rs`). A fed member polls the leader for them (`follower.rs`,
-//! `leader.rs`), and its engine passes them on as if it had applied the entries (`source.rs`). So epochs, blocking commands and
-//! tracking have no second implementation.
+//! Every replica keeps the effects of its latest entries (`history.rs`). A fed member polls the leader for them
+//! (`follower.rs`, `leader.rs`), and its engine passes them on as if it had applied the entries (`source.rs`). So
+//! epochs, blocking commands and tracking have no second implementation.
 
 mod follower;
 mod history;

@@ -35,7 +35,8 @@ impl Engine {
         self.with(look)
     }
 
-    /// The member that has logged the entry whose effects are reported now. A feed does not name it, so its leader stands in.
+    /// The member that has logged the entry whose effects are reported now. A feed does not name it, so its leader
+    /// stands in.
     pub(in crate::shard) fn author(&self) -> MemberId {
         if self.is_fed() { self.feed.leader.load(SeqCst) } else { self.applying().leader() }
     }
@@ -66,8 +67,8 @@ impl Engine {
         self.feed.collected.store(interests.bits(), SeqCst);
     }
 
-    /// What the replica collects for other members. A history has messages and events even if nobody has asked for them: a
-    /// replica that has just started does not know the subscribers yet, and a feed would not notice the gap.
+    /// What the replica collects for other members. A history has messages and events even if nobody has asked for
+    /// them: a replica that has just started does not know the subscribers yet, and a feed would not notice the gap.
     pub(in crate::shard) fn collected(&self) -> Interests {
         let asked = Interests::from_bits(self.feed.collected.load(SeqCst));
         // Any entry may meet a damaged block on another member, which then needs a feed from that entry on.

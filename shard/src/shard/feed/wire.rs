@@ -39,7 +39,8 @@ pub(super) struct Poll {
     pub(super) seen: u64,
     /// The effects to send.
     pub(super) wanted: Interests,
-    /// Asks for the update as soon as the replica has this revision. Otherwise it comes when it is urgent, or after a while.
+    /// Asks for the update as soon as the replica has this revision. Otherwise it comes when it is urgent, or after a
+    /// while.
     pub(super) at: Option<u64>,
     /// The room that it assumes.
     pub(super) room: Room,

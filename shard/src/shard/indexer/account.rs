@@ -12,7 +12,8 @@ use quorate_search::{Compaction, Indexes, Memory};
 const CHECK_EVERY_MS: usize = 2;
 /// A step may always add this much. So ordinary writes start no rescan, even while memory is short.
 const SMALL_STEP_BYTES: u64 = 1 << 20;
-/// While the member has memory, a step may add this much. So a burst of writes starts no rescan under a small `--index-memory`.
+/// While the member has memory, a step may add this much. So a burst of writes starts no rescan under a small
+/// `--index-memory`.
 const LEAST_ROOM: u64 = 16 << 20;
 
 /// Invariant: only the holder of the indexer's exclusive lock records memory.
@@ -45,8 +46,8 @@ impl Account {
         if self.metrics.is_index_memory_short() { Compaction::Eager } else { Compaction::Lazy }
     }
 
-    /// Decides whether a step may continue, from the bytes by which it has grown the indexes. A step cannot pause, so it leaves
-    /// the rest to a rescan.
+    /// Decides whether a step may continue, from the bytes by which it has grown the indexes. A step cannot pause, so
+    /// it leaves the rest to a rescan.
     pub(super) fn limit_of_step(&self) -> impl Fn(u64) -> bool {
         let room = self.metrics.index_room().max(LEAST_ROOM);
 
@@ -59,7 +60,8 @@ impl Account {
 
     /// Continues a rescan for about this long, or until it has to pause.
     ///
-    /// Only a rescan that grows the indexes pauses. Another one may be about to remove documents, for example after a move.
+    /// Only a rescan that grows the indexes pauses. Another one may be about to remove documents, for example after a
+    /// move.
     pub(super) fn rescan(&self, indexes: &mut Indexes, view: &View, duration_ms: usize) {
         for _ in 0..duration_ms.div_ceil(CHECK_EVERY_MS) {
             let before = indexes.memory().used;

@@ -1,7 +1,9 @@
-//! The search indexes of this member's replica. [`task`] keeps them current, and queries borrow them (`executor/search.rs`).
+//! The search indexes of this member's replica. [`task`] keeps them current, and queries borrow them
+//! (`executor/search.rs`).
 //!
-//! A *step* takes the changed keys together with a view, and indexes them under the exclusive lock. The indexes then equal that
-//! view. A query gets an [`IndexedView`]: at once if nothing has changed since the last step, and otherwise from the next step.
+//! A *step* takes the changed keys together with a view, and indexes them under the exclusive lock. The indexes then
+//! equal that view. A query gets an [`IndexedView`]: at once if nothing has changed since the last step, and otherwise
+//! from the next step.
 //!
 //! Invariant: only the holder of the exclusive lock takes changes, and it applies them before it releases the lock.
 
@@ -27,7 +29,8 @@ use self::account::Account;
 use self::graph_file::GraphFile;
 use super::engine::Engine;
 
-/// A query may keep the indexer from its work for this long. The indexer then cancels the queries that have run for as long.
+/// A query may keep the indexer from its work for this long. The indexer then cancels the queries that have run for as
+/// long.
 pub(super) const LONGEST_HOLD: Duration = Duration::from_secs(2);
 /// A query may run only for this long while writes wait for an eviction, which needs the indexer.
 pub(super) const LONGEST_HOLD_OF_WRITES: Duration = Duration::from_millis(100);
@@ -175,7 +178,8 @@ impl Indexer {
 
     /// Whether changes wait for a step, a step runs, or a rescan goes on. A paused rescan does not count.
     pub(crate) fn has_work(&self) -> bool {
-        // Changes move from the engine into a step, which may begin a rescan. This order of the checks cannot miss them.
+        // Changes move from the engine into a step, which may begin a rescan. This order of the checks cannot miss
+        // them.
         let has_changes = self.engine.index_changed_at_ms() != 0;
         let is_in_step = self.indexes.try_read().is_err();
         has_changes || is_in_step || self.is_rescanning() && self.pause().is_none()

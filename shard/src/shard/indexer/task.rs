@@ -1,7 +1,8 @@
-//! The task that keeps a replica's indexes current. It sleeps while they have no work, and so always in a tenant without an index.
+//! The task that keeps a replica's indexes current. It sleeps while they have no work, and so always in a tenant
+//! without an index.
 //!
-//! Besides steps, it does *upkeep*: it continues rescans, and links vectors into their graphs. Upkeep needs the exclusive lock, so it
-//! runs in short slices, between which queries get their turn.
+//! Besides steps, it does *upkeep*: it continues rescans, and links vectors into their graphs. Upkeep needs the
+//! exclusive lock, so it runs in short slices, between which queries get their turn.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
@@ -17,12 +18,15 @@ use super::{IndexedView, Indexer, LONGEST_HOLD, NO_STEP};
 use crate::shard::engine::TakenChanges;
 use crate::shard::executor::{Executor, Pool};
 
-/// The pause before a step for which no query waits. Each step's view makes the next entries copy the paths that they change.
+/// The pause before a step for which no query waits. Each step's view makes the next entries copy the paths that they
+/// change.
 const STEP_PAUSE: Duration = Duration::from_millis(20);
-/// A slice of upkeep lasts as long as its wait for the lock, within these bounds. So busy queries leave it about half of the time.
+/// A slice of upkeep lasts as long as its wait for the lock, within these bounds. So busy queries leave it about half
+/// of the time.
 const SHORTEST_SLICE: Duration = Duration::from_millis(5);
 const LONGEST_SLICE: Duration = Duration::from_millis(250);
-/// A paused rescan checks the memory at this interval. Nothing signals that a limit has risen, or that other replicas have shrunk.
+/// A paused rescan checks the memory at this interval. Nothing signals that a limit has risen, or that other replicas
+/// have shrunk.
 const SHORTAGE_CHECK: Duration = Duration::from_millis(250);
 /// The pauses before the indexes are built again after a failure.
 const FAILURE_PAUSES: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(60));
@@ -126,7 +130,8 @@ impl IndexerTask {
         (self.needs.has_graph_work && !self.was_loading).then_some(Upkeep::Graphs)
     }
 
-    /// Whether a step is due. One follows the end of loading, so that the saved graphs can load before any node is linked.
+    /// Whether a step is due. One follows the end of loading, so that the saved graphs can load before any node is
+    /// linked.
     fn is_step_due(&self) -> bool {
         let has_loaded = self.was_loading && !self.indexer.is_loading.load(SeqCst);
         self.indexer.has_changes_or_waiters() || has_loaded && self.needs.has_indexes
@@ -181,7 +186,8 @@ impl IndexerTask {
         if self.was_loading { Some(()) } else { self.follow_graphs(before).await }
     }
 
-    /// Takes the exclusive lock. Cancels long queries if changes or other queries wait for it, but not for work on graphs.
+    /// Takes the exclusive lock. Cancels long queries if changes or other queries wait for it, but not for work on
+    /// graphs.
     async fn lock(&self) -> Lock {
         let indexer = &self.indexer;
         let cancel_queries = async {

@@ -17,8 +17,9 @@ use crate::shard::executor::Executor;
 
 /// Number of confirmations per limit.
 const PROOFS: u32 = 10;
-/// Pause after the leader has not confirmed its revision. The request itself waits for a leader, so this only keeps a request that
-/// fails at once from spinning. It does not grow, because a late confirmation invalidates all cached values.
+/// Pause after the leader has not confirmed its revision. The request itself waits for a leader, so this only keeps a
+/// request that fails at once from spinning. It does not grow, because a late confirmation invalidates all cached
+/// values.
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
 
 /// Runs until the task is aborted.

@@ -1,6 +1,7 @@
 //! Keeps the reads of a leader of a version before 0.4.0 current while its group is upgraded.
 //!
-//! Such a leader takes its lease from its own `election-timeout-ms`, and does not report it. So this member asks for the setting.
+//! Such a leader takes its lease from its own `election-timeout-ms`, and does not report it. So this member asks for
+//! the setting.
 
 use std::sync::Arc;
 use std::time::Duration;

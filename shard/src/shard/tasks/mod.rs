@@ -22,13 +22,13 @@ use super::executor::{Executor, Rounds, ServerCommandRunner};
 use super::indexer::task::index_keys;
 use crate::task::Task;
 
-/// Minimum time between two removals of expired keys, so that one entry removes many. Otherwise the task sleeps until a key is due,
-/// or the shard has an event.
+/// Minimum time between two removals of expired keys, so that one entry removes many. Otherwise the task sleeps until a
+/// key is due, or the shard has an event.
 const EXPIRE_EVERY: Duration = Duration::from_millis(100);
 /// Maximum time between two checks for expired keys while some key has a TTL, because group time can jump.
 const CLOCK_EVERY: Duration = Duration::from_secs(5);
-/// Minimum time between two requests for a checkpoint that removes the buckets of a move. After the pause, the task checks whether
-/// the checkpoint exists, and otherwise asks again.
+/// Minimum time between two requests for a checkpoint that removes the buckets of a move. After the pause, the task
+/// checks whether the checkpoint exists, and otherwise asks again.
 const SHRINK_EVERY: Duration = Duration::from_secs(1);
 
 /// Starts all tasks of a shard.
@@ -88,8 +88,8 @@ async fn expire_keys(executor: Arc<Executor>, is_active: Arc<AtomicBool>) {
     }
 }
 
-/// Takes a checkpoint once the replica has dropped the buckets of a move. Until then they take room on the disk, and a restart
-/// loads them.
+/// Takes a checkpoint once the replica has dropped the buckets of a move. Until then they take room on the disk, and a
+/// restart loads them.
 async fn shrink_checkpoint(executor: Arc<Executor>) {
     let (engine, group, mut saved) = (executor.engine(), executor.group(), 0);
     loop {

@@ -16,11 +16,11 @@ use crate::shard::roster::{Announcement, Roster};
 const SERVICE: u8 = quorate_raft::services::PROFILES;
 /// Timeout for a member to confirm a profile. The next round sends it again.
 const TIMEOUT: Duration = Duration::from_millis(250);
-/// The longest pause before that round, and between two checks of a member that should lead. A change of the roster ends the pause.
-/// But nothing signals that a member answers again, has caught up, or has been healthy for long enough.
+/// The longest pause before that round, and between two checks of a member that should lead. A change of the roster
+/// ends the pause. But nothing signals that a member answers again, has caught up, or has been healthy for long enough.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a preferred member must be healthy before it gets the leadership. Doubles with each transfer, so that a member
-/// that fails again and again gets it less and less often.
+/// How long a preferred member must be healthy before it gets the leadership. Doubles with each transfer, so that a
+/// member that fails again and again gets it less and less often.
 const PROBATION: Duration = Duration::from_secs(5);
 /// Maximum number of doublings.
 const DOUBLINGS: u32 = 6;

@@ -9,8 +9,8 @@ use quorate_keyspace::{SubscriberReport, View};
 
 use crate::shard::executor::{Executor, Rounds, Unit};
 
-/// Minimum time between two checks for reports that the group has dropped, or should drop. While the group has reports, its leader
-/// checks without an event, because a member's silence causes none.
+/// Minimum time between two checks for reports that the group has dropped, or should drop. While the group has reports,
+/// its leader checks without an event, because a member's silence causes none.
 pub(crate) const CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// Returns the revision after the report, or `None` if it may have had no effect.

@@ -1,11 +1,12 @@
 //! Lets the requests of one member share a transaction if they want the same slots.
 //!
-//! A request starts at once, unless it shares a slot with one that runs or waits. The requests that have waited then form a *batch*,
-//! in the order of their arrival, and the first of them starts it. Only speed depends on this queue: the shards' locks keep
-//! transactions apart, so any request may also run alone.
+//! A request starts at once, unless it shares a slot with one that runs or waits. The requests that have waited then
+//! form a *batch*, in the order of their arrival, and the first of them starts it. Only speed depends on this queue:
+//! the shards' locks keep transactions apart, so any request may also run alone.
 //!
-//! A pipeline also waits for the previous batch of pipelines, because a few large transactions cost far less than many small ones.
-//! Changes of scripts and functions form batches of their own, because each of their transactions stops all shards.
+//! A pipeline also waits for the previous batch of pipelines, because a few large transactions cost far less than many
+//! small ones. Changes of scripts and functions form batches of their own, because each of their transactions stops all
+//! shards.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -107,8 +108,8 @@ enum WaitOutcome {
     Alone,
 }
 
-/// The queue of one tenant, attached to its primary shard while it has requests. Each session has at most one request in it, of at
-/// most [`BATCH_BYTES`].
+/// The queue of one tenant, attached to its primary shard while it has requests. Each session has at most one request
+/// in it, of at most [`BATCH_BYTES`].
 #[derive(Default)]
 struct Batches(Mutex<Queue>);
 
@@ -194,7 +195,8 @@ impl Batches {
         }
     }
 
-    /// Waits for the turn of a request. After `limit` it runs alone, because those before it may wait for a shard that it does not need.
+    /// Waits for the turn of a request. After `limit` it runs alone, because those before it may wait for a shard that
+    /// it does not need.
     async fn turn_of(self: &Arc<Self>, request: &CommitRequest, limit: Duration) -> WaitOutcome {
         let (sender, mut turn) = oneshot::channel();
         {
@@ -329,7 +331,8 @@ impl Routes {
     }
 }
 
-/// The parts of a batch. With remote reads, its first shard gets all commands, which each request has in its own first part.
+/// The parts of a batch. With remote reads, its first shard gets all commands, which each request has in its own first
+/// part.
 fn merge(requests: &[CommitRequest]) -> Vec<Part> {
     let mut groups = BTreeMap::<_, Vec<_>>::new();
     for request in requests {

@@ -1,7 +1,9 @@
-//! Blocking commands whose keys have several slots. No shard can serve them alone, so the client's member repeats two steps:
+//! Blocking commands whose keys have several slots. No shard can serve them alone, so the client's member repeats two
+//! steps:
 //!
 //! 1. It runs the command without waiting. A pop reads the types of all keys, and then pops from the first that exists.
-//! 2. If that finds nothing, it leaves a call in each shard that only notifies (`keyspace/src/state/blocking/notifiers.rs`), and waits.
+//! 2. If that finds nothing, it leaves a call in each shard that only notifies
+//!    (`keyspace/src/state/blocking/notifiers.rs`), and waits.
 //!
 //! The calls stay from one round to the next, so a client that loses an element to another one keeps its place.
 
@@ -26,7 +28,8 @@ use crate::shard::calls::notifying::Notifier;
 use crate::shard::executor::{ClientCommand, ExecError, Executor, Permitted, ReadReplies, Refusal, Unit};
 use crate::tenant::router::{Retries, Router};
 
-/// No entry shows that a pending entry has become idle, so XREADGROUP with CLAIM looks again after this time at the latest.
+/// No entry shows that a pending entry has become idle, so XREADGROUP with CLAIM looks again after this time at the
+/// latest.
 const CLAIM_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A shard, and the positions of its keys in a list.
@@ -69,7 +72,8 @@ pub struct CrossSlotCall {
 }
 
 impl CrossSlotCall {
-    /// Begins a command that has passed the permission check. `has_waited`: it was blocked before the tenant's first split.
+    /// Begins a command that has passed the permission check. `has_waited`: it was blocked before the tenant's first
+    /// split.
     pub fn new(router: Router, command: DividedCommand, mut caller: Caller, has_waited: bool) -> Self {
         if caller.read_mode == ReadMode::Local {
             caller.read_mode = ReadMode::Lease;
@@ -77,8 +81,8 @@ impl CrossSlotCall {
         Self { router, command, caller, notifiers: Vec::new(), has_waited }
     }
 
-    /// Runs one round. Returns `None` if it has found nothing; then call [`CrossSlotCall::notified`]. Only the future of a pop
-    /// may be dropped before its end.
+    /// Runs one round. Returns `None` if it has found nothing; then call [`CrossSlotCall::notified`]. Only the future
+    /// of a pop may be dropped before its end.
     ///
     /// # Errors
     /// Like [`Executor::commit`]. After [`ExecError::USERS_CHANGED`], the call can go on with another admission.
@@ -147,7 +151,8 @@ impl CrossSlotCall {
 
     async fn take_element(&self, admission: &Admission<'_>) -> Result<Option<Bytes>, ExecError> {
         let Caller { db, proto, .. } = self.caller;
-        // A read-only tenant rejects the command even if its keys are empty. The shard decides, because this member may lag.
+        // A read-only tenant rejects the command even if its keys are empty. The shard decides, because this member may
+        // lag.
         let may_fail = !self.has_waited && self.router.primary().engine().known(|view| view.read_only().is_some());
         for (nth, kind) in self.probe_sources().await?.into_iter().enumerate() {
             if kind == "+none\r\n" && !may_fail || self.has_waited && !self.command.has_elements(&kind) {
@@ -186,7 +191,8 @@ impl CrossSlotCall {
     }
 
     async fn read_groups(&self, admission: &Admission<'_>) -> Result<Option<Bytes>, ExecError> {
-        // A command that fails must deliver nothing. So the first stream that will fail runs alone, and returns the error.
+        // A command that fails must deliver nothing. So the first stream that will fail runs alone, and returns the
+        // error.
         let missing = self.probe_sources().await?.iter().position(|reply| CmdError::is_in(reply));
         if let Some(nth) = missing.into_iter().chain(self.command.invalid_id).min()
             && let Some(reply) = self.join_streams(&self.run(admission, &[self.command.part(nth)]).await?)
@@ -197,7 +203,8 @@ impl CrossSlotCall {
         Ok(self.join_streams(&self.run(admission, &lines).await?))
     }
 
-    /// Joins the replies for single streams. Delivered entries take precedence over an error, which the next command finds again.
+    /// Joins the replies for single streams. Delivered entries take precedence over an error, which the next command
+    /// finds again.
     fn join_streams(&self, replies: &[Bytes]) -> Option<Bytes> {
         let heads: [&[u8]; 2] = [b"*1\r\n", b"%1\r\n"];
         let streams: Vec<&[u8]> =

@@ -1,10 +1,12 @@
 //! The client's member in a transaction across shards. `keyspace/src/keyspace/shards/transactions.rs` has the protocol.
 //!
-//! Whatever this member leaves undone, the leaders of the shards finish (`recovery.rs`). So it never has to wait for a cleanup.
+//! Whatever this member leaves undone, the leaders of the shards finish (`recovery.rs`). So it never has to wait for a
+//! cleanup.
 //!
-//! Invariant: the coordinator is locked first. Otherwise it could commit after it has told another shard that the transaction is
-//! unknown. The others are locked in parallel. That can deadlock, so after a conflict the member locks them in ascending order.
-//! If the coordinator is not the first in that order, the attempts alternate: one gives way, and the next makes others do so.
+//! Invariant: the coordinator is locked first. Otherwise it could commit after it has told another shard that the
+//! transaction is unknown. The others are locked in parallel. That can deadlock, so after a conflict the member locks
+//! them in ascending order. If the coordinator is not the first in that order, the attempts alternate: one gives way,
+//! and the next makes others do so.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,9 +27,11 @@ use crate::shard::executor::{ExecError, Executor, Refusal};
 use crate::tenant::large_slots::{LARGE_BYTES, least_copy_bytes};
 use crate::tenant::router::Routes;
 
-/// The lifetime of locks without any allowance, and of those that state none. If their member dies, their keys wait this long.
+/// The lifetime of locks without any allowance, and of those that state none. If their member dies, their keys wait
+/// this long.
 pub(super) const LIFETIME_MS: u64 = 1000;
-/// The allowance for each shard that is locked in parallel, for each that is locked after another, and for each megabyte.
+/// The allowance for each shard that is locked in parallel, for each that is locked after another, and for each
+/// megabyte.
 const PARALLEL_SHARD_MS: u64 = 20;
 const ASCENDING_SHARD_MS: u64 = 100;
 const MEGABYTE_MS: u64 = 200;

@@ -1,7 +1,8 @@
 //! A link on any number of shards: commits its commands, and reads the keys for its comparisons.
 //!
-//! Commands are one transaction on all shards, of which each logs only its part (`keyspace/src/keyspace/link/batch.rs`). They become
-//! several transactions if one of them fails, if they need too many values from several shards, or if they would outlast a lock.
+//! Commands are one transaction on all shards, of which each logs only its part
+//! (`keyspace/src/keyspace/link/batch.rs`). They become several transactions if one of them fails, if they need too
+//! many values from several shards, or if they would outlast a lock.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -107,7 +108,8 @@ impl Router {
             let (commands, colocation) = (bytes.slice(progress..end), routes.colocation().clone());
             let batch = Arc::new(Batch { commands, link: link.clone(), shard, owners: owners.clone(), colocation });
             let is_last = end == bytes.len();
-            // The client of an import counts versions. Otherwise each names one position, on which `LinkStep::Set` relies.
+            // The client of an import counts versions. Otherwise each names one position, on which `LinkStep::Set`
+            // relies.
             let next_progress = if link.is_loading && !is_last { end as u64 } else { 0 };
             let (began, size) = (Instant::now(), end - progress);
             let sent = send_batch(&routes, &mut parts, batch, next_progress).await;

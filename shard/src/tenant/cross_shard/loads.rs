@@ -1,8 +1,8 @@
 //! Brings scripts and functions to all shards, once.
 //!
-//! Many applications load their scripts on each new connection, and a load locks all shards. So a load of code that the tenant
-//! has already is only a read. A load of code that another client of this member is loading waits for that client, and then reads.
-//! The remaining loads share their transactions (`batches.rs`).
+//! Many applications load their scripts on each new connection, and a load locks all shards. So a load of code that the
+//! tenant has already is only a read. A load of code that another client of this member is loading waits for that
+//! client, and then reads. The remaining loads share their transactions (`batches.rs`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -59,8 +59,8 @@ impl Routes {
 
     /// The reply to a load, if all shards have its code already.
     ///
-    /// The primary shard decides every change of scripts and functions, so a read of it is linearizable. Any other shard stays
-    /// locked until it has followed the decision.
+    /// The primary shard decides every change of scripts and functions, so a read of it is linearizable. Any other
+    /// shard stays locked until it has followed the decision.
     pub(super) async fn reply_to_repeated_load(
         &self,
         load: &CodeLoad<'_>,
@@ -69,7 +69,8 @@ impl Routes {
         let primary = latest_metadata(self.primary()).await?;
         let Some(reply) = primary.and_then(|view| load.reply_if_stored(&view, admission)) else { return Ok(None) };
 
-        // An earlier load may have failed in one shard, for example while the quota changed. Then this load must mend that.
+        // An earlier load may have failed in one shard, for example while the quota changed. Then this load must mend
+        // that.
         for shard in &self.with_metadata()[1..] {
             let is_known = load.is_stored_in(&shard.engine().known(View::clone));
             let is_stored = is_known || latest_metadata(shard).await?.is_some_and(|view| load.is_stored_in(&view));
@@ -80,8 +81,8 @@ impl Routes {
         Ok(Some(reply))
     }
 
-    /// Caches the script of an EVAL in all shards, so that EVALSHA finds it for any key. This takes no locks. If it fails in a
-    /// shard, EVALSHA returns NOSCRIPT there. `is_cached` returns whether the primary shard has the script.
+    /// Caches the script of an EVAL in all shards, so that EVALSHA finds it for any key. This takes no locks. If it
+    /// fails in a shard, EVALSHA returns NOSCRIPT there. `is_cached` returns whether the primary shard has the script.
     pub async fn cache_script(&self, source: &[u8], is_cached: impl Fn() -> bool) {
         let _first = self.begin_load(source).await;
         if is_cached() {
@@ -99,7 +100,8 @@ impl Routes {
     }
 }
 
-/// A shard's scripts, users and settings, with all changes that were acknowledged before this call. `None` if this member lags.
+/// A shard's scripts, users and settings, with all changes that were acknowledged before this call. `None` if this
+/// member lags.
 async fn latest_metadata(shard: &Executor) -> Result<Option<View>, ExecError> {
     let revision = shard.latest_revision().await?;
     shard.until_applied(revision).await;

@@ -17,11 +17,12 @@ use crate::shard::executor::{ExecError, Permitted};
 use crate::tenant::router::Routes;
 
 impl Routes {
-    /// Runs independent commands so that no client sees them out of order: writes within one transaction, and reads at one instant.
-    /// Reads take one round instead if `is_strict` is false, and then only each key keeps its order. Needs [`Routes::level`] 5.
+    /// Runs independent commands so that no client sees them out of order: writes within one transaction, and reads at
+    /// one instant. Reads take one round instead if `is_strict` is false, and then only each key keeps its order. Needs
+    /// [`Routes::level`] 5.
     ///
-    /// Returns how many commands have run, counted from the first, and their replies. These are all writes or none. Reads end early
-    /// if their replies are long, and do not run if their keys keep changing.
+    /// Returns how many commands have run, counted from the first, and their replies. These are all writes or none.
+    /// Reads end early if their replies are long, and do not run if their keys keep changing.
     ///
     /// # Errors
     /// Like [`Routes::run`].

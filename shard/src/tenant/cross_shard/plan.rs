@@ -1,7 +1,7 @@
 //! Divides commands into a part for each shard, and joins the replies of the parts.
 //!
-//! If each command can run where its keys are, perhaps after it was split by key, only commands travel. Otherwise the plan has
-//! *remote reads*: the shard with the largest values runs all commands, on copies of the other shards' values.
+//! If each command can run where its keys are, perhaps after it was split by key, only commands travel. Otherwise the
+//! plan has *remote reads*: the shard with the largest values runs all commands, on copies of the other shards' values.
 
 mod planner;
 
@@ -33,7 +33,8 @@ pub(super) struct Part {
     pub(super) colocation: u64,
     /// The buckets that the shard must own.
     pub(super) buckets: Buckets,
-    /// The keys that the request names in this shard, each with its database. Without remote reads, also those that it watches.
+    /// The keys that the request names in this shard, each with its database. Without remote reads, also those that it
+    /// watches.
     pub(super) keys: Vec<(u16, Bytes)>,
 }
 

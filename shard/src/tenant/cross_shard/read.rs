@@ -1,11 +1,11 @@
 //! Reads several shards without the log and without locks, so that all replies show one instant.
 //!
-//! A [`Plan`] has one [`Part`] for each shard. In a *round*, several parts run at once. Each shard adds a [`Probe`] to its replies,
-//! which says when the part's keys last changed, and when they expire.
+//! A [`Plan`] has one [`Part`] for each shard. In a *round*, several parts run at once. Each shard adds a [`Probe`] to
+//! its replies, which says when the part's keys last changed, and when they expire.
 //!
-//! The first round reads the keys, and the second only probes them again. If no key has changed or expired in between, all had their
-//! values during the whole gap between the rounds. One part may instead be read only once, during that gap. Its instant is then one
-//! at which the keys of all other parts had their values.
+//! The first round reads the keys, and the second only probes them again. If no key has changed or expired in between,
+//! all had their values during the whole gap between the rounds. One part may instead be read only once, during that
+//! gap. Its instant is then one at which the keys of all other parts had their values.
 //!
 //! If writes keep disturbing the read, the caller runs it as a transaction with locks.
 
@@ -48,8 +48,8 @@ impl Part {
         self.unit.clone()
     }
 
-    /// The unit of the second round, which only looks up the part's keys: an empty transaction that watches them. Only its probe
-    /// matters, so the revisions of the watches are arbitrary.
+    /// The unit of the second round, which only looks up the part's keys: an empty transaction that watches them. Only
+    /// its probe matters, so the revisions of the watches are arbitrary.
     fn lookups(&self) -> Bytes {
         let watches: Vec<_> =
             self.keys.iter().map(|(db, key)| Watch { db: *db, key: key.clone(), revision: 0 }).collect();
@@ -63,7 +63,8 @@ impl Plan {
     ///
     /// `buckets` are those that a read of whole databases, such as KEYS, must cover.
     pub(super) async fn read(&self, mode: ReadMode, buckets: Buckets) -> Result<Option<Vec<Probed>>, ExecError> {
-        // A read of whole databases has no keys to probe again. It waits for locks instead (`shard/executor/listings.rs`).
+        // A read of whole databases has no keys to probe again. It waits for locks instead
+        // (`shard/executor/listings.rs`).
         if self.is_whole {
             let results = self.read_once(mode).await?;
             return if covers(&results, buckets) { Ok(Some(results)) } else { Err(ExecError::MOVED) };
@@ -72,7 +73,8 @@ impl Plan {
         // This member's replicas lag by different amounts, so local reads could show a part of a transaction.
         let mode = if mode == ReadMode::Local { ReadMode::Lease } else { mode };
 
-        // If another member leads just one of the shards, its part runs in the gap. The read then costs only one request.
+        // If another member leads just one of the shards, its part runs in the gap. The read then costs only one
+        // request.
         let gap_shard = self.only_remote_shard();
         let is_in_gap = |part: &Part| Some(part.id()) == gap_shard;
         let (in_gap, in_rounds): (Vec<&Part>, Vec<&Part>) = self.parts.iter().partition(|part| is_in_gap(part));
@@ -110,7 +112,8 @@ impl Plan {
     }
 }
 
-/// Runs the unit that `unit_of` returns for each part, on all their shards at once. The results have the order of the parts.
+/// Runs the unit that `unit_of` returns for each part, on all their shards at once. The results have the order of the
+/// parts.
 async fn round(parts: &[&Part], mode: ReadMode, unit_of: fn(&Part) -> Bytes) -> Result<Vec<Probed>, ExecError> {
     let probes = parts.iter().map(|part| async move { part.probe(mode, &unit_of(part)).await });
     let results = join_all(probes.collect::<Vec<_>>()).await;
@@ -123,16 +126,16 @@ fn show_one_instant(first: &[Probed], gap: &[Probed], second: &[Probed]) -> bool
     #[cfg(madsim)]
     let is_unchanged = is_unchanged || mutants::on(Mutant::NoSecondRound);
 
-    // A key expires without a write, and each shard has its own time. So `due_ms`, the first expiry among a part's keys, must be
-    // after the latest time of any shard.
+    // A key expires without a write, and each shard has its own time. So `due_ms`, the first expiry among a part's
+    // keys, must be after the latest time of any shard.
     let latest_ms = first.iter().chain(gap).chain(second).map(|result| result.probe.now_ms).max();
     let is_unexpired = first.iter().chain(gap).all(|result| Some(result.probe.due_ms) > latest_ms);
 
     is_unchanged && is_unexpired
 }
 
-/// Whether the shards together have owned all of `buckets`, and no bucket twice. Otherwise buckets have moved during the read, and
-/// it has missed their keys or has seen them twice.
+/// Whether the shards together have owned all of `buckets`, and no bucket twice. Otherwise buckets have moved during
+/// the read, and it has missed their keys or has seen them twice.
 fn covers(results: &[Probed], buckets: Buckets) -> bool {
     // `Buckets` has one bit for each bucket.
     let mut owned: Buckets = 0;

@@ -17,14 +17,14 @@ use crate::shard::calls::PAUSE;
 use crate::shard::executor::{Executor, Rounds};
 use crate::tenant::router::Router;
 
-/// A shard whose lock has outlived its lifetime commits for the member this long after it has learned of the decision. The client
-/// then gets `-UNKNOWN`.
+/// A shard whose lock has outlived its lifetime commits for the member this long after it has learned of the decision.
+/// The client then gets `-UNKNOWN`.
 const COMMIT_AFTER: Duration = Duration::from_secs(1);
-/// The coordinator commits in all shards this long after it has first seen its decision. It should not overtake a member that only
-/// waits for an election in one of them.
+/// The coordinator commits in all shards this long after it has first seen its decision. It should not overtake a
+/// member that only waits for an election in one of them.
 const SPREAD_AFTER: Duration = Duration::from_secs(2);
-/// A shard without a leader delays the other transactions of a round for this time. It doubles after each round that was too
-/// short, up to `write-timeout`, so that a slow disk cannot keep a lock forever.
+/// A shard without a leader delays the other transactions of a round for this time. It doubles after each round that
+/// was too short, up to `write-timeout`, so that a slow disk cannot keep a lock forever.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of transactions that are finished at the same time.
 const AT_ONCE: usize = 256;

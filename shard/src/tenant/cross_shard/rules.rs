@@ -1,4 +1,5 @@
-//! Changes the colocation rules of a tenant with several shards. `keyspace/src/keyspace/shards/colocation.rs` has the protocol.
+//! Changes the colocation rules of a tenant with several shards. `keyspace/src/keyspace/shards/colocation.rs` has the
+//! protocol.
 
 use std::time::Duration;
 
@@ -63,8 +64,8 @@ impl Routes {
         source.workers().blocking(move || departures.sizes()).await.map_err(|_| ExecError::stopped())
     }
 
-    /// On a member with a replica of `from`: stages at each target the keys that it gets. The transaction has locked `from` at this
-    /// revision.
+    /// On a member with a replica of `from`: stages at each target the keys that it gets. The transaction has locked
+    /// `from` at this revision.
     pub async fn send_departures(
         &self,
         from: GroupId,

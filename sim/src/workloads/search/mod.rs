@@ -1,7 +1,8 @@
-//! Search: clients write the same few documents, and query them through any machine. `invariants/search.rs` checks each reply.
+//! Search: clients write the same few documents, and query them through any machine. `invariants/search.rs` checks each
+//! reply.
 //!
-//! A client often queries right after it has written or read a document. The indexer may then lag, and other shards may still hold
-//! the locks of a transaction.
+//! A client often queries right after it has written or read a document. The indexer may then lag, and other shards may
+//! still hold the locks of a transaction.
 
 pub mod commands;
 pub mod scan;

@@ -1,7 +1,8 @@
-//! Finds where a log begins and ends, and decides whether a break in it is a torn tail or corruption. `recovery.rs` states the rule.
+//! Finds where a log begins and ends, and decides whether a break in it is a torn tail or corruption. `recovery.rs`
+//! states the rule.
 //!
-//! A *break* is a place where the next batch is missing or invalid, although valid data follows. The batches that *count* are those
-//! before the first break: recovery keeps them. Nothing is written here.
+//! A *break* is a place where the next batch is missing or invalid, although valid data follows. The batches that
+//! *count* are those before the first break: recovery keeps them. Nothing is written here.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -64,8 +65,8 @@ impl<'a> RecoveryScan<'a> {
 
     /// Finds the base and the end of the log, or the place of its damage.
     ///
-    /// The last batch that counts names the base, but finding that batch needs a read from the base. So this starts with a guess,
-    /// and goes back further if the guess came from a torn tail.
+    /// The last batch that counts names the base, but finding that batch needs a read from the base. So this starts
+    /// with a guess, and goes back further if the guess came from a torn tail.
     pub(in crate::wal) fn plan(mut self) -> Result<RecoveryPlan, WalError> {
         // Guess from the newest valid batch. A log without any begins at segment 1.
         let mut base = 1;
@@ -80,8 +81,8 @@ impl<'a> RecoveryScan<'a> {
 
         loop {
             let end = match self.find_end(base) {
-                // The base's file is gone. A later batch may have raised the base, so that the file was reused, and that batch may
-                // now be damaged. Its place is then the more useful error.
+                // The base's file is gone. A later batch may have raised the base, so that the file was reused, and
+                // that batch may now be damaged. Its place is then the more useful error.
                 Err(error) if !self.files.contains_key(&base) => {
                     let behind = self.damage_behind(base).or_else(|| self.gap_behind(last?));
                     return Err(behind.unwrap_or(error));
@@ -106,16 +107,16 @@ impl<'a> RecoveryScan<'a> {
         }
     }
 
-    /// Locates the damage if the segment `base` is gone, but headers behind the valid batches name a newer base. Reading from there
-    /// finds the invalid batch.
+    /// Locates the damage if the segment `base` is gone, but headers behind the valid batches name a newer base.
+    /// Reading from there finds the invalid batch.
     fn damage_behind(&mut self, base: u64) -> Option<WalError> {
         let files: Vec<u64> = self.files.keys().copied().collect();
         let newer = files.into_iter().filter_map(|seq| self.scanned(seq).ok()?.base_behind).max()?;
         if newer > base { self.find_end(newer).err() } else { None }
     }
 
-    /// Locates the damage if the base's segment is gone, and no later header has survived. A file is prepared only when the log
-    /// writes to the one before it, so the existing files show how far the log had come after `last`.
+    /// Locates the damage if the base's segment is gone, and no later header has survived. A file is prepared only when
+    /// the log writes to the one before it, so the existing files show how far the log had come after `last`.
     fn gap_behind(&self, last: LastBatch) -> Option<WalError> {
         let LastBatch { segment: seq, number } = last;
         let end = self.scans.get(&seq)?.end;
@@ -123,7 +124,8 @@ impl<'a> RecoveryScan<'a> {
             return Some(corrupt(&self.dir.join(segment::file_name(seq + 1)), 0, "the segment is missing"));
         }
 
-        // If the next file is the newest, it may only have been prepared. A file after it proves that it has had batches.
+        // If the next file is the newest, it may only have been prepared. A file after it proves that it has had
+        // batches.
         if *self.files.keys().next_back()? == seq + 1 {
             return None;
         }
@@ -174,7 +176,8 @@ impl<'a> RecoveryScan<'a> {
                 end = End { segment: seq, batches: scan.batches.len(), torn: false };
             }
 
-            // Other bytes behind the batches are no break: a reused file has old data there, and a torn batch may lack its header.
+            // Other bytes behind the batches are no break: a reused file has old data there, and a torn batch may lack
+            // its header.
             let has_later_header = scan.proof_behind.is_some();
             if !continues_log || has_later_header {
                 return self.classify_break(end, last, Break { segment: seq, continues_log });
@@ -188,8 +191,8 @@ impl<'a> RecoveryScan<'a> {
         Ok(end)
     }
 
-    /// Applies the rule to a break after the batch `last`, which ends at `end`. Returns that end for a torn tail, and an error
-    /// for corruption.
+    /// Applies the rule to a break after the batch `last`, which ends at `end`. Returns that end for a torn tail, and
+    /// an error for corruption.
     fn classify_break(&mut self, end: End, last: Option<BatchHeader>, found: Break) -> Result<End, WalError> {
         let next = last.map_or(1, |last| last.numbers.number + 1);
         let proof = self.highest_proof_after(found)?;
@@ -202,7 +205,8 @@ impl<'a> RecoveryScan<'a> {
             return Ok(End { torn: true, ..end });
         }
 
-        // The rest only finds the place for the error. A later header in the same segment shows that the damage is in that segment.
+        // The rest only finds the place for the error. A later header in the same segment shows that the damage is in
+        // that segment.
         let here = (end.segment, if end.batches == 0 { BLOCK_BYTES } else { scan.end });
         let is_number_known = last.is_some() || end.segment == 1;
         let (seq, offset) = match scan.proof_behind {
@@ -229,8 +233,8 @@ impl<'a> RecoveryScan<'a> {
     }
 }
 
-/// Returns the segment and the offset at which the invalid batch `next` begins, for an error message. Its predecessor ends at offset
-/// `end` of segment `seq`. So it is there, or at the beginning of the next segment if it had no room.
+/// Returns the segment and the offset at which the invalid batch `next` begins, for an error message. Its predecessor
+/// ends at offset `end` of segment `seq`. So it is there, or at the beginning of the next segment if it had no room.
 pub(in crate::wal) fn place_of(
     disk: &dyn Disk,
     salt: u64,

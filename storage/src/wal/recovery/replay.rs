@@ -1,7 +1,7 @@
 //! Rebuilds the log's state in memory, by applying the records of the batches that count in their order.
 //!
-//! Entries stay on disk; the state has only their places. Records with valid checksums can still contradict each other, if a segment
-//! was replaced or lost. That is corruption too. Nothing is written here.
+//! Entries stay on disk; the state has only their places. Records with valid checksums can still contradict each other,
+//! if a segment was replaced or lost. That is corruption too. Nothing is written here.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
@@ -53,7 +53,8 @@ pub(in crate::wal) fn replay(plan: &RecoveryPlan, config: &WalConfig, salt: u64)
     let end = last.used;
 
     for (id, group) in &groups {
-        // Only now are all purge marks known. An entry that is neither purged nor present was in a segment that is gone.
+        // Only now are all purge marks known. An entry that is neither purged nor present was in a segment that is
+        // gone.
         if let (Some(first), Some((upto, _))) = (group.first_index(), &group.marks.purged)
             && first > upto + 1
         {
@@ -103,7 +104,8 @@ pub(in crate::wal) fn apply(
             // No operation of this process has appended the entry, so `op` is 0.
             group.push_on_disk(record.index, Slot { op: 0, segment, offset: record.offset, bytes: record.bytes });
         }
-        // `Releases` tell a running driver which segments have lost entries. `replay` counts the entries at its end instead.
+        // `Releases` tell a running driver which segments have lost entries. `replay` counts the entries at its end
+        // instead.
         Kind::Truncate => {
             group.truncate(record.index, &mut Releases::new());
         }

@@ -1,6 +1,7 @@
 //! Reads single segment files for recovery: their headers, their valid batches, and what lies behind these.
 //!
-//! An invalid batch is no error here, because only the whole log shows whether it is a torn tail (`plan.rs`). Nothing is written.
+//! An invalid batch is no error here, because only the whole log shows whether it is a torn tail (`plan.rs`). Nothing
+//! is written.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -45,7 +46,8 @@ pub(super) struct Scan {
     pub(super) batches: Vec<Batch>,
     /// The offset after the last of these batches. What follows is *behind* them.
     pub(super) end: u64,
-    /// The highest `synced` of any valid batch header behind. It proves that the batches up to that number were durable.
+    /// The highest `synced` of any valid batch header behind. It proves that the batches up to that number were
+    /// durable.
     pub(super) proof_behind: Option<u64>,
     /// The highest base of any valid batch header behind.
     pub(super) base_behind: Option<u64>,
@@ -83,8 +85,8 @@ pub(in crate::wal) fn find_salt(disk: &dyn Disk, files: &BTreeMap<u64, PathBuf>)
     Ok(None)
 }
 
-/// Returns whether the preparation of a segment was never completed. That can only be the newest file; its header is then missing, or
-/// still that of the file's previous use.
+/// Returns whether the preparation of a segment was never completed. That can only be the newest file; its header is
+/// then missing, or still that of the file's previous use.
 pub(in crate::wal) fn is_unfinished(
     disk: &dyn Disk,
     seq: u64,
@@ -98,7 +100,8 @@ pub(in crate::wal) fn is_unfinished(
         _ => {}
     }
 
-    // A header is synced before the first batch is written. So a batch without a valid header shows damage, not a crash.
+    // A header is synced before the first batch is written. So a batch without a valid header shows damage, not a
+    // crash.
     let file = disk.open(path).map_err(|error| WalError::io("open", path, error))?;
     let mut pieces = Pieces::of(&*file, path)?;
     for at in (0..pieces.size).step_by(BLOCK_BYTES as usize) {
@@ -176,7 +179,8 @@ pub(super) fn scan(disk: &dyn Disk, seq: u64, path: &Path, salt: u64) -> Result<
         batches.push(batch);
     }
 
-    // The length of a damaged batch is unknown. But each batch begins at a block, so trying every block finds all later headers.
+    // The length of a damaged batch is unknown. But each batch begins at a block, so trying every block finds all later
+    // headers.
     let mut proof_behind = None;
     let mut base_behind = None;
     let mut clean_behind = true;
@@ -194,8 +198,8 @@ pub(super) fn scan(disk: &dyn Disk, seq: u64, path: &Path, salt: u64) -> Result<
     Ok(Scan { segment: Arc::new(segment), batches, end, proof_behind, base_behind, clean_behind })
 }
 
-/// Returns whether `next` was written directly after `one`. Its number alone would not show that, because the numbers of a removed
-/// tail are used again. So each header also has the checksum of the previous one, the *chain*.
+/// Returns whether `next` was written directly after `one`. Its number alone would not show that, because the numbers
+/// of a removed tail are used again. So each header also has the checksum of the previous one, the *chain*.
 pub(in crate::wal) fn follows(one: &BatchHeader, next: &BatchHeader) -> bool {
     next.numbers.number == one.numbers.number + 1 && next.numbers.chain == one.crc
 }

@@ -43,7 +43,8 @@ const STRINGS: &[(&str, &str)] = &[
     ("ft.aliasadd/alias", "alias%"),
 ];
 
-/// Commands that create the key `k`, and in it what is called `m`. The last reply is a payload, if the group restores any.
+/// Commands that create the key `k`, and in it what is called `m`. The last reply is a payload, if the group restores
+/// any.
 pub fn seed(group: Group) -> &'static str {
     match group {
         Group::Generic => "DEL k; RPUSH k m $; DUMP k",

@@ -1,7 +1,7 @@
 //! A small tenant runs every command with huge arguments, beside a neighbour, on a member with little memory.
 //!
-//! Each case repeats its calls until the member stops growing. So a command that escapes both accounts goes on until the growth
-//! exceeds their limits. `QUORATE_TEST_CASE` selects the cases whose name contains it.
+//! Each case repeats its calls until the member stops growing. So a command that escapes both accounts goes on until
+//! the growth exceeds their limits. `QUORATE_TEST_CASE` selects the cases whose name contains it.
 
 mod calls;
 

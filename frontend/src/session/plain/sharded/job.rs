@@ -1,7 +1,8 @@
 //! The pipeline of one connection, while its commands wait in queues or run on their shards.
 //!
-//! The shards answer in any order, so a job collects the replies. It ends when none of its commands is queued or under way. Then it
-//! sends the replies in the order of the requests, and leaves the commands that have not run to the session.
+//! The shards answer in any order, so a job collects the replies. It ends when none of its commands is queued or under
+//! way. Then it sends the replies in the order of the requests, and leaves the commands that have not run to the
+//! session.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -37,8 +38,8 @@ pub(super) struct Job {
     commands: Vec<Parsed>,
     pub(super) kind: Kind,
     pub(super) shards: Shards,
-    /// Set if each command waits for the one before it. The guard counts the job as a running strict pipeline, by which the tenant
-    /// recognizes contention for locks (`connection/contention.rs`).
+    /// Set if each command waits for the one before it. The guard counts the job as a running strict pipeline, by which
+    /// the tenant recognizes contention for locks (`connection/contention.rs`).
     one_by_one: Option<Counted>,
     /// The replies, in the order of their arrival.
     replies: Vec<u8>,
@@ -116,7 +117,8 @@ impl Job {
             }
         }
 
-        // The session sends large replies as they come. Until it takes over, each shard adds at most the replies of one unit.
+        // The session sends large replies as they come. Until it takes over, each shard adds at most the replies of one
+        // unit.
         self.is_stopped |= self.replies.len() >= FLUSH_BYTES;
     }
 
@@ -145,8 +147,8 @@ impl Job {
             return self.received.give_back();
         }
 
-        // `reply` needs admitted calls, for the statistics. The check can fail now, because ACL SETUSER changes the rules of the
-        // pool's user in place. The commands have run, so the client must get their replies anyway.
+        // `reply` needs admitted calls, for the statistics. The check can fail now, because ACL SETUSER changes the
+        // rules of the pool's user in place. The commands have run, so the client must get their replies anyway.
         let calls = calls_of(&self.commands[..answered]);
         let Some(run) = server.admit(&calls) else {
             drop(calls);
@@ -161,13 +163,13 @@ impl Job {
         }
     }
 
-    /// Returns the connection to its session, with the reply to each command that has run and the request of each other one. So
-    /// the session repeats no command (`Session::complete`).
+    /// Returns the connection to its session, with the reply to each command that has run and the request of each other
+    /// one. So the session repeats no command (`Session::complete`).
     fn give_back_with_replies(self, server: &PoolServer, now: Instant) {
         let Self { mut received, commands, replies, places, .. } = self;
 
-        // These replies wait in the session until the client has read the earlier ones. If they are large, they count towards the
-        // tenant's local account until they are dropped.
+        // These replies wait in the session until the client has read the earlier ones. If they are large, they count
+        // towards the tenant's local account until they are dropped.
         let mut replies = Bytes::from(replies);
         server.shared.metrics.local.charge_pieces(std::slice::from_mut(&mut replies));
 
@@ -178,7 +180,8 @@ impl Job {
                 continue;
             }
 
-            // The session only passes this reply on, so the command is counted here. A job does not time its single commands.
+            // The session only passes this reply on, so the command is counted here. A job does not time its single
+            // commands.
             if let Some(run) = server.admit(&[Ok(command.call())]) {
                 let timing = Timing { now, took: Duration::ZERO };
                 server.account(&mut received.connection, run, &replies[place.clone()], timing);

@@ -6,7 +6,8 @@ use super::Block;
 use crate::base::relocate::{Allocation, Census, Mover, Position, Relocate};
 
 impl Block {
-    /// Moves a handle with all that it owns, as far as the plan includes it. It takes the handle, because a charge has no copy.
+    /// Moves a handle with all that it owns, as far as the plan includes it. It takes the handle, because a charge has
+    /// no copy.
     pub(crate) fn relocated(mut handle: Arc<Self>, mover: &mut Mover<'_>) -> Arc<Self> {
         let Some(block) = Arc::get_mut(&mut handle) else { return handle };
         block.relocate(0, mover);

@@ -108,8 +108,8 @@ impl Allowance {
         Self { work: rules.work_limit(bytes), bytes, rules }
     }
 
-    /// Runs a write whose documents have this size. The commands of a unit share a limit for the work that their sizes do not
-    /// explain. Otherwise a short pipeline could stop its shard for minutes.
+    /// Runs a write whose documents have this size. The commands of a unit share a limit for the work that their sizes
+    /// do not explain. Otherwise a short pipeline could stop its shard for minutes.
     pub(super) fn for_write<T>(
         cx: &mut WriteCx<'_>,
         bytes: usize,

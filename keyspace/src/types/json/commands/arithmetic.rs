@@ -1,7 +1,7 @@
 //! The results of `JSON.NUMINCRBY`, `NUMMULTBY` and `NUMPOWBY`.
 //!
-//! Since 8.4, Redis computes exactly up to `u64` in arrays of integers. Elsewhere it rounds an integer beyond `i64` to a float. Our
-//! clients get the exact result there too, but a link must round as its source did.
+//! Since 8.4, Redis computes exactly up to `u64` in arrays of integers. Elsewhere it rounds an integer beyond `i64` to
+//! a float. Our clients get the exact result there too, but a link must round as its source did.
 
 use quorate_json::{Node, Number};
 
@@ -58,7 +58,8 @@ impl Operator {
         let has_integers = || integer(old).is_some() && integer(by).is_some();
 
         match exactness {
-            // The command has succeeded at the source. So if it overflows, the array has other types too, and Redis has rounded.
+            // The command has succeeded at the source. So if it overflows, the array has other types too, and Redis has
+            // rounded.
             Exactness::InArrays if node.is_element() => exact().map_or_else(rounded, Ok),
             Exactness::InArrays | Exactness::Nowhere => rounded(),
             Exactness::Everywhere => match (node.is_element(), has_integers()) {

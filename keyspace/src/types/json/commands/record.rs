@@ -1,7 +1,7 @@
 //! Records the result of a write in the change log, if a reader of that log might run the command differently.
 //!
-//! The reader may be any version of Redis, Valkey or Quorate. Invariant: a command that is recorded as it is has the same effect at
-//! feature level 6. So an archive needs no mark where the level has risen.
+//! The reader may be any version of Redis, Valkey or Quorate. Invariant: a command that is recorded as it is has the
+//! same effect at feature level 6. So an archive needs no mark where the level has risen.
 
 use quorate_json::{Document, Path};
 

@@ -128,8 +128,8 @@ pub(super) fn mset(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf
     Allowance::for_write(cx, bytes, args, out, |allowance, cx, out| set_all(cx, allowance, drafts, &writes, out))
 }
 
-/// Plans and makes the writes of JSON.MSET, each with its key, path and value. `drafts` has a copy of each document, and the number
-/// of its writes.
+/// Plans and makes the writes of JSON.MSET, each with its key, path and value. `drafts` has a copy of each document,
+/// and the number of its writes.
 fn set_all<'k>(
     cx: &mut WriteCx<'_>,
     allowance: &mut Allowance,
@@ -166,8 +166,8 @@ fn set_all<'k>(
         }
 
         let edits = check(cx, bytes, edits, out)?;
-        // `check` sees only one write. No write is committed yet, so the room must cover the growth of all writes so far.
-        // A write that shrinks its document offsets nothing, unlike a round of `Update::run_rounds`.
+        // `check` sees only one write. No write is committed yet, so the room must cover the growth of all writes so
+        // far. A write that shrinks its document offsets nothing, unlike a round of `Update::run_rounds`.
         growth += bytes_after(bytes, &edits.0).saturating_sub(bytes);
         cx.reserve_room(growth as u64)?;
         if *uses > 1 {

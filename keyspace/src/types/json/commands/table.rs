@@ -21,7 +21,8 @@ fn steps_of_path(view: &View, db: u16, key: &[u8], path: &[u8]) -> u64 {
 
     let bytes = view.steps_of_value(db, key) as usize * STEP_BYTES;
     let weights = path.windows(2).map(|pair| match pair {
-        // A pattern, or an operand from the root, multiplies the work of its filter. A descent multiplies that of another one.
+        // A pattern, or an operand from the root, multiplies the work of its filter. A descent multiplies that of
+        // another one.
         b"=~" | b".." | [_, b'$'] => 2,
         [_, b',' | b'*' | b':' | b'?'] => 1,
         _ => 0,
@@ -35,7 +36,8 @@ fn steps_of_path(view: &View, db: u16, key: &[u8], path: &[u8]) -> u64 {
 }
 
 fn steps(view: &View, db: u16, args: &[&[u8]]) -> u64 {
-    // The usual cost, not the highest: an entry that seems long keeps a view for readers, and then copies the path to each key.
+    // The usual cost, not the highest: an entry that seems long keeps a view for readers, and then copies the path to
+    // each key.
     if let [_, _, b"$" | b".", text] = args
         && text.len() <= LONG
         && is(args[0], "json.set")

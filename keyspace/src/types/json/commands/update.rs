@@ -89,7 +89,8 @@ impl Update<'_> {
 
             draft = (!waiting.is_empty()).then(|| Json::copy(json));
             let edits = check(cx, bytes, edits, out)?;
-            // `check` sees only one round. No round is committed yet, so the room must cover the net growth since the first.
+            // `check` sees only one round. No round is committed yet, so the room must cover the net growth since the
+            // first.
             cx.reserve_room(bytes_after(bytes, &edits.0).saturating_sub(before) as u64)?;
             draft.iter_mut().for_each(|draft| draft.apply(&edits.0, 0));
             waiting.retain_mut(|(node, _)| Edit::moved(&edits.0, *node).map(|moved| *node = moved).is_some());

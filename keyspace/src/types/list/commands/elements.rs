@@ -107,7 +107,8 @@ pub(super) fn linsert(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut Reply
     Ok(())
 }
 
-/// The indexes at which an element is found, counted from where the search begins. Ends early if the meter is exhausted.
+/// The indexes at which an element is found, counted from where the search begins. Ends early if the meter is
+/// exhausted.
 fn search<'a>(
     elements: impl Iterator<Item = Text<'a>>,
     wanted: Text<'a>,

@@ -99,8 +99,8 @@ pub(crate) fn pop(cx: &mut WriteCx<'_>, key: &[u8], end: End, out: &mut ReplyBuf
     Ok(true)
 }
 
-/// Pops up to `count` elements of the first list among these keys, and writes the key and an array. Returns false, and writes
-/// nothing, if there is no list.
+/// Pops up to `count` elements of the first list among these keys, and writes the key and an array. Returns false, and
+/// writes nothing, if there is no list.
 pub(crate) fn pop_many(
     cx: &mut WriteCx<'_>,
     keys: &[&[u8]],

@@ -25,8 +25,8 @@ const DELIVERABLE: Event = Event::new(0, "xnack");
 /// The groups whose cells a merge changes, each with its former value.
 pub(crate) type FormerGroups = BTreeMap<Vec<u8>, Option<Acks>>;
 
-/// Applies a merge to a key that is missing or a stream. Returns false if the change log needs the whole key, because no
-/// command makes the same change.
+/// Applies a merge to a key that is missing or a stream. Returns false if the change log needs the whole key, because
+/// no command makes the same change.
 pub(crate) fn show_stream(
     cx: &mut WriteCx<'_>,
     key: &[u8],
@@ -198,7 +198,8 @@ fn newly_covered(acks: &Acks, earlier: Option<&Acks>) -> Vec<(Id, Id)> {
     moved.map(|(old, new)| (if old < new { old } else { Id::MIN }, new)).collect()
 }
 
-/// About how many cells a merge visits to move the groups. `incoming` has the kind, name and shares of each cell in the page.
+/// About how many cells a merge visits to move the groups. `incoming` has the kind, name and shares of each cell in the
+/// page.
 pub(crate) fn cells_of_moves(stream: &Stream, cells: &Cells, incoming: &[(Kind, &[u8], &[u8])]) -> usize {
     let passed = |(kind, name, shares): &(Kind, &[u8], &[u8])| {
         let (Kind::Stream, Part::Group(name)) = (kind, Part::of(name)?) else { return None };

@@ -327,8 +327,8 @@ impl Delivery {
         }
     }
 
-    /// The most that [`Delivery::of`] can find: the number of entries, and the size of their fields. `with_new` says whether new
-    /// entries count. Returns an error if these entries would take more than `room` bytes.
+    /// The most that [`Delivery::of`] can find: the number of entries, and the size of their fields. `with_new` says
+    /// whether new entries count. Returns an error if these entries would take more than `room` bytes.
     fn most(
         stream: &Stream,
         hasher: &Hasher,

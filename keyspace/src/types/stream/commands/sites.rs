@@ -9,7 +9,8 @@ use crate::types::stream::Stream;
 use crate::types::stream::groups::{GROUPS, Group};
 use crate::types::stream::id::Id;
 
-/// The first id from this one on that only this site generates: the low 16 bits of its sequence number are the site's id.
+/// The first id from this one on that only this site generates: the low 16 bits of its sequence number are the site's
+/// id.
 pub(super) fn own_id(from: Id, site: u16) -> Option<Id> {
     match from.seq.checked_add(site.wrapping_sub(from.seq as u16).into()) {
         Some(seq) => Some(Id { seq, ..from }),

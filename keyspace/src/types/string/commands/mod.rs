@@ -86,8 +86,8 @@ fn set_steps(view: &View, db: u16, args: &[&[u8]]) -> u64 {
     if args.iter().skip(3).any(reads) { old_value(view, db, args) } else { 0 }
 }
 
-/// SET returns the value only with the GET option, and reads it only for that and for a comparison; proxies and ACL rely
-/// on it.
+/// SET returns the value only with the GET option, and reads it only for that and for a comparison; proxies and ACL
+/// rely on it.
 fn set_keys(args: &[&[u8]]) -> Option<Vec<KeyAt>> {
     let options = args.get(3..).unwrap_or_default();
     let flags = if options.iter().any(|arg| is(arg, "get")) {

@@ -234,8 +234,8 @@ impl<'a> Call<'a> {
         meter.check().and(found)
     }
 
-    /// Gathers the members with their hashes, and merges them each time that their number has doubled. So the memory follows
-    /// the distinct members, even if the same source comes many times.
+    /// Gathers the members with their hashes, and merges them each time that their number has doubled. So the memory
+    /// follows the distinct members, even if the same source comes many times.
     fn union(&self, hasher: &Hasher, most: usize, meter: &mut Meter) -> Result<Vec<Entry<'a>>, CmdError> {
         /// So many are gathered before the first merge.
         const FEW: usize = 4096;
@@ -258,8 +258,8 @@ impl<'a> Call<'a> {
         collected(all.into_iter().map(|(_, entry)| entry), most)
     }
 
-    /// Combines the scores of each member in the order of the sources. Sorting is fast, because large sources come in the
-    /// order of the hashes.
+    /// Combines the scores of each member in the order of the sources. Sorting is fast, because large sources come in
+    /// the order of the hashes.
     fn merge(&self, all: &mut Vec<(u32, Entry<'a>)>) {
         all.sort_by(|one, other| (one.0, &*one.1.0).cmp(&(other.0, &*other.1.0)));
         all.dedup_by(|(_, next), (_, first)| {

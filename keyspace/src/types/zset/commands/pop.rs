@@ -17,8 +17,8 @@ pub(crate) enum End {
     Max,
 }
 
-/// Removes up to `count` members from one end of the first sorted set among these keys. Passes its key and the members to
-/// `reply` before it removes them. Returns false if no key exists.
+/// Removes up to `count` members from one end of the first sorted set among these keys. Passes its key and the members
+/// to `reply` before it removes them. Returns false if no key exists.
 pub(crate) fn pop(
     cx: &mut WriteCx<'_>,
     keys: &[&[u8]],

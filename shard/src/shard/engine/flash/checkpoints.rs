@@ -1,4 +1,5 @@
-//! The checkpoints of a replica with flash. They write only the keys that are not in its segments yet, and describe where all keys are.
+//! The checkpoints of a replica with flash. They write only the keys that are not in its segments yet, and describe
+//! where all keys are.
 //!
 //! The checkpoint has the view for just that long, and the live keyspace takes over the new blocks.
 
@@ -52,8 +53,8 @@ struct Saved {
     saving: Mutex<Option<SweepPause>>,
 }
 
-/// Pauses the sweep until it is dropped, and the checkpoint makes room instead. The sweep would write the same keys again, and the
-/// checkpoint's view would keep them in memory.
+/// Pauses the sweep until it is dropped, and the checkpoint makes room instead. The sweep would write the same keys
+/// again, and the checkpoint's view would keep them in memory.
 struct SweepPause {
     engine: Weak<Engine>,
 }

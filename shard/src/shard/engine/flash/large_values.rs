@@ -1,7 +1,7 @@
 //! Moves [large values](quorate_keyspace::FlashUsage::large) to flash once they are no longer used.
 //!
-//! A command loads such a value whole. The ordinary sweep can circle many times between two commands, so it would unload the value after
-//! each of them. This sweep pauses between its circles instead.
+//! A command loads such a value whole. The ordinary sweep can circle many times between two commands, so it would
+//! unload the value after each of them. This sweep pauses between its circles instead.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +10,8 @@ use quorate_keyspace::{SweepGoal, Sweeper};
 
 use super::{Engine, Tier, TierState};
 
-/// A pause takes a second for this many bytes of large values. So moving them takes a small part of the time, whatever clients do.
+/// A pause takes a second for this many bytes of large values. So moving them takes a small part of the time, whatever
+/// clients do.
 const BYTES_PER_SECOND: u64 = 16 << 20;
 /// Minimum pause between two circles. It is the time that clients get to use a value before the value counts as unused.
 const SHORTEST_PAUSE: Duration = Duration::from_secs(5);

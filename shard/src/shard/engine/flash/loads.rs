@@ -1,7 +1,7 @@
 //! Bounds the memory of loads from flash.
 //!
-//! The loads of quick reads share a *room*. Each reserves its size before it reads, and keeps the reservation until the replica's usage
-//! includes its keys. The next load first helps the sweep to bring that usage back to the budget.
+//! The loads of quick reads share a *room*. Each reserves its size before it reads, and keeps the reservation until the
+//! replica's usage includes its keys. The next load first helps the sweep to bring that usage back to the budget.
 //!
 //! Entries and long reads never wait for the room. They get [`LoadLimits`], and drop keys between their commands.
 
@@ -19,10 +19,12 @@ use super::Engine;
 pub(super) const ROOM_PARTS: u32 = 1024;
 /// No [`Portion`] is smaller.
 const LEAST_PORTION_BYTES: u64 = 1 << 20;
-/// Keys that are loaded repeatedly may take one of this many parts of the free memory. An entry gets more, because its shard waits.
+/// Keys that are loaded repeatedly may take one of this many parts of the free memory. An entry gets more, because its
+/// shard waits.
 const FREE_PARTS_OF_ENTRY: u64 = 3;
 const FREE_PARTS_OF_READ: u64 = 8;
-/// The divisor for the loads of one read command that are not known before it runs. A tenant runs up to four long reads at a time.
+/// The divisor for the loads of one read command that are not known before it runs. A tenant runs up to four long reads
+/// at a time.
 const FREE_PARTS_OF_COMMAND: u64 = 4;
 /// While views keep old data, loads fill caches only if this multiple of the work limit is free.
 const FREE_WORK_LIMITS: u64 = 4;
@@ -57,14 +59,16 @@ impl Engine {
         (bytes * all).div_ceil(self.bytes_of(Portion::Room)).min(all) as u32
     }
 
-    /// Whether loads may fill the caches that views share. The sweep cannot free those while a view or a long entry lasts.
+    /// Whether loads may fill the caches that views share. The sweep cannot free those while a view or a long entry
+    /// lasts.
     pub(super) fn may_fill_caches(&self) -> bool {
         let unrecorded_bytes = self.tier.as_ref().map_or(0, |tier| tier.state.lock().unrecorded_bytes);
         let has_room_for_views = self.pins.bytes() == 0 || self.free_bytes() > FREE_WORK_LIMITS * self.work_limit();
         has_room_for_views && unrecorded_bytes < self.bytes_of(Portion::Room)
     }
 
-    /// Sets the charge of a read. Returns false and clears it if the read is large, and the tenant's loads exceed the free memory.
+    /// Sets the charge of a read. Returns false and clears it if the read is large, and the tenant's loads exceed the
+    /// free memory.
     fn try_charge(&self, charge: &Charge, bytes: u64) -> bool {
         charge.set(bytes as usize);
         let fits = bytes <= self.work_limit() || self.metrics.local.work_bytes(Purpose::Flash) <= self.free_bytes();
@@ -85,7 +89,8 @@ impl Engine {
         done
     }
 
-    /// Loads the first of these misses, for a look that cannot fail. Returns whether another attempt can get further without IO.
+    /// Loads the first of these misses, for a look that cannot fail. Returns whether another attempt can get further
+    /// without IO.
     pub(super) async fn load(self: &Arc<Self>, mut misses: Misses) -> bool {
         if misses.has_scan() {
             return false;
@@ -98,8 +103,8 @@ impl Engine {
         self.load_reserved(misses, room, charge).await
     }
 
-    /// Loads what a quick read has missed. Returns false if it has to become a long read. After a wait, `look_again` returns what the
-    /// read misses then.
+    /// Loads what a quick read has missed. Returns false if it has to become a long read. After a wait, `look_again`
+    /// returns what the read misses then.
     pub(in crate::shard) async fn load_for_read(
         self: &Arc<Self>,
         mut misses: Misses,
@@ -184,7 +189,8 @@ impl Engine {
         if self.may_fill_caches() { self.bytes_of(Portion::Room) } else { 0 }
     }
 
-    /// Estimates the work of the next entry, and limits what it keeps of its loads. Damaged bytes are reported when they are applied.
+    /// Estimates the work of the next entry, and limits what it keeps of its loads. Damaged bytes are reported when
+    /// they are applied.
     #[inline]
     pub(in crate::shard) fn plan_entry(
         &self,

@@ -1,6 +1,7 @@
 //! Lets entries wait for the sweep while the member is near its `memory-limit`.
 //!
-//! Invariant: the wait ends by itself. Reads can keep the sweep busy for any time, so only a new low of the memory counts as progress.
+//! Invariant: the wait ends by itself. Reads can keep the sweep busy for any time, so only a new low of the memory
+//! counts as progress.
 
 use std::sync::Arc;
 
@@ -20,7 +21,8 @@ pub(super) struct SweepRelief {
 }
 
 impl SweepRelief {
-    /// Follows the replica's memory. The first batch has no relief, because the sweep has not shown that it frees anything.
+    /// Follows the replica's memory. The first batch has no relief, because the sweep has not shown that it frees
+    /// anything.
     pub(super) fn before_batch(&mut self, headroom: &Arc<Headroom>, memory_bytes: u64) {
         let lowest_bytes = self.lowest_bytes.get_or_insert(memory_bytes);
         if memory_bytes + STEP_BYTES <= *lowest_bytes {

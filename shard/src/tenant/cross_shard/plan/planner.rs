@@ -152,7 +152,8 @@ impl<'r, 'a> Planner<'r, 'a> {
 
         for (group, mut draft) in drafts {
             if self.plan.reads_remotely {
-                // The first group runs all commands. It removes only the copies of keys that they name, so it must get no others.
+                // The first group runs all commands. It removes only the copies of keys that they name, so it must get
+                // no others.
                 draft.commands = std::mem::take(&mut self.commands);
                 draft.keys.drain(..draft.watches.len());
             }
@@ -213,7 +214,8 @@ impl<'r, 'a> Planner<'r, 'a> {
         Ok(())
     }
 
-    /// Gives each group the command with only its own keys, each of which has `width` words, and the `shared` ones. Returns the owner of each key.
+    /// Gives each group the command with only its own keys, each of which has `width` words, and the `shared` ones.
+    /// Returns the owner of each key.
     fn split(
         &mut self,
         db: u16,

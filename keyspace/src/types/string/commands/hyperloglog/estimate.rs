@@ -1,7 +1,7 @@
 //! The hash of an element, and the estimate of a cardinality.
 //!
-//! The estimator is that of Otmar Ertl, "New cardinality estimation algorithms for HyperLogLog sketches" (2017). It needs
-//! only basic arithmetic and square roots, which IEEE 754 defines exactly. So all platforms get the same result.
+//! The estimator is that of Otmar Ertl, "New cardinality estimation algorithms for HyperLogLog sketches" (2017). It
+//! needs only basic arithmetic and square roots, which IEEE 754 defines exactly. So all platforms get the same result.
 
 use super::REGISTERS;
 

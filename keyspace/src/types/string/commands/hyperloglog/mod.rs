@@ -1,8 +1,8 @@
 //! HyperLogLogs: strings that estimate how many distinct elements were added.
 //!
 //! The strings are the same, byte for byte, as those of Redis after the same commands. There is one exception: PFCOUNT
-//! changes nothing here, so it does not store the cardinality that it has computed. It returns a stored one that is valid,
-//! in a string that comes from Redis.
+//! changes nothing here, so it does not store the cardinality that it has computed. It returns a stored one that is
+//! valid, in a string that comes from Redis.
 
 mod debug;
 mod dense;
@@ -113,8 +113,8 @@ pub(crate) fn union<'a>(strings: impl Iterator<Item = &'a [u8]>) -> Option<Vec<u
 /// Steps of work to visit all registers of a value.
 const STEPS: u64 = 100;
 
-/// Each element that raises a register searches a sparse value from its beginning. The first one is part of the command's
-/// fixed cost.
+/// Each element that raises a register searches a sparse value from its beginning. The first one is part of the
+/// command's fixed cost.
 fn add_steps(view: &View, db: u16, args: &[&[u8]]) -> u64 {
     /// Bytes that a step searches.
     const BYTES: usize = 64;

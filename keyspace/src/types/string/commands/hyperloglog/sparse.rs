@@ -7,8 +7,8 @@
 //! | `1vvvvvll` | l + 1 registers of the value v + 1 |
 //!
 //! The bytes depend on the order of changes, because only neighbours of a changed run are merged. Every step here is
-//! therefore the same as in Redis, so that both servers keep the same bytes after the same commands. All positions count
-//! from the beginning of the string, which has a header.
+//! therefore the same as in Redis, so that both servers keep the same bytes after the same commands. All positions
+//! count from the beginning of the string, which has a header.
 
 use std::borrow::Cow;
 
@@ -80,8 +80,8 @@ struct Found {
     run: Run,
 }
 
-/// Finds the run of a register. The search begins at a mark, and again at the first run if it ends there: the caller needs
-/// the run before.
+/// Finds the run of a register. The search begins at a mark, and again at the first run if it ends there: the caller
+/// needs the run before.
 fn find(bytes: &[u8], from: Mark, register: usize) -> Option<Found> {
     let (mut before, mut at) = (None, from);
     loop {
@@ -109,8 +109,8 @@ pub(super) enum Raised {
     NeedsDense,
 }
 
-/// Raises a register to a value, unless the string would exceed `longest` bytes. The search begins at `from`, which must
-/// not be behind the register. It moves on for a next, higher register.
+/// Raises a register to a value, unless the string would exceed `longest` bytes. The search begins at `from`, which
+/// must not be behind the register. It moves on for a next, higher register.
 pub(super) fn raise(
     bytes: &mut Cow<'_, [u8]>,
     from: &mut Mark,

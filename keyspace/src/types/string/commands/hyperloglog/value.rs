@@ -91,8 +91,8 @@ impl<'a> HyperLogLog<'a> {
         self.raise(&mut from, register, value, longest)
     }
 
-    /// Adds several elements. Each one that raises a register searches a sparse string, so with many it is decoded first: most
-    /// do not raise any.
+    /// Adds several elements. Each one that raises a register searches a sparse string, so with many it is decoded
+    /// first: most do not raise any.
     pub(super) fn add_all(&mut self, elements: &[&[u8]], longest: usize) -> Result<(), CmdError> {
         const MANY: usize = 16;
         if elements.len() < MANY || self.is_dense() {

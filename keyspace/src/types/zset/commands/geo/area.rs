@@ -54,7 +54,8 @@ impl Span {
     }
 }
 
-/// The center's cell and its neighbours as steps to the east and to the north, in the order in which Redis searches them.
+/// The center's cell and its neighbours as steps to the east and to the north, in the order in which Redis searches
+/// them.
 const CELLS: [(i32, i32); 9] = [(0, 0), (0, 1), (0, -1), (1, 0), (-1, 0), (1, 1), (-1, 1), (1, -1), (-1, -1)];
 
 impl Area<'_> {
@@ -113,7 +114,8 @@ impl Area<'_> {
 
     /// The size of the cells to search: each axis has 2^bits of them.
     ///
-    /// Redis' rule, because the order of the results depends on it. Where Redis would miss members, the cells are larger.
+    /// Redis' rule, because the order of the results depends on it. Where Redis would miss members, the cells are
+    /// larger.
     fn bits(&self, spans: &[Span; 2]) -> u32 {
         /// A quarter of the equator's length on a Mercator map.
         const QUARTER: f64 = 20_037_726.37;

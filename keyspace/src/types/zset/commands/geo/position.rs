@@ -1,7 +1,7 @@
 //! Positions on the earth, and the scores that encode them.
 //!
-//! The map is a grid of 2^26 by 2^26 cells. A score interleaves the bits of a column and a row, so the scores of a square of
-//! cells are one range. Like Redis, the map ends where a square web map does.
+//! The map is a grid of 2^26 by 2^26 cells. A score interleaves the bits of a column and a row, so the scores of a
+//! square of cells are one range. Like Redis, the map ends where a square web map does.
 
 use std::f64::consts::PI;
 

@@ -25,7 +25,8 @@ enum Syntax {
     Options,
 }
 
-/// The most work that a search in a polygon may take, which grows with both its vertices and the members: a few seconds.
+/// The most work that a search in a polygon may take, which grows with both its vertices and the members: a few
+/// seconds.
 const POLYGON_STEPS: u64 = 50_000_000;
 
 /// A command, and whether it may store its result.
