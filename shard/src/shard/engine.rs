@@ -51,6 +51,7 @@ use quorate_raft::{Applying, GroupClock, Integrity, Signal};
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 
+pub(super) use self::entry_changes::OldState;
 pub(crate) use self::freeing::hurry_under_pressure;
 use self::index_changes::IndexWatch;
 pub(super) use self::index_changes::TakenChanges;

@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering;
 use quorate_keyspace::{Applied, ApplyOptions, Effect, Interests};
 
 use super::Engine;
-use super::entry_changes::Changed;
+use super::entry_changes::{Changed, OldState};
 use crate::shard::feed::share_of;
 
 impl Engine {
@@ -24,6 +24,7 @@ impl Engine {
         changed: &Changed,
         wanted_here: Interests,
         options: ApplyOptions<'_>,
+        old_state: OldState,
     ) {
         // Fed members keep a copy of the settings and of the shard's buckets, which such an entry outdates.
         let redefines_shard = changed.has_new_settings || changed.moves.is_some();
@@ -36,7 +37,10 @@ impl Engine {
                 // The process adopts the replicated settings and users. `false` says that they come from no snapshot.
                 self.share_settings(false);
             }
-            self.deliver_own_effects(&applied.effects, wanted_here, options, changed.position.revision);
+
+            // While the member was fed, its reads went to the leader, and did not wait for this replica's lock.
+            let old_state = if self.take_return_from_feed() { OldState::Shown } else { old_state };
+            self.deliver_own_effects(&applied.effects, wanted_here, options, changed.position.revision, old_state);
             if changed.moves.is_some() {
                 // A move invalidates all values that clients have cached. Unlike after a flush, the hub waits for no
                 // other shard.
@@ -61,7 +65,7 @@ impl Engine {
     }
 
     /// Hands this member's listeners their share of an entry's effects, and then marks the entry's revision as applied.
-    fn deliver_own_effects(&self, effects: &[Effect], wanted: Interests, options: ApplyOptions<'_>, revision: u64) {
+    fn deliver_own_effects(&self, effects: &[Effect], wanted: Interests, options: ApplyOptions<'_>, revision: u64, old_state: OldState) {
         let includes_other_members = options.effects.meets(Interests::ALL_OWNERS);
         if includes_other_members {
             let mut own = share_of(effects, self.calls.owner().unwrap_or_default(), wanted);
@@ -73,16 +77,16 @@ impl Engine {
                 own.retain(|effect| !is_script(effect));
                 own.extend(effects.iter().filter(|effect| is_script(effect)).cloned());
             }
-            self.notify_listeners(&own, wanted, revision);
+            self.notify_listeners(&own, wanted, revision, old_state);
         } else {
-            self.notify_listeners(effects, wanted, revision);
+            self.notify_listeners(effects, wanted, revision, old_state);
         }
 
         self.applied.store(revision, Ordering::Release);
     }
 
     /// Hands effects from the replica or from a feed to this member's statistics, blocking calls and hub.
-    pub(in crate::shard) fn notify_listeners(&self, effects: &[Effect], wanted: Interests, revision: u64) {
+    pub(in crate::shard) fn notify_listeners(&self, effects: &[Effect], wanted: Interests, revision: u64, old_state: OldState) {
         for effect in effects {
             if let Effect::Script(script) = effect {
                 self.report_script(script);
@@ -92,7 +96,13 @@ impl Engine {
         // There is no hub while the log is replayed after a start.
         let Some(hub) = self.hub.get() else { return };
         self.calls.apply(effects, revision);
-        hub.invalidate_changes(effects, wanted, revision);
+
+        // If the entry has not recorded its changes, no client was tracking when it took the lock. A client that has
+        // begun since then can have cached an old value only if reads were shown one. Otherwise the entry precedes the
+        // client's tracking, and the hub must not invalidate everything for it.
+        if wanted.meets(Interests::CHANGES) || old_state == OldState::Shown {
+            hub.invalidate_changes(effects, wanted, revision);
+        }
 
         // The hub serves all shards of the tenant, and counts only the revisions of the primary one.
         let hub_revision = if self.is_primary { revision } else { 0 };

@@ -129,7 +129,7 @@ impl Engine {
         };
 
         let changed = self.note_changes(&mut keyspace, &before, applied.as_ref().ok(), options.index);
-        self.release(keyspace, &changed);
+        let old_state = self.release(keyspace, &changed);
 
         if changed.is_pinned
             && let Ok(applied) = &applied
@@ -144,7 +144,7 @@ impl Engine {
 
         match applied {
             Ok(applied) => {
-                self.announce(&applied, &changed, wanted_here, options);
+                self.announce(&applied, &changed, wanted_here, options, old_state);
                 Some(Ok(applied.replies))
             }
             Err(corrupt) => Some(Err(failed(corrupt))),

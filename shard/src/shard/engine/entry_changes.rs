@@ -100,6 +100,15 @@ pub(super) struct Changed {
     pub(super) is_pinned: bool,
 }
 
+/// Whether clients could still read the state before an entry, after the entry had taken the keyspace's lock.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::shard) enum OldState {
+    /// Reads have waited for the lock, and then seen the entry.
+    Hidden,
+    /// Reads may have used a view of the old state, or another member.
+    Shown,
+}
+
 impl Engine {
     /// Updates what the engine knows about the keyspace, after the entry with this index. `applied` is `None` if the
     /// entry was malformed.
@@ -205,7 +214,7 @@ impl Engine {
     }
 
     /// Releases the lock after an entry, frees what the entry has removed, and wakes the tasks that follow its changes.
-    pub(super) fn release(&self, mut keyspace: RwLockWriteGuard<'_, Keyspace>, changed: &Changed) {
+    pub(super) fn release(&self, mut keyspace: RwLockWriteGuard<'_, Keyspace>, changed: &Changed) -> OldState {
         // Freeing large values takes long, so it must not happen under the lock.
         let garbage = keyspace.take_garbage();
 
@@ -213,6 +222,7 @@ impl Engine {
         // is released, and before any client gets a reply to the entry.
         let shown = self.before.lock().take();
         drop(keyspace);
+        let old_state = if shown.is_some() { OldState::Shown } else { OldState::Hidden };
         if let Some(shown) = shown {
             freeing::free_replaced(shown);
         }
@@ -234,6 +244,7 @@ impl Engine {
             freeing::free_values(garbage, self.metrics.clone());
         }
         self.note_data(changed.size);
+        old_state
     }
 
     /// Charges the open views for the old data that an entry could not free, because they share it.

@@ -55,6 +55,49 @@ fn an_engine_reports_entries_however_they_are_applied_but_not_those_that_are_rep
     assert_eq!(read(&mailbox), ">2 $10 invalidate _ ");
 }
 
+/// Applies a write on a thread, and lets the first client begin to track between the write and its announcement. Returns
+/// the client's notices.
+#[cfg(not(madsim))]
+fn notices_of_a_late_tracker(engine: &Engine, thread: apply::Thread) -> String {
+    let hub = Arc::new(Hub::new(Settings::default()));
+    let mailbox = Arc::new(Mailbox::default());
+    engine.report_to(hub.clone(), 7);
+
+    let args = ["SET", "k", "1"].map(Bytes::from);
+    let head = UnitHead { kind: UnitKind::Batch, proto: Proto::Resp2, watches: &[] };
+    let mut entry = BytesMut::new();
+    engine.encode_batch(&[encode_unit(head, [(0, &args[..])].into_iter())], &mut entry);
+    let entry = entry.freeze();
+
+    // The announcement waits for this guard.
+    let revision = engine.with(quorate_keyspace::View::revision);
+    let source = engine.restart_history(crate::shard::feed::Position { index: 0, revision });
+    std::thread::scope(|scope| {
+        scope.spawn(|| engine.apply_blocking(thread, &entry, quorate_keyspace::ApplyOptions::default()).unwrap());
+        while engine.with(quorate_keyspace::View::revision) == revision {
+            std::thread::yield_now();
+        }
+        hub.track(1, &mailbox, Arc::default());
+        drop(source);
+    });
+    read(&mailbox)
+}
+
+#[cfg(not(madsim))]
+#[test]
+fn an_entry_invalidates_a_later_tracker_only_if_that_could_read_the_old_state() {
+    let engine = || Engine::new(Keyspace::new(1, [1, 2]), Arc::new(SystemEnv), Arc::default());
+    assert_eq!(notices_of_a_late_tracker(&engine(), apply::Thread::Blocking), "");
+
+    // A slow thread shows readers the old state.
+    assert_eq!(notices_of_a_late_tracker(&engine(), apply::Thread::Slow), ">2 $10 invalidate _ ");
+
+    let was_fed = engine();
+    was_fed.begin_fed(1);
+    assert!(was_fed.return_to_replica(|| None));
+    assert_eq!(notices_of_a_late_tracker(&was_fed, apply::Thread::Blocking), ">2 $10 invalidate _ ");
+}
+
 #[test]
 fn settings_reach_the_process_with_their_entry_or_with_a_snapshot() {
     let engine = |settings: &Settings| {

@@ -59,6 +59,8 @@ pub(crate) struct Feed {
     /// While this member is fed: how far its listeners have got. `None` before the first update.
     position: Mutex<Option<Position>>,
     is_fed: AtomicBool,
+    /// The member has returned to its replica, which has announced no entry since.
+    has_returned: AtomicBool,
     /// The replica has freed its state for a snapshot. Changes only under the lock of the position.
     is_vacant: AtomicBool,
     /// The id of this member.

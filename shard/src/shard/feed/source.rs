@@ -11,7 +11,7 @@ use quorate_raft::{MemberId, Signal};
 
 use super::history::History;
 use super::{Position, Summary, Update, is_urgent, share_of};
-use crate::shard::engine::Engine;
+use crate::shard::engine::{Engine, OldState};
 
 impl Engine {
     /// Whether this member's clients rely on a feed. Then they must not read this member's keys.
@@ -192,6 +192,7 @@ impl Engine {
         }
         (*position, *self.feed.summary.write()) = (None, None);
         self.feed.is_fed.store(false, SeqCst);
+        self.feed.has_returned.store(true, SeqCst);
         self.memory.set_fed_room(None);
         self.with(|view| {
             self.note_link(view);
@@ -201,6 +202,12 @@ impl Engine {
         self.reached(last.revision);
         self.reconfigured.notify();
         true
+    }
+
+    /// Whether the member has returned to its replica since the last call. The caller holds the [`Source`].
+    #[inline]
+    pub(in crate::shard) fn take_return_from_feed(&self) -> bool {
+        self.feed.has_returned.load(SeqCst) && self.feed.has_returned.swap(false, SeqCst)
     }
 
     /// Processes an update that follows the position `from`, unless the source has changed meanwhile.
@@ -257,7 +264,7 @@ impl Engine {
                 }
             }
             self.raise_floor(revision);
-            self.notify_listeners(&effects, Interests::CHANGES, revision);
+            self.notify_listeners(&effects, Interests::CHANGES, revision, OldState::Shown);
         }
     }
 
