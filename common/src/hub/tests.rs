@@ -55,6 +55,24 @@ fn a_flush_invalidates_after_its_last_shard() {
 }
 
 #[test]
+fn a_flush_waits_for_the_shards_that_the_tenant_has_at_that_time() {
+    let (hub, mailbox) = (hub(&[]), Arc::<Mailbox>::default());
+    let shards = Arc::new(AtomicU32::new(2));
+    let counted = shards.clone();
+    hub.count_shards_with(move || counted.load(SeqCst) as usize);
+    hub.track(1, &mailbox, Arc::default());
+    let flush = || {
+        hub.publish_now(&[Effect::DatabaseChanged { db: 0 }], hub.interests(), 1);
+        mailbox.size().0
+    };
+    assert_eq!([flush(), flush()], [0, 1]);
+
+    // A move gives buckets to a third shard.
+    shards.store(3, SeqCst);
+    assert_eq!([flush(), flush(), flush()], [1, 1, 2]);
+}
+
+#[test]
 fn names_are_listed_in_steps() {
     let (hub, mailbox) = (hub(&[]), Arc::<Mailbox>::default());
     let all: Vec<Bytes> = (0..2 * LISTED_TOPICS).map(|nth| Bytes::from(format!("{nth:05}"))).collect();

@@ -213,7 +213,14 @@ impl Tenant {
     }
 
     pub(crate) fn set_router(&self, router: Router) {
+        let weak_router = router.downgrade();
         assert!(self.router.set(router).is_ok(), "a tenant has one primary shard");
+
+        // A move changes the routes before the catalog records its end, so the hub asks at each flush.
+        self.hub.count_shards_with(move || {
+            let routes = weak_router.upgrade().and_then(|router| router.routes());
+            routes.map_or(1, |routes| routes.with_metadata().len())
+        });
     }
 
     /// The router, once clients may use it.
@@ -256,7 +263,6 @@ impl Tenant {
         let open = listed.iter().filter_map(|id| Some(self.shard(*id)?.executor().clone())).collect();
         let unknown = listed.iter().copied().find(|id| self.shard(*id).is_none()).unwrap_or(next_group);
         router.follow_open(sharding, open, unknown, unknown == next_group);
-        self.hub.set_shards(router.routes().map_or(1, |routes| routes.with_metadata().len()));
         self.shards_changed.notify();
     }
 

@@ -65,7 +65,14 @@ impl Engine {
     }
 
     /// Hands this member's listeners their share of an entry's effects, and then marks the entry's revision as applied.
-    fn deliver_own_effects(&self, effects: &[Effect], wanted: Interests, options: ApplyOptions<'_>, revision: u64, old_state: OldState) {
+    fn deliver_own_effects(
+        &self,
+        effects: &[Effect],
+        wanted: Interests,
+        options: ApplyOptions<'_>,
+        revision: u64,
+        old_state: OldState,
+    ) {
         let includes_other_members = options.effects.meets(Interests::ALL_OWNERS);
         if includes_other_members {
             let mut own = share_of(effects, self.calls.owner().unwrap_or_default(), wanted);
@@ -86,7 +93,13 @@ impl Engine {
     }
 
     /// Hands effects from the replica or from a feed to this member's statistics, blocking calls and hub.
-    pub(in crate::shard) fn notify_listeners(&self, effects: &[Effect], wanted: Interests, revision: u64, old_state: OldState) {
+    pub(in crate::shard) fn notify_listeners(
+        &self,
+        effects: &[Effect],
+        wanted: Interests,
+        revision: u64,
+        old_state: OldState,
+    ) {
         for effect in effects {
             if let Effect::Script(script) = effect {
                 self.report_script(script);

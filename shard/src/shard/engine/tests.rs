@@ -55,8 +55,8 @@ fn an_engine_reports_entries_however_they_are_applied_but_not_those_that_are_rep
     assert_eq!(read(&mailbox), ">2 $10 invalidate _ ");
 }
 
-/// Applies a write on a thread, and lets the first client begin to track between the write and its announcement. Returns
-/// the client's notices.
+/// Applies a write on a thread, and lets the first client begin to track between the write and its announcement.
+/// Returns the client's notices.
 #[cfg(not(madsim))]
 fn notices_of_a_late_tracker(engine: &Engine, thread: apply::Thread) -> String {
     let hub = Arc::new(Hub::new(Settings::default()));
