@@ -10,6 +10,7 @@ use std::ops::Deref;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use bytes::Bytes;
 use parking_lot::RwLock;
 use quorate_common::acl::Users;
 use quorate_common::config::Settings;
@@ -27,7 +28,9 @@ use crate::catalog::compat::ReleasedRecord;
 use crate::catalog::{DEFAULT_TENANT, TenantRecord};
 use crate::member::{Member, Planted, Seed};
 use crate::shard::engine::Engine;
-use crate::shard::executor::{ClientCommand, ExecError, Executor, Unit};
+use crate::shard::executor::{
+    ClientCommand, CommitPolicy, ExecError, Executor, NotRun, SharedOutcome, Unit, UnitOutcome, WriteReplies,
+};
 use crate::shard::{Shard, ShardConfig};
 use crate::tenant::export::{Export, Target};
 use crate::tenant::{NewUsers, OpenShard, Provision, Router, Routes, Tenant, pops, subscribers};
@@ -479,7 +482,40 @@ impl ExecError {
 
 impl Executor {
     /// [`Rejection::of_pieces`] replaces this.
-    pub fn was_moved(&self, reply: &[bytes::Bytes]) -> bool {
+    pub fn was_moved(&self, reply: &[Bytes]) -> bool {
         matches!(Rejection::of_pieces(reply), Some(Rejection::Moved(_) | Rejection::Locked))
+    }
+}
+
+impl Executor {
+    /// Like [`Executor::commit`], for a pipeline of clients' commands, which the shard may end early.
+    pub async fn commit_pipeline(&self, unit: Unit) -> Result<WriteReplies, ExecError> {
+        self.commit_with(unit, CommitPolicy::Resend).await.into_result()
+    }
+
+    /// Like [`Executor::commit_pipeline`], but fails with `Refusal::Locked` instead of sending the unit again.
+    pub async fn commit_bundle(&self, unit: Unit) -> Result<WriteReplies, ExecError> {
+        match self.commit_with(unit, CommitPolicy::Once).await {
+            UnitOutcome::NotRun(NotRun::OverBudget(_)) => Err(Rejection::Locked.into()),
+            outcome => outcome.into_result(),
+        }
+    }
+
+    /// Commits the writes of several clients. Returns the replies to those that have run, counted from the first.
+    pub async fn commit_shared(&self, unit: Unit) -> Result<Bytes, ExecError> {
+        match self.commit_with(unit, CommitPolicy::Shared).await {
+            UnitOutcome::Ran(written) => Ok(written.replies.concat().into()),
+            UnitOutcome::NotRun(_) => Ok(Bytes::new()),
+            UnitOutcome::Failed(error) => Err(error),
+        }
+    }
+
+    /// Runs this many reads under the lease, of which `fast` have that flag. Returns the replies to those that have
+    /// run, counted from the first.
+    pub async fn read_shared(&self, unit: Unit, reads: usize, fast: usize) -> Bytes {
+        match self.read_together(unit, reads, fast).await {
+            SharedOutcome::Read(replies) => replies,
+            _ => Bytes::new(),
+        }
     }
 }

@@ -11,7 +11,7 @@
 use quorate_common::config::ReadMode;
 use quorate_common::hub::Take;
 use quorate_keyspace::spec::flag;
-use quorate_shard::shard::executor::{ExecError, WriteReplies};
+use quorate_shard::shard::executor::{CommitPolicy, ExecError, WriteReplies};
 use tokio::time::Instant;
 
 use super::routing::{Order, Target, may_block};
@@ -205,7 +205,7 @@ impl Session {
         // The messages that a script publishes, and the invalidations that the unit causes, must come after its
         // replies.
         let notices = self.may_notify(if publishes { Take::Nothing } else { Take::BeforeInvalidation });
-        let written = self.socket.meanwhile(notices, shard.commit_pipeline(unit)).await;
+        let written = self.socket.meanwhile(notices, shard.commit_with(unit, CommitPolicy::Resend)).await.into_result();
 
         // The leader may have answered before this member has applied the unit. Local reads wait for this revision.
         self.state.written = shard.acknowledged();

@@ -15,7 +15,7 @@ use quorate_keyspace::number::parse_int;
 use quorate_keyspace::reply::Proto;
 use quorate_keyspace::spec::Group;
 use quorate_search::{CursorOptions, KEYS_PER_BATCH, KeyBatch, Request, Rows};
-use quorate_shard::shard::executor::{Executor, Refusal, Unit};
+use quorate_shard::shard::executor::{CommitPolicy, Executor, Refusal, Unit};
 use quorate_shard::tenant::SearchResult;
 
 use super::Session;
@@ -269,7 +269,7 @@ impl Session {
         let unit = Unit::of_member(encode_admitted_unit(head, &self.state.admission(), std::iter::once((0, command))));
 
         let notices = self.may_notify(Take::BeforeInvalidation);
-        let written = self.socket.meanwhile(notices, shard.commit_pipeline(unit)).await;
+        let written = self.socket.meanwhile(notices, shard.commit_with(unit, CommitPolicy::Resend)).await.into_result();
 
         // For example, a tenant that follows a source rejects the deletion.
         let refusal = CmdError::of_reply(&written?.replies.concat());

@@ -36,6 +36,15 @@ pub fn take(replies: &mut [Bytes]) -> usize {
     std::iter::from_fn(pop).take(5).skip(1).fold(0, |count, byte| count << 8 | usize::from(byte))
 }
 
+/// Puts back the number that [`take`] has removed.
+#[doc(hidden)]
+#[inline]
+pub fn restore(commands: usize, replies: &mut Vec<Bytes>) {
+    if commands > 0 {
+        replies.push([&(commands as u32).to_le_bytes()[..], &[END]].concat().into());
+    }
+}
+
 /// Marks the replies of a unit that has changed nothing, because it has exceeded the budget of its entry.
 pub(crate) fn put_over_budget(out: &mut ReplyBuf) {
     out.bound(usize::MAX);
@@ -76,6 +85,9 @@ mod tests {
             let mut pieces: Vec<_> = out.bytes().chunks(size).chain([&[][..]]).map(Bytes::copy_from_slice).collect();
             assert_eq!(take(&mut pieces), commands);
             assert_eq!(pieces.concat(), b"$1\r\n\x05\r\n");
+
+            restore(commands, &mut pieces);
+            assert_eq!(pieces.concat(), out.bytes());
         }
     }
 }

@@ -24,7 +24,7 @@ use quorate_keyspace::commands::Reach;
 use quorate_keyspace::entry::{UnitHead, UnitKind};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::spec::flag;
-use quorate_shard::shard::executor::{ExecError, Executor, Unit, WriteReplies};
+use quorate_shard::shard::executor::{CommitPolicy, ExecError, Executor, Unit, WriteReplies};
 use quorate_shard::tenant::Routes;
 
 use crate::dispatch::{Admitted, Permit, admit_in};
@@ -121,14 +121,16 @@ impl Session {
                 writes.left.extend(waiting.flat_map(|part| part.calls));
             }
 
-            let commits: Vec<_> =
-                parts.iter().map(|part| part.shard.commit_pipeline(self.unit_of_part(&part.calls))).collect();
+            let commits: Vec<_> = parts
+                .iter()
+                .map(|part| part.shard.commit_with(self.unit_of_part(&part.calls), CommitPolicy::Resend))
+                .collect();
             let notices = self.may_notify(Take::Nothing);
             let outcomes = self.socket.meanwhile(notices, join_all(commits)).await;
 
             let mut last_refusal = None;
             for (part, outcome) in parts.into_iter().zip(outcomes) {
-                if let Some(refusal) = writes.record(part.calls, outcome) {
+                if let Some(refusal) = writes.record(part.calls, outcome.into_result()) {
                     last_refusal = Some(refusal);
                 }
             }

@@ -25,15 +25,12 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use bytes::Bytes;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use quorate_common::resp::split_replies;
 use quorate_keyspace::commands::Reach;
-use quorate_keyspace::error::CmdError;
 use quorate_keyspace::spec::flag;
 use quorate_raft::{BoxFuture, GroupId};
-use quorate_shard::shard::executor::{Executor, Unit};
+use quorate_shard::shard::executor::{CommandOutcome, CommitPolicy, Executor, SharedOutcome, Unit};
 use quorate_shard::tenant::Routes;
 use smallvec::SmallVec;
 
@@ -72,11 +69,10 @@ enum Plan {
 
 /// The result of a unit.
 struct Answer {
-    queue: QueueId,
     /// The unit's commands, in order.
     tickets: Vec<Ticket>,
-    /// Replies to the unit's first commands, in order. The remaining commands did not run. `None` after a panic.
-    replies: Option<Bytes>,
+    /// `None` after a panic.
+    outcome: Option<SharedOutcome>,
 }
 
 /// The jobs, queues and units of one pool. Only the pool's task uses them, so they need no lock.
@@ -222,19 +218,20 @@ impl Sharded {
     /// after any other answer.
     #[inline]
     fn run_unit(&self, id: QueueId, shard: Option<Arc<Executor>>, tickets: Vec<Ticket>) -> BoxFuture<Answer> {
-        let Some(shard) = shard else { return answer_of(id, tickets, async { Bytes::new() }) };
-        let Some(unit) = self.unit_of(&tickets) else { return answer_of(id, tickets, async { Bytes::new() }) };
+        let Some(shard) = shard else { return answer_of(tickets, async { SharedOutcome::NotRun }) };
+        let Some(unit) = self.unit_of(&tickets) else { return answer_of(tickets, async { SharedOutcome::NotRun }) };
 
-        let commands = tickets.len();
         if id.kind == Kind::Writes {
-            return answer_of(id, tickets, commit(shard, unit, commands));
+            let written = async move { SharedOutcome::of_writes(shard.commit_with(unit, CommitPolicy::Shared).await) };
+            return answer_of(tickets, written);
         }
 
         // If a forwarded unit has only reads that take constant time, the leader runs it without a hand-over to another
         // thread.
         let reads = tickets.iter().filter_map(|ticket| self.jobs.command(*ticket));
         let fast = reads.filter(|read| read.entry.has(flag::FAST)).count();
-        answer_of(id, tickets, async move { shard.read_shared(unit, commands, fast).await })
+        let commands = tickets.len();
+        answer_of(tickets, async move { shard.read_together(unit, commands, fast).await })
     }
 
     /// Encodes the commands of `tickets`. Returns `None` if any of them is denied.
@@ -282,28 +279,19 @@ impl Sharded {
     #[inline]
     fn distribute(&mut self, answer: Answer) {
         // `PoolServer::run` catches this panic, and closes the connections.
-        let all_replies = answer.replies.expect("a unit has panicked, so the outcome of its commands is unknown");
-        let is_reads = answer.queue.kind == Kind::Reads;
+        let outcome = answer.outcome.expect("a unit has panicked, so the outcome of its commands is unknown");
 
-        // A unit that has answered some reads may only have used up its budget, so the others are queued again. They go
-        // to their sessions once a unit answers none.
-        let may_read_on = is_reads && !all_replies.is_empty();
-        // A write that exceeds the unit's `write-memory-limit` has changed nothing, and other clients may have used up
-        // that limit.
-        let is_over_limit = |reply: &[u8]| !is_reads && CmdError::of_reply(reply) == Some(CmdError::TOO_MUCH_MEMORY);
-
-        let mut replies = split_replies(&all_replies);
-        for ticket in answer.tickets {
+        for (ticket, command) in answer.tickets.into_iter().zip(outcome.commands()) {
             let job = self.jobs.of(ticket);
-            match replies.next() {
-                Some(reply) if !is_over_limit(reply) => {
+            match command {
+                CommandOutcome::Replied(reply) => {
                     job.accept(ticket.at, reply);
                     if job.continues_after(ticket.at) {
                         self.enqueue(Ticket { at: ticket.at + 1, ..ticket });
                     }
                 }
-                None if may_read_on && !job.is_stopped => self.enqueue(ticket),
-                _ => job.is_stopped = true,
+                CommandOutcome::Postponed if !job.is_stopped => self.enqueue(ticket),
+                CommandOutcome::Postponed | CommandOutcome::RunAlone => job.is_stopped = true,
             }
 
             // This comes last, so that a job with a new ticket does not end.
@@ -330,20 +318,8 @@ fn are_distinct(mut slots: Slots) -> bool {
     slots.windows(2).all(|pair| pair[0] != pair[1])
 }
 
-/// Commits a unit of this many writes, and returns their replies. If the unit fails, its error is the reply to each.
-async fn commit(shard: Arc<Executor>, unit: Unit, commands: usize) -> Bytes {
-    match shard.commit_shared(unit).await {
-        Ok(replies) => replies,
-        Err(error) => CmdError::from(error).to_reply().repeat(commands).into(),
-    }
-}
-
-/// Wraps the future of a unit's replies. A panic in it becomes part of the answer, because units are polled outside of
+/// Wraps the future of a unit's outcome. A panic in it becomes part of the answer, because units are polled outside of
 /// a round, where it would end the pool's task.
-fn answer_of(
-    queue: QueueId,
-    tickets: Vec<Ticket>,
-    replies: impl Future<Output = Bytes> + Send + 'static,
-) -> BoxFuture<Answer> {
-    Box::pin(AssertUnwindSafe(replies).catch_unwind().map(move |done| Answer { queue, tickets, replies: done.ok() }))
+fn answer_of(tickets: Vec<Ticket>, outcome: impl Future<Output = SharedOutcome> + Send + 'static) -> BoxFuture<Answer> {
+    Box::pin(AssertUnwindSafe(outcome).catch_unwind().map(move |done| Answer { tickets, outcome: done.ok() }))
 }

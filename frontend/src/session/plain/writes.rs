@@ -12,7 +12,7 @@ use quorate_common::offload::LARGE_BYTES;
 use quorate_common::resp::split_replies;
 use quorate_keyspace::error::CmdError;
 use quorate_raft::Pieces;
-use quorate_shard::shard::executor::{ExecError, Executor, Refusal, WriteReplies};
+use quorate_shard::shard::executor::{CommandOutcome, CommitPolicy, Executor, UnitOutcome, WriteReplies};
 use tokio::time::Instant;
 
 use super::replies::Timing;
@@ -26,7 +26,8 @@ use crate::session::{CHARGED_BATCH_BYTES, FLUSH_BYTES};
 
 impl PoolServer {
     /// Commits a bundle on a shard, and replies. It runs in a task of its own, so that the pool's rounds continue.
-    pub(super) async fn write(self: Arc<Self>, shard: Arc<Executor>, Bundle { mut pipelines, commands }: Bundle) {
+    pub(super) async fn write(self: Arc<Self>, shard: Arc<Executor>, bundle: Bundle) {
+        let Bundle { mut pipelines, commands } = bundle;
         debug_assert!(
             match &pipelines[..] {
                 [only] => only.commands == commands.len(),
@@ -45,7 +46,7 @@ impl PoolServer {
 
         let began = Instant::now();
         let unit = unit_of(self.state.proto, self.state.db, &self.state.admission(), run);
-        let outcome = shard.commit_bundle(unit).await;
+        let outcome = shard.commit_with(unit, CommitPolicy::Once).await;
 
         // End the charges of `note_writes`.
         for received in &pipelines {
@@ -53,14 +54,11 @@ impl PoolServer {
         }
 
         let WriteReplies { replies, deferred } = match outcome {
-            Ok(written) => written,
-            // Nothing has run. After an outdated route or user, the sessions retry with new ones. A leader with a full
-            // disk rejects a unit that adds data, but it still accepts a client's deletion when its session sends that
-            // alone.
-            Err(error) if error.is_outdated() || error.is_disk_full() => return give_back_all(pipelines),
-            // One of the commands has to wait, which its session can do without delaying the others.
-            Err(ExecError::NotDone(Refusal::Locked)) => return give_back_all(pipelines),
-            Err(error) => {
+            UnitOutcome::Ran(written) => written,
+            // Each session can wait, look up new routes or users, or send its deletion alone to a full disk, without
+            // delaying the other clients.
+            UnitOutcome::NotRun(_) => return give_back_all(pipelines),
+            UnitOutcome::Failed(error) => {
                 let errors = CmdError::from(error).to_reply().repeat(run.len());
                 WriteReplies { replies: vec![errors.into()], deferred: 0 }
             }
@@ -101,10 +99,10 @@ impl PoolServer {
 
         let timing = Timing::since(began);
         for (at, (received, reply)) in pipelines.into_iter().zip(replies).enumerate() {
-            // A write that exceeds the unit's `write-memory-limit` has changed nothing. Other clients may have used up
-            // that limit, so its session tries it alone. A script has its own limit, and may have written.
-            let is_over_limit = CmdError::of_reply(&reply) == Some(CmdError::TOO_MUCH_MEMORY);
-            if is_over_limit && !run.first().entry.runs_script {
+            // A script that has failed may have written, so it is never repeated.
+            let must_run_alone =
+                CommandOutcome::of_write(&reply) == CommandOutcome::RunAlone && !run.first().entry.runs_script;
+            if must_run_alone {
                 received.give_back();
             } else {
                 self.reply_in_pieces(received, run.range(at..at + 1), &[reply], timing);

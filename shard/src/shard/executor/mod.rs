@@ -9,11 +9,11 @@
 //! |---|---|
 //! | deadlines and retries | `attempts.rs`, `backlog.rs`, `rejections.rs` |
 //! | whether this member can serve a request | `availability.rs` |
-//! | writes | `writes.rs`; before the log: `eviction.rs`, `lock_queue.rs`, `full_disk.rs` |
+//! | writes | `writes.rs`, `outcome.rs`; on the leader: `proposal.rs`, `eviction.rs`, `lock_queue.rs`, `full_disk.rs` |
 //! | reads | `reads.rs`, whose header lists the others |
 //! | search queries | `search.rs`, `query_limits.rs` |
 //! | requests between members | `peers.rs`, `leader_queries.rs`, [`wire`] |
-//! | the requests of pools | `quick_reads.rs`, `shared_units.rs` |
+//! | the requests of pools | `quick_reads.rs`, `shared_reads.rs` |
 //!
 //! The executor's files use these terms:
 //!
@@ -55,8 +55,10 @@ mod link;
 mod listings;
 mod lock_queue;
 mod long_reads;
+mod outcome;
 mod peers;
 mod portable;
+mod proposal;
 mod query_limits;
 mod quick_reads;
 mod read_batches;
@@ -66,7 +68,7 @@ mod replica_reads;
 mod reply_memory;
 mod rounds;
 mod search;
-mod shared_units;
+mod shared_reads;
 mod sites;
 mod steps;
 mod unit;
@@ -99,6 +101,7 @@ pub(crate) use export_turns::ExportTurn;
 use lag::Lag;
 pub use long_reads::LongReads;
 pub(in crate::shard) use long_reads::Pool;
+pub use outcome::{CommandOutcome, NotRun, SharedOutcome, UnitOutcome, WriteReplies};
 pub(super) use peers::NO_TIMEOUT;
 pub use peers::ServerCommandRunner;
 pub(crate) use portable::LARGE_BYTES;
@@ -110,7 +113,7 @@ pub use rounds::Rounds;
 pub(super) use unit::OnLock;
 pub use unit::{ClientCommand, Permitted, Unit};
 pub(crate) use writes::BUDGET_PAUSES;
-pub use writes::WriteReplies;
+pub use writes::CommitPolicy;
 
 /// Adjacent reads stop running once their replies have this size, so the last reply may exceed it. The remaining reads
 /// run when the client, or the member that has forwarded them, has taken those replies.

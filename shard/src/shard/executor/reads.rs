@@ -220,11 +220,20 @@ impl Executor {
             };
             reads.out.truncate(mark);
 
+            // Only a lock ends by itself.
+            if rejection != Rejection::Locked {
+                self.note_rejection(rejection);
+                return Err(rejection.into());
+            }
+
             // The leader has answered, and may let the next attempt wait. So that attempt gets a deadline of its own,
             // and the first deadline limits the wait for locks.
             let deadline = reads.deadline.take().unwrap_or_else(|| self.deadline());
             let lock_deadline = *reads.lock_deadline.get_or_insert(deadline);
-            Box::pin(self.wait_after(rejection, unlocks, lock_deadline, self.write_timeout())).await?;
+            let may_retry = Box::pin(self.wait_for_unlock(unlocks, lock_deadline, self.write_timeout())).await;
+            if !may_retry {
+                return Err(rejection.into());
+            }
         }
     }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use quorate_keyspace::Rejection;
 use tokio::time::{Instant, timeout};
 
-use super::{ExecError, Executor};
+use super::Executor;
 
 /// How long a request waits to see a lock end before it tries again anyway. A follower learns of the end later than the
 /// leader.
@@ -21,34 +21,19 @@ const BLIND_PAUSE: Duration = Duration::from_millis(1);
 const WAIT_PER_PAUSE: u32 = 8;
 
 impl Executor {
-    /// Waits until a rejected unit may be sent again.
+    /// Learns from a rejection that this member's routes are out of date, if it says so.
+    pub(super) fn note_rejection(&self, rejection: Rejection) {
+        if let Rejection::Moved(number) = rejection {
+            self.heard_moves.fetch_max(number, Relaxed);
+        }
+    }
+
+    /// Waits until a unit that has met a lock may be sent again. Returns false at once if its time is over.
     ///
     /// `unlocks` is the engine's count of ended locks from before the unit was sent. The request may wait for locks
     /// during `lock_timeout` in total, and that time ends at `lock_deadline`.
-    ///
-    /// # Errors
-    /// If the unit must not be sent to this shard again, or the deadline has passed.
-    pub(super) async fn wait_after(
-        &self,
-        rejection: Rejection,
-        unlocks: u64,
-        lock_deadline: Instant,
-        lock_timeout: Duration,
-    ) -> Result<(), ExecError> {
-        match rejection {
-            // Only a lock ends by itself.
-            Rejection::Locked => {}
-            Rejection::UsersChanged => return Err(rejection.into()),
-            Rejection::Moved(number) => {
-                // The router learns from this number that its routes are out of date.
-                self.heard_moves.fetch_max(number, Relaxed);
-                return Err(rejection.into());
-            }
-        }
-
-        let Some(time_left) = lock_deadline.checked_duration_since(Instant::now()) else {
-            return Err(rejection.into());
-        };
+    pub(super) async fn wait_for_unlock(&self, unlocks: u64, lock_deadline: Instant, lock_timeout: Duration) -> bool {
+        let Some(time_left) = lock_deadline.checked_duration_since(Instant::now()) else { return false };
 
         // A lock that has lasted long may be waiting for an election, so frequent attempts would only fill the log.
         let waited = lock_timeout.saturating_sub(time_left);
@@ -58,6 +43,6 @@ impl Executor {
         // The end of any lock ends the pause. The next attempt shows whether it was the lock on these keys.
         let any_unlock = self.engine.unlocked().until(|| self.engine.unlocks() != unlocks);
         let _ = timeout(pause, any_unlock).await;
-        Ok(())
+        true
     }
 }

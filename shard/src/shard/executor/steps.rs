@@ -8,8 +8,7 @@ use quorate_raft::Signal;
 use tokio::time::sleep;
 
 use super::lock_queue::BRIEF_WAIT;
-use super::writes::Resend;
-use super::{ExecError, Executor, Unit};
+use super::{CommitPolicy, ExecError, Executor, Unit, joined};
 use crate::shard::calls::PAUSE;
 
 /// The decisions of this shard that all participants have followed.
@@ -44,9 +43,10 @@ impl Executor {
             }
             _ => self.write_timeout(),
         };
-        let reply =
-            self.commit_with(Unit::of_member(step.encode()).sent_by(client), Resend::Within(lock_timeout)).await?;
-        Ok(StepReply::decode(if let [whole] = &reply[..] { whole.clone() } else { reply.concat().into() }))
+
+        let unit = Unit::of_member(step.encode()).sent_by(client);
+        let written = self.commit_with(unit, CommitPolicy::ResendWithin(lock_timeout)).await.into_result()?;
+        Ok(StepReply::decode(joined(written.replies)))
     }
 
     /// Waits for the transactions that have a lock now. Their coordinator may have replied before this shard has run

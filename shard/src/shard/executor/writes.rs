@@ -1,10 +1,12 @@
-//! Takes a unit of writes from a session to the leader's proposer, and returns its replies. From the outside in:
+//! Takes a unit of writes from a session to the leader, and returns its outcome. From the outside in:
 //!
-//! 1. [`Executor::commit`] makes attempts until the unit has run, or the deadline has passed.
+//! 1. [`Executor::commit_with`] makes attempts until the unit has run, or its [`CommitPolicy`] gives up. It decodes the
+//!    replies (`outcome.rs`).
 //! 2. `write_once` (`calls/once.rs`) numbers an attempt, so that the log shows its outcome if the response is lost.
 //! 3. [`Executor::write_on`] sends the unit to the leader with [`Executor::ask`] (`peers.rs`), unless this member
 //!    leads.
-//! 4. [`Executor::write_here`] runs on the leader. It waits until the unit may enter the log, and proposes it.
+//! 4. [`Executor::write_here`] (`proposal.rs`) runs on the leader. It waits until the unit may enter the log, and
+//!    proposes it.
 //!
 //! A unit travels as a [`Chain`] of pieces, so that large arguments are not copied. The piece `first` begins with the
 //! unit's kind.
@@ -13,77 +15,64 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_common::headroom::no_room_for_request;
+use futures_util::FutureExt;
 use quorate_common::metrics::Metrics;
 use quorate_keyspace::base::deferred;
-use quorate_keyspace::entry::{encode_floor, is_commands, is_step};
+use quorate_keyspace::entry::encode_floor;
 use quorate_keyspace::level::SCRIPTS;
-use quorate_keyspace::{Obstacle, Origin, Rejection};
-use quorate_raft::{Backoff, Chain, MemberId, Pieces, ProposeError};
-use tokio::time::{Instant, timeout};
+use quorate_keyspace::{Origin, Rejection};
+use quorate_raft::{Backoff, Chain, MemberId, Pieces};
+use tokio::time::Instant;
 
-use super::eviction::LARGE_WRITE_BYTES;
-use super::lock_queue::GaveWay;
 use super::wire::Request;
-use super::{Attempt, ExecError, Executor, OnLock, Refusal, Unit, left, response_grace};
-use crate::shard::log_share::{LARGE_UNIT_BYTES, Turn};
+use super::{Attempt, ExecError, Executor, NotRun, OnLock, Unit, UnitOutcome, WriteReplies, response_grace};
 
-/// The leader accepts a smaller unit however little memory it has, so that deletions always work.
-const CHECKED_UNIT_BYTES: usize = 24 << 10;
-/// A unit is copied into the log, and into the data.
-const UNIT_COPIES: usize = 2;
 /// For how long a unit is sent again after it has exceeded the budget of its entry. Then its client gets that error.
 const BUDGET_PATIENCE: Duration = Duration::from_secs(1);
 pub(crate) const BUDGET_PAUSES: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(100));
 
-/// The result of a pipeline of writes.
-pub struct WriteReplies {
-    /// The replies to the commands that have run.
-    pub replies: Pieces,
-    /// The number of commands at the end that have not run, because the scripts before them took long, or the entry's
-    /// budget was used up. Send them again.
-    pub deferred: usize,
-}
-
-impl WriteReplies {
-    /// Takes the number of deferred commands from the end of a unit's replies.
-    fn of(mut replies: Pieces) -> Self {
-        let deferred = deferred::take(&mut replies);
-        Self { replies, deferred }
-    }
-}
-
-/// What happens to a unit that has not run, because its keys are locked or it has exceeded the budget of its entry.
-#[derive(Clone, Copy)]
-pub(super) enum Resend {
-    /// It is sent again: after a lock for at most this time, and after an exceeded budget for [`BUDGET_PATIENCE`].
-    Within(Duration),
-    /// It has the commands of several clients, which must not wait for each other. It fails with [`Refusal::Locked`] in
-    /// both cases, so that the caller runs the commands separately.
-    Never,
+/// How long a unit may wait if its keys are locked, or if it has exceeded the budget of its entry. Under every policy,
+/// it waits for a leader until `write-timeout`.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum CommitPolicy {
+    /// The unit is sent again: after a lock until `write-timeout`, and after an exceeded budget for a second.
+    Resend,
+    /// Like `Resend`, with another timeout for locks. For a transaction that holds locks in other shards meanwhile.
+    ResendWithin(Duration),
+    /// The unit may wait in the leader's lock queue, but is not sent again. For a pool, whose sessions then retry.
+    Once,
+    /// The unit waits for no lock, and is not sent again. For the commands of several clients in a tenant with several
+    /// shards, because none of them may delay the others. Needs feature level 6.
+    Shared,
 }
 
 impl Executor {
     /// Proposes a unit to this shard, and returns the replies of its commands once it is applied.
+    ///
+    /// The shard may end a pipeline early. The number of its remaining commands then follows the replies
+    /// ([`deferred::take`]).
     pub fn commit(&self, unit: Unit) -> impl Future<Output = Result<Pieces, ExecError>> {
-        self.commit_with(unit, Resend::Within(self.write_timeout()))
+        self.commit_with(unit, CommitPolicy::Resend).map(|outcome| {
+            let WriteReplies { mut replies, deferred } = outcome.into_result()?;
+            deferred::restore(deferred, &mut replies);
+            Ok(replies)
+        })
     }
 
-    /// Like [`Executor::commit`], for a pipeline of clients' commands, which the shard may end early.
-    pub async fn commit_pipeline(&self, unit: Unit) -> Result<WriteReplies, ExecError> {
-        self.commit(unit).await.map(WriteReplies::of)
-    }
+    /// Proposes a unit to this shard, and returns what has become of it. Every write of a client enters here.
+    #[doc(hidden)]
+    pub async fn commit_with(&self, mut unit: Unit, policy: CommitPolicy) -> UnitOutcome {
+        if policy == CommitPolicy::Shared {
+            unit.on_lock = OnLock::Reject;
+        }
 
-    /// Like [`Executor::commit_pipeline`], for the commands of several clients, none of which may delay the others.
-    /// Fails with [`Refusal::Locked`] instead of sending the unit again.
-    pub async fn commit_bundle(&self, unit: Unit) -> Result<WriteReplies, ExecError> {
-        self.commit_with(unit, Resend::Never).await.map(WriteReplies::of)
-    }
-
-    /// Like [`Executor::commit`], with the caller's rule for a unit that has not run.
-    pub(super) async fn commit_with(&self, unit: Unit, resend: Resend) -> Result<Pieces, ExecError> {
         let began = Instant::now();
-        let mut deadline = self.begin()?;
+        let mut deadline = match self.begin() {
+            Ok(deadline) => deadline,
+            Err(error) => return UnitOutcome::decode(&unit, Err(error)),
+        };
         let origin = self.origin_of(&unit);
         let mut budget_pauses = BUDGET_PAUSES;
 
@@ -105,31 +94,51 @@ impl Executor {
             }
 
             let Some(result) = self.end_of(attempt, deadline).await else { continue };
-            let mut replies = result?;
-
-            // The budget of an entry is small while many others are in flight. The replies to other kinds of units may
-            // end in any byte.
-            if is_commands(&unit.bytes.first) && deferred::take_over_budget(&mut replies) {
-                if matches!(resend, Resend::Never) {
-                    return Err(Rejection::Locked.into());
-                }
-                if Box::pin(self.wait_for_larger_budget(began, &mut budget_pauses)).await {
-                    deadline = self.deadline();
-                    continue;
-                }
-            }
-
-            // A shard that cannot run the unit sends a rejection in place of the replies.
-            let Some(rejection) = Rejection::of_pieces(&replies) else { return Ok(replies) };
-            let lock_timeout = match resend {
-                Resend::Within(timeout) => timeout,
-                Resend::Never => Duration::ZERO,
+            let cause = match UnitOutcome::decode(&unit, result) {
+                UnitOutcome::NotRun(cause) => cause,
+                ended => return ended,
             };
-            Box::pin(self.wait_after(rejection, unlocks, began + lock_timeout, lock_timeout)).await?;
+
+            // Boxed, to keep the future of every session small.
+            let may_resend = Box::pin(self.wait_to_resend(&cause, policy, began, unlocks, &mut budget_pauses)).await;
+            if !may_resend {
+                return UnitOutcome::NotRun(cause);
+            }
 
             // The leader has answered, and may let the next attempt wait in its queue. So that attempt gets a new
             // deadline.
             deadline = self.deadline();
+        }
+    }
+
+    /// Waits until a unit that has not run may succeed. Returns false at once if it must not be sent again.
+    ///
+    /// Its request `began` then. `unlocks` is the engine's count of ended locks from before its last attempt.
+    async fn wait_to_resend(
+        &self,
+        cause: &NotRun,
+        policy: CommitPolicy,
+        began: Instant,
+        unlocks: u64,
+        budget_pauses: &mut Backoff,
+    ) -> bool {
+        let lock_timeout = match policy {
+            CommitPolicy::Resend => Some(self.write_timeout()),
+            CommitPolicy::ResendWithin(timeout) => Some(timeout),
+            CommitPolicy::Once | CommitPolicy::Shared => None,
+        };
+
+        match (cause, lock_timeout) {
+            (NotRun::Rejected(Rejection::Locked), Some(timeout)) => {
+                self.wait_for_unlock(unlocks, began + timeout, timeout).await
+            }
+            // The budget of an entry is small while many others are in flight.
+            (NotRun::OverBudget(_), Some(_)) => self.wait_for_larger_budget(began, budget_pauses).await,
+            (NotRun::Rejected(rejection), _) => {
+                self.note_rejection(*rejection);
+                false
+            }
+            (NotRun::OverBudget(_) | NotRun::Refused(_), _) => false,
         }
     }
 
@@ -210,105 +219,6 @@ impl Executor {
         prefix.extend_from_slice(&origin.unwrap_or_default());
         Some(prefix.into())
     }
-
-    /// Makes one attempt to write a unit through this member's proposer. The unit may come from another member.
-    pub(in crate::shard) async fn write_here(
-        &self,
-        unit: impl Into<Chain>,
-        on_lock: OnLock,
-        deadline: Instant,
-    ) -> Attempt<Bytes> {
-        // Most units skip all waits before the proposal. The waits are boxed, to keep the future of every session
-        // small.
-        let mut unit: Chain = unit.into();
-
-        // Eviction usually follows the writes, but one large write could exceed the tenant's ceiling by far.
-        if unit.size() >= LARGE_WRITE_BYTES {
-            let may_proceed = Box::pin(self.evict_before(unit.size(), deadline)).await;
-            if !may_proceed {
-                return Attempt::Again;
-            }
-        }
-
-        let lacks_headroom =
-            unit.size() >= CHECKED_UNIT_BYTES && !self.metrics.local.has_headroom_for(UNIT_COPIES * unit.size());
-        if lacks_headroom && let Err(error) = Box::pin(self.check_headroom(&unit)).await {
-            return Attempt::Done(Err(error));
-        }
-
-        // A step may end a lock for which others wait, so it is not delayed.
-        if self.indexer.is_behind() && !is_step(&unit.first) {
-            Box::pin(self.indexer.delay_write()).await;
-        }
-
-        // The unit keeps its place in the lock queue until it is applied, so that later units on its keys wait for it.
-        let mut place = None;
-        if on_lock == OnLock::Wait && self.may_queue(&unit.first) {
-            // The queue decodes the unit to find its keys, and needs it in one piece.
-            unit = unit.joined().into();
-            place = match Box::pin(self.turn_of(&unit.first)).await {
-                Ok(place) => place,
-                // The unit would take locks, and has left the queue to avoid a deadlock, or after waiting in vain. The
-                // sender may be another member, which expects the reply that the log would have given.
-                Err(GaveWay) => return Attempt::Done(Ok(Bytes::from_static(Obstacle::LOCKED_REPLY))),
-            };
-        }
-
-        // A tenant's large units take turns in the log (`log_turn`). A cross-shard transaction takes one turn for all
-        // its steps, and may hold it while it waits behind this unit in the lock queue. So neither a step nor a unit
-        // with a place waits for one.
-        let needs_log_turn = unit.size() >= LARGE_UNIT_BYTES && place.is_none() && !is_step(&unit.first);
-        let _log_turn = if needs_log_turn { Box::pin(self.log_turn(unit.size(), deadline)).await } else { None };
-
-        // The write must not hand an element to a blocked client whose member has disconnected.
-        self.follow_connections();
-
-        if self.group.lacks_room_for(unit.size()) {
-            return Box::pin(self.propose(self.propose_on_full_disk(unit), deadline)).await;
-        }
-        self.propose(self.group.propose_chain(unit), deadline).await
-    }
-
-    /// Rejects a unit if no memory can be freed for its copies in the log and in the data. The session's own check of
-    /// the headroom does not suffice: it covers one command at a time, and may have run on another member.
-    async fn check_headroom(&self, unit: &Chain) -> Result<(), ExecError> {
-        // A step belongs to work that has begun, and that must be able to end.
-        if is_step(&unit.first) {
-            return Ok(());
-        }
-
-        let bytes = (UNIT_COPIES * unit.size()) as u64;
-        if self.metrics.local.headroom().make_room_for(bytes).await {
-            return Ok(());
-        }
-        Err(ExecError::NotDone(Refusal::of(&no_room_for_request(bytes))))
-    }
-
-    /// Makes a large unit wait for the tenant's earlier ones while other tenants write, because all tenants share the
-    /// member's log. Keep the turn until the unit is applied. `None` means that the unit proceeds without a turn.
-    pub(crate) async fn log_turn(&self, bytes: usize, deadline: Instant) -> Option<Turn<'_>> {
-        let share = self.engine.log_share()?;
-        let must_wait = bytes >= LARGE_UNIT_BYTES && share.is_contended(self.engine.now_ms());
-        if !must_wait {
-            return None;
-        }
-
-        // Fairness must not make the write fail, so half of the time stays for the write itself.
-        timeout(left(deadline) / 2, share.turn(bytes)).await.ok().flatten()
-    }
-
-    /// Waits for the result of a proposal, until the deadline.
-    pub(super) async fn propose(
-        &self,
-        proposal: impl Future<Output = Result<Bytes, ProposeError>>,
-        deadline: Instant,
-    ) -> Attempt<Bytes> {
-        match self.within(deadline, proposal).await {
-            Some(result) => from_proposal(result),
-            // The entry may be in the log, and may still be committed.
-            None => Attempt::Done(Err(ExecError::unknown("no majority confirmed it in time"))),
-        }
-    }
 }
 
 /// Encodes the request that forwards a unit to the leader. The unit's large arguments are not copied.
@@ -319,21 +229,4 @@ fn write_request(prefix: &[u8], unit: &Unit) -> Chain {
         OnLock::Reject => Request::encode_shared_write(prefix, &unit.bytes.first),
     };
     Chain { first, rest: unit.bytes.rest.clone() }
-}
-
-/// Converts the result of a proposal for the client.
-fn from_proposal(proposed: Result<Bytes, ProposeError>) -> Attempt<Bytes> {
-    let error = match proposed {
-        Ok(replies) => return Attempt::Done(Ok(replies)),
-        // The unit has certainly not run, so the next leader may get it.
-        Err(ProposeError::NotLeader { .. }) => return Attempt::Again,
-        Err(ProposeError::Unknown(why)) => ExecError::unknown(why),
-        Err(ProposeError::Overloaded) => ExecError::NotDone(Refusal::Overloaded),
-        Err(ProposeError::NoRoom) => ExecError::NotDone(Refusal::NoRoom),
-        Err(ProposeError::TooLarge { bytes, limit }) => {
-            ExecError::invalid(format!("the command is too large to replicate: {bytes} bytes, the limit is {limit}"))
-        }
-        Err(ProposeError::Stopped) => ExecError::stopped(),
-    };
-    Attempt::Done(Err(error))
 }
