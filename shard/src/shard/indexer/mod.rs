@@ -6,13 +6,26 @@
 //! from the next step.
 //!
 //! Invariant: only the holder of the exclusive lock takes changes, and it applies them before it releases the lock.
+//!
+//! | file | job |
+//! |---|---|
+//! | this one | what the task shares with queries, writes and metrics |
+//! | `state.rs` | the task's states and transitions, and the decision what it does next |
+//! | `task.rs` | the loop that waits, takes the lock, and acts on those decisions |
+//! | `step.rs` | the work of a step, on a background thread |
+//! | `running_step.rs` | how far the running step is behind |
+//! | `account.rs` | the memory of the indexes, and the pause of a rescan |
+//! | `graph_file.rs` | the file that caches the graphs of vector fields |
 
 mod account;
 mod graph_file;
+mod running_step;
+mod state;
+mod step;
 pub(super) mod task;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -23,10 +36,12 @@ use quorate_search::{IndexStatus, Indexes};
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 use tokio::sync::{OwnedRwLockReadGuard, RwLock, oneshot};
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use self::account::Account;
 use self::graph_file::GraphFile;
+use self::running_step::RunningStep;
+use self::state::ReplicaPhase;
 use super::engine::Engine;
 
 /// A query may keep the indexer from its work for this long. The indexer then cancels the queries that have run for as
@@ -49,18 +64,19 @@ pub(super) struct IndexedView {
 pub(crate) struct Indexer {
     engine: Arc<Engine>,
     indexes: Arc<RwLock<Indexes>>,
+    account: Account,
+    pub(super) graph_file: GraphFile,
+
+    // Others write these, and the task reads them.
     /// The queries that wait for the next step.
     waiters: Mutex<Vec<oneshot::Sender<Arc<IndexedView>>>>,
+    replica_phase: Mutex<ReplicaPhase>,
+
+    // The task writes these, and others read them.
     /// Whether the task has waited for the lock for [`LONGEST_HOLD`], and the signal that it has.
     is_held_up: AtomicBool,
     held_up: Signal,
-    /// Whether the replica is loading its checkpoint, or replaying its log.
-    is_loading: AtomicBool,
-    /// The group time of the oldest change in the running step, or 0.
-    changed_at_ms: AtomicU64,
-    /// When the running step began to index single keys, in milliseconds since `created`. [`NO_STEP`] at other times.
-    step_began_ms: AtomicU64,
-    created: Instant,
+    running_step: RunningStep,
     /// The figures of the indexes after their last change.
     figures: Mutex<Vec<IndexStatus>>,
     /// Signals new figures, and the end of a step.
@@ -68,18 +84,14 @@ pub(crate) struct Indexer {
     /// Whether any index has a rescan, and the signal for a change of that.
     is_rescanning: AtomicBool,
     pub(super) rescans_changed: Signal,
-    account: Account,
-    pub(super) graph_file: GraphFile,
 }
-
-const NO_STEP: u64 = u64::MAX;
 
 /// See [`Indexer::begin_loading`].
 pub(super) struct Loading<'a>(&'a Indexer);
 
 impl Drop for Loading<'_> {
     fn drop(&mut self) {
-        self.0.is_loading.store(false, SeqCst);
+        *self.0.replica_phase.lock() = ReplicaPhase::Running;
         self.0.engine.indexer_wakeup().notify();
     }
 }
@@ -90,18 +102,16 @@ impl Indexer {
             account: Account::new(engine.memory().clone()),
             engine,
             indexes: Arc::default(),
+            graph_file: GraphFile::default(),
             waiters: Mutex::default(),
+            replica_phase: Mutex::default(),
             is_held_up: AtomicBool::new(false),
             held_up: Signal::default(),
-            is_loading: AtomicBool::new(false),
-            changed_at_ms: AtomicU64::new(0),
-            step_began_ms: AtomicU64::new(NO_STEP),
-            created: Instant::now(),
+            running_step: RunningStep::new(),
             figures: Mutex::default(),
             progress: Signal::default(),
             is_rescanning: AtomicBool::new(false),
             rescans_changed: Signal::default(),
-            graph_file: GraphFile::default(),
         }
     }
 
@@ -153,6 +163,14 @@ impl Indexer {
         !self.waiters.lock().is_empty()
     }
 
+    fn has_changes(&self) -> bool {
+        self.engine.index_changed_at_ms() != 0
+    }
+
+    fn has_changes_or_waiters(&self) -> bool {
+        self.has_changes() || self.has_waiters()
+    }
+
     /// Waits until the indexer [is held up](Self::is_held_up).
     pub(super) async fn until_held_up(&self) {
         self.held_up.until(|| self.is_held_up()).await;
@@ -160,8 +178,12 @@ impl Indexer {
 
     /// Leaves the graphs alone until the result is dropped. The saved graphs fit only the state at the end of the log.
     pub(super) fn begin_loading(&self) -> Loading<'_> {
-        self.is_loading.store(true, SeqCst);
+        *self.replica_phase.lock() = ReplicaPhase::Loading;
         Loading(self)
+    }
+
+    fn replica_phase(&self) -> ReplicaPhase {
+        *self.replica_phase.lock()
     }
 
     /// How much of an index is complete, from 0 to 1. `None` unless it has a rescan.
@@ -180,9 +202,7 @@ impl Indexer {
     pub(crate) fn has_work(&self) -> bool {
         // Changes move from the engine into a step, which may begin a rescan. This order of the checks cannot miss
         // them.
-        let has_changes = self.engine.index_changed_at_ms() != 0;
-        let is_in_step = self.indexes.try_read().is_err();
-        has_changes || is_in_step || self.is_rescanning() && self.pause().is_none()
+        self.has_changes() || self.is_locked() || (self.is_rescanning() && self.pause().is_none())
     }
 
     /// Why the rescan has paused, if it has.
@@ -198,8 +218,7 @@ impl Indexer {
     /// Whether writes arrive faster than the indexer can follow. Waits for queries and rescans do not count.
     #[inline]
     pub(super) fn is_behind(&self) -> bool {
-        let began_ms = self.step_began_ms.load(SeqCst);
-        began_ms != NO_STEP && self.created.elapsed() > Duration::from_millis(began_ms) + LONG_STEP
+        self.running_step.is_indexing_for(LONG_STEP)
     }
 
     /// Delays a write while the indexer [is behind](Self::is_behind), at most for [`WRITE_DELAY`].
@@ -209,7 +228,8 @@ impl Indexer {
 
     /// For how long the oldest change has been waiting for the end of its step, in milliseconds.
     pub(super) fn lag_ms(&self) -> u64 {
-        let times_ms = [self.changed_at_ms.load(SeqCst), self.engine.index_changed_at_ms()];
+        // The changes of the running step are older than those that the engine still has.
+        let times_ms = [self.running_step.changed_at_ms(), self.engine.index_changed_at_ms()];
         let oldest_ms = times_ms.into_iter().find(|time_ms| *time_ms != 0);
         oldest_ms.map_or(0, |oldest_ms| self.engine.now_ms().saturating_sub(oldest_ms))
     }
@@ -235,7 +255,9 @@ impl Indexer {
         self.account.note(indexes);
         *self.figures.lock() = indexes.status();
 
-        if self.is_rescanning.swap(indexes.needs_rescan(), SeqCst) != indexes.needs_rescan() {
+        let is_rescanning = indexes.needs_rescan();
+        let was_rescanning = self.is_rescanning.swap(is_rescanning, SeqCst);
+        if is_rescanning != was_rescanning {
             self.rescans_changed.notify();
         }
         self.progress.notify();

@@ -1,8 +1,12 @@
-//! The task that keeps a replica's indexes current. It sleeps while they have no work, and so always in a tenant
-//! without an index.
+//! The task that keeps a replica's indexes current. It does what `state.rs` decides, in a loop:
 //!
-//! Besides steps, it does *upkeep*: it continues rescans, and links vectors into their graphs. Upkeep needs the
-//! exclusive lock, so it runs in short slices, between which queries get their turn.
+//! 1. It waits until a *turn* is due. It sleeps while the indexes have no work, and so always in a tenant without one.
+//! 2. It takes the exclusive lock, and runs a step (`step.rs`). Upkeep runs in short slices, one in each turn, so that
+//!    queries can run between them.
+//! 3. It hands the lock to the queries that wait, or releases it.
+//! 4. It loads, saves or removes the file of the graphs, if that is due.
+//!
+//! After a failure it discards the indexes, pauses, and builds them again.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
@@ -14,8 +18,9 @@ use quorate_search::Indexes;
 use tokio::sync::OwnedRwLockWriteGuard;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{IndexedView, Indexer, LONGEST_HOLD, NO_STEP};
-use crate::shard::engine::TakenChanges;
+use super::state::{FileAction, IndexSummary, NextAction, Surroundings, TaskState, Turn};
+use super::step::{AfterStep, StepProgress};
+use super::{IndexedView, Indexer, LONGEST_HOLD};
 use crate::shard::executor::{Executor, Pool};
 
 /// The pause before a step for which no query waits. Each step's view makes the next entries copy the paths that they
@@ -31,168 +36,130 @@ const SHORTAGE_CHECK: Duration = Duration::from_millis(250);
 /// The pauses before the indexes are built again after a failure.
 const FAILURE_PAUSES: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(60));
 
-type Lock = OwnedRwLockWriteGuard<Indexes>;
+type ExclusiveLock = OwnedRwLockWriteGuard<Indexes>;
 
-/// What follows a step, under the same lock.
-#[derive(Clone, Copy)]
-enum Sequel {
-    Nothing,
-    /// Queries run on the step's view.
-    Queries,
-    /// A slice of upkeep of about this length.
-    Upkeep(Upkeep, Duration),
+/// Work on the indexes has panicked, or could not read flash.
+struct IndexingFailed;
+
+/// What a step leaves to its caller.
+struct FinishedStep {
+    lock: ExclusiveLock,
+    /// The view that the indexes equal, if queries follow.
+    view: Option<Box<View>>,
 }
 
-#[derive(Clone, Copy)]
-enum Upkeep {
-    Rescan,
-    Graphs,
-}
-
-/// The result of applying some changes.
-enum Applied {
-    /// The definitions have changed. The step continues once the keyspace watches these prefixes.
-    NewPrefixes(Vec<Vec<u8>>),
-    /// The step has ended. It keeps its view only for queries.
-    Done(Option<Box<View>>),
-}
-
-/// What the indexes needed after their last change.
-#[derive(Clone, Copy, Default)]
-struct Needs {
-    has_indexes: bool,
-    has_rescan: bool,
-    has_graph_work: bool,
-    has_large_graphs: bool,
-    could_load_graphs: bool,
-    should_save_graphs: bool,
-}
-
-impl Needs {
-    fn of(indexes: &Indexes) -> Self {
-        Self {
-            has_indexes: !indexes.is_empty(),
-            has_rescan: indexes.needs_rescan(),
-            has_graph_work: indexes.has_graph_work(),
-            has_large_graphs: indexes.has_large_graphs(),
-            could_load_graphs: indexes.could_load_graphs(),
-            should_save_graphs: indexes.should_save_graphs(),
-        }
-    }
-}
-
-/// The state of the task. Its methods return `None` if their work has panicked, or could not read flash.
 struct IndexerTask {
     executor: Arc<Executor>,
     indexer: Arc<Indexer>,
-    needs: Needs,
-    /// Whether the replica was loading when the last step began.
-    was_loading: bool,
-    /// Whether the graphs had their chance to load since [`Needs::could_load_graphs`] became true.
-    has_tried_loading: bool,
-    /// Whether a graph has been large since the file of the graphs was last removed.
-    had_large_graphs: bool,
+    state: TaskState,
 }
 
 /// Keeps the indexes current until the shard closes.
 pub(in crate::shard) async fn index_keys(executor: Arc<Executor>) {
     let indexer = executor.indexer().clone();
-    let mut task = IndexerTask {
-        executor,
-        indexer,
-        needs: Needs::default(),
-        was_loading: false,
-        has_tried_loading: false,
-        had_large_graphs: false,
-    };
+    let mut task = IndexerTask { executor, indexer, state: TaskState::default() };
     let mut pauses = FAILURE_PAUSES;
 
     loop {
-        task.until_due().await;
-        if task.work().await.is_some() {
-            if !task.needs.has_rescan {
-                pauses = FAILURE_PAUSES;
+        let turn = task.wait_for_turn().await;
+        match task.take_turn(turn).await {
+            // The rescan may yet meet the cause of the last failure, so the pauses keep their length.
+            Ok(()) if task.state.indexes.needs_rescan() => {}
+            Ok(()) => pauses = FAILURE_PAUSES,
+            Err(IndexingFailed) => {
+                tracing::error!(
+                    "the search indexer has failed; this member builds the shard's indexes again from its keys"
+                );
+                task.discard_indexes().await;
+                pauses.pause().await;
             }
-            continue;
         }
-
-        tracing::error!("the search indexer has failed; this member builds the shard's indexes again from its keys");
-        task.reset().await;
-        pauses.pause().await;
     }
 }
 
 impl IndexerTask {
-    fn due_upkeep(&self) -> Option<Upkeep> {
-        if self.needs.has_rescan && self.indexer.pause().is_none() {
-            return Some(Upkeep::Rescan);
-        }
-        (self.needs.has_graph_work && !self.was_loading).then_some(Upkeep::Graphs)
+    fn next_action(&self) -> NextAction {
+        self.state.next(Surroundings {
+            replica: self.indexer.replica_phase(),
+            is_step_awaited: self.indexer.has_changes_or_waiters(),
+            is_rescan_paused: self.indexer.pause().is_some(),
+        })
     }
 
-    /// Whether a step is due. One follows the end of loading, so that the saved graphs can load before any node is
-    /// linked.
-    fn is_step_due(&self) -> bool {
-        let has_loaded = self.was_loading && !self.indexer.is_loading.load(SeqCst);
-        self.indexer.has_changes_or_waiters() || has_loaded && self.needs.has_indexes
-    }
-
-    /// Waits until there is work.
-    async fn until_due(&self) {
+    /// Waits until a turn is due.
+    async fn wait_for_turn(&self) -> Turn {
+        // Upkeep continues without a pause.
         self.indexer.account.review_pause();
-        if self.due_upkeep().is_some() {
-            return;
+        if let NextAction::Take(turn @ Turn::Upkeep(_)) = self.next_action() {
+            return turn;
         }
 
+        // Changes collect for a while, unless a query waits for them.
         let wakeup = self.indexer.engine.indexer_wakeup();
         let _ = timeout(STEP_PAUSE, wakeup.until(|| self.indexer.has_waiters())).await;
-        while self.indexer.pause().is_some() && !self.is_step_due() {
-            let _ = timeout(SHORTAGE_CHECK, wakeup.until(|| self.is_step_due())).await;
-            self.indexer.account.review_pause();
-            if self.due_upkeep().is_some() {
-                return;
+
+        let is_turn_due = || matches!(self.next_action(), NextAction::Take(_));
+        loop {
+            match self.next_action() {
+                NextAction::Take(turn) => return turn,
+                NextAction::PollMemory => {
+                    let _ = timeout(SHORTAGE_CHECK, wakeup.until(is_turn_due)).await;
+                    self.indexer.account.review_pause();
+                }
+                NextAction::Sleep => wakeup.until(is_turn_due).await,
             }
         }
-        wakeup.until(|| self.is_step_due()).await;
     }
 
-    /// Takes the lock once: for a slice of upkeep, and for a step.
-    async fn work(&mut self) -> Option<()> {
-        let before = self.needs;
-        let upkeep = self.due_upkeep();
-        let began = Instant::now();
-        let mut lock = self.lock().await;
-        self.was_loading = self.indexer.is_loading.load(SeqCst);
+    /// Updates the indexes, and then the file of their graphs.
+    async fn take_turn(&mut self, turn: Turn) -> Result<(), IndexingFailed> {
+        let before_turn = self.state.indexes;
+        self.update_indexes(turn).await?;
 
-        if let Some(upkeep) = upkeep {
-            let slice = began.elapsed().clamp(SHORTEST_SLICE, LONGEST_SLICE);
-            (lock, _) = self.step(lock, Sequel::Upkeep(upkeep, slice)).await?;
+        match self.state.next_file_action(before_turn, self.indexer.engine.is_fed()) {
+            Some(FileAction::Load) => self.load_graphs().await?,
+            Some(FileAction::Save) => self.save_graphs().await?,
+            Some(FileAction::Remove) => self.indexer.graph_file.remove().await,
+            None => {}
+        }
+        Ok(())
+    }
+
+    /// Takes the lock once: for the turn's upkeep, and for the queries that wait. Runs at least one step.
+    async fn update_indexes(&mut self, turn: Turn) -> Result<(), IndexingFailed> {
+        let wait_began = Instant::now();
+        let mut lock = self.lock().await;
+        self.state.replica_at_last_turn = self.indexer.replica_phase();
+
+        if let Turn::Upkeep(upkeep) = turn {
+            let slice = wait_began.elapsed().clamp(SHORTEST_SLICE, LONGEST_SLICE);
+            lock = self.step(lock, AfterStep::Upkeep(upkeep, slice)).await?.lock;
         }
 
-        // Invariant: these queries have arrived before the step takes its view.
+        // Invariant: these queries have arrived before their step takes its view. So they cannot share the step of the
+        // upkeep.
         let waiters = std::mem::take(&mut *self.indexer.waiters.lock());
         if !waiters.is_empty() {
-            let (lock, view) = self.step(lock, Sequel::Queries).await?;
-            let indexed = Arc::new(IndexedView { indexes: lock.downgrade(), view: *view? });
+            let FinishedStep { lock, view } = self.step(lock, AfterStep::Queries).await?;
+            let view = view.expect("invariant: a step keeps its view for queries");
+            let indexed = Arc::new(IndexedView { indexes: lock.downgrade(), view: *view });
             for waiter in waiters {
                 let _ = waiter.send(indexed.clone());
             }
-        } else if upkeep.is_some() {
-            drop(lock);
-        } else {
-            self.step(lock, Sequel::Nothing).await?;
+        } else if turn == Turn::Step {
+            self.step(lock, AfterStep::Nothing).await?;
         }
-
-        if self.was_loading { Some(()) } else { self.follow_graphs(before).await }
+        Ok(())
     }
 
-    /// Takes the exclusive lock. Cancels long queries if changes or other queries wait for it, but not for work on
-    /// graphs.
-    async fn lock(&self) -> Lock {
+    /// Takes the exclusive lock. Cancels long queries if a rescan, changes or other queries wait for it, but not for
+    /// work on graphs.
+    async fn lock(&self) -> ExclusiveLock {
         let indexer = &self.indexer;
+        let is_urgent = || self.state.indexes.needs_rescan() || indexer.has_changes_or_waiters();
         let cancel_queries = async {
             sleep(LONGEST_HOLD).await;
-            indexer.engine.indexer_wakeup().until(|| self.needs.has_rescan || indexer.has_changes_or_waiters()).await;
+            indexer.engine.indexer_wakeup().until(is_urgent).await;
             indexer.is_held_up.store(true, SeqCst);
             indexer.held_up.notify();
             std::future::pending().await
@@ -207,33 +174,36 @@ impl IndexerTask {
         lock
     }
 
-    /// Makes the indexes equal the latest state. Returns that state if queries follow.
-    async fn step(&mut self, mut lock: Lock, sequel: Sequel) -> Option<(Lock, Option<Box<View>>)> {
-        let mut prefixes = None;
+    /// Makes the indexes equal the latest state. After new definitions, it takes changes a second time.
+    async fn step(&mut self, mut lock: ExclusiveLock, after: AfterStep) -> Result<FinishedStep, IndexingFailed> {
+        let mut new_prefixes = None;
         loop {
-            let taken = self.indexer.engine.take_index_changes(prefixes).await?;
-            self.indexer.changed_at_ms.store(taken.changed_at_ms, SeqCst);
+            let taken = self.indexer.engine.take_index_changes(new_prefixes).await.ok_or(IndexingFailed)?;
+            self.indexer.running_step.set_changed_at_ms(taken.changed_at_ms);
 
             // The simulator has no background thread, so the duration of the step passes here.
             #[cfg(madsim)]
             sleep(Duration::from_micros(200)).await;
 
             let indexer = self.indexer.clone();
-            let applied;
-            (lock, applied) = self.change(lock, move |indexes| indexer.apply(indexes, taken, sequel)).await?;
-            match applied {
-                Applied::NewPrefixes(new) => prefixes = Some(new),
-                Applied::Done(view) => return Some((lock, view)),
+            let changes = taken.changes;
+            let progress;
+            (lock, progress) = self.change(lock, move |indexes| indexer.run_step(indexes, changes, after)).await?;
+
+            match progress {
+                StepProgress::NewPrefixes(prefixes) => new_prefixes = Some(prefixes),
+                StepProgress::Done(view) => return Ok(FinishedStep { lock, view }),
             }
         }
     }
 
-    /// Changes the indexes on a background thread.
+    /// Changes the indexes on a background thread, and records their new state. Returns the lock, and the result of
+    /// `change`.
     async fn change<T: Send + 'static>(
         &mut self,
-        mut lock: Lock,
+        mut lock: ExclusiveLock,
         change: impl FnOnce(&mut Indexes) -> T + Send + 'static,
-    ) -> Option<(Lock, T)> {
+    ) -> Result<(ExclusiveLock, T), IndexingFailed> {
         let indexer = self.indexer.clone();
         let work = move || {
             // If the change unwinds, the lock guards empty indexes, which no query accepts.
@@ -241,108 +211,42 @@ impl IndexerTask {
             let result = change(&mut indexes);
             indexer.publish(&indexes);
 
-            let needs = Needs::of(&indexes);
+            let summary = IndexSummary::of(&indexes);
             *lock = indexes;
-            (lock, result, needs)
+            (lock, result, summary)
         };
 
-        let (lock, result, needs) = self.executor.in_background(Pool::Indexing, work).await?;
-        self.needs = needs;
+        let (lock, result, summary) = self.executor.in_background(Pool::Indexing, work).await.ok_or(IndexingFailed)?;
+        self.state.indexes = summary;
         self.executor.follow_index_memory();
-        Some((lock, result))
+        Ok((lock, result))
     }
 
     /// Starts over after a failure.
-    async fn reset(&mut self) {
+    async fn discard_indexes(&mut self) {
         let mut lock = self.lock().await;
         *lock = Indexes::default();
-        self.indexer.step_began_ms.store(NO_STEP, SeqCst);
+        self.state.indexes = IndexSummary::discarded();
+
+        self.indexer.running_step.end_indexing();
         self.indexer.account.resume();
         self.indexer.publish(&lock);
-
-        // The next step finds the definitions again, even if no key changes.
-        self.needs = Needs { has_rescan: true, ..Needs::default() };
     }
 
-    /// Loads, saves or removes the file of the graphs, if that is due.
-    async fn follow_graphs(&mut self, before: Needs) -> Option<()> {
-        let needs = self.needs;
-        let could_load = needs.could_load_graphs && !needs.has_rescan;
-        self.has_tried_loading &= could_load;
-        self.had_large_graphs |= needs.has_large_graphs;
+    async fn load_graphs(&mut self) -> Result<(), IndexingFailed> {
+        let Some(saved) = self.indexer.graph_file.read().await else { return Ok(()) };
 
-        let has_dropped_all = before.has_indexes && !needs.has_indexes;
-        let has_shrunk = self.had_large_graphs && !needs.has_large_graphs && !needs.has_rescan;
-        // A replica that has freed its state for a snapshot needs its graphs again.
-        let is_obsolete = (has_dropped_all || has_shrunk) && !self.indexer.engine.is_fed();
-
-        if could_load && !self.has_tried_loading {
-            self.has_tried_loading = true;
-            self.load_graphs().await?;
-        } else if needs.should_save_graphs {
-            self.save_graphs().await?;
-        } else if is_obsolete {
-            self.had_large_graphs = false;
-            self.indexer.graph_file.remove().await;
-        }
-        Some(())
-    }
-
-    async fn load_graphs(&mut self) -> Option<()> {
-        let Some(saved) = self.indexer.graph_file.read().await else { return Some(()) };
         let lock = self.lock().await;
         self.change(lock, move |indexes| indexes.load_graphs(saved.bytes())).await.map(drop)
     }
 
-    async fn save_graphs(&mut self) -> Option<()> {
+    async fn save_graphs(&mut self) -> Result<(), IndexingFailed> {
         // During an earlier save, the graphs stay due until their next change.
-        let Some(writer) = self.indexer.graph_file.writer() else { return Some(()) };
+        let Some(writer) = self.indexer.graph_file.writer() else { return Ok(()) };
+
         let lock = self.lock().await;
         let (_, bytes) = self.change(lock, Indexes::save_graphs).await?;
         writer.start(bytes);
-        Some(())
-    }
-}
-
-impl Indexer {
-    fn has_changes_or_waiters(&self) -> bool {
-        self.engine.index_changed_at_ms() != 0 || self.has_waiters()
-    }
-
-    /// The part of a step that runs on a background thread. The view is freed there too, unless queries need it.
-    fn apply(&self, indexes: &mut Indexes, taken: TakenChanges, sequel: Sequel) -> Applied {
-        let changes = taken.changes;
-
-        // Freeing a whole index takes long as well, but slower writes would not help with that.
-        let may_free_index = changes.has_new_definitions || changes.is_replaced;
-        if !may_free_index {
-            self.step_began_ms.store(self.created.elapsed().as_millis() as u64, SeqCst);
-        }
-        if may_free_index || changes.stale_buckets != 0 {
-            self.account.resume();
-        }
-        let prefixes = indexes.apply(&changes, self.account.limit_of_step());
-        self.step_began_ms.store(NO_STEP, SeqCst);
-        self.changed_at_ms.store(0, SeqCst);
-
-        if let Some(prefixes) = prefixes {
-            return Applied::NewPrefixes(prefixes);
-        }
-
-        let view = match sequel {
-            Sequel::Nothing => None,
-            Sequel::Queries => Some(Box::new(changes.view)),
-            Sequel::Upkeep(Upkeep::Rescan, slice) => {
-                self.account.rescan(indexes, &changes.view, slice.as_millis() as usize);
-                None
-            }
-            Sequel::Upkeep(Upkeep::Graphs, slice) => {
-                drop(changes);
-                indexes.work_on_graphs(slice.as_millis() as usize);
-                None
-            }
-        };
-        indexes.compact(self.account.compaction());
-        Applied::Done(view)
+        Ok(())
     }
 }
