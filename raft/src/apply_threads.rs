@@ -46,7 +46,7 @@ pub struct ApplyThreads {
     /// The number of threads that groups may claim.
     limit: AtomicUsize,
     is_always_active: AtomicBool,
-    /// A bit for each thread, set while it has a [`Claim`].
+    /// A bit for each thread, set while it is a [`ClaimedThread`].
     claimed: AtomicU64,
     /// The time for which the threads have worked.
     busy_ns: AtomicU64,
@@ -104,7 +104,7 @@ impl ApplyThreads {
 
     /// Claims a free thread. It prefers the one with the number `last`, whose CPU caches still have the caller's data.
     /// Otherwise it takes the first free one, so that the others can end.
-    pub(crate) fn claim(self: &Arc<Self>, last: usize) -> Option<Claim> {
+    pub(crate) fn claim(self: &Arc<Self>, last: usize) -> Option<ClaimedThread> {
         let limit = self.limit.load(Relaxed);
         let choose = |claimed: u64| {
             let is_last_free = last < limit && claimed & (1 << last) == 0;
@@ -114,17 +114,17 @@ impl ApplyThreads {
 
         let before =
             self.claimed.try_update(AcqRel, Acquire, |claimed| Some(claimed | (1 << choose(claimed)?))).ok()?;
-        Some(Claim { threads: self.clone(), number: choose(before)? })
+        Some(ClaimedThread { threads: self.clone(), number: choose(before)? })
     }
 }
 
 /// The sole right to use one thread, until this is dropped.
-pub(crate) struct Claim {
+pub(crate) struct ClaimedThread {
     threads: Arc<ApplyThreads>,
     number: usize,
 }
 
-impl Claim {
+impl ClaimedThread {
     /// Returns the number of the thread.
     pub(crate) fn number(&self) -> usize {
         self.number
@@ -160,7 +160,7 @@ impl Claim {
     }
 }
 
-impl Drop for Claim {
+impl Drop for ClaimedThread {
     fn drop(&mut self) {
         self.threads.claimed.fetch_and(!(1 << self.number), AcqRel);
     }
@@ -272,7 +272,7 @@ mod tests {
     #[test]
     fn a_group_keeps_its_thread_unless_another_has_it() {
         let threads = threads(3);
-        let number = |last| threads.claim(last).map(|claim| claim.number());
+        let number = |last| threads.claim(last).map(|thread| thread.number());
         assert_eq!(number(2), Some(2));
 
         let last = threads.claim(2);

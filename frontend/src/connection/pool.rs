@@ -86,7 +86,7 @@ pub(crate) struct Pool {
 
 impl Pool {
     /// Takes a stream between two requests. The receiver fails if serving it has caused a panic.
-    pub(crate) fn lend(&self, stream: Stream, client: Arc<Client>) -> (Claim, oneshot::Receiver<Returned>) {
+    pub(crate) fn lend(&self, stream: Stream, client: Arc<Client>) -> (RecallHandle, oneshot::Receiver<Returned>) {
         let slot = Arc::new(Slot {
             ready: self.ready.clone(),
             waiting: Mutex::default(),
@@ -95,7 +95,7 @@ impl Pool {
         let ((back, returned), waker) = (oneshot::channel(), Waker::from(slot.clone()));
         let history = History::default();
         Box::new(Connection { stream, client, history, slot: slot.clone(), waker, back }).resume();
-        (Claim(slot), returned)
+        (RecallHandle(slot), returned)
     }
 }
 
@@ -175,10 +175,10 @@ impl Slot {
     }
 }
 
-/// A session's claim on the connection that it has lent.
-pub(crate) struct Claim(Arc<Slot>);
+/// Lets a session recall the connection that it has lent.
+pub(crate) struct RecallHandle(Arc<Slot>);
 
-impl Claim {
+impl RecallHandle {
     /// Asks for the connection. It returns once its commands have their replies.
     pub(crate) fn recall(&self) {
         self.0.is_recalled.store(true, SeqCst);
@@ -186,7 +186,7 @@ impl Claim {
     }
 }
 
-impl Drop for Claim {
+impl Drop for RecallHandle {
     /// A connection and its slot refer to each other, so the task of a session must not end without this.
     fn drop(&mut self) {
         self.0.is_recalled.store(true, SeqCst);

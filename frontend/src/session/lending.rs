@@ -178,7 +178,7 @@ impl Session {
         self.socket.stream.placement.release();
         self.client.charge(Part::Input, 0);
         let stream = self.socket.take_stream();
-        let (claim, mut returned) = self.lending.pool.insert(pool).lend(stream, self.client.clone());
+        let (lent, mut returned) = self.lending.pool.insert(pool).lend(stream, self.client.clone());
 
         // A recall only asks for the connection. It then comes back like any other, once its commands have their
         // replies.
@@ -192,7 +192,7 @@ impl Session {
                 () = client.mailbox.beyond(seen_notices) => {}
                 () = until_idle_for(client, terms.timeout) => {}
             }
-            claim.recall();
+            lent.recall();
             std::future::pending().await
         };
         let returned = tokio::select! {

@@ -5,7 +5,7 @@ use anyhow::{bail, ensure};
 use super::api::Verdict;
 use super::hook::{Hook, Plan};
 use super::members::PodState;
-use super::objects::{Claim, Record, StatefulSet};
+use super::objects::{Record, StatefulSet, VolumeClaim};
 use super::settings::{self, flag_value};
 use super::shrink;
 use super::steps::Rejection;
@@ -80,8 +80,8 @@ fn check_installation(hook: &Hook, plan: &Plan, record: Option<&Record>) -> anyh
 
 /// With fewer pods than an earlier release had, they might lack the majority of its cluster, or be empty and create
 /// another one.
-fn check_inherited_claims(hook: &Hook, claims: Vec<Claim>) -> anyhow::Result<()> {
-    let surplus: Vec<Claim> =
+fn check_inherited_claims(hook: &Hook, claims: Vec<VolumeClaim>) -> anyhow::Result<()> {
+    let surplus: Vec<VolumeClaim> =
         claims.into_iter().filter(|claim| claim.ordinal >= hook.wanted() && !claim.is_leaving).collect();
     let Some(last) = surplus.iter().map(|claim| claim.ordinal).max() else { return Ok(()) };
     reject(
@@ -109,7 +109,7 @@ fn check_shrink(hook: &Hook, set: &StatefulSet) -> anyhow::Result<()> {
     )
 }
 
-fn names(claims: &[Claim]) -> String {
+fn names(claims: &[VolumeClaim]) -> String {
     if claims.is_empty() {
         return "its cluster".to_owned();
     }

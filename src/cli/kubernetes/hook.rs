@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::api::Api;
 use super::members::{Members, PodState};
-use super::objects::{Claim, Pod, Record, StatefulSet};
+use super::objects::{Pod, Record, StatefulSet, VolumeClaim};
 
 /// The variable that holds the [`Plan`].
 const PLAN: &str = "QUORATE_PLAN";
@@ -80,13 +80,13 @@ impl Hook {
         Ok(())
     }
 
-    pub(super) fn claims(&self) -> anyhow::Result<Vec<Claim>> {
+    pub(super) fn claims(&self) -> anyhow::Result<Vec<VolumeClaim>> {
         self.claims_of(&self.name)
     }
 
-    pub(super) fn claims_of(&self, set: &str) -> anyhow::Result<Vec<Claim>> {
+    pub(super) fn claims_of(&self, set: &str) -> anyhow::Result<Vec<VolumeClaim>> {
         let list = self.api.get(&format!("persistentvolumeclaims?labelSelector=app%3D{set}"))?;
-        Ok(Claim::all_in(&list.unwrap_or_default(), set))
+        Ok(VolumeClaim::all_in(&list.unwrap_or_default(), set))
     }
 
     /// Whether the pods are known to have formed a cluster.

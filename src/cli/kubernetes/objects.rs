@@ -92,8 +92,8 @@ impl Pod {
     }
 }
 
-/// The claim for the volume of a pod, which need not exist.
-pub(super) struct Claim {
+/// The PersistentVolumeClaim of a pod. The pod need not exist.
+pub(super) struct VolumeClaim {
     pub(super) name: String,
     pub(super) pod: String,
     /// The number at the end of the pod's name.
@@ -104,7 +104,7 @@ pub(super) struct Claim {
     created: String,
 }
 
-impl Claim {
+impl VolumeClaim {
     /// Whether an earlier release has left the claim.
     pub(super) fn is_older_than(&self, set: &StatefulSet) -> bool {
         self.created.as_str() < creation_time(&set.0)

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use super::hook::Hook;
 use super::members::Cluster;
-use super::objects::{Claim, LEAVING, StatefulSet};
+use super::objects::{LEAVING, StatefulSet, VolumeClaim};
 use super::steps::Rejection;
 use crate::cli::http::Problem;
 use crate::cli::shard::follow_drain;
@@ -143,7 +143,7 @@ pub(super) fn take_back(hook: &Hook, cluster: &Cluster) -> anyhow::Result<()> {
 }
 
 /// A pod with the data of a removed member cannot join.
-fn replace_volume(hook: &Hook, claim: &Claim) -> anyhow::Result<()> {
+fn replace_volume(hook: &Hook, claim: &VolumeClaim) -> anyhow::Result<()> {
     if !claim.is_being_deleted {
         delete_volume(hook, &claim.pod)?;
     }
@@ -154,7 +154,8 @@ fn replace_volume(hook: &Hook, claim: &Claim) -> anyhow::Result<()> {
 }
 
 pub(super) fn delete_surplus_volumes(hook: &Hook) -> anyhow::Result<()> {
-    let is_surplus = |claim: &Claim| claim.is_leaving && !claim.is_being_deleted && claim.ordinal >= hook.wanted();
+    let is_surplus =
+        |claim: &VolumeClaim| claim.is_leaving && !claim.is_being_deleted && claim.ordinal >= hook.wanted();
     let pods: Vec<String> = hook.claims()?.into_iter().filter(is_surplus).map(|claim| claim.pod).collect();
     if pods.is_empty() {
         return Ok(());

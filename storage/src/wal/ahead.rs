@@ -26,7 +26,7 @@ const STEP_BYTES: usize = 1 << 20;
 /// An entry is written ahead if it fills one of this many parts of a segment. The rest of the active segment stays
 /// unused.
 const SEGMENT_PARTS: u64 = 4;
-/// How long an entry waits for a prepared segment that no other entry has claimed.
+/// How long an entry waits for a prepared segment that no other entry uses.
 const SEGMENT_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long written data waits for its entry.
 const ENTRY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -34,10 +34,11 @@ const ENTRY_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Default)]
 struct Offer {
     segment: Option<Arc<Segment>>,
-    claim: Option<Claim>,
+    data: Option<EarlyData>,
 }
 
-struct Claim {
+/// The data of the one entry that is being written into the prepared segment, or has been.
+struct EarlyData {
     head_bytes: usize,
     /// Kept, so that its address identifies it.
     tail: Bytes,
@@ -52,9 +53,9 @@ pub(super) struct Ahead {
 }
 
 impl Ahead {
-    /// Replaces the prepared segment, and drops the claim on the former one.
+    /// Replaces the prepared segment, and forgets the data in the former one.
     pub(super) fn offer(&self, segment: Option<Arc<Segment>>) {
-        *self.offer.lock() = Offer { segment, claim: None };
+        *self.offer.lock() = Offer { segment, data: None };
         self.offered.notify_all();
     }
 
@@ -63,8 +64,8 @@ impl Ahead {
         let [Op { what: Action::Append(entries), .. }] = ops else { return false };
         let [(_, Payload { head, tail: Some(tail) })] = &entries[..] else { return false };
         let mut offer = self.offer.lock();
-        let is_written = offer.claim.as_ref().is_some_and(|claim| {
-            claim.written_at.is_some() && claim.head_bytes == head.len() && std::ptr::eq(&claim.tail[..], &tail[..])
+        let is_written = offer.data.as_ref().is_some_and(|data| {
+            data.written_at.is_some() && data.head_bytes == head.len() && std::ptr::eq(&data.tail[..], &tail[..])
         });
         if is_written {
             *offer = Offer::default();
@@ -72,18 +73,18 @@ impl Ahead {
         is_written
     }
 
-    /// Drops data whose entry has not come in time. Returns whether no claim is left. Never waits.
+    /// Drops data whose entry has not come in time. Returns whether the segment is free. Never waits.
     pub(super) fn expire(&self) -> bool {
         self.offer.try_lock().is_some_and(|mut offer| {
-            offer.claim.take_if(|claim| claim.written_at.is_some_and(|at| at.elapsed() >= ENTRY_TIMEOUT));
-            offer.claim.is_none()
+            offer.data.take_if(|data| data.written_at.is_some_and(|at| at.elapsed() >= ENTRY_TIMEOUT));
+            offer.data.is_none()
         })
     }
 
     fn write(&self, offer: &mut MutexGuard<'_, Offer>, head_bytes: usize, tail: &Bytes) -> Result<(), WalError> {
         let deadline = Instant::now() + SEGMENT_TIMEOUT;
         let segment = loop {
-            match offer.segment.clone().filter(|_| offer.claim.is_none()) {
+            match offer.segment.clone().filter(|_| offer.data.is_none()) {
                 Some(segment) => break segment,
                 None if self.offered.wait_until(offer, deadline).timed_out() => return Ok(()),
                 None => {}
@@ -95,7 +96,7 @@ impl Ahead {
         if end > segment.bytes && segment.file.allocate(end).is_err() {
             return Ok(());
         }
-        offer.claim = Some(Claim { head_bytes, tail: tail.clone(), written_at: None });
+        offer.data = Some(EarlyData { head_bytes, tail: tail.clone(), written_at: None });
         for piece in tail.chunks(STEP_BYTES) {
             segment.file.write_at(piece, at).map_err(|error| WalError::io("write", &segment.path, error))?;
             segment.file.sync_data().map_err(|error| WalError::io("sync", &segment.path, error))?;
@@ -105,7 +106,7 @@ impl Ahead {
                 return Ok(());
             }
         }
-        offer.claim.iter_mut().for_each(|claim| claim.written_at = Some(Instant::now()));
+        offer.data.iter_mut().for_each(|data| data.written_at = Some(Instant::now()));
         Ok(())
     }
 }

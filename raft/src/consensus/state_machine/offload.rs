@@ -15,7 +15,7 @@ use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
 
 use super::{ApplyReason, Committed, StateMachineAdapter, Turn, respond};
-use crate::apply_threads::{ApplyThreads, Claim};
+use crate::apply_threads::{ApplyThreads, ClaimedThread};
 use crate::codec::entry::payload_bytes;
 use crate::types::{Data, Entry, Payload};
 
@@ -76,11 +76,11 @@ impl StateMachineAdapter {
         Ok(series)
     }
 
-    fn claim_thread(&self) -> Option<Claim> {
+    fn claim_thread(&self) -> Option<ClaimedThread> {
         let threads = self.shared.apply_threads.get()?;
-        let claim = threads.claim(self.shared.last_thread.load(Relaxed))?;
-        self.shared.last_thread.store(claim.number(), Relaxed);
-        Some(claim)
+        let thread = threads.claim(self.shared.last_thread.load(Relaxed))?;
+        self.shared.last_thread.store(thread.number(), Relaxed);
+        Some(thread)
     }
 
     /// Returns the data of the next entry, if that belongs to the application, and is not passed over until a repair.

@@ -152,7 +152,7 @@ pub(super) fn pending_steps(view: &View, db: u16, args: &[&[u8]]) -> u64 {
 }
 
 /// How XCLAIM and XAUTOCLAIM change a pending entry.
-struct Claim {
+struct Reassignment {
     min_idle_ms: i64,
     delivered_ms: u64,
     /// RETRYCOUNT.
@@ -161,7 +161,7 @@ struct Claim {
     just_id: bool,
 }
 
-impl Claim {
+impl Reassignment {
     fn matches(&self, pending: &Pending, now_ms: u64) -> bool {
         self.min_idle_ms <= 0 || idle_ms(now_ms, pending.delivered_ms) >= self.min_idle_ms
     }
@@ -186,7 +186,7 @@ impl Claim {
 
 /// The options of XCLAIM after the ids.
 struct ClaimOptions {
-    claim: Claim,
+    reassignment: Reassignment,
     force: bool,
     last_id: Id,
 }
@@ -196,22 +196,22 @@ impl ClaimOptions {
         let int = |args: &mut Args<'_>, wrong| number::parse_int(args.next()?).ok_or(CmdError::fixed(wrong));
         // Redis takes a time that cannot be for the present. The clock of a link's source may be ahead.
         let time = |ms: i64| u64::try_from(ms).ok().filter(|ms| *ms <= now_ms || in_link).unwrap_or(now_ms);
-        let claim = Claim { min_idle_ms, delivered_ms: now_ms, deliveries: None, just_id: false };
-        let mut options = Self { claim, force: false, last_id: Id::MIN };
+        let reassignment = Reassignment { min_idle_ms, delivered_ms: now_ms, deliveries: None, just_id: false };
+        let mut options = Self { reassignment, force: false, last_id: Id::MIN };
         while let Some(word) = args.optional() {
             let has_value = !args.is_empty();
             if args::is(word, "FORCE") {
                 options.force = true;
             } else if args::is(word, "JUSTID") {
-                options.claim.just_id = true;
+                options.reassignment.just_id = true;
             } else if has_value && args::is(word, "IDLE") {
                 let idle = int(args, "ERR Invalid IDLE option argument for XCLAIM")?;
-                options.claim.delivered_ms = time(now_ms.cast_signed().wrapping_sub(idle));
+                options.reassignment.delivered_ms = time(now_ms.cast_signed().wrapping_sub(idle));
             } else if has_value && args::is(word, "TIME") {
-                options.claim.delivered_ms = time(int(args, "ERR Invalid TIME option argument for XCLAIM")?);
+                options.reassignment.delivered_ms = time(int(args, "ERR Invalid TIME option argument for XCLAIM")?);
             } else if has_value && args::is(word, "RETRYCOUNT") {
                 let count = int(args, "ERR Invalid RETRYCOUNT option argument for XCLAIM")?;
-                options.claim.deliveries = u64::try_from(count).ok();
+                options.reassignment.deliveries = u64::try_from(count).ok();
             } else if has_value && args::is(word, "LASTID") {
                 options.last_id = Id::parse(args.next()?, 0)?;
             } else {
@@ -235,13 +235,13 @@ pub(super) fn xclaim(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyB
         ids.push(id);
         args.next()?;
     }
-    let ClaimOptions { claim, force, last_id } = ClaimOptions::parse(args, min_idle_ms, now_ms, cx.in_link())?;
+    let ClaimOptions { reassignment, force, last_id } = ClaimOptions::parse(args, min_idle_ms, now_ms, cx.in_link())?;
     out.meter().charge_each(ids.len() + 1, 8 * cost::RECORD)?;
     let size = |id: &Id| stream.entry(*id).map_or(0, |entry| entry.names.len() + entry.values.len());
-    let bytes = if claim.just_id { 0 } else { ids.iter().map(size).sum() };
+    let bytes = if reassignment.just_id { 0 } else { ids.iter().map(size).sum() };
     cx.reserve_reply(bytes)?;
     // The change log has XNACK in this form, which must not reveal the hidden consumer.
-    let is_release = is_released(consumer, claim.delivered_ms, level);
+    let is_release = is_released(consumer, reassignment.delivered_ms, level);
     let mut deleted = Vec::new();
     touch_acks(cx, key, name);
     let done = edit_unwatched(cx, key, Event::NONE, |stream| {
@@ -261,10 +261,10 @@ pub(super) fn xclaim(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyB
             }
             let forced = Pending { id: *id, consumer, delivered_ms: now_ms, deliveries: 1 };
             let pending = match pending {
-                Some(pending) => Some(pending).filter(|pending| claim.matches(pending, now_ms)),
+                Some(pending) => Some(pending).filter(|pending| reassignment.matches(pending, now_ms)),
                 None => force.then_some(forced),
             };
-            pending.map(|pending| claim.apply(stream, group, consumer, pending, level)).is_some()
+            pending.map(|pending| reassignment.apply(stream, group, consumer, pending, level)).is_some()
         });
         if !ids.is_empty() {
             own.active_ms = Some(now_ms);
@@ -280,7 +280,7 @@ pub(super) fn xclaim(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyB
     }
     let change = GroupChange { new_consumer, has_advanced: last_id > state.last_id };
     changes::group(cx, key, name, &change, ids.iter().chain(&deleted).copied());
-    claim.reply(cx.collection::<Stream>(key)?, &ids, out);
+    reassignment.reply(cx.collection::<Stream>(key)?, &ids, out);
     Ok(())
 }
 
@@ -295,14 +295,14 @@ pub(super) fn xautoclaim(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut Re
     let (hasher, now_ms, level) = (cx.group().hasher, cx.now_ms(), cx.group().level);
     let min_idle_ms = number::parse_int(args.next()?).ok_or(WRONG_IDLE)?;
     let start = Id::parse_from(args.next()?)?;
-    let mut claim = Claim { min_idle_ms, delivered_ms: now_ms, deliveries: None, just_id: false };
+    let mut reassignment = Reassignment { min_idle_ms, delivered_ms: now_ms, deliveries: None, just_id: false };
     let mut count = DEFAULT_COUNT;
     while !args.is_empty() {
         if args.remaining() > 1 && args.keyword("COUNT") {
             let wanted = number::parse_int(args.next()?).filter(|count| (1..=i64::MAX / 16).contains(count));
             count = wanted.ok_or(WRONG_COUNT)? as usize;
         } else if args.keyword("JUSTID") {
-            claim.just_id = true;
+            reassignment.just_id = true;
         } else {
             return Err(CmdError::SYNTAX);
         }
@@ -316,7 +316,7 @@ pub(super) fn xautoclaim(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut Re
         out.meter().charge(cost::RECORD)?;
         match stream.entry(pending.id) {
             None => deleted.push(pending.id),
-            Some(entry) if claim.matches(&pending, now_ms) => {
+            Some(entry) if reassignment.matches(&pending, now_ms) => {
                 found.push(pending);
                 bytes += entry.names.len() + entry.values.len();
             }
@@ -329,12 +329,12 @@ pub(super) fn xautoclaim(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut Re
     let next = ahead.next().map_or(Id::MIN, |next| next.id);
     drop(ahead);
     out.meter().charge_each(found.len() + deleted.len() + 1, 7 * cost::RECORD)?;
-    cx.reserve_reply(if claim.just_id { 0 } else { bytes })?;
+    cx.reserve_reply(if reassignment.just_id { 0 } else { bytes })?;
     touch_acks(cx, key, name);
     let done = edit_unwatched(cx, key, Event::NONE, |stream| {
         let (consumer, mut own, is_new) = stream.call_of(&hasher, group, consumer, now_ms, level);
         deleted.iter().for_each(|id| _ = stream.acknowledge(group, *id));
-        found.iter().for_each(|pending| claim.apply(stream, group, consumer, *pending, level));
+        found.iter().for_each(|pending| reassignment.apply(stream, group, consumer, *pending, level));
         if !found.is_empty() {
             own.active_ms = Some(now_ms);
         }
@@ -350,7 +350,7 @@ pub(super) fn xautoclaim(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut Re
     changes::group(cx, key, name, &change, claimed.iter().chain(&deleted).copied());
     out.array(3);
     put_id(out, next);
-    claim.reply(cx.collection::<Stream>(key)?, &claimed, out);
+    reassignment.reply(cx.collection::<Stream>(key)?, &claimed, out);
     out.array(deleted.len());
     deleted.into_iter().for_each(|id| put_id(out, id));
     Ok(())
