@@ -288,12 +288,18 @@ impl Node {
         if handle.replica().is_some() || self.is_deleted(id) {
             return Err(NodeError::Config(format!("group {} is open already, or was deleted", id.group)));
         }
-        let (stand_back, events) = (handle.stand_back.clone(), handle.events.clone());
-        let (promises, disk, log) = (node.promises.clone(), node.disk.clone(), node.wal.group(id.key()));
-        let pressure = if handle.is_dependent() { handle.siblings.pressure.clone() } else { Arc::default() };
-        let apply_threads = self.apply_threads().clone();
-        let host =
-            Host { is_dependent: handle.is_dependent(), stand_back, events, promises, pressure, disk, apply_threads };
+
+        let log = node.wal.group(id.key());
+        let cpu_shortage = if handle.is_dependent() { handle.siblings.cpu_shortage.clone() } else { Arc::default() };
+        let host = Host {
+            is_dependent: handle.is_dependent(),
+            stand_back: handle.stand_back.clone(),
+            events: handle.events.clone(),
+            promises: node.promises.clone(),
+            cpu_shortage,
+            disk: node.disk.clone(),
+            apply_threads: self.apply_threads().clone(),
+        };
         Consensus::open(host, machine, config, log, checkpoints, &node.transport).await
     }
 

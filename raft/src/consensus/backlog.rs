@@ -9,7 +9,7 @@
 //! * *Gathering*: the entry waits while the callers' runtime keeps adding units, for about a millisecond at most
 //!   (`gather.rs`). A single client does not wait for this.
 //! * *Nagle's rule* (RFC 896): the entry waits while it has fewer bytes than are in flight.
-//! * *Pacing* replaces both rules on a member that lacks CPU time. The entry waits for an interval (`pressure.rs`), and
+//! * *Pacing* replaces both rules on a member that lacks CPU time. The entry waits for an interval (`cpu_shortage.rs`), and
 //!   until none is in flight.
 //!
 //! Invariant: each change that can make an entry due ends in [`Backlog::wake_if_due`], so the worker needs no polling.
@@ -26,9 +26,9 @@ use tokio::sync::oneshot;
 
 use crate::chain::Chain;
 use crate::config::Limits;
+use crate::cpu_shortage::EntryInterval;
 use crate::error::ProposeError;
 use crate::gather;
-use crate::pressure::EntryInterval;
 use crate::runtime::mpsc::KEPT_MESSAGES;
 use crate::runtime::{Instant, Spawner, sleep};
 

@@ -77,9 +77,9 @@ use crate::consensus::stand_back::StandBack;
 use crate::consensus::state_machine::{RaftHandle, StateMachineAdapter};
 use crate::consensus::successor::Successor;
 use crate::counters::Counters;
+use crate::cpu_shortage::{CpuShortage, EntryInterval};
 use crate::error::{ChangeError, NodeError, plain};
 use crate::events::Event;
-use crate::pressure::{EntryInterval, Pressure};
 use crate::runtime::{self, Instant};
 use crate::transport::Transport;
 use crate::types::{GroupId, Member, MemberId, Metrics};
@@ -114,7 +114,7 @@ pub(crate) struct Host {
     pub(crate) stand_back: Arc<StandBack>,
     pub(crate) events: broadcast::Sender<Event>,
     pub(crate) promises: Arc<Promises>,
-    pub(crate) pressure: Arc<Pressure>,
+    pub(crate) cpu_shortage: Arc<CpuShortage>,
     pub(crate) disk: Arc<DiskWatch>,
     pub(crate) apply_threads: Arc<ApplyThreads>,
 }
@@ -122,7 +122,7 @@ pub(crate) struct Host {
 impl Consensus {
     /// Recovers a replica from its checkpoint and its log, and starts openraft.
     pub(crate) async fn open(
-        Host { is_dependent, stand_back, events, promises, pressure, disk, apply_threads }: Host,
+        Host { is_dependent, stand_back, events, promises, cpu_shortage, disk, apply_threads }: Host,
         machine: Arc<dyn StateMachine>,
         config: &NodeConfig,
         log: GroupLog,
@@ -159,7 +159,7 @@ impl Consensus {
         let last_contact = LastContact::default();
         let promise = Arc::new(Promise::new(promises));
         let own_flush = log_store.own_flush.clone();
-        let interval = Arc::new(EntryInterval::new(pressure));
+        let interval = Arc::new(EntryInterval::new(cpu_shortage));
         let network = Network {
             group,
             is_dependent,

@@ -42,8 +42,8 @@ use crate::consensus::gate::{Gate, InFlight};
 use crate::consensus::log_store::write_ahead;
 use crate::consensus::state_machine::{RaftHandle, StateMachineAdapter};
 use crate::counters::Counters;
+use crate::cpu_shortage::EntryInterval;
 use crate::error::ProposeError;
-use crate::pressure::EntryInterval;
 use crate::runtime::{Instant, copying, spawn};
 use crate::types::{Data, Member, MemberId, TypeConfig, leader_of};
 

@@ -20,7 +20,7 @@ use crate::types::MemberId;
 
 /// A member gets a ping after a silence of this part of the election timeout.
 const QUIET_PARTS: u32 = 16;
-/// With fewer other members, messages are large without waiting (`pressure.rs`).
+/// With fewer other members, messages are large without waiting (`cpu_shortage.rs`).
 const MANY_PEERS: usize = 3;
 
 impl Siblings<Handle> {
@@ -63,9 +63,9 @@ impl Siblings<Handle> {
             (seen, last_round) = (now, Instant::now());
 
             if self.peers.lock().len() >= MANY_PEERS {
-                self.pressure.measure_for(main.timings.heartbeat).await;
+                self.cpu_shortage.measure_for(main.timings.heartbeat).await;
             } else {
-                self.pressure.clear();
+                self.cpu_shortage.clear();
                 tokio::time::sleep(main.timings.heartbeat).await;
             }
         }

@@ -384,7 +384,7 @@ impl Group {
 
     /// Returns whether this member lacks CPU time, so that its entries wait to grow.
     pub fn is_under_pressure(&self) -> bool {
-        self.handle.siblings.pressure.level() > 0
+        self.handle.siblings.cpu_shortage.level() > 0
     }
 
     /// Returns whether the process of a member responds. Only members with dependent groups know that.

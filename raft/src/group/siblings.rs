@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use crate::api::{BoxFuture, Pieces, Service};
-use crate::pressure::Pressure;
+use crate::cpu_shortage::CpuShortage;
 use crate::signal::Signal;
 use crate::types::{GroupId, MemberId};
 
@@ -57,7 +57,7 @@ pub(crate) struct Siblings<G> {
     own: Arc<Own>,
     pub(super) peers: Mutex<BTreeMap<MemberId, Peer>>,
     pub(super) is_running: AtomicBool,
-    pub(crate) pressure: Arc<Pressure>,
+    pub(crate) cpu_shortage: Arc<CpuShortage>,
     pub(crate) checkpoint_turns: Arc<Semaphore>,
     /// Held while a dependent group writes a snapshot that it has received.
     pub(crate) install_turn: Arc<Semaphore>,
@@ -74,7 +74,7 @@ impl<G> Default for Siblings<G> {
             own: Arc::default(),
             peers: Mutex::default(),
             is_running: AtomicBool::new(false),
-            pressure: Arc::default(),
+            cpu_shortage: Arc::default(),
             checkpoint_turns: Arc::new(Semaphore::new(CHECKPOINTS)),
             install_turn: Arc::new(Semaphore::new(1)),
             comparison_turn: tokio::sync::Mutex::default(),

@@ -2,10 +2,10 @@
 //!
 //! In a large cluster, a member's requests spread over many shards, and most of their cost is that of their messages. A
 //! member with a CPU limit runs at full speed and then stands still, so its batches do not grow by themselves. But its
-//! timers fire late. Batches wait only while there is such *pressure*, which a slow disk or network does not cause.
-//! Pressure affects only performance, never correctness.
+//! timers fire late. Batches wait only while there is such a *shortage*, which a slow disk or network does not cause.
+//! A shortage affects only performance, never correctness.
 //!
-//! A member with many peers samples its timers ([`Pressure`], driven by `group/exchange.rs`). Each group derives an
+//! A member with many peers samples its timers ([`CpuShortage`], driven by `group/exchange.rs`). Each group derives an
 //! [`EntryInterval`] from that, by which `consensus/backlog.rs` paces its entries.
 
 use std::sync::Arc;
@@ -14,30 +14,30 @@ use std::time::Duration;
 
 use crate::runtime::{Instant, sleep};
 
-/// The length of one sample. [`Pressure`] keeps 32 samples, so it forgets pressure after 1.6 s.
+/// The length of one sample. [`CpuShortage`] keeps 32 samples, so it forgets a shortage after 1.6 s.
 const SAMPLE_EVERY: Duration = Duration::from_millis(50);
 /// A sample counts as late if its timer is overdue by this much. Timers on an idle machine are more punctual.
 const LATE: Duration = Duration::from_millis(3);
-/// This many late samples do not count as pressure: they are single stalls, however long they were.
+/// This many late samples do not count as a shortage: they are single stalls, however long they were.
 const EXCUSED: u32 = 2;
 
 /// The interval between entries never exceeds this time.
 const LONGEST_INTERVAL: Duration = Duration::from_millis(20);
-/// The interval may grow by this much with each level of pressure ([`Pressure::level`]).
+/// The interval may grow by this much with each level of the shortage ([`CpuShortage::level`]).
 const LEVEL_INTERVAL: Duration = Duration::from_millis(5);
 /// The interval never exceeds the time of this many commits.
 const INTERVAL_COMMITS: u32 = 6;
 /// The time of a commit is a moving average over about this many commits.
 const AVERAGED_COMMITS: u64 = 16;
 
-/// Measures the pressure on a member.
+/// Measures how much CPU time a member lacks.
 #[derive(Default)]
-pub(crate) struct Pressure {
+pub(crate) struct CpuShortage {
     /// A bit for each of the last 32 samples, set if its timer fired late. The newest is the lowest bit.
     late: AtomicU32,
 }
 
-impl Pressure {
+impl CpuShortage {
     /// Returns the number of recent late samples beyond [`EXCUSED`]. It is zero while the member has enough CPU time.
     pub(crate) fn level(&self) -> u32 {
         self.late.load(Relaxed).count_ones().saturating_sub(EXCUSED)
@@ -70,7 +70,7 @@ impl Pressure {
 /// Computes the least time between two small entries of a group. Only the group's proposer reports to it.
 #[derive(Default)]
 pub(crate) struct EntryInterval {
-    pressure: Arc<Pressure>,
+    cpu_shortage: Arc<CpuShortage>,
     /// The average time from an entry's departure to its answer.
     commit_us: AtomicU64,
     /// A bit for each of the last eight entries, set if it had several units.
@@ -78,8 +78,8 @@ pub(crate) struct EntryInterval {
 }
 
 impl EntryInterval {
-    pub(crate) fn new(pressure: Arc<Pressure>) -> Self {
-        Self { pressure, ..Self::default() }
+    pub(crate) fn new(cpu_shortage: Arc<CpuShortage>) -> Self {
+        Self { cpu_shortage, ..Self::default() }
     }
 
     /// Records that an entry with this many units has left.
@@ -107,7 +107,7 @@ impl EntryInterval {
         if self.has_several_senders() { Duration::from_micros(self.commit_us.load(Relaxed)) } else { Duration::ZERO }
     }
 
-    /// Returns how long the next entry should wait after the last one. Zero without pressure.
+    /// Returns how long the next entry should wait after the last one. Zero without a shortage.
     pub(crate) fn get(&self) -> Duration {
         if !self.has_several_senders() {
             return Duration::ZERO;
@@ -116,8 +116,8 @@ impl EntryInterval {
         // Clients send less while they wait. So the interval must stay short on a member that stalls only now and then,
         // and whose commits are still fast.
         let by_commits = INTERVAL_COMMITS * Duration::from_micros(self.commit_us.load(Relaxed));
-        let by_pressure = LEVEL_INTERVAL * self.pressure.level();
-        LONGEST_INTERVAL.min(by_pressure).min(by_commits)
+        let by_shortage = LEVEL_INTERVAL * self.cpu_shortage.level();
+        LONGEST_INTERVAL.min(by_shortage).min(by_commits)
     }
 }
 
@@ -126,12 +126,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn entries_wait_only_for_several_senders_under_lasting_pressure() {
+    fn entries_wait_only_for_several_senders_in_a_lasting_shortage() {
         let interval = EntryInterval::default();
         let send = |units| (0..8).for_each(|_| interval.note_entry(units));
         let after = |samples, late_ms, commit_us| {
             for _ in 0..samples {
-                interval.pressure.record(Duration::from_millis(late_ms));
+                interval.cpu_shortage.record(Duration::from_millis(late_ms));
                 interval.note_commit(Duration::from_micros(commit_us));
             }
             interval.get()
@@ -146,7 +146,7 @@ mod tests {
         send(1);
         assert!(interval.get().is_zero() && interval.unpaced().is_zero(), "one sender");
         send(10);
-        assert!(after(40, 1, 50_000).is_zero(), "two seconds without pressure");
+        assert!(after(40, 1, 50_000).is_zero(), "two seconds without a shortage");
         assert!(interval.unpaced() > LONGEST_INTERVAL / 2, "commits are still slow");
     }
 }
