@@ -13,6 +13,7 @@
 //! between peers), `consensus` (openraft's side of a group), `group` (what its operators see), and [`Node`], which puts
 //! them together.
 
+mod activity;
 mod api;
 mod apply_threads;
 mod backoff;

@@ -88,7 +88,7 @@ pub const CRATES: &[Crate] = &[
         root: "raft/src/lib.rs",
         crates: &["quorate_storage"],
         layers: &[
-            "api apply_threads backoff chain clock config counters cpu_shortage error events gather integrity placement runtime signal skips stream throttle types unauthenticated",
+            "activity api apply_threads backoff chain clock config counters cpu_shortage error events gather integrity placement runtime signal skips stream throttle types unauthenticated",
             "codec services",
             "transport",
             "consensus",

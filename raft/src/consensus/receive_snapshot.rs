@@ -20,6 +20,7 @@ use quorate_storage::space::Borrower;
 use quorate_storage::wal::GroupLog;
 use tokio::sync::mpsc;
 
+use crate::activity::Activity;
 use crate::api::{Arrival, Restore, StateMachine};
 use crate::codec::rpc::Append;
 use crate::codec::snapshot::{Begin, Resume, read_end, read_piece};
@@ -181,8 +182,8 @@ pub(crate) struct SnapshotReceiver {
     /// The last snapshot was rejected because it did not fit beside the state.
     lacked_memory: AtomicBool,
     partial: PartialStore,
-    /// Each snapshot that is arriving or being installed holds a clone.
-    receiving: Arc<()>,
+    /// In progress while a snapshot arrives or is installed.
+    receiving: Activity,
 }
 
 impl SnapshotReceiver {
@@ -205,13 +206,13 @@ impl SnapshotReceiver {
             wanted_room: WantedRoom::default(),
             lacked_memory: AtomicBool::new(false),
             partial,
-            receiving: Arc::default(),
+            receiving: Activity::default(),
         }
     }
 
     /// Whether a snapshot is arriving or being installed.
     pub(crate) fn is_receiving(&self) -> bool {
-        Arc::strong_count(&self.receiving) > 1
+        self.receiving.is_in_progress()
     }
 
     /// Receives one snapshot and hands it to openraft.
@@ -244,7 +245,7 @@ impl SnapshotReceiver {
         frames: &mut mpsc::Receiver<Frame>,
         answers: &Answers,
     ) -> Result<Option<Vote>, Rejected> {
-        let _receiving = self.receiving.clone();
+        let _receiving = self.receiving.begin();
         let mut partial = match self.partial.take(&begin.message) {
             Some(partial) => {
                 let chunks = partial.chunks;

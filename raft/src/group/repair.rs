@@ -410,7 +410,7 @@ impl Replica {
         self.check_room(0)?;
 
         let offer = Offer::read(self.ask_for_repair(source, RepairRequest::Hold).await?).map_err(text)?;
-        let _copying = self.copying.clone();
+        let _copying = self.copying.begin();
         // A lack of room on this member shows only late in a copy, so it stays in the status until a copy has
         // succeeded.
         let integrity = consensus.machine.integrity();
@@ -519,7 +519,7 @@ impl Replica {
 
     pub(super) fn condition(&self) -> Condition {
         let consensus = &self.consensus;
-        if Arc::strong_count(&self.copying) > 1 || consensus.requests.snapshots.is_receiving() {
+        if self.copying.is_in_progress() || consensus.requests.snapshots.is_receiving() {
             return Condition::Receiving;
         }
         if consensus.machine.integrity().needs_repair() {

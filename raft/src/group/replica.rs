@@ -13,6 +13,7 @@ use super::comparison::record::Comparisons;
 use super::cut_off::CutOff;
 use super::siblings::Siblings;
 use super::state::GroupState;
+use crate::activity::Activity;
 use crate::clock::Clocks;
 use crate::config::Limits;
 use crate::consensus::Consensus;
@@ -118,8 +119,8 @@ pub(crate) struct Replica {
     pub(crate) cut_off: CutOff,
     pub(crate) comparisons: Comparisons,
     pub(crate) supplies: Supplies,
-    /// A repair holds a clone while it copies or installs a state.
-    pub(crate) copying: Arc<()>,
+    /// In progress while a repair copies or installs a state.
+    pub(crate) copying: Activity,
     /// Ends the task that watches openraft's metrics.
     pub(crate) stop: Notify,
 }

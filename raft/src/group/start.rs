@@ -10,6 +10,7 @@ use tokio::sync::Notify;
 use super::cut_off::CutOff;
 use super::replica::{Handle, LeaderInfo, Replica};
 use super::{clocks, comparison, watch};
+use crate::activity::Activity;
 use crate::clock::{Clocks, Voters};
 use crate::config::{NodeConfig, Start};
 use crate::consensus::Consensus;
@@ -52,7 +53,7 @@ impl Handle {
             cut_off: CutOff::default(),
             comparisons: Default::default(),
             supplies: Default::default(),
-            copying: Arc::default(),
+            copying: Activity::default(),
             stop: Notify::new(),
         });
         let memberships = replica.consensus.raft.with_raft_state(|state| {
