@@ -197,7 +197,7 @@ impl Shared {
     /// ordinary ones.
     pub fn close_largest(tenants: &[Arc<Self>], most_bytes: usize) {
         let open = tenants.iter().flat_map(|tenant| tenant.clients.list()).filter(|client| !client.is_killed());
-        let mut sizes = Vec::from_iter(open.map(|client| (client.charged_bytes().0, client)));
+        let mut sizes = Vec::from_iter(open.map(|client| (client.charged_bytes().with_shared, client)));
         sizes.sort_by_key(|(bytes, _)| *bytes);
 
         // Each class has a limit of its own, so that a few large connections cannot make the member close ordinary

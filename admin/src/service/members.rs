@@ -162,7 +162,8 @@ impl AdminService {
         }
         removal_keeps_quorum(&status, id)?;
 
-        let (mut answer, links) = (self.answer_to_change(id, false).await, self.all_links());
+        let mut answer = self.answer_to_change(id, false).await;
+        let links = self.all_links();
         let of_sites = join_all(Vec::from_iter(links.iter().map(|links| links.warn_of_removal(id)))).await;
         let warnings = Vec::from_iter(
             answer["warning"].as_str().map(str::to_owned).into_iter().chain(of_sites.into_iter().flatten()),

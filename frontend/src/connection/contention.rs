@@ -24,8 +24,14 @@ pub(crate) type Counted = Arc<()>;
 #[derive(Default)]
 pub(crate) struct Contention {
     running: Counted,
-    /// Whether the contention was high at the last check, and the time of that check.
-    last: Mutex<Option<(bool, Instant)>>,
+    last_verdict: Mutex<Option<Verdict>>,
+}
+
+/// The result of one check for contention.
+#[derive(Clone, Copy)]
+struct Verdict {
+    is_high: bool,
+    at: Instant,
 }
 
 impl Contention {
@@ -33,12 +39,21 @@ impl Contention {
         self.running.clone()
     }
 
+    /// The number of strict pipelines that run now. Each holds one reference, and so does `self`.
+    fn running_pipelines(&self) -> usize {
+        Arc::strong_count(&self.running) - 1
+    }
+
     pub(crate) fn is_high(&self, routes: &Routes) -> bool {
-        let (mut last, now) = (self.last.lock(), Instant::now());
-        if Arc::strong_count(&self.running) > PIPELINES && last.is_none_or(|(_, at)| now >= at + PERIOD) {
-            *last = Some((routes.primary().group().members().len() >= MEMBERS, now));
+        let mut last_verdict = self.last_verdict.lock();
+        let now = Instant::now();
+
+        if self.running_pipelines() >= PIPELINES && last_verdict.is_none_or(|verdict| now >= verdict.at + PERIOD) {
+            let is_high = routes.primary().group().members().len() >= MEMBERS;
+            *last_verdict = Some(Verdict { is_high, at: now });
         }
+
         // All pipelines may end at the same moment, which must not end the contention.
-        last.is_some_and(|(is_high, at)| is_high && now < at + 2 * PERIOD)
+        last_verdict.is_some_and(|verdict| verdict.is_high && now < verdict.at + 2 * PERIOD)
     }
 }

@@ -8,6 +8,15 @@ use quorate_common::metrics::Metrics;
 use super::{Client, ClientView, Clients};
 use crate::connection::memory::Part;
 
+/// A client's part of its tenant's local account. Clients are closed in descending order of it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ChargedBytes {
+    /// Includes the messages that also wait for other clients.
+    pub(crate) with_shared: usize,
+    /// The bytes that closing this client alone frees.
+    exclusive: usize,
+}
+
 impl Client {
     /// The bytes in its buffers, for `maxmemory-clients`. `None` after CLIENT NO-EVICT ON.
     fn buffer_bytes(&self) -> Option<u64> {
@@ -16,10 +25,10 @@ impl Client {
         Some(self.update(|view| (!view.no_evict).then(|| own(view)))? + self.mailbox.size().1)
     }
 
-    /// Its part of the tenant's local account: with the messages that also wait for other clients, and without them.
-    pub(crate) fn charged_bytes(&self) -> (usize, usize) {
+    pub(crate) fn charged_bytes(&self) -> ChargedBytes {
         let own = self.memory.bytes();
-        (own + self.mailbox.size().1 as usize, own + self.mailbox.charged_bytes())
+        let (_, mailbox_bytes) = self.mailbox.size();
+        ChargedBytes { with_shared: own + mailbox_bytes as usize, exclusive: own + self.mailbox.charged_bytes() }
     }
 
     /// Records how much memory the connection needs for a purpose. Closes it if the tenant's local account cannot hold
@@ -100,15 +109,18 @@ impl Clients {
         let open = self.list().into_iter().filter(|client| !client.is_killed());
         let mut sizes: Vec<(u64, Arc<Client>)> =
             open.filter_map(|client| Some((client.buffer_bytes()?, client))).collect();
-        let (mut total, mut closed) = (sizes.iter().map(|(bytes, _)| bytes).sum::<u64>(), 0);
+        let mut total: u64 = sizes.iter().map(|(bytes, _)| bytes).sum();
         if total > limit {
             sizes.sort_by_key(|(bytes, _)| *bytes);
         }
+
+        let mut closed = 0;
         while total > limit
             && let Some((bytes, client)) = sizes.pop()
         {
             client.evict();
-            (total, closed) = (total - bytes, closed + 1);
+            total -= bytes;
+            closed += 1;
         }
         closed
     }
@@ -119,13 +131,16 @@ impl Clients {
         let open = self.list().into_iter().filter(|client| !client.is_killed());
         let mut sizes: Vec<_> = open.map(|client| (client.charged_bytes(), client)).collect();
         sizes.sort_by_key(|(bytes, _)| *bytes);
-        let (mut total, mut closed) = (sizes.iter().map(|((_, own), _)| own).sum::<usize>(), 0);
+
+        let mut total: usize = sizes.iter().map(|(bytes, _)| bytes.exclusive).sum();
+        let mut closed = 0;
         // A message is freed when its last subscriber closes.
         while total + self.account.message_bytes() > budget
-            && let Some(((_, own), client)) = sizes.pop()
+            && let Some((bytes, client)) = sizes.pop()
         {
             client.evict();
-            (total, closed) = (total - own, closed + 1);
+            total -= bytes.exclusive;
+            closed += 1;
         }
         closed
     }
