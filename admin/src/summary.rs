@@ -116,7 +116,9 @@ impl Findings<'_> {
 
     /// The problems with the leaders and the replicas of a tenant. `shards` is its part of the placement.
     fn replica_troubles(&self, tenant: &TenantView, shards: &[&ShardView]) -> Vec<TroubleView> {
-        let view = |shard: Option<u64>, trouble| TroubleView::of(tenant, shard.filter(|_| shards.len() > 1), trouble);
+        let view = |shard: Option<u64>, (code, message)| {
+            TroubleView::of(tenant, shard.filter(|_| shards.len() > 1), code, message)
+        };
         let mut found = Vec::new();
         if shards.is_empty() {
             found.extend(self.unplaced_troubles(tenant).into_iter().map(|trouble| view(None, trouble)));
@@ -134,7 +136,7 @@ impl Findings<'_> {
 }
 
 impl TroubleView {
-    fn of(tenant: &TenantView, shard: Option<u64>, (code, message): (TroubleCode, String)) -> Self {
+    fn of(tenant: &TenantView, shard: Option<u64>, code: TroubleCode, message: String) -> Self {
         Self { tenant: tenant.name.clone(), shard, code: code.as_str().to_owned(), message }
     }
 }
@@ -161,7 +163,7 @@ impl AdminService {
             let own = shards.get(tenant.name.as_str()).map_or(&[][..], Vec::as_slice);
             troubles.extend(findings.replica_troubles(tenant, own));
             let of_tenant = self.tenant_troubles(tenant, open.get(&tenant.group), placement);
-            troubles.extend(of_tenant.into_iter().map(|trouble| TroubleView::of(tenant, None, trouble)));
+            troubles.extend(of_tenant.into_iter().map(|(code, message)| TroubleView::of(tenant, None, code, message)));
         }
 
         ClusterView {

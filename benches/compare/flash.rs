@@ -71,7 +71,7 @@ impl<'a> Target<'a> {
         let uniform = self.run(50, GET, Keys::Random(self.keys))?;
         let read = (proc_field(self.pid, "io", "read_bytes:")? - before) / uniform.requests_with_warm.max(1);
         let (measure, least) = (format!("{side}: bytes read from disk per uniform GET"), LEAST_READ_BYTES as f64);
-        row(out, &measure, read as f64, (least, "the least of a valid run"), "≥ 1");
+        row(out, &measure, read as f64, least, "the least of a valid run", "≥ 1");
         Ok(Reads { skewed, uniform: uniform.per_second() })
     }
 }
@@ -88,8 +88,8 @@ pub fn checked(outcome: Outcome) -> Result<Outcome> {
     Ok(outcome)
 }
 
-fn row(out: &mut String, measure: &str, value: f64, (base, of): (f64, &str), target: &str) {
-    let row = format!("| {measure} | {value:.2} | {base:.2} ({of}) | {:.2} | {target} |\n", value / base);
+fn row(out: &mut String, measure: &str, value: f64, base: f64, base_name: &str, target: &str) {
+    let row = format!("| {measure} | {value:.2} | {base:.2} ({base_name}) | {:.2} | {target} |\n", value / base);
     eprint!("{row}");
     *out += &row;
 }
@@ -159,22 +159,30 @@ fn start(options: &Options, ram_mb: u64) -> (Cluster, Target<'_>) {
 }
 
 fn throughput(ours: &Target<'_>, out: &mut String) -> Result<Reads> {
-    let (hot, disk) = (Keys::Random(ours.keys / 20), (disk_rate(ours.options)?, "the disk's reads"));
+    let hot = Keys::Random(ours.keys / 20);
+    let disk = disk_rate(ours.options)?;
     let (_plain_member, plain) = start(ours.options, 0);
     plain.fill(ours.warm()?)?;
     for (name, mix, target) in [("GET", GET, "≥ 0.9"), ("SET", ours.set, "≥ 0.8")] {
         let (tiered, base) = (ours.run(50, mix, hot)?.per_second(), plain.run(50, mix, hot)?.per_second());
-        row(out, &format!("{name}s of cached keys per second"), tiered, (base, "no flash"), target);
+        row(out, &format!("{name}s of cached keys per second"), tiered, base, "no flash", target);
     }
     let alone = ours.run(10, GET, hot)?.percentile_ms(99.0);
     let beside = scope(|scope| {
         let cold = scope.spawn(|| ours.run(10, GET, Keys::Random(ours.keys)));
         ours.run(10, GET, hot).and_then(|outcome| cold.join().unwrap().map(|_| outcome))
     })?;
-    row(out, "p99 ms of cached GETs beside cold ones", beside.percentile_ms(99.0), (alone, "alone"), "≤ 1.5");
+    row(out, "p99 ms of cached GETs beside cold ones", beside.percentile_ms(99.0), alone, "alone", "≤ 1.5");
     let reads = ours.reads("Quorate", out)?;
-    row(out, "uniform GETs per second", reads.uniform, disk, "≥ 0.6");
-    row(out, "uniform SETs per second", ours.run(50, ours.set, Keys::Random(ours.keys))?.per_second(), disk, "≥ 0.2");
+    row(out, "uniform GETs per second", reads.uniform, disk, "the disk's reads", "≥ 0.6");
+    row(
+        out,
+        "uniform SETs per second",
+        ours.run(50, ours.set, Keys::Random(ours.keys))?.per_second(),
+        disk,
+        "the disk's reads",
+        "≥ 0.2",
+    );
     Ok(reads)
 }
 
@@ -200,7 +208,7 @@ fn kvrocks(options: &Options, out: &mut String) -> Result<Reads> {
         wait_for(LONG, || (conn.info("rocksdb", "is_compacting") == "no").then_some(())).context("no compaction")?;
         let reads = peer.reads("Kvrocks", out)?;
         let resident = proc_field(peer.pid, "status", "VmRSS:")? as f64 / 1024.0;
-        row(out, "Kvrocks: resident MB", resident, ((options.flash_mb / 5) as f64, "its cache"), "");
+        row(out, "Kvrocks: resident MB", resident, (options.flash_mb / 5) as f64, "its cache", "");
         Ok(reads)
     })
 }
@@ -215,8 +223,8 @@ pub fn measure(options: &Options) -> Result<String> {
     drop(cluster);
     if options.side.is_none() {
         let peer = kvrocks(options, &mut out)?;
-        row(&mut out, "GETs per second, 95 % on 5 % of the keys", reads.skewed, (peer.skewed, "Kvrocks"), "≥ 1.0");
-        row(&mut out, "uniform GETs per second", reads.uniform, (peer.uniform, "Kvrocks"), "≥ 0.7");
+        row(&mut out, "GETs per second, 95 % on 5 % of the keys", reads.skewed, peer.skewed, "Kvrocks", "≥ 1.0");
+        row(&mut out, "uniform GETs per second", reads.uniform, peer.uniform, "Kvrocks", "≥ 0.7");
     }
     Ok(out)
 }

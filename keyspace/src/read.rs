@@ -219,7 +219,14 @@ impl View {
             let done = match commands::lookup_full(args) {
                 Ok((command, at)) => match &mut rounds {
                     Some(rounds) => run.read_in_round(rounds, moment, db, command, Args::new(args, at), out),
-                    None => run.read_knowing(self, moment, (db, place), command, Args::new(args, at), out),
+                    None => run.read_knowing(
+                        self,
+                        moment,
+                        ReadTarget { db, known: place },
+                        command,
+                        Args::new(args, at),
+                        out,
+                    ),
                 },
                 Err(error) => {
                     out.fail(&error);
@@ -345,6 +352,14 @@ pub struct ReadRun {
     whole: bool,
 }
 
+/// Where a read looks for its keys.
+#[derive(Clone, Copy)]
+struct ReadTarget<'a> {
+    db: u16,
+    /// The place of a key of the command, if a prefetch has computed it already.
+    known: Option<Place<'a>>,
+}
+
 impl ReadRun {
     /// Starts after the current content of the buffer.
     pub fn begin(budget: Budget, out: &ReplyBuf) -> Self {
@@ -371,7 +386,7 @@ impl ReadRun {
         args: Args<'_>,
         out: &mut ReplyBuf,
     ) -> bool {
-        self.read_knowing(view, moment, (db, None), command, args, out)
+        self.read_knowing(view, moment, ReadTarget { db, known: None }, command, args, out)
     }
 
     /// Runs the reads that fit into the budget, and prefetches their keys. Each has its command, its request, and the
@@ -400,7 +415,14 @@ impl ReadRun {
                 }
                 args.clear();
                 args.extend(request.iter().map(|arg| &arg[..]));
-                if !self.read_knowing(view, moment, (db, *known), command, Args::new(&args, first), out) {
+                if !self.read_knowing(
+                    view,
+                    moment,
+                    ReadTarget { db, known: *known },
+                    command,
+                    Args::new(&args, first),
+                    out,
+                ) {
                     return;
                 }
                 on_reply(out.written());
@@ -447,7 +469,7 @@ impl ReadRun {
         &mut self,
         view: &View,
         moment: &Moment,
-        (db, known): (u16, Option<Place<'_>>),
+        ReadTarget { db, known }: ReadTarget<'_>,
         command: &Command<Handler>,
         args: Args<'_>,
         out: &mut ReplyBuf,

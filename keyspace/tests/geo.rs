@@ -67,7 +67,7 @@ fn shape() -> impl Strategy<Value = Shape> {
 }
 
 /// A position near the center, at this many lengths to the east and to the north.
-fn near(center: Position, shape: Shape, (east, north): (f64, f64)) -> Position {
+fn near(center: Position, shape: Shape, east: f64, north: f64) -> Position {
     let (width, height) = match shape {
         Shape::Circle(radius) => (radius, radius),
         Shape::Box(width, height) => (width / 2.0, height / 2.0),
@@ -107,7 +107,7 @@ proptest! {
     ) {
         let mut member = Member::default();
         member.set("zset-max-listpack-entries", if packed { 128 } else { 0 });
-        let given = offsets.iter().map(|offset| near(center, shape, *offset)).chain(others);
+        let given = offsets.iter().map(|&(east, north)| near(center, shape, east, north)).chain(others);
         let args: Vec<String> = given.enumerate().map(|(n, at)| format!("{} {} m{n}", at.0, at.1)).collect();
         member.run(&format!("GEOADD g {}", args.join(" ")));
         let positions = positions(&mut member, args.len());

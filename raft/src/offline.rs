@@ -109,10 +109,6 @@ fn storage(error: impl std::fmt::Display) -> NodeError {
     NodeError::Storage(error.to_string())
 }
 
-fn log_id((term, node_id, index): (u64, MemberId, u64)) -> LogId {
-    LogId::new(LeaderId { term, node_id }, index)
-}
-
 /// Returns whether this directory has held a log of the group.
 pub fn has_begun(disk: &Arc<dyn Disk>, dir: &Path, group: GroupId) -> bool {
     Marker::begun(disk.clone(), dir, group).exists()
@@ -358,7 +354,9 @@ pub(crate) fn write_group(
     header: &[u8],
     chunks: impl Iterator<Item = io::Result<(u128, Vec<u8>)>>,
 ) -> Result<(), NodeError> {
-    let (me, last) = (new.identity.member, log_id(new.at));
+    let me = new.identity.member;
+    let (term, node_id, index) = new.at;
+    let last = LogId::new(LeaderId { term, node_id }, index);
     let member = Member { incarnation: new.identity.incarnation, wants_vote: true, ..new.member.clone() };
     let membership =
         Membership::new(vec![BTreeSet::from([me])], std::collections::BTreeMap::from([(me, Arc::new(member))]))

@@ -148,7 +148,8 @@ impl<'a> Migration<'a> {
         for (key, found) in keys {
             // Round up to a millisecond, because a TTL of zero would mean that the key never expires.
             let left = found.left_ms.map_or(0, |left| left.max(1)).to_string();
-            target.restore(key, &left, found.payload().await, self.plan.replace).await?;
+            let (size, pieces) = found.payload().await;
+            target.restore(key, &left, size, pieces, self.plan.replace).await?;
         }
         target.flush().await?;
         for (key, found) in keys {

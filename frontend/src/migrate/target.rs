@@ -94,7 +94,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Target<S> {
         &mut self,
         key: &[u8],
         ttl: &str,
-        (size, mut pieces): (u64, Receiver<Bytes>),
+        size: u64,
+        mut pieces: Receiver<Bytes>,
         replace: bool,
     ) -> Result<(), TargetError> {
         self.put(if replace { b"*5\r\n" } else { b"*4\r\n" }).await?;

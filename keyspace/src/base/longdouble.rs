@@ -98,7 +98,7 @@ impl LongDouble {
             match kind {
                 Kind::Finite { mantissa: 0, .. } => (0, 0, 0),
                 Kind::Finite { mantissa, exponent } => {
-                    let (_, mantissa, exponent) = normalised((false, mantissa, exponent));
+                    let (mantissa, exponent) = normalised(mantissa, exponent);
                     (1, exponent, mantissa)
                 }
                 Kind::Infinite => (2, 0, 0),
@@ -133,10 +133,14 @@ impl LongDouble {
         if b == 0 {
             return Some(self);
         }
+
+        // From here on, `a` is the number with the larger magnitude.
         let ((na, a, ea), (nb, b, eb)) = {
-            let (x, y) = ((self.negative, a, ea), (other.negative, b, eb));
-            let (x, y) = (normalised(x), normalised(y));
-            if (x.2, x.1) >= (y.2, y.1) { (x, y) } else { (y, x) }
+            let (a, ea) = normalised(a, ea);
+            let (b, eb) = normalised(b, eb);
+            let own = (self.negative, a, ea);
+            let others = (other.negative, b, eb);
+            if (ea, a) >= (eb, b) { (own, others) } else { (others, own) }
         };
         // 63 extra bits below the mantissa: lost bits can only decide a tie.
         let high = u128::from(a) << 63;
@@ -196,7 +200,7 @@ impl LongDouble {
         let bits = match self.kind {
             Kind::Finite { mantissa: 0, .. } => 0,
             Kind::Finite { mantissa, exponent } => {
-                let (_, mantissa, exponent) = normalised((false, mantissa, exponent));
+                let (mantissa, exponent) = normalised(mantissa, exponent);
                 let lowest = (exponent + 11).max(-1074);
                 // The highest bit of a normal number adds 1 to the exponent's field.
                 (((lowest + 1074) as u128) << 52)
@@ -246,10 +250,11 @@ struct Scaled {
     was_zero: bool,
 }
 
-/// Normalises the mantissa, so that exponents compare like magnitudes.
-fn normalised((negative, mantissa, exponent): (bool, u64, i64)) -> (bool, u64, i64) {
+/// Shifts a mantissa until its highest bit is set, so that exponents compare like magnitudes. Returns the mantissa and
+/// the exponent.
+fn normalised(mantissa: u64, exponent: i64) -> (u64, i64) {
     let by = mantissa.leading_zeros();
-    (negative, mantissa << by, exponent - i64::from(by))
+    (mantissa << by, exponent - i64::from(by))
 }
 
 /// Shifts right; the lowest bit of the result records whether any bits were lost.

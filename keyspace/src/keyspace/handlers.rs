@@ -183,7 +183,7 @@ impl KeyspaceState {
         self.writes += u64::from(self.changed);
 
         match bytes_before {
-            Some(bytes_before) => self.end_write((db, bytes_before), flags, done),
+            Some(bytes_before) => self.end_write(db, bytes_before, flags, done),
             None => done,
         }
     }

@@ -165,7 +165,7 @@ impl KeyspaceState {
         self.view.revision += 1;
         let records = self.view.records.take_buckets(ALL_BUCKETS, self.view.revision);
         out.int(records.len() as i64);
-        self.garbage.database((records, std::mem::take(&mut self.record_index).due));
+        self.garbage.database(records, std::mem::take(&mut self.record_index).due);
     }
 
     fn change_records(&mut self) -> (u64, Database<'_>) {

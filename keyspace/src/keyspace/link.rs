@@ -213,7 +213,7 @@ impl KeyspaceState {
     fn discard_load(&mut self) {
         self.revision += 1;
         for (slots, due) in self.view.staged.iter_mut().zip(&mut self.staged_due) {
-            self.garbage.database((take(slots), take(due)));
+            self.garbage.database(take(slots), take(due));
             slots.moved(self.view.revision);
         }
         [PARTIAL, FUNCTIONS, DEFINITIONS, PROGRESS].into_iter().for_each(|name| drop(self.take_aside(name)));

@@ -71,7 +71,7 @@ impl Bookmarks {
     }
 
     /// The revisions after which the peer lacks the changes of a key. It has those of the bucket up to `since`.
-    pub(super) fn starts(&self, bucket: usize, (db, key): (u16, &[u8]), since: u64) -> Starts {
+    pub(super) fn starts(&self, bucket: usize, db: u16, key: &[u8], since: u64) -> Starts {
         let mut starts = Starts { lowest: since, before: Vec::new() };
         for mark in self.marks.get(&bucket).into_iter().flatten() {
             match (mark.db, &mark.key[..]).cmp(&(db, key)) {

@@ -49,7 +49,8 @@ pub(super) struct Changes {
 
 impl Changes {
     pub(super) fn new(
-        (db, shadow): (u16, &Item),
+        db: u16,
+        shadow: &Item,
         visible: Option<Item>,
         starts: Starts,
         peer: u16,

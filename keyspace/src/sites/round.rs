@@ -139,7 +139,7 @@ impl Round {
     }
 
     /// `shard` has all buckets of the receiving shard.
-    fn page(&self, sites: &Sites, (buckets, shard): (Buckets, Buckets), is_last: bool, body: &[u8]) -> Option<Page> {
+    fn page(&self, sites: &Sites, buckets: Buckets, shard: Buckets, is_last: bool, body: &[u8]) -> Option<Page> {
         let (view, cursors) = (&self.view, sites.cursors(self.peer)?);
         let mut time_ms = view.locks.earliest_ms().unwrap_or(view.now_ms);
         if mutant!(HorizonFromHybridClock) {
@@ -197,8 +197,8 @@ impl Round {
         });
         for ((db, shadow), visible) in with_items {
             let mut key = self.open.take().unwrap_or_else(|| {
-                let starts = self.bookmarks.starts(bucket, (*db, shadow.key()), since);
-                Changes::new((*db, shadow), visible, starts, self.peer, version)
+                let starts = self.bookmarks.starts(bucket, *db, shadow.key(), since);
+                Changes::new(*db, shadow, visible, starts, self.peer, version)
             });
             let (start, mut pieces) = (body.len(), 0);
             let most_pieces = if key.is_huge_removal() { REMOVED_CELLS } else { usize::MAX };
@@ -249,7 +249,7 @@ impl Iterator for Round {
             if !self.fill(bucket, &mut body) {
                 if start == 0 {
                     self.has_parts = true;
-                    return self.page(&sites, (bit, shard), false, &body);
+                    return self.page(&sites, bit, shard, false, &body);
                 }
                 // The bucket begins again on a page of its own.
                 body.truncate(start);
@@ -260,7 +260,7 @@ impl Iterator for Round {
             (self.left, self.keys, self.sent_keys) = (self.left & !bit, None, 0);
         }
         let buckets = Some(take(&mut self.finished)).filter(|buckets| *buckets != 0)?;
-        let page = self.page(&sites, (buckets, shard), true, &body);
+        let page = self.page(&sites, buckets, shard, true, &body);
         self.has_parts = false;
         page
     }

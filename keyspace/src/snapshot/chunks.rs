@@ -113,14 +113,15 @@ impl View {
     /// The chunks in ascending order of their ids, each with the revision of its last change. Within the same history,
     /// equal ids and revisions mean equal chunks.
     pub fn chunks(&self) -> impl Iterator<Item = (u128, u64)> + '_ {
-        self.chunks_from_slot((0, 0))
+        self.chunks_from_slot(0, 0)
     }
 
     /// The ids of the chunks in the slots after that of the chunk `after`: whole slots, until there are `count` ids.
     pub fn next_chunks(&self, after: Option<u128>, count: usize) -> Vec<u128> {
         let slot_of = |id: u128| Address::of(id).map(|address| (address.db, address.slot));
         let mut ids = Vec::new();
-        for (id, _) in self.chunks_from_slot(after.and_then(slot_of).map_or((0, 0), |(db, slot)| (db, slot + 1))) {
+        let (first_db, first_slot) = after.and_then(slot_of).map_or((0, 0), |(db, slot)| (db, slot + 1));
+        for (id, _) in self.chunks_from_slot(first_db, first_slot) {
             if ids.len() >= count && ids.last().copied().and_then(slot_of) != slot_of(id) {
                 break;
             }
@@ -129,8 +130,9 @@ impl View {
         ids
     }
 
-    fn chunks_from_slot(&self, first: (u16, u16)) -> impl Iterator<Item = (u128, u64)> + '_ {
-        let keys = self.numbered().filter(move |(db, _)| *db >= first.0).flat_map(move |(db, slots)| {
+    fn chunks_from_slot(&self, first_db: u16, first_slot: u16) -> impl Iterator<Item = (u128, u64)> + '_ {
+        let first = (first_db, first_slot);
+        let keys = self.numbered().filter(move |(db, _)| *db >= first_db).flat_map(move |(db, slots)| {
             let of_slot = move |(slot, keys)| self.changes_of_slot(db, slot, keys, slots.floor_of(slot), None);
             slots.filled().filter(move |(slot, _)| (db, *slot) >= first).flat_map(of_slot)
         });

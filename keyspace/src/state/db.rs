@@ -240,22 +240,30 @@ impl Slots {
     }
 
     /// Replaces a row, which then counts as changed at this revision. Returns the former one with its number of keys.
-    fn replace_row(&mut self, at: usize, new: (Option<Arc<Row>>, usize), revision: u64) -> (Option<Arc<Row>>, usize) {
+    fn replace_row(
+        &mut self,
+        at: usize,
+        new: Option<Arc<Row>>,
+        keys: usize,
+        revision: u64,
+    ) -> (Option<Arc<Row>>, usize) {
         #[cfg(madsim)]
         let revision = if mutants::on(Mutant::FloorNotRaised) { 0 } else { revision };
         let root = Arc::make_mut(&mut self.root);
         Arc::make_mut(root.floors.get_or_insert_with(|| Arc::new([0; WIDTH])))[at] = revision;
-        if let Some(row) = &new.0 {
+        if let Some(row) = &new {
             self.totals.add(row.totals);
             self.row_bytes += Row::BYTES;
         }
-        self.len = self.len + new.1 as u64 - root.counts[at] as u64;
-        let old = (std::mem::replace(&mut root.rows[at], new.0), std::mem::replace(&mut root.counts[at], new.1));
-        if let Some(row) = &old.0 {
+        self.len = self.len + keys as u64 - root.counts[at] as u64;
+
+        let old = std::mem::replace(&mut root.rows[at], new);
+        let old_keys = std::mem::replace(&mut root.counts[at], keys);
+        if let Some(row) = &old {
             self.totals.subtract(row.totals);
             self.row_bytes -= Row::BYTES;
         }
-        old
+        (old, old_keys)
     }
 
     /// Takes out the keys of some buckets, without looking at them.
@@ -263,7 +271,8 @@ impl Slots {
         let mut taken = Self::default();
         for at in (0..WIDTH).filter(|at| buckets >> at & 1 == 1) {
             if self.root.rows[at].is_some() {
-                taken.replace_row(at, self.replace_row(at, (None, 0), revision), revision);
+                let (row, keys) = self.replace_row(at, None, 0, revision);
+                taken.replace_row(at, row, keys, revision);
             }
         }
         taken
@@ -272,7 +281,7 @@ impl Slots {
     /// Adds the keys of other buckets in the same way.
     pub(crate) fn put_buckets(&mut self, other: Self, revision: u64) {
         for at in (0..WIDTH).filter(|at| other.root.counts[*at] > 0) {
-            self.replace_row(at, (other.root.rows[at].clone(), other.root.counts[at]), revision);
+            self.replace_row(at, other.root.rows[at].clone(), other.root.counts[at], revision);
         }
     }
 

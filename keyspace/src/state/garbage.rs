@@ -30,7 +30,7 @@ impl Garbage {
 
     /// Adds a database that was flushed. One with few keys is freed at once, except for large values: a script can fill
     /// and flush it very often.
-    pub(crate) fn database(&mut self, (slots, expiries): (Slots, Expiries)) {
+    pub(crate) fn database(&mut self, slots: Slots, expiries: Expiries) {
         if slots.len() < HEAVY as u64 {
             slots.keys().for_each(|(_, key)| _ = self.item(key.resident().cloned()));
             return;

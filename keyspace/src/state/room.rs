@@ -155,11 +155,12 @@ impl KeyspaceState {
     #[inline]
     pub(crate) fn end_write(
         &mut self,
-        (db, before): (u16, u64),
+        db: u16,
+        bytes_before: u64,
         flags: u32,
         done: Result<(), CmdError>,
     ) -> Result<(), CmdError> {
-        let grown = self.bytes_of_database(db).saturating_sub(before);
+        let grown = self.bytes_of_database(db).saturating_sub(bytes_before);
         self.room.sure = self.room.sure.saturating_sub(grown);
         let Some(ceiling) =
             self.room.ceiling.filter(|_| self.room.sure == 0 || self.room.undoes_command || done.is_err())

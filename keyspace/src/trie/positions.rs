@@ -53,7 +53,7 @@ impl<I: Items> Trie<I> {
     /// them.
     pub fn remove_at(&mut self, positions: &[u32]) -> Vec<I::Removed> {
         let (at, mut removed) = (self.totals.changed_at, Vec::with_capacity(positions.len()));
-        remove_at(&mut self.root, &mut self.totals, TAG_BITS, (0, positions), at, &mut removed);
+        remove_at(&mut self.root, &mut self.totals, TAG_BITS, 0, positions, at, &mut removed);
         removed
     }
 }
@@ -64,7 +64,8 @@ fn remove_at<I: Items>(
     node: &mut Node<I>,
     totals: &mut Totals<I::Summary>,
     shift: u32,
-    (first, positions): (u32, &[u32]),
+    first: u32,
+    positions: &[u32],
     at: u64,
     removed: &mut Vec<I::Removed>,
 ) {
@@ -94,9 +95,9 @@ fn remove_at<I: Items>(
                 let before = branch.totals[child];
                 first -= before.len;
                 let own = rest.partition_point(|position| *position < first);
-                let range = (first, &rest[own..]);
+                let in_child = &rest[own..];
                 rest = &rest[..own];
-                remove_at(&mut branch.children[child], &mut branch.totals[child], below, range, at, removed);
+                remove_at(&mut branch.children[child], &mut branch.totals[child], below, first, in_child, at, removed);
                 totals.replace_child(before, branch.totals[child]);
             }
             merge_if_small(node, totals, shift, at);

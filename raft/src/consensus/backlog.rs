@@ -9,8 +9,8 @@
 //! * *Gathering*: the entry waits while the callers' runtime keeps adding units, for about a millisecond at most
 //!   (`gather.rs`). A single client does not wait for this.
 //! * *Nagle's rule* (RFC 896): the entry waits while it has fewer bytes than are in flight.
-//! * *Pacing* replaces both rules on a member that lacks CPU time. The entry waits for an interval (`cpu_shortage.rs`), and
-//!   until none is in flight.
+//! * *Pacing* replaces both rules on a member that lacks CPU time. The entry waits for an interval (`cpu_shortage.rs`),
+//!   and until none is in flight.
 //!
 //! Invariant: each change that can make an entry due ends in [`Backlog::wake_if_due`], so the worker needs no polling.
 

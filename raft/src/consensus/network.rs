@@ -193,7 +193,9 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendStream<S>
         let (sent, bytes) = self.open.pop_front().unwrap_or_else(|| (Instant::now(), 0));
         self.open_bytes -= bytes;
         let result = match answer {
-            Ok(body) => read_append_answer(body).map_err(|e| malformed(&e)).and_then(|a| self.check(a, sent)),
+            Ok(body) => read_append_answer(body)
+                .map_err(|e| malformed(&e))
+                .and_then(|(answer, terms)| self.check(answer, terms, sent)),
             Err(error) => {
                 self.network.followers.request_failed(self.target, &error);
                 Err(unreachable(&error))
@@ -227,11 +229,7 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendStream<S>
 
     /// Checks whether the member still has what it had acknowledged. openraft assumes that this cannot happen, but a
     /// leader must not fail because another member has lost its disk.
-    fn check(
-        &mut self,
-        (answer, terms): (AppendAnswer, Option<Terms>),
-        sent: Instant,
-    ) -> Result<AppendAnswer, RpcError> {
+    fn check(&mut self, answer: AppendAnswer, terms: Option<Terms>, sent: Instant) -> Result<AppendAnswer, RpcError> {
         let Some(vote) = self.vote else { return Ok(answer) };
         // Even if its log conflicts, the member has accepted this leader.
         if matches!(answer, Ok(_) | Err(AppendError::Conflict { .. })) {

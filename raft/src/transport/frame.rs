@@ -103,24 +103,29 @@ pub(crate) fn encode(kind: Kind, group: u64, request: u64, body: impl FnOnce(&mu
         body(out);
         Pieces::new()
     };
-    encode_pieces(kind, group, request, whole).0
+    encode_pieces(kind, group, request, whole).start
 }
 
-/// Encodes a frame whose body continues with the pieces that `body` returns. Returns the start of the frame, and these
-/// pieces.
+/// An encoded frame whose body continues in buffers that were not copied.
+pub(super) struct FrameInPieces {
+    pub(super) start: Bytes,
+    pub(super) rest: Pieces,
+}
+
+/// Encodes a frame whose body continues with the pieces that `body` returns.
 pub(super) fn encode_pieces(
     kind: Kind,
     group: u64,
     request: u64,
     body: impl FnOnce(&mut BytesMut) -> Pieces,
-) -> (Bytes, Pieces) {
+) -> FrameInPieces {
     let mut out = BytesMut::with_capacity(if kind == Kind::Append { 512 } else { 128 });
     out.extend_from_slice(&[0, 0, 0, 0, kind as u8]);
     out.extend_from_slice([group, request].map(u64::to_be_bytes).as_flattened());
     let rest = body(&mut out);
     let length = out.len() - 4 + rest.iter().map(Bytes::len).sum::<usize>();
     out[..4].copy_from_slice(&u32::try_from(length).expect("limits keep frames below 4 GiB").to_be_bytes());
-    (out.freeze(), rest)
+    FrameInPieces { start: out.freeze(), rest }
 }
 
 /// The group of an encoded frame.

@@ -17,7 +17,7 @@ use openraft_rt::MpscReceiver;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::frame::{self, FRAGMENT_BYTES, FRAGMENTED_QUEUES, Kind, WHOLE_BODY_BYTES};
+use super::frame::{self, FRAGMENT_BYTES, FRAGMENTED_QUEUES, FrameInPieces, Kind, WHOLE_BODY_BYTES};
 use super::write_batch::WriteBatch;
 use crate::api::Pieces;
 use crate::runtime::mpsc;
@@ -47,11 +47,11 @@ pub(super) struct Outgoing {
 
 impl Outgoing {
     pub(super) fn plain(frame: Bytes) -> Self {
-        Self::in_pieces((frame, Pieces::new()))
+        Self::in_pieces(FrameInPieces { start: frame, rest: Pieces::new() })
     }
 
-    pub(super) fn in_pieces((frame, rest): (Bytes, Pieces)) -> Self {
-        Self { frame, rest: rest.into(), taken: None, reservation: None }
+    pub(super) fn in_pieces(frame: FrameInPieces) -> Self {
+        Self { frame: frame.start, rest: frame.rest.into(), taken: None, reservation: None }
     }
 
     pub(super) fn size(&self) -> usize {
@@ -197,7 +197,7 @@ impl Queues {
         }
     }
 
-    fn enqueue(&mut self, (lane, outgoing): (Option<Lane>, Outgoing)) {
+    fn enqueue(&mut self, lane: Option<Lane>, outgoing: Outgoing) {
         let queue = match lane {
             Some(Lane::Urgent) => &mut self.urgent,
             Some(Lane::Log) => &mut self.log,
@@ -211,8 +211,8 @@ impl Queues {
     }
 
     pub(super) fn try_next(&mut self) -> Option<Outgoing> {
-        while let Ok(arrived) = self.arriving.try_recv() {
-            self.enqueue(arrived);
+        while let Ok((lane, outgoing)) = self.arriving.try_recv() {
+            self.enqueue(lane, outgoing);
         }
         if [&self.urgent, &self.log, &self.answers, &self.bulk].into_iter().all(Queue::is_empty) {
             return None;
@@ -237,8 +237,8 @@ impl Queues {
             if let Some(one) = self.try_next() {
                 return Some(one);
             }
-            let arrived = self.arriving.recv().await?;
-            self.enqueue(arrived);
+            let (lane, outgoing) = self.arriving.recv().await?;
+            self.enqueue(lane, outgoing);
         }
     }
 

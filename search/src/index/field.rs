@@ -39,6 +39,15 @@ pub(crate) fn sort_text(field: &Field, value: &[u8]) -> Vec<u8> {
     if ignores_case { lower_case(value) } else { value.to_vec() }
 }
 
+/// The numbers that the index has given to two versions of a document.
+#[derive(Clone, Copy)]
+pub(super) struct DocumentNumbers {
+    /// The version that is being added.
+    pub(super) document: u32,
+    /// The version that it replaces.
+    pub(super) former: Option<u32>,
+}
+
 impl FieldIndex {
     pub(super) fn new(field: &Field) -> Self {
         let structure = match field.kind {
@@ -58,9 +67,11 @@ impl FieldIndex {
     /// Adds the values of a document, in place of those of its `former` version. Counts its words in `entry`.
     pub(super) fn insert(
         &mut self,
-        (field, language): (&Field, &Language),
-        (document, former): (u32, Option<u32>),
-        (values, terms): &(Values<'_>, Terms),
+        field: &Field,
+        language: &Language,
+        DocumentNumbers { document, former }: DocumentNumbers,
+        values: &Values<'_>,
+        terms: &Terms,
         entry: &mut Entry,
     ) {
         match (&mut self.structure, values) {
@@ -68,7 +79,7 @@ impl FieldIndex {
             (Structure::Numbers(index), Values::Numbers(numbers)) => index.insert(document, numbers),
             (Structure::Places(index), Values::Places(places)) => index.insert(document, places),
             (_, Values::Strings(strings)) => {
-                self.insert_terms((field, language), document, terms, entry);
+                self.insert_terms(field, language, document, terms, entry);
                 if let Some(first) = strings.first().filter(|_| field.is_sortable) {
                     self.sort_text_bytes += first.len();
                     growth::push_at(&mut self.sort_texts, document, Some(sort_text(field, first).into()), None);
@@ -81,13 +92,7 @@ impl FieldIndex {
         }
     }
 
-    fn insert_terms(
-        &mut self,
-        (field, language): (&Field, &Language),
-        document: u32,
-        terms: &Terms,
-        entry: &mut Entry,
-    ) {
+    fn insert_terms(&mut self, field: &Field, language: &Language, document: u32, terms: &Terms, entry: &mut Entry) {
         match (&mut self.structure, &field.kind) {
             (Structure::Tags(index), _) => terms.iter().for_each(|(tag, _)| index.insert(document, tag)),
             (Structure::Text(index), FieldKind::Text { has_stems, .. }) => {

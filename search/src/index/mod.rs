@@ -15,7 +15,7 @@ use quorate_keyspace::schema::{Definition, FieldKind};
 use quorate_keyspace::{ALL_BUCKETS, Buckets, CmdError, Document, View};
 
 use self::documents::{Documents, Entry, Indexed, Weights};
-use self::field::FieldIndex;
+use self::field::{DocumentNumbers, FieldIndex};
 use self::rescan::Rescan;
 use self::terms::{Allowance, Terms};
 use crate::content::{Failure, Selector, Values, with_content};
@@ -189,8 +189,9 @@ impl Update<'_> {
                 all_values.push((values, terms));
             }
 
-            for ((field, structure), values) in fields.iter().zip(&mut index.fields).zip(&all_values) {
-                structure.insert((field, &index.language), (number, former), values, &mut entry);
+            let numbers = DocumentNumbers { document: number, former };
+            for ((field, structure), (values, terms)) in fields.iter().zip(&mut index.fields).zip(&all_values) {
+                structure.insert(field, &index.language, numbers, values, terms, &mut entry);
             }
             entry.weight += all_values.iter().map(|(values, terms)| weight_of(values, terms)).sum::<u32>();
             Ok(all_values.iter().map(|(values, _)| work_of(values)).sum::<usize>())

@@ -92,7 +92,7 @@ impl<'a> Matcher<'a> {
         if proximity.is_any() {
             return Ok(found);
         }
-        proximity::filter((self.index, self.view), children, proximity, found, self.budget)
+        proximity::filter(self.index, self.view, children, proximity, found, self.budget)
     }
 
     fn any_of(&self, children: &[Node], within: &RoaringBitmap) -> Result<RoaringBitmap, CmdError> {

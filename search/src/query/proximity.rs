@@ -25,7 +25,8 @@ fn collect_words<'a>(node: &'a Node, slot: &mut Slot<'a>) {
 
 /// Keeps the `candidates` in which the words of the `operands` are near to each other, in one text.
 pub(super) fn filter(
-    (index, view): (&Index, &View),
+    index: &Index,
+    view: &View,
     operands: &[Node],
     proximity: Proximity,
     candidates: RoaringBitmap,

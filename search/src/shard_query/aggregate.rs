@@ -22,7 +22,7 @@ pub(super) fn answer(
     budget: &Budget<'_>,
 ) -> Result<Answer, CmdError> {
     let scoring = if aggregation.has_scores { Scoring::Needed } else { Scoring::Skipped };
-    let matches = Matches::find((index, view), &aggregation.selection, scoring, budget)?;
+    let matches = Matches::find(index, view, &aggregation.selection, scoring, budget)?;
     let columns = columns(&matches, aggregation)?;
 
     // No step can run before the nearest documents of all shards are known.

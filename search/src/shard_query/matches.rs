@@ -54,7 +54,8 @@ pub(super) struct Matches<'a> {
 
 impl<'a> Matches<'a> {
     pub(super) fn find(
-        (index, view): (&'a Index, &'a View),
+        index: &'a Index,
+        view: &'a View,
         selection: &Selection,
         scoring: Scoring,
         budget: &'a Budget<'a>,

@@ -17,7 +17,7 @@ type Ranked<'a> = (Rank<&'a [u8]>, u32);
 pub(super) fn answer(index: &Index, view: &View, search: &Search, budget: &Budget<'_>) -> Result<Answer, CmdError> {
     let needs_scores = search.count > 0 && (search.has_scores || search.sort.is_none());
     let scoring = if needs_scores { Scoring::Needed } else { Scoring::Skipped };
-    let matches = Matches::find((index, view), &search.selection, scoring, budget)?;
+    let matches = Matches::find(index, view, &search.selection, scoring, budget)?;
 
     let nearest_count = matches.open_nearest_count();
     let best = best_documents(&matches, search, nearest_count.unwrap_or(search.end()), budget)?;

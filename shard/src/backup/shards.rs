@@ -71,7 +71,9 @@ pub(super) fn record_of(shard: &Executor, router: &Router) -> TenantRecord {
 pub(crate) async fn states(router: &Router) -> Result<Option<Vec<(Arc<Executor>, State)>>, ExecError> {
     for failures in 0..ATTEMPTS {
         let Some(frozen) = Frozen::take(router, failures).await? else { return Ok(None) };
-        let states = join_all(frozen.groups().iter().map(state_of).collect::<Vec<_>>()).await;
+        let states =
+            join_all(frozen.groups().iter().map(|(shard, revision)| state_of(shard, *revision)).collect::<Vec<_>>())
+                .await;
         let Some(states) = states.into_iter().collect::<Option<Vec<_>>>() else { break };
         if frozen.thaw().await {
             return Ok(Some(states));
@@ -80,14 +82,14 @@ pub(crate) async fn states(router: &Router) -> Result<Option<Vec<(Arc<Executor>,
     Err(unavailable("Not all shards have responded in time; try again"))
 }
 
-async fn state_of((shard, revision): &(Arc<Executor>, u64)) -> Option<(Arc<Executor>, State)> {
+async fn state_of(shard: &Arc<Executor>, revision: u64) -> Option<(Arc<Executor>, State)> {
     let state = if shard.engine().is_fed() {
         State::Elsewhere(HeldState::take(shard.clone(), 0).await?)
     } else {
-        shard.until_applied(*revision).await;
+        shard.until_applied(revision).await;
         State::Here(shard.group().capture(None, APPLY_TIMEOUT).await.ok()?)
     };
-    (state.revision() >= *revision).then(|| (shard.clone(), state))
+    (state.revision() >= revision).then(|| (shard.clone(), state))
 }
 
 fn unavailable(why: &str) -> ExecError {

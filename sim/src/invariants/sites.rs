@@ -157,7 +157,7 @@ impl History {
                 continue;
             }
             match inspect::read_commit(entry, nth, old) {
-                Some((id, now_ms, commands)) => self.read_commands(old, (id, now_ms), &commands, &mut touched),
+                Some((id, now_ms, commands)) => self.read_commands(old, id, now_ms, &commands, &mut touched),
                 None => self.read_unit(old, unit, new, &mut touched)?,
             }
         }
@@ -185,7 +185,7 @@ impl History {
         let (Some(old_sites), Some(sites)) = (old.sites(), new.sites()) else { return Ok(()) };
         let at = Place { site: sites.own(), now_ms: new.now_ms(), revision: 0 };
         match unit {
-            UnitFacts::Commands { commands, .. } => self.read_commands(old, (0, at.now_ms), commands, touched),
+            UnitFacts::Commands { commands, .. } => self.read_commands(old, 0, at.now_ms, commands, touched),
             UnitFacts::Expire(named) => {
                 let named: BTreeSet<&str> = named.iter().filter_map(|(_, key)| str::from_utf8(key).ok()).collect();
                 for key in named.into_iter().filter(|key| key.starts_with(PREFIX)) {
@@ -212,7 +212,7 @@ impl History {
                 for (peer, bucket) in Vec::from_iter(self.journals.keys().copied()) {
                     let cursors = [old_sites, sites].map(|sites| sites.cursor_in(peer, bucket).unwrap_or_default());
                     if cursors[0].revision < cursors[1].revision {
-                        self.deliver((peer, bucket), at, cursors, touched);
+                        self.deliver(peer, bucket, at, cursors, touched);
                     }
                 }
             }
@@ -225,7 +225,8 @@ impl History {
     fn read_commands(
         &mut self,
         shard: &View,
-        (id, now_ms): (TransactionId, u64),
+        id: TransactionId,
+        now_ms: u64,
         commands: &[CommandFacts],
         touched: &mut BTreeSet<String>,
     ) {
@@ -261,8 +262,16 @@ impl History {
     }
 
     /// A site's cursor for a peer and a bucket has advanced.
-    fn deliver(&mut self, of: (u16, Buckets), at: Place, [from, to]: [Cursor; 2], touched: &mut BTreeSet<String>) {
-        let (journal, site) = (&self.journals[&of], at.site);
+    fn deliver(
+        &mut self,
+        peer: u16,
+        bucket: Buckets,
+        at: Place,
+        [from, to]: [Cursor; 2],
+        touched: &mut BTreeSet<String>,
+    ) {
+        let journal = &self.journals[&(peer, bucket)];
+        let site = at.site;
         let after = |cursor: Cursor| journal.partition_point(|(at, _)| *at <= cursor.revision);
         let mut sent = Seen::new();
         for (key, paths) in journal[after(from)..after(to)].iter().rev().flat_map(|(_, seen)| seen) {
@@ -270,7 +279,7 @@ impl History {
         }
         let keys: Vec<&str> = sent.keys().map(String::as_str).collect();
         let known = self.oracle.seen(site, &keys);
-        self.oracle.deliver(at, (&sent, to.time_ms), |_, _| true);
+        self.oracle.deliver(at, &sent, to.time_ms, |_, _| true);
         let news = self.oracle.seen(site, &keys).into_iter().filter(|(key, paths)| known.get(key) != Some(paths));
         touched.extend(news.map(|(key, _)| key));
     }

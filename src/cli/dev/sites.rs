@@ -199,14 +199,17 @@ fn connect(sites: &[Vec<Slot>], password: Option<String>) -> Result<(), Problem>
             }
         }
     };
-    members.iter().try_for_each(|member| retry(&|| enlist(member, &members[0])))?;
+    for (client, site) in &members {
+        let (first_client, first) = &members[0];
+        retry(&|| enlist(client, site, first_client, first))?;
+    }
     members.iter().try_for_each(|(client, site)| {
         let late = || refused("not_ready", format!("see 'quorate site status' at site {}", site.name), "");
         retry(&|| fetch(client)?.filter(|site| site.is_ready()).map(drop).ok_or_else(late))
     })
 }
 
-fn enlist((client, site): &(Client, NewSite), (first_client, first): &(Client, NewSite)) -> Result<(), Problem> {
+fn enlist(client: &Client, site: &NewSite, first_client: &Client, first: &NewSite) -> Result<(), Problem> {
     if fetch(client)?.is_some() {
         // Each start has new certificates, and perhaps other members.
         let reach = Reach { addresses: site.addresses.clone(), credentials: site.credentials.clone() };

@@ -317,7 +317,9 @@ fn inspected(found: &Inspection) -> Model {
 fn round(
     disk: MemDisk,
     start: Model,
-    (policy, steps, end): (SyncPolicy, &[LogStep], &End),
+    policy: SyncPolicy,
+    steps: &[LogStep],
+    end: &End,
     counter: &mut u64,
 ) -> (MemDisk, Model) {
     let (wal, driver) = open_with(&disk, policy).expect("every round begins with a sound log");
@@ -402,7 +404,7 @@ proptest! {
         let mut model = Model::new();
         let mut counter = 0;
         for (policy, steps, end) in &rounds {
-            (disk, model) = round(disk, model, (*policy, steps, end), &mut counter);
+            (disk, model) = round(disk, model, *policy, steps, end, &mut counter);
         }
     }
 
@@ -416,7 +418,7 @@ proptest! {
     ) {
         let disk = MemDisk::new();
         let mut counter = 0;
-        let (disk, model) = round(disk, Model::new(), (policy, &steps, &End::Closed), &mut counter);
+        let (disk, model) = round(disk, Model::new(), policy, &steps, &End::Closed, &mut counter);
         let names = crate::disk::Disk::list(&disk, Path::new(DIR)).unwrap();
         let path = Path::new(DIR).join(&names[file.index(names.len())]);
         let size = disk.contents(&path).unwrap().len();

@@ -187,7 +187,7 @@ impl Inspection {
                 && !recovery::follows(&before.header, &batch.header)
             {
                 whole = false;
-                self.note_gap((*before_seq, before), (*seq, batch))?;
+                self.note_gap(*before_seq, before, *seq, batch)?;
             }
             whole = whole && batch.records.iter().all(|record| recovery::apply(&mut groups, *seq, record).is_ok());
             if whole {
@@ -227,13 +227,13 @@ impl Inspection {
         Ok(batches)
     }
 
-    fn note_gap(&mut self, (seq, before): (u64, &Batch), (after_seq, after): (u64, &Batch)) -> Result<(), WalError> {
+    fn note_gap(&mut self, before_seq: u64, before: &Batch, after_seq: u64, after: &Batch) -> Result<(), WalError> {
         let last = before.header.numbers.number;
         let next = after.header.numbers.number;
-        let end = (seq, before.offset + before.header.batch_bytes());
-        let (seq, offset) = match seq == after_seq {
-            true => end,
-            false => recovery::place_of(&*self.disk, self.salt, &self.files, end, last + 1)?,
+        let end = before.offset + before.header.batch_bytes();
+        let (seq, offset) = match before_seq == after_seq {
+            true => (before_seq, end),
+            false => recovery::place_of(&*self.disk, self.salt, &self.files, before_seq, end, last + 1)?,
         };
         let Some(path) = self.files.get(&seq).cloned() else { return Ok(()) };
         let what = match next - last {

@@ -104,7 +104,7 @@ fn orders_in(entries: &Value) -> Vec<(String, u64)> {
     entries.items().iter().map(Value::items).map(order).collect()
 }
 
-fn site_with(name: &'static str, binary: &Path, (members, shards): (usize, usize), args: &str) -> Site {
+fn site_with(name: &'static str, binary: &Path, members: usize, shards: usize, args: &str) -> Site {
     // Seven busy members share the machine.
     let args = &format!("--heartbeat-ms 200 {args}");
     let mut site = Site::of(
@@ -125,11 +125,8 @@ fn site_with(name: &'static str, binary: &Path, (members, shards): (usize, usize
 /// The second site runs this binary, and the others the present one.
 pub fn run_shop(other: &Path) {
     let own: &Path = BINARY.as_ref();
-    let mut sites = [
-        site_with("eu", own, (3, 1), UNLOAD_ALL),
-        site_with("us", other, (3, 2), ""),
-        site_with("asia", own, (1, 4), ""),
-    ];
+    let mut sites =
+        [site_with("eu", own, 3, 1, UNLOAD_ALL), site_with("us", other, 3, 2, ""), site_with("asia", own, 1, 4, "")];
     ok(&mut sites[0].conn(), "XGROUP CREATE orders shipping $ MKSTREAM");
     let (shop, token, names) = (&Shop::default(), sites[0].create(), ["eu", "us", "asia"]);
     sites[1..].iter().for_each(|site| site.join(&sites[0], &token));
@@ -175,7 +172,7 @@ pub fn run_shop(other: &Path) {
         sites[2].cluster.members[0].kill();
         sites[..2].iter().for_each(|site| drop(site.run("remove asia")));
         reconnect(&sites);
-        let lost = std::mem::replace(&mut sites[2], site_with("india", own, (1, 4), ""));
+        let lost = std::mem::replace(&mut sites[2], site_with("india", own, 1, 4, ""));
         sites[2].join(&sites[1], &token);
         open("india", &sites[2]);
         shop.progress(&["eu", "us", "india"], true);

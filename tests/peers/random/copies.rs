@@ -14,14 +14,15 @@ use super::search::{Difference, search, show_call};
 
 /// Uses the commands of this version of Redis. Returns the differences.
 pub fn run([source, copy]: [SocketAddr; 2], version: [u32; 2], seed: u64, commands: usize) -> Vec<String> {
-    run_without([source, copy], version, (seed, commands), |_| false)
+    run_without([source, copy], version, seed, commands, |_| false)
 }
 
 /// Compares a source with its copy like [`run`], but skips the steps that have an `omitted` call.
 pub fn run_without(
     [source, copy]: [SocketAddr; 2],
     version: [u32; 2],
-    (seed, commands): (u64, usize),
+    seed: u64,
+    commands: usize,
     omitted: fn(&Call) -> bool,
 ) -> Vec<String> {
     let (mut conns, mut sequence) = ([source, copy].map(|addr| Conn::open(addr).unwrap()), 0);

@@ -65,7 +65,7 @@ fn shards_stay_equal_to_their_source_under_random_commands() {
     let replica = RedisServer::start(&mut PortBlock::take(), &[]);
     crate::links::replicate(&replica, group.members[0].client);
     for copy in [group.members[0].client, replica.addr] {
-        report(&run_without([redis.addr, copy], version, (seed, commands / 4), sorts_by_pattern));
+        report(&run_without([redis.addr, copy], version, seed, commands / 4, sorts_by_pattern));
     }
 }
 

@@ -334,7 +334,7 @@ impl KeyspaceState {
         self.revision += 1;
         let revision = self.revision;
         for (slots, due) in self.view.dbs.iter_mut().zip(&mut self.due) {
-            self.garbage.database((slots.take_buckets(foreign, revision), due.take_buckets(foreign)));
+            self.garbage.database(slots.take_buckets(foreign, revision), due.take_buckets(foreign));
         }
     }
 
@@ -419,7 +419,7 @@ impl KeyspaceState {
         self.layout.outgoing = None;
         let (revision, mut due) = (self.revision, take(&mut self.released_due).into_iter());
         for kept in self.view.released.iter_mut().chain(&mut self.view.outgoing_shadows) {
-            self.garbage.database((kept.take_buckets(outgoing.buckets, revision), due.next().unwrap_or_default()));
+            self.garbage.database(kept.take_buckets(outgoing.buckets, revision), due.next().unwrap_or_default());
         }
         debug_assert!(!self.keeps_released_keys(), "invariant: all released keys are in the buckets of their move");
     }

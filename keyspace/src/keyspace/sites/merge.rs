@@ -58,7 +58,7 @@ impl KeyspaceState {
         let has_horizon = sites.horizon_ms(self.now_ms) > 0;
         for key in &keys {
             self.prepare_key(key.db, key.key);
-            self.merge_key(&sites, (sender, &head), key, has_horizon);
+            self.merge_key(&sites, sender, &head, key, has_horizon);
         }
         // Only complete rounds let a full site expire keys, so it must hold the data of all sites for a while.
         // Each rejects writes at its own limit. One more share covers differences in their overhead.
@@ -116,7 +116,7 @@ impl KeyspaceState {
         ttls
     }
 
-    fn merge_key(&mut self, sites: &Sites, (sender, head): (u16, &Head), incoming: &PageKey<'_>, has_horizon: bool) {
+    fn merge_key(&mut self, sites: &Sites, sender: u16, head: &Head, incoming: &PageKey<'_>, has_horizon: bool) {
         let (db, place) = (incoming.db, self.place(incoming.key));
         let ttls = (head.version >= Version::Two).then(|| self.begin_ttl_merge(place, head, incoming));
 

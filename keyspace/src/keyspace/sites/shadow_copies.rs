@@ -39,12 +39,12 @@ fn copy_of(shadow: &Item, ends: Option<usize>, encoding: Encoding) -> Option<Ite
     };
     let mut copy = Cells::new(shadow.revision());
     for record in kept.into_iter().flat_map(|positions| cells.records().range(positions)) {
-        copy.put((record.kind(), &record.name), &record.cell(), None, encoding);
+        copy.put(record.kind(), &record.name, &record.cell(), None, encoding);
     }
     // A new consumer group must know that it has a predecessor.
     for record in cells.deleted_in(Kind::Stream, Part::GROUPS).filter(|_| ends.is_none()) {
         if cells.find(Kind::Stream, &record.name).is_none() {
-            copy.put((Kind::Stream, &record.name), &cells.cell(Kind::Stream, &record.name), None, encoding);
+            copy.put(Kind::Stream, &record.name, &cells.cell(Kind::Stream, &record.name), None, encoding);
         }
     }
 

@@ -117,16 +117,16 @@ impl Oracle {
 
     /// A site has merged a page from this time. It sees all that the sender had seen of the elements that the page
     /// `covers`.
-    pub fn deliver(&mut self, at: Place, (sent, sent_ms): (&Seen, u64), covers: impl Fn(&str, &Path) -> bool) {
+    pub fn deliver(&mut self, at: Place, sent: &Seen, sent_ms: u64, covers: impl Fn(&str, &Path) -> bool) {
         for (key, theirs) in sent {
             let covered = Paths::from_iter(theirs.clone().into_iter().filter(|(path, _)| covers(key, path)));
             if !covered.is_empty() {
-                self.merge(at, key, (theirs, sent_ms), &covered);
+                self.merge(at, key, theirs, sent_ms, &covered);
             }
         }
     }
 
-    fn merge(&mut self, at: Place, key: &str, (theirs, sent_ms): (&Paths, u64), covered: &Paths) {
+    fn merge(&mut self, at: Place, key: &str, theirs: &Paths, sent_ms: u64, covered: &Paths) {
         let mut ours = self.paths_of(at.site, key);
         let only_joins = self.corrections == Corrections::None;
         let are_live = !only_joins && self.has_data(&ours) && self.has_data(theirs);

@@ -253,7 +253,7 @@ impl World {
             other => panic!("a page got the reply {other:?}"),
         };
         let (buckets, paths) = self.sites[&round.to].keyspace.paths_of_page(bytes).unwrap();
-        self.oracle.deliver(self.place(round.to), (&round.seen, round.time_ms), |key: &str, (kind, name): &Path| {
+        self.oracle.deliver(self.place(round.to), &round.seen, round.time_ms, |key: &str, (kind, name): &Path| {
             let key = real(key).into_bytes();
             // The cell of the TTL also holds the traces.
             let name = if *kind == oracle::TTL { &[] } else { &name[..] };

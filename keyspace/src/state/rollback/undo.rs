@@ -42,7 +42,9 @@ impl KeyspaceState {
         let Some(before) = self.rollback.take() else { return };
         self.room.sure = 0;
         if complete {
-            before.dbs.into_iter().filter_map(|former| former.flushed).for_each(|all| self.garbage.database(all));
+            for (slots, due) in before.dbs.into_iter().filter_map(|former| former.flushed) {
+                self.garbage.database(slots, due);
+            }
             return;
         }
         // Invariant: no chunk has a later revision than the view, because later commands get the same revisions again.
@@ -77,8 +79,9 @@ impl KeyspaceState {
     fn restore(&mut self, former: FormerDatabase) -> (u16, Slots, Expiries) {
         let (at, revision) = (usize::from(former.now), self.view.revision);
         if let Some((slots, due)) = former.flushed {
-            let changed = (replace(&mut self.view.dbs[at], slots), replace(&mut self.due[at], due));
-            self.garbage.database(changed);
+            let changed_slots = replace(&mut self.view.dbs[at], slots);
+            let changed_due = replace(&mut self.due[at], due);
+            self.garbage.database(changed_slots, changed_due);
         }
         for (key, item) in former.keys.into_items() {
             let place = self.view.place(&key);
@@ -103,11 +106,12 @@ impl KeyspaceState {
     /// Removes all keys of a database.
     pub(crate) fn flush(&mut self, db: u16) {
         let at = usize::from(db);
-        let all = (take(&mut self.view.dbs[at]), take(&mut self.due[at]));
+        let slots = take(&mut self.view.dbs[at]);
+        let due = take(&mut self.due[at]);
         self.view.dbs[at].moved(self.view.revision);
-        match self.rollback.as_mut().map(|script| &mut script.database(db, &all.0).flushed) {
-            Some(flushed @ None) => *flushed = Some(all),
-            _ => self.garbage.database(all),
+        match self.rollback.as_mut().map(|script| &mut script.database(db, &slots).flushed) {
+            Some(flushed @ None) => *flushed = Some((slots, due)),
+            _ => self.garbage.database(slots, due),
         }
     }
 

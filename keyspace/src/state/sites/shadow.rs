@@ -143,7 +143,7 @@ impl<'a> Shadow<'a> {
         let old = found.map(|(position, record)| (position, record.is_live()));
         let mut cell = found.map(|(_, record)| record.cell()).unwrap_or_default();
         change(&mut cell);
-        self.cells.put((kind, name), &cell, old, self.encoding);
+        self.cells.put(kind, name, &cell, old, self.encoding);
         self.work += 1;
         self.tombstones += i64::from(!cell.is_live()) - i64::from(old.is_some_and(|(_, was_live)| !was_live));
         if !cell.is_live() {

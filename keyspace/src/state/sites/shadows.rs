@@ -216,7 +216,7 @@ impl KeyspaceState {
     /// chunks.
     pub(crate) fn drop_sites(&mut self) {
         for (slots, due) in self.view.shadows.iter_mut().zip(&mut self.shadow_due) {
-            self.garbage.database((take(slots), take(due)));
+            self.garbage.database(take(slots), take(due));
             slots.moved(self.view.revision);
         }
         (self.view.sites, self.view.shadow_state) = (None, ShadowState::default());

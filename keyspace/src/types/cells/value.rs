@@ -177,7 +177,7 @@ impl Cells {
     }
 
     /// Stores the cell of a path. `old` is the position of the one that it replaces, and whether that is live.
-    pub(crate) fn put(&mut self, (kind, name): (Kind, &[u8]), cell: &Cell, old: Option<(usize, bool)>, how: Encoding) {
+    pub(crate) fn put(&mut self, kind: Kind, name: &[u8], cell: &Cell, old: Option<(usize, bool)>, how: Encoding) {
         let (order, mut buffer) = (self.order(tag_of(kind, cell), name), Vec::with_capacity(64));
         // Only a packed record has a generation.
         let record = Record::of(order, cell, if order.0.0 > 0 { Encoding::Packed } else { how }, &mut buffer);
@@ -224,7 +224,7 @@ impl Cells {
         for record in self.0.remove_range(positions).iter() {
             let mut cell = record.cell();
             cell.cancel(revision);
-            self.put((record.kind(), &record.name), &cell, None, how);
+            self.put(record.kind(), &record.name, &cell, None, how);
         }
     }
 
@@ -235,7 +235,7 @@ impl Cells {
             ((Reverse(self.generation() + 1), DELETION, &[][..]), Cell { changed: revision, ..Cell::default() });
         self.0.push_front(Record::of(order, &cell, Encoding::Packed, &mut Vec::new()));
         if let Some(expiry) = expiry {
-            self.put((Kind::Expiry, &[]), &expiry, None, Encoding::Packed);
+            self.put(Kind::Expiry, &[], &expiry, None, Encoding::Packed);
         }
     }
 

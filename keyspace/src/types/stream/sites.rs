@@ -141,7 +141,7 @@ impl Acks {
     }
 
     /// Whether the group is done with an entry of a site.
-    pub(super) fn covers(&self, (site, entry): (u16, Mark)) -> bool {
+    pub(super) fn covers(&self, site: u16, entry: Mark) -> bool {
         entry.id <= self.start
             || self.marks.get(&site).is_some_and(|mark| entry.id <= mark.id && entry.time_ms <= mark.time_ms)
     }

@@ -86,7 +86,7 @@ impl Ref {
 
     /// Whether the member is before a place in the order, or at that place if `including`.
     #[inline]
-    fn precedes(&self, (score, name): (u64, &[u8]), including: bool) -> bool {
+    fn precedes(&self, score: u64, name: &[u8], including: bool) -> bool {
         let order = self.score.cmp(&score).then_with(|| self.member.key().cmp(name));
         order.is_lt() || including && order.is_eq()
     }
@@ -214,8 +214,8 @@ impl Table {
     }
 
     /// Returns the number of entries before a place in the order, with the one there if `including`.
-    pub(super) fn position(&self, at: (u64, &[u8]), including: bool) -> usize {
-        self.order.partition_point(at.0, |other| other.precedes(at, including))
+    pub(super) fn position(&self, score: u64, name: &[u8], including: bool) -> usize {
+        self.order.partition_point(score, |other| other.precedes(score, name, including))
     }
 
     /// Sets the score of a member. Returns the previous one.
@@ -225,8 +225,8 @@ impl Table {
         if let Some(old) = &old {
             self.unlink(old);
         }
-        let at = place(entry);
-        self.order.insert_sorted(at.0, |other| other.precedes(at, false), &Ref { score: at.0, member: new });
+        let (score, name) = place(entry);
+        self.order.insert_sorted(score, |other| other.precedes(score, name, false), &Ref { score, member: new });
         old.map(|old| old.entry().1)
     }
 
@@ -239,8 +239,8 @@ impl Table {
     }
 
     fn unlink(&mut self, member: &Member) {
-        let at = member.place();
-        self.order.remove_sorted(at.0, |other| other.precedes(at, true));
+        let (score, name) = member.place();
+        self.order.remove_sorted(score, |other| other.precedes(score, name, true));
     }
 
     /// Removes the members at these positions, and returns what is to be freed.

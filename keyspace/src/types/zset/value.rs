@@ -246,14 +246,14 @@ impl<'a> ZSetRef<'a> {
     /// The position of a member, and its score.
     pub fn rank(self, member: &[u8]) -> Option<(usize, f64)> {
         let score = self.get(member)?;
-        Some((self.position((ascending(score), member), false), score))
+        Some((self.position(ascending(score), member, false), score))
     }
 
     /// The positions of the members whose scores are in a range. [`ZSetRef::range`] returns them.
     pub fn by_score(self, scores: impl RangeBounds<f64>) -> Range<usize> {
         // The empty member is the first one of its score, and the successor of a score has no members in between.
-        let before = |score: f64| self.position((ascending(score), &[]), false);
-        let behind = |score: f64| self.position((ascending(score) + 1, &[]), false);
+        let before = |score: f64| self.position(ascending(score), &[], false);
+        let behind = |score: f64| self.position(ascending(score) + 1, &[], false);
         let start = match scores.start_bound() {
             Bound::Included(score) => before(*score),
             Bound::Excluded(score) => behind(*score),
@@ -278,7 +278,7 @@ impl<'a> ZSetRef<'a> {
         if let (Some((_, first)), Some((_, last))) = scores
             && first == last
         {
-            return table.position((ascending(first), name), including);
+            return table.position(ascending(first), name, including);
         }
         let (mut low, mut high) = (0, self.len());
         while low < high {
@@ -291,13 +291,14 @@ impl<'a> ZSetRef<'a> {
         low
     }
 
-    fn position(self, at: (u64, &[u8]), including: bool) -> usize {
+    fn position(self, score: u64, name: &[u8], including: bool) -> usize {
         match self.0 {
             ReprRef::Packed(packed) => {
+                let at = (score, name);
                 let before = |entry: &Entry<'_>| place(*entry) < at || including && place(*entry) == at;
                 packed.iter().take_while(before).count()
             }
-            ReprRef::Table(table) => table.position(at, including),
+            ReprRef::Table(table) => table.position(score, name, including),
         }
     }
 

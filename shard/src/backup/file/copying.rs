@@ -11,16 +11,17 @@ use super::reading::{Facts, Listed, Start, read_files};
 use crate::catalog::DEFAULT_TENANT;
 use crate::packing::{Packer, Packing};
 
-/// Verifies the backup `path` while it copies it to an output with its own name.
+/// Verifies the backup `path` while it copies it to `output`. Errors of the output mention `output_name`.
 pub(super) fn copy(
     path: &Path,
     input: impl Read,
-    (output, name): (&mut dyn Write, &Path),
+    output: &mut dyn Write,
+    output_name: &Path,
     packing: &Packing,
     progress: &mut impl FnMut(u64, u64, u64),
 ) -> Result<(Facts, BTreeMap<String, Start>), FileError> {
     let stored = CountedOutput { output, bytes: 0, has_failed: false };
-    let mut packer = Packer::new(stored, packing).map_err(io_error("write", name))?;
+    let mut packer = Packer::new(stored, packing).map_err(io_error("write", output_name))?;
 
     let mut starts = BTreeMap::new();
     let (read, written) = {
@@ -29,9 +30,9 @@ pub(super) fn copy(
         (read, tee.failed.take().map_or_else(|| tee.output.flush(), Err))
     };
 
-    written.map_err(io_error("write", name))?;
+    written.map_err(io_error("write", output_name))?;
     let facts = read.map_err(FileError::broken(path))?;
-    let stored = packer.finish().map_err(io_error("write", name))?;
+    let stored = packer.finish().map_err(io_error("write", output_name))?;
     Ok((Facts { bytes: stored.bytes, ..facts }, starts))
 }
 

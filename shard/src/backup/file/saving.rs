@@ -182,7 +182,7 @@ pub fn save_packed(
     mut progress: impl FnMut(u64, u64, u64),
 ) -> Result<Saved, FileError> {
     if let Some(mut remote) = Remote::begin(path, estimated_bytes).map_err(io_error("write", path))? {
-        let (facts, starts) = copy(path, input, (&mut remote, path), packing, &mut progress)?;
+        let (facts, starts) = copy(path, input, &mut remote, path, packing, &mut progress)?;
         return Ok(Saved {
             remote: Some(remote),
             part: PathBuf::new(),
@@ -206,7 +206,7 @@ pub fn save_packed(
     let file = options.open(&part).map_err(io_error("write", &part))?;
     let guard = Unfinished(&part);
     let mut output = BackupOutput { file: &file, path: &part };
-    let (facts, starts) = copy(path, input, (&mut output, &part), packing, &mut progress)?;
+    let (facts, starts) = copy(path, input, &mut output, &part, packing, &mut progress)?;
     file.sync_all().map_err(io_error("sync", &part))?;
     std::mem::forget(guard);
     Ok(Saved { remote: None, part, path: path.to_owned(), facts, starts, named: false })

@@ -130,7 +130,7 @@ impl<'a> RecoveryScan<'a> {
             return None;
         }
 
-        let (seq, offset) = place_of(self.disk, self.salt, self.files, (seq, end), number + 1).ok()?;
+        let (seq, offset) = place_of(self.disk, self.salt, self.files, seq, end, number + 1).ok()?;
         let what = format!("batch {} is damaged or missing, but later batches exist", number + 1);
         Some(corrupt(self.files.get(&seq)?, offset, what))
     }
@@ -207,11 +207,11 @@ impl<'a> RecoveryScan<'a> {
 
         // The rest only finds the place for the error. A later header in the same segment shows that the damage is in
         // that segment.
-        let here = (end.segment, if end.batches == 0 { BLOCK_BYTES } else { scan.end });
+        let valid_end = if end.batches == 0 { BLOCK_BYTES } else { scan.end };
         let is_number_known = last.is_some() || end.segment == 1;
         let (seq, offset) = match scan.proof_behind {
-            None if is_number_known => place_of(self.disk, self.salt, self.files, here, next)?,
-            _ => here,
+            None if is_number_known => place_of(self.disk, self.salt, self.files, end.segment, valid_end, next)?,
+            _ => (end.segment, valid_end),
         };
         let batch = if is_number_known { format!("batch {next}") } else { "the first batch".to_owned() };
         let what = format!("{batch} is damaged or missing, although it was acknowledged");
@@ -239,7 +239,8 @@ pub(in crate::wal) fn place_of(
     disk: &dyn Disk,
     salt: u64,
     files: &BTreeMap<u64, PathBuf>,
-    (seq, end): (u64, u64),
+    seq: u64,
+    end: u64,
     next: u64,
 ) -> Result<(u64, u64), WalError> {
     let block = |seq: u64, at| match files.get(&seq) {

@@ -154,7 +154,7 @@ impl Merge<'_, '_> {
         let earlier = former.map_or(Some(&acks), Option::as_ref).filter(|earlier| acks.continues(earlier));
         let is_covered = |id: &Id| {
             let origin = cells.part(Part::Entry(*id)).and_then(|entry| entry.origin());
-            origin.is_none_or(|(site, _, mark)| acks.covers((site, mark)))
+            origin.is_none_or(|(site, _, mark)| acks.covers(site, mark))
         };
         let head = stream.head();
         let from = acks.start.max(match earlier {

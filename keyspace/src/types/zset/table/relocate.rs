@@ -50,8 +50,8 @@ fn unshared_ref<'a>(member: &Member, order: &'a mut Sequence<Refs>) -> Option<&'
         return None;
     }
 
-    let place = member.place();
-    let page = order.unshared_page(place.0, |other| other.precedes(place, true))?;
+    let (score, name) = member.place();
+    let page = order.unshared_page(score, |other| other.precedes(score, name, true))?;
     page.0.iter_mut().find(|other| other.member.0.is(&member.0))
 }
 
