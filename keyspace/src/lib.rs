@@ -81,9 +81,11 @@ pub use entry::{
     encode_waiting_call_unit,
 };
 pub use keyspace::{
-    Applied, ApplyOptions, Claim, DefragCursor, Departures, EvictionSample, Evictor, Excess, FlashUsage, IndexChanges,
-    Keyspace, MIN_FLASH_BUDGET, Parcel, SweepBatch, SweepGoal, SweepPlan, Sweeper,
+    Applied, ApplyOptions, DefragCursor, Departures, EvictionSample, Evictor, Excess, FlashUsage, IndexChanges,
+    Keyspace, MIN_FLASH_BUDGET, SlotClaim, SweepBatch, SweepGoal, SweepPlan, Sweeper,
 };
+// The name in earlier releases. `compat.rs` lies in a lower layer than this type.
+pub use keyspace::SlotClaim as Claim;
 pub use portable::Portable;
 pub use quorate_lua::cache::{Account as CodeAccount, CodeCache, limit_code_of_threads};
 pub use quorate_lua::{LocalFailure, check_memory as check_script_memory, limit_large_scripts};
@@ -96,6 +98,7 @@ pub use state::link::{Link, LinkPosition, LinkRoute, LinkStep};
 pub use state::prefetch::Prefetch;
 pub use state::shards::layout::{Layout, Move};
 pub use state::shards::locks::{Decision, ShardLock, TransactionId};
+pub use state::shards::parcel::Parcel;
 pub use state::sites::tombstones::Tombstones;
 pub use state::subscribers::{SubscriberReport, TopicKind};
 pub use state::users::{StoredUser, StoredUsers, UserChange};

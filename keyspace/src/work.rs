@@ -292,8 +292,7 @@ impl KeyspaceState {
             Step::ClearRecords => records(Some(&self.records)),
             Step::Release(_) => records(Some(&self.records)) + 10 * self.waiting.len() as u64,
             Step::Adopt(adoption) => {
-                let incoming =
-                    self.parcel.iter().flat_map(|(_, parts)| parts).nth(self.dbs.len()).map(|(records, _)| records);
+                let incoming = self.parcel.as_ref().and_then(|parcel| parcel.records(self.dbs.len()));
                 records(incoming) + adoption.definitions.len() as u64
             }
             Step::Found(..) | Step::Drop(_) | Step::Lock(..) | Step::Abort(_) | Step::Forget(_) => 0,

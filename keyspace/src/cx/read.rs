@@ -407,7 +407,7 @@ impl<'a> ReadCx<'a> {
 
     /// Call this before a look at the whole database. Under a probe, the look ignores locks, because a busy shard
     /// always has some. The leader has then waited for the locks that it found when the read arrived
-    /// ([`Claim::is_listing`](crate::Claim::is_listing)).
+    /// ([`SlotClaim::is_listing`](crate::SlotClaim::is_listing)).
     pub(crate) fn enter_all(&self) {
         if let Some(moment) = self.moment.filter(|moment| self.view.has_obstacles() && moment.probe.get().is_none()) {
             moment.obstacle.update(|first| first.or_else(|| self.view.obstacle_to_all()));

@@ -12,7 +12,7 @@ use crate::effects::{Effects, Event};
 use crate::flash::allowance::EntryRounds;
 use crate::item::{Head, Item, NEVER};
 use crate::state::blocking::waiters::{Wait, Waiters};
-use crate::state::db::{Database, Expiries, Place, Slot, Slots};
+use crate::state::db::{Database, Expiries, Place, Slot};
 use crate::state::dirty_keys::DirtyKeys;
 use crate::state::garbage::Garbage;
 use crate::state::records::RecordIndex;
@@ -20,6 +20,7 @@ use crate::state::rollback::point::RollbackPoint;
 use crate::state::scripts::account::{ScriptAccount, TRANSACTION_SCRIPTS};
 use crate::state::scripts::cache::ScriptUse;
 use crate::state::shards::outbox::{self, OutboxIndex};
+use crate::state::shards::parcel::Parcel;
 use crate::state::sites::touches::{Touch, Touched, Touches};
 use crate::state::view::{ShowView, View};
 use crate::types::value::ValueRef;
@@ -35,8 +36,8 @@ pub(crate) struct KeyspaceState {
     pub(crate) shadow_due: Vec<Expiries>,
     /// One for each of [`View::released`] and then of their shadows, until the target of the move has taken them.
     pub(crate) released_due: Vec<Expiries>,
-    /// The number and the buckets of the move that an entry is about to adopt.
-    pub(crate) parcel: Option<(u64, Vec<(Slots, Expiries)>)>,
+    /// The keys of the move that an entry is about to adopt.
+    pub(crate) parcel: Option<Parcel>,
     /// The version that a change of the users gets in all shards.
     pub(crate) users_version: Option<u64>,
     /// While all shards commit a load: which databases have keys in any of them, and which have staged ones.

@@ -1,83 +1,94 @@
-//! Locks with a batch: the units of several clients, or a pipeline, share one transaction across shards.
+//! Locks with a *batch*: the units of several clients, or a pipeline, share one transaction across shards.
 //!
-//! Each unit runs as it would alone, with its own admission, client, limits and reply. Waiting calls run between the
-//! units, and between the commands of a pipeline.
+//! Each unit runs as it would alone, with its own admission, client, limits and reply. Blocking calls that wait are
+//! served between the units, and between the commands of a pipeline. `transactions.rs` has the protocol.
 
 use crate::base::error::{CmdError, Corrupt};
 #[cfg(madsim)]
 use crate::base::mutants::{self, Mutant};
 use crate::base::reply::ReplyBuf;
 use crate::base::wire;
-use crate::entry::{Commands, Unit};
-use crate::keyspace::shards::transactions::runs_script;
-use crate::keyspace::units::Sender;
+use crate::entry::Unit;
+use crate::keyspace::shards::parts::{ClientUnit, Commit, Execution, inner_reply, runs_script};
 use crate::state::keyspace_state::KeyspaceState;
-use crate::state::shards::locks::{Decision, ShardLock, TransactionId};
+use crate::state::shards::locks::Decision;
 
-/// No client sees it, because the member then runs each request alone.
+/// No client sees this error, because the member then runs each request alone.
 const HAS_WAITING_CALLS: CmdError = CmdError::fixed("ERR a call waits for a key of the batch");
 
-impl KeyspaceState {
-    /// Whether the coordinator of a batch may get copies of these keys. If not, writes the reply. This shard would
-    /// learn only the result of all units, so one could take an element for which a call has waited.
-    pub(super) fn lends_to_batch(&self, keys: &[&[u8]], out: &mut ReplyBuf) -> bool {
-        let is_awaited = |key: &&[u8]| (0..self.databases()).any(|db| self.waiters.steps(db, key, 1) > 0);
-        let has_calls = !self.waiters.is_empty() && keys.iter().any(is_awaited);
-        if has_calls {
-            out.fail(&HAS_WAITING_CALLS);
-        }
-        !has_calls
-    }
+/// The decoded part of a lock with a batch.
+struct Batch<'a> {
+    units: Vec<ClientUnit<'a>>,
+    has_script: bool,
+}
 
-    /// Ends a lock with a batch, and runs its units. The coordinator also gets the values of the other shards.
-    pub(super) fn run_batch(
-        &mut self,
-        (id, lock): (TransactionId, &ShardLock<'_>),
-        decision: &mut Decision,
-        values: Option<&[&[u8]]>,
-        sender: Sender,
-        out: &mut ReplyBuf,
-    ) -> Result<(), Corrupt> {
-        let (mut units, mut has_script) = (Vec::new(), false);
-        for (client, unit) in lock.units()? {
-            let unit = Unit::read(unit)?;
+impl<'a> Batch<'a> {
+    fn of(commit: Commit<'a>) -> Result<Self, Corrupt> {
+        let mut units = Vec::new();
+        let mut has_script = false;
+
+        // All clients belong to the member that has proposed the step.
+        let member = commit.sender.map(|(member, _)| member);
+        for (client, encoded) in commit.lock.units()? {
+            let unit = Unit::read(encoded)?;
             has_script |= runs_script(&unit, &mut Vec::new())?;
+
             let Unit::Commands(commands) = unit else {
                 return Err(Corrupt::Bytes { what: "lock", why: "unknown kind of unit in a batch" });
             };
-            units.push((commands, sender.map(|(owner, _)| owner).zip(client)));
+            units.push(ClientUnit { commands, sender: member.zip(client) });
         }
+
         #[cfg(madsim)]
-        if let Some(first) = units.first().map(|(commands, _)| commands.admission)
+        if let Some(first) = units.first().map(|unit| unit.commands.admission)
             && mutants::on(Mutant::FirstAdmissionForAll)
         {
-            units.iter_mut().for_each(|(commands, _)| commands.admission = first);
+            units.iter_mut().for_each(|unit| unit.commands.admission = first);
         }
-        if has_script || values.is_some() && lock.gathers {
-            // Invariant: readers get a state with the lock, because other shards may have committed already.
+        Ok(Self { units, has_script })
+    }
+}
+
+impl KeyspaceState {
+    /// Why the coordinator of a batch must not get copies of these keys. This shard would learn only the result of all
+    /// units, so a later unit could take an element for which a blocking call has waited.
+    pub(super) fn refusal_of_batch(&self, keys: &[&[u8]]) -> Option<CmdError> {
+        // A new element causes work only if a call waits for its key.
+        let is_awaited = |key: &&[u8]| (0..self.databases()).any(|db| self.waiters.steps(db, key, 1) > 0);
+        let has_waiting_calls = !self.waiters.is_empty() && keys.iter().any(is_awaited);
+        has_waiting_calls.then_some(HAS_WAITING_CALLS)
+    }
+
+    /// Ends a lock with a batch, and runs its units. Writes the reply to each, after its length.
+    pub(super) fn run_batch(
+        &mut self,
+        commit: Commit<'_>,
+        decision: &mut Decision,
+        out: &mut ReplyBuf,
+    ) -> Result<(), Corrupt> {
+        let Batch { units, has_script } = Batch::of(commit)?;
+        let execution = commit.execution();
+
+        // Invariant: reads that run meanwhile get a state with the lock, because other shards may have committed
+        // already.
+        if has_script || matches!(execution, Execution::OnCopies { .. }) {
             self.show_state();
         }
-        // Waiting calls cannot run under a lock.
-        self.remove_lock(id, lock);
-        self.revision = self.revision.max(decision.revision);
-        let own_now_ms = std::mem::replace(&mut self.now_ms, decision.now_ms);
-        let buffer = |_| if out.is_muted() { ReplyBuf::muted() } else { ReplyBuf::new(out.proto()) };
-        let mut replies: Vec<ReplyBuf> = units.iter().map(buffer).collect();
-        match values {
-            None if lock.gathers => self.install(id, lock, &decision.changes)?,
-            Some(values) if lock.gathers => {
-                decision.changes = self.run_gathered(lock, &units, values, &mut replies)?.into();
-                decision.revision = self.revision;
+
+        // The lock ends before the units run, because it would keep blocking calls from being served between them.
+        self.remove_lock(commit.id, commit.lock);
+
+        let own_now_ms = self.enter_time_of(decision);
+        let mut replies: Vec<ReplyBuf> = units.iter().map(|_| inner_reply(out)).collect();
+        match execution {
+            Execution::OnOwnKeys => self.run_on_own_keys(&units, &mut replies)?,
+            Execution::OnCopies { values } => {
+                self.run_on_copies(commit.lock, &units, values, decision, &mut replies)?
             }
-            _ => {
-                for ((commands, sender), out) in units.iter().zip(&mut replies) {
-                    self.begin_locked_unit(commands, out);
-                    self.run_commands(&mut commands.clone(), *sender, &mut Vec::new(), out)?;
-                    self.serve_ready()?;
-                }
-            }
+            Execution::Install => self.install_changes(commit.id, commit.lock, &decision.changes)?,
         }
-        self.now_ms = self.now_ms.max(own_now_ms);
+        self.leave_time_of_decision(own_now_ms);
+
         for reply in replies {
             let mut length = Vec::new();
             wire::put_len(&mut length, reply.bytes().len());
@@ -87,10 +98,12 @@ impl KeyspaceState {
         Ok(())
     }
 
-    /// Begins a unit that its lock has admitted. No user can have changed since, because that needs the whole shard.
-    pub(super) fn begin_locked_unit(&mut self, commands: &Commands<'_>, out: &mut ReplyBuf) {
-        self.open_account();
-        self.admit(&commands.admission, out);
-        out.set_proto(commands.proto);
+    fn run_on_own_keys(&mut self, units: &[ClientUnit<'_>], replies: &mut [ReplyBuf]) -> Result<(), Corrupt> {
+        for (unit, out) in units.iter().zip(replies) {
+            self.begin_locked_unit(&unit.commands, out);
+            self.run_commands(&mut unit.commands.clone(), unit.sender, &mut Vec::new(), out)?;
+            self.serve_ready()?;
+        }
+        Ok(())
     }
 }

@@ -1,7 +1,8 @@
 //! The keys that new colocation rules give to other shards, in pieces that fit into log entries.
+//! `colocation.rs` has the protocol.
 //!
-//! A *piece* is a part of a packed view. Only its first piece has the view's header, so a value of any size can span
-//! several.
+//! The keys for one target form *shipments*, each a packed view. A *piece* holds a header and some chunks of one
+//! shipment, so a value of any size can span several pieces. The header is empty in all but the shipment's first piece.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -18,65 +19,115 @@ use crate::trie::Keyed;
 /// A piece ends with the chunk that reaches this size.
 const PIECE_BYTES: usize = 1 << 20;
 
+/// A later piece of a shipment begins with this byte: the length of its empty header.
+const EMPTY_HEADER: u8 = 0;
+
 /// Keys for one shard, and what is left to send of them.
 struct Shipment {
+    /// The shard's position in [`Departures::targets`].
     target: usize,
     keys: View,
+    /// The header of `keys`, until the first piece has taken it.
     header: Vec<u8>,
-    chunks: VecDeque<u128>,
+    /// The ids of the chunks that no piece has yet.
+    unsent_chunks: VecDeque<u128>,
+}
+
+/// One slot of one database.
+#[derive(Clone, Copy)]
+struct DatabaseSlot {
+    db: u16,
+    slot: u16,
+}
+
+/// A key that leaves the shard.
+struct Departure {
+    /// The position of its next shard in [`Departures::targets`].
+    target: usize,
+    item: Item,
 }
 
 /// Yields the pieces, each with the position of its target. It visits all keys, and waits for those on flash.
 pub struct Departures {
     view: View,
-    rules: Colocation,
+    new_rules: Colocation,
+    /// The buckets of each shard.
     targets: Vec<Buckets>,
-    /// The databases and slots that are left to visit.
-    slots: Vec<(u16, u16)>,
+    unvisited: Vec<DatabaseSlot>,
+    /// The keys of visited slots that are not yet all in pieces.
     shipments: Vec<Shipment>,
 }
 
 impl Departures {
     /// `targets` has the buckets of each shard.
     pub fn of(view: View, rules: Vec<String>, targets: Vec<Buckets>) -> Self {
-        let slots = (0..).zip(&view.dbs).flat_map(|(db, all)| all.filled().map(move |(slot, _)| (db, slot))).collect();
-        Self { rules: Colocation::NONE.changed_to(rules, 0), view, targets, slots, shipments: Vec::new() }
+        let mut unvisited = Vec::new();
+        for (db, slots) in (0..).zip(&view.dbs) {
+            unvisited.extend(slots.filled().map(|(slot, _)| DatabaseSlot { db, slot }));
+        }
+
+        let new_rules = Colocation::NONE.changed_to(rules, 0);
+        Self { view, new_rules, targets, unvisited, shipments: Vec::new() }
     }
 
     /// The stored bytes that each target would get.
     pub fn sizes(&self) -> Vec<u64> {
         let mut sizes = vec![0; self.targets.len()];
-        for (target, item) in self.slots.iter().flat_map(|(db, slot)| self.leaving(*db, *slot)) {
+        for Departure { target, item } in self.unvisited.iter().flat_map(|origin| self.departures_from(*origin)) {
             sizes[target] += item.stored_bytes();
         }
         sizes
     }
 
-    fn leaving(&self, db: u16, slot: u16) -> impl Iterator<Item = (usize, Item)> {
-        let keys = self.view.dbs[usize::from(db)].slot(slot).into_iter().flat_map(|keys| keys.iter());
+    fn departures_from(&self, origin: DatabaseSlot) -> impl Iterator<Item = Departure> {
+        let keys = self.view.dbs[usize::from(origin.db)].slot(origin.slot).into_iter().flat_map(|keys| keys.iter());
         scan(keys).filter_map(|(_, item)| {
-            let bucket = bucket_of(self.rules.slot_of(item.key())) & !self.view.layout.buckets;
-            Some((self.targets.iter().position(|buckets| buckets & bucket != 0)?, item.into_owned()))
+            let target = self.target_of(item.key())?;
+            Some(Departure { target, item: item.into_owned() })
         })
     }
 
-    /// Visits slots until their keys fill a piece.
+    /// The position of the shard that owns a key under the new rules. `None` if the key stays.
+    fn target_of(&self, key: &[u8]) -> Option<usize> {
+        let bucket = bucket_of(self.new_rules.slot_of(key));
+        if bucket & self.view.layout.buckets != 0 {
+            return None;
+        }
+        self.targets.iter().position(|buckets| buckets & bucket != 0)
+    }
+
+    /// Visits slots until their departing keys fill a piece, and makes a shipment for each target of those keys.
     fn collect_shipments(&mut self) {
-        let (mut found, mut bytes) = (BTreeMap::<usize, Vec<(u16, Item)>>::new(), 0);
+        let mut items_by_target = BTreeMap::<usize, Vec<(u16, Item)>>::new();
+        let mut bytes = 0;
         while bytes < PIECE_BYTES as u64
-            && let Some((db, slot)) = self.slots.pop()
+            && let Some(origin) = self.unvisited.pop()
         {
-            for (target, item) in self.leaving(db, slot) {
+            for Departure { target, item } in self.departures_from(origin) {
                 bytes += item.stored_bytes();
-                found.entry(target).or_default().push((db, item));
+                items_by_target.entry(target).or_default().push((origin.db, item));
             }
         }
 
-        for (target, items) in found {
+        for (target, items) in items_by_target {
             let keys = self.view.with_only(items.iter().map(|(db, item)| (*db, item)));
-            let (header, chunks) = (keys.header(), keys.chunks().map(|(id, _)| id).collect());
-            self.shipments.push(Shipment { target, keys, header, chunks });
+            let header = keys.header();
+            let unsent_chunks = keys.chunks().map(|(id, _)| id).collect();
+            self.shipments.push(Shipment { target, keys, header, unsent_chunks });
         }
+    }
+}
+
+impl Shipment {
+    fn next_piece(&mut self) -> Vec<u8> {
+        let mut piece = Vec::new();
+        wire::put_bytes(&mut piece, &std::mem::take(&mut self.header));
+        while piece.len() < PIECE_BYTES
+            && let Some(id) = self.unsent_chunks.pop_front()
+        {
+            self.keys.pack_chunk(id, &mut piece);
+        }
+        piece
     }
 }
 
@@ -84,39 +135,36 @@ impl Iterator for Departures {
     type Item = (usize, Vec<u8>);
 
     fn next(&mut self) -> Option<Self::Item> {
-        self.shipments.pop_if(|shipment| shipment.chunks.is_empty());
+        self.shipments.pop_if(|shipment| shipment.unsent_chunks.is_empty());
         if self.shipments.is_empty() {
             self.collect_shipments();
         }
 
-        let (shipment, mut piece) = (self.shipments.last_mut()?, Vec::new());
-        wire::put_bytes(&mut piece, &std::mem::take(&mut shipment.header));
-        while piece.len() < PIECE_BYTES
-            && let Some(id) = shipment.chunks.pop_front()
-        {
-            shipment.keys.pack_chunk(id, &mut piece);
-        }
-        Some((shipment.target, piece))
+        let shipment = self.shipments.last_mut()?;
+        Some((shipment.target, shipment.next_piece()))
     }
 }
 
-/// The views in staged pieces. Frees each piece once it is read.
-pub(super) fn unpack(pieces: Vec<Item>) -> impl Iterator<Item = Result<View, Corrupt>> {
+/// The view of each shipment in the staged pieces. Frees each piece once it is read.
+pub(super) fn unpack_shipments(pieces: Vec<Item>) -> impl Iterator<Item = Result<View, Corrupt>> {
     let bytes_of = |piece: Item| piece.as_str().map(|value| value.whole().into_owned()).unwrap_or_default();
     let mut pieces = pieces.into_iter().map(bytes_of).peekable();
+
     std::iter::from_fn(move || {
         let first = pieces.next()?;
-        let rest = std::iter::from_fn(|| pieces.next_if(|piece| piece.first() == Some(&0)));
-        Some(view_of(&first, rest))
+        let rest = std::iter::from_fn(|| pieces.next_if(|piece| piece.first() == Some(&EMPTY_HEADER)));
+        Some(unpack_shipment(&first, rest))
     })
 }
 
-fn view_of(first: &[u8], rest: impl Iterator<Item = Vec<u8>>) -> Result<View, Corrupt> {
+fn unpack_shipment(first: &[u8], rest: impl Iterator<Item = Vec<u8>>) -> Result<View, Corrupt> {
     let mut reader = Reader::new("staged keys", first);
     let mut restore = Restore::new(reader.bytes()?)?;
     restore.add_packed(reader)?;
+
     for piece in rest {
-        restore.add_packed(Reader::new("staged keys", &piece[1..]))?;
+        let chunks = &piece[size_of_val(&EMPTY_HEADER)..];
+        restore.add_packed(Reader::new("staged keys", chunks))?;
     }
     restore.finish()
 }

@@ -1,15 +1,32 @@
 //! Applies the entries that concern several shards: transactions, moves of buckets, and the tenant's change log.
 //!
-//! Start at [`obstacles`], which decides whether a unit may run here. [`transactions`] and [`moves`] have the two
-//! protocols.
+//! Shards never talk to each other. A member drives each protocol by proposing *steps* (`steps.rs`) to the shards'
+//! logs, and carries their replies from one shard to the next. It may repeat a step, or die between two.
+//!
+//! | topic | files |
+//! |---|---|
+//! | whether an ordinary unit may run here | `obstacles.rs`; `claims.rs` for the leader's guess before it proposes the unit |
+//! | which function runs a step | `dispatch.rs` |
+//! | transactions | `transactions.rs`, which has the protocol and lists its other files |
+//! | moves of buckets | `moves.rs`, which has the protocol and the source's side; `adoption.rs`, `bucket_keys.rs` |
+//! | one state from the states of all shards | `joining.rs` |
+//! | changes of colocation rules | `colocation.rs`, `departures.rs` |
+//! | the change log | `outbox.rs` |
 
+mod adoption;
 mod batches;
+mod bucket_keys;
 pub(super) mod claims;
 mod colocation;
 pub(super) mod departures;
+mod dispatch;
+mod gathering;
+mod joining;
 pub(super) mod list_ends;
-pub(super) mod moves;
+mod locking;
+mod moves;
 mod obstacles;
 mod outbox;
+mod parts;
 mod promises;
 mod transactions;

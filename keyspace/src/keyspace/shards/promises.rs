@@ -1,5 +1,5 @@
-//! The room for a transaction across shards. A part cannot fail after the decision, so its lock checks that the
-//! arguments fit.
+//! The checks by which a lock *promises* that its part will fit (`locking.rs`). A part cannot fail after the decision,
+//! so its lock checks that there is *room* for its arguments: bytes below the ceiling of the tenant's quota.
 //!
 //! Arguments do not show all growth, such as that of COPY or a script. So the lock also runs the part as a *trial*,
 //! rolls it back, and reserves the room that it took. The keys are locked, so only the time or random numbers can make
@@ -59,9 +59,51 @@ impl<'a> LockedCommands<'a> {
     }
 }
 
+/// What a trial has found out about the size of the shard.
+struct Growth {
+    /// The most bytes by which the shard was larger after any command.
+    peak_bytes: u64,
+    /// Whether the keys were larger at the end.
+    have_keys_grown: bool,
+    /// Whether a command has failed for lack of room.
+    is_over_quota: bool,
+}
+
+/// The bytes that the arguments of commands would store. The two kinds have separate limits.
+#[derive(Default)]
+struct ArgumentBytes {
+    keys: u64,
+    /// Scripts, functions and the definitions of search indexes.
+    code: u64,
+}
+
+impl ArgumentBytes {
+    fn add(&mut self, mut commands: Commands<'_>) -> Result<(), Corrupt> {
+        let mut args = Vec::new();
+        while commands.next_command(&mut args)?.is_some() {
+            let Ok((command, _)) = commands::lookup_full(&args) else { continue };
+
+            // SCRIPT LOAD lacks the flag, as in Redis.
+            let is_script_load = command.meta.group == Group::Scripting && command.meta.name == "load";
+            let stores_arguments = command.meta.flags & flag::DENYOOM != 0 || is_script_load;
+            if !stores_arguments {
+                continue;
+            }
+
+            match command.meta.group {
+                Group::Scripting | Group::Search => self.code += bytes_of_arguments(&args),
+                _ => self.keys += bytes_of_arguments(&args),
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Whether a command may store more than its arguments show.
 fn may_outgrow_arguments(command: &Command<Handler>, args: &[&[u8]]) -> bool {
     match command.handler {
         Handler::Script(_) => true,
+        // Such commands, like MSET and DEL, treat each key by itself, and store only their arguments.
         Handler::Write(_) if matches!(command.meta.sharding, Sharding::Split(..)) => false,
         Handler::Write(_) => !keys_of(&command.meta, args).unwrap_or_default().is_empty(),
         _ => false,
@@ -79,21 +121,26 @@ fn may_only_read(command: &Command<Handler>) -> bool {
 }
 
 impl KeyspaceState {
+    /// Begins to run commands that [`Self::end_trial`] rolls back.
     fn begin_trial(&mut self, uses_scripts: bool) -> Trial {
         if uses_scripts {
-            // Otherwise a long script would ask for another run.
+            // A long script would otherwise stop, so that reads can get a state, and ask for another run.
             self.show_state();
         }
+
         let trial = Trial { script_us: self.script_us, scripts: uses_scripts.then(|| self.scripts.clone()) };
         self.keep_changes();
         trial
     }
 
     fn end_trial(&mut self, trial: Trial) -> Result<(), Corrupt> {
-        self.stop_keeping(false);
+        let is_complete = false;
+        self.stop_keeping(is_complete);
+
         if let Some(scripts) = trial.scripts {
             self.script_use = ScriptUse::of(&scripts)?;
-            (self.view.script_us, self.view.scripts) = (trial.script_us, scripts);
+            self.view.script_us = trial.script_us;
+            self.view.scripts = scripts;
         }
         self.open_account();
         Ok(())
@@ -120,7 +167,7 @@ impl KeyspaceState {
     }
 
     /// Why this shard cannot promise the memory for the replies of a lock's reads.
-    pub(super) fn lack_of_memory(
+    pub(super) fn lack_of_memory_for_reads(
         &mut self,
         id: TransactionId,
         lock: &ShardLock<'_>,
@@ -175,33 +222,52 @@ impl KeyspaceState {
     /// The bytes that a lock has to reserve, according to a trial of its units. `None` if they do not fit.
     pub(super) fn room_to_reserve(&mut self, id: TransactionId, lock: &ShardLock<'_>) -> Result<Option<u64>, Corrupt> {
         let Some(ceiling) = self.room.ceiling.filter(|_| self.needs_promise(id, lock)) else { return Ok(Some(0)) };
-        let LockedCommands { units, uses_scripts, may_outgrow_arguments } = LockedCommands::of(lock)?;
-        if !may_outgrow_arguments {
+        let locked = LockedCommands::of(lock)?;
+        if !locked.may_outgrow_arguments {
             return Ok(Some(0));
         }
 
+        let Growth { peak_bytes, have_keys_grown, is_over_quota } = self.try_growth(locked)?;
+        if is_over_quota {
+            return Ok(None);
+        }
+
+        // As on one shard, a transaction may write before it deletes, and use the spare room meanwhile.
+        let spare_bytes = if have_keys_grown { 0 } else { ceiling.spare() };
+        let with_other_locks = peak_bytes + self.reserved_by_others(id);
+        let fits_tenant = peak_bytes == 0 || self.has_room_in_tenant(with_other_locks.saturating_sub(spare_bytes));
+        let fits = fits_tenant && self.has_room(peak_bytes.saturating_sub(spare_bytes));
+        Ok(fits.then_some(peak_bytes))
+    }
+
+    /// Runs the commands as a trial, up to the first that exceeds the quota.
+    fn try_growth(&mut self, locked: LockedCommands<'_>) -> Result<Growth, Corrupt> {
+        let size_before = self.size();
+        let key_bytes_before = self.key_bytes();
+        let mut peak_bytes = 0;
+        let mut is_over_quota = false;
+
         let mut args = Vec::new();
-        let size = self.size();
-        let key_bytes = self.key_bytes();
-        let mut peak = 0;
-        let mut is_over = false;
         let mut out = ReplyBuf::muted();
-        let trial = self.begin_trial(uses_scripts);
-        for mut commands in units {
+        let trial = self.begin_trial(locked.uses_scripts);
+        for mut commands in locked.units {
             self.begin_locked_unit(&commands, &mut out);
             self.account.is_atomic = true;
-            while !is_over && let Some(db) = commands.next_command(&mut args)? {
-                is_over = self.answer(db, &args, None, &mut out, Blocking::Never)? == Some(CmdError::OVER_QUOTA);
-                peak = self.size().saturating_sub(size).max(peak);
+            while !is_over_quota && let Some(db) = commands.next_command(&mut args)? {
+                let error = self.answer(db, &args, None, &mut out, Blocking::Never)?;
+                is_over_quota = error == Some(CmdError::OVER_QUOTA);
+                peak_bytes = self.size().saturating_sub(size_before).max(peak_bytes);
             }
         }
-        // As on one shard, a transaction may write before it deletes.
-        let spare = if self.key_bytes() > key_bytes { 0 } else { ceiling.spare() };
+
+        let have_keys_grown = self.key_bytes() > key_bytes_before;
         self.end_trial(trial)?;
-        let others = self.locks.reserved.iter().filter(|(other, _)| **other != id).map(|(_, bytes)| *bytes);
-        let fits =
-            !is_over && (peak == 0 || self.has_room_in_tenant((peak + others.sum::<u64>()).saturating_sub(spare)));
-        Ok((fits && self.has_room(peak.saturating_sub(spare))).then_some(peak))
+        Ok(Growth { peak_bytes, have_keys_grown, is_over_quota })
+    }
+
+    /// The bytes that the locks of all other transactions have reserved.
+    fn reserved_by_others(&self, id: TransactionId) -> u64 {
+        self.locks.reserved.iter().filter(|(holder, _)| **holder != id).map(|(_, bytes)| *bytes).sum()
     }
 
     /// Whether these bytes fit below the entry's ceiling, whatever this shard's share is.
@@ -209,8 +275,8 @@ impl KeyspaceState {
         self.has_room(bytes.saturating_sub(self.room.withheld))
     }
 
-    /// Why this shard cannot promise the room for the parts of a lock.
-    pub(super) fn lack_of_room(
+    /// Why this shard cannot promise the room for the arguments of a lock's parts.
+    pub(super) fn lack_of_room_for_arguments(
         &self,
         id: TransactionId,
         lock: &ShardLock<'_>,
@@ -219,32 +285,21 @@ impl KeyspaceState {
         if !self.needs_promise(id, lock) {
             return Ok(None);
         }
-        let mut keys = 0;
-        let mut code = 0;
+
+        let mut bytes = ArgumentBytes::default();
         for part in parts {
-            let mut rest = match part {
-                Unit::Commands(commands) => commands.clone(),
+            match part {
+                Unit::Commands(commands) => bytes.add(commands.clone())?,
                 Unit::Users(admission, change) => return Ok(self.check_room_for_users(admission, change).err()),
-                _ => continue,
-            };
-            let mut args = Vec::new();
-            while rest.next_command(&mut args)?.is_some() {
-                let Ok((command, _)) = commands::lookup_full(&args) else { continue };
-                let needs_memory = command.meta.flags & flag::DENYOOM != 0;
-                match command.meta.group {
-                    // SCRIPT LOAD lacks the flag, as in Redis.
-                    Group::Scripting if needs_memory || command.meta.name == "load" => {
-                        code += bytes_of_arguments(&args)
-                    }
-                    Group::Search if needs_memory => code += bytes_of_arguments(&args),
-                    _ if needs_memory => keys += bytes_of_arguments(&args),
-                    _ => {}
-                }
+                _ => {}
             }
         }
-        // The other locks hold the parts that were promised before.
-        let promised = if keys > 0 && lock.slots.is_some() { self.locked_bytes() } else { 0 };
-        let lack = (!self.has_room_in_tenant(keys + promised)).then_some(CmdError::OVER_QUOTA);
-        Ok(lack.or(self.check_room_beside(self.script_use.bytes(), code).err()))
+
+        // The other locks hold the parts that were promised before. A lock on the whole shard has no others beside it.
+        let promised_bytes = if bytes.keys > 0 && lock.slots.is_some() { self.locked_bytes() } else { 0 };
+        if !self.has_room_in_tenant(bytes.keys + promised_bytes) {
+            return Ok(Some(CmdError::OVER_QUOTA));
+        }
+        Ok(self.check_room_beside(self.script_use.bytes(), bytes.code).err())
     }
 }

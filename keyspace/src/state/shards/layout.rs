@@ -58,6 +58,11 @@ impl Layout {
         self.buckets != ALL_BUCKETS
     }
 
+    /// Whether the shard has no buckets, and is not the primary one. It then takes no part in changes of the tenant.
+    pub(crate) fn is_vacant(&self) -> bool {
+        self.buckets == 0 && !self.is_home
+    }
+
     /// The move whose buckets the shard has released, and still keeps for the target.
     pub fn released(&self) -> Option<Move> {
         self.outgoing.filter(|outgoing| outgoing.number == self.moves)

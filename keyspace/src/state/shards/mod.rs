@@ -7,4 +7,5 @@ mod lock_items;
 pub(crate) mod locks;
 pub(crate) mod outbox;
 mod outbox_items;
+pub(crate) mod parcel;
 pub(crate) mod tallies;

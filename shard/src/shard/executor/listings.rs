@@ -11,7 +11,7 @@
 
 use quorate_common::config::ReadMode;
 use quorate_keyspace::entry::{UnitHead, UnitKind, encode_admitted_unit};
-use quorate_keyspace::{Admission, Claim, Probe, Proto, View};
+use quorate_keyspace::{Admission, Probe, Proto, SlotClaim, View};
 use tokio::time::{Instant, timeout};
 
 use super::{Attempt, ExecError, Executor, Refusal, Unit};
@@ -35,7 +35,7 @@ impl AwaitedLocks {
 
         // A local read promises no recent state, so it need not include any transaction.
         let may_be_stale = mode == ReadMode::Local;
-        if !may_be_stale && Claim::is_listing(unit) { Self::AllPresent } else { Self::OfKeys }
+        if !may_be_stale && SlotClaim::is_listing(unit) { Self::AllPresent } else { Self::OfKeys }
     }
 }
 

@@ -5,7 +5,7 @@
 //! earlier units that conflict with it are applied.
 //!
 //! A lock of the whole shard waits only for others of its kind, and only at its coordinator, where it keeps no shard
-//! waiting. Then the log promises it the shard (`keyspace/src/keyspace/shards/transactions.rs`). If it had to wait, it
+//! waiting. Then the log promises it the shard (`keyspace/src/keyspace/shards/locking.rs`). If it had to wait, it
 //! first leaves the shards free for as long as the last one has held them. Otherwise a series of them would starve all
 //! other requests, including reads.
 //!
@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_keyspace::entry::is_step;
-use quorate_keyspace::{Claim, View};
+use quorate_keyspace::{SlotClaim, View};
 use quorate_raft::{GroupId, Signal};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -44,7 +44,7 @@ const MOST_WAITERS: usize = 256;
 pub(super) struct GaveWay;
 
 struct Waiter {
-    claim: Claim,
+    claim: SlotClaim,
     is_gone: AtomicBool,
     has_left: Signal,
 }
@@ -83,7 +83,7 @@ impl LockQueue {
         self.readers.try_acquire().ok()
     }
 
-    fn enter(&self, claim: Claim) -> Option<Place<'_>> {
+    fn enter(&self, claim: SlotClaim) -> Option<Place<'_>> {
         let (mut waiters, waiter) = (
             self.waiters.lock(),
             Arc::new(Waiter { claim, is_gone: AtomicBool::new(false), has_left: Signal::default() }),
@@ -166,7 +166,7 @@ impl Executor {
     /// Waits a while for the locks on the keys of another member's reads. That member learns of their end too late.
     pub(super) async fn until_readable(&self, unit: &[u8]) {
         if self.may_queue(unit)
-            && let Some(claim) = Claim::under(&self.engine.colocation(), unit)
+            && let Some(claim) = SlotClaim::under(&self.engine.colocation(), unit)
             && let Some(_place) = self.lock_queue.try_add_reader()
         {
             let is_free = || !self.engine.with(|view| view.delays(&claim));
@@ -180,10 +180,11 @@ impl Executor {
     /// If a lock gives way, or one of the whole shard has waited in vain. In the log, that could take the time that is
     /// left to others.
     pub(super) async fn turn_of(&self, unit: &[u8]) -> Result<Option<Place<'_>>, GaveWay> {
-        let has_locks = |claim: &Claim| claim.coordinator().is_some_and(|first| first != self.group.id());
-        let waits_here =
-            |claim: &Claim| !claim.is_whole() || !has_locks(claim) && !self.engine.with(|view| view.is_promised(claim));
-        let Some(place) = Claim::under(&self.engine.colocation(), unit)
+        let has_locks = |claim: &SlotClaim| claim.coordinator().is_some_and(|first| first != self.group.id());
+        let waits_here = |claim: &SlotClaim| {
+            !claim.is_whole() || !has_locks(claim) && !self.engine.with(|view| view.is_promised(claim))
+        };
+        let Some(place) = SlotClaim::under(&self.engine.colocation(), unit)
             .filter(waits_here)
             .and_then(|claim| self.lock_queue.enter(claim))
         else {
@@ -221,7 +222,7 @@ impl Executor {
     }
 
     /// Returns when a transaction that waits here should give up its locks in other shards.
-    async fn until_deadlock_is_possible(&self, claim: &Claim) {
+    async fn until_deadlock_is_possible(&self, claim: &SlotClaim) {
         let must_yield = || self.lock_queue.insisting.lock().iter().any(|(other, _)| other.claim.conflicts_with(claim));
         let is_possible = || claim.is_parallel() || must_yield() || self.engine.with(View::has_whole_lock);
         loop {
@@ -243,16 +244,16 @@ mod tests {
 
     use super::*;
 
-    fn lock(keys: &[&str]) -> Claim {
+    fn lock(keys: &[&str]) -> SlotClaim {
         let mut slots: Vec<u16> = keys.iter().map(|key| slot_of(key.as_bytes())).collect();
         slots.sort_unstable();
         let lock = ShardLock { coordinator: 2, slots: Some(slots), part: &encode_ping_unit(), ..ShardLock::default() };
-        Claim::of(&Step::TakeLock(1, lock, Vec::new()).encode()).unwrap()
+        SlotClaim::of(&Step::TakeLock(1, lock, Vec::new()).encode()).unwrap()
     }
 
-    fn set(key: &str) -> Claim {
+    fn set(key: &str) -> SlotClaim {
         let head = UnitHead { kind: UnitKind::Batch, proto: Proto::Resp2, watches: &[] };
-        Claim::of(&encode_unit(head, [(0, &["SET", key, "1"][..])].into_iter())).unwrap()
+        SlotClaim::of(&encode_unit(head, [(0, &["SET", key, "1"][..])].into_iter())).unwrap()
     }
 
     #[test]
@@ -273,6 +274,6 @@ mod tests {
         let places: Vec<_> = (0..1000).filter_map(|_| queue.enter(set("a"))).collect();
         assert_eq!(places.len(), MOST_WAITERS);
         let id = CallId { owner: 1, epoch: 1, number: 1 };
-        assert_eq!(Claim::of(&encode_call_unit(id, Proto::Resp2, 0, &["BLPOP", "a", "0"])), None);
+        assert_eq!(SlotClaim::of(&encode_call_unit(id, Proto::Resp2, 0, &["BLPOP", "a", "0"])), None);
     }
 }
