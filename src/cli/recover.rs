@@ -67,8 +67,8 @@ impl Restore {
         }
         // The changes put back the elements that are held for blocked clients, unless those were delivered.
         let prepare: fn(View) -> View = if self.changes.is_some() { View::without_calls } else { |view| view };
-        let loaded = load_first(flash_dir_for(&self.file, &self.dir), &self.file, prepare)?;
-        let (made, facts) = offline::restore_loaded(&self.file, loaded, &self.dir, |view, index| {
+        let (view, facts) = load_first(flash_dir_for(&self.file, &self.dir), &self.file, prepare)?;
+        let (made, facts) = offline::restore_loaded(&self.file, view, facts, &self.dir, |view, index| {
             let Some(changes) = &self.changes else { return Ok((view, index)) };
             let (mut line, opened) = (Line::new(), Changes::open(changes, &view, index, self.until)?);
             let show = |index, time_ms| line.show(&format!("applying the changes of entry {index}, {}", utc(time_ms)));

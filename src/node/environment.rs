@@ -1,6 +1,7 @@
 //! The environment of a member: clock, randomness, disk, and the server of its admin port.
 //!
-//! The simulator provides its own implementation. A member must not depend on which one it runs in.
+//! `process.rs` implements it for a real process, and the simulator has its own implementation. A member must not
+//! depend on which one it runs in.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -22,33 +23,31 @@ use quorate_storage::disk::Disk;
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
 
-/// The numbers that are names in a directory. [`Disk::list`] leaves out subdirectories.
-pub(super) fn numbered(dir: &Path) -> io::Result<Vec<u32>> {
-    let names: Vec<_> = match std::fs::read_dir(dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-        entries => entries?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<_>>()?,
-    };
-    Ok(names.iter().filter_map(|name| name.to_str()?.parse().ok()).collect())
-}
+use super::layout::numeric_names;
 
 /// What a member needs from its environment.
 pub trait MemberEnvironment: Send + Sync + 'static {
     /// Clock and randomness.
     fn env(&self) -> Arc<dyn Env>;
+
     /// The disk that holds the data directory.
     fn disk(&self) -> Arc<dyn Disk>;
+
     /// The runtime for consensus: log completions, peers and elections.
     fn consensus(&self) -> Spawner {
         Spawner::current()
     }
+
     /// Encrypts connections; `None` in the simulator.
     fn tls(&self) -> Option<Arc<dyn Tls>> {
         None
     }
+
     /// Opens log and checkpoints, and listens for peers.
     fn open(&self, config: NodeConfig) -> BoxFuture<Result<Node, NodeError>> {
         Box::pin(Node::open(config))
     }
+
     /// Opens the checkpoints in the directory of a tenant.
     fn open_checkpoints(
         &self,
@@ -60,10 +59,12 @@ pub trait MemberEnvironment: Send + Sync + 'static {
             opened.map_err(|error| NodeError::Storage(error.to_string()))?
         })
     }
+
     /// The placement numbers of the replicas in a tenant's directory.
     fn replicas_in(&self, dir: &Path) -> Vec<u32> {
-        numbered(dir).unwrap_or_default()
+        numeric_names(dir).unwrap_or_default()
     }
+
     /// Deletes the directory of a tenant, if it exists.
     fn remove_dir(&self, dir: PathBuf) -> BoxFuture<io::Result<()>> {
         Box::pin(async move {
@@ -73,32 +74,41 @@ pub trait MemberEnvironment: Send + Sync + 'static {
             }
         })
     }
+
     /// Called before a replica loads. In the simulator, the load itself takes no time.
     fn before_load(&self) -> BoxFuture<()> {
         Box::pin(std::future::ready(()))
     }
+
     /// The state machine for committed entries: the engine, or a wrapper that checks it.
     fn machine(&self, engine: Arc<Engine>) -> Arc<dyn StateMachine> {
         engine
     }
+
     /// Like [`Self::machine`], for a replica of another tenant than `default`.
     fn tenant_machine(&self, _tenant: &str, engine: Arc<Engine>) -> Arc<dyn StateMachine> {
         engine
     }
+
     /// The highest feature level that this member supports. The simulator also runs older members.
     fn known_level(&self) -> Level {
         LEVEL
     }
+
     /// Restarts this member's process at once.
     fn restart(&self) -> Restart;
+
     /// Records the unit in which the process crashes, or hangs for `timeout`.
     fn watch(&self, _skips: &Arc<Skips>, _timeout: Duration) -> io::Result<()> {
         Ok(())
     }
+
     /// Serves the admin service until `stopped` is notified.
     fn serve_admin(&self, port: TcpListener, admin: Arc<AdminService>, settings: &Settings, stopped: Arc<Notify>);
+
     /// Takes backups according to the settings.
     fn start_backups(&self, _group: Group, _settings: Settings, _env: Arc<dyn Env>, _metrics: Arc<Metrics>) {}
+
     /// Takes backups of all tenants according to the settings, with the change log of `default`.
     fn start_cluster_backups(&self, executor: &Executor, default: &Arc<Tenant>) {
         self.start_backups(
@@ -108,67 +118,10 @@ pub trait MemberEnvironment: Send + Sync + 'static {
             default.metrics.clone(),
         );
     }
+
     /// Called when the member is up.
     fn up(&self, _node: &Node, _group: &Group) {}
+
     /// Called when another tenant than `default` is open.
     fn tenant_up(&self, _tenant: &Arc<Tenant>) {}
-}
-
-/// A real process.
-#[cfg(not(madsim))]
-pub struct Process {
-    consensus: Spawner,
-    tls: Arc<dyn Tls>,
-}
-
-#[cfg(not(madsim))]
-impl Process {
-    /// Runs consensus on this runtime, and everything else on the current one.
-    ///
-    /// # Errors
-    /// If the certificates in the settings cannot be loaded.
-    pub fn new(consensus: Spawner, settings: &Settings) -> anyhow::Result<Self> {
-        Ok(Self { consensus, tls: quorate_common::tls::open(settings)? })
-    }
-}
-
-#[cfg(not(madsim))]
-impl MemberEnvironment for Process {
-    fn env(&self) -> Arc<dyn Env> {
-        Arc::new(quorate_common::env::SystemEnv)
-    }
-
-    fn consensus(&self) -> Spawner {
-        self.consensus.clone()
-    }
-
-    fn disk(&self) -> Arc<dyn Disk> {
-        Arc::new(quorate_storage::disk::OsDisk)
-    }
-
-    fn tls(&self) -> Option<Arc<dyn Tls>> {
-        Some(self.tls.clone())
-    }
-
-    fn restart(&self) -> Restart {
-        Arc::new(super::restart::in_place)
-    }
-
-    fn watch(&self, skips: &Arc<Skips>, timeout: Duration) -> io::Result<()> {
-        super::watchdog::start(skips, timeout)
-    }
-
-    fn up(&self, node: &Node, _group: &Group) {
-        super::threads::include_in_purges(node.apply_threads());
-    }
-
-    fn start_cluster_backups(&self, _executor: &Executor, default: &Arc<Tenant>) {
-        quorate_shard::backup::schedule::start_for_cluster(default);
-    }
-
-    fn serve_admin(&self, port: TcpListener, admin: Arc<AdminService>, settings: &Settings, stopped: Arc<Notify>) {
-        let mut bounds = quorate_admin::http::HttpConfig::new(settings.admin_token().map(|token| token.to_string()));
-        bounds.tls = self.tls();
-        quorate_raft::spawn(quorate_admin::http::serve(port, admin, bounds, async move { stopped.notified().await }));
-    }
 }

@@ -1,27 +1,41 @@
-//! Assembles a member: data directory, group, sessions and admin service, and controls its start and stop.
+//! Assembles a member from the other crates, and controls its start and its stop.
 //!
-//! `life` has the steps of a start and a stop. `identity` decides which member a data directory is, `rebuild` replaces
-//! a damaged one, and `offline` works on a directory without a running member. `tenants` opens and deletes the tenants
-//! in the catalog, `replicas` this member's copies of their data, and `services` starts what serves a tenant or a
-//! shard.
+//! The command line calls `run`, which sets up the process and calls [`serve`]. The simulator calls [`serve`] itself,
+//! with its own [`MemberEnvironment`]. A member then passes through these modules:
+//!
+//! 1. `startup` binds the `ports`, finds the member's `identity`, and loads the meta group. If the data directory has
+//!    `damage`, `rebuild` may set it aside, and the start begins again.
+//! 2. `tenants` follows the catalog while the member is `running`. It opens each tenant and shard with its `services`,
+//!    and has `replicas` load or delete this member's copy of the data.
+//! 3. `running` also has the orderly stop.
+//!
+//! `layout` names the parts of a data directory, and `offline` works on the directory of a stopped member. `check` and
+//! `reach` find mistakes in the settings before a start.
 
 #[cfg(not(madsim))]
 pub mod check;
+mod damage;
 mod environment;
 mod identity;
-mod life;
+mod layout;
 mod memory;
 pub mod offline;
+#[cfg(not(madsim))]
+mod open_files;
 mod ports;
 #[cfg(not(madsim))]
 mod process;
+mod raft_config;
 #[cfg(not(madsim))]
 pub(crate) mod reach;
 mod rebuild;
 mod replicas;
 #[cfg(not(madsim))]
 mod restart;
+mod running;
+mod sampling;
 mod services;
+mod startup;
 mod tenants;
 #[cfg(not(madsim))]
 mod threads;
@@ -33,18 +47,17 @@ mod watchdog;
 
 use std::sync::Arc;
 
-#[cfg(not(madsim))]
-use anyhow::Context;
 use quorate_common::config::Settings;
 use quorate_common::errors::with_causes;
 pub use quorate_common::stop::{Stop, StopRequest};
 use quorate_raft::GroupId;
 
-pub use environment::MemberEnvironment;
+pub use self::environment::MemberEnvironment;
 #[cfg(not(madsim))]
-pub use environment::Process;
+pub(crate) use self::layout::replica_dir;
 #[cfg(not(madsim))]
-use threads::Threads;
+pub use self::process::{Process, run};
+use self::running::Running;
 
 /// Maximum rebuild attempts per start. A second one helps if the first member that was asked had outdated information.
 const REBUILDS: u32 = 3;
@@ -71,61 +84,22 @@ pub enum Start {
     Resume,
 }
 
-/// Runs one member until it is asked to stop. Errors are written for operators, and say what to do.
-#[cfg(not(madsim))]
-pub fn run(
-    settings: Settings,
-    start: Start,
-    parent_exit: impl Future<Output = ()> + Send + 'static,
-) -> anyhow::Result<()> {
-    process::allow_clients(&settings);
-    process::warn_if_backlog_is_capped(&settings);
-    process::warn_if_readable(&settings.dir());
-    if let Some(file) = settings.backup_key_file() {
-        quorate_shard::packing::use_key_file(&file);
+impl Start {
+    /// The admin addresses of the members that the operator has listed. `None` if this kind of start has no list.
+    fn listed_members(&self) -> Option<&[String]> {
+        match self {
+            Self::Form { members, .. } | Self::Join(members) | Self::Rebuild(members) => Some(members),
+            Self::Bootstrap | Self::Resume => None,
+        }
     }
-    // Otherwise the first script would stop this member.
-    quorate_keyspace::check_script_memory()
-        .map_err(|failure| anyhow::anyhow!("this member cannot run scripts: {}", failure.0))?;
-    let threads = Threads::start(settings.io_threads()).context("cannot start the threads")?;
-    let consensus = threads.consensus();
-    let result = threads.sessions().block_on(async move {
-        let stop = Arc::new(Stop::default());
-        let signals = quorate_raft::spawn(wait_for_signals(stop.clone(), parent_exit));
-        let result = match Process::new(consensus, &settings) {
-            Ok(process) => serve(settings, start, &process, stop).await,
-            Err(error) => Err(error),
-        };
-        signals.abort();
-        result
-    });
-    threads.end();
-    result
-}
 
-/// Turns signals, and the end of a parent process if `parent_exit` watches one, into a request to stop.
-#[cfg(not(madsim))]
-async fn wait_for_signals(stop: Arc<Stop>, parent_exit: impl Future<Output = ()>) {
-    use tokio::signal::unix::{SignalKind, signal};
-    let (Ok(mut term), Ok(mut int)) = (signal(SignalKind::terminate()), signal(SignalKind::interrupt())) else {
-        tracing::error!("cannot listen for signals: stop this member with SHUTDOWN");
-        return;
-    };
-    let why = tokio::select! {
-        biased;
-        _ = term.recv() => "SIGTERM",
-        _ = int.recv() => "SIGINT",
-        () = parent_exit => "the parent process has exited",
-    };
-    tracing::info!(why, "shutting down");
-    stop.request(StopRequest::default());
-    tokio::select! {
-        biased;
-        _ = term.recv() => {}
-        _ = int.recv() => {}
+    /// The admin addresses of the members from which a damaged directory is rebuilt. `None` without `--rebuild`.
+    fn rebuild_sources(&self) -> Option<&[String]> {
+        match self {
+            Self::Rebuild(members) | Self::Form { members, rebuild: true } => Some(members),
+            Self::Bootstrap | Self::Form { rebuild: false, .. } | Self::Join(_) | Self::Resume => None,
+        }
     }
-    tracing::info!("second signal: not waiting for clients to move");
-    stop.hurry();
 }
 
 /// Runs one member: consensus on the runtime that `environment` names, everything else on the current one.
@@ -135,48 +109,49 @@ pub async fn serve(
     environment: &dyn MemberEnvironment,
     stop: Arc<Stop>,
 ) -> anyhow::Result<()> {
-    let mut tries = 0;
-    let up = loop {
-        let attempt = rebuild::without_founding(&start, &settings.dir());
-        let error = match life::bring_up(&settings, attempt, environment, stop.clone()).await {
-            Ok(up) => break up,
-            Err(error) => error,
-        };
-        let (Start::Rebuild(urls) | Start::Form { members: urls, rebuild: true }) = &start else {
-            return Err(rebuild::advise(error));
-        };
-        tries += 1;
-        if tries > REBUILDS || !(rebuild::is_damage(&error) || rebuild::is_forgotten(&error)) {
-            return Err(error);
-        }
-        let (why, admin_port) = (with_causes(&error), ports::bind_admin(&settings).await?);
-        tokio::select! {
-            biased;
-            () = stop.requested() => break None,
-            rebuilt = rebuild::rebuild(&settings, environment, admin_port, urls, &why) => rebuilt?,
-        }
-    };
-    let Some(mut running) = up else {
+    let Some(mut running) = start_or_rebuild(&settings, &start, environment, &stop).await? else {
         tracing::info!("stopped before the data was loaded");
         return Ok(());
     };
+
     if let Err(reason) = running.until_stopped().await {
         // Acknowledge and save nothing more: neither disk nor state can be trusted.
-        return Err(rebuild::advise_stopped(&reason));
+        return Err(damage::stopped_itself(&reason));
     }
-    running.bring_down(stop.take()).await;
+
+    running.shut_down(stop.take()).await;
     Ok(())
 }
 
-/// The folder with a directory for each tenant other than `default`.
-const TENANTS: &str = "tenants";
+/// Starts the member. If that fails because of its data directory, and `start` allows it, rebuilds the directory and
+/// tries again. Returns `None` if the member was asked to stop meanwhile.
+async fn start_or_rebuild<'a>(
+    settings: &Settings,
+    start: &Start,
+    environment: &'a dyn MemberEnvironment,
+    stop: &Arc<Stop>,
+) -> anyhow::Result<Option<Running<'a>>> {
+    let mut rebuilds = 0;
+    loop {
+        let attempt = rebuild::without_founding(start, &settings.dir());
+        let error = match startup::start_member(settings, attempt, environment, stop.clone()).await {
+            Ok(running) => return Ok(running),
+            Err(error) => error,
+        };
 
-/// The directory with a tenant's files on this member.
-pub(crate) fn tenant_dir(dir: &std::path::Path, group: quorate_raft::GroupId) -> std::path::PathBuf {
-    dir.join(TENANTS).join(group.to_string())
-}
+        let Some(sources) = start.rebuild_sources() else { return Err(damage::with_advice(error)) };
+        let can_rebuild_help = damage::is_damage(&error) || rebuild::are_addresses_taken(&error);
+        if rebuilds == REBUILDS || !can_rebuild_help {
+            return Err(error);
+        }
+        rebuilds += 1;
 
-/// The directory with the checkpoint, the markers and the change log of a tenant's replica.
-pub(crate) fn replica_dir(dir: &std::path::Path, id: quorate_raft::ReplicaId) -> std::path::PathBuf {
-    tenant_dir(dir, id.group).join(id.number.to_string())
+        let why = with_causes(&error);
+        let admin_port = ports::bind_admin(settings).await?;
+        tokio::select! {
+            biased;
+            () = stop.requested() => return Ok(None),
+            rebuilt = rebuild::rebuild(settings, environment, admin_port, sources, &why) => rebuilt?,
+        }
+    }
 }

@@ -1,61 +1,77 @@
-//! What a process needs before it runs a member: file descriptors, and a data directory that only its user can read.
+//! Runs a member as a real process: its threads, its signals, and the [`MemberEnvironment`] of the operating system.
+//! The simulator replaces all of this.
 
+use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
 
-use quorate_common::config::{Id, Settings};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use anyhow::Context;
+use quorate_admin::AdminService;
+use quorate_admin::http::{self, HttpConfig};
+use quorate_common::config::Settings;
+use quorate_common::env::{Env, SystemEnv};
+use quorate_common::stop::{Stop, StopRequest};
+use quorate_common::tls::Tls;
+use quorate_raft::{Group, Node, Restart, Skips, Spawner, spawn};
+use quorate_shard::shard::executor::Executor;
+use quorate_shard::tenant::Tenant;
+use quorate_storage::disk::{Disk, OsDisk};
+use tokio::net::TcpListener;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::Notify;
 
-/// Number of file descriptors that `maxclients` leaves for files, other members and admin connections.
-const RESERVED: u64 = 512;
+use super::environment::MemberEnvironment;
+use super::threads::{self, Threads};
+use super::{Start, open_files, restart, serve, watchdog};
 
-/// Raises the limit of open files for `maxclients`, now and when the setting changes. As in Redis, `maxclients` falls
-/// to what the system allows.
-pub(super) fn allow_clients(settings: &Settings) {
-    // The Sentinel port has a limit of its own.
-    let ports = 1 + u64::from(settings.sentinel_port() != 0);
-    let allow = move |clients: u64| {
-        // The member refuses clients before they reach its reserve, which is in addition to the files that it has open.
-        let _ = allow(clients * ports + RESERVED);
-        allow(clients * ports).map_err(|possible| possible.div_ceil(ports))
-    };
-    if let Err(possible) = allow(settings.maxclients()) {
-        tracing::warn!(
-            maxclients = possible,
-            "lowered maxclients, because this process may not open more files: raise its limit (ulimit -n)"
-        );
-        let change = settings.plan(&[(b"maxclients", possible.to_string().as_bytes())]);
-        let _ = change.and_then(|change| settings.apply(&change));
-    }
-    settings.on_change(Id::Maxclients, move |settings| {
-        allow(settings.maxclients()).map_err(|possible| {
-            format!("The operating system is not able to handle the specified number of clients, try with {possible}")
-        })
+/// The bits of a file's mode that apply to users other than its owner and its group.
+const MODE_OF_OTHERS: u32 = 0o007;
+
+/// Runs one member until it is asked to stop. Errors are written for operators, and say what to do.
+pub fn run(
+    settings: Settings,
+    start: Start,
+    parent_exit: impl Future<Output = ()> + Send + 'static,
+) -> anyhow::Result<()> {
+    prepare(&settings)?;
+
+    let threads = Threads::start(settings.io_threads()).context("cannot start the threads")?;
+    let consensus = threads.consensus();
+    let result = threads.sessions().block_on(async move {
+        let stop = Arc::new(Stop::default());
+        let signals = spawn(wait_for_signals(stop.clone(), parent_exit));
+
+        let result = match Process::new(consensus, &settings) {
+            Ok(process) => serve(settings, start, &process, stop).await,
+            Err(error) => Err(error),
+        };
+        signals.abort();
+        result
     });
+
+    threads.end();
+    result
 }
 
-/// Raises the limit of open files as far as possible, because each tenant has files, a port and `maxclients` of its
-/// own.
-pub(super) fn allow_tenants() {
-    let _ = allow(1 << 20);
-}
+/// Sets up and checks what belongs to the whole process, before it has threads.
+fn prepare(settings: &Settings) -> anyhow::Result<()> {
+    open_files::allow_clients(settings);
+    warn_if_backlog_is_capped(settings);
+    warn_if_readable(&settings.dir());
+    if let Some(file) = settings.backup_key_file() {
+        quorate_shard::packing::use_key_file(&file);
+    }
 
-/// Makes room for this many clients. The error is the number that is possible.
-fn allow(clients: u64) -> Result<(), u64> {
-    let (wanted, limit) = (clients.saturating_add(RESERVED), getrlimit(Resource::Nofile));
-    if limit.current.is_none_or(|current| current >= wanted) {
-        return Ok(());
-    }
-    let raised = limit.maximum.map_or(wanted, |maximum| maximum.min(wanted));
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: Some(raised), maximum: limit.maximum });
-    match getrlimit(Resource::Nofile).current {
-        Some(current) if current < wanted => Err(current.saturating_sub(RESERVED).max(1)),
-        _ => Ok(()),
-    }
+    // Without this check, the first script would stop this member.
+    quorate_keyspace::check_script_memory()
+        .map_err(|failure| anyhow::anyhow!("this member cannot run scripts: {}", failure.0))?;
+    Ok(())
 }
 
 /// Warns if the kernel shortens the queues of the ports, which it does without an error.
-pub(super) fn warn_if_backlog_is_capped(settings: &Settings) {
+fn warn_if_backlog_is_capped(settings: &Settings) {
     let text = std::fs::read_to_string("/proc/sys/net/core/somaxconn").unwrap_or_default();
     if let Some(somaxconn) = text.trim().parse::<u32>().ok().filter(|most| *most < settings.tcp_backlog()) {
         tracing::warn!(
@@ -66,9 +82,9 @@ pub(super) fn warn_if_backlog_is_capped(settings: &Settings) {
 }
 
 /// Warns if other users can read the data directory. A new one is private, because the process has a strict umask.
-pub(super) fn warn_if_readable(dir: &Path) {
+fn warn_if_readable(dir: &Path) {
     let mode = dir.metadata().map_or(0, |found| found.permissions().mode());
-    if mode & 0o007 != 0 {
+    if mode & MODE_OF_OTHERS != 0 {
         tracing::warn!(
             dir = %dir.display(),
             "other users of this machine can read the data directory: to prevent that, run chmod -R go= on it"
@@ -76,17 +92,85 @@ pub(super) fn warn_if_readable(dir: &Path) {
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// Turns signals, and the end of a parent process if `parent_exit` watches one, into a request to stop. A second signal
+/// shortens the stop.
+async fn wait_for_signals(stop: Arc<Stop>, parent_exit: impl Future<Output = ()>) {
+    let (Ok(mut terminate), Ok(mut interrupt)) = (signal(SignalKind::terminate()), signal(SignalKind::interrupt()))
+    else {
+        tracing::error!("cannot listen for signals: stop this member with SHUTDOWN");
+        return;
+    };
 
-    #[test]
-    fn the_limit_of_open_files_bounds_the_clients() {
-        let maximum = getrlimit(Resource::Nofile).maximum;
-        assert_eq!(allow(1), Ok(()));
-        match maximum {
-            Some(maximum) => assert_eq!(allow(u64::MAX), Err(maximum - RESERVED)),
-            None => assert_eq!(allow(u64::MAX), Ok(())),
-        }
+    let why = tokio::select! {
+        biased;
+        _ = terminate.recv() => "SIGTERM",
+        _ = interrupt.recv() => "SIGINT",
+        () = parent_exit => "the parent process has exited",
+    };
+    tracing::info!(why, "shutting down");
+    stop.request(StopRequest::default());
+
+    tokio::select! {
+        biased;
+        _ = terminate.recv() => {}
+        _ = interrupt.recv() => {}
+    }
+    tracing::info!("second signal: not waiting for clients to move");
+    stop.hurry();
+}
+
+/// A real process.
+pub struct Process {
+    consensus: Spawner,
+    tls: Arc<dyn Tls>,
+}
+
+impl Process {
+    /// Runs consensus on this runtime, and everything else on the current one.
+    ///
+    /// # Errors
+    /// If the certificates in the settings cannot be loaded.
+    pub fn new(consensus: Spawner, settings: &Settings) -> anyhow::Result<Self> {
+        Ok(Self { consensus, tls: quorate_common::tls::open(settings)? })
+    }
+}
+
+impl MemberEnvironment for Process {
+    fn env(&self) -> Arc<dyn Env> {
+        Arc::new(SystemEnv)
+    }
+
+    fn consensus(&self) -> Spawner {
+        self.consensus.clone()
+    }
+
+    fn disk(&self) -> Arc<dyn Disk> {
+        Arc::new(OsDisk)
+    }
+
+    fn tls(&self) -> Option<Arc<dyn Tls>> {
+        Some(self.tls.clone())
+    }
+
+    fn restart(&self) -> Restart {
+        Arc::new(restart::in_place)
+    }
+
+    fn watch(&self, skips: &Arc<Skips>, timeout: Duration) -> io::Result<()> {
+        watchdog::start(skips, timeout)
+    }
+
+    fn up(&self, node: &Node, _group: &Group) {
+        threads::include_in_purges(node.apply_threads());
+    }
+
+    fn start_cluster_backups(&self, _executor: &Executor, default: &Arc<Tenant>) {
+        quorate_shard::backup::schedule::start_for_cluster(default);
+    }
+
+    fn serve_admin(&self, port: TcpListener, admin: Arc<AdminService>, settings: &Settings, stopped: Arc<Notify>) {
+        let mut config = HttpConfig::new(settings.admin_token().map(|token| token.to_string()));
+        config.tls = self.tls();
+        spawn(http::serve(port, admin, config, async move { stopped.notified().await }));
     }
 }

@@ -28,42 +28,41 @@ use tokio::sync::Notify;
 pub(super) use self::purge::include_in_purges;
 
 /// How long the process waits at its end for a task in a blocking call.
-const TIMEOUT: Duration = Duration::from_millis(200);
+const BLOCKING_CALL_TIMEOUT: Duration = Duration::from_millis(200);
 
+/// The two runtimes of a process.
 pub(super) struct Threads {
     sessions: Runtime,
     consensus: Spawner,
-    over: Arc<Notify>,
-    thread: JoinHandle<()>,
+    /// Ends `consensus_thread`, which owns the runtime of consensus.
+    end_consensus: Arc<Notify>,
+    consensus_thread: JoinHandle<()>,
 }
 
 impl Threads {
     pub(super) fn start(io_threads: usize) -> io::Result<Self> {
         quorate_common::metrics::allocator::purge_promptly();
-        let mut builder = if io_threads == 1 {
-            Builder::new_current_thread()
-        } else {
-            let mut builder = Builder::new_multi_thread();
-            builder.worker_threads(io_threads);
-            builder
-        };
-        let sessions = builder.thread_name("io").thread_keep_alive(KEEP_ALIVE).enable_all().build()?;
-        let runtime = Builder::new_current_thread()
+        let sessions = sessions_runtime(io_threads)?;
+
+        // This runtime runs its tasks on the thread below. The name is that of its threads for blocking calls.
+        let consensus_runtime = Builder::new_current_thread()
             .thread_name("raft-blocking")
             .thread_keep_alive(KEEP_ALIVE)
             .enable_all()
             .build()?;
-        let consensus = runtime.block_on(async { Spawner::current() });
+        let consensus = consensus_runtime.block_on(async { Spawner::current() });
         sessions.spawn(purge::run(consensus.clone()));
-        let over = Arc::new(Notify::new());
-        let until = over.clone();
-        let thread = std::thread::Builder::new().name("raft".into()).spawn(move || {
-            runtime.block_on(until.notified());
-            runtime.shutdown_timeout(TIMEOUT);
+
+        let end_consensus = Arc::new(Notify::new());
+        let end = end_consensus.clone();
+        let consensus_thread = std::thread::Builder::new().name("raft".into()).spawn(move || {
+            consensus_runtime.block_on(end.notified());
+            consensus_runtime.shutdown_timeout(BLOCKING_CALL_TIMEOUT);
         })?;
-        Ok(Self { sessions, consensus, over, thread })
+        Ok(Self { sessions, consensus, end_consensus, consensus_thread })
     }
 
+    /// The runtime of sessions, and of all other work but consensus.
     pub(super) fn sessions(&self) -> &Runtime {
         &self.sessions
     }
@@ -73,9 +72,22 @@ impl Threads {
         self.consensus.clone()
     }
 
+    /// Ends the sessions first, because they may still use consensus.
     pub(super) fn end(self) {
-        self.sessions.shutdown_timeout(TIMEOUT);
-        self.over.notify_one();
-        let _ = self.thread.join();
+        self.sessions.shutdown_timeout(BLOCKING_CALL_TIMEOUT);
+        self.end_consensus.notify_one();
+        let _ = self.consensus_thread.join();
     }
+}
+
+/// With one IO thread, the runtime uses the main thread, and needs no synchronization between workers.
+fn sessions_runtime(io_threads: usize) -> io::Result<Runtime> {
+    let mut builder = if io_threads == 1 {
+        Builder::new_current_thread()
+    } else {
+        let mut builder = Builder::new_multi_thread();
+        builder.worker_threads(io_threads);
+        builder
+    };
+    builder.thread_name("io").thread_keep_alive(KEEP_ALIVE).enable_all().build()
 }

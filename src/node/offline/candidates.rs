@@ -38,6 +38,15 @@ pub(super) struct Search<'a> {
     pub(super) parcel: &'a dyn Fn() -> anyhow::Result<Option<Parcel>>,
 }
 
+/// The result of a search.
+#[derive(Default)]
+pub(super) struct Candidates {
+    /// The usable replicas, the newest first.
+    pub(super) replicas: Vec<Replica>,
+    /// Describes the other replicas, and the entries that are lost.
+    pub(super) warnings: Vec<String>,
+}
+
 /// The results of the surveys so far.
 #[derive(Default)]
 struct Surveys {
@@ -47,6 +56,7 @@ struct Surveys {
 }
 
 impl Surveys {
+    /// Whether no surveyed replica reaches this entry.
     fn lack(&self, entry: LogPlace) -> bool {
         self.replicas.first().is_none_or(|newest| newest.last_entry().recency() < entry.recency())
     }
@@ -58,8 +68,7 @@ impl Surveys {
 }
 
 impl Search<'_> {
-    /// Returns the usable replicas, the newest first, and warnings about the others.
-    pub(super) fn run(&self, marked_use: MarkedUse) -> anyhow::Result<(Vec<Replica>, Vec<String>)> {
+    pub(super) fn run(&self, marked_use: MarkedUse) -> anyhow::Result<Candidates> {
         let (marked, unmarked): (Vec<_>, Vec<_>) = self.dirs.iter().partition(|dir| dir.mark_of(self.id).is_some());
         let mut surveys = Surveys::default();
         self.survey(&unmarked, &mut surveys)?;
@@ -78,14 +87,15 @@ impl Search<'_> {
             if let Some(dir) = marked.first().filter(|_| !uses_marked) {
                 return Err(self.refusal(dir, &surveys.errors));
             }
-            return surveys.errors.into_iter().next().map_or(Ok(Default::default()), Err);
+            return surveys.errors.into_iter().next().map_or(Ok(Candidates::default()), Err);
         }
 
         let mut warnings: Vec<String> = surveys.errors.iter().map(with_causes).collect();
         warnings.extend(marked.iter().map(|dir| self.describe_marked(dir, &surveys.replicas[0])));
         warnings.extend(self.describe_disputes());
-        warnings.extend(self.describe_logs(&surveys, !marked.is_empty() && !uses_marked));
-        Ok((surveys.replicas, warnings))
+        let has_unused_marked = !marked.is_empty() && !uses_marked;
+        warnings.extend(self.describe_logs(&surveys, has_unused_marked));
+        Ok(Candidates { replicas: surveys.replicas, warnings })
     }
 
     /// Surveys the replicas in these directories. They follow other logs only if no replica has the newest entry by

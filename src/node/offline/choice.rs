@@ -23,7 +23,7 @@ use quorate_raft::GroupId;
 use quorate_shard::catalog::{DEFAULT_TENANT, TenantRecord};
 use serde::Serialize;
 
-use super::candidates::{MarkedUse, Search};
+use super::candidates::{Candidates, MarkedUse, Search};
 use super::survey::{Directory, Replica, blank};
 use crate::node::META_GROUP;
 
@@ -224,7 +224,7 @@ impl Recovery {
     fn find_replicas(&mut self, id: GroupId, name: &str, marked_use: MarkedUse) -> anyhow::Result<()> {
         let parcel = || self.parcel_for(id);
         let search = Search { dirs: &self.dirs, id, name, parcel: &parcel };
-        let (mut found, warnings) = search.run(marked_use)?;
+        let Candidates { replicas: mut found, warnings } = search.run(marked_use)?;
         self.warnings.extend(warnings);
 
         // Older replicas are kept in case the newest has a transaction that it cannot drop. They must have its catalog

@@ -1,8 +1,8 @@
 //! Carries out the plan of a recovery (`choice.rs`): reports it to the operator, and makes a new cluster of it.
 //!
 //! The new cluster has one member, which keeps the id of the first directory's owner, and a new UUID, so that no member
-//! of the old cluster can talk to it. Each group that stays begins with its recovered state as a checkpoint. The parent
-//! module moves the new cluster into place, and keeps the old data beside it.
+//! of the old cluster can talk to it. Each group that stays begins with its recovered state as a checkpoint.
+//! `install.rs` moves the new cluster into place, and keeps the old data beside it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -16,10 +16,13 @@ use quorate_shard::shard::flash::BLOCKS_DIR;
 use quorate_storage::disk::{Disk as _, OsDisk};
 use serde::Serialize;
 
+use super::CreatedGroup;
 use super::choice::{Consent, Dropped, Recovery};
+use super::install::{self, first_replica_dir, record_with_only_replica};
 use super::survey::Replica;
-use super::{CreatedGroup, begin, finish, first_replica_dir, only_on};
-use crate::node::{META_GROUP, TENANTS, identity, users};
+use crate::node::identity::MemberIdentity;
+use crate::node::layout::TENANTS;
+use crate::node::{META_GROUP, users};
 
 /// What a recovery has found. The member, the positions and the keys are those of the chosen replica of the meta group.
 #[derive(Clone, Debug, Serialize)]
@@ -163,16 +166,14 @@ impl Recovery {
 
         let dir = self.dirs[0].path();
         let member = self.dirs[0].owner.member;
-        let new_owner = identity::of_new_group(member);
-        let meta_group = self.new_meta_group(new_owner.identity());
+        let new_owner = MemberIdentity::of_new_cluster(member);
+        let meta_group = self.new_meta_group(new_owner.for_raft());
 
-        // `begin` creates the temporary folder `part`, and `node` writes the log and the checkpoints of the new groups
-        // into it.
-        let part = begin(dir, |node, part| {
-            // `finish` moves an old folder aside only if a new one replaces it. So these two must exist, even if they
-            // stay empty.
+        let draft = install::write_draft(dir, |node, draft| {
+            // `install::commit` moves an old folder aside only if a new one replaces it. So these two must exist, even
+            // if they stay empty.
             for name in [TENANTS, BLOCKS_DIR].into_iter().filter(|name| dir.join(name).exists()) {
-                OsDisk.create_dir_all(&part.join(name))?;
+                OsDisk.create_dir_all(&draft.join(name))?;
             }
 
             // The meta group is written last, when its catalog says which groups stay, and that this member has their
@@ -181,26 +182,25 @@ impl Recovery {
             for (id, record) in self.records.iter().filter(|(id, _)| **id != META_GROUP) {
                 if views.contains_key(id) {
                     // All groups but the meta group are *dependent*: the catalog decides their members.
-                    let group = NewGroup::dependent(new_owner.identity(), self.last_of(*id).into());
-                    node.add(&first_replica_dir(part, *id), *id, &group, Catalog::default(), &*state_of_group(id))?;
-                    catalog.apply(&CatalogChange::Update(*id, only_on(member, record)));
+                    let group = NewGroup::dependent(new_owner.for_raft(), self.last_of(*id).into());
+                    node.add(&first_replica_dir(draft, *id), *id, &group, Catalog::default(), &*state_of_group(id))?;
+                    catalog.apply(&CatalogChange::Update(*id, record_with_only_replica(member, record)));
                 } else {
                     catalog.apply(&CatalogChange::Delete(*id));
                 }
             }
-            Ok(node.add(part, META_GROUP, &meta_group, catalog, &*state_of_group(&META_GROUP))?)
+            Ok(node.add(draft, META_GROUP, &meta_group, catalog, &*state_of_group(&META_GROUP))?)
         })?;
 
         // A marker file tells a member that its data has users, so that it does not trust its configured ones while it
-        // loads. The first directory may lack that file, because the recovered users may come from another one. `mark`
-        // returns the function that writes it.
+        // loads. The first directory may lack that file, because the recovered users may come from another one.
         if Restore::new(&views[&META_GROUP].header())?.has_users() {
-            users::mark(&self.dirs[0].lock)()?;
+            users::mark(&self.dirs[0].lock)?;
         }
 
         let group = new_owner.cluster.to_string();
         let index = self.meta_replica().last_entry().index;
-        let kept = finish(dir, &part, new_owner)?;
+        let kept = install::commit(dir, &draft, new_owner)?;
         Ok(CreatedGroup { group, member, index, kept })
     }
 
@@ -236,7 +236,8 @@ impl Recovery {
     }
 
     /// The old catalog without what only applied to the old cluster: its drains, and the floors of `default`
-    /// ([`cuts::find`]), which refer to the old logs. `only_on` clears the floors of the other tenants.
+    /// ([`cuts::find`]), which refer to the old logs. `record_with_only_replica` clears the floors of the other
+    /// tenants.
     fn first_catalog(&self) -> Catalog {
         let mut catalog = Catalog { draining: BTreeSet::new(), ..self.meta_replica().survey.catalog().clone() };
 

@@ -25,9 +25,12 @@ use quorate_shard::shard::engine::{Engine, keyspace_of, state_of};
 use quorate_storage::disk::OsDisk;
 use quorate_storage::identity::DataDir;
 
-use super::{CHECKPOINT, log_problem, new_part, node_dir, tenant_replicas};
+use super::diagnosis::log_problem;
+use super::install::empty_draft;
+use super::node_dir;
+use crate::node::META_GROUP;
 use crate::node::identity::{self, MemberIdentity};
-use crate::node::{META_GROUP, replica_dir};
+use crate::node::layout::{CHECKPOINT, replica_dir, tenant_replicas};
 
 /// The data directory of a stopped member.
 pub(super) struct Directory {
@@ -169,7 +172,7 @@ impl Directory {
 
         // The survey opens a copy of the checkpoint, in a temporary folder. That folder is deleted before any error is
         // returned.
-        let scratch = new_part(self.path())?;
+        let scratch = empty_draft(self.path())?;
         let copy = scratch.join(CHECKPOINT);
         let surveyed = copy_store(&folder.join(CHECKPOINT), &copy)
             .with_context(|| format!("cannot copy the checkpoint to {}", copy.display()))

@@ -27,22 +27,28 @@ impl Recovery {
         let outlines = self.replicas.keys().filter_map(|id| Some(&self.chosen(*id)?.outline));
         let estimated_bytes = outlines.map(View::data_bytes).sum();
 
+        // This thread encodes the states, and another one verifies and stores them.
         let (reader, writer) = io::pipe()?;
         let saved = std::thread::scope(|scope| {
             let saver = scope.spawn(|| backup::save_packed(file, reader, packing, estimated_bytes, |_, _, _| ()));
             let written = self.write_bundle(writer);
             let saved = saver.join().map_err(|_| anyhow!("cannot write the backup"))?;
-            // Each side fails after the other one has.
-            let has_saver_failed =
-                |error: &anyhow::Error| error.downcast_ref().map(io::Error::kind) == Some(io::ErrorKind::BrokenPipe);
-            written.err().filter(|error| !has_saver_failed(error)).map_or_else(|| Ok(saved?), Err)
+
+            // If one side of the pipe fails, so does the other. A broken pipe is only the result of the saver's error.
+            match written {
+                Err(error) if !is_broken_pipe(&error) => Err(error),
+                _ => Ok(saved?),
+            }
         })?;
         Ok(saved.commit(Existing::Kept)?)
     }
 
+    /// Writes the states of all groups that stay, tenant by tenant.
     fn write_bundle(&self, mut out: impl Write) -> anyhow::Result<()> {
         let primaries = self.replicas.keys().filter(|id| self.records[id].shard_of.is_none());
         let groups = Vec::from_iter(primaries.flat_map(|primary| self.groups_of(*primary)));
+
+        // Several states need a head with the records of all but the first, which is that of `default`.
         if groups.len() > 1 {
             let record = |id: &GroupId| TenantRecord { sharding: Sharding::default(), ..self.records[id].clone() };
             let list = serde_json::to_vec(&Vec::from_iter(groups[1..].iter().map(record)))?;
@@ -76,9 +82,12 @@ impl Recovery {
         Ok(keyspace)
     }
 
+    /// The state of a group after its open transactions, and after the open move of its tenant if it is a side of that.
     fn after_move(&self, id: GroupId) -> anyhow::Result<View> {
         let mut keyspace = self.after_transactions(id)?;
         let primary = self.records[&id].shard_of.unwrap_or(id);
+
+        // A new shard may not have received its first entry yet.
         if id != primary && !keyspace.is_created() {
             let founding = self.chosen(primary).and_then(|replica| replica.outline.founding());
             take_step(&mut keyspace, &founding.context("a tenant has a shard, but no data")?)?;
@@ -88,17 +97,29 @@ impl Recovery {
         match moving {
             Some(open) if open.from == id => take_step(&mut keyspace, &Step::Drop(*number))?,
             Some(open) if open.to == id && keyspace.needs_parcel(*number) => {
-                let source = self.after_transactions(open.from)?;
-                let mut definitions = Vec::new();
-                if let Some((released, adoption)) =
-                    source.released(*number).zip(source.adoption(open.from, &mut definitions))
-                {
-                    keyspace.offer(Parcel::of(*number, &released));
-                    take_step(&mut keyspace, &Step::Adopt(adoption))?;
-                }
+                self.adopt_buckets(&mut keyspace, open.from, *number)?;
             }
             _ => {}
         }
         Ok(keyspace.view())
     }
+
+    /// Gives the `target` of a move the buckets that its source has released. If the source has not done so yet, it
+    /// keeps them.
+    fn adopt_buckets(&self, target: &mut Keyspace, source_id: GroupId, move_number: u64) -> anyhow::Result<()> {
+        let source = self.after_transactions(source_id)?;
+        let mut definitions = Vec::new();
+        let released = source.released(move_number);
+        let adoption = source.adoption(source_id, &mut definitions);
+
+        if let (Some(released), Some(adoption)) = (released, adoption) {
+            target.offer(Parcel::of(move_number, &released));
+            take_step(target, &Step::Adopt(adoption))?;
+        }
+        Ok(())
+    }
+}
+
+fn is_broken_pipe(error: &anyhow::Error) -> bool {
+    error.downcast_ref().map(io::Error::kind) == Some(io::ErrorKind::BrokenPipe)
 }

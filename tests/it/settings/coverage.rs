@@ -100,9 +100,9 @@ const TESTS: &[(&str, &str, &str)] = &[
     ("shard/src/member/defrag/policy.rs", "each_setting_of_activedefrag_changes_the_effort",
         "active-defrag-cycle-min active-defrag-cycle-max"),
     // These change only times and caches, so the test ends at the configuration of `raft`.
-    ("src/node/life.rs", "the_node_gets_its_times_and_caches_from_the_settings",
+    ("src/node/raft_config.rs", "the_node_gets_its_times_and_caches_from_the_settings",
         "heartbeat-ms election-timeout-ms fast-failover failover-silence-ms"),
-    ("src/node/life.rs", "the_node_gets_its_times_and_caches_from_the_settings",
+    ("src/node/raft_config.rs", "the_node_gets_its_times_and_caches_from_the_settings",
         "snapshot-rate log-cache-bytes checkpoint-cache-bytes"),
 ];
 

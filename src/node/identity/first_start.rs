@@ -1,0 +1,119 @@
+//! Gives an identity to a process with an empty data directory. The process either creates a cluster, as its *founder*,
+//! or asks a cluster to add it. [`forming`] decides which of several initial members is the founder.
+
+use anyhow::{Context, bail};
+use quorate_admin::{AddedView, join};
+use quorate_cluster::api::{AddMember, WantedRole};
+use quorate_cluster::forming::{self, Formed};
+use quorate_cluster::waiting::Waiting;
+use quorate_common::config::Settings;
+use quorate_common::env::Env;
+use quorate_raft::Member;
+use quorate_storage::identity::DataDir;
+use uuid::Uuid;
+
+use super::{FOUNDING, MemberIdentity, log_owner, read_for_start};
+use crate::node::Start;
+use crate::node::environment::MemberEnvironment;
+
+/// Returns the member of this directory. If there is none, creates one with these `addresses`, as `start` says.
+pub(in crate::node) async fn find_or_create(
+    dir: &DataDir,
+    settings: &Settings,
+    start: &Start,
+    addresses: &Member,
+    environment: &dyn MemberEnvironment,
+    waiting: &Waiting,
+) -> anyhow::Result<MemberIdentity> {
+    if let Some(identity) = read_for_start(&**dir.disk(), settings)? {
+        log_owner::check(dir, &identity)?;
+        if *start != Start::Resume {
+            tracing::info!(
+                member = identity.member,
+                group = %identity.cluster,
+                "the data directory already belongs to a member: continuing as this member"
+            );
+        }
+        return Ok(identity);
+    }
+
+    log_owner::check_has_no_log(dir)?;
+    check(settings, start)?;
+
+    let env = environment.env();
+    let access = join::Access::new(settings, environment.tls());
+    let request = request_to_join(settings, addresses, environment);
+    let identity = match start {
+        // `check` has rejected `Resume`.
+        Start::Bootstrap | Start::Resume => of_founder(&*env),
+        Start::Join(urls) | Start::Rebuild(urls) => {
+            waiting.set_joining(true);
+            of_added_member(&join::join(urls, &access, &request, None).await?)?
+        }
+        Start::Form { .. } => match forming::form(waiting, &access, &request).await? {
+            Formed::Founder => of_founder(&*env),
+            Formed::Member(added) => of_added_member(&added)?,
+        },
+    };
+
+    dir.save(&identity.to_stored())?;
+    Ok(identity)
+}
+
+/// Checks that a process with an empty directory can become a member.
+pub(in crate::node) fn check(settings: &Settings, start: &Start) -> anyhow::Result<()> {
+    let dir = settings.dir();
+    match (start, settings.expected_group()) {
+        (Start::Form { members: urls, .. } | Start::Join(urls) | Start::Rebuild(urls), _) => {
+            Ok(join::check_urls(urls)?)
+        }
+        (_, Some(expected)) => bail!(
+            "{} belongs to no member, and with 'expected-group' this process creates no cluster: join cluster \
+             {expected} with --join http://HOST:ADMIN-PORT or --initial-members",
+            dir.display()
+        ),
+        (Start::Bootstrap, None) => Ok(()),
+        (Start::Resume, None) => bail!(
+            "{} belongs to no member yet: create a new cluster with --initial-members or --bootstrap, or join an \
+             existing cluster with --join http://HOST:ADMIN-PORT",
+            dir.display()
+        ),
+    }
+}
+
+fn request_to_join(settings: &Settings, addresses: &Member, environment: &dyn MemberEnvironment) -> AddMember {
+    let request = AddMember {
+        peer: addresses.peer.clone(),
+        client: addresses.client.clone(),
+        admin: addresses.admin.clone(),
+        role: if settings.joins_as_learner() { WantedRole::Learner } else { WantedRole::Voter },
+        level: environment.known_level(),
+        proof: None,
+    };
+    request.prove(&settings.secret())
+}
+
+/// The identity of the first member of a new cluster.
+fn of_founder(env: &dyn Env) -> MemberIdentity {
+    let cluster = new_uuid(env);
+    let incarnation = new_uuid(env);
+    MemberIdentity { cluster, member: 1, incarnation, flags: FOUNDING, log_salt: None }
+}
+
+/// The identity that a group has assigned.
+fn of_added_member(view: &AddedView) -> anyhow::Result<MemberIdentity> {
+    Ok(MemberIdentity {
+        cluster: view.group.parse().context("the response contains an invalid cluster UUID")?,
+        member: view.id,
+        incarnation: view.incarnation.parse().context("the response contains an invalid incarnation")?,
+        flags: 0,
+        log_salt: None,
+    })
+}
+
+/// Uses the environment's randomness, so that a simulation can be repeated.
+fn new_uuid(env: &dyn Env) -> Uuid {
+    let high = u128::from(env.random());
+    let low = u128::from(env.random());
+    uuid::Builder::from_random_bytes((high << 64 | low).to_be_bytes()).into_uuid()
+}

@@ -1,0 +1,131 @@
+//! Creates a cluster of one member from a backup.
+//!
+//! A backup begins with the state of `default`, which becomes the meta group. Each further tenant in it becomes a
+//! tenant with one shard.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io::BufReader;
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::{Context, bail};
+use quorate_keyspace::{Restore, View};
+use quorate_raft::{Catalog, CatalogChange, Identity, Member, MemberId, NewGroup, NewNode};
+use quorate_shard::backup::changes::without_link;
+use quorate_shard::backup::{self, Facts};
+use quorate_shard::catalog::DEFAULT_TENANT;
+use quorate_shard::objects;
+use quorate_shard::shard::engine::state_of;
+use quorate_storage::backup::Reader;
+use quorate_storage::disk::OsDisk;
+use quorate_storage::identity::DataDir;
+
+use super::CreatedGroup;
+use super::install::{self, DRAFT, first_replica_dir, record_with_only_replica};
+use crate::node::identity::MemberIdentity;
+use crate::node::{META_GROUP, users};
+
+/// The id of the new cluster's member.
+const MEMBER: MemberId = 1;
+
+/// Creates a new single-member group from a backup, in a directory that belongs to no member.
+///
+/// # Errors
+/// If the file cannot be loaded, the directory is in use, or the disk fails. The text is for operators.
+pub fn restore(file: &Path, dir: &Path) -> anyhow::Result<(CreatedGroup, Facts)> {
+    restore_with(file, dir, |view, _| Ok((view, 0)))
+}
+
+/// Like [`restore`], after `change` has changed the backup's state. It gets that state and the backup's log index, and
+/// returns the new ones.
+///
+/// # Errors
+/// As [`restore`], and those of `change`.
+pub fn restore_with(
+    file: &Path,
+    dir: &Path,
+    change: impl FnOnce(View, u64) -> anyhow::Result<(View, u64)>,
+) -> anyhow::Result<(CreatedGroup, Facts)> {
+    // The load comes first, so that an unloadable file does not become a group.
+    let (view, facts) = backup::load(file)?;
+    restore_loaded(file, view, facts, dir, change)
+}
+
+/// Like [`restore_with`], for a caller that has loaded the `view` of `default` from the file already.
+pub(crate) fn restore_loaded(
+    file: &Path,
+    view: View,
+    mut facts: Facts,
+    dir: &Path,
+    change: impl FnOnce(View, u64) -> anyhow::Result<(View, u64)>,
+) -> anyhow::Result<(CreatedGroup, Facts)> {
+    let (view, changed_index) = change(view, facts.index)?;
+    let view = without_link(view)?;
+    facts.keys = view.keys();
+
+    let lock = DataDir::open(Arc::new(OsDisk), dir)?;
+    check_is_empty(dir)?;
+
+    // The new log continues where that of the backup has ended.
+    let content = backup::unpack(file, objects::open(file)?)?;
+    let head = Reader::open(BufReader::new(content))?.head().clone();
+    let index = changed_index.max(head.index);
+    let owner = MemberIdentity::of_new_cluster(MEMBER);
+    let meta_group = NewGroup {
+        identity: owner.for_raft(),
+        member: Member::default(),
+        at: (head.term, head.leader, index),
+        gone: BTreeSet::new(),
+        next_member: MEMBER + 1,
+    };
+
+    // The meta group is written last, because its catalog lists the others.
+    let draft = install::write_draft(dir, |node, draft| {
+        let catalog = if facts.tenants.is_empty() {
+            Catalog::default()
+        } else {
+            add_tenants(file, dir, node, draft, owner.for_raft())?
+        };
+        Ok(node.add(draft, META_GROUP, &meta_group, catalog, &*state_of(view))?)
+    })?;
+
+    let group = owner.cluster.to_string();
+    let kept = install::commit(dir, &draft, owner)?;
+    if Restore::new(&head.state)?.has_users() {
+        users::mark(&lock)?;
+    }
+
+    drop(lock);
+    Ok((CreatedGroup { group, member: MEMBER, index, kept }, facts))
+}
+
+/// Accepts only this process's lock, and the draft of an interrupted restore, which is replaced.
+fn check_is_empty(dir: &Path) -> anyhow::Result<()> {
+    for entry in fs::read_dir(dir).with_context(|| format!("cannot list {}", dir.display()))? {
+        let name = entry?.file_name().to_string_lossy().into_owned();
+        if name != "LOCK" && name != DRAFT {
+            bail!("{} is not empty: it contains {name}. Choose an empty or new directory", dir.display());
+        }
+    }
+    Ok(())
+}
+
+/// Writes a group into the `draft` for each tenant of the backup but `default`. Returns the catalog that lists them.
+fn add_tenants(file: &Path, dir: &Path, node: &NewNode, draft: &Path, identity: Identity) -> anyhow::Result<Catalog> {
+    let mut catalog = Catalog::default();
+    let input = objects::open(file)?;
+    let is_wanted = |name: Option<&str>| name != Some(DEFAULT_TENANT);
+
+    backup::load_tenants_in(backup::flash_dir_for(file, dir), None, file, input, is_wanted, |tenant, head, view| {
+        let id = catalog.next_id();
+        let group = NewGroup::dependent(identity, (head.term, head.leader, head.index));
+        let state = state_of(without_link(view)?);
+        node.add(&first_replica_dir(draft, id), id, &group, Catalog::default(), &*state)?;
+
+        let tenant = tenant.context("a tenant has no name")?;
+        catalog.apply(&CatalogChange::Create(record_with_only_replica(MEMBER, tenant)));
+        Ok::<(), anyhow::Error>(())
+    })?;
+    Ok(catalog)
+}
