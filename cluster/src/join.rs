@@ -2,40 +2,17 @@
 //!
 //! Retrying after a lost response is safe: until the new member has contacted the group, the group returns the same
 //! response for the same addresses. A rejection is final; any other error is retried at the next address.
-//!
-//! `Target::request` writes its HTTP request by hand, and `httparse` reads the response. The command line's client,
-//! ureq, does not fit here: it blocks on sockets of the operating system, while the simulator runs this code on its own
-//! network. This client also has to use the member's own [`Tls`]. It only ever talks to an admin port, with one request
-//! on each connection.
 
-use std::io::{Error, ErrorKind};
-use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_common::config::Settings;
-use quorate_common::tls::Tls;
-use quorate_raft::{Backoff, Stream};
-use serde::de::DeserializeOwned;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep};
 
+pub use crate::admin_client::Access;
+use crate::admin_client::{AdminPort, InvalidUrl, RETRY_PAUSES, RequestFailure};
 use crate::api::{AddMember, AddedView, ApiError, StatusView};
 
 /// The identity that a new member stores.
 pub type Identity = AddedView;
-
-/// Maximum size of a response; it has a few hundred bytes per member.
-const ANSWER_BYTES: u64 = 4 << 20;
-/// Maximum number of header lines in a request or a response, as in hyper.
-pub(crate) const HEADERS: usize = 100;
-/// Timeout of one attempt: a membership change may have to wait for an election.
-pub(crate) const ATTEMPT: Duration = Duration::from_secs(30);
-const CONNECT: Duration = Duration::from_secs(3);
-/// The pauses between two rounds over all addresses.
-pub(crate) const PAUSES: Backoff = Backoff::new(Duration::from_millis(300), Duration::from_secs(5));
-
-const NOT_HTTP: &str = "the response is not HTTP: is this the port for clients or peers, and not the admin port?";
 
 /// Why a member could not join.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -66,34 +43,9 @@ pub enum JoinError {
     },
 }
 
-/// Credentials for requests to other members, and what those must be.
-#[derive(Clone, Default)]
-pub struct Access {
-    /// The admin token.
-    pub token: Option<Arc<str>>,
-    /// Needed for HTTPS.
-    pub tls: Option<Arc<dyn Tls>>,
-    /// Whether an address without a scheme means `https://`. The token must not travel without TLS if members require
-    /// it.
-    pub https: bool,
-    /// `expected-group`. Invariant: this process asks no other group for a change, and accepts no identity from one.
-    pub group: Option<Arc<str>>,
-}
-
-impl Access {
-    /// The access that a member with these settings has.
-    pub fn new(settings: &Settings, tls: Option<Arc<dyn Tls>>) -> Self {
-        Self { token: settings.admin_token(), tls, https: settings.requires_https(), group: settings.expected_group() }
-    }
-
-    /// Checks the group of the member that has answered. Another address may still lead to the expected group.
-    pub(crate) fn check_group(&self, found: &str) -> Result<(), String> {
-        match &self.group {
-            Some(expected) if **expected != *found => {
-                Err(format!("it belongs to cluster {found}, but 'expected-group' is {expected}"))
-            }
-            _ => Ok(()),
-        }
+impl From<InvalidUrl> for JoinError {
+    fn from(invalid: InvalidUrl) -> Self {
+        Self::Url { url: invalid.url, why: invalid.why }
     }
 }
 
@@ -102,209 +54,93 @@ impl Access {
 /// # Errors
 /// For the first invalid one.
 pub fn check_urls(urls: &[String]) -> Result<(), JoinError> {
-    Target::all(urls, &Access::default()).map(drop)
+    AdminPort::parse_all(urls, &Access::default())?;
+    Ok(())
 }
 
-/// Asks the members at the addresses in turn until one has added this member. `timeout`: `None` waits
-/// forever.
+/// Asks the members at the addresses in turn until one has added this member. Without a `timeout`, it waits forever.
 pub async fn join(
     urls: &[String],
     access: &Access,
     wish: &AddMember,
     timeout: Option<Duration>,
 ) -> Result<Identity, JoinError> {
-    let targets = Target::all(urls, access)?;
-    if targets.is_empty() {
+    let ports = AdminPort::parse_all(urls, access)?;
+    if ports.is_empty() {
         return Err(JoinError::Url { url: String::new(), why: "at least one address is required" });
     }
-    let begun = Instant::now();
-    let mut pauses = PAUSES;
-    let mut last = String::new();
     tracing::info!(urls = urls.join(" "), "joining a cluster");
+
+    let begun = Instant::now();
+    let mut pauses = RETRY_PAUSES;
+    let mut last_problem = String::new();
     loop {
-        for target in &targets {
-            match ask(target, access, wish).await {
-                Ok(added) => {
-                    tracing::info!(member = added.id, group = added.group, "joined the cluster");
-                    return Ok(added);
+        for port in &ports {
+            match ask_to_add(port, access, wish).await {
+                Ok(identity) => return Ok(identity),
+                Err(RequestFailure::Rejected(error)) => {
+                    return Err(JoinError::Refused { url: port.url.clone(), error });
                 }
-                Err(Failure::Refused(error)) => {
-                    return Err(JoinError::Refused { url: target.url.clone(), error });
-                }
-                Err(Failure::Later(problem)) => {
-                    if problem != last {
-                        tracing::warn!(url = target.url, "cannot join the cluster yet, retrying: {problem}");
+                Err(RequestFailure::Temporary(problem)) => {
+                    if problem != last_problem {
+                        tracing::warn!(url = port.url, "cannot join the cluster yet, retrying: {problem}");
                     }
-                    last = problem;
+                    last_problem = problem;
                 }
             }
         }
 
         let pause = pauses.next_pause();
-        if let Some(timeout) = timeout.filter(|timeout| begun.elapsed() + pause >= *timeout) {
-            return Err(JoinError::TimedOut { timeout, last });
+        if let Some(timeout) = timeout
+            && begun.elapsed() + pause >= timeout
+        {
+            return Err(JoinError::TimedOut { timeout, last: last_problem });
         }
         sleep(pause).await;
     }
 }
 
-/// Reasons why a group did not add a member.
-pub(crate) enum Failure {
-    /// A final rejection.
-    Refused(ApiError),
-    /// A temporary error, for which the request can be retried.
-    Later(String),
-}
-
-/// Asks one member to add this one.
-pub(crate) async fn ask(target: &Target, access: &Access, wish: &AddMember) -> Result<AddedView, Failure> {
+/// Asks one member to add this one, and logs a success.
+pub(crate) async fn ask_to_add(
+    port: &AdminPort,
+    access: &Access,
+    wish: &AddMember,
+) -> Result<Identity, RequestFailure> {
+    // Check `expected-group` first, because another group would keep the member that it has added.
     if access.group.is_some() {
-        // First, because another group would keep the member that it has added.
-        let status: StatusView = request(target, "GET", "/v1/status", access, b"").await?;
-        access.check_group(&status.group).map_err(Failure::Later)?;
+        let status: StatusView = port.call("GET", "/v1/status", access, b"").await?;
+        access.check_group(&status.group).map_err(RequestFailure::Temporary)?;
     }
-    let mut answer = ask_once(target, access, wish).await;
+
+    // A group of older builds rejects the fields that it does not know, so each retry omits one more.
     let mut wish = wish.clone();
-    while let Err(Failure::Refused(error)) = &answer
+    let mut answer = post_member(port, access, &wish).await;
+    while let Err(RequestFailure::Rejected(error)) = &answer
         && let Some(older) = wish.for_old_group(error)
     {
         wish = older;
-        answer = ask_once(target, access, &wish).await;
+        answer = post_member(port, access, &wish).await;
     }
-    answer
+
+    let identity = answer?;
+    tracing::info!(member = identity.id, group = identity.group, "joined the cluster");
+    Ok(identity)
 }
 
-async fn ask_once(target: &Target, access: &Access, wish: &AddMember) -> Result<AddedView, Failure> {
+async fn post_member(port: &AdminPort, access: &Access, wish: &AddMember) -> Result<Identity, RequestFailure> {
     let body = serde_json::to_vec(wish).unwrap_or_default();
-    let added: AddedView = request(target, "POST", "/v1/members", access, &body).await?;
-    access.check_group(&added.group).map_err(Failure::Later)?;
-    Ok(added)
-}
-
-pub(crate) async fn request<T: DeserializeOwned>(
-    target: &Target,
-    method: &str,
-    path: &str,
-    access: &Access,
-    body: &[u8],
-) -> Result<T, Failure> {
-    let answer = tokio::time::timeout(ATTEMPT, target.request(method, path, access, body));
-    let (status, body) = match answer.await {
-        Ok(Ok(answer)) => answer,
-        Ok(Err(error)) => return Err(Failure::Later(error.to_string())),
-        Err(_) => {
-            return Err(Failure::Later(format!("no response within {} s", ATTEMPT.as_secs())));
-        }
-    };
-    if status == 200 {
-        return parse(&body).map_err(Failure::Later);
-    }
-    let error: ApiError = parse(&body).unwrap_or_else(|_| {
-        ApiError::new(status, "unknown", format!("unexpected HTTP status {status}"), "check that this is an admin port")
-    });
-    let again = status >= 500 || status == 429 || error.code == "busy" || error.code == "unknown";
-    if again { Err(Failure::Later(error.message)) } else { Err(Failure::Refused(error)) }
-}
-
-pub(crate) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
-    serde_json::from_slice(body).map_err(|error| format!("unexpected response: {error}"))
-}
-
-/// An address to ask.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Target {
-    pub(crate) url: String,
-    secure: bool,
-    address: String,
-    prefix: String,
-}
-
-impl Target {
-    pub(crate) fn all(urls: &[String], access: &Access) -> Result<Vec<Self>, JoinError> {
-        urls.iter().map(|url| Self::parse(url, access)).collect()
-    }
-
-    pub(crate) fn parse(url: &str, access: &Access) -> Result<Self, JoinError> {
-        let bad = |why| Err(JoinError::Url { url: url.to_owned(), why });
-        let (secure, rest) = match url.split_once("://") {
-            Some(("http", rest)) => (false, rest),
-            Some(("https", rest)) => (true, rest),
-            Some(_) => return bad("expected http://HOST:PORT or https://HOST:PORT"),
-            None => (access.https, url),
-        };
-        let (address, prefix) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-        if !address.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok()) {
-            return bad("expected http://HOST:PORT with the admin port of a member");
-        }
-        if rest.bytes().any(|b| b <= b' ' || b == 0x7f) {
-            return bad("it contains a space or a control character");
-        }
-        let (address, prefix) = (address.to_owned(), prefix.trim_end_matches('/').to_owned());
-        Ok(Self { url: url.to_owned(), secure, address, prefix })
-    }
-
-    /// The URL of another member of the same group, which has this admin address.
-    pub(crate) fn url_of(&self, admin: &str) -> String {
-        format!("{}://{admin}", if self.secure { "https" } else { "http" })
-    }
-
-    async fn connect(&self, access: &Access) -> std::io::Result<Stream> {
-        let stream = tokio::time::timeout(CONNECT, TcpStream::connect(self.address.as_str()))
-            .await
-            .map_err(|_| Error::new(ErrorKind::TimedOut, "connection timed out after 3 s"))??;
-        if !self.secure {
-            return Ok(Stream::Plain(stream));
-        }
-        let tls = access.tls.as_ref().ok_or_else(|| Error::other("HTTPS is not available"))?;
-        let host = self.address.rsplit_once(':').map_or("", |(host, _)| host);
-        tls.connect_admin(host.trim_matches(['[', ']']), stream).await
-    }
-
-    /// Sends one request. Returns the status and the body.
-    pub(crate) async fn request(
-        &self,
-        method: &str,
-        path: &str,
-        access: &Access,
-        body: &[u8],
-    ) -> std::io::Result<(u16, Vec<u8>)> {
-        let mut stream = self.connect(access).await?;
-        let authorization = match &access.token {
-            // A line end in the token would inject another header.
-            Some(token) if token.bytes().all(|b| b > b' ' && b < 0x7f) => {
-                format!("authorization: Bearer {token}\r\n")
-            }
-            _ => String::new(),
-        };
-        let head = format!(
-            "{method} {}{path} HTTP/1.1\r\nhost: {}\r\ncontent-type: application/json\r\ncontent-length: {}\r\n\
-             {authorization}connection: close\r\n\r\n",
-            self.prefix,
-            self.address,
-            body.len(),
-        );
-        stream.write_all(head.as_bytes()).await?;
-        stream.write_all(body).await?;
-        stream.flush().await?;
-        let mut answer = Vec::new();
-        stream.take(ANSWER_BYTES).read_to_end(&mut answer).await?;
-        split_answer(&answer).ok_or_else(|| Error::new(ErrorKind::InvalidData, NOT_HTTP))
-    }
-}
-
-/// Splits a response into status and body. Our server always sends a length, so chunked encoding is not supported.
-fn split_answer(answer: &[u8]) -> Option<(u16, Vec<u8>)> {
-    let mut headers = [httparse::EMPTY_HEADER; HEADERS];
-    let mut response = httparse::Response::new(&mut headers);
-    let httparse::Status::Complete(head) = response.parse(answer).ok()? else { return None };
-    Some((response.code?, answer[head..].to_vec()))
+    let identity: Identity = port.call("POST", "/v1/members", access, &body).await?;
+    access.check_group(&identity.group).map_err(RequestFailure::Temporary)?;
+    Ok(identity)
 }
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpListener;
+
     use super::*;
     use crate::api::WantedRole;
-    use tokio::net::TcpListener;
 
     fn wish() -> AddMember {
         let address = |port: u16| format!("127.0.0.1:{port}");
@@ -398,19 +234,5 @@ mod tests {
         let (url, _task) = answering(vec![]).await;
         let error = join(&[url], &Access::default(), &wish(), Some(Duration::from_millis(10))).await.unwrap_err();
         assert!(matches!(error, JoinError::TimedOut { .. }), "{error}");
-    }
-
-    #[test]
-    fn addresses_are_checked() {
-        let parse = |url, https| Target::parse(url, &Access { https, ..Access::default() });
-        assert_eq!(parse("http://a:1/x/", false).unwrap().prefix, "/x");
-        assert_eq!(parse("a:1", false).unwrap().address, "a:1");
-        for bad in ["http://a", "ftp://a:1", "http://:1", "http://a:99999", "http://a:1/ b"] {
-            assert!(parse(bad, false).is_err(), "{bad}");
-        }
-        let secure = |url, https| parse(url, https).unwrap().secure;
-        assert!(secure("a:1", true) && secure("https://a:1", false));
-        assert!(!secure("a:1", false) && !secure("http://a:1", true));
-        assert!(split_answer(b"SSH-2.0\r\n\r\n").is_none());
     }
 }

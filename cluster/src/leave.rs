@@ -10,14 +10,15 @@ use std::time::Duration;
 use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::admin_client::{Access, AdminPort, RETRY_PAUSES, is_temporary};
 use crate::api::{ApiError, MemberView, MembersView, NotJoined};
-use crate::join::{ATTEMPT, Access, JoinError, PAUSES, Target, parse};
+use crate::join::JoinError;
 
-/// Timeout for an answer from this process.
-const OWN_ANSWER: Duration = Duration::from_secs(3);
+/// Timeout of the request with which this process tests whether an admin address leads to itself.
+const SELF_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long to retry a rejection. Another member may just be returning, and the others may still consider a stopped
 /// member alive.
-const TIMEOUT: Duration = Duration::from_secs(30);
+const REJECTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What identifies the member that this process was.
 #[derive(Clone, Debug)]
@@ -28,6 +29,18 @@ pub struct FormerSelf {
     pub peer: String,
     /// The [`run`](super::api::Candidate::run) with which this process answers on its admin port.
     pub run: u64,
+}
+
+impl FormerSelf {
+    /// The member's id, if the data directory shows it.
+    fn id(&self) -> Option<u64> {
+        self.identity.as_ref().map(|(_, id)| *id)
+    }
+
+    /// Returns whether a member has the former id, or the peer address of this process.
+    fn matches(&self, member: &MemberView) -> bool {
+        self.id() == Some(member.id) || member.peer == self.peer
+    }
 }
 
 /// Why an old member was not removed. Nothing was changed.
@@ -74,8 +87,8 @@ pub enum LeaveError {
     },
     /// The member is running.
     #[error(
-        "member {id} is running at {peer}, so this process cannot take its place; nothing was changed. If you have copied \
-         its settings or its data, give this process its own 'advertise-peer' and an empty data directory"
+        "member {id} is running at {peer}, so this process cannot take its place; nothing was changed. If you have \
+         copied its settings or its data, give this process its own 'advertise-peer' and an empty data directory"
     )]
     Alive {
         /// The old member.
@@ -85,147 +98,178 @@ pub enum LeaveError {
     },
 }
 
-/// The result of one attempt.
-enum Attempt {
-    Gone,
-    /// The group rejected the removal for now.
-    No(LeaveError),
-    /// Removed one; check for another.
-    Again,
-    /// The request could not be sent.
-    Later(String),
+/// The result of one attempt to remove the former self.
+enum Removal {
+    /// The group has no member that matches this process.
+    Complete,
+    /// A matching member is gone now. Another one may remain: one can have the id, and another the address.
+    CheckAgain,
+    /// The removal is not allowed at present.
+    Rejected(LeaveError),
+    /// The group could not decide, for this reason.
+    Unavailable(String),
 }
 
-fn tell(target: &Target, last: &mut String, problem: String) {
-    if problem != *last {
-        tracing::warn!(url = target.url, "cannot remove the old member yet, retrying: {problem}");
+impl Removal {
+    /// Classifies the error of a request that concerns member `id`.
+    fn of_error(port: &AdminPort, id: u64, error: ApiError) -> Self {
+        if error.status == 404 {
+            Self::CheckAgain
+        } else if is_temporary(error.status, &error.code) {
+            Self::Unavailable(error.message)
+        } else {
+            Self::Rejected(LeaveError::Refused { url: port.url.clone(), id, error })
+        }
     }
-    *last = problem;
 }
 
 /// Makes the group remove this process's former self. Returns once there is none. Waits as long as no member answers.
 pub async fn remove_former_self(urls: &[String], access: &Access, former: &FormerSelf) -> Result<(), LeaveError> {
-    let targets = Target::all(urls, access)?;
+    let ports = AdminPort::parse_all(urls, access).map_err(JoinError::from)?;
+
     let begun = Instant::now();
-    let mut pauses = PAUSES;
-    let mut last = String::new();
+    let mut pauses = RETRY_PAUSES;
+    let mut last_problem = String::new();
     loop {
-        for target in &targets {
-            match attempt(target, access, former).await? {
-                Attempt::Gone => return Ok(()),
-                Attempt::No(error) if begun.elapsed() >= TIMEOUT => return Err(error),
-                Attempt::No(error) => tell(target, &mut last, error.to_string()),
-                Attempt::Again => {}
-                Attempt::Later(problem) => tell(target, &mut last, problem),
+        for port in &ports {
+            let problem = match attempt_removal(port, access, former).await? {
+                Removal::Complete => return Ok(()),
+                Removal::CheckAgain => continue,
+                Removal::Rejected(error) if begun.elapsed() >= REJECTION_TIMEOUT => return Err(error),
+                Removal::Rejected(error) => error.to_string(),
+                Removal::Unavailable(problem) => problem,
+            };
+
+            if problem != last_problem {
+                tracing::warn!(url = port.url, "cannot remove the old member yet, retrying: {problem}");
             }
+            last_problem = problem;
         }
         sleep(pauses.next_pause()).await;
     }
 }
 
 /// Like [`remove_former_self`], with a single attempt. Returns the reason if the former self may still be there.
-pub(crate) async fn try_to_remove(target: &Target, access: &Access, former: &FormerSelf) -> Result<(), String> {
-    match attempt(target, access, former).await {
-        Ok(Attempt::Gone | Attempt::Again) => Ok(()),
-        Ok(Attempt::Later(problem)) => Err(problem),
-        Ok(Attempt::No(error)) | Err(error) => Err(error.to_string()),
+pub(crate) async fn try_to_remove(port: &AdminPort, access: &Access, former: &FormerSelf) -> Result<(), String> {
+    match attempt_removal(port, access, former).await {
+        Ok(Removal::Complete | Removal::CheckAgain) => Ok(()),
+        Ok(Removal::Unavailable(problem)) => Err(problem),
+        Ok(Removal::Rejected(error)) | Err(error) => Err(error.to_string()),
     }
 }
 
-async fn attempt(target: &Target, access: &Access, former: &FormerSelf) -> Result<Attempt, LeaveError> {
-    let has_id = |member: &MemberView| former.identity.as_ref().is_some_and(|(_, id)| *id == member.id);
-    let is_old = |member: &MemberView| has_id(member) || member.peer == former.peer;
-    let view = match ask(target, "GET", "/v1/members", access).await {
-        Ok(answer) => match serde_json::from_value::<MembersView>(answer) {
-            Ok(view) => view,
-            Err(error) => return Ok(Attempt::Later(format!("unexpected response: {error}"))),
-        },
-        Err(error) => return Ok(refused(target, former.identity.as_ref().map_or(0, |(_, id)| *id), error)),
+/// Removes at most one member. Returns an error only if no retry can succeed.
+async fn attempt_removal(port: &AdminPort, access: &Access, former: &FormerSelf) -> Result<Removal, LeaveError> {
+    let view = match list_members(port, access).await {
+        Ok(view) => view,
+        Err(error) => return Ok(Removal::of_error(port, former.id().unwrap_or(0), error)),
     };
+
+    // In another group, the same id is another member.
     if let Err(problem) = access.check_group(&view.group) {
-        return Ok(Attempt::Later(problem));
+        return Ok(Removal::Unavailable(problem));
     }
-    if let Some((own, _)) = former.identity.as_ref().filter(|(own, _)| *own != view.group) {
-        return Err(LeaveError::OtherGroup { url: target.url.clone(), group: view.group, own: own.clone() });
+    if let Some((own, _)) = &former.identity
+        && *own != view.group
+    {
+        return Err(LeaveError::OtherGroup { url: port.url.clone(), group: view.group, own: own.clone() });
     }
-    if !is_of_leader(&view) {
-        return Ok(match no_majority_without(&view.members, is_old) {
-            Some((id, error)) => Attempt::No(LeaveError::Refused { url: target.url.clone(), id, error }),
-            None => Attempt::Later("no leader has answered".to_owned()),
-        });
+
+    // Only the leader's view shows which members are alive.
+    if !is_from_leader(&view) {
+        return Ok(removal_without_leader(port, &view.members, former));
     }
-    let Some(old) = view.members.iter().find(|member| is_old(member)) else { return Ok(Attempt::Gone) };
-    let (id, peer) = (old.id, old.peer.clone());
-    if !matches!(old.health.as_str(), "unreachable" | "lost data") {
-        return Ok(Attempt::No(LeaveError::Alive { id, peer }));
+    let Some(old) = view.members.iter().find(|member| former.matches(member)) else { return Ok(Removal::Complete) };
+    if let Err(error) = check_is_former_self(old, port, access, former).await {
+        return Ok(Removal::Rejected(error));
     }
-    if !has_id(old) && !leads_to(&target.url_of(&old.admin), former.run, access).await {
-        return Ok(Attempt::No(LeaveError::NotProven { id, peer, admin: old.admin.clone() }));
-    }
-    tracing::warn!(member = id, url = target.url, "removing the old member from the cluster");
-    match ask(target, "DELETE", &format!("/v1/members/{id}"), access).await {
-        // Check again: one member may have the id and another one the address.
-        Ok(_) => Ok(Attempt::Again),
-        Err(error) => Ok(refused(target, id, error)),
+
+    let id = old.id;
+    tracing::warn!(member = id, url = port.url, "removing the old member from the cluster");
+    match request(port, "DELETE", &format!("/v1/members/{id}"), access).await {
+        Ok(_) => Ok(Removal::CheckAgain),
+        Err(error) => Ok(Removal::of_error(port, id, error)),
     }
 }
 
-/// Whether the leader has answered. Only its view shows who is alive, and only that has the leader's lag.
-fn is_of_leader(view: &MembersView) -> bool {
+/// Returns whether the leader has answered. No other member knows the leader's lag.
+fn is_from_leader(view: &MembersView) -> bool {
     view.members.iter().any(|member| Some(member.id) == view.leader && member.lag.is_some())
 }
 
-/// Whether the process with this [`run`](FormerSelf::run) answers at an admin address.
-async fn leads_to(url: &str, run: u64, access: &Access) -> bool {
-    let Ok(target) = Target::parse(url, access) else { return false };
+/// Decides whether waiting for a leader can help. It cannot if an election needs the vote of the former self.
+fn removal_without_leader(port: &AdminPort, members: &[MemberView], former: &FormerSelf) -> Removal {
+    let voters = || members.iter().filter(|member| member.voter);
+    let reached = voters().filter(|member| !former.matches(member) && member.health != "unreachable").count();
+    let needed = voters().count() / 2 + 1;
+
+    match voters().find(|member| former.matches(member)) {
+        Some(old) if reached < needed => {
+            let message = format!(
+                "the cluster has no leader: without this member, {reached} voters are reachable, and a majority needs \
+                 {needed}"
+            );
+            let error = ApiError::new(409, "no_quorum", message, "restart the other voters first");
+            Removal::Rejected(LeaveError::Refused { url: port.url.clone(), id: old.id, error })
+        }
+        _ => Removal::Unavailable("no leader has answered".to_owned()),
+    }
+}
+
+/// Checks that a matching member does not run, and that this process is its successor.
+async fn check_is_former_self(
+    old: &MemberView,
+    port: &AdminPort,
+    access: &Access,
+    former: &FormerSelf,
+) -> Result<(), LeaveError> {
+    let may_be_running = !matches!(old.health.as_str(), "unreachable" | "lost data");
+    if may_be_running {
+        return Err(LeaveError::Alive { id: old.id, peer: old.peer.clone() });
+    }
+
+    // The peer address alone proves nothing, because it may have been copied.
+    let has_former_id = former.id() == Some(old.id);
+    if !has_former_id && !leads_to_run(&port.url_of_other(&old.admin), former.run, access).await {
+        return Err(LeaveError::NotProven { id: old.id, peer: old.peer.clone(), admin: old.admin.clone() });
+    }
+    Ok(())
+}
+
+/// Returns whether the process with this [`run`](FormerSelf::run) answers at an admin address.
+async fn leads_to_run(url: &str, run: u64, access: &Access) -> bool {
+    let Ok(port) = AdminPort::parse(url, access) else { return false };
+
     // The address may be a stranger's, who must not learn the token.
     let access = Access { token: None, ..access.clone() };
-    match timeout(OWN_ANSWER, target.request("GET", "/v1/status", &access, b"")).await {
-        Ok(Ok((_, body))) => parse::<NotJoined>(&body).is_ok_and(|answer| answer.candidate.run == run),
+    match timeout(SELF_CHECK_TIMEOUT, port.send("GET", "/v1/status", &access, b"")).await {
+        Ok(Ok(response)) => response.json::<NotJoined>().is_ok_and(|answer| answer.candidate.run == run),
         _ => false,
     }
 }
 
-/// Why a group without a leader cannot remove the old member: too few other voters are reachable for an election.
-fn no_majority_without(members: &[MemberView], is_old: impl Fn(&MemberView) -> bool) -> Option<(u64, ApiError)> {
-    let old = members.iter().find(|member| member.voter && is_old(member))?;
-    let voters = members.iter().filter(|member| member.voter);
-    let (all, reached) =
-        (voters.clone().count(), voters.filter(|member| !is_old(member) && member.health != "unreachable").count());
-    let needed = all / 2 + 1;
-    (reached < needed).then(|| {
-        let message = format!(
-            "the cluster has no leader: without this member, {reached} voters are reachable, and a majority needs \
-             {needed}"
-        );
-        (old.id, ApiError::new(409, "no_quorum", message, "restart the other voters first"))
-    })
+async fn list_members(port: &AdminPort, access: &Access) -> Result<MembersView, ApiError> {
+    let answer = request(port, "GET", "/v1/members", access).await?;
+    serde_json::from_value(answer).map_err(|error| unavailable(format!("unexpected response: {error}")))
 }
 
-fn refused(target: &Target, id: u64, error: ApiError) -> Attempt {
-    let later = error.status >= 500 || error.status == 429 || matches!(error.code.as_str(), "busy" | "unknown");
-    match error.status {
-        404 => Attempt::Again,
-        _ if later => Attempt::Later(error.message),
-        _ => Attempt::No(LeaveError::Refused { url: target.url.clone(), id, error }),
-    }
-}
-
-async fn ask(target: &Target, method: &str, path: &str, access: &Access) -> Result<Value, ApiError> {
-    let unavailable = |why: String| ApiError::new(503, "unavailable", why, "");
-    let (status, body) = match timeout(ATTEMPT, target.request(method, path, access, b"")).await {
-        Ok(Ok(answer)) => answer,
-        Ok(Err(error)) => return Err(unavailable(error.to_string())),
-        Err(_) => return Err(unavailable(format!("no response within {} s", ATTEMPT.as_secs()))),
-    };
+/// Sends a request without a body. Unlike [`AdminPort::call`], it keeps the HTTP status in the error, because 404 shows
+/// that a member is gone already.
+async fn request(port: &AdminPort, method: &str, path: &str, access: &Access) -> Result<Value, ApiError> {
+    let response = port.send_with_timeout(method, path, access, b"").await.map_err(unavailable)?;
+    let status = response.status;
     if status == 200 {
-        return parse(&body).map_err(unavailable);
+        return response.json().map_err(unavailable);
     }
-    let error: Option<ApiError> = parse(&body).ok();
-    Err(match error {
-        Some(error) => ApiError { status, ..error },
-        None => ApiError::new(status, "unknown", format!("it answered with status {status}"), ""),
+
+    Err(match response.json::<ApiError>() {
+        Ok(error) => ApiError { status, ..error },
+        Err(_) => ApiError::new(status, "unknown", format!("it answered with status {status}"), ""),
     })
+}
+
+fn unavailable(why: String) -> ApiError {
+    ApiError::new(503, "unavailable", why, "")
 }
 
 #[cfg(test)]
@@ -236,8 +280,8 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
 
-    use super::super::waiting::{Waiting, answer};
     use super::*;
+    use crate::waiting::{Waiting, answer};
 
     /// Answers for a group in which member 1 leads and member 3 has the address `p3` for peers. Ends with the first
     /// request to remove a member, and returns it.
@@ -269,7 +313,7 @@ mod tests {
         let bind = async || TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (group, own, copy) = (bind().await, bind().await, bind().await);
         let [url, here, elsewhere] = [&group, &own, &copy].map(|port| port.local_addr().unwrap().to_string());
-        let target = Target::parse(&url, &Access::default()).unwrap();
+        let target = AdminPort::parse(&url, &Access::default()).unwrap();
         let [this, other] = [7, 8].map(|run| Arc::new(Waiting::new(run, Vec::new())));
         let attempt = async |identity: Option<(&str, u64)>, health: &str, admin: &str, is_leader: bool| {
             let identity = identity.map(|(group, id)| (group.to_owned(), id));
@@ -278,7 +322,7 @@ mod tests {
             let (mut removed, mut result) = (None, None);
             let (mut serve, mut attempt) = (
                 Box::pin(removal(&group, health, admin, is_leader)),
-                Box::pin(super::attempt(&target, &access, &former)),
+                Box::pin(attempt_removal(&target, &access, &former)),
             );
             while result.is_none() {
                 tokio::select! {
@@ -301,13 +345,19 @@ mod tests {
         assert_eq!(removed, delete(3), "the directory shows who it was");
 
         let (removed, result) = attempt(None, "unreachable", &elsewhere, true).await;
-        assert!(matches!((removed, result), (None, Ok(Attempt::No(LeaveError::NotProven { id: 3, .. })))));
+        assert!(matches!((removed, result), (None, Ok(Removal::Rejected(LeaveError::NotProven { id: 3, .. })))));
         for health in ["ok", "lagging", "disk full", "unknown"] {
             let (removed, result) = attempt(None, health, &here, true).await;
-            assert!(matches!((removed, result), (None, Ok(Attempt::No(LeaveError::Alive { id: 3, .. })))), "{health}");
+            assert!(
+                matches!((removed, result), (None, Ok(Removal::Rejected(LeaveError::Alive { id: 3, .. })))),
+                "{health}"
+            );
         }
         let (removed, result) = attempt(None, "unreachable", &here, false).await;
-        assert!(matches!((removed, result), (None, Ok(Attempt::Later(_)))), "a follower does not know who is alive");
+        assert!(
+            matches!((removed, result), (None, Ok(Removal::Unavailable(_)))),
+            "a follower does not know who is alive"
+        );
         let (removed, result) = attempt(Some(("h", 3)), "unreachable", &here, true).await;
         assert!(matches!((removed, result), (None, Err(LeaveError::OtherGroup { .. }))));
     }

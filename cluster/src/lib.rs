@@ -16,6 +16,7 @@
 //!
 //! [`Cluster`] answers the requests about tenants and shards.
 
+mod admin_client;
 pub mod api;
 mod balance;
 mod cluster;

@@ -15,18 +15,19 @@ use quorate_common::tls::{self, Tls};
 use quorate_raft::{Backoff, Unauthenticated, spawn};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::time::timeout;
 
+use crate::admin_client::MAX_HEADERS;
 use crate::api::{ApiError, Candidate, NotJoined};
-use crate::join::HEADERS;
 
 /// Maximum number of connections; further ones replace older ones.
-const CONNECTIONS: usize = 64;
+const MAX_CONNECTIONS: usize = 64;
 /// Timeout for a request and its response.
-const TIMEOUT: Duration = Duration::from_secs(2);
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum size of a request.
-const REQUEST_BYTES: usize = 64 << 10;
+const MAX_REQUEST_BYTES: usize = 64 << 10;
 
-const WORDS: &str = "this member has not joined a cluster yet";
+const NOT_JOINED: &str = "this member has not joined a cluster yet";
 
 /// The state of a process that belongs to no group yet.
 pub struct Waiting {
@@ -66,80 +67,119 @@ impl Waiting {
         }
     }
 
-    fn words(&self) -> String {
+    /// Returns the message for a client: that this process has not joined, and why.
+    fn message(&self) -> String {
         match &*self.state.lock().reason {
-            "" => WORDS.to_owned(),
-            reason => format!("{WORDS}: {reason}"),
+            "" => NOT_JOINED.to_owned(),
+            reason => format!("{NOT_JOINED}: {reason}"),
+        }
+    }
+
+    /// Returns the HTTP response to a request. The process is alive, but not ready, and serves nothing else.
+    fn response_to(&self, request: &Received<'_>) -> String {
+        const UNAVAILABLE: &str = "503 Service Unavailable";
+
+        match request {
+            Received::Get(path) if path.starts_with("/livez") => http_response("200 OK", "text/plain", "ok\n"),
+            Received::Get(path) if path.starts_with("/readyz") => {
+                let body = format!("[-]joined failed: {}\nreadyz check failed\n", self.message());
+                http_response(UNAVAILABLE, "text/plain", &body)
+            }
+            _ => {
+                let error = ApiError::new(503, "joining", self.message(), "use a member of the cluster");
+                let answer = NotJoined { error, candidate: self.candidate() };
+                http_response(UNAVAILABLE, "application/json", &serde_json::to_string(&answer).unwrap_or_default())
+            }
         }
     }
 }
 
 /// Answers requests until it is dropped.
 pub async fn answer(port: &TcpListener, tls: Option<Arc<dyn Tls>>, waiting: &Arc<Waiting>) -> std::convert::Infallible {
-    let open = Arc::new(Unauthenticated::default());
+    let connections = Arc::new(Unauthenticated::default());
     let mut backoff = Backoff::brief();
     loop {
-        match port.accept().await {
-            Ok((stream, address)) => {
-                backoff.reset();
-                let (pending, replaced) = open.enter(address.ip(), CONNECTIONS);
-                let (tls, waiting) = (tls.clone(), waiting.clone());
-                spawn(async move {
-                    tokio::select! {
-                        biased;
-                        _ = tokio::time::timeout(TIMEOUT, one(stream, tls, &waiting)) => {}
-                        () = replaced => {}
-                    }
-                    drop(pending);
-                });
-            }
+        let Ok((stream, address)) = port.accept().await else {
             // Probably out of file descriptors; retrying at once would spin.
-            Err(_) => backoff.pause().await,
-        }
+            backoff.pause().await;
+            continue;
+        };
+        backoff.reset();
+
+        let (place, replaced) = connections.enter(address.ip(), MAX_CONNECTIONS);
+        let tls = tls.clone();
+        let waiting = waiting.clone();
+        spawn(async move {
+            tokio::select! {
+                biased;
+                _ = timeout(CONNECTION_TIMEOUT, serve_connection(stream, tls, &waiting)) => {}
+                () = replaced => {}
+            }
+            drop(place);
+        });
     }
 }
 
-async fn one(stream: TcpStream, tls: Option<Arc<dyn Tls>>, waiting: &Waiting) -> std::io::Result<()> {
+/// Answers one request, and closes the connection.
+async fn serve_connection(stream: TcpStream, tls: Option<Arc<dyn Tls>>, waiting: &Waiting) -> std::io::Result<()> {
     let mut stream = tls::accept_admin(tls.as_ref(), stream).await?;
-    let mut request = Vec::new();
-    while path_of(&request).is_none() && request.len() < REQUEST_BYTES {
-        if stream.read_buf(&mut request).await? == 0 {
+
+    // Read the body too, because closing a socket with unread bytes would discard the response.
+    let mut input = Vec::new();
+    while Received::parse(&input) == Received::Incomplete && input.len() < MAX_REQUEST_BYTES {
+        if stream.read_buf(&mut input).await? == 0 {
             return Ok(());
         }
     }
-    let (words, path) = (waiting.words(), path_of(&request).unwrap_or_default());
-    let (status, kind, body) = if path.starts_with("/livez") {
-        ("200 OK", "text/plain", "ok\n".to_owned())
-    } else if path.starts_with("/readyz") {
-        ("503 Service Unavailable", "text/plain", format!("[-]joined failed: {words}\nreadyz check failed\n"))
-    } else {
-        let error = ApiError::new(503, "joining", words, "use a member of the cluster");
-        let answer = NotJoined { error, candidate: waiting.candidate() };
-        ("503 Service Unavailable", "application/json", serde_json::to_string(&answer).unwrap_or_default())
-    };
-    let answer = format!(
-        "HTTP/1.1 {status}\r\ncontent-type: {kind}\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}",
-        body.len()
-    );
-    stream.write_all(answer.as_bytes()).await?;
+
+    let response = waiting.response_to(&Received::parse(&input));
+    stream.write_all(response.as_bytes()).await?;
     stream.flush().await?;
     stream.shutdown().await
 }
 
-/// The path of a GET request, and an empty one for anything else. `None` while head or body are incomplete: closing
-/// with unread bytes would discard the response.
-fn path_of(bytes: &[u8]) -> Option<&str> {
-    let mut headers = [httparse::EMPTY_HEADER; HEADERS];
-    let mut request = httparse::Request::new(&mut headers);
-    let head = match request.parse(bytes) {
-        Ok(httparse::Status::Complete(head)) => head,
-        Ok(httparse::Status::Partial) => return None,
-        Err(_) => return Some(""),
-    };
-    let length = request.headers.iter().find(|header| header.name.eq_ignore_ascii_case("content-length"));
-    let length: Option<usize> = length.and_then(|header| str::from_utf8(header.value).ok()?.parse().ok());
-    let path = request.path.filter(|_| request.method == Some("GET"));
-    (bytes.len() - head >= length.unwrap_or(0)).then(|| path.unwrap_or_default())
+/// What a connection has sent so far.
+#[derive(PartialEq, Eq)]
+enum Received<'a> {
+    /// A part of the head or of the body is missing.
+    Incomplete,
+    /// A GET request for this path.
+    Get(&'a str),
+    /// Another request, or bytes that are not HTTP.
+    Other,
+}
+
+impl<'a> Received<'a> {
+    fn parse(input: &'a [u8]) -> Self {
+        let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
+        let mut request = httparse::Request::new(&mut headers);
+        let head_len = match request.parse(input) {
+            Ok(httparse::Status::Complete(head_len)) => head_len,
+            Ok(httparse::Status::Partial) => return Self::Incomplete,
+            Err(_) => return Self::Other,
+        };
+
+        if input.len() - head_len < content_length(request.headers).unwrap_or(0) {
+            return Self::Incomplete;
+        }
+
+        match request.path {
+            Some(path) if request.method == Some("GET") => Self::Get(path),
+            _ => Self::Other,
+        }
+    }
+}
+
+fn content_length(headers: &[httparse::Header<'_>]) -> Option<usize> {
+    let header = headers.iter().find(|header| header.name.eq_ignore_ascii_case("content-length"))?;
+    str::from_utf8(header.value).ok()?.parse().ok()
+}
+
+fn http_response(status: &str, content_type: &str, body: &str) -> String {
+    format!(
+        "HTTP/1.1 {status}\r\ncontent-type: {content_type}\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}",
+        body.len()
+    )
 }
 
 #[cfg(test)]
@@ -155,7 +195,7 @@ mod tests {
         let waiting = Arc::new(Waiting::new(1, Vec::new()));
         let ask = async {
             let mut silent = Vec::new();
-            for _ in 0..=CONNECTIONS {
+            for _ in 0..=MAX_CONNECTIONS {
                 silent.push(TcpStream::connect(address).await.unwrap());
             }
             let mut stream = TcpStream::connect(address).await.unwrap();
@@ -192,6 +232,6 @@ mod tests {
             never = answer(&port, None, &waiting) => match never {},
         };
         // With this error instead of a timeout, the caller asks the next address without waiting.
-        assert!(matches!(&error, JoinError::TimedOut { last, .. } if last == WORDS), "{error}");
+        assert!(matches!(&error, JoinError::TimedOut { last, .. } if last == NOT_JOINED), "{error}");
     }
 }

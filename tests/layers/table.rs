@@ -186,7 +186,7 @@ pub const CRATES: &[Crate] = &[
         ],
         layers: &[
             "api balance placer resharder",
-            "join peers",
+            "admin_client join peers",
             "cluster forming leave moved waiting",
             "colocation flash idempotency limits resharding rule_change shards stop_permit tenants",
         ],
