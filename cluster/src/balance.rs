@@ -1,4 +1,7 @@
-//! Chooses the buckets that a large shard gives to the smallest one. A pure function of their sizes.
+//! Chooses the buckets that a large shard gives to the smallest one. A pure function of their sizes, which the
+//! resharder calls for tenants that are balanced by size.
+//!
+//! A *plan* has the shard of each bucket. It names shards by their positions, from 0 up.
 
 use std::cmp::Reverse;
 
@@ -8,39 +11,77 @@ const LEAST_EXCESS_BYTES: u64 = if cfg!(madsim) { 256 << 10 } else { 64 << 20 };
 /// The time from one plan of a tenant to the next.
 pub(crate) const PAUSE_MS: u64 = if cfg!(madsim) { 5_000 } else { 600_000 };
 
-/// Returns the plan after one more move, if any is worth its cost. `plan` has the shard of each bucket, and `sizes` its
-/// bytes.
+/// A shard of a plan. Sorts by size.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct SizedShard {
+    bytes: u64,
+    position: u8,
+}
+
+/// The buckets that a source could give to a target.
+struct Transfer {
+    buckets: Vec<usize>,
+    /// The size of the larger of the two shards afterwards.
+    larger_bytes: u64,
+}
+
+/// Returns the plan after one more move, if any is worth its cost. `sizes` has the bytes of each bucket.
 ///
 /// Invariant: both shards end at least a tenth below the source's size. So moves come to an end, and the source keeps a
 /// bucket.
 pub(crate) fn improve(plan: &[u8], sizes: &[u64]) -> Option<Vec<u8>> {
-    let buckets_of = |shard: u8| (0..plan.len()).filter(move |bucket| plan[*bucket] == shard);
-    let size_of = |shard: u8| buckets_of(shard).map(|bucket| sizes[bucket]).sum();
-    let mut shards: Vec<(u64, u8)> = (0..=*plan.iter().max()?).map(|shard| (size_of(shard), shard)).collect();
+    let last_position = *plan.iter().max()?;
+    let sized = |position| SizedShard { bytes: buckets_of(plan, position).map(|bucket| sizes[bucket]).sum(), position };
+    let mut shards: Vec<SizedShard> = (0..=last_position).map(sized).collect();
     shards.sort_unstable();
-    let (mean, (least, to)) = (sizes.iter().sum::<u64>() / shards.len() as u64, shards[0]);
-    // The largest shard may consist of one bucket.
-    for (size, from) in shards.into_iter().rev().filter(|(size, _)| *size > mean + LEAST_EXCESS_BYTES.max(mean / 4)) {
-        let mut own: Vec<usize> = buckets_of(from).filter(|bucket| sizes[*bucket] > 0).collect();
-        own.sort_by_key(|bucket| Reverse(sizes[*bucket]));
-        // Half of the difference would be ideal. A bucket that does not fit into it may still come closest.
-        let (mut fitting, mut moved, mut best) = (Vec::new(), 0, (size, Vec::new()));
-        for bucket in own {
-            let more = moved + sizes[bucket];
-            let larger = (size - more).max(least + more);
-            if larger < best.0 {
-                best = (larger, [&fitting[..], &[bucket]].concat());
+
+    let target = shards[0];
+    let mean_bytes = sizes.iter().sum::<u64>() / shards.len() as u64;
+    let most_bytes = mean_bytes + LEAST_EXCESS_BYTES.max(mean_bytes / 4);
+
+    // The largest shard may consist of one bucket, which no move can split. So the next largest are tried too.
+    for source in shards.into_iter().rev().filter(|shard| shard.bytes > most_bytes) {
+        let transfer = best_transfer(plan, sizes, source, target);
+        let is_worth_moving = transfer.larger_bytes <= source.bytes - source.bytes / 10;
+        if is_worth_moving {
+            let mut improved = plan.to_vec();
+            for bucket in transfer.buckets {
+                improved[bucket] = target.position;
             }
-            if more <= (size - least) / 2 {
-                fitting.push(bucket);
-                moved = more;
-            }
-        }
-        if best.0 <= size - size / 10 {
-            return Some((0..plan.len()).map(|at| if best.1.contains(&at) { to } else { plan[at] }).collect());
+            return Some(improved);
         }
     }
     None
+}
+
+/// Chooses buckets that bring two shards close to equal sizes. The search is greedy, from the largest bucket down.
+fn best_transfer(plan: &[u8], sizes: &[u64], source: SizedShard, target: SizedShard) -> Transfer {
+    let mut candidates: Vec<usize> = buckets_of(plan, source.position).filter(|bucket| sizes[*bucket] > 0).collect();
+    candidates.sort_by_key(|bucket| Reverse(sizes[*bucket]));
+
+    let ideal_bytes = (source.bytes - target.bytes) / 2;
+    let mut best = Transfer { buckets: Vec::new(), larger_bytes: source.bytes };
+    let mut taken = Vec::new();
+    let mut taken_bytes = 0;
+    for bucket in candidates {
+        let moved_bytes = taken_bytes + sizes[bucket];
+
+        // A bucket that overshoots the ideal may still come closest to it.
+        let larger_bytes = (source.bytes - moved_bytes).max(target.bytes + moved_bytes);
+        if larger_bytes < best.larger_bytes {
+            best = Transfer { buckets: [&taken[..], &[bucket]].concat(), larger_bytes };
+        }
+
+        if moved_bytes <= ideal_bytes {
+            taken.push(bucket);
+            taken_bytes = moved_bytes;
+        }
+    }
+    best
+}
+
+fn buckets_of(plan: &[u8], position: u8) -> impl Iterator<Item = usize> {
+    (0..plan.len()).filter(move |bucket| plan[*bucket] == position)
 }
 
 #[cfg(test)]

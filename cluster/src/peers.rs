@@ -1,4 +1,5 @@
-//! Admin requests between members. Both directions are JSON.
+//! Encodes the admin requests that members send each other, and their answers. Both are JSON, and travel over the
+//! peer transport as the service `ADMIN`.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -6,6 +7,7 @@ use serde_json::Value;
 
 use crate::api::{ApiError, Request};
 
+/// A `Result` whose JSON has the key `ok` or `err`.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Answer {
@@ -18,12 +20,13 @@ pub fn encode_request(request: &Request) -> Result<Bytes, ApiError> {
     Ok(serde_json::to_vec(request).map_err(internal)?.into())
 }
 
-/// Encodes the response to one.
+/// Encodes the answer to a request.
 pub fn encode_answer(result: Result<Value, ApiError>) -> Bytes {
-    serde_json::to_vec(&result.map_or_else(Answer::Err, Answer::Ok)).unwrap_or_default().into()
+    let answer = result.map_or_else(Answer::Err, Answer::Ok);
+    serde_json::to_vec(&answer).unwrap_or_default().into()
 }
 
-/// Decodes that response.
+/// Decodes the result of [`encode_answer`].
 pub fn decode_answer(answer: &[u8]) -> Result<Value, ApiError> {
     match serde_json::from_slice(answer).map_err(internal)? {
         Answer::Ok(value) => Ok(value),

@@ -1,297 +1,238 @@
-//! Takes the steps that the resharder decides on, on the leader of the meta group.
+//! Takes the steps that the resharder decides on, on the leader of the meta group. The header of `resharder.rs` lists
+//! the steps of a move.
+//!
+//! Each round of `placement.rs` takes one step for each tenant. A step that fails, or finds something not ready yet,
+//! returns an error, and a later round decides anew.
+//!
+//! Invariant: a step changes the catalog only if the tenant's records are still those of the survey. So the survey of a
+//! former leader, or one that an operator has overtaken, changes nothing.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_common::metrics::cross_slot::{PIPELINE, SAMPLED_BATCHES};
-use quorate_keyspace::{Move, View, steps};
+use quorate_keyspace::steps::Step;
+use quorate_keyspace::{Move, View};
 use quorate_raft::{Catalog, CatalogChange, ChangeError, GroupId, MemberId};
 use quorate_shard::catalog::{Moving, TenantRecord};
-use quorate_shard::shard::executor::Executor;
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 use serde_json::{Value, json};
 
-use crate::api::{ApiError, Request, ReshardingView, ShardRequest, TenantOptions, TenantRequest};
-use crate::cluster::Cluster;
-use crate::colocation::check_recent;
+use crate::api::{ApiError, Request, ShardRequest};
+use crate::cluster::{Cluster, record_of};
+use crate::errors::refused;
 use crate::placer::Placer;
-use crate::resharder::{Resharder, ReshardingStep};
-use crate::shards::Survey;
+use crate::resharder::ReshardingStep;
+use crate::survey::{PendingResharding, Survey};
 
 /// How long the leader of a target may take to ask its replicas.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
-/// A split warns from this number of recent pipelines that would span shards.
-const MANY_PIPELINES: u64 = 500;
-
-fn failed(why: impl ToString) -> ApiError {
-    ChangeError::Refused(why.to_string()).into()
-}
-
-/// The record of a group, which may be that of `default`.
-fn record_of(catalog: &Catalog, meta: GroupId, group: GroupId) -> Option<TenantRecord> {
-    if group == meta {
-        Some(TenantRecord::of_default(catalog))
-    } else {
-        catalog.records.get(&group).map(|record| TenantRecord::decode(record))
-    }
-}
-
-impl Survey {
-    fn resharder<'a>(&'a self, primary: GroupId, tenant: &'a TenantRecord, others: Vec<GroupId>) -> Resharder<'a> {
-        let Self { hosts, shards, reports, now_ms, .. } = self;
-        Resharder { primary, is_default: primary == self.meta, tenant, now_ms: *now_ms, others, hosts, shards, reports }
-    }
-
-    /// [`Resharder::why_unbalanced`] for operators.
-    pub(crate) fn why_unbalanced(&self, primary: GroupId, tenant: &TenantRecord) -> Option<String> {
-        let owners = tenant.sharding.buckets(primary).into_keys().filter(|group| *group != primary).collect();
-        Some(format!("cannot rebalance: {}", self.resharder(primary, tenant, owners).why_unbalanced()?))
-    }
-
-    /// The tenants whose shards or buckets have to change, each with its next step.
-    pub(crate) fn resharding(&self) -> Vec<(GroupId, &TenantRecord, ReshardingStep, u32)> {
-        let mut others: BTreeMap<GroupId, Vec<GroupId>> = BTreeMap::new();
-        self.tenants.iter().for_each(|(id, record)| {
-            record.shard_of.into_iter().for_each(|primary| others.entry(primary).or_default().push(*id))
-        });
-        let tenants = [(&self.meta, &self.default)].into_iter().chain(&self.tenants);
-        let tenants = tenants.filter(|(_, tenant)| tenant.shard_of.is_none() && !tenant.is_seeding());
-        let next = |(primary, tenant): (&GroupId, &'_ TenantRecord)| {
-            let resharder = self.resharder(*primary, tenant, others.get(primary).cloned().unwrap_or_default());
-            Some((resharder.next_step()?, resharder.buckets_left()))
-        };
-        tenants
-            .filter_map(|(primary, tenant)| next((primary, tenant)).map(|(step, left)| (*primary, tenant, step, left)))
-            .collect()
-    }
-
-    /// Names a member that holds a part of a tenant and has a full disk, or else one that is down.
-    fn troubled_member(&self, primary: GroupId) -> Option<String> {
-        let own = self.tenants.iter().filter(|(id, record)| record.shard_of.unwrap_or(**id) == primary);
-        let holds =
-            |id: MemberId| primary == self.meta || own.clone().any(|(_, record)| record.number_on(id).is_some());
-        let troubled = self.hosts.iter().filter(|(id, host)| host.is_disk_full || self.silent.contains(id));
-        let (id, host) = troubled.filter(|(id, _)| holds(**id)).min_by_key(|(_, host)| !host.is_disk_full)?;
-        Some(format!("member {id} {}", host.trouble()))
-    }
-
-    /// [`Survey::resharding`] for operators.
-    pub(crate) fn resharding_views(&self) -> Vec<ReshardingView> {
-        let view = |(primary, tenant, step, buckets_left): (GroupId, &TenantRecord, ReshardingStep, u32)| {
-            let moving = |open: Moving| {
-                format!("moving {} buckets from shard {} to shard {}", open.buckets.len(), open.from, open.to)
-            };
-            let state = match step {
-                ReshardingStep::Plan(_) => "dividing its buckets by size".to_owned(),
-                ReshardingStep::Create(_) => "creating a shard".to_owned(),
-                ReshardingStep::Place(group, _) => format!("moving replicas of shard {group}"),
-                ReshardingStep::Begin(open) | ReshardingStep::Release(open) => moving(open),
-                ReshardingStep::Settle(open) => {
-                    format!("waiting until every replica of shard {} has a checkpoint", open.to)
-                }
-                ReshardingStep::End => "ending a move".to_owned(),
-                ReshardingStep::Delete(group) => format!("deleting shard {group}"),
-                ReshardingStep::Wait(why) => format!("waiting: {why}"),
-            };
-            // Any step may fail or wait because of it.
-            let state = match self.troubled_member(primary) {
-                Some(trouble) if !state.contains(&trouble) => format!("{state}; {trouble}"),
-                _ => state,
-            };
-            ReshardingView { tenant: tenant.name.clone(), shards: tenant.sharding.wanted, buckets_left, state }
-        };
-        self.resharding().into_iter().map(view).collect()
-    }
-}
 
 impl Cluster {
-    /// Takes one step for each tenant that needs one. Returns whether any does.
-    pub(crate) async fn reshard(&self, survey: &Survey) -> Result<bool, ApiError> {
-        let is_orphan = |record: &TenantRecord| {
-            record.shard_of.is_some_and(|primary| primary != survey.meta && !survey.tenants.contains_key(&primary))
-        };
-        for (group, _) in survey.tenants.iter().filter(|(_, record)| is_orphan(record)) {
-            self.change_catalog(|_, _| Ok(CatalogChange::Delete(*group))).await?;
+    /// Deletes the shards whose tenant is deleted. The deletion of a tenant removes only its primary group.
+    pub(crate) async fn delete_orphaned_shards(&self, survey: &Survey) -> Result<(), ApiError> {
+        let is_deleted = |primary: GroupId| primary != survey.meta && !survey.records.contains_key(&primary);
+
+        for (group, record) in &survey.records {
+            if record.shard_of.is_some_and(is_deleted) {
+                self.change_catalog(|_, _| Ok(CatalogChange::Delete(*group))).await?;
+            }
         }
-        let steps = survey.resharding();
-        for (primary, tenant, step, _) in &steps {
+        Ok(())
+    }
+
+    /// Takes the next step of each of these tenants.
+    pub(crate) async fn advance_reshardings(&self, survey: &Survey, reshardings: &[PendingResharding<'_>]) {
+        for pending in reshardings {
+            let resharding = Resharding { cluster: self, survey, primary: pending.primary, tenant: pending.tenant };
+
             // One tenant must not keep the others from their steps.
-            if let Err(error) = self.take_step(survey, *primary, tenant, step.clone()).await {
-                tracing::debug!(tenant = tenant.name, %error, "cannot reshard now");
+            if let Err(error) = resharding.take_step(&pending.step).await {
+                tracing::debug!(tenant = pending.tenant.name, %error, "cannot reshard now");
             }
         }
-        Ok(!steps.is_empty())
     }
 
-    async fn take_step(
-        &self,
-        survey: &Survey,
-        primary: GroupId,
-        tenant: &TenantRecord,
-        step: ReshardingStep,
-    ) -> Result<(), ApiError> {
-        let (name, number, mut next) = (&tenant.name, tenant.sharding.moves, tenant.clone());
-        // A survey of a former leader, or one that an operator has overtaken, must change nothing.
-        let change = async |change: &(dyn Fn(&Catalog) -> CatalogChange + Sync)| {
-            let is_current = |catalog: &Catalog| {
-                let is_own = |record: &TenantRecord| record.shard_of == Some(primary);
-                let own = TenantRecord::all(catalog).into_iter().filter(|(_, record)| is_own(record));
-                record_of(catalog, survey.meta, primary).as_ref() == Some(tenant)
-                    && own.eq(survey.tenants.clone().into_iter().filter(|(_, record)| is_own(record)))
-            };
-            let changed = self.change_catalog(|catalog, _| {
-                is_current(catalog).then(|| change(catalog)).ok_or(ChangeError::Busy.into())
-            });
-            changed.await.map(drop)
-        };
-        match step {
-            ReshardingStep::Plan(plan) => {
-                tracing::info!(tenant = name, "balancing shards by size");
-                (next.plan, next.planned_at_ms) = (plan, Some(survey.now_ms));
-                change(&|_| CatalogChange::Update(primary, next.encode())).await
-            }
-            ReshardingStep::Create(members) => {
-                let mut hosts = survey.hosts.clone();
-                hosts.retain(|_, host| !host.is_draining);
-                hosts.retain(|id, _| members.as_ref().is_none_or(|members| members.contains(id)));
-                let founders =
-                    Placer::new(&hosts, &survey.shards).place(members.map_or(tenant.replicas, |all| all.len()), None);
-                let placement: Vec<_> = founders.iter().map(|id| (*id, 0)).collect();
-                founders.first().ok_or(ChangeError::Busy)?;
-                let record = TenantRecord {
-                    founders,
-                    placement,
-                    replicas: tenant.replicas,
-                    shard_of: Some(primary),
-                    ..TenantRecord::default()
-                };
-                let named = |catalog: &Catalog| TenantRecord {
-                    name: format!("{name}:{}", catalog.next_id()),
-                    ..record.clone()
-                };
-                change(&|catalog| CatalogChange::Create(named(catalog).encode())).await
-            }
-            ReshardingStep::Place(group, members) => {
-                let record = &survey.tenants[&group];
-                change(&|catalog| {
-                    let number = |id: &MemberId| record.number_on(*id).unwrap_or(catalog.version as u32 + 1);
-                    let placement = members.iter().map(|id| (*id, number(id))).collect();
-                    let moved_because = "a move of buckets needs both shards on the same members".to_owned();
-                    CatalogChange::Update(group, TenantRecord { placement, moved_because, ..record.clone() }.encode())
-                })
-                .await
-            }
-            ReshardingStep::Begin(open) => {
-                tracing::info!(tenant = name, open.from, open.to, buckets = open.buckets.len(), "moving buckets");
-                (next.sharding.moves, next.sharding.moving) = (number + 1, Some(open));
-                change(&|_| CatalogChange::Update(primary, next.encode())).await
-            }
-            ReshardingStep::Release(open) => {
-                // Otherwise their clients would wait until they know the target.
-                self.until_members_follow("").await?;
-                let is_first = !tenant.sharding.buckets(primary).contains_key(&open.to);
-                let release = steps::Step::Release(Move { number, to: open.to, buckets: open.set(), is_first });
-                self.executor_of(open.from)?.step(&release).await.map(drop).map_err(failed)
-            }
-            ReshardingStep::Settle(open) => {
-                let (leader, request) =
-                    (survey.leader_of(open.to), Request::Shards(ShardRequest::Settle { group: open.to, number }));
-                let left = match leader.ok_or(ChangeError::Busy)? {
-                    leader if leader == self.meta()?.group().member_id() => self.settle(open.to, number).await?,
-                    leader => self.ask(leader, &request, SETTLE_TIMEOUT).await?,
-                };
-                (left == json!([])).then_some(()).ok_or(ChangeError::Busy)?;
-                self.executor_of(open.from)?.step(&steps::Step::Drop(number)).await.map(drop).map_err(failed)
-            }
-            ReshardingStep::End => {
-                next.sharding.end_move(primary);
-                let owners = next.sharding.buckets(primary);
-                if tenant.sharding.moving.iter().any(|open| open.from != primary && !owners.contains_key(&open.from)) {
-                    // The source's tallies of transactions will be deleted with it, so a recovery needs these floors
-                    // instead.
-                    let floor = |group| {
-                        let reported = survey.reports.get(&group).and_then(|report| report.floor);
-                        Some((group, reported.or(tenant.floors.get(&group).copied())?))
-                    };
-                    next.floors = owners.into_keys().chain([primary]).filter_map(floor).collect();
-                }
-                change(&|_| CatalogChange::Update(primary, next.encode())).await
-            }
-            ReshardingStep::Delete(group) => {
-                // No member should still send requests to it.
-                self.until_members_follow("").await?;
-                let router = self.member.tenants.get(name).and_then(|open| open.router().cloned());
-                router.ok_or(ChangeError::Busy)?.flush_changes().await.map_err(failed)?;
-                change(&|_| CatalogChange::Delete(group)).await
-            }
-            ReshardingStep::Wait(_) => Ok(()),
+    /// Answers [`ShardRequest::Settle`] on the leader of a move's target. Returns the members that still lack a
+    /// checkpoint with the adopted buckets.
+    pub(crate) async fn checkpoint_adoption(&self, target: GroupId, number: u64) -> Result<Value, ApiError> {
+        let target = self.executor_of(target)?;
+        let has_adopted = target.engine().with(View::layout).moves >= number;
+        if !has_adopted {
+            return Err(ChangeError::Busy.into());
         }
-    }
 
-    fn executor_of(&self, group: GroupId) -> Result<Arc<Executor>, ApiError> {
-        let meta = self.meta()?.group();
-        let open =
-            record_of(&meta.catalog(), meta.id(), group).and_then(|record| self.member.tenants.shard(&record.name));
-        Ok(open.filter(|(_, shard)| shard.id() == group).ok_or(ChangeError::Busy)?.1.executor().clone())
-    }
-
-    /// Answers [`ShardRequest::Settle`].
-    pub(crate) async fn settle(&self, group: GroupId, number: u64) -> Result<Value, ApiError> {
-        let target = self.executor_of(group)?;
-        (target.engine().with(View::layout).moves >= number).then_some(()).ok_or(ChangeError::Busy)?;
         #[cfg(madsim)]
         if mutants::on(Mutant::DropBeforeCheckpoints) {
             return Ok(json!([]));
         }
-        Ok(json!(target.group().compact(target.engine().moved_at()).await?))
+
+        let unfinished = target.group().compact(target.engine().moved_at()).await?;
+        Ok(json!(unfinished))
+    }
+}
+
+/// One tenant that is being resharded, as a survey has found it.
+struct Resharding<'a> {
+    cluster: &'a Cluster,
+    survey: &'a Survey,
+    primary: GroupId,
+    tenant: &'a TenantRecord,
+}
+
+impl Resharding<'_> {
+    async fn take_step(&self, step: &ReshardingStep) -> Result<(), ApiError> {
+        match step {
+            ReshardingStep::Plan(plan) => self.record_plan(plan).await,
+            ReshardingStep::Create(members) => self.create_shard(members.as_deref()).await,
+            ReshardingStep::Place(group, members) => self.place_shard(*group, members).await,
+            ReshardingStep::Begin(moving) => self.begin_move(moving).await,
+            ReshardingStep::Release(moving) => self.release_buckets(moving).await,
+            ReshardingStep::Settle(moving) => self.settle_move(moving).await,
+            ReshardingStep::End => self.end_move().await,
+            ReshardingStep::Delete(group) => self.delete_shard(*group).await,
+            ReshardingStep::Wait(_) => Ok(()),
+        }
     }
 
-    /// Checks that a tenant with one shard can get more. Returns a warning if its pipelines will become slow.
-    pub(crate) async fn check_split(
-        &self,
-        primary: GroupId,
-        name: &str,
-        options: &TenantOptions,
-    ) -> Result<Option<String>, ApiError> {
-        let colocation = self.executor_of(primary)?.engine().known(|view| view.colocation().clone());
-        let mut recent: BTreeMap<String, u64> = BTreeMap::new();
-        for answer in self.ask_members(TenantRequest::CrossSlot { name: name.to_owned() }).await?.into_iter().flatten()
-        {
-            let counts: BTreeMap<String, u64> = serde_json::from_value(answer).unwrap_or_default();
-            counts.into_iter().for_each(|(kind, count)| *recent.entry(kind).or_default() += count);
-        }
+    async fn record_plan(&self, plan: &[u8]) -> Result<(), ApiError> {
+        tracing::info!(tenant = self.tenant.name, "balancing shards by size");
 
-        let is_strict = self.executor_of(primary)?.engine().has_strict_pipelines();
-        let pipelines = recent.remove(PIPELINE).unwrap_or(0) * SAMPLED_BATCHES;
-        let warning = (is_strict && pipelines >= MANY_PIPELINES).then(|| {
-            format!(
-                "many recent pipelines of {name} span shards, and keeping their order takes further round trips. With 'CONFIG SET \
-                 pipeline-order key', shards run them in parallel, which is two or more times as fast. Then only the commands on \
-                 one key keep their order"
-            )
-        });
-        if options.force == Some(true) {
-            return Ok(warning);
-        }
-
-        let rules = options.colocate.as_deref().unwrap_or(colocation.rules());
-        check_recent(name, rules, options.shards.unwrap_or_default(), &recent).map(|()| warning)
+        let planned_at_ms = Some(self.survey.now_ms);
+        self.update_tenant(TenantRecord { plan: plan.to_vec(), planned_at_ms, ..self.tenant.clone() }).await
     }
 
-    /// Checks that the members have room for the larger shards of a merge. Otherwise it would wait without an end.
-    pub(crate) async fn check_merge(&self, primary: GroupId, wanted: &TenantRecord) -> Result<(), ApiError> {
-        let survey = self.survey().await?;
-        let others = survey.tenants.iter().filter(|(_, record)| record.shard_of == Some(primary));
-        survey.resharder(primary, wanted, others.map(|(id, _)| *id).collect()).check_merge().map_err(|why| {
-            let message = format!("{} is too large for --shards {}: {why}", wanted.name, wanted.sharding.wanted);
-            ApiError::new(
-                409,
-                "refused",
-                message,
-                "nothing was changed: keep more shards, raise that limit, or pass --force",
-            )
+    /// Creates an empty shard on these members, or else where the placer wants it. Drained members get no replica.
+    async fn create_shard(&self, members: Option<&[MemberId]>) -> Result<(), ApiError> {
+        let mut hosts = self.survey.hosts.clone();
+        hosts.retain(|id, host| !host.is_draining && members.is_none_or(|members| members.contains(id)));
+
+        let wanted = members.map_or(self.tenant.replicas, <[MemberId]>::len);
+        let founders = Placer::new(&hosts, &self.survey.shards).place_new_shard(wanted, None);
+        if founders.is_empty() {
+            return Err(ChangeError::Busy.into());
+        }
+
+        self.change_catalog(|catalog| {
+            let record = TenantRecord {
+                name: format!("{}:{}", self.tenant.name, catalog.next_id()),
+                placement: founders.iter().map(|id| (*id, 0)).collect(),
+                founders,
+                replicas: self.tenant.replicas,
+                shard_of: Some(self.primary),
+                ..TenantRecord::default()
+            };
+            CatalogChange::Create(record.encode())
         })
+        .await
+    }
+
+    async fn place_shard(&self, group: GroupId, members: &[MemberId]) -> Result<(), ApiError> {
+        let record = &self.survey.records[&group];
+
+        self.change_catalog(|catalog| {
+            // A member that keeps its placement number keeps its replica.
+            let number_for = |id: MemberId| record.number_on(id).unwrap_or(catalog.version as u32 + 1);
+            let placement = members.iter().map(|id| (*id, number_for(*id))).collect();
+            let moved_because = "a move of buckets needs both shards on the same members".to_owned();
+            CatalogChange::Update(group, TenantRecord { placement, moved_because, ..record.clone() }.encode())
+        })
+        .await
+    }
+
+    async fn begin_move(&self, open: &Moving) -> Result<(), ApiError> {
+        tracing::info!(tenant = self.tenant.name, open.from, open.to, buckets = open.buckets.len(), "moving buckets");
+
+        let mut tenant = self.tenant.clone();
+        tenant.sharding.moves += 1;
+        tenant.sharding.moving = Some(open.clone());
+        self.update_tenant(tenant).await
+    }
+
+    async fn release_buckets(&self, moving: &Moving) -> Result<(), ApiError> {
+        // The clients of a member that does not know the target yet would have to wait.
+        self.cluster.until_members_follow_catalog().await?;
+
+        let sharding = &self.tenant.sharding;
+        let is_first = !sharding.buckets(self.primary).contains_key(&moving.to);
+        let release = Move { number: sharding.moves, to: moving.to, buckets: moving.set(), is_first };
+        self.cluster.executor_of(moving.from)?.step(&Step::Release(release)).await.map_err(refused)?;
+        Ok(())
+    }
+
+    /// Has the source drop the buckets, once every replica of the target has them in a checkpoint.
+    async fn settle_move(&self, moving: &Moving) -> Result<(), ApiError> {
+        let cluster = self.cluster;
+        let number = self.tenant.sharding.moves;
+
+        let leader = self.survey.leader_of(moving.to).ok_or(ChangeError::Busy)?;
+        let unfinished = if leader == cluster.meta()?.group().member_id() {
+            cluster.checkpoint_adoption(moving.to, number).await?
+        } else {
+            let request = Request::Shards(ShardRequest::Settle { group: moving.to, number });
+            cluster.ask(leader, &request, SETTLE_TIMEOUT).await?
+        };
+        if unfinished != json!([]) {
+            return Err(ChangeError::Busy.into());
+        }
+
+        cluster.executor_of(moving.from)?.step(&Step::Drop(number)).await.map_err(refused)?;
+        Ok(())
+    }
+
+    async fn end_move(&self) -> Result<(), ApiError> {
+        let mut tenant = self.tenant.clone();
+        tenant.sharding.end_move(self.primary);
+
+        // A source without buckets will be deleted, and its tallies of transactions with it. So a recovery needs the
+        // floors of the remaining groups instead.
+        let owners = tenant.sharding.buckets(self.primary);
+        let will_be_deleted = |group: GroupId| group != self.primary && !owners.contains_key(&group);
+        if self.tenant.sharding.moving.as_ref().is_some_and(|moving| will_be_deleted(moving.from)) {
+            let remaining = owners.keys().copied().chain([self.primary]);
+            tenant.floors = remaining.filter_map(|group| Some((group, self.floor_of(group)?))).collect();
+        }
+
+        self.update_tenant(tenant).await
+    }
+
+    /// Returns the revision that a group's leader reports, or else the floor that the catalog has.
+    fn floor_of(&self, group: GroupId) -> Option<u64> {
+        let reported = self.survey.ownerships.get(&group).and_then(|ownership| ownership.floor);
+        reported.or(self.tenant.floors.get(&group).copied())
+    }
+
+    async fn delete_shard(&self, group: GroupId) -> Result<(), ApiError> {
+        // No member should still send requests to the shard.
+        self.cluster.until_members_follow_catalog().await?;
+
+        let router = self.cluster.router_of(&self.tenant.name).ok_or(ChangeError::Busy)?;
+        router.flush_changes().await.map_err(refused)?;
+
+        self.change_catalog(|_| CatalogChange::Delete(group)).await
+    }
+
+    async fn update_tenant(&self, tenant: TenantRecord) -> Result<(), ApiError> {
+        self.change_catalog(|_| CatalogChange::Update(self.primary, tenant.encode())).await
+    }
+
+    /// Commits a change, unless the survey is outdated for this tenant.
+    async fn change_catalog(&self, change: impl FnOnce(&Catalog) -> CatalogChange) -> Result<(), ApiError> {
+        let checked_change = |catalog: &Catalog, _voters: Vec<MemberId>| {
+            if self.matches_survey(catalog) { Ok(change(catalog)) } else { Err(ChangeError::Busy.into()) }
+        };
+        self.cluster.change_catalog(checked_change).await?;
+        Ok(())
+    }
+
+    /// Returns whether a catalog has the surveyed records for the tenant and all its shards.
+    fn matches_survey(&self, catalog: &Catalog) -> bool {
+        let own_shards = |mut records: BTreeMap<GroupId, TenantRecord>| {
+            records.retain(|_, record| record.shard_of == Some(self.primary));
+            records
+        };
+
+        let has_same_tenant = record_of(catalog, self.survey.meta, self.primary).as_ref() == Some(self.tenant);
+        has_same_tenant && own_shards(TenantRecord::all(catalog)) == own_shards(self.survey.records.clone())
     }
 }

@@ -1,4 +1,10 @@
-//! Changes the colocation rules of a tenant with several shards, on the leader of the meta group.
+//! Changes the colocation rules of a tenant with several shards, on the leader of the meta group. New rules give keys
+//! other slots, so some keys have to change shards. One *attempt* is a transaction across all shards:
+//!
+//! 1. The leader of each shard measures the keys that would depart (`departure.rs`).
+//! 2. The attempt checks that they are not too many, and that their new members have room.
+//! 3. It locks all shards, and their leaders send the keys to their targets.
+//! 4. It commits, which replaces the rules on all shards.
 //!
 //! Requests wait while the shards are locked, so the first attempt gets little time. Each further attempt gets twice as
 //! much.
@@ -6,89 +12,47 @@
 //! Invariant: only the commit changes anything. A lost response to an earlier step therefore leaves no doubt about the
 //! outcome.
 
+mod departure;
+mod failure;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use quorate_common::metrics::process::format_size;
-use quorate_raft::{ChangeError, GroupId, MemberId};
-use quorate_shard::shard::executor::{ExecError, Refusal};
+use quorate_raft::{Group, GroupId, MemberId};
+use quorate_shard::shard::executor::ExecError;
 use quorate_shard::tenant::{Router, Routes, RuleChange};
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::api::{ApiError, Request, ShardRequest};
+pub(crate) use self::departure::{Departure, SourceLock, TargetShard};
+pub(crate) use self::failure::RuleFailure;
+use crate::api::Request;
 use crate::cluster::Cluster;
-use crate::placer::{Placer, Shard};
-use crate::resharder::FULL_PERCENT;
+use crate::errors::refused;
+use crate::placer::{Placer, ShardState};
+use crate::resharder::MOVE_FULL_PERCENT;
 
 /// The most bytes that may change shards. Requests wait while they do.
-const MOST_BYTES: u64 = 1 << 30;
-/// How long a shard may take to visit its keys.
-const VISIT_TIMEOUT: Duration = Duration::from_secs(180);
-/// The first attempt locks the shards for at most the sum of a base, a multiple of the time of that visit, and an
-/// allowance for the size.
-const BASE_TIME: Duration = Duration::from_secs(3);
-const VISITS: u32 = 3;
-const MEGABYTE_TIME: Duration = Duration::from_millis(200);
-/// Maximum number of attempts.
-const ATTEMPTS: u32 = 4;
+const MAX_MOVED_BYTES: u64 = 1 << 30;
+/// How long a shard may take to measure its keys.
+const MEASURE_TIMEOUT: Duration = Duration::from_secs(180);
+/// Sending the keys may take this many times as long as measuring them.
+const SEND_FACTOR: u32 = 3;
+/// The least time for which an attempt may lock the shards.
+const BASE_LOCK_TIME: Duration = Duration::from_secs(3);
+/// What each megabyte of departing keys adds to that time.
+const LOCK_TIME_PER_MEGABYTE: Duration = Duration::from_millis(200);
 /// The most that a retry adds to the time of the first attempt. If this member dies, the tenant stays locked until the
 /// time has passed.
-const MOST_EXTRA_TIME: Duration = Duration::from_secs(60);
+const MAX_EXTRA_LOCK_TIME: Duration = Duration::from_secs(60);
+const MAX_ATTEMPTS: u32 = 4;
 /// The pause between two attempts, in which the waiting requests run and a shard can elect a leader. Both need the full
 /// pause after the first attempt too, so it is no `Backoff`.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// No attempt begins after this time, because the operator's request would time out before its end.
 const RETRY_WINDOW: Duration = Duration::from_secs(4 * 60);
-
-/// Why a change of rules has not succeeded.
-#[derive(Debug)]
-pub(crate) enum RuleFailure {
-    /// Nothing was changed, and another attempt would fail for the same reason.
-    Refused(String),
-    /// Nothing was changed, because a shard was slow or unavailable.
-    Interrupted(String),
-    /// The commit was sent, and its response was lost.
-    Unknown,
-}
-
-impl RuleFailure {
-    /// The failure of a step that has certainly not changed the rules.
-    fn of_step(error: &ExecError) -> Self {
-        use Refusal::{Locked, Overloaded, TooSlow, Unavailable};
-        match error {
-            ExecError::Unknown(_) | ExecError::NotDone(Locked | Overloaded | TooSlow | Unavailable(_)) => {
-                Self::Interrupted(reason_of(error))
-            }
-            ExecError::NotDone(_) => Self::Refused(reason_of(error)),
-        }
-    }
-
-    /// The failure of a request to the leader of a source.
-    fn of_source(group: GroupId, error: ApiError) -> Self {
-        // A member of version 0.5.0 passes on the error that a client would get for a lost response.
-        let is_lost = error.code == "unknown_outcome" || error.message.contains("(UNKNOWN ");
-        if is_lost || error.code == "unreachable" {
-            return Self::Interrupted(format!("a member has not responded about the keys of shard {group}"));
-        }
-        Self::Interrupted(error.message)
-    }
-}
-
-/// Describes the error of a step before the commit. Its own text is about the write of a client.
-fn reason_of(error: &ExecError) -> String {
-    match error {
-        ExecError::Unknown(_) => "a shard has not responded".to_owned(),
-        ExecError::NotDone(Refusal::TooSlow) => "the locks of the shards have expired".to_owned(),
-        ExecError::NotDone(Refusal::Invalid(why)) => why.clone(),
-        ExecError::NotDone(refusal) => refusal.to_string(),
-    }
-}
-
-fn refused(why: impl ToString) -> ApiError {
-    ChangeError::Refused(why.to_string()).into()
-}
 
 impl Cluster {
     /// Replaces the rules, and moves the keys to their new shards.
@@ -96,59 +60,68 @@ impl Cluster {
         let began = Instant::now();
         let mut failures = 0;
         loop {
-            let merged = || RuleFailure::Interrupted("its shards were merged meanwhile".to_owned());
-            let routes = router.routes().ok_or_else(merged)?;
-            let why = match self.attempt_change(name, &routes, rules, 1 << failures).await {
+            let Some(routes) = router.routes() else {
+                return Err(RuleFailure::Interrupted("its shards were merged meanwhile".to_owned()));
+            };
+            let attempt = RuleAttempt { cluster: self, name, routes: &routes, rules, earlier_failures: failures };
+            let why = match attempt.run().await {
                 Err(RuleFailure::Interrupted(why)) => why,
-                ended => return ended,
+                final_result => return final_result,
             };
 
             failures += 1;
-            if failures == ATTEMPTS || began.elapsed() > RETRY_WINDOW {
+            if failures == MAX_ATTEMPTS || began.elapsed() > RETRY_WINDOW {
                 return Err(RuleFailure::Interrupted(format!("in attempt {failures}, {why}")));
             }
             tracing::warn!(tenant = name, "cannot change the colocation rules yet, retrying with more time: {why}");
             sleep(RETRY_PAUSE).await;
         }
     }
+}
 
-    async fn attempt_change(
-        &self,
-        name: &str,
-        routes: &Routes,
-        rules: &[String],
-        time_factor: u32,
-    ) -> Result<(), RuleFailure> {
+/// The keys that one shard would receive from all others.
+struct Arrival {
+    group: GroupId,
+    bytes: u64,
+}
+
+/// One attempt to change the rules of the tenant `name`.
+struct RuleAttempt<'a> {
+    cluster: &'a Cluster,
+    name: &'a str,
+    routes: &'a Routes,
+    rules: &'a [String],
+    earlier_failures: u32,
+}
+
+impl RuleAttempt<'_> {
+    async fn run(&self) -> Result<(), RuleFailure> {
         // Each attempt measures anew: clients have written meanwhile, and a shard without a leader fails before any
         // lock.
         let began = Instant::now();
-        let sizes = self.ask_sources(name, routes, rules, None).await?;
-        let visit = began.elapsed();
+        let arrivals = self.measure().await?;
+        let measure_time = began.elapsed();
 
-        let size_at = |nth: usize| sizes.iter().filter_map(|of_source| of_source[nth].as_u64()).sum::<u64>();
-        let arriving = Vec::from_iter(
-            routes.shards().iter().enumerate().map(|(nth, (shard, _))| (shard.group().id(), size_at(nth))),
-        );
-        let bytes = arriving.iter().map(|(_, bytes)| bytes).sum();
-        if bytes > MOST_BYTES {
-            let (bytes, most) = (format_size(bytes), format_size(MOST_BYTES));
-            return Err(RuleFailure::Refused(format!("{bytes} of keys would change shards, and the limit is {most}")));
-        }
-        self.check_arrivals(&arriving).await?;
+        let bytes = arrivals.iter().map(|arrival| arrival.bytes).sum();
+        check_size(bytes)?;
+        self.check_room(&arrivals).await?;
 
-        let usual_time = BASE_TIME + visit * VISITS + MEGABYTE_TIME * (bytes >> 20) as u32;
-        let time = (usual_time * time_factor).min(usual_time + MOST_EXTRA_TIME);
-        let change = routes.lock_for_rules(rules, time).await.map_err(|error| RuleFailure::of_step(&error))?;
-        let timeout_s = time.as_secs();
+        // A return before the commit drops the change, which keeps the old rules.
+        let lock_time = self.lock_time(measure_time, bytes);
+        let locked = self.routes.lock_for_rules(self.rules, lock_time).await;
+        let change = locked.map_err(|error| RuleFailure::of_step(&error))?;
+        let timeout_s = lock_time.as_secs();
         tracing::info!(
-            tenant = name,
+            tenant = self.name,
             bytes,
             timeout_s,
             "moving keys for new colocation rules; requests wait meanwhile"
         );
 
-        let sent = timeout(time, self.ask_sources(name, routes, rules, Some(&change))).await;
-        sent.map_err(|_| RuleFailure::Interrupted(format!("its keys have not moved within {timeout_s} s")))??;
+        let Ok(sent) = timeout(lock_time, self.ask_sources(Some(&change))).await else {
+            return Err(RuleFailure::Interrupted(format!("its keys have not moved within {timeout_s} s")));
+        };
+        sent?;
 
         change.commit().await.map_err(|error| match error {
             ExecError::Unknown(_) => RuleFailure::Unknown,
@@ -156,101 +129,92 @@ impl Cluster {
         })
     }
 
-    /// Checks that the members of these shards have room for the arriving bytes.
-    async fn check_arrivals(&self, arriving: &[(GroupId, u64)]) -> Result<(), RuleFailure> {
-        let survey = self.survey().await.map_err(|error| RuleFailure::Interrupted(error.message))?;
-        let mut needs = BTreeMap::<MemberId, Shard>::new();
-        for (group, bytes) in arriving.iter().filter(|(_, bytes)| *bytes > 0) {
-            let deleted = || RuleFailure::Interrupted(format!("shard {group} was deleted meanwhile"));
-            let shard = survey.shards.get(group).ok_or_else(deleted)?;
+    /// Returns what each shard would receive.
+    async fn measure(&self) -> Result<Vec<Arrival>, RuleFailure> {
+        // Each source answers with a list of sizes, in the order of the targets.
+        let answers = self.ask_sources(None).await?;
+        let bytes_for = |position: usize| answers.iter().filter_map(|sizes| sizes[position].as_u64()).sum();
+
+        let targets = self.targets().into_iter().enumerate();
+        Ok(targets.map(|(position, target)| Arrival { group: target.group, bytes: bytes_for(position) }).collect())
+    }
+
+    /// Checks that the members of the receiving shards have room.
+    async fn check_room(&self, arrivals: &[Arrival]) -> Result<(), RuleFailure> {
+        let survey = self.cluster.survey().await.map_err(|error| RuleFailure::Interrupted(error.message))?;
+
+        // The placer judges room for a replica, so all that a member receives counts as one.
+        let mut incoming = BTreeMap::<MemberId, ShardState>::new();
+        for Arrival { group, bytes } in arrivals.iter().filter(|arrival| arrival.bytes > 0) {
+            let Some(shard) = survey.shards.get(group) else {
+                return Err(RuleFailure::Interrupted(format!("shard {group} was deleted meanwhile")));
+            };
             for id in &shard.placed {
+                let keys = incoming.entry(*id).or_default();
+                keys.bytes += bytes;
                 // The keys arrive in memory, even with flash.
-                let need = needs.entry(*id).or_default();
-                need.bytes += bytes;
-                need.ram = shard.ram.map(|_| need.bytes);
+                keys.ram = shard.ram.map(|_| keys.bytes);
             }
         }
 
         let placer = Placer::new(&survey.hosts, &survey.shards);
-        match needs
-            .iter()
-            .find(|(id, need)| survey.hosts.contains_key(id) && !placer.has_room(**id, need, FULL_PERCENT))
-        {
-            Some((id, need)) => {
-                Err(RuleFailure::Refused(format!("member {id} has no room for {} of keys", format_size(need.bytes))))
+        for (id, keys) in &incoming {
+            if survey.hosts.contains_key(id) && !placer.has_room(*id, keys, MOVE_FULL_PERCENT) {
+                let size = format_size(keys.bytes);
+                return Err(RuleFailure::Refused(format!("member {id} has no room for {size} of keys")));
             }
-            None => Ok(()),
         }
+        Ok(())
     }
 
-    /// Sends [`ShardRequest::Depart`] to the leader of each shard.
-    async fn ask_sources(
-        &self,
-        name: &str,
-        routes: &Routes,
-        rules: &[String],
-        change: Option<&RuleChange>,
-    ) -> Result<Vec<Value>, RuleFailure> {
-        let shards = routes.shards();
-        let targets =
-            &Vec::from_iter(shards.iter().map(|(shard, buckets)| (shard.group().id(), buckets.to_le_bytes())));
+    /// Returns for how long this attempt may lock the shards to move these bytes.
+    fn lock_time(&self, measure_time: Duration, bytes: u64) -> Duration {
+        let megabytes = (bytes >> 20) as u32;
+        let usual_time = BASE_LOCK_TIME + measure_time * SEND_FACTOR + LOCK_TIME_PER_MEGABYTE * megabytes;
 
-        let asked = shards.iter().map(|(shard, _)| async move {
-            let (group, rules) = (shard.group().id(), rules.to_vec());
-            let lock = change.map(|change| (change.id().to_le_bytes(), change.revision_of(group)));
-            let answer = match shard.group().leader_id() {
-                None => Err(refused(format!("shard {group} has no leader"))),
-                Some(leader) if leader == shard.group().member_id() => {
-                    self.depart(name, group, rules, targets, lock).await
-                }
-                Some(leader) => {
-                    let request =
-                        ShardRequest::Depart { tenant: name.to_owned(), group, rules, targets: targets.clone(), lock };
-                    let visits = if lock.is_some() { VISITS } else { 1 };
-                    self.ask(leader, &Request::Shards(request), VISIT_TIMEOUT * visits).await
-                }
-            };
-            answer.map_err(|error| RuleFailure::of_source(group, error))
-        });
-        try_join_all(asked.collect::<Vec<_>>()).await
+        let doubled_time = usual_time * (1 << self.earlier_failures);
+        doubled_time.min(usual_time + MAX_EXTRA_LOCK_TIME)
     }
 
-    /// Answers that request.
-    pub(crate) async fn depart(
-        &self,
-        name: &str,
-        group: GroupId,
-        rules: Vec<String>,
-        targets: &[(GroupId, [u8; 16])],
-        lock: Option<([u8; 16], u64)>,
-    ) -> Result<Value, ApiError> {
-        let routes =
-            self.member.tenants.get(name).and_then(|tenant| tenant.router()?.routes()).ok_or(ChangeError::Busy)?;
-        let targets = Vec::from_iter(targets.iter().map(|(group, buckets)| (*group, u128::from_le_bytes(*buckets))));
+    /// Has the leader of each shard measure its departing keys, or send them under the locks of `change`.
+    async fn ask_sources(&self, change: Option<&RuleChange>) -> Result<Vec<Value>, RuleFailure> {
+        let shards = self.routes.shards();
+        let requests: Vec<_> = shards.iter().map(|(shard, _)| self.ask_source(shard.group(), change)).collect();
+        try_join_all(requests).await
+    }
 
-        let done = match lock.map(|(id, revision)| (u128::from_le_bytes(id), revision)) {
-            None => routes.size_departures(group, rules, &targets).await.map(|sizes| json!(sizes)),
-            Some(lock) => routes.send_departures(group, rules, &targets, lock).await.map(|()| Value::Null),
+    async fn ask_source(&self, source: &Group, change: Option<&RuleChange>) -> Result<Value, RuleFailure> {
+        let group = source.id();
+        let departure = Departure {
+            tenant: self.name.to_owned(),
+            source: group,
+            rules: self.rules.to_vec(),
+            targets: self.targets(),
+            lock: change.map(|change| SourceLock { transaction: change.id(), revision: change.revision_of(group) }),
         };
-        done.map_err(|error| refused(format!("shard {group} cannot send its keys ({})", reason_of(&error))))
+
+        let answer = match source.leader_id() {
+            None => Err(refused(format!("shard {group} has no leader"))),
+            Some(leader) if leader == source.member_id() => self.cluster.depart(departure).await,
+            Some(leader) => {
+                let time_limit = if change.is_some() { MEASURE_TIMEOUT * SEND_FACTOR } else { MEASURE_TIMEOUT };
+                self.cluster.ask(leader, &Request::Shards(departure.into_request()), time_limit).await
+            }
+        };
+        answer.map_err(|error| RuleFailure::of_source(group, error))
+    }
+
+    fn targets(&self) -> Vec<TargetShard> {
+        let shards = self.routes.shards().into_iter();
+        shards.map(|(shard, buckets)| TargetShard { group: shard.group().id(), buckets }).collect()
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use quorate_raft::CallError;
-
-    use super::*;
-
-    #[test]
-    fn a_lost_response_before_the_commit_is_no_unknown_outcome() {
-        let of_old_member = refused(format!("shard 3 cannot send its keys ({})", ExecError::missed()));
-        for failure in [
-            RuleFailure::of_step(&ExecError::missed()),
-            RuleFailure::of_source(3, CallError::Unknown("the connection was closed".to_owned()).into()),
-            RuleFailure::of_source(3, of_old_member),
-        ] {
-            assert!(matches!(&failure, RuleFailure::Interrupted(why) if !why.contains("unknown")), "{failure:?}");
-        }
+fn check_size(bytes: u64) -> Result<(), RuleFailure> {
+    if bytes > MAX_MOVED_BYTES {
+        let size = format_size(bytes);
+        let limit = format_size(MAX_MOVED_BYTES);
+        return Err(RuleFailure::Refused(format!("{size} of keys would change shards, and the limit is {limit}")));
     }
+    Ok(())
 }

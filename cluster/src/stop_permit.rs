@@ -11,73 +11,43 @@ use serde_json::{Value, json};
 
 use crate::api::{ApiError, PermitOptions};
 use crate::cluster::Cluster;
-use crate::shards::Quorum;
+use crate::errors::UNCHANGED;
+use crate::placer::is_damaged;
+use crate::survey::Survey;
 
-const LONGEST_SECONDS: u64 = 7 * 24 * 3600;
-
-impl Quorum {
-    /// Why the shard needs a member, if it does.
-    fn needs(&self, id: MemberId, options: PermitOptions) -> Option<String> {
-        let Self { shard, voters, sound, damaged, .. } = self;
-        // A replica without data takes only its vote away, and its restart with more memory may be the repair.
-        let voting_only: &[MemberId] = if damaged.contains(&id) { damaged } else { &[] };
-        let stand_ins: Vec<&MemberId> = sound.iter().chain(voting_only).filter(|other| **other != id).collect();
-        if !voters.contains(&id) || stand_ins.len() > voters.len() / 2 {
-            return None;
-        }
-
-        match voters.iter().find(|other| **other != id && !stand_ins.contains(other)) {
-            None if options.allow_downtime => None,
-            _ if sound.is_empty() => Some(format!("{shard} has no leader, or its replicas are changing")),
-            Some(other) if damaged.contains(other) => {
-                Some(format!("{shard} needs its data, because the replica on member {other} is damaged or unloaded"))
-            }
-            Some(other) => Some(format!("{shard} needs it for a majority, because member {other} is not ready")),
-            None => Some(format!("{shard} has fewer than three replicas; --allow-downtime accepts that it stops")),
-        }
-    }
-
-    /// Why the shard needs a member's complete indexes, if it does. Otherwise a rolling restart could leave no replica
-    /// that has them.
-    fn needs_indexes_of(&self, id: MemberId) -> Option<String> {
-        let has_indexes = self.sound.contains(&id) && !self.indexing.contains(&id);
-        let other = self.indexing.first().filter(|_| has_indexes)?;
-        Some(format!("member {other} is still building the search indexes of {}", self.shard))
-    }
-}
+const MAX_PERMIT_SECONDS: u64 = 7 * 24 * 3600;
 
 impl Cluster {
     /// Grants or extends the stop permit of a member. Leader only.
     pub(crate) async fn grant_stop_permit(&self, id: MemberId, options: PermitOptions) -> Result<Value, ApiError> {
-        let meta = self.meta()?;
-        if !(1..=LONGEST_SECONDS).contains(&options.seconds) {
-            return Err(ApiError::bad_request("a permit lasts between a second and a week", "nothing was changed"));
-        }
-        if self.level()? < level::STOP_PERMITS {
-            let message =
-                format!("permits need version {} on all members", level::required_version(level::STOP_PERMITS));
-            return Err(ApiError::new(409, "too_old", message, "until then, wait for /readyz after each restart"));
-        }
-        meta.group().members().iter().find(|(member, ..)| *member == id).ok_or(ChangeError::NoSuchMember(id))?;
+        let meta = self.meta()?.group();
+        self.check_permit_request(id, options)?;
 
         let survey = self.survey().await?;
-        let of_other = survey.default.stop_permit.filter(|held| held.member != id && held.until_ms > survey.now_ms);
-        let taken = of_other.map(|held| format!("member {} has the permit until {}", held.member, utc(held.until_ms)));
-        // A shard without a leader may wait for the restart of a member that is down.
-        let is_down = survey.silent.contains(&id) && meta.group().connected_run(id).is_none();
-        let mut quorums = survey.quorums().filter(|quorum| !(is_down && quorum.sound.is_empty()));
-        let why_needed = |quorum: Quorum| quorum.needs(id, options).or_else(|| quorum.needs_indexes_of(id));
-        if let Some(why) = taken.or_else(|| quorums.find_map(why_needed)) {
+        let is_down = survey.silent.contains(&id) && meta.connected_run(id).is_none();
+        let mut quorums = survey.all_records().map(|(group, record)| Quorum::of(&survey, group, record));
+        let why_needed = |quorum: Quorum| {
+            // A shard without a leader may be waiting for the restart of this very member.
+            if is_down && quorum.sound.is_empty() {
+                return None;
+            }
+            quorum.needs_vote_of(id, options).or_else(|| quorum.needs_indexes_of(id))
+        };
+        if let Some(why) = permit_of_other(&survey, id).or_else(|| quorums.find_map(why_needed)) {
             let message = format!("member {id} must not stop now: {why}");
             return Err(ApiError::new(409, ApiError::NO_PERMIT, message, "nothing was changed: try again later"));
         }
 
         let permit = StopPermit { member: id, until_ms: survey.now_ms + options.seconds * 1000 };
         self.change_catalog(|catalog, voters| {
-            let is_current = catalog.version == survey.catalog.version && voters.iter().eq(survey.hosts.keys());
-            is_current.then(|| with_stop_permit(catalog, survey.meta, Some(permit))).ok_or(ChangeError::Busy.into())
+            let is_survey_current = catalog.version == survey.catalog.version && voters.iter().eq(survey.hosts.keys());
+            if !is_survey_current {
+                return Err(ChangeError::Busy.into());
+            }
+            Ok(with_stop_permit(catalog, survey.meta, Some(permit)))
         })
         .await?;
+
         tracing::info!(member = id, options.seconds, "granted the permit to stop");
         Ok(json!({ "id": id, "until_ms": permit.until_ms }))
     }
@@ -85,18 +55,133 @@ impl Cluster {
     /// Ends the stop permit of a member, if it has one. Leader only.
     pub(crate) async fn release_stop_permit(&self, id: MemberId) -> Result<Value, ApiError> {
         let meta = self.meta()?.group().id();
-        let of_other =
-            |catalog: &Catalog| TenantRecord::of_default(catalog).stop_permit.filter(|held| held.member != id);
-        self.change_catalog(|catalog, _| Ok(with_stop_permit(catalog, meta, of_other(catalog)))).await?;
+
+        self.change_catalog(|catalog, _| {
+            let remaining = TenantRecord::of_default(catalog).stop_permit.filter(|held| held.member != id);
+            Ok(with_stop_permit(catalog, meta, remaining))
+        })
+        .await?;
         Ok(json!({ "id": id }))
+    }
+
+    /// Makes the checks that need no survey.
+    fn check_permit_request(&self, id: MemberId, options: PermitOptions) -> Result<(), ApiError> {
+        if !(1..=MAX_PERMIT_SECONDS).contains(&options.seconds) {
+            return Err(ApiError::bad_request("a permit lasts between a second and a week", UNCHANGED));
+        }
+        if self.level()? < level::STOP_PERMITS {
+            let message =
+                format!("permits need version {} on all members", level::required_version(level::STOP_PERMITS));
+            return Err(ApiError::new(409, "too_old", message, "until then, wait for /readyz after each restart"));
+        }
+        if !self.has_member(id)? {
+            return Err(ChangeError::NoSuchMember(id).into());
+        }
+        Ok(())
     }
 }
 
+/// Describes the valid permit of a member other than `id`, if there is one.
+fn permit_of_other(survey: &Survey, id: MemberId) -> Option<String> {
+    let held = survey.default.stop_permit.filter(|held| held.member != id && held.until_ms > survey.now_ms)?;
+    Some(format!("member {} has the permit until {}", held.member, utc(held.until_ms)))
+}
+
+/// Returns the change that stores this permit in the record of `default`.
 fn with_stop_permit(catalog: &Catalog, meta: GroupId, stop_permit: Option<StopPermit>) -> CatalogChange {
     let record = TenantRecord { stop_permit, ..TenantRecord::of_default(catalog) };
+
     // Without a record, the placer can sleep.
-    let is_plain = record == TenantRecord::of_default(&Catalog::default());
-    CatalogChange::Update(meta, if is_plain { Bytes::new() } else { record.encode() })
+    let has_only_defaults = record == TenantRecord::of_default(&Catalog::default());
+    CatalogChange::Update(meta, if has_only_defaults { Bytes::new() } else { record.encode() })
+}
+
+/// The voters of one shard, and which of them could stand in for a member that stops.
+struct Quorum {
+    /// The name of the shard.
+    shard: String,
+    /// Without a leader, the members that may have a replica.
+    voters: Vec<MemberId>,
+    /// The voters that have caught up, and can store entries. Empty without a leader, or while the voters change.
+    sound: Vec<MemberId>,
+    /// The voters that would be sound, but are damaged or unloaded.
+    damaged: Vec<MemberId>,
+    /// The voters that build a search index.
+    indexing: Vec<MemberId>,
+}
+
+impl Quorum {
+    fn of(survey: &Survey, group: GroupId, record: &TenantRecord) -> Self {
+        let mut quorum = Self {
+            shard: record.name.clone(),
+            voters: Vec::new(),
+            sound: Vec::new(),
+            damaged: Vec::new(),
+            indexing: Vec::new(),
+        };
+
+        let Some(leader) = survey.leaders.get(&group).filter(|leader| !leader.report.is_changing) else {
+            // The placement is not enough, because any member may hold a replica that is leaving.
+            let may_hold = |id: &MemberId| survey.has_loaded(*id, group) != Some(false);
+            quorum.voters = survey.hosts.keys().copied().filter(may_hold).collect();
+            return quorum;
+        };
+
+        for replica in leader.report.replicas.iter().filter(|replica| replica.votes) {
+            let id = replica.member;
+            quorum.voters.push(id);
+            if survey.is_indexing(id, group) {
+                quorum.indexing.push(id);
+            }
+
+            let is_working =
+                replica.is_sound && survey.has_loaded(id, group) == Some(true) && survey.hosts[&id].is_up();
+            if is_working && is_damaged(&survey.hosts, group, id) {
+                quorum.damaged.push(id);
+            } else if is_working {
+                quorum.sound.push(id);
+            }
+        }
+        quorum
+    }
+
+    /// Returns why the shard needs a member for its majority, if it does.
+    fn needs_vote_of(&self, id: MemberId, options: PermitOptions) -> Option<String> {
+        let Self { shard, voters, sound, damaged, .. } = self;
+
+        // A member whose own replica has no data takes only its vote away, so other such replicas can stand in for it.
+        // Its restart with more memory may be the repair.
+        let can_stand_in = |other: &MemberId| sound.contains(other) || damaged.contains(&id) && damaged.contains(other);
+        let other_voters = || voters.iter().copied().filter(|other| *other != id);
+        let keeps_majority = other_voters().filter(can_stand_in).count() > voters.len() / 2;
+        if !voters.contains(&id) || keeps_majority {
+            return None;
+        }
+
+        // If all other voters are ready and still no majority, the shard is too small to survive any stop.
+        let unready = other_voters().find(|other| !can_stand_in(other));
+        match unready {
+            None if options.allow_downtime => None,
+            _ if sound.is_empty() => Some(format!("{shard} has no leader, or its replicas are changing")),
+            Some(other) if damaged.contains(&other) => {
+                Some(format!("{shard} needs its data, because the replica on member {other} is damaged or unloaded"))
+            }
+            Some(other) => Some(format!("{shard} needs it for a majority, because member {other} is not ready")),
+            None => Some(format!("{shard} has fewer than three replicas; --allow-downtime accepts that it stops")),
+        }
+    }
+
+    /// Returns why the shard needs a member's complete indexes, if it does. Otherwise a rolling restart could leave no
+    /// replica that has them.
+    fn needs_indexes_of(&self, id: MemberId) -> Option<String> {
+        let has_complete_indexes = self.sound.contains(&id) && !self.indexing.contains(&id);
+        if !has_complete_indexes {
+            return None;
+        }
+
+        let other = self.indexing.first()?;
+        Some(format!("member {other} is still building the search indexes of {}", self.shard))
+    }
 }
 
 #[cfg(test)]

@@ -185,10 +185,11 @@ pub const CRATES: &[Crate] = &[
             "quorate_link",
         ],
         layers: &[
-            "api balance placer resharder",
-            "admin_client join peers",
+            "api balance placer resharder sightings",
+            "admin_client errors join peers",
             "cluster forming leave moved waiting",
-            "colocation flash idempotency limits resharding rule_change shards stop_permit tenants",
+            "report survey",
+            "colocation drain flash idempotency placement resharding rule_change shards stop_permit tenants warnings",
         ],
     },
     Crate {

@@ -77,9 +77,10 @@ impl TenantOptions {
         }
     }
 
-    /// The limits that a group accepts only from feature level 6 on: the size of the change log, and the two rate caps.
-    pub(crate) fn resource_limits(&self) -> [Option<u64>; 3] {
-        [self.change_log_bytes, self.max_requests, self.max_write_bytes]
+    /// Returns whether the options have a limit that a group accepts only from feature level 6 on: the size of the
+    /// change log, or a rate cap.
+    pub(crate) fn has_resource_limits(&self) -> bool {
+        self.change_log_bytes.is_some() || self.max_requests.is_some() || self.max_write_bytes.is_some()
     }
 }
 

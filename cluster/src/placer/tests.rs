@@ -1,9 +1,11 @@
+//! Carries out the plans of the placer on a model of a cluster, until the placement converges.
+
 use super::*;
 
 #[derive(Default)]
 struct Cluster {
     hosts: BTreeMap<MemberId, Host>,
-    shards: BTreeMap<GroupId, Shard>,
+    shards: BTreeMap<GroupId, ShardState>,
 }
 
 impl Cluster {
@@ -18,14 +20,20 @@ impl Cluster {
         for zone in zones.chars() {
             let id = self.hosts.keys().last().map_or(1, |last| last + 1);
             let zone = (zone != '-').then(|| zone.to_string());
-            self.hosts.insert(id, Host { zone, priority: 1, ..Host::default() });
+            self.hosts.insert(id, Host { zone, leader_priority: 1, ..Host::default() });
         }
     }
 
     fn create(&mut self, wanted: usize, bytes: u64) {
-        let placed = Placer::new(&self.hosts, &self.shards).place(wanted, None);
-        let shard =
-            Shard { wanted, leader: Some(placed[0]), voters: placed.clone(), placed, bytes, ..Shard::default() };
+        let placed = Placer::new(&self.hosts, &self.shards).place_new_shard(wanted, None);
+        let shard = ShardState {
+            wanted,
+            leader: Some(placed[0]),
+            voters: placed.clone(),
+            placed,
+            bytes,
+            ..ShardState::default()
+        };
         self.shards.insert(self.shards.len() as u64 + 2, shard);
     }
 
@@ -34,10 +42,10 @@ impl Cluster {
     }
 
     fn bytes_on(&self, id: MemberId) -> u64 {
-        self.shards.values().filter(|shard| shard.placed.contains(&id)).map(Shard::weight).sum()
+        self.shards.values().filter(|shard| shard.placed.contains(&id)).map(ShardState::weight).sum()
     }
 
-    fn counts(&self, has: impl Fn(&Shard, MemberId) -> bool) -> Vec<usize> {
+    fn counts(&self, has: impl Fn(&ShardState, MemberId) -> bool) -> Vec<usize> {
         self.hosts.keys().map(|id| self.shards.values().filter(|shard| has(shard, *id)).count()).collect()
     }
 
@@ -45,18 +53,19 @@ impl Cluster {
         self.counts(|shard, id| shard.placed.contains(&id))
     }
 
-    fn has_zone_with_majority(&self, shard: &Shard) -> bool {
+    fn has_zone_with_majority(&self, shard: &ShardState) -> bool {
         let zone = |id: &MemberId| self.hosts.get(id).and_then(|host| host.zone.clone());
         let there = |id: &MemberId| shard.placed.iter().filter(|other| zone(other) == zone(id)).count();
         shard.placed.iter().any(|id| zone(id).is_some() && there(id) > shard.placed.len() / 2)
     }
 
-    fn plan(&mut self) -> Plan {
+    fn plan(&mut self) -> PlacementPlan {
         for id in self.hosts.keys().copied().collect::<Vec<_>>() {
             let held = || self.shards.values().filter(|shard| shard.placed.contains(&id));
-            let (used, flash): (u64, u64) = (held().map(Shard::memory).sum(), held().map(Shard::flash).sum());
+            let (used, flash): (u64, u64) =
+                (held().map(ShardState::memory_bytes).sum(), held().map(ShardState::flash_bytes).sum());
             let host = self.host(id);
-            (host.used, host.flash) = (used, flash);
+            (host.memory_used, host.flash_used) = (used, flash);
         }
         Placer::new(&self.hosts, &self.shards).plan()
     }
@@ -70,7 +79,7 @@ impl Cluster {
                 return (moves, plan.stuck.into_values().collect());
             }
             moves += plan.moves.len();
-            for (group, Move { from, to, .. }) in plan.moves {
+            for (group, ReplicaMove { from, to, .. }) in plan.moves {
                 let shard = self.shards.get_mut(&group).unwrap();
                 assert!(to.is_none_or(|to| !shard.placed.contains(&to) && self.hosts[&to].health == Health::Up));
                 shard.placed.retain(|id| Some(*id) != from);
@@ -123,7 +132,7 @@ fn a_drain_waits_for_its_zone_and_for_memory_and_says_so() {
     cluster.host(4).is_disk_full = true;
     assert_eq!(cluster.settle().1, ["member 1 is drained, but member 4 has a full disk"]);
     (cluster.host(4).health, cluster.host(4).is_disk_full) = (Health::Up, false);
-    [4, 5].into_iter().for_each(|id| cluster.host(id).limit = 1200 << 20);
+    [4, 5].into_iter().for_each(|id| cluster.host(id).memory_limit = 1200 << 20);
     assert_eq!(cluster.settle().1, ["member 1 is drained, but no other member has enough room"]);
     cluster.host(1).health = Health::Lost;
     assert_eq!((cluster.settle(), cluster.replicas()), ((1, vec![]), vec![0, 1, 1, 1, 0]));
@@ -133,7 +142,7 @@ fn a_drain_waits_for_its_zone_and_for_memory_and_says_so() {
 fn a_full_member_gives_replicas_away_and_gets_none_back() {
     let mut cluster = Cluster::in_zones("----");
     (0..8).for_each(|_| cluster.create(3, 97 << 20));
-    cluster.host(1).limit = 500 << 20;
+    cluster.host(1).memory_limit = 500 << 20;
     cluster.settle();
     assert_eq!(cluster.replicas(), [3, 7, 7, 7]);
 }
@@ -165,7 +174,7 @@ fn a_shard_with_flash_needs_memory_for_its_budget_and_flash_for_its_data() {
     cluster.host(1).flash_limit = 60 * GB;
     for (limit, flash_limit, moves) in [(12, 100, false), (20, 60, false), (20, 100, true)] {
         let host = cluster.host(4);
-        (host.limit, host.flash_limit) = (limit * GB, flash_limit * GB);
+        (host.memory_limit, host.flash_limit) = (limit * GB, flash_limit * GB);
         assert_eq!(cluster.plan().moves.contains_key(&2), moves, "{limit} GB of memory, {flash_limit} GB of flash");
     }
     assert_eq!(cluster.plan().moves[&2].why, "member 1 uses more than 70 % of its flash-max-bytes");
@@ -180,7 +189,7 @@ fn a_shard_without_a_leader_or_in_motion_stays() {
     cluster.host(1).is_draining = true;
     cluster.shards.get_mut(&2).unwrap().leader = None;
     cluster.shards.get_mut(&3).unwrap().leaving.push(9);
-    assert_eq!(cluster.plan(), Plan::default());
+    assert_eq!(cluster.plan(), PlacementPlan::default());
 }
 
 #[test]
@@ -191,8 +200,8 @@ fn a_copy_that_fails_goes_elsewhere_but_never_replaces_its_source() {
     let shard = cluster.shards.get_mut(&2).unwrap();
     (shard.placed, shard.voters, shard.leaving) = (vec![1, 2, 4], vec![1, 2], vec![3]);
     cluster.host(4).health = Health::Down;
-    assert_eq!(cluster.plan(), Plan::default());
-    (cluster.host(4).health, cluster.host(4).lacks_disk) = (Health::Up, true);
+    assert_eq!(cluster.plan(), PlacementPlan::default());
+    (cluster.host(4).health, cluster.host(4).has_refused_copy) = (Health::Up, true);
     assert_eq!(cluster.plan().stuck[&2], "member 4 has no room on its disk, but no other member has enough room");
     cluster.join("-");
     assert_eq!(cluster.plan().moves[&2].to, Some(5));
@@ -208,7 +217,7 @@ fn fifty_members_with_two_thousand_shards_converge() {
     (cluster.host(1).is_draining, cluster.host(2).health) = (true, Health::Lost);
     cluster.hosts.remove(&3);
     assert_eq!(cluster.settle().1, [""; 0]);
-    let is_whole = |shard: &Shard| shard.placed.len() == shard.wanted && shard.placed.iter().all(|id| *id > 3);
+    let is_whole = |shard: &ShardState| shard.placed.len() == shard.wanted && shard.placed.iter().all(|id| *id > 3);
     assert!(cluster.shards.values().all(|shard| is_whole(shard) && !cluster.has_zone_with_majority(shard)));
     let bytes: Vec<u64> = (4..=50).map(|id| cluster.bytes_on(id)).collect();
     let mean = bytes.iter().sum::<u64>() / 47;

@@ -1,0 +1,24 @@
+//! The errors that several modules return to the admin interface.
+
+use quorate_raft::ChangeError;
+
+use crate::api::ApiError;
+
+/// The hint of an error after which all is as before, or the first words of such a hint.
+pub(crate) const UNCHANGED: &str = "nothing was changed";
+
+/// The error for a request that was rejected before it had any effect.
+pub(crate) fn rejected(status: u16, code: &str, message: impl Into<String>) -> ApiError {
+    ApiError::new(status, code, message, UNCHANGED)
+}
+
+/// The error for a change that a group has refused.
+pub(crate) fn refused(why: impl ToString) -> ApiError {
+    ChangeError::Refused(why.to_string()).into()
+}
+
+/// The error for a request that needs a higher feature level.
+pub(crate) fn too_old(message: impl Into<String>) -> ApiError {
+    let hint = format!("{UNCHANGED}: upgrade all members, and check that all of them run");
+    ApiError::new(409, "too_old", message, hint)
+}
