@@ -15,7 +15,7 @@ use super::remote::{APPLY_TIMEOUT, HeldState};
 use super::state::State;
 use crate::catalog::TenantRecord;
 use crate::shard::executor::{ExecError, Executor, Refusal};
-use crate::tenant::cross_shard::Locked;
+use crate::tenant::cross_shard::{Locked, LockedShard};
 use crate::tenant::router::Router;
 
 /// Maximum number of transactions for the views of one tenant.
@@ -39,20 +39,20 @@ impl Frozen {
             router.flush_changes().await?;
         }
         let mut locked = routes.freeze(failures).await?;
-        if locked.shards[0].1 >= CLOCK_START {
-            locked.shards[0].1 = router.flush_changes().await?;
+        if locked.shards[0].revision >= CLOCK_START {
+            locked.shards[0].revision = router.flush_changes().await?;
         }
         Ok(Some(Self(locked)))
     }
 
     /// The groups, the primary one first, each with a revision that its state must have.
-    pub(super) fn groups(&self) -> &[(Arc<Executor>, u64)] {
+    pub(super) fn groups(&self) -> &[LockedShard] {
         &self.0.shards
     }
 
     /// Ends the locks. Returns whether they have lasted until now, and the change log has nothing new.
     pub(super) async fn thaw(self) -> bool {
-        let is_logged = self.0.shards[0].1 >= CLOCK_START;
+        let is_logged = self.0.shards[0].revision >= CLOCK_START;
         let is_unchanged = |reply: &Result<Bytes, ExecError>| reply.as_ref().is_ok_and(|reply| !CmdError::is_in(reply));
         matches!(self.0.commit().await, Ok(Some(replies)) if !is_logged || replies.iter().all(is_unchanged))
     }
@@ -72,7 +72,7 @@ pub(crate) async fn states(router: &Router) -> Result<Option<Vec<(Arc<Executor>,
     for failures in 0..ATTEMPTS {
         let Some(frozen) = Frozen::take(router, failures).await? else { return Ok(None) };
         let states =
-            join_all(frozen.groups().iter().map(|(shard, revision)| state_of(shard, *revision)).collect::<Vec<_>>())
+            join_all(frozen.groups().iter().map(|locked| state_of(&locked.shard, locked.revision)).collect::<Vec<_>>())
                 .await;
         let Some(states) = states.into_iter().collect::<Option<Vec<_>>>() else { break };
         if frozen.thaw().await {

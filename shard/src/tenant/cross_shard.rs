@@ -1,16 +1,28 @@
-//! Requests whose keys are in several shards.
+//! Runs requests whose keys are in several shards, so that they take effect at one instant.
 //!
-//! `plan` divides a request into a part for each shard, and joins their replies. `read` runs the parts without the log,
-//! and `commit` runs them as a transaction, which `batches` lets several requests share. `pipeline` does both for the
-//! commands of a pipeline. `recovery` ends the transactions of members that have died. `blocking` waits for keys of
-//! several slots. `link` sends the commands of a link. `rules` changes the colocation rules. `loads` avoids repeated
-//! loads of scripts and functions.
+//! A session calls [`Routes::run`], which divides the request into a *part* for each shard. Reads first try without
+//! locks. Everything else becomes a transaction, which this member drives: it locks all shards, lets one of them (the
+//! *coordinator*) decide, and then has each run its part.
+//!
+//! | module | job |
+//! |---|---|
+//! | `plan` | divides a request into parts, and joins their replies |
+//! | `read` | runs the parts without the log |
+//! | `commit`, `locked` | run the parts as a transaction: the former takes the locks, and the latter ends them |
+//! | `batches` | lets several requests share a transaction |
+//! | `recovery` | ends the transactions of members that have died |
+//! | `pipeline` | runs the independent commands of a pipeline |
+//! | `blocking` | waits for keys of several slots |
+//! | `link` | commits the commands of a link |
+//! | `rules` | changes the colocation rules |
+//! | `loads` | avoids repeated loads of scripts and functions |
 
 mod batches;
 mod blocking;
 mod commit;
 mod link;
 mod loads;
+mod locked;
 mod pipeline;
 mod plan;
 mod read;
@@ -31,9 +43,9 @@ use tokio::time::Instant;
 
 use self::batches::CommitRequest;
 pub use self::blocking::{Caller, CrossSlotCall};
-pub(crate) use self::commit::Locked;
 use self::commit::{Attempt, Ended, Locking, RELOCATE, Transaction};
 pub use self::link::{LinkCommands, LinkOutcome};
+pub(crate) use self::locked::{Locked, LockedShard};
 use self::plan::Plan;
 pub use self::rules::RuleChange;
 use super::router::{Router, Routes};
@@ -43,17 +55,17 @@ use crate::shard::executor::{BUDGET_PAUSES, ExecError, Permitted, Refusal, Unit}
 pub struct CrossShardRequest<'a, P> {
     /// The protocol version and the watched keys.
     pub head: UnitHead<'a>,
-    /// Who runs them.
+    /// The user who runs the commands.
     pub admission: Admission<'a>,
-    /// Each with its database.
+    /// The commands, each with its database.
     pub commands: Vec<(u16, P)>,
-    /// `None` if they need the log. Local reads would not see one instant, so they use the lease too.
+    /// `None` if the commands need the log. Local reads would not see one instant, so they use the lease too.
     pub read_mode: Option<ReadMode>,
     /// Commands that read a whole database cover only the shards with these buckets.
     pub buckets: Buckets,
     /// See [`Unit::sent_by`].
     pub client: Option<u64>,
-    /// Whether a shard without memory must refuse them.
+    /// Whether a shard without memory must reject the request.
     pub needs_memory: bool,
 }
 
@@ -61,7 +73,7 @@ pub struct CrossShardRequest<'a, P> {
 pub struct CrossShardReply {
     /// The reply to a transaction of the commands.
     pub reply: Bytes,
-    /// If they have run without the log: the revision that each shard has shown.
+    /// If the commands have run without the log: the revision that each shard has shown.
     pub revisions: Vec<(GroupId, u64)>,
     /// One shard has read the keys of others, so their changes may not invalidate what the client caches.
     pub has_gathered: bool,
@@ -78,15 +90,18 @@ impl Routes {
         request: CrossShardRequest<'a, P>,
     ) -> Result<CrossShardReply, ExecError> {
         let load = match &request.commands[..] {
-            [(_, only)] if request.head.watches.is_empty() => CodeLoad::of(only.args()),
+            [(_db, only)] if request.head.watches.is_empty() => CodeLoad::of(only.args()),
             _ => None,
         };
 
+        // Other loads of the same code wait while this guard exists.
         let mut _first_load = None;
         if let Some(load) = load {
             _first_load = self.begin_load(load.source()).await;
+
             // Boxed, to keep the future of other requests small.
             if let Some(reply) = Box::pin(self.reply_to_repeated_load(&load, &request.admission)).await? {
+                // The caller expects the reply to a transaction, which is an array.
                 let reply = Bytes::from([b"*1\r\n", &reply[..]].concat());
                 return Ok(CrossShardReply { reply, revisions: Vec::new(), has_gathered: false });
             }
@@ -99,46 +114,65 @@ impl Routes {
         &self,
         mut request: CrossShardRequest<'a, P>,
     ) -> Result<CrossShardReply, ExecError> {
-        let refused = |error: CmdError| ExecError::NotDone(Refusal::Forwarded(error.text().to_owned()));
-        let mut plan = Plan::of(self, &request).map_err(refused)?;
-        if request.read_mode.is_none()
-            && let Some(full) = plan.parts.iter().find(|part| !part.shard.engine().has_memory())
+        let plan = self.plan_within_memory(&mut request).map_err(not_done)?;
+
+        // Reads try without locks first, and fall through if their keys keep changing.
+        if let Some(mode) = request.read_mode
+            && plan.may_read()
+            && let Some(results) = plan.read(mode, request.buckets).await?
         {
-            if request.needs_memory {
-                return Err(refused(full.shard.engine().memory().out_of_memory()));
-            }
-            // Only its run shows whether a script needs memory.
-            request.admission.has_no_memory = true;
-            plan = Plan::of(self, &request).map_err(refused)?;
-        }
-        // Each shard checks only its own part against the room of the whole tenant.
-        let bytes = plan.parts.iter().map(|part| part.unit.len() as u64).sum();
-        let fits = || plan.parts.first().is_none_or(|part| part.shard.engine().memory().is_below_ceiling_with(bytes));
-        if request.needs_memory && !plan.reads_remotely && !fits() {
-            return Err(refused(CmdError::OVER_QUOTA));
-        }
-        if let Some(mode) = request.read_mode.filter(|_| plan.may_read())
-            && let Some(read) = plan.read(mode, request.buckets).await?
-        {
-            let revisions = plan.revisions(&read);
-            let replies: Vec<Bytes> = read.into_iter().map(|result| result.replies).collect();
+            let revisions = plan.revisions(&results);
+            let replies: Vec<Bytes> = results.into_iter().map(|result| result.replies).collect();
             return Ok(CrossShardReply { reply: plan.join(&replies), revisions, has_gathered: false });
         }
-        let (has_gathered, primary) = (plan.reads_remotely, self.primary());
-        let _log_turn = primary.log_turn(bytes as usize, primary.deadline()).await;
-        let reply = self.commit_plan(plan, request.client, || Plan::of(self, &request).map_err(refused)).await?;
+
+        // Busy tenants take turns at the log (`shard/log_share.rs`).
+        let primary = self.primary();
+        let _log_turn = primary.log_turn(plan.bytes(), primary.deadline()).await;
+
+        let has_gathered = plan.reads_remotely;
+        let plan_again = || Plan::of(self, &request).map_err(not_done);
+        let reply = self.commit_plan(plan, request.client, plan_again).await?;
         Ok(CrossShardReply { reply, revisions: Vec::new(), has_gathered })
     }
 
-    /// Returns the reply. Plans again while another shard would be a better coordinator, or a later entry may have the
-    /// memory for it.
+    /// Plans a request, unless it needs memory that its shards or its tenant lack.
+    fn plan_within_memory<'a, P: Permitted<'a>>(&self, request: &mut CrossShardRequest<'a, P>) -> Result<Plan, CmdError> {
+        let mut plan = Plan::of(self, request)?;
+
+        let may_write = request.read_mode.is_none();
+        if may_write && let Some(full) = plan.parts.iter().find(|part| !part.shard.engine().has_memory()) {
+            if request.needs_memory {
+                return Err(full.shard.engine().memory().out_of_memory());
+            }
+
+            // Only its run shows whether a script needs memory. The parts contain the admission, so they must be
+            // encoded again.
+            request.admission.has_no_memory = true;
+            plan = Plan::of(self, request)?;
+        }
+
+        // Each shard checks only its own part against the room of the whole tenant, so the sum is checked here.
+        if request.needs_memory
+            && !plan.reads_remotely
+            && let Some(first) = plan.parts.first()
+            && !first.shard.engine().memory().is_below_ceiling_with(plan.bytes() as u64)
+        {
+            return Err(CmdError::OVER_QUOTA);
+        }
+        Ok(plan)
+    }
+
+    /// Commits a plan, and returns the reply. Tries again while a later entry may have the memory for it, or another
+    /// shard would be a better coordinator.
     async fn commit_plan(
         &self,
         plan: Plan,
         client: Option<u64>,
         plan_again: impl Fn() -> Result<Plan, ExecError>,
     ) -> Result<Bytes, ExecError> {
-        // The first relocation may follow an estimate. After it, each shard can still turn out to have larger values.
+        // To *relocate* is to choose another coordinator. The first relocation may follow an estimate. After it, each
+        // shard can still turn out to have larger values.
         let mut relocations_left = 1 + plan.parts.len();
         let mut has_fallen_back = false;
         let mut plan = Arc::new(plan);
@@ -157,12 +191,17 @@ impl Routes {
                 continue;
             }
 
+            let may_fall_back = plan.is_anchored && !has_fallen_back;
             if reply == RELOCATE {
                 relocations_left -= 1;
-            } else if plan.is_anchored && !has_fallen_back && CmdError::of_reply(&reply) == Some(TOO_MUCH_TO_GATHER) {
-                // It has changed nothing. Its result may be the largest value, and belong to the first shard.
-                plan.parts.iter().flat_map(|part| &part.slots).for_each(|slots| self.large_slots.forget(slots));
-                (relocations_left, has_fallen_back) = (0, true);
+            } else if may_fall_back && CmdError::of_reply(&reply) == Some(TOO_MUCH_TO_GATHER) {
+                // The transaction has changed nothing. Its result may be the largest value, and belong to the shard
+                // with the lowest id. Without the known sizes, that shard coordinates the last attempt.
+                for slots in plan.parts.iter().filter_map(|part| part.slots.as_ref()) {
+                    self.large_slots.forget(slots);
+                }
+                relocations_left = 0;
+                has_fallen_back = true;
             } else {
                 return Ok(reply);
             }
@@ -173,8 +212,8 @@ impl Routes {
         }
     }
 
-    /// Keeps all keys and the metadata of the tenant as they are, for twice the lifetime of other locks at most. Each
-    /// of the caller's `failures` doubles that.
+    /// Locks all shards, so that the tenant's keys and metadata stay as they are. The locks live twice as long as
+    /// others, and each of the caller's earlier `failures` doubles that again.
     pub(crate) async fn freeze(&self, failures: u32) -> Result<Locked, ExecError> {
         let parts = plan::everywhere(self, &encode_ping_unit());
         let mut attempt = Attempt { doublings: 1 + failures, ..Attempt::default() };
@@ -202,22 +241,35 @@ impl Router {
     }
 }
 
+/// Runs a unit in all shards that have the metadata, as one transaction.
 async fn commit_everywhere(routes: &Routes, unit: &Bytes) -> Result<Pieces, ExecError> {
     let parts = plan::everywhere(routes, unit);
-    reply_of(Transaction::new(routes, &parts).run(routes.primary().deadline()).await?)
+    let ended = Transaction::new(routes, &parts).run(routes.primary().deadline()).await?;
+    common_reply(ended)
 }
 
-/// The reply of a transaction whose parts should all reply alike.
-fn reply_of(ended: Ended) -> Result<Pieces, ExecError> {
-    match ended {
-        Ended::Committed(replies) => {
-            let replies = replies.into_iter().collect::<Result<Vec<_>, _>>()?;
-            let reply = plan::first_error_or_reply(&replies);
-            Rejection::of(reply).map_or_else(|| Ok(vec![reply.clone()]), |rejection| Err(rejection.into()))
-        }
-        Ended::Refused(reply) => {
-            let other = || CmdError::new(String::from_utf8_lossy(reply.trim_ascii_end()));
-            Err(ExecError::NotDone(Refusal::of(&CmdError::of_reply(&reply).unwrap_or_else(other))))
-        }
+/// The reply of a transaction whose parts should all reply alike. An error of any part takes precedence.
+fn common_reply(ended: Ended) -> Result<Pieces, ExecError> {
+    let replies = match ended {
+        Ended::Committed(replies) => replies.into_iter().collect::<Result<Vec<_>, _>>()?,
+        Ended::Refused(reply) => return Err(error_of_refusal(&reply)),
+    };
+
+    let reply = plan::first_error_or_reply(&replies);
+    match Rejection::of(reply) {
+        Some(rejection) => Err(rejection.into()),
+        None => Ok(vec![reply.clone()]),
     }
+}
+
+/// The error of a transaction whose lock a shard has refused with this reply.
+fn error_of_refusal(reply: &Bytes) -> ExecError {
+    let as_text = || CmdError::new(String::from_utf8_lossy(reply.trim_ascii_end()));
+    let error = CmdError::of_reply(reply).unwrap_or_else(as_text);
+    ExecError::NotDone(Refusal::of(&error))
+}
+
+/// The error of a request that has not run, and whose client gets `error` unchanged.
+fn not_done(error: CmdError) -> ExecError {
+    ExecError::NotDone(Refusal::Forwarded(error.text().to_owned()))
 }

@@ -23,41 +23,63 @@ pub(super) fn least_copy_bytes(stored_bytes: u64) -> usize {
     (stored_bytes.min(GATHERED_BYTES as u64) as usize / OVERHEAD_FACTOR).max(LARGE_BYTES)
 }
 
-/// The size of the values that a lock of each slot has last returned, and when. It has at most one entry for each slot.
+/// The slots of one tenant whose locks have last returned large values.
 #[derive(Default)]
-pub(super) struct LargeSlots(Mutex<BTreeMap<u16, (usize, Instant)>>);
+pub(super) struct LargeSlots {
+    by_slot: Mutex<BTreeMap<u16, Measured>>,
+}
+
+/// The size of all values that one lock has returned.
+#[derive(Clone, Copy)]
+struct Measured {
+    bytes: usize,
+    at: Instant,
+}
 
 impl LargeSlots {
-    /// 0 unless the values of these slots are large.
+    /// The largest size that is known for one of these slots; 0 if none has large values.
     pub(super) fn bytes(&self, slots: &[u16]) -> usize {
-        let sizes = self.0.lock();
-        slots.iter().filter_map(|slot| Some(sizes.get(slot)?.0)).max().unwrap_or(0)
+        let by_slot = self.by_slot.lock();
+        slots.iter().filter_map(|slot| by_slot.get(slot)).map(|measured| measured.bytes).max().unwrap_or(0)
     }
 
     /// Whether a lock has recently found large values in one of these slots.
     pub(super) fn has_recent_size(&self, slots: &[u16]) -> bool {
-        let sizes = self.0.lock();
-        slots.iter().filter_map(|slot| sizes.get(slot)).any(|(_, at)| at.elapsed() < TRUSTED_FOR)
+        let by_slot = self.by_slot.lock();
+        slots.iter().filter_map(|slot| by_slot.get(slot)).any(|measured| measured.at.elapsed() < TRUSTED_FOR)
     }
 
-    /// Records what the lock of a participant has returned. Returns whether that shard would be a better coordinator.
-    pub(super) fn note(&self, slots: &[u16], bytes: usize, coordinator: &[u16]) -> bool {
+    /// Records what the lock of a participant has returned. Returns whether that shard would be a better coordinator
+    /// than the one with `coordinator_slots`.
+    pub(super) fn note(&self, slots: &[u16], bytes: usize, coordinator_slots: &[u16]) -> bool {
         if bytes < LARGE_BYTES {
             self.forget(slots);
             return false;
         }
 
-        let (mut sizes, now) = (self.0.lock(), Instant::now());
-        sizes.extend(slots.iter().map(|slot| (*slot, (bytes, now))));
-        let outweighs =
-            |(own, at): &(usize, Instant)| *own >= bytes && bytes <= GATHERED_BYTES && now < *at + TRUSTED_FOR;
-        let is_better = !coordinator.iter().filter_map(|slot| sizes.get(slot)).any(outweighs);
-        coordinator.iter().filter(|_| is_better).for_each(|slot| _ = sizes.remove(slot));
-        is_better
+        let mut by_slot = self.by_slot.lock();
+        let now = Instant::now();
+        by_slot.extend(slots.iter().map(|slot| (*slot, Measured { bytes, at: now })));
+
+        // The coordinator stays if its own values are at least as large, and the participant's can be copied.
+        let can_be_copied = bytes <= GATHERED_BYTES;
+        let outweighs = |own: &Measured| own.bytes >= bytes && now < own.at + TRUSTED_FOR;
+        if can_be_copied && coordinator_slots.iter().filter_map(|slot| by_slot.get(slot)).any(outweighs) {
+            return false;
+        }
+
+        // Otherwise the next plan could choose the same coordinator again, for an outdated size.
+        for slot in coordinator_slots {
+            by_slot.remove(slot);
+        }
+        true
     }
 
+    /// Treats the values of these slots as small from now on.
     pub(super) fn forget(&self, slots: &[u16]) {
-        let mut sizes = self.0.lock();
-        slots.iter().for_each(|slot| _ = sizes.remove(slot));
+        let mut by_slot = self.by_slot.lock();
+        for slot in slots {
+            by_slot.remove(slot);
+        }
     }
 }

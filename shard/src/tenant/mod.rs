@@ -11,6 +11,9 @@
 //! | `moves` | gets the buckets of a move to their new shard |
 //! | `record_transfer` | merges the changes of all shards into the change log |
 //! | `users`, `quota`, `subscribers`, `pops` | keep these consistent across shards and members |
+//! | `large_slots` | remembers which slots have large values, to choose the coordinator of a transaction |
+//! | `sites`, `site_queries` | route the steps and the queries of a site |
+//! | `facts`, `warnings` | how the server identifies itself, and which settings have no effect |
 //! | `flash` | checks and changes `flash-ram` |
 //! | [`export`] | RDB files of the tenant's data |
 //!
@@ -34,6 +37,7 @@ mod site_queries;
 mod sites;
 pub(crate) mod subscribers;
 mod users;
+mod warnings;
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -47,7 +51,6 @@ use quorate_common::env::Env;
 use quorate_common::hub::Hub;
 use quorate_common::metrics::Metrics;
 use quorate_common::rates::RateCaps;
-use quorate_keyspace::{View, level};
 use quorate_raft::{GroupClock, GroupId, GroupStatus, LoadProgress, Signal};
 
 pub use self::cross_shard::{
@@ -55,6 +58,7 @@ pub use self::cross_shard::{
 };
 pub use self::facts::{ServerFacts, node_id};
 pub use self::open::OpenShard;
+use self::router::OpenGroups;
 pub use self::router::{Retries, Router, Routes};
 pub use self::search::SearchResult;
 pub use self::users::NewUsers;
@@ -83,6 +87,7 @@ pub struct Tenant {
     pub flash: Arc<TenantFlash>,
     /// The operator's caps on its clients.
     pub rate_caps: RateCaps,
+    /// Its turns at the log, which it shares with the other tenants.
     log_share: Arc<LogShare>,
     /// Whether a leader removes expired keys in the background (DEBUG SET-ACTIVE-EXPIRE).
     pub active_expire: Arc<AtomicBool>,
@@ -105,10 +110,12 @@ pub struct Tenant {
     name: String,
     record: Mutex<TenantRecord>,
     controls_member: bool,
-    /// The values of the group settings in the configuration. The group's replace them in the settings.
+    /// The replicated settings as this member's configuration has them. In `settings`, the replicated values replace
+    /// them.
     configured: Vec<(&'static str, String)>,
     shards: RwLock<BTreeMap<GroupId, Arc<Shard>>>,
     shards_changed: Signal,
+    /// Set when the primary shard opens.
     router: OnceLock<Router>,
     is_ready: AtomicBool,
     became_ready: Signal,
@@ -120,6 +127,7 @@ pub struct Tenant {
     pub(crate) released_fields: OnceLock<Box<dyn Any + Send + Sync>>,
 }
 
+/// The facts about the server, which all tenants of a member share.
 pub(crate) type SharedFacts = Arc<Mutex<Arc<ServerFacts>>>;
 /// The executor of the meta group, once that is open. All other shards take its feature level.
 pub(crate) type MetaGroup = Arc<OnceLock<Arc<Executor>>>;
@@ -261,8 +269,12 @@ impl Tenant {
     pub fn follow_routes(&self, sharding: &Sharding, listed: &[GroupId], next_group: GroupId) {
         let Some(router) = self.router() else { return };
         let open = listed.iter().filter_map(|id| Some(self.shard(*id)?.executor().clone())).collect();
-        let unknown = listed.iter().copied().find(|id| self.shard(*id).is_none()).unwrap_or(next_group);
-        router.follow_open(sharding, open, unknown, unknown == next_group);
+        let open_groups = match listed.iter().find(|id| self.shard(**id).is_none()) {
+            Some(missing) => OpenGroups::Before(*missing),
+            None => OpenGroups::All { next_group },
+        };
+
+        router.follow_open(sharding, open, open_groups);
         self.shards_changed.notify();
     }
 
@@ -274,45 +286,6 @@ impl Tenant {
     /// The members in a status of the primary shard, with their profiles.
     pub fn members(&self, status: &GroupStatus) -> Vec<Listed> {
         self.router().map_or_else(Vec::new, |router| self.roster.list(router.primary(), status))
-    }
-
-    /// Warnings about settings of this member that have no effect, because the tenant existed before them.
-    pub fn warnings(&self) -> Vec<String> {
-        let (mut warnings, view) =
-            (Vec::new(), self.router().map(|router| router.primary().engine().known(View::clone)));
-        let Some(view) = view.filter(View::is_created) else { return warnings };
-        let evicts = self.configured.iter().find(|(name, text)| *name == "maxmemory-policy" && text != "noeviction");
-        if let Some((_, policy)) = evicts.filter(|_| view.settings().policy().is_none()) {
-            warnings.push(format!(
-                "the tenant evicts no keys, although this member's configuration has maxmemory-policy {policy}: to \
-                 start evicting, run CONFIG SET maxmemory-policy {policy}"
-            ));
-        }
-        if !view.users().were_loaded && (self.settings.aclfile().is_some() || self.settings.user_lines().is_some()) {
-            warnings.push(
-                "the users in this member's configuration were never loaded, so their passwords and rules do not \
-                 apply: to replace the tenant's users with them, run ACL LOAD on this member"
-                    .to_owned(),
-            );
-        }
-        let is_callable = |name: &String| view.settings().disabled_commands().all(|disabled| disabled != name);
-        let callable: Vec<String> = self.settings.disabled_commands().into_iter().filter(is_callable).collect();
-        if !callable.is_empty() {
-            warnings.push(format!(
-                "scripts can still call {}, because they obey the leader's rename-command: give all members the same lines, \
-                 and version {}",
-                callable.join(", "),
-                level::required_version(level::DISABLED_COMMANDS)
-            ));
-        }
-        if self.controls_member && self.settings.requirepass().is_some() && self.users.initial().is_some() {
-            warnings.push(
-                "clients need no password, although 'requirepass' is set, because the tenant's user 'default' has \
-                 'nopass': to require the password on all members, run CONFIG SET requirepass PASSWORD"
-                    .to_owned(),
-            );
-        }
-        warnings
     }
 
     /// Facts about the server. They name no group and no member before it has an identity.
@@ -339,7 +312,9 @@ impl Tenant {
 fn begin_metrics(metrics: &Arc<Metrics>, settings: &Settings, env: &dyn Env) {
     metrics.note_start();
     metrics.last_checkpoint_s.set(env.wall_ms() / 1000);
-    let limits = Arc::downgrade(metrics);
+
+    // The settings outlive a shard, and must not keep its statistics alive.
+    let metrics = Arc::downgrade(metrics);
     let ids = [
         Id::SlowlogLogSlowerThan,
         Id::SlowlogMaxLen,
@@ -351,15 +326,23 @@ fn begin_metrics(metrics: &Arc<Metrics>, settings: &Settings, env: &dyn Env) {
         Id::LatencyMonitorThreshold,
     ];
     settings.follow(&ids, move |settings| {
-        let Some(limits) = limits.upgrade() else { return };
-        let threshold = settings.slowlog_log_slower_than().map_or(-1, |time| time.as_micros() as i64);
-        limits.slowlog.configure(threshold, settings.slowlog_max_len() as u64);
-        for (log, (bytes, entries)) in
-            [&limits.large_requests, &limits.large_replies].into_iter().zip(settings.large_command_logs())
-        {
-            log.configure(bytes, entries);
+        if let Some(metrics) = metrics.upgrade() {
+            copy_limits(settings, &metrics);
         }
-        limits.memory_limit.set(settings.maxmemory());
-        limits.latency.configure(settings.latency_monitor_threshold_ms());
     });
+}
+
+/// Gives the command logs, the memory account and the latency monitor their limits.
+fn copy_limits(settings: &Settings, metrics: &Metrics) {
+    // -1 turns the slow log off, as in Redis.
+    let threshold_us = settings.slowlog_log_slower_than().map_or(-1, |time| time.as_micros() as i64);
+    metrics.slowlog.configure(threshold_us, settings.slowlog_max_len() as u64);
+
+    let logs = [&metrics.large_requests, &metrics.large_replies];
+    for (log, (threshold_bytes, entries)) in logs.into_iter().zip(settings.large_command_logs()) {
+        log.configure(threshold_bytes, entries);
+    }
+
+    metrics.memory_limit.set(settings.maxmemory());
+    metrics.latency.configure(settings.latency_monitor_threshold_ms());
 }

@@ -2,9 +2,13 @@
 //!
 //! The routes come from the catalog. A stale one costs a retry, because a shard refuses what it does not own
 //! ([`ExecError::MOVED`]).
+//!
+//! A [`Router`] lasts as long as its tenant, and replaces its [`Routes`] whenever the catalog changes. A request keeps
+//! the routes with which it has begun. Even those follow the move that was open then, because its buckets change their
+//! owner before the catalog records that.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -28,12 +32,30 @@ struct Table {
     primary: Arc<Executor>,
     /// Whether there are routes, readable without the lock.
     has_routes: AtomicBool,
-    /// With the id of the first group that did not exist when they were set.
-    routes: RwLock<(Option<Arc<Routes>>, GroupId)>,
-    /// The number of the last move that had begun by then; 0 if a shard is not open. Changes under the same lock.
-    moves: AtomicU64,
+    followed: RwLock<Followed>,
+    /// See [`Router::link_window`].
     link_window: AtomicUsize,
     large_slots: Arc<LargeSlots>,
+}
+
+/// What a router has last taken from the catalog.
+#[derive(Default)]
+struct Followed {
+    /// `None` if the primary shard is the only one.
+    routes: Option<Arc<Routes>>,
+    /// The routes have all of the tenant's groups with lower ids.
+    first_unknown_group: GroupId,
+    /// The number of the last move that had begun; 0 if a shard was not open.
+    moves: u64,
+}
+
+/// How much of the catalog's list of a tenant's shards is open on this member.
+#[derive(Clone, Copy)]
+pub(super) enum OpenGroups {
+    /// All are open. The catalog will give its next group this id.
+    All { next_group: GroupId },
+    /// This is the first one that is not open.
+    Before(GroupId),
 }
 
 /// A router that its shards can hold without a cycle.
@@ -52,8 +74,7 @@ impl Router {
         Self(Arc::new(Table {
             primary,
             has_routes: AtomicBool::new(false),
-            routes: RwLock::default(),
-            moves: 0.into(),
+            followed: RwLock::default(),
             link_window: AtomicUsize::new(0),
             large_slots: Arc::default(),
         }))
@@ -73,6 +94,7 @@ impl Router {
         shard.attachments.insert(&self.0);
     }
 
+    /// The router that [`Router::attach_to`] has given to a shard, while it exists.
     pub(crate) fn attached_to(shard: &Executor) -> Option<Self> {
         shard.attachments.get().map(Self)
     }
@@ -90,9 +112,10 @@ impl Router {
     ) -> Result<T, ExecError> {
         let mut retries = Retries::default();
         loop {
-            let done = attempt().await;
-            if done.as_ref().err() != Some(&ExecError::MOVED) || !retries.pause(self.primary().write_timeout()).await {
-                return done;
+            let result = attempt().await;
+            let has_moved = result.as_ref().err() == Some(&ExecError::MOVED);
+            if !has_moved || !retries.pause(self.primary().write_timeout()).await {
+                return result;
             }
         }
     }
@@ -106,17 +129,22 @@ impl Router {
     /// The routes, unless the primary shard is the only one.
     #[inline]
     fn any_routes(&self) -> Option<Arc<Routes>> {
-        let routes = self.0.has_routes.load(Relaxed).then(|| self.0.routes.read().0.clone())??;
-        let is_current = routes.colocation.version() == self.primary().engine().colocation_version();
-        if is_current { Some(routes) } else { self.with_new_rules() }
+        if !self.0.has_routes.load(Relaxed) {
+            return None;
+        }
+
+        let routes = self.0.followed.read().routes.clone()?;
+        let has_current_rules = routes.colocation.version() == self.primary().engine().colocation_version();
+        if has_current_rules { Some(routes) } else { self.with_new_rules() }
     }
 
     /// Replaces the colocation rules of the routes. They come from the primary shard's log, and not from the catalog.
     #[cold]
     fn with_new_rules(&self) -> Option<Arc<Routes>> {
-        let mut held = self.0.routes.write();
-        Arc::make_mut(held.0.as_mut()?).colocation = self.colocation();
-        held.0.clone()
+        let mut followed = self.0.followed.write();
+        let routes = followed.routes.as_mut()?;
+        Arc::make_mut(routes).colocation = self.colocation();
+        Some(routes.clone())
     }
 
     /// The tenant's colocation rules, as far as this member knows them.
@@ -128,6 +156,18 @@ impl Router {
     /// The shard that owns a slot.
     pub fn of_slot(&self, slot: u16) -> Arc<Executor> {
         self.routes().map_or_else(|| self.primary().clone(), |routes| routes.of_slot(slot).clone())
+    }
+
+    /// Groups items by the shards that own their slots. Each item comes with its slot.
+    pub(super) fn by_shard<T>(&self, items: impl Iterator<Item = (u16, T)>) -> Vec<(Arc<Executor>, Vec<T>)> {
+        let routes = self.routes();
+        let mut by_id = BTreeMap::new();
+        for (slot, item) in items {
+            let shard = routes.as_ref().map_or(self.primary(), |routes| routes.of_slot(slot));
+            let (_, own_items) = by_id.entry(shard.group().id()).or_insert_with(|| (shard.clone(), Vec::new()));
+            own_items.push(item);
+        }
+        by_id.into_values().collect()
     }
 
     /// A shard by its id, even if it has no bucket.
@@ -145,9 +185,10 @@ impl Router {
 
     /// Returns all shards but the primary one, and the number of moves whose shards they include.
     pub(super) fn others_and_moves(&self) -> (Vec<Arc<Executor>>, u64) {
-        let held = self.0.routes.read();
-        let all = held.0.iter().flat_map(|routes| routes.groups.values());
-        (all.filter(|shard| !shard.engine().is_primary()).cloned().collect(), self.0.moves.load(Relaxed))
+        let followed = self.0.followed.read();
+        let all = followed.routes.iter().flat_map(|routes| routes.groups.values());
+        let others = all.filter(|shard| !shard.engine().is_primary()).cloned().collect();
+        (others, followed.moves)
     }
 
     /// The shards that own some of these buckets.
@@ -158,49 +199,56 @@ impl Router {
 
     /// Whether a shard of the tenant was deleted. Otherwise this member may only not know it yet.
     pub(super) fn is_deleted(&self, id: GroupId) -> bool {
-        let (routes, next_group) = &*self.0.routes.read();
-        id < *next_group && routes.as_ref().is_none_or(|routes| routes.group(id).is_none())
+        let followed = self.0.followed.read();
+        let is_listed = followed.routes.as_ref().is_some_and(|routes| routes.group(id).is_some());
+        id < followed.first_unknown_group && !is_listed
     }
 
     /// Follows the catalog. `shards` are all other groups of the tenant, and no group from `next_group` on exists yet.
     /// Returns false, and keeps the routes, if one that they need is missing.
     pub fn follow(&self, sharding: &Sharding, shards: Vec<Arc<Executor>>, next_group: GroupId) -> bool {
-        self.follow_open(sharding, shards, next_group, true)
+        self.follow_open(sharding, shards, OpenGroups::All { next_group })
     }
 
-    /// Like [`Router::follow`], if some groups from `next_group` on may exist, but are not open.
-    pub(super) fn follow_open(
-        &self,
-        sharding: &Sharding,
-        shards: Vec<Arc<Executor>>,
-        next_group: GroupId,
-        has_all: bool,
-    ) -> bool {
-        let (primary, has_routes) = (self.primary().group().id(), !shards.is_empty());
+    /// Like [`Router::follow`], with only the shards that are open.
+    pub(super) fn follow_open(&self, sharding: &Sharding, shards: Vec<Arc<Executor>>, open: OpenGroups) -> bool {
+        let primary = self.primary().group().id();
+        let has_routes = !shards.is_empty();
         let groups: BTreeMap<_, _> =
             shards.into_iter().chain([self.primary().clone()]).map(|group| (group.group().id(), group)).collect();
+
+        // A tenant that was never split has no list of owners.
         let owners: [GroupId; MAX_SHARDS] =
             std::array::from_fn(|bucket| sharding.owners.get(bucket).copied().unwrap_or(primary));
-        let moving = sharding.moving.as_ref().map(|open| (sharding.moves, open.from, open.to, open.set()));
-        if !owners.iter().chain(moving.iter().map(|(_, _, to, _)| to)).all(|id| groups.contains_key(id)) {
+        let moving = sharding.moving.as_ref().map(|moving| OpenMove {
+            number: sharding.moves,
+            source: moving.from,
+            target: moving.to,
+            buckets: moving.set(),
+        });
+
+        let mut needed = owners.iter().copied().chain(moving.map(|moving| moving.target));
+        if !needed.all(|id| groups.contains_key(&id)) {
             return false;
         }
-        if let Some((_, from, to, _)) = &moving {
-            prepare_target(groups.get(from), &groups[to]);
+
+        if let Some(moving) = moving {
+            prepare_target(groups.get(&moving.source), &groups[&moving.target]);
         }
-        let buckets_of = |id: &GroupId| {
-            let owned = (0..).zip(&owners).filter(|(_, owner)| *owner == id);
-            owned.fold(0, |all, (bucket, _): (u16, _)| all | bucket_of(bucket * BUCKET_SLOTS))
-        };
-        let buckets = groups.keys().map(buckets_of).collect();
-        let (mut held, colocation) = (self.0.routes.write(), self.colocation());
-        self.0.moves.store(if has_all { sharding.moves } else { 0 }, Relaxed);
-        self.0.has_routes.store(has_routes, Relaxed);
+
+        let buckets = groups.keys().map(|id| buckets_of(*id, &owners)).collect();
         let large_slots = self.0.large_slots.clone();
-        *held = (
-            has_routes.then(|| Arc::new(Routes { primary, groups, owners, buckets, moving, colocation, large_slots })),
-            next_group,
-        );
+        let (first_unknown_group, moves) = match open {
+            OpenGroups::All { next_group } => (next_group, sharding.moves),
+            OpenGroups::Before(missing) => (missing, 0),
+        };
+
+        let mut followed = self.0.followed.write();
+        let colocation = self.colocation();
+        let routes =
+            has_routes.then(|| Arc::new(Routes { primary, groups, owners, buckets, moving, colocation, large_slots }));
+        self.0.has_routes.store(has_routes, Relaxed);
+        *followed = Followed { routes, first_unknown_group, moves };
         true
     }
 
@@ -235,11 +283,23 @@ impl Router {
     }
 }
 
-/// Opens an epoch in the target of a move if this member writes to its source. Otherwise its clients would wait for
-/// that, too.
+/// The buckets that a group owns, given the owner of each bucket.
+fn buckets_of(group: GroupId, owners: &[GroupId]) -> Buckets {
+    let mut buckets = 0;
+    for (index, owner) in (0u16..).zip(owners) {
+        if *owner == group {
+            buckets |= bucket_of(index * BUCKET_SLOTS);
+        }
+    }
+    buckets
+}
+
+/// Opens an epoch in the target of a move if this member writes to its source. A member needs an epoch in a shard before
+/// it can write there exactly once (`shard/calls/once.rs`). Otherwise its clients would wait for that after the move.
 fn prepare_target(source: Option<&Arc<Executor>>, target: &Arc<Executor>) {
     let has_epoch = |shard: &Arc<Executor>| shard.engine().calls().epoch().is_some();
-    if !has_epoch(target) && source.is_some_and(|source| has_epoch(source) || source.group().is_leader()) {
+    let writes_to_source = source.is_some_and(|source| has_epoch(source) || source.group().is_leader());
+    if writes_to_source && !has_epoch(target) {
         let target = target.clone();
         // If it fails, the first write tries again.
         spawn(async move { _ = target.open_epoch(None).await });
@@ -251,13 +311,22 @@ fn prepare_target(source: Option<&Arc<Executor>>, target: &Arc<Executor>) {
 pub struct Routes {
     primary: GroupId,
     groups: BTreeMap<GroupId, Arc<Executor>>,
+    /// The owner of each bucket, before the open move.
     owners: [GroupId; MAX_SHARDS],
     /// The buckets that each group owns, in the order of `groups`. It follows from `owners`.
     buckets: Vec<Buckets>,
-    /// The number, the source, the target and the buckets of the open move.
-    moving: Option<(u64, GroupId, GroupId, Buckets)>,
+    moving: Option<OpenMove>,
     colocation: Colocation,
     pub(super) large_slots: Arc<LargeSlots>,
+}
+
+/// A move that the catalog has begun, and not ended.
+#[derive(Clone, Copy)]
+struct OpenMove {
+    number: u64,
+    source: GroupId,
+    target: GroupId,
+    buckets: Buckets,
 }
 
 impl Routes {
@@ -290,14 +359,16 @@ impl Routes {
 
     /// The id of the group that owns a slot. The target of a move does so as soon as the source has released it.
     pub fn owner(&self, slot: u16) -> GroupId {
-        match self.moving {
-            Some((number, from, to, buckets))
-                if buckets & bucket_of(slot) != 0 && self.groups[&from].moves() >= number =>
-            {
-                to
-            }
+        match &self.moving {
+            Some(moving) if moving.buckets & bucket_of(slot) != 0 && self.is_released(moving) => moving.target,
             _ => self.owners[usize::from(slot / BUCKET_SLOTS) % MAX_SHARDS],
         }
+    }
+
+    /// Whether this member knows that the source of a move has released its buckets.
+    #[inline]
+    fn is_released(&self, moving: &OpenMove) -> bool {
+        self.groups[&moving.source].moves() >= moving.number
     }
 
     /// The group that owns a slot.
@@ -317,10 +388,14 @@ impl Routes {
 
     /// The groups that own buckets, in the order of their ids.
     pub fn shards(&self) -> Vec<(&Arc<Executor>, Buckets)> {
-        let released = self.moving.filter(|(number, from, ..)| self.groups[from].moves() >= *number);
-        let (target, moved) = released.map_or((self.primary, 0), |(_, _, to, buckets)| (to, buckets));
-        let now = |id: GroupId, buckets: Buckets| if id == target { buckets | moved } else { buckets & !moved };
-        let all = self.groups.iter().zip(&self.buckets).map(|((id, group), buckets)| (group, now(*id, *buckets)));
+        let released = self.moving.as_ref().filter(|moving| self.is_released(moving));
+        let after_move = |id: GroupId, buckets: Buckets| match released {
+            Some(moving) if id == moving.target => buckets | moving.buckets,
+            Some(moving) => buckets & !moving.buckets,
+            None => buckets,
+        };
+
+        let all = self.groups.iter().zip(&self.buckets).map(|((id, group), buckets)| (group, after_move(*id, *buckets)));
         all.filter(|(_, buckets)| *buckets != 0).collect()
     }
 
@@ -331,8 +406,9 @@ impl Routes {
         [self.primary()].into_iter().chain(others).collect()
     }
 
+    /// Whether any shard but the primary one owns buckets.
     fn is_split(&self) -> bool {
-        // With several shards and no move, the primary has no bucket.
+        // With several shards and no move, the primary has no bucket. So the first test usually decides, and is cheap.
         self.owner(0) != self.primary || self.shards()[0].1 != ALL_BUCKETS
     }
 }
@@ -340,7 +416,9 @@ impl Routes {
 /// The pauses between the attempts of a request whose keys are moving. A move takes about two writes.
 #[derive(Default)]
 pub struct Retries {
+    /// When the request was first refused.
     began: Option<Instant>,
+    /// Whether the request has used its second retry, which is the last one without a pause.
     has_retried: bool,
 }
 
@@ -363,10 +441,13 @@ impl Retries {
             *self = Self { began: Some(Instant::now()), has_retried: false };
             return true;
         };
-        // The attempt has only just overtaken the adoption, most likely.
+
+        // The attempt has most likely reached the target just before it has adopted the buckets.
         if !std::mem::replace(&mut self.has_retried, true) {
             return true;
         }
+
+        // The pause grows with the wait, so that it adds little to a short move, and a long one causes few attempts.
         sleep((began.elapsed() / 8).clamp(Duration::from_micros(500), Duration::from_millis(50))).await;
         began.elapsed() < limit
     }

@@ -1,6 +1,5 @@
 //! Questions about a site that concern all its shards. They follow the buckets while the tenant reshards.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,16 +22,6 @@ const GRACE: Duration = Duration::from_millis(500);
 const PAUSE: Duration = Duration::from_millis(20);
 
 impl Router {
-    /// Groups things by the shards that own their slots.
-    fn by_shard<T>(&self, things: impl Iterator<Item = (u16, T)>) -> Vec<(Arc<Executor>, Vec<T>)> {
-        let (routes, mut parts) = (self.routes(), BTreeMap::new());
-        for (slot, thing) in things {
-            let shard = routes.as_ref().map_or(self.primary(), |routes| routes.of_slot(slot));
-            parts.entry(shard.group().id()).or_insert_with(|| (shard.clone(), Vec::new())).1.push(thing);
-        }
-        parts.into_values().collect()
-    }
-
     /// Whether a request has failed only because buckets have left one of these shards.
     fn has_moved<T>(&self, error: &ExecError, parts: &[(Arc<Executor>, T)]) -> bool {
         *error == ExecError::MOVED || parts.iter().any(|(shard, _)| self.group(shard.group().id()).is_none())

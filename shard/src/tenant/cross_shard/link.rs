@@ -3,26 +3,32 @@
 //! Commands are one transaction on all shards, of which each logs only its part
 //! (`keyspace/src/keyspace/link/batch.rs`). They become several transactions if one of them fails, if they need too
 //! many values from several shards, or if they would outlast a lock.
+//!
+//! A link has a *version*, which each applied step raises, and which every step names. So a repeated step has no effect.
+//! A link either *loads* a full copy of its source, or *follows* its stream of commands. During a load, several
+//! transactions can share a version, and the shards remember their *progress* within it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
+use quorate_keyspace::base::hasher::SLOTS;
 use quorate_keyspace::entry::encode_link_unit;
 use quorate_keyspace::keyspace::link::{
     Batch, Cut, Division, KeyPage, KeySummary, LinkState, Query, ROUTED_BYTES, prefix_len, transactions_len,
 };
 use quorate_keyspace::level::ROUTED_LINKS;
-use quorate_keyspace::{Link, LinkRoute, LinkStep};
+use quorate_keyspace::{Buckets, Link, LinkRoute, LinkStep};
 use quorate_raft::blocking;
 use tokio::time::Instant;
 
 use super::commit::{Ended, Transaction};
 use super::plan::{self, Part};
-use super::{commit_everywhere, reply_of};
-use crate::shard::executor::{ExecError, Refusal, Unit};
+use super::{commit_everywhere, common_reply};
+use crate::shard::executor::{ExecError, Executor, Refusal, Unit};
 use crate::tenant::router::{Router, Routes};
 
 /// A smaller batch without copies is divided on the task's thread.
@@ -34,9 +40,9 @@ pub struct LinkCommands {
     pub id: u64,
     /// Its version. During a load, all commands together raise it by one.
     pub version: u64,
-    /// The index of their position.
+    /// The source's shard that has sent them, as an index into the link's positions.
     pub shard: usize,
-    /// In RESP.
+    /// The commands, in RESP.
     pub bytes: Bytes,
 }
 
@@ -50,10 +56,36 @@ pub enum LinkOutcome {
     Failed(Link, String),
 }
 
+impl LinkCommands {
+    /// A unit with all commands, from which each shard picks its own.
+    fn unrouted(&self) -> Bytes {
+        let step = LinkStep::Commands { shard: self.shard, is_partial: false, bytes: &self.bytes };
+        encode_link_unit(self.id, self.version, &step)
+    }
+
+    /// Interprets the reply to a transaction that has applied these commands up to the byte `end`. `None` if the rest
+    /// must follow under the same version.
+    fn outcome_of(&self, reply: Bytes, end: usize) -> Option<LinkOutcome> {
+        // With the sign, the transaction had no effect, because an earlier call has got ahead.
+        let version = self.version;
+        let has_kept_version = reply == format!(":{version}\r\n") || reply == format!(":-{version}\r\n");
+        if has_kept_version {
+            return None;
+        }
+
+        let has_rest = end != self.bytes.len();
+        if has_rest && reply == format!(":{}\r\n", version + 1) {
+            return Some(LinkOutcome::Advanced(end));
+        }
+        Some(LinkOutcome::Reply(reply))
+    }
+}
+
 /// The result of one transaction.
 enum Sent {
+    /// See [`encode_link_unit`].
     Reply(Bytes),
-    /// Nothing was applied.
+    /// Nothing was applied, because the batch must end earlier.
     Cut(Cut),
 }
 
@@ -72,66 +104,93 @@ impl Router {
 
     /// Commits one transaction. Returns `None` if commands are left.
     async fn send_next(&self, commands: &LinkCommands) -> Result<Option<LinkOutcome>, ExecError> {
-        let LinkCommands { id, version, shard, ref bytes } = *commands;
-        let unrouted = || encode_link_unit(id, version, &LinkStep::Commands { shard, is_partial: false, bytes });
-        let ended = |reply: Vec<u8>| Ok(Some(LinkOutcome::Reply(reply.into())));
         let Some(routes) = self.routes() else {
-            return ended(self.primary().commit(Unit::of_member(unrouted())).await?.concat());
+            let reply = self.primary().commit(Unit::of_member(commands.unrouted())).await?;
+            return Ok(Some(LinkOutcome::Reply(reply.concat().into())));
         };
-        let state = match self.level() {
-            ROUTED_LINKS.. => LinkState::decode(&self.primary().query_link(&Query::State).await?),
-            _ => Ok(LinkState::default()),
-        };
-        let LinkState { link, progress, has_partial } = state.map_err(ExecError::invalid)?;
-        if link.id == id && link.version > version && link.error.is_empty() {
-            // Shards would refuse a command across them before they look at the version.
-            return ended(format!(":-{}\r\n", link.version).into());
+
+        let LinkState { link, progress, has_partial } = self.link_state().await?;
+        let is_same_link = link.id == commands.id;
+
+        // The commands are applied already. The shards cannot report that, because they would refuse a command across
+        // them before they look at the version.
+        if is_same_link && link.version > commands.version && link.error.is_empty() {
+            return Ok(Some(LinkOutcome::Reply(format!(":-{}\r\n", link.version).into())));
         }
-        let is_next = (link.id, link.version) == (id, version) && shard < link.positions.len();
-        if !is_next || has_partial || progress > bytes.len() {
-            // The shards join the pieces of a command, and report why a unit has no effect.
-            return ended(commit_everywhere(&routes, &unrouted()).await?.concat());
+
+        // Only the shards can join the pieces of a command, or report why a unit has no effect.
+        let is_next = is_same_link && link.version == commands.version && commands.shard < link.positions.len();
+        if !is_next || has_partial || progress > commands.bytes.len() {
+            let reply = commit_everywhere(&routes, &commands.unrouted()).await?;
+            return Ok(Some(LinkOutcome::Reply(reply.concat().into())));
         }
-        let (mut parts, owned) = (plan::everywhere(&routes, &Bytes::new()), routes.shards());
-        for part in &mut parts {
-            part.buckets = owned.iter().find(|(one, _)| one.group().id() == part.id()).map_or(0, |(_, all)| *all);
+
+        self.send_routed(&routes, commands, link, progress).await
+    }
+
+    /// The link as the primary shard has it. At a level without routed commands, this is the state without a link.
+    async fn link_state(&self) -> Result<LinkState, ExecError> {
+        if self.level() < ROUTED_LINKS {
+            return Ok(LinkState::default());
         }
-        let owners = Vec::from_iter(parts.iter().map(|part| part.buckets));
-        // A move may have changed the routes meanwhile, and a shard reaches the level a moment after the primary one.
-        if owned.iter().any(|(one, all)| !owners.contains(all) || one.engine().level() < ROUTED_LINKS) {
-            return Err(ExecError::MOVED);
-        }
-        let (rest, window) = (&bytes[progress..], self.link_window().load(Relaxed));
-        let size = if link.is_loading { rest.len() } else { transactions_len(rest, window) };
-        let mut end = progress + prefix_len(&rest[..size], ROUTED_BYTES);
+        LinkState::decode(&self.primary().query_link(&Query::State).await?).map_err(ExecError::invalid)
+    }
+
+    /// Commits a batch of the commands from the byte `start` on, of which each shard gets only its own. Returns `None`
+    /// if commands are left.
+    async fn send_routed(
+        &self,
+        routes: &Routes,
+        commands: &LinkCommands,
+        link: Link,
+        start: usize,
+    ) -> Result<Option<LinkOutcome>, ExecError> {
+        let mut parts = empty_parts(routes)?;
+        let owners: Vec<Buckets> = parts.iter().map(|part| part.buckets).collect();
+
+        let rest = &commands.bytes[start..];
+        let window = self.link_window().load(Relaxed);
+        let wanted_bytes = if link.is_loading { rest.len() } else { transactions_len(rest, window) };
+        let mut end = start + prefix_len(&rest[..wanted_bytes], ROUTED_BYTES);
+
         loop {
-            let (commands, colocation) = (bytes.slice(progress..end), routes.colocation().clone());
-            let batch = Arc::new(Batch { commands, link: link.clone(), shard, owners: owners.clone(), colocation });
-            let is_last = end == bytes.len();
-            // The client of an import counts versions. Otherwise each names one position, on which `LinkStep::Set`
-            // relies.
-            let next_progress = if link.is_loading && !is_last { end as u64 } else { 0 };
-            let (began, size) = (Instant::now(), end - progress);
-            let sent = send_batch(&routes, &mut parts, batch, next_progress).await;
-            match (&sent, began.elapsed() < self.primary().write_timeout() / 2) {
-                _ if link.is_loading => {}
-                (Ok(Sent::Reply(_)), true) => self.link_window().store(window.max(2 * size), Relaxed),
-                (Ok(Sent::Reply(_)), false) | (_, true) => {}
-                // Otherwise the link would send the same batch again, and never catch up.
-                (_, false) => self.link_window().store(size.min(window) / 8, Relaxed),
+            let batch = Arc::new(Batch {
+                commands: commands.bytes.slice(start..end),
+                link: link.clone(),
+                shard: commands.shard,
+                owners: owners.clone(),
+                colocation: routes.colocation().clone(),
+            });
+
+            // The client of an import counts versions, so a load keeps its version until its last batch. Otherwise each
+            // version names one position, on which `LinkStep::Set` relies.
+            let is_last = end == commands.bytes.len();
+            let progress = if link.is_loading && !is_last { end as u64 } else { 0 };
+
+            let began = Instant::now();
+            let sent = send_batch(routes, &mut parts, batch, progress).await;
+            if !link.is_loading {
+                self.adapt_link_window(window, end - start, began.elapsed(), &sent);
             }
+
             match sent? {
-                Sent::Cut(Cut::After(size)) => end = progress + size,
+                Sent::Cut(Cut::After(bytes)) => end = start + bytes,
                 Sent::Cut(Cut::Fails(why)) => return Ok(Some(LinkOutcome::Failed(link, why))),
-                // This version is unfinished. With the sign, an earlier call has got ahead.
-                Sent::Reply(reply) if ["", "-"].iter().any(|sign| reply == format!(":{sign}{version}\r\n")) => {
-                    return Ok(None);
-                }
-                Sent::Reply(reply) if !is_last && reply == format!(":{}\r\n", version + 1) => {
-                    return Ok(Some(LinkOutcome::Advanced(end)));
-                }
-                Sent::Reply(reply) => return Ok(Some(LinkOutcome::Reply(reply))),
+                Sent::Reply(reply) => return Ok(commands.outcome_of(reply, end)),
             }
+        }
+    }
+
+    /// Changes the size of the next batches, after one of `bytes` has taken this time. It was chosen for `window`.
+    fn adapt_link_window(&self, window: usize, bytes: usize, time: Duration, sent: &Result<Sent, ExecError>) {
+        let is_quick = time < self.primary().write_timeout() / 2;
+        let has_reply = matches!(sent, Ok(Sent::Reply(_)));
+
+        if has_reply && is_quick {
+            self.link_window().store(window.max(2 * bytes), Relaxed);
+        } else if !has_reply && !is_quick {
+            // Otherwise the link would send the same batch again, and never catch up.
+            self.link_window().store(bytes.min(window) / 8, Relaxed);
         }
     }
 
@@ -141,7 +200,9 @@ impl Router {
     /// If a shard has no leader.
     pub async fn stored_keys(&self, db: u16, cursor: u64) -> Result<KeyPage, ExecError> {
         let ask = || async {
-            let slot = (self.colocation().position_of(cursor) >> 32).min(16383) as u16;
+            // The upper half of a position is its slot.
+            let position = self.colocation().position_of(cursor);
+            let slot = (position >> 32).min(SLOTS as u64 - 1) as u16;
             self.of_slot(slot).query_link(&Query::Keys(db, cursor)).await
         };
         KeyPage::decode(&self.through_moves(ask).await?).map_err(ExecError::invalid)
@@ -158,76 +219,132 @@ impl Router {
         has_digests: bool,
     ) -> Result<Vec<Option<KeySummary>>, ExecError> {
         let ask = || {
-            let (mut by_shard, colocation) = (BTreeMap::new(), self.colocation());
-            for (nth, key) in keys.iter().enumerate() {
-                let shard = self.of_slot(colocation.slot_of(key));
-                by_shard.entry(shard.group().id()).or_insert((shard, Vec::new())).1.push(nth);
-            }
-            let of_shards = by_shard.into_values().map(|(shard, indexes)| async move {
-                let mut found = Vec::new();
-                while found.len() < indexes.len() {
-                    let rest = indexes[found.len()..].iter().map(|nth| keys[*nth].clone()).collect();
-                    let answer = shard.query_link(&Query::Summaries(db, has_digests, rest)).await?;
-                    found.extend(KeySummary::decode(&answer).map_err(ExecError::invalid)?);
-                }
-                Ok(indexes.into_iter().zip(found))
+            let colocation = self.colocation();
+            let slots = keys.iter().map(|key| colocation.slot_of(key));
+            let requests = self.by_shard(slots.zip(0..)).into_iter().map(|(shard, indexes)| async move {
+                let query = |rest| Query::Summaries(db, has_digests, rest);
+                let summaries = summaries_in(&shard, keys, &indexes, query).await?;
+                Ok::<_, ExecError>(indexes.into_iter().zip(summaries))
             });
-            try_join_all(Vec::from_iter(of_shards))
+            try_join_all(Vec::from_iter(requests))
         };
-        Ok(BTreeMap::from_iter(self.through_moves(ask).await?.into_iter().flatten()).into_values().collect())
+
+        // The summaries return to the order of the keys.
+        let by_index = BTreeMap::from_iter(self.through_moves(ask).await?.into_iter().flatten());
+        Ok(by_index.into_values().collect())
     }
 }
 
+/// The summaries of the keys with these indexes, which belong to one shard. Each answer may cover only the first keys of
+/// its query.
+async fn summaries_in(
+    shard: &Executor,
+    keys: &[Vec<u8>],
+    indexes: &[usize],
+    query: impl Fn(Vec<Vec<u8>>) -> Query,
+) -> Result<Vec<Option<KeySummary>>, ExecError> {
+    let mut summaries = Vec::new();
+    while summaries.len() < indexes.len() {
+        let rest = indexes[summaries.len()..].iter().map(|index| keys[*index].clone()).collect();
+        let answer = shard.query_link(&query(rest)).await?;
+        summaries.extend(KeySummary::decode(&answer).map_err(ExecError::invalid)?);
+    }
+    Ok(summaries)
+}
+
+/// A part without a unit for each shard with the metadata. Each requires the buckets that its shard owns now.
+fn empty_parts(routes: &Routes) -> Result<Vec<Part>, ExecError> {
+    let mut parts = plan::everywhere(routes, &Bytes::new());
+    let owners = routes.shards();
+    plan::require_buckets(&mut parts, &owners);
+
+    for (shard, buckets) in owners {
+        // A move may have changed the routes meanwhile, and a shard reaches the level a moment after the primary one.
+        let has_part = parts.iter().any(|part| part.buckets == buckets);
+        if !has_part || shard.engine().level() < ROUTED_LINKS {
+            return Err(ExecError::MOVED);
+        }
+    }
+    Ok(parts)
+}
+
+/// Divides a batch among the parts, and commits it. For `progress`, see [`LinkRoute::progress`].
 async fn send_batch(routes: &Routes, parts: &mut [Part], batch: Arc<Batch>, progress: u64) -> Result<Sent, ExecError> {
-    let mut answers = Vec::new();
-    let (divided, to) = loop {
-        let (is_small, shared) = (answers.is_empty() && batch.commands.len() <= INLINE_BYTES, batch.clone());
-        let divide = move || shared.divide(&answers);
-        let division = if is_small { divide() } else { blocking(divide).await.map_err(ExecError::invalid)? };
-        match division.map_err(ExecError::invalid)? {
-            Division::Parts(divided, to) => break (divided, to),
-            Division::Needs(queries) => answers = read_copies(parts, queries).await?,
+    // Commands on keys of several shards can only be divided with copies of those keys.
+    let mut copies = Vec::new();
+    let (divided, position_after) = loop {
+        match divide(&batch, copies).await? {
+            Division::Parts(divided, position_after) => break (divided, position_after),
+            Division::Needs(queries) => copies = read_copies(parts, queries).await?,
             Division::Cut(cut) => return Ok(Sent::Cut(cut)),
         }
     };
-    let (link, shard) = (&batch.link, batch.shard);
-    // A load fails as a whole.
+
+    // In a *trial*, a shard refuses its lock if a command would fail. A load needs none, because it fails as a whole.
+    let link = &batch.link;
     let mut needs_trial = !link.is_loading;
     loop {
-        for (part, own) in parts.iter_mut().zip(&divided) {
-            let (buckets, from) = (part.buckets, link.positions[shard].offset);
-            let route = LinkRoute { buckets, from, to, progress, needs_trial };
-            part.unit =
-                encode_link_unit(link.id, link.version, &LinkStep::Routed { shard, route, bytes: &own.commands });
+        for (part, share) in parts.iter_mut().zip(&divided) {
+            let from = link.positions[batch.shard].offset;
+            let route = LinkRoute { buckets: part.buckets, from, to: position_after, progress, needs_trial };
+            let step = LinkStep::Routed { shard: batch.shard, route, bytes: &share.commands };
+            part.unit = encode_link_unit(link.id, link.version, &step);
         }
+
         let transaction = Transaction { level: ROUTED_LINKS, ..Transaction::new(routes, parts) };
         let ended = transaction.run(routes.primary().deadline()).await;
+
+        // A refusal may name the command that has failed its trial.
         if let Ok(Ended::Refused(refusal)) = &ended
             && let Some(cut) = batch.cut_by(&divided, refusal)
         {
             return Ok(Sent::Cut(cut));
         }
-        let timeouts = [ExecError::NotDone(Refusal::TooSlow), ExecError::silent_shard()];
-        let has_timed_out = needs_trial && ended.as_ref().is_err_and(|error| timeouts.contains(error));
-        if !has_timed_out || transactions_len(&batch.commands, 0) < batch.commands.len() {
-            return Ok(Sent::Reply(reply_of(ended?)?.concat().into()));
+
+        // The trial of a single transaction of the source may take longer than a lock lives. That batch cannot get any
+        // smaller, so it runs without a trial.
+        let has_timed_out = ended.as_ref().is_err_and(is_timeout);
+        let is_one_transaction = || transactions_len(&batch.commands, 0) >= batch.commands.len();
+        if needs_trial && has_timed_out && is_one_transaction() {
+            needs_trial = false;
+            continue;
         }
-        // The trial of this one transaction may take longer than a lock lives.
-        needs_trial = false;
+
+        return Ok(Sent::Reply(common_reply(ended?)?.concat().into()));
     }
 }
 
-/// Each shard first gets an equal share of the limit, and then, one by one, what the others have left.
+fn is_timeout(error: &ExecError) -> bool {
+    *error == ExecError::NotDone(Refusal::TooSlow) || *error == ExecError::silent_shard()
+}
+
+/// Calls [`Batch::divide`], on another thread if that may take long.
+async fn divide(batch: &Arc<Batch>, copies: Vec<Bytes>) -> Result<Division, ExecError> {
+    if copies.is_empty() && batch.commands.len() <= INLINE_BYTES {
+        return batch.divide(&copies).map_err(ExecError::invalid);
+    }
+
+    let batch = batch.clone();
+    let division = blocking(move || batch.divide(&copies)).await.map_err(ExecError::invalid)?;
+    division.map_err(ExecError::invalid)
+}
+
+/// Answers the queries of [`Division::Needs`], each of which has the index of a part. An empty answer means that the
+/// copies exceed their limit.
 async fn read_copies(parts: &[Part], mut queries: Vec<(usize, Query)>) -> Result<Vec<Bytes>, ExecError> {
-    let asked = Vec::from_iter(queries.iter().map(|(owner, query)| parts[*owner].shard.query_link(query)));
-    let mut answers = try_join_all(asked).await?;
-    while let Some(nth) = answers.iter().position(Bytes::is_empty) {
-        let (owner, query) = &mut queries[nth];
+    // Each shard first gets an equal share of the limit.
+    let requests = Vec::from_iter(queries.iter().map(|(owner, query)| parts[*owner].shard.query_link(query)));
+    let mut answers = try_join_all(requests).await?;
+
+    // Those that need more then get, one by one, what the others have left.
+    while let Some(index) = answers.iter().position(Bytes::is_empty) {
+        let (owner, query) = &mut queries[index];
         if let Query::Copies { limit, .. } = query {
             *limit = ROUTED_BYTES.saturating_sub(answers.iter().map(Bytes::len).sum());
         }
-        answers[nth] = parts[*owner].shard.query_link(query).await?;
-        if answers[nth].is_empty() {
+
+        answers[index] = parts[*owner].shard.query_link(query).await?;
+        if answers[index].is_empty() {
             break;
         }
     }

@@ -1,4 +1,7 @@
 //! Runs adjacent commands of a pipeline whose keys are in several shards, with one unit for each shard.
+//!
+//! The commands are independent, so any first few of them may run without the rest. The session then runs the rest in
+//! another way (`frontend/src/session/pipelines.rs`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,11 +10,13 @@ use bytes::Bytes;
 use quorate_common::resp::skip_reply;
 use quorate_keyspace::entry::UnitKind;
 use quorate_keyspace::error::CmdError;
-use quorate_keyspace::{ALL_BUCKETS, ReplyBuf};
+use quorate_keyspace::{ALL_BUCKETS, Proto, ReplyBuf};
 
 use super::batches::CommitRequest;
-use super::commit::{Ended, LOST_REPLY};
+use super::commit::Ended;
+use super::locked::LOST_REPLY;
 use super::plan::{Part, Plan};
+use super::read::Probed;
 use super::{CrossShardReply, CrossShardRequest};
 use crate::shard::executor::{ExecError, Permitted};
 use crate::tenant::router::Routes;
@@ -31,38 +36,58 @@ impl Routes {
         request: CrossShardRequest<'a, P>,
         is_strict: bool,
     ) -> Result<(usize, CrossShardReply), ExecError> {
-        let mut joined = CrossShardReply { reply: Bytes::new(), revisions: Vec::new(), has_gathered: false };
-        // A move may have separated the keys of a command.
-        let Some(plan) = Plan::with_kind(self, &request, UnitKind::Batch).ok().filter(Plan::may_read).map(Arc::new)
-        else {
-            return Ok((0, joined));
+        // A move may have separated the keys of a command, which then needs a transaction of its own.
+        let plan = match Plan::with_kind(self, &request, UnitKind::Batch) {
+            Ok(plan) if plan.may_read() => Arc::new(plan),
+            _ => return Ok(nothing_has_run()),
         };
-        let mut out = ReplyBuf::new(request.head.proto);
-        let count = if let Some(mode) = request.read_mode {
-            let read = if is_strict { plan.read(mode, ALL_BUCKETS).await? } else { Some(plan.read_once(mode).await?) };
-            let Some(read) = read else { return Ok((0, joined)) };
-            joined.revisions = plan.revisions(&read);
-            let replies = read.iter().map(|result| &result.replies[..]);
-            let mut rests: BTreeMap<_, _> = plan.parts.iter().map(Part::id).zip(replies).collect();
-            // The other parts may have taken the memory.
-            let has_memory = |reply: &&[u8]| CmdError::of_reply(reply) != Some(CmdError::NO_MEMORY_FOR_REPLY);
-            plan.join_each(|group| next_reply(rests.get_mut(&group)?).filter(has_memory), &mut out)
-        } else {
-            let Ended::Committed(replies) =
-                self.commit(CommitRequest { plan: plan.clone(), client: request.client }).await?
-            else {
-                return Ok((0, joined));
+
+        let proto = request.head.proto;
+        let Some(mode) = request.read_mode else {
+            return match self.commit(CommitRequest { plan: plan.clone(), client: request.client }).await? {
+                Ended::Committed(replies) => Ok(join_writes(&plan, &replies, proto)),
+                Ended::Refused(_) => Ok(nothing_has_run()),
             };
-            let replies = replies.iter().map(|replies| replies.as_deref().unwrap_or_default());
-            let mut rests: BTreeMap<_, _> = plan.parts.iter().map(Part::id).zip(replies).collect();
-            let unknown = CmdError::from(ExecError::unknown(LOST_REPLY)).to_reply();
-            plan.join_each(|group| rests.get_mut(&group).and_then(next_reply).or(Some(&unknown[..])), &mut out)
         };
-        joined.reply = out.take();
-        Ok((count, joined))
+
+        let results = if is_strict { plan.read(mode, ALL_BUCKETS).await? } else { Some(plan.read_once(mode).await?) };
+        match results {
+            Some(results) => Ok(join_reads(&plan, &results, proto)),
+            None => Ok(nothing_has_run()),
+        }
     }
 }
 
-fn next_reply<'r>(replies: &mut &'r [u8]) -> Option<&'r [u8]> {
+fn nothing_has_run() -> (usize, CrossShardReply) {
+    (0, CrossShardReply { reply: Bytes::new(), revisions: Vec::new(), has_gathered: false })
+}
+
+/// Joins the replies to reads, up to the first one that a shard has not answered. Returns their number too.
+fn join_reads(plan: &Plan, results: &[Probed], proto: Proto) -> (usize, CrossShardReply) {
+    let replies = results.iter().map(|result| &result.replies[..]);
+    let mut unjoined: BTreeMap<_, _> = plan.parts.iter().map(Part::id).zip(replies).collect();
+
+    // The other parts may have taken the memory for a reply. That read may succeed alone, so it counts as not run.
+    let has_memory = |reply: &&[u8]| CmdError::of_reply(reply) != Some(CmdError::NO_MEMORY_FOR_REPLY);
+    let mut out = ReplyBuf::new(proto);
+    let count = plan.join_each(|group| take_reply(unjoined.get_mut(&group)?).filter(has_memory), &mut out);
+
+    (count, CrossShardReply { reply: out.take(), revisions: plan.revisions(results), has_gathered: false })
+}
+
+/// Joins the replies to committed writes, and returns their number too. A write whose reply is lost gets `-UNKNOWN`.
+fn join_writes(plan: &Plan, replies: &[Result<Bytes, ExecError>], proto: Proto) -> (usize, CrossShardReply) {
+    let replies = replies.iter().map(|replies| replies.as_deref().unwrap_or_default());
+    let mut unjoined: BTreeMap<_, _> = plan.parts.iter().map(Part::id).zip(replies).collect();
+
+    let unknown = CmdError::from(ExecError::unknown(LOST_REPLY)).to_reply();
+    let mut out = ReplyBuf::new(proto);
+    let count = plan.join_each(|group| unjoined.get_mut(&group).and_then(take_reply).or(Some(&unknown[..])), &mut out);
+
+    (count, CrossShardReply { reply: out.take(), revisions: Vec::new(), has_gathered: false })
+}
+
+/// Removes the first of some replies, and returns it.
+fn take_reply<'r>(replies: &mut &'r [u8]) -> Option<&'r [u8]> {
     replies.split_off(..skip_reply(replies)?)
 }

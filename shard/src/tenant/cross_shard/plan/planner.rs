@@ -1,4 +1,7 @@
 //! Builds a [`Plan`]: finds the shards of each command, and collects what each shard has to lock and to run.
+//!
+//! Only the last command may show that the plan needs remote reads. So the planner keeps each command both divided
+//! among the [`Draft`]s and undivided, and [`Planner::finish`] chooses.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,7 +11,7 @@ use quorate_keyspace::commands::{Reach, SORT_SPANS_SLOTS, lookup_full};
 use quorate_keyspace::entry::{UnitHead, UnitKind, Watch, encode_admitted_unit};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::level::SHARED_TRANSACTIONS;
-use quorate_keyspace::spec::{Find, Group, Handler, Join, Sharding};
+use quorate_keyspace::spec::{Command, Find, Group, Handler, Join, Sharding};
 use quorate_keyspace::{Admission, Buckets, bucket_of};
 use quorate_raft::GroupId;
 use smallvec::{SmallVec, smallvec};
@@ -35,6 +38,14 @@ struct Draft<'a> {
     watches: Vec<Watch>,
     slots: Vec<u16>,
     keys: Vec<(u16, Bytes)>,
+}
+
+impl<'a> Draft<'a> {
+    fn extend_last_command(&mut self, words: &[&'a [u8]]) {
+        if let Some((_db, command)) = self.commands.last_mut() {
+            command.extend_from_slice(words);
+        }
+    }
 }
 
 /// A plan while commands are added. Add the watched keys first.
@@ -86,7 +97,7 @@ impl<'r, 'a> Planner<'r, 'a> {
         self.draft(group).watches.push(watch.clone());
     }
 
-    /// A command that reads a whole database covers only the shards with some of the `visible` buckets.
+    /// Adds a command to the parts of its shards. One that reads a whole database covers only the shards with some of the `visible` buckets.
     pub(super) fn add_command(&mut self, db: u16, args: Words<'a>, visible: Buckets) -> Result<(), CmdError> {
         let routes = self.routes;
         let (command, _) = lookup_full(&args)?;
@@ -102,35 +113,48 @@ impl<'r, 'a> Planner<'r, 'a> {
         groups.sort_unstable();
         groups.dedup();
 
-        // Note what it demands of the whole plan.
-        let sharding = command.meta.sharding;
-        let is_whole = matches!(reach, Reach::Database | Reach::Everything);
-        let looks_around = matches!(reach, Reach::Around(_));
-        let is_splittable = matches!(sharding, Sharding::Split(..));
-        self.plan.is_whole |= is_whole;
-        self.plan.only_changes_code &= reach == Reach::Everything && command.meta.group == Group::Scripting;
-        self.plan.looks_around |= looks_around || matches!(command.handler, Handler::Script(_));
-        self.plan.reads_remotely |= reach == Reach::Slots && groups.len() > 1 && !is_splittable;
-        self.cannot_read_remotely |= is_whole || looks_around;
-        self.only_moves &= sharding == Sharding::ListEnds;
+        self.note_demands(command, reach, &groups);
 
-        let mut joining = match sharding {
-            // With an odd number of arguments, MSET fails.
+        let mut joining = match command.meta.sharding {
+            // With an odd number of arguments, MSET fails. It stays whole then, so that a shard returns the error.
             Sharding::Split(width, how) if groups.len() > 1 && (args.len() - 1).is_multiple_of(width) => {
-                let shared = usize::from(matches!(command.meta.keys[0].find, Find::Range { last: -2, .. }));
-                Joining { owners: self.split(db, args.split_at(args.len() - shared), width, &groups), groups, how }
+                // If the keys end before the last word, that word applies to all of them, like the path of JSON.MGET.
+                let has_shared_word = matches!(command.meta.keys[0].find, Find::Range { last: -2, .. });
+                let (keyed, shared) = args.split_at(args.len() - usize::from(has_shared_word));
+                let owners = self.split(db, keyed, shared, width, &groups);
+                Joining { groups, how, owners }
             }
-            _ => {
+            sharding => {
                 let how = if let Sharding::Database(how) = sharding { how } else { Join::First };
-                Joining { groups: self.send_whole(db, &args, reach, groups), how, owners: Vec::new() }
+                let groups = self.send_whole(db, &args, reach, groups);
+                Joining { groups, how, owners: Vec::new() }
             }
         };
+
         joining.groups.shrink_to_fit();
         self.plan.joins.push(joining);
         self.commands.push((db, args));
         Ok(())
     }
 
+    /// Records what a command with these groups demands of the whole plan.
+    fn note_demands(&mut self, command: &Command<Handler>, reach: Reach, groups: &[GroupId]) {
+        let is_whole = matches!(reach, Reach::Database | Reach::Everything);
+        let looks_around = matches!(reach, Reach::Around(_));
+        let runs_script = matches!(command.handler, Handler::Script(_));
+        let changes_code = reach == Reach::Everything && command.meta.group == Group::Scripting;
+        let is_splittable = matches!(command.meta.sharding, Sharding::Split(..));
+        let combines_shards = reach == Reach::Slots && groups.len() > 1 && !is_splittable;
+
+        self.plan.is_whole |= is_whole;
+        self.plan.only_changes_code &= changes_code;
+        self.plan.looks_around |= looks_around || runs_script;
+        self.plan.reads_remotely |= combines_shards;
+        self.cannot_read_remotely |= is_whole || looks_around;
+        self.only_moves &= command.meta.sharding == Sharding::ListEnds;
+    }
+
+    /// Chooses the coordinator, and encodes the parts as units of this kind.
     pub(super) fn finish(mut self, kind: UnitKind, admission: &Admission<'_>) -> Result<Plan, CmdError> {
         if self.plan.reads_remotely && self.cannot_read_remotely {
             return Err(CANNOT_READ_REMOTELY);
@@ -143,38 +167,56 @@ impl<'r, 'a> Planner<'r, 'a> {
             }
         }
 
+        // Moves between lists copy only the ends of their lists, so any coordinator suits them.
+        let copies_whole_values = self.plan.reads_remotely && !self.only_moves;
         let mut drafts = Vec::from_iter(std::mem::take(&mut self.drafts));
-        if self.plan.reads_remotely && !self.only_moves {
-            let largest = (0..drafts.len()).rev().max_by_key(|at| self.routes.large_slots.bytes(&drafts[*at].1.slots));
-            drafts[..=largest.unwrap_or(0)].rotate_right(1);
-            self.plan.is_anchored = self.routes.large_slots.bytes(&drafts[0].1.slots) > 0;
+        if copies_whole_values {
+            self.put_largest_first(&mut drafts);
         }
 
         for (group, mut draft) in drafts {
             if self.plan.reads_remotely {
-                // The first group runs all commands. It removes only the copies of keys that they name, so it must get
-                // no others.
+                // The first group takes all commands, and leaves none for the others. It removes only the copies of
+                // keys that the commands name, so it must get no copies of watched keys.
                 draft.commands = std::mem::take(&mut self.commands);
                 draft.keys.drain(..draft.watches.len());
             }
+
             let head = UnitHead { kind, proto: self.plan.proto, watches: &draft.watches };
             let unit = encode_admitted_unit(head, admission, draft.commands.iter().map(|(db, args)| (*db, &args[..])));
             let part = self.part(group, draft, unit);
             self.plan.parts.extend(part);
         }
 
-        let is_current = |part: &Part| part.shard.engine().level() >= SHARED_TRANSACTIONS;
-        if self.plan.reads_remotely && self.only_moves && self.plan.parts.iter().all(is_current) {
-            self.plan.list_ends = u16::try_from(self.plan.joins.len()).ok().filter(|moves| *moves <= MOST_MOVES);
+        // Below that level, shards copy whole values, and the coordinator stays the same.
+        let has_level = |part: &Part| part.shard.engine().level() >= SHARED_TRANSACTIONS;
+        if self.plan.reads_remotely && self.plan.parts.iter().all(has_level) {
+            if copies_whole_values {
+                self.plan.may_relocate = true;
+            } else {
+                self.plan.list_ends = u16::try_from(self.plan.joins.len()).ok().filter(|moves| *moves <= MOST_MOVES);
+            }
         }
-        self.plan.may_relocate = self.plan.reads_remotely && !self.only_moves && self.plan.parts.iter().all(is_current);
         Ok(self.plan)
+    }
+
+    /// Makes the shard with the largest known values the coordinator, so that those are not copied. The other drafts
+    /// keep their order.
+    fn put_largest_first(&mut self, drafts: &mut [(GroupId, Draft<'a>)]) {
+        let large_slots = &self.routes.large_slots;
+        let bytes_of = |(_, draft): &(GroupId, Draft<'a>)| large_slots.bytes(&draft.slots);
+
+        // `max_by_key` returns the last of equals. So in reverse, the lowest group wins a tie.
+        let largest = (0..drafts.len()).rev().max_by_key(|at| bytes_of(&drafts[*at])).unwrap_or(0);
+        drafts[..=largest].rotate_right(1);
+        self.plan.is_anchored = bytes_of(&drafts[0]) > 0;
     }
 
     fn draft(&mut self, group: GroupId) -> &mut Draft<'a> {
         self.drafts.entry(group).or_default()
     }
 
+    /// The group that owned a slot when the planning began.
     fn owner(&self, slot: u16) -> GroupId {
         let found = self.shards.iter().find(|(_, buckets)| buckets & bucket_of(slot) != 0);
         found.map_or(0, |(shard, _)| shard.group().id())
@@ -214,34 +256,30 @@ impl<'r, 'a> Planner<'r, 'a> {
         Ok(())
     }
 
-    /// Gives each group the command with only its own keys, each of which has `width` words, and the `shared` ones.
-    /// Returns the owner of each key.
+    /// Gives each group the command with only its own keys. `keyed` has the command's name, and then `width` words for
+    /// each key. All groups get the `shared` words after those. Returns the owner of each key.
     fn split(
         &mut self,
         db: u16,
-        (args, shared): (&[&'a [u8]], &[&'a [u8]]),
+        keyed: &[&'a [u8]],
+        shared: &[&'a [u8]],
         width: usize,
         groups: &[GroupId],
     ) -> Vec<GroupId> {
+        let name = keyed[0];
         for group in groups {
-            self.draft(*group).commands.push((db, smallvec![args[0]]));
+            self.draft(*group).commands.push((db, smallvec![name]));
         }
 
-        let mut owners = Vec::with_capacity(args.len() / width);
-        for words in args[1..].chunks(width) {
+        let mut owners = Vec::with_capacity(keyed.len() / width);
+        for words in keyed[1..].chunks(width) {
             let owner = self.owner(self.routes.slot_of(words[0]));
-            if let Some((_, command)) = self.draft(owner).commands.last_mut() {
-                command.extend_from_slice(words);
-            }
+            self.draft(owner).extend_last_command(words);
             owners.push(owner);
         }
 
         for group in groups {
-            self.draft(*group)
-                .commands
-                .last_mut()
-                .into_iter()
-                .for_each(|(_, command)| command.extend_from_slice(shared));
+            self.draft(*group).extend_last_command(shared);
         }
         owners
     }
@@ -253,6 +291,8 @@ impl<'r, 'a> Planner<'r, 'a> {
             let any = self.drafts.keys().next().copied().filter(|_| reach == Reach::Nothing);
             groups.push(any.unwrap_or_else(|| self.routes.primary().group().id()));
         }
+
+        // A command that combines keys runs only once. If they are in several shards, the plan has remote reads.
         if reach == Reach::Slots {
             groups.truncate(1);
         }
@@ -263,6 +303,7 @@ impl<'r, 'a> Planner<'r, 'a> {
         groups
     }
 
+    /// Completes a draft. `None` if the routes lack its group.
     fn part(&self, group: GroupId, mut draft: Draft<'_>, unit: Bytes) -> Option<Part> {
         // A part for a whole shard needs all buckets that the plan has assumed there.
         let planned = self.shards.iter().find(|(shard, _)| self.plan.is_whole && shard.group().id() == group);
@@ -271,6 +312,7 @@ impl<'r, 'a> Planner<'r, 'a> {
 
         draft.slots.sort_unstable();
         draft.slots.dedup();
+
         Some(Part {
             shard: self.routes.group(group)?.clone(),
             unit,
