@@ -100,7 +100,8 @@ impl ClusterCut {
         for ((tenant, router), locks) in routers.into_iter().zip(locks) {
             let locks = locks.map_err(|error| format!("{}: {error}", tenant.name))?;
             let shards = locks.iter().flat_map(|locks| &locks.groups()[1..]);
-            let shards: Vec<_> = shards.map(|locked| (record_of(&locked.shard, &router), locked.shard.clone())).collect();
+            let shards: Vec<_> =
+                shards.map(|locked| (record_of(&locked.shard, &router), locked.shard.clone())).collect();
             listed.extend(
                 [(TenantRecord { sharding: Sharding::default(), ..tenant }, router.primary().clone())]
                     .into_iter()

@@ -137,7 +137,10 @@ impl Routes {
     }
 
     /// Plans a request, unless it needs memory that its shards or its tenant lack.
-    fn plan_within_memory<'a, P: Permitted<'a>>(&self, request: &mut CrossShardRequest<'a, P>) -> Result<Plan, CmdError> {
+    fn plan_within_memory<'a, P: Permitted<'a>>(
+        &self,
+        request: &mut CrossShardRequest<'a, P>,
+    ) -> Result<Plan, CmdError> {
         let mut plan = Plan::of(self, request)?;
 
         let may_write = request.read_mode.is_none();

@@ -1,10 +1,15 @@
-//! RDB files of a tenant's data, and keys for MIGRATE, encoded as fast as their receiver reads them.
+//! RDB files of a tenant's data, encoded as fast as their receiver reads them. `outgoing_key.rs` does the same for a
+//! key of MIGRATE.
 //!
-//! A member with a replica encodes each shard, and stops when the receiver is dropped. A member runs only a few at a
-//! time, and ends the oldest if slow ones keep too much old data.
+//! An [`Export`] first takes the states of all shards at one instant. Each state stays on a member with a replica of
+//! its shard, which encodes it on request, and stops when the receiver is dropped. Writing the file takes two passes
+//! over the states: a *survey* finds the kinds of data, on which the header depends, and the second pass encodes them.
+//!
+//! A member runs only a few exports at a time, and ends the oldest if slow ones keep too much old data.
+
+mod outgoing_key;
 
 use std::io;
-use std::ops::ControlFlow::{Break, Continue};
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, OnceLock};
 
@@ -12,17 +17,18 @@ use bytes::Bytes;
 use futures_util::future::{FutureExt, pending, select_all};
 pub use quorate_keyspace::export::Target;
 use quorate_keyspace::export::{Contents, END_OF_FILE};
-use quorate_keyspace::rdb::{Sink, crc64_after};
-use quorate_keyspace::{ALL_BUCKETS, Buckets, ChangePosition, Moment, View, level};
+use quorate_keyspace::rdb::crc64_after;
+use quorate_keyspace::{ALL_BUCKETS, Buckets, ChangePosition, View, level};
 use quorate_raft::{Capture, blocking, spawn};
 use tokio::sync::{Mutex, mpsc};
 
+pub use self::outgoing_key::OutgoingKey;
 use super::router::Router;
 use crate::backup::exported::ExportedState;
-use crate::backup::rdb::{Job, stream};
+use crate::backup::rdb::Job;
 use crate::backup::{HeldState, State, states};
 use crate::shard::engine::{keyspace_of, state_of};
-use crate::shard::executor::{ExecError, Executor, ExportTurn, LARGE_BYTES, Portable};
+use crate::shard::executor::{ExecError, Executor, ExportTurn};
 
 /// The name under which clients know a series of the change log, as a replication id of Redis. It includes the group's
 /// UUID, so a group that was restored or recovered has another one.
@@ -37,14 +43,18 @@ pub struct Export {
     file: Arc<File>,
     /// Where the change log continues it.
     pub position: ChangePosition,
+    /// Whether a pass over the states has ended early. See [`Export::outcome`].
     has_failed: Arc<AtomicBool>,
 }
 
+/// What all clones of an [`Export`] share.
 struct File {
-    /// Of each shard, the primary one first.
+    /// The state of each shard, the primary one first.
     parts: Vec<Part>,
     target: Target,
+    /// The buckets whose keys the file has.
     buckets: Buckets,
+    /// The result of the survey.
     contents: OnceLock<Contents>,
     /// Held while the states are read, because another member runs one job for each.
     reading: Mutex<()>,
@@ -53,11 +63,23 @@ struct File {
 
 /// The state of one shard.
 enum Part {
+    /// This member has it.
     Here(ExportedState),
+    /// Another member holds it for this one.
     Elsewhere(HeldState),
 }
 
+/// A pass over the state of a shard. The pieces of either end with an empty one, unless the pass fails.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Pass {
+    /// Produces the one byte of its [`Contents`].
+    Survey,
+    /// Produces its data.
+    Encode,
+}
+
 impl Part {
+    /// `None` if the state has no keyspace.
     fn of(state: State, job: Job) -> Option<Self> {
         match state {
             State::Here(state) => ExportedState::new(state.view, job).map(Self::Here),
@@ -67,8 +89,9 @@ impl Part {
 }
 
 impl File {
-    fn start(&self, part: &Part, is_survey: bool) -> mpsc::Receiver<Bytes> {
-        let job = Job { target: self.target, buckets: self.buckets, is_survey };
+    /// Starts a pass over one state, and returns its pieces.
+    fn start(&self, part: &Part, pass: Pass) -> mpsc::Receiver<Bytes> {
+        let job = Job { target: self.target, buckets: self.buckets, is_survey: pass == Pass::Survey };
         match part {
             Part::Here(state) => state.start(job),
             Part::Elsewhere(held) => held.export(job),
@@ -84,6 +107,7 @@ impl File {
         select_all(Vec::from_iter(losses)).await;
     }
 
+    /// Surveys all states, unless that was done before. `None` if one is lost.
     async fn contents(&self) -> Option<Contents> {
         let _reading = self.reading.lock().await;
         if let Some(known) = self.contents.get() {
@@ -91,62 +115,109 @@ impl File {
         }
 
         // Other members must learn at once that their states are for an export, because they may have to spill them.
-        let start_elsewhere = |part: &Part| matches!(part, Part::Elsewhere(_)).then(|| self.start(part, true));
+        // This member surveys its own one after another.
+        let start_elsewhere = |part: &Part| matches!(part, Part::Elsewhere(_)).then(|| self.start(part, Pass::Survey));
         let begun = Vec::from_iter(self.parts.iter().map(start_elsewhere));
 
         let mut all = Contents::default();
         for (part, begun) in self.parts.iter().zip(begun) {
-            let mut survey = begun.unwrap_or_else(|| self.start(part, true));
+            let mut survey = begun.unwrap_or_else(|| self.start(part, Pass::Survey));
             all.0 |= survey.recv().await?.first()?;
-            survey.recv().await?;
+            let _end = survey.recv().await?;
         }
         Some(*self.contents.get_or_init(|| all))
     }
 
-    /// Sends all but the checksum, and returns that.
+    /// Sends the file without its checksum, and returns that. `None` if a state is lost, or the receiver has gone.
     async fn send(&self, out: &mpsc::Sender<Bytes>) -> Option<u64> {
         let header = self.contents().await?.header(self.target);
-        let (_reading, mut crc) = (self.reading.lock().await, crc64_after(0, header));
+        let _reading = self.reading.lock().await;
+        let mut crc = crc64_after(0, header);
         out.send(header.into()).await.ok()?;
+
         for part in &self.parts {
-            let mut pieces = self.start(part, false);
-            while let Some(piece) = Some(pieces.recv().await?).filter(|piece| !piece.is_empty()) {
+            let mut pieces = self.start(part, Pass::Encode);
+            loop {
+                let piece = pieces.recv().await?;
+                if piece.is_empty() {
+                    break;
+                }
                 out.send(piece.clone()).await.ok()?;
                 crc = blocking(move || crc64_after(crc, &piece)).await.ok()?;
             }
         }
+
         out.send(Bytes::from_static(&[END_OF_FILE])).await.ok()?;
         Some(crc64_after(crc, &[END_OF_FILE]))
     }
 }
 
-/// The state of a shard whose holder may be too old to encode it, on this member.
+/// Chooses the states for a file of these buckets, from those of all shards.
+async fn usable_states(
+    router: &Router,
+    all: Vec<(Arc<Executor>, State)>,
+    buckets: Buckets,
+) -> Result<Vec<State>, ExecError> {
+    let mut usable = Vec::new();
+    for (shard, state) in all {
+        if router.level() >= level::OUTBOXES {
+            usable.push(state);
+            continue;
+        }
+
+        // Below that level, other members may not know how to encode a state. Copying it is expensive, so shards
+        // without any of the buckets are left out. The primary one has the functions.
+        let is_needed = shard.engine().is_primary() || shard.engine().known(View::layout).buckets & buckets != 0;
+        if is_needed {
+            usable.push(Box::pin(copy_here(&shard, state)).await?);
+        }
+    }
+    Ok(usable)
+}
+
+/// Brings the state of a shard to this member, if another one holds it.
 async fn copy_here(shard: &Executor, state: State) -> Result<State, ExecError> {
     let State::Elsewhere(held) = state else { return Ok(state) };
-    let (engine, flash) = (shard.engine(), shard.engine().flash_for_copy());
+    let engine = shard.engine();
+    let flash = engine.flash_for_copy();
     if !engine.is_level_known() {
         return Err(ExecError::unavailable("This member is still loading its data; try again"));
     }
+
+    // Without flash, the whole copy stays in memory.
     if flash.is_none() && !engine.memory().has_room_for(engine.known(View::data_bytes)) {
         return Err(ExecError::invalid(
             "this member has no room below maxmemory for the other shards: upgrade all members",
         ));
     }
-    let failed = || ExecError::unavailable("A member has failed that held one of the shards; try again");
-    let view = state_of(held.fetch(flash).await.ok_or_else(failed)?);
-    Ok(State::Here(Capture { index: 0, term: 0, leader: 0, view }))
+
+    let Some(copy) = held.fetch(flash).await else {
+        return Err(ExecError::unavailable("A member has failed that held one of the shards; try again"));
+    };
+    // An export does not use the state's position in the log.
+    Ok(State::Here(Capture { index: 0, term: 0, leader: 0, view: state_of(copy) }))
 }
 
 /// The state of a tenant with one shard.
 async fn only_state(executor: &Executor) -> Result<State, ExecError> {
     executor.check_replica()?;
     let revision = executor.catch_up().await?;
-    let state =
-        State::Here(executor.group().capture(None, executor.write_timeout()).await.map_err(ExecError::unavailable)?);
+    let capture = executor.group().capture(None, executor.write_timeout()).await.map_err(ExecError::unavailable)?;
+
+    // If the state lacks buckets, the tenant has been split, and this member's routes do not show that yet.
+    let state = State::Here(capture);
     if state.revision() < revision || state.is_sharded() {
         return Err(ExecError::unavailable("This member lags behind; use another one"));
     }
     Ok(state)
+}
+
+/// Where the change log continues after a state of the primary shard.
+fn change_position(primary: &State) -> ChangePosition {
+    match primary {
+        State::Here(state) => keyspace_of(&*state.view).map(View::change_position).unwrap_or_default(),
+        State::Elsewhere(held) => held.position,
+    }
 }
 
 impl Export {
@@ -168,38 +239,31 @@ impl Export {
         has_keys: bool,
         buckets: Buckets,
     ) -> Result<Self, ExecError> {
-        let (primary, mut parts) = (router.primary(), Vec::new());
-        let _turn = primary.export_turn().await?;
-        let shards = Box::pin(states(router)).await?;
-        let buckets = if shards.is_some() { buckets } else { ALL_BUCKETS };
-        if shards.is_none() {
-            parts.push(only_state(primary).await?);
-        }
-        for (shard, state) in shards.into_iter().flatten() {
-            if router.level() >= level::OUTBOXES {
-                parts.push(state);
-            } else if shard.engine().is_primary() || shard.engine().known(View::layout).buckets & buckets != 0 {
-                parts.push(Box::pin(copy_here(&shard, state)).await?);
-            }
-        }
-        primary.check_data()?;
-        let position = match &parts[0] {
-            _ if buckets != ALL_BUCKETS => ChangePosition::default(),
-            State::Here(state) => keyspace_of(&*state.view).map(View::change_position).unwrap_or_default(),
-            State::Elsewhere(held) => held.position,
+        let primary = router.primary();
+        let turn = primary.export_turn().await?;
+
+        let (states, buckets) = match Box::pin(states(router)).await? {
+            Some(all) => (usable_states(router, all, buckets).await?, buckets),
+            None => (vec![only_state(primary).await?], ALL_BUCKETS),
         };
-        let (buckets, contents, reading) = (if has_keys { buckets } else { 0 }, OnceLock::new(), Mutex::new(()));
+        primary.check_data()?;
+
+        // The change log has the changes of all buckets, so it cannot continue a file of only some.
+        let position = if buckets == ALL_BUCKETS { change_position(&states[0]) } else { ChangePosition::default() };
+
+        // A holder that runs short of memory must spill its state in the format of the export.
+        let buckets = if has_keys { buckets } else { 0 };
         let job = Job { target, buckets, is_survey: false };
-        for part in &parts {
-            if let State::Elsewhere(held) = part {
+        for state in &states {
+            if let State::Elsewhere(held) = state {
                 held.announce_export(job).await;
             }
         }
-
-        let parts: Option<Vec<Part>> = parts.into_iter().map(|state| Part::of(state, job)).collect();
+        let parts: Option<Vec<Part>> = states.into_iter().map(|state| Part::of(state, job)).collect();
         let parts = parts.ok_or_else(|| ExecError::invalid("a shard's state has no keyspace"))?;
-        let file = Arc::new(File { parts, target, buckets, contents, reading, _turn });
-        Ok(Self { file, position, has_failed: Arc::default() })
+
+        let file = File { parts, target, buckets, contents: OnceLock::new(), reading: Mutex::new(()), _turn: turn };
+        Ok(Self { file: Arc::new(file), position, has_failed: Arc::default() })
     }
 
     /// What the file lacks, because the target cannot hold it.
@@ -211,7 +275,8 @@ impl Export {
 
     /// The size of the file. This takes as long as writing it.
     pub async fn size(&self) -> u64 {
-        let (mut pieces, mut size) = (self.clone().pieces(), 0);
+        let mut pieces = self.clone().pieces();
+        let mut size = 0;
         while let Some(piece) = pieces.recv().await {
             size += piece.len() as u64;
         }
@@ -229,6 +294,8 @@ impl Export {
                 () = self.file.until_lost() => None,
                 crc = self.file.send(&sender) => crc,
             };
+
+            // The sender is dropped only afterwards, so a receiver that sees the end also sees the failure.
             match crc {
                 Some(crc) => _ = sender.send(Bytes::copy_from_slice(&crc.to_le_bytes())).await,
                 None => self.has_failed.store(true, SeqCst),
@@ -244,92 +311,4 @@ impl Export {
         let has_failed = self.has_failed.clone();
         move || if has_failed.load(SeqCst) { Err(io::Error::other(FAILED)) } else { Ok(()) }
     }
-}
-
-/// A key that MIGRATE sends, with its state at one moment.
-pub struct OutgoingKey {
-    /// Its revision, as for WATCH.
-    pub revision: u64,
-    /// Its remaining TTL; `None` if it never expires.
-    pub left_ms: Option<u64>,
-    value: OutgoingValue,
-}
-
-enum OutgoingValue {
-    Encoded(Bytes),
-    Large(Arc<(quorate_keyspace::Portable, ExportTurn)>),
-}
-
-impl OutgoingKey {
-    /// Like [`Executor::portables`], but a large key comes alone, and is not encoded yet.
-    ///
-    /// # Errors
-    /// If no leader responds in time, or too many exports are running.
-    pub async fn read(executor: &Executor, db: u16, keys: &[Bytes]) -> Result<Vec<Option<Self>>, ExecError> {
-        let is_small = |view: &View, key: &Bytes| view.stored(db, key).is_none_or(|key| key.bytes() <= LARGE_BYTES);
-        let find_large = |view: &View, _: &Moment| keys.iter().position(|key| !is_small(view, key));
-        let (first_large, _) = executor.engine().look_at(executor.engine().applied_moment(), find_large).await;
-        if first_large == Some(0)
-            && let Some(large) = Box::pin(Self::of_replica(executor, db, &keys[0])).await?
-        {
-            return Ok(vec![Some(large)]);
-        }
-        let found = executor.portables(db, &keys[..first_large.map_or(keys.len(), |at| at.max(1))]).await?;
-        let encoded = |Portable { revision, left_ms, payload }| Self {
-            revision,
-            left_ms,
-            value: OutgoingValue::Encoded(payload),
-        };
-        Ok(found.into_iter().map(|key| key.map(encoded)).collect())
-    }
-
-    /// Reads a key from this member's replica. `None` if the leader must decide: the replica lags, or the key is
-    /// missing, locked or moved, or parts of it have expired.
-    async fn of_replica(executor: &Executor, db: u16, key: &[u8]) -> Result<Option<Self>, ExecError> {
-        let turn = executor.export_turn().await?;
-        let revision = executor.catch_up().await?;
-        let look = |view: &View, moment: &Moment| (view.portable(moment, db, key), view.revision());
-        let ((found, seen), moment) = executor.engine().look_at(executor.engine().moment(), look).await;
-        let is_current = seen >= revision && moment.hidden() == 0 && moment.obstacle().is_none();
-        Ok(found.filter(|_| is_current && !executor.engine().integrity().is_damaged()).map(|key| Self {
-            revision: key.revision(),
-            left_ms: key.left_ms(),
-            value: OutgoingValue::Large(Arc::new((key, turn))),
-        }))
-    }
-
-    /// The size and the pieces of its value, in the format of DUMP.
-    pub async fn payload(&self) -> (u64, mpsc::Receiver<Bytes>) {
-        match &self.value {
-            OutgoingValue::Encoded(bytes) => {
-                let (sender, receiver) = mpsc::channel(1);
-                let _ = sender.try_send(bytes.clone());
-                (bytes.len() as u64, receiver)
-            }
-            OutgoingValue::Large(large) => {
-                let (measured, sent) = (large.clone(), large.clone());
-                let size = measure(move |sink| _ = measured.0.write(sink)).await;
-                if size == 0 {
-                    // A block is damaged. Pieces beyond the announced size would reach the target as commands.
-                    return (size, mpsc::channel(1).1);
-                }
-                (size, stream(move |sink| sent.0.write(sink)))
-            }
-        }
-    }
-}
-
-/// Counts the bytes that `write` produces. Stops it if this future is dropped.
-async fn measure(write: impl FnOnce(Sink<'_>) + Send + 'static) -> u64 {
-    let waiting = Arc::new(());
-    let caller = Arc::downgrade(&waiting);
-    let count = move || {
-        let mut size = 0;
-        write(&mut |piece| {
-            size += piece.len() as u64;
-            if caller.strong_count() > 0 { Continue(()) } else { Break(()) }
-        });
-        size
-    };
-    blocking(count).await.unwrap_or_default()
 }

@@ -31,9 +31,12 @@ pub struct ServerFacts {
 impl ServerFacts {
     /// Records which member of which group the server is.
     pub(crate) fn identify(&mut self, group: String, member: u64) {
-        (self.node_id, self.group, self.member) = (node_id(&group, member), group, member);
+        self.node_id = node_id(&group, member);
+        self.group = group;
+        self.member = member;
     }
 
+    /// The facts of a process that has no identity yet.
     pub(crate) fn at_start(settings: &Settings, env: &dyn Env) -> Self {
         let dir = settings.dir();
         Self {

@@ -1,5 +1,5 @@
 //! Gets the buckets of a move to its target: the leader of the source proposes their adoption, and each replica fetches
-//! them.
+//! them as a *parcel*. `keyspace/src/keyspace/shards/moves.rs` has the steps of a move.
 //!
 //! The placer puts both shards on the same members first, so that the replica only takes pointers from the source's
 //! replica. That makes a move quick, but its safety does not depend on it: a replica without a source nearby copies the
@@ -15,7 +15,7 @@ use tokio::time::sleep;
 
 use super::router::{Router, WeakRouter};
 use crate::backup::HeldState;
-use crate::shard::executor::{self, ExecError, Executor};
+use crate::shard::executor::{self, Executor};
 use crate::task::Task;
 
 /// How long a replica waits for the source's replica on its member before it also begins to copy.
@@ -26,37 +26,54 @@ const RETRY_PAUSES: Backoff = Backoff::new(Duration::from_millis(10), Duration::
 
 /// Has the target adopt the buckets that this shard has released, while this member leads. Runs until the shard closes.
 pub(super) async fn hand_over_buckets(router: Router, shard: Arc<Executor>) {
-    let (engine, group, mut adopted) = (shard.engine(), shard.group(), 0);
+    let engine = shard.engine();
+    let group = shard.group();
+
+    // The number of the last move that needs nothing more from this task.
+    let mut handed_over = 0;
     loop {
-        let released = || engine.with(|view| view.layout().released()).filter(|open| open.number > adopted);
+        let released = || engine.with(|view| view.layout().released()).filter(|outgoing| outgoing.number > handed_over);
         let outgoing = engine.reconfigured().find(released).await;
+
         if !group.is_leader() {
             tokio::select! {
                 biased;
                 () = group.leadership().until(|| group.is_leader()) => {}
-                // A replica that was removed keeps its last state.
-                () = engine.reconfigured().until(|| engine.moves() > outgoing.number) => adopted = outgoing.number,
+                // A replica that was removed keeps its last state, so only a later move shows that this one has ended.
+                () = engine.reconfigured().until(|| engine.moves() > outgoing.number) => handed_over = outgoing.number,
             }
             continue;
         }
-        let (view, mut metadata) = (engine.with(View::outline), Vec::new());
-        let done = match (view.adoption(group.id(), &mut metadata), router.group(outgoing.to)) {
-            (Some(adoption), Some(target)) if adoption.number == outgoing.number => {
-                // Clients wait for this, and opening an epoch in a new shard would take longer than the step itself.
-                target.write_idempotent(&Step::Adopt(adoption).encode(), target.deadline()).await
-            }
-            _ => Err(ExecError::MOVED),
-        };
-        match done {
-            Ok(reply) if Rejection::of_pieces(&reply).is_none() => adopted = outgoing.number,
-            _ => sleep(executor::RETRY_PAUSE).await,
+
+        if propose_adoption(&router, &shard, outgoing.number, outgoing.to).await {
+            handed_over = outgoing.number;
+        } else {
+            sleep(executor::RETRY_PAUSE).await;
         }
     }
 }
 
-/// Makes a shard's engine get the ranges that it adopts from here.
+/// Asks the target of the move with this number to adopt the buckets that `source` has released. Returns whether it
+/// has.
+async fn propose_adoption(router: &Router, source: &Executor, number: u64, target: GroupId) -> bool {
+    let outline = source.engine().with(View::outline);
+    let mut metadata = Vec::new();
+    let adoption = outline.adoption(source.group().id(), &mut metadata).filter(|adoption| adoption.number == number);
+    let (Some(adoption), Some(target)) = (adoption, router.group(target)) else { return false };
+
+    // Clients wait for this step. Repeating it does no harm, so it does without an epoch: opening one in a new shard
+    // would take longer than the step itself.
+    let reply = target.write_idempotent(&Step::Adopt(adoption).encode(), target.deadline()).await;
+    reply.is_ok_and(|reply| Rejection::of_pieces(&reply).is_none())
+}
+
+/// Lets a shard's engine ask this module for the parcel of each move that it adopts.
 pub(super) fn supply(router: &Router, shard: &Arc<Executor>) {
-    let (router, target, runtime) = (router.downgrade(), Arc::downgrade(shard), Spawner::current());
+    // The engine keeps this function, so it must keep neither the router nor the shard alive.
+    let router = router.downgrade();
+    let target = Arc::downgrade(shard);
+    let runtime = Spawner::current();
+
     shard.engine().supply_parcels_with(Box::new(move |number, from| {
         let delivery = deliver(router.clone(), target.clone(), number, from);
         let runtime = runtime.clone();
@@ -65,7 +82,9 @@ pub(super) fn supply(router: &Router, shard: &Arc<Executor>) {
     }));
 }
 
+/// Gets the parcel of a move from the shard `from`, and offers it to the target's engine.
 async fn deliver(router: WeakRouter, target: Weak<Executor>, number: u64, from: GroupId) {
+    // This member may not have opened the source yet.
     let mut backoff = RETRY_PAUSES;
     let source = loop {
         match router.upgrade().and_then(|router| router.group(from)) {
@@ -73,37 +92,15 @@ async fn deliver(router: WeakRouter, target: Weak<Executor>, number: u64, from: 
             None => backoff.pause().await,
         }
     };
-    let nearby = async {
-        let take = || source.engine().take_parcel(number);
-        match source.engine().progress().find(take).await {
-            Ok(parcel) => parcel,
-            Err(view) => index(number, view).await,
-        }
-    };
-    let copied = async {
-        if source.group().placement().replicas.contains_key(&source.group().member_id())
-            || !source.group().is_dependent()
-        {
-            sleep(NEARBY_TIMEOUT).await;
-        }
-        tracing::info!(from, "copying the buckets of a move from another member");
-        let mut backoff = RETRY_PAUSES;
-        loop {
-            if let Some(held) = HeldState::of_move(source.clone(), number).await
-                && let Some(view) = held.fetch(source.engine().flash_for_copy()).await
-            {
-                return index(number, view).await;
-            }
-            backoff.pause().await;
-        }
-    };
+
     let (parcel, is_independent) = tokio::select! {
         biased;
-        parcel = nearby => (parcel, source.group().is_independent()),
-        parcel = copied => (parcel, false),
+        parcel = take_nearby(&source, number) => (parcel, source.group().is_independent()),
+        parcel = copy_from_leader(&source, number) => (parcel, false),
     };
 
     let Some(target) = target.upgrade() else { return };
+
     // Buckets from another member have any silent damage of that member, so the two must not outvote a third.
     if !is_independent {
         target.group().note_copied_data().await;
@@ -111,10 +108,42 @@ async fn deliver(router: WeakRouter, target: Weak<Executor>, number: u64, from: 
     target.engine().offer(parcel);
 }
 
-async fn index(number: u64, view: View) -> Parcel {
+/// Waits until this member's replica of the source has released the buckets, and takes them.
+async fn take_nearby(source: &Executor, number: u64) -> Parcel {
+    let engine = source.engine();
+    match engine.progress().find(|| engine.take_parcel(number)).await {
+        Ok(parcel) => parcel,
+        // The finished parcel can be taken only once, but the keys are still there.
+        Err(view) => build_parcel(number, view).await,
+    }
+}
+
+/// Copies the buckets from the leader of the source. Tries until it succeeds.
+async fn copy_from_leader(source: &Arc<Executor>, number: u64) -> Parcel {
+    // Every member has a replica of the meta group.
+    let group = source.group();
+    let expects_nearby_replica = group.placement().replicas.contains_key(&group.member_id()) || !group.is_dependent();
+    if expects_nearby_replica {
+        sleep(NEARBY_TIMEOUT).await;
+    }
+
+    tracing::info!(from = group.id(), "copying the buckets of a move from another member");
+    let mut backoff = RETRY_PAUSES;
+    loop {
+        if let Some(held) = HeldState::of_move(source.clone(), number).await
+            && let Some(view) = held.fetch(source.engine().flash_for_copy()).await
+        {
+            return build_parcel(number, view).await;
+        }
+        backoff.pause().await;
+    }
+}
+
+/// Makes the parcel from a view of the released keys. That visits all of them, so it runs on another thread.
+async fn build_parcel(number: u64, view: View) -> Parcel {
     match blocking(move || Parcel::of(number, &view)).await {
         Ok(parcel) => parcel,
-        // A block of the source is damaged, so the copy from its leader is needed. Otherwise the member stops.
+        // A block of the source is damaged, so the copy from its leader must win. Otherwise the member stops.
         Err(_) => std::future::pending().await,
     }
 }

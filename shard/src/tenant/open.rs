@@ -1,4 +1,7 @@
 //! Opens and closes the shards of a tenant.
+//!
+//! The node calls this as the catalog changes (`src/node/tenants.rs`). A shard starts its own tasks. The tasks that
+//! need the tenant, or several of its shards, start here: once for each shard, or once with the primary shard.
 
 use std::sync::Arc;
 
@@ -7,7 +10,7 @@ use quorate_raft::{LoadProgress, Node, NodeError, Start, StateMachine};
 use quorate_storage::changes::Store;
 
 use super::cross_shard::recovery;
-use super::init::Initializer;
+use super::init::{Initializer, Role};
 use super::{Router, Tenant, begin_metrics, moves, pops, quota, record_transfer, subscribers, users};
 use crate::backup::{serve_changes, serve_states};
 use crate::shard::roster::Roster;
@@ -27,12 +30,16 @@ impl Tenant {
     pub fn open_primary(self: &Arc<Self>, node: &Node, config: ShardConfig) -> OpenShard {
         let resources = self.resources(self.metrics.clone(), self.roster.clone(), self.progress.clone());
         let (shard, tasks) = Shard::start(node, config, Resources { users: Some(self.users.clone()), ..resources });
+
         let router = Router::of(shard.executor().clone());
         self.set_router(router.clone());
         serve_changes(shard.executor());
+
+        // The only group that depends on no other is the meta group.
         if !shard.group().is_dependent() {
             self.meta.get_or_init(|| shard.executor().clone());
         }
+
         let mut open = self.add(&router, shard, tasks);
         open.tasks.extend([
             Task::start(users::confirm_users(self.clone(), router.clone())),
@@ -45,13 +52,19 @@ impl Tenant {
 
     /// Opens another shard. `None` if the primary one is not open. [`Tenant::follow_routes`] then sends requests to it.
     pub fn open_shard(self: &Arc<Self>, node: &Node, config: ShardConfig) -> Option<OpenShard> {
-        let (router, metrics) = (self.router()?, Arc::new(self.metrics.for_shard()));
+        let router = self.router()?;
+
+        // Only the primary shard shares its statistics, its roster and its progress with the tenant.
+        let metrics = Arc::new(self.metrics.for_shard());
         begin_metrics(&metrics, &self.settings, &*self.env);
-        let resources = self.resources(metrics, Arc::new(Roster::new(self.settings.clone())), Arc::default());
+        let roster = Arc::new(Roster::new(self.settings.clone()));
+        let resources = self.resources(metrics, roster, Arc::default());
+
         let (shard, tasks) = Shard::start(node, config, resources);
         Some(self.add(router, shard, tasks))
     }
 
+    /// What a shard gets from this tenant. The arguments differ between its shards.
     fn resources(&self, metrics: Arc<Metrics>, roster: Arc<Roster>, progress: Arc<LoadProgress>) -> Resources {
         Resources {
             settings: self.settings.clone(),
@@ -77,6 +90,7 @@ impl Tenant {
         router.attach_to(executor);
         serve_states(executor);
         moves::supply(router, executor);
+
         let initializer = Initializer::new(self.clone(), router.clone(), executor.clone());
         tasks.extend([
             Task::start(initializer.clone().raise_level()),
@@ -86,6 +100,7 @@ impl Tenant {
             Task::start(record_transfer::ask_for_rounds(router.clone(), executor.clone(), self.round_wanted.clone())),
             Task::start(recovery::finish_transactions(router.clone(), executor.clone())),
         ]);
+
         self.shards.write().insert(shard.id(), shard.clone());
         self.shards_changed.notify();
         OpenShard { tenant: self.clone(), shard, initializer, tasks }
@@ -106,14 +121,16 @@ impl OpenShard {
         machine: Arc<dyn StateMachine>,
         changes: Option<Store>,
     ) -> Result<(), NodeError> {
-        let creates = matches!(replica, Replica::Main(Start::Bootstrap(_)));
-        // The tasks run already. If one began to initialize the keyspace, clients would be served before it has
-        // finished.
-        let turn = if creates { Some(self.initializer.turn().await) } else { None };
+        // The tasks run already. If one of them began to initialize the keyspace, clients would be served before it has
+        // finished. So the founder takes the turn first.
+        let is_founder = matches!(replica, Replica::Main(Start::Bootstrap(_)));
+        let turn = if is_founder { Some(self.initializer.turn().await) } else { None };
+
         self.shard.load_replica(replica, machine, changes).await?;
+
         if let Some(turn) = turn {
             // Before the first client is served, so that initial settings cannot overwrite a client's.
-            self.initializer.initialize(true, turn).await;
+            self.initializer.initialize(Role::Founder, turn).await;
         }
         Ok(())
     }
@@ -141,7 +158,8 @@ impl std::ops::Deref for OpenShard {
 impl Drop for OpenShard {
     fn drop(&mut self) {
         self.leave_tenant();
-        // This member may not have seen the shard's last changes.
+
+        // This member may not have seen the shard's last changes, so clients must not rely on their caches.
         self.tenant.hub.everything_changed();
     }
 }

@@ -12,16 +12,20 @@ use quorate_storage::mutants::{self, Mutant};
 use super::router::Router;
 use crate::shard::executor::{ExecError, Executor};
 
-/// Runs until the shard closes.
+/// Undoes the pops of this shard whose replies no client has got. Runs until the shard closes.
 pub(crate) async fn undo_pops(router: Router, shard: Arc<Executor>) {
     loop {
-        // The first element that was popped must come first again.
-        for call in shard.engine().calls().undelivered().await.into_iter().rev() {
+        let undelivered = shard.engine().calls().undelivered().await;
+
+        // In reverse, because the first element that was popped must come first again.
+        for call in undelivered.into_iter().rev() {
             #[cfg(madsim)]
             if mutants::on(Mutant::NothingGivenBack) {
                 continue;
             }
+
             for (db, command) in undo_pop(&call.call, &call.reply) {
+                // Clients can cause this line, so its rate is limited.
                 if let Err(error) = put_back(&router, &shard, db, &command).await
                     && shard.engine().memory().client_lines.admits()
                 {
@@ -32,8 +36,11 @@ pub(crate) async fn undo_pops(router: Router, shard: Arc<Executor>) {
     }
 }
 
+/// Runs a command that undoes a pop of `shard`, in the shard that owns its key now.
 async fn put_back(router: &Router, shard: &Arc<Executor>, db: u16, command: &[&[u8]]) -> Result<(), ExecError> {
     let key = lookup_full(command).ok().and_then(|(row, _)| named_keys(row, command).first().copied());
+
+    // No client waits, so this follows moves without a deadline.
     let mut backoff = Backoff::brief();
     loop {
         let owner = key.map_or_else(|| shard.clone(), |key| router.of_slot(router.colocation().slot_of(key)));

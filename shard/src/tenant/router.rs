@@ -294,8 +294,9 @@ fn buckets_of(group: GroupId, owners: &[GroupId]) -> Buckets {
     buckets
 }
 
-/// Opens an epoch in the target of a move if this member writes to its source. A member needs an epoch in a shard before
-/// it can write there exactly once (`shard/calls/once.rs`). Otherwise its clients would wait for that after the move.
+/// Opens an epoch in the target of a move if this member writes to its source. A member needs an epoch in a shard
+/// before it can write there exactly once (`shard/calls/once.rs`). Otherwise its clients would wait for that after the
+/// move.
 fn prepare_target(source: Option<&Arc<Executor>>, target: &Arc<Executor>) {
     let has_epoch = |shard: &Arc<Executor>| shard.engine().calls().epoch().is_some();
     let writes_to_source = source.is_some_and(|source| has_epoch(source) || source.group().is_leader());
@@ -395,7 +396,8 @@ impl Routes {
             None => buckets,
         };
 
-        let all = self.groups.iter().zip(&self.buckets).map(|((id, group), buckets)| (group, after_move(*id, *buckets)));
+        let all =
+            self.groups.iter().zip(&self.buckets).map(|((id, group), buckets)| (group, after_move(*id, *buckets)));
         all.filter(|(_, buckets)| *buckets != 0).collect()
     }
 

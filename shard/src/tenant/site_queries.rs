@@ -1,4 +1,7 @@
-//! Questions about a site that concern all its shards. They follow the buckets while the tenant reshards.
+//! Answers the queries about a site that concern all its shards: whether other sites (its *peers*) have its writes, and
+//! whether their data is equal. It also passes on which keys the clients of peers have read.
+//!
+//! Each query is divided among the shards by slot. If buckets move meanwhile, it is divided again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,49 +47,64 @@ impl Router {
         self.wait_for_acks(1, &[peer], until).await.map(drop)
     }
 
+    /// Waits until `wanted` peers have all acknowledged writes, the `required` ones among them, or until a time.
+    /// Returns how many peers have them.
     async fn wait_for_acks(&self, wanted: u8, required: &[u16], until: Instant) -> Result<usize, ExecError> {
+        // The first request asks for all writes so far. Its answers name the last write of each bucket, and later
+        // requests repeat those. So newer writes do not prolong the wait.
         let writes = (0..Buckets::BITS as u8).map(|bucket| (bucket, 0)).collect();
-        let (mut all, mut retries) = (Receipt { writes, ..Receipt::default() }, Retries::default());
+        let mut receipt = Receipt { writes, ..Receipt::default() };
+        let mut retries = Retries::default();
+
         loop {
-            let parts = self.by_shard(all.writes.iter().map(|write| (u16::from(write.0) * BUCKET_SLOTS, *write)));
-            let (site, began, mut requests) = (all.site, Instant::now(), Vec::new());
+            let with_slot = |&(bucket, revision): &(u8, u64)| (u16::from(bucket) * BUCKET_SLOTS, (bucket, revision));
+            let parts = self.by_shard(receipt.writes.iter().map(with_slot));
+
+            let began = Instant::now();
+            let wait = until.saturating_duration_since(began);
+            let mut requests = Vec::new();
             for (shard, writes) in &parts {
-                let part = Receipt { site, writes: writes.clone(), peers: Vec::new() };
-                requests
-                    .push(async move { shard.receipt(&part, wanted, until.saturating_duration_since(began)).await });
+                let request = Receipt { site: receipt.site, writes: writes.clone(), peers: Vec::new() };
+                requests.push(async move { shard.receipt(&request, wanted, wait).await });
             }
-            let receipts = match timeout((until + GRACE).saturating_duration_since(began), try_join_all(requests)).await
-            {
-                Err(_) => return Ok(all.peers.len()),
-                Ok(Err(error)) if self.has_moved(&error, &parts) && retries.pause(MOVE_TIMEOUT).await => continue,
-                Ok(receipts) => receipts?,
+
+            let limit = (until + GRACE).saturating_duration_since(began);
+            let Ok(answers) = timeout(limit, try_join_all(requests)).await else { return Ok(receipt.peers.len()) };
+            receipt = match answers {
+                Ok(receipts) => receipts.into_iter().reduce(join_receipts).unwrap_or_default(),
+                Err(error) if self.has_moved(&error, &parts) && retries.pause(MOVE_TIMEOUT).await => continue,
+                Err(error) => return Err(error),
             };
             retries.end();
-            let both = |mut all: Receipt, part: Receipt| {
-                all.peers.retain(|peer| part.peers.contains(peer));
-                all.writes.extend(part.writes);
-                all
-            };
-            all = receipts.into_iter().reduce(both).unwrap_or_default();
-            let has_enough = all.peers.len() >= wanted.into() && required.iter().all(|peer| all.peers.contains(peer));
+
+            let peers = &receipt.peers;
+            let has_enough = peers.len() >= wanted.into() && required.iter().all(|peer| peers.contains(peer));
             if has_enough || Instant::now() >= until {
-                return Ok(all.peers.len());
+                return Ok(peers.len());
             }
             sleep_until(until.min(began + PAUSE)).await;
         }
     }
 
-    /// Tells the replicas which keys the clients of another site have read. It needs no log entry.
+    /// Tells the replicas which keys the clients of another site have read, so that eviction counts those uses. It
+    /// needs no log entry.
     pub async fn merge_reads(&self, reads: &[Read<'_>]) {
         let colocation = self.colocation();
-        let parts = self.by_shard(reads.iter().map(|read| (colocation.slot_of(read.1), *read)));
-        let mut tasks = Vec::new();
+        let parts = self.by_shard(reads.iter().map(|&read| {
+            let (_db, key, _count) = read;
+            (colocation.slot_of(key), read)
+        }));
+
+        let mut merges = Vec::new();
         for (shard, reads) in &parts {
-            let (outline, now_ms) = (shard.engine().known(View::outline), shard.engine().now_ms());
+            let outline = shard.engine().known(View::outline);
+            let now_ms = shard.engine().now_ms();
             let uses = Vec::from_iter(reads.iter().map(|read| outline.use_at_other_site(*read, now_ms)));
-            tasks.push(async move { join(shard.engine().merge_uses(&uses), shard.send_uses(&uses)).await });
+
+            // This member's replica gets them directly, and the others by a message.
+            merges.push(async move { join(shard.engine().merge_uses(&uses), shard.send_uses(&uses)).await });
         }
-        join_all(tasks).await;
+        join_all(merges).await;
     }
 
     /// Whether the tenant has joined other sites, and this member does not know of a complete first copy.
@@ -102,14 +120,17 @@ impl Router {
     /// # Errors
     /// If the tenant is no site, or a shard has no leader for `write-timeout`.
     pub async fn compare(&self, query: &Query) -> Result<Answer, ExecError> {
-        let (mut retries, colocation) = (Retries::default(), self.colocation());
+        let colocation = self.colocation();
+        let mut retries = Retries::default();
         loop {
+            // A scan continues in one shard. For digests, each shard gets the indexes of its segments.
             let parts = match query {
                 Query::Scan(at) => vec![(self.of_slot(at.slot()), Vec::new())],
                 Query::Digests { segments, .. } => {
                     self.by_shard(segments.iter().map(|segment| colocation.slot_of(&segment.key)).zip(0..))
                 }
             };
+
             match ask_each(query, &parts).await {
                 Err(error) if self.has_moved(&error, &parts) && retries.pause(MOVE_TIMEOUT).await => {}
                 answer => return answer,
@@ -118,16 +139,33 @@ impl Router {
     }
 }
 
+/// The receipt for the writes of both. Only a peer that has acknowledged both counts.
+fn join_receipts(mut joined: Receipt, other: Receipt) -> Receipt {
+    joined.peers.retain(|peer| other.peers.contains(peer));
+    joined.writes.extend(other.writes);
+    joined
+}
+
 /// Sends each shard the segments with these indexes, and joins the answers.
 async fn ask_each(query: &Query, parts: &[(Arc<Executor>, Vec<usize>)]) -> Result<Answer, ExecError> {
-    let &Query::Digests { peer, in_detail, ref segments } = query else { return parts[0].0.compare(query).await };
-    let (mut digests, mut requests) = (vec![Digest::default(); segments.len()], Vec::new());
+    let &Query::Digests { peer, in_detail, ref segments } = query else {
+        let (only_shard, _) = &parts[0];
+        return only_shard.compare(query).await;
+    };
+
+    let mut requests = Vec::new();
     for (shard, indexes) in parts {
         let segments = indexes.iter().map(|index| segments[*index].clone()).collect();
         requests.push(async move { shard.compare(&Query::Digests { peer, in_detail, segments }).await });
     }
-    for (answer, (_, indexes)) in try_join_all(requests).await?.into_iter().zip(parts) {
-        indexes.iter().zip(answer.digests).for_each(|(index, digest)| digests[*index] = digest);
+    let answers = try_join_all(requests).await?;
+
+    // The digests return to the order of the segments.
+    let mut digests = vec![Digest::default(); segments.len()];
+    for (answer, (_, indexes)) in answers.into_iter().zip(parts) {
+        for (index, digest) in indexes.iter().zip(answer.digests) {
+            digests[*index] = digest;
+        }
     }
     Ok(Answer { digests, ..Answer::default() })
 }

@@ -1,4 +1,8 @@
 //! Changes the tenant's users, and keeps this member's copy of them current.
+//!
+//! The users are metadata, so a change commits in all shards at once. Sessions check permissions against this member's
+//! copy, which may lag. So the member regularly *confirms* with the leader that it has the latest version, and treats
+//! the copy as outdated if it could not do so for a while.
 
 use std::sync::Arc;
 
@@ -14,7 +18,7 @@ use super::{Router, Tenant};
 use crate::shard::engine::LevelError;
 use crate::shard::executor::{ExecError, Executor, Refusal};
 
-/// Number of confirmations within the time for which one holds.
+/// Number of confirmations within the time for which one of them is valid.
 const CONFIRMATIONS: u32 = 10;
 /// Maximum size of all definitions together.
 const ALL_BYTES: usize = 64 << 20;
@@ -36,6 +40,13 @@ impl<'a> NewUsers<'a> {
     }
 }
 
+/// How a leader makes sure that it still leads, before it names the latest version of the users.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LeaderCheck {
+    Lease,
+    Quorum,
+}
+
 fn invalid(why: &str) -> ExecError {
     ExecError::NotDone(Refusal::Invalid(why.to_owned()))
 }
@@ -46,8 +57,30 @@ impl Router {
     /// # Errors
     /// [`Refusal::UsersChanged`] if the change was computed from other users, or if the admission no longer holds.
     pub async fn change_users(&self, admission: &Admission<'_>, change: NewUsers<'_>) -> Result<(), ExecError> {
+        self.check_level_of_users(&change)?;
+
+        // An empty definition removes a user.
+        let NewUsers { follows, replaces, users } = change;
+        let definitions: Vec<Vec<u8>> =
+            users.iter().map(|(_, user)| user.map(Definition::encode).unwrap_or_default()).collect();
+        let users = users.iter().zip(&definitions).map(|((name, _), definition)| (*name, &definition[..])).collect();
+        let change = UserChange { follows, replaces, users };
+        self.check_size_of_users(&change)?;
+
+        let reply = self.change_metadata(encode_users_unit(admission, &change)).await?;
+        if let Some(error) = CmdError::of_reply(&reply.concat()) {
+            return Err(ExecError::NotDone(Refusal::of(&error)));
+        }
+
+        // The client's next command must see its change on this member.
         let primary = self.primary();
-        primary.engine().require_level(level::USERS).map_err(|error| match error {
+        primary.until_applied(primary.acknowledged()).await;
+        Ok(())
+    }
+
+    /// Checks that all members support users, and the rules of these.
+    fn check_level_of_users(&self, change: &NewUsers<'_>) -> Result<(), ExecError> {
+        self.primary().engine().require_level(level::USERS).map_err(|error| match error {
             LevelError::Loading => {
                 ExecError::unavailable("This member is still loading the users; nothing was changed")
             }
@@ -57,33 +90,32 @@ impl Router {
         })?;
 
         let level = self.level();
-        let NewUsers { follows, replaces, users } = change;
-        if let Some((name, _)) = users.iter().find(|(_, user)| user.is_some_and(|user| user.required_level() > level)) {
+        let too_new = change.users.iter().find(|(_, user)| user.is_some_and(|user| user.required_level() > level));
+        if let Some((name, _)) = too_new {
             return Err(invalid(&format!(
                 "not all members run a version that supports the rules of the user '{}' about databases or categories; \
                  nothing was changed: upgrade them",
                 CmdError::shown(name)
             )));
         }
-        let encoded: Vec<Vec<u8>> =
-            users.iter().map(|(_, user)| user.map(Definition::encode).unwrap_or_default()).collect();
-        let users: Vec<(&[u8], &[u8])> =
-            users.iter().zip(&encoded).map(|((name, _), user)| (*name, &user[..])).collect();
-        let stored = primary.engine().known(|keyspace| keyspace.users().clone());
-        let stored_bytes = |name: &[u8]| stored.by_name.get(name).map_or(0, |user| user.bytes);
-        let all: usize = stored.by_name.values().map(|user| user.bytes).sum();
-        let removed = if replaces { all } else { users.iter().map(|(name, _)| stored_bytes(name)).sum() };
-        let added: usize =
-            users.iter().filter(|(_, user)| !user.is_empty()).map(|(name, user)| name.len() + user.len()).sum();
-        if added > removed && all + added - removed > ALL_BYTES {
+        Ok(())
+    }
+
+    /// Checks that the users stay within [`ALL_BYTES`]. A change that does not add to their size always passes.
+    fn check_size_of_users(&self, change: &UserChange<'_>) -> Result<(), ExecError> {
+        let stored = self.primary().engine().known(|view| view.users().clone());
+        let stored_bytes: usize = stored.by_name.values().map(|user| user.bytes).sum();
+
+        let bytes_of = |name: &[u8]| stored.by_name.get(name).map_or(0, |user| user.bytes);
+        let removed_bytes =
+            if change.replaces { stored_bytes } else { change.users.iter().map(|(name, _)| bytes_of(name)).sum() };
+
+        let added = change.users.iter().filter(|(_, definition)| !definition.is_empty());
+        let added_bytes: usize = added.map(|(name, definition)| name.len() + definition.len()).sum();
+
+        if added_bytes > removed_bytes && stored_bytes + added_bytes - removed_bytes > ALL_BYTES {
             return Err(invalid("the users would take more than 64 MB; nothing was changed: delete users or rules"));
         }
-        let unit = encode_users_unit(admission, &UserChange { follows, replaces, users });
-        if let Some(error) = CmdError::of_reply(&self.change_metadata(unit).await?.concat()) {
-            return Err(ExecError::NotDone(Refusal::of(&error)));
-        }
-        // The client must see its change here.
-        primary.until_applied(primary.acknowledged()).await;
         Ok(())
     }
 
@@ -117,7 +149,9 @@ impl Tenant {
     /// # Errors
     /// If no leader confirms that in time.
     pub async fn catch_up_with_users(&self, executor: &Executor) -> Result<(), ExecError> {
-        self.confirm_users(executor, self.settings.read_mode() != ReadMode::Quorum).await
+        let check =
+            if self.settings.read_mode() == ReadMode::Quorum { LeaderCheck::Quorum } else { LeaderCheck::Lease };
+        self.confirm_users(executor, check).await
     }
 
     /// Whether this member is sure of the users, for a client that has waited. In a tenant that sleeps, nobody else may
@@ -129,14 +163,22 @@ impl Tenant {
         !self.users.is_outdated()
     }
 
-    async fn confirm_users(&self, executor: &Executor, by_lease: bool) -> Result<(), ExecError> {
+    /// Asks the leader for the latest version of the users, waits until this member has it, and records that.
+    async fn confirm_users(&self, executor: &Executor, check: LeaderCheck) -> Result<(), ExecError> {
+        // The confirmation counts from the request on, because the users may change right after the leader's answer.
         let began = Instant::now();
-        let version = executor.latest_users(by_lease).await?;
+        let version = executor.latest_users(check == LeaderCheck::Lease).await?;
+
         executor.engine().ask_for(version);
-        let lags = "This member has not applied the latest change of the users yet; nothing was done";
-        let applied = executor.within_timeout(self.users.changed.until(|| self.users.version() >= version)).await;
-        applied.ok_or_else(|| ExecError::NotDone(Refusal::Unavailable(lags.to_owned())))?;
-        if !(self.users.awaits_seeding() && executor.group().is_leader()) {
+        let applied = self.users.changed.until(|| self.users.version() >= version);
+        if executor.within_timeout(applied).await.is_none() {
+            let why = "This member has not applied the latest change of the users yet; nothing was done";
+            return Err(ExecError::NotDone(Refusal::Unavailable(why.to_owned())));
+        }
+
+        // Such a leader is about to store the users of its configuration, so the present ones must not count as valid.
+        let is_about_to_seed = self.users.awaits_seeding() && executor.group().is_leader();
+        if !is_about_to_seed {
             self.users.confirm(began);
         }
         Ok(())
@@ -150,8 +192,9 @@ pub(crate) async fn confirm_users(tenant: Arc<Tenant>, router: Router) {
     loop {
         tenant.users.changed.until(|| tenant.users.needs_confirmations()).await;
         tenant.hub.listeners_changed().until(|| !tenant.may_sleep() || tenant.hub.has_listeners()).await;
+
         // An attempt that takes longer would confirm nothing.
-        let _ = timeout(limit / 2, tenant.confirm_users(router.primary(), true)).await;
+        let _ = timeout(limit / 2, tenant.confirm_users(router.primary(), LeaderCheck::Lease)).await;
         sleep(limit / CONFIRMATIONS).await;
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! This module only reads. The code that sends and removes the keys holds no lock, and at most one piece in memory.
 //! Large values count against `reply-memory-limit` here; a member with a replica streams them instead
-//! (`tenant/export.rs`).
+//! (`tenant/export/outgoing_key.rs`).
 
 use std::ops::ControlFlow::{Break, Continue};
 

@@ -97,7 +97,8 @@ impl Routes {
 
         let Plan { ref parts, reads_remotely, list_ends, may_relocate, .. } = *request.plan;
         let client = request.client;
-        let transaction = Transaction { reads_remotely, list_ends, may_relocate, client, ..Transaction::new(self, parts) };
+        let transaction =
+            Transaction { reads_remotely, list_ends, may_relocate, client, ..Transaction::new(self, parts) };
         transaction.run(deadline).await
     }
 
@@ -205,7 +206,8 @@ fn merge_shares(shares: &[Share<'_>], plan: &Plan, unit: Bytes) -> Part {
     slots.dedup();
 
     // A transaction needs the keys only to copy their values.
-    let keys = if plan.reads_remotely { parts().flat_map(|part| part.keys.iter().cloned()).collect() } else { Vec::new() };
+    let keys =
+        if plan.reads_remotely { parts().flat_map(|part| part.keys.iter().cloned()).collect() } else { Vec::new() };
 
     let first = shares[0].part;
     Part {

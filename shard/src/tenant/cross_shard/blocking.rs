@@ -7,8 +7,8 @@
 //!
 //! The calls stay from one round to the next, so a client that loses an element to another one keeps its place.
 //!
-//! The command's *sources* are the keys from which it may take something. A [`DividedCommand`] has two commands for each
-//! source: a *probe*, which only reads whether there is anything, and a *part*, which runs on that source alone.
+//! The command's *sources* are the keys from which it may take something. A [`DividedCommand`] has two commands for
+//! each source: a *probe*, which only reads whether there is anything, and a *part*, which runs on that source alone.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,8 +24,8 @@ use quorate_keyspace::level::CROSS_SLOT_CALLS;
 use quorate_keyspace::{ALL_BUCKETS, Admission, Colocation, Proto, ReplyBuf};
 use tokio::time::{sleep, timeout};
 
-use super::{CrossShardRequest, not_done};
 use super::plan::elements_of;
+use super::{CrossShardRequest, not_done};
 use crate::shard::calls::PAUSE;
 use crate::shard::calls::notifying::Notifier;
 use crate::shard::executor::{ClientCommand, ExecError, Executor, Permitted, ReadReplies, Unit};
@@ -77,7 +77,8 @@ pub struct CrossSlotCall {
     caller: Caller,
     /// The notifying calls: one for each shard, or none.
     notifiers: Vec<Notifier>,
-    /// Whether the client has been blocked. From then on, it outlasts elections and moves, and ignores keys of other types.
+    /// Whether the client has been blocked. From then on, it outlasts elections and moves, and ignores keys of other
+    /// types.
     has_waited: bool,
 }
 

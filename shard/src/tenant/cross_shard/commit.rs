@@ -1,8 +1,8 @@
 //! Drives a transaction across shards from the client's member, and takes its locks. `locked.rs` then commits or aborts
 //! it. `keyspace/src/keyspace/shards/transactions.rs` has the shards' side of the protocol.
 //!
-//! Each lock carries the shard's part, and has a *lifetime*. If this member has not ended it by then, the shard's leader
-//! does (`recovery.rs`). So this member never has to wait for a cleanup.
+//! Each lock carries the shard's part, and has a *lifetime*. If this member has not ended it by then, the shard's
+//! leader does (`recovery.rs`). So this member never has to wait for a cleanup.
 //!
 //! Invariant: the coordinator is locked first. Otherwise it could commit after it has told another shard that the
 //! transaction is unknown.
@@ -387,7 +387,8 @@ impl<'a> Transaction<'a> {
         }
 
         // The coordinator is locked first, even if other shards have lower ids. One attempt marks the locks of those
-        // shards, which then give way. The next *insists*: it marks the coordinator's lock, which makes others give way.
+        // shards, which then give way. The next *insists*: it marks the coordinator's lock, which makes others give
+        // way.
         let coordinator = self.coordinator().id();
         let insists = attempt.conflicts % 2 == 1 && self.parts.iter().any(|other| other.id() < coordinator);
         let is_marked = if insists { part.id() == coordinator } else { part.id() < coordinator };

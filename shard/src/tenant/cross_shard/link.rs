@@ -4,8 +4,8 @@
 //! (`keyspace/src/keyspace/link/batch.rs`). They become several transactions if one of them fails, if they need too
 //! many values from several shards, or if they would outlast a lock.
 //!
-//! A link has a *version*, which each applied step raises, and which every step names. So a repeated step has no effect.
-//! A link either *loads* a full copy of its source, or *follows* its stream of commands. During a load, several
+//! A link has a *version*, which each applied step raises, and which every step names. So a repeated step has no
+//! effect. A link either *loads* a full copy of its source, or *follows* its stream of commands. During a load, several
 //! transactions can share a version, and the shards remember their *progress* within it.
 
 use std::collections::BTreeMap;
@@ -235,8 +235,8 @@ impl Router {
     }
 }
 
-/// The summaries of the keys with these indexes, which belong to one shard. Each answer may cover only the first keys of
-/// its query.
+/// The summaries of the keys with these indexes, which belong to one shard. Each answer may cover only the first keys
+/// of its query.
 async fn summaries_in(
     shard: &Executor,
     keys: &[Vec<u8>],

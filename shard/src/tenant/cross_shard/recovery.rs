@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use quorate_keyspace::{TransactionId, View};
 use quorate_keyspace::steps::{Step, StepReply};
+use quorate_keyspace::{TransactionId, View};
 use quorate_raft::GroupId;
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
@@ -46,7 +46,9 @@ struct Unfinished {
 enum Record {
     /// This shard has decided the transaction, and some participants may not know that yet.
     Decision,
-    Lock { coordinator: GroupId },
+    Lock {
+        coordinator: GroupId,
+    },
 }
 
 /// What this leader plans for an [`Unfinished`] transaction.

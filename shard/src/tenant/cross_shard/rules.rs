@@ -37,9 +37,9 @@ impl RuleChange {
     /// Changes the rules. Invariant: [`Routes::send_departures`] has succeeded once for each shard.
     pub async fn commit(self) -> Result<(), ExecError> {
         match self.0.commit().await? {
- Some(_replies) => Ok(()),
- None => Err(TOO_SLOW),
-}
+            Some(_replies) => Ok(()),
+            None => Err(TOO_SLOW),
+        }
     }
 }
 

@@ -7,7 +7,7 @@
 //! small ones. Changes of scripts and functions form batches of their own, because each of their transactions stops all
 //! shards.
 //!
-//! Invariant: a request never overtakes a waiting one with which it shares a slot, unless its wait has timed out.
+//! Invariant: no request in this queue overtakes one with which it shares a slot, unless its wait has timed out.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -97,7 +97,8 @@ impl<'r, 'a> Planner<'r, 'a> {
         self.draft(group).watches.push(watch.clone());
     }
 
-    /// Adds a command to the parts of its shards. One that reads a whole database covers only the shards with some of the `visible` buckets.
+    /// Adds a command to the parts of its shards. One that reads a whole database covers only the shards with some of
+    /// the `visible` buckets.
     pub(super) fn add_command(&mut self, db: u16, args: Words<'a>, visible: Buckets) -> Result<(), CmdError> {
         let routes = self.routes;
         let (command, _) = lookup_full(&args)?;
