@@ -12,7 +12,7 @@ mod error;
 mod import;
 #[path = "../../link/src/input.rs"]
 mod input;
-#[path = "../../link/src/rdb.rs"]
+#[path = "../../link/src/rdb/mod.rs"]
 mod rdb;
 #[path = "../../link/src/stream.rs"]
 mod stream;

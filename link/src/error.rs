@@ -1,12 +1,12 @@
-//! Why a link does not proceed.
+//! The error of links and sites. Its variant says whether the caller should retry.
 
-/// See the module's documentation.
+/// Why a link or a site cannot proceed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// Another attempt may succeed.
     #[error("{0}")]
     Temporary(String),
-    /// The input ends in the middle of something, which begins at this offset.
+    /// The input ends within a command, a transaction or a field, which begins at this offset.
     #[error("the input is truncated: what begins at offset {0} is incomplete")]
     Truncated(u64),
     /// An operator must act.
@@ -29,7 +29,7 @@ impl From<std::io::Error> for Error {
     }
 }
 
-/// Text of a source or a file, made safe for a log line or a terminal.
+/// Returns the first 200 bytes of untrusted text, with escapes that make it safe for a log line or a terminal.
 pub(crate) fn shown(bytes: &[u8]) -> String {
     bytes[..bytes.len().min(200)].escape_ascii().to_string().replace("\\'", "'")
 }

@@ -1,4 +1,6 @@
-//! Buffered input. Invariant: the buffer grows with the bytes that arrive, never with a length that they declare.
+//! Buffered input from a file or a socket, and the sink for the commands that are read from it.
+//!
+//! Invariant: the buffer grows with the bytes that arrive, never with a length that they declare.
 
 use std::io;
 
@@ -9,22 +11,24 @@ use crate::error::{Error, Result};
 /// Maximum length of a line from a server.
 pub(crate) const LONGEST_LINE: usize = 4096;
 
-/// Where bytes come from.
+/// A file or a socket from which bytes are read.
 pub trait Source: Send {
     /// Appends some bytes, or none at the end.
     fn fill(&mut self, buffer: &mut BytesMut) -> impl Future<Output = io::Result<()>> + Send;
 }
 
-/// Where commands go.
+/// The receiver of the commands that load data.
 pub trait Sink: Send {
     /// Takes whole commands and transactions.
     fn send(&mut self, commands: &[u8]) -> impl Future<Output = Result<()>> + Send;
 }
 
-/// Delivers its bytes in pieces of this size.
+/// Bytes in memory, and the size of the pieces in which they arrive. Tests use it to cut their input anywhere.
 impl Source for (&[u8], usize) {
     async fn fill(&mut self, buffer: &mut BytesMut) -> io::Result<()> {
-        buffer.extend_from_slice(self.0.split_off(..self.1.min(self.0.len())).unwrap_or_default());
+        let (unread, piece_bytes) = self;
+        let piece = unread.split_off(..unread.len().min(*piece_bytes));
+        buffer.extend_from_slice(piece.unwrap_or_default());
         Ok(())
     }
 }
@@ -40,7 +44,7 @@ impl Sink for Vec<u8> {
 pub struct Input<S> {
     pub(crate) source: S,
     pub(crate) buffer: BytesMut,
-    /// The number of bytes that were read.
+    /// The offset of the first byte of `buffer` in the file or stream.
     pub(crate) offset: u64,
 }
 
@@ -62,7 +66,7 @@ impl<S: Source> Input<S> {
         Ok(true)
     }
 
-    /// The next bytes, without reading them.
+    /// Waits for the next bytes, and returns them without consuming them.
     pub(crate) async fn peek(&mut self, bytes: usize) -> Result<&[u8]> {
         if self.buffer.len() < bytes && !self.has(bytes).await? {
             return Err(Error::Truncated(self.offset));
@@ -76,14 +80,16 @@ impl<S: Source> Input<S> {
         self.offset += bytes as u64;
     }
 
+    /// Waits for the next bytes, and consumes them.
     pub(crate) async fn take(&mut self, bytes: usize) -> Result<Bytes> {
         self.peek(bytes).await?;
         self.offset += bytes as u64;
         Ok(self.buffer.split_to(bytes).freeze())
     }
 
-    /// The next line that is not empty, without its end.
+    /// Consumes lines until one is not empty, and returns that line without its line break.
     pub(crate) async fn line(&mut self) -> Result<Bytes> {
+        // The bytes at the start of the buffer that contain no line break.
         let mut searched = 0;
         loop {
             self.peek(searched + 1).await?;
