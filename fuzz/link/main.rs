@@ -50,7 +50,8 @@ fn read(format: &str, bytes: &[u8], step: usize) -> (Vec<u8>, bool) {
 
 /// The state after the commands, and whether all of them were applied.
 fn apply(commands: &[u8], follows: bool) -> (View, bool) {
-    let link = Link { id: 1, follows, is_loading: !follows, positions: vec![LinkPosition::default()], ..Link::default() };
+    let link =
+        Link { id: 1, follows, is_loading: !follows, positions: vec![LinkPosition::default()], ..Link::default() };
     let limits = [("write-memory-limit", 4 << 20), ("script-work-limit", 2)];
     let steps = [
         LinkStep::Set(link.clone()),

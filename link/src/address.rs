@@ -1,10 +1,12 @@
-//! The address of a source, and what a link needs to log in there.
+//! The address of a source or a site, and the credentials with which this tenant logs in there.
 
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-/// Secrets. Invariant: they are in no log entry, backup, log line or response.
+/// The secrets for logging in at another server.
+///
+/// Invariant: they are in no log entry, backup, log line or response.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Credentials {
@@ -16,8 +18,8 @@ pub struct Credentials {
     pub authorities: Option<String>,
     /// A client certificate and its key, in PEM format.
     pub identity: Option<String>,
-    /// A node that is known only by its IP address may have the certificate of this host. It follows from the link's
-    /// addresses.
+    /// A node that is known only by its IP address may have the certificate of this host. It is the first host name
+    /// among the link's addresses.
     #[serde(skip)]
     pub server_name: Option<String>,
 }
@@ -25,8 +27,9 @@ pub struct Credentials {
 impl Credentials {
     /// Returns these credentials for a link whose operator has given these addresses, which determine `server_name`.
     pub(crate) fn for_sources(self, sources: &[String]) -> Self {
+        let has_tls = self.authorities.is_some();
         let name = sources.iter().filter_map(|source| host_of(source)).find(|host| host.parse::<IpAddr>().is_err());
-        Self { server_name: name.filter(|_| self.authorities.is_some()).map(str::to_owned), ..self }
+        Self { server_name: name.filter(|_| has_tls).map(str::to_owned), ..self }
     }
 }
 
@@ -51,7 +54,7 @@ impl Url {
     /// Parses a URL, or `HOST[:PORT]`.
     ///
     /// # Errors
-    /// What is wrong. It never quotes the text, which may contain a password.
+    /// If the URL is invalid. The error never quotes the URL, which may contain a password.
     pub fn parse(text: &str) -> Result<Self, &'static str> {
         Self::parse_with(text, None)
     }
@@ -68,43 +71,51 @@ impl Url {
             "rediss" | "valkeys" => true,
             _ => return Err("expected redis://HOST:PORT or rediss://HOST:PORT"),
         };
+
         let (login, address) = rest.rsplit_once('@').unwrap_or(("", rest));
         // As in redis-cli, a single word is otherwise the password.
         let single_word = if separate_password.is_some() { (login, "") } else { ("", login) };
         let (user, password) = login.split_once(':').unwrap_or(single_word);
+        let credentials =
+            Credentials { user: percent_decoded(user), password: percent_decoded(password), ..Credentials::default() };
+
         let (address, db) = address.split_once('/').unwrap_or((address, ""));
         if !matches!(db, "" | "0") {
             return Err("a link copies all databases: remove everything after the port");
         }
+
+        // An IPv6 address without a port ends with a bracket.
         let has_port = address.contains(':') && !address.ends_with(']');
         let address = if has_port { address.to_owned() } else { format!("{address}:6379") };
-        let credentials =
-            Credentials { user: unescaped(user), password: unescaped(password), ..Credentials::default() };
         host_of(&address).ok_or("the host or the port is invalid")?;
         Ok(Self { address, has_tls, credentials })
     }
 }
 
-/// The host in `HOST:PORT`, if both are valid.
+/// Returns the host in `HOST:PORT`, if both are valid.
 pub(crate) fn host_of(address: &str) -> Option<&str> {
     let (host, port) = address.rsplit_once(':')?;
     let host = host.trim_start_matches('[').trim_end_matches(']');
-    let is_valid =
-        (1..256).contains(&host.len()) && host.bytes().all(|c| c.is_ascii_alphanumeric() || b".-_:".contains(&c));
-    (is_valid && port.parse::<u16>().ok()? > 0).then_some(host)
+
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b".-_:".contains(&byte);
+    let is_host_valid = (1..256).contains(&host.len()) && host.bytes().all(is_allowed);
+    let is_port_valid = port.parse::<u16>().is_ok_and(|port| port > 0);
+    (is_host_valid && is_port_valid).then_some(host)
 }
 
-/// `HOST:PORT`, if both are valid.
-pub(crate) fn joined(host: &str, port: &str) -> Option<String> {
+/// Returns `HOST:PORT`, if both are valid.
+pub(crate) fn join_address(host: &str, port: &str) -> Option<String> {
     let address = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
     host_of(&address).is_some().then_some(address)
 }
 
-fn unescaped(text: &str) -> Option<String> {
+/// Decodes the `%XX` escapes of a part of a URL. Any other `%` stays. Returns `None` for an empty text.
+fn percent_decoded(text: &str) -> Option<String> {
     let mut parts = text.split('%');
     let mut bytes = parts.next()?.as_bytes().to_vec();
     for part in parts {
-        match part.split_at_checked(2).and_then(|(hex, rest)| Some((u8::from_str_radix(hex, 16).ok()?, rest))) {
+        let escape = part.split_at_checked(2).and_then(|(hex, rest)| Some((u8::from_str_radix(hex, 16).ok()?, rest)));
+        match escape {
             Some((byte, rest)) => bytes.extend([byte].iter().chain(rest.as_bytes())),
             None => bytes.extend(b"%".iter().chain(part.as_bytes())),
         }

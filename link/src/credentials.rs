@@ -16,60 +16,93 @@ use quorate_shard::shard::executor::Executor;
 use crate::address::Credentials;
 use crate::error::{Error, Result};
 
-const TIMEOUT: Duration = Duration::from_secs(2);
+/// How long another member may take to return its credentials.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The credentials of one link, with its id. They are useless to another link, which may name other hosts.
+/// Credentials, and the id under which the replicated state refers to them. Another link or site cannot use them,
+/// because it may name other hosts.
+#[derive(Clone)]
+pub(crate) struct StoredCredentials {
+    pub(crate) id: u64,
+    pub(crate) credentials: Credentials,
+}
+
+impl StoredCredentials {
+    /// Encodes the contents of the file: a JSON array of the id and the credentials.
+    fn encode(&self) -> Vec<u8> {
+        serde_json::to_vec(&(self.id, &self.credentials)).unwrap_or_default()
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let (id, credentials) = serde_json::from_slice(bytes).ok()?;
+        Some(Self { id, credentials })
+    }
+}
+
+/// This member's copy of a tenant's credentials. A tenant has one set at most.
 pub(crate) struct CredentialStore {
     path: PathBuf,
-    held: Mutex<Option<(u64, Credentials)>>,
+    stored: Mutex<Option<StoredCredentials>>,
 }
 
 impl CredentialStore {
+    /// Reads the file. A missing or damaged file counts as empty, because other members have copies.
     pub(crate) fn open(path: PathBuf) -> Arc<Self> {
-        let stored = if cfg!(madsim) { None } else { std::fs::read(&path).ok() };
-        Arc::new(Self { held: Mutex::new(stored.and_then(|bytes| serde_json::from_slice(&bytes).ok())), path })
+        let bytes = if cfg!(madsim) { None } else { std::fs::read(&path).ok() };
+        let stored = bytes.and_then(|bytes| StoredCredentials::decode(&bytes));
+        Arc::new(Self { path, stored: Mutex::new(stored) })
     }
 
-    pub(crate) fn get(&self, link: u64) -> Option<Credentials> {
-        self.held.lock().clone().filter(|(id, _)| *id == link).map(|(_, credentials)| credentials)
+    /// Returns the credentials with this id, if this member has them.
+    pub(crate) fn get(&self, id: u64) -> Option<Credentials> {
+        self.stored().filter(|stored| stored.id == id).map(|stored| stored.credentials)
     }
 
-    pub(crate) fn held(&self) -> Option<(u64, Credentials)> {
-        self.held.lock().clone()
+    pub(crate) fn stored(&self) -> Option<StoredCredentials> {
+        self.stored.lock().clone()
     }
 
-    /// The link to which they belong.
-    pub(crate) fn owner(&self) -> Option<u64> {
-        self.held.lock().as_ref().map(|(id, _)| *id)
+    pub(crate) fn stored_id(&self) -> Option<u64> {
+        self.stored.lock().as_ref().map(|stored| stored.id)
     }
 
-    pub(crate) async fn set(&self, held: Option<(u64, Credentials)>) -> Result<()> {
-        let (path, json) = (self.path.clone(), held.as_ref().map(|held| serde_json::to_vec(held).unwrap_or_default()));
-        *self.held.lock() = held;
-        let stored =
-            blocking(move || json.map_or_else(|| std::fs::remove_file(&path), |json| write_whole(&path, &json))).await;
-        stored.flatten().map_err(|error| Error::Temporary(format!("cannot write {}: {error}", self.path.display())))
+    /// Replaces the credentials, in memory and in the file. `None` removes the file.
+    pub(crate) async fn set(&self, stored: Option<StoredCredentials>) -> Result<()> {
+        let json = stored.as_ref().map(StoredCredentials::encode);
+        *self.stored.lock() = stored;
+
+        let path = self.path.clone();
+        let write = move || match json {
+            Some(json) => write_whole(&path, &json),
+            None => std::fs::remove_file(&path),
+        };
+        let written = blocking(write).await.flatten();
+        written.map_err(|error| Error::Temporary(format!("cannot write {}: {error}", self.path.display())))
     }
 
-    /// The credentials of a link, if necessary from another member. `lost` is the error if none has them.
-    pub(crate) async fn fetch(&self, link: u64, executor: &Executor, lost: &str) -> Result<Credentials> {
-        if let Some(credentials) = self.get(link) {
+    /// Returns the credentials with this id, if necessary from another member of the primary group. Fails with the text
+    /// `if_lost` if no member has them.
+    pub(crate) async fn fetch(&self, id: u64, primary: &Executor, if_lost: &str) -> Result<Credentials> {
+        if let Some(credentials) = self.get(id) {
             return Ok(credentials);
         }
-        let (group, request) = (executor.group(), Bytes::copy_from_slice(&link.to_be_bytes()));
+
+        let group = primary.group();
         let members = group.members();
-        let others = members.iter().map(|(id, ..)| *id).filter(|id| *id != group.member_id());
-        let answers =
-            join_all(others.map(|id| executor.node().call(id, group.service(CREDENTIALS), request.clone(), TIMEOUT)))
-                .await;
+        let others = members.iter().map(|(member, ..)| *member).filter(|member| *member != group.member_id());
+        let request = Bytes::copy_from_slice(&id.to_be_bytes());
+        let ask = |member| primary.node().call(member, group.service(CREDENTIALS), request.clone(), FETCH_TIMEOUT);
+        let answers = join_all(others.map(ask)).await;
+
         let found =
             answers.into_iter().flatten().find_map(|answer| serde_json::from_slice::<Credentials>(&answer).ok());
-        let credentials = found.ok_or_else(|| Error::Temporary(lost.into()))?;
-        self.set(Some((link, credentials.clone()))).await.map(|()| credentials)
+        let credentials = found.ok_or_else(|| Error::Temporary(if_lost.into()))?;
+        self.set(Some(StoredCredentials { id, credentials: credentials.clone() })).await?;
+        Ok(credentials)
     }
 }
 
-/// A request is the id of a link; the response is its credentials, or empty.
+/// A request is an id. The response is its credentials in JSON, or empty.
 impl Service for CredentialStore {
     fn call(&self, _from: MemberId, body: Bytes) -> BoxFuture<Pieces> {
         let credentials = body.first_chunk().and_then(|id| self.get(u64::from_be_bytes(*id)));

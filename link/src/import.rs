@@ -49,7 +49,8 @@ pub async fn read_file<S: Source>(
     Ok(())
 }
 
-/// Returns whether the rest of the input is an append-only file: it is empty, or begins with a command or an annotation.
+/// Returns whether the rest of the input is an append-only file: it is empty, or begins with a command or an
+/// annotation.
 async fn is_at_commands<S: Source>(input: &mut Input<S>) -> Result<bool> {
     let is_at_end = !input.has(1).await?;
     Ok(is_at_end || matches!(input.buffer[0], b'*' | b'#'))

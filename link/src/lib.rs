@@ -1,39 +1,53 @@
-//! Links: they copy data into a group, from files or from a live server, and exchange changes between sites.
+//! Copies data into a tenant from files or from a live server, and exchanges changes between sites.
 //!
-//! Every file or server becomes a stream of Redis commands, which the keyspace applies exactly once
-//! ([`quorate_keyspace::Link`]).
+//! A *link* turns its *source* into a stream of Redis commands, which the keyspace applies exactly once
+//! ([`quorate_keyspace::Link`]). It either *imports* files, or *follows* a server until the operator promotes the
+//! tenant. The other sites of a tenant are its *peers*. [`Links`] is a member's state for both.
 //!
-//! | module | contents |
+//! | shared modules | contents |
+//! |---|---|
+//! | [`links`] | [`Links`], and what operators do with a link |
+//! | [`address`], `credentials`, `connection` | reaching another server |
+//!
+//! | modules for links | contents |
 //! |---|---|
 //! | [`input`], `spool` | bytes from a file or a socket |
 //! | [`rdb`], [`stream`], [`import`] | the formats: RDB files, commands, and files with either |
-//! | [`address`], `connection`, `credentials`, `source` | finding and reaching the nodes of a source |
+//! | `description`, [`state`], `writer` | the link's replicated state, and the units that change it |
+//! | `source`, `refusal` | finding the nodes of a source, and whether they accept a replica |
 //! | `cluster` | the masters of a Redis Cluster, and keys that move between them |
-//! | [`state`], [`links`] | the link's replicated state, and what operators do with it |
 //! | [`follow`] | the leader's task that acts as a replica |
 //! | `scan`, `notifications` | what that task does if the source refuses replicas |
-//! | [`promote`], [`verify`] | the cut-over, and the comparison before it |
-//! | [`sites`], `site_status`, `site_checks` | what operators do with a site, what they see of it, and its warnings |
-//! | [`site_contacts`] | each member's task that sends messages and reads to other sites, and compares clocks |
+//! | [`verify`], `key_reads` | the comparison with the source |
+//! | [`promote`] | the cut-over |
+//!
+//! | modules for sites | contents |
+//! |---|---|
+//! | [`sites`], `site_status` | what operators do with a site, and what they see of it |
+//! | `peer`, `peer_status` | a connection to a peer, and what a member has observed of its peers |
+//! | [`sender`] | the task of each shard's leader that sends its changes |
+//! | [`site_contacts`] | each member's task that sends messages and reads to peers, and compares clocks |
 //! | [`site_verify`] | the comparison of sites |
-//! | [`sender`], `peer`, `window` | the leader's task that sends a site's changes, and its connections |
 
 pub mod address;
 mod cluster;
 mod connection;
 mod credentials;
+mod description;
 mod error;
 pub mod follow;
 pub mod import;
 pub mod input;
+mod key_reads;
 pub mod links;
 mod notifications;
 mod peer;
+mod peer_status;
 pub mod promote;
 pub mod rdb;
+mod refusal;
 mod scan;
 pub mod sender;
-mod site_checks;
 pub mod site_contacts;
 mod site_status;
 pub mod site_verify;
@@ -43,7 +57,7 @@ mod spool;
 pub mod state;
 pub mod stream;
 pub mod verify;
-mod window;
+mod writer;
 
 pub use error::Error;
 pub use links::Links;

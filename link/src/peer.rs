@@ -1,6 +1,7 @@
-//! A connection to a member of another site. Invariant: no error of this module contains the token.
+//! A connection to a member of a *peer*, which is another site of the same tenant. It uses the peer's port for clients.
+//!
+//! Invariant: no error of this module contains the token.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -8,9 +9,9 @@ use futures_util::FutureExt;
 use quorate_keyspace::CmdError;
 use quorate_keyspace::base::resp::put_command;
 use quorate_keyspace::sites::compare::{Answer, Query};
-use quorate_keyspace::sites::{Cursor, Reply, Site};
-use quorate_raft::{GroupId, MemberId};
-use tokio::time::{Instant, timeout};
+use quorate_keyspace::sites::{Reply, Site};
+use quorate_raft::MemberId;
+use tokio::time::timeout;
 
 use crate::address::{Credentials, host_of};
 use crate::connection::{self, Connection};
@@ -22,61 +23,26 @@ pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// its own timeout.
 const PART_BYTES: usize = 512 << 10;
 
-/// What the leader knows about its sender for one peer.
-#[derive(Clone, Default)]
-pub(crate) struct SenderStatus {
-    /// Whether the peer has accepted a page on the present connection.
-    pub(crate) is_connected: bool,
-    pub(crate) sent_bytes: u64,
-    pub(crate) error: Option<String>,
-    /// The last cursor for the peer's rounds, and when the sender has seen it change.
-    pub(crate) cursor: Option<Cursor>,
-    pub(crate) advanced_at: Option<Instant>,
-}
-
-impl SenderStatus {
-    pub(crate) fn observe(&mut self, cursor: Cursor) {
-        if self.cursor.replace(cursor).is_some_and(|before| before != cursor) {
-            self.advanced_at = Some(Instant::now());
-        }
-    }
-}
-
-/// The bytes that all shards have sent to one peer. The total never falls, although leaders change and restart.
-#[derive(Default)]
-pub(crate) struct Traffic {
-    pub(crate) total: u64,
-    reported: BTreeMap<(GroupId, MemberId), u64>,
-}
-
-impl Traffic {
-    /// Records the count of a shard's leader.
-    pub(crate) fn observe(&mut self, sender: (GroupId, MemberId), bytes: u64) {
-        self.total += bytes.saturating_sub(self.reported.insert(sender, bytes).unwrap_or(0));
-    }
-}
-
-/// The member that has answered [`Peer::time`].
+/// A member's reply to [`Peer::time`].
 #[derive(Clone, Copy)]
-pub(crate) struct Answerer {
+pub(crate) struct TimeReply {
+    /// The id of the member's site.
     pub(crate) site: u16,
     pub(crate) member: MemberId,
     pub(crate) now_ms: u64,
 }
 
-/// What a member has learned about a peer besides its changes.
-#[derive(Clone, Copy, Default)]
-pub(crate) struct Contact {
-    /// The time of its last round. A new list of sites erases that from the cursors.
-    pub(crate) round_ms: u64,
-    /// Whether it lags, and has not answered since that began.
-    pub(crate) is_down: bool,
-    /// By how much its clock is ahead, if it has said so quickly.
-    pub(crate) clock_skew_ms: Option<i64>,
+/// The reply of a site that has accepted [`Peer::join`].
+pub(crate) struct JoinReply {
+    /// All sites, including the new one.
+    pub(crate) list: Vec<Site>,
+    pub(crate) colocation_rules: Vec<String>,
 }
 
+/// A connection that sends subcommands of SITE. It is not `Sync`, so async functions borrow it mutably.
 pub(crate) struct Peer {
     connection: Connection,
+    /// The secret of the sites, which is the first argument of every request.
     token: Vec<u8>,
 }
 
@@ -91,10 +57,12 @@ impl Peer {
 
     /// Sends a subcommand of SITE, without waiting for its reply. Returns its size.
     async fn send(&mut self, name: &str, args: &[&[u8]]) -> Result<usize> {
+        let start: [&[u8]; 3] = [b"SITE", name.as_bytes(), &self.token];
         let mut command = Vec::new();
-        put_command(&mut command, &[&[&b"SITE"[..], name.as_bytes(), &self.token[..]][..], args].concat());
+        put_command(&mut command, &[&start[..], args].concat());
+
         for part in command.chunks(PART_BYTES) {
-            self.connection.send(part).await.map_err(|error| self.lost(&error))?;
+            self.connection.send(part).await.map_err(|error| self.connection_error(&error))?;
         }
         Ok(command.len())
     }
@@ -107,15 +75,16 @@ impl Peer {
 
     /// Waits until a reply begins, or the connection fails. Cancelling this loses nothing.
     pub(crate) async fn readable(&mut self) -> Result<()> {
-        self.connection.input.has(1).await.map(drop).map_err(|error| self.lost(&error))
+        self.connection.input.has(1).await.map(drop).map_err(|error| self.connection_error(&error))
     }
 
+    /// Like [`Peer::reply`], but does not decode the reply.
     async fn receive(&mut self) -> Result<connection::Reply> {
         let reply = timeout(REPLY_TIMEOUT, self.connection.reply()).await;
-        reply.map_err(|_| self.silent())?.map_err(|error| self.lost(&error))
+        reply.map_err(|_| self.timeout_error())?.map_err(|error| self.connection_error(&error))
     }
 
-    /// The reply to the oldest request.
+    /// Waits for the reply to the oldest request.
     pub(crate) async fn reply(&mut self) -> Result<Reply> {
         let reply = self.receive().await?;
         Ok(decode(&reply, &self.token))
@@ -127,36 +96,43 @@ impl Peer {
         self.reply().await
     }
 
-    /// Adds a site. Returns the list of sites, and the colocation rules.
-    pub(crate) async fn join(&mut self, site: &Site, databases: u16) -> Result<(Vec<Site>, Vec<String>)> {
+    /// Asks the peer to add a site with this number of databases.
+    pub(crate) async fn join(&mut self, site: &Site, databases: u16) -> Result<JoinReply> {
         self.send("JOIN", &[&Site::encode_list(std::slice::from_ref(site)), databases.to_string().as_bytes()]).await?;
         let reply = self.receive().await?;
+
+        // A success is an array of the list and the rules, and an error stands alone.
         let (first, rules) = reply.items().split_first().unwrap_or((&reply, &[]));
         match decode(first, &self.token) {
-            Reply::List(list) => Ok((list, rules.iter().map(|rule| rule.text().to_owned()).collect())),
+            Reply::List(list) => {
+                Ok(JoinReply { list, colocation_rules: rules.iter().map(|rule| rule.text().to_owned()).collect() })
+            }
             other => Err(self.unexpected(&other)),
         }
     }
 
     /// Sends a query of a comparison to the site with this id.
     pub(crate) async fn compare(&mut self, to: u16, query: &Query) -> Result<Answer> {
-        let (to, query) = (to.to_string(), query.encode());
+        let to = to.to_string();
+        let query = query.encode();
         let args = Vec::from_iter([to.as_bytes()].into_iter().chain(query.chunks(PART_BYTES)));
         self.send("COMPARE", &args).await?;
+
         let reply = self.receive().await?;
-        let answer = if let connection::Reply::Error(_) = reply { None } else { Answer::decode(reply.bytes()).ok() };
+        let answer = if reply.is_error() { None } else { Answer::decode(reply.bytes()).ok() };
         answer.ok_or_else(|| self.unexpected(&decode(&reply, &self.token)))
     }
 
     /// Asks who answers at this address, and for the time there. `None` if that member is too old to know the request.
-    pub(crate) async fn time(&mut self) -> Result<Option<Answerer>> {
+    pub(crate) async fn time(&mut self) -> Result<Option<TimeReply>> {
         self.send("TIME", &[]).await?;
         let reply = self.receive().await?;
-        let numbers = Vec::from_iter(
-            reply.items().iter().filter_map(|number| number.text().parse().ok().map(i64::cast_unsigned)),
-        );
+
+        // RESP has only signed integers.
+        let number_in = |item: &connection::Reply| item.text().parse().ok().map(i64::cast_unsigned);
+        let numbers = Vec::from_iter(reply.items().iter().filter_map(number_in));
         match (&reply, &numbers[..]) {
-            (_, &[site, member, now_ms]) => Ok(Some(Answerer { site: site as u16, member, now_ms })),
+            (_, &[site, member, now_ms]) => Ok(Some(TimeReply { site: site as u16, member, now_ms })),
             (connection::Reply::Error(text), _) if text.starts_with("ERR unknown subcommand") => Ok(None),
             _ => Err(self.unexpected(&decode(&reply, &self.token))),
         }
@@ -176,15 +152,16 @@ impl Peer {
         self.readable().now_or_never().is_some()
     }
 
-    fn lost(&self, error: &Error) -> Error {
+    fn connection_error(&self, error: &Error) -> Error {
         Error::Temporary(format!("lost the connection to {}: {error}", self.connection.address))
     }
 
-    pub(crate) fn silent(&self) -> Error {
+    /// Returns the error for a peer that has not answered in time.
+    pub(crate) fn timeout_error(&self) -> Error {
         Error::Temporary(format!("{} does not respond", self.connection.address))
     }
 
-    /// The error for a reply that ends the exchange. It is fatal if an operator has to act.
+    /// Returns the error for a reply that ends the exchange. It is fatal if an operator has to act.
     pub(crate) fn unexpected(&self, reply: &Reply) -> Error {
         let address = &self.connection.address;
         match reply {
@@ -210,8 +187,10 @@ impl Peer {
     }
 }
 
-/// Converts a reply. A server that lacks SITE quotes the arguments, so errors are stripped of the token.
+/// Converts a reply of RESP into that of a site. A server that lacks SITE quotes the arguments, so errors are stripped
+/// of the token.
 fn decode(reply: &connection::Reply, token: &[u8]) -> Reply {
+    // `Reply::decode` expects RESP, and ignores the length of a string.
     let resp: Bytes = match reply {
         connection::Reply::Error(text) if text.starts_with("ERR unknown command") => {
             "-ERR unknown command SITE. Check the address, and upgrade that server".into()
@@ -220,6 +199,7 @@ fn decode(reply: &connection::Reply, token: &[u8]) -> Reply {
         connection::Reply::Text(text) if &text[..] == b"OK" => return Reply::Done,
         other => [&b"$\r\n"[..], other.bytes(), b"\r\n"].concat().into(),
     };
+
     const FOREIGN: CmdError = CmdError::fixed("ERR this is no reply of a site. Check the address");
     Reply::decode(&resp).unwrap_or(Reply::Refused(FOREIGN))
 }

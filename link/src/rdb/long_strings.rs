@@ -59,7 +59,8 @@ impl<S: Source, K: Sink> Reader<'_, S, K> {
         Ok(())
     }
 
-    /// Writes a block at this offset of a string. It omits the zeros at both ends, so that a sparse string stays sparse.
+    /// Writes a block at this offset of a string. It omits the zeros at both ends, so that a sparse string stays
+    /// sparse.
     async fn send_block(&mut self, key: &[u8], offset: usize, block: &[u8], rest: Rest) -> Parsed {
         if rest == Rest::Follows && block == &ZEROS[..block.len()] {
             return Ok(());

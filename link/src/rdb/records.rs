@@ -66,7 +66,9 @@ impl<S: Source, K: Sink> Reader<'_, S, K> {
                 }
                 // For LOAD, 0 means no expiry. So the earliest time is 1.
                 opcode::EXPIRY_SECONDS => expiry_ms = Some((self.little_endian(4).await? * 1000).max(1)),
-                opcode::EXPIRY_MS => expiry_ms = Some(self.little_endian(8).await?.cast_signed().max(1).cast_unsigned()),
+                opcode::EXPIRY_MS => {
+                    expiry_ms = Some(self.little_endian(8).await?.cast_signed().max(1).cast_unsigned())
+                }
                 opcode::DATABASE_SIZES => self.fields(&[Number; 2]).await?,
                 opcode::SLOT_SIZES => self.fields(&[Number; 3]).await?,
                 opcode::PROPERTY => self.property().await?,

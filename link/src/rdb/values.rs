@@ -52,7 +52,8 @@ impl<S: Source, K: Sink> Reader<'_, S, K> {
             value_type::MODULE => {
                 let module = self.number().await?;
                 if !knows_module(module) {
-                    let kind = "values of modules other than JSON documents of version 2 or later and Redis' Bloom filters";
+                    let kind =
+                        "values of modules other than JSON documents of version 2 or later and Redis' Bloom filters";
                     self.leave_out(&key, kind)?;
                     return self.skip_module_fields().await;
                 }
