@@ -6,6 +6,7 @@
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quorate_raft::Signal;
 use tokio::time::{Instant, timeout};
 
@@ -28,6 +29,26 @@ impl RateCaps {
         self.requests.per_second() | self.written_bytes.per_second() != 0
     }
 
+    /// Takes both amounts if the caps admit them at once, and otherwise neither. Returns whether it did. It never
+    /// overtakes a client that waits.
+    #[doc(hidden)]
+    pub fn try_take(&self, requests: usize, written_bytes: usize) -> bool {
+        let now = Instant::now();
+        let mut of_requests = self.requests.account.lock();
+        let mut of_bytes = self.written_bytes.account.lock();
+
+        let Some(request_debt) = of_requests.debt_at_once(requests, self.requests.per_second(), now) else {
+            return false;
+        };
+        let Some(byte_debt) = of_bytes.debt_at_once(written_bytes, self.written_bytes.per_second(), now) else {
+            return false;
+        };
+
+        of_requests.debt = request_debt;
+        of_bytes.debt = byte_debt;
+        true
+    }
+
     /// The time that clients have waited together.
     pub fn delay(&self) -> Duration {
         Duration::from_micros(self.requests.delay_us.load(Relaxed) + self.written_bytes.delay_us.load(Relaxed))
@@ -38,10 +59,40 @@ impl RateCaps {
 #[derive(Debug, Default)]
 pub struct RateCap {
     per_second: AtomicU64,
-    /// Clients queue for this lock.
-    debt: tokio::sync::Mutex<Option<Debt>>,
+    account: Mutex<Account>,
+    /// The clients that have to wait queue for this lock.
+    queue: tokio::sync::Mutex<()>,
     changed: Signal,
     delay_us: AtomicU64,
+}
+
+/// What the clients of a cap owe, and how many of them wait.
+#[derive(Debug, Default)]
+struct Account {
+    debt: Option<Debt>,
+    waiters: usize,
+}
+
+impl Account {
+    /// The value of `debt` after an amount is admitted now. `None` if the amount has to wait.
+    fn debt_at_once(&self, amount: usize, per_second: u64, now: Instant) -> Option<Option<Debt>> {
+        if amount == 0 || per_second == 0 {
+            return Some(self.debt);
+        }
+        if self.waiters > 0 {
+            return None;
+        }
+        Debt::add(self.debt, amount, per_second, now).ok().map(Some)
+    }
+}
+
+/// Counts a client as waiting, until this is dropped.
+struct Waiter<'a>(&'a Mutex<Account>);
+
+impl Drop for Waiter<'_> {
+    fn drop(&mut self) {
+        self.0.lock().waiters -= 1;
+    }
 }
 
 /// When the admitted requests are paid for, at the rate that they were admitted under.
@@ -90,16 +141,36 @@ impl RateCap {
         if amount == 0 || self.per_second() == 0 {
             return;
         }
+
         let began = Instant::now();
-        let mut debt = self.debt.lock().await;
+        let Some(_waiter) = self.take_or_join_waiters(amount, began) else { return };
+
+        let _first_in_queue = self.queue.lock().await;
         loop {
             let changed = self.changed.next();
-            match Debt::add(*debt, amount, self.per_second(), Instant::now()) {
-                Ok(more) => break *debt = Some(more),
-                Err(wait) => _ = timeout(wait, changed).await,
-            }
+            let Err(wait) = self.take_as_first(amount) else { break };
+            let _ = timeout(wait, changed).await;
         }
         self.delay_us.fetch_add(began.elapsed().as_micros() as u64, Relaxed);
+    }
+
+    /// Takes an amount if it need not wait, and then returns `None`.
+    fn take_or_join_waiters(&self, amount: usize, now: Instant) -> Option<Waiter<'_>> {
+        let mut account = self.account.lock();
+        if let Some(debt) = account.debt_at_once(amount, self.per_second(), now) {
+            account.debt = debt;
+            return None;
+        }
+
+        account.waiters += 1;
+        Some(Waiter(&self.account))
+    }
+
+    /// Takes the amount of the client that has waited longest, or returns how long it must still wait.
+    fn take_as_first(&self, amount: usize) -> Result<(), Duration> {
+        let mut account = self.account.lock();
+        account.debt = Some(Debt::add(account.debt, amount, self.per_second(), Instant::now())?);
+        Ok(())
     }
 }
 
@@ -118,6 +189,32 @@ mod tests {
             }
         }
         assert_eq!(admitted, 3110);
+    }
+
+    #[test]
+    fn a_pool_pays_both_caps_or_neither() {
+        let caps = RateCaps::default();
+        caps.requests.set(1);
+        caps.written_bytes.set(1);
+        assert!(caps.try_take(0, 1 << 20));
+
+        assert!(!caps.try_take(1 << 20, 1), "the bytes must wait");
+        assert!(caps.try_take(1 << 20, 0), "the refused requests were not paid, and reads write no bytes");
+        assert!(!caps.try_take(1, 0));
+    }
+
+    #[test]
+    fn a_pool_does_not_overtake_a_client_that_waits() {
+        let caps = RateCaps::default();
+        caps.requests.set(1);
+        assert!(caps.try_take(1 << 20, 0));
+        let waiter = caps.requests.take_or_join_waiters(1, Instant::now());
+
+        // The debt ends with its cap.
+        caps.requests.set(2);
+        assert!(!caps.try_take(1, 0));
+        drop(waiter);
+        assert!(caps.try_take(1, 0));
     }
 
     #[test]

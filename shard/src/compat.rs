@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::RwLock;
 use quorate_common::acl::Users;
-use quorate_common::config::Settings;
+use quorate_common::config::{ReadMode, Settings};
 use quorate_common::env::Env;
 use quorate_common::hub::Hub;
 use quorate_common::stop::Stop;
@@ -29,7 +29,7 @@ use crate::catalog::{DEFAULT_TENANT, TenantRecord};
 use crate::member::{Member, Planted, Seed};
 use crate::shard::engine::Engine;
 use crate::shard::executor::{
-    ClientCommand, CommitPolicy, ExecError, Executor, NotRun, SharedOutcome, Unit, UnitOutcome, WriteReplies,
+    ClientCommand, CommitPolicy, ExecError, Executor, NotRun, SharedOutcome, SharedReads, Unit, UnitOutcome, WriteReplies,
 };
 use crate::shard::{Shard, ShardConfig};
 use crate::tenant::export::{Export, Target};
@@ -513,7 +513,7 @@ impl Executor {
     /// Runs this many reads under the lease, of which `fast` have that flag. Returns the replies to those that have
     /// run, counted from the first.
     pub async fn read_shared(&self, unit: Unit, reads: usize, fast: usize) -> Bytes {
-        match self.read_together(unit, reads, fast).await {
+        match self.read_together(ReadMode::Lease, SharedReads::new(&unit, reads, fast)).await {
             SharedOutcome::Read(replies) => replies,
             _ => Bytes::new(),
         }

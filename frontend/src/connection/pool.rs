@@ -86,14 +86,13 @@ pub(crate) struct Pool {
 
 impl Pool {
     /// Takes a stream between two requests. The receiver fails if serving it has caused a panic.
-    pub(crate) fn lend(&self, stream: Stream, client: Arc<Client>) -> (RecallHandle, oneshot::Receiver<Returned>) {
+    pub(crate) fn lend(&self, stream: Stream, client: Arc<Client>, history: History) -> (RecallHandle, oneshot::Receiver<Returned>) {
         let slot = Arc::new(Slot {
             ready: self.ready.clone(),
             waiting: Mutex::default(),
             is_recalled: AtomicBool::new(false),
         });
         let ((back, returned), waker) = (oneshot::channel(), Waker::from(slot.clone()));
-        let history = History::default();
         Box::new(Connection { stream, client, history, slot: slot.clone(), waker, back }).resume();
         (RecallHandle(slot), returned)
     }
@@ -201,6 +200,10 @@ pub(crate) struct History {
     pub(crate) has_written: bool,
     pub(crate) has_published: bool,
     pub(crate) has_ended: bool,
+    /// Continues [`State::written`]: the revision for which the client's next local read waits.
+    pub(crate) written: u64,
+    /// How many of the client's next commands the pool has paid for at the rate caps, but has not run.
+    pub(crate) prepaid_commands: usize,
 }
 
 /// A lent connection.

@@ -15,6 +15,7 @@ use quorate_keyspace::error::CmdError;
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
+use super::gate::Check;
 use super::memory::running_bytes;
 use super::merges::is_merge;
 use super::routing::{Target, may_block};
@@ -63,7 +64,7 @@ impl Session {
 
         while at < calls.len() && !self.state.closing && !self.client.must_leave() {
             // The client may be killed during either wait, so the pass begins again afterwards.
-            if self.shared.rate_caps.are_set() && admitted_by != Some(self.tenant_address()) {
+            if self.gate().requires(Check::RateCaps) && admitted_by != Some(self.tenant_address()) {
                 admitted_by = Some(self.tenant_address());
                 // Boxed, to keep the future of every session small.
                 Box::pin(self.await_rate_caps(&calls[at..])).await;
@@ -137,7 +138,7 @@ impl Session {
 
         // If this command may wait, the client must not wait for the earlier replies too. If it ends subscriptions,
         // their last messages must come before its reply.
-        let needs_flush = self.shared.clients.has_pause()
+        let needs_flush = self.gate().requires(Check::Pause)
             || call.as_ref().is_ok_and(|call| may_block(call) || ends_subscriptions(call));
         if needs_flush {
             self.flush().await?;
@@ -146,13 +147,13 @@ impl Session {
         // A tenant that has joined other sites refuses most commands until it has a first copy of their data. That copy
         // may be complete on the leaders already, so catch up with them. The rare waits are boxed, to keep every
         // session's future small.
-        if self.shared.is_joining() {
+        if self.gate().requires(Check::FirstCopy) {
             Box::pin(self.see_first_copy(call)).await;
         }
 
         // The route comes first, because it decides which shard's memory counts.
         self.find_route(call);
-        if self.memory().is_eviction_behind() {
+        if self.gate().requires(Check::Eviction) {
             Box::pin(self.await_eviction(call)).await;
         }
         if self.memory_is_used_up() {
@@ -225,7 +226,7 @@ impl Session {
     fn may_begin_run(&self, entry: &Entry) -> bool {
         let is_server_command = entry.class == Class::Server;
         let answers_at_once =
-            self.shared.is_loaded() && self.state.multi.is_none() && self.state.reply == ReplyMode::On;
+            !self.gate().requires(Check::Loading) && self.state.multi.is_none() && self.state.reply == ReplyMode::On;
         if !answers_at_once || is_server_command && !is_merge(entry) {
             return false;
         }
@@ -238,7 +239,7 @@ impl Session {
         // A call without a route needs its error. A site that still copies its data accepts SITE MERGE, but no command
         // on keys.
         let has_no_route = matches!(self.route.target, Target::Nowhere(_));
-        if has_no_route || !is_server_command && self.shared.is_joining() {
+        if has_no_route || !is_server_command && self.gate().requires(Check::FirstCopy) {
             return false;
         }
 
@@ -249,7 +250,7 @@ impl Session {
 
         // For some commands, such as local reads, no leader checks the user again. They need a recent copy of the users
         // here.
-        let needs_newer_users = self.relies_on_copy(entry) && self.shared.users.is_outdated();
+        let needs_newer_users = self.relies_on_copy(entry) && self.gate().requires(Check::OutdatedUsers);
         !needs_newer_users
     }
 

@@ -14,6 +14,7 @@ use quorate_keyspace::spec::flag;
 use quorate_shard::shard::executor::{CommitPolicy, ExecError, WriteReplies};
 use tokio::time::Instant;
 
+use super::gate::Check;
 use super::routing::{Order, Target, may_block};
 use super::runs::{read_all, unit_of};
 use super::search::drops_documents;
@@ -63,7 +64,7 @@ impl Session {
         {
             return self.fail(error, run.len()).await;
         }
-        if self.shared.clients.has_pause() && !self.may_begin(run).await {
+        if self.gate().requires(Check::Pause) && !self.may_begin(run).await {
             return;
         }
 
@@ -175,8 +176,8 @@ impl Session {
             // rest.
             let lacks_memory = || {
                 self.memory_is_used_up()
-                    || self.memory().is_eviction_behind()
-                    || self.shared.metrics.local.is_full_of_write_replies()
+                    || self.gate().requires(Check::Eviction)
+                    || self.gate().requires(Check::WriteReplies)
             };
             if left > 0 && lacks_memory() {
                 self.unanswered = left;
@@ -316,13 +317,5 @@ impl Session {
         };
         self.end_read(tracked, seen_revision);
         answered
-    }
-
-    /// How this client's reads make sure that they are current. READONLY allows stale ones, unless
-    /// `linearizable-readonly` is set.
-    pub(super) fn read_mode(&self) -> ReadMode {
-        let settings = &self.shared.settings;
-        let accepts_stale_reads = self.state.read_only && !settings.linearizable_readonly();
-        if accepts_stale_reads { ReadMode::Local } else { settings.read_mode() }
     }
 }

@@ -26,7 +26,7 @@ use super::plain::{self, Kind, Pipeline};
 use super::socket::READ_BYTES;
 use super::{CLOSING, Session};
 use crate::connection::memory::Part;
-use crate::connection::pool::{Pool, Progress, Returned, Terms};
+use crate::connection::pool::{History, Pool, Progress, Returned, Terms};
 use crate::connection::registry::Client;
 use crate::connection::state::{ReplyMode, State};
 use crate::dispatch::Resolved;
@@ -44,12 +44,21 @@ pub(super) struct Lending {
     terms: Option<Terms>,
     /// How many plain batches the session still runs itself; see [`BATCHES_AFTER_FUTILE_LOAN`].
     batches_to_keep: u8,
+    /// See [`History::prepaid_commands`].
+    prepaid_commands: usize,
 }
 
 impl Lending {
     /// Whether the session should call [`Session::lend`] at its next chance.
     pub(super) fn is_due(&self) -> bool {
         self.terms.is_some()
+    }
+
+    /// Returns for how many of the next `commands` a pool has paid at the rate caps. They then count as spent.
+    pub(super) fn spend_prepaid(&mut self, commands: usize) -> usize {
+        let spent = self.prepaid_commands.min(commands);
+        self.prepaid_commands -= spent;
+        spent
     }
 }
 
@@ -117,7 +126,7 @@ impl Session {
         }
 
         let terms = self.pool_terms();
-        if !plain::is_usual(&self.shared, &terms, &self.state) {
+        if plain::pass_gate(&self.shared, &terms, &self.state).is_none() {
             return;
         }
 
@@ -178,7 +187,8 @@ impl Session {
         self.socket.stream.placement.release();
         self.client.charge(Part::Input, 0);
         let stream = self.socket.take_stream();
-        let (lent, mut returned) = self.lending.pool.insert(pool).lend(stream, self.client.clone());
+        let history = History { written: self.state.written, ..History::default() };
+        let (lent, mut returned) = self.lending.pool.insert(pool).lend(stream, self.client.clone(), history);
 
         // A recall only asks for the connection. It then comes back like any other, once its commands have their
         // replies.
@@ -215,7 +225,9 @@ impl Session {
 
     /// Resumes with a connection that a pool has returned, and sends the replies that the pool has left. Returns false
     /// if the connection has to be closed.
-    async fn take_back(&mut self, Returned { stream, input, output, partial, history }: Returned) -> Result<bool> {
+    async fn take_back(&mut self, returned: Returned) -> Result<bool> {
+        let Returned { stream, input, output, partial, history } = returned;
+
         // The session's loop finds the requests that have not run as new input. They are copied, because they are a
         // slice of the pool's buffer, which a slow client must not keep in memory.
         self.socket.stream.inner = stream;
@@ -226,11 +238,11 @@ impl Session {
         if !history.has_run {
             self.lending.batches_to_keep = BATCHES_AFTER_FUTILE_LOAN;
         }
+        self.lending.prepaid_commands = history.prepaid_commands;
         self.state.has_published |= history.has_published;
-        // Local reads wait for this revision. With several shards, `find_route` sets it again for the shard of each
-        // command.
+        // With several shards, `find_route` sets this again for the shard of each command.
+        self.state.written = history.written;
         if history.has_written {
-            self.state.written = self.shared.groups().primary().acknowledged();
             self.socket.owe_write_replies();
         }
 

@@ -7,6 +7,7 @@ use quorate_common::hub::Take;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
 use tokio::time::Instant;
 
+use super::gate::Check;
 use super::Session;
 use crate::dispatch::{Admitted, Entry, Permit, ServerCx};
 
@@ -26,7 +27,7 @@ async fn merge(cx: &ServerCx<'_>, permit: Permit<'_>) -> Bytes {
 impl Session {
     /// Runs adjacent calls of SITE MERGE.
     pub(super) async fn merges(&mut self, run: Admitted<'_>) {
-        if self.shared.clients.has_pause() && !self.may_begin(run).await {
+        if self.gate().requires(Check::Pause) && !self.may_begin(run).await {
             return;
         }
         self.client.count_as_replica(&self.shared.metrics);

@@ -12,6 +12,7 @@
 //! | *unit* | a run of writes or of reads, encoded for the executor of its shard |
 //! | *route* | the shard or shards on which a call runs (`routing.rs`) |
 //! | *rate caps* | an operator's limits on a tenant's requests and written bytes per second |
+//! | *gate* | says which checks, such as a pause or the rate caps, a command must pass now (`gate.rs`) |
 //! | *notice* | what the server sends without a request, such as a message or an invalidation |
 //! | *steps* | estimated CPU time ([`quorate_common::offload`]) |
 //! | *turn* | the steps that a tenant may use on the IO threads, before its tasks wait for those of other tenants |

@@ -6,6 +6,7 @@
 use quorate_common::resp::{Command, Limits, Parser};
 use quorate_keyspace::error::CmdError;
 
+use super::gate::Check;
 use super::effort::Size;
 use super::{SENTINEL_ITEMS, Session};
 use crate::context::Port;
@@ -72,7 +73,7 @@ impl Session {
         // A batch waits for the tenant's rate caps as a whole. So it is limited to a *portion*, the amount that one
         // client may take at once while others wait. The Sentinel port has no rate caps.
         let caps = &self.shared.rate_caps;
-        if caps.are_set() {
+        if self.gate().requires(Check::RateCaps) {
             return BatchLimits {
                 commands: BATCH_COMMANDS.min(caps.requests.portion()),
                 bytes: BATCH_BYTES.min(caps.written_bytes.portion()),

@@ -2,7 +2,7 @@
 //!
 //! Sessions lend their connections to it (`lending.rs`), and `connection/pool.rs` tells it which of them have input.
 //! The task works in *rounds*. A round reads each ready connection once; the commands of one such read are a
-//! *pipeline*, even if there is only one. All reads then run under one lock and one check of the leader's lease. The
+//! *pipeline*, even if there is only one. All reads then run under one lock and share the cost of `read-mode`. The
 //! writes of all pipelines with a single command form one unit, as do all single scripts. The connections have no
 //! buffers and no timers of their own.
 //!
@@ -13,8 +13,8 @@
 //!
 //! | file in `plain/` | job |
 //! |---|---|
-//! | `conditions.rs` | which commands a pool runs, and in which states of the tenant |
-//! | `round.rs` | reads the sockets, and sorts the commands into bundles |
+//! | `conditions.rs` | which commands a pool runs, and its rule for each check of the gate |
+//! | `round.rs` | reads the sockets, pays the rate caps, and sorts the commands into bundles |
 //! | `reads.rs`, `writes.rs` | run a bundle on one shard |
 //! | `sharded.rs` | queues the commands by shard instead, if the tenant has several |
 //! | `replies.rs` | sends the replies, and records the statistics |
@@ -38,7 +38,8 @@ use bytes::Bytes;
 use quorate_common::resp::Command;
 use quorate_shard::shard::executor::Executor;
 
-pub(super) use self::conditions::{Kind, Pipeline, is_usual};
+use self::conditions::Passed;
+pub(super) use self::conditions::{Kind, Pipeline, pass_gate};
 use self::sharded::Sharded;
 use super::let_others_run;
 use crate::connection::pool::{Connection, Pool, Ready, Terms};
@@ -121,6 +122,22 @@ struct Bundle {
     commands: Vec<Parsed>,
 }
 
+impl Bundle {
+    /// Moves the pipelines that meet a condition into a bundle of their own.
+    fn extract(&mut self, condition: impl Fn(&Received) -> bool) -> Self {
+        let Self { pipelines, commands } = std::mem::take(self);
+        let mut commands = commands.into_iter();
+        let mut extracted = Self::default();
+
+        for received in pipelines {
+            let target = if condition(&received) { &mut extracted } else { &mut *self };
+            target.commands.extend(commands.by_ref().take(received.commands));
+            target.pipelines.push(received);
+        }
+        extracted
+    }
+}
+
 /// Serves the connections of one pool. The pool's task shares it with the tasks that wait for its units.
 struct PoolServer {
     shared: Arc<Shared>,
@@ -161,9 +178,9 @@ impl PoolServer {
         self.shared.pools.forget(&self.terms);
     }
 
-    /// Whether the pool may run commands now. See [`is_usual`].
-    fn is_usual(&self) -> bool {
-        is_usual(&self.shared, &self.terms, &self.state)
+    /// Returns `None` unless the pool may run commands now. See [`pass_gate`].
+    fn pass_gate(&self) -> Option<Passed> {
+        pass_gate(&self.shared, &self.terms, &self.state)
     }
 
     /// The tenant's primary shard, which has all keys unless there are several.

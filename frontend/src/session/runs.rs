@@ -12,6 +12,7 @@ use quorate_keyspace::{Admission, Budget, Moment, ReadRun, View};
 use quorate_shard::shard::engine::Engine;
 use quorate_shard::shard::executor::{ANSWER_BYTES, Unit};
 
+use super::gate::Check;
 use super::routing::may_block;
 use super::search::drops_documents;
 use super::{READ_COMMANDS, Session};
@@ -74,7 +75,7 @@ impl Session {
     /// trip.
     pub(super) fn run_end(&self, calls: &[Resolved<'_>], class: Class) -> usize {
         // Monitors see a script before the commands that it calls.
-        let is_shown = |call: &Call<'_>| call.entry.runs_script && self.shared.hub.is_monitored();
+        let is_shown = |call: &Call<'_>| call.entry.runs_script && self.gate().requires(Check::Monitors);
         let runs_alone =
             |call: &Call<'_>| may_block(call) || self.may_only_read(call) || is_shown(call) || drops_documents(call);
         let skip = |mut at: usize, class: Class, flags: u32| {

@@ -5,14 +5,14 @@
 //! for EXEC, or run.
 //!
 //! The order of the checks decides which error a client sees if several apply. Most conditions themselves are in
-//! `gate.rs`.
+//! `gate/refusals.rs`.
 
 use quorate_common::resp::Command;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::spec::flag;
 
 use super::Session;
-use super::gate::{self, is_of_http};
+use super::gate::{self, Check, is_of_http};
 use super::routing::Target;
 use super::subscribe::is_confirmed;
 use crate::connection::state::ReplyMode;
@@ -88,7 +88,7 @@ impl Session {
 
         // Wait for the end of CLIENT PAUSE. If `may_begin` fails, the connection has closed, or the command is
         // dispatched again.
-        let may_be_paused = self.shared.clients.has_pause() && !entry.has(flag::IGNORES_PAUSE);
+        let may_be_paused = self.gate().requires(Check::Pause) && !entry.has(flag::IGNORES_PAUSE);
         if may_be_paused && !self.may_begin(admitted).await {
             return;
         }

@@ -13,6 +13,7 @@ use quorate_keyspace::spec::flag;
 use quorate_shard::shard::executor::Refusal;
 use tokio::time::{Instant, timeout};
 
+use super::gate::Check;
 use super::Session;
 use super::listener::{Lack, Open, Origin};
 use crate::connection::state::State;
@@ -91,7 +92,7 @@ impl Session {
     /// If the command must not run.
     pub(super) async fn update_users(&mut self, call: &Call<'_>) -> Result<(), CmdError> {
         let entry = call.entry;
-        let is_outdated = self.shared.users.is_outdated() && self.relies_on_copy(entry);
+        let is_outdated = self.gate().requires(Check::OutdatedUsers) && self.relies_on_copy(entry);
         // These read keys without a unit that could name its user.
         let reads_keys = matches!(entry.session_op(), Some(SessionOp::Migrate | SessionOp::Query))
             || entry.runs_on_leader() && self.asks_leader();
@@ -117,7 +118,7 @@ impl Session {
         if self.state.user.is_some() && self.has_users() && self.read_mode() != ReadMode::Local {
             let _ = timeout(self.shared.settings.election_timeout().0, Box::pin(self.catch_up())).await;
         }
-        self.shared.users.version() != self.state.users_version
+        self.gate().requires(Check::ChangedUsers)
     }
 
     /// Whether the group supports users.
@@ -140,7 +141,7 @@ impl Session {
             Refusal::Moved => Box::pin(self.route.retries.pause(self.shared.settings.write_timeout())).await,
             Refusal::UsersChanged => {
                 Box::pin(self.catch_up()).await?;
-                self.shared.users.version() != self.state.users_version
+                self.gate().requires(Check::ChangedUsers)
             }
             _ => false,
         };

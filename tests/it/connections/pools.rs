@@ -1,10 +1,11 @@
 //! Plain connections that one task serves together: each keeps its own replies, order, limits and statistics.
 
-use crate::common::{one_member, three_members};
-use quorate_testkit::figures::pooled_commands;
+use crate::common::{group, one_member, three_members};
+use quorate_testkit::figures::{metric, pooled_commands};
+use quorate_testkit::flash::wait_for_level;
 use quorate_testkit::replies::{fails, ok};
 use quorate_testkit::resp::encode;
-use quorate_testkit::tenants::reshard;
+use quorate_testkit::tenants::{create, log_in, reshard};
 use quorate_testkit::{Cluster, Conn, Value, wait_until};
 
 /// Writes until a pool serves the connection.
@@ -249,4 +250,103 @@ fn large_reads_on_shards_count_one_hit_each() {
         }
         assert_eq!(observer.info("stats", "keyspace_hits"), "20", "{keys:?}");
     }
+}
+
+/// Has many clients of a member write a key and read it, until pools have served reads in 20 such steps.
+fn read_own_writes_in_pools(cluster: &Cluster, member: usize) {
+    let mut observer = cluster.members[member].conn();
+    let mut conns: Vec<Conn> = (0..16).map(|_| cluster.members[member].conn()).collect();
+    let mut step = 0;
+
+    // One pooled read is enough for a step, because a slow member leaves some to their sessions.
+    let mut steps_with_pooled_reads = 0;
+    wait_until("pools have served reads", || {
+        step += 1;
+        let value = step.to_string();
+        let mut send_on_each = |command: &str, rest: &[&str]| {
+            for (at, conn) in conns.iter_mut().enumerate() {
+                conn.send(&[&[command, &format!("own{member}:{at}")][..], rest].concat()).unwrap();
+            }
+            Vec::from_iter(conns.iter_mut().map(|conn| conn.read().unwrap()))
+        };
+
+        assert_eq!(send_on_each("SET", &[&value]), vec![Value::ok(); 16]);
+        let before = pooled_commands(&mut observer);
+        assert_eq!(send_on_each("GET", &[]), vec![Value::bulk(&value); 16]);
+
+        steps_with_pooled_reads += usize::from(pooled_commands(&mut observer) > before);
+        (steps_with_pooled_reads >= 20).then_some(())
+    });
+}
+
+#[test]
+fn pools_serve_local_reads_that_see_their_own_writes() {
+    let cluster = group(3, "--read-mode local");
+    (0..3).for_each(|member| read_own_writes_in_pools(&cluster, member));
+
+    reshard(&cluster.members[0], "default 3");
+    (0..3).for_each(|member| read_own_writes_in_pools(&cluster, member));
+}
+
+#[test]
+fn pools_serve_quorum_reads_on_leaders_and_followers() {
+    let cluster = group(3, "--read-mode quorum");
+    (0..3).for_each(|member| read_own_writes_in_pools(&cluster, member));
+
+    reshard(&cluster.members[0], "default 3");
+    (0..3).for_each(|member| read_own_writes_in_pools(&cluster, member));
+}
+
+#[test]
+fn a_pooled_local_read_needs_no_other_member() {
+    let mut cluster = group(3, "--read-mode local");
+    let follower = cluster.follower();
+    let mut observer = cluster.members[follower].conn();
+    let mut conn = cluster.members[follower].conn();
+    ok(&mut conn, "SET k v");
+    assert_eq!(conn.cmd("GET k").unwrap(), Value::bulk("v"));
+
+    cluster.members.iter_mut().enumerate().filter(|(at, _)| *at != follower).for_each(|(_, member)| member.kill());
+    wait_until("a pool serves the read", || {
+        let before = pooled_commands(&mut observer);
+        assert_eq!(conn.cmd("GET k").unwrap(), Value::bulk("v"));
+        (pooled_commands(&mut observer) > before).then_some(())
+    });
+}
+
+#[test]
+fn each_pooled_quorum_read_passes_a_barrier() {
+    const BARRIERS: &str = "quorate_read_barrier_seconds_count";
+    let cluster = one_member("--read-mode quorum");
+    let member = &cluster.members[0];
+    let mut observer = member.conn();
+    let mut conn = member.conn();
+    pool(&mut conn, &mut observer);
+
+    let barriers_before = metric(member, BARRIERS);
+    let pooled_before = pooled_commands(&mut observer);
+    for _ in 0..50 {
+        assert_eq!(conn.cmd("GET missing").unwrap(), Value::Null);
+    }
+    assert!(metric(member, BARRIERS) >= barriers_before + 50.0);
+    assert!(pooled_commands(&mut observer) > pooled_before);
+}
+
+#[test]
+fn a_pool_serves_clients_below_a_rate_cap_and_lets_none_exceed_it() {
+    let cluster = one_member("");
+    let member = &cluster.members[0];
+    wait_for_level(member);
+    create(member, "capped --max-requests 1000000 --max-write-bytes 100kb");
+    let mut observer = log_in(member, "capped");
+    let mut conn = log_in(member, "capped");
+    pool(&mut conn, &mut observer);
+
+    // Each of these writes is within a client's portion, and takes the allowance of 80 ms.
+    let value = "v".repeat(8 << 10);
+    wait_until("the cap delays the client", || {
+        assert_eq!(conn.call(&["SET", "k", &value]).unwrap(), Value::ok());
+        (observer.info("all", "tenant_rate_delay_ms") != "0").then_some(())
+    });
+    pool(&mut conn, &mut observer);
 }

@@ -1,4 +1,4 @@
-//! What a pool can serve: which commands ([`Pipeline`]), and in which states of the tenant ([`is_usual`]).
+//! What a pool can serve: which commands ([`Pipeline`]), and in which states of the tenant ([`pass_gate`]).
 //!
 //! A session checks both before it lends its connection, to avoid a futile loan. The pool checks them again for each
 //! request, and only that check decides. The conditions on the connection itself are in `lending.rs`.
@@ -11,6 +11,7 @@ use crate::connection::pool::Terms;
 use crate::connection::state::State;
 use crate::context::Shared;
 use crate::dispatch::{Call, Class};
+use crate::session::gate::{Check, Gate};
 use crate::session::runs::returns_value;
 
 /// The kinds of commands that a pool runs. Only commands of one kind run together.
@@ -73,34 +74,56 @@ fn kind_of(shared: &Shared, call: &Call<'_>) -> Option<Kind> {
     }
 }
 
-/// False if the tenant or the member is in a state that sessions must handle. `terms` and `state` describe the
-/// connections.
-pub(in crate::session) fn is_usual(shared: &Shared, terms: &Terms, state: &State) -> bool {
-    let Some(router) = shared.ready() else { return false };
+/// Shows that a pool may run the commands that it has received so far.
+#[derive(Clone, Copy)]
+pub(in crate::session) struct Passed {
+    pub(super) read_mode: ReadMode,
+}
 
-    let suits_shards = match router.routes() {
+/// Returns `None` if the tenant or the member is in a state that sessions must handle. `terms` and `state` describe the
+/// connections.
+pub(in crate::session) fn pass_gate(shared: &Shared, terms: &Terms, state: &State) -> Option<Passed> {
+    let gate = Gate::of_tenant(shared, state);
+    let read_mode = gate.read_mode();
+    for &check in Check::ALL {
+        if needs_session(check, read_mode) && gate.requires(check) {
+            return None;
+        }
+    }
+
+    // After a change of the timeout, the sessions must set their timers again.
+    let are_terms_current = shared.settings.timeout() == terms.timeout;
+    let may_serve = are_terms_current && suits_shards(shared, terms);
+    may_serve.then_some(Passed { read_mode })
+}
+
+/// Whether a pool gives its connections back while a check applies.
+#[inline]
+fn needs_session(check: Check, read_mode: ReadMode) -> bool {
+    match check {
+        // A round pays for each pipeline, and gives back only those that have to wait (`round.rs`).
+        Check::RateCaps => false,
+        // In the other modes, the shard checks the user of each command again, in a state that is current.
+        Check::OutdatedUsers => read_mode == ReadMode::Local,
+        // Each session must check its login.
+        Check::ChangedUsers => true,
+        // A pool's commands do not run in the order in which it would show them.
+        Check::Monitors => true,
+        // Some commands must wait or fail, and a pool does neither.
+        Check::Loading | Check::FirstCopy | Check::Pause | Check::Eviction | Check::Maxmemory | Check::WriteReplies => true,
+    }
+}
+
+/// Whether a pool with these terms can use the tenant's shards.
+#[inline]
+fn suits_shards(shared: &Shared, terms: &Terms) -> bool {
+    let Some(router) = shared.ready() else { return false };
+    match router.routes() {
         // Only sessions send redirects. With several shards, `sharded.rs` looks at the leader of each shard instead.
         None => !wants_redirects(shared, terms) || router.primary().group().is_leader(),
         // Below that level, a leader would let a unit wait for locks, and so delay all clients that share the unit.
         Some(_) => shared.level() >= SHARED_UNITS,
-    };
-
-    suits_shards
-        // After a change of the users, each session must check its login.
-        && shared.users.version() == state.users_version
-        // A pool knows only this way of reading.
-        && shared.settings.read_mode() == ReadMode::Lease
-        // The sessions must set their timers for the new timeout.
-        && shared.settings.timeout() == terms.timeout
-        // In these states, commands may have to wait, fail or be shown one by one (`gate.rs`).
-        && !shared.clients.has_pause()
-        // The tenant has joined other sites, and still copies their data.
-        && !router.is_joining()
-        && !shared.rate_caps.are_set()
-        && !shared.hub.is_monitored()
-        && !shared.metrics.is_eviction_behind()
-        && !shared.metrics.is_memory_used_up()
-        && !shared.metrics.local.is_full_of_write_replies()
+    }
 }
 
 /// Whether the clients may want a redirect from a member that does not lead.

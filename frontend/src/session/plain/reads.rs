@@ -5,6 +5,8 @@
 //! used up. It answers nothing if any of its reads needs more than a quick look, such as a long read or a key on flash;
 //! such a read goes back to its session.
 //!
+//! Before that, the reads wait together for whatever their mode demands ([`PoolServer::start_reads`]).
+//!
 //! Reads have no effects, so it does no harm if a session repeats one whose reply the pool has dropped.
 
 use std::cell::Cell;
@@ -13,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use quorate_common::config::ReadMode;
 use quorate_common::offload::LARGE_BYTES;
 use quorate_keyspace::Admission;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
@@ -20,7 +23,7 @@ use quorate_shard::shard::executor::QuickReads;
 use tokio::time::Instant;
 
 use super::replies::Timing;
-use super::{Bundle, PoolServer, calls_of, give_back_all};
+use super::{Bundle, PoolServer, Received, calls_of, give_back_all, spawn};
 use crate::dispatch::Admitted;
 use crate::session::runs::read_all;
 use crate::session::samples::sample;
@@ -156,22 +159,73 @@ impl Reader<'_> {
 }
 
 impl PoolServer {
-    /// Catches up with the leader once for all reads of a bundle, and then runs them here. `began` is when they
-    /// arrived.
-    pub(super) async fn read_on_follower(self: Arc<Self>, bundle: Bundle, began: Instant) {
-        match self.primary().follower_reads(bundle.pipelines.len()).await {
-            Some(quick) => {
-                let now = Instant::now();
-                self.read(bundle, &quick, now, now - began);
-            }
-            // The reads should be forwarded, which only sessions do.
+    /// Runs the reads of a round now if their mode allows that, and otherwise in a task that waits first.
+    #[inline]
+    pub(super) fn start_reads(self: &Arc<Self>, bundle: Bundle, mode: ReadMode) {
+        let began = Instant::now();
+        match mode {
+            // `leased_reads` returns `None` unless this member leads. Each pass of the reads then checks the lease.
+            ReadMode::Lease => match self.primary().leased_reads() {
+                Some(quick) => self.read(bundle, &quick, began, Duration::ZERO),
+                None => spawn(self.clone().read_on_follower(bundle, began)),
+            },
+            ReadMode::Quorum => spawn(self.clone().read_after_barrier(bundle, began)),
+            ReadMode::Local => self.start_local_reads(bundle, began),
+        }
+    }
+
+    /// Starts reads that see any state with their client's own writes. Only the clients whose writes this member has not
+    /// applied yet have to wait. Here and below, `began` is when the reads arrived.
+    fn start_local_reads(self: &Arc<Self>, mut bundle: Bundle, began: Instant) {
+        let applied = self.primary().engine().applied();
+        let is_ahead = |received: &Received| received.connection.history.written > applied;
+        if bundle.pipelines.iter().any(is_ahead) {
+            spawn(self.clone().read_after_own_writes(bundle.extract(is_ahead), began));
+        }
+        if bundle.pipelines.is_empty() {
+            return;
+        }
+
+        match self.primary().local_reads() {
+            Some(quick) => self.read(bundle, &quick, began, Duration::ZERO),
             None => give_back_all(bundle.pipelines),
         }
     }
 
+    /// Waits until this member has applied the writes of a bundle's clients, and then runs their local reads.
+    async fn read_after_own_writes(self: Arc<Self>, mut bundle: Bundle, began: Instant) {
+        // As in a session, a client waits only once for a write, even if this member lags for longer than the wait.
+        let mut revision = 0;
+        for received in &mut bundle.pipelines {
+            revision = revision.max(std::mem::take(&mut received.connection.history.written));
+        }
+
+        self.primary().until_applied(revision).await;
+        self.read_after_wait(bundle, self.primary().local_reads(), began);
+    }
+
+    /// Catches up with the leader once for all reads of a bundle, and then runs them here.
+    async fn read_on_follower(self: Arc<Self>, bundle: Bundle, began: Instant) {
+        let quick = self.primary().follower_reads(bundle.pipelines.len()).await;
+        self.read_after_wait(bundle, quick, began);
+    }
+
+    /// Passes one barrier for all reads of a bundle, and then runs them here.
+    async fn read_after_barrier(self: Arc<Self>, bundle: Bundle, began: Instant) {
+        let quick = self.primary().quorum_reads(bundle.pipelines.len()).await;
+        self.read_after_wait(bundle, quick, began);
+    }
+
+    /// Runs reads that have waited for `quick`. Without it, they must be forwarded or retried, which only sessions do.
+    fn read_after_wait(&self, bundle: Bundle, quick: Option<QuickReads<'_>>, began: Instant) {
+        let Some(quick) = quick else { return give_back_all(bundle.pipelines) };
+        let now = Instant::now();
+        self.read(bundle, &quick, now, now - began);
+    }
+
     /// Runs the reads of a bundle, and replies to each connection in turn. `waited` is how long they have waited for
     /// the leader. `now` is the present time, which becomes the time of each client's last command.
-    pub(super) fn read(&self, bundle: Bundle, quick: &QuickReads<'_>, now: Instant, waited: Duration) {
+    fn read(&self, bundle: Bundle, quick: &QuickReads<'_>, now: Instant, waited: Duration) {
         let Bundle { pipelines, commands } = bundle;
         debug_assert!(
             pipelines.iter().map(|received| received.commands).sum::<usize>() == commands.len(),

@@ -106,7 +106,9 @@ impl PoolServer {
             view.last_command = &last.full_name;
         });
 
-        connection.history.has_run = true;
+        let history = &mut connection.history;
+        history.has_run = true;
+        history.prepaid_commands = history.prepaid_commands.saturating_sub(run.len());
         self.shared.metrics.pooled.add(run.len() as u64);
     }
 }

@@ -1,16 +1,14 @@
 //! One round of a pool: reads the ready sockets, parses their pipelines, and starts what can run together.
 //!
-//! A round never waits. Reads on the leader run within it. Everything that needs another member or the log continues in
+//! A round never waits. Local reads, and reads under the lease, run within it. Everything that needs another member or the log continues in
 //! a task of its own, or in the queues of `sharded.rs`.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_common::resp::{Command, Limits};
-use tokio::time::Instant;
 
 use super::sharded::Sharded;
 use super::{Bundle, CONNECTION_STEPS, Kind, Parsed, Pipeline, PoolServer, Received, give_back_all, spawn};
@@ -19,6 +17,7 @@ use crate::dispatch::Call;
 use crate::server::catalog_of;
 use crate::session::READ_COMMANDS;
 use crate::session::effort::Size;
+use crate::session::gate::{Check, Gate, written_bytes};
 use crate::session::socket::READ_BYTES;
 
 /// A round takes no further connection once its requests have this many steps: about a millisecond with their system
@@ -80,6 +79,7 @@ impl PoolServer {
     /// that work, for the tenant's turn. They exclude running the commands, which the executor charges itself.
     pub(super) fn round(self: &Arc<Self>, slots: &mut VecDeque<Arc<Slot>>, sharded: &mut Sharded) -> u64 {
         let routes = self.shared.groups().routes();
+        let has_rate_caps = Gate::of_tenant(&self.shared, &self.state).requires(Check::RateCaps);
         let mut buffer = INPUT.take();
         let mut bundles = Bundles::default();
         let mut steps = 0;
@@ -105,6 +105,12 @@ impl PoolServer {
             steps += accepted.steps;
             received.commands = commands.len() - first;
 
+            if has_rate_caps && !self.pay_rate_caps(&mut received, &commands[first..]) {
+                commands.truncate(first);
+                received.give_back();
+                continue;
+            }
+
             // Any script may publish.
             received.connection.history.has_published |= accepted.pipeline.kind == Some(Kind::Scripts);
             match &routes {
@@ -114,7 +120,7 @@ impl PoolServer {
         }
         INPUT.set(buffer);
 
-        // `send` and `start` check `is_usual`. That must follow the reads of the sockets: a client may have sent its
+        // `send` and `start` pass the gate. That must follow the reads of the sockets: a client may have sent its
         // request because it knows of a change, such as CLIENT PAUSE.
         sharded.send();
 
@@ -177,31 +183,42 @@ impl PoolServer {
         Some(Accepted { pipeline, steps: size.steps() + check_steps })
     }
 
+    /// Pays for the `commands` of a pipeline at the tenant's rate caps. Returns false, and pays nothing, if they have to
+    /// wait. Their session then joins the caps' queue.
+    fn pay_rate_caps(&self, received: &mut Received, commands: &[Parsed]) -> bool {
+        let caps = &self.shared.rate_caps;
+        let written_bytes = written_bytes(commands.iter().map(Parsed::call));
+
+        // A session divides a larger pipeline, so that other clients get their turns in between.
+        let exceeds_portion = commands.len() > caps.requests.portion() || written_bytes > caps.written_bytes.portion();
+        if exceeds_portion || !caps.try_take(commands.len(), written_bytes) {
+            return false;
+        }
+
+        received.connection.history.prepaid_commands = commands.len();
+        true
+    }
+
     /// Starts the bundles of a round on the tenant's only shard, or gives their connections back.
     #[inline]
     fn start(self: &Arc<Self>, bundles: Bundles) {
         let Bundles { reads, writes, scripts, mut units } = bundles;
         units.extend([writes, scripts].into_iter().filter(|bundle| !bundle.pipelines.is_empty()));
 
-        if !self.is_usual() {
+        let Some(passed) = self.pass_gate() else {
             for bundle in units {
                 give_back_all(bundle.pipelines);
             }
             give_back_all(reads.pipelines);
             return;
-        }
+        };
 
         for bundle in units {
             spawn(self.clone().write(self.primary().clone(), bundle));
         }
 
         if !reads.pipelines.is_empty() {
-            let began = Instant::now();
-            // `leased_reads` returns `None` unless this member leads. Each pass of the reads then checks the lease.
-            match self.primary().leased_reads() {
-                Some(quick) => self.read(reads, &quick, began, Duration::ZERO),
-                None => spawn(self.clone().read_on_follower(reads, began)),
-            }
+            self.start_reads(reads, passed.read_mode);
         }
     }
 }

@@ -27,10 +27,11 @@ use std::task::{Context, Poll};
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
+use quorate_common::config::ReadMode;
 use quorate_keyspace::commands::Reach;
 use quorate_keyspace::spec::flag;
 use quorate_raft::{BoxFuture, GroupId};
-use quorate_shard::shard::executor::{CommandOutcome, CommitPolicy, Executor, SharedOutcome, Unit};
+use quorate_shard::shard::executor::{CommandOutcome, CommitPolicy, Executor, SharedOutcome, SharedReads, Unit};
 use quorate_shard::tenant::Routes;
 use smallvec::SmallVec;
 
@@ -162,7 +163,7 @@ impl Sharded {
     /// Commits the writes of one pipeline as a pool with one shard would, without a queue.
     fn write_alone(&self, routes: &Routes, shard: GroupId, bundle: Bundle) {
         match self.ready_shard(routes, QueueId { shard, kind: Kind::Writes }) {
-            Some(shard) if self.server.is_usual() => spawn(self.server.clone().write(shard, bundle)),
+            Some(shard) if self.server.pass_gate().is_some() => spawn(self.server.clone().write(shard, bundle)),
             _ => give_back_all(bundle.pipelines),
         }
     }
@@ -204,24 +205,26 @@ impl Sharded {
             return;
         }
 
-        // The tenant may have changed since a job has begun. Without routes, no shard is ready, and all commands go
-        // back.
-        let routes = if self.server.is_usual() { self.server.shared.groups().routes() } else { None };
+        // The tenant may have changed since a job has begun.
+        let passed = self.server.pass_gate();
+        let routes = self.server.shared.groups().routes();
+
         while let Some((id, tickets)) = self.queues.pop_first() {
             let shard = routes.as_ref().and_then(|routes| self.ready_shard(routes, id));
-            self.units.push(self.run_unit(id, shard, tickets));
+            let unit = match passed.zip(shard) {
+                Some((passed, shard)) => self.run_unit(id.kind, passed.read_mode, shard, tickets),
+                None => not_run(tickets),
+            };
+            self.units.push(unit);
         }
     }
 
-    /// Returns the future that runs the commands of `tickets` on a shard. Without a shard, or if any command is denied,
-    /// it answers at once that none has run. [`Sharded::distribute`] then leaves the commands to their sessions, as
-    /// after any other answer.
+    /// Returns the future that runs the commands of `tickets` on a shard. If any command is denied, none runs.
     #[inline]
-    fn run_unit(&self, id: QueueId, shard: Option<Arc<Executor>>, tickets: Vec<Ticket>) -> BoxFuture<Answer> {
-        let Some(shard) = shard else { return answer_of(tickets, async { SharedOutcome::NotRun }) };
-        let Some(unit) = self.unit_of(&tickets) else { return answer_of(tickets, async { SharedOutcome::NotRun }) };
+    fn run_unit(&self, kind: Kind, mode: ReadMode, shard: Arc<Executor>, tickets: Vec<Ticket>) -> BoxFuture<Answer> {
+        let Some(unit) = self.unit_of(&tickets) else { return not_run(tickets) };
 
-        if id.kind == Kind::Writes {
+        if kind == Kind::Writes {
             let written = async move { SharedOutcome::of_writes(shard.commit_with(unit, CommitPolicy::Shared).await) };
             return answer_of(tickets, written);
         }
@@ -230,8 +233,8 @@ impl Sharded {
         // thread.
         let reads = tickets.iter().filter_map(|ticket| self.jobs.command(*ticket));
         let fast = reads.filter(|read| read.entry.has(flag::FAST)).count();
-        let commands = tickets.len();
-        answer_of(tickets, async move { shard.read_together(unit, commands, fast).await })
+        let reads = SharedReads::new(&unit, tickets.len(), fast);
+        answer_of(tickets, async move { shard.read_together(mode, reads).await })
     }
 
     /// Encodes the commands of `tickets`. Returns `None` if any of them is denied.
@@ -316,6 +319,12 @@ fn slots_of(routes: &Routes, commands: &[Parsed]) -> Option<Slots> {
 fn are_distinct(mut slots: Slots) -> bool {
     slots.sort_unstable();
     slots.windows(2).all(|pair| pair[0] != pair[1])
+}
+
+/// The answer for commands that no shard gets. [`Sharded::distribute`] leaves them to their sessions, as after any other
+/// unit that has not run.
+fn not_run(tickets: Vec<Ticket>) -> BoxFuture<Answer> {
+    answer_of(tickets, async { SharedOutcome::NotRun })
 }
 
 /// Wraps the future of a unit's outcome. A panic in it becomes part of the answer, because units are polled outside of

@@ -48,9 +48,12 @@ impl PoolServer {
         let unit = unit_of(self.state.proto, self.state.db, &self.state.admission(), run);
         let outcome = shard.commit_with(unit, CommitPolicy::Once).await;
 
-        // End the charges of `note_writes`.
-        for received in &pipelines {
+        // End the charges of `note_writes`. The leader may have answered before this member has applied the unit, so
+        // the clients' local reads wait for this revision. With several shards, they wait for all writes instead.
+        let written = self.primary().acknowledged();
+        for received in &mut pipelines {
             received.connection.client.charge(Part::Batch, 0);
+            received.connection.history.written = written;
         }
 
         let WriteReplies { replies, deferred } = match outcome {

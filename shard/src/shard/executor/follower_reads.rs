@@ -24,7 +24,7 @@ use super::wire::{Request, Response};
 /// How long a round waits for the leader's response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(200);
 /// How long a round then waits for this member to apply the index.
-const MAX_LAG: Duration = Duration::from_millis(10);
+pub(super) const MAX_LAG: Duration = Duration::from_millis(10);
 /// How long reads are forwarded after a round has failed.
 const FORWARD_FOR: Duration = Duration::from_millis(200);
 

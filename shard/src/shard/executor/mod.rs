@@ -110,6 +110,7 @@ pub(crate) use query_limits::Query;
 pub use query_limits::QueryMemory;
 pub use quick_reads::QuickReads;
 pub use rounds::Rounds;
+pub use shared_reads::SharedReads;
 pub(super) use unit::OnLock;
 pub use unit::{ClientCommand, Permitted, Unit};
 pub(crate) use writes::BUDGET_PAUSES;

@@ -1,11 +1,16 @@
-//! Runs a unit that has the reads of several clients. No client may delay the others, so the unit waits neither for a
-//! lock nor for a long read. The caller runs the remaining reads separately.
+//! Runs a unit that has the reads of several clients, for a pool of a tenant with several shards.
+//!
+//! No client may delay the others, so the unit waits neither for a lock nor for a long read. It runs on this member's
+//! replica (`quick_reads.rs`), or else as a batch on the leader (`read_batches.rs`). The caller runs the remaining reads
+//! separately.
 
+use bytes::Bytes;
+use quorate_common::config::ReadMode;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
 
 use super::reads::reads_of_bytes;
 use super::wire::Request;
-use super::{Executor, SharedOutcome, Unit};
+use super::{Executor, QuickReads, ReadReplies, SharedOutcome, Unit};
 
 /// A follower runs this many reads itself. For fewer, forwarding them costs no more than asking for the leader's
 /// position.
@@ -13,24 +18,94 @@ const FOLLOWER_READS: usize = 8;
 /// The leader's consensus thread runs at most this many fast reads at once, which takes about as long as a hand-over.
 const FAST_READS: usize = 128;
 
+/// The reads of several clients.
+#[doc(hidden)]
+pub struct SharedReads {
+    unit: Bytes,
+    commands: usize,
+    /// How many of the commands have the flag `FAST`.
+    fast_commands: usize,
+}
+
+impl SharedReads {
+    /// Takes a unit with this many commands, of which `fast_commands` have the flag `FAST`.
+    pub fn new(unit: &Unit, commands: usize, fast_commands: usize) -> Self {
+        Self { unit: unit.bytes.joined(), commands, fast_commands }
+    }
+
+    /// Runs the reads on this member's replica.
+    fn run_here(&self, quick: &QuickReads<'_>) -> SharedOutcome {
+        let mut out = ReplyBuf::new(Proto::Resp2);
+        quick.run(&mut out, reads_of_bytes(&self.unit));
+        SharedOutcome::of_reads(out.take())
+    }
+}
+
 impl Executor {
-    /// Runs this many reads under the lease, of which `fast` have that flag.
+    /// Runs the first reads of a shared unit, perhaps none.
     #[doc(hidden)]
-    pub async fn read_together(&self, unit: Unit, reads: usize, fast: usize) -> SharedOutcome {
-        let unit = unit.bytes.joined();
-        let mut quick = self.leased_reads();
-        if quick.is_none() && reads >= FOLLOWER_READS {
-            quick = Box::pin(self.follower_reads(reads)).await;
+    pub async fn read_together(&self, mode: ReadMode, reads: SharedReads) -> SharedOutcome {
+        // The other modes are boxed, to keep the future of the default mode small.
+        match mode {
+            ReadMode::Lease => self.read_together_by_lease(reads).await,
+            ReadMode::Quorum => Box::pin(self.read_together_by_quorum(reads)).await,
+            ReadMode::Local => Box::pin(self.read_together_locally(reads)).await,
         }
-        if let Some(quick) = quick {
-            let mut out = ReplyBuf::new(Proto::Resp2);
-            quick.run(&mut out, reads_of_bytes(&unit));
-            return SharedOutcome::of_reads(out.take());
+    }
+
+    async fn read_together_by_lease(&self, reads: SharedReads) -> SharedOutcome {
+        let mut quick = self.leased_reads();
+        if quick.is_none() && reads.commands >= FOLLOWER_READS {
+            quick = Box::pin(self.follower_reads(reads.commands)).await;
         }
 
-        let kind = if fast == reads && reads <= FAST_READS { Request::FastReads } else { Request::Reads };
-        let answer =
-            self.ask_for_reads(1, &kind(vec![(unit, !self.engine.has_memory())])).await.and_then(|mut all| all.pop());
-        answer.map_or(SharedOutcome::NotRun, |answer| SharedOutcome::of_reads(answer.joined()))
+        match quick {
+            Some(quick) => reads.run_here(&quick),
+            None => outcome_of(self.forward_together(reads).await),
+        }
     }
+
+    async fn read_together_by_quorum(&self, reads: SharedReads) -> SharedOutcome {
+        if let Some(quick) = self.quorum_reads(reads.commands).await {
+            return reads.run_here(&quick);
+        }
+        if self.leader_elsewhere().is_none() {
+            return SharedOutcome::NotRun;
+        }
+
+        // The leader answers a batch under its lease. The replies count only if they include the state after a barrier.
+        let Some(confirmed) = self.revision_after_barrier().await else { return SharedOutcome::NotRun };
+        let answer = self.forward_together(reads).await;
+        outcome_of(answer.filter(|answer| answer.revision >= Some(confirmed)))
+    }
+
+    async fn read_together_locally(&self, reads: SharedReads) -> SharedOutcome {
+        // With several shards, a client does not remember its writes for each, so it must see those of all clients.
+        self.until_applied(self.acknowledged()).await;
+
+        if !self.engine.is_fed() {
+            return self.local_reads().map_or(SharedOutcome::NotRun, |quick| reads.run_here(&quick));
+        }
+
+        // Without a replica, even a local read needs the leader. A replica that this member gets later must first reach
+        // the leader's state. One that has come meanwhile may have missed that.
+        self.engine.feed.read_ahead();
+        let answer = self.forward_together(reads).await;
+        outcome_of(answer.filter(|_| self.engine.is_fed()))
+    }
+
+    /// Has the leader run the reads under its lease. `None` if it does not answer soon.
+    async fn forward_together(&self, reads: SharedReads) -> Option<ReadReplies> {
+        let are_all_fast = reads.fast_commands == reads.commands && reads.commands <= FAST_READS;
+        let no_memory = !self.engine.has_memory();
+
+        let units = vec![(reads.unit, no_memory)];
+        let request = if are_all_fast { Request::FastReads(units) } else { Request::Reads(units) };
+        self.ask_for_reads(1, &request).await?.pop()
+    }
+}
+
+/// Decodes the leader's answer to a shared unit.
+fn outcome_of(answer: Option<ReadReplies>) -> SharedOutcome {
+    answer.map_or(SharedOutcome::NotRun, |answer| SharedOutcome::of_reads(answer.joined()))
 }

@@ -134,7 +134,11 @@ impl Job {
         let connection = &mut self.received.connection;
         connection.client.charge(Part::Batch, 0);
         connection.client.release_replies();
-        connection.history.has_written |= self.kind == Kind::Writes;
+        if self.kind == Kind::Writes {
+            connection.history.has_written = true;
+            // A local read needs this once the tenant has only its primary shard.
+            connection.history.written = server.primary().acknowledged();
+        }
 
         // A gap is a command that has not run, although a later one has.
         let timing = Timing::since(self.began);
