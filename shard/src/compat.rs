@@ -29,7 +29,7 @@ use crate::catalog::{DEFAULT_TENANT, TenantRecord};
 use crate::member::{Member, Planted, Seed};
 use crate::shard::engine::Engine;
 use crate::shard::executor::{
-    ClientCommand, CommitPolicy, ExecError, Executor, NotRun, SharedOutcome, SharedReads, Unit, UnitOutcome, WriteReplies,
+    ClientCommand, CommitPolicy, ExecError, Executor, Exporter, NotRun, Portable, SharedOutcome, SharedReads, Unit, UnitOutcome, WriteReplies,
 };
 use crate::shard::{Shard, ShardConfig};
 use crate::tenant::export::{Export, Target};
@@ -488,6 +488,12 @@ impl Executor {
 }
 
 impl Executor {
+    /// Reads the first of these keys at one moment; `None` for missing keys. Returns at least one result; call again
+    /// for the rest.
+    pub async fn portables(&self, db: u16, keys: &[Bytes]) -> Result<Vec<Option<Portable>>, ExecError> {
+        Exporter::of(self).portables(db, keys).await
+    }
+
     /// Like [`Executor::commit`], for a pipeline of clients' commands, which the shard may end early.
     pub async fn commit_pipeline(&self, unit: Unit) -> Result<WriteReplies, ExecError> {
         self.commit_with(unit, CommitPolicy::Resend).await.into_result()

@@ -28,7 +28,7 @@ use crate::backup::exported::ExportedState;
 use crate::backup::rdb::Job;
 use crate::backup::{HeldState, State, states};
 use crate::shard::engine::{keyspace_of, state_of};
-use crate::shard::executor::{ExecError, Executor, ExportTurn};
+use crate::shard::executor::{ExecError, Executor, ExportTurn, Exporter};
 
 /// The name under which clients know a series of the change log, as a replication id of Redis. It includes the group's
 /// UUID, so a group that was restored or recovered has another one.
@@ -240,7 +240,7 @@ impl Export {
         buckets: Buckets,
     ) -> Result<Self, ExecError> {
         let primary = router.primary();
-        let turn = primary.export_turn().await?;
+        let turn = Exporter::of(primary).turn().await?;
 
         let (states, buckets) = match Box::pin(states(router)).await? {
             Some(all) => (usable_states(router, all, buckets).await?, buckets),

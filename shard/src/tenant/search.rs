@@ -11,7 +11,7 @@ use quorate_keyspace::ALL_BUCKETS;
 use quorate_search::{Answer, Budget, Outcome, Request};
 
 use super::router::Router;
-use crate::shard::executor::{ExecError, Query, QueryMemory, Refusal};
+use crate::shard::executor::{ExecError, Query, QueryMemory, Refusal, Searcher};
 
 /// The result of [`Router::search`].
 pub struct SearchResult {
@@ -36,7 +36,7 @@ impl Router {
             let merged = request.merge(answers, &Budget::unlimited());
             let outcome = merged.map_err(|error| ExecError::NotDone(Refusal::of(&error)))?;
             drop(memory_of_answers);
-            let memory = self.primary().charge_result(outcome.bytes())?;
+            let memory = Searcher::of(self.primary()).charge_result(outcome.bytes())?;
             return Ok(SearchResult { outcome, memory });
         }
 
@@ -44,14 +44,14 @@ impl Router {
             let _memory = memory_of_answers;
             request.merge(answers, budget)
         };
-        let (outcome, memory) = self.primary().compute(&query, merge, Outcome::bytes).await?;
+        let (outcome, memory) = Searcher::of(self.primary()).compute(&query, merge, Outcome::bytes).await?;
         Ok(SearchResult { outcome, memory })
     }
 
     /// Asks all shards that own buckets. Fails with [`ExecError::MOVED`] if their answers do not fit together.
     async fn ask_owners(&self, query: &Query) -> Result<(Vec<Answer>, Vec<QueryMemory>), ExecError> {
         let owners = self.owners(ALL_BUCKETS);
-        let charged_answers = try_join_all(owners.iter().map(|shard| shard.search(query))).await?;
+        let charged_answers = try_join_all(owners.iter().map(|shard| Searcher::of(shard).search(query))).await?;
 
         let (answers, memory): (Vec<_>, Vec<_>) = charged_answers.into_iter().unzip();
         if Answer::are_complete(&answers) { Ok((answers, memory)) } else { Err(ExecError::MOVED) }

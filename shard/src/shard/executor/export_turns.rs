@@ -6,7 +6,7 @@ use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-use super::{ExecError, Executor};
+use super::{ExecError, Exporter};
 
 /// Maximum number of exports in progress for one tenant.
 const EXPORTS_OF_TENANT: usize = 8;
@@ -50,11 +50,11 @@ impl ExportLimits {
     }
 }
 
-impl Executor {
+impl Exporter<'_> {
     /// Waits up to `write-timeout` until another export may run.
-    pub(crate) async fn export_turn(&self) -> Result<ExportTurn, ExecError> {
-        let limits = self.long_reads.exports.clone();
-        match timeout(self.write_timeout(), limits.into_turn()).await {
+    pub(crate) async fn turn(self) -> Result<ExportTurn, ExecError> {
+        let limits = self.executor.long_reads.exports.clone();
+        match timeout(self.executor.write_timeout(), limits.into_turn()).await {
             Ok(Some(turn)) => Ok(turn),
             _ => Err(ExecError::unavailable(
                 "Too many exports, full syncs and migrations of large keys are running on this member; nothing was done. \

@@ -84,15 +84,15 @@ impl LockQueue {
     }
 
     fn enter(&self, claim: SlotClaim) -> Option<Place<'_>> {
-        let (mut waiters, waiter) = (
-            self.waiters.lock(),
-            Arc::new(Waiter { claim, is_gone: AtomicBool::new(false), has_left: Signal::default() }),
-        );
+        let mut waiters = self.waiters.lock();
+        if waiters.len() >= MOST_WAITERS {
+            return None;
+        }
+
         let number = waiters.last_key_value().map_or(0, |(last, _)| last + 1);
-        (waiters.len() < MOST_WAITERS).then(|| {
-            waiters.insert(number, waiter.clone());
-            Place { queue: self, number, waiter }
-        })
+        let waiter = Arc::new(Waiter { claim, is_gone: AtomicBool::new(false), has_left: Signal::default() });
+        waiters.insert(number, waiter.clone());
+        Some(Place { queue: self, number, waiter })
     }
 
     /// Waits until the next lock of the whole shard may be proposed. `has_waited`: the last one has only just ended.

@@ -158,6 +158,16 @@ impl Executor {
         }
     }
 
+    /// Runs work on a background thread. Returns `None` if it has panicked, or could not read flash.
+    pub(in crate::shard) async fn in_background<T: Send + 'static>(
+        &self,
+        pool: Pool,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Option<T> {
+        let engine = self.engine.clone();
+        self.long_reads.run(pool, move || engine.unless_flash_fails(work)).await.flatten()
+    }
+
     /// Waits until a background thread has called [`LongRead::run`]. Fails if the disk hangs or fails, or if the read
     /// panics.
     async fn run_in_background(&self, read: LongRead) -> Result<Option<FinishedRead>, ExecError> {

@@ -11,9 +11,11 @@
 //! | whether this member can serve a request | `availability.rs` |
 //! | writes | `writes.rs`, `outcome.rs`; on the leader: `proposal.rs`, `eviction.rs`, `lock_queue.rs`, `full_disk.rs` |
 //! | reads | `reads.rs`, whose header lists the others |
-//! | search queries | `search.rs`, `query_limits.rs` |
 //! | requests between members | `peers.rs`, `leader_queries.rs`, [`wire`] |
 //! | the requests of pools | `quick_reads.rs`, `shared_reads.rs` |
+//!
+//! Two other types build on it: the `Searcher` runs search queries (`search.rs`, `query_limits.rs`), and the `Exporter`
+//! takes keys out of the shard (`portable.rs`, `export_turns.rs`).
 //!
 //! The executor's files use these terms:
 //!
@@ -104,12 +106,13 @@ pub(in crate::shard) use long_reads::Pool;
 pub use outcome::{CommandOutcome, NotRun, SharedOutcome, UnitOutcome, WriteReplies};
 pub(super) use peers::NO_TIMEOUT;
 pub use peers::ServerCommandRunner;
-pub(crate) use portable::LARGE_BYTES;
 pub use portable::Portable;
+pub(crate) use portable::{Exporter, LARGE_BYTES};
 pub(crate) use query_limits::Query;
 pub use query_limits::QueryMemory;
 pub use quick_reads::QuickReads;
 pub use rounds::Rounds;
+pub(crate) use search::Searcher;
 pub use shared_reads::SharedReads;
 pub(super) use unit::OnLock;
 pub use unit::{ClientCommand, Permitted, Unit};
@@ -263,6 +266,11 @@ impl Executor {
     /// The shard's keys on this member.
     pub fn engine(&self) -> &Arc<Engine> {
         &self.engine
+    }
+
+    /// The search indexes of this member's replica.
+    pub(crate) fn indexer(&self) -> &Arc<Indexer> {
+        &self.indexer
     }
 
     /// Sets `write-timeout` and `reply-memory-limit`. Call it before the first command.

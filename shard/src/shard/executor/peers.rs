@@ -17,7 +17,7 @@ use super::error::{ExecError, Refusal};
 use super::listings::AwaitedLocks;
 use super::reads::{Reads, reads_of_unit};
 use super::wire::{self, Encoded, Request, Response};
-use super::{Attempt, Executor, OnLock, ReadReplies};
+use super::{Attempt, Executor, Exporter, OnLock, ReadReplies, Searcher};
 
 /// The transport needs a timeout, but the executor decides when a request is overdue.
 pub(in crate::shard) const NO_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
@@ -211,7 +211,7 @@ impl Executor {
             Request::Users { by_lease } => respond(Box::pin(self.users_here(by_lease, deadline)).await, Response::done),
             Request::Revisions(keys) => respond(Box::pin(self.revisions_here(&keys, deadline)).await, Response::done),
             Request::Portables { db, keys } => {
-                respond(Box::pin(self.portables_here(db, &keys, deadline)).await, Response::done)
+                respond(Box::pin(Exporter::of(self).portables_here(db, &keys, deadline)).await, Response::done)
             }
             Request::Receipt { receipt, wanted, wait_ms } => {
                 respond(Box::pin(self.receipt_here(receipt, wanted, wait_ms, deadline)).await, Response::done)
@@ -221,7 +221,7 @@ impl Executor {
             Request::Search { quorum, timeout_ms, user, args } => {
                 let mode = if quorum { ReadMode::Quorum } else { ReadMode::Lease };
                 let time_left = Duration::from_millis(timeout_ms.into());
-                respond(Box::pin(self.search_for_peer(mode, time_left, user.as_deref(), &args)).await, Response::done)
+                respond(Box::pin(Searcher::of(self).search_for_peer(mode, time_left, user.as_deref(), &args)).await, Response::done)
             }
             Request::Server { proto, db, args } => match Box::pin(self.barrier(deadline)).await {
                 Some(failure) => respond(failure, Response::done),

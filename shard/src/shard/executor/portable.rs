@@ -1,4 +1,4 @@
-//! Reads the keys for MIGRATE behind a barrier, in pieces of bounded size.
+//! The [`Exporter`] reads the keys for MIGRATE behind a barrier, in pieces of bounded size.
 //!
 //! This module only reads. The code that sends and removes the keys holds no lock, and at most one piece in memory.
 //! Large values count against `reply-memory-limit` here; a member with a replica streams them instead
@@ -33,36 +33,51 @@ pub struct Portable {
     pub payload: Bytes,
 }
 
-impl Executor {
+/// Takes keys out of one shard for another server. It uses the shard's executor to reach the leader.
+#[derive(Clone, Copy)]
+pub(crate) struct Exporter<'a> {
+    pub(super) executor: &'a Executor,
+}
+
+impl<'a> Exporter<'a> {
+    pub(crate) fn of(executor: &'a Executor) -> Self {
+        Self { executor }
+    }
+
     /// Reads the first of these keys at one moment; `None` for missing keys. Returns at least one result; call again
     /// for the rest.
-    pub async fn portables(&self, db: u16, keys: &[Bytes]) -> Result<Vec<Option<Portable>>, ExecError> {
+    pub(crate) async fn portables(self, db: u16, keys: &[Bytes]) -> Result<Vec<Option<Portable>>, ExecError> {
         let here = |deadline| self.portables_here(db, keys, deadline);
         let hold = |bytes| {
-            self.reply_memory().hold(&self.metrics.local, vec![bytes]).and_then(|mut held| held.pop()).ok_or(NO_MEMORY)
+            self.executor.reply_memory().hold(&self.executor.metrics.local, vec![bytes]).and_then(|mut held| held.pop()).ok_or(NO_MEMORY)
         };
-        let bytes = self.at_leader(|| Request::Portables { db, keys: keys.to_vec() }, here, hold).await?;
+
+        let bytes = self.executor.at_leader(|| Request::Portables { db, keys: keys.to_vec() }, here, hold).await?;
         decode(bytes).map_err(ExecError::invalid)
     }
 
-    pub(super) async fn portables_here(&self, db: u16, keys: &[Bytes], deadline: Instant) -> Attempt<Bytes> {
+    /// The leader's half of [`Exporter::portables`]. Returns the encoded keys.
+    pub(super) async fn portables_here(self, db: u16, keys: &[Bytes], deadline: Instant) -> Attempt<Bytes> {
         let look = |keyspace: &View, moment: &Moment| -> Vec<_> {
             keys.iter().map(|key| keyspace.portable(moment, db, key)).collect()
         };
-        let found = match self.fresh(deadline, |moment| self.engine.look_at(moment, look)).await {
+        let found = match self.executor.fresh(deadline, |moment| self.executor.engine.look_at(moment, look)).await {
             Attempt::Done(Ok(found)) => found,
             other => return other.map(|_| Bytes::new()),
         };
-        // Encoding loads a value that is on flash.
-        if !self.engine.uses_flash() && found.iter().flatten().all(|key| key.bytes() <= LARGE_BYTES) {
+
+        // Encoding loads a value that is on flash, so only small values in memory are encoded on this thread.
+        let are_small = found.iter().flatten().all(|key| key.bytes() <= LARGE_BYTES);
+        if are_small && !self.executor.engine.uses_flash() {
             return Attempt::Done(encode(&found, &|_| true).ok_or(NO_MEMORY));
         }
-        let memory = self.reply_memory().begin(&self.metrics.local);
+
+        let memory = self.executor.reply_memory().begin(&self.executor.metrics.local);
         let run = move || {
             let bytes = encode(&found, &|bytes| memory.grow(bytes))?;
             memory.with_all(vec![bytes]).pop()
         };
-        Attempt::Done(match self.long_reads.run(Pool::Reads, run).await {
+        Attempt::Done(match self.executor.long_reads.run(Pool::Reads, run).await {
             Some(bytes) => bytes.ok_or(NO_MEMORY),
             None => Err(ExecError::invalid("the command failed on this member; see its log")),
         })

@@ -10,7 +10,7 @@ use quorate_search::{Budget, Limits, Request};
 use tokio::time::{Instant, timeout};
 
 use super::reply_memory::Reservation;
-use super::{ExecError, Executor, Pool, Refusal, left};
+use super::{ExecError, Pool, Refusal, Searcher, left};
 use crate::shard::indexer::{Indexer, LONGEST_HOLD, LONGEST_HOLD_OF_WRITES};
 
 /// The limit for the option `TIMEOUT`.
@@ -126,38 +126,28 @@ impl Drop for AbandonOnDrop {
     }
 }
 
-impl Executor {
-    /// Runs work on a background thread. Returns `None` if it has panicked, or could not read flash.
-    pub(in crate::shard) async fn in_background<T: Send + 'static>(
-        &self,
-        pool: Pool,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> Option<T> {
-        let engine = self.engine.clone();
-        self.long_reads.run(pool, move || engine.unless_flash_fails(work)).await.flatten()
-    }
-
+impl Searcher<'_> {
     /// Runs a part of a query in the background. What it reserves is released when it ends.
     pub(super) async fn run_limited<T: Send + 'static>(
-        &self,
+        self,
         query: &Query,
         work: impl FnOnce(QueryLimits) -> Result<T, CmdError> + Send + 'static,
     ) -> Result<T, ExecError> {
         let abandon = AbandonOnDrop(Arc::default());
         let is_abandoned = abandon.0.clone();
-        let reservation = self.reply_memory().begin(&self.metrics.local);
+        let reservation = self.executor.reply_memory().begin(&self.executor.metrics.local);
         let ends_at = query.ends_at;
         let limited =
             move || work(QueryLimits { began: Instant::now(), ends_at, is_abandoned, reservation, indexer: None });
 
-        let done = query.in_time(self.unless_disk_hangs(self.in_background(Pool::Reads, limited))).await??;
+        let done = query.in_time(self.executor.unless_disk_hangs(self.executor.in_background(Pool::Reads, limited))).await??;
         let result = done.ok_or_else(|| ExecError::invalid("the query failed on this member; see its log"))?;
         result.map_err(|error| refused(&error))
     }
 
     /// Runs a part of a query that needs no index, and charges the `bytes_of` its result.
     pub(crate) async fn compute<T: Send + 'static>(
-        &self,
+        self,
         query: &Query,
         work: impl FnOnce(&Budget<'_>) -> Result<T, CmdError> + Send + 'static,
         bytes_of: fn(&T) -> usize,
@@ -168,8 +158,8 @@ impl Executor {
     }
 
     /// Charges the tenant for a result of this size.
-    pub(crate) fn charge_result(&self, bytes: usize) -> Result<QueryMemory, ExecError> {
-        let reservation = self.reply_memory().begin(&self.metrics.local);
+    pub(crate) fn charge_result(self, bytes: usize) -> Result<QueryMemory, ExecError> {
+        let reservation = self.executor.reply_memory().begin(&self.executor.metrics.local);
         if !reservation.grow(bytes) {
             return Err(ExecError::NotDone(Refusal::NoMemory));
         }

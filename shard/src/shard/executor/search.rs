@@ -1,4 +1,4 @@
-//! Gets one shard's answer to a search query: from this member's indexes, or from the leader's.
+//! The [`Searcher`] gets one shard's answer to a search query: from this member's indexes, or from the leader's.
 //!
 //! A query first makes sure that the replica is recent enough, as other reads do. It names no keys, so it also waits
 //! for the cross-shard locks that it finds, like a listing. Then it runs on indexes that include that state
@@ -22,7 +22,7 @@ use tokio::time::{Instant, timeout};
 use super::query_limits::{Query, QueryLimits, QueryMemory, refused, timed_out};
 use super::{Attempt, ExecError, Executor, NO_GRACE, ReadReplies, Refusal, left, wire};
 use crate::shard::engine::lacks_data;
-use crate::shard::indexer::{IndexedView, Indexer};
+use crate::shard::indexer::IndexedView;
 
 /// Maximum number of queries that the leader runs for other members. They can wait long, and must leave room for other
 /// requests.
@@ -51,24 +51,30 @@ struct Floor {
     now_ms: u64,
 }
 
-impl Executor {
-    /// The search indexes of this member's replica.
-    pub(crate) fn indexer(&self) -> &Arc<Indexer> {
-        &self.indexer
+/// Runs search queries on one shard. It uses the shard's executor to find the leader, and to confirm that a replica is
+/// recent enough.
+#[derive(Clone, Copy)]
+pub(crate) struct Searcher<'a> {
+    pub(super) executor: &'a Executor,
+}
+
+impl<'a> Searcher<'a> {
+    pub(crate) fn of(executor: &'a Executor) -> Self {
+        Self { executor }
     }
 
     /// Repeats a query until this shard has answered it. Fails with [`ExecError::MOVED`] if the shard owns no bucket.
-    pub(crate) async fn search(&self, query: &Query) -> Result<(Answer, QueryMemory), ExecError> {
-        self.check_data()?;
-        let deadline = self.begin()?.max(query.ends_at);
+    pub(crate) async fn search(self, query: &Query) -> Result<(Answer, QueryMemory), ExecError> {
+        self.executor.check_data()?;
+        let deadline = self.executor.begin()?.max(query.ends_at);
 
         let attempts = async {
             loop {
-                let attempt = match self.leader_elsewhere() {
+                let attempt = match self.executor.leader_elsewhere() {
                     Some(leader) => self.search_as_follower(leader, query, deadline).await,
                     None => self.while_intact(self.search_as_leader(query, deadline)).await,
                 };
-                if let Some(result) = self.end_of(attempt, deadline).await {
+                if let Some(result) = self.executor.end_of(attempt, deadline).await {
                     return result;
                 }
             }
@@ -77,14 +83,14 @@ impl Executor {
     }
 
     /// Makes an attempt that counts only if the replica is intact throughout.
-    async fn while_intact<T>(&self, attempt: impl Future<Output = Attempt<T>>) -> Attempt<T> {
-        let trust = self.engine.integrity().trust();
+    async fn while_intact<T>(self, attempt: impl Future<Output = Attempt<T>>) -> Attempt<T> {
+        let trust = self.executor.engine.integrity().trust();
         let attempt = attempt.await;
-        if self.engine.integrity().holds(trust) { attempt } else { Attempt::Again }
+        if self.executor.engine.integrity().holds(trust) { attempt } else { Attempt::Again }
     }
 
     /// Makes one attempt while this member leads, or knows no leader.
-    async fn search_as_leader(&self, query: &Query, deadline: Instant) -> Attempt<(Answer, QueryMemory)> {
+    async fn search_as_leader(self, query: &Query, deadline: Instant) -> Attempt<(Answer, QueryMemory)> {
         if let Some(failure) = self.prepare_query(query.mode, deadline).await {
             return failure;
         }
@@ -100,7 +106,7 @@ impl Executor {
                     }
                 }
                 Ok(Run::ExpiryDue) if !has_advanced_time => {
-                    if let Err(failure) = self.advance_time(deadline).await {
+                    if let Err(failure) = self.executor.advance_time(deadline).await {
                         return failure;
                     }
                     has_advanced_time = true;
@@ -113,27 +119,28 @@ impl Executor {
     }
 
     /// Confirms the leadership, and waits for the present locks. Returns the result of the attempt if that fails.
-    async fn prepare_query<T>(&self, mode: ReadMode, deadline: Instant) -> Option<Attempt<T>> {
+    async fn prepare_query<T>(self, mode: ReadMode, deadline: Instant) -> Option<Attempt<T>> {
         #[cfg(madsim)]
         if mutants::on(Mutant::QueryIgnoresLocks) {
-            return self.barrier(deadline).await;
+            return self.executor.barrier(deadline).await;
         }
-        self.pass_present_locks(mode, deadline).await
+        self.executor.pass_present_locks(mode, deadline).await
     }
 
     /// Waits until an index is complete. Returns the result of the attempt if the query times out, or the leadership
     /// ends.
-    async fn await_rescan<T>(&self, query: &Query, index: &[u8]) -> Option<Attempt<T>> {
+    async fn await_rescan<T>(self, query: &Query, index: &[u8]) -> Option<Attempt<T>> {
+        let group = &self.executor.group;
         let waited = tokio::select! {
             biased;
-            () = self.group.leadership().until(|| !self.group.is_leader()) => return Some(Attempt::Again),
-            waited = query.in_time(self.indexer.until_complete(index)) => waited,
+            () = group.leadership().until(|| !group.is_leader()) => return Some(Attempt::Again),
+            waited = query.in_time(self.executor.indexer.until_complete(index)) => waited,
         };
         waited.err()?;
 
-        let percent = (self.indexer.rescan_progress(index)? * 100.0).floor();
-        let place = self.shard_id().map(|id| format!(" in shard {id}")).unwrap_or_default();
-        let error = CmdError::new(match self.indexer.pause() {
+        let percent = (self.executor.indexer.rescan_progress(index)? * 100.0).floor();
+        let place = self.executor.shard_id().map(|id| format!(" in shard {id}")).unwrap_or_default();
+        let error = CmdError::new(match self.executor.indexer.pause() {
             Some(shortage) => {
                 format!("OOM Building the index has paused at {percent}%{place}, because {}", shortage.explanation())
             }
@@ -146,7 +153,7 @@ impl Executor {
 
     /// Makes one attempt while another member leads: on this replica if that needs no wait, or else at the leader.
     async fn search_as_follower(
-        &self,
+        self,
         leader: MemberId,
         query: &Query,
         deadline: Instant,
@@ -158,13 +165,13 @@ impl Executor {
     }
 
     /// Runs a query on a follower's replica. [`Attempt::Again`] means that it needs the leader.
-    async fn search_own_replica(&self, leader: MemberId, query: &Query) -> Attempt<(Answer, QueryMemory)> {
-        let may_run_here = query.mode == ReadMode::Lease && !self.engine.is_fed();
-        if !may_run_here || !self.catch_up_for_read(leader).await {
+    async fn search_own_replica(self, leader: MemberId, query: &Query) -> Attempt<(Answer, QueryMemory)> {
+        let may_run_here = query.mode == ReadMode::Lease && !self.executor.engine.is_fed();
+        if !may_run_here || !self.executor.catch_up_for_read(leader).await {
             return Attempt::Again;
         }
 
-        let has_locks = self.engine.with(View::has_locks);
+        let has_locks = self.executor.engine.with(View::has_locks);
         #[cfg(madsim)]
         let has_locks = has_locks && !mutants::on(Mutant::QueryIgnoresLocks);
         if has_locks {
@@ -179,25 +186,25 @@ impl Executor {
     }
 
     /// Call this once the replica is recent enough.
-    fn floor_of_query(&self) -> Floor {
-        Floor { revision: self.revision(), now_ms: self.engine.now_ms() }
+    fn floor_of_query(self) -> Floor {
+        Floor { revision: self.executor.revision(), now_ms: self.executor.engine.now_ms() }
     }
 
-    fn charged(&self, answer: Answer, bytes: usize) -> Attempt<(Answer, QueryMemory)> {
+    fn charged(self, answer: Answer, bytes: usize) -> Attempt<(Answer, QueryMemory)> {
         Attempt::Done(self.charge_result(bytes).map(|memory| (answer, memory)))
     }
 
     /// Runs a query on the latest state of this replica.
-    async fn run_query(&self, query: &Query, floor: Floor) -> Result<Run, ExecError> {
+    async fn run_query(self, query: &Query, floor: Floor) -> Result<Run, ExecError> {
         // A query for an unknown index does not wake the indexer.
-        let checked = self.engine.with(|view| check_view(view, &query.request));
+        let checked = self.executor.engine.with(|view| check_view(view, &query.request));
         if !self.has_own_state() {
             return Ok(Run::Unusable);
         }
         checked?;
 
-        let lag_ms = self.indexer.lag_ms();
-        let Some(indexed) = query.in_time(self.indexer.current()).await? else { return Ok(Run::Unusable) };
+        let lag_ms = self.executor.indexer.lag_ms();
+        let Some(indexed) = query.in_time(self.executor.indexer.current()).await? else { return Ok(Run::Unusable) };
         if indexed.view.revision() < floor.revision || !self.has_own_state() {
             return Ok(Run::Unusable);
         }
@@ -208,14 +215,14 @@ impl Executor {
         let waiting = Arc::new(Mutex::new(Some(indexed)));
         let handover = Arc::downgrade(&waiting);
         let displaced = async {
-            self.indexer.until_held_up().await;
+            self.executor.indexer.until_held_up().await;
             let has_begun = waiting.lock().take().is_none();
             if has_begun { std::future::pending().await } else { Ok(Run::Displaced) }
         };
 
-        let indexer = self.indexer.clone();
+        let indexer = self.executor.indexer.clone();
         let request = query.request.clone();
-        let headroom = self.metrics.local.headroom().clone();
+        let headroom = self.executor.metrics.local.headroom().clone();
         let work = move |limits: QueryLimits| {
             let Some(indexed) = handover.upgrade().and_then(|waiting| waiting.lock().take()) else {
                 return Ok(Run::Displaced);
@@ -238,20 +245,20 @@ impl Executor {
     }
 
     /// Whether the keyspace is still that of a replica. A member frees it only after it has become fed.
-    fn has_own_state(&self) -> bool {
-        !self.engine.is_fed() || self.group.is_leader()
+    fn has_own_state(self) -> bool {
+        !self.executor.engine.is_fed() || self.executor.group.is_leader()
     }
 
     /// Makes one attempt at the leader.
     async fn forward_query(
-        &self,
+        self,
         leader: MemberId,
         query: &Query,
         deadline: Instant,
     ) -> Attempt<(Answer, QueryMemory)> {
         // The leader may run a version that does not know the request. If it does, this member soon learns the new
         // level.
-        if self.engine.level() < level::SEARCH {
+        if self.executor.engine.level() < level::SEARCH {
             return Attempt::Again;
         }
 
@@ -261,14 +268,14 @@ impl Executor {
             user: query.request.user().map(Bytes::copy_from_slice),
             args: query.request.arguments().iter().map(|argument| Bytes::copy_from_slice(argument)).collect(),
         };
-        match self.ask(leader, request.encode().into(), deadline + ERROR_GRACE, NO_GRACE).await {
+        match self.executor.ask(leader, request.encode().into(), deadline + ERROR_GRACE, NO_GRACE).await {
             Attempt::Done(Ok(response)) => Attempt::Done(self.decode_answer(query, response).await),
             Attempt::Done(Err(error)) => Attempt::Done(Err(error)),
             Attempt::Again => Attempt::Again,
         }
     }
 
-    async fn decode_answer(&self, query: &Query, response: ReadReplies) -> Result<(Answer, QueryMemory), ExecError> {
+    async fn decode_answer(self, query: &Query, response: ReadReplies) -> Result<(Answer, QueryMemory), ExecError> {
         // The response exists twice while it is decoded.
         let encoded_bytes: usize = response.replies.iter().map(Bytes::len).sum();
         let memory = self.charge_result(2 * encoded_bytes)?;
@@ -281,15 +288,15 @@ impl Executor {
         self.compute(query, decode, Answer::bytes).await
     }
 
-    /// The leader's half of [`Executor::forward_query`]. Returns the encoded answer.
+    /// The leader's half of [`Searcher::forward_query`]. Returns the encoded answer.
     pub(super) async fn search_for_peer(
-        &self,
+        self,
         mode: ReadMode,
         time_left: Duration,
         user: Option<&[u8]>,
         args: &[Bytes],
     ) -> Attempt<Bytes> {
-        let Ok(_place) = self.forwarded_queries.try_acquire() else { return Attempt::Again };
+        let Ok(_place) = self.executor.forwarded_queries.try_acquire() else { return Attempt::Again };
 
         let arguments: Vec<&[u8]> = args.iter().map(|argument| &argument[..]).collect();
         let query = match Request::parse(&arguments, user) {
@@ -297,7 +304,7 @@ impl Executor {
             Err(error) => return Attempt::Done(Err(refused(&error))),
         };
 
-        let (answer, memory) = match self.search_as_leader(&query, self.deadline()).await {
+        let (answer, memory) = match self.search_as_leader(&query, self.executor.deadline()).await {
             Attempt::Done(Ok(charged)) => charged,
             Attempt::Done(Err(error)) => return Attempt::Done(Err(error)),
             Attempt::Again => return Attempt::Again,

@@ -15,7 +15,7 @@ use quorate_raft::blocking;
 use tokio::sync::mpsc;
 
 use crate::backup::rdb::stream;
-use crate::shard::executor::{ExecError, Executor, ExportTurn, LARGE_BYTES, Portable};
+use crate::shard::executor::{ExecError, Executor, ExportTurn, Exporter, LARGE_BYTES, Portable};
 
 /// A key that MIGRATE sends, with its state at one moment.
 pub struct OutgoingKey {
@@ -59,7 +59,7 @@ impl OutgoingKey {
             None => keys.len(),
         };
 
-        let found = executor.portables(db, &keys[..count]).await?;
+        let found = Exporter::of(executor).portables(db, &keys[..count]).await?;
         Ok(found.into_iter().map(|key| key.map(Self::encoded)).collect())
     }
 
@@ -70,7 +70,7 @@ impl OutgoingKey {
     /// Reads a key from this member's replica. `None` if the leader must decide: the replica lags, or the key is
     /// missing, locked or moved, or parts of it have expired.
     async fn of_replica(executor: &Executor, db: u16, key: &[u8]) -> Result<Option<Self>, ExecError> {
-        let turn = executor.export_turn().await?;
+        let turn = Exporter::of(executor).turn().await?;
         let latest_revision = executor.catch_up().await?;
 
         let engine = executor.engine();
