@@ -29,7 +29,8 @@ use crate::catalog::{DEFAULT_TENANT, TenantRecord};
 use crate::member::{Member, Planted, Seed};
 use crate::shard::engine::Engine;
 use crate::shard::executor::{
-    ClientCommand, CommitPolicy, ExecError, Executor, Exporter, NotRun, Portable, SharedOutcome, SharedReads, Unit, UnitOutcome, WriteReplies,
+    ClientCommand, CommitPolicy, ExecError, Executor, Exporter, NotRun, Portable, SharedOutcome, SharedReads, Unit,
+    UnitOutcome, WriteReplies,
 };
 use crate::shard::{Shard, ShardConfig};
 use crate::tenant::export::{Export, Target};

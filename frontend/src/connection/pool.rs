@@ -86,7 +86,12 @@ pub(crate) struct Pool {
 
 impl Pool {
     /// Takes a stream between two requests. The receiver fails if serving it has caused a panic.
-    pub(crate) fn lend(&self, stream: Stream, client: Arc<Client>, history: History) -> (RecallHandle, oneshot::Receiver<Returned>) {
+    pub(crate) fn lend(
+        &self,
+        stream: Stream,
+        client: Arc<Client>,
+        history: History,
+    ) -> (RecallHandle, oneshot::Receiver<Returned>) {
         let slot = Arc::new(Slot {
             ready: self.ready.clone(),
             waiting: Mutex::default(),

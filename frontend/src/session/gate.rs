@@ -2,8 +2,8 @@
 //!
 //! Each state of a tenant that delays, refuses or watches commands is a [`Check`], and [`Gate::requires`] says whether
 //! it applies now. Usually none does. A session asks for each check at the point where it handles it. A pool goes
-//! through [`Check::ALL`], and must say for each whether it handles it or needs the sessions (`plain/conditions.rs`). So
-//! a new check does not compile until pools have a rule for it.
+//! through [`Check::ALL`], and must say for each whether it handles it or needs the sessions (`plain/conditions.rs`).
+//! So a new check does not compile until pools have a rule for it.
 //!
 //! A [`Gate`] stores no answers, so they are current after any wait.
 //!

@@ -7,8 +7,8 @@ use quorate_common::hub::Take;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
 use tokio::time::Instant;
 
-use super::gate::Check;
 use super::Session;
+use super::gate::Check;
 use crate::dispatch::{Admitted, Entry, Permit, ServerCx};
 
 pub(super) fn is_merge(entry: &Entry) -> bool {

@@ -6,8 +6,8 @@
 use quorate_common::resp::{Command, Limits, Parser};
 use quorate_keyspace::error::CmdError;
 
-use super::gate::Check;
 use super::effort::Size;
+use super::gate::Check;
 use super::{SENTINEL_ITEMS, Session};
 use crate::context::Port;
 use crate::dispatch::{Resolved, slices};

@@ -13,8 +13,8 @@ use quorate_keyspace::spec::flag;
 use quorate_shard::shard::executor::Refusal;
 use tokio::time::{Instant, timeout};
 
-use super::gate::Check;
 use super::Session;
+use super::gate::Check;
 use super::listener::{Lack, Open, Origin};
 use crate::connection::state::State;
 use crate::context::{LOADING, Shared};

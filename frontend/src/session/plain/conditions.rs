@@ -110,7 +110,9 @@ fn needs_session(check: Check, read_mode: ReadMode) -> bool {
         // A pool's commands do not run in the order in which it would show them.
         Check::Monitors => true,
         // Some commands must wait or fail, and a pool does neither.
-        Check::Loading | Check::FirstCopy | Check::Pause | Check::Eviction | Check::Maxmemory | Check::WriteReplies => true,
+        Check::Loading | Check::FirstCopy | Check::Pause | Check::Eviction | Check::Maxmemory | Check::WriteReplies => {
+            true
+        }
     }
 }
 

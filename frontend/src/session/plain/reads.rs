@@ -174,8 +174,8 @@ impl PoolServer {
         }
     }
 
-    /// Starts reads that see any state with their client's own writes. Only the clients whose writes this member has not
-    /// applied yet have to wait. Here and below, `began` is when the reads arrived.
+    /// Starts reads that see any state with their client's own writes. Only the clients whose writes this member has
+    /// not applied yet have to wait. Here and below, `began` is when the reads arrived.
     fn start_local_reads(self: &Arc<Self>, mut bundle: Bundle, began: Instant) {
         let applied = self.primary().engine().applied();
         let is_ahead = |received: &Received| received.connection.history.written > applied;

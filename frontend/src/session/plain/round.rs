@@ -1,7 +1,7 @@
 //! One round of a pool: reads the ready sockets, parses their pipelines, and starts what can run together.
 //!
-//! A round never waits. Local reads, and reads under the lease, run within it. Everything that needs another member or the log continues in
-//! a task of its own, or in the queues of `sharded.rs`.
+//! A round never waits. Local reads, and reads under the lease, run within it. Everything that needs another member or
+//! the log continues in a task of its own, or in the queues of `sharded.rs`.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -183,8 +183,8 @@ impl PoolServer {
         Some(Accepted { pipeline, steps: size.steps() + check_steps })
     }
 
-    /// Pays for the `commands` of a pipeline at the tenant's rate caps. Returns false, and pays nothing, if they have to
-    /// wait. Their session then joins the caps' queue.
+    /// Pays for the `commands` of a pipeline at the tenant's rate caps. Returns false, and pays nothing, if they have
+    /// to wait. Their session then joins the caps' queue.
     fn pay_rate_caps(&self, received: &mut Received, commands: &[Parsed]) -> bool {
         let caps = &self.shared.rate_caps;
         let written_bytes = written_bytes(commands.iter().map(Parsed::call));

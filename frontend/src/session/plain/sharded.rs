@@ -321,8 +321,8 @@ fn are_distinct(mut slots: Slots) -> bool {
     slots.windows(2).all(|pair| pair[0] != pair[1])
 }
 
-/// The answer for commands that no shard gets. [`Sharded::distribute`] leaves them to their sessions, as after any other
-/// unit that has not run.
+/// The answer for commands that no shard gets. [`Sharded::distribute`] leaves them to their sessions, as after any
+/// other unit that has not run.
 fn not_run(tickets: Vec<Ticket>) -> BoxFuture<Answer> {
     answer_of(tickets, async { SharedOutcome::NotRun })
 }

@@ -221,7 +221,10 @@ impl Executor {
             Request::Search { quorum, timeout_ms, user, args } => {
                 let mode = if quorum { ReadMode::Quorum } else { ReadMode::Lease };
                 let time_left = Duration::from_millis(timeout_ms.into());
-                respond(Box::pin(Searcher::of(self).search_for_peer(mode, time_left, user.as_deref(), &args)).await, Response::done)
+                respond(
+                    Box::pin(Searcher::of(self).search_for_peer(mode, time_left, user.as_deref(), &args)).await,
+                    Response::done,
+                )
             }
             Request::Server { proto, db, args } => match Box::pin(self.barrier(deadline)).await {
                 Some(failure) => respond(failure, Response::done),

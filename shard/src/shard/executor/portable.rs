@@ -49,7 +49,11 @@ impl<'a> Exporter<'a> {
     pub(crate) async fn portables(self, db: u16, keys: &[Bytes]) -> Result<Vec<Option<Portable>>, ExecError> {
         let here = |deadline| self.portables_here(db, keys, deadline);
         let hold = |bytes| {
-            self.executor.reply_memory().hold(&self.executor.metrics.local, vec![bytes]).and_then(|mut held| held.pop()).ok_or(NO_MEMORY)
+            self.executor
+                .reply_memory()
+                .hold(&self.executor.metrics.local, vec![bytes])
+                .and_then(|mut held| held.pop())
+                .ok_or(NO_MEMORY)
         };
 
         let bytes = self.executor.at_leader(|| Request::Portables { db, keys: keys.to_vec() }, here, hold).await?;

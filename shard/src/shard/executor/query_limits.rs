@@ -140,7 +140,8 @@ impl Searcher<'_> {
         let limited =
             move || work(QueryLimits { began: Instant::now(), ends_at, is_abandoned, reservation, indexer: None });
 
-        let done = query.in_time(self.executor.unless_disk_hangs(self.executor.in_background(Pool::Reads, limited))).await??;
+        let done =
+            query.in_time(self.executor.unless_disk_hangs(self.executor.in_background(Pool::Reads, limited))).await??;
         let result = done.ok_or_else(|| ExecError::invalid("the query failed on this member; see its log"))?;
         result.map_err(|error| refused(&error))
     }

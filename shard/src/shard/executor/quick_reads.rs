@@ -1,8 +1,8 @@
 //! Reads that neither wait nor retry, for a pool, which serves many clients and leaves all other reads to
 //! [`Executor::read`].
 //!
-//! The pool first gets a [`QuickReads`], which shows that this replica is recent enough for all reads that have arrived.
-//! So they share the cost of their read mode:
+//! The pool first gets a [`QuickReads`], which shows that this replica is recent enough for all reads that have
+//! arrived. So they share the cost of their read mode:
 //!
 //! | mode | on the leader | on a follower |
 //! |---|---|---|

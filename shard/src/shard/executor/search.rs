@@ -250,12 +250,7 @@ impl<'a> Searcher<'a> {
     }
 
     /// Makes one attempt at the leader.
-    async fn forward_query(
-        self,
-        leader: MemberId,
-        query: &Query,
-        deadline: Instant,
-    ) -> Attempt<(Answer, QueryMemory)> {
+    async fn forward_query(self, leader: MemberId, query: &Query, deadline: Instant) -> Attempt<(Answer, QueryMemory)> {
         // The leader may run a version that does not know the request. If it does, this member soon learns the new
         // level.
         if self.executor.engine.level() < level::SEARCH {

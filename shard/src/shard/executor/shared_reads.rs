@@ -1,8 +1,8 @@
 //! Runs a unit that has the reads of several clients, for a pool of a tenant with several shards.
 //!
 //! No client may delay the others, so the unit waits neither for a lock nor for a long read. It runs on this member's
-//! replica (`quick_reads.rs`), or else as a batch on the leader (`read_batches.rs`). The caller runs the remaining reads
-//! separately.
+//! replica (`quick_reads.rs`), or else as a batch on the leader (`read_batches.rs`). The caller runs the remaining
+//! reads separately.
 
 use bytes::Bytes;
 use quorate_common::config::ReadMode;
