@@ -13,6 +13,10 @@ pub(crate) trait Miss: Send + Sync + 'static {
     fn id(&self) -> (usize, u8);
     /// About the memory that it takes once it is loaded.
     fn bytes(&self) -> u64;
+    /// The memory that its load needs beside that, if it reads more than one block.
+    fn buffer_bytes(&self) -> u64 {
+        0
+    }
     /// Adds the blocks that it needs first.
     fn want(&self, blocks: &mut ReadAhead);
     /// Decodes it into its cache. Returns the bytes that this has added.
@@ -96,7 +100,8 @@ impl Misses {
         self.has_scan
     }
 
-    /// Keeps the first keys and values, until they reach `limit` bytes. Returns the memory that their load needs.
+    /// Keeps the first keys and values, until they reach `limit` bytes. Returns the memory that their load needs,
+    /// with its buffers.
     pub fn truncate(&mut self, limit: u64) -> u64 {
         /// The usual size of a block. A load holds a window of them while it decodes.
         const BLOCK_BYTES: u64 = 16 << 10;
@@ -110,7 +115,9 @@ impl Misses {
             }
             is_kept
         });
-        bytes + BLOCK_BYTES * self.list.len().min(WINDOW) as u64
+
+        let buffer_bytes: u64 = self.list.iter().map(|miss| miss.buffer_bytes()).sum();
+        bytes + buffer_bytes + BLOCK_BYTES * self.list.len().min(WINDOW) as u64
     }
 
     /// Loads the keys and values into their caches, until these have grown by about `limit` bytes. It waits for the

@@ -169,6 +169,13 @@ impl<V: Assemble> Miss for Unloaded<V> {
         self.stored().tier_bytes()
     }
 
+    /// A load keeps its first window of blocks while it reads and decodes each later one.
+    fn buffer_bytes(&self) -> u64 {
+        let bytes_of = |window: &[Arc<Extent>]| window.iter().map(|extent| u64::from(extent.span().len)).sum::<u64>();
+        let mut windows = self.stored().extents.chunks(CHUNK_WINDOW).map(bytes_of);
+        windows.next().unwrap_or(0) + windows.max().unwrap_or(0)
+    }
+
     fn want(&self, blocks: &mut ReadAhead) {
         if self.cached().is_none() {
             self.stored().extents.iter().take(CHUNK_WINDOW).for_each(|extent| blocks.want(extent));

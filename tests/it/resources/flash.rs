@@ -6,7 +6,7 @@ use quorate_testkit::replies::ok;
 use quorate_testkit::resp::encode_into;
 use quorate_testkit::{Cluster, Conn, Value, wait_until};
 
-use super::{MB, VALUE, assert_peak_below_limit, figure, write};
+use super::{MB, VALUE, assert_peak_below_limit, figure, resident_peak, write};
 use crate::common::group;
 
 const SMALL: &str = "--maxmemory 100mb --memory-limit 275mb";
@@ -32,12 +32,16 @@ fn write_hash(conn: &mut Conn, number: usize, fields: usize) -> Value {
     conn.call(&Vec::from_iter(["HSET", &key].into_iter().chain(pairs))).unwrap()
 }
 
-fn with_cold_hashes(members: usize) -> (Cluster, Conn) {
-    let (cluster, mut conn) = with_flash(members, SMALL);
-    assert_eq!(write_hash(&mut conn, 0, 200), Value::Int(200));
+fn write_hashes(conn: &mut Conn) {
+    assert_eq!(write_hash(conn, 0, 200), Value::Int(200));
     for number in 1..HASHES {
         assert_eq!(conn.cmd(&format!("COPY hash0 hash{number}")).unwrap(), Value::Int(1));
     }
+}
+
+fn with_cold_hashes(members: usize) -> (Cluster, Conn) {
+    let (cluster, mut conn) = with_flash(members, SMALL);
+    write_hashes(&mut conn);
     (cluster, conn)
 }
 
@@ -76,6 +80,32 @@ fn many_clients_read_cold_hashes() {
         }
     }
     assert_peaks_below_limit(&cluster);
+}
+
+#[test]
+fn clients_that_read_cold_hashes_keep_a_member_within_the_size_that_the_manual_gives() {
+    /// 1.3 times `--ram`, 100 MB, and the largest value.
+    const ALLOWED_BYTES: u64 = 16 * MB * 13 / 10 + 100 * MB + 2 * MB;
+    const ROUNDS: usize = 8;
+
+    // No limit helps: the member has plenty of memory.
+    let (cluster, mut conn) = with_flash(1, "--memory-limit 8gb");
+    write_hashes(&mut conn);
+
+    let mut clients = Vec::from_iter((0..100).map(|_| cluster.members[0].conn()));
+    let mut numbers = (0..HASHES).cycle();
+    for _ in 0..ROUNDS {
+        for (client, number) in clients.iter_mut().zip(&mut numbers) {
+            client.send(&["HGET", &format!("hash{number}"), "7"]).unwrap();
+        }
+        for client in &mut clients {
+            assert_eq!(client.read().unwrap(), Value::bulk(&*VALUE));
+        }
+    }
+
+    let peak = resident_peak(&mut conn);
+    eprintln!("the peak is {} MB", peak / MB);
+    assert!(peak < ALLOWED_BYTES);
 }
 
 #[test]

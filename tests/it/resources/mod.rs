@@ -55,10 +55,15 @@ fn mapped_file_bytes(pid: u32) -> u64 {
     line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() << 10
 }
 
+/// The most resident memory that a member has had, with as much of the program as a release has.
+fn resident_peak(conn: &mut Conn) -> u64 {
+    let pid = figure(conn, "process_id") as u32;
+    peak(pid) - mapped_file_bytes(pid).saturating_sub(PROGRAM_BYTES)
+}
+
 #[track_caller]
 fn assert_peak_below_limit(conn: &mut Conn) {
-    let pid = figure(conn, "process_id") as u32;
-    let peak = peak(pid) - mapped_file_bytes(pid).saturating_sub(PROGRAM_BYTES);
+    let peak = resident_peak(conn);
     let limit = figure(conn, "memory_limit");
     eprintln!("the peak is {} MB, and the limit {} MB", peak / MB, limit / MB);
     assert!(peak < limit);

@@ -125,7 +125,7 @@ impl Engine {
         );
 
         // If a view shares the state, `renew` begins to count the old data that the view keeps.
-        let is_pinned = self.pins.renew(keyspace, before.data_bytes);
+        let is_pinned = self.pins.renew(keyspace, self.most_bytes_of_view(before.data_bytes));
         let size = self.measure(keyspace);
         let has_new_link = self.note_link(keyspace);
         let moves = keyspace.layout().moves;

@@ -23,7 +23,7 @@ use quorate_common::headroom::Pressure;
 use quorate_common::metrics::allocator;
 use quorate_common::metrics::local::{Charge, Purpose};
 use quorate_common::metrics::memory::SWEEP_PERCENT;
-use quorate_keyspace::flash::{Flash, Misses, try_without_io, without_io};
+use quorate_keyspace::flash::{Flash, Misses, loaded_bytes, try_without_io, without_io};
 use quorate_keyspace::{
     Evictor, FlashUsage, Level, LocalFailure, Moment, Setting, Settings, SweepBatch, SweepGoal, Sweeper, View, level,
 };
@@ -323,9 +323,7 @@ impl Engine {
         let mut state = tier.state.lock();
         (state.usage, state.budget, state.stuck_bytes) = (usage, budget, state.stuck_bytes.min(movable(&usage)));
         state.unrecorded_bytes = 0;
-        // A view frees what it has passed, which only the allocator knows.
-        state.pinned_bytes =
-            Some(self.pins.bytes()).filter(|bytes| *bytes > 0).map_or(0, |bytes| bytes.min(self.metrics.held_bytes()));
+        state.pinned_bytes = self.bytes_kept_by_views();
         let above =
             budget.filter(|_| state.goal(false).is_some()).map_or(0, |budget| usage.memory().saturating_sub(budget));
         let excess = above.min(usage.cached);
@@ -341,6 +339,14 @@ impl Engine {
             tier.wake.notify_one();
         } else {
             state.idle_circles = 0;
+        }
+    }
+
+    /// The old data that views keep. A view frees what it has passed, which only the allocator knows.
+    fn bytes_kept_by_views(&self) -> u64 {
+        match self.pins.bytes() {
+            0 => 0,
+            charged_bytes => charged_bytes.min(self.metrics.held_bytes()),
         }
     }
 
@@ -516,7 +522,10 @@ impl Engine {
         if misses.is_empty() {
             return false;
         }
+
+        let before = loaded_bytes();
         misses.load(self.bytes_to_load_ahead());
+        loads::free_buffers_after(loaded_bytes() - before);
         !self.keyspace.read().misses_of_entry(entry).is_empty()
     }
 
@@ -547,7 +556,7 @@ impl Engine {
         let before = keyspace.flash_usage();
         keyspace.install(batch);
         let after = keyspace.flash_usage();
-        if self.pins.renew(&mut keyspace, before.memory()) {
+        if self.pins.renew(&mut keyspace, self.most_bytes_of_view(before.memory())) {
             self.pins.add(before.memory().saturating_sub(after.memory()).cast_signed());
         }
         self.note_usage(tier, &keyspace);

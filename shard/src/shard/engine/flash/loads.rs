@@ -1,19 +1,22 @@
 //! Bounds the memory of loads from flash.
 //!
-//! The loads of quick reads share a *room*. Each reserves its size before it reads, and keeps the reservation until the
-//! replica's usage includes its keys. The next load first helps the sweep to bring that usage back to the budget.
+//! The loads of quick reads share a *room*. Each reserves the size of its keys and its buffers before it reads, and
+//! keeps the reservation until the replica's usage includes its keys. The next load first helps the sweep to bring that
+//! usage back to the budget. The sweep cannot free what views keep, so loads stop filling caches once that exceeds the
+//! budget.
 //!
 //! Entries and long reads never wait for the room. They get [`LoadLimits`], and drop keys between their commands.
 
 use std::sync::Arc;
 
+use quorate_common::allocator;
 use quorate_common::metrics::local::{Charge, Purpose};
 use quorate_keyspace::flash::{LoadLimits, Misses, loaded_bytes, without_io};
 use quorate_keyspace::work::EntryWork;
 use quorate_keyspace::{ApplyOptions, Budget, Corrupt, Keyspace, Moment, ReplyBuf, View};
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::Engine;
+use super::{Engine, WORKING_PARTS};
 
 /// The size of the room follows the budget, so loads reserve it in this many parts.
 pub(super) const ROOM_PARTS: u32 = 1024;
@@ -28,16 +31,28 @@ const FREE_PARTS_OF_READ: u64 = 8;
 const FREE_PARTS_OF_COMMAND: u64 = 4;
 /// While views keep old data, loads fill caches only if this multiple of the work limit is free.
 const FREE_WORK_LIMITS: u64 = 4;
+/// After loads of this size, a thread gives up the pages of their buffers.
+const LARGE_LOAD_BYTES: u64 = 256 << 10;
 
 /// A part of the budget, by its divisor.
 #[derive(Clone, Copy)]
 enum Portion {
     /// The room, and what an entry loads in advance.
     Room = 2,
-    /// See [`LoadLimits::private_bytes`].
+    /// See [`LoadLimits::private_bytes`]. Loads may also exceed the budget by this much, for the sake of views.
     Round = 4,
     /// What one read adds to the caches.
     Read = 16,
+}
+
+/// Lets other threads use the memory of the buffers, after this thread has loaded this many bytes.
+///
+/// The threads that read the disk free those buffers, but the allocator leaves their pages with this thread until it
+/// allocates again. Loads run on any thread of a large pool, so each would keep the buffers of its last load.
+pub(super) fn free_buffers_after(loaded_bytes: u64) {
+    if loaded_bytes >= LARGE_LOAD_BYTES {
+        allocator::collect(false);
+    }
 }
 
 impl Engine {
@@ -63,8 +78,33 @@ impl Engine {
     /// lasts.
     pub(super) fn may_fill_caches(&self) -> bool {
         let unrecorded_bytes = self.tier.as_ref().map_or(0, |tier| tier.state.lock().unrecorded_bytes);
-        let has_room_for_views = self.pins.bytes() == 0 || self.free_bytes() > FREE_WORK_LIMITS * self.work_limit();
-        has_room_for_views && unrecorded_bytes < self.bytes_of(Portion::Room)
+        self.has_room_for_views() && unrecorded_bytes < self.bytes_of(Portion::Room)
+    }
+
+    /// Whether views may keep further keys that the sweep unloads.
+    fn has_room_for_views(&self) -> bool {
+        if self.pins.bytes() == 0 {
+            return true;
+        }
+
+        let is_within_budget = self.flash_stats().memory() + self.bytes_kept_by_views() < self.budget_with_views();
+        is_within_budget && self.free_bytes() > FREE_WORK_LIMITS * self.work_limit()
+    }
+
+    /// The memory that the keys and the views of the replica may take together, before loads stop filling caches. The
+    /// index may exceed the budget, and must not stop them by itself.
+    fn budget_with_views(&self) -> u64 {
+        let stats = self.flash_stats();
+        // Without a budget, flash is off, and all keys are about to load.
+        let budget = if stats.budget == 0 { stats.memory() + stats.on_flash } else { stats.budget };
+        budget.max(stats.index + stats.fixed + budget / WORKING_PARTS) + self.bytes_of(Portion::Round)
+    }
+
+    /// The most old data that a view can keep, if it was taken while the replica had this much in memory. With flash,
+    /// the view also keeps what later loads put into the caches that it shares.
+    #[inline]
+    pub(in crate::shard::engine) fn most_bytes_of_view(&self, memory_bytes: u64) -> u64 {
+        if self.uses_flash() { memory_bytes.max(self.budget_with_views()) } else { memory_bytes }
     }
 
     /// Sets the charge of a read. Returns false and clears it if the read is large, and the tenant's loads exceed the
@@ -82,8 +122,11 @@ impl Engine {
     pub(super) fn recording_loads<T>(&self, read: impl FnOnce() -> T) -> T {
         let before = loaded_bytes();
         let done = read();
+        let bytes = loaded_bytes() - before;
+        free_buffers_after(bytes);
+
         if let Some(tier) = &self.tier {
-            tier.state.lock().unrecorded_bytes += loaded_bytes() - before;
+            tier.state.lock().unrecorded_bytes += bytes;
         }
         self.note_loads();
         done
