@@ -25,7 +25,7 @@ use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodFilter, MethodRouter, delete, get, patch, post};
 use quorate_common::acl::Attempts;
-use quorate_common::headroom::BackupTurn;
+use quorate_common::memory::Reservation;
 use quorate_common::tls::Tls;
 use quorate_link::state::UNIT_BYTES;
 use quorate_raft::{Backoff, ChangeError, Throttle, Unauthenticated, blocking};
@@ -561,7 +561,7 @@ async fn backup(
         },
         None => None,
     };
-    let turn = match backup_turn(&app) {
+    let turn = match reserve_backup(&app) {
         Ok(turn) => turn,
         Err(error) => return refuse(error.into()),
     };
@@ -605,13 +605,13 @@ async fn backup(
 }
 
 /// Reserves the memory that a slow download keeps. A service without a member has no limit.
-fn backup_turn(app: &App) -> Result<Option<BackupTurn>, ChangeError> {
+fn reserve_backup(app: &App) -> Result<Option<Reservation>, ChangeError> {
     let Some(router) = app.service.router()? else { return Ok(None) };
     let memory = router.primary().engine().memory();
     let refusal = "memory-limit leaves no room for another backup; try again when one has ended, or ask another member";
 
-    let turn = memory.local.headroom().backup_turn(memory.member_data());
-    turn.map(Some).ok_or_else(|| ChangeError::Refused(refusal.into()))
+    let reservation = memory.local.headroom().reserve_backup(memory.member_data());
+    reservation.map(Some).map_err(|_| ChangeError::Refused(refusal.into()))
 }
 
 async fn promote(Extension(app): Extension<App>, Path(id): Path<String>) -> Response {

@@ -36,8 +36,19 @@ pub trait Env: Send + Sync + 'static {
 
     /// The resident memory of the process in bytes.
     fn resident_bytes(&self) -> u64 {
-        crate::metrics::process::resident_bytes()
+        crate::memory::sample::resident_bytes()
     }
+
+    /// The kernel's memory that counts towards the limit of the process, in bytes.
+    #[doc(hidden)]
+    fn kernel_bytes(&self) -> u64 {
+        if cfg!(madsim) { 0 } else { crate::memory::sample::kernel_bytes() }
+    }
+
+    /// Stands for the kernel, which kills a process above its limit. `accounted_bytes` is the highest sum of the
+    /// member's accounts since the last call.
+    #[cfg(madsim)]
+    fn enforce_memory_limit(&self, _accounted_bytes: u64) {}
 
     /// Wall clock in milliseconds since 1970.
     fn wall_ms(&self) -> u64 {

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | [`config`] | settings |
 //! | [`metrics`] | counters for INFO and `/metrics` |
-//! | [`allocator`], [`headroom`] | the member's memory, and its limit |
+//! | [`allocator`], [`memory`] | the member's memory, and all decisions about it |
 //! | [`acl`] | users |
 //! | [`hub`] | notices to listening clients |
 //! | [`resp`] | the client protocol |
@@ -19,12 +19,14 @@ pub mod acl;
 pub mod allocator;
 #[cfg(not(madsim))]
 pub mod background;
+mod compat;
 pub mod config;
 pub mod env;
 pub mod errors;
-pub mod headroom;
 pub mod hub;
 pub mod log_limit;
+#[doc(hidden)]
+pub mod memory;
 pub mod metrics;
 pub mod offload;
 pub mod rates;
@@ -32,3 +34,5 @@ pub mod resp;
 pub mod stop;
 pub mod tls;
 pub mod wire;
+
+pub use compat::headroom;

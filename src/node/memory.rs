@@ -24,6 +24,10 @@ const SCRIPT_BYTES: u64 = 256 << 20;
 /// Takes a sample, and returns the resident bytes that are not allocated.
 pub(super) fn sample(member: &Member) -> u64 {
     let headroom = member.metrics.local.headroom();
+    #[cfg(madsim)]
+    member.env.enforce_memory_limit(headroom.take_peak_of_accounts() + member.metrics.member_data());
+
+    headroom.note_kernel(member.env.kernel_bytes());
     let unallocated = headroom.note_resident(member.env.resident_bytes());
 
     // Simulated members share their process.
@@ -37,7 +41,8 @@ pub(super) fn sample(member: &Member) -> u64 {
 /// closes the largest connections.
 pub(super) async fn relieve_pressure(member: Arc<Member>) {
     let headroom = member.metrics.local.headroom();
-    let is_pressed = || member.metrics.pressure_on_views() > Pressure::Low;
+    // Memory that is only reserved causes no pressure, but it will be allocated soon.
+    let is_pressed = || member.metrics.pressure_on_views() > Pressure::Low || !headroom.has_plenty();
 
     loop {
         headroom.changed().until(is_pressed).await;

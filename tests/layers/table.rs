@@ -102,8 +102,9 @@ pub const CRATES: &[Crate] = &[
         crates: &["quorate_storage", "quorate_keyspace", "quorate_raft"],
         layers: &[
             "allocator",
-            "headroom",
+            "memory",
             "background env errors log_limit metrics offload rates resp stop wire",
+            "memory::limits compat",
             "config",
             "acl tls",
             "hub",

@@ -5,7 +5,7 @@ use parking_lot::Mutex;
 
 use crate::config::{Id, Settings};
 use crate::metrics::Metrics;
-use crate::metrics::local::ChargedLog;
+use crate::memory::local::ChargedLog;
 
 /// As in Redis, a denial joins an equal one among this many of the latest, if that is at most a minute old.
 const COMPARED: usize = 10;

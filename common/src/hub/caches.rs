@@ -19,7 +19,7 @@ use smallvec::SmallVec;
 use super::mailbox::{INVALIDATED_KEY_BYTES, Mailbox, Notice};
 use crate::acl::User;
 use crate::config::BufferLimit;
-use crate::metrics::local::Charge;
+use crate::memory::local::Charge;
 
 /// Maximum number of cached values for each key that `tracking-table-max-keys` allows.
 const VALUES_PER_KEY: usize = 16;

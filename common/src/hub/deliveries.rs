@@ -10,7 +10,7 @@ use quorate_keyspace::Effect;
 use quorate_raft::{MemberId, Signal};
 use tokio::sync::Notify;
 
-use crate::metrics::local::Charge;
+use crate::memory::local::Charge;
 
 /// Maximum memory of the effects that wait. Above it, the effects of further entries are lost: entries cannot wait.
 const WAITING_BYTES: usize = 64 << 20;

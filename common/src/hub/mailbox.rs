@@ -14,7 +14,7 @@ use quorate_keyspace::reply::{Proto, ReplyBuf};
 use tokio::time::Instant;
 
 use crate::config::BufferLimit;
-use crate::metrics::local::{Charge, LocalAccount, SMALL_BYTES};
+use crate::memory::local::{Charge, LocalAccount, SMALL_BYTES};
 
 /// Approximate memory of a notice in addition to its bytes.
 const NOTICE_BYTES: usize = 128;

@@ -69,7 +69,7 @@ pub use topics::{Kind, Message, Topic, fits};
 pub use unreported::Changes;
 
 use crate::config::{EVENTS, Settings};
-use crate::metrics::local::LocalAccount;
+use crate::memory::local::LocalAccount;
 
 /// The listeners of one tenant on this member. See the module's documentation.
 pub struct Hub {

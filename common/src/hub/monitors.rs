@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 
 use super::mailbox::{Fanout, Mailbox, Notice};
 use crate::config::BufferLimit;
-use crate::metrics::local::LocalAccount;
+use crate::memory::local::LocalAccount;
 
 /// Maximum number of argument bytes that a line shows.
 const SHOWN_BYTES: usize = 64 << 10;

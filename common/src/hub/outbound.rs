@@ -10,7 +10,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_raft::Signal;
 
-use crate::metrics::local::{Charge, LocalAccount};
+use crate::memory::local::{Charge, LocalAccount};
 
 /// Maximum size of a lane. Nor may all lanes take more than one of this many parts of the local account.
 const LANE_BYTES: usize = 32 << 20;

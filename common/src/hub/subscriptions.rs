@@ -19,7 +19,7 @@ use super::topics::TOPIC_BYTES;
 use super::unreported::Unreported;
 use super::{EventShare, Hub, Kind, Mailbox, Topic};
 use crate::config::BufferLimit;
-use crate::metrics::local::LocalAccount;
+use crate::memory::local::LocalAccount;
 
 /// Maximum memory of a client's subscriptions.
 pub(super) const SUBSCRIPTION_BYTES: usize = 32 << 20;

@@ -3,43 +3,23 @@
 //! Each tenant has one [`Metrics`], passed by reference. Only the figures of memory are global, so one simulated
 //! process can run many members. Recording never waits for a reader.
 //!
-//! This folder also decides about memory, because those decisions read the same counters:
-//!
-//! | file | decides |
-//! |---|---|
-//! | `ledger.rs` | which allocated bytes count towards `maxmemory` |
-//! | `memory.rs` | whether `maxmemory` or a quota is reached, and how much to evict |
-//! | `quota.rs` | the ceiling of a tenant's stored data |
-//! | `local.rs`, `local/work.rs` | how much memory a tenant's clients, and the member's work for it, may take |
-//! | `accounts.rs` | whether the limits of those two accounts apply to a tenant |
-//! | `indexes.rs` | whether a tenant's search indexes exceed their limit, and when a rescan pauses |
-//! | `process_limit.rs` | how close the process is to its `memory-limit`; the rules are in [`crate::headroom`] |
+//! Nothing here decides anything. `crate::memory` does that for memory, and this folder reports its figures.
 
-mod accounts;
 pub mod backups;
-mod code;
 pub mod commands;
+mod compat;
 pub mod cross_slot;
 pub mod defrag;
 pub mod histogram;
 pub mod history;
-mod indexes;
 pub mod latency;
-mod ledger;
-pub mod local;
-pub mod memory;
 pub mod process;
-mod process_limit;
-mod quota;
 pub mod sampler;
-pub mod shard_sizes;
 pub mod slowlog;
 pub mod text;
 pub mod usage;
 
-pub use self::indexes::IndexShortage;
-pub use self::quota::Fit;
-pub use crate::allocator;
+pub use self::compat::*;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -52,12 +32,13 @@ use commands::CommandStats;
 use histogram::{Counter, Gauge, Histogram};
 use history::History;
 use latency::LatencyMonitor;
-use local::LocalAccount;
 use sampler::Sampler;
 use slowlog::SlowLog;
 use text::{Page, Unit};
 
 use crate::log_limit::LogLimit;
+use crate::memory::local::LocalAccount;
+use crate::memory::{Accounting, Ledger, TenantLimits};
 
 /// Like Redis, stop distinguishing error prefixes after this many, because scripts can invent new ones.
 const ERROR_KINDS: usize = 128;
@@ -180,10 +161,10 @@ pub struct Metrics {
     pub memory_peak: Gauge,
 
     /// For a tenant other than `default`: the statistics of that one, which cover the memory of the whole process.
-    member: Option<Arc<Metrics>>,
-    ledger: ledger::Ledger,
-    accounting: memory::Accounting,
-    limits: Arc<accounts::Limits>,
+    pub(crate) member: Option<Arc<Metrics>>,
+    pub(crate) ledger: Ledger,
+    pub(crate) accounting: Accounting,
+    pub(crate) limits: Arc<TenantLimits>,
     ops: Sampler,
     net_in_rate: Sampler,
     net_out_rate: Sampler,
@@ -255,8 +236,8 @@ impl Metrics {
             fixed_overhead: Gauge::new(),
             memory_peak: Gauge::new(),
             member: None,
-            ledger: ledger::Ledger::default(),
-            accounting: memory::Accounting::default(),
+            ledger: Ledger::default(),
+            accounting: Accounting::default(),
             limits: Arc::default(),
             ops: Sampler::default(),
             net_in_rate: Sampler::default(),
@@ -433,6 +414,11 @@ impl Metrics {
                 "quorate_memory_process_limit_bytes",
                 "The setting memory-limit, or the detected limit.",
                 self.process_limit(),
+            ),
+            (
+                "quorate_memory_kernel_bytes",
+                "The kernel's memory that counts towards the limit of the control group, such as socket buffers.",
+                self.local.headroom().kernel_bytes(),
             ),
             (
                 "quorate_memory_unexplained_bytes",

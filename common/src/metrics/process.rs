@@ -2,6 +2,8 @@
 
 use std::fs;
 
+pub use crate::memory::sample::{anonymous_bytes, machine_bytes, resident_bytes};
+
 /// Linux reports CPU time in hundredths of a second, whatever its internal clock rate is.
 const TICKS_PER_SECOND: f64 = 100.0;
 
@@ -16,27 +18,6 @@ pub struct CpuTimes {
     pub user_children: f64,
     /// In the kernel for ended children.
     pub system_children: f64,
-}
-
-/// Resident memory in bytes.
-pub fn resident_bytes() -> u64 {
-    kib_line("/proc/self/status", "VmRSS:")
-}
-
-/// Resident memory in bytes, without the program's code and other mapped files.
-pub fn anonymous_bytes() -> u64 {
-    kib_line("/proc/self/status", "RssAnon:")
-}
-
-/// The machine's memory in bytes.
-pub fn machine_bytes() -> u64 {
-    kib_line("/proc/meminfo", "MemTotal:")
-}
-
-fn kib_line(path: &str, key: &str) -> u64 {
-    let text = fs::read_to_string(path).unwrap_or_default();
-    let kib = text.lines().find_map(|l| l.strip_prefix(key)?.split_whitespace().next()?.parse::<u64>().ok());
-    kib.unwrap_or(0) * 1024
 }
 
 /// CPU time of the process.

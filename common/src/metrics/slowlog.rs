@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed};
 
 use parking_lot::Mutex;
 
-use super::local::{ChargedLog, LocalAccount};
+use crate::memory::local::{ChargedLog, LocalAccount};
 
 /// Redis keeps at most this many arguments of an entry …
 const MAX_ARGS: usize = 32;

@@ -289,6 +289,7 @@ fn accounts(metrics: &Metrics, out: &mut String) {
     }
     fields!(out,
         "memory_limit" => metrics.process_limit(),
+        "mem_kernel" => metrics.local.headroom().kernel_bytes(),
         "mem_unexplained" => metrics.unexplained_bytes(),
         "mem_beyond_floor" => metrics.bytes_beyond_floor(),
         "mem_deferred_by_sites" => metrics.deferred_bytes(),

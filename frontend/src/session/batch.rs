@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use super::gate::Check;
 use super::memory::running_bytes;
 use super::merges::is_merge;
+use super::reservations::UNRESERVED_REPLY_BYTES;
 use super::routing::{Target, may_block};
 use super::search::Deletion;
 use super::subscribe::ends_subscriptions;
@@ -98,15 +99,17 @@ impl Session {
             }
         }
 
-        // A large request has now run, so release the memory that was reserved for it.
-        self.large_request = None;
+        // The copies of the requests now show in the member's sample, or are freed.
+        self.request_room = None;
         self.end_batch(&calls);
 
         // Let the other sessions run before the caller flushes. The replies to their reads then leave in one burst, as
         // those to the writes of one entry do, which wakes the clients' threads less often. A session on a worker also
         // frees that worker.
         let began_with_read = calls[0].as_ref().is_ok_and(|call| call.entry.class == Class::Read);
-        if began_with_read || self.socket.stream.placement.has_moved() {
+        // A crowd would hold all its replies during that wait, so longer ones leave at once.
+        let may_wait = began_with_read && self.out.bytes().len() <= UNRESERVED_REPLY_BYTES;
+        if may_wait || self.socket.stream.placement.has_moved() {
             let_others_run().await;
         }
         Ok(at)

@@ -4,7 +4,6 @@
 //! The executor estimates what commands do with keys. This is about the rest: parsing, permissions, encoding and server
 //! commands.
 
-use quorate_common::headroom::no_room_for_request;
 use quorate_common::offload::{LARGE_BYTES, LONG_STEPS};
 use quorate_common::resp::{Command, Parser};
 use quorate_keyspace::error::CmdError;
@@ -29,8 +28,6 @@ const QUEUED_ARGUMENT_BYTES: usize = 12;
 /// The read buffer grows to the size of a large argument once one of this many parts has arrived. An announcement takes
 /// no memory.
 const PROOF_PARTS: usize = 16;
-/// A connection may receive this much of a request, whatever memory its member has.
-const UNCHECKED_BYTES: usize = 24 << 10;
 
 /// The size of some commands.
 #[derive(Clone, Copy, Default)]
@@ -126,9 +123,9 @@ impl Session {
     /// Otherwise makes room for a large argument, so that the buffer is not copied while it grows.
     pub(super) async fn check_size(&mut self, parser: &mut Parser) -> Option<(Command, CmdError)> {
         let mut refusal = self.refusal_for_size(parser);
-        if refusal.is_none() && self.socket.stream.input.len() >= UNCHECKED_BYTES {
+        if refusal.is_none() && self.must_reserve_request(parser) {
             // Boxed, to keep the future of every session small.
-            refusal = Box::pin(self.await_headroom(parser)).await.err();
+            refusal = Box::pin(self.reserve_request(parser)).await.err();
         }
         if let Some(error) = refusal {
             return Some((parser.discard(&mut self.socket.stream.input), error));
@@ -140,19 +137,6 @@ impl Session {
             input.reserve(missing + 2 * READ_BYTES);
         }
         None
-    }
-
-    /// Waits until the member has the memory for the rest of a request, and for its copies in the log and in the data.
-    async fn await_headroom(&mut self, parser: &Parser) -> Result<(), CmdError> {
-        let (argument_bytes, buffer_bytes) = parser.announced();
-        if parser.is_idle() || buffer_bytes == 0 {
-            return Ok(());
-        }
-
-        let missing_buffer = buffer_bytes.saturating_sub(self.socket.stream.input.capacity());
-        let bytes = missing_buffer as u64 + 2 * argument_bytes as u64;
-        let request = self.large_request.get_or_insert_with(|| self.shared.metrics.local.headroom().begin_request());
-        if request.admit(bytes).await { Ok(()) } else { Err(no_room_for_request(bytes)) }
     }
 
     fn refusal_for_size(&self, parser: &Parser) -> Option<CmdError> {

@@ -9,7 +9,8 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, Sleep};
 
 use super::Session;
-use super::socket::{IDLE_READ_BYTES, READ_BYTES, Socket};
+use super::reservations::until_stalled;
+use super::socket::{IDLE_READ_BYTES, Socket};
 
 /// A connection frees its buffers after one to two times this long without a request.
 pub(super) const IDLE_AFTER: Duration = Duration::from_millis(50);
@@ -34,7 +35,6 @@ impl Session {
     /// Waits for requests and sends notices meanwhile. Returns false if the connection has to be closed, and true
     /// without new input if a [`Pause::Until`] has ended.
     pub(super) async fn read(&mut self, mut pause: Pause<'_>) -> std::io::Result<bool> {
-        let room = if matches!(pause, Pause::Idle) { IDLE_READ_BYTES } else { READ_BYTES };
         let mut has_ticked = false;
         // A new `timeout` wakes the session, and counts from here. Other pauses are short, or end with each piece of a
         // request.
@@ -65,11 +65,16 @@ impl Session {
             if self.client.must_leave() {
                 return Ok(false);
             }
+            let room = if matches!(pause, Pause::Idle) { IDLE_READ_BYTES } else { self.read_room() };
             tokio::select! {
                 biased;
                 // Read available data without registering for a wake-up. A kill is noticed after this batch.
                 read = read_in_time(&mut self.socket, room, idle) => return read,
                 () = self.client.mailbox.beyond(seen) => {}
+                () = until_stalled(&mut self.request_room) => {
+                    self.give_up_request_room();
+                    continue;
+                }
                 () = pause.tick() => {
                     if std::mem::replace(&mut has_ticked, true) {
                         return Ok(true);

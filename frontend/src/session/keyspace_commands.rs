@@ -8,6 +8,7 @@
 //! While a command waits, `Socket::meanwhile` sends the client's notices. A [`Take`] selects those that may precede the
 //! reply.
 
+use bytes::Bytes;
 use quorate_common::config::ReadMode;
 use quorate_common::hub::Take;
 use quorate_keyspace::spec::flag;
@@ -15,6 +16,7 @@ use quorate_shard::shard::executor::{CommitPolicy, ExecError, WriteReplies};
 use tokio::time::Instant;
 
 use super::gate::Check;
+use super::reservations::ReplyShortage;
 use super::routing::{Order, Target, may_block};
 use super::runs::{read_all, unit_of};
 use super::search::drops_documents;
@@ -41,6 +43,14 @@ enum Way {
     Publish,
     Writes,
     Reads,
+}
+
+/// The result of [`Session::reads`].
+pub(super) enum ReadOutcome {
+    /// This many reads have their replies, at least one.
+    Answered(usize),
+    /// The member has no memory for the replies, so the reads must run again.
+    Dropped(ReplyShortage),
 }
 
 impl Session {
@@ -243,10 +253,19 @@ impl Session {
             let end = run.len().min(at + READ_COMMANDS);
             let mut was_cut_short = false;
             match self.reads(run.range(at..end)).await {
-                Ok(answered) => {
+                Ok(ReadOutcome::Answered(answered)) => {
                     at += answered;
                     was_cut_short = at < end;
                 }
+                Ok(ReadOutcome::Dropped(shortage)) => match Box::pin(self.await_reply_room(shortage)).await {
+                    // The next pass reads again, and a flush would give the room back.
+                    Ok(()) if !self.state.closing => continue,
+                    Ok(()) => return,
+                    Err(error) => {
+                        (at..end).for_each(|_| self.out.fail(&error));
+                        at = end;
+                    }
+                },
                 // The later pieces have the same outdated route or user, so all of them are dispatched again.
                 Err(error) if error.is_outdated() => {
                     return self.fail(error, run.len() - at).await;
@@ -272,8 +291,8 @@ impl Session {
         }
     }
 
-    /// Runs reads until their budget of work and reply bytes is used up. Returns how many were answered, at least one.
-    pub(super) async fn reads(&mut self, run: Admitted<'_>) -> Result<usize, ExecError> {
+    /// Runs reads until their budget of work and reply bytes is used up.
+    pub(super) async fn reads(&mut self, run: Admitted<'_>) -> Result<ReadOutcome, ExecError> {
         let db = self.state.db;
         let proto = self.state.proto;
         let mode = self.read_mode();
@@ -292,6 +311,7 @@ impl Session {
         // thread. The admission names the user, whom the keyspace checks again. `moment` has the time at which the
         // reads run.
         let admission = self.state.admission();
+        let before_replies = self.out.mark();
         let reading = shard.read(
             mode,
             &mut self.out,
@@ -308,11 +328,18 @@ impl Session {
 
         let seen_revision = outcome.as_ref().ok().map(|read| read.revision);
         let answered = match outcome {
-            Ok(read) => {
-                self.answer(read.replies).await;
-                // The count may come from another member. The caller relies on progress, and on a count within the run.
-                Ok(run.len().min(read.commands as usize).max(1))
-            }
+            Ok(read) => match self.reserve_replies(read.replies.iter().map(Bytes::len).sum()) {
+                Ok(()) => {
+                    self.answer(read.replies).await;
+                    // The count may come from another member. The caller relies on progress, and on a count within the
+                    // run.
+                    Ok(ReadOutcome::Answered(run.len().min(read.commands as usize).max(1)))
+                }
+                Err(shortage) => {
+                    self.out.truncate(before_replies);
+                    Ok(ReadOutcome::Dropped(shortage))
+                }
+            },
             Err(error) => Err(error),
         };
         self.end_read(tracked, seen_revision);

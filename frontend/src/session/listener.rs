@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_common::acl::Proof;
+use quorate_common::memory::Reservation;
 use quorate_common::tls::Tls;
 use quorate_raft::{Stream, Throttle, spawn};
 use quorate_shard::member::Descriptor;
@@ -48,17 +49,25 @@ pub fn listen(shared: Arc<Shared>, listener: TcpListener, tls: Option<Arc<dyn Tl
     let addr = listener.local_addr().unwrap_or_else(|_| SocketAddr::from(([0, 0, 0, 0], 0)));
     let accepting = spawn(async move {
         let mut failures = Throttle::default();
+        // The simulated network has no options, and no buffers in a kernel.
+        #[cfg(not(madsim))]
+        let mut options = super::socket_options::SocketOptions::default();
+
         loop {
             match listener.accept().await {
                 Ok((stream, peer)) => {
-                    prepare(&stream, &shared);
+                    #[cfg(not(madsim))]
+                    let receive_buffer = Some(options.apply(&listener, &stream, &shared));
+                    #[cfg(madsim)]
+                    let receive_buffer = None;
+
                     let local = stream.local_addr().unwrap_or(addr);
                     let descriptor = Descriptor::of(&stream);
                     let incoming = match tls.clone() {
                         Some(tls) => Incoming::Handshake(stream, tls),
                         None => Incoming::Ready(Stream::Plain(stream)),
                     };
-                    accept(&shared, incoming, Origin { peer, local, descriptor }).await;
+                    accept(&shared, incoming, Origin { peer, local, descriptor }, receive_buffer).await;
                 }
                 Err(error) => pause_after(&error, &mut failures).await,
             }
@@ -78,7 +87,7 @@ pub fn listen_locally(shared: Arc<Shared>, listener: tokio::net::UnixListener) -
                 Ok((stream, _)) => {
                     let socket = Origin { peer: addr, local: addr, descriptor: Descriptor::of(&stream) };
                     // That variant holds any stream, so sessions are compiled only once.
-                    accept(&shared, Incoming::Ready(Stream::Tls(Box::new(stream))), socket).await;
+                    accept(&shared, Incoming::Ready(Stream::Tls(Box::new(stream))), socket, None).await;
                 }
                 Err(error) => pause_after(&error, &mut failures).await,
             }
@@ -117,7 +126,8 @@ impl Origin {
     }
 }
 
-async fn accept(shared: &Arc<Shared>, incoming: Incoming, origin: Origin) {
+/// Starts the task of a connection, which keeps `receive_buffer` until it ends.
+async fn accept(shared: &Arc<Shared>, incoming: Incoming, origin: Origin, receive_buffer: Option<Reservation>) {
     let Ok(mut open) = Open::new(shared, origin) else {
         // Like Redis, sends nothing on a TLS port: there would be no limit on the number of handshakes. A new socket
         // takes the reply at once, and must be closed before the next one takes another descriptor.
@@ -184,6 +194,7 @@ async fn accept(shared: &Arc<Shared>, incoming: Incoming, origin: Origin) {
             open.client.set_login(Some(login));
         }
         super::serve(shared, stream, open).await;
+        drop(receive_buffer);
     });
 }
 
@@ -253,20 +264,3 @@ impl Drop for Open {
         self.client.kill();
     }
 }
-
-#[cfg(not(madsim))]
-fn prepare(stream: &TcpStream, shared: &Shared) {
-    // Without these options the connection is only slower.
-    let _ = stream.set_nodelay(true);
-    if let Some(idle) = shared.settings.tcp_keepalive() {
-        // Linux rejects times outside of this range, and would then keep its defaults.
-        let accepted = |time: Duration| time.clamp(Duration::from_secs(1), Duration::from_secs(32_767));
-        let keepalive =
-            socket2::TcpKeepalive::new().with_time(accepted(idle)).with_interval(accepted(idle / 3)).with_retries(3);
-        let _ = socket2::SockRef::from(stream).set_tcp_keepalive(&keepalive);
-    }
-}
-
-/// The simulated network has no such options.
-#[cfg(madsim)]
-fn prepare(_stream: &TcpStream, _shared: &Shared) {}

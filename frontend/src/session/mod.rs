@@ -38,6 +38,7 @@
 //! * A session changes the keyspace only through units, and its reads run inside the executor. It looks at this
 //!   member's state directly only for hints, such as the flags of a script.
 //! * A session holds the output of at most one batch: the client must take the replies before the next batch runs.
+//! * A session reserves memory before its buffers grow, unless the member has plenty (`reservations.rs`).
 //! * No lack of memory keeps the reply to a write from a client that reads it (`write_replies.rs`).
 //! * Notices wait in the client's mailbox ([`quorate_common::hub`]), and leave only between two replies: after each
 //!   batch, while the client is idle, and while a command waits.
@@ -63,6 +64,7 @@ mod parsing;
 mod pipelines;
 mod plain;
 mod replica;
+mod reservations;
 mod routing;
 mod runs;
 mod samples;
@@ -73,6 +75,8 @@ mod sentinel;
 mod server_commands;
 mod single;
 mod socket;
+#[cfg(not(madsim))]
+mod socket_options;
 mod subscribe;
 mod tracking;
 mod transaction;
@@ -82,7 +86,7 @@ mod write_replies;
 use std::sync::Arc;
 
 use futures_util::FutureExt;
-use quorate_common::headroom::LargeRequest;
+use quorate_common::memory::Reservation;
 use quorate_common::offload::LONG_STEPS;
 use quorate_common::resp::{Command, Parser};
 use quorate_keyspace::error::CmdError;
@@ -101,6 +105,7 @@ use lending::Lending;
 use listener::Open;
 use memory::QueueMemory;
 use parsing::Unread;
+use reservations::RequestRoom;
 use routing::Route;
 use search::Deletion;
 use socket::{IDLE_READ_BYTES, READ_BYTES, Socket};
@@ -154,8 +159,9 @@ struct Session {
     deletion: Deletion,
     /// The memory of the commands that the open transaction has queued.
     queue_memory: QueueMemory,
-    /// The claim on the member's headroom, while a large request arrives or runs.
-    large_request: Option<LargeRequest>,
+    /// The memory of a request that arrives or runs, and that of the replies in `out` (`reservations.rs`).
+    request_room: Option<Box<RequestRoom>>,
+    reply_room: Option<Reservation>,
     lending: Lending,
 }
 
@@ -209,7 +215,8 @@ impl Session {
             unanswered: 0,
             deletion: Deletion::default(),
             queue_memory: QueueMemory::default(),
-            large_request: None,
+            request_room: None,
+            reply_room: None,
             lending: Lending::default(),
         };
         session.log_in(login);
@@ -251,15 +258,15 @@ impl Session {
         self.route = Route::default();
     }
 
-    /// Runs requests until the client has sent nothing for a while, or a pool can take over. Returns false if the
-    /// connection has to be closed.
+    /// Runs requests until the client has sent nothing for a while, a pool can take over, or the member needs the
+    /// buffers. Returns false if the connection has to be closed.
     async fn run_until_idle(&mut self) -> std::io::Result<bool> {
         let mut parser = Parser::default();
         let mut batch = Vec::new();
 
         // An idle connection reads into a small buffer. If that is full, more may wait, and belongs into the same
         // batch. If this read finds the end of the connection instead, the next one finds it again.
-        if self.socket.stream.input.len() >= IDLE_READ_BYTES {
+        if self.socket.stream.input.len() >= IDLE_READ_BYTES && self.headroom().has_plenty() {
             self.socket.read(READ_BYTES).now_or_never().transpose()?;
         }
 
@@ -272,7 +279,7 @@ impl Session {
 
             // Only between two requests can the session drop its parser and its buffers.
             let is_between_requests = self.socket.stream.input.is_empty() && parser.is_idle();
-            if is_between_requests && self.lending.is_due() {
+            if is_between_requests && (self.lending.is_due() || !self.headroom().has_plenty()) {
                 return Ok(true);
             }
 

@@ -15,7 +15,9 @@ impl Session {
     /// Sends the pending replies and returns when the client's socket has taken all of them. Clears the buffer after an
     /// error, so that closing the connection does not send again.
     pub(super) async fn flush(&mut self) -> Result<()> {
-        self.flush_with(Take::All).await
+        let sent = self.flush_with(Take::All).await;
+        self.reply_room = None;
+        sent
     }
 
     /// Frees the buffer, which must be empty.

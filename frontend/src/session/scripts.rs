@@ -11,6 +11,7 @@ use quorate_keyspace::{NEEDS_LOG, View, WRITES, encode_script_unit};
 use quorate_shard::shard::executor::{Executor, Unit};
 
 use super::Session;
+use super::keyspace_commands::ReadOutcome;
 use crate::dispatch::{Admitted, Call, Class, Permit, slices};
 
 /// Whether a call is a subcommand of SCRIPT or FUNCTION. A follower applies their changes before it replies, because
@@ -40,12 +41,25 @@ impl Session {
         if self.tracks_scripts() {
             return false;
         }
-        let mark = self.out.mark();
-        let start = self.out.bytes().len();
-        if let Err(error) = self.reads(call).await {
-            self.fail(error, 1).await;
-            return true;
-        }
+
+        let (mark, start) = loop {
+            let mark = self.out.mark();
+            let start = self.out.bytes().len();
+            match self.reads(call).await {
+                Ok(ReadOutcome::Answered(_)) => break (mark, start),
+                Ok(ReadOutcome::Dropped(shortage)) => {
+                    if let Err(error) = Box::pin(self.await_reply_room(shortage)).await {
+                        self.out.fail(&error);
+                        return true;
+                    }
+                }
+                Err(error) => {
+                    self.fail(error, 1).await;
+                    return true;
+                }
+            }
+        };
+
         let reply = self.out.bytes().get(start..).unwrap_or_default();
         let writes = reply == WRITES;
         let needs_log = reply == NEEDS_LOG;

@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use futures_util::FutureExt;
 use quorate_common::hub::Take;
+use quorate_common::memory::{Need, Reservation};
 use quorate_common::offload::{LARGE_BYTES, Placement};
 use quorate_keyspace::reply::{Proto, ReplyBuf};
 use quorate_raft::Stream;
@@ -48,6 +49,15 @@ pub(super) struct BufferedStream {
     largest_input: usize,
     /// Its largest capacity. Parsed requests reduce the capacity, but free nothing.
     pub(super) input_memory: usize,
+    /// The memory of the requests that arrive while the client takes no replies.
+    backlog_room: Option<Box<Reservation>>,
+}
+
+/// How an attempt to write has ended.
+enum Written {
+    Bytes(usize),
+    /// The client takes nothing, and the read buffer needs this much memory for its further requests.
+    NeedsRoom(usize),
 }
 
 impl BufferedStream {
@@ -74,35 +84,87 @@ impl BufferedStream {
     /// Writes some bytes. Reads requests as long as the client takes none, up to `client-query-buffer-limit`: many
     /// clients send a whole pipeline before they read a reply.
     async fn write(&mut self, shared: &Shared, client: &Client, bytes: &[u8]) -> Result<usize> {
-        let mut has_ended = false;
-        poll_fn(|cx| {
-            loop {
-                if let Poll::Ready(written) = Pin::new(&mut self.inner).poll_write(cx, bytes) {
-                    shared.metrics.socket_writes.inc();
-                    return Poll::Ready(written);
+        loop {
+            let mut has_ended = false;
+            match poll_fn(|cx| self.poll_write_or_read(shared, client, bytes, &mut has_ended, cx)).await? {
+                Written::Bytes(written) => return Ok(written),
+                Written::NeedsRoom(room) => {
+                    // Boxed, to keep the future of every session small.
+                    if let Some(written) = Box::pin(self.write_or_grow(shared, client, bytes, room)).await {
+                        return written;
+                    }
                 }
-                // Before it logs in, a client counts for `default`, which has no limit of local memory.
-                let most =
-                    if client.has_login() { shared.settings.client_query_buffer_limit() } else { KEEP_INPUT_BYTES };
-                if has_ended || self.input.len() >= most {
-                    return Poll::Pending;
-                }
-                // A full buffer is copied into one of twice its size.
-                let grows =
-                    self.input.len() > KEEP_INPUT_BYTES && self.input.capacity() - self.input.len() < READ_BYTES;
-                if grows && self.input.len() > shared.metrics.local.room_in_headroom() {
-                    // The caller notices that, and decides whether to go on sending.
-                    client.close_for_memory();
-                    return Poll::Pending;
-                }
-                // A subscriber sends nothing, and needs no larger buffer.
-                let room = if self.input.is_empty() { IDLE_READ_BYTES } else { READ_BYTES };
-                // A client that has closed its side can still take replies.
-                has_ended = !ready!(self.poll_read(shared, client, room, cx))?;
-                client.update(|view| view.input_bytes = self.input.len() as u64);
             }
-        })
-        .await
+        }
+    }
+
+    /// `has_ended` is set once the client has closed its side. It can still take replies then.
+    #[inline]
+    fn poll_write_or_read(
+        &mut self,
+        shared: &Shared,
+        client: &Client,
+        bytes: &[u8],
+        has_ended: &mut bool,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<Written>> {
+        loop {
+            if let Poll::Ready(written) = Pin::new(&mut self.inner).poll_write(cx, bytes) {
+                shared.metrics.socket_writes.inc();
+                return Poll::Ready(written.map(Written::Bytes));
+            }
+
+            // Before it logs in, a client counts for `default`, which has no limit of local memory.
+            let most = if client.has_login() { shared.settings.client_query_buffer_limit() } else { KEEP_INPUT_BYTES };
+            if *has_ended || self.input.len() >= most {
+                return Poll::Pending;
+            }
+
+            // A full buffer is copied into one of twice its size.
+            let is_full = self.input.capacity() - self.input.len() < IDLE_READ_BYTES;
+            if is_full && !self.input.is_empty() {
+                return Poll::Ready(Ok(Written::NeedsRoom(self.input.len().max(READ_BYTES))));
+            }
+
+            *has_ended = !ready!(self.poll_read(shared, client, IDLE_READ_BYTES, cx))?;
+            client.update(|view| view.input_bytes = self.input.len() as u64);
+        }
+    }
+
+    /// Waits until the client takes some bytes, and returns their number. Returns `None` if the member admits `room`
+    /// more bytes for the read buffer before that. If it refuses them, the client's requests would never arrive.
+    async fn write_or_grow(
+        &mut self,
+        shared: &Shared,
+        client: &Client,
+        bytes: &[u8],
+        room: usize,
+    ) -> Option<Result<usize>> {
+        self.backlog_room = None;
+        let admission = tokio::select! {
+            biased;
+            written = self.inner.write(bytes) => return Some(written),
+            admission = shared.metrics.local.headroom().reserve(Need::Request, room as u64) => admission,
+        };
+
+        let Ok(mut reservation) = admission else {
+            // The caller notices that, and decides whether to go on sending.
+            client.close_for_memory();
+            return Some(self.inner.write(bytes).await);
+        };
+        self.input.reserve(room);
+        reservation.note_allocated();
+        self.backlog_room = Some(Box::new(reservation));
+        None
+    }
+
+    /// Frees the unused part of a small read buffer.
+    pub(super) fn compact_input(&mut self, client: &Client) {
+        if self.input_memory <= KEEP_INPUT_BYTES {
+            self.input = BytesMut::from(&self.input[..]);
+            self.input_memory = self.input.capacity();
+            client.charge(Part::Input, self.input_memory);
+        }
     }
 
     /// Frees a large read buffer that is empty.
@@ -114,7 +176,10 @@ impl BufferedStream {
 
     /// Frees the read buffer, which must be empty.
     pub(super) fn free_input(&mut self) {
-        (self.input, self.largest_input, self.input_memory) = (BytesMut::new(), 0, 0);
+        self.input = BytesMut::new();
+        self.largest_input = 0;
+        self.input_memory = 0;
+        self.backlog_room = None;
     }
 }
 
@@ -155,6 +220,7 @@ impl Socket {
                 input,
                 largest_input: 0,
                 input_memory: 0,
+                backlog_room: None,
             },
             shared,
             client,
@@ -200,15 +266,12 @@ impl Socket {
 
     /// Waits for data and reads it into at least `room` bytes. Returns false if the client has closed the connection.
     pub(super) async fn read(&mut self, room: usize) -> Result<bool> {
-        let allocates = room > IDLE_READ_BYTES && self.stream.input.len() + room > self.stream.input_memory;
-        if allocates && !self.may_grow().await {
-            return Ok(false);
-        }
+        self.stream.backlog_room = None;
         poll_fn(|cx| self.stream.poll_read(&self.shared, &self.client, room, cx)).await
     }
 
-    /// Waits while the member's memory is exhausted, before the connection takes more. Returns false if it was closed
-    /// meanwhile.
+    /// Waits while the member's memory is exhausted, before an idle session takes the memory of a busy one. Returns false
+    /// if it was closed meanwhile.
     #[inline]
     pub(super) async fn may_grow(&mut self) -> bool {
         if !self.shared.metrics.local.headroom().is_exhausted() {

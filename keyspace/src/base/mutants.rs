@@ -16,6 +16,8 @@ pub enum Mutant {
     FirstAdmissionForAll,
     /// The writes of a pipeline run in parallel, although `pipeline-order` is `strict`. Sessions have this fault.
     StrictRunsInParallel,
+    /// A connection receives a large request without a reservation. Sessions have this fault.
+    RequestsNotReserved,
     /// A key notifies one call, however many elements it has.
     OnlyOneCallNotified,
     /// The removal of a notified call does not notify the next one.

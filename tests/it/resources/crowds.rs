@@ -1,6 +1,7 @@
 //! Many clients, each of which needs only a part of the headroom, keep a member below its `memory-limit` together.
 
 use std::io::ErrorKind;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use quorate_testkit::process::raise_open_files_limit;
@@ -9,7 +10,7 @@ use quorate_testkit::resp::encode_into;
 use quorate_testkit::tenants::{create, log_in};
 use quorate_testkit::{Cluster, Conn, Member, Value, wait_until};
 
-use super::{CACHE, MB, assert_peak_below_limit, figure, fill_cache};
+use super::{CACHE, MB, VALUE, assert_peak_below_limit, figure, fill_cache, write};
 use crate::common::group;
 
 fn full_cache() -> Cluster {
@@ -244,4 +245,99 @@ fn busy_tenants_do_not_make_each_others_moderate_replies_fail() {
         }
         assert!(conn.cmd("EXEC").unwrap() == Value::Array(vec![Value::bulk(&value), Value::Int(1)]));
     });
+}
+
+/// Each of many clients sends a request, and only then do they read their replies. A bystander's small requests must
+/// get through meanwhile.
+fn crowd_reads_and_writes(members: usize, settings: &str, connect: impl Fn(&Member) -> Conn + Sync) {
+    const CLIENTS: usize = 5000;
+    const THREADS: usize = 20;
+    raise_open_files_limit();
+    let cluster = group(members, &format!("--maxmemory 200mb --memory-limit 400mb --appendfsync no {settings}"));
+    let leader = &cluster.members[cluster.leader()];
+    let entrance = &cluster.members[(cluster.leader() + 1) % members];
+    create(leader, "sharded --shards 4 --maxmemory 150mb");
+    ok(&mut log_in(leader, "sharded"), "CONFIG SET maxmemory-policy allkeys-lru");
+
+    let mut bystander = connect(entrance);
+    let value = VALUE.repeat(10);
+    write(&mut bystander, "key", 0..210);
+    assert_eq!(bystander.call(&["SET", "popular", &value]).unwrap(), Value::ok());
+
+    let groups = Vec::from_iter((0..THREADS).map(|_| Vec::from_iter((0..CLIENTS / THREADS).map(|_| connect(entrance)))));
+    let finished = AtomicUsize::new(0);
+    let mut overtakings = 0;
+    std::thread::scope(|scope| {
+        let threads = Vec::from_iter(groups.into_iter().enumerate().map(|(thread, mut conns)| {
+            let (value, finished) = (&value, &finished);
+            scope.spawn(move || {
+                conns.iter_mut().for_each(|conn| conn.send(&["GET", "popular"]).unwrap());
+                for conn in &mut conns {
+                    // The other threads may have evicted the key.
+                    assert_eq!(conn.read().unwrap().error(), None);
+                }
+
+                for (number, conn) in conns.iter_mut().enumerate() {
+                    conn.send(&["SET", &format!("large{thread}:{number}"), value]).unwrap();
+                }
+                for conn in &mut conns {
+                    assert_eq!(conn.read().unwrap(), Value::ok());
+                    finished.fetch_add(1, Relaxed);
+                }
+            })
+        }));
+
+        while !threads.iter().all(|thread| thread.is_finished()) {
+            assert_eq!(bystander.call(&["SET", "small", &VALUE[..2000]]).unwrap(), Value::ok());
+            overtakings += usize::from((1..CLIENTS).contains(&finished.load(Relaxed)));
+        }
+    });
+
+    // Behind the crowd, one small request would take as long as all the large ones.
+    assert!(overtakings > 5, "only {overtakings} small requests have overtaken the crowd");
+    assert_eq!(figure(&mut bystander, "evicted_clients"), 0);
+    for member in &cluster.members {
+        assert_peak_below_limit(&mut member.conn());
+    }
+}
+
+#[test]
+fn thousands_of_clients_with_large_values_wait_their_turn() {
+    crowd_reads_and_writes(1, "--maxmemory-policy allkeys-lru", Member::conn);
+}
+
+#[test]
+fn thousands_of_clients_of_a_follower_wait_their_turn() {
+    crowd_reads_and_writes(3, "--maxmemory-policy allkeys-lru", Member::conn);
+}
+
+#[test]
+fn thousands_of_clients_of_a_sharded_tenant_wait_their_turn() {
+    crowd_reads_and_writes(1, "", |member| log_in(member, "sharded"));
+}
+
+/// The bytes in the kernel's queues of all connections that a member has accepted on this port.
+fn queued_in_kernel(port: u16) -> u64 {
+    let table = std::fs::read_to_string("/proc/net/tcp").unwrap();
+    let sockets = table.lines().map(|line| Vec::from_iter(line.split_whitespace()));
+    let of_member = sockets.filter(|fields| fields[1].ends_with(&format!(":{port:04X}")));
+    of_member.flat_map(|fields| fields[4].split(':')).map(|bytes| u64::from_str_radix(bytes, 16).unwrap()).sum()
+}
+
+#[test]
+fn subscribers_that_do_not_read_keep_little_in_the_kernel() {
+    const SUBSCRIBERS: u64 = 40;
+    let cluster = group(1, "--maxmemory 200mb --memory-limit 400mb");
+    let member = &cluster.members[0];
+    let mut subscribers = Vec::from_iter(connections(member, SUBSCRIBERS as usize));
+    subscribers.iter_mut().for_each(|conn| drop(conn.cmd("SUBSCRIBE news").unwrap()));
+
+    let mut publisher = member.conn();
+    for _ in 0..800 {
+        assert_eq!(publisher.call(&["PUBLISH", "news", &VALUE]).unwrap(), Value::Int(SUBSCRIBERS.cast_signed()));
+    }
+
+    let queued = queued_in_kernel(figure(&mut publisher, "tcp_port") as u16);
+    assert!((1..SUBSCRIBERS * (256 << 10)).contains(&queued), "{queued} bytes");
+    assert!(figure(&mut publisher, "mem_account_clients") > 6 * MB);
 }

@@ -25,6 +25,7 @@ use tokio::time::Instant;
 use super::replies::Timing;
 use super::{Bundle, PoolServer, Received, calls_of, give_back_all, spawn};
 use crate::dispatch::Admitted;
+use crate::session::reservations::UNRESERVED_REPLY_BYTES;
 use crate::session::runs::read_all;
 use crate::session::samples::sample;
 use crate::session::{FLUSH_BYTES, READ_COMMANDS};
@@ -253,12 +254,14 @@ impl PoolServer {
         for received in pipelines {
             let end = start + received.commands;
             let answered_end = reader.answer(start..end);
+            let bytes = reader.replies.offset_of(start)..reader.replies.offset_of(answered_end);
 
-            if answered_end == start {
+            // What the socket does not take stays in memory, and only a session can wait for that memory.
+            let lacks_memory = bytes.len() > UNRESERVED_REPLY_BYTES && !self.shared.metrics.local.headroom().has_plenty();
+            if answered_end == start || lacks_memory {
                 received.give_back();
             } else {
                 // If some of its reads have no reply, `reply` leaves them to the session.
-                let bytes = reader.replies.offset_of(start)..reader.replies.offset_of(answered_end);
                 let took = waited + reader.time_per_read * (answered_end - start) as u32;
                 let replies = &reader.replies.out.bytes()[bytes];
                 self.reply(received, run.range(start..answered_end), replies, Timing { now, took });

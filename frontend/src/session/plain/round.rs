@@ -18,7 +18,7 @@ use crate::server::catalog_of;
 use crate::session::READ_COMMANDS;
 use crate::session::effort::Size;
 use crate::session::gate::{Check, Gate, written_bytes};
-use crate::session::socket::READ_BYTES;
+use crate::session::socket::{IDLE_READ_BYTES, READ_BYTES};
 
 /// A round takes no further connection once its requests have this many steps: about a millisecond with their system
 /// calls.
@@ -84,10 +84,13 @@ impl PoolServer {
         let mut bundles = Bundles::default();
         let mut steps = 0;
 
+        // A longer request then goes to its session, which reserves memory for it.
+        let read_bytes = if self.shared.metrics.local.headroom().has_plenty() { READ_BYTES } else { IDLE_READ_BYTES };
+
         while steps < ROUND_STEPS
             && let Some(slot) = slots.pop_front()
         {
-            let Some(mut received) = self.receive(&slot, &mut buffer) else { continue };
+            let Some(mut received) = self.receive(&slot, &mut buffer, read_bytes) else { continue };
             steps += CONNECTION_STEPS;
 
             // Most connections send one command, so one allocation usually lasts for the round.
@@ -135,14 +138,14 @@ impl PoolServer {
     /// Reads the connection that waits in `slot` once. Returns `None` if it has no input, or has gone back to its
     /// session.
     #[inline]
-    fn receive(&self, slot: &Slot, buffer: &mut BytesMut) -> Option<Received> {
+    fn receive(&self, slot: &Slot, buffer: &mut BytesMut, read_bytes: usize) -> Option<Received> {
         debug_assert!(buffer.is_empty(), "invariant: the read buffer has no input of another connection");
 
         // Each input is split off the buffer. With twice the room, many small ones share an allocation.
         if buffer.capacity() < READ_BYTES {
             buffer.reserve(2 * READ_BYTES);
         }
-        let connection = slot.receive(&mut (&mut *buffer).limit(READ_BYTES))?;
+        let connection = slot.receive(&mut (&mut *buffer).limit(read_bytes))?;
         let input = buffer.split().freeze();
 
         connection.client.count_input(&self.shared.metrics, input.len());

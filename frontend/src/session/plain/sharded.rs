@@ -193,7 +193,9 @@ impl Sharded {
         let class = if id.kind == Kind::Reads { Class::Read } else { Class::Write };
 
         let needs_redirect = wants_redirects(&self.server.shared, &self.server.terms) && !shard.group().is_leader();
-        if needs_redirect || !is_ready(shard, class) {
+        // Only a session can wait for the memory of a reply.
+        let lacks_memory = id.kind == Kind::Reads && !self.server.shared.metrics.local.headroom().has_plenty();
+        if needs_redirect || lacks_memory || !is_ready(shard, class) {
             return None;
         }
         Some(shard.clone())

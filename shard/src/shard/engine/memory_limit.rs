@@ -94,7 +94,7 @@ impl MemoryLimit for Engine {
 
     fn store_turn(&self) -> BoxFuture<Box<dyn Send>> {
         let headroom = self.metrics.local.headroom().clone();
-        Box::pin(async move { Box::new(headroom.store_turn().await) as Box<dyn Send> })
+        Box::pin(async move { Box::new(headroom.reserve_store().await) as Box<dyn Send> })
     }
 
     fn for_slow_reader(&self, view: Arc<dyn View>) -> Arc<dyn View> {

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 
 use super::error::Refusal;
 use super::export_turns::ExportLimits;
-use super::reply_memory::{ReplyMemory, Reservation};
+use super::reply_memory::{ReplyMemory, LongReply};
 use super::{ANSWER_BYTES, Attempt, ExecError, Executor, ReadReplies};
 use crate::shard::engine::{Engine, lacks_data};
 
@@ -37,7 +37,7 @@ struct LongRead {
     /// Whether scripts may call commands that need memory.
     may_need_memory: bool,
     /// Counts the memory of the replies while they grow.
-    reservation: Arc<Reservation>,
+    reservation: Arc<LongReply>,
 }
 
 /// A long read that has run.

@@ -6,7 +6,7 @@
 //! | | wait | who waits | for what | at most | holds afterwards |
 //! |---|---|---|---|---|---|
 //! | 1 | eviction | a very large unit | room below the tenant's ceiling | until the deadline | |
-//! | 2 | memory | a large unit, unless it is a step | room for its copies in this process | until the reliefs end | |
+//! | 2 | memory | a large unit, unless it is a step | room for its copies in this process | half of its time | a *reservation* |
 //! | 3 | indexer | any unit but a step | an indexer that is behind | a fixed delay | |
 //! | 4 | locks | a unit whose keys may be locked | earlier units and locks on its keys | 3/4 of `write-timeout` | a *place* |
 //! | 5 | log share | a large unit, unless it is a step or has a place | the tenant's earlier large units | half of its time | a *turn* |
@@ -16,8 +16,9 @@
 //!
 //! A deadlock needs a circle of units, each of which holds something that the next one waits for.
 //!
-//! * Waits 1 to 3 come before the unit holds anything, and what ends them needs no unit of this list. Evictions go to
-//!   the proposer directly, a relief ends by itself, and the indexer needs only entries that are already applied.
+//! * Waits 1 and 2 come before the unit holds anything. Evictions go to the proposer directly. Memory is held only by
+//!   units further down this list, and by requests, which give it up if they stall.
+//! * What ends wait 3 needs no unit of this list: the indexer needs only entries that are already applied.
 //! * A unit with a place or a turn goes straight to wait 6, which depends only on consensus. So it never holds one of
 //!   them while it waits for the other. Within wait 4, a unit waits only for earlier places and for locks.
 //! * That leaves cross-shard transactions, which hold a turn and locks while their *steps* pass this list. So a step
@@ -28,7 +29,7 @@
 //! without any other unit.
 
 use bytes::Bytes;
-use quorate_common::headroom::no_room_for_request;
+use quorate_common::memory::{Need, Reservation, no_room_for_request};
 use quorate_keyspace::Obstacle;
 use quorate_keyspace::entry::is_step;
 use quorate_raft::{Chain, ProposeError};
@@ -61,11 +62,13 @@ impl Executor {
             return Attempt::Again;
         }
 
-        // 2. Memory.
-        if self.lacks_memory_for(&unit)
-            && let Err(error) = Box::pin(self.wait_for_memory(&unit)).await
-        {
-            return Attempt::Done(Err(error));
+        // 2. Memory. The unit keeps its reservation until it is applied.
+        let mut _reservation = None;
+        if needs_reservation(&unit) {
+            _reservation = match Box::pin(self.reserve_copies(&unit, deadline)).await {
+                Ok(reservation) => Some(Box::new(reservation)),
+                Err(error) => return Attempt::Done(Err(error)),
+            };
         }
 
         // 3. The indexer.
@@ -97,25 +100,17 @@ impl Executor {
         self.propose(self.group.propose_chain(unit), deadline).await
     }
 
-    /// Whether this process has no room for a unit's copies now. The session's own check of the headroom does not
-    /// suffice: it covers one command at a time, and may have run on another member.
-    #[inline]
-    fn lacks_memory_for(&self, unit: &Chain) -> bool {
-        unit.size() >= CHECKED_UNIT_BYTES && !self.metrics.local.has_headroom_for(UNIT_COPIES * unit.size())
-    }
-
-    /// Waits for room for a unit's copies in the log and in the data. Fails if no memory can be freed for them.
-    async fn wait_for_memory(&self, unit: &Chain) -> Result<(), ExecError> {
-        // A step belongs to work that has begun, and that must be able to end.
-        if is_step(&unit.first) {
-            return Ok(());
-        }
-
+    /// Waits for room for a unit's copies in the log and in the data. The reservation of a session does not suffice: it
+    /// covers one command, and may be on another member.
+    async fn reserve_copies(&self, unit: &Chain, deadline: Instant) -> Result<Reservation, ExecError> {
         let bytes = (UNIT_COPIES * unit.size()) as u64;
-        if self.metrics.local.headroom().make_room_for(bytes).await {
-            return Ok(());
+        let reserving = self.metrics.local.headroom().reserve(Need::Proposal, bytes);
+
+        // Half of the time stays for the commit, so that a late write is refused and not left unknown.
+        match timeout(left(deadline) / 2, reserving).await {
+            Ok(Ok(reservation)) => Ok(reservation),
+            Ok(Err(_)) | Err(_) => Err(ExecError::NotDone(Refusal::of(&no_room_for_request(bytes)))),
         }
-        Err(ExecError::NotDone(Refusal::of(&no_room_for_request(bytes))))
     }
 
     /// Whether a unit is delayed, because writes arrive faster than the indexer can follow.
@@ -164,6 +159,12 @@ impl Executor {
 #[inline]
 fn needs_eviction_first(unit: &Chain) -> bool {
     unit.size() >= LARGE_WRITE_BYTES
+}
+
+/// Whether a unit reserves memory. A step belongs to work that has begun, and that must be able to end.
+#[inline]
+fn needs_reservation(unit: &Chain) -> bool {
+    unit.size() >= CHECKED_UNIT_BYTES && !is_step(&unit.first)
 }
 
 /// Whether a unit takes a turn in the log. A cross-shard transaction has taken one turn for all its steps.

@@ -9,8 +9,8 @@ use quorate_keyspace::CmdError;
 use quorate_search::{Budget, Limits, Request};
 use tokio::time::{Instant, timeout};
 
-use super::reply_memory::Reservation;
 use super::{ExecError, Pool, Refusal, Searcher, left};
+use super::reply_memory::LongReply;
 use crate::shard::indexer::{Indexer, LONGEST_HOLD, LONGEST_HOLD_OF_WRITES};
 
 /// The limit for the option `TIMEOUT`.
@@ -75,7 +75,7 @@ pub(super) fn refused(error: &CmdError) -> ExecError {
 
 /// Counts the result of a query towards `reply-memory-limit` and the tenant's local memory, until this is dropped.
 pub struct QueryMemory {
-    _reservation: Arc<Reservation>,
+    _reservation: Arc<LongReply>,
 }
 
 /// The limits of one computation.
@@ -83,7 +83,7 @@ pub(super) struct QueryLimits {
     began: Instant,
     ends_at: Instant,
     is_abandoned: Arc<AtomicBool>,
-    reservation: Arc<Reservation>,
+    reservation: Arc<LongReply>,
     /// The indexer that the computation keeps from its work.
     indexer: Option<Arc<Indexer>>,
 }

@@ -13,6 +13,8 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::thread::panicking;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
+use quorate_common::memory::{Limit, Need, OwnLimit, Reservation};
 use quorate_common::metrics::local::{Charge, LocalAccount};
 use quorate_keyspace::reply::Grant;
 use quorate_raft::Pieces;
@@ -38,11 +40,12 @@ impl ReplyMemory {
     }
 
     /// Starts the account of one reply.
-    pub(super) fn begin(self: &Arc<Self>, account: &Arc<LocalAccount>) -> Arc<Reservation> {
-        Arc::new(Reservation {
+    pub(super) fn begin(self: &Arc<Self>, account: &Arc<LocalAccount>) -> Arc<LongReply> {
+        Arc::new(LongReply {
             memory: self.clone(),
             account: account.clone(),
             charge: account.shared_charge(),
+            of_headroom: Mutex::default(),
             bytes: AtomicUsize::new(0),
             counted: AtomicUsize::new(0),
         })
@@ -55,7 +58,7 @@ impl ReplyMemory {
             return Some(replies);
         }
         let reservation = self.begin(account);
-        let fits = reservation.count(bytes, Allocation::Done);
+        let fits = reservation.grow(bytes);
         reservation.hand_over();
         fits.then(|| reservation.with_all(replies))
     }
@@ -65,26 +68,17 @@ impl ReplyMemory {
         self.refused.load(Relaxed)
     }
 
-    fn take(&self, bytes: usize, allocation: Allocation, account: &LocalAccount) -> bool {
-        // Bytes that are allocated already need only that some headroom is left.
-        let has_headroom = account.has_headroom_for(if allocation == Allocation::Pending { bytes } else { 1 });
-        let own_limit = self.limit.load(Relaxed).min(account.limit().unwrap_or(usize::MAX));
-        // Replies may take a part of the reserve. Otherwise gaps between keys could make every long read fail.
-        let limit = if has_headroom { own_limit } else { own_limit.min(account.headroom().share()) };
+    /// The tighter one of the limit of these replies, and of the tenant's account.
+    fn own_limit(&self, account: &LocalAccount, used: usize) -> OwnLimit {
+        let of_replies = self.limit.load(Relaxed).saturating_sub(used);
+        let of_tenant = account.room().min(account.limit().map_or(usize::MAX, |limit| limit.saturating_sub(used)));
 
-        let room = account.room();
-        let more = |used: usize| used.checked_add(bytes).filter(|used| *used <= limit && bytes <= room);
-        let has_taken = self.used.fetch_update(Relaxed, Relaxed, more).is_ok();
-        self.refused.fetch_add(u64::from(!has_taken), Relaxed);
-        has_taken
+        if of_replies <= of_tenant {
+            OwnLimit::new(Limit::Replies, of_replies as u64)
+        } else {
+            OwnLimit::new(Limit::Tenant, of_tenant as u64)
+        }
     }
-}
-
-/// Whether the memory of a reply exists when it is counted.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Allocation {
-    Pending,
-    Done,
 }
 
 /// Memory is reserved in steps of this size.
@@ -94,28 +88,27 @@ const FREE: usize = 64 << 10;
 
 /// The memory of one reply, released when this is dropped.
 #[derive(Debug)]
-pub(super) struct Reservation {
+pub(super) struct LongReply {
     memory: Arc<ReplyMemory>,
     account: Arc<LocalAccount>,
-    /// Until [`Reservation::hand_over`].
+    /// Until [`LongReply::hand_over`].
     charge: Charge,
+    /// `None` while the reply is short.
+    of_headroom: Mutex<Option<Reservation>>,
     /// Size of the reply, and the part of it that is reserved.
     bytes: AtomicUsize,
     counted: AtomicUsize,
 }
 
-impl Reservation {
+impl LongReply {
     /// Reserves more. Returns false if that exceeds the limit. Only one thread at a time may build the reply.
     pub(super) fn grow(&self, bytes: usize) -> bool {
-        self.count(bytes, Allocation::Pending)
-    }
-
-    fn count(&self, bytes: usize, allocation: Allocation) -> bool {
         let wanted = self.bytes.load(Relaxed).saturating_add(bytes);
         let counted = self.counted.load(Relaxed);
         if wanted > counted + FREE {
             let more = (wanted - FREE - counted).next_multiple_of(STEP);
-            if !self.memory.take(more, allocation, &self.account) {
+            if self.take(more).is_err() {
+                self.memory.refused.fetch_add(1, Relaxed);
                 return false;
             }
             self.counted.store(counted + more, Relaxed);
@@ -125,9 +118,27 @@ impl Reservation {
         true
     }
 
+    /// Takes more of the shared limit, and of the member's headroom.
+    fn take(&self, bytes: usize) -> Result<(), Limit> {
+        // The bytes count at once, so that no other thread gets the same room.
+        let used = self.memory.used.fetch_add(bytes, Relaxed);
+        let own_limit = self.memory.own_limit(&self.account, used);
+
+        let mut of_headroom = self.of_headroom.lock();
+        let of_headroom = of_headroom.get_or_insert_with(|| self.account.headroom().reserve_nothing(Need::LongReply));
+        let taken = of_headroom.grow(bytes as u64, Some(own_limit));
+        if taken.is_err() {
+            self.memory.used.fetch_sub(bytes, Relaxed);
+        }
+        taken
+    }
+
     /// Ends the charge, because the session or the response to another member charges the complete reply.
     pub(super) fn hand_over(&self) {
         self.charge.set(0);
+        if let Some(reservation) = self.of_headroom.lock().as_mut() {
+            reservation.note_allocated();
+        }
     }
 
     /// A grant for a growing buffer.
@@ -146,7 +157,7 @@ impl Reservation {
     }
 }
 
-impl Drop for Reservation {
+impl Drop for LongReply {
     fn drop(&mut self) {
         let used = self.memory.used.fetch_sub(*self.counted.get_mut(), Relaxed);
         debug_assert!(
@@ -158,7 +169,7 @@ impl Drop for Reservation {
 
 struct ReservedBytes {
     bytes: Bytes,
-    _reservation: Arc<Reservation>,
+    _reservation: Arc<LongReply>,
 }
 
 impl AsRef<[u8]> for ReservedBytes {
@@ -182,7 +193,7 @@ mod tests {
         let pieces = one.with_all(vec![Bytes::from_static(b"re"), Bytes::from_static(b"ply")]);
         let part = pieces[1].slice(1..);
         drop(pieces);
-        assert!(!begin().grow(50 * STEP), "a part is still reservation");
+        assert!(!begin().grow(50 * STEP), "a part is still reserved");
         drop(part);
         assert!(begin().grow(100 * STEP));
     }

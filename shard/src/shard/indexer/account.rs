@@ -1,8 +1,10 @@
 //! Reports the memory of a replica's indexes to its tenant and member, and pauses a rescan that would take too much.
 
+use std::cell::RefCell;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use quorate_common::memory::{Limit, Need, Reservation};
 use quorate_common::metrics::local::{Charge, Purpose};
 use quorate_common::metrics::{IndexShortage, Metrics};
 use quorate_keyspace::View;
@@ -15,6 +17,8 @@ const SMALL_STEP_BYTES: u64 = 1 << 20;
 /// While the member has memory, a step may add this much. So a burst of writes starts no rescan under a small
 /// `--index-memory`.
 const LEAST_ROOM: u64 = 16 << 20;
+/// The assumed growth of the indexes by one document of a large step.
+const DOCUMENT_BYTES: u64 = 1 << 20;
 
 /// Invariant: only the holder of the indexer's exclusive lock records memory.
 pub(super) struct Account {
@@ -51,11 +55,23 @@ impl Account {
     pub(super) fn limit_of_step(&self) -> impl Fn(u64) -> bool {
         let room = self.metrics.index_room().max(LEAST_ROOM);
 
+        let reservation = RefCell::new(None);
+
         // The steps of other replicas use the same room meanwhile, so the member is asked each time.
         move |grown| {
-            let is_small = grown < SMALL_STEP_BYTES;
-            is_small || (grown < room && self.metrics.has_member_room_for_indexes())
+            if grown < SMALL_STEP_BYTES {
+                return true;
+            }
+            let is_within_limits = grown < room && self.metrics.has_member_room_for_indexes();
+            is_within_limits && self.reserve_document(&mut reservation.borrow_mut()).is_ok()
         }
+    }
+
+    /// Replaces the reservation of the last document of a large step by one for the next.
+    fn reserve_document(&self, reservation: &mut Option<Reservation>) -> Result<(), Limit> {
+        *reservation = None;
+        *reservation = Some(self.metrics.local.headroom().try_reserve(Need::Indexing, DOCUMENT_BYTES)?);
+        Ok(())
     }
 
     /// Continues a rescan for about this long, or until it has to pause.

@@ -7,8 +7,10 @@
 //!                                                                |--- reserve ----------|
 //! ```
 //!
-//! The *reserve* is for the kernel's buffers, and for work that can neither fail nor wait. The last three marks are
-//! half a reserve apart.
+//! The *reserve* is for the kernel's buffers, and for work that can neither fail nor wait. The three marks are half a
+//! reserve apart.
+
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 /// What a member needs beside its data: this much, and a quarter of the data.
 const FIXED_BYTES: u64 = 150 << 20;
@@ -23,9 +25,13 @@ const POOL_PARTS: u64 = 8;
 const OVERSHOOT_PARTS: u64 = 20;
 /// The resident memory that the allocator does not count, apart from gaps: the program, stacks and interpreters.
 const PROGRAM_BYTES: u64 = 32 << 20;
+/// While the receive buffers of all clients take less than these shares, a new one may have this size. `None`: the
+/// kernel chooses it.
+const SOCKET_BUFFERS: [(u64, Option<u64>); 2] = [(2, None), (3, Some(32 << 10))];
+const SMALLEST_SOCKET_BUFFER: u64 = 8 << 10;
 
 /// The largest `maxmemory` that suits a limit. A very small container still gets half of its memory for data.
-pub(crate) fn fitting_maxmemory(limit: u64) -> u64 {
+pub(super) fn fitting_maxmemory(limit: u64) -> u64 {
     let by_formula = limit.saturating_sub(FIXED_BYTES) / 5 * 4;
     by_formula.max(limit / 2)
 }
@@ -36,6 +42,28 @@ pub(super) struct Marks {
     pub(super) limit: u64,
     /// 0: none.
     pub(super) maxmemory: u64,
+}
+
+/// The marks of a member, whose settings can change.
+#[derive(Debug, Default)]
+pub(super) struct SharedMarks {
+    /// 0: none.
+    limit: AtomicU64,
+    maxmemory: AtomicU64,
+}
+
+impl SharedMarks {
+    pub(super) fn set(&self, marks: Marks) {
+        self.limit.store(marks.limit, Relaxed);
+        self.maxmemory.store(marks.maxmemory, Relaxed);
+    }
+
+    /// `None` if the member has no limit.
+    #[inline]
+    pub(super) fn get(&self) -> Option<Marks> {
+        let marks = Marks { limit: self.limit.load(Relaxed), maxmemory: self.maxmemory.load(Relaxed) };
+        (marks.limit > 0).then_some(marks)
+    }
 }
 
 impl Marks {
@@ -56,6 +84,11 @@ impl Marks {
         self.limit - self.reserve() / 2
     }
 
+    /// Small requests and replies work up to here.
+    pub(super) fn last(self) -> u64 {
+        self.limit - self.reserve() / 4
+    }
+
     /// The allocated bytes at which the resident memory reaches the high mark, even without gaps.
     pub(super) fn critical_allocation(self) -> u64 {
         self.high().saturating_sub(PROGRAM_BYTES)
@@ -73,34 +106,35 @@ impl Marks {
 
     /// The bytes that are left below the critical mark.
     #[inline]
-    pub(super) fn free(self, resident_bytes: u64) -> u64 {
-        self.critical().saturating_sub(resident_bytes)
+    pub(super) fn free(self, used_bytes: u64) -> u64 {
+        self.critical().saturating_sub(used_bytes)
     }
 
     /// A share, or the part of it that fits before the memory is exhausted.
-    fn remaining_share(self, resident_bytes: u64) -> u64 {
-        self.share().min(self.exhausted().saturating_sub(resident_bytes))
-    }
-
-    /// The bytes that requests may allocate. They get a share of the reserve, so that a full member still accepts
-    /// deletions. They never exhaust the memory, because the member would then close their connections.
-    pub(super) fn room_for_requests(self, resident_bytes: u64) -> u64 {
-        self.free(resident_bytes).max(self.remaining_share(resident_bytes))
+    fn remaining_share(self, used_bytes: u64) -> u64 {
+        self.share().min(self.exhausted().saturating_sub(used_bytes))
     }
 
     /// The memory for the results of a new entry, while `earlier_entries` are in flight and have not used theirs.
-    pub(super) fn entry_budget(self, resident_bytes: u64, earlier_entries: u32) -> u64 {
+    pub(super) fn entry_budget(self, used_bytes: u64, earlier_entries: u32) -> u64 {
         // Each entry gets half of what the earlier ones leave, so their sum stays below the free memory.
-        let free = self.free(resident_bytes);
+        let free = self.free(used_bytes);
         let of_free = free.checked_shr(earlier_entries + 1).unwrap_or(0);
 
         // Halving alone would leave nothing for results of a moderate size, under pressure or with many busy shards. So
         // the entries also divide a pool. It has at least a share, for as long as the first half of the reserve has
         // room for that.
-        let pool = self.remaining_share(resident_bytes).max(free / POOL_PARTS);
+        let pool = self.remaining_share(used_bytes).max(free / POOL_PARTS);
         let of_pool = pool / (u64::from(earlier_entries) + 1);
 
         of_free.max(of_pool)
+    }
+
+    /// The limit for the kernel's buffers of a new connection, while those of the others may take `of_others` bytes.
+    /// A request that waits for memory stays in its socket, and the kernel counts it there.
+    pub(super) fn socket_buffer_limit(self, of_others: u64) -> Option<u64> {
+        let step = SOCKET_BUFFERS.iter().find(|(shares, _)| of_others < shares * self.share());
+        step.map_or(Some(SMALLEST_SOCKET_BUFFER), |(_, limit)| *limit)
     }
 
     /// The most data that the member can hold. A `maxmemory` that does not fit is the operator's decision.
@@ -134,14 +168,12 @@ mod tests {
     }
 
     #[test]
-    fn requests_use_the_reserve_without_exhausting_it() {
-        let marks = Marks { limit: 230 << 20, maxmemory: 64 << 20 };
+    fn the_receive_buffers_of_a_crowd_fit_into_the_free_memory() {
+        let marks = Marks { limit: 400 << 20, maxmemory: 200 << 20 };
+        let add_socket = |sum, _| sum + marks.socket_buffer_limit(sum).unwrap_or(128 << 10);
 
-        for resident in (0..=marks.exhausted()).step_by(1 << 20) {
-            assert!(resident + marks.room_for_requests(resident) <= marks.exhausted(), "at {resident} bytes");
-        }
-        assert_eq!(marks.room_for_requests(marks.critical()), marks.share());
-        assert_eq!(marks.room_for_requests(marks.limit), 0);
+        assert_eq!((0..250).fold(0, add_socket), 250 * (128 << 10));
+        assert!((0..5000).fold(0, add_socket) < marks.free(260 << 20));
     }
 
     #[test]

@@ -5,8 +5,9 @@
 
 use quorate_keyspace::{Ceiling, View};
 
-use super::Metrics;
-use super::shard_sizes::ShardSizes;
+use crate::memory::outcomes::Fit;
+use crate::memory::shard_sizes::ShardSizes;
+use crate::metrics::Metrics;
 
 /// The ceiling exceeds the quota by one of this many parts.
 const HEADROOM_PARTS: u64 = 8;
@@ -14,17 +15,6 @@ const HEADROOM_PARTS: u64 = 8;
 const LEAST_HEADROOM: u64 = 1 << 20;
 /// The least headroom of a tenant that evicts. Such a tenant is always full, so the headroom limits a burst of writes.
 const LEAST_HEADROOM_OF_CACHE: u64 = 16 << 20;
-
-/// What happens if a tenant's data grows.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fit {
-    /// It stays within all limits.
-    Fits,
-    /// It exceeds a limit by this many bytes, so keys are evicted.
-    Evicts(u64),
-    /// It exceeds a limit by this many bytes, and nothing can be evicted.
-    Exceeds(u64),
-}
 
 impl Metrics {
     /// Whether this tenant has a quota, or its member a `maxmemory` or a `memory-limit`.
@@ -82,7 +72,7 @@ impl Metrics {
         }
     }
 
-    /// What the tenant's shards [defer](super::memory::Deferred) together, if the others defer as much as this one.
+    /// What the tenant's shards [defer](crate::memory::Deferred) together, if the others defer as much as this one.
     fn deferred_by_all(&self) -> u64 {
         match self.accounting.deferred_stored.own() {
             0 => 0,

@@ -10,37 +10,16 @@ use std::sync::atomic::Ordering::Relaxed;
 use quorate_keyspace::CmdError;
 use quorate_raft::Signal;
 
-use super::Metrics;
-use super::memory::{AHEAD_PARTS, Documents, NEAR_PERCENT, SLACK_PARTS};
-use super::process::format_size;
-use crate::headroom::Pressure;
+use super::maxmemory::{AHEAD_PARTS, NEAR_PERCENT, SLACK_PARTS};
+use crate::memory::figures::Documents;
+use crate::memory::outcomes::IndexShortage;
+use crate::memory::policy::Pressure;
+use crate::metrics::Metrics;
+use crate::metrics::process::format_size;
 
 /// A rescan pauses beyond a limit by one of this many parts. The margin lets a restarted member rebuild indexes that
 /// were at their limit.
 const MARGIN_PARTS: u64 = 8;
-
-/// Why a replica must not add more of its keys to an index.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum IndexShortage {
-    /// The tenant's indexes are far beyond its `--index-memory`.
-    OfTenant,
-    /// The member is far beyond `maxmemory`, or about to reach its `memory-limit`.
-    OfMember,
-}
-
-impl IndexShortage {
-    /// The cause and the remedy, for clients and operators.
-    pub fn explanation(self) -> &'static str {
-        match self {
-            Self::OfTenant => {
-                "the tenant's indexes exceed its index-memory. Drop an index without DD, delete documents, or raise index-memory"
-            }
-            Self::OfMember => {
-                "the member lacks memory. Drop an index without DD, delete keys, or raise maxmemory and memory-limit"
-            }
-        }
-    }
-}
 
 /// The whole of a share in parts per million.
 const MILLION: u64 = 1_000_000;

@@ -4,9 +4,9 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use quorate_raft::Signal;
-
 use super::{Charge, Holder, LocalAccount};
+use crate::memory::policy::{Demand, Limit, Need, OwnLimit};
+use crate::memory::queue::Line;
 
 /// The bounds of [`LocalAccount::work_limit`].
 const LEAST_LIMIT: usize = 16 << 20;
@@ -35,7 +35,7 @@ pub enum Purpose {
 
 impl Purpose {
     /// Each with its name in INFO and in metrics.
-    pub(in crate::metrics) const NAMED: [(Self, &'static str); 7] = [
+    pub(in crate::memory) const NAMED: [(Self, &'static str); 7] = [
         (Self::Views, "views"),
         (Self::Changes, "changes"),
         (Self::Segments, "segments"),
@@ -61,9 +61,8 @@ struct Account {
     bytes: AtomicU64,
     /// In the account of `default`: the sum over all tenants.
     of_member: AtomicU64,
-    /// The reservations that wait.
-    queue: tokio::sync::Mutex<()>,
-    shrunk: Signal,
+    /// The work that waits for this account.
+    line: Line,
 }
 
 impl LocalAccount {
@@ -83,9 +82,13 @@ impl LocalAccount {
     /// their order.
     pub async fn reserve(self: &Arc<Self>, purpose: Purpose, bytes: usize) -> Charge {
         let account = &self.work.accounts[purpose as usize];
-        let _first = account.queue.lock().await;
-        let fits = |used: u64| used == 0 || used + bytes as u64 <= self.work_limit() as u64;
-        account.shrunk.until(|| fits(account.bytes.load(Relaxed))).await;
+        let demand = || {
+            let used = account.bytes.load(Relaxed);
+            let room = if used == 0 { u64::MAX } else { (self.work_limit() as u64).saturating_sub(used) };
+            Demand { own_limit: Some(OwnLimit::new(Limit::Tenant, room)), ..Demand::new(Need::Records, bytes as u64) }
+        };
+        // The charge takes the place of the reservation.
+        let _reservation = self.headroom().reserve_in(&account.line, demand).await;
 
         let charge = self.work_charge(purpose);
         charge.set(bytes);
@@ -98,13 +101,13 @@ impl LocalAccount {
     }
 
     /// The bytes of all tenants' work with a purpose. Call it on the account of `default`.
-    pub(in crate::metrics) fn work_of_member(&self, purpose: Purpose) -> u64 {
+    pub(in crate::memory) fn work_of_member(&self, purpose: Purpose) -> u64 {
         self.work.accounts[purpose as usize].of_member.load(Relaxed)
     }
 
     /// The bytes of all tenants' work, for the purposes whose bytes are known and not estimated. Call it on the account
     /// of `default`.
-    pub(in crate::metrics) fn measured_work(&self) -> u64 {
+    pub(in crate::memory) fn measured_work(&self) -> u64 {
         self.work.measured.load(Relaxed)
     }
 
@@ -118,7 +121,7 @@ impl LocalAccount {
         }
 
         if after < before {
-            account.shrunk.notify();
+            self.headroom().note_own_room();
         }
     }
 }
@@ -132,8 +135,8 @@ mod tests {
 
     const MB: usize = 1 << 20;
 
-    #[test]
-    fn a_reservation_waits_for_its_own_tenant_and_purpose_only() {
+    #[tokio::test]
+    async fn a_reservation_waits_for_its_own_tenant_and_purpose_only() {
         let (member, tenant) = (Arc::<LocalAccount>::default(), Arc::<LocalAccount>::default());
         tenant.belong_to(&member);
         tenant.set_limit(32 * MB);

@@ -7,32 +7,9 @@
 //!
 //! Both are always reported. Their limits apply in full only to a tenant that is [enforced](Metrics::is_enforced).
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, OnceLock};
+use std::sync::atomic::Ordering::Relaxed;
 
-use quorate_keyspace::CodeCache;
-use quorate_raft::Signal;
-
-use super::Metrics;
-
-/// What the tenant's catalog record says. The statistics of a tenant and of all its shards share it.
-#[derive(Debug, Default)]
-pub(super) struct Limits {
-    is_enforced: AtomicBool,
-    local: AtomicU64,
-    change_log: AtomicU64,
-    /// See [`Metrics::index_limit`] and [`Metrics::index_bytes`].
-    pub(super) index_limit: AtomicU64,
-    pub(super) index_bytes: AtomicU64,
-    /// The documents that the tenant's replicas on this member can evict from their indexes.
-    pub(super) evictable_documents: AtomicU64,
-    /// The part of `index_bytes` whose eviction the tenant's site defers.
-    pub(super) deferred_index_bytes: AtomicU64,
-    /// See [`Metrics::index_limit_exceeded`].
-    pub(super) index_limit_exceeded: Signal,
-    /// See [`Metrics::code_cache`].
-    pub(super) code: OnceLock<Arc<CodeCache>>,
-}
+use crate::metrics::Metrics;
 
 impl Metrics {
     /// Applies the tenant's catalog record.

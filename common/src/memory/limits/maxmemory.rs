@@ -7,122 +7,24 @@
 //! `flash-max-bytes`.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
 
-use parking_lot::Mutex;
 use quorate_keyspace::Excess;
 use quorate_raft::Signal;
 
-use super::Metrics;
-pub use super::ledger::Hold;
-use super::ledger::Summed;
-use super::process::format_size;
-use super::shard_sizes::ShardSizes;
-use crate::headroom::Pressure;
+use crate::memory::figures::Accounting;
+use crate::memory::outcomes::{Deferred, Room, SWEEP_PERCENT};
+use crate::memory::policy::Pressure;
+use crate::metrics::Metrics;
+use crate::metrics::process::format_size;
 
 /// A member that uses more than this percentage of `maxmemory` is near its limit.
 pub(super) const NEAR_PERCENT: u64 = 90;
-/// Above this percentage of `maxmemory`, replicas with flash unload keys even within their budgets.
-pub const SWEEP_PERCENT: u64 = 85;
 
 /// Eviction frees one of this many parts of `maxmemory` ahead of time, so that one entry makes room for many writes.
 pub(super) const AHEAD_PARTS: u64 = 1000;
 /// Writes do not wait for eviction until a member exceeds `maxmemory` by one of this many parts.
 pub(super) const SLACK_PARTS: u64 = 50;
-
-/// The bytes of a site that evict nothing for now, although they are stored.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Deferred {
-    /// As a quota counts them.
-    pub stored_bytes: u64,
-    /// As the member counts them.
-    pub heap_bytes: u64,
-}
-
-/// Whether a member's clients may call commands that need memory.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Room {
-    /// They may.
-    Enough = 1,
-    /// They have to wait for eviction.
-    Evicting,
-    /// They get `-OOM`.
-    UsedUp,
-}
-
-impl Room {
-    /// The inverse of `as u8`.
-    pub fn of(number: u8) -> Option<Self> {
-        [Self::Enough, Self::Evicting, Self::UsedUp].get(usize::from(number).checked_sub(1)?).copied()
-    }
-}
-
-/// The state behind the decision.
-#[derive(Debug, Default)]
-pub(super) struct Accounting {
-    /// The group's policy allows to evict some key.
-    pub(super) has_evictable_keys: AtomicBool,
-    /// The group's policy evicts only keys with a TTL.
-    pub(super) is_policy_volatile: AtomicBool,
-    pub(super) documents: Mutex<Documents>,
-    /// See [`Metrics::note_site_backlog`].
-    pub(super) backlog_ppm: AtomicU64,
-    /// These are of a shard of `default`, whose limit is the member's.
-    pub(super) shares_limit: bool,
-    /// For a shard of another tenant: its part of the quota, or 0 while it has all of it.
-    share: AtomicU64,
-    /// The estimated sizes of the shards' keys, and the sizes of all that they store.
-    pub(super) shard_sizes: ShardSizes,
-    pub(super) stored_sizes: ShardSizes,
-    /// See [`Metrics::note_excess`].
-    pub(super) excess: Summed,
-    /// See [`Deferred`].
-    pub(super) deferred_stored: Summed,
-    deferred_heap: Summed,
-    /// The data of `default`'s replicas whose eviction has paused.
-    paused_data: Summed,
-    /// For a member: how many shards of `default` can evict a key.
-    evictable_shards: AtomicU64,
-    /// The leader's [`Room`], while this member has no replica whose memory could decide. Otherwise 0.
-    fed_room: AtomicU8,
-    /// See [`Metrics::note_fed_indexes`].
-    pub(super) has_fed_indexes: AtomicBool,
-    /// Only voters cause evictions.
-    is_learner: AtomicBool,
-    /// The limit was exceeded at some time since the last sample.
-    was_exceeded: AtomicBool,
-    history: Mutex<History>,
-    /// See [`Metrics::note_flash_data`].
-    flash_data: Summed,
-    /// For a member: `flash-max-bytes`.
-    flash_limit: AtomicU64,
-    /// See [`Metrics::set_peer_limit`]; 0: none.
-    peer_limit: AtomicU64,
-    /// See [`Metrics::memory_pressure`].
-    pressure: Signal,
-}
-
-/// The documents in a replica's indexes.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Documents {
-    pub(super) all: u64,
-    pub(super) with_ttl: u64,
-    /// The documents that the replica can evict now. The sum of its tenant includes them.
-    pub(super) evictable: u64,
-    /// The memory of those whose eviction its site defers. The sum of its tenant includes it.
-    pub(super) deferred_bytes: u64,
-}
-
-#[derive(Debug, Default)]
-struct History {
-    /// The log has reported the limit, and not yet that there is room again.
-    is_reported: bool,
-    /// The time of the last sample, if that was above the limit.
-    exceeded_at_ms: Option<u64>,
-    /// Time above the limit: since it was last reached, and in total.
-    current_ms: u64,
-    total_ms: u64,
-}
 
 impl Metrics {
     /// Records what this replica of a site defers.
@@ -437,7 +339,7 @@ impl Metrics {
     }
 
     /// Samples the memory. Logs when the member reaches its limit, and when it is no longer near it.
-    pub(super) fn watch_memory(&self, now_ms: u64) {
+    pub(crate) fn watch_memory(&self, now_ms: u64) {
         let used = self.counted_memory(self.refresh_memory());
         if self.measures_process() {
             self.note_unexplained();
@@ -478,7 +380,7 @@ impl Metrics {
         (history.total_ms, history.current_ms)
     }
 
-    pub(super) fn reset_memory(&self) {
+    pub(crate) fn reset_memory(&self) {
         self.accounting.history.lock().total_ms = 0;
     }
 }

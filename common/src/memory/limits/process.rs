@@ -1,19 +1,20 @@
-//! Compares the member's memory with its `memory-limit`. `crate::headroom` has the rules.
+//! Compares the member's data with its `memory-limit`.
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use super::Metrics;
-use super::memory::NEAR_PERCENT;
-use super::process::{format_size, machine_bytes};
-use crate::allocator;
-use crate::headroom::{Pressure, detect_limit, fitting_maxmemory};
+use super::maxmemory::NEAR_PERCENT;
+use crate::memory::marks::fitting_maxmemory;
+use crate::memory::policy::Pressure;
+use crate::memory::sample;
+use crate::metrics::Metrics;
+use crate::metrics::process::format_size;
 
 impl Metrics {
     /// Applies a member's `memory-limit` and `maxmemory`, and warns if they do not fit together. A limit of 0 is
     /// detected.
     pub fn set_process_limit(&self, configured: u64, maxmemory: u64) {
         // Simulated members share one process, and must not depend on the machine.
-        let limit = if configured > 0 || cfg!(madsim) { configured } else { detect_limit(machine_bytes()) };
+        let limit = if configured > 0 || cfg!(madsim) { configured } else { sample::detect_limit() };
         self.local.headroom().configure(limit, maxmemory);
         if limit == 0 {
             return;
@@ -74,7 +75,7 @@ impl Metrics {
     pub(super) fn is_process_full(&self) -> bool {
         let member = self.of_member();
         // This bound is cheaper than the count, and usually below the limit.
-        let bound = || allocator::live_bytes().max(member.least_counted_bytes());
+        let bound = || sample::allocated_bytes().max(member.least_counted_bytes());
         let is_reached = |limit: u64| bound() > limit && member.counted_bytes() > limit;
         member.local.headroom().data_limit().is_some_and(is_reached)
             && (member.memory_limit.get() == 0 || member.is_overfull())

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use quorate_keyspace::{CodeAccount, CodeCache};
 
-use super::Metrics;
-use super::local::{LocalAccount, STEP_BYTES};
+use crate::memory::local::{LocalAccount, STEP_BYTES};
+use crate::metrics::Metrics;
 
 /// The cache may take one of this many parts of the account's limit.
 const CODE_PARTS: usize = 4;

@@ -15,15 +15,14 @@
 //! less while values share memory, as after COPY.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering::Relaxed, Ordering::SeqCst};
-use std::thread::panicking;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-use parking_lot::Mutex;
-
-use super::Metrics;
-use super::local::Purpose;
-use super::shard_sizes::ShardSizes;
-use crate::allocator::touched_bytes;
+use crate::memory::figures::{Ledger, Summed};
+use crate::memory::hold::Hold;
+use crate::memory::local::Purpose;
+use crate::memory::sample;
+use crate::memory::shard_sizes::ShardSizes;
+use crate::metrics::Metrics;
 
 /// Clients and unexplained bytes may take one of this many parts of a cache's room.
 const BUFFER_PARTS: u64 = 5;
@@ -42,81 +41,6 @@ const SESSION_FACTOR: u64 = 3;
 /// Unexplained bytes have lasted if three quarters of this many ticks have seen them.
 const TICKS: usize = 40;
 
-/// The sum of the bounds of all [`Hold`]s. Global, like the allocator.
-static HELD: AtomicU64 = AtomicU64::new(0);
-/// More than any member has, and small enough for a million holds.
-const UNBOUNDED: u64 = 1 << 44;
-
-/// Exists as long as background work holds data that may no longer be part of the state: a view, removed values that
-/// wait to be freed, or a snapshot that is arriving. The allocator cannot tell these bytes from others, so all
-/// unexplained growth is put down to them, up to their bound. A deletion thus makes room at once, as in Redis, which
-/// does not count the memory of its child processes.
-#[derive(Debug)]
-pub struct Hold(u64);
-
-impl Hold {
-    /// For work that a client can prolong. Without a bound, it would hide a leak.
-    pub fn at_most(bytes: u64) -> Self {
-        let bound = bytes.clamp(1, UNBOUNDED);
-        HELD.fetch_add(bound, SeqCst);
-        Self(bound)
-    }
-}
-
-impl Default for Hold {
-    fn default() -> Self {
-        Self::at_most(UNBOUNDED)
-    }
-}
-
-impl Drop for Hold {
-    fn drop(&mut self) {
-        let held = HELD.fetch_sub(self.0, SeqCst);
-        debug_assert!(held >= self.0 || panicking(), "invariant: the sum of all holds includes each of them");
-    }
-}
-
-/// A figure that each replica has, and that its member adds up.
-#[derive(Debug, Default)]
-pub(super) struct Summed {
-    own: AtomicU64,
-    total: AtomicU64,
-}
-
-impl Summed {
-    #[inline]
-    pub(super) fn own(&self) -> u64 {
-        self.own.load(SeqCst)
-    }
-
-    /// Only for the member.
-    #[inline]
-    pub(super) fn total(&self) -> u64 {
-        self.total.load(SeqCst)
-    }
-}
-
-#[derive(Debug, Default)]
-pub(super) struct Ledger {
-    /// The estimated memory of the data, and that of `default`'s.
-    data: Summed,
-    cache_data: Summed,
-    /// The estimated memory of all search indexes, and that of `default`'s.
-    indexes: Summed,
-    cache_indexes: Summed,
-    /// The overhead, also without a policy.
-    needs: AtomicU64,
-    /// The result of [`Metrics::rest`] at the last sample without a [`Hold`].
-    baseline: AtomicI64,
-    /// The unexplained bytes at the last ticks, and those of them that have lasted.
-    ticks: Mutex<Vec<u64>>,
-    lasting: AtomicU64,
-    /// With a policy: the bytes of the clients and the lasting ones, at the last correction.
-    buffers: AtomicU64,
-    /// See [`Metrics::feed_bytes`].
-    feed_bytes: Arc<AtomicUsize>,
-}
-
 impl Metrics {
     /// The member's statistics, which are those of `default`.
     #[inline]
@@ -128,8 +52,7 @@ impl Metrics {
     #[inline]
     pub(super) fn note(&self, figure: fn(&Self) -> &Summed, bytes: u64) {
         if figure(self).own() != bytes {
-            let change = bytes.wrapping_sub(figure(self).own.swap(bytes, SeqCst));
-            figure(self.of_member()).total.fetch_add(change, SeqCst);
+            figure(self).set(figure(self.of_member()), bytes);
         }
     }
 
@@ -219,7 +142,7 @@ impl Metrics {
         if !self.has_allocator() {
             return self.all_allocated_bytes();
         }
-        touched_bytes()
+        sample::allocated_bytes()
     }
 
     /// [`Metrics::all_allocated_bytes`] without [`Metrics::overhead`].
@@ -269,7 +192,7 @@ impl Metrics {
 
     /// The part of `measured` bytes that is put down to a [`Hold`].
     fn held_part(&self, measured: u64) -> u64 {
-        let bound = HELD.load(SeqCst);
+        let bound = Hold::total_bound();
         if bound == 0 || !self.measures_process() {
             return 0;
         }
@@ -366,8 +289,8 @@ impl Metrics {
     /// Compares the accounts with the allocator's count.
     fn correct(&self) {
         let Ledger { baseline, lasting, buffers, .. } = &self.ledger;
-        let (was_held, rest) = (HELD.load(SeqCst) > 0, self.rest(self.measured_bytes()));
-        if !was_held && HELD.load(SeqCst) == 0 {
+        let (was_held, rest) = (Hold::total_bound() > 0, self.rest(self.measured_bytes()));
+        if !was_held && Hold::total_bound() == 0 {
             baseline.store(rest, Relaxed);
         }
 

@@ -31,7 +31,7 @@ use tokio::sync::Notify;
 
 pub use self::work::Purpose;
 use self::work::Work;
-use crate::headroom::Headroom;
+use super::headroom::Headroom;
 
 /// Charges are rounded down to a multiple of this, so that ordinary requests do not change the account.
 pub const STEP_BYTES: usize = 512;
@@ -85,7 +85,7 @@ enum Holder {
 }
 
 impl LocalAccount {
-    pub(super) fn belong_to(&self, member: &Arc<Self>) {
+    pub(crate) fn belong_to(&self, member: &Arc<Self>) {
         self.member.get_or_init(|| member.clone());
     }
 
@@ -291,6 +291,9 @@ impl Charge {
 
     fn change(&self, bytes: usize) -> bool {
         let Some(account) = &self.account else { return true };
+        #[cfg(madsim)]
+        account.headroom().note_account(self.bytes() as u64, bytes as u64);
+
         if let Holder::Work(purpose) = self.holder {
             account.change_work(purpose, self.bytes.swap(bytes, Relaxed), bytes);
             return true;

@@ -1,0 +1,22 @@
+//! Compares the stored data with its limits.
+//!
+//! | file | decides |
+//! |---|---|
+//! | `ledger.rs` | which allocated bytes count towards `maxmemory` |
+//! | `maxmemory.rs` | whether `maxmemory` or a quota is reached, and how much to evict |
+//! | `quota.rs` | the ceiling of a tenant's stored data |
+//! | `tenant.rs` | whether the quota and the limit of local memory apply to a tenant |
+//! | `indexes.rs` | whether a tenant's search indexes exceed their limit, and when a rescan pauses |
+//! | `code.rs` | the memory of a tenant's compiled scripts |
+//! | `process.rs` | how much data fits into `memory-limit` |
+//!
+//! The decisions are methods of [`Metrics`](crate::metrics::Metrics), because every member, tenant and replica has one,
+//! and released programs call them there. Their state is in `figures.rs`.
+
+mod code;
+mod indexes;
+mod ledger;
+mod maxmemory;
+mod process;
+mod quota;
+mod tenant;

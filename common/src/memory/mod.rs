@@ -1,0 +1,53 @@
+//! All that a member decides about its memory. [`crate::metrics`] only reports the figures.
+//!
+//! # The limit of the process
+//!
+//! `memory-limit` is the memory at which the kernel kills the member. `maxmemory` limits only the data; the rest is the
+//! *headroom*, which all work shares. One [`Headroom`] owns it, with these parts:
+//!
+//! | file | job |
+//! |---|---|
+//! | `sample.rs`, `control_group.rs` | measure what is in use |
+//! | `marks.rs` | divides the limit into marks and *shares* |
+//! | `policy.rs` | decides whether work may allocate: a pure function, and a table with a row for each [`Need`] |
+//! | `reservation.rs` | the guard that work holds until its memory shows in a sample, or is freed |
+//! | `queue.rs` | the work that waits for a reservation |
+//! | `relief.rs` | the work that gives memory back, for which log entries wait |
+//!
+//! Rules for code that allocates in proportion to its input:
+//!
+//! 1. Reserve before you allocate. Reserve all at once: work that waits holds no reservation, so waits cannot deadlock.
+//! 2. Refuse a write before its proposal. The reply to a committed write needs no reservation, because the *budget* of
+//!    its entry has bounded it.
+//! 3. A cache takes at most a [share](Headroom::share).
+//! 4. Work that can neither wait nor fail reacts to the [`Pressure`]: it hurries, or spills to a file.
+//!
+//! # The limits of data and of tenants
+//!
+//! | file | decides |
+//! |---|---|
+//! | `local.rs`, `local/work.rs` | how much memory a tenant's clients, and the member's work for it, may take |
+//! | `limits/` | whether the data exceeds `maxmemory` or a quota, and how much to evict |
+
+mod control_group;
+mod figures;
+mod headroom;
+mod hold;
+mod limits;
+pub mod local;
+mod marks;
+mod outcomes;
+mod policy;
+mod queue;
+mod relief;
+mod reservation;
+pub(crate) mod sample;
+pub mod shard_sizes;
+
+pub(crate) use self::figures::{Accounting, Ledger, TenantLimits};
+pub use self::headroom::Headroom;
+pub use self::hold::Hold;
+pub use self::outcomes::{Deferred, Fit, IndexShortage, Room, SWEEP_PERCENT};
+pub use self::policy::{Limit, Need, OwnLimit, Pressure, no_room_for_request};
+pub use self::relief::{Frees, Relief};
+pub use self::reservation::Reservation;

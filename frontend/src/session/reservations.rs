@@ -1,0 +1,183 @@
+//! Keeps the buffers of all connections within the member's headroom ([`quorate_common::memory`]).
+//!
+//! While the member has plenty of memory, a connection reads ahead and keeps its buffers, and reserves only for a large
+//! request. Otherwise:
+//!
+//! * It reads only enough to see the size of its next request. It reserves that much, or waits, and meanwhile leaves
+//!   the rest in the socket. A tiny request is complete by then, and needs no reservation.
+//! * It reserves the memory of the replies to its reads. If it cannot, it drops them, waits, and reads again.
+//! * It frees its buffers after each batch.
+//!
+//! Invariant: a session holds no reservation while it waits for another one.
+
+use std::pin::Pin;
+use std::time::Duration;
+
+use quorate_common::memory::{Headroom, Limit, Need, Reservation, no_room_for_request};
+use quorate_common::resp::Parser;
+#[cfg(madsim)]
+use quorate_keyspace::base::mutants::{self, Mutant};
+use quorate_keyspace::error::CmdError;
+use quorate_shard::shard::executor::ANSWER_BYTES;
+use tokio::time::{Instant, Sleep, sleep};
+
+use super::Session;
+use super::socket::{IDLE_READ_BYTES, READ_BYTES};
+use crate::connection::state::ReplyMode;
+
+/// With plenty of memory, a connection may receive this much of a request without a reservation.
+const UNRESERVED_REQUEST_BYTES: usize = 24 << 10;
+/// A connection may hold this much output without a reservation.
+pub(super) const UNRESERVED_REPLY_BYTES: usize = 4 << 10;
+/// The arguments of a request are copied into the log, and into the data.
+const REQUEST_COPIES: usize = 2;
+/// A reply is in its buffer, which may have twice its size, or else also in the kernel's.
+const REPLY_COPIES: usize = 2;
+/// A request keeps its reservation for as long as this much of it arrives in each [`PROGRESS_TIME`].
+const PROGRESS_BYTES: usize = 64 << 10;
+const PROGRESS_TIME: Duration = Duration::from_secs(1);
+
+/// The reservation of a request, from its first bytes until it has run.
+pub(super) struct RequestRoom {
+    reservation: Reservation,
+    /// Ends when the client counts as stalled.
+    stall_timer: Pin<Box<Sleep>>,
+    /// The bytes that had arrived when the timer was set.
+    arrived_bytes: usize,
+}
+
+impl RequestRoom {
+    fn note_arrived(&mut self, bytes: usize) {
+        if bytes >= self.arrived_bytes + PROGRESS_BYTES {
+            self.arrived_bytes = bytes;
+            self.stall_timer.as_mut().reset(Instant::now() + PROGRESS_TIME);
+        }
+    }
+}
+
+/// Returns when a client holds a reservation, but has stopped sending its request.
+pub(super) async fn until_stalled(room: &mut Option<Box<RequestRoom>>) {
+    match room {
+        Some(room) => room.stall_timer.as_mut().await,
+        None => std::future::pending().await,
+    }
+}
+
+/// Replies were dropped, because they need this much memory. See [`Session::await_reply_room`].
+#[derive(Clone, Copy)]
+pub(super) struct ReplyShortage(u64);
+
+impl Session {
+    #[inline]
+    pub(super) fn headroom(&self) -> &Headroom {
+        self.shared.metrics.local.headroom()
+    }
+
+    /// The free space for which the next read of the socket may allocate.
+    #[inline]
+    pub(super) fn read_room(&self) -> usize {
+        if self.request_room.is_some() || self.headroom().has_plenty() { READ_BYTES } else { IDLE_READ_BYTES }
+    }
+
+    /// Whether the incomplete request in the read buffer needs a reservation before more of it is read.
+    #[inline]
+    pub(super) fn must_reserve_request(&self, parser: &Parser) -> bool {
+        #[cfg(madsim)]
+        if mutants::on(Mutant::RequestsNotReserved) {
+            return false;
+        }
+
+        // Without a header, there is no size. The parser's own limits bound a header, and an inline command.
+        let is_announced = !parser.is_idle() && parser.announced() != (0, 0);
+        is_announced && (self.socket.stream.input.len() >= UNRESERVED_REQUEST_BYTES || !self.headroom().has_plenty())
+    }
+
+    /// Waits until the member has the memory for all that the incomplete request has announced.
+    pub(super) async fn reserve_request(&mut self, parser: &Parser) -> Result<(), CmdError> {
+        let (argument_bytes, buffer_bytes) = parser.announced();
+        let input = &self.socket.stream.input;
+        let arrived_bytes = input.len();
+        let missing_buffer = buffer_bytes.saturating_add(READ_BYTES).saturating_sub(input.capacity());
+        let bytes = missing_buffer.saturating_add(REQUEST_COPIES * argument_bytes) as u64;
+
+        if let Some(room) = &mut self.request_room
+            && room.reservation.expect(bytes).is_ok()
+        {
+            room.note_arrived(arrived_bytes);
+            return Ok(());
+        }
+
+        self.request_room = None;
+        let reservation = self.await_reservation(Need::Request, bytes).await.map_err(|_| no_room_for_request(bytes))?;
+        let stall_timer = Box::pin(sleep(PROGRESS_TIME));
+        self.request_room = Some(Box::new(RequestRoom { reservation, stall_timer, arrived_bytes }));
+        Ok(())
+    }
+
+    /// Leaves the reservation of a stalled request to others. The request reserves again when more of it arrives.
+    pub(super) fn give_up_request_room(&mut self) {
+        // The next read must not double the buffer before that.
+        self.socket.stream.input.reserve(IDLE_READ_BYTES);
+        self.request_room = None;
+    }
+
+    /// Reserves the memory of the session's output, and of these further bytes that a read has returned.
+    #[inline]
+    pub(super) fn reserve_replies(&mut self, returned_bytes: usize) -> Result<(), ReplyShortage> {
+        let bytes = self.out.bytes().len() + returned_bytes;
+        if bytes <= UNRESERVED_REPLY_BYTES {
+            return Ok(());
+        }
+
+        // A long reply has reserved while it was built, and a suppressed one is dropped anyway.
+        let is_exempt = returned_bytes > ANSWER_BYTES || self.state.reply != ReplyMode::On;
+        if is_exempt || self.headroom().has_plenty() {
+            return Ok(());
+        }
+
+        let bytes = (REPLY_COPIES * bytes) as u64;
+        let reserved = match &mut self.reply_room {
+            Some(room) if room.bytes() >= bytes => Ok(()),
+            Some(room) => room.expect(bytes),
+            None => self.headroom().try_reserve(Need::Reply, bytes).map(|room| self.reply_room = Some(room)),
+        };
+        reserved.map_err(|_| ReplyShortage(bytes))
+    }
+
+    /// Sends the earlier replies, and waits for the memory of those that were dropped. The caller then reads again.
+    pub(super) async fn await_reply_room(&mut self, ReplyShortage(bytes): ReplyShortage) -> Result<(), CmdError> {
+        self.state.closing |= self.flush().await.is_err();
+        self.free_output();
+
+        // The request has arrived, and a read makes no copies of it.
+        self.request_room = None;
+        let reservation = self.await_reservation(Need::Reply, bytes).await.map_err(|limit| {
+            let name = limit.name();
+            CmdError::new(format!("OOM the replies that other clients have not read fill {name}; try again later"))
+        })?;
+        self.reply_room = Some(reservation);
+        Ok(())
+    }
+
+    /// Waits in the member's queue, unless the connection is closed meanwhile.
+    async fn await_reservation(&mut self, need: Need, bytes: u64) -> Result<Reservation, Limit> {
+        debug_assert!(
+            self.request_room.is_none() && self.reply_room.is_none(),
+            "invariant: a session holds no reservation while it waits for one"
+        );
+        if let Ok(reservation) = self.headroom().try_reserve(need, bytes) {
+            return Ok(reservation);
+        }
+
+        // Thousands may wait, so each keeps only the input that it has.
+        self.socket.stream.compact_input(&self.client);
+
+        let headroom = self.shared.metrics.local.headroom();
+        tokio::select! {
+            biased;
+            reservation = headroom.reserve(need, bytes) => reservation,
+            () = self.client.killed() => Err(Limit::Member),
+            () = self.client.dismissed() => Err(Limit::Member),
+        }
+    }
+}
