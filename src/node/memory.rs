@@ -24,11 +24,17 @@ const SCRIPT_BYTES: u64 = 256 << 20;
 /// Takes a sample, and returns the resident bytes that are not allocated.
 pub(super) fn sample(member: &Member) -> u64 {
     let headroom = member.metrics.local.headroom();
-    #[cfg(madsim)]
-    member.env.enforce_memory_limit(headroom.take_peak_of_accounts() + member.metrics.member_data());
-
     headroom.note_kernel(member.env.kernel_bytes());
-    let unallocated = headroom.note_resident(member.env.resident_bytes());
+    let resident = member.env.resident_bytes();
+
+    // A simulated machine knows nothing of its member's accounts.
+    #[cfg(madsim)]
+    let resident = {
+        let data = member.metrics.member_data();
+        member.env.enforce_memory_limit(headroom.take_peak_of_accounts() + data);
+        resident + data
+    };
+    let unallocated = headroom.note_resident(resident);
 
     // Simulated members share their process.
     if !cfg!(madsim) {

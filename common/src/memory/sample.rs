@@ -50,7 +50,7 @@ impl Sampler {
 
     /// Records the resident memory of the process, and returns the part of it that is not allocated.
     pub(super) fn note_resident(&self, resident: u64) -> u64 {
-        // A simulated machine reports only what no account has.
+        // In the simulator, that figure leaves out what `accounted` has.
         let unallocated = if cfg!(madsim) { resident } else { resident.saturating_sub(self.allocated()) };
         self.unallocated.store(unallocated + self.kernel(), Relaxed);
         unallocated

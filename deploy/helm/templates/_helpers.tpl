@@ -133,7 +133,7 @@ volumeMounts:
   {{- end }}
 {{- end }}
 
-{{- /* The `maxmemory` for these resources, in MB. `auto` follows `fitting_maxmemory` in common/src/headroom. */}}
+{{- /* The `maxmemory` for these resources, in MB. `auto` follows `fitting_maxmemory` in common/src/memory/marks.rs. */}}
 {{- define "quorate.maxmemory" }}
 {{- $limit := mul (regexFind "[0-9]+" .memory) (ternary 1024 1 (hasSuffix "Gi" .memory)) }}
 {{- if eq (toString .maxmemoryPercent) "auto" }}

@@ -8,7 +8,8 @@
 //! * It reserves the memory of the replies to its reads. If it cannot, it drops them, waits, and reads again.
 //! * It frees its buffers after each batch.
 //!
-//! Invariant: a session holds no reservation while it waits for another one.
+//! Invariant: a session holds no reservation while it waits for that of a request or a reply. Only reading ahead for
+//! a client that takes no replies is different (`socket.rs`), and that wait ends as soon as the client takes some.
 
 use std::pin::Pin;
 use std::time::Duration;

@@ -9,6 +9,8 @@ use crate::record::history::{Op, Outcome};
 use crate::record::trace::Trace;
 
 pub const NAME: &str = "eviction keeps the data near maxmemory";
+/// No member exceeds its `memory-limit`. The machine checks that (`world/memory.rs`).
+pub const BELOW_LIMIT: &str = "no member is killed for memory";
 
 /// Clients also delete data, and the last evicted key may be large.
 const FLOOR: u64 = LEAST_MAXMEMORY - (24 << 10);

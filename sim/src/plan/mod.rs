@@ -170,6 +170,8 @@ pub struct Plan {
     pub has_apply_threads: bool,
     /// The members are often near their `memory-limit`; in a scenario, always.
     pub has_little_headroom: bool,
+    /// Some hundred clients could fill the memory of a member.
+    pub has_tiny_machines: bool,
     /// Whether clients also send operations as scripts.
     pub scripts: bool,
     /// Mean time between two operations of a producer.
@@ -579,6 +581,7 @@ impl Plan {
             flash_budgets: &[],
             has_apply_threads: false,
             has_little_headroom: false,
+            has_tiny_machines: false,
             scripts: scripts && is_upgraded,
             push_every: Chance::new(seed.rotate_left(48)).millis(10, 150),
             tuning,

@@ -6,7 +6,7 @@ use quorate_keyspace::LEVEL;
 
 use crate::invariants::{
     cached_values, calm, convergence, definite_errors, durability, election_safety, expiry, known_members,
-    linearizability, loaded_scripts, log_matching, membership, messages, one_reply, queues, read_freshness, right_copy,
+    linearizability, loaded_scripts, log_matching, membership, memory, messages, one_reply, queues, read_freshness, right_copy,
     search, sites, state_machine, survival, transactions,
 };
 use crate::plan::mutant::{InKeyspace, Inside, Mutant};
@@ -777,6 +777,14 @@ pub const ROWS: &[MutantSpec] = &[
         oracles: &[transactions::NAME],
         faults: &[],
         needs: with_shards,
+    },
+    MutantSpec {
+        mutant: Mutant::InKeyspace(InKeyspace::RequestsNotReserved),
+        words: "connections receive large requests without a reservation",
+        within: 1,
+        oracles: &[memory::BELOW_LIMIT],
+        faults: &[],
+        needs: |plan| play(plan, "large_requests_wait_their_turn_and_small_ones_pass"),
     },
     scripted(Mutant::Inside(Inside::GapMeansNotRun), "after a gap in its feed, a member repeats its writes", |plan| {
         play(plan, "a_write_is_not_repeated_after_a_gap_in_the_feed");

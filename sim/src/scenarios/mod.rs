@@ -11,6 +11,7 @@ mod clients;
 mod clocks;
 mod copies;
 mod crashes;
+mod crowds;
 mod damage;
 mod disks;
 mod eviction;
@@ -156,6 +157,8 @@ pub const ALL: &[Scenario] = &[
         plan.preload = 200;
         plan.tuning.snapshot_rate = 128 << 10;
     }),
+    scenario!(crowds::large_requests_wait_their_turn_and_small_ones_pass, with_tiny_machines),
+    scenario!(crowds::clients_that_stall_within_a_request_stop_nobody, with_tiny_machines),
     scenario!(headroom::local_reads_never_go_back_while_a_staged_snapshot_loads, with_little_headroom),
     scenario!(headroom::blocked_clients_get_their_elements_through_a_staged_snapshot, |plan| {
         with_little_headroom(plan);
@@ -422,6 +425,11 @@ fn with_snapshots(plan: &mut Plan) {
     plan.use_small_log();
     plan.tuning.segment_bytes = 32 << 10;
     plan.tuning.snapshot_frame_bytes = 1 << 10;
+}
+
+fn with_tiny_machines(plan: &mut Plan) {
+    plan.has_tiny_machines = true;
+    plan.clients = 0;
 }
 
 fn with_little_headroom(plan: &mut Plan) {

@@ -46,7 +46,11 @@ impl Connection {
         for command in commands {
             encode_command(command, &mut out);
         }
-        self.stream.write_all(&out).await.map_err(|error| error.to_string())?;
+        self.send_bytes(&out).await
+    }
+
+    pub async fn send_bytes(&mut self, bytes: &[u8]) -> Result<(), String> {
+        self.stream.write_all(bytes).await.map_err(|error| error.to_string())?;
         self.stream.flush().await.map_err(|error| error.to_string())
     }
 

@@ -49,7 +49,17 @@ impl Env for SimEnv {
     }
 
     fn resident_bytes(&self) -> u64 {
-        memory::resident_bytes(&self.0)
+        memory::gap_bytes(&self.0)
+    }
+
+    fn kernel_bytes(&self) -> u64 {
+        memory::kernel_bytes(&self.0)
+    }
+
+    fn enforce_memory_limit(&self, accounted_bytes: u64) {
+        if memory::is_killed_at(&self.0, accounted_bytes) {
+            restart_after(&self.0, Duration::from_millis(300));
+        }
     }
 
     fn map_script_memory(&self) {

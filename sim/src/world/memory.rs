@@ -1,7 +1,7 @@
-//! A machine with little headroom: its resident memory, and the temporary files to which its member spills and stages.
+//! A machine with little headroom: its memory, and the temporary files to which its member spills and stages.
 //!
-//! Simulated members share one allocator, and have little data. So the machine makes up how near its member is to the
-//! limit.
+//! Simulated members share one allocator, and have little data. So a member's sample is the sum of its accounts, and
+//! the machine makes up the rest: gaps between keys, and the kernel's memory. Above its limit, the member is killed.
 
 use std::io;
 use std::path::Path;
@@ -12,18 +12,24 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorate_storage::disk::DiskFile;
 
-use crate::plan::Fault;
+use crate::invariants::memory;
 use crate::plan::chance::Chance;
+use crate::plan::{Fault, Plan};
 use crate::record::coverage;
 use crate::record::trace::Kind;
 use crate::world::machine::Machine;
 
 /// The `memory-limit` in such a run.
-pub const LIMIT: u64 = 1000 << 20;
-/// Resident sizes that cause low, high and critical pressure.
+const LIMIT: u64 = 1000 << 20;
+/// Gaps that cause low, high and critical pressure.
 const LOW: u64 = 500 << 20;
 const HIGH: u64 = 870 << 20;
-const CRITICAL: u64 = 920 << 20;
+const CRITICAL: u64 = 910 << 20;
+/// The most memory that the kernel holds for a member.
+const KERNEL_MB: u64 = 10;
+/// The limit of a tiny machine, and its gaps. They leave 5 MB below the critical mark.
+const TINY_LIMIT: u64 = 100 << 20;
+const TINY_GAPS: u64 = 75 << 20;
 /// In a random run, the pressure can change after this time.
 const PHASE: Duration = Duration::from_millis(700);
 /// The duration of work that uses a temporary file. It is long, so that requests and faults meet that work.
@@ -33,14 +39,52 @@ const DISK_TIME: Duration = Duration::from_millis(80);
 pub const WRITES: &str = "writes a temporary file";
 pub const READS: &str = "reads a temporary file";
 
-pub fn resident_bytes(machine: &Machine) -> u64 {
+/// The `memory-limit` of the plan's members; 0: none.
+pub fn limit(plan: &Plan) -> u64 {
+    if plan.has_tiny_machines {
+        TINY_LIMIT
+    } else if plan.has_little_headroom {
+        LIMIT
+    } else {
+        0
+    }
+}
+
+/// The resident memory that no account of the member has.
+pub fn gap_bytes(machine: &Machine) -> u64 {
     let plan = &machine.context.plan;
-    if plan.scenario.is_some() {
-        return CRITICAL;
+    if plan.has_tiny_machines {
+        TINY_GAPS
+    } else if plan.scenario.is_some() {
+        CRITICAL
+    } else {
+        *chance_of_phase(machine).pick(&[LOW, HIGH, CRITICAL, CRITICAL])
+    }
+}
+
+pub fn kernel_bytes(machine: &Machine) -> u64 {
+    if machine.context.plan.has_tiny_machines {
+        return 0;
+    }
+    *chance_of_phase(machine).pick(&[0, KERNEL_MB / 2, KERNEL_MB]) << 20
+}
+
+fn chance_of_phase(machine: &Machine) -> Chance {
+    let phase = (machine.context.trace.now().as_millis() / PHASE.as_millis()) as u64;
+    Chance::new(machine.context.plan.seed ^ phase << 8 ^ machine.number as u64)
+}
+
+/// Whether the kernel kills a member whose accounts have reached this size. That fails the run.
+pub fn is_killed_at(machine: &Machine, accounted_bytes: u64) -> bool {
+    let limit = limit(&machine.context.plan);
+    let used = accounted_bytes + gap_bytes(machine) + kernel_bytes(machine);
+    if limit == 0 || used <= limit {
+        return false;
     }
 
-    let phase = (machine.context.trace.now().as_millis() / PHASE.as_millis()) as u64;
-    *Chance::new(plan.seed ^ phase << 8 ^ machine.number as u64).pick(&[LOW, HIGH, CRITICAL, CRITICAL])
+    let words = format!("machine {} is killed for memory: it uses {used} of {limit} bytes", machine.number);
+    machine.context.trace.violation(memory::BELOW_LIMIT, words);
+    true
 }
 
 pub fn is_temporary(path: &Path) -> bool {

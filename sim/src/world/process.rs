@@ -123,7 +123,7 @@ fn settings(machine: &Machine) -> Settings {
         ("enable-debug-command", "yes".into()),
         ("notify-keyspace-events", "KA".into()),
         ("maxmemory", plan.maxmemory(machine.number).to_string()),
-        ("memory-limit", if plan.has_little_headroom { super::memory::LIMIT } else { 0 }.to_string()),
+        ("memory-limit", super::memory::limit(plan).to_string()),
         ("maxmemory-policy", policy.unwrap_or("noeviction").into()),
         ("idempotency-ttl", if machine.has(Mutant::IdempotencyKeysForgotten) { "1" } else { "600" }.into()),
         // Scripts that exceed it really run that long.
