@@ -34,9 +34,9 @@ pub trait Env: Send + Sync + 'static {
     #[cfg(madsim)]
     fn map_script_memory(&self) {}
 
-    /// The resident memory of the process in bytes.
+    /// The resident memory of the process in bytes, as far as the kernel cannot take it back.
     fn resident_bytes(&self) -> u64 {
-        crate::memory::sample::resident_bytes()
+        crate::memory::sample::needed_resident_bytes()
     }
 
     /// The kernel's memory that counts towards the limit of the process, in bytes.

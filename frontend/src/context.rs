@@ -200,6 +200,12 @@ impl Shared {
         let mut sizes = Vec::from_iter(open.map(|client| (client.charged_bytes().with_shared, client)));
         sizes.sort_by_key(|(bytes, _)| *bytes);
 
+        // Closing a connection that is idle, or waits for memory, frees next to nothing.
+        let needs_every_byte = tenants.iter().any(|tenant| tenant.metrics.local.headroom().is_past_last_mark());
+        if !needs_every_byte {
+            sizes.retain(|(bytes, _)| *bytes > 2 * CONNECTION_BYTES);
+        }
+
         // Each class has a limit of its own, so that a few large connections cannot make the member close ordinary
         // ones.
         let (ordinary, large) = sizes.split_at(sizes.partition_point(|(bytes, _)| *bytes <= ORDINARY_BYTES));

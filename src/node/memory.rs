@@ -25,6 +25,7 @@ const SCRIPT_BYTES: u64 = 256 << 20;
 pub(super) fn sample(member: &Member) -> u64 {
     let headroom = member.metrics.local.headroom();
     headroom.note_kernel(member.env.kernel_bytes());
+    headroom.note_held(member.metrics.held_bytes());
     let resident = member.env.resident_bytes();
 
     // A simulated machine knows nothing of its member's accounts.
@@ -47,8 +48,8 @@ pub(super) fn sample(member: &Member) -> u64 {
 /// closes the largest connections.
 pub(super) async fn relieve_pressure(member: Arc<Member>) {
     let headroom = member.metrics.local.headroom();
-    // Memory that is only reserved causes no pressure, but it will be allocated soon.
-    let is_pressed = || member.metrics.pressure_on_views() > Pressure::Low || !headroom.has_plenty();
+    // Work that has reserved memory, or waits for it, needs recent samples before there is any pressure.
+    let is_pressed = || member.metrics.pressure_on_views() > Pressure::Low || !headroom.has_plenty() || headroom.has_waiters();
 
     loop {
         headroom.changed().until(is_pressed).await;

@@ -5,10 +5,11 @@ use std::sync::{Arc, OnceLock};
 
 use quorate_raft::Signal;
 use quorate_storage::scratch::ScratchDir;
+use tokio::time::Instant;
 
 use super::marks::{Marks, fitting_maxmemory};
 use super::policy::{Class, Decision, Demand, Limit, Need, Pressure, Shortage};
-use super::queue::Line;
+use super::queue::{Line, Turns};
 use super::relief::{Frees, Relief, Reliefs};
 use super::reservation::{Books, Reservation, limit_of};
 
@@ -47,7 +48,17 @@ impl Headroom {
     #[doc(hidden)]
     pub async fn reserve(&self, need: Need, bytes: u64) -> Result<Reservation, Limit> {
         let demand = Demand::new(need, bytes);
-        self.reserve_in(self.line_of(demand), || demand).await
+        self.reserve_in(self.line_of(demand), Instant::now(), || demand).await
+    }
+
+    /// Like [`Headroom::reserve`], for one of many clients of a tenant. Only the tenant's first client of each need and
+    /// class joins the member's line, so tenants take turns there.
+    pub(super) async fn reserve_in_turn(&self, turns: &Turns, need: Need, bytes: u64) -> Result<Reservation, Limit> {
+        let arrival = Instant::now();
+        let demand = Demand::new(need, bytes);
+
+        let _turn = turns.take(need, Class::of(bytes, self.marks())).await;
+        self.reserve_in(self.line_of(demand), arrival, || demand).await
     }
 
     /// Reserves memory if that needs no wait.
@@ -64,7 +75,7 @@ impl Headroom {
     }
 
     /// Like [`Headroom::reserve`], for work that has a limit and a line of its own. `demand` is called for each attempt.
-    pub(super) async fn reserve_in(&self, line: &Line, demand: impl Fn() -> Demand) -> Result<Reservation, Limit> {
+    pub(super) async fn reserve_in(&self, line: &Line, arrival: Instant, demand: impl Fn() -> Demand) -> Result<Reservation, Limit> {
         let shortage = demand().need.rule().shortage;
         let first_attempt = self.attempt_behind(line, demand());
         if first_attempt.is_ok() || shortage == Shortage::Fails {
@@ -72,7 +83,7 @@ impl Headroom {
         }
 
         let _urgency = self.reliefs.hurry();
-        line.wait(&self.books, &self.reliefs, shortage, || self.books.attempt(demand())).await
+        line.wait(&self.books, &self.reliefs, shortage, arrival, || self.books.attempt(demand())).await
     }
 
     /// Asks the policy, unless earlier work waits in the line.
@@ -207,6 +218,13 @@ impl Headroom {
         self.books.sampler.note_kernel(bytes);
     }
 
+    /// Records the memory that views and deleted values keep. Call [`Headroom::note_resident`] next.
+    #[doc(hidden)]
+    pub fn note_held(&self, bytes: u64) {
+        // Without a relief, nothing says that this memory will be freed soon.
+        self.books.sampler.note_releasing(if self.reliefs.running() > 0 { bytes } else { 0 });
+    }
+
     /// The last figure of [`Headroom::note_kernel`].
     #[doc(hidden)]
     pub fn kernel_bytes(&self) -> u64 {
@@ -253,6 +271,12 @@ impl Headroom {
     /// connections.
     pub fn is_exhausted(&self) -> bool {
         self.marks().is_some_and(|marks| self.used_bytes() >= marks.exhausted())
+    }
+
+    /// Whether even small requests get no memory, except for one at a time.
+    #[doc(hidden)]
+    pub fn is_past_last_mark(&self) -> bool {
+        self.marks().is_some_and(|marks| self.used_bytes() >= marks.last())
     }
 
     /// Whether the member is about to be killed, and has allocated more than any data that fits.
@@ -384,6 +408,24 @@ mod tests {
         drop(first);
         assert!(second.await.is_ok());
         assert!(headroom.has_plenty() && !headroom.has_waiters());
+    }
+
+    #[tokio::test]
+    async fn tenants_take_turns_in_a_line() {
+        let headroom = member();
+        let (crowded, quiet) = (Turns::default(), Turns::default());
+        let running = headroom.try_reserve(Need::Request, 90 * MB).unwrap();
+
+        let mut first = pin!(headroom.reserve_in_turn(&crowded, Need::Request, 90 * MB));
+        let mut second = pin!(headroom.reserve_in_turn(&crowded, Need::Request, 90 * MB));
+        let mut neighbour = pin!(headroom.reserve_in_turn(&quiet, Need::Request, 90 * MB));
+        assert!(poll!(&mut first).is_pending() && poll!(&mut second).is_pending());
+        assert!(poll!(&mut neighbour).is_pending());
+
+        drop(running);
+        drop(first.await.unwrap());
+        assert!(poll!(&mut second).is_pending());
+        assert!(neighbour.await.is_ok());
     }
 
     #[tokio::test]

@@ -32,6 +32,9 @@ use tokio::sync::Notify;
 pub use self::work::Purpose;
 use self::work::Work;
 use super::headroom::Headroom;
+use super::policy::{Limit, Need};
+use super::queue::Turns;
+use super::reservation::Reservation;
 
 /// Charges are rounded down to a multiple of this, so that ordinary requests do not change the account.
 pub const STEP_BYTES: usize = 512;
@@ -60,6 +63,8 @@ pub struct LocalAccount {
     /// In the account of `default`: the sum of the other tenants' accounts.
     of_tenants: AtomicU64,
     work: Work,
+    /// Created when a client first has to wait for memory.
+    turns: OnceLock<Box<Turns>>,
     /// Only the account of `default` uses it, for the whole member.
     headroom: Arc<Headroom>,
 }
@@ -133,6 +138,12 @@ impl LocalAccount {
     #[inline]
     pub fn headroom(&self) -> &Arc<Headroom> {
         self.member.get().map_or(&self.headroom, |member| &member.headroom)
+    }
+
+    /// Reserves memory of the member for a client. A crowd of one tenant does not delay the clients of another.
+    #[doc(hidden)]
+    pub async fn reserve_for_client(&self, need: Need, bytes: u64) -> Result<Reservation, Limit> {
+        self.headroom().reserve_in_turn(self.turns.get_or_init(Box::default), need, bytes).await
     }
 
     /// Whether the member can allocate this many bytes for work that may fail, and stay clear of its `memory-limit`.

@@ -52,7 +52,7 @@ impl Need {
         match self {
             Self::SpareBuffer => Rule::new(Allowance::Below(Mark::High), Fails),
             Self::Socket => Rule::new(Allowance::Any, Fails),
-            Self::Request => Rule::new(Allowance::Borrowing, Waits),
+            Self::Request => Rule::new(Allowance::Paced, Waits),
             Self::Proposal => Rule::new(Allowance::Borrowing, Waits),
             Self::Reply => Rule::new(Allowance::Borrowing, Waits),
             Self::LongReply => Rule::new(Allowance::Borrowing, Fails),
@@ -87,6 +87,8 @@ enum Allowance {
     Below(Mark),
     /// All that is free below the critical mark, or else a part of the reserve.
     Borrowing,
+    /// Like [`Allowance::Borrowing`], but no faster than the log and the checkpoints can follow. See [`is_paced`].
+    Paced,
     /// This many shares together. One piece of work is always admitted.
     Shares(u64),
     /// Half of the free memory together. One piece of work is always admitted.
@@ -239,14 +241,14 @@ fn is_allowed(allowance: Allowance, marks: Marks, sample: Sample, reserved: Rese
     let used_afterwards = (sample.used() + reserved.unallocated).saturating_add(demand.unallocated);
     let of_need = reserved.of_need.saturating_add(demand.bytes);
     let is_first = reserved.of_need == 0;
+    let fits_or_borrows = || used_afterwards <= marks.critical() || may_borrow(marks, used_afterwards, reserved, demand);
 
     match allowance {
         Allowance::Any => true,
         Allowance::Below(Mark::High) => used_afterwards < marks.high(),
         Allowance::Below(Mark::Exhausted) => used_afterwards < marks.exhausted(),
-        Allowance::Borrowing => {
-            used_afterwards <= marks.critical() || may_borrow(marks, used_afterwards, reserved, demand)
-        }
+        Allowance::Borrowing => fits_or_borrows(),
+        Allowance::Paced => fits_or_borrows() && is_paced(marks, sample, used_afterwards, reserved, demand),
         Allowance::Shares(shares) => is_first || of_need <= shares * marks.share(),
         Allowance::HalfOfFree => is_first || of_need <= marks.free(sample.used() + reserved.unallocated) / 2,
     }
@@ -265,9 +267,25 @@ fn may_borrow(marks: Marks, used_afterwards: u64, reserved: Reserved, demand: De
     }
 }
 
-/// Whether work can expect to be admitted once the other reservations have ended.
+/// Whether a request leaves the log free for small writes, which cannot overtake an entry.
+fn is_paced(marks: Marks, sample: Sample, used_afterwards: u64, reserved: Reserved, demand: Demand) -> bool {
+    // From the high mark on, entries wait for the reliefs. Each write adds to the old data that these keep.
+    let would_stop_entries = sample.releasing > marks.share() / 2 && used_afterwards >= marks.high();
+
+    // Entries may be slowed during any relief. The cap also bounds what each follower sends to the leader at once.
+    let cap = if sample.releasing > 0 { marks.share() / 4 } else { marks.share() };
+    let is_below_cap = reserved.of_class == 0 || reserved.of_class + demand.bytes <= cap;
+
+    match Class::of(demand.bytes, Some(marks)) {
+        Class::Small => true,
+        Class::Medium => !would_stop_entries && is_below_cap,
+        Class::Large => !would_stop_entries,
+    }
+}
+
+/// Whether work can expect to be admitted once the other reservations and the reliefs have ended.
 fn may_fit_later(marks: Marks, sample: Sample, reserved: Reserved, demand: Demand) -> bool {
-    let used_alone = sample.used().saturating_sub(reserved.allocated).saturating_add(demand.unallocated);
+    let used_alone = sample.used().saturating_sub(reserved.allocated + sample.releasing).saturating_add(demand.unallocated);
     demand.bytes <= marks.share() || used_alone <= marks.critical()
 }
 
@@ -314,7 +332,7 @@ mod tests {
     const REFUSE: Decision = Decision::Refuse(Limit::Member);
 
     fn decision(used_mb: u64, reserved: Reserved, need: Need, bytes: u64) -> Decision {
-        let sample = Sample { allocated: used_mb * MB, unallocated: 0 };
+        let sample = Sample { allocated: used_mb * MB, ..Sample::default() };
         decide(Some(MARKS), sample, reserved, Demand::new(need, bytes))
     }
 
@@ -355,6 +373,18 @@ mod tests {
     }
 
     #[test]
+    fn larger_requests_leave_the_log_free_for_small_ones() {
+        assert_eq!(decision(250, crowd(15), Need::Request, MB), Decision::Admit);
+        assert_eq!(decision(250, crowd(16), Need::Request, MB), WAIT);
+
+        let during_checkpoint = |bytes| {
+            let sample = Sample { allocated: 339 * MB, releasing: 30 * MB, ..Sample::default() };
+            decide(Some(MARKS), sample, Reserved::default(), Demand::new(Need::Request, bytes))
+        };
+        assert_eq!([20 << 10, MB, 40 * MB].map(during_checkpoint), [Decision::Admit, WAIT, WAIT]);
+    }
+
+    #[test]
     fn the_first_backup_or_store_is_always_admitted() {
         for need in [Need::Backup, Need::Export, Need::Store] {
             assert_eq!(alone(399, need, 500 * MB), Decision::Admit);
@@ -371,7 +401,7 @@ mod tests {
     fn a_refusal_names_the_limit_of_the_work_before_that_of_the_member() {
         let own_limit = Some(OwnLimit::new(Limit::Replies, MB));
         let demand = Demand { own_limit, ..Demand::new(Need::LongReply, 2 * MB) };
-        let sample = Sample { allocated: 0, unallocated: 0 };
+        let sample = Sample::default();
         assert_eq!(decide(None, sample, Reserved::default(), demand), Decision::Refuse(Limit::Replies));
     }
 

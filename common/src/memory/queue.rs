@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::policy::{Decision, Limit, Shortage};
+use super::policy::{Class, Decision, Limit, Need, Shortage};
 use super::relief::Reliefs;
 use super::reservation::{Books, Reservation, limit_of};
 
@@ -24,6 +24,16 @@ pub(super) struct Line {
     /// When work has last been admitted from this line. The first in the line holds the lock, which is fair.
     last_admission: tokio::sync::Mutex<Option<Instant>>,
     length: AtomicUsize,
+}
+
+/// Where the clients of one tenant wait for their turn to join a [`Line`].
+#[derive(Debug, Default)]
+pub(super) struct Turns([[tokio::sync::Mutex<()>; Class::COUNT]; Need::COUNT]);
+
+impl Turns {
+    pub(super) async fn take(&self, need: Need, class: Class) -> tokio::sync::MutexGuard<'_, ()> {
+        self.0[need as usize][class as usize].lock().await
+    }
 }
 
 /// Counts work in the length of its line.
@@ -51,9 +61,9 @@ impl Line {
         books: &Books,
         reliefs: &Reliefs,
         shortage: Shortage,
+        arrival: Instant,
         mut attempt: impl FnMut() -> Result<Reservation, Decision>,
     ) -> Result<Reservation, Limit> {
-        let arrival = Instant::now();
         let _place = self.join();
         let mut last_admission = self.last_admission.lock().await;
 

@@ -11,13 +11,18 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use super::control_group;
 
+/// The code that a busy member runs. Without room for it, the member would read it from disk again and again.
+const BUSY_CODE_BYTES: u64 = 20 << 20;
+
 /// The memory that is in use.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Sample {
     /// What the allocator has handed out.
     pub(super) allocated: u64,
     /// The rest: code, stacks, interpreters, gaps between keys, and the kernel's memory.
     pub(super) unallocated: u64,
+    /// The part of `allocated` that the running reliefs will give back.
+    pub(super) releasing: u64,
 }
 
 impl Sample {
@@ -34,6 +39,8 @@ pub(super) struct Sampler {
     unallocated: AtomicU64,
     /// The part of that which the kernel holds.
     kernel: AtomicU64,
+    /// See [`Sample::releasing`].
+    releasing: AtomicU64,
     /// Simulated members share one allocator. So the sum of a member's accounts stands for its allocations.
     #[cfg(madsim)]
     accounted: AtomicU64,
@@ -45,7 +52,7 @@ pub(super) struct Sampler {
 impl Sampler {
     #[inline]
     pub(super) fn sample(&self) -> Sample {
-        Sample { allocated: self.allocated(), unallocated: self.unallocated.load(Relaxed) }
+        Sample { allocated: self.allocated(), unallocated: self.unallocated.load(Relaxed), releasing: self.releasing.load(Relaxed) }
     }
 
     /// Records the resident memory of the process, and returns the part of it that is not allocated.
@@ -59,6 +66,10 @@ impl Sampler {
     /// Records the kernel's memory. It counts from the next [`Sampler::note_resident`] on.
     pub(super) fn note_kernel(&self, bytes: u64) {
         self.kernel.store(bytes, Relaxed);
+    }
+
+    pub(super) fn note_releasing(&self, bytes: u64) {
+        self.releasing.store(bytes, Relaxed);
     }
 
     pub(super) fn kernel(&self) -> u64 {
@@ -100,6 +111,13 @@ pub fn resident_bytes() -> u64 {
     kib_line("/proc/self/status", "VmRSS:")
 }
 
+/// Resident memory in bytes, without the part of the mapped program that the kernel can drop at little cost.
+pub(crate) fn needed_resident_bytes() -> u64 {
+    let status = read(Path::new("/proc/self/status")).unwrap_or_default();
+    let droppable = kib_figure(&status, "RssFile:").saturating_sub(BUSY_CODE_BYTES);
+    kib_figure(&status, "VmRSS:").saturating_sub(droppable)
+}
+
 /// Resident memory in bytes, without the program's code and other mapped files.
 pub fn anonymous_bytes() -> u64 {
     kib_line("/proc/self/status", "RssAnon:")
@@ -129,7 +147,10 @@ fn read(path: &Path) -> Option<String> {
 }
 
 fn kib_line(path: &str, key: &str) -> u64 {
-    let text = read(Path::new(path)).unwrap_or_default();
+    kib_figure(&read(Path::new(path)).unwrap_or_default(), key)
+}
+
+fn kib_figure(text: &str, key: &str) -> u64 {
     let kib = text.lines().find_map(|line| line.strip_prefix(key)?.split_whitespace().next()?.parse::<u64>().ok());
     kib.unwrap_or(0) * 1024
 }

@@ -67,6 +67,8 @@ impl Session {
             // The client may be killed during either wait, so the pass begins again afterwards.
             if self.gate().requires(Check::RateCaps) && admitted_by != Some(self.tenant_address()) {
                 admitted_by = Some(self.tenant_address());
+                // The clients of a capped tenant must not keep the member's memory from others while they wait.
+                self.request_room = None;
                 // Boxed, to keep the future of every session small.
                 Box::pin(self.await_rate_caps(&calls[at..])).await;
                 continue;
@@ -144,6 +146,8 @@ impl Session {
         let needs_flush = self.gate().requires(Check::Pause)
             || call.as_ref().is_ok_and(|call| may_block(call) || ends_subscriptions(call));
         if needs_flush {
+            // The wait may be long, and other clients need the memory.
+            self.request_room = None;
             self.flush().await?;
         }
 

@@ -173,10 +173,9 @@ impl Session {
         // Thousands may wait, so each keeps only the input that it has.
         self.socket.stream.compact_input(&self.client);
 
-        let headroom = self.shared.metrics.local.headroom();
         tokio::select! {
             biased;
-            reservation = headroom.reserve(need, bytes) => reservation,
+            reservation = self.shared.metrics.local.reserve_for_client(need, bytes) => reservation,
             () = self.client.killed() => Err(Limit::Member),
             () = self.client.dismissed() => Err(Limit::Member),
         }

@@ -144,7 +144,7 @@ impl BufferedStream {
         let admission = tokio::select! {
             biased;
             written = self.inner.write(bytes) => return Some(written),
-            admission = shared.metrics.local.headroom().reserve(Need::Request, room as u64) => admission,
+            admission = shared.metrics.local.reserve_for_client(Need::Request, room as u64) => admission,
         };
 
         let Ok(mut reservation) = admission else {

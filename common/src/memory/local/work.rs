@@ -4,6 +4,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
+use tokio::time::Instant;
+
 use super::{Charge, Holder, LocalAccount};
 use crate::memory::policy::{Demand, Limit, Need, OwnLimit};
 use crate::memory::queue::Line;
@@ -88,7 +90,7 @@ impl LocalAccount {
             Demand { own_limit: Some(OwnLimit::new(Limit::Tenant, room)), ..Demand::new(Need::Records, bytes as u64) }
         };
         // The charge takes the place of the reservation.
-        let _reservation = self.headroom().reserve_in(&account.line, demand).await;
+        let _reservation = self.headroom().reserve_in(&account.line, Instant::now(), demand).await;
 
         let charge = self.work_charge(purpose);
         charge.set(bytes);

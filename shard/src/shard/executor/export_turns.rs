@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use quorate_common::memory::{Headroom, Need, Reservation};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
@@ -12,6 +13,8 @@ use super::{ExecError, Exporter};
 const EXPORTS_OF_TENANT: usize = 8;
 /// Maximum number of exports in progress for all tenants of a member.
 const EXPORTS_OF_MEMBER: usize = 32;
+/// The approximate buffers of an export. Its view has an account of its own.
+const BUFFER_BYTES: u64 = 2 << 20;
 
 /// The exports that may still begin.
 #[derive(Clone)]
@@ -24,6 +27,7 @@ pub(super) struct ExportLimits {
 pub(crate) struct ExportTurn {
     _of_tenant: OwnedSemaphorePermit,
     _of_member: OwnedSemaphorePermit,
+    _buffers: Reservation,
 }
 
 impl Default for ExportLimits {
@@ -41,12 +45,15 @@ impl ExportLimits {
         Self { of_member: self.of_member.clone(), ..Self::default() }
     }
 
-    /// Waits until both limits allow another export.
-    async fn into_turn(self) -> Option<ExportTurn> {
+    /// Waits until both limits allow another export, and the member has the memory for it.
+    async fn into_turn(self, headroom: &Headroom) -> Option<ExportTurn> {
         // The tenant's limit comes first, so that its waiting exports take no turn from other tenants.
         let of_tenant = self.of_tenant.acquire_owned().await.ok()?;
         let of_member = self.of_member.acquire_owned().await.ok()?;
-        Some(ExportTurn { _of_tenant: of_tenant, _of_member: of_member })
+
+        let mut buffers = headroom.reserve(Need::Export, BUFFER_BYTES).await.ok()?;
+        buffers.note_allocated();
+        Some(ExportTurn { _of_tenant: of_tenant, _of_member: of_member, _buffers: buffers })
     }
 }
 
@@ -54,7 +61,8 @@ impl Exporter<'_> {
     /// Waits up to `write-timeout` until another export may run.
     pub(crate) async fn turn(self) -> Result<ExportTurn, ExecError> {
         let limits = self.executor.long_reads.exports.clone();
-        match timeout(self.executor.write_timeout(), limits.into_turn()).await {
+        let turn = limits.into_turn(self.executor.metrics.local.headroom());
+        match timeout(self.executor.write_timeout(), turn).await {
             Ok(Some(turn)) => Ok(turn),
             _ => Err(ExecError::unavailable(
                 "Too many exports, full syncs and migrations of large keys are running on this member; nothing was done. \
