@@ -49,7 +49,8 @@ pub(super) fn sample(member: &Member) -> u64 {
 pub(super) async fn relieve_pressure(member: Arc<Member>) {
     let headroom = member.metrics.local.headroom();
     // Work that has reserved memory, or waits for it, needs recent samples before there is any pressure.
-    let is_pressed = || member.metrics.pressure_on_views() > Pressure::Low || !headroom.has_plenty() || headroom.has_waiters();
+    let is_pressed =
+        || member.metrics.pressure_on_views() > Pressure::Low || !headroom.has_plenty() || headroom.has_waiters();
 
     loop {
         headroom.changed().until(is_pressed).await;

@@ -4,8 +4,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use crate::config::{Id, Settings};
-use crate::metrics::Metrics;
 use crate::memory::local::ChargedLog;
+use crate::metrics::Metrics;
 
 /// As in Redis, a denial joins an equal one among this many of the latest, if that is at most a minute old.
 const COMPARED: usize = 10;

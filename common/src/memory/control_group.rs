@@ -73,7 +73,8 @@ mod tests {
                           sec_pagetables 0\nsock 159383552\nslab_reclaimable 7340032\nslab_unreclaimable 983040\n";
         assert_eq!(kernel_bytes(statistics), 159_383_552 + 327_680 + 786_432 + 983_040);
 
-        let files = [("pod/memory.max", "900"), ("pod/memory.stat", ""), ("pod/db/memory.stat", ""), ("memory.stat", "")];
+        let files =
+            [("pod/memory.max", "900"), ("pod/memory.stat", ""), ("pod/db/memory.stat", ""), ("memory.stat", "")];
         let file_of = |memberships| statistics_file(reader(memberships, &files));
         assert_eq!(file_of("0::/pod/db\n").unwrap(), Path::new("/sys/fs/cgroup/pod/db/memory.stat"));
         assert_eq!(file_of("0::/desktop\n"), None);

@@ -74,8 +74,14 @@ impl Headroom {
         self.books.empty(need)
     }
 
-    /// Like [`Headroom::reserve`], for work that has a limit and a line of its own. `demand` is called for each attempt.
-    pub(super) async fn reserve_in(&self, line: &Line, arrival: Instant, demand: impl Fn() -> Demand) -> Result<Reservation, Limit> {
+    /// Like [`Headroom::reserve`], for work that has a limit and a line of its own. `demand` is called for each
+    /// attempt.
+    pub(super) async fn reserve_in(
+        &self,
+        line: &Line,
+        arrival: Instant,
+        demand: impl Fn() -> Demand,
+    ) -> Result<Reservation, Limit> {
         let shortage = demand().need.rule().shortage;
         let first_attempt = self.attempt_behind(line, demand());
         if first_attempt.is_ok() || shortage == Shortage::Fails {

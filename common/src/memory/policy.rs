@@ -241,7 +241,8 @@ fn is_allowed(allowance: Allowance, marks: Marks, sample: Sample, reserved: Rese
     let used_afterwards = (sample.used() + reserved.unallocated).saturating_add(demand.unallocated);
     let of_need = reserved.of_need.saturating_add(demand.bytes);
     let is_first = reserved.of_need == 0;
-    let fits_or_borrows = || used_afterwards <= marks.critical() || may_borrow(marks, used_afterwards, reserved, demand);
+    let fits_or_borrows =
+        || used_afterwards <= marks.critical() || may_borrow(marks, used_afterwards, reserved, demand);
 
     match allowance {
         Allowance::Any => true,
@@ -285,7 +286,8 @@ fn is_paced(marks: Marks, sample: Sample, used_afterwards: u64, reserved: Reserv
 
 /// Whether work can expect to be admitted once the other reservations and the reliefs have ended.
 fn may_fit_later(marks: Marks, sample: Sample, reserved: Reserved, demand: Demand) -> bool {
-    let used_alone = sample.used().saturating_sub(reserved.allocated + sample.releasing).saturating_add(demand.unallocated);
+    let used_alone =
+        sample.used().saturating_sub(reserved.allocated + sample.releasing).saturating_add(demand.unallocated);
     demand.bytes <= marks.share() || used_alone <= marks.critical()
 }
 

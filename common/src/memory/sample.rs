@@ -52,7 +52,11 @@ pub(super) struct Sampler {
 impl Sampler {
     #[inline]
     pub(super) fn sample(&self) -> Sample {
-        Sample { allocated: self.allocated(), unallocated: self.unallocated.load(Relaxed), releasing: self.releasing.load(Relaxed) }
+        Sample {
+            allocated: self.allocated(),
+            unallocated: self.unallocated.load(Relaxed),
+            releasing: self.releasing.load(Relaxed),
+        }
     }
 
     /// Records the resident memory of the process, and returns the part of it that is not allocated.

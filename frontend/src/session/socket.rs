@@ -270,8 +270,8 @@ impl Socket {
         poll_fn(|cx| self.stream.poll_read(&self.shared, &self.client, room, cx)).await
     }
 
-    /// Waits while the member's memory is exhausted, before an idle session takes the memory of a busy one. Returns false
-    /// if it was closed meanwhile.
+    /// Waits while the member's memory is exhausted, before an idle session takes the memory of a busy one. Returns
+    /// false if it was closed meanwhile.
     #[inline]
     pub(super) async fn may_grow(&mut self) -> bool {
         if !self.shared.metrics.local.headroom().is_exhausted() {

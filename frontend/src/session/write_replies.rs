@@ -13,6 +13,7 @@ use quorate_keyspace::error::CmdError;
 use tokio::time::sleep;
 
 use super::Session;
+use super::gate::Check;
 use super::runs::returns_value;
 use crate::dispatch::Permit;
 
@@ -28,7 +29,7 @@ impl Session {
         mut calls: impl Iterator<Item = Permit<'c>>,
     ) -> Result<(), CmdError> {
         let may_be_long = |call: Permit<'c>| call.entry.runs_script || returns_value(&call);
-        if self.shared.metrics.local.is_full_of_write_replies() && calls.any(may_be_long) {
+        if self.gate().requires(Check::WriteReplies) && calls.any(may_be_long) {
             // Boxed, to keep the future of every session small.
             Box::pin(self.await_room_for_replies()).await?;
         }

@@ -6,8 +6,8 @@ use quorate_keyspace::LEVEL;
 
 use crate::invariants::{
     cached_values, calm, convergence, definite_errors, durability, election_safety, expiry, known_members,
-    linearizability, loaded_scripts, log_matching, membership, memory, messages, one_reply, queues, read_freshness, right_copy,
-    search, sites, state_machine, survival, transactions,
+    linearizability, loaded_scripts, log_matching, membership, memory, messages, one_reply, queues, read_freshness,
+    right_copy, search, sites, state_machine, survival, transactions,
 };
 use crate::plan::mutant::{InKeyspace, Inside, Mutant};
 use crate::plan::{Fault, LONG_STEP_US, Plan, Tuning};

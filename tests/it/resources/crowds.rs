@@ -264,7 +264,8 @@ fn crowd_reads_and_writes(members: usize, settings: &str, connect: impl Fn(&Memb
     write(&mut bystander, "key", 0..210);
     assert_eq!(bystander.call(&["SET", "popular", &value]).unwrap(), Value::ok());
 
-    let groups = Vec::from_iter((0..THREADS).map(|_| Vec::from_iter((0..CLIENTS / THREADS).map(|_| connect(entrance)))));
+    let groups =
+        Vec::from_iter((0..THREADS).map(|_| Vec::from_iter((0..CLIENTS / THREADS).map(|_| connect(entrance)))));
     let finished = AtomicUsize::new(0);
     let mut overtakings = 0;
     std::thread::scope(|scope| {

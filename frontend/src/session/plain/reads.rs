@@ -257,7 +257,8 @@ impl PoolServer {
             let bytes = reader.replies.offset_of(start)..reader.replies.offset_of(answered_end);
 
             // What the socket does not take stays in memory, and only a session can wait for that memory.
-            let lacks_memory = bytes.len() > UNRESERVED_REPLY_BYTES && !self.shared.metrics.local.headroom().has_plenty();
+            let lacks_memory =
+                bytes.len() > UNRESERVED_REPLY_BYTES && !self.shared.metrics.local.headroom().has_plenty();
             if answered_end == start || lacks_memory {
                 received.give_back();
             } else {

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 
 use super::error::Refusal;
 use super::export_turns::ExportLimits;
-use super::reply_memory::{ReplyMemory, LongReply};
+use super::reply_memory::{LongReply, ReplyMemory};
 use super::{ANSWER_BYTES, Attempt, ExecError, Executor, ReadReplies};
 use crate::shard::engine::{Engine, lacks_data};
 

@@ -9,8 +9,8 @@ use quorate_keyspace::CmdError;
 use quorate_search::{Budget, Limits, Request};
 use tokio::time::{Instant, timeout};
 
-use super::{ExecError, Pool, Refusal, Searcher, left};
 use super::reply_memory::LongReply;
+use super::{ExecError, Pool, Refusal, Searcher, left};
 use crate::shard::indexer::{Indexer, LONGEST_HOLD, LONGEST_HOLD_OF_WRITES};
 
 /// The limit for the option `TIMEOUT`.
