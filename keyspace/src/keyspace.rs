@@ -30,6 +30,7 @@ mod index_changes;
 #[cfg(debug_assertions)]
 mod invariants;
 pub mod link;
+mod script_memory;
 mod scripts;
 mod shards;
 mod sites;

@@ -11,7 +11,7 @@ use crate::base::admission::{Admission, USERS_CHANGED};
 use crate::base::args::Args;
 use crate::base::error::{CmdError, Corrupt};
 use crate::base::level;
-use crate::base::reply::{LARGEST, Mark, Overflow, Proto, ReplyBuf};
+use crate::base::reply::{Mark, Overflow, Proto, ReplyBuf};
 use crate::commands;
 use crate::cx::{Moment, PROBE, Probe, ReadCx};
 use crate::effects::ScriptCalls;
@@ -20,7 +20,7 @@ use crate::flash::LoadLimits;
 use crate::item::Item;
 use crate::panics;
 use crate::portable::Portable;
-use crate::scripts::{End, Invocation, NO_SCRIPT, Runner, STEPS_PER_UNIT};
+use crate::scripts::{End, Invocation, NO_SCRIPT, ReadRoom, Runner, STEPS_PER_UNIT};
 use crate::spec::{Command, Handler, Script, flag};
 use crate::state::db::Place;
 use crate::state::flash::rounds::ReadRounds;
@@ -521,8 +521,10 @@ impl ReadRun {
         out.bound(self.begin.saturating_add(bytes));
         let seed = moment.seed.wrapping_add(self.answered.into());
         let has_no_memory = !self.budget.may_need_memory;
-        let mut reader =
-            Reader { source, moment, seed, has_no_memory, calls: moment.begin_script(), is_trial: units < limit };
+        let room_of_member = || moment.switch.as_ref().and_then(|switch| switch.room.as_ref());
+        let room = if must { ReadRoom::of_member(room_of_member()) } else { ReadRoom::Small };
+        let calls = moment.begin_script();
+        let mut reader = Reader { source, moment, seed, has_no_memory, calls, is_trial: units < limit, room };
         let mut reply = Vec::new();
         let scope = moment.enter_code_cache();
         // A tenant can make its small cache miss on every call.
@@ -558,6 +560,10 @@ impl ReadRun {
                 0
             }
             Err(End::Budget) if units < limit => {
+                moment.reset(before);
+                return false;
+            }
+            Err(End::Room) if !must => {
                 moment.reset(before);
                 return false;
             }
@@ -634,6 +640,7 @@ struct Reader<'v, 'r> {
     has_no_memory: bool,
     calls: ScriptCalls,
     is_trial: bool,
+    room: ReadRoom,
 }
 
 impl Runner for Reader<'_, '_> {
@@ -665,6 +672,10 @@ impl Runner for Reader<'_, '_> {
         self.moment.switch.as_ref().is_some_and(|switch| switch.is_stopped())
     }
 
+    fn hold(&mut self, bytes: usize) -> Result<(), End> {
+        self.room.hold(bytes)
+    }
+
     fn prepare(&mut self, db: u16, command: &Command<Handler>, args: &[&[u8]]) -> Result<(), End> {
         let Source::Rounds(rounds) = &mut self.source else { return Ok(()) };
         if rounds.prepare_command(db, command, args) { Ok(()) } else { Err(End::Headroom) }
@@ -681,7 +692,7 @@ impl Runner for Reader<'_, '_> {
             return Err(End::Writes);
         }
         self.seed = self.seed.wrapping_add(1);
-        out.bound(LARGEST);
+        self.room.begin_call(out);
         let run = |view: &View| {
             view.read_cx(self.moment, self.seed, db, command).called_by_script(true).run(command, args, out)
         };
@@ -689,6 +700,6 @@ impl Runner for Reader<'_, '_> {
             Source::View(view) => run(view),
             Source::Rounds(rounds) => rounds.run(run).ok_or(End::Headroom)?,
         }
-        if out.take_overflow().is_some() { Err(End::Memory) } else { Ok(()) }
+        self.room.end_call(out)
     }
 }

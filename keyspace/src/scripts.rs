@@ -9,6 +9,7 @@
 //! costs its estimate ([`crate::work`]).
 
 mod code_load;
+mod read_room;
 mod scope;
 mod server_commands;
 
@@ -19,10 +20,12 @@ use bytes::BytesMut;
 use quorate_lua::{Call, Flags, Function, Halt, Host, Library, Program, Stop, declared_flags};
 
 pub use self::code_load::CodeLoad;
+pub(crate) use self::read_room::ReadRoom;
 use self::scope::Scope;
 pub use self::server_commands::{SERVER_COMMANDS, categories_in_scripts};
 use crate::acl::Request;
 use crate::base::args::{Args, is};
+use crate::base::entry_budget::NO_HEADROOM;
 use crate::base::error::CmdError;
 use crate::base::level;
 use crate::base::meter::{Meter, cost};
@@ -41,6 +44,8 @@ pub(crate) const STEPS_PER_UNIT: u64 = 10;
 const NANOSECONDS_PER_UNIT: u64 = 1000;
 /// Most replies of scripts and of their commands fit in this many bytes.
 const SHORT_REPLY: usize = 128;
+/// The reply to a call is copied once before it becomes a value of the interpreter.
+pub(crate) const CALL_REPLY_COPIES: usize = 2;
 
 /// EVALSHA of a script that is not cached.
 pub(crate) const NO_SCRIPT: CmdError = CmdError::fixed("NOSCRIPT No matching script. Please use EVAL.");
@@ -49,14 +54,22 @@ const WRONG_ARGS: CmdError = CmdError::fixed("ERR Wrong number of args calling R
 const NOT_ALLOWED: CmdError = CmdError::fixed("ERR This Redis command is not allowed from script");
 const READ_ONLY: CmdError = CmdError::fixed("ERR Write commands are not allowed from read-only scripts.");
 const NO_FUNCTION: CmdError = CmdError::fixed("ERR Function not found");
+const NO_ROOM: CmdError = CmdError::fixed(
+    "OOM the script needs more memory than this member has available (memory-limit); nothing was changed. Try again later, \
+     read less data, or add memory",
+);
 
 /// Why a script ended early.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum End {
     /// The script exceeded its execution budget.
     Budget,
-    /// The script exceeded a memory limit.
+    /// The script exceeded the interpreter's limit of memory, or `write-memory-limit`.
     Memory,
+    /// The script needs more memory than the budget of its entry has left.
+    EntryBudget,
+    /// The script ran as a read, and needs more memory than its [`ReadRoom`] has.
+    Room,
     /// The script ran as a read, and the member lacks the memory to load its keys.
     Headroom,
     /// The script exceeded the ceiling of its tenant.
@@ -74,6 +87,8 @@ impl From<End> for CmdError {
                 "ERR the script was stopped and changed nothing: it exceeds the work limit (script-work-limit)"
             }
             End::Memory => "ERR the script was stopped and changed nothing: it needs too much memory",
+            End::EntryBudget => return NO_HEADROOM,
+            End::Room => return NO_ROOM,
             End::Headroom => return Self::NO_MEMORY_FOR_LOAD,
             End::Quota => return Self::OVER_QUOTA,
             End::Killed => "ERR Script killed by user with SCRIPT KILL.",
@@ -250,6 +265,8 @@ pub(crate) trait Runner {
     fn is_killed(&self) -> bool {
         false
     }
+    /// Makes room for the interpreter, which is about to hold this many bytes in total.
+    fn hold(&mut self, bytes: usize) -> Result<(), End>;
     /// Makes room for the keys that a command loads from flash, before anything looks at them.
     fn prepare(&mut self, db: u16, command: &Command<Handler>, args: &[&[u8]]) -> Result<(), End>;
     /// Runs a command and writes its reply, also that of a command that fails.
@@ -512,6 +529,12 @@ impl<R: Runner> Host for ScriptHost<'_, R> {
 
     fn is_killed(&self) -> bool {
         self.runner.is_killed()
+    }
+
+    fn may_hold(&mut self, bytes: usize) -> bool {
+        let Err(end) = self.runner.hold(bytes) else { return true };
+        self.end = Some(end);
+        false
     }
 
     fn has_legacy_replies(&self) -> bool {

@@ -34,6 +34,7 @@ pub const CRATES: &[Crate] = &[
         crates: &[],
         layers: &[
             "api cache numbers sanitizer stack turns",
+            "context",
             "arena",
             "frame",
             "base convert libs",

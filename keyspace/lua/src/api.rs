@@ -19,6 +19,16 @@ pub trait Host {
         false
     }
 
+    /// Whether the interpreter may hold this many bytes in total: its heap, the buffers of native functions, and the
+    /// result. Otherwise the script ends, as after [`Stop`].
+    ///
+    /// The interpreter asks before its heap grows by a megabyte, and before it builds a long string or a large table.
+    /// So a small script never asks. The questions depend only on the script and on the replies to its calls.
+    #[doc(hidden)]
+    fn may_hold(&mut self, _bytes: usize) -> bool {
+        true
+    }
+
     /// Whether results become replies as before version 0.4.0: arrays are searched for fields such as `err`, which is
     /// charged, and the reply for a weak table can have fewer elements than it announces.
     fn has_legacy_replies(&self) -> bool {
@@ -90,7 +100,7 @@ pub enum Halt {
     Budget,
     /// It needed more memory than a script may use.
     Memory,
-    /// [`Host::call`] returned [`Stop`].
+    /// [`Host::call`] returned [`Stop`], or the host refused memory.
     Host,
 }
 

@@ -10,6 +10,9 @@
 //!
 //! Only the used part of a region is mapped, because limits of the process count even inaccessible address space. The
 //! rest stays free: regions lie at low addresses, and Linux places other mappings from the top down.
+//!
+//! Free blocks are never merged or returned during a run. So the memory of a script is the part of the region that it
+//! has ever used, and the host is asked before that grows ([`Host::may_hold`](crate::Host::may_hold)).
 
 #![allow(unsafe_code)]
 
@@ -22,6 +25,7 @@ use rustix::io::Errno;
 use rustix::mm::{MapFlags, ProtFlags, mmap_anonymous, munmap};
 
 use crate::api::LocalFailure;
+use crate::context::Context;
 use crate::sanitizer::{self, GAP, Poisoned};
 use crate::turns;
 
@@ -75,12 +79,15 @@ pub struct Header {
     pub measured: bool,
     /// Whether the constant blocks of the last image may have changed.
     disturbed: bool,
-    /// Where the run's [`Context`](crate::frame::Context) is.
+    /// Where the run's [`Context`] is.
     pub context: *mut c_void,
     /// Bytes in use.
     used: usize,
     /// Bytes in use that make a collection necessary.
-    collect: usize,
+    collect: u32,
+    /// The place up to which the heap may grow without asking the host: `top`, rounded up to a multiple of [`IDLE`].
+    /// Unlike `mapped`, it does not depend on earlier scripts.
+    granted: u32,
     /// The first place that was never used.
     top: usize,
     /// The first free block of each size, as its place in units, or 0.
@@ -109,12 +116,12 @@ impl Header {
 
     /// Whether garbage should be collected, because the script nears the limit of its memory.
     pub fn is_filling(&self) -> bool {
-        self.used > self.collect
+        self.used > self.collect as usize
     }
 
     /// Records the end of a garbage collection. The next one starts when half of the free memory is used.
     pub fn collected(&mut self) {
-        self.collect = (MEMORY / 2).max(self.used.midpoint(MEMORY));
+        self.collect = (MEMORY / 2).max(self.used.midpoint(MEMORY)) as u32;
     }
 
     /// Counts memory that a native function uses outside of the region. Returns whether the script may hold as much.
@@ -126,6 +133,31 @@ impl Header {
     /// Takes off what [`hold`](Header::hold) counted.
     pub fn release(&mut self, bytes: usize) {
         self.used -= bytes;
+    }
+
+    /// The size of the heap, as the host knows it.
+    pub fn heap_bytes(&self) -> usize {
+        self.granted as usize
+    }
+
+    /// Asks the host whether the script may take this many more bytes. A large script first waits for its turn.
+    ///
+    /// # Safety
+    /// Nothing else may refer to the run's context.
+    pub unsafe fn may_take(&self, bytes: usize) -> bool {
+        // A script that has ended keeps its reason. Invariant: so a run with a low budget of work asks nothing that a
+        // run with a higher one would not ask.
+        if self.context.is_null() || self.has_ended() {
+            return true;
+        }
+        // Safety: the context lasts for the whole run.
+        let context = unsafe { &mut *self.context.cast::<Context<'_>>() };
+        let total_bytes = context.bytes_with(self.heap_bytes()) + bytes;
+
+        if total_bytes > turns::SMALL_BYTES && self.left > turns::SHORT_BUDGET_NS {
+            turns::take();
+        }
+        context.host.may_hold(total_bytes)
     }
 }
 
@@ -180,6 +212,35 @@ fn grow(region: *mut u8, mapped: &mut u32, end: usize) -> Result<(), LocalFailur
     Ok(())
 }
 
+/// Extends the heap up to a place, unless the host refuses that and the allocation `may_fail`. Returns whether it did.
+/// A refusal ends the script in either case.
+///
+/// # Safety
+/// As for [`Header::may_take`]. `header` is the start of `region`.
+#[cold]
+unsafe fn extend(region: *mut u8, header: &mut Header, end: usize, may_fail: bool) -> bool {
+    assert!(end <= REGION, "`Frame` keeps room for every step of a native function");
+    let granted = end.next_multiple_of(IDLE);
+    let needs_mapping = end > header.mapped as usize;
+    if needs_mapping && end > turns::SMALL_BYTES && !header.has_ended() {
+        turns::take();
+    }
+
+    // Safety: the caller's.
+    if !unsafe { header.may_take(granted - header.heap_bytes()) } {
+        header.ending = Some(Ending::Host);
+        if may_fail {
+            return false;
+        }
+    }
+
+    if needs_mapping {
+        grow(region, &mut header.mapped, end).unwrap_or_else(|failure| LocalFailure::raise(failure.0));
+    }
+    header.granted = granted as u32;
+    true
+}
+
 /// The allocation function of Lua. `data` is the region's start.
 ///
 /// If the machine refuses memory, a [`LocalFailure`] unwinds through Lua, whose error handlers see only `longjmp`.
@@ -213,12 +274,13 @@ pub unsafe extern "C-unwind" fn allocate(data: *mut c_void, block: *mut c_void, 
                 return ptr::null_mut();
             }
         }
-        if end > header.mapped as usize {
-            assert!(end <= REGION, "`Frame` keeps room for every step of a native function");
-            if end > turns::SMALL_BYTES && !header.has_ended() {
-                turns::take();
+        if end > header.granted as usize {
+            // Lua assumes that a block can always shrink.
+            let may_fail = new > old && !header.native;
+            // Safety: a native function cannot allocate while it borrows the context from its frame.
+            if !unsafe { extend(data.cast(), header, end, may_fail) } {
+                return ptr::null_mut();
             }
-            grow(data.cast(), &mut header.mapped, end).unwrap_or_else(|failure| LocalFailure::raise(failure.0));
         }
         let place = if first == 0 { header.top } else { first };
         // Safety: the place was free and lies in the region.
@@ -318,7 +380,8 @@ impl Arena {
             disturbed: false,
             context: ptr::null_mut(),
             used: 0,
-            collect: MEMORY / 2,
+            collect: (MEMORY / 2) as u32,
+            granted: IDLE as u32,
             top: size_of::<Header>().next_multiple_of(UNIT),
             free: [0; LISTS],
             mapped: IDLE as u32,

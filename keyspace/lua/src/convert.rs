@@ -186,8 +186,14 @@ const FIELDS: [(&str, Kind); 7] = [
 pub fn write_value(frame: &mut Frame, out: &mut Vec<u8>, resp3: bool, depth: usize) -> Result<(), Error> {
     let before = out.len();
     frame.check_memory(before)?;
+    // The buffer is copied when it grows.
+    frame.announce(2 * before)?;
+
     match frame.kind(-1) {
-        Kind::String => write_bulk(out, frame.text(-1)?.unwrap_or_default()),
+        Kind::String => {
+            frame.announce(2 * before + frame.len(-1))?;
+            write_bulk(out, frame.text(-1)?.unwrap_or_default());
+        }
         Kind::Number => write_number(out, b':', numbers::to_i64(frame.to_number(-1).unwrap_or(0.0))),
         Kind::Boolean => {
             let value = frame.truth(-1);

@@ -13,8 +13,8 @@ use std::ptr;
 
 use mlua_sys::*;
 
-use crate::api::{Function, Host};
 use crate::arena::{self, Ending, Header};
+use crate::context::Context;
 use crate::numbers;
 use crate::stack::Stack;
 
@@ -32,6 +32,8 @@ unsafe extern "C-unwind" {
 
 /// The nanoseconds that an operation of a [`Frame`] takes, roughly.
 const OPERATION: usize = 5;
+/// A native function asks the host before it takes more memory than this in one step.
+const UNASKED_BYTES: usize = 64 << 10;
 
 /// A function that scripts can call. Returns how many of the topmost values are its results.
 pub type Native = for<'a> fn(&mut Frame<'a>) -> Result<usize, Error>;
@@ -81,21 +83,6 @@ pub enum Kind {
     Function,
     Userdata,
     Thread,
-}
-
-/// The state that a run shares with its native functions.
-pub struct Context<'a> {
-    pub host: &'a mut dyn Host,
-    /// Whether commands reply in RESP3.
-    pub resp3: bool,
-    /// The budget at the start, in nanoseconds.
-    pub budget: i64,
-    /// The state of `math.random`, see [`seeded`](crate::libs::math::seeded).
-    pub random: u64,
-    /// A buffer for replies of commands.
-    pub reply: Vec<u8>,
-    /// The functions that a library has registered, while it loads.
-    pub functions: Option<Vec<Function>>,
 }
 
 /// The view that a native function has of its call. Its arguments have the indices from 1 on; negative indices count
@@ -171,15 +158,29 @@ impl<'a> Frame<'a> {
         unsafe { (*self.header()).left.max(0) as u64 }
     }
 
-    /// Checks that a string of this length may be pushed.
+    /// Checks that a string of this length is within the interpreter's own limit.
     #[inline]
     pub fn check_memory(&mut self, bytes: usize) -> Result<(), Error> {
-        self.room(bytes, 0)
+        self.check_room(bytes, 0)
+    }
+
+    /// Asks the host before the function takes these bytes, unless they are few. Allocations of native functions
+    /// cannot fail, so afterwards it would be too late. This charges no work.
+    #[inline]
+    pub fn announce(&mut self, bytes: usize) -> Result<(), Error> {
+        if bytes > UNASKED_BYTES { self.ask_host(bytes) } else { Ok(()) }
+    }
+
+    #[cold]
+    fn ask_host(&mut self, bytes: usize) -> Result<(), Error> {
+        // Safety: as in `charge`. The caller holds no reference to the context, because that would borrow the frame.
+        let is_allowed = unsafe { (*self.header()).may_take(bytes) };
+        if is_allowed { Ok(()) } else { Err(self.end(Ending::Host)) }
     }
 
     /// An empty text that counts as memory and work of the script while it grows.
     pub fn buffer(&self) -> Buffer<'a> {
-        Buffer { bytes: Vec::new(), counted: 0, header: self.header(), call: PhantomData }
+        Buffer { bytes: Vec::new(), counted: 0, announced: 0, header: self.header(), call: PhantomData }
     }
 
     /// Ends the script after this function.
@@ -192,6 +193,16 @@ impl<'a> Frame<'a> {
     /// Makes sure that a string of this length and some values can be added.
     #[inline]
     fn room(&mut self, bytes: usize, values: c_int) -> Result<(), Error> {
+        // The interpreter's own limit comes first, because more memory on the machine would not help.
+        if bytes > UNASKED_BYTES && bytes <= arena::MEMORY {
+            self.ask_host(bytes)?;
+        }
+        self.check_room(bytes, values)
+    }
+
+    /// Like [`room`](Frame::room), without asking the host.
+    #[inline]
+    fn check_room(&mut self, bytes: usize, values: c_int) -> Result<(), Error> {
         // Safety: as in `charge`.
         let header = unsafe { &mut *self.header() };
         // Invariant: this is the charge of `make_room`, where `quorate_checkstack` takes 2 for each value.
@@ -204,7 +215,7 @@ impl<'a> Frame<'a> {
         self.make_room(bytes, values)
     }
 
-    /// Like [`room`](Frame::room), if the stack must grow or the script reaches a limit.
+    /// Like [`check_room`](Frame::check_room), if the stack must grow or the script reaches a limit.
     #[cold]
     fn make_room(&mut self, bytes: usize, values: c_int) -> Result<(), Error> {
         self.charge(OPERATION)?;
@@ -747,6 +758,8 @@ pub struct Buffer<'a> {
     bytes: Vec<u8>,
     /// Bytes that the header counts.
     counted: usize,
+    /// Bytes that [`Context::buffer_bytes`] counts.
+    announced: usize,
     header: *mut Header,
     call: PhantomData<&'a mut ()>,
 }
@@ -762,7 +775,22 @@ impl Buffer<'_> {
         // Safety: the buffer belongs to a call, during which the arena lives. Nothing else refers to the header now.
         let fits = unsafe { (*self.header).hold(grown) };
         frame.charge(20 + grown / 8)?;
-        if fits { Ok(()) } else { Err(frame.end(Ending::Memory)) }
+        if !fits {
+            return Err(frame.end(Ending::Memory));
+        }
+
+        if self.counted > self.announced + UNASKED_BYTES { self.announce(frame) } else { Ok(()) }
+    }
+
+    /// Asks the host for the present size.
+    #[cold]
+    fn announce(&mut self, frame: &mut Frame) -> Result<(), Error> {
+        let grown = self.counted - self.announced;
+        frame.ask_host(grown)?;
+
+        frame.context().buffer_bytes += grown;
+        self.announced = self.counted;
+        Ok(())
     }
 
     /// Appends a text of any length.
@@ -804,6 +832,11 @@ impl Buffer<'_> {
 impl Drop for Buffer<'_> {
     fn drop(&mut self) {
         self.release();
+
+        if self.announced > 0 {
+            // Safety: as in `reserve`. `announce` has used the context, which lasts for the whole run.
+            unsafe { (*(*self.header).context.cast::<Context<'_>>()).buffer_bytes -= self.announced };
+        }
     }
 }
 

@@ -8,6 +8,7 @@ mod base;
 pub mod cache;
 #[cfg(test)]
 mod charges;
+mod context;
 mod convert;
 #[allow(dead_code, reason = "libraries use it")]
 mod frame;
@@ -35,3 +36,5 @@ pub use program::{Library, Program, check_memory, run, run_function};
 pub use redis::sha1;
 pub use shebang::declared_flags;
 pub use turns::limit_large_scripts;
+#[doc(hidden)]
+pub use turns::take as await_script_turn;

@@ -16,8 +16,9 @@ use crate::api::{Call, Function, Halt, Host, LocalFailure, Rules, Stop};
 use crate::arena::{self, Arena, Constants, Ending, Header, Image};
 use crate::base::{self, STEP, STEP_TIME};
 use crate::cache;
+use crate::context::Context;
 use crate::convert::{write_error, write_value};
-use crate::frame::{Context, Error, Frame, Kind, Native};
+use crate::frame::{Error, Frame, Kind, Native};
 use crate::functions::{self, CODE};
 use crate::libs::MODULES;
 use crate::libs::math::seeded;
@@ -192,6 +193,7 @@ impl Interpreter {
         header.native = true;
         header.measured = rules != Rules::Estimated;
         context.budget = budget;
+        context.first_heap_bytes = header.heap_bytes();
         header.context = ptr::from_mut(context).cast();
         // Safety: the state is live, and native code runs.
         let result = work(&mut unsafe { Frame::new(self.state) });
@@ -216,7 +218,7 @@ impl Interpreter {
         let is_library = rules.is_some();
         self.arena.restore(&self.fresh[usize::from(is_library)][names as usize]);
         let mut nobody = Nobody;
-        let mut context = context(&mut nobody);
+        let mut context = Context::new(&mut nobody);
         // A script compiles in the same way under all rules.
         let loaded = self.work(budget, rules.unwrap_or(Rules::Estimated), &mut context, |frame| {
             let loaded = match code {
@@ -308,7 +310,7 @@ impl Interpreter {
             None => drop(self.load(code, i64::MAX).map_err(|_| Halt::Memory)?),
         }
         let budget = i64::try_from(call.budget.saturating_mul(1000)).unwrap_or(i64::MAX);
-        let mut context = context(host);
+        let mut context = Context::new(host);
         context.random = seeded(call.seed as u32);
         let start = out.len();
         let copied = self.arena.len();
@@ -352,10 +354,6 @@ impl Interpreter {
             }
         }
     }
-}
-
-fn context(host: &mut dyn Host) -> Context<'_> {
-    Context { host, resp3: false, budget: 0, random: 0, reply: Vec::new(), functions: None }
 }
 
 fn push_array(frame: &mut Frame, values: &[&[u8]]) -> Result<(), Error> {
@@ -482,7 +480,7 @@ pub fn evaluate(source: &str) -> String {
 pub fn evaluate_with(source: &str, rules: Rules, for_libraries: bool, native: Native) -> String {
     with_interpreter(|interpreter| {
         interpreter.arena.restore(&interpreter.fresh[usize::from(for_libraries)][0]);
-        let result = interpreter.work(1_000_000_000, rules, &mut context(&mut Nobody), |frame| {
+        let result = interpreter.work(1_000_000_000, rules, &mut Context::new(&mut Nobody), |frame| {
             let succeeded = frame.compile(source.as_bytes(), c"@user_script")?
                 && frame.push_function(native, 0).and_then(|()| frame.try_call(1, 0))?;
             let text = frame.text(-1)?.map(|text| String::from_utf8_lossy(text).into_owned());

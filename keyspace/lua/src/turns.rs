@@ -8,6 +8,8 @@ use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 /// A script needs a turn to grow beyond this size. It has then used up the budget of an attempt that blocks other
 /// clients.
 pub const SMALL_BYTES: usize = 8 << 20;
+/// Such an attempt has a lower budget than this. It must not wait for memory that it has not paid for yet.
+pub const SHORT_BUDGET_NS: i64 = (SMALL_BYTES / 8) as i64;
 
 struct Queue {
     /// The number of scripts that may have a turn at a time.
@@ -33,7 +35,8 @@ pub fn limit_large_scripts(most: u64) {
     queue().most = most.max(1);
 }
 
-/// Waits until this thread has a turn. Threads get theirs in order.
+/// Waits until this thread has a turn. Threads get theirs in order. Call it only while the thread runs a script, whose
+/// end also ends the turn.
 #[cold]
 pub fn take() {
     if HAS_TURN.replace(true) {

@@ -4,7 +4,7 @@
 //! stand for a large reply or copy. So the leader writes a *budget* into the entry, which follows its free memory. A
 //! write that exceeds the budget changes nothing. In a pipeline it is deferred to a later entry; if it does not fit
 //! alone, it fails with [`NO_HEADROOM`]. The executor then sends its unit a few more times, because the leader divides
-//! the memory among the entries in flight.
+//! the memory among the entries in flight. `keyspace/script_memory.rs` says what a script pays for.
 //!
 //! Invariant: what decides about writes depends only on the entry and the state. So a read that only some members run
 //! must not use this budget. Such reads have a [`ReadBudget`], which influences no write; `cx/read_replies.rs` says
@@ -174,6 +174,11 @@ impl EntryBudget {
         }
         self.has_refused |= !fits;
         fits
+    }
+
+    /// Returns bytes that the running command has taken and freed again.
+    pub(crate) fn give_back(&mut self, bytes: u64) {
+        self.used -= bytes;
     }
 
     /// Like [`EntryBudget::take`], for a reply of this length.

@@ -229,3 +229,11 @@ pub const SEARCH: Level = 7;
 /// From this level on, COPY is charged for the memory that its copy takes after a restart, although it shares the value
 /// until then.
 pub(crate) const CHARGED_COPIES: Level = 8;
+
+/// From this level on, the entry's budget covers all memory that grows with the work of a script, and an excess undoes
+/// the script.
+pub(crate) const CHARGED_SCRIPTS: Level = 8;
+
+/// From this level on, members name the limit behind each `-OOM`. It changes no result.
+#[doc(hidden)]
+pub const NAMED_LIMITS: Level = 8;

@@ -63,6 +63,11 @@ impl Meter {
         self.limit < u64::MAX
     }
 
+    /// Lowers the limit, so that at most this many more nanoseconds are allowed.
+    pub(crate) fn restrict(&mut self, nanoseconds: u64) {
+        self.limit = self.limit.min(self.spent.saturating_add(nanoseconds));
+    }
+
     /// The nanoseconds so far.
     pub(crate) fn spent(&self) -> u64 {
         self.spent

@@ -37,6 +37,11 @@ impl Grant {
     pub fn new(decide: impl Fn(usize) -> bool + Send + Sync + 'static) -> Self {
         Self(Arc::new(decide))
     }
+
+    /// Asks the function.
+    pub(crate) fn allows(&self, bytes: usize) -> bool {
+        (self.0)(bytes)
+    }
 }
 
 impl fmt::Debug for Grant {
@@ -62,6 +67,8 @@ const PIECE: usize = 1 << 20;
 #[derive(Debug)]
 enum Storage {
     Whole,
+    /// Like `Whole`, but the buffer raises its bound up to [`LARGEST`] if the grant allows the new one.
+    Growing(Grant),
     /// In pieces. The grant is asked before each allocation.
     Pieces(Grant),
     /// Only their number is kept. Invariant: it equals the size of the whole reply, so a limit has the same effect.
@@ -154,6 +161,13 @@ impl ReplyBuf {
         Self { storage: Storage::Pieces(grant), ..Self::new(Proto::Resp2) }
     }
 
+    /// From now on, asks for a higher bound instead of overflowing. The grant gets the new bound.
+    pub(crate) fn grow_with(&mut self, grant: impl FnOnce() -> Grant) {
+        if matches!(self.storage, Storage::Whole) {
+            self.storage = Storage::Growing(grant());
+        }
+    }
+
     /// Makes a muted buffer count its bytes, until [`ReplyBuf::end_count`]. Any other buffer stays as it is.
     #[inline]
     pub(crate) fn begin_count(&mut self) {
@@ -184,19 +198,42 @@ impl ReplyBuf {
         self.overflow.take()
     }
 
+    /// Whether this many more bytes are within the bound. Otherwise the buffer overflows. A handler asks this for memory
+    /// that it takes before it writes its reply.
+    #[inline]
+    pub(crate) fn expect(&mut self, bytes: usize) -> bool {
+        bytes <= self.bound.saturating_sub(self.written()) || self.raise_bound(bytes)
+    }
+
+    /// Raises the bound for this many more bytes, or else records the overflow and returns false.
+    #[cold]
+    fn raise_bound(&mut self, bytes: usize) -> bool {
+        let needed = self.written().saturating_add(bytes);
+        let overflow = match &self.storage {
+            Storage::Growing(grant) if needed <= LARGEST => {
+                let bound = needed.next_multiple_of(PIECE);
+                if grant.allows(bound) {
+                    self.bound = bound;
+                    return true;
+                }
+                Overflow::NoMemory
+            }
+            _ => Overflow::Bound,
+        };
+
+        self.overflow = Some(overflow);
+        false
+    }
+
     /// Makes room for this many bytes. Returns false if they must not be written.
     #[inline]
     fn room(&mut self, bytes: usize) -> bool {
-        if self.is_muted() {
-            return false;
-        }
-        if bytes > self.bound.saturating_sub(self.written()) {
-            self.overflow = Some(Overflow::Bound);
+        if self.is_muted() || !self.expect(bytes) {
             return false;
         }
         match &self.storage {
-            Storage::Whole => self.buf.reserve(bytes),
-            Storage::Pieces(grant) if (grant.0)(bytes) => {}
+            Storage::Whole | Storage::Growing(_) => self.buf.reserve(bytes),
+            Storage::Pieces(grant) if grant.allows(bytes) => {}
             Storage::Pieces(_) => self.overflow = Some(Overflow::NoMemory),
             Storage::Count => {
                 self.full_bytes += self.buf.len();
@@ -210,7 +247,7 @@ impl ReplyBuf {
     #[inline]
     fn put(&mut self, bytes: &[u8]) {
         match self.storage {
-            Storage::Whole => self.buf.extend_from_slice(bytes),
+            Storage::Whole | Storage::Growing(_) => self.buf.extend_from_slice(bytes),
             Storage::Pieces(_) => self.put_in_pieces(bytes),
             Storage::Count => self.full_bytes += bytes.len(),
         }

@@ -41,19 +41,49 @@ fn type_of(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(
 
 fn keys(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let pattern = args.next()?;
-    let all = glob::is_all(pattern);
-    let meter = out.meter();
+
     // A script may use only its own slot. The command of a client goes to every shard instead.
-    let found: Vec<_> = if let Some(slot) = cx.colocation().slot_of_pattern(pattern).filter(|_| cx.in_script()) {
-        meter.charge_each(cx.len_of_slot(slot), cost::VISIT)?;
-        cx.items_of_slot(slot).map(key_of).filter(|key| meter.matches(pattern, key)).collect()
+    let found = if let Some(slot) = cx.colocation().slot_of_pattern(pattern).filter(|_| cx.in_script()) {
+        out.meter().charge_each(cx.len_of_slot(slot), cost::VISIT)?;
+        matching_keys(cx, cx.items_of_slot(slot), Some(pattern), out)
     } else {
-        meter.charge_each(cx.len() as usize, cost::VISIT)?;
-        cx.items().map(key_of).filter(|key| all || meter.matches(pattern, key)).collect()
+        out.meter().charge_each(cx.len() as usize, cost::VISIT)?;
+        matching_keys(cx, cx.items(), Some(pattern).filter(|pattern| !glob::is_all(pattern)), out)
     };
+
     out.array(found.len());
     found.iter().for_each(|key| out.bulk(key));
     Ok(())
+}
+
+/// The keys that match a pattern, or all without one.
+///
+/// The list of short keys takes more memory than their reply. So in a script it counts towards the bound of the reply,
+/// and ends early if `out` overflows.
+fn matching_keys<'a>(
+    cx: &ReadCx<'_>,
+    items: impl Iterator<Item = Cow<'a, Item>>,
+    pattern: Option<&[u8]>,
+    out: &mut ReplyBuf,
+) -> Vec<Cow<'a, [u8]>> {
+    /// The memory of a key in the list, apart from its name.
+    const LISTED_BYTES: usize = 24;
+    let is_bounded = cx.in_script() && cx.group().level >= level::CHARGED_SCRIPTS;
+
+    let mut found = Vec::new();
+    let mut found_bytes = 0;
+    for key in items.map(key_of) {
+        if pattern.is_some_and(|pattern| !out.meter().matches(pattern, &key)) {
+            continue;
+        }
+
+        found_bytes += LISTED_BYTES + key.len();
+        if is_bounded && !out.expect(found_bytes) {
+            break;
+        }
+        found.push(key);
+    }
+    found
 }
 
 fn randomkey(cx: &ReadCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {

@@ -89,7 +89,7 @@ impl WriteCx<'_> {
         }
         self.charge(bytes)?;
 
-        // The reply to a script's call goes to the interpreter, which has its own limit.
+        // A script pays for the replies to its calls itself (`keyspace/script_memory.rs`).
         let fits = self.state.account.in_script || self.state.entry_budget.take_for_reply(bytes);
         if fits { Ok(()) } else { Err(CmdError::TOO_MUCH_MEMORY) }
     }

@@ -15,7 +15,7 @@ use crate::base::error::CmdError;
 use crate::base::hasher::{Hasher, Rng, SLOTS};
 #[cfg(madsim)]
 use crate::base::mutants::{self, Mutant};
-use crate::base::reply::{Mark, ReplyBuf};
+use crate::base::reply::{Grant, Mark, ReplyBuf};
 use crate::base::settings::Settings;
 use crate::effects::ScriptCalls;
 use crate::item::Item;
@@ -29,14 +29,22 @@ use crate::types::string::Str;
 use crate::types::traits::GroupState;
 use crate::types::value::Variant;
 
-/// Lets another thread stop the script that a sequence of reads runs.
+/// Lets the member stop the script that a sequence of reads runs: from another thread, or for lack of memory.
 #[derive(Debug, Default)]
 pub struct ScriptSwitch {
     is_running: AtomicBool,
     is_stopped: AtomicBool,
+    pub(crate) room: Option<Grant>,
 }
 
 impl ScriptSwitch {
+    /// A switch whose scripts ask before they take more than a few megabytes. `room` gets the total that the running
+    /// script is about to hold, and 0 at its end. It must allow any decrease.
+    #[doc(hidden)]
+    pub fn with_room(room: Grant) -> Self {
+        Self { room: Some(room), ..Self::default() }
+    }
+
     /// Stops the script. Returns whether one is running.
     pub fn stop(&self) -> bool {
         let is_running = self.is_running.load(Ordering::SeqCst);

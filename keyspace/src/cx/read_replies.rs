@@ -61,10 +61,11 @@ impl KeyspaceState {
     }
 
     /// Bounds a buffer for the reply of a read. [`KeyspaceState::end_read_reply`] must follow. Returns `None` in a
-    /// script, whose interpreter has its own limit.
+    /// script, which pays for the replies to its calls itself.
     #[inline]
     pub(crate) fn begin_read_reply(&self, out: &mut ReplyBuf, blocking: Blocking) -> Option<ReadReply> {
         if self.account.in_script {
+            out.bound(out.present_bound().min(self.longest_call_reply));
             return None;
         }
         let start = out.written();
@@ -119,7 +120,7 @@ impl KeyspaceState {
         if self.level < level::CHARGED_READS {
             2 * reply::LARGEST
         } else if self.account.in_script {
-            self.longest_reply_of_unit()
+            self.longest_reply_of_unit().min(self.longest_call_reply)
         } else {
             usize::MAX
         }

@@ -90,6 +90,11 @@ impl Recorder {
         self.limit.unwrap_or(LARGEST)
     }
 
+    /// The size of the commands so far.
+    pub(crate) fn recorded_bytes(&self) -> u64 {
+        self.bytes.len() as u64
+    }
+
     pub(crate) fn is_on(&self) -> bool {
         self.state.is_on
     }

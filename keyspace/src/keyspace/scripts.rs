@@ -2,11 +2,12 @@
 //!
 //! A script is part of its unit, like a command: what it changes becomes visible at once, and waiting calls run after
 //! it. If it exceeds a limit, everything that it changed is rolled back, on all members alike. As in Redis, an error
-//! that the script raises rolls back nothing.
+//! that the script raises rolls back nothing. `script_memory` charges its memory to the entry's budget.
 
 use std::mem::replace;
 use std::sync::Arc;
 
+use super::script_memory::ScriptMemory;
 use crate::base::args::Args;
 use crate::base::entry_budget::NO_HEADROOM;
 use crate::base::error::CmdError;
@@ -117,10 +118,16 @@ impl KeyspaceState {
             self.keep_changes();
         }
         self.account.in_script = true;
-        let mut writing = Writing { state: self, calls, known, is_trial: budget < limit };
+        let memory = ScriptMemory::begin(self);
+        let mut writing = Writing { state: self, calls, known, is_trial: budget < limit, memory };
         let mut ended = invocation.run(&mut writing, db, seed, budget, out.proto(), reply);
+        if let Some(memory) = &writing.memory {
+            memory.end(writing.state);
+            ended = ended.and_then(|work| memory.keep_undo_log(writing.state).map(|()| work));
+        }
         let calls = writing.calls;
         self.account.in_script = false;
+
         if ended.is_ok() && !self.entry_budget.take_for_reply(reply.len()) {
             ended = Err(End::Memory);
         }
@@ -156,6 +163,23 @@ struct Writing<'s> {
     /// The place of a key that the script is likely to use.
     known: Option<Place<'s>>,
     is_trial: bool,
+    memory: Option<ScriptMemory>,
+}
+
+impl Writing<'_> {
+    /// Why a call ends its script if its reply is too long.
+    #[cold]
+    fn end_of_overflow(&self) -> End {
+        let is_budget_tighter = self.state.longest_call_reply < self.state.longest_reply_of_unit();
+        if is_budget_tighter { End::EntryBudget } else { End::Memory }
+    }
+
+    /// Why a call ends its script if it has failed for lack of memory.
+    #[cold]
+    fn end_of_lack(&self) -> End {
+        let is_budget_tighter = self.state.entry_budget.may_have_failed(self.state.memory_left);
+        if self.memory.is_some() && is_budget_tighter { End::EntryBudget } else { End::Memory }
+    }
 }
 
 impl Runner for Writing<'_> {
@@ -192,6 +216,10 @@ impl Runner for Writing<'_> {
         self.state.account.gathers
     }
 
+    fn hold(&mut self, bytes: usize) -> Result<(), End> {
+        self.memory.as_mut().map_or(Ok(()), |memory| memory.hold(self.state, bytes))
+    }
+
     #[inline]
     fn prepare(&mut self, db: u16, command: &Command<Handler>, args: &[&[u8]]) -> Result<(), End> {
         if self.state.rounds.is_some() {
@@ -215,28 +243,39 @@ impl Runner for Writing<'_> {
                 return Err(End::Memory);
             }
         }
+        if let Some(memory) = &mut self.memory {
+            memory.begin_call(self.state, db, command, args.all(), out)?;
+        }
 
         // The interpreter has its own copy of the key.
         let known = self.known.zip(args.peek()).filter(|(known, key)| known.key == *key);
         let known = known.map(|(known, key)| Place { key, ..known });
         let done = self.state.run_handler(db, command, &mut args, known, out, Blocking::Never);
 
+        if self.memory.is_some() {
+            // `begin_call` may have restricted the meter. If the script lacks the work too, the caller reports that.
+            out.meter().check().map_err(|_| End::EntryBudget)?;
+            // Errors and the replies of server commands use this buffer, too.
+            out.bound(usize::MAX);
+        }
+
         // An error would end the script without undoing its writes, and its client would not get what these have
         // removed.
         let undoes_overflow = self.state.level >= level::CHARGED_READS && !self.state.in_link;
         if undoes_overflow && out.take_overflow().is_some() {
-            return Err(End::Memory);
+            return Err(self.end_of_overflow());
         }
 
         match self.state.with_overflow(done, out, Blocking::Never) {
-            Ok(()) => Ok(()),
-            Err(error) if error == CmdError::TOO_MUCH_MEMORY => Err(End::Memory),
-            Err(error) if error == CmdError::OVER_QUOTA => Err(End::Quota),
+            Ok(()) => {}
+            Err(error) if error == CmdError::TOO_MUCH_MEMORY => return Err(self.end_of_lack()),
+            Err(error) if error == CmdError::OVER_QUOTA => return Err(End::Quota),
             Err(error) => {
                 out.clear();
                 out.fail(&error);
-                Ok(())
             }
         }
+
+        self.memory.as_mut().map_or(Ok(()), |memory| memory.end_call(self.state, db, command, out))
     }
 }

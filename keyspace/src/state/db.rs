@@ -25,6 +25,7 @@ pub(crate) use crate::state::expiries::Expiries;
 use crate::state::flash::block::Stub;
 use crate::state::keys::{Key, Keys};
 use crate::state::rollback::former_keys::FormerKeys;
+use crate::state::rollback::tally::Change;
 use crate::trie::{FreeInSteps, Keyed, Trie, make_mut};
 
 const WIDTH: usize = 128;
@@ -508,9 +509,13 @@ impl<'a> Database<'a> {
         Self { slots, due, former: None, frequency: None, dirty_keys: None }
     }
 
-    /// Updates the index, the totals and the dirty set after a key has changed.
+    /// Updates the index, the totals, the dirty set and the tally of the rollback point after a key has changed.
     #[inline(always)]
     fn recount(&mut self, place: Place<'_>, before: Counted, after: Counted) {
+        if let Some(former) = &mut self.former {
+            let key_bytes = place.key.len() as u64;
+            former.count(Change { key_bytes, bytes_before: before.totals.stored, bytes_after: after.totals.stored });
+        }
         if let Some(dirty_keys) = &mut self.dirty_keys {
             dirty_keys.add(place.key);
         }

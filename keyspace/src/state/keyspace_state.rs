@@ -59,6 +59,8 @@ pub(crate) struct KeyspaceState {
     /// Bytes that the waiting calls that the unit serves may still create.
     pub(crate) calls_memory_left: u64,
     pub(crate) entry_budget: EntryBudget,
+    /// The longest reply to the running call of a script that the entry's budget allows.
+    pub(crate) longest_call_reply: usize,
     pub(crate) room: Room,
     /// What the users count towards a quota.
     pub(crate) user_bytes: u64,
@@ -143,6 +145,7 @@ impl KeyspaceState {
             memory_left: 0,
             calls_memory_left: 0,
             entry_budget: EntryBudget::default(),
+            longest_call_reply: usize::MAX,
             room: Room::default(),
             user_bytes,
             account: ScriptAccount::default(),
@@ -239,7 +242,7 @@ impl KeyspaceState {
     pub(crate) fn database(&mut self, db: u16) -> Database<'_> {
         let frequency = Frequency::of(&self.view.settings, self.view.now_ms);
         let slots = &mut self.view.dbs[usize::from(db)];
-        let former = self.rollback.as_mut().and_then(|point| point.keys(db, slots));
+        let former = self.rollback.as_mut().map(|point| point.keys(db, slots));
         let dirty_keys = (self.dirty_keys.is_watching() && db == 0).then_some(&mut self.dirty_keys);
         Database { slots, due: &mut self.due[usize::from(db)], former, frequency, dirty_keys }
     }

@@ -13,7 +13,7 @@ pub(crate) mod keyspace_state;
 pub(crate) mod link;
 pub(crate) mod prefetch;
 pub(crate) mod records;
-mod rollback;
+pub(crate) mod rollback;
 pub(crate) mod room;
 pub(crate) mod scripts;
 pub(crate) mod shards;

@@ -21,6 +21,7 @@ mod loader;
 mod memory_limit;
 mod moves;
 mod pins;
+mod script_room;
 mod scripts;
 mod site_eviction;
 mod sizes;

@@ -141,7 +141,7 @@ fn open_transactions_that_fill_the_member_are_closed() {
 
 #[test]
 fn scripts_of_several_tenants_that_need_much_memory_take_turns() {
-    const SCRIPT: &str = "local all = {} for i = 1, 400 do all[i] = string.rep('x', 1e5) .. i end \
+    const SCRIPT: &str = "local all = {} for i = 1, 250 do all[i] = string.rep('x', 1e5) .. i end \
                           for i = 1, 5e6 do end return #all";
     let cluster = full_cache();
     let member = &cluster.members[0];
@@ -149,7 +149,7 @@ fn scripts_of_several_tenants_that_need_much_memory_take_turns() {
     names.iter().for_each(|name| create(member, name));
 
     all_at_once(names.iter().map(|name| log_in(member, name)), |_, mut conn| {
-        assert_eq!(conn.call(&["EVAL_RO", SCRIPT, "0"]).unwrap(), Value::Int(400));
+        assert_eq!(conn.call(&["EVAL_RO", SCRIPT, "0"]).unwrap(), Value::Int(250));
     });
 
     assert_peak_below_limit(&mut member.conn());

@@ -11,6 +11,7 @@ mod gaps;
 mod greed;
 mod limit;
 mod memory;
+mod scripts;
 mod sites;
 mod spills;
 mod transactions;

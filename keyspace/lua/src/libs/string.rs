@@ -56,6 +56,8 @@ fn rep(frame: &mut Frame) -> Result<usize, Error> {
     let count = (frame.integer(2)? as i32).max(0) as usize;
     let length = text.len().saturating_mul(count);
     frame.check_memory(length)?;
+    // The text is built outside the heap, and then copied.
+    frame.announce(2 * length)?;
     frame.push_string(&text.repeat(if length == 0 { 0 } else { count }))?;
     Ok(1)
 }

@@ -4,6 +4,7 @@ use crate::base::entry_budget::EntryBudget;
 use crate::effects::EffectsMark;
 use crate::state::db::{Expiries, Slot, Slots};
 use crate::state::rollback::former_keys::FormerKeys;
+use crate::state::rollback::tally::Tally;
 use crate::state::sites::peers::ShadowState;
 
 /// The state before a script, as far as the script has changed it.
@@ -53,8 +54,13 @@ impl RollbackPoint {
     }
 
     /// Where to keep the keys of a database before they change.
-    pub(in crate::state) fn keys(&mut self, db: u16, slots: &Slots) -> Option<&mut FormerKeys> {
-        let former = self.database(db, slots);
-        former.flushed.is_none().then_some(&mut former.keys)
+    pub(in crate::state) fn keys(&mut self, db: u16, slots: &Slots) -> &mut FormerKeys {
+        &mut self.database(db, slots).keys
+    }
+
+    /// The changes since this point, in all databases.
+    #[inline]
+    pub(crate) fn tally(&self) -> Tally {
+        self.dbs.iter().fold(Tally::default(), |sum, former| sum + former.keys.tally)
     }
 }

@@ -109,8 +109,11 @@ impl KeyspaceState {
         let slots = take(&mut self.view.dbs[at]);
         let due = take(&mut self.due[at]);
         self.view.dbs[at].moved(self.view.revision);
-        match self.rollback.as_mut().map(|script| &mut script.database(db, &slots).flushed) {
-            Some(flushed @ None) => *flushed = Some((slots, due)),
+        match self.rollback.as_mut().map(|script| script.database(db, &slots)) {
+            Some(former) if former.flushed.is_none() => {
+                former.flushed = Some((slots, due));
+                former.keys.is_flushed = true;
+            }
             _ => self.garbage.database(slots, due),
         }
     }

@@ -64,7 +64,7 @@ impl KeyspaceState {
     /// Write access to a shadow database, by the number of its visible one.
     pub(crate) fn shadow_database(&mut self, db: u16) -> Database<'_> {
         let slots = &mut self.view.shadows[usize::from(db)];
-        let former = self.rollback.as_mut().and_then(|point| point.keys(SHADOWS + db, slots));
+        let former = self.rollback.as_mut().map(|point| point.keys(SHADOWS + db, slots));
         Database { former, ..Database::plain(slots, &mut self.shadow_due[usize::from(db)]) }
     }
 

@@ -1,4 +1,4 @@
-//! The scripts that run on this member: SCRIPT KILL, and statistics about the commands that they call.
+//! The scripts that run on this member: SCRIPT KILL, their memory, and statistics about the commands that they call.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -7,10 +7,12 @@ use parking_lot::Mutex;
 use quorate_common::acl::Denied;
 use quorate_common::log_limit::shortened;
 use quorate_keyspace::error::CmdError;
+use quorate_keyspace::reply::Grant;
 use quorate_keyspace::{DeniedCall, ScriptCalls, ScriptSwitch};
 use tracing::Level;
 
 use super::Engine;
+use super::script_room::ScriptRoom;
 
 /// The scripts that run on this member.
 #[derive(Default)]
@@ -22,9 +24,13 @@ pub struct RunningScripts {
 }
 
 impl RunningScripts {
-    /// Returns the switch for a long read.
+    /// Returns a switch for reads whose scripts may take any memory.
     pub fn begin(&self) -> Arc<ScriptSwitch> {
-        let switch = Arc::default();
+        self.register(ScriptSwitch::default())
+    }
+
+    fn register(&self, switch: ScriptSwitch) -> Arc<ScriptSwitch> {
+        let switch = Arc::new(switch);
         let mut reads = self.reads.lock();
         reads.retain(|read| read.strong_count() > 0);
         reads.push(Arc::downgrade(&switch));
@@ -55,6 +61,15 @@ impl RunningScripts {
 }
 
 impl Engine {
+    /// Returns the switch for a long read. It also stops a script for which the member has no memory.
+    pub(in crate::shard) fn script_switch(&self) -> Arc<ScriptSwitch> {
+        let room = ScriptRoom::new(self.metrics.local.headroom().clone());
+        let env = self.env.clone();
+        let grant = Grant::new(move |bytes| room.resize(bytes as u64, || env.resident_bytes()));
+
+        self.scripts().register(ScriptSwitch::with_room(grant))
+    }
+
     /// Counts a script or a command that has copied large values between shards.
     pub(crate) fn report_large_copy(&self, rule: Option<&str>) {
         self.metrics.cross_slot.count_large_copy(rule, self.env.wall_ms());

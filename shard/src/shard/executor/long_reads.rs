@@ -53,7 +53,7 @@ impl LongRead {
     /// Takes a view, and runs the reads on it. Returns `None` if they need the lease, and this member does not hold it.
     fn run(self, engine: &Engine, group: &Group) -> Option<FinishedRead> {
         // The *switch* is a flag that SCRIPT KILL sets to stop a script of the unit.
-        let moment = engine.moment().with_switch(engine.scripts().begin());
+        let moment = engine.moment().with_switch(engine.script_switch());
         let term = group.leading_term();
 
         // The view keeps the data that entries replace meanwhile. If memory is short, entries can wait for the end of
