@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quorate_common::metrics::local::Charge;
+use quorate_common::metrics::local::{Charge, LocalAccount};
+use quorate_keyspace::level::{self, Level};
 use quorate_common::offload::LARGE_BYTES;
 use quorate_keyspace::error::CmdError;
 use quorate_search::{CursorOptions, Rows};
@@ -31,6 +32,9 @@ const TOO_MANY: CmdError = CmdError::fixed(
 );
 const NO_MEMORY: CmdError = CmdError::fixed(
     "OOM The rows of the cursor exceed the tenant's local memory; none was created. Add a LIMIT, or close other cursors",
+);
+const NO_HEADROOM: CmdError = CmdError::fixed(
+    "OOM The rows of the cursor exceed the available memory (memory-limit); none was created. Add a LIMIT, or close other cursors",
 );
 
 /// What a command must match to use a cursor.
@@ -80,8 +84,8 @@ impl Cursors {
         id
     }
 
-    /// Checks that the limits allow another cursor, and charges its memory.
-    pub(crate) fn admit(&self, cursor: &Cursor) -> Result<(), CmdError> {
+    /// Checks that the limits allow another cursor, and charges its memory to the tenant's account.
+    pub(crate) fn admit(&self, cursor: &Cursor, account: &LocalAccount, level: Level) -> Result<(), CmdError> {
         let cursors = self.0.lock();
         if cursors.len() >= MAX_CURSORS {
             return Err(TOO_MANY);
@@ -89,7 +93,12 @@ impl Cursors {
 
         let other_bytes: usize = cursors.values().map(|idle| idle.cursor.charge.bytes()).sum();
         let is_within_share = other_bytes + cursor.bytes() <= cursor.charge.share(ACCOUNT_PARTS);
-        if is_within_share && cursor.charge.set(cursor.bytes()) { Ok(()) } else { Err(NO_MEMORY) }
+        if is_within_share && cursor.charge.set(cursor.bytes()) {
+            return Ok(());
+        }
+
+        // Without a limit of its own, the account has a part of the member's headroom.
+        Err(if account.limit().is_none() && level >= level::NAMED_LIMITS { NO_HEADROOM } else { NO_MEMORY })
     }
 
     /// Keeps an admitted cursor until its next read, or until it has been idle for too long.

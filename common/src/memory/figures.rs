@@ -88,6 +88,7 @@ pub(crate) struct Accounting {
     pub(super) fed_room: AtomicU8,
     /// See `Metrics::note_fed_indexes`.
     pub(super) has_fed_indexes: AtomicBool,
+    pub(super) naming: Naming,
     /// Only voters cause evictions.
     pub(super) is_learner: AtomicBool,
     /// The limit was exceeded at some time since the last sample.
@@ -101,6 +102,15 @@ pub(crate) struct Accounting {
     pub(super) peer_limit: AtomicU64,
     /// See `Metrics::memory_pressure`.
     pub(super) pressure: Signal,
+}
+
+/// What a replica or a feed has reported for the text of the error.
+#[derive(Debug, Default)]
+pub(super) struct Naming {
+    /// The shard has reached `level::NAMED_LIMITS`.
+    pub(super) is_on: AtomicBool,
+    /// The leader's `DataLimit`, while this member has no replica.
+    pub(super) fed_limit: AtomicU8,
 }
 
 /// The documents in a replica's indexes.

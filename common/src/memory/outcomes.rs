@@ -63,3 +63,31 @@ impl IndexShortage {
         }
     }
 }
+
+/// A limit on stored data. Feeds carry these numbers.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum DataLimit {
+    /// The member's `maxmemory`.
+    #[default]
+    Maxmemory = 0,
+    /// The quota of the tenant.
+    Quota = 1,
+    /// The data that fits into the member's `memory-limit`.
+    MemoryLimit = 2,
+    /// The data that fits into the `memory-limit` of another member with a replica.
+    OtherMember = 3,
+    /// The member's `flash-max-bytes`.
+    Flash = 4,
+    /// The tenant's `index-memory`.
+    IndexMemory = 5,
+}
+
+impl DataLimit {
+    /// The inverse of `as u8`.
+    pub fn of(number: u8) -> Option<Self> {
+        let all = [Self::Maxmemory, Self::Quota, Self::MemoryLimit, Self::OtherMember, Self::Flash, Self::IndexMemory];
+        all.into_iter().find(|limit| *limit as u8 == number)
+    }
+}

@@ -58,6 +58,7 @@ mod memory;
 mod merges;
 #[cfg(test)]
 mod notice_tests;
+mod named_limits;
 mod ops;
 mod output;
 mod parsing;

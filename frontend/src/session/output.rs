@@ -77,6 +77,7 @@ impl Session {
     /// Sends complete replies. Does not copy long ones, because this would double their memory. A socket error closes
     /// the connection.
     pub(super) async fn answer(&mut self, replies: Pieces) {
+        let replies = self.with_named_limit(replies);
         let bytes = replies.iter().map(Bytes::len).sum();
         // Replies that CLIENT REPLY suppresses must not be sent early.
         if bytes < FLUSH_BYTES || self.state.reply != ReplyMode::On {

@@ -6,6 +6,7 @@
 
 use quorate_common::config::ReadMode;
 use quorate_common::hub::Take;
+use quorate_keyspace::error::CmdError;
 use quorate_keyspace::spec::Group;
 use quorate_keyspace::{NEEDS_LOG, View, WRITES, encode_script_unit};
 use quorate_shard::shard::executor::{Executor, Unit};
@@ -70,6 +71,13 @@ impl Session {
             self.out.truncate(mark);
             return false;
         }
+
+        let may_be_refused = CmdError::is_in(reply) && self.memory_is_used_up();
+        if may_be_refused && let Some(named) = self.name_limit(reply) {
+            self.out.truncate(mark);
+            self.out.raw(&named);
+        }
+
         self.cache_script(call.first()).await;
         true
     }

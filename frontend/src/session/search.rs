@@ -170,7 +170,7 @@ impl Session {
         let owner = self.cursor_owner(&permit.request[1]);
         let cursor = Cursor { owner, options, rows, charge: self.shared.metrics.local.shared_charge() };
         if cursor.rows.len() > count {
-            self.shared.cursors.admit(&cursor)?;
+            self.shared.cursors.admit(&cursor, &self.shared.metrics.local, self.shared.level())?;
         }
 
         let id = self.shared.cursors.new_id(self.shared.env.random());

@@ -9,6 +9,7 @@ use quorate_keyspace::error::CmdError;
 use quorate_keyspace::level;
 use quorate_keyspace::reply::Proto;
 use tokio::time::timeout;
+use quorate_keyspace::level::NAMED_LIMITS;
 
 use super::{SENTINEL_ITEMS, SENTINEL_NAME_BYTES, Session};
 use crate::connection::memory::Part;
@@ -20,6 +21,10 @@ const REVISION_TIMEOUT: Duration = Duration::from_millis(250);
 const NO_MEMORY: CmdError = CmdError::fixed(
     "OOM the tenant's clients have reached their limit of local memory on this member; nothing was subscribed. Subscribe to \
      fewer or shorter names, or ask the operator for a higher limit",
+);
+const NO_HEADROOM: CmdError = CmdError::fixed(
+    "OOM the subscriptions exceed the available memory of this member (memory-limit); nothing was subscribed. Subscribe to \
+     fewer or shorter names, or try again later",
 );
 
 /// Whether the client must receive its queued messages before the reply.
@@ -80,8 +85,10 @@ impl Session {
                 "ERR no event of the Sentinel port has so long a name; nothing was subscribed",
             ));
         }
-        if Hub::bytes_to_subscribe(names) > self.shared.metrics.local.room_on_member() {
-            return Err(NO_MEMORY);
+        let bytes = Hub::bytes_to_subscribe(names);
+        if bytes > self.shared.metrics.local.room_on_member() {
+            let fits_tenant = bytes <= self.shared.metrics.local.room();
+            return Err(if fits_tenant && self.shared.level() >= NAMED_LIMITS { NO_HEADROOM } else { NO_MEMORY });
         }
         let mut shared = None;
         for name in names {

@@ -364,7 +364,7 @@ impl Session {
         let mut replies = ReplyBuf::new(self.state.proto);
         if plan.keyspace().next().is_some() || !plan.watches.is_empty() {
             let rest = self.run_plan(plan, &mut replies).await?;
-            replies.raw_pieces(rest);
+            replies.raw_pieces(self.with_named_limit(rest));
         } else {
             replies.array(0);
         }

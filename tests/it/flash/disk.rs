@@ -59,7 +59,7 @@ fn data_above_flash_max_bytes_counts_as_too_much_memory() {
         }
         None
     });
-    fails(&mut conn, "SET one more", "OOM");
+    fails(&mut conn, "SET one more", "OOM command not allowed when the data with flash exceeds 'flash-max-bytes'");
     assert!(run(member, "status").contains("the flash of member 1 is nearly full"));
     check(&mut conn, 0..written);
     ok(&mut conn, "FLUSHALL");

@@ -77,7 +77,7 @@ fn the_others_accept_no_more_than_a_small_member_can_hold_even_while_it_is_down(
 
     cluster.members[small].kill();
     let refusal = (0..100).find_map(|n| try_write(&mut shop, &format!("key{n}")).err()).unwrap();
-    assert!(refusal.contains("OOM"), "{refusal}");
+    assert!(refusal.contains("OOM") && refusal.contains("another member's 'memory-limit'"), "{refusal}");
     assert!(cluster.members[0].status().unwrap()["warnings"].to_string().contains("memory-limit of member 3"));
 
     cluster.members[small].start();

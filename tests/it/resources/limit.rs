@@ -33,7 +33,7 @@ fn without_maxmemory_a_member_rejects_writes_before_its_limit() {
 
     // All tenants share the limit.
     let refusal = (0..300).find_map(|n| try_write(&mut shop, &format!("key{n}")).err()).unwrap();
-    assert!(refusal.contains("OOM"), "{refusal}");
+    assert!(refusal.contains("OOM") && refusal.contains("as its 'memory-limit' allows"), "{refusal}");
     assert!(member.status().unwrap()["warnings"].to_string().contains("memory-limit"));
     wait_until("the log has the warning", || member.output().find("because of its memory-limit"));
     assert_peak_below_limit(&mut conn);

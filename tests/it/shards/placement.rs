@@ -75,7 +75,7 @@ fn a_member_without_a_replica_serves_a_tenant_like_any_other() {
     assert!(here.cmd("GETDEL large").unwrap() == Value::bulk(&large));
     let refusal =
         (0..10).find_map(|key| Some(here.call(&["SET", &key.to_string(), &large]).unwrap().error()?.to_owned()));
-    assert!(refusal.is_some_and(|error| error.starts_with("OOM")));
+    assert!(refusal.is_some_and(|error| error.starts_with("OOM") && error.contains("quota")));
     ok(&mut here, "FLUSHALL");
 
     // Users.

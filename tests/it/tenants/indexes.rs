@@ -119,6 +119,34 @@ fn the_limit_rejects_growing_writes_until_documents_are_deleted() {
 }
 
 #[test]
+fn scripts_and_commands_with_an_idempotency_key_name_the_limit() {
+    const SCRIPT: &str = "return redis.call('SET', 'key', 'value')";
+    let cluster = one_member("--appendfsync no");
+    let mut conn = shop(&cluster.members[0], "--maxmemory 100mb");
+    ok(&mut conn, CREATE);
+    write_until_rejected(&mut conn);
+    let names_limit = |reply: &Value| {
+        let error = reply.error().unwrap_or_default();
+        assert!(error.starts_with("OOM") && error.contains("'index-memory' (2 MB)"), "{reply:?}");
+    };
+
+    names_limit(&conn.call(&["EVAL", SCRIPT, "0"]).unwrap());
+
+    for command in [&["SET", "key", "value"][..], &["EVAL", SCRIPT, "0"]] {
+        ok(&mut conn, "CLIENT IDEMPOTENCY-KEY once");
+        names_limit(&conn.call(command).unwrap());
+    }
+
+    // A transaction with a server command assembles its reply in the session.
+    for other in ["GET key", "CLIENT ID"] {
+        ok(&mut conn, "MULTI");
+        conn.call(&["EVAL", SCRIPT, "0"]).unwrap();
+        conn.cmd(other).unwrap();
+        names_limit(&conn.cmd("EXEC").unwrap().items()[0]);
+    }
+}
+
+#[test]
 fn a_member_without_a_replica_names_the_limit_and_learns_of_new_room() {
     let (cluster, proxy, _) = with_proxy(&format!("--maxmemory 100mb --index-memory {LIMIT}"));
     let member = &cluster.members[proxy];

@@ -12,7 +12,7 @@ use quorate_raft::Signal;
 
 use super::maxmemory::{AHEAD_PARTS, NEAR_PERCENT, SLACK_PARTS};
 use crate::memory::figures::Documents;
-use crate::memory::outcomes::IndexShortage;
+use crate::memory::outcomes::{DataLimit, IndexShortage};
 use crate::memory::policy::Pressure;
 use crate::metrics::Metrics;
 use crate::metrics::process::format_size;
@@ -188,7 +188,11 @@ impl Metrics {
 
     /// The error for a command that needs memory while [`Metrics::is_memory_used_up`].
     pub fn out_of_memory(&self) -> CmdError {
-        // A member without a replica learns that the leader has reached a limit, but not which one.
+        if let Some(limit) = self.exceeded_limit() {
+            return self.error_of_limit(limit);
+        }
+
+        // Below level 8, a member without a replica learns that the leader has reached a limit, but not which one.
         let has_fed_indexes = self.fed_room().is_some() && self.accounting.has_fed_indexes.load(Relaxed);
         if has_fed_indexes && self.index_limit() > 0 {
             return CmdError::new(format!(
@@ -198,14 +202,7 @@ impl Metrics {
             ));
         }
 
-        if self.beyond_index_limit() == 0 {
-            return CmdError::OUT_OF_MEMORY;
-        }
-        CmdError::new(format!(
-            "OOM command not allowed when the search indexes use more than 'index-memory' ({}). Drop an index, delete documents, \
-             or raise the limit",
-            format_size(self.index_limit())
-        ))
+        self.error_of_limit(if self.beyond_index_limit() > 0 { DataLimit::IndexMemory } else { DataLimit::Maxmemory })
     }
 
     /// Whether indexes should spend more time to free the memory of removed documents.

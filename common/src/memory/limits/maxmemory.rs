@@ -146,7 +146,7 @@ impl Metrics {
 
     /// The bytes beyond `flash-max-bytes`. Replicas without flash cannot reduce them, so they ignore them.
     #[inline]
-    fn beyond_flash_limit(&self) -> u64 {
+    pub(super) fn beyond_flash_limit(&self) -> u64 {
         match (self.own_flash_data() > 0).then(|| self.flash_data()) {
             Some((data, limit @ 1..)) => {
                 data.saturating_sub(limit + self.of_member().accounting.deferred_stored.total())
@@ -290,7 +290,7 @@ impl Metrics {
             || self.beyond_index_limit() > 0 && !self.can_evict_documents()
     }
 
-    fn exceeds_maxmemory(&self) -> bool {
+    pub(super) fn exceeds_maxmemory(&self) -> bool {
         let Some(member) = self.member.as_deref() else { return self.exceeds_by_more_than(0) };
         if self.accounting.shares_limit {
             return member.exceeds_by_more_than(0);
@@ -298,7 +298,7 @@ impl Metrics {
         self.exceeds_by_more_than(0) || member.exceeds_by_more_than(member.accounting.paused_data.total())
     }
 
-    fn exceeds_by_more_than(&self, bytes: u64) -> bool {
+    pub(super) fn exceeds_by_more_than(&self, bytes: u64) -> bool {
         let is_used_up = !self.has_evictable_keys() && self.beyond_limit() > bytes;
         if is_used_up {
             self.accounting.was_exceeded.store(true, Relaxed);

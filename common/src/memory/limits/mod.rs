@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `ledger.rs` | which allocated bytes count towards `maxmemory` |
 //! | `maxmemory.rs` | whether `maxmemory` or a quota is reached, and how much to evict |
+//! | `exceeded.rs` | which limit an `-OOM` names |
 //! | `quota.rs` | the ceiling of a tenant's stored data |
 //! | `tenant.rs` | whether the quota and the limit of local memory apply to a tenant |
 //! | `indexes.rs` | whether a tenant's search indexes exceed their limit, and when a rescan pauses |
@@ -14,6 +15,7 @@
 //! and released programs call them there. Their state is in `figures.rs`.
 
 mod code;
+mod exceeded;
 mod indexes;
 mod ledger;
 mod maxmemory;

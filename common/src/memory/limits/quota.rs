@@ -46,6 +46,7 @@ impl Metrics {
 
     /// Records the size of this shard. `is_local`: the view is that of this member's replica.
     pub fn note_size(&self, view: &View, is_local: bool) {
+        self.note_level(view.level());
         if self.shard_sizes().is_none() {
             return;
         }

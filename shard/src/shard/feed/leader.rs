@@ -160,7 +160,7 @@ impl Executor {
         let restart = whole.map(|_| CallReport::of(&outline, poll.owner, poll.seen));
         let owner = owners.into_iter().flatten().find(|owner| owner.id == poll.owner);
         let subscriber_report = outline.last_subscriber_report(from);
-        let summary = Summary { outline, owner, subscriber_report, room: self.engine.memory().room() };
+        let summary = Summary::new(outline, owner, subscriber_report, self.engine.memory());
         encode_update(&Update { to, summary, entries, lacks_changes, restart }, &poll)
     }
 }

@@ -21,6 +21,8 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::SeqCst};
 
 use parking_lot::{Mutex, RwLock};
 use quorate_common::metrics::memory::Room;
+use quorate_common::memory::DataLimit;
+use quorate_common::metrics::Metrics;
 use quorate_keyspace::snapshot::CallReport;
 use quorate_keyspace::{CallOwner, Effect, Interests, View};
 use quorate_raft::{MemberId, Signal};
@@ -39,6 +41,17 @@ pub(crate) struct Summary {
     /// The id of this member's last report of its subscribers.
     pub(crate) subscriber_report: u64,
     pub(crate) room: Room,
+    /// The limit that has used up the room. Only the text of errors depends on it.
+    pub(crate) limit: DataLimit,
+}
+
+impl Summary {
+    /// The summary of a replica whose memory these metrics count.
+    fn new(outline: View, owner: Option<CallOwner>, subscriber_report: u64, memory: &Metrics) -> Self {
+        let room = memory.room();
+        let limit = if room == Room::UsedUp { memory.exceeded_limit() } else { None };
+        Self { outline, owner, subscriber_report, room, limit: limit.unwrap_or_default() }
+    }
 }
 
 /// What has happened after a position.

@@ -146,7 +146,7 @@ impl Engine {
         self.feed.follower.confirmed.store(self.interests().bits(), SeqCst);
         *position = Some(self.feed.history.lock().last);
         let (owner, subscriber_report) = (self.own_epoch(), self.subscriber_report(me).1);
-        let summary = Summary { outline: self.with(View::outline), owner, subscriber_report, room: self.memory.room() };
+        let summary = Summary::new(self.with(View::outline), owner, subscriber_report, &self.memory);
         self.adopt_room(&summary);
         *self.feed.summary.write() = Some(summary);
         self.feed.is_fed.store(true, SeqCst);
@@ -156,9 +156,10 @@ impl Engine {
 
     /// Lets a summary decide whether this member's clients may call commands that need memory.
     fn adopt_room(&self, summary: &Summary) {
-        // Only the text of the error depends on the indexes.
+        // Only the text of the error depends on the indexes and on the limit.
         if summary.room == Room::UsedUp {
             self.memory.note_fed_indexes(!summary.outline.definitions().is_empty());
+            self.memory.note_fed_limit(summary.limit);
         }
         self.memory.set_fed_room(Some(summary.room));
     }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use parking_lot::Mutex;
+use quorate_common::memory::DataLimit;
 use quorate_common::metrics::memory::Room;
 use quorate_common::wire::{Malformed, get_bytes, put_bytes};
 use quorate_keyspace::effects::CallCounts;
@@ -162,6 +163,9 @@ impl PeerRequest for FeedRequest {
     }
 }
 
+/// The byte of an update's room has the limit above this many bits. That is 0 below level 8, as earlier builds expect.
+const ROOM_BITS: u32 = 4;
+
 /// Encodes the answer to a poll. The summary may hold the whole view.
 pub(super) fn encode_update(update: &Update, poll: &Poll) -> Bytes {
     let (Update { to, summary, .. }, mut out) = (update, BytesMut::from(&[code::DONE][..]));
@@ -171,7 +175,7 @@ pub(super) fn encode_update(update: &Update, poll: &Poll) -> Bytes {
     let is_suspended = summary.owner.is_some_and(|owner| owner.is_suspended);
     out.put_slice(&[
         is_suspended.into(),
-        summary.room as u8,
+        summary.room as u8 | (summary.limit as u8) << ROOM_BITS,
         update.lacks_changes.into(),
         update.restart.is_some().into(),
     ]);
@@ -190,9 +194,14 @@ pub(super) fn decode_update(bytes: Bytes, poll: &Poll, before: &View) -> Result<
     let outline = before.next_outline(&get_bytes(&mut from.0)?).map_err(|_| Malformed)?;
     let (epoch, is_suspended) = (from.maybe(Reader::number)?, from.flag()?);
     let owner = epoch.map(|epoch| CallOwner { id: poll.owner, epoch, is_suspended, has_calls: false });
+
+    let room_and_limit = from.byte()?;
+    let room = Room::of(room_and_limit % (1 << ROOM_BITS)).ok_or(Malformed)?;
+    let limit = DataLimit::of(room_and_limit >> ROOM_BITS).ok_or(Malformed)?;
+
     Ok(Update {
         to,
-        summary: Summary { outline, owner, subscriber_report, room: Room::of(from.byte()?).ok_or(Malformed)? },
+        summary: Summary { outline, owner, subscriber_report, room, limit },
         lacks_changes: from.flag()?,
         restart: from.maybe(|from| CallReport::decode(&get_bytes(&mut from.0)?).map_err(|_| Malformed))?,
         entries: from.all(|from| Ok((from.number()?, from.all(read_effect)?)))?,
@@ -364,7 +373,7 @@ mod tests {
         let owner = Some(CallOwner { id: 13, epoch: 16, is_suspended: true, has_calls: false });
         let update = Update {
             to: Position { index: 17, revision: 18 },
-            summary: Summary { outline: view.clone(), owner, subscriber_report: 19, room: Room::UsedUp },
+            summary: Summary { outline: view.clone(), owner, subscriber_report: 19, room: Room::UsedUp, limit: DataLimit::Maxmemory },
             entries: vec![(20, effects)],
             lacks_changes: true,
             restart: Some(CallReport::default()),
