@@ -17,7 +17,7 @@ const DELETE_ALL: &str = "local keys = redis.call('KEYS', ARGV[1]) \
 
 fn write_sessions(conn: &mut Conn) {
     const BATCH: u64 = 2000;
-    let value = "v".repeat(100);
+    let value = "v".repeat(80);
 
     for first in (0..SESSIONS).step_by(BATCH as usize) {
         let mut bytes = Vec::new();

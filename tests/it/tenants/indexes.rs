@@ -124,6 +124,16 @@ fn scripts_and_commands_with_an_idempotency_key_name_the_limit() {
     let cluster = one_member("--appendfsync no");
     let mut conn = shop(&cluster.members[0], "--maxmemory 100mb");
     ok(&mut conn, CREATE);
+
+    // Nothing can be queued at the limit. With a server command, the session assembles the reply of EXEC itself.
+    let transactions = ["GET key", "CLIENT ID"].map(|other| {
+        let mut conn = log_in(&cluster.members[0], "shop");
+        ok(&mut conn, "MULTI");
+        conn.call(&["EVAL", SCRIPT, "0"]).unwrap();
+        conn.cmd(other).unwrap();
+        conn
+    });
+
     write_until_rejected(&mut conn);
     let names_limit = |reply: &Value| {
         let error = reply.error().unwrap_or_default();
@@ -137,11 +147,7 @@ fn scripts_and_commands_with_an_idempotency_key_name_the_limit() {
         names_limit(&conn.call(command).unwrap());
     }
 
-    // A transaction with a server command assembles its reply in the session.
-    for other in ["GET key", "CLIENT ID"] {
-        ok(&mut conn, "MULTI");
-        conn.call(&["EVAL", SCRIPT, "0"]).unwrap();
-        conn.cmd(other).unwrap();
+    for mut conn in transactions {
         names_limit(&conn.cmd("EXEC").unwrap().items()[0]);
     }
 }
