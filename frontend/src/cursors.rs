@@ -11,9 +11,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_common::metrics::local::{Charge, LocalAccount};
-use quorate_keyspace::level::{self, Level};
 use quorate_common::offload::LARGE_BYTES;
 use quorate_keyspace::error::CmdError;
+use quorate_keyspace::level::{self, Level};
 use quorate_search::{CursorOptions, Rows};
 use quorate_shard::Task;
 

@@ -87,9 +87,9 @@ pub use keyspace::{
 // The name in earlier releases. `compat.rs` lies in a lower layer than this type.
 pub use keyspace::SlotClaim as Claim;
 pub use portable::Portable;
-pub use quorate_lua::cache::{Account as CodeAccount, CodeCache, limit_code_of_threads};
 #[doc(hidden)]
 pub use quorate_lua::await_script_turn;
+pub use quorate_lua::cache::{Account as CodeAccount, CodeCache, limit_code_of_threads};
 pub use quorate_lua::{LocalFailure, check_memory as check_script_memory, limit_large_scripts};
 pub use read::{Budget, NEEDS_LOG, ReadRun, WRITES};
 pub use scripts::{CodeLoad, SERVER_COMMANDS, categories_in_scripts};

@@ -56,9 +56,9 @@ mod lending;
 mod listener;
 mod memory;
 mod merges;
+mod named_limits;
 #[cfg(test)]
 mod notice_tests;
-mod named_limits;
 mod ops;
 mod output;
 mod parsing;

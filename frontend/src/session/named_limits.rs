@@ -74,7 +74,8 @@ mod tests {
         let old = CmdError::fixed("OOM old.");
         let new = CmdError::fixed("OOM old. New");
         let replies = "*4\r\n$13\r\n\r\n-OOM old.\r\n\r\n$-1\r\n-OOM old. script: 1\r\n-ERR OOM old.\r\n-OOM old.\r\n";
-        let named = "*4\r\n$13\r\n\r\n-OOM old.\r\n\r\n$-1\r\n-OOM old. New script: 1\r\n-ERR OOM old.\r\n-OOM old. New\r\n";
+        let named =
+            "*4\r\n$13\r\n\r\n-OOM old.\r\n\r\n$-1\r\n-OOM old. New script: 1\r\n-ERR OOM old.\r\n-OOM old. New\r\n";
 
         assert_eq!(replace_errors(replies.as_bytes(), &old, &new), named.as_bytes());
         assert_eq!(replace_errors(named.as_bytes(), &old, &new), named.as_bytes());

@@ -7,9 +7,9 @@ use bytes::Bytes;
 use quorate_common::hub::{EventShare, Hub, Kind, Message, TooManyTopics};
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::level;
+use quorate_keyspace::level::NAMED_LIMITS;
 use quorate_keyspace::reply::Proto;
 use tokio::time::timeout;
-use quorate_keyspace::level::NAMED_LIMITS;
 
 use super::{SENTINEL_ITEMS, SENTINEL_NAME_BYTES, Session};
 use crate::connection::memory::Part;

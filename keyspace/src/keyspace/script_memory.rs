@@ -83,7 +83,9 @@ impl Edit {
     fn copied_bytes(self, nanoseconds: u64) -> u64 {
         match self {
             Self::Covered => 0,
-            Self::Pages | Self::Leaves => nanoseconds.saturating_mul(self.bytes_per_nanosecond()).max(PAGE_WEIGHT as u64),
+            Self::Pages | Self::Leaves => {
+                nanoseconds.saturating_mul(self.bytes_per_nanosecond()).max(PAGE_WEIGHT as u64)
+            }
         }
     }
 }

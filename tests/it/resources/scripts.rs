@@ -49,7 +49,7 @@ fn assert_all_members(cluster: &Cluster, expected_keys: u64) {
 
 #[test]
 fn a_script_that_deletes_a_million_keys_changes_nothing_and_smaller_ones_work() {
-    let mut cluster = group(3, CONTAINER);
+    let cluster = group(3, CONTAINER);
     let leader = cluster.leader();
     let mut conn = cluster.members[leader].conn();
     write_sessions(&mut conn);
@@ -60,7 +60,7 @@ fn a_script_that_deletes_a_million_keys_changes_nothing_and_smaller_ones_work() 
     assert_refused(&conn.call(&["EVAL", DELETE_ALL, "0", "session:*"]).unwrap());
 
     // These keys fit into the interpreter, so the script is undone halfway.
-    assert_refused(&conn.call(&["EVAL", DELETE_ALL, "0", "session:[2-4]*"]).unwrap());
+    assert_refused(&conn.call(&["EVAL", DELETE_ALL, "0", "session:[23]*"]).unwrap());
 
     ok(&mut conn, "MULTI");
     conn.cmd("DEL session:0").unwrap();
@@ -99,7 +99,8 @@ fn scripts_that_only_read_stay_below_the_limit_together() {
 
 #[test]
 fn small_scripts_work_in_a_full_cache_beside_one_that_does_not_fit() {
-    let large = "redis.call('SET', 'large', 1) local all = {} for i = 1, 2000 do all[i] = string.rep('x', 1e5) .. i end";
+    let large =
+        "redis.call('SET', 'large', 1) local all = {} for i = 1, 2000 do all[i] = string.rep('x', 1e5) .. i end";
     let small = "redis.call('SET', KEYS[1], string.rep('v', 1e4)) return redis.call('EXPIRE', KEYS[1], 1000)";
     let cluster = group(1, &format!("{CACHE} --memory-limit 230mb"));
     let member = &cluster.members[0];

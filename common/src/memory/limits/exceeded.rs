@@ -1,8 +1,8 @@
 //! Names the limit for which a member rejects commands that need memory.
 //!
-//! `maxmemory.rs` decides *whether* a limit is exceeded, for each command. This module finds out *which* one, and only for
-//! an error. `maxmemory` keeps the text of Redis. Below [`level::NAMED_LIMITS`], all limits but `index-memory` have that
-//! text, too.
+//! `maxmemory.rs` decides *whether* a limit is exceeded, for each command. This module finds out *which* one, and only
+//! for an error. `maxmemory` keeps the text of Redis. Below [`level::NAMED_LIMITS`], all limits but `index-memory` have
+//! that text, too.
 
 use std::sync::atomic::Ordering::Relaxed;
 

@@ -1,8 +1,8 @@
 //! Decides whether a script that runs as a long read may grow.
 //!
-//! An interpreter maps its memory itself, so the allocator's count does not show it. Only a sample of the resident memory
-//! does, and a script can take hundreds of megabytes between two regular samples. So each step of a script takes a new
-//! sample. The latest step of each script may not be resident yet, and counts in addition.
+//! An interpreter maps its memory itself, so the allocator's count does not show it. Only a sample of the resident
+//! memory does, and a script can take hundreds of megabytes between two regular samples. So each step of a script takes
+//! a new sample. The latest step of each script may not be resident yet, and counts in addition.
 
 use std::sync::Arc;
 
@@ -77,7 +77,8 @@ impl ScriptRoom {
         let has_margin = all.latest_step_bytes + own.bytes / MARGIN_PARTS <= self.headroom.last_bytes();
         let has_free_memory = all.latest_step_bytes <= self.headroom.free_bytes();
 
-        // Like long replies, scripts may take a share of the reserve. Otherwise gaps between keys could make them all fail.
+        // Like long replies, scripts may take a share of the reserve. Otherwise gaps between keys could make them all
+        // fail.
         let is_within_share = all.bytes <= self.headroom.share() as u64;
         has_margin && (has_free_memory || is_within_share)
     }

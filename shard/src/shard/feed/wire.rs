@@ -373,7 +373,13 @@ mod tests {
         let owner = Some(CallOwner { id: 13, epoch: 16, is_suspended: true, has_calls: false });
         let update = Update {
             to: Position { index: 17, revision: 18 },
-            summary: Summary { outline: view.clone(), owner, subscriber_report: 19, room: Room::UsedUp, limit: DataLimit::Maxmemory },
+            summary: Summary {
+                outline: view.clone(),
+                owner,
+                subscriber_report: 19,
+                room: Room::UsedUp,
+                limit: DataLimit::Maxmemory,
+            },
             entries: vec![(20, effects)],
             lacks_changes: true,
             restart: Some(CallReport::default()),
