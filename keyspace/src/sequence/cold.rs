@@ -17,7 +17,7 @@ fn decode<P: StoredPage>(bytes: &[u8]) -> Option<AnyPage> {
     Some(Box::new(Arc::new(P::from_bytes(bytes)?)))
 }
 
-fn view_of<P: StoredPage>((label, page): (u32, &PageRef<P>)) -> PageView<'_> {
+fn view_of<P: StoredPage>(label: u32, page: &PageRef<P>) -> PageView<'_> {
     let identity = match &page.content {
         Content::Resident(page) => Arc::as_ptr(page).addr(),
         Content::Cold(page) => page.identity(),
@@ -50,11 +50,11 @@ impl<P: StoredPage> Paged for Trie<Vec<PageRef<P>>> {
     }
 
     fn pages_from(&self, label: u32) -> Box<dyn Iterator<Item = PageView<'_>> + '_> {
-        Box::new(self.iter_from(label).map(view_of))
+        Box::new(self.iter_from(label).map(|(label, page)| view_of(label, page)))
     }
 
     fn ends(&self) -> Option<[PageView<'_>; 2]> {
-        Some([self.first()?, self.last()?].map(view_of))
+        Some([self.first()?, self.last()?].map(|(label, page)| view_of(label, page)))
     }
 
     fn changed_labels(&self, since: u64) -> Vec<u32> {
@@ -67,7 +67,7 @@ impl<P: StoredPage> Paged for Trie<Vec<PageRef<P>>> {
     }
 
     fn swap(&mut self, label: u32, identity: usize, swap: Swap<'_>) {
-        let Some(old) = self.get(label, &[]).filter(|old| view_of((label, old)).identity == identity) else { return };
+        let Some(old) = self.get(label, &[]).filter(|old| view_of(label, old).identity == identity) else { return };
         let with_handle = |extent, account, cached: Option<&Arc<P>>| {
             old.cold().inspect(|cold| cold.retire());
             let cached = cached.map(|page| Box::new(page.clone()) as AnyPage);

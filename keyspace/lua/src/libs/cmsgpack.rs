@@ -54,10 +54,10 @@ fn pack(frame: &mut Frame) -> Result<usize, Error> {
 
 /// Appends a number of elements or bytes in the shortest form: a part of the first byte, or 8, 16 or 32 bits after a
 /// mark.
-fn put_length(out: &mut Vec<u8>, length: usize, (fixed, most): (u8, usize), marks: [Option<u8>; 3]) {
+fn put_length(out: &mut Vec<u8>, length: usize, fixed_mark: u8, most_fixed: usize, marks: [Option<u8>; 3]) {
     let bytes = (length as u32).to_be_bytes();
     match marks {
-        _ if length <= most => out.push(fixed | length as u8),
+        _ if length <= most_fixed => out.push(fixed_mark | length as u8),
         [Some(mark), ..] if length <= 0xff => out.extend_from_slice(&[mark, bytes[3]]),
         [_, Some(mark), _] if length <= 0xffff => out.extend_from_slice(&[mark, bytes[2], bytes[3]]),
         [.., mark] => {
@@ -71,7 +71,7 @@ fn put_length(out: &mut Vec<u8>, length: usize, (fixed, most): (u8, usize), mark
 fn encode(frame: &mut Frame, out: &mut Buffer, level: usize) -> Result<(), Error> {
     match frame.kind(-1) {
         Kind::String => {
-            put_length(out, frame.len(-1), (0xa0, 31), [Some(0xd9), Some(0xda), Some(0xdb)]);
+            put_length(out, frame.len(-1), 0xa0, 31, [Some(0xd9), Some(0xda), Some(0xdb)]);
             out.append_value(frame, -1)?;
         }
         Kind::Boolean => out.push(if frame.truth(-1) { 0xc3 } else { 0xc2 }),
@@ -125,14 +125,14 @@ fn encode_table(frame: &mut Frame, out: &mut Buffer, level: usize) -> Result<(),
         (place, count) = (next, count + 1);
     }
     if is_array && largest == count {
-        put_length(out, count as usize, (0x90, 15), [None, Some(0xdc), Some(0xdd)]);
+        put_length(out, count as usize, 0x90, 15, [None, Some(0xdc), Some(0xdd)]);
         for index in 1..=count {
             frame.get(-1, index)?;
             encode(frame, out, level)?;
         }
         return Ok(());
     }
-    put_length(out, count as usize, (0x80, 15), [None, Some(0xde), Some(0xdf)]);
+    put_length(out, count as usize, 0x80, 15, [None, Some(0xde), Some(0xdf)]);
     place = 0;
     while let Some(next) = frame.pair(-1, place)? {
         frame.push_value(-2)?;
