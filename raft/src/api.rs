@@ -187,6 +187,13 @@ pub trait MemoryLimit: Send + Sync {
     /// Announces work that holds a view, and that needs only this member's disk and processors to end.
     fn begin_relief(&self) -> Box<dyn Relief>;
 
+    /// Returns whether a view would interrupt work that frees memory, and that ends by itself. A checkpoint that can
+    /// wait then begins a little later.
+    #[doc(hidden)]
+    fn is_bad_time_for_view(&self) -> bool {
+        false
+    }
+
     /// Waits until a checkpoint has the memory to open its store. It keeps the result until it ends.
     fn store_turn(&self) -> BoxFuture<Box<dyn Send>>;
 
@@ -236,6 +243,10 @@ pub enum Arrival {
 pub trait Relief: Send + Sync {
     /// Returns whether memory is short, so that the work must not pause.
     fn is_urgent(&self) -> bool;
+
+    /// Learns how long a checkpoint still needs its view if it does not pause. The last call reports zero.
+    #[doc(hidden)]
+    fn note_time_left(&self, _time_left: std::time::Duration) {}
 }
 
 /// The chunks of a snapshot on the disk. It is dropped once their state is installed. Both methods block.

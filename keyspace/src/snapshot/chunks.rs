@@ -246,6 +246,9 @@ impl View {
     }
 
     /// Frees whole slots up to this chunk. Their chunks and ids must not be requested any more.
+    ///
+    /// `u128::MAX` frees all databases, and gives up the [pin](View::pin): the view no longer keeps their keys from
+    /// moving.
     pub fn release(&mut self, upto: u128) {
         let last = Address::of(upto).unwrap_or(Address { db: u16::MAX, slot: 0, value: None, start: 0 });
         for (db, slots) in self.dbs.iter_mut().enumerate().take(usize::from(last.db) + 1) {
@@ -260,6 +263,10 @@ impl View {
             if let Some(slot) = if whole { Some(last.slot) } else { last.slot.checked_sub(1) } {
                 slots.release(slot);
             }
+        }
+
+        if upto == u128::MAX {
+            self.pin = None;
         }
     }
 

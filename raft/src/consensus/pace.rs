@@ -19,6 +19,38 @@ pub(crate) const MOVE_SPEED: u32 = 8;
 const LEAST_STATE: u64 = 4 << 20;
 /// If it is behind schedule by more than this part, it runs at normal priority.
 const LATE: f64 = 0.1;
+/// The guess for the rest of a checkpoint that has not written a chunk yet.
+pub(crate) const UNKNOWN_TIME: Duration = Duration::from_secs(2);
+/// A [`Speed`] covers about this much of the latest work.
+const SPEED_WINDOW: Duration = Duration::from_secs(1);
+
+/// How fast a checkpoint has lately written chunks, without its pauses.
+#[derive(Default)]
+pub(crate) struct Speed {
+    chunks: f64,
+    work: Duration,
+}
+
+impl Speed {
+    /// Adds some steps. Those that write no chunk, such as opening the store, say nothing about the remaining ones.
+    pub(crate) fn record(&mut self, chunks: u64, work: Duration) {
+        if chunks == 0 {
+            return;
+        }
+
+        if self.work > SPEED_WINDOW {
+            self.chunks /= 2.0;
+            self.work /= 2;
+        }
+        self.chunks += chunks as f64;
+        self.work += work;
+    }
+
+    /// Estimates how long this many further chunks take.
+    pub(crate) fn time_for(&self, chunks: u64) -> Duration {
+        if self.work.is_zero() { UNKNOWN_TIME } else { self.work.mul_f64(chunks as f64 / self.chunks) }
+    }
+}
 
 /// The progress of a checkpoint.
 #[derive(Clone, Copy, Debug)]

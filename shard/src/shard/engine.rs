@@ -20,6 +20,7 @@ mod index_changes;
 mod loader;
 mod memory_limit;
 mod moves;
+mod pace;
 mod pins;
 mod script_room;
 mod scripts;
@@ -99,6 +100,9 @@ pub struct Engine {
     /// Accounts for the data. Each shard has its own, and shares the other metrics.
     pub(super) memory: Arc<Metrics>,
     pins: Arc<Pins>,
+    pace: Arc<pace::EntryPace>,
+    /// Whether a pass of defragmenting is moving the data of the member.
+    is_defragmenting: AtomicBool,
     site_eviction: Mutex<SiteEviction>,
     outbox_charge: Charge,
     /// Covers the keys that it has released to another shard, and keeps until that has them.
@@ -162,6 +166,8 @@ impl Engine {
             env,
             memory: metrics.clone(),
             pins,
+            pace: Arc::default(),
+            is_defragmenting: AtomicBool::new(false),
             site_eviction: Mutex::default(),
             released: Mutex::default(),
             outbox_charge: metrics.local.work_charge(Purpose::Changes),

@@ -1,6 +1,6 @@
 //! A member closes the gaps that removed data leaves between the remaining data.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use quorate_testkit::replies::ok;
 use quorate_testkit::resp::encode_into;
@@ -120,4 +120,28 @@ fn with_plenty_of_memory_only_activedefrag_closes_gaps() {
     wait_until("the last pass ends", || (figure(&mut conn, "active_defrag_running") == 0).then_some(()));
     ok(&mut conn, "CONFIG RESETSTAT");
     assert_eq!(figure(&mut conn, "active_defrag_hits"), 0);
+}
+
+/// The speed of machines varies, so this compares the longest wait with the checkpoint itself.
+#[test]
+fn writes_continue_during_a_checkpoint_while_the_values_of_a_cache_grow() {
+    let (cluster, mut conn) = start("--maxmemory 200mb --memory-limit 400mb --maxmemory-policy allkeys-lru");
+    run_each(&mut conn, "SET small:# %", 2048, 0..100_000);
+    run_each(&mut conn, "SET large:# %", 8192, 0..4000);
+
+    let mut saver = Conn::open_with(cluster.members[0].client, Duration::from_secs(300)).unwrap();
+    let start = Instant::now();
+    let mut longest_wait = Duration::ZERO;
+    std::thread::scope(|scope| {
+        let checkpoint = scope.spawn(|| ok(&mut saver, "SAVE"));
+        for first in (4000..).step_by(20).take_while(|_| !checkpoint.is_finished()) {
+            let sent = Instant::now();
+            run_each(&mut conn, "SET large:# %", 8192, first..first + 20);
+            longest_wait = longest_wait.max(sent.elapsed());
+        }
+    });
+
+    eprintln!("the longest wait is {longest_wait:?}, and the checkpoint has taken {:?}", start.elapsed());
+    assert!(longest_wait < start.elapsed() / 3);
+    assert_peak_below_limit(&mut conn);
 }

@@ -13,6 +13,7 @@
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_storage::checkpoint::{CheckpointError, Writer};
@@ -23,7 +24,7 @@ use super::{Applied, Checkpoints, Contents};
 use crate::api::{Change, READ_AHEAD_CHUNKS, Relief, View};
 use crate::codec::manifest::encode_manifest;
 use crate::config::CHECKPOINT_STEP_BYTES;
-use crate::consensus::pace::{self, Pace, Progress};
+use crate::consensus::pace::{self, Pace, Progress, Speed};
 use crate::events::Event;
 use crate::runtime::{self, Background, Instant};
 
@@ -88,7 +89,7 @@ pub(crate) struct Job {
 enum Stage {
     /// Finds the changes, and opens the store.
     Begin(Extent),
-    /// Writes the changes, and then commits them.
+    /// Writes the changes.
     Put {
         writer: Box<Writer>,
         changes: Changes,
@@ -96,6 +97,11 @@ enum Stage {
         reserved: usize,
         /// How many changes are written: first the puts, and then the removals.
         at: usize,
+    },
+    /// Makes the written changes durable. The view has been released.
+    Commit {
+        writer: Box<Writer>,
+        changes: Changes,
     },
     /// Removes the rows that an incremental checkpoint has replaced.
     Sweep,
@@ -154,6 +160,29 @@ pub(super) enum Outcome {
     Abandoned,
 }
 
+/// Tells the member how long a job still needs its view, so that entries can spread the free memory over that time.
+struct Forecast<'a> {
+    relief: Option<&'a dyn Relief>,
+    speed: Speed,
+}
+
+impl Forecast<'_> {
+    fn report(&self, job: &Job) {
+        let time_left = match &job.stage {
+            Stage::Begin(_) => pace::UNKNOWN_TIME,
+            Stage::Put { changes, at, .. } => self.speed.time_for(changes.puts.len().saturating_sub(*at) as u64),
+            Stage::Commit { .. } | Stage::Sweep | Stage::Discard | Stage::Done => Duration::ZERO,
+        };
+        self.relief.inspect(|relief| relief.note_time_left(time_left));
+    }
+}
+
+impl Drop for Forecast<'_> {
+    fn drop(&mut self) {
+        self.relief.inspect(|relief| relief.note_time_left(Duration::ZERO));
+    }
+}
+
 impl Job {
     /// Prepares a checkpoint of `view`, which is at the position `applied`. Nothing is written yet.
     pub(crate) fn new(
@@ -202,6 +231,7 @@ impl Job {
         let checkpoints = self.checkpoints.clone();
         // A thread for this checkpoint alone: the memory that it has freed goes back to the system when it ends.
         let background = Background::start().ok();
+        let mut forecast = Forecast { relief, speed: Speed::default() };
 
         loop {
             // A snapshot replaces this checkpoint, and a damaged state must not be stored.
@@ -210,6 +240,7 @@ impl Job {
                 return Ok(Ok(if committed { Outcome::Written } else { Outcome::Abandoned }));
             }
 
+            forecast.report(&self);
             let lacks_memory = relief.is_some_and(Relief::is_urgent);
             let pace = if lacks_memory { Pace::Urgent } else { self.pace() };
             if pace == Pace::Pause {
@@ -220,8 +251,10 @@ impl Job {
             // The job moves to another thread for the step, and comes back. Only the background thread has a low
             // priority.
             let steps = if lacks_memory { URGENT_STEPS } else { 1 };
+            let written_before = self.chunks_put;
+            let start = Instant::now();
             let work = move || {
-                let outcome = (0..steps).try_for_each(|_| self.step());
+                let outcome = self.run_steps(steps);
                 (self, outcome)
             };
             let (job, outcome) = match &background {
@@ -229,6 +262,7 @@ impl Job {
                 _ => runtime::blocking(work).await?,
             };
             self = job;
+            forecast.speed.record(self.chunks_put - written_before, start.elapsed());
 
             if let Err(error) = outcome {
                 return Ok(Err(error));
@@ -270,7 +304,11 @@ impl Job {
                 _ => (self.bytes_put * self.chunks).checked_div(self.chunks_put).unwrap_or(0),
             },
         };
-        pace::decide(limits, &seen)
+        match pace::decide(limits, &seen) {
+            // A pause spreads writes over time, and none are left.
+            Pace::Pause if matches!(self.stage, Stage::Commit { .. }) => Pace::Step,
+            pace => pace,
+        }
     }
 
     /// Begins a stage with `total` units of work. The pace is measured anew for each stage. `what` names the stage in
@@ -284,11 +322,24 @@ impl Job {
         self.log_then = self.checkpoints.log_bytes.load(Relaxed);
     }
 
+    /// Does up to this many steps. It stops before the commit, whose syncs take long, so that the caller can report
+    /// that the view is no longer needed. Blocks.
+    fn run_steps(&mut self, count: usize) -> Result<(), CheckpointError> {
+        for _ in 0..count {
+            self.step()?;
+            if matches!(self.stage, Stage::Commit { .. }) {
+                break;
+            }
+        }
+        Ok(())
+    }
+
     /// Does the next step. Blocks.
     fn step(&mut self) -> Result<(), CheckpointError> {
         match self.stage {
             Stage::Begin(extent) => self.begin(extent)?,
             Stage::Put { .. } => self.put()?,
+            Stage::Commit { .. } => self.commit()?,
             Stage::Sweep => self.sweep(),
             Stage::Discard => self.discard(),
             Stage::Done => {}
@@ -335,7 +386,7 @@ impl Job {
         Ok(())
     }
 
-    /// Writes as many changes as one step's budget allows, and commits after the last one.
+    /// Writes as many changes as one step's budget allows.
     fn put(&mut self) -> Result<(), CheckpointError> {
         let mut budget = self.step_bytes();
         let Stage::Put { writer, changes, reserved, at } = &mut self.stage else { return Ok(()) };
@@ -369,7 +420,8 @@ impl Job {
                 writer.remove(id)?;
                 budget = budget.saturating_sub(REMOVAL_COST_BYTES);
             } else {
-                return self.commit();
+                self.end_puts();
+                return Ok(());
             }
             *at += 1;
             self.done += 1;
@@ -383,17 +435,23 @@ impl Job {
         Ok(())
     }
 
+    /// Releases the rest of the view, once all changes are written.
+    fn end_puts(&mut self) {
+        if let Some(view) = Arc::get_mut(&mut self.view) {
+            view.release(u128::MAX);
+        }
+
+        let Stage::Put { writer, changes, .. } = std::mem::replace(&mut self.stage, Stage::Done) else { return };
+        self.stage = Stage::Commit { writer, changes };
+    }
+
     /// Makes the checkpoint take effect, and lets the log be purged up to it.
     fn commit(&mut self) -> Result<(), CheckpointError> {
-        let Stage::Put { writer, changes, .. } = std::mem::replace(&mut self.stage, Stage::Done) else { return Ok(()) };
+        let Stage::Commit { writer, changes } = std::mem::replace(&mut self.stage, Stage::Done) else { return Ok(()) };
         assert!(
             writer.is_full_checkpoint() == changes.full,
             "invariant: the store drops the last checkpoint exactly if all chunks are written"
         );
-
-        if let Some(view) = Arc::get_mut(&mut self.view) {
-            view.release(u128::MAX);
-        }
 
         // The files to which the chunks refer must be durable before the manifest is. They may free space only
         // afterwards.

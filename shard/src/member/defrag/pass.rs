@@ -3,6 +3,7 @@
 //! Invariant: a pass ends by itself, because entries may wait for it. Each wait for a lock, a view or a purge has a
 //! deadline.
 
+use std::sync::Weak;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -10,6 +11,7 @@ use quorate_common::allocator;
 use quorate_common::headroom::{Pressure, Relief};
 use quorate_keyspace::{DefragCursor, MoveCounts};
 
+use super::pacer::Pacer;
 use super::plan::{Census, Plan};
 use super::policy::{FULL_SPEED, Memory, Outcome};
 use super::replicas::{ReplicaSet, Replicas};
@@ -29,22 +31,51 @@ const PURGE_CHECKS: u32 = 10;
 /// The pause before each of those checks. Other threads return the pages, and only a measurement shows that they have.
 const PURGE_PAUSE: Duration = Duration::from_millis(25);
 
+/// Sleeps, and returns for how long. On a busy machine, that is much longer than asked.
+fn pause(duration: Duration) -> Duration {
+    let start = Instant::now();
+    sleep(duration);
+    start.elapsed()
+}
+
+/// Asks the checkpoints of some replicas to wait, until it is dropped. A pass that a view interrupts has taken the
+/// memory for its copies, but has emptied hardly any page.
+struct Moving<'a>(&'a ReplicaSet);
+
+impl<'a> Moving<'a> {
+    fn begin(replicas: &'a ReplicaSet) -> Self {
+        replicas.engines.iter().filter_map(Weak::upgrade).for_each(|engine| engine.set_defragmenting(true));
+        Self(replicas)
+    }
+}
+
+impl Drop for Moving<'_> {
+    fn drop(&mut self) {
+        self.0.engines.iter().filter_map(Weak::upgrade).for_each(|engine| engine.set_defragmenting(false));
+    }
+}
+
 pub(super) struct Pass<'a> {
     member: &'a Member,
+    pacer: &'a Pacer,
     start: Instant,
     /// The memory at the start. The copies of a pass change the gaps, which must not change its speed.
     memory: Memory,
-    /// The sum of the pauses that limit its share of a core.
+    /// The sum of the pauses that limit its share of a core, or that wait for a view.
     paused: Duration,
     relief: Option<Relief>,
+    /// Whether entries have waited for this pass, or were slowed down for it.
+    is_urgent: bool,
 }
 
 impl<'a> Pass<'a> {
-    pub(super) fn run(member: &'a Member, replicas: &Replicas) -> Outcome {
+    pub(super) fn run(member: &'a Member, pacer: &'a Pacer, replicas: &Replicas) -> Outcome {
         let memory = Memory::of(member);
-        let mut pass = Self { member, start: Instant::now(), memory, paused: Duration::ZERO, relief: None };
+        let mut pass = Self { member, pacer, start: Instant::now(), memory, paused: Duration::ZERO, relief: None, is_urgent: false };
 
         let mut plan = pass.survey(replicas);
+        pacer.note_survey(plan.gap_bytes);
+
         let mut has_gained = false;
         if plan.gap_bytes >= LEAST_GAIN_BYTES {
             let gaps_before = Memory::of(member).gaps;
@@ -89,11 +120,13 @@ impl<'a> Pass<'a> {
 
     fn carry_out(&mut self, plan: &mut Plan, replicas: &ReplicaSet) {
         let metrics = &self.member.metrics;
+        let _moving = Moving::begin(replicas);
         let mut waited = Duration::ZERO;
+        let mut paused = Duration::ZERO;
 
         self.walk(replicas, |engine, cursor| {
             if engine.has_views() {
-                sleep(VIEW_PAUSE);
+                paused += pause(VIEW_PAUSE);
                 waited += VIEW_PAUSE;
                 return (waited < VIEW_PATIENCE).then_some(cursor);
             }
@@ -106,6 +139,7 @@ impl<'a> Pass<'a> {
             metrics.defrag.add(counts);
             next
         });
+        self.paused += paused;
     }
 
     /// Returns the emptied pages to the system, which only the threads that own them can do. Waits a little for the
@@ -132,14 +166,12 @@ impl<'a> Pass<'a> {
                 let start = Instant::now();
                 next = engine.upgrade().and_then(|engine| step(&engine, cursor));
 
-                let pause = start.elapsed().min(LONGEST_STEP) * (FULL_SPEED - percent) / percent;
-                sleep(pause);
-                self.paused += pause;
+                self.paused += pause(start.elapsed().min(LONGEST_STEP) * (FULL_SPEED - percent) / percent);
             }
         }
     }
 
-    /// Returns the share of a core for the next step. Once the member is under pressure, the rest of the pass runs at
+    /// Returns the share of a core for the next step. Once it delays entries, the rest of the pass runs at
     /// full speed.
     fn adjust_speed(&mut self) -> Option<u32> {
         let headroom = self.member.metrics.local.headroom();
@@ -148,8 +180,10 @@ impl<'a> Pass<'a> {
         if self.relief.is_none() && may_relieve && headroom.pressure() > Pressure::Low {
             self.relief = Some(headroom.begin_relief());
         }
+
+        self.is_urgent |= self.relief.is_some() || self.pacer.is_limiting();
         let percent =
-            if self.relief.is_some() { FULL_SPEED } else { self.memory.cpu_percent(&self.member.settings)? };
+            if self.is_urgent { FULL_SPEED } else { self.memory.cpu_percent(&self.member.settings)? };
 
         let stats = &self.member.metrics.defrag;
         stats.cpu_percent.set(percent.into());

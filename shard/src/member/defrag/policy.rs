@@ -96,7 +96,7 @@ pub(super) struct Outcome {
     pub(super) shared_bytes: u64,
     /// Whether the pressure was critical at its start. Otherwise new gaps from entries may have hidden its gain.
     pub(super) was_critical: bool,
-    /// Its duration without the pauses that limit its share of a core.
+    /// Its duration without its pauses.
     pub(super) work: Duration,
 }
 

@@ -9,6 +9,12 @@ use std::sync::{Arc, Weak};
 use crate::member::Member;
 use crate::shard::engine::Engine;
 
+/// The engines of all shards of all tenants.
+pub(super) fn engines(member: &Member) -> Vec<Arc<Engine>> {
+    let tenants = member.tenants.all();
+    tenants.iter().flat_map(|tenant| tenant.shards()).map(|shard| shard.executor().engine().clone()).collect()
+}
+
 /// Some replicas, and the size of their data.
 #[derive(Default)]
 pub(super) struct ReplicaSet {
@@ -26,8 +32,7 @@ pub(super) struct Replicas {
 impl Replicas {
     pub(super) fn of(member: &Member) -> Self {
         let mut replicas = Self::default();
-        for shard in member.tenants.all().iter().flat_map(|tenant| tenant.shards()) {
-            let engine = shard.executor().engine();
+        for engine in &engines(member) {
             let set = if engine.has_views() { &mut replicas.shared } else { &mut replicas.movable };
             set.engines.push(Arc::downgrade(engine));
             set.data_bytes += engine.memory().own_data();

@@ -1,12 +1,14 @@
 //! The steps in which the member defragments a replica. Each holds the keyspace's lock briefly.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use parking_lot::{RwLockReadGuard, RwLockWriteGuard};
 use quorate_keyspace::{Allocation, DefragCursor, MoveCounts, MovePlan};
 
 use super::Engine;
+use super::pace::EntryPace;
 
 /// Less than [`super::LOCK_TIMEOUT`], so that others do not take a step for a long entry.
 const STEP: Duration = Duration::from_micros(500);
@@ -25,6 +27,16 @@ fn step(mut cursor: DefragCursor, mut visit: impl FnMut(DefragCursor) -> Option<
 }
 
 impl Engine {
+    /// The rate of the replica's entries, which the member limits while they leave gaps too quickly.
+    pub(crate) fn pace(&self) -> &EntryPace {
+        &self.pace
+    }
+
+    /// Records whether a pass is moving data, which a checkpoint should not interrupt.
+    pub(crate) fn set_defragmenting(&self, is_defragmenting: bool) {
+        self.is_defragmenting.store(is_defragmenting, Relaxed);
+    }
+
     /// Whether a view shares the replica's data. It does not wait for the lock, because an entry opens the pin of such
     /// a view.
     pub(crate) fn has_views(&self) -> bool {

@@ -1,7 +1,7 @@
 //! Connects the entries, checkpoints and snapshots of a replica with its member's [headroom](quorate_common::headroom).
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU32;
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
 use quorate_common::headroom::{Frees, Pressure, Relief};
@@ -11,6 +11,7 @@ use quorate_raft::{ApplyError, Arrival, BoxFuture, MemoryLimit, Residency, Stagi
 use tokio::time::timeout;
 
 use super::Engine;
+use super::pace::EntryPace;
 use super::sizes::DataSize;
 use super::spill::spilling;
 use super::staging::StagedChunks;
@@ -26,18 +27,32 @@ const LEAST_UNLOADED_BYTES: u64 = 1 << 20;
 /// A checkpoint or a digest.
 struct ViewRelief {
     metrics: Arc<Metrics>,
+    pace: Arc<EntryPace>,
     _relief: Relief,
 }
 
 impl quorate_raft::Relief for ViewRelief {
     fn is_urgent(&self) -> bool {
-        self.metrics.pressure_on_views() > Pressure::Low || self.metrics.local.headroom().has_waiters()
+        let delays_others = self.pace.is_limited() || self.metrics.local.headroom().has_waiters();
+        delays_others || self.metrics.pressure_on_views() > Pressure::Low
+    }
+
+    fn note_time_left(&self, time_left: Duration) {
+        self.pace.note_checkpoint(time_left);
     }
 }
 
 #[inline]
 fn is_short_of(metrics: &Metrics, bytes: usize) -> bool {
     !metrics.local.has_headroom_for(bytes) || metrics.pressure_on_views() == Pressure::Critical
+}
+
+/// Whether an entry whose rate is limited may continue beyond the critical mark. It leaves half a share before the
+/// memory is exhausted, which a pass of defragmenting takes.
+fn fits_reserve(metrics: &Metrics, bytes: usize) -> bool {
+    let headroom = metrics.local.headroom();
+    // An entry needs about three times its size while it runs.
+    (3 * bytes + headroom.share() / 2) as u64 <= headroom.last_bytes()
 }
 
 /// A member that is always near its limit must not stop its writes for each checkpoint. But even a view that keeps
@@ -58,22 +73,27 @@ fn delay_for(metrics: &Metrics, bytes: usize) -> Duration {
     Duration::from_millis(bytes as u64 * FREE_MEMORY_LASTS_MS / headroom.free_bytes().max(1))
 }
 
-async fn await_reliefs(metrics: Arc<Metrics>, bytes: usize) {
+async fn await_reliefs(metrics: Arc<Metrics>, pace: Arc<EntryPace>, bytes: usize) {
     let headroom = metrics.local.headroom();
     let helps = |frees: Frees| frees == Frees::Other || views_matter(&metrics);
 
     let delay = delay_for(&metrics, bytes);
-    if !delay.is_zero() {
+    if pace.is_limited() {
+        pace.admit(bytes).await;
+    } else if !delay.is_zero() {
         let _ =
             timeout(delay, headroom.until_relieved(|frees| headroom.pressure() > Pressure::Low && helps(frees))).await;
     }
-    headroom.until_relieved(|frees| is_short_of(&metrics, bytes) && helps(frees)).await;
+
+    let must_stop = || is_short_of(&metrics, bytes) && !(pace.is_limited() && fits_reserve(&metrics, bytes));
+    headroom.until_relieved(|frees| must_stop() && helps(frees)).await;
 }
 
 impl MemoryLimit for Engine {
     fn wait_for(&self, bytes: usize) -> Option<BoxFuture<()>> {
-        let may_wait = is_short_of(&self.metrics, bytes) || !delay_for(&self.metrics, bytes).is_zero();
-        may_wait.then(|| -> BoxFuture<()> { Box::pin(await_reliefs(self.metrics.clone(), bytes)) })
+        let is_slowed = self.pace.is_limited() || !delay_for(&self.metrics, bytes).is_zero();
+        let may_wait = is_slowed || is_short_of(&self.metrics, bytes);
+        may_wait.then(|| -> BoxFuture<()> { Box::pin(await_reliefs(self.metrics.clone(), self.pace.clone(), bytes)) })
     }
 
     fn most_queued_bytes(&self) -> Option<usize> {
@@ -88,8 +108,13 @@ impl MemoryLimit for Engine {
     fn begin_relief(&self) -> Box<dyn quorate_raft::Relief> {
         Box::new(ViewRelief {
             metrics: self.metrics.clone(),
+            pace: self.pace.clone(),
             _relief: self.metrics.local.headroom().begin_view_relief(),
         })
+    }
+
+    fn is_bad_time_for_view(&self) -> bool {
+        self.is_defragmenting.load(Relaxed)
     }
 
     fn store_turn(&self) -> BoxFuture<Box<dyn Send>> {
