@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quorate_common::metrics::local::{Charge, LocalAccount};
+use quorate_common::memory::local::{Charge, LocalAccount};
 use quorate_common::offload::LARGE_BYTES;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::level::{self, Level};

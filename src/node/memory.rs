@@ -1,11 +1,11 @@
 //! Samples the memory of the process, and does what no single tenant or shard can do about it.
-//! [`quorate_common::headroom`] has the rules that the other work follows.
+//! [`quorate_common::memory`] has the rules that the other work follows.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_common::allocator::PURGE_REQUESTS;
-use quorate_common::headroom::Pressure;
+use quorate_common::memory::Pressure;
 use quorate_frontend::session::Shared;
 use quorate_shard::member::Member;
 use tokio::time::{Instant, sleep};

@@ -144,7 +144,7 @@ impl<'a> Replicas<'a> {
         let _permit = self.loads.acquire().await;
         // The buffers that a group reserves would otherwise get the pages that sled has just used.
         #[cfg(not(madsim))]
-        let _purge = quorate_common::metrics::allocator::EagerPurge::begin();
+        let _purge = quorate_common::allocator::EagerPurge::begin();
 
         // An interrupted restore may have left a checkpoint without a log.
         if record.restoring_on.is_some() && !self.node().has_log(id) {

@@ -41,7 +41,7 @@ pub(super) struct Threads {
 
 impl Threads {
     pub(super) fn start(io_threads: usize) -> io::Result<Self> {
-        quorate_common::metrics::allocator::purge_promptly();
+        quorate_common::allocator::purge_promptly();
         let sessions = sessions_runtime(io_threads)?;
 
         // This runtime runs its tasks on the thread below. The name is that of its threads for blocking calls.

@@ -12,7 +12,7 @@ use axum::http::HeaderMap;
 use axum::middleware::Next;
 use axum::response::Response;
 use futures_util::StreamExt;
-use quorate_common::headroom::Pressure;
+use quorate_common::memory::Pressure;
 use quorate_common::metrics::Metrics;
 use quorate_keyspace::acl::{DEFAULT, Passwords};
 use quorate_keyspace::{Setting, View, level};

@@ -1,10 +1,10 @@
-//! The memory of one connection, in the [local account](quorate_common::metrics::local) of its tenant. Its mailbox has
+//! The memory of one connection, in the [local account](quorate_common::memory::local) of its tenant. Its mailbox has
 //! a charge of its own.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 
-use quorate_common::metrics::local::{Charge, LocalAccount, Purpose, STEP_BYTES};
+use quorate_common::memory::local::{Charge, LocalAccount, Purpose, STEP_BYTES};
 
 /// Approximate memory of an idle connection.
 pub(crate) const CONNECTION_BYTES: usize = 4 << 10;

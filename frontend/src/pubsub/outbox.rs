@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use quorate_common::memory::local::Charge;
 use quorate_common::metrics::Metrics;
-use quorate_common::metrics::local::Charge;
 use quorate_raft::{CallError, MemberId, Node, ServiceId, blocking, spawn};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep};

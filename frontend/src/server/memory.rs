@@ -1,6 +1,6 @@
 //! MEMORY, and the figures of memory that INFO shows too.
 
-use quorate_common::metrics::allocator::PURGE_REQUESTS;
+use quorate_common::allocator::PURGE_REQUESTS;
 use quorate_common::metrics::process::{anonymous_bytes, format_size, machine_bytes, resident_bytes};
 use quorate_keyspace::args::Args;
 use quorate_keyspace::error::CmdError;

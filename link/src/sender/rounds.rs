@@ -7,7 +7,7 @@ use std::iter::Peekable;
 use std::time::Duration;
 
 use futures_util::future::select;
-use quorate_common::metrics::local::Purpose;
+use quorate_common::memory::local::Purpose;
 use quorate_keyspace::sites::{Page, Progress, Round};
 use quorate_keyspace::{Buckets, View};
 use quorate_shard::shard::engine::{until_revoked, until_too_costly};

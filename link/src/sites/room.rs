@@ -1,7 +1,7 @@
 //! Checks whether a tenant still fits into memory as a site, where each key also has a shadow.
 
 use futures_util::future::join_all;
-use quorate_common::metrics::Fit;
+use quorate_common::memory::Fit;
 use quorate_common::metrics::process::format_size;
 use quorate_keyspace::ALL_BUCKETS;
 

@@ -235,7 +235,8 @@ impl Maintenance {
             return;
         }
         // The log may grow by another half while the member finishes work that the view would interrupt.
-        let can_wait = !(gives_room || is_lost || self.pins_log()) && consensus.log.bytes() < self.most_log_bytes() / 4 * 3;
+        let can_wait =
+            !(gives_room || is_lost || self.pins_log()) && consensus.log.bytes() < self.most_log_bytes() / 4 * 3;
         if can_wait && consensus.machine.memory_limit().is_some_and(|limit| limit.is_bad_time_for_view()) {
             return;
         }

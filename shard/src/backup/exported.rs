@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quorate_common::headroom::Headroom;
+use quorate_common::memory::Headroom;
 use quorate_keyspace::export::{Contents, Export};
 use quorate_raft::{Signal, View, blocking, spawn};
 use quorate_storage::scratch::{ChunkBatch, ChunkFile};

@@ -33,7 +33,8 @@ use quorate_common::acl::Users;
 use quorate_common::config::{Id, Settings};
 use quorate_common::env::Env;
 use quorate_common::hub::Hub;
-use quorate_common::metrics::{IndexShortage, Metrics};
+use quorate_common::memory::IndexShortage;
+use quorate_common::metrics::Metrics;
 use quorate_keyspace::{Keyspace, Level};
 use quorate_raft::{
     Applying, Dependent, Group, GroupClock, GroupId, LoadProgress, Node, NodeError, ReplicaId, Spawner, Start,

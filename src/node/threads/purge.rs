@@ -7,7 +7,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate_common::metrics::{allocator, process};
+use quorate_common::allocator;
+use quorate_common::metrics::process;
 use quorate_raft::{ApplyThreads, Spawner};
 use tokio::runtime::Handle;
 

@@ -14,7 +14,7 @@ mod replicas;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorate_common::headroom::{Frees, Pressure};
+use quorate_common::memory::{Frees, Pressure};
 
 use self::pacer::Pacer;
 use self::pass::Pass;

@@ -8,7 +8,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use quorate_common::allocator;
-use quorate_common::headroom::{Pressure, Relief};
+use quorate_common::memory::{Pressure, Relief};
 use quorate_keyspace::{DefragCursor, MoveCounts};
 
 use super::pacer::Pacer;
@@ -71,7 +71,15 @@ pub(super) struct Pass<'a> {
 impl<'a> Pass<'a> {
     pub(super) fn run(member: &'a Member, pacer: &'a Pacer, replicas: &Replicas) -> Outcome {
         let memory = Memory::of(member);
-        let mut pass = Self { member, pacer, start: Instant::now(), memory, paused: Duration::ZERO, relief: None, is_urgent: false };
+        let mut pass = Self {
+            member,
+            pacer,
+            start: Instant::now(),
+            memory,
+            paused: Duration::ZERO,
+            relief: None,
+            is_urgent: false,
+        };
 
         let mut plan = pass.survey(replicas);
         pacer.note_survey(plan.gap_bytes);
@@ -182,8 +190,7 @@ impl<'a> Pass<'a> {
         }
 
         self.is_urgent |= self.relief.is_some() || self.pacer.is_limiting();
-        let percent =
-            if self.is_urgent { FULL_SPEED } else { self.memory.cpu_percent(&self.member.settings)? };
+        let percent = if self.is_urgent { FULL_SPEED } else { self.memory.cpu_percent(&self.member.settings)? };
 
         let stats = &self.member.metrics.defrag;
         stats.cpu_percent.set(percent.into());

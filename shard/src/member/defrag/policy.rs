@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_common::config::{Id, Settings};
-use quorate_common::headroom::Pressure;
+use quorate_common::memory::Pressure;
 use quorate_common::metrics::process;
 
 use crate::member::Member;

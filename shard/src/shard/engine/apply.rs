@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::RwLockWriteGuard;
-use quorate_common::metrics::memory::Hold;
+use quorate_common::memory::Hold;
 use quorate_keyspace::work::EntryWork;
 use quorate_keyspace::{Applied, ApplyOptions, Corrupt, Keyspace, level};
 use quorate_raft::ApplyError;

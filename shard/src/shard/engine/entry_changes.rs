@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use parking_lot::RwLockWriteGuard;
-use quorate_common::metrics::allocator::ThreadMeter;
+use quorate_common::allocator::ThreadMeter;
 use quorate_keyspace::{Applied, ChangePosition, Keyspace, Settings};
 
 use super::sizes::DataSize;

@@ -19,10 +19,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
-use quorate_common::headroom::Pressure;
-use quorate_common::metrics::allocator;
-use quorate_common::metrics::local::{Charge, Purpose};
-use quorate_common::metrics::memory::SWEEP_PERCENT;
+use quorate_common::allocator;
+use quorate_common::memory::local::{Charge, Purpose};
+use quorate_common::memory::{Pressure, SWEEP_PERCENT};
 use quorate_keyspace::flash::{Flash, Misses, loaded_bytes, try_without_io, without_io};
 use quorate_keyspace::{
     Evictor, FlashUsage, Level, LocalFailure, Moment, Setting, Settings, SweepBatch, SweepGoal, Sweeper, View, level,

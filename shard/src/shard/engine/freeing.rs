@@ -9,8 +9,8 @@ use std::ops::{Deref, DerefMut};
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 
+use quorate_common::memory::Hold;
 use quorate_common::metrics::Metrics;
-use quorate_common::metrics::memory::Hold;
 use quorate_keyspace::{Garbage, View};
 
 /// Garbage that waits for the thread, or is being freed.
@@ -59,7 +59,7 @@ fn free_then(mut garbage: Garbage, done: impl FnOnce() + Send + 'static) {
     use std::time::Instant;
 
     use quorate_common::background::BackgroundThreads;
-    use quorate_common::headroom::Pressure;
+    use quorate_common::memory::Pressure;
 
     /// Elements per step. A step takes about 0.2 ms.
     const STEP: usize = 1000;

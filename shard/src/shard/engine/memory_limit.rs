@@ -1,10 +1,10 @@
-//! Connects the entries, checkpoints and snapshots of a replica with its member's [headroom](quorate_common::headroom).
+//! Connects the entries, checkpoints and snapshots of a replica with its member's [headroom](quorate_common::memory).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
-use quorate_common::headroom::{Frees, Pressure, Relief};
+use quorate_common::memory::{Frees, Pressure, Relief};
 use quorate_common::metrics::Metrics;
 use quorate_keyspace::{Restore, Setting, level};
 use quorate_raft::{ApplyError, Arrival, BoxFuture, MemoryLimit, Residency, Staging, View};

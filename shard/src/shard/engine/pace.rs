@@ -1,6 +1,7 @@
 //! Limits the rate at which a replica applies entries, while its member waits for memory to come back.
 //!
-//! The member chooses the rate (`member/defrag/pacer.rs`). It learns here how long the replica's checkpoint still takes.
+//! The member chooses the rate (`member/defrag/pacer.rs`). It learns here how long the replica's checkpoint still
+//! takes.
 //!
 //! Invariant: an entry waits here only for time to pass, so the wait cannot deadlock.
 

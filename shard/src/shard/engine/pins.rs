@@ -17,10 +17,9 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
-use quorate_common::headroom::{Headroom, Pressure};
+use quorate_common::memory::local::{Charge, Purpose};
+use quorate_common::memory::{Headroom, Hold, Pressure};
 use quorate_common::metrics::Metrics;
-use quorate_common::metrics::local::{Charge, Purpose};
-use quorate_common::metrics::memory::Hold;
 use quorate_keyspace::{Keyspace, View};
 use quorate_raft::Signal;
 

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use quorate_common::headroom::Headroom;
+use quorate_common::memory::Headroom;
 
 /// One of this many parts of a script's size must fit in addition, before the memory is exhausted. A table that doubles
 /// within a native function cannot be refused.

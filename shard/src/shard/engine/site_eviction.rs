@@ -6,7 +6,7 @@
 //!
 //! Tombstones are deferred, too. If they become excessive, eviction pauses until they are collected.
 
-use quorate_common::metrics::memory::Deferred;
+use quorate_common::memory::Deferred;
 use quorate_keyspace::View;
 use quorate_keyspace::sites::Sites;
 

@@ -2,8 +2,8 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use quorate_common::metrics::allocator;
-use quorate_common::metrics::memory::{Deferred, Hold};
+use quorate_common::allocator;
+use quorate_common::memory::{Deferred, Hold};
 use quorate_keyspace::{FlashUsage, Keyspace, View};
 
 use super::Engine;

@@ -10,7 +10,7 @@ use std::io;
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
-use quorate_common::headroom::Headroom;
+use quorate_common::memory::Headroom;
 use quorate_keyspace::snapshot::digest_of;
 use quorate_raft::{READ_AHEAD_CHUNKS, View, blocking};
 use quorate_storage::scratch::{ChunkBatch, ChunkFile};

@@ -14,8 +14,8 @@ use std::thread::panicking;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use quorate_common::memory::local::{Charge, LocalAccount};
 use quorate_common::memory::{Limit, Need, OwnLimit, Reservation};
-use quorate_common::metrics::local::{Charge, LocalAccount};
 use quorate_keyspace::reply::Grant;
 use quorate_raft::Pieces;
 

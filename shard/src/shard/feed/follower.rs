@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Buf;
 use futures_util::future::join_all;
-use quorate_common::metrics::memory::Room;
+use quorate_common::memory::Room;
 use quorate_keyspace::{Interests, View, level};
 use quorate_raft::MemberId;
 use tokio::time::{sleep, timeout};

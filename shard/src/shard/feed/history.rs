@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_common::headroom::Headroom;
+use quorate_common::memory::Headroom;
 use quorate_keyspace::{Effect, Interests, Outcome};
 use tokio::time::Instant;
 

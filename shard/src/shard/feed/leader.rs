@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_common::metrics::memory::Room;
+use quorate_common::memory::Room;
 use quorate_keyspace::snapshot::CallReport;
 use quorate_keyspace::{Interests, View, level};
 use quorate_raft::services::{FEEDS, PeerRequest, service_fn};

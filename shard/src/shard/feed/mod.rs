@@ -20,9 +20,8 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::SeqCst};
 
 use parking_lot::{Mutex, RwLock};
-use quorate_common::memory::DataLimit;
+use quorate_common::memory::{DataLimit, Room};
 use quorate_common::metrics::Metrics;
-use quorate_common::metrics::memory::Room;
 use quorate_keyspace::snapshot::CallReport;
 use quorate_keyspace::{CallOwner, Effect, Interests, View};
 use quorate_raft::{MemberId, Signal};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Release, Ordering::SeqCst};
 
 use parking_lot::MutexGuard;
-use quorate_common::metrics::memory::Room;
+use quorate_common::memory::Room;
 use quorate_keyspace::level::KEPT_OUTCOMES;
 use quorate_keyspace::{CallOwner, Effect, Interests, View};
 use quorate_raft::{MemberId, Signal};

@@ -4,8 +4,7 @@ use std::collections::BTreeSet;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use parking_lot::Mutex;
-use quorate_common::memory::DataLimit;
-use quorate_common::metrics::memory::Room;
+use quorate_common::memory::{DataLimit, Room};
 use quorate_common::wire::{Malformed, get_bytes, put_bytes};
 use quorate_keyspace::effects::CallCounts;
 use quorate_keyspace::snapshot::CallReport;

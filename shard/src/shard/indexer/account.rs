@@ -4,9 +4,9 @@ use std::cell::RefCell;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use quorate_common::memory::{Limit, Need, Reservation};
-use quorate_common::metrics::local::{Charge, Purpose};
-use quorate_common::metrics::{IndexShortage, Metrics};
+use quorate_common::memory::local::{Charge, Purpose};
+use quorate_common::memory::{IndexShortage, Limit, Need, Reservation};
+use quorate_common::metrics::Metrics;
 use quorate_keyspace::View;
 use quorate_search::{Compaction, Indexes, Memory};
 

@@ -6,7 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use quorate_common::metrics::memory::Hold;
+use quorate_common::memory::Hold;
 use quorate_raft::{blocking, spawn};
 use quorate_storage::disk::{Disk, read_file, write_file_atomically};
 use tokio::sync::{Mutex, OwnedMutexGuard};

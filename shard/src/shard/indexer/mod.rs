@@ -29,7 +29,7 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate_common::metrics::IndexShortage;
+use quorate_common::memory::IndexShortage;
 use quorate_keyspace::View;
 use quorate_raft::Signal;
 use quorate_search::{IndexStatus, Indexes};

@@ -10,7 +10,7 @@
 use std::sync::Arc;
 
 use quorate_common::allocator;
-use quorate_common::metrics::local::{Charge, Purpose};
+use quorate_common::memory::local::{Charge, Purpose};
 use quorate_keyspace::flash::{LoadLimits, Misses, loaded_bytes, without_io};
 use quorate_keyspace::work::EntryWork;
 use quorate_keyspace::{ApplyOptions, Budget, Corrupt, Keyspace, Moment, ReplyBuf, View};

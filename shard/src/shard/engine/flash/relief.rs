@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use quorate_common::headroom::{Headroom, Relief};
+use quorate_common::memory::{Headroom, Relief};
 
 /// The relief ends after this many batches without progress.
 const IDLE_BATCHES: u32 = 64;
