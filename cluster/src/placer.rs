@@ -10,8 +10,9 @@
 //! 4. Members hold about the same number of bytes, and lead about the same number of shards.
 //!
 //! Rule 1 (`required.rs`) always applies. Rules 2 to 4 (`optional.rs`) wait while a member is down, because it will
-//! probably return, and leave a shard alone while it has a damaged replica. Each of their steps narrows a difference by
-//! more than the step is worth, so the placement converges, and then stays.
+//! probably return. They leave a shard alone while it has a damaged replica, or is *pinned* because its tenant is being
+//! resharded. Each of their steps narrows a difference by more than the step is worth, so the placement converges, and
+//! then stays.
 //!
 //! Invariant: a plan changes at most one replica of each shard.
 

@@ -11,6 +11,9 @@
 //! 4. The move *settles*: the target's replicas take a checkpoint, and then the source drops its copy.
 //! 5. The catalog records the new owner. A shard that is left without buckets is deleted.
 //!
+//! The catalog records only that a move is open. Its phase follows from the reports of the two shards' leaders
+//! ([`Ownership`]). So a new phase needs a field there, a case in `continue_move`, and a [`ReshardingStep`].
+//!
 //! Invariant: every step can be repeated, so a new leader continues where the last one stopped.
 
 mod plan;
@@ -194,7 +197,8 @@ impl Resharder<'_> {
             return Some(self.delete_step(*empty));
         }
 
-        // A tenant that waits is pinned, and keeps its placement. A better balance is not worth that.
+        // Any pending step, even `Wait`, pins the tenant's shards against the placer (`survey.rs`). A better balance is
+        // not worth that, so a rebalancing that would have to wait is no step at all.
         self.rebalance(&plan).filter(Result::is_ok)
     }
 

@@ -184,8 +184,9 @@ impl Resharding<'_> {
         let mut tenant = self.tenant.clone();
         tenant.sharding.end_move(self.primary);
 
-        // A source without buckets will be deleted, and its tallies of transactions with it. So a recovery needs the
-        // floors of the remaining groups instead.
+        // A source without buckets will be deleted, and with it the tallies from which `quorate recover` finds
+        // incomplete transactions. So the catalog keeps the revision of each remaining group as its *floor*, which a
+        // recovered log must reach (`keyspace/src/cuts.rs`).
         let owners = tenant.sharding.buckets(self.primary);
         let will_be_deleted = |group: GroupId| group != self.primary && !owners.contains_key(&group);
         if self.tenant.sharding.moving.as_ref().is_some_and(|moving| will_be_deleted(moving.from)) {

@@ -28,7 +28,7 @@ pub const TOO_MUCH_TO_GATHER: CmdError = CmdError::fixed(
 pub enum Step<'a> {
     /// The first unit of a further shard: the databases, the hash seed and the feature level of its tenant.
     Found(u16, [u64; 2], Level),
-    /// Gives buckets away, once their locks have ended. Fails while the tenant has a link.
+    /// Gives buckets away, once their locks have ended. Fails for the reasons of `View::why_unsplittable`.
     Release(Move),
     /// Takes the buckets that the source of a move has released.
     Adopt(Adoption<'a>),

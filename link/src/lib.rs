@@ -4,6 +4,9 @@
 //! ([`quorate_keyspace::Link`]). It either *imports* files, or *follows* a server until the operator promotes the
 //! tenant. The other sites of a tenant are its *peers*. [`Links`] is a member's state for both.
 //!
+//! A *load* is a full copy of the source. In the modules for links, a *shard* is often one of the source: a master
+//! with its replicas, named by its index in the link's positions. The tenant's own shards are `Executor`s.
+//!
 //! | shared modules | contents |
 //! |---|---|
 //! | [`links`] | [`Links`], and what operators do with a link |

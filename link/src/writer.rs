@@ -34,12 +34,13 @@ pub(crate) enum StepOutcome {
     Applied { version: u64 },
     /// The step had no effect, because the link has this other version.
     Outdated { version: u64 },
-    /// No link has this id, or none has it any more.
+    /// No link has this id, for example because it has ended.
     NoLink,
 }
 
 impl StepOutcome {
-    /// Decodes the reply to a unit of [`encode_link_unit`].
+    /// Decodes the reply to a unit of [`encode_link_unit`]. Unless it is an error, it is an integer: the new version,
+    /// the negated present version if the step was outdated, or 0 without such a link.
     fn decode(reply: &Bytes) -> Result<Self> {
         match CmdError::of_reply(reply).as_ref().map(CmdError::code) {
             Some(ErrorCode::TryAgain(why)) => return Err(Error::Temporary(why.to_owned())),

@@ -39,7 +39,7 @@ pub(super) enum ReplicaJob {
     Open(u32),
     /// Delete the open replica, once the group has removed it.
     Retire(u32),
-    /// Delete the files of a replica that has no votes, or has deleted them.
+    /// Delete the files of a replica that is not open: it has never had a log, or its deletion was interrupted.
     Clear(u32),
 }
 

@@ -9,6 +9,9 @@
 //! * What has failed is a *problem* (`problems.rs`). After a pause, the task compares everything with the catalog
 //!   again.
 //!
+//! The catalog has one [`TenantRecord`] for each shard. That of a primary shard also describes its tenant. The others
+//! name their primary shard in `shard_of`, and have names of the form `tenant:group`.
+//!
 //! Invariant: this member deletes a shard only if its catalog has allocated the id, and no longer lists it. So an
 //! outdated catalog deletes nothing that is newer.
 

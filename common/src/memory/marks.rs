@@ -7,8 +7,9 @@
 //!                                                                |--- reserve ----------|
 //! ```
 //!
-//! The *reserve* is for the kernel's buffers, and for work that can neither fail nor wait. The three marks are half a
-//! reserve apart.
+//! The *reserve* is for the kernel's buffers, and for work that can neither fail nor wait. It is a range of the limit,
+//! and has nothing to do with a `Reservation`. The three marks are half a reserve apart. A fourth one, *last*, lies
+//! halfway between exhausted and the limit. A *share* is a twelfth of the headroom, and the unit of most other bounds.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 

@@ -2,8 +2,9 @@
 //! `docs/memory-reference.md` shows that table to operators.
 //!
 //! Work is admitted while the memory in use, all that is reserved but not allocated, and its own bytes stay below the
-//! mark of its rule. Gaps between keys can keep a member above that mark for long. So clients' work may also *borrow* a
-//! little of the reserve. Each need and [`Class`] borrows separately, so that no crowd can take the part of another.
+//! mark of its rule (`marks.rs`). *Gaps* are free space between keys in pages that stay resident, and they can keep a
+//! member above that mark for long. So clients' work may also *borrow* a little of the reserve, the memory above the
+//! critical mark. Each need and [`Class`] borrows separately, so that many requests of one kind cannot starve another.
 
 use quorate_keyspace::CmdError;
 
@@ -13,7 +14,10 @@ use super::sample::Sample;
 /// Work of at most this size is [small](Class::Small). That is enough for a request with 16 KB of arguments.
 const SMALL_BYTES: u64 = 72 << 10;
 
-/// What work needs memory for.
+/// The kind of work that takes a reservation. It selects a row of the policy's table. The account that reports the
+/// memory is a separate choice: see [`Purpose`](super::local::Purpose).
+///
+/// Add a new variant before `Store`. The arrays that a need indexes take their length from that variant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Need {
@@ -33,7 +37,7 @@ pub enum Need {
     Indexing,
     /// The buffers of an export, a full sync or the migration of a large key.
     Export,
-    /// Records of the change log, for a reader.
+    /// Records of the change log, for a reader. `LocalAccount::reserve` uses this need for every purpose.
     Records,
     /// The buffers of a backup that a client downloads.
     Backup,
@@ -112,7 +116,8 @@ pub(super) enum Shortage {
     WaitsForever,
 }
 
-/// Work waits only behind work of the same need and class. So a small request never waits behind large ones.
+/// The size class of a demand. Work waits only behind work of the same need and class. So a small request never waits
+/// behind large ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Class {
     Small,
@@ -270,7 +275,8 @@ fn may_borrow(marks: Marks, used_afterwards: u64, reserved: Reserved, demand: De
 
 /// Whether a request leaves the log free for small writes, which cannot overtake an entry.
 fn is_paced(marks: Marks, sample: Sample, used_afterwards: u64, reserved: Reserved, demand: Demand) -> bool {
-    // From the high mark on, entries wait for the reliefs. Each write adds to the old data that these keep.
+    // From the high mark on, entries are delayed during a relief (`shard/src/shard/engine/memory_limit.rs`). Each write
+    // adds to the old data that the relief's view keeps.
     let would_stop_entries = sample.releasing > marks.share() / 2 && used_afterwards >= marks.high();
 
     // Entries may be slowed during any relief. The cap also bounds what each follower sends to the leader at once.

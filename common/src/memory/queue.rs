@@ -94,7 +94,7 @@ impl Line {
 async fn until_hopeless(reliefs: &Reliefs, deadline: Option<Instant>) {
     let Some(deadline) = deadline else { return std::future::pending().await };
 
-    // The work before this one has waited beyond this deadline in vain.
+    // The deadline has passed while this work waited behind earlier work, which was not admitted either.
     if deadline <= Instant::now() {
         return;
     }

@@ -19,7 +19,8 @@ const BUSY_CODE_BYTES: u64 = 20 << 20;
 pub(super) struct Sample {
     /// What the allocator has handed out.
     pub(super) allocated: u64,
-    /// The rest: code, stacks, interpreters, gaps between keys, and the kernel's memory.
+    /// The rest: code, stacks, interpreters, gaps between keys, and the kernel's memory. It is in use now, unlike the
+    /// unallocated bytes of a reservation, which work is about to allocate.
     pub(super) unallocated: u64,
     /// The part of `allocated` that the running reliefs will give back.
     pub(super) releasing: u64,

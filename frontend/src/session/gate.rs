@@ -5,6 +5,11 @@
 //! through [`Check::ALL`], and must say for each whether it handles it or needs the sessions (`plain/conditions.rs`).
 //! So a new check does not compile until pools have a rule for it.
 //!
+//! Nothing forces sessions to handle a new check. Add its wait to `prepare_for` (`batch.rs`). For a refusal, also make
+//! `may_begin_run` return false, because a run of commands skips the checks of `single.rs`.
+//!
+//! A pool's gate sees only the memory of the primary shard. `ready_shard` (`plain/sharded.rs`) checks the other shards.
+//!
 //! A [`Gate`] stores no answers, so they are current after any wait.
 //!
 //! | file in `gate/` | how a session |
@@ -61,7 +66,7 @@ checks! {
     Monitors,
     /// Eviction is far behind. Commands that need memory wait for it.
     Eviction,
-    /// The memory exceeds `maxmemory`. Commands that need memory are refused.
+    /// The data exceeds `maxmemory` or another limit, and eviction cannot help. Commands that need memory are refused.
     Maxmemory,
     /// Unread replies to writes fill the tenant's local account. Writes that return values wait (`write_replies.rs`).
     WriteReplies,

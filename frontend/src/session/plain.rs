@@ -47,7 +47,8 @@ use crate::connection::state::State;
 use crate::context::Shared;
 use crate::dispatch::{Admitted, Call, Entry, Resolved, admit_in};
 
-/// The steps of a connection's two system calls: reading its requests, and sending their replies.
+/// The cost of a connection's two system calls: reading its requests, and sending their replies. Pools count work in
+/// *steps* of about 100 ns (`keyspace/src/work.rs`).
 const CONNECTION_STEPS: u64 = 40;
 
 /// Returns the pool for connections with these terms, and starts its task if it is new. `state` belongs to one such

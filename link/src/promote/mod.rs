@@ -5,7 +5,7 @@
 //! 3. It waits for the last writes, and checks that the same masters still hold all keys.
 //! 4. The link is removed, and the tenant accepts writes.
 //!
-//! If step 2 or 3 fails, the fences are lifted, and the link goes on following.
+//! If step 2 or 3 fails, the fences are lifted, and the link goes on following. If step 4 fails, the fences stay.
 
 mod fence;
 

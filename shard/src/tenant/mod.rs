@@ -17,8 +17,8 @@
 //! | `flash` | checks and changes `flash-ram` |
 //! | [`export`] | RDB files of the tenant's data |
 //!
-//! The *metadata* are the users, the settings, the link and the list of sites. Every shard has a copy, and the
-//! *primary* shard publishes its own.
+//! The *metadata* are the users, the settings, the link and the list of sites. Every shard with buckets has a
+//! copy. The *primary* shard has one even without buckets, and publishes it.
 
 pub(crate) mod cross_shard;
 pub mod export;
@@ -264,8 +264,8 @@ impl Tenant {
         self.shards.read().values().cloned().collect()
     }
 
-    /// Routes requests as the catalog says. It lists the shards `listed` besides the primary one, and `next_group` is
-    /// its next id.
+    /// Routes requests as the catalog says. `listed` are the tenant's shards in the catalog, without the primary one.
+    /// `next_group` is the id that the catalog will give its next group.
     pub fn follow_routes(&self, sharding: &Sharding, listed: &[GroupId], next_group: GroupId) {
         let Some(router) = self.router() else { return };
         let open = listed.iter().filter_map(|id| Some(self.shard(*id)?.executor().clone())).collect();

@@ -1,9 +1,9 @@
 //! Gets the buckets of a move to its target: the leader of the source proposes their adoption, and each replica fetches
 //! them as a *parcel*. `keyspace/src/keyspace/shards/moves.rs` has the steps of a move.
 //!
-//! The placer puts both shards on the same members first, so that the replica only takes pointers from the source's
-//! replica. That makes a move quick, but its safety does not depend on it: a replica without a source nearby copies the
-//! buckets from the source's leader, and applies no further entry meanwhile.
+//! The resharder puts both shards on the same members first (`cluster/src/resharder/prepare.rs`), so that the replica
+//! only takes pointers from the source's replica. That makes a move quick, but its safety does not depend on it: a
+//! replica without a source nearby copies the buckets from the source's leader, and applies no further entry meanwhile.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;

@@ -80,7 +80,7 @@ impl Router {
         }))
     }
 
-    /// The size at which a link that follows ends its next batch. It adapts to the speed of the shards.
+    /// The size at which a link that follows a source ends its next batch. It adapts to the speed of the shards.
     pub(super) fn link_window(&self) -> &AtomicUsize {
         &self.0.link_window
     }

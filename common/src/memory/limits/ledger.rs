@@ -306,7 +306,7 @@ impl Metrics {
         self.unexplained_bytes().saturating_sub(BUSY_BYTES + SESSION_FACTOR * self.local.of_tenants())
     }
 
-    /// Records them at a tick.
+    /// Records the present [`Metrics::suspect_bytes`], and how many bytes have lasted through the latest ticks.
     pub(super) fn note_unexplained(&self) {
         let mut ticks = self.ledger.ticks.lock();
         ticks.insert(0, self.suspect_bytes());

@@ -278,7 +278,8 @@ impl Metrics {
         Room::of(self.accounting.fed_room.load(Relaxed))
     }
 
-    /// Whether this member uses more memory than `maxmemory`, and eviction cannot help.
+    /// Whether a limit on data is exceeded, and eviction cannot help. That can be `maxmemory`, the quota,
+    /// `memory-limit`, `flash-max-bytes`, `index-memory` or the [limit of other members](Metrics::set_peer_limit).
     pub fn is_memory_used_up(&self) -> bool {
         self.fed_room().map_or_else(|| self.exceeds_limits(), |room| room == Room::UsedUp)
     }

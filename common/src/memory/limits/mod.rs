@@ -13,6 +13,16 @@
 //!
 //! The decisions are methods of [`Metrics`](crate::metrics::Metrics), because every member, tenant and replica has one,
 //! and released programs call them there. Their state is in `figures.rs`.
+//!
+//! So `self` has one of three roles, and many methods first test which:
+//!
+//! | `self` belongs to | test | its field `memory_limit` |
+//! |---|---|---|
+//! | the member, and so to `default` and its primary shard | `measures_process()` | `maxmemory` |
+//! | another shard of `default` | `accounting.shares_limit` | `maxmemory`, but the member's metrics decide |
+//! | another tenant, or one of its shards | `shard_sizes().is_some()` | the tenant's quota |
+//!
+//! Despite its name, that field is never the setting `memory-limit`, which `process_limit()` returns.
 
 mod code;
 mod exceeded;

@@ -2,6 +2,8 @@
 //!
 //! Sessions reject commands that need memory above the quota. The ceiling is somewhat higher, so that a script that has
 //! begun can finish, and eviction has time. `keyspace/src/state/room.rs` enforces it.
+//!
+//! In this file, *headroom* is the distance from the quota to the ceiling, and not the member's `Headroom`.
 
 use quorate_keyspace::{Ceiling, View};
 

@@ -17,7 +17,8 @@ use super::{Check, written_bytes};
 use crate::dispatch::{Admitted, Call, Resolved, SessionOp};
 use crate::session::{READ_BYTES, Session};
 
-/// Commands that wait longer for a rate cap do not run if their client disconnects.
+/// After this time in the queue of a rate cap, a session reads its socket, to notice a client that has disconnected.
+/// That client's commands then do not run.
 const PATIENCE: Duration = Duration::from_secs(1);
 /// Flags of the commands that CLIENT PAUSE WRITE delays.
 const MAY_CHANGE: u32 = flag::WRITE | flag::MAY_REPLICATE;

@@ -60,9 +60,9 @@ fn kind_of(shared: &Shared, call: &Call<'_>) -> Option<Kind> {
         && !matches!(entry.meta.group, Group::Scripting | Group::Search)
         && entry.meta.sharding != Sharding::Patterns;
 
-    // Below that level, a script's reply can be incomplete. Splitting the replies of a shared unit would then add those
-    // of other clients to it. The first argument identifies the script: its source, its digest or the name of its
-    // function.
+    // Below `EXACT_SCRIPT_REPLIES`, a script's reply can be incomplete. Splitting the replies of a shared unit would
+    // then add those of other clients to it. The first argument identifies the script: its source, its digest or the
+    // name of its function.
     let is_known_writer =
         || shared.level() >= EXACT_SCRIPT_REPLIES && shared.writing_scripts.contains(&call.request[1]);
 
@@ -123,7 +123,7 @@ fn suits_shards(shared: &Shared, terms: &Terms) -> bool {
     match router.routes() {
         // Only sessions send redirects. With several shards, `sharded.rs` looks at the leader of each shard instead.
         None => !wants_redirects(shared, terms) || router.primary().group().is_leader(),
-        // Below that level, a leader would let a unit wait for locks, and so delay all clients that share the unit.
+        // At a lower level, a leader would let a unit wait for locks, and so delay all clients that share the unit.
         Some(_) => shared.level() >= SHARED_UNITS,
     }
 }

@@ -2,7 +2,8 @@
 //!
 //! The entry has only an [`Adoption`]. Before a replica applies it, its member must offer it the [`Parcel`] with the
 //! keys. A *vacant* shard, which has no buckets, takes no part in changes of the tenant's *definitions*: settings, the
-//! link, colocation rules, users and scripts. So it gets the source's with its first buckets.
+//! link, colocation rules, users and scripts. So it gets the source's with its first buckets. The crate `shard` calls
+//! them the *metadata*.
 
 use crate::base::buckets::Buckets;
 use crate::base::error::Corrupt;

@@ -1,7 +1,10 @@
 //! Applies the entries that concern several shards: transactions, moves of buckets, and the tenant's change log.
 //!
-//! Shards never talk to each other. A member drives each protocol by proposing *steps* (`steps.rs`) to the shards'
-//! logs, and carries their replies from one shard to the next. It may repeat a step, or die between two.
+//! Shards never talk to each other. A member drives each protocol by proposing *steps* to the shards' logs, and
+//! carries their replies from one shard to the next. It may repeat a step, or die between two.
+//!
+//! A new step needs a variant and its encoding in `keyspace/src/steps.rs`, an arm in `dispatch.rs`, and a feature
+//! level. `obstacles.rs` lets every step pass, so the step itself must check the locks and the buckets that it needs.
 //!
 //! | topic | files |
 //! |---|---|

@@ -8,7 +8,10 @@
 //! | `Adopt` | target | owned by the target |
 //! | `Drop` | source | deleted on the source |
 //!
-//! The numbers of moves ascend within a tenant, so a shard ignores a repeated step.
+//! The leader of the meta group proposes `Release` and `Drop` (`cluster/src/resharding.rs`), and the source's leader
+//! proposes `Adopt` (`shard/src/tenant/moves.rs`). The numbers of moves ascend within a tenant, so a shard ignores a
+//! repeated step. If the source has become unsplittable while its buckets were closing, it forgets the move. The
+//! catalog still has that move, so `Release` is proposed again once the cause has gone.
 //!
 //! The keys do not travel through a log. The source keeps them unchanged in hidden databases, and each replica of the
 //! target takes their pointers, a [`Parcel`], from the source's replica in its process. So a move takes the same time
@@ -16,9 +19,9 @@
 //!
 //! Invariant: the source drops the keys only when no replica of the target can apply the adoption again.
 //!
-//! At a site, the shadows move in the same way, and the adoption has the cursors. They stay valid, because the list of
-//! sites changes only while each bucket has an owner, and because the target continues after the revision and the time
-//! of the source.
+//! At a site, the *shadows*, which hold the keys' merge state, move in the same way, and the adoption has the cursors
+//! (`docs/internals/sites.md`). The cursors stay valid, because the list of sites changes only while each bucket has an
+//! owner, and because the target continues after the revision and the time of the source.
 
 use std::mem::take;
 use std::sync::Arc;

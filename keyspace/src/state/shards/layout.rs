@@ -22,7 +22,7 @@ pub struct Layout {
     pub moves: u64,
     /// The move of which it is the source, until that has ended.
     pub outgoing: Option<Move>,
-    /// Whether it is the tenant's first group. That has the definitions even while it has no bucket.
+    /// Whether it is the tenant's primary shard, which has the definitions even while it has no bucket.
     pub is_home: bool,
     /// A lock has kept a waiting call from running.
     pub(crate) has_delayed_calls: bool,

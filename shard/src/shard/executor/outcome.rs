@@ -39,7 +39,8 @@ pub enum UnitOutcome {
     Ran(WriteReplies),
     /// The unit has changed nothing. Its commands may succeed later, on another shard, or one by one.
     NotRun(NotRun),
-    /// Each command of the unit gets this error. The error says whether the unit may have run.
+    /// Each command of the unit gets this error. The error says whether the unit may have run. A refusal of the leader
+    /// also ends here, unless [`NotRun::Refused`] names it, and a pool then does not retry the commands one by one.
     Failed(ExecError),
 }
 

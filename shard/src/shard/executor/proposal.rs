@@ -1,7 +1,8 @@
 //! The last part of a write, on the leader: [`Executor::write_here`] waits until a unit may enter the log, and proposes
 //! it.
 //!
-//! A unit passes these waits in this order. Most units skip all but the last.
+//! A unit passes these waits in this order. Most units skip all but the last. A *step* is a unit of a protocol between
+//! shards, such as the lock of a transaction or the release of buckets (`keyspace/src/steps.rs`).
 //!
 //! | | wait | who waits | for what | at most | holds afterwards |
 //! |---|---|---|---|---|---|
@@ -16,8 +17,9 @@
 //!
 //! A deadlock needs a circle of units, each of which holds something that the next one waits for.
 //!
-//! * Waits 1 and 2 come before the unit holds anything. Evictions go to the proposer directly. Memory is held only by
-//!   units further down this list, and by requests, which give it up if they stall.
+//! * Waits 1 and 2 come before the unit holds anything of this list. Evictions go to the proposer directly. Memory is
+//!   held by units further down this list, and by requests. A request gives it up if its client stalls, but keeps it
+//!   while its own unit waits here. So wait 2 has a timeout.
 //! * What ends wait 3 needs no unit of this list: the indexer needs only entries that are already applied.
 //! * A unit with a place or a turn goes straight to wait 6, which depends only on consensus. So it never holds one of
 //!   them while it waits for the other. Within wait 4, a unit waits only for earlier places and for locks.

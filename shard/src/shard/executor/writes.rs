@@ -113,7 +113,8 @@ impl Executor {
 
     /// Waits until a unit that has not run may succeed. Returns false at once if it must not be sent again.
     ///
-    /// Its request `began` then. `unlocks` is the engine's count of ended locks from before its last attempt.
+    /// `began` is the time of its first attempt. `unlocks` is the engine's count of ended locks from before its last
+    /// attempt.
     async fn wait_to_resend(
         &self,
         cause: &NotRun,
@@ -143,7 +144,7 @@ impl Executor {
     }
 
     /// Gives the other entries in flight the time to end, and eviction the time to make room. Returns false at once if
-    /// a request that `began` then should not be sent again.
+    /// the request should not be sent again. `began` is the time of its first attempt.
     pub(crate) async fn wait_for_larger_budget(&self, began: Instant, pauses: &mut Backoff) -> bool {
         // A full member would not admit the unit again.
         if began.elapsed() >= BUDGET_PATIENCE || self.engine.memory().is_memory_used_up() {

@@ -5,6 +5,9 @@
 //! equal that view. A query gets an [`IndexedView`]: at once if nothing has changed since the last step, and otherwise
 //! from the next step.
 //!
+//! A *rescan* builds an index from the stored keys instead, in many short slices. A new index needs one, and so do
+//! changes that a step has no memory for. An index is *incomplete* until its rescan ends.
+//!
 //! Invariant: only the holder of the exclusive lock takes changes, and it applies them before it releases the lock.
 //!
 //! | file | job |

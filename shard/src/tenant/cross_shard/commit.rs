@@ -8,8 +8,8 @@
 //! transaction is unknown.
 //!
 //! The other shards are locked in parallel. That can deadlock, so after a conflict the member locks them in ascending
-//! order. If the coordinator is not the first in that order, the attempts alternate: one gives way, and the next makes
-//! others do so.
+//! order. If the coordinator is not the first in that order, a deadlock is still possible, and the attempts alternate.
+//! In one, this transaction gives way to those that it meets; in the next, they give way to it (`precedence`).
 
 use std::collections::BTreeSet;
 
