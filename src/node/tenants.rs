@@ -253,7 +253,7 @@ impl<'a> Tenants<'a> {
         }
 
         let served = self.shards.remove(&id).map(|listed| {
-            tracing::info!(tenant = listed.record.name, "deleting the tenant's data");
+            tracing::info!(tenant = listed.record.name, "deleting the data of a shard that no longer exists");
             listed.served.shard.set_deleted();
             listed.served
         });

@@ -101,6 +101,12 @@ impl Headroom {
         &self.lines[demand.need as usize][Class::of(demand.bytes, self.marks()) as usize]
     }
 
+    /// All bytes that the work of one need has reserved.
+    #[doc(hidden)]
+    pub fn reserved_bytes(&self, need: Need) -> u64 {
+        self.books.bytes_of(need)
+    }
+
     /// Lets the work that waits ask again, because a limit of its own has more room.
     pub(super) fn note_own_room(&self) {
         self.books.room_changed.notify();
@@ -139,7 +145,7 @@ impl Headroom {
     /// The size to which the kernel's buffers of the next connection must be limited, if any.
     #[doc(hidden)]
     pub fn socket_buffer_limit(&self) -> Option<u64> {
-        self.marks()?.socket_buffer_limit(self.books.bytes_of(Need::Socket))
+        self.marks()?.socket_buffer_limit(self.reserved_bytes(Need::Socket))
     }
 }
 

@@ -33,6 +33,8 @@ pub enum Need {
     Reply,
     /// A reply that is built piece by piece.
     LongReply,
+    /// The interpreter of a script that only reads.
+    Script,
     /// A step of an indexer.
     Indexing,
     /// The buffers of an export, a full sync or the migration of a large key.
@@ -41,7 +43,7 @@ pub enum Need {
     Records,
     /// The buffers of a backup that a client downloads.
     Backup,
-    /// An open checkpoint store.
+    /// An open checkpoint store. This variant must stay the last, for [`Need::COUNT`].
     Store,
 }
 
@@ -60,6 +62,7 @@ impl Need {
             Self::Proposal => Rule::new(Allowance::Borrowing, Waits),
             Self::Reply => Rule::new(Allowance::Borrowing, Waits),
             Self::LongReply => Rule::new(Allowance::Borrowing, Fails),
+            Self::Script => Rule::new(Allowance::Borrowing, Fails),
             Self::Indexing => Rule::new(Allowance::Below(Mark::Exhausted), Fails),
             Self::Export => Rule::new(Allowance::Shares(4), WaitsForever),
             Self::Records => Rule::new(Allowance::Any, WaitsForever),

@@ -190,6 +190,13 @@ impl Reservation {
         self.change(Demand { need, bytes: self.entry.bytes + bytes, unallocated: bytes, own_limit })
     }
 
+    /// Notes that the work has freed all but this many bytes, and allocates no more for now.
+    pub fn shrink_to(&mut self, bytes: u64) {
+        let smaller = Entry { bytes: bytes.min(self.entry.bytes), unallocated: 0, ..self.entry };
+        self.books.reduce(self.entry, Some(smaller));
+        self.entry = smaller;
+    }
+
     fn change(&mut self, demand: Demand) -> Result<(), Limit> {
         self.entry = self.books.exchange(Some(self.entry), demand).map_err(limit_of)?;
         Ok(())

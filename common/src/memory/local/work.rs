@@ -65,7 +65,9 @@ struct Account {
     bytes: AtomicU64,
     /// In the account of `default`: the sum over all tenants.
     of_member: AtomicU64,
-    /// The work that waits for this account.
+    /// Held from the policy's decision until the charge shows it.
+    turn: tokio::sync::Mutex<()>,
+    /// Where the holder of the turn waits. It is not behind the work of other tenants.
     line: Line,
 }
 
@@ -86,6 +88,8 @@ impl LocalAccount {
     /// their order.
     pub async fn reserve(self: &Arc<Self>, purpose: Purpose, bytes: usize) -> Charge {
         let account = &self.work.accounts[purpose as usize];
+        let _turn = account.turn.lock().await;
+
         let demand = || {
             let used = account.bytes.load(Relaxed);
             let room = if used == 0 { u64::MAX } else { (self.work_limit() as u64).saturating_sub(used) };

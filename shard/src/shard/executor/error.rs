@@ -93,6 +93,12 @@ impl ExecError {
         }
     }
 
+    /// Whether the leader has refused a unit for lack of disk space or of memory.
+    pub(super) fn lacks_room(&self) -> bool {
+        let lacks_memory = matches!(self, Self::NotDone(Refusal::Forwarded(line)) if line.starts_with("OOM "));
+        lacks_memory || self.is_disk_full()
+    }
+
     pub(crate) fn invalid(why: impl ToString) -> Self {
         Self::NotDone(Refusal::Invalid(why.to_string()))
     }

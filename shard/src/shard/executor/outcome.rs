@@ -52,8 +52,8 @@ pub enum NotRun {
     Rejected(Rejection),
     /// It has exceeded the budget of its entry. The client gets these replies if the unit is not sent again.
     OverBudget(WriteReplies),
-    /// It has not entered the log: this member's routes or users are out of date, or the leader's disk is full. A full
-    /// disk still accepts a deletion that is sent alone.
+    /// It has not entered the log: this member's routes or users are out of date, or the leader lacks disk space or
+    /// memory for it. The leader still accepts a deletion that is sent alone.
     Refused(ExecError),
 }
 
@@ -63,7 +63,7 @@ impl UnitOutcome {
     pub(super) fn decode(unit: &Unit, result: Result<Pieces, ExecError>) -> Self {
         let mut replies = match result {
             Ok(replies) => replies,
-            Err(error) if error.is_outdated() || error.is_disk_full() => return Self::NotRun(NotRun::Refused(error)),
+            Err(error) if error.is_outdated() || error.lacks_room() => return Self::NotRun(NotRun::Refused(error)),
             Err(error) => return Self::Failed(error),
         };
 
