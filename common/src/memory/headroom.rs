@@ -57,6 +57,7 @@ impl Headroom {
         let arrival = Instant::now();
         let demand = Demand::new(need, bytes);
 
+        let _waiting = self.books.waiting_clients.add_one();
         let _turn = turns.take(need, Class::of(bytes, self.marks())).await;
         self.reserve_in(self.line_of(demand), arrival, || demand).await
     }

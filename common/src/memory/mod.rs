@@ -43,6 +43,7 @@
 //! | `limits/` | whether the data exceeds `maxmemory` or a quota, and how much to evict |
 
 mod control_group;
+mod count;
 mod figures;
 mod headroom;
 mod hold;

@@ -13,6 +13,9 @@ use super::sample::Sample;
 
 /// Work of at most this size is [small](Class::Small). That is enough for a request with 16 KB of arguments.
 const SMALL_BYTES: u64 = 72 << 10;
+/// The clients in the queue are a crowd if there is one for each this many bytes of a share. Each keeps what it has
+/// read ahead, so a larger crowd would fill the memory for which it waits.
+const CROWD_BYTES: u64 = 128 << 10;
 
 /// The kind of work that takes a reservation. It selects a row of the policy's table. The account that reports the
 /// memory is a separate choice: see [`Purpose`](super::local::Purpose).
@@ -56,14 +59,14 @@ impl Need {
         use Shortage::{Fails, Waits, WaitsForever};
 
         match self {
-            Self::SpareBuffer => Rule::new(Allowance::Below(Mark::High), Fails),
+            Self::SpareBuffer => Rule::new(Allowance::Plenty, Fails),
             Self::Socket => Rule::new(Allowance::Any, Fails),
             Self::Request => Rule::new(Allowance::Paced, Waits),
             Self::Proposal => Rule::new(Allowance::Borrowing, Waits),
             Self::Reply => Rule::new(Allowance::Borrowing, Waits),
             Self::LongReply => Rule::new(Allowance::Borrowing, Fails),
             Self::Script => Rule::new(Allowance::Borrowing, Fails),
-            Self::Indexing => Rule::new(Allowance::Below(Mark::Exhausted), Fails),
+            Self::Indexing => Rule::new(Allowance::UntilExhausted, Fails),
             Self::Export => Rule::new(Allowance::Shares(4), WaitsForever),
             Self::Records => Rule::new(Allowance::Any, WaitsForever),
             Self::Backup => Rule::new(Allowance::Shares(2), Fails),
@@ -90,8 +93,10 @@ impl Rule {
 enum Allowance {
     /// Only a limit of its own bounds it.
     Any,
-    /// All that is free below a mark.
-    Below(Mark),
+    /// All that is free below the high mark, unless a crowd of clients waits.
+    Plenty,
+    /// All that is free below the exhausted mark.
+    UntilExhausted,
     /// All that is free below the critical mark, or else a part of the reserve.
     Borrowing,
     /// Like [`Allowance::Borrowing`], but no faster than the log and the checkpoints can follow. See [`is_paced`].
@@ -100,12 +105,6 @@ enum Allowance {
     Shares(u64),
     /// Half of the free memory together. One piece of work is always admitted.
     HalfOfFree,
-}
-
-#[derive(Clone, Copy)]
-enum Mark {
-    High,
-    Exhausted,
 }
 
 /// What happens to work that is not admitted.
@@ -210,6 +209,8 @@ pub(super) struct Reserved {
     /// All bytes of the work with the same need, and of the part of it that also has the same class.
     pub(super) of_need: u64,
     pub(super) of_class: u64,
+    /// The number of clients in the queue.
+    pub(super) waiting_clients: u64,
 }
 
 /// The result of [`decide`].
@@ -254,8 +255,8 @@ fn is_allowed(allowance: Allowance, marks: Marks, sample: Sample, reserved: Rese
 
     match allowance {
         Allowance::Any => true,
-        Allowance::Below(Mark::High) => used_afterwards < marks.high(),
-        Allowance::Below(Mark::Exhausted) => used_afterwards < marks.exhausted(),
+        Allowance::Plenty => used_afterwards < marks.high() && reserved.waiting_clients <= marks.share() / CROWD_BYTES,
+        Allowance::UntilExhausted => used_afterwards < marks.exhausted(),
         Allowance::Borrowing => fits_or_borrows(),
         Allowance::Paced => fits_or_borrows() && is_paced(marks, sample, used_afterwards, reserved, demand),
         Allowance::Shares(shares) => is_first || of_need <= shares * marks.share(),
@@ -354,7 +355,7 @@ mod tests {
     /// Work of the same need and class, which has allocated nothing yet.
     fn crowd(megabytes: u64) -> Reserved {
         let bytes = megabytes * MB;
-        Reserved { unallocated: bytes, allocated: 0, of_need: bytes, of_class: bytes }
+        Reserved { unallocated: bytes, of_need: bytes, of_class: bytes, ..Reserved::default() }
     }
 
     #[test]
@@ -396,6 +397,14 @@ mod tests {
     }
 
     #[test]
+    fn connections_stop_reading_ahead_at_the_high_mark_or_behind_a_crowd() {
+        let waiting = |waiting_clients| Reserved { waiting_clients, ..Reserved::default() };
+        assert_eq!(decision(339, waiting(100), Need::SpareBuffer, 0), Decision::Admit);
+        assert_eq!(decision(340, waiting(0), Need::SpareBuffer, 0), REFUSE);
+        assert_eq!(decision(250, waiting(200), Need::SpareBuffer, 0), REFUSE);
+    }
+
+    #[test]
     fn the_first_backup_or_store_is_always_admitted() {
         for need in [Need::Backup, Need::Export, Need::Store] {
             assert_eq!(alone(399, need, 500 * MB), Decision::Admit);
@@ -429,7 +438,7 @@ mod tests {
             for (at, bits) in demands {
                 let bytes = 1 << bits;
                 let of_class = &mut of_class[at][Class::of(bytes, Some(MARKS)) as usize];
-                let reserved = Reserved { unallocated, allocated: 0, of_need: *of_class, of_class: *of_class };
+                let reserved = Reserved { unallocated, of_class: *of_class, ..Reserved::default() };
                 if decision(used_mb, reserved, needs[at], bytes) == Decision::Admit {
                     *of_class += bytes;
                     unallocated += bytes;

@@ -4,11 +4,11 @@
 //! Work waits for as long as its line moves. If the line stands still, each piece of work is refused at its own
 //! deadline. No timeout ever admits anything.
 
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::count::Count;
 use super::policy::{Class, Decision, Limit, Need, Shortage};
 use super::relief::Reliefs;
 use super::reservation::{Books, Reservation, limit_of};
@@ -23,7 +23,7 @@ const SETTLE_TIME: Duration = Duration::from_millis(500);
 pub(super) struct Line {
     /// When work has last been admitted from this line. The first in the line holds the lock, which is fair.
     last_admission: tokio::sync::Mutex<Option<Instant>>,
-    length: AtomicUsize,
+    length: Count,
 }
 
 /// Where the clients of one tenant wait for their turn to join a [`Line`].
@@ -36,23 +36,9 @@ impl Turns {
     }
 }
 
-/// Counts work in the length of its line.
-struct Place<'a>(&'a Line);
-
-impl Drop for Place<'_> {
-    fn drop(&mut self) {
-        self.0.length.fetch_sub(1, Relaxed);
-    }
-}
-
 impl Line {
     pub(super) fn is_empty(&self) -> bool {
-        self.length.load(Relaxed) == 0
-    }
-
-    fn join(&self) -> Place<'_> {
-        self.length.fetch_add(1, Relaxed);
-        Place(self)
+        self.length.get() == 0
     }
 
     /// Waits behind the earlier work, and then until `attempt` succeeds or `shortage` lets the work fail.
@@ -64,7 +50,7 @@ impl Line {
         arrival: Instant,
         mut attempt: impl FnMut() -> Result<Reservation, Decision>,
     ) -> Result<Reservation, Limit> {
-        let _place = self.join();
+        let _place = self.length.add_one();
         let mut last_admission = self.last_admission.lock().await;
 
         let outcome = match attempt() {

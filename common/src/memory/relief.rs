@@ -3,11 +3,12 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::thread::panicking;
 
 use parking_lot::Mutex;
 use quorate_raft::Signal;
+
+use super::count::{Count, Counted};
 
 /// What a relief gives back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,8 +23,8 @@ pub enum Frees {
 #[derive(Debug, Default)]
 pub(super) struct Reliefs {
     running: Mutex<Running>,
-    /// The number of [`Urgency`] guards.
-    waiters: AtomicUsize,
+    /// The tasks that wait for memory.
+    waiters: Count,
     /// Notified when the pressure may have changed, and when a [`Relief`] ends.
     pub(super) changed: Signal,
 }
@@ -40,9 +41,6 @@ pub struct Relief {
     reliefs: Arc<Reliefs>,
     number: u64,
 }
-
-/// Makes the reliefs hurry, until this is dropped.
-pub(super) struct Urgency<'a>(&'a Reliefs);
 
 impl Reliefs {
     pub(super) fn begin(self: &Arc<Self>, frees: Frees) -> Relief {
@@ -69,19 +67,13 @@ impl Reliefs {
         self.running.lock().by_number.len()
     }
 
-    pub(super) fn hurry(&self) -> Urgency<'_> {
-        self.waiters.fetch_add(1, Relaxed);
-        Urgency(self)
+    /// Makes the reliefs hurry, until the result is dropped.
+    pub(super) fn hurry(&self) -> Counted<'_> {
+        self.waiters.add_one()
     }
 
     pub(super) fn are_urgent(&self) -> bool {
-        self.waiters.load(Relaxed) > 0
-    }
-}
-
-impl Drop for Urgency<'_> {
-    fn drop(&mut self) {
-        self.0.waiters.fetch_sub(1, Relaxed);
+        self.waiters.get() > 0
     }
 }
 

@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use parking_lot::Mutex;
 use quorate_raft::Signal;
 
+use super::count::Count;
 use super::marks::{Marks, SharedMarks};
 use super::policy::{Class, Decision, Demand, Limit, Need, OwnLimit, Reserved, decide};
 use super::sample::Sampler;
@@ -23,6 +24,8 @@ pub(super) struct Books {
     sums: Mutex<Sums>,
     /// A copy of [`Sums::unallocated`], which needs no lock.
     unallocated: AtomicU64,
+    /// The clients that wait for a reservation.
+    pub(super) waiting_clients: Count,
     /// Notified when work that waits may fit.
     pub(super) room_changed: Signal,
 }
@@ -89,6 +92,8 @@ impl Sums {
             allocated: allocated_by(Need::Request) + allocated_by(Need::LongReply),
             of_need: self.of_need(entry.need),
             of_class: self.bytes[entry.need as usize][entry.class as usize],
+            // Only spare buffers depend on it, and they take no reservation.
+            waiting_clients: 0,
         }
     }
 }
@@ -98,7 +103,11 @@ impl Books {
     /// no reservation and no lock.
     #[inline]
     pub(super) fn has_plenty(&self) -> bool {
-        let reserved = Reserved { unallocated: self.unallocated.load(Relaxed), ..Reserved::default() };
+        let reserved = Reserved {
+            unallocated: self.unallocated.load(Relaxed),
+            waiting_clients: self.waiting_clients.get(),
+            ..Reserved::default()
+        };
         let demand = Demand::new(Need::SpareBuffer, 0);
         decide(self.marks.get(), self.sampler.sample(), reserved, demand) == Decision::Admit
     }

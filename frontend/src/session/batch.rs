@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use super::gate::Check;
 use super::memory::running_bytes;
 use super::merges::is_merge;
-use super::reservations::UNRESERVED_REPLY_BYTES;
+use super::reservations::{RequestWait, UNRESERVED_REPLY_BYTES};
 use super::routing::{Target, may_block};
 use super::search::Deletion;
 use super::subscribe::ends_subscriptions;
@@ -103,6 +103,7 @@ impl Session {
 
         // The copies of the requests now show in the member's sample, or are freed.
         self.request_room = None;
+        self.request_wait = RequestWait::None;
         self.end_batch(&calls);
 
         // Let the other sessions run before the caller flushes. The replies to their reads then leave in one burst, as

@@ -11,6 +11,7 @@ use quorate_keyspace::spec::flag;
 use quorate_raft::Limits;
 
 use super::Session;
+use super::reservations::RequestWait;
 use super::socket::READ_BYTES;
 use crate::dispatch::{BoxFuture, Class, Entry, Resolved, SessionOp, slices};
 use crate::server::catalog_of;
@@ -121,14 +122,17 @@ impl Session {
 
     /// Looks at an incomplete request. If it is too large, discards it, and returns its beginning and the reply.
     /// Otherwise makes room for a large argument, so that the buffer is not copied while it grows.
-    pub(super) async fn check_size(&mut self, parser: &mut Parser) -> Option<(Command, CmdError)> {
+    pub(super) fn check_size(&mut self, parser: &mut Parser) -> Option<(Command, CmdError)> {
         let mut refusal = self.refusal_for_size(parser);
         if refusal.is_none() && self.must_reserve_request(parser) {
-            // Boxed, to keep the future of every session small.
-            refusal = Box::pin(self.reserve_request(parser)).await.err();
+            refusal = self.reserve_request(parser).err();
         }
         if let Some(error) = refusal {
             return Some((parser.discard(&mut self.socket.stream.input), error));
+        }
+
+        if self.request_wait != RequestWait::None {
+            return None;
         }
 
         let input = &mut self.socket.stream.input;

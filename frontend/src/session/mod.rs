@@ -106,7 +106,7 @@ use lending::Lending;
 use listener::Open;
 use memory::QueueMemory;
 use parsing::Unread;
-use reservations::RequestRoom;
+use reservations::{RequestRoom, RequestWait};
 use routing::Route;
 use search::Deletion;
 use socket::{IDLE_READ_BYTES, READ_BYTES, Socket};
@@ -163,6 +163,7 @@ struct Session {
     /// The memory of a request that arrives or runs, and that of the replies in `out` (`reservations.rs`).
     request_room: Option<Box<RequestRoom>>,
     reply_room: Option<Reservation>,
+    request_wait: RequestWait,
     lending: Lending,
 }
 
@@ -218,6 +219,7 @@ impl Session {
             queue_memory: QueueMemory::default(),
             request_room: None,
             reply_room: None,
+            request_wait: RequestWait::None,
             lending: Lending::default(),
         };
         session.log_in(login);
@@ -227,7 +229,13 @@ impl Session {
     /// Alternates between waiting without buffers and running requests, until the connection has to be closed.
     async fn run(&mut self) -> std::io::Result<()> {
         loop {
-            let is_open = self.read(Pause::Idle).await? && self.socket.may_grow().await;
+            let is_open = if let RequestWait::Due(bytes) = self.request_wait {
+                // Thousands of sessions may wait here, so they do that without the large state of a busy one.
+                Box::pin(self.await_request_room(bytes)).await;
+                !self.client.must_leave()
+            } else {
+                self.read(Pause::Idle).await? && self.socket.may_grow().await
+            };
             if !is_open {
                 return Ok(());
             }
@@ -236,6 +244,10 @@ impl Session {
             let is_open = Box::pin(self.run_until_idle()).await?;
             if !is_open {
                 return Ok(());
+            }
+
+            if self.request_wait != RequestWait::None {
+                continue;
             }
 
             self.free_while_idle();
@@ -259,15 +271,16 @@ impl Session {
         self.route = Route::default();
     }
 
-    /// Runs requests until the client has sent nothing for a while, a pool can take over, or the member needs the
-    /// buffers. Returns false if the connection has to be closed.
+    /// Runs requests until the client has sent nothing for a while, a pool can take over, or the member lacks memory
+    /// for the buffers. Returns false if the connection has to be closed.
     async fn run_until_idle(&mut self) -> std::io::Result<bool> {
         let mut parser = Parser::default();
         let mut batch = Vec::new();
 
         // An idle connection reads into a small buffer. If that is full, more may wait, and belongs into the same
         // batch. If this read finds the end of the connection instead, the next one finds it again.
-        if self.socket.stream.input.len() >= IDLE_READ_BYTES && self.headroom().has_plenty() {
+        let is_full = self.socket.stream.input.len() >= IDLE_READ_BYTES;
+        if is_full && self.request_wait == RequestWait::None && self.headroom().has_plenty() {
             self.socket.read(READ_BYTES).now_or_never().transpose()?;
         }
 
@@ -278,7 +291,12 @@ impl Session {
                 return Ok(false);
             }
 
-            // Only between two requests can the session drop its parser and its buffers.
+            // A request that waits for memory is still whole in the read buffer, so it needs no parser meanwhile.
+            if self.request_wait != RequestWait::None {
+                return Ok(true);
+            }
+
+            // Only between two requests can the session drop its buffers.
             let is_between_requests = self.socket.stream.input.is_empty() && parser.is_idle();
             if is_between_requests && (self.lending.is_due() || !self.headroom().has_plenty()) {
                 return Ok(true);
@@ -312,7 +330,7 @@ impl Session {
             let mut refusal = None;
             if batch.is_empty()
                 && protocol_error.is_none()
-                && let Some((beginning, error)) = self.check_size(parser).await
+                && let Some((beginning, error)) = self.check_size(parser)
             {
                 batch.push(beginning);
                 refusal = Some(error);

@@ -14,6 +14,7 @@
 use std::pin::Pin;
 use std::time::Duration;
 
+use bytes::BytesMut;
 use quorate_common::memory::{Headroom, Limit, Need, Reservation, no_room_for_request};
 use quorate_common::resp::Parser;
 #[cfg(madsim)]
@@ -23,7 +24,8 @@ use quorate_shard::shard::executor::ANSWER_BYTES;
 use tokio::time::{Instant, Sleep, sleep};
 
 use super::Session;
-use super::socket::{IDLE_READ_BYTES, READ_BYTES};
+use super::socket::{IDLE_READ_BYTES, KEEP_INPUT_BYTES, READ_BYTES};
+use crate::connection::memory::Part;
 use crate::connection::state::ReplyMode;
 
 /// With plenty of memory, a connection may receive this much of a request without a reservation.
@@ -41,13 +43,31 @@ const PROGRESS_TIME: Duration = Duration::from_secs(1);
 /// The reservation of a request, from its first bytes until it has run.
 pub(super) struct RequestRoom {
     reservation: Reservation,
+    /// The read buffer and the reservation together, when that was made.
+    planned_bytes: u64,
     /// Ends when the client counts as stalled.
     stall_timer: Pin<Box<Sleep>>,
     /// The bytes that had arrived when the timer was set.
     arrived_bytes: usize,
 }
 
+/// How far an incomplete request is with its wait for memory.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum RequestWait {
+    #[default]
+    None,
+    /// It has to wait for this many bytes.
+    Due(u64),
+    Refused,
+}
+
 impl RequestRoom {
+    fn new(reservation: Reservation, input: &BytesMut) -> Box<Self> {
+        let planned_bytes = input.capacity() as u64 + reservation.bytes();
+        let stall_timer = Box::pin(sleep(PROGRESS_TIME));
+        Box::new(Self { reservation, planned_bytes, stall_timer, arrived_bytes: input.len() })
+    }
+
     fn note_arrived(&mut self, bytes: usize) {
         if bytes >= self.arrived_bytes + PROGRESS_BYTES {
             self.arrived_bytes = bytes;
@@ -90,11 +110,14 @@ impl Session {
 
         // Without a header, there is no size. The parser's own limits bound a header, and an inline command.
         let is_announced = !parser.is_idle() && parser.announced() != (0, 0);
-        is_announced && (self.socket.stream.input.len() >= UNRESERVED_REQUEST_BYTES || !self.headroom().has_plenty())
+        let is_large = self.socket.stream.input.len() >= UNRESERVED_REQUEST_BYTES;
+        let is_refused = self.request_wait == RequestWait::Refused;
+        is_announced && (is_large || is_refused || !self.headroom().has_plenty())
     }
 
-    /// Waits until the member has the memory for all that the incomplete request has announced.
-    pub(super) async fn reserve_request(&mut self, parser: &Parser) -> Result<(), CmdError> {
+    /// Reserves the memory for all that the incomplete request has announced. If that needs a wait, the session must
+    /// read no further, and call [`Session::await_request_room`]. Fails if that wait has been in vain.
+    pub(super) fn reserve_request(&mut self, parser: &Parser) -> Result<(), CmdError> {
         let (argument_bytes, buffer_bytes) = parser.announced();
         let input = &self.socket.stream.input;
         let arrived_bytes = input.len();
@@ -102,17 +125,46 @@ impl Session {
         let bytes = missing_buffer.saturating_add(REQUEST_COPIES * argument_bytes) as u64;
 
         if let Some(room) = &mut self.request_room
-            && room.reservation.expect(bytes).is_ok()
+            && room.reservation.expect(bytes.max(room.planned_bytes.saturating_sub(input.capacity() as u64))).is_ok()
         {
             room.note_arrived(arrived_bytes);
             return Ok(());
         }
 
-        self.request_room = None;
-        let reservation = self.await_reservation(Need::Request, bytes).await.map_err(|_| no_room_for_request(bytes))?;
-        let stall_timer = Box::pin(sleep(PROGRESS_TIME));
-        self.request_room = Some(Box::new(RequestRoom { reservation, stall_timer, arrived_bytes }));
+        let has_outgrown_room = self.request_room.take().is_some();
+        let was_refused = std::mem::take(&mut self.request_wait) == RequestWait::Refused;
+        if was_refused {
+            return Err(no_room_for_request(bytes));
+        }
+
+        match self.headroom().try_reserve(Need::Request, bytes) {
+            Ok(reservation) => self.request_room = Some(RequestRoom::new(reservation, input)),
+            // A request with many arguments shows its size little by little, and must not wait again for each of them.
+            Err(_) if has_outgrown_room => {
+                let with_growth = (2 * bytes).min(self.headroom().share() as u64 / 2);
+                self.request_wait = RequestWait::Due(bytes.max(with_growth));
+            }
+            Err(_) => self.request_wait = RequestWait::Due(bytes),
+        }
         Ok(())
+    }
+
+    /// Waits for the memory of the incomplete request. The session then parses that request again.
+    pub(super) async fn await_request_room(&mut self, bytes: u64) {
+        self.free_output();
+        self.client.charge(Part::Batch, 0);
+
+        // The wait shrinks the buffer, which then has to grow by that much more.
+        let input = &self.socket.stream.input;
+        let spare_bytes = (input.capacity() - input.len()).min(KEEP_INPUT_BYTES);
+
+        self.request_wait = match self.await_reservation(Need::Request, bytes + spare_bytes as u64).await {
+            Ok(reservation) => {
+                self.request_room = Some(RequestRoom::new(reservation, &self.socket.stream.input));
+                RequestWait::None
+            }
+            Err(_) => RequestWait::Refused,
+        };
     }
 
     /// Leaves the reservation of a stalled request to others. The request reserves again when more of it arrives.
@@ -166,9 +218,6 @@ impl Session {
             self.request_room.is_none() && self.reply_room.is_none(),
             "invariant: a session holds no reservation while it waits for one"
         );
-        if let Ok(reservation) = self.headroom().try_reserve(need, bytes) {
-            return Ok(reservation);
-        }
 
         // Thousands may wait, so each keeps only the input that it has.
         self.socket.stream.compact_input(&self.client);

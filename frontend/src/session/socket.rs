@@ -36,7 +36,7 @@ pub(super) const READ_BYTES: usize = 16 << 10;
 /// The read buffer of an idle connection.
 pub(super) const IDLE_READ_BYTES: usize = 512;
 /// A read buffer that has held more is freed when it is empty.
-const KEEP_INPUT_BYTES: usize = 64 << 10;
+pub(super) const KEEP_INPUT_BYTES: usize = 64 << 10;
 
 /// A connection with its read buffer.
 pub(super) struct BufferedStream {
