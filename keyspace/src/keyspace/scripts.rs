@@ -37,6 +37,18 @@ const LONG_LOADS: u64 = 100 * LONG;
 /// Makes a transaction start again, after readers have got the state before it. No client sees it.
 pub(super) const NEEDS_VIEW: CmdError = CmdError::fixed("ERR the transaction takes long");
 
+/// One run of a script.
+#[derive(Clone, Copy)]
+struct Attempt<'a> {
+    db: u16,
+    /// The place of a key that the caller has already hashed.
+    known: Option<Place<'a>>,
+    seed: u64,
+    /// The work that this run may do, and the script's whole limit. A run with a smaller budget is a trial.
+    budget: u64,
+    limit: u64,
+}
+
 impl KeyspaceState {
     /// Adds a script to the cache, if it compiles.
     pub(super) fn keep_script(&mut self, source: &[u8]) {
@@ -78,13 +90,13 @@ impl KeyspaceState {
         }
         let (rng, mut reply) = (self.rng.clone(), Vec::new());
         let budget = if self.show.is_some() { limit.min(LONG) } else { limit };
-        let (mut ended, mut calls) =
-            self.attempt_script(&invocation, (db, known), seed, [budget, limit], out, &mut reply);
+        let attempt = Attempt { db, known, seed, budget, limit };
+        let (mut ended, mut calls) = self.attempt_script(&invocation, attempt, out, &mut reply);
         if ended == Err(End::Budget) && budget < limit {
             // Invariant: the state is that after a single run, whether anybody wants to see an earlier one or not.
             self.rng = rng;
             self.show_before_script()?;
-            (ended, calls) = self.attempt_script(&invocation, (db, known), seed, [limit, limit], out, &mut reply);
+            (ended, calls) = self.attempt_script(&invocation, Attempt { budget: limit, ..attempt }, out, &mut reply);
         }
         let may_be_undone = self.rollback.is_some() || self.guard || self.in_link;
         self.effects.script(calls, !may_be_undone);
@@ -106,12 +118,11 @@ impl KeyspaceState {
     fn attempt_script(
         &mut self,
         invocation: &Invocation<'_>,
-        (db, known): (u16, Option<Place<'_>>),
-        seed: u64,
-        [budget, limit]: [u64; 2],
+        attempt: Attempt<'_>,
         out: &ReplyBuf,
         reply: &mut Vec<u8>,
     ) -> (Result<u64, End>, ScriptCalls) {
+        let Attempt { db, known, seed, budget, limit } = attempt;
         let calls = self.effects.begin_script(!out.is_muted() && !self.account.is_muted);
         let is_alone = !self.account.is_atomic;
         if is_alone {

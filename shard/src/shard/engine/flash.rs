@@ -186,7 +186,7 @@ impl Tier {
     }
 
     /// Records the size of the shard. Returns whether the other shards should check their budgets.
-    fn note_data(&self, (bytes, buckets): (u64, u64)) -> bool {
+    fn note_data(&self, bytes: u64, buckets: u64) -> bool {
         let more = buckets.wrapping_sub(self.buckets.swap(buckets, Relaxed));
         self.tenant.buckets.fetch_add(more, Relaxed);
         let change = bytes.wrapping_sub(self.data.swap(bytes, Relaxed));
@@ -197,7 +197,7 @@ impl Tier {
 
 impl Drop for Tier {
     fn drop(&mut self) {
-        self.note_data((0, 0));
+        self.note_data(0, 0);
     }
 }
 
@@ -286,9 +286,11 @@ impl Engine {
     #[inline]
     pub(super) fn note_share(&self, view: &View) {
         let has_ram = view.settings().get(Setting::FlashRam) > 0;
-        let part = if has_ram { (view.data_bytes(), view.layout().buckets.count_ones().into()) } else { (0, 0) };
-        let is_new = |tier: &Tier| (tier.data.load(Relaxed), tier.buckets.load(Relaxed)) != part;
-        if self.tier.as_ref().is_some_and(|tier| is_new(tier) && tier.note_data(part)) {
+        let bytes = if has_ram { view.data_bytes() } else { 0 };
+        let buckets = if has_ram { view.layout().buckets.count_ones().into() } else { 0 };
+
+        let is_new = |tier: &Tier| tier.data.load(Relaxed) != bytes || tier.buckets.load(Relaxed) != buckets;
+        if self.tier.as_ref().is_some_and(|tier| is_new(tier) && tier.note_data(bytes, buckets)) {
             self.memory.memory_pressure().notify();
         }
     }

@@ -92,9 +92,9 @@ fn buckets_of_unknown_shards_count_like_the_known_ones() {
     let shard =
         || Engine::new(Keyspace::new(1, [0, 0]), Arc::new(SystemEnv), Arc::default()).with_flash(tenant.clone());
     let (first, second) = (shard(), shard());
-    first.tier.as_ref().unwrap().note_data((100, 32));
+    first.tier.as_ref().unwrap().note_data(100, 32);
     assert_eq!(tenant.whole_data(), 400);
-    second.tier.as_ref().unwrap().note_data((50, 96));
+    second.tier.as_ref().unwrap().note_data(50, 96);
     assert_eq!(tenant.whole_data(), 150);
     drop(second);
     assert_eq!(tenant.whole_data(), 400);
