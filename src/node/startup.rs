@@ -243,7 +243,7 @@ impl BoundMember {
         node.watch_file(move || flash.pending_transfer());
 
         let headroom = self.member.metrics.local.headroom().clone();
-        node.limit_answers(move |bytes| bytes <= headroom.share() || !headroom.is_exhausted());
+        node.limit_answers(move |bytes| headroom.may_receive(bytes));
         Ok(node)
     }
 

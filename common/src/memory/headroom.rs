@@ -286,6 +286,14 @@ impl Headroom {
         self.marks().is_some_and(|marks| self.used_bytes() >= marks.exhausted())
     }
 
+    /// Whether the leader's answer to a read may grow to this size. Hundreds of answers can arrive in parts at once,
+    /// and each reserves only when it is complete.
+    #[doc(hidden)]
+    pub fn may_receive(&self, bytes: usize) -> bool {
+        let is_small = Class::of(bytes as u64, self.marks()) == Class::Small;
+        is_small || self.marks().is_none() || self.last_bytes() > self.share() as u64 / 2
+    }
+
     /// Whether even small requests get no memory, except for one at a time.
     #[doc(hidden)]
     pub fn is_past_last_mark(&self) -> bool {

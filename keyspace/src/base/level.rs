@@ -231,7 +231,7 @@ pub const SEARCH: Level = 7;
 pub(crate) const CHARGED_COPIES: Level = 8;
 
 /// From this level on, the entry's budget covers all memory that grows with the work of a script, and an excess undoes
-/// the script.
+/// the script. It also bounds what a command takes to compute its result (`reply/scratch.rs`).
 pub(crate) const CHARGED_SCRIPTS: Level = 8;
 
 /// From this level on, members name the limit behind each `-OOM`. It changes no result.

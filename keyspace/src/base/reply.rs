@@ -6,6 +6,8 @@
 //!
 //! Every handler gets a buffer, so the buffer also holds the meter for the work of its command.
 
+pub(crate) mod scratch;
+
 use std::fmt;
 use std::sync::Arc;
 

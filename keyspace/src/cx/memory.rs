@@ -19,6 +19,7 @@ use crate::base::error::CmdError;
 use crate::base::level;
 use crate::base::meter::Meter;
 use crate::base::reply::ReplyBuf;
+use crate::base::reply::scratch::Scratch;
 use crate::base::settings::Setting;
 use crate::state::keyspace_state::KeyspaceState;
 use crate::state::sites::shadow::ELEMENT_BYTES;
@@ -145,6 +146,11 @@ impl WriteCx<'_> {
     /// Whether a command that fails for lack of memory runs again in a later entry, with more of it.
     pub(crate) fn may_defer(&self) -> bool {
         self.state.entry_budget.is_shared()
+    }
+
+    /// The working memory of the command.
+    pub(crate) fn scratch(&self) -> Scratch {
+        Scratch::of_write(self.state.entry_budget.left(), self.group().level)
     }
 
     /// The bytes that the command may still create.

@@ -317,6 +317,26 @@ fn thousands_of_clients_of_a_sharded_tenant_wait_their_turn() {
     crowd_reads_and_writes(1, "", |member| log_in(member, "sharded"));
 }
 
+#[test]
+fn long_reads_of_many_clients_of_a_follower_stay_below_the_limit() {
+    let cluster = group(3, "--maxmemory 200mb --memory-limit 400mb --appendfsync no --write-timeout 60s");
+    let follower = &cluster.members[(cluster.leader() + 1) % 3];
+    let mut conn = follower.conn();
+    write(&mut conn, "key", 0..100);
+    let keys = Vec::from_iter((0..500).map(|number| format!("key{}:{}", number / 100, number % 100)));
+    let request = [vec!["MGET".to_owned()], keys].concat();
+
+    all_at_once(connections(follower, 300), |_, mut conn| {
+        // The member may close the connection, or refuse the read.
+        let _ = (0..3).try_for_each(|_| conn.call(&request).map(drop));
+    });
+
+    assert_eq!(follower.conn().call(&request).unwrap().items().len(), 500);
+    for member in &cluster.members {
+        assert_peak_below_limit(&mut member.conn());
+    }
+}
+
 /// The bytes in the kernel's queues of all connections that a member has accepted on this port.
 fn queued_in_kernel(port: u16) -> u64 {
     let table = std::fs::read_to_string("/proc/net/tcp").unwrap();

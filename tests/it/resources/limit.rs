@@ -110,3 +110,28 @@ fn generated_scripts_stay_within_the_headroom() {
     }
     assert_peak_below_limit(&mut conn);
 }
+
+#[test]
+fn what_a_command_takes_to_compute_its_result_stays_within_the_headroom() {
+    const SETS: usize = 6;
+    const MEMBERS: usize = 300_000;
+    let cluster = group(1, "--maxmemory 100mb --memory-limit 275mb --appendfsync no");
+    let mut conn = cluster.members[0].conn();
+
+    for first in (0..SETS * MEMBERS).step_by(5000) {
+        let mut words = vec!["SADD".to_owned(), format!("set{}", first / MEMBERS)];
+        words.extend((first..first + 5000).map(|number| format!("user:{number}")));
+        assert_eq!(conn.call(&words).unwrap(), Value::Int(5000));
+    }
+    ok(&mut conn, &format!("SET text {}", "x".repeat(10_000)));
+
+    let all_sets = "6 set0 set1 set2 set3 set4 set5";
+    for line in [format!("ZUNION {all_sets}"), format!("ZUNIONSTORE union {all_sets}"), "LCS text text LEN".to_owned()]
+    {
+        let reply = conn.cmd(&line).unwrap();
+        assert!(reply.error().is_some_and(|error| error.starts_with("OOM")), "{line}: {:?}", reply.error());
+    }
+    assert_eq!(conn.cmd("ZINTERCARD 2 set0 set1").unwrap(), Value::Int(0));
+    assert_eq!(conn.cmd("ZUNION 2 set0 set0").unwrap().items().len(), MEMBERS);
+    assert_peak_below_limit(&mut conn);
+}

@@ -195,13 +195,20 @@ fn sort(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result
 fn sort_ro(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let key = args.next()?;
     let options = Options::parse(args, false, cx.db(), cx.user())?;
-    match cx.get(key) {
-        Some(item) => reply(item, &options, cx, out),
-        None => {
-            out.array(0);
-            Ok(())
-        }
+    let Some(item) = cx.get(key) else {
+        out.array(0);
+        return Ok(());
+    };
+
+    // Each element is listed and sorted. Without an order, only those within the limit are listed.
+    let elements = count(item.value())?;
+    let is_sorted = options.order(item.value(), Source::in_script(cx)).is_some();
+    let listed = if is_sorted { elements } else { limited(options.limit, elements).len() };
+    if !out.scratch(cx.group().level).may_hold(listed.saturating_mul(2 * ENTRY)) {
+        out.refuse_scratch();
+        return Ok(());
     }
+    reply(item, &options, cx, out)
 }
 
 /// BY looks up a key for each element, and each GET one for each element of the result.

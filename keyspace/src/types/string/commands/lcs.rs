@@ -129,6 +129,11 @@ pub(super) fn lcs(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> R
         return Err(TOO_LARGE);
     }
     out.meter().charge(2 * cells)?;
+    if !out.scratch(cx.group().level).may_hold(4 * cells as usize) {
+        out.refuse_scratch();
+        return Ok(());
+    }
+
     let (a, b) = (a.whole(), b.whole());
     let table = Table::of(&a, &b);
     let length = i64::from(table.at(a.len(), b.len()));

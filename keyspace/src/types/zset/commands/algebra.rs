@@ -8,6 +8,7 @@ use crate::base::level::{self, Level};
 use crate::base::meter::{Meter, cost};
 use crate::base::number;
 use crate::base::reply::ReplyBuf;
+use crate::base::reply::scratch::Scratch;
 use crate::base::settings::Setting;
 use crate::cx::{ReadCx, WriteCx};
 use crate::effects::Event;
@@ -27,6 +28,17 @@ enum Operation {
 
 /// A member of a set or a sorted set, and its score.
 type Entry<'a> = (Member<'a>, f64);
+
+/// The working memory for a member that a union has gathered, and for one of a result. Each includes the copies that
+/// growing and sorting make. These decide whether a command succeeds, so all builds must agree on them.
+const GATHERED_BYTES: usize = 120;
+const RESULT_BYTES: usize = 100;
+
+/// The limits of a result.
+struct Bound<'s> {
+    most_members: usize,
+    scratch: &'s mut Scratch,
+}
 
 /// A value that takes part. The members of sets have the score 1.
 #[derive(Clone, Copy)]
@@ -220,28 +232,29 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// The members of the result in any order. Returns an error if there are more than `most`.
-    fn run(mut self, hasher: &Hasher, most: usize, meter: &mut Meter) -> Result<Vec<Entry<'a>>, CmdError> {
+    /// The members of the result in any order. Returns an error if they exceed the bound.
+    fn run(mut self, hasher: &Hasher, bound: Bound<'_>, meter: &mut Meter) -> Result<Vec<Entry<'a>>, CmdError> {
         if self.operation != Operation::Difference {
             // Also the order in which scores are added.
             self.sources.sort_by_key(|(source, _)| source.len());
         }
         let found = match self.operation {
-            Operation::Union => self.union(hasher, most, meter),
-            Operation::Intersection => self.intersection(most, meter),
-            Operation::Difference => self.difference(most, meter),
+            Operation::Union => self.union(hasher, bound, meter),
+            Operation::Intersection => self.intersection(bound, meter),
+            Operation::Difference => self.difference(bound, meter),
         };
         meter.check().and(found)
     }
 
     /// Gathers the members with their hashes, and merges them each time that their number has doubled. So the memory
     /// follows the distinct members, even if the same source comes many times.
-    fn union(&self, hasher: &Hasher, most: usize, meter: &mut Meter) -> Result<Vec<Entry<'a>>, CmdError> {
+    fn union(&self, hasher: &Hasher, bound: Bound<'_>, meter: &mut Meter) -> Result<Vec<Entry<'a>>, CmdError> {
         /// So many are gathered before the first merge.
         const FEW: usize = 4096;
         let (mut all, mut merged) = (Vec::new(), 0);
         for (source, weight) in &self.sources {
-            if merged.max(source.len()) > most {
+            let gathered_bytes = (all.len() + source.len()) * GATHERED_BYTES;
+            if merged.max(source.len()) > bound.most_members || !bound.scratch.may_hold(gathered_bytes) {
                 return Err(CmdError::TOO_MUCH_MEMORY);
             }
             let entries =
@@ -255,7 +268,7 @@ impl<'a> Call<'a> {
             }
         }
         self.merge(&mut all);
-        collected(all.into_iter().map(|(_, entry)| entry), most)
+        collected(all.into_iter().map(|(_, entry)| entry), bound)
     }
 
     /// Combines the scores of each member in the order of the sources. Sorting is fast, because large sources come in
@@ -271,7 +284,7 @@ impl<'a> Call<'a> {
         });
     }
 
-    fn intersection(&self, most: usize, meter: &mut Meter) -> Result<Vec<Entry<'a>>, CmdError> {
+    fn intersection(&self, bound: Bound<'_>, meter: &mut Meter) -> Result<Vec<Entry<'a>>, CmdError> {
         let Some(((smallest, weight), others)) = self.sources.split_first() else { return Ok(Vec::new()) };
         let others: Vec<_> = others.iter().map(|(source, weight)| (*source, *weight, source.cost_to_find())).collect();
         let common = smallest.iter().map_while(|(member, score)| {
@@ -284,10 +297,10 @@ impl<'a> Call<'a> {
             );
             meter.allows(cost::VISIT).then(|| Some((member, score?)))
         });
-        collected(common.flatten().take(self.limit), most)
+        collected(common.flatten().take(self.limit), bound)
     }
 
-    fn difference(&self, most: usize, meter: &mut Meter) -> Result<Vec<Entry<'a>>, CmdError> {
+    fn difference(&self, bound: Bound<'_>, meter: &mut Meter) -> Result<Vec<Entry<'a>>, CmdError> {
         let Some(((first, _), others)) = self.sources.split_first() else { return Ok(Vec::new()) };
         let all: usize = self.sources.iter().map(|(source, _)| source.len()).sum();
         meter.charge_each(first.len(), cost::VISIT)?;
@@ -298,7 +311,7 @@ impl<'a> Call<'a> {
                     meter.allows(price + cost::name(member.len())) && source.get(member).is_none()
                 })
             };
-            return collected(first.iter().filter(|entry| is_missing(&entry.0)), most);
+            return collected(first.iter().filter(|entry| is_missing(&entry.0)), bound);
         }
         let mut marks = vec![true; first.len()];
         let found = others.iter().flat_map(|(source, _)| source.iter());
@@ -307,14 +320,37 @@ impl<'a> Call<'a> {
         for position in found.filter_map(|(member, _)| first.position(&member)) {
             marks[position] = false;
         }
-        collected(first.iter().zip(marks).filter_map(|(entry, marked)| marked.then_some(entry)), most)
+        collected(first.iter().zip(marks).filter_map(|(entry, marked)| marked.then_some(entry)), bound)
     }
 }
 
-/// Collects the members of a result, unless there are more than `most`.
-fn collected<'a>(entries: impl Iterator<Item = Entry<'a>>, most: usize) -> Result<Vec<Entry<'a>>, CmdError> {
-    let found: Vec<_> = entries.take(most.saturating_add(1)).collect();
-    if found.len() > most { Err(CmdError::TOO_MUCH_MEMORY) } else { Ok(found) }
+/// Collects the members of a result, unless they exceed the bound.
+fn collected<'a>(entries: impl Iterator<Item = Entry<'a>>, bound: Bound<'_>) -> Result<Vec<Entry<'a>>, CmdError> {
+    let mut found = Vec::new();
+    for entry in entries {
+        if found.len() == bound.most_members || !bound.scratch.may_hold(found.len() * RESULT_BYTES) {
+            return Err(CmdError::TOO_MUCH_MEMORY);
+        }
+        found.push(entry);
+    }
+    Ok(found)
+}
+
+/// Runs the call of a read. Returns `None` if its working memory was refused; `out` then has that error.
+fn run_read<'a>(
+    cx: &ReadCx<'_>,
+    call: Call<'a>,
+    most_members: usize,
+    out: &mut ReplyBuf,
+) -> Result<Option<Vec<Entry<'a>>>, CmdError> {
+    let mut scratch = out.scratch(cx.group().level);
+    let entries = call.run(cx.hasher(), Bound { most_members, scratch: &mut scratch }, out.meter());
+
+    if scratch.is_refused() {
+        out.refuse_scratch();
+        return Ok(None);
+    }
+    entries.map(Some)
 }
 
 fn reply(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf, operation: Operation) -> Result<(), CmdError> {
@@ -322,7 +358,7 @@ fn reply(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf, operation: Op
     let scores = Scores::with(call.with_scores, out);
     // A result in a reply has the limit of a result that is stored.
     let most = cx.settings().limit(Setting::WriteMemoryLimit) / ELEMENT;
-    let entries = call.run(cx.hasher(), most, out.meter())?;
+    let Some(entries) = run_read(cx, call, most, out)? else { return Ok(()) };
     out.meter().charge_each(entries.len(), cost::FIND)?;
     put_entries(out, in_order(entries).into_iter(), scores);
     Ok(())
@@ -339,7 +375,8 @@ fn store(
     let steps = Call::parse(&mut args.clone(), operation, Purpose::Store, cx.group().level, |key| cx.get(key))?.steps();
     cx.reserve_work(steps, out.meter())?;
     let call = Call::parse(args, operation, Purpose::Store, cx.group().level, |key| cx.get(key))?;
-    let entries = call.run(&cx.group().hasher, cx.memory_left() / ELEMENT, out.meter())?;
+    let bound = Bound { most_members: cx.memory_left() / ELEMENT, scratch: &mut cx.scratch() };
+    let entries = call.run(&cx.group().hasher, bound, out.meter())?;
     Stored::of(cx, &entries, out.meter())?.put(cx, destination, event, out)
 }
 
@@ -357,8 +394,9 @@ fn zdiff(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(),
 
 fn zintercard(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let call = Call::parse(args, Operation::Intersection, Purpose::Count, cx.group().level, |key| cx.get(key))?;
-    let len = call.run(cx.hasher(), usize::MAX, out.meter())?.len();
-    out.len(len);
+    if let Some(entries) = run_read(cx, call, usize::MAX, out)? {
+        out.len(entries.len());
+    }
     Ok(())
 }
 
