@@ -48,6 +48,7 @@ pub async fn direct(first: &Arc<Run>) -> Figures {
         }
     }
     if let Some(name) = plan.scenario {
+        until_all_have_their_first_copy(&sites).await;
         scenarios::named(name.0).play(first).await;
     } else {
         tasks.push(operator.spawn(operate(sites.clone())));
@@ -97,6 +98,20 @@ pub async fn direct(first: &Arc<Run>) -> Figures {
         }
     }
     figures
+}
+
+/// Sites without data have converged as soon as they have joined, but they refuse commands until their first copy ends.
+async fn until_all_have_their_first_copy(sites: &[Arc<Run>]) {
+    let trace = &sites[0].trace;
+    let deadline = trace.now() + SETTLED;
+    let is_joining = |site: &Arc<Run>| {
+        let shards = site.shards();
+        shards.0.iter().any(|view| view.sites().is_some_and(|sites| sites.is_joining()))
+    };
+
+    while sites.iter().any(is_joining) && trace.now() < deadline {
+        sleep(PAUSE).await;
+    }
 }
 
 /// Waits until the clusters are sites that have all of each other's writes, and stay so for a time. Returns their
