@@ -12,6 +12,7 @@
 
 use std::future::ready;
 
+use bytes::BytesMut;
 use quorate_common::config::ReadMode;
 use quorate_keyspace::flash::{Misses, try_without_io};
 use quorate_keyspace::reply::ReplyBuf;
@@ -28,6 +29,19 @@ impl Attempt<ReadReplies> {
     #[inline]
     pub(super) fn answered(commands: u32) -> Self {
         Self::Done(Ok(ReadReplies::in_buffer(commands)))
+    }
+}
+
+/// A buffer keeps at most this much unused memory while its reads wait.
+const SPARE_BUFFER_BYTES: usize = 16 << 10;
+
+/// Frees the room that dropped replies have taken in a buffer. Their reads wait next, and thousands may do so at once.
+#[cold]
+fn free_dropped_replies(out: &mut ReplyBuf) {
+    if out.capacity() > 2 * out.bytes().len() + SPARE_BUFFER_BYTES {
+        let is_muted = out.is_muted();
+        *out = ReplyBuf::over(BytesMut::from(out.bytes()), out.proto());
+        out.mute(is_muted);
     }
 }
 
@@ -179,6 +193,7 @@ impl Executor {
         }
 
         reads.out.truncate(mark);
+        free_dropped_replies(reads.out);
         if answered == 0 { Quick::Long } else { Quick::Unconfirmed }
     }
 
