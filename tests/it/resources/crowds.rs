@@ -249,11 +249,12 @@ fn busy_tenants_do_not_make_each_others_moderate_replies_fail() {
 
 /// Each of many clients sends a request, and only then do they read their replies. A bystander's small requests must
 /// get through meanwhile.
-fn crowd_reads_and_writes(members: usize, settings: &str, connect: impl Fn(&Member) -> Conn + Sync) {
+fn crowd_reads_and_writes(members: usize, connect: impl Fn(&Member) -> Conn + Sync) {
     const CLIENTS: usize = 5000;
     const THREADS: usize = 20;
     raise_open_files_limit();
-    let cluster = group(members, &format!("--maxmemory 200mb --memory-limit 400mb --appendfsync no {settings}"));
+    let cluster =
+        group(members, "--maxmemory 200mb --memory-limit 400mb --maxmemory-policy allkeys-lru --appendfsync no");
     let leader = &cluster.members[cluster.leader()];
     let entrance = &cluster.members[(cluster.leader() + 1) % members];
     create(leader, "sharded --shards 4 --maxmemory 150mb");
@@ -304,17 +305,17 @@ fn crowd_reads_and_writes(members: usize, settings: &str, connect: impl Fn(&Memb
 
 #[test]
 fn thousands_of_clients_with_large_values_wait_their_turn() {
-    crowd_reads_and_writes(1, "--maxmemory-policy allkeys-lru", Member::conn);
+    crowd_reads_and_writes(1, Member::conn);
 }
 
 #[test]
 fn thousands_of_clients_of_a_follower_wait_their_turn() {
-    crowd_reads_and_writes(3, "--maxmemory-policy allkeys-lru", Member::conn);
+    crowd_reads_and_writes(3, Member::conn);
 }
 
 #[test]
 fn thousands_of_clients_of_a_sharded_tenant_wait_their_turn() {
-    crowd_reads_and_writes(1, "", |member| log_in(member, "sharded"));
+    crowd_reads_and_writes(1, |member| log_in(member, "sharded"));
 }
 
 #[test]
