@@ -257,7 +257,8 @@ fn crowd_reads_and_writes(members: usize, connect: impl Fn(&Member) -> Conn + Sy
         group(members, "--maxmemory 200mb --memory-limit 400mb --maxmemory-policy allkeys-lru --appendfsync no");
     let leader = &cluster.members[cluster.leader()];
     let entrance = &cluster.members[(cluster.leader() + 1) % members];
-    create(leader, "sharded --shards 4 --maxmemory 150mb");
+    // The tenant's own limit would close connections before the member is short of memory.
+    create(leader, "sharded --shards 4 --maxmemory 150mb --local-memory 400mb");
     ok(&mut log_in(leader, "sharded"), "CONFIG SET maxmemory-policy allkeys-lru");
 
     let mut bystander = connect(entrance);

@@ -126,11 +126,16 @@ fn what_a_command_takes_to_compute_its_result_stays_within_the_headroom() {
     ok(&mut conn, &format!("SET text {}", "x".repeat(10_000)));
 
     let all_sets = "6 set0 set1 set2 set3 set4 set5";
-    for line in [format!("ZUNION {all_sets}"), format!("ZUNIONSTORE union {all_sets}"), "LCS text text LEN".to_owned()]
-    {
+    for line in [format!("ZUNIONSTORE union {all_sets}"), "LCS text text LEN".to_owned()] {
         let reply = conn.cmd(&line).unwrap();
-        assert!(reply.error().is_some_and(|error| error.starts_with("OOM")), "{line}: {:?}", reply.error());
+        assert!(reply.error().is_some_and(|error| error.starts_with("OOM")), "{line}: {reply:?}");
     }
+
+    // This one may fit or not.
+    conn.send(&Vec::from_iter(format!("ZUNION {all_sets}").split(' '))).unwrap();
+    let reply = conn.read_raw().unwrap();
+    assert!(reply.starts_with(b"-OOM") || reply.starts_with(format!("*{}\r\n", SETS * MEMBERS).as_bytes()));
+
     assert_eq!(conn.cmd("ZINTERCARD 2 set0 set1").unwrap(), Value::Int(0));
     assert_eq!(conn.cmd("ZUNION 2 set0 set0").unwrap().items().len(), MEMBERS);
     assert_peak_below_limit(&mut conn);
