@@ -16,7 +16,7 @@ use quorate_shard::shard::executor::{CommitPolicy, ExecError, WriteReplies};
 use tokio::time::Instant;
 
 use super::gate::Check;
-use super::reservations::ReplyShortage;
+use super::reservations::ReadOutcome;
 use super::routing::{Order, Target, may_block};
 use super::runs::{read_all, unit_of};
 use super::search::drops_documents;
@@ -43,14 +43,6 @@ enum Way {
     Publish,
     Writes,
     Reads,
-}
-
-/// The result of [`Session::reads`].
-pub(super) enum ReadOutcome {
-    /// This many reads have their replies, at least one.
-    Answered(usize),
-    /// The member has no memory for the replies, so the reads must run again.
-    Dropped(ReplyShortage),
 }
 
 impl Session {

@@ -88,6 +88,14 @@ pub(super) async fn until_stalled(room: &mut Option<Box<RequestRoom>>) {
 #[derive(Clone, Copy)]
 pub(super) struct ReplyShortage(u64);
 
+/// The result of [`Session::reads`].
+pub(super) enum ReadOutcome {
+    /// This many reads have their replies, at least one.
+    Answered(usize),
+    /// The member has no memory for the replies, so the reads must run again.
+    Dropped(ReplyShortage),
+}
+
 impl Session {
     #[inline]
     pub(super) fn headroom(&self) -> &Headroom {

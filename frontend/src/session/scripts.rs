@@ -12,7 +12,7 @@ use quorate_keyspace::{NEEDS_LOG, View, WRITES, encode_script_unit};
 use quorate_shard::shard::executor::{Executor, Unit};
 
 use super::Session;
-use super::keyspace_commands::ReadOutcome;
+use super::reservations::ReadOutcome;
 use crate::dispatch::{Admitted, Call, Class, Permit, slices};
 
 /// Whether a call is a subcommand of SCRIPT or FUNCTION. A follower applies their changes before it replies, because

@@ -5,9 +5,6 @@ use std::sync::Arc;
 
 use quorate_common::memory::{Headroom, Need, Reservation};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::timeout;
-
-use super::{ExecError, Exporter};
 
 /// Maximum number of exports in progress for one tenant.
 const EXPORTS_OF_TENANT: usize = 8;
@@ -46,7 +43,7 @@ impl ExportLimits {
     }
 
     /// Waits until both limits allow another export, and the member has the memory for it.
-    async fn into_turn(self, headroom: &Headroom) -> Option<ExportTurn> {
+    pub(super) async fn into_turn(self, headroom: &Headroom) -> Option<ExportTurn> {
         // The tenant's limit comes first, so that its waiting exports take no turn from other tenants.
         let of_tenant = self.of_tenant.acquire_owned().await.ok()?;
         let of_member = self.of_member.acquire_owned().await.ok()?;
@@ -54,20 +51,5 @@ impl ExportLimits {
         let mut buffers = headroom.reserve(Need::Export, BUFFER_BYTES).await.ok()?;
         buffers.note_allocated();
         Some(ExportTurn { _of_tenant: of_tenant, _of_member: of_member, _buffers: buffers })
-    }
-}
-
-impl Exporter<'_> {
-    /// Waits up to `write-timeout` until another export may run.
-    pub(crate) async fn turn(self) -> Result<ExportTurn, ExecError> {
-        let limits = self.executor.long_reads.exports.clone();
-        let turn = limits.into_turn(self.executor.metrics.local.headroom());
-        match timeout(self.executor.write_timeout(), turn).await {
-            Ok(Some(turn)) => Ok(turn),
-            _ => Err(ExecError::unavailable(
-                "Too many exports, full syncs and migrations of large keys are running on this member; nothing was done. \
-                 Try again later, or use another member",
-            )),
-        }
     }
 }

@@ -11,6 +11,7 @@ use quorate_common::wire::{Malformed, get_bytes};
 use quorate_keyspace::{Moment, View};
 use tokio::time::Instant;
 
+use super::export_turns::ExportTurn;
 use super::wire::Request;
 use super::{Attempt, ExecError, Executor, Pool, Refusal};
 
@@ -36,12 +37,25 @@ pub struct Portable {
 /// Takes keys out of one shard for another server. It uses the shard's executor to reach the leader.
 #[derive(Clone, Copy)]
 pub(crate) struct Exporter<'a> {
-    pub(super) executor: &'a Executor,
+    executor: &'a Executor,
 }
 
 impl<'a> Exporter<'a> {
     pub(crate) fn of(executor: &'a Executor) -> Self {
         Self { executor }
+    }
+
+    /// Waits up to `write-timeout` until another export may run.
+    pub(crate) async fn turn(self) -> Result<ExportTurn, ExecError> {
+        let limits = self.executor.long_reads.exports.clone();
+        let turn = limits.into_turn(self.executor.metrics.local.headroom());
+        match tokio::time::timeout(self.executor.write_timeout(), turn).await {
+            Ok(Some(turn)) => Ok(turn),
+            _ => Err(ExecError::unavailable(
+                "Too many exports, full syncs and migrations of large keys are running on this member; nothing was done. \
+                 Try again later, or use another member",
+            )),
+        }
     }
 
     /// Reads the first of these keys at one moment; `None` for missing keys. Returns at least one result; call again

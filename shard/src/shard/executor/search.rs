@@ -20,7 +20,8 @@ use quorate_storage::mutants::{self, Mutant};
 use tokio::time::{Instant, timeout};
 
 use super::query_limits::{Query, QueryLimits, QueryMemory, refused, timed_out};
-use super::{Attempt, ExecError, Executor, NO_GRACE, ReadReplies, Refusal, left, wire};
+use super::searcher::Searcher;
+use super::{Attempt, ExecError, NO_GRACE, ReadReplies, Refusal, left, wire};
 use crate::shard::engine::lacks_data;
 use crate::shard::indexer::IndexedView;
 
@@ -51,18 +52,7 @@ struct Floor {
     now_ms: u64,
 }
 
-/// Runs search queries on one shard. It uses the shard's executor to find the leader, and to confirm that a replica is
-/// recent enough.
-#[derive(Clone, Copy)]
-pub(crate) struct Searcher<'a> {
-    pub(super) executor: &'a Executor,
-}
-
-impl<'a> Searcher<'a> {
-    pub(crate) fn of(executor: &'a Executor) -> Self {
-        Self { executor }
-    }
-
+impl Searcher<'_> {
     /// Repeats a query until this shard has answered it. Fails with [`ExecError::MOVED`] if the shard owns no bucket.
     pub(crate) async fn search(self, query: &Query) -> Result<(Answer, QueryMemory), ExecError> {
         self.executor.check_data()?;
