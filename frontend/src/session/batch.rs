@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use super::gate::Check;
 use super::memory::running_bytes;
 use super::merges::is_merge;
-use super::reservations::{RequestWait, UNRESERVED_REPLY_BYTES};
+use super::reservations::UNRESERVED_REPLY_BYTES;
 use super::routing::{Target, may_block};
 use super::search::Deletion;
 use super::subscribe::ends_subscriptions;
@@ -68,7 +68,7 @@ impl Session {
             if self.gate().requires(Check::RateCaps) && admitted_by != Some(self.tenant_address()) {
                 admitted_by = Some(self.tenant_address());
                 // The clients of a capped tenant must not keep the member's memory from others while they wait.
-                self.request_room = None;
+                self.request_memory.release();
                 // Boxed, to keep the future of every session small.
                 Box::pin(self.await_rate_caps(&calls[at..])).await;
                 continue;
@@ -102,8 +102,7 @@ impl Session {
         }
 
         // The copies of the requests now show in the member's sample, or are freed.
-        self.request_room = None;
-        self.request_wait = RequestWait::None;
+        self.request_memory.release();
         self.end_batch(&calls);
 
         // Let the other sessions run before the caller flushes. The replies to their reads then leave in one burst, as
@@ -148,7 +147,7 @@ impl Session {
             || call.as_ref().is_ok_and(|call| may_block(call) || ends_subscriptions(call));
         if needs_flush {
             // The wait may be long, and other clients need the memory.
-            self.request_room = None;
+            self.request_memory.release();
             self.flush().await?;
         }
 

@@ -20,8 +20,9 @@ use quorate_shard::shard::executor::{ExecError, Executor, Unit};
 use quorate_shard::tenant::Retries;
 use tokio::time::{Instant, sleep_until};
 
+use super::Session;
 use super::routing::reach_of;
-use super::{READ_BYTES, Session};
+use super::socket::IDLE_READ_BYTES;
 use crate::connection::registry::Client;
 use crate::dispatch::{Admitted, Class, Permit, ServerCx};
 
@@ -161,8 +162,8 @@ impl Session {
             let seen = self.socket.seen;
             tokio::select! {
                 biased;
-                // First, so that a client that has gone takes no element.
-                read = self.socket.read(READ_BYTES) => match read {
+                // First, so that a client that has gone takes no element. Thousands may block, and send nothing.
+                read = self.socket.read(IDLE_READ_BYTES) => match read {
                     // Without reading on, nobody would notice that the client disconnects.
                     Ok(true) if !self.check_query_limit(self.socket.stream.input.len()) => continue,
                     _ => break,

@@ -11,7 +11,6 @@ use quorate_keyspace::spec::flag;
 use quorate_raft::Limits;
 
 use super::Session;
-use super::reservations::RequestWait;
 use super::socket::READ_BYTES;
 use crate::dispatch::{BoxFuture, Class, Entry, Resolved, SessionOp, slices};
 use crate::server::catalog_of;
@@ -131,7 +130,7 @@ impl Session {
             return Some((parser.discard(&mut self.socket.stream.input), error));
         }
 
-        if self.request_wait != RequestWait::None {
+        if self.request_memory.stops_reading() {
             return None;
         }
 

@@ -3,14 +3,16 @@
 use std::pin::Pin;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use quorate_common::hub::Take;
 use quorate_common::offload::LARGE_BYTES;
+use quorate_common::resp::Parser;
 use tokio::task::yield_now;
 use tokio::time::{Instant, Sleep};
 
 use super::Session;
-use super::reservations::until_stalled;
-use super::socket::{IDLE_READ_BYTES, Socket};
+use super::reservations::RequestMemory;
+use super::socket::{IDLE_READ_BYTES, READ_BYTES, Socket};
 
 /// A connection frees its buffers after one to two times this long without a request.
 pub(super) const IDLE_AFTER: Duration = Duration::from_millis(50);
@@ -32,6 +34,37 @@ impl Pause<'_> {
 }
 
 impl Session {
+    /// Whether the client's last batch has fitted into the buffer of an idle connection.
+    #[inline]
+    fn sends_little(&self) -> bool {
+        self.batch_size.bytes < IDLE_READ_BYTES
+    }
+
+    /// The free space for which the next read of the socket may allocate. That happens before any input arrives, so
+    /// thousands of clients that have sent one short command must not get a large buffer each.
+    #[inline]
+    fn read_room(&self, pause: &Pause<'_>) -> usize {
+        let expects_much = match pause {
+            Pause::Idle => false,
+            Pause::Until(_) => !self.sends_little(),
+            Pause::WithinRequest => true,
+        };
+        let is_reserved = matches!(self.request_memory, RequestMemory::Reserved(_));
+
+        if is_reserved || expects_much && self.headroom().has_plenty() { READ_BYTES } else { IDLE_READ_BYTES }
+    }
+
+    /// Reads once more after a short read has filled its buffer, because what still waits belongs into the same batch.
+    /// If this read finds the end of the connection instead, the next one finds it again.
+    #[inline]
+    pub(super) fn read_ahead(&mut self, parser: &Parser) -> std::io::Result<()> {
+        let is_full = self.socket.stream.input.len() >= IDLE_READ_BYTES && self.sends_little() && parser.is_idle();
+        if is_full && !self.request_memory.stops_reading() && self.headroom().has_plenty() {
+            self.socket.read(READ_BYTES).now_or_never().transpose()?;
+        }
+        Ok(())
+    }
+
     /// Waits for requests and sends notices meanwhile. Returns false if the connection has to be closed, and true
     /// without new input if a [`Pause::Until`] has ended.
     pub(super) async fn read(&mut self, mut pause: Pause<'_>) -> std::io::Result<bool> {
@@ -65,13 +98,13 @@ impl Session {
             if self.client.must_leave() {
                 return Ok(false);
             }
-            let room = if matches!(pause, Pause::Idle) { IDLE_READ_BYTES } else { self.read_room() };
+            let room = self.read_room(&pause);
             tokio::select! {
                 biased;
                 // Read available data without registering for a wake-up. A kill is noticed after this batch.
                 read = read_in_time(&mut self.socket, room, idle) => return read,
                 () = self.client.mailbox.beyond(seen) => {}
-                () = until_stalled(&mut self.request_room) => {
+                () = self.request_memory.until_stalled() => {
                     self.give_up_request_room();
                     continue;
                 }

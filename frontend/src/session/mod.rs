@@ -106,10 +106,10 @@ use lending::Lending;
 use listener::Open;
 use memory::QueueMemory;
 use parsing::Unread;
-use reservations::{RequestRoom, RequestWait};
+use reservations::RequestMemory;
 use routing::Route;
 use search::Deletion;
-use socket::{IDLE_READ_BYTES, READ_BYTES, Socket};
+use socket::Socket;
 
 #[cfg(not(madsim))]
 pub use listener::listen_locally;
@@ -161,9 +161,8 @@ struct Session {
     /// The memory of the commands that the open transaction has queued.
     queue_memory: QueueMemory,
     /// The memory of a request that arrives or runs, and that of the replies in `out` (`reservations.rs`).
-    request_room: Option<Box<RequestRoom>>,
+    request_memory: RequestMemory,
     reply_room: Option<Reservation>,
-    request_wait: RequestWait,
     lending: Lending,
 }
 
@@ -217,9 +216,8 @@ impl Session {
             unanswered: 0,
             deletion: Deletion::default(),
             queue_memory: QueueMemory::default(),
-            request_room: None,
+            request_memory: RequestMemory::Unreserved,
             reply_room: None,
-            request_wait: RequestWait::None,
             lending: Lending::default(),
         };
         session.log_in(login);
@@ -229,7 +227,7 @@ impl Session {
     /// Alternates between waiting without buffers and running requests, until the connection has to be closed.
     async fn run(&mut self) -> std::io::Result<()> {
         loop {
-            let is_open = if let RequestWait::Due(bytes) = self.request_wait {
+            let is_open = if let RequestMemory::Awaited(bytes) = self.request_memory {
                 // Thousands of sessions may wait here, so they do that without the large state of a busy one.
                 Box::pin(self.await_request_room(bytes)).await;
                 !self.client.must_leave()
@@ -246,7 +244,7 @@ impl Session {
                 return Ok(());
             }
 
-            if self.request_wait != RequestWait::None {
+            if self.request_memory.stops_reading() {
                 continue;
             }
 
@@ -266,6 +264,7 @@ impl Session {
         self.socket.stream.free_input();
         self.free_output();
         self.client.charge(Part::Batch, 0);
+        self.batch_size = Size::default();
 
         // An idle connection must not keep a deleted shard.
         self.route = Route::default();
@@ -277,22 +276,16 @@ impl Session {
         let mut parser = Parser::default();
         let mut batch = Vec::new();
 
-        // An idle connection reads into a small buffer. If that is full, more may wait, and belongs into the same
-        // batch. If this read finds the end of the connection instead, the next one finds it again.
-        let is_full = self.socket.stream.input.len() >= IDLE_READ_BYTES;
-        if is_full && self.request_wait == RequestWait::None && self.headroom().has_plenty() {
-            self.socket.read(READ_BYTES).now_or_never().transpose()?;
-        }
-
         let mut idle_timer = std::pin::pin!(tokio::time::sleep(IDLE_AFTER));
         loop {
+            self.read_ahead(&parser)?;
             let is_open = self.run_buffered_requests(&mut parser, &mut batch).await?;
             if !is_open {
                 return Ok(false);
             }
 
             // A request that waits for memory is still whole in the read buffer, so it needs no parser meanwhile.
-            if self.request_wait != RequestWait::None {
+            if self.request_memory.stops_reading() {
                 return Ok(true);
             }
 

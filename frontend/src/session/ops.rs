@@ -12,6 +12,7 @@ use quorate_keyspace::reply::Proto;
 use tokio::time::timeout;
 
 use super::Session;
+use super::socket::READ_BYTES;
 use crate::connection::state::{State, Watches};
 use crate::dispatch::{Call, Permit, SessionOp};
 use crate::migrate::{Migration, Outcome, Plan};
@@ -163,7 +164,7 @@ impl Session {
 
     /// Reads what has arrived. Returns whether the client has closed the connection, or has sent too much.
     fn has_closed(&mut self) -> bool {
-        while let Some(read) = self.socket.read(super::READ_BYTES).now_or_never() {
+        while let Some(read) = self.socket.read(READ_BYTES).now_or_never() {
             if !matches!(read, Ok(true)) || self.check_query_limit(self.socket.stream.input.len()) {
                 return true;
             }

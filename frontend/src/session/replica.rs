@@ -16,6 +16,7 @@ use quorate_shard::tenant::export::{Export, Target, series_id};
 use tokio::time::timeout;
 
 use super::Session;
+use super::socket::READ_BYTES;
 use crate::connection::state::Replica;
 use crate::server::replication::NO_CHANGE_LOG;
 
@@ -200,7 +201,7 @@ impl Session {
             // A replica looks for the mark at the end of what it has read. It acknowledges once it has loaded the file.
             while has_sequel && !self.socket.stream.input.contains(&b'*') {
                 self.socket.stream.input.clear();
-                if !timeout(STALLED, self.socket.read(super::READ_BYTES)).await.map_err(|_| ErrorKind::TimedOut)?? {
+                if !timeout(STALLED, self.socket.read(READ_BYTES)).await.map_err(|_| ErrorKind::TimedOut)?? {
                     return Err(ErrorKind::UnexpectedEof.into());
                 }
             }
@@ -236,7 +237,7 @@ impl Session {
 
     /// Returns when the replica has closed the connection.
     async fn discard_input(&mut self) -> io::Result<()> {
-        while self.socket.read(super::READ_BYTES).await? {
+        while self.socket.read(READ_BYTES).await? {
             self.socket.stream.input.clear();
         }
         Ok(())

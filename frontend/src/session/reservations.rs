@@ -51,14 +51,39 @@ pub(super) struct RequestRoom {
     arrived_bytes: usize,
 }
 
-/// How far an incomplete request is with its wait for memory.
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum RequestWait {
+/// How far the present request is with its memory.
+#[derive(Default)]
+pub(super) enum RequestMemory {
+    /// It needs no reservation so far, or has given it up.
     #[default]
-    None,
+    Unreserved,
     /// It has to wait for this many bytes.
-    Due(u64),
+    Awaited(u64),
+    Reserved(Box<RequestRoom>),
+    /// Its wait has been in vain.
     Refused,
+}
+
+impl RequestMemory {
+    /// Whether the session must read no further, until the request has its memory or its error.
+    #[inline]
+    pub(super) fn stops_reading(&self) -> bool {
+        matches!(self, Self::Awaited(_) | Self::Refused)
+    }
+
+    /// Ends the reservation, if there is one.
+    #[inline]
+    pub(super) fn release(&mut self) {
+        *self = Self::Unreserved;
+    }
+
+    /// Returns when the client holds a reservation, but has stopped sending its request.
+    pub(super) async fn until_stalled(&mut self) {
+        match self {
+            Self::Reserved(room) => room.stall_timer.as_mut().await,
+            _ => std::future::pending().await,
+        }
+    }
 }
 
 impl RequestRoom {
@@ -73,14 +98,6 @@ impl RequestRoom {
             self.arrived_bytes = bytes;
             self.stall_timer.as_mut().reset(Instant::now() + PROGRESS_TIME);
         }
-    }
-}
-
-/// Returns when a client holds a reservation, but has stopped sending its request.
-pub(super) async fn until_stalled(room: &mut Option<Box<RequestRoom>>) {
-    match room {
-        Some(room) => room.stall_timer.as_mut().await,
-        None => std::future::pending().await,
     }
 }
 
@@ -102,12 +119,6 @@ impl Session {
         self.shared.metrics.local.headroom()
     }
 
-    /// The free space for which the next read of the socket may allocate.
-    #[inline]
-    pub(super) fn read_room(&self) -> usize {
-        if self.request_room.is_some() || self.headroom().has_plenty() { READ_BYTES } else { IDLE_READ_BYTES }
-    }
-
     /// Whether the incomplete request in the read buffer needs a reservation before more of it is read.
     #[inline]
     pub(super) fn must_reserve_request(&self, parser: &Parser) -> bool {
@@ -119,7 +130,7 @@ impl Session {
         // Without a header, there is no size. The parser's own limits bound a header, and an inline command.
         let is_announced = !parser.is_idle() && parser.announced() != (0, 0);
         let is_large = self.socket.stream.input.len() >= UNRESERVED_REQUEST_BYTES;
-        let is_refused = self.request_wait == RequestWait::Refused;
+        let is_refused = matches!(self.request_memory, RequestMemory::Refused);
         is_announced && (is_large || is_refused || !self.headroom().has_plenty())
     }
 
@@ -132,28 +143,32 @@ impl Session {
         let missing_buffer = buffer_bytes.saturating_add(READ_BYTES).saturating_sub(input.capacity());
         let bytes = missing_buffer.saturating_add(REQUEST_COPIES * argument_bytes) as u64;
 
-        if let Some(room) = &mut self.request_room
+        if let RequestMemory::Reserved(room) = &mut self.request_memory
             && room.reservation.expect(bytes.max(room.planned_bytes.saturating_sub(input.capacity() as u64))).is_ok()
         {
             room.note_arrived(arrived_bytes);
             return Ok(());
         }
 
-        let has_outgrown_room = self.request_room.take().is_some();
-        let was_refused = std::mem::take(&mut self.request_wait) == RequestWait::Refused;
-        if was_refused {
-            return Err(no_room_for_request(bytes));
-        }
+        let has_outgrown_room = match self.request_memory {
+            RequestMemory::Refused => {
+                self.request_memory.release();
+                return Err(no_room_for_request(bytes));
+            }
+            RequestMemory::Reserved(_) => true,
+            RequestMemory::Unreserved | RequestMemory::Awaited(_) => false,
+        };
+        self.request_memory.release();
 
-        match self.headroom().try_reserve(Need::Request, bytes) {
-            Ok(reservation) => self.request_room = Some(RequestRoom::new(reservation, input)),
+        self.request_memory = match self.headroom().try_reserve(Need::Request, bytes) {
+            Ok(reservation) => RequestMemory::Reserved(RequestRoom::new(reservation, input)),
             // A request with many arguments shows its size little by little, and must not wait again for each of them.
             Err(_) if has_outgrown_room => {
                 let with_growth = (2 * bytes).min(self.headroom().share() as u64 / 2);
-                self.request_wait = RequestWait::Due(bytes.max(with_growth));
+                RequestMemory::Awaited(bytes.max(with_growth))
             }
-            Err(_) => self.request_wait = RequestWait::Due(bytes),
-        }
+            Err(_) => RequestMemory::Awaited(bytes),
+        };
         Ok(())
     }
 
@@ -166,12 +181,9 @@ impl Session {
         let input = &self.socket.stream.input;
         let spare_bytes = (input.capacity() - input.len()).min(KEEP_INPUT_BYTES);
 
-        self.request_wait = match self.await_reservation(Need::Request, bytes + spare_bytes as u64).await {
-            Ok(reservation) => {
-                self.request_room = Some(RequestRoom::new(reservation, &self.socket.stream.input));
-                RequestWait::None
-            }
-            Err(_) => RequestWait::Refused,
+        self.request_memory = match self.await_reservation(Need::Request, bytes + spare_bytes as u64).await {
+            Ok(reservation) => RequestMemory::Reserved(RequestRoom::new(reservation, &self.socket.stream.input)),
+            Err(_) => RequestMemory::Refused,
         };
     }
 
@@ -179,7 +191,7 @@ impl Session {
     pub(super) fn give_up_request_room(&mut self) {
         // The next read must not double the buffer before that.
         self.socket.stream.input.reserve(IDLE_READ_BYTES);
-        self.request_room = None;
+        self.request_memory.release();
     }
 
     /// Reserves the memory of the session's output, and of these further bytes that a read has returned.
@@ -211,7 +223,7 @@ impl Session {
         self.free_output();
 
         // The request has arrived, and a read makes no copies of it.
-        self.request_room = None;
+        self.request_memory.release();
         let reservation = self.await_reservation(Need::Reply, bytes).await.map_err(|limit| {
             let name = limit.name();
             CmdError::new(format!("OOM the replies that other clients have not read fill {name}; try again later"))
@@ -223,7 +235,7 @@ impl Session {
     /// Waits in the member's queue, unless the connection is closed meanwhile.
     async fn await_reservation(&mut self, need: Need, bytes: u64) -> Result<Reservation, Limit> {
         debug_assert!(
-            self.request_room.is_none() && self.reply_room.is_none(),
+            !matches!(self.request_memory, RequestMemory::Reserved(_)) && self.reply_room.is_none(),
             "invariant: a session holds no reservation while it waits for one"
         );
 

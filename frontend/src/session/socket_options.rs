@@ -53,8 +53,8 @@ impl SocketOptions {
 
         if self.buffer_limit.is_none() && shared.metrics.client_lines.admits() {
             tracing::warn!(
-                "so many clients are connected that new ones get small socket buffers, which slow large values down. Raise \
-                 memory-limit, or use fewer connections"
+                "the socket buffers of the clients have reached their part of memory-limit. New clients get small buffers, \
+                 which slow large values down. Raise memory-limit, or use fewer connections"
             );
         }
         self.buffer_limit = limit;

@@ -15,7 +15,8 @@ use tokio::time::timeout;
 use super::refusals::may_run_while_joining;
 use super::{Check, written_bytes};
 use crate::dispatch::{Admitted, Call, Resolved, SessionOp};
-use crate::session::{READ_BYTES, Session};
+use crate::session::Session;
+use crate::session::socket::{IDLE_READ_BYTES, READ_BYTES};
 
 /// After this time in the queue of a rate cap, a session reads its socket, to notice a client that has disconnected.
 /// That client's commands then do not run.
@@ -95,7 +96,7 @@ impl Session {
             tokio::select! {
                 biased;
                 () = &mut wait => return,
-                read = self.socket.read(READ_BYTES) => self.state.closing |= !read.unwrap_or(false),
+                read = self.socket.read(IDLE_READ_BYTES) => self.state.closing |= !read.unwrap_or(false),
             }
             if self.state.closing {
                 return;
