@@ -32,7 +32,7 @@ const COMPARE_EVERY: Duration = Duration::from_secs(1);
 /// A shard that is open on this member.
 pub(super) struct ServedShard {
     pub(super) shard: OpenShard,
-    /// The units that an operator has told the shard to skip, because they crash or hang a member.
+    /// The units that an operator has ordered the shard to skip, because they crash or hang a member.
     pub(super) skips: Arc<Skips>,
     pub(super) admin: Arc<AdminService>,
 }

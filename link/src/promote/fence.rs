@@ -11,7 +11,7 @@ use crate::error::{Error, Result};
 
 /// The settings that fence Quorate, each with its value.
 const QUORATE_FENCE: &[(&str, &str)] = &[("read-only", "yes")];
-/// Those that fence Redis: it then needs more replicas than it can have.
+/// The settings that fence Redis: it then needs more replicas than it can have.
 const REDIS_FENCE: &[(&str, &str)] = &[("min-slaves-max-lag", "10"), ("min-slaves-to-write", "1000")];
 
 /// The addresses that do not answer, each with its error.

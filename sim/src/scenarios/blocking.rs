@@ -177,8 +177,8 @@ pub async fn blocked_clients_get_their_elements_through_a_snapshot(s: Stage) -> 
     s.until("the snapshot is installed", || snapshots() > before).await
 }
 
-/// The link between the leader and one other member is broken, so the log does not reach that member. Its clients block
-/// all the same.
+/// The link between the leader and one other member is broken, so the log does not reach that member. Its clients can
+/// still block.
 pub async fn blocked_clients_are_served_through_another_member(s: Stage) -> ScenarioResult {
     let leader = s.leader().await?;
     let (apart, queues) = (s.others(leader)[0], &QUEUES[..3]);

@@ -257,14 +257,16 @@ impl Metrics {
     /// The most that the clients of a tenant without any limit may take beside a cache, which cannot make room for
     /// more.
     pub fn client_limit_beside_cache(&self) -> Option<u64> {
-        let (member, limit) = (self.of_member(), self.of_member().memory_limit.get());
+        let member = self.of_member();
+        let limit = member.memory_limit.get();
         (member.is_cache() && limit > 0 && self.local.limit().is_none()).then(|| limit.max(LEAST_CLIENT_LIMIT))
     }
 
     /// Whether the member would exceed `maxmemory` even if `default` evicted all its keys. Every unexplained byte
     /// counts at once.
     pub fn exceeds_limit_without_cache(&self) -> bool {
-        let (member, limit) = (self.of_member(), self.of_member().memory_limit.get());
+        let member = self.of_member();
+        let limit = member.memory_limit.get();
         let evictable = if member.has_evictable_keys() { member.cache_data() } else { 0 };
         limit > 0 && member.unheld_bytes(member.measured_bytes()) > limit.saturating_add(evictable)
     }
@@ -289,7 +291,8 @@ impl Metrics {
     /// Compares the accounts with the allocator's count.
     fn correct(&self) {
         let Ledger { baseline, lasting, buffers, .. } = &self.ledger;
-        let (was_held, rest) = (Hold::total_bound() > 0, self.rest(self.measured_bytes()));
+        let was_held = Hold::total_bound() > 0;
+        let rest = self.rest(self.measured_bytes());
         if !was_held && Hold::total_bound() == 0 {
             baseline.store(rest, Relaxed);
         }

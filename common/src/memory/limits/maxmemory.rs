@@ -326,7 +326,8 @@ impl Metrics {
     }
 
     fn limit_warning(&self) -> Option<String> {
-        let (used, limit) = (self.counted_bytes(), self.memory_limit.get());
+        let used = self.counted_bytes();
+        let limit = self.memory_limit.get();
         if limit == 0 || self.has_evictable_keys() || used <= limit / 100 * NEAR_PERCENT {
             return None;
         }
@@ -350,7 +351,8 @@ impl Metrics {
             }
         }
 
-        let (is_exceeded, maxmemory) = (self.is_memory_used_up(), self.memory_limit.get());
+        let is_exceeded = self.is_memory_used_up();
+        let maxmemory = self.memory_limit.get();
         let was_exceeded = self.accounting.was_exceeded.swap(false, Relaxed);
         let mut history = self.accounting.history.lock();
         let passed_ms = history.exceeded_at_ms.map_or(0, |then_ms| now_ms.saturating_sub(then_ms));

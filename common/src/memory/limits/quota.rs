@@ -52,7 +52,8 @@ impl Metrics {
         if self.shard_sizes().is_none() {
             return;
         }
-        let (sizes, own) = (&self.accounting.stored_sizes, view.stored_bytes());
+        let sizes = &self.accounting.stored_sizes;
+        let own = view.stored_bytes();
         self.accounting.shard_sizes.note(view.footprint(), view.layout());
         sizes.note(own, view.layout());
         let excess = self.enforced_quota().filter(|quota| is_local && sizes.total() > *quota).map_or(0, |quota| {

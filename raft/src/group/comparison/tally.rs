@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     /// Each letter is a replica: upper case for an independent state, lower case for a copy, and `-` for no answer.
-    /// Those after a space are learners. The result has a letter for each verdict, and `.` for none.
+    /// Letters after a space are learners. The result has a letter for each verdict, and `.` for none.
     fn verdicts(replicas: &str) -> String {
         let testimony = |letter: u8| {
             let standing =

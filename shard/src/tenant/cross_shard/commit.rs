@@ -4,8 +4,8 @@
 //! Each lock carries the shard's part, and has a *lifetime*. If this member has not ended it by then, the shard's
 //! leader does (`recovery.rs`). So this member never has to wait for a cleanup.
 //!
-//! Invariant: the coordinator is locked first. Otherwise it could commit after it has told another shard that the
-//! transaction is unknown.
+//! Invariant: the coordinator is locked first. Otherwise it could commit after it has reported the transaction as
+//! unknown to another shard.
 //!
 //! The other shards are locked in parallel. That can deadlock, so after a conflict the member locks them in ascending
 //! order. If the coordinator is not the first in that order, a deadlock is still possible, and the attempts alternate.
