@@ -5,8 +5,8 @@
 //! 3. It opens the log and the peer port.
 //! 4. It loads its replica of the meta group, and then all other replicas (`tenants.rs`).
 //!
-//! A load can take minutes. So a member that has run before serves clients as soon as the other members have told it
-//! the state of the meta group, and forwards their commands.
+//! A load can take minutes. So a member that has run before serves clients as soon as it has the state of the meta
+//! group from the other members, and forwards their commands.
 //!
 //! Invariant: a start that fails releases its ports, because another attempt may follow in the same process.
 
@@ -19,6 +19,7 @@ use quorate_cluster::join::Access;
 use quorate_cluster::waiting::{self, Waiting};
 use quorate_cluster::{forming, moved};
 use quorate_common::config::{Id, Settings};
+use quorate_common::memory::Need;
 use quorate_common::stop::Stop;
 use quorate_frontend::server::catalog;
 use quorate_frontend::session::Shared;
@@ -243,7 +244,7 @@ impl BoundMember {
         node.watch_file(move || flash.pending_transfer());
 
         let headroom = self.member.metrics.local.headroom().clone();
-        node.limit_answers(move |bytes| headroom.may_receive(bytes));
+        node.limit_answers(move |bytes| headroom.may_keep(Need::Answer, bytes));
         Ok(node)
     }
 

@@ -117,7 +117,13 @@ impl Headroom {
     #[doc(hidden)]
     #[inline]
     pub fn has_plenty(&self) -> bool {
-        self.books.has_plenty()
+        self.books.admits(Demand::new(Need::SpareBuffer, 0))
+    }
+
+    /// Whether work may keep this much memory, which it has allocated without a reservation.
+    #[doc(hidden)]
+    pub fn may_keep(&self, need: Need, bytes: usize) -> bool {
+        self.books.admits(Demand::allocated(need, bytes as u64))
     }
 
     /// Waits until this member may write a checkpoint. The other checkpoints hurry meanwhile.
@@ -139,7 +145,7 @@ impl Headroom {
     /// Counts the kernel's receive buffer of a new connection. The sample shows how much of it is used.
     #[doc(hidden)]
     pub fn reserve_socket(&self, buffer_bytes: u64) -> Reservation {
-        let demand = Demand { unallocated: 0, ..Demand::new(Need::Socket, buffer_bytes) };
+        let demand = Demand::allocated(Need::Socket, buffer_bytes);
         self.books.attempt(demand).expect("invariant: a socket is always admitted")
     }
 
@@ -286,14 +292,6 @@ impl Headroom {
         self.marks().is_some_and(|marks| self.used_bytes() >= marks.exhausted())
     }
 
-    /// Whether the leader's answer to a read may grow to this size. Hundreds of answers can arrive in parts at once,
-    /// and each reserves only when it is complete.
-    #[doc(hidden)]
-    pub fn may_receive(&self, bytes: usize) -> bool {
-        let is_small = Class::of(bytes as u64, self.marks()) == Class::Small;
-        is_small || self.marks().is_none() || self.last_bytes() > self.share() as u64 / 2
-    }
-
     /// Whether even small requests get no memory, except for one at a time.
     #[doc(hidden)]
     pub fn is_past_last_mark(&self) -> bool {
@@ -434,7 +432,8 @@ mod tests {
     #[tokio::test]
     async fn tenants_take_turns_in_a_line() {
         let headroom = member();
-        let (crowded, quiet) = (Turns::default(), Turns::default());
+        let crowded = Turns::default();
+        let quiet = Turns::default();
         let running = headroom.try_reserve(Need::Request, 90 * MB).unwrap();
 
         let mut first = pin!(headroom.reserve_in_turn(&crowded, Need::Request, 90 * MB));

@@ -65,8 +65,8 @@ pub struct LocalAccount {
     work: Work,
     /// Created when a client first has to wait for memory.
     turns: OnceLock<Box<Turns>>,
-    /// Only the account of `default` uses it, for the whole member.
-    headroom: Arc<Headroom>,
+    /// The account of `default` creates it, and the other tenants share it.
+    headroom: OnceLock<Arc<Headroom>>,
 }
 
 #[derive(Debug, Default)]
@@ -92,6 +92,7 @@ enum Holder {
 impl LocalAccount {
     pub(crate) fn belong_to(&self, member: &Arc<Self>) {
         self.member.get_or_init(|| member.clone());
+        self.headroom.get_or_init(|| member.headroom().clone());
     }
 
     /// Sets the limit; 0: the account only reports.
@@ -137,7 +138,7 @@ impl LocalAccount {
     /// The headroom that all tenants of the member share.
     #[inline]
     pub fn headroom(&self) -> &Arc<Headroom> {
-        self.member.get().map_or(&self.headroom, |member| &member.headroom)
+        self.headroom.get_or_init(Arc::default)
     }
 
     /// Reserves memory of the member for a client. A crowd of one tenant does not delay the clients of another.
@@ -151,12 +152,13 @@ impl LocalAccount {
         bytes as u64 <= self.headroom().free_bytes()
     }
 
-    /// Whether replies to writes have helped to use up the [room](Self::room). No write with a long reply may begin
-    /// then.
+    /// Whether replies to writes have helped to use up the [room](Self::room), or take more than the member allows. No
+    /// write with a long reply may begin then.
     #[doc(hidden)]
     #[inline]
     pub fn is_full_of_write_replies(&self) -> bool {
-        self.write_replies.load(Relaxed) > 0 && self.room() == 0
+        let bytes = self.write_replies.load(Relaxed);
+        bytes > 0 && (self.room() == 0 || !self.headroom().may_keep(Need::WriteReplies, bytes))
     }
 
     /// Waits until the account is not [full of replies to writes](Self::is_full_of_write_replies).
@@ -178,7 +180,8 @@ impl LocalAccount {
 
     /// If connections must be closed: the bytes that the remaining ones may hold.
     pub fn connection_budget(&self) -> Option<usize> {
-        let (limit, used) = (self.limit()?, self.used.lock());
+        let limit = self.limit()?;
+        let used = self.used.lock();
         let most = eviction_mark(limit);
         (self.closable(used.all) > most).then(|| most.saturating_sub(used.shared).max(limit / 4))
     }
@@ -328,7 +331,10 @@ impl Charge {
             "invariant: each byte of an account has one kind of holder ({used:?})"
         );
         account.publish(&used);
-        if was_full_of_replies && !account.is_full_of_write_replies() {
+
+        // The member's free memory changes without a signal, so waiting writes also look after each reply that is read.
+        let has_freed_replies = matches!(self.holder, Holder::WriteReplies) && bytes < before;
+        if (was_full_of_replies || has_freed_replies) && !account.is_full_of_write_replies() {
             account.on_room_for_replies.notify();
         }
 

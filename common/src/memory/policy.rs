@@ -16,6 +16,8 @@ const SMALL_BYTES: u64 = 72 << 10;
 /// The clients in the queue are a crowd if there is one for each this many bytes of a share. Each keeps what it has
 /// read ahead, so a larger crowd would fill the memory for which it waits.
 const CROWD_BYTES: u64 = 128 << 10;
+/// The beginning of all errors about the memory of a long reply.
+const NO_ROOM_FOR_REPLY: &str = "OOM the reply exceeds the available memory";
 
 /// The kind of work that takes a reservation. It selects a row of the policy's table. The account that reports the
 /// memory is a separate choice: see [`Purpose`](super::local::Purpose).
@@ -36,6 +38,12 @@ pub enum Need {
     Reply,
     /// A reply that is built piece by piece.
     LongReply,
+    /// The leader's answer to a read, while its parts arrive. Hundreds can do so at once, and each reserves only when
+    /// it is complete.
+    Answer,
+    /// The replies to the writes of one tenant, until its clients have read them. They exist already, and cannot be
+    /// dropped. So it is the tenant's further writes with long replies that wait while these are not admitted.
+    WriteReplies,
     /// The interpreter of a script that only reads.
     Script,
     /// A step of an indexer.
@@ -65,6 +73,8 @@ impl Need {
             Self::Proposal => Rule::new(Allowance::Borrowing, Waits),
             Self::Reply => Rule::new(Allowance::Borrowing, Waits),
             Self::LongReply => Rule::new(Allowance::Borrowing, Fails),
+            Self::Answer => Rule::new(Allowance::UntilNearlyExhausted, Fails),
+            Self::WriteReplies => Rule::new(Allowance::HalfOfRest, Fails),
             Self::Script => Rule::new(Allowance::Borrowing, Fails),
             Self::Indexing => Rule::new(Allowance::UntilExhausted, Fails),
             Self::Export => Rule::new(Allowance::Shares(4), WaitsForever),
@@ -95,6 +105,8 @@ enum Allowance {
     Any,
     /// All that is free below the high mark, unless a crowd of clients waits.
     Plenty,
+    /// Anything small, and otherwise all that is free up to half a share below the exhausted mark.
+    UntilNearlyExhausted,
     /// All that is free below the exhausted mark.
     UntilExhausted,
     /// All that is free below the critical mark, or else a part of the reserve.
@@ -105,6 +117,8 @@ enum Allowance {
     Shares(u64),
     /// Half of the free memory together. One piece of work is always admitted.
     HalfOfFree,
+    /// For allocated memory: half as much as is still free, or half a share.
+    HalfOfRest,
 }
 
 /// What happens to work that is not admitted.
@@ -197,6 +211,12 @@ impl Demand {
     pub(super) fn new(need: Need, bytes: u64) -> Self {
         Self { need, bytes, unallocated: bytes, own_limit: None }
     }
+
+    /// The demand of work whose memory is in the sample already.
+    #[inline]
+    pub(super) fn allocated(need: Need, bytes: u64) -> Self {
+        Self { unallocated: 0, ..Self::new(need, bytes) }
+    }
 }
 
 /// What other work has reserved.
@@ -256,11 +276,15 @@ fn is_allowed(allowance: Allowance, marks: Marks, sample: Sample, reserved: Rese
     match allowance {
         Allowance::Any => true,
         Allowance::Plenty => used_afterwards < marks.high() && reserved.waiting_clients <= marks.share() / CROWD_BYTES,
+        Allowance::UntilNearlyExhausted => {
+            demand.bytes <= SMALL_BYTES || used_afterwards + marks.share() / 2 < marks.exhausted()
+        }
         Allowance::UntilExhausted => used_afterwards < marks.exhausted(),
         Allowance::Borrowing => fits_or_borrows(),
         Allowance::Paced => fits_or_borrows() && is_paced(marks, sample, used_afterwards, reserved, demand),
         Allowance::Shares(shares) => is_first || of_need <= shares * marks.share(),
         Allowance::HalfOfFree => is_first || of_need <= marks.free(sample.used() + reserved.unallocated) / 2,
+        Allowance::HalfOfRest => demand.bytes <= marks.free(used_afterwards).max(marks.share()) / 2,
     }
 }
 
@@ -320,6 +344,16 @@ impl Pressure {
             _ => Self::Critical,
         }
     }
+}
+
+/// The reply to a read whose own reply this limit has refused.
+pub fn no_room_for_reply(limit: Limit) -> CmdError {
+    CmdError::new(format!("{NO_ROOM_FOR_REPLY} ({}): try again later, or read less data", limit.name()))
+}
+
+/// Whether a reply is the error of [`no_room_for_reply`], or the one that names no single limit.
+pub fn is_no_room_for_reply(reply: &[u8]) -> bool {
+    reply.strip_prefix(b"-").is_some_and(|text| text.starts_with(NO_ROOM_FOR_REPLY.as_bytes()))
 }
 
 /// The reply to a request for which these bytes are missing.
@@ -402,6 +436,24 @@ mod tests {
         assert_eq!(decision(339, waiting(100), Need::SpareBuffer, 0), Decision::Admit);
         assert_eq!(decision(340, waiting(0), Need::SpareBuffer, 0), REFUSE);
         assert_eq!(decision(250, waiting(200), Need::SpareBuffer, 0), REFUSE);
+    }
+
+    #[test]
+    fn unread_replies_to_writes_leave_twice_their_size_free() {
+        let held = |used_mb, megabytes| {
+            let sample = Sample { allocated: used_mb * MB, ..Sample::default() };
+            decide(Some(MARKS), sample, Reserved::default(), Demand::allocated(Need::WriteReplies, megabytes * MB))
+        };
+        assert_eq!([held(290, 30), held(300, 40)], [Decision::Admit, REFUSE]);
+        assert_eq!([held(370, 8), held(370, 9)], [Decision::Admit, REFUSE]);
+    }
+
+    #[test]
+    fn each_error_about_a_long_reply_is_recognized() {
+        for error in [no_room_for_reply(Limit::Tenant), CmdError::NO_MEMORY_FOR_REPLY] {
+            assert!(is_no_room_for_reply(&error.to_reply()));
+        }
+        assert!(!is_no_room_for_reply(&no_room_for_request(1).to_reply()));
     }
 
     #[test]

@@ -99,16 +99,14 @@ impl Sums {
 }
 
 impl Books {
-    /// Whether connections may have [spare buffers](Need::SpareBuffer). Those show in the sample at once, so they need
-    /// no reservation and no lock.
+    /// Asks the policy about memory that shows in the sample at once, and so needs no reservation and no lock.
     #[inline]
-    pub(super) fn has_plenty(&self) -> bool {
+    pub(super) fn admits(&self, demand: Demand) -> bool {
         let reserved = Reserved {
             unallocated: self.unallocated.load(Relaxed),
             waiting_clients: self.waiting_clients.get(),
             ..Reserved::default()
         };
-        let demand = Demand::new(Need::SpareBuffer, 0);
         decide(self.marks.get(), self.sampler.sample(), reserved, demand) == Decision::Admit
     }
 

@@ -10,11 +10,13 @@
 mod error;
 mod inline;
 mod parser;
+mod renaming;
 mod reply;
 
 pub use error::{BadReply, ProtocolError};
 pub use inline::split_args;
 pub use parser::{Command, Limits, Parser};
+pub use renaming::replace_errors;
 pub use reply::{Awaited, Reply, ReplyScanner, parse_reply, skip_reply, split_array, split_replies};
 
 use bytes::{BufMut, BytesMut};

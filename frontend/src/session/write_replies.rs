@@ -6,8 +6,8 @@
 //! * If the connection is closed for its other memory, the session begins no further command, but still sends its
 //!   replies (`socket.rs`), and waits for the result of a blocking pop (`blocking.rs`).
 //! * Both exceptions end once the client has read nothing for a while.
-//! * So a tenant's limit has to act before the proposal: while such replies fill its account, writes that return values
-//!   wait or fail.
+//! * So the limits have to act before the proposal: while such replies fill the tenant's account, or their part of the
+//!   member's memory, writes that return values wait or fail.
 
 use quorate_keyspace::error::CmdError;
 use tokio::time::sleep;
@@ -16,11 +16,6 @@ use super::Session;
 use super::gate::Check;
 use super::runs::returns_value;
 use crate::dispatch::Permit;
-
-const NO_ROOM_FOR_REPLY: CmdError = CmdError::fixed(
-    "OOM the replies that other clients are still reading fill the tenant's local-memory; nothing was changed. Try again \
-     later, or raise the limit",
-);
 
 impl Session {
     /// Prepares the session for commands of which at least one may write. After an error, none of them may run.
@@ -40,12 +35,19 @@ impl Session {
 
     /// Waits until other clients have read their replies, at most for `write-timeout`.
     async fn await_room_for_replies(&mut self) -> Result<(), CmdError> {
+        let account = &self.shared.metrics.local;
         tokio::select! {
             biased;
-            () = self.shared.metrics.local.until_room_for_write_replies() => Ok(()),
-            () = self.client.dismissed() => Err(NO_ROOM_FOR_REPLY),
-            () = self.client.killed() => Err(NO_ROOM_FOR_REPLY),
-            () = sleep(self.shared.settings.write_timeout()) => Err(NO_ROOM_FOR_REPLY),
+            () = account.until_room_for_write_replies() => return Ok(()),
+            () = self.client.dismissed() => {}
+            () = self.client.killed() => {}
+            () = sleep(self.shared.settings.write_timeout()) => {}
         }
+
+        let limit = if account.room() == 0 { "the tenant's local-memory" } else { "their part of memory-limit" };
+        Err(CmdError::new(format!(
+            "OOM the replies that other clients are still reading fill {limit}; nothing was changed. Try again later, or \
+             raise the limit"
+        )))
     }
 }

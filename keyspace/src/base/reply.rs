@@ -200,10 +200,9 @@ impl ReplyBuf {
         self.overflow.take()
     }
 
-    /// Whether this many more bytes are within the bound. Otherwise the buffer overflows. A handler asks this for
-    /// memory that it takes before it writes its reply.
+    /// Whether this many more bytes are within the bound. Otherwise the buffer overflows.
     #[inline]
-    pub(crate) fn expect(&mut self, bytes: usize) -> bool {
+    fn expect(&mut self, bytes: usize) -> bool {
         bytes <= self.bound.saturating_sub(self.written()) || self.raise_bound(bytes)
     }
 

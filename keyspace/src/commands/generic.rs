@@ -51,24 +51,26 @@ fn keys(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), 
         matching_keys(cx, cx.items(), Some(pattern).filter(|pattern| !glob::is_all(pattern)), out)
     };
 
+    let Some(found) = found else {
+        out.refuse_scratch();
+        return Ok(());
+    };
     out.array(found.len());
     found.iter().for_each(|key| out.bulk(key));
     Ok(())
 }
 
-/// The keys that match a pattern, or all without one.
-///
-/// The list of short keys takes more memory than their reply. So in a script it counts towards the bound of the reply,
-/// and ends early if `out` overflows.
+/// The keys that match a pattern, or all without one. `None` if there is no memory for their list, which takes more
+/// than the reply if the keys are short.
 fn matching_keys<'a>(
     cx: &ReadCx<'_>,
     items: impl Iterator<Item = Cow<'a, Item>>,
     pattern: Option<&[u8]>,
     out: &mut ReplyBuf,
-) -> Vec<Cow<'a, [u8]>> {
+) -> Option<Vec<Cow<'a, [u8]>>> {
     /// The memory of a key in the list, apart from its name.
     const LISTED_BYTES: usize = 24;
-    let is_bounded = cx.in_script() && cx.group().level >= level::CHARGED_SCRIPTS;
+    let mut scratch = out.scratch(cx.group().level);
 
     let mut found = Vec::new();
     let mut found_bytes = 0;
@@ -78,12 +80,12 @@ fn matching_keys<'a>(
         }
 
         found_bytes += LISTED_BYTES + key.len();
-        if is_bounded && !out.expect(found_bytes) {
-            break;
+        if !scratch.may_hold(found_bytes) {
+            return None;
         }
         found.push(key);
     }
-    found
+    Some(found)
 }
 
 fn randomkey(cx: &ReadCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {

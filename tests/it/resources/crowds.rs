@@ -339,6 +339,36 @@ fn long_reads_of_many_clients_of_a_follower_stay_below_the_limit() {
     }
 }
 
+#[test]
+fn long_replies_to_the_writes_of_many_clients_of_a_follower_stay_below_the_limit() {
+    let cluster = group(3, "--maxmemory 200mb --memory-limit 400mb --appendfsync no --write-timeout 20s");
+    let follower = &cluster.members[(cluster.leader() + 1) % 3];
+    let mut conn = follower.conn();
+    write(&mut conn, "key", 0..150);
+    let value = "v".repeat(4 * MB as usize);
+    assert_eq!(conn.call(&["SET", "large", &value]).unwrap(), Value::ok());
+
+    // The clients begin to read only after the follower has had the time to collect all replies.
+    let mut conns = Vec::from_iter(connections(follower, 250));
+    conns.iter_mut().for_each(|conn| conn.send(&["GETEX", "large", "EX", "1000"]).unwrap());
+    std::thread::sleep(Duration::from_secs(2));
+
+    let answered = AtomicUsize::new(0);
+    all_at_once(conns.into_iter(), |_, mut conn| {
+        let reply = conn.read().unwrap();
+        match reply.error() {
+            Some(error) => assert!(error.starts_with("OOM"), "{error}"),
+            None => drop(answered.fetch_add(1, Relaxed)),
+        }
+    });
+
+    assert!(answered.into_inner() > 0);
+    assert_eq!(figure(&mut conn, "evicted_clients"), 0);
+    for member in &cluster.members {
+        assert_peak_below_limit(&mut member.conn());
+    }
+}
+
 /// The bytes in the kernel's queues of all connections that a member has accepted on this port.
 fn queued_in_kernel(port: u16) -> u64 {
     let table = std::fs::read_to_string("/proc/net/tcp").unwrap();

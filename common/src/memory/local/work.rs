@@ -121,7 +121,9 @@ impl LocalAccount {
 
     pub(super) fn change_work(&self, purpose: Purpose, before: usize, after: usize) {
         let change = (after as u64).wrapping_sub(before as u64);
-        let (account, member) = (&self.work.accounts[purpose as usize], self.member.get().map_or(self, |all| all));
+        let account = &self.work.accounts[purpose as usize];
+        let member = self.member.get().map_or(self, |all| all);
+
         account.bytes.fetch_add(change, Relaxed);
         member.work.accounts[purpose as usize].of_member.fetch_add(change, Relaxed);
         if purpose != Purpose::Views {

@@ -13,7 +13,9 @@ use bytes::Bytes;
 #[cfg(not(madsim))]
 use quorate_common::background::BackgroundThreads;
 use quorate_common::config::ReadMode;
+use quorate_common::memory::{Limit, no_room_for_reply};
 use quorate_common::offload::Workers;
+use quorate_keyspace::level::NAMED_LIMITS;
 use quorate_keyspace::reply::{LARGEST, ReplyBuf};
 use quorate_keyspace::{Budget, Moment};
 use quorate_raft::Group;
@@ -82,7 +84,11 @@ impl LongRead {
         let mut out = ReplyBuf::asking(self.reservation.grant());
         let result = match engine.read_long_unit(&view, &moment, &self.unit, budget, &mut out) {
             Ok(commands) => {
-                let replies = self.reservation.with_all(out.take_pieces());
+                let mut replies = out.take_pieces();
+                if engine.level() >= NAMED_LIMITS {
+                    replies = self.reservation.name_limit(replies);
+                }
+                let replies = self.reservation.with_all(replies);
                 Ok(ReadReplies { commands, replies, revision: None })
             }
             Err(corrupt) => Err(ExecError::invalid(format!("a malformed request from another member: {corrupt}"))),
@@ -96,6 +102,12 @@ impl Executor {
     pub(super) fn reply_memory(&self) -> &Arc<ReplyMemory> {
         let has_own_limit = self.metrics.local.limit().is_some();
         if has_own_limit { &self.long_reads.own_memory } else { &self.long_reads.memory }
+    }
+
+    /// The error of a read whose reply this limit has refused.
+    pub(super) fn lacks_reply_memory(&self, limit: Limit) -> ExecError {
+        let names_limits = self.engine.level() >= NAMED_LIMITS;
+        ExecError::NotDone(if names_limits { Refusal::of(&no_room_for_reply(limit)) } else { Refusal::NoMemory })
     }
 
     /// The tenant's threads for long and for blocking work.

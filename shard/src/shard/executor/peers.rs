@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_common::config::ReadMode;
+use quorate_common::memory::Limit;
 use quorate_common::offload::LARGE_BYTES;
 use quorate_keyspace::Excess;
 use quorate_keyspace::error::CmdError;
@@ -107,7 +108,7 @@ impl Executor {
             },
             Err(CallError::NotSent(_)) => Attempt::Again,
             Err(CallError::Unknown(why)) if is_write => Attempt::Done(Err(ExecError::unknown(&why))),
-            Err(error) if error.lacks_memory() => Attempt::Done(Err(ExecError::NotDone(Refusal::NoMemory))),
+            Err(error) if error.lacks_memory() => Attempt::Done(Err(self.lacks_reply_memory(Limit::Member))),
             Err(CallError::Unknown(_)) => Attempt::Again,
         }
     }

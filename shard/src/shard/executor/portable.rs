@@ -66,6 +66,7 @@ impl<'a> Exporter<'a> {
             self.executor
                 .reply_memory()
                 .hold(&self.executor.metrics.local, vec![bytes])
+                .ok()
                 .and_then(|mut held| held.pop())
                 .ok_or(NO_MEMORY)
         };

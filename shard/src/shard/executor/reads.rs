@@ -24,7 +24,7 @@ use tokio::time::Instant;
 
 use super::listings::AwaitedLocks;
 use super::wire::Request;
-use super::{Attempt, ExecError, Executor, NO_GRACE, ReadReplies, Refusal, Unit};
+use super::{Attempt, ExecError, Executor, NO_GRACE, ReadReplies, Unit};
 
 /// The result of [`Executor::read_quickly`].
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -324,8 +324,8 @@ impl Executor {
     /// `reply-memory-limit` or the tenant's account.
     fn charge_forwarded(&self, answer: ReadReplies) -> Result<ReadReplies, ExecError> {
         match self.reply_memory().hold(&self.metrics.local, answer.replies) {
-            Some(replies) => Ok(ReadReplies { replies, ..answer }),
-            None => Err(ExecError::NotDone(Refusal::NoMemory)),
+            Ok(replies) => Ok(ReadReplies { replies, ..answer }),
+            Err(limit) => Err(self.lacks_reply_memory(limit)),
         }
     }
 }

@@ -15,7 +15,9 @@ use std::thread::panicking;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_common::memory::local::{Charge, LocalAccount};
-use quorate_common::memory::{Limit, Need, OwnLimit, Reservation};
+use quorate_common::memory::{Limit, Need, OwnLimit, Reservation, no_room_for_reply};
+use quorate_common::resp::replace_errors;
+use quorate_keyspace::error::CmdError;
 use quorate_keyspace::reply::Grant;
 use quorate_raft::Pieces;
 
@@ -46,21 +48,23 @@ impl ReplyMemory {
             account: account.clone(),
             charge: account.shared_charge(),
             of_headroom: Mutex::default(),
+            refused_by: Mutex::default(),
             bytes: AtomicUsize::new(0),
             counted: AtomicUsize::new(0),
         })
     }
 
-    /// Counts replies from another member. `None` if they exceed the limit.
-    pub(super) fn hold(self: &Arc<Self>, account: &Arc<LocalAccount>, replies: Pieces) -> Option<Pieces> {
+    /// Counts replies from another member. Fails with the limit that they exceed.
+    pub(super) fn hold(self: &Arc<Self>, account: &Arc<LocalAccount>, replies: Pieces) -> Result<Pieces, Limit> {
         let bytes = replies.iter().map(Bytes::len).sum();
         if bytes <= ANSWER_BYTES {
-            return Some(replies);
+            return Ok(replies);
         }
+
         let reservation = self.begin(account);
-        let fits = reservation.grow(bytes);
+        reservation.try_grow(bytes)?;
         reservation.hand_over();
-        fits.then(|| reservation.with_all(replies))
+        Ok(reservation.with_all(replies))
     }
 
     /// How often there was not enough memory for a reply.
@@ -95,6 +99,8 @@ pub(super) struct LongReply {
     charge: Charge,
     /// `None` while the reply is short.
     of_headroom: Mutex<Option<Reservation>>,
+    /// The last limit that has kept the reply from growing.
+    refused_by: Mutex<Option<Limit>>,
     /// Size of the reply, and the part of it that is reserved.
     bytes: AtomicUsize,
     counted: AtomicUsize,
@@ -103,19 +109,35 @@ pub(super) struct LongReply {
 impl LongReply {
     /// Reserves more. Returns false if that exceeds the limit. Only one thread at a time may build the reply.
     pub(super) fn grow(&self, bytes: usize) -> bool {
+        self.try_grow(bytes).is_ok()
+    }
+
+    fn try_grow(&self, bytes: usize) -> Result<(), Limit> {
         let wanted = self.bytes.load(Relaxed).saturating_add(bytes);
         let counted = self.counted.load(Relaxed);
         if wanted > counted + FREE {
             let more = (wanted - FREE - counted).next_multiple_of(STEP);
-            if self.take(more).is_err() {
+            if let Err(limit) = self.take(more) {
                 self.memory.refused.fetch_add(1, Relaxed);
-                return false;
+                *self.refused_by.lock() = Some(limit);
+                return Err(limit);
             }
             self.counted.store(counted + more, Relaxed);
             self.charge.set(counted + more);
         }
         self.bytes.store(wanted, Relaxed);
-        true
+        Ok(())
+    }
+
+    /// Names the limit in the errors that the keyspace, which knows none, has written for a refused reply.
+    pub(super) fn name_limit(&self, replies: Pieces) -> Pieces {
+        let Some(limit) = *self.refused_by.lock() else { return replies };
+
+        // Longer replies are not searched, because that would copy them. Only a transaction has them beside an error.
+        if replies.iter().map(Bytes::len).sum::<usize>() > ANSWER_BYTES {
+            return replies;
+        }
+        vec![replace_errors(&replies.concat(), &CmdError::NO_MEMORY_FOR_REPLY, &no_room_for_reply(limit)).into()]
     }
 
     /// Takes more of the shared limit, and of the member's headroom.

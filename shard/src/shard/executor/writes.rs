@@ -22,7 +22,7 @@ use quorate_keyspace::entry::encode_floor;
 use quorate_keyspace::level::SCRIPTS;
 use quorate_keyspace::{Origin, Rejection};
 use quorate_raft::{Backoff, Chain, MemberId, Pieces};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use super::wire::Request;
 use super::{Attempt, ExecError, Executor, NotRun, OnLock, Unit, UnitOutcome, WriteReplies, response_grace};
@@ -143,8 +143,8 @@ impl Executor {
         }
     }
 
-    /// Gives the other entries in flight the time to end, and eviction the time to make room. Returns false at once if
-    /// the request should not be sent again. `began` is the time of its first attempt.
+    /// Gives the other entries in flight the time to end, and eviction and other clients the time to make room. Returns
+    /// false if the request should not be sent again. `began` is the time of its first attempt.
     pub(crate) async fn wait_for_larger_budget(&self, began: Instant, pauses: &mut Backoff) -> bool {
         // A full member would not admit the unit again.
         if began.elapsed() >= BUDGET_PATIENCE || self.engine.memory().is_memory_used_up() {
@@ -155,7 +155,10 @@ impl Executor {
         if self.engine.memory().is_eviction_behind() {
             self.await_room(Metrics::is_eviction_behind).await;
         }
-        true
+
+        // The budget knows only the leader's memory, while the replies that fit into it pile up here.
+        let room_for_replies = self.metrics.local.until_room_for_write_replies();
+        timeout_at(began + BUDGET_PATIENCE, room_for_replies).await.is_ok()
     }
 
     /// The *origin* of a unit, which names its member and its client in the log. `None` if the group's feature level

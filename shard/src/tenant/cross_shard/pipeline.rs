@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use quorate_common::memory::is_no_room_for_reply;
 use quorate_common::resp::skip_reply;
 use quorate_keyspace::entry::UnitKind;
 use quorate_keyspace::error::CmdError;
@@ -68,7 +69,7 @@ fn join_reads(plan: &Plan, results: &[Probed], proto: Proto) -> (usize, CrossSha
     let mut unjoined: BTreeMap<_, _> = plan.parts.iter().map(Part::id).zip(replies).collect();
 
     // The other parts may have taken the memory for a reply. That read may succeed alone, so it counts as not run.
-    let has_memory = |reply: &&[u8]| CmdError::of_reply(reply) != Some(CmdError::NO_MEMORY_FOR_REPLY);
+    let has_memory = |reply: &&[u8]| !is_no_room_for_reply(reply);
     let mut out = ReplyBuf::new(proto);
     let count = plan.join_each(|group| take_reply(unjoined.get_mut(&group)?).filter(has_memory), &mut out);
 
