@@ -19,8 +19,14 @@ impl<T: Send + 'static> Task<T> {
     }
 
     /// Waits for the result of a task that opens a part of consensus.
-    pub async fn opened(mut self) -> Result<T, NodeError> {
-        (&mut self.0).await.map_err(|error| NodeError::Config(format!("consensus did not start: {error}")))
+    pub async fn opened(self) -> Result<T, NodeError> {
+        self.result("consensus did not start").await
+    }
+
+    /// Waits for the result. If the task panics, or its runtime ends, the text of the error begins with `failure`.
+    #[doc(hidden)]
+    pub async fn result(mut self, failure: &str) -> Result<T, NodeError> {
+        (&mut self.0).await.map_err(|error| NodeError::Config(format!("{failure}: {error}")))
     }
 }
 

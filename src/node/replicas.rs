@@ -232,7 +232,7 @@ impl<'a> Replicas<'a> {
         } else {
             let node = self.node().clone();
             let deletion = async move { node.delete_replica(id).await };
-            Task::on(&self.environment.consensus(), deletion).opened().await??;
+            Task::on(&self.environment.consensus(), deletion).result("the deletion was interrupted").await??;
         }
         Ok(())
     }

@@ -173,7 +173,8 @@ impl Shard {
     /// Stops this member's replica for good, and frees its data. Clients continue through other members.
     pub async fn unload(&self, id: ReplicaId) -> Result<(), NodeError> {
         let (executor, node) = (&self.executor, self.executor.node().clone());
-        let deleted = Task::on(&self.consensus, async move { node.delete_replica(id).await }).opened().await?;
+        let deletion = Task::on(&self.consensus, async move { node.delete_replica(id).await });
+        let deleted = deletion.result("the deletion was interrupted").await?;
         executor.engine().leave_replica();
         executor.update_collection();
         executor.engine().discard().await;
