@@ -135,8 +135,8 @@ impl RuleAttempt<'_> {
         let answers = self.ask_sources(None).await?;
         let bytes_for = |position: usize| answers.iter().filter_map(|sizes| sizes[position].as_u64()).sum();
 
-        let targets = self.targets().into_iter().enumerate();
-        Ok(targets.map(|(position, target)| Arrival { group: target.group, bytes: bytes_for(position) }).collect())
+        let groups = self.routes.shards().into_iter().map(|(shard, _)| shard.group().id());
+        Ok(groups.enumerate().map(|(position, group)| Arrival { group, bytes: bytes_for(position) }).collect())
     }
 
     /// Checks that the members of the receiving shards have room.
@@ -178,18 +178,30 @@ impl RuleAttempt<'_> {
 
     /// Has the leader of each shard measure its departing keys, or send them under the locks of `change`.
     async fn ask_sources(&self, change: Option<&RuleChange>) -> Result<Vec<Value>, RuleFailure> {
+        // The routes change when a move releases its buckets. They are read once, so all sources get the same targets.
         let shards = self.routes.shards();
-        let requests: Vec<_> = shards.iter().map(|(shard, _)| self.ask_source(shard.group(), change)).collect();
+        let targets: Vec<_> = shards
+            .iter()
+            .map(|(shard, buckets)| TargetShard { group: shard.group().id(), buckets: *buckets })
+            .collect();
+
+        let requests: Vec<_> =
+            shards.iter().map(|(shard, _)| self.ask_source(shard.group(), &targets, change)).collect();
         try_join_all(requests).await
     }
 
-    async fn ask_source(&self, source: &Group, change: Option<&RuleChange>) -> Result<Value, RuleFailure> {
+    async fn ask_source(
+        &self,
+        source: &Group,
+        targets: &[TargetShard],
+        change: Option<&RuleChange>,
+    ) -> Result<Value, RuleFailure> {
         let group = source.id();
         let departure = Departure {
             tenant: self.name.to_owned(),
             source: group,
             rules: self.rules.to_vec(),
-            targets: self.targets(),
+            targets: targets.to_vec(),
             lock: change.map(|change| SourceLock { transaction: change.id(), revision: change.revision_of(group) }),
         };
 
@@ -202,11 +214,6 @@ impl RuleAttempt<'_> {
             }
         };
         answer.map_err(|error| RuleFailure::of_source(group, error))
-    }
-
-    fn targets(&self) -> Vec<TargetShard> {
-        let shards = self.routes.shards().into_iter();
-        shards.map(|(shard, buckets)| TargetShard { group: shard.group().id(), buckets }).collect()
     }
 }
 
