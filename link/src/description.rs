@@ -50,6 +50,8 @@ impl Description {
     }
 
     /// Returns whether this error of a load only means that a key was on its way between two masters.
+    ///
+    /// The error is a text, because that is all that the link's replicated state keeps of it.
     pub(crate) fn is_caused_by_move(&self, error: &str) -> bool {
         self.is_cluster() && error.ends_with(CmdError::DUPLICATE_KEY.reason())
     }

@@ -16,6 +16,9 @@ pub enum Error {
 
 impl Error {
     /// Whether a write may or may not have taken effect.
+    ///
+    /// This reads the code `UNKNOWN` in the text, because the enum is exhaustive and has no variant for it. Code that
+    /// still has the `ExecError`, or the reply of a peer, matches on that instead.
     pub fn is_unknown(&self) -> bool {
         matches!(self, Self::Temporary(text) if text.starts_with("UNKNOWN ") || text.contains(": UNKNOWN "))
     }

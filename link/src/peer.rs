@@ -39,6 +39,18 @@ pub(crate) struct JoinReply {
     pub(crate) colocation_rules: Vec<String>,
 }
 
+/// Why a request to add a site has failed.
+pub(crate) enum JoinFailure {
+    /// The request was not sent.
+    Unreachable(Error),
+    /// Another site has had the same random id.
+    IdTaken(Error),
+    /// The peer has certainly not listed the site.
+    Rejected(Error),
+    /// It may have.
+    Unknown(Error),
+}
+
 /// A connection that sends subcommands of SITE. It is not `Sync`, so async functions borrow it mutably.
 pub(crate) struct Peer {
     connection: Connection,
@@ -97,9 +109,10 @@ impl Peer {
     }
 
     /// Asks the peer to add a site with this number of databases.
-    pub(crate) async fn join(&mut self, site: &Site, databases: u16) -> Result<JoinReply> {
-        self.send("JOIN", &[&Site::encode_list(std::slice::from_ref(site)), databases.to_string().as_bytes()]).await?;
-        let reply = self.receive().await?;
+    pub(crate) async fn join(&mut self, site: &Site, databases: u16) -> std::result::Result<JoinReply, JoinFailure> {
+        let entry = Site::encode_list(std::slice::from_ref(site));
+        self.send("JOIN", &[&entry, databases.to_string().as_bytes()]).await.map_err(JoinFailure::Unknown)?;
+        let reply = self.receive().await.map_err(JoinFailure::Unknown)?;
 
         // A success is an array of the list and the rules, and an error stands alone.
         let (first, rules) = reply.items().split_first().unwrap_or((&reply, &[]));
@@ -107,7 +120,17 @@ impl Peer {
             Reply::List(list) => {
                 Ok(JoinReply { list, colocation_rules: rules.iter().map(|rule| rule.text().to_owned()).collect() })
             }
-            other => Err(self.unexpected(&other)),
+            other => Err(self.join_failure(&other)),
+        }
+    }
+
+    /// Classifies a reply to JOIN other than the list of sites.
+    fn join_failure(&self, reply: &Reply) -> JoinFailure {
+        let error = self.unexpected(reply);
+        match reply {
+            Reply::Refused(refusal) if *refusal == CmdError::SITE_ID_TAKEN => JoinFailure::IdTaken(error),
+            Reply::Refused(refusal) if code_of(refusal) != "UNKNOWN" => JoinFailure::Rejected(error),
+            _ => JoinFailure::Unknown(error),
         }
     }
 
@@ -167,7 +190,7 @@ impl Peer {
         match reply {
             Reply::Refused(error) => {
                 let text = format!("{address} replies: {}", error.text());
-                match error.text().split(' ').next().unwrap_or_default() {
+                match code_of(error) {
                     "NOAUTH" | "NOPERM" => {
                         Error::Fatal(format!("{text}. The URLs of a site need a user with the permission +site"))
                     }
@@ -185,6 +208,11 @@ impl Peer {
             }
         }
     }
+}
+
+/// Returns the first word of a peer's error.
+fn code_of(error: &CmdError) -> &str {
+    error.text().split(' ').next().unwrap_or_default()
 }
 
 /// Converts a reply of RESP into that of a site. A server that lacks SITE quotes the arguments, so errors are stripped

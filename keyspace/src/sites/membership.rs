@@ -102,7 +102,7 @@ impl View {
             || sites.get(site.id).is_some_and(|known| known.is_removed || known.name != site.name)
             || sites.cursor(site.id).is_some_and(|cursor| cursor.revision > 0)
         {
-            "its random id was used before. Join again".to_owned()
+            return Err(CmdError::SITE_ID_TAKEN);
         } else {
             return Ok(());
         };

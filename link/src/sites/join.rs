@@ -18,7 +18,7 @@ use super::requests::{NewSite, Token, check_address_list};
 use super::{Readiness, refused};
 use crate::error::{Error, Result};
 use crate::links::Links;
-use crate::peer::{JoinReply, Peer};
+use crate::peer::{JoinFailure, JoinReply, Peer};
 use crate::site_status::SiteView;
 
 /// How long `join` retries.
@@ -32,31 +32,6 @@ struct Enlisted {
     own_id: u16,
     list: Vec<Site>,
     colocation_rules: Vec<String>,
-}
-
-/// Why an attempt to enlist has failed.
-enum JoinFailure {
-    /// The request was not sent.
-    Unreachable(Error),
-    /// Another site has had the same random id. The text is that of the error.
-    IdTaken(String),
-    /// The other site has certainly not listed this one.
-    Rejected(Error),
-    /// It may have.
-    Unknown(Error),
-}
-
-impl JoinFailure {
-    /// Classifies the error of a request that was sent.
-    fn of_request(error: Error) -> Self {
-        // Only the errors of `Peer::unexpected` quote a reply.
-        let has_reply = error.to_string().contains(" replies: ");
-        match error {
-            Error::Fatal(text) if text.contains("its random id was used before") => Self::IdTaken(text),
-            error if has_reply && !error.is_unknown() => Self::Rejected(error),
-            error => Self::Unknown(error),
-        }
-    }
 }
 
 impl Links {
@@ -108,7 +83,7 @@ impl Links {
             let address = &new.via[attempts % new.via.len()];
             attempts += 1;
             let answer = match Peer::open(address, &new.credentials, token).await {
-                Ok(mut peer) => peer.join(&site, databases).await.map_err(JoinFailure::of_request),
+                Ok(mut peer) => peer.join(&site, databases).await,
                 Err(error) => Err(JoinFailure::Unreachable(error)),
             };
 
@@ -122,9 +97,9 @@ impl Links {
                     return Err(Error::Temporary(format!("{error}; nothing was changed")));
                 }
                 Err(JoinFailure::Unreachable(error) | JoinFailure::Rejected(error)) => error,
-                Err(JoinFailure::IdTaken(text)) => {
+                Err(JoinFailure::IdTaken(error)) => {
                     site = self.new_entry(new);
-                    Error::Temporary(text)
+                    Error::Temporary(error.to_string())
                 }
                 Err(JoinFailure::Unknown(error)) => {
                     may_be_listed = true;

@@ -26,7 +26,7 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use quorate_keyspace::sites::{Reply, Site, Sites, Step};
 use quorate_keyspace::{ALL_BUCKETS, View, level};
-use quorate_shard::shard::executor::Executor;
+use quorate_shard::shard::executor::{ExecError, Executor};
 use tokio::time::timeout;
 
 pub use self::requests::{Created, Leave, NewSite, Reach, Reconnect, RemoveSite, SiteRequest, Token};
@@ -74,9 +74,13 @@ impl Links {
         let former = self.credentials.stored();
         self.credentials.set(Some(StoredCredentials { id, credentials: credentials.clone() })).await?;
 
-        let outcome = self.site_step(step_for(id)).await;
-        let has_certainly_failed = outcome.as_ref().is_err_and(|error| !error.is_unknown());
-        if has_certainly_failed {
+        let outcome = match self.router.change_site(&step_for(id)).await {
+            Ok(reply) => decode_step_reply(&reply),
+            Err(error @ ExecError::NotDone(_)) => Err(error.into()),
+            // The step may still take effect, and then needs the new credentials.
+            Err(error @ ExecError::Unknown(_)) => return Err(error.into()),
+        };
+        if outcome.is_err() {
             self.credentials.set(former).await?;
         }
         outcome.map(drop)

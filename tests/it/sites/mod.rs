@@ -5,6 +5,7 @@ mod commands;
 mod faults;
 mod features;
 mod helpers;
+mod joining;
 mod messages;
 mod setup;
 mod shards;

@@ -24,6 +24,10 @@ impl CmdError {
     pub const KEYS_MOVING: Self = Self::fixed("TRYAGAIN The keys are moving to another shard; nothing was done");
     /// A load has two values for one key.
     pub const DUPLICATE_KEY: Self = Self::fixed("ERR the key occurs twice");
+    /// A joining site has drawn the id of another site, and must draw again.
+    #[doc(hidden)]
+    pub const SITE_ID_TAKEN: Self =
+        Self::fixed("ERR the site was not added, because its random id was used before. Join again");
     /// FUNCTION DELETE names no library.
     pub const NO_LIBRARY: Self = Self::fixed("ERR Library not found");
 
