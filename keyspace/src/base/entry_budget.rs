@@ -102,6 +102,11 @@ impl EntryBudget {
         Self { bytes, shared_bytes: budget / SHARED_PARTS + of_requests, reads, ..Self::default() }
     }
 
+    /// The whole budget, however much of it is used.
+    pub(crate) fn of_entry(&self) -> u64 {
+        self.bytes.unwrap_or(u64::MAX)
+    }
+
     /// A budget for reads that is the same on all members: what the writes have left.
     pub(crate) fn replicated_reads(&self) -> ReadBudget {
         ReadBudget { bytes: self.bytes, used: self.used }

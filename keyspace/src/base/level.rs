@@ -234,6 +234,9 @@ pub(crate) const CHARGED_COPIES: Level = 8;
 /// the script. It also bounds what a command takes to compute its result (`reply/scratch.rs`).
 pub(crate) const CHARGED_SCRIPTS: Level = 8;
 
+/// From this level on, the entry's budget limits how many waiting calls a write serves at once.
+pub(crate) const PACED_CALLS: Level = 8;
+
 /// From this level on, members name the limit behind each `-OOM`. It changes no result.
 #[doc(hidden)]
 pub const NAMED_LIMITS: Level = 8;

@@ -3,6 +3,9 @@
 //! As in Redis, waiting calls run right after the command or transaction that made their key ready, in their order of
 //! arrival, and before the next command. What they write can make further keys ready. This ends, because a call either
 //! succeeds and is removed, or finds nothing and makes no key ready.
+//!
+//! One write can serve thousands of calls, each with a copy of its elements, and every replica keeps those outcomes. So
+//! the calls of a member run only until its outcomes have reached a limit. Its acknowledgement then serves the next ones.
 
 use crate::base::admission::USERS_CHANGED;
 use crate::base::entry_budget::OnExcess;
@@ -17,9 +20,15 @@ use crate::effects::Outcome;
 use crate::entry::{CallReply, Commands, NO_COMMAND};
 use crate::item::Item;
 use crate::spec::{self, Handler, key};
-use crate::state::blocking::outcomes::{KeptOutcome, OutcomeKey};
+use crate::state::blocking::outcomes::{KeptOutcome, OWNER_BYTES, OutcomeKey};
 use crate::state::blocking::waiters::{self, Call, CallId};
 use crate::state::keyspace_state::KeyspaceState;
+
+/// The outcomes of a member may take one of this many parts of an entry's budget. Each is copied on its way to the
+/// client, and several members have outcomes.
+const OUTCOME_PARTS: u64 = 16;
+/// They may take this much with any budget.
+const LEAST_OUTCOME_BYTES: usize = 2 << 20;
 
 impl KeyspaceState {
     /// Runs a blocking command for the first time.
@@ -166,6 +175,8 @@ impl KeyspaceState {
         std::mem::swap(&mut self.memory_left, &mut self.calls_memory_left);
         // A call that has waited must not lose its place because of what the unit has used.
         let on_excess = std::mem::replace(&mut self.entry_budget.on_excess, OnExcess::Run);
+        let outcome_limit = self.outcome_limit(self.entry_budget.of_entry());
+
         while let Some((db, key)) = self.waiters.next_ready() {
             if !self.locks.is_empty() && self.locks.cover(self.slot_of(&key)) {
                 self.layout.has_delayed_calls = true;
@@ -174,7 +185,7 @@ impl KeyspaceState {
             let mut last = 0;
             while let Some(call) = self.waiters.next_call(db, &key, self.kind_of(db, &key), last) {
                 last = call.revision();
-                if self.waiters.outcomes.is_full(waiters::id_of(&call).0) {
+                if self.waiters.outcomes.bytes_of(waiters::id_of(&call).0) >= outcome_limit {
                     continue;
                 }
                 if self.guard {
@@ -187,6 +198,14 @@ impl KeyspaceState {
         std::mem::swap(&mut self.memory_left, &mut self.calls_memory_left);
         self.entry_budget.on_excess = on_excess;
         Ok(())
+    }
+
+    /// The size of a member's outcomes at which its waiting calls are skipped, in an entry with this budget.
+    fn outcome_limit(&self, budget: u64) -> usize {
+        if self.level < level::PACED_CALLS {
+            return OWNER_BYTES;
+        }
+        usize::try_from(budget / OUTCOME_PARTS).unwrap_or(usize::MAX).clamp(LEAST_OUTCOME_BYTES, OWNER_BYTES)
     }
 
     fn serve(&mut self, item: &Item) -> Result<(), Corrupt> {
@@ -258,7 +277,8 @@ impl KeyspaceState {
 
     /// A member has seen the outcomes up to a revision: makes the held ones final, and removes the others.
     pub(super) fn acknowledge(&mut self, owner: u128, revision: u64) -> Result<(), Corrupt> {
-        let was_full = self.waiters.outcomes.is_full(owner);
+        // The state does not record whether calls were skipped, and an earlier entry may have had any budget.
+        let may_have_skipped = self.waiters.outcomes.bytes_of(owner) >= self.outcome_limit(0);
         for key in self.waiters.outcomes.up_to(owner, revision) {
             if key.is_held {
                 self.hand_over(key)?;
@@ -266,7 +286,7 @@ impl KeyspaceState {
                 self.drop_outcome(key);
             }
         }
-        if was_full {
+        if may_have_skipped {
             self.waiters.signal_calls_of(owner);
         }
         self.serve_ready()

@@ -20,7 +20,7 @@ use crate::item::Item;
 use crate::trie::Keyed;
 
 /// Once the outcomes of a member take this much memory, none of its calls runs until it acknowledges them.
-const OWNER_BYTES: usize = 64 << 20;
+pub(crate) const OWNER_BYTES: usize = 64 << 20;
 /// Approximate memory of an outcome without its content.
 const OUTCOME_HEAD: usize = 200;
 
@@ -127,7 +127,12 @@ impl Outcomes {
 
     /// Whether the calls of a member must wait for its acknowledgement.
     pub(crate) fn is_full(&self, owner: u128) -> bool {
-        self.0.get(&owner).is_some_and(|owner| owner.bytes >= OWNER_BYTES)
+        self.bytes_of(owner) >= OWNER_BYTES
+    }
+
+    /// The memory of a member's outcomes.
+    pub(crate) fn bytes_of(&self, owner: u128) -> usize {
+        self.0.get(&owner).map_or(0, |owner| owner.bytes)
     }
 
     /// Whether the group holds elements for a member.

@@ -6,17 +6,20 @@
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use quorate_common::memory::Need;
 use quorate_keyspace::entry::encode_acknowledge_unit;
 use quorate_keyspace::level::KEPT_OUTCOMES;
 use quorate_keyspace::snapshot::CallReport;
 use quorate_raft::Backoff;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::shard::executor::wire::{Request, Response};
 use crate::shard::executor::{Executor, OnLock, Unit};
 
 /// How long an acknowledgement waits for further outcomes, if no client waits for it.
 const ACKNOWLEDGE_DELAY: Duration = Duration::from_millis(200);
+/// How long an acknowledgement waits while the member's memory is nearly exhausted.
+const ROOM_PATIENCE: Duration = Duration::from_secs(1);
 /// Time between two checks whether this member needs a report, while it has calls in progress. A member that lags by
 /// less needs none. No signal serves, because the check looks for entries that have failed to arrive.
 const REPORT_EVERY: Duration = Duration::from_millis(100);
@@ -28,6 +31,11 @@ impl Executor {
         loop {
             let revision = calls.to_acknowledge(ACKNOWLEDGE_DELAY).await;
             let Some(owner) = calls.owner().filter(|_| self.engine.level() >= KEPT_OUTCOMES) else { continue };
+
+            // The acknowledgement may serve further calls. Their replies must not arrive faster than clients take them.
+            let headroom = self.engine.memory().local.headroom();
+            let has_room = || headroom.may_keep(Need::Answer, headroom.share());
+            let _ = timeout(ROOM_PATIENCE, headroom.changed().until(has_room)).await;
 
             let mut backoff = Backoff::brief();
             while self.commit(Unit::of_member(encode_acknowledge_unit(owner, revision))).await.is_err() {
