@@ -39,6 +39,9 @@ const BROADCAST_STEPS: u64 = 100_000;
 /// This many lookups of prefixes are part of the cost of a change. Each further one takes [`PREFIX_STEPS`].
 const FREE_PREFIXES: usize = 16;
 const PREFIX_STEPS: u64 = 3;
+/// As in Redis, each outdated key of a read gets a message of its own, unless there are more than this. While the table
+/// is full, all keys of a long MGET are outdated at once, and their messages would take far more memory than the reply.
+const SINGLE_INVALIDATIONS: usize = 16;
 /// The revision of a value that the client does not have.
 const NO_VALUE: u64 = u64::MAX;
 
@@ -337,8 +340,13 @@ impl Caches {
                 outdated.insert(key);
             }
         }
-        if let Some(tracker) = self.trackers.get(&client) {
-            outdated.into_iter().for_each(|(_, key)| tracker.invalidate(Some([key].into()), post));
+
+        let Some(tracker) = self.trackers.get(&client) else { return };
+        let names = outdated.into_iter().map(|(_, name)| name);
+        if names.len() > SINGLE_INVALIDATIONS {
+            tracker.invalidate(Some(names.collect()), post);
+        } else {
+            names.for_each(|name| tracker.invalidate(Some([name].into()), post));
         }
     }
 
