@@ -259,6 +259,9 @@ impl Session {
         if order == Order::Key && !only_reads {
             return self.write_in_parallel(run).await;
         }
+        if only_reads {
+            self.release_before_reads();
+        }
 
         // CLIENT TRACKING registers the keys before the reads, so that it misses no change in between.
         let commands: Vec<_> = run.iter().map(|permit| (self.state.db, permit)).collect();

@@ -232,6 +232,13 @@ impl Session {
         Ok(())
     }
 
+    /// Ends the session's reservations, because a read of several shards may wait for one of its own. What they were
+    /// for is allocated, and shows in the sample.
+    pub(super) fn release_before_reads(&mut self) {
+        self.request_memory.release();
+        self.reply_room = None;
+    }
+
     /// Waits in the member's queue, unless the connection is closed meanwhile.
     async fn await_reservation(&mut self, need: Need, bytes: u64) -> Result<Reservation, Limit> {
         debug_assert!(

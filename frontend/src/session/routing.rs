@@ -314,6 +314,9 @@ impl Session {
             self.report_own_subscriptions().await;
         }
         let only_reads = permits().all(|permit| permit.entry.class == Class::Read);
+        if only_reads {
+            self.release_before_reads();
+        }
         let cached = self.begin_cross_shard_reads(&routes, &commands);
         let admission = self.state.admission();
         let buckets = self.own_buckets(&routes);

@@ -7,7 +7,7 @@
 //! | module | job |
 //! |---|---|
 //! | `plan` | divides a request into parts, and joins their replies |
-//! | `read` | runs the parts without the log |
+//! | `read`, `read_room` | run the parts without the log, within the member's memory |
 //! | `commit`, `locked` | run the parts as a transaction: the former takes the locks, and the latter ends them |
 //! | `batches` | lets several requests share a transaction |
 //! | `recovery` | ends the transactions of members that have died |
@@ -26,6 +26,7 @@ mod locked;
 mod pipeline;
 mod plan;
 mod read;
+mod read_room;
 pub(super) mod recovery;
 mod rules;
 
@@ -47,6 +48,7 @@ use self::commit::{Attempt, Ended, Locking, RELOCATE, Transaction};
 pub use self::link::{LinkCommands, LinkOutcome};
 pub(crate) use self::locked::{Locked, LockedShard};
 use self::plan::Plan;
+use self::read::{Instants, PartsRead};
 pub use self::rules::RuleChange;
 use super::router::{Router, Routes};
 use crate::shard::executor::{BUDGET_PAUSES, ExecError, Permitted, Refusal, Unit};
@@ -119,11 +121,12 @@ impl Routes {
         // Reads try without locks first, and fall through if their keys keep changing.
         if let Some(mode) = request.read_mode
             && plan.may_read()
-            && let Some(results) = plan.read(mode, request.buckets).await?
+            && let Some(PartsRead { results, room }) = plan.read(mode, Instants::One(request.buckets)).await?
         {
             let revisions = plan.revisions(&results);
             let replies: Vec<Bytes> = results.into_iter().map(|result| result.replies).collect();
-            return Ok(CrossShardReply { reply: plan.join(&replies), revisions, has_gathered: false });
+            let reply = room.attach_to(plan.join(&replies));
+            return Ok(CrossShardReply { reply, revisions, has_gathered: false });
         }
 
         // Busy tenants take turns at the log (`shard/log_share.rs`).

@@ -369,6 +369,69 @@ fn long_replies_to_the_writes_of_many_clients_of_a_follower_stay_below_the_limit
     }
 }
 
+#[test]
+fn long_reads_of_several_shards_take_turns() {
+    let cluster = group(3, "--maxmemory 200mb --memory-limit 400mb --appendfsync no --write-timeout 60s");
+    let member = &cluster.members[(cluster.leader() + 1) % 3];
+    create(member, "sharded --shards 4 --maxmemory 190mb --local-memory 1gb");
+    let mut conn = log_in(member, "sharded");
+    write(&mut conn, "key", 0..150);
+    let keys = Vec::from_iter((0..200).map(|number| format!("key{}:{}", number / 100, number % 100)));
+    let request = [vec!["MGET".to_owned()], keys].concat();
+
+    let mut conns = Vec::from_iter((0..200).map(|_| log_in(member, "sharded")));
+    conns.iter_mut().for_each(|conn| conn.send(&request).unwrap());
+    let answered = AtomicUsize::new(0);
+    all_at_once(conns.into_iter(), |_, mut conn| {
+        let reply = conn.read().unwrap();
+        match reply.error() {
+            Some(error) => assert!(error.starts_with("OOM"), "{error}"),
+            None => drop(answered.fetch_add(1, Relaxed)),
+        }
+    });
+
+    assert!(answered.into_inner() > 0);
+    for member in &cluster.members {
+        assert_peak_below_limit(&mut member.conn());
+    }
+}
+
+#[test]
+fn one_write_serves_many_blocked_consumer_groups_within_the_limit() {
+    const GROUPS: usize = 150;
+    const EVENTS: usize = 150;
+    let cluster = group(3, "--maxmemory 200mb --memory-limit 400mb --appendfsync no --write-timeout 60s");
+    let mut producer = cluster.members[0].conn();
+    write(&mut producer, "key", 0..140);
+
+    let mut consumers = Vec::new();
+    for number in 0..GROUPS {
+        let name = number.to_string();
+        ok(&mut producer, &format!("XGROUP CREATE log {name} $ MKSTREAM"));
+        let mut conn = cluster.members[number % 3].conn();
+        conn.send(&["XREADGROUP", "GROUP", &name, "consumer", "BLOCK", "0", "STREAMS", "log", ">"]).unwrap();
+        consumers.push(conn);
+    }
+    // A call has reached the log once its consumer exists.
+    for number in 0..GROUPS {
+        let has_consumer = |reply: Value| (reply.items().len() == 1).then_some(());
+        wait_until("the call waits", || has_consumer(producer.cmd(&format!("XINFO CONSUMERS log {number}")).unwrap()));
+    }
+
+    ok(&mut producer, "MULTI");
+    (0..EVENTS).for_each(|_| drop(producer.call(&["XADD", "log", "*", "body", &VALUE]).unwrap()));
+    assert_eq!(producer.cmd("EXEC").unwrap().items().len(), EVENTS);
+
+    all_at_once(consumers.into_iter(), |_, mut conn| {
+        let reply = conn.read().unwrap();
+        assert_eq!(reply.error(), None);
+        assert_eq!(reply.items()[0].items()[1].items().len(), EVENTS);
+    });
+    for member in &cluster.members {
+        assert_peak_below_limit(&mut member.conn());
+    }
+}
+
 /// The bytes in the kernel's queues of all connections that a member has accepted on this port.
 fn queued_in_kernel(port: u16) -> u64 {
     let table = std::fs::read_to_string("/proc/net/tcp").unwrap();

@@ -17,7 +17,7 @@ use super::batches::CommitRequest;
 use super::commit::Ended;
 use super::locked::LOST_REPLY;
 use super::plan::{Part, Plan};
-use super::read::Probed;
+use super::read::{Instants, PartsRead};
 use super::{CrossShardReply, CrossShardRequest};
 use crate::shard::executor::{ExecError, Permitted};
 use crate::tenant::router::Routes;
@@ -51,9 +51,9 @@ impl Routes {
             };
         };
 
-        let results = if is_strict { plan.read(mode, ALL_BUCKETS).await? } else { Some(plan.read_once(mode).await?) };
-        match results {
-            Some(results) => Ok(join_reads(&plan, &results, proto)),
+        let instants = if is_strict { Instants::One(ALL_BUCKETS) } else { Instants::Any };
+        match plan.read(mode, instants).await? {
+            Some(parts) => Ok(join_reads(&plan, parts, proto)),
             None => Ok(nothing_has_run()),
         }
     }
@@ -64,7 +64,8 @@ fn nothing_has_run() -> (usize, CrossShardReply) {
 }
 
 /// Joins the replies to reads, up to the first one that a shard has not answered. Returns their number too.
-fn join_reads(plan: &Plan, results: &[Probed], proto: Proto) -> (usize, CrossShardReply) {
+fn join_reads(plan: &Plan, parts: PartsRead, proto: Proto) -> (usize, CrossShardReply) {
+    let PartsRead { results, room } = parts;
     let replies = results.iter().map(|result| &result.replies[..]);
     let mut unjoined: BTreeMap<_, _> = plan.parts.iter().map(Part::id).zip(replies).collect();
 
@@ -73,7 +74,8 @@ fn join_reads(plan: &Plan, results: &[Probed], proto: Proto) -> (usize, CrossSha
     let mut out = ReplyBuf::new(proto);
     let count = plan.join_each(|group| take_reply(unjoined.get_mut(&group)?).filter(has_memory), &mut out);
 
-    (count, CrossShardReply { reply: out.take(), revisions: plan.revisions(results), has_gathered: false })
+    let reply = room.attach_to(out.take());
+    (count, CrossShardReply { reply, revisions: plan.revisions(&results), has_gathered: false })
 }
 
 /// Joins the replies to committed writes, and returns their number too. A write whose reply is lost gets `-UNKNOWN`.

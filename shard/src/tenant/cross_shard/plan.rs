@@ -8,7 +8,7 @@ mod planner;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use quorate_common::resp::split_array;
 use quorate_keyspace::entry::UnitKind;
 use quorate_keyspace::error::CmdError;
@@ -22,6 +22,9 @@ use self::planner::Planner;
 use super::CrossShardRequest;
 use crate::shard::executor::{Executor, Permitted};
 use crate::tenant::router::Routes;
+
+/// Room for the headers of a joined reply, which can be longer than those of its parts.
+const HEADER_BYTES: usize = 32;
 
 /// What one shard does for a request.
 pub(super) struct Part {
@@ -168,7 +171,9 @@ impl Plan {
             unjoined.insert(part.id(), elements.into_iter());
         }
 
-        let mut out = ReplyBuf::new(self.proto);
+        // A buffer that grows would take up to twice the size of the reply.
+        let capacity = replies.iter().map(Bytes::len).sum::<usize>() + HEADER_BYTES;
+        let mut out = ReplyBuf::over(BytesMut::with_capacity(capacity), self.proto);
         out.array(self.joins.len());
         let next_reply = |group: GroupId| Some(unjoined.get_mut(&group).and_then(Iterator::next).unwrap_or(MISSING));
         self.join_each(next_reply, &mut out);
@@ -198,7 +203,6 @@ impl Plan {
             return;
         }
 
-        let arrays = || replies.iter().map(|reply| elements_of(reply).unwrap_or_default());
         match joining.how {
             Join::First => out.raw(first),
             Join::Sum => {
@@ -212,15 +216,17 @@ impl Plan {
                 out.raw(if keys.is_empty() { first } else { keys[choice % keys.len()] });
             }
             Join::Union => {
-                let elements: Vec<&[u8]> = arrays().flatten().collect();
-                out.array(elements.len());
-                for element in elements {
+                // A list of short elements would be larger than the reply, so they are split twice.
+                let elements = || replies.iter().filter_map(|reply| split_array(reply)).flatten();
+                out.array(elements().count());
+                for element in elements() {
                     out.raw(element);
                 }
             }
             // One element for each key, in the order of the command's keys, as for MGET.
             Join::Elements => {
-                let mut unjoined: BTreeMap<_, _> = joining.groups.iter().zip(arrays().map(Vec::into_iter)).collect();
+                let arrays = replies.iter().map(|reply| elements_of(reply).unwrap_or_default().into_iter());
+                let mut unjoined: BTreeMap<_, _> = joining.groups.iter().zip(arrays).collect();
                 out.array(joining.owners.len());
                 for owner in &joining.owners {
                     out.raw(unjoined.get_mut(owner).and_then(Iterator::next).unwrap_or(MISSING));

@@ -19,6 +19,7 @@ use quorate_raft::GroupId;
 use quorate_storage::mutants::{self, Mutant};
 
 use super::plan::{Part, Plan};
+use super::read_room::ReadRoom;
 use crate::shard::executor::{ExecError, Unit};
 
 /// After this many attempts that writes have disturbed, a read takes locks.
@@ -31,12 +32,29 @@ pub(super) struct Probed {
     probe: Probe,
 }
 
+/// Which instants the parts of a read may show.
+#[derive(Clone, Copy)]
+pub(super) enum Instants {
+    /// All show the same. A read of whole databases, such as KEYS, must cover these buckets instead.
+    One(Buckets),
+    /// Each may show another, so one round suffices.
+    Any,
+}
+
+/// The results of all parts of a read, in the order of the parts, and their memory.
+pub(super) struct PartsRead {
+    pub(super) results: Vec<Probed>,
+    pub(super) room: ReadRoom,
+}
+
 impl Part {
     /// Runs an encoded unit of reads on the part's shard, and probes its keys.
-    async fn probe(&self, mode: ReadMode, reads: &[u8]) -> Result<Probed, ExecError> {
+    async fn probe(&self, mode: ReadMode, reads: &[u8], room: &ReadRoom) -> Result<Probed, ExecError> {
         let unit = Unit::of_member(Probe::unit(reads));
-        let mut replies = self.shard.read_unit(mode, unit).await?.joined();
+        let answer = self.shard.read_unit(mode, unit).await?;
+        room.admit(answer.replies.iter().map(Bytes::len).sum())?;
 
+        let mut replies = answer.joined();
         match Probe::take(&mut replies) {
             Some(probe) => Ok(Probed { replies, probe }),
             None => Err(ExecError::invalid("a shard has sent a malformed reply")),
@@ -59,14 +77,39 @@ impl Part {
 }
 
 impl Plan {
-    /// Reads all parts, and returns their results in the order of the parts. `None` if the keys have kept changing.
-    ///
-    /// `buckets` are those that a read of whole databases, such as KEYS, must cover.
-    pub(super) async fn read(&self, mode: ReadMode, buckets: Buckets) -> Result<Option<Vec<Probed>>, ExecError> {
+    /// Reads all parts, and waits for their memory if necessary. `None` if the keys have kept changing.
+    pub(super) async fn read(&self, mode: ReadMode, instants: Instants) -> Result<Option<PartsRead>, ExecError> {
+        let mut room = self.read_room();
+        loop {
+            let outcome = match instants {
+                Instants::One(buckets) => self.read_at_one_instant(mode, buckets, &room).await,
+                Instants::Any => self.read_once(mode, &room).await.map(Some),
+            };
+
+            match outcome {
+                Ok(results) => return Ok(results.map(|results| PartsRead { results, room })),
+                // Boxed, to keep the future of other reads small.
+                Err(_) if room.is_short() => Box::pin(room.wait()).await?,
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// An empty room for the replies to the parts. All shards of a tenant have the same account.
+    fn read_room(&self) -> ReadRoom {
+        ReadRoom::new(&self.parts[0].shard.engine().memory().local)
+    }
+
+    async fn read_at_one_instant(
+        &self,
+        mode: ReadMode,
+        buckets: Buckets,
+        room: &ReadRoom,
+    ) -> Result<Option<Vec<Probed>>, ExecError> {
         // A read of whole databases has no keys to probe again. It waits for locks instead
         // (`shard/executor/listings.rs`).
         if self.is_whole {
-            let results = self.read_once(mode).await?;
+            let results = self.read_once(mode, room).await?;
             return if covers(&results, buckets) { Ok(Some(results)) } else { Err(ExecError::MOVED) };
         }
 
@@ -80,9 +123,10 @@ impl Plan {
         let (in_gap, in_rounds): (Vec<&Part>, Vec<&Part>) = self.parts.iter().partition(|part| is_in_gap(part));
 
         for _ in 0..ATTEMPTS {
-            let mut first = round(&in_rounds, mode, Part::commands).await?;
-            let gap = round(&in_gap, mode, Part::commands).await?;
-            let second = round(&in_rounds, mode, Part::lookups).await?;
+            room.begin_attempt();
+            let mut first = round(&in_rounds, mode, Part::commands, room).await?;
+            let gap = round(&in_gap, mode, Part::commands, room).await?;
+            let second = round(&in_rounds, mode, Part::lookups, room).await?;
 
             if show_one_instant(&first, &gap, &second) {
                 // The result from the gap returns to the position of its part.
@@ -102,8 +146,8 @@ impl Plan {
     }
 
     /// Reads all parts in one round. Each result may show another instant.
-    pub(super) async fn read_once(&self, mode: ReadMode) -> Result<Vec<Probed>, ExecError> {
-        round(&Vec::from_iter(&self.parts), mode, Part::commands).await
+    async fn read_once(&self, mode: ReadMode, room: &ReadRoom) -> Result<Vec<Probed>, ExecError> {
+        round(&Vec::from_iter(&self.parts), mode, Part::commands, room).await
     }
 
     /// The revision that each shard has shown to a read.
@@ -114,8 +158,13 @@ impl Plan {
 
 /// Runs the unit that `unit_of` returns for each part, on all their shards at once. The results have the order of the
 /// parts.
-async fn round(parts: &[&Part], mode: ReadMode, unit_of: fn(&Part) -> Bytes) -> Result<Vec<Probed>, ExecError> {
-    let probes = parts.iter().map(|part| async move { part.probe(mode, &unit_of(part)).await });
+async fn round(
+    parts: &[&Part],
+    mode: ReadMode,
+    unit_of: fn(&Part) -> Bytes,
+    room: &ReadRoom,
+) -> Result<Vec<Probed>, ExecError> {
+    let probes = parts.iter().map(|part| async move { part.probe(mode, &unit_of(part), room).await });
     let results = join_all(probes.collect::<Vec<_>>()).await;
     results.into_iter().collect()
 }
