@@ -6,13 +6,18 @@
 
 #![allow(unsafe_code)]
 
+mod buffer;
+mod entry;
+
 use std::ffi::{CStr, c_int, c_void};
 use std::marker::PhantomData;
-use std::ops::{Deref, DerefMut, Range};
+use std::ops::Range;
 use std::ptr;
 
 use mlua_sys::*;
 
+pub use self::buffer::Buffer;
+pub use self::entry::{enter, enter_with};
 use crate::arena::{self, Ending, Header};
 use crate::context::Context;
 use crate::numbers;
@@ -23,8 +28,6 @@ unsafe extern "C-unwind" {
     fn quorate_readonly(state: *mut lua_State, index: c_int) -> c_int;
     fn quorate_has_nodes(state: *mut lua_State, index: c_int) -> c_int;
     fn quorate_pair(state: *mut lua_State, index: c_int, place: c_int) -> c_int;
-    fn quorate_rethrow(state: *mut lua_State) -> !;
-    fn quorate_stop(state: *mut lua_State) -> !;
     fn quorate_checkstack(state: *mut lua_State, values: c_int) -> c_int;
     fn quorate_rawset(state: *mut lua_State, table: c_int) -> c_int;
     fn quorate_pcall(state: *mut lua_State, arguments: c_int, results: c_int) -> c_int;
@@ -176,11 +179,6 @@ impl<'a> Frame<'a> {
         // Safety: as in `charge`. The caller holds no reference to the context, because that would borrow the frame.
         let is_allowed = unsafe { (*self.header()).may_take(bytes) };
         if is_allowed { Ok(()) } else { Err(self.end(Ending::Host)) }
-    }
-
-    /// An empty text that counts as memory and work of the script while it grows.
-    pub fn buffer(&self) -> Buffer<'a> {
-        Buffer { bytes: Vec::new(), counted: 0, announced: 0, header: self.header(), call: PhantomData }
     }
 
     /// Ends the script after this function.
@@ -751,108 +749,6 @@ impl<'a> Frame<'a> {
     }
 }
 
-/// A text that a native function builds.
-///
-/// Short pieces may be added to it directly, if [`reserve`](Buffer::reserve) follows before there are many of them.
-pub struct Buffer<'a> {
-    bytes: Vec<u8>,
-    /// Bytes that the header counts.
-    counted: usize,
-    /// Bytes that [`Context::buffer_bytes`] counts.
-    announced: usize,
-    header: *mut Header,
-    call: PhantomData<&'a mut ()>,
-}
-
-impl Buffer<'_> {
-    /// Charges and counts what was added since the last call, and this many bytes that follow.
-    ///
-    /// # Errors
-    /// The script ends if it exceeds a limit.
-    pub fn reserve(&mut self, frame: &mut Frame, bytes: usize) -> Result<(), Error> {
-        let grown = (self.bytes.len() + bytes).saturating_sub(self.counted);
-        self.counted += grown;
-        // Safety: the buffer belongs to a call, during which the arena lives. Nothing else refers to the header now.
-        let fits = unsafe { (*self.header).hold(grown) };
-        frame.charge(20 + grown / 8)?;
-        if !fits {
-            return Err(frame.end(Ending::Memory));
-        }
-
-        if self.counted > self.announced + UNASKED_BYTES { self.announce(frame) } else { Ok(()) }
-    }
-
-    /// Asks the host for the present size.
-    #[cold]
-    fn announce(&mut self, frame: &mut Frame) -> Result<(), Error> {
-        let grown = self.counted - self.announced;
-        frame.ask_host(grown)?;
-
-        frame.context().buffer_bytes += grown;
-        self.announced = self.counted;
-        Ok(())
-    }
-
-    /// Appends a text of any length.
-    ///
-    /// # Errors
-    /// If [`reserve`](Buffer::reserve) fails.
-    pub fn append(&mut self, frame: &mut Frame, text: &[u8]) -> Result<(), Error> {
-        self.reserve(frame, text.len())?;
-        self.bytes.extend_from_slice(text);
-        Ok(())
-    }
-
-    /// Appends a value that is a string or a number.
-    ///
-    /// # Errors
-    /// If [`reserve`](Buffer::reserve) fails.
-    pub fn append_value(&mut self, frame: &mut Frame, index: i32) -> Result<(), Error> {
-        let text = ptr::from_ref(frame.text(index)?.unwrap_or_default());
-        // Safety: the value stays on the stack, and its text where it is.
-        self.append(frame, unsafe { &*text })
-    }
-
-    /// Pushes the text as a string.
-    ///
-    /// # Errors
-    /// The script ends if it exceeds a limit.
-    pub fn finish(mut self, frame: &mut Frame) -> Result<(), Error> {
-        self.reserve(frame, 0)?;
-        self.release();
-        frame.push_string(&self.bytes)
-    }
-
-    fn release(&mut self) {
-        // Safety: as in `reserve`.
-        unsafe { (*self.header).release(std::mem::take(&mut self.counted)) };
-    }
-}
-
-impl Drop for Buffer<'_> {
-    fn drop(&mut self) {
-        self.release();
-
-        if self.announced > 0 {
-            // Safety: as in `reserve`. `announce` has used the context, which lasts for the whole run.
-            unsafe { (*(*self.header).context.cast::<Context<'_>>()).buffer_bytes -= self.announced };
-        }
-    }
-}
-
-impl Deref for Buffer<'_> {
-    type Target = Vec<u8>;
-    fn deref(&self) -> &Vec<u8> {
-        &self.bytes
-    }
-}
-
-impl DerefMut for Buffer<'_> {
-    fn deref_mut(&mut self) -> &mut Vec<u8> {
-        &mut self.bytes
-    }
-}
-
 /// A function that has called another.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Caller {
@@ -862,85 +758,4 @@ pub struct Caller {
     pub source: Vec<u8>,
     /// The line that it is at, or -1.
     pub line: i32,
-}
-
-/// What [`enter`] does once the native function has dropped everything.
-#[derive(Clone, Copy)]
-enum Outcome {
-    Return(c_int),
-    Message,
-    Argument(c_int),
-    Value,
-    Caught,
-    Stop,
-}
-
-/// Runs a native function.
-///
-/// # Safety
-/// Only for [`enter_with`].
-unsafe fn run(state: *mut lua_State, native: Native) -> Outcome {
-    // Safety: the header says that native code runs.
-    let mut frame = unsafe { Frame::new(state) };
-    let mut result = native(&mut frame);
-    if let Err(Error::Type(number, expected)) = result {
-        let message = format!("{expected} expected, got {}", frame.type_name(number));
-        result = Err(Error::Argument(number, message.into()));
-    }
-    let (message, outcome): (&[u8], _) = match &result {
-        Ok(count) => {
-            assert!(*count as i32 <= frame.top(), "more results than values");
-            return Outcome::Return(*count as c_int);
-        }
-        Err(Error::Value) => return Outcome::Value,
-        Err(Error::Caught) => return Outcome::Caught,
-        Err(Error::Stop | Error::Type(..)) => return Outcome::Stop,
-        Err(Error::Message(message)) => (message, Outcome::Message),
-        Err(Error::Argument(number, message)) => (message, Outcome::Argument(*number)),
-    };
-    // Room for the message, even if the stack is full.
-    frame.pop((frame.top() - frame.arguments).max(0));
-    if frame.push_string(message).is_ok() { outcome } else { Outcome::Stop }
-}
-
-/// What Lua calls for a native function, whose address is the first upvalue.
-pub unsafe extern "C-unwind" fn enter(state: *mut lua_State) -> c_int {
-    // Safety: only `push_function` makes functions that lead here.
-    unsafe {
-        enter_with(state, std::mem::transmute::<*mut c_void, Native>(lua_touserdata(state, LUA_GLOBALSINDEX - 1)))
-    }
-}
-
-/// Runs a native function in place of the C function that Lua has called. Has nothing to drop when it raises.
-///
-/// # Safety
-/// The caller must be that C function, and have nothing to drop either.
-pub unsafe fn enter_with(state: *mut lua_State, native: Native) -> c_int {
-    // Safety: the state lives in an arena.
-    unsafe {
-        let header = arena::header(state);
-        (*header).left -= 50;
-        if (*header).has_ended() {
-            quorate_stop(state);
-        }
-        (*header).native = true;
-        let outcome = run(state, native);
-        (*header).native = false;
-        if (*header).ending.is_some() {
-            quorate_stop(state);
-        }
-        match outcome {
-            Outcome::Return(count) => count,
-            Outcome::Value => lua_error(state),
-            Outcome::Caught => quorate_rethrow(state),
-            Outcome::Stop => quorate_stop(state),
-            Outcome::Argument(number) => luaL_argerror(state, number, lua_tostring(state, -1)),
-            Outcome::Message => {
-                luaL_where(state, 1);
-                lua_insert(state, -2);
-                lua_concat(state, 2);
-                lua_error(state)
-            }
-        }
-    }
 }
