@@ -1,6 +1,6 @@
 //! Names the limit for which a member rejects commands that need memory.
 //!
-//! `maxmemory.rs` decides *whether* a limit is exceeded, for each command. This module finds out *which* one, and only
+//! `verdict.rs` decides *whether* a limit is exceeded, for each command. This module finds out *which* one, and only
 //! for an error. `maxmemory` keeps the text of Redis. Below [`level::NAMED_LIMITS`], all limits but `index-memory` have
 //! that text, too.
 
@@ -39,17 +39,18 @@ impl Metrics {
         Some(self.own_exceeded_limit())
     }
 
+    /// The limit that this member's own figures exceed. If there are several, the tenant's own come first.
     fn own_exceeded_limit(&self) -> DataLimit {
-        if self.beyond_index_limit() > 0 && !self.can_evict_documents() {
+        if self.exceeds_index_limit() {
             return DataLimit::IndexMemory;
         }
-        if self.shard_sizes().is_some() && self.exceeds_by_more_than(0) {
+        if !self.is_of_default() && self.exceeds_by_more_than(0) {
             return DataLimit::Quota;
         }
         if self.exceeds_maxmemory() {
             return DataLimit::Maxmemory;
         }
-        if self.beyond_other_limits() > 0 && !self.has_evictable_keys() {
+        if self.exceeds_other_limits() {
             return if self.beyond_flash_limit() > 0 { DataLimit::Flash } else { DataLimit::OtherMember };
         }
 

@@ -1,4 +1,8 @@
 //! Compares the member's data with its `memory-limit`.
+//!
+//! The `Headroom` derives a *data limit* from that setting. Without `maxmemory`, the member rejects growing writes from
+//! there on, but evicts nothing for it. With `maxmemory`, it does so only if it is also
+//! [overfull](Metrics::is_overfull).
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -74,11 +78,16 @@ impl Metrics {
     #[inline]
     pub(super) fn is_process_full(&self) -> bool {
         let member = self.of_member();
+        let Some(data_limit) = member.local.headroom().data_limit() else { return false };
+
         // This bound is cheaper than the count, and usually below the limit.
-        let bound = || sample::allocated_bytes().max(member.least_counted_bytes());
-        let is_reached = |limit: u64| bound() > limit && member.counted_bytes() > limit;
-        member.local.headroom().data_limit().is_some_and(is_reached)
-            && (member.memory_limit.get() == 0 || member.is_overfull())
+        let upper_bound = sample::allocated_bytes().max(member.least_counted_bytes());
+        if upper_bound <= data_limit || member.counted_bytes() <= data_limit {
+            return false;
+        }
+
+        let has_maxmemory = member.memory_limit.get() > 0;
+        !has_maxmemory || member.is_overfull()
     }
 
     /// Whether the member must reject even the data that may exceed `maxmemory`, such as that of other sites.
