@@ -36,7 +36,7 @@ impl Summed {
     }
 }
 
-/// The state of `limits/ledger.rs`.
+/// The state of `limits/ledger.rs` and `limits/unexplained.rs`.
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
     /// The estimated memory of the data, and that of `default`'s.
@@ -58,7 +58,7 @@ pub(crate) struct Ledger {
     pub(super) feed_bytes: Arc<AtomicUsize>,
 }
 
-/// The state of `limits/maxmemory.rs`.
+/// The state of `limits/`, apart from the ledger.
 #[derive(Debug, Default)]
 pub(crate) struct Accounting {
     /// The group's policy allows to evict some key.
