@@ -16,6 +16,8 @@ const SMALL_BYTES: u64 = 72 << 10;
 /// The clients in the queue are a crowd if there is one for each this many bytes of a share. Each keeps what it has
 /// read ahead, so a larger crowd would fill the memory for which it waits.
 const CROWD_BYTES: u64 = 128 << 10;
+/// An answer of at most this size has the replies to quick reads. Its session drops it at once if it has to wait.
+const QUICK_ANSWER_BYTES: u64 = 256 << 10;
 /// The beginning of all errors about the memory of a long reply.
 const NO_ROOM_FOR_REPLY: &str = "OOM the reply exceeds the available memory";
 
@@ -73,7 +75,7 @@ impl Need {
             Self::Proposal => Rule::new(Allowance::Borrowing, Waits),
             Self::Reply => Rule::new(Allowance::Borrowing, Waits),
             Self::LongReply => Rule::new(Allowance::Borrowing, Fails),
-            Self::Answer => Rule::new(Allowance::UntilNearlyExhausted, Fails),
+            Self::Answer => Rule::new(Allowance::BySize, Fails),
             Self::WriteReplies => Rule::new(Allowance::HalfOfRest, Fails),
             Self::Script => Rule::new(Allowance::Borrowing, Fails),
             Self::Indexing => Rule::new(Allowance::UntilExhausted, Fails),
@@ -105,8 +107,8 @@ enum Allowance {
     Any,
     /// All that is free below the high mark, unless a crowd of clients waits.
     Plenty,
-    /// Anything small, and otherwise all that is free up to half a share below the exhausted mark.
-    UntilNearlyExhausted,
+    /// All that is free up to half a share below the exhausted mark. Shorter answers get further.
+    BySize,
     /// All that is free below the exhausted mark.
     UntilExhausted,
     /// All that is free below the critical mark, or else a part of the reserve.
@@ -276,9 +278,9 @@ fn is_allowed(allowance: Allowance, marks: Marks, sample: Sample, reserved: Rese
     match allowance {
         Allowance::Any => true,
         Allowance::Plenty => used_afterwards < marks.high() && reserved.waiting_clients <= marks.share() / CROWD_BYTES,
-        Allowance::UntilNearlyExhausted => {
-            demand.bytes <= SMALL_BYTES || used_afterwards + marks.share() / 2 < marks.exhausted()
-        }
+        Allowance::BySize if demand.bytes <= SMALL_BYTES => true,
+        Allowance::BySize if demand.bytes <= QUICK_ANSWER_BYTES => used_afterwards < marks.last(),
+        Allowance::BySize => used_afterwards + marks.share() / 2 < marks.exhausted(),
         Allowance::UntilExhausted => used_afterwards < marks.exhausted(),
         Allowance::Borrowing => fits_or_borrows(),
         Allowance::Paced => fits_or_borrows() && is_paced(marks, sample, used_afterwards, reserved, demand),

@@ -291,14 +291,16 @@ impl Connection {
         Ok(Exchange { connection: self, group, request, answers, end: None })
     }
 
-    /// Counts a part of a long answer, and ends its call unless an answer of that size `fits`.
+    /// Counts a part of an answer, and ends its call unless an answer of that size `fits`. The last parts count too:
+    /// hundreds of answers take turns, so they all arrive together.
     pub(super) fn count_part(&self, part: &Frame, fits: impl FnOnce(usize) -> bool) {
         let mut waiting = self.waiting.lock();
         let Some(waiting) = waiting.as_mut() else { return };
         let Some(Waiting::Parts(tx, _, Some(bytes))) = waiting.get_mut(&part.request) else { return };
 
         *bytes += part.body.len();
-        if !fits(*bytes) {
+        let next_part_bytes = if part.kind == Kind::Part { part.body.len() } else { 0 };
+        if !fits(*bytes + next_part_bytes) {
             tx.push(Err(RequestError::Unknown(crate::error::NO_MEMORY_FOR_ANSWER.into())));
             waiting.remove(&part.request);
         }

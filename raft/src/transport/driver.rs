@@ -88,8 +88,8 @@ async fn read<R: AsyncRead + Unpin>(
         for _ in 0..TURN {
             let Some(frame) = frames.next().await? else { return Ok(()) };
             match frame.kind {
-                Kind::Reply | Kind::Failure => connection.answered(frame),
-                Kind::Part => {
+                Kind::Failure => connection.answered(frame),
+                Kind::Reply | Kind::Part => {
                     connection.count_part(&frame, |bytes| shared.answer_fits.get().is_none_or(|fits| fits(bytes)));
                     connection.answered(frame);
                 }
