@@ -22,10 +22,10 @@ use quorate_keyspace::entry::encode_floor;
 use quorate_keyspace::level::SCRIPTS;
 use quorate_keyspace::{Origin, Rejection};
 use quorate_raft::{Backoff, Chain, MemberId, Pieces};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout};
 
 use super::wire::Request;
-use super::{Attempt, ExecError, Executor, NotRun, OnLock, Unit, UnitOutcome, WriteReplies, response_grace};
+use super::{Attempt, ExecError, Executor, NotRun, OnLock, Unit, UnitOutcome, WriteReplies, left, response_grace};
 
 /// For how long a unit is sent again after it has exceeded the budget of its entry. Then its client gets that error.
 const BUDGET_PATIENCE: Duration = Duration::from_secs(1);
@@ -158,7 +158,7 @@ impl Executor {
 
         // The budget knows only the leader's memory, while the replies that fit into it pile up here.
         let room_for_replies = self.metrics.local.until_room_for_write_replies();
-        timeout_at(began + BUDGET_PATIENCE, room_for_replies).await.is_ok()
+        timeout(left(began + BUDGET_PATIENCE), room_for_replies).await.is_ok()
     }
 
     /// The *origin* of a unit, which names its member and its client in the log. `None` if the group's feature level
