@@ -28,3 +28,10 @@ pub(crate) fn push_at<T: Clone>(column: &mut Vec<T>, document: u32, element: T, 
     column.resize(document as usize, missing);
     column.push(element);
 }
+
+/// Copies a vector with its capacity.
+pub(crate) fn copy<T: Clone>(vector: &Vec<T>) -> Vec<T> {
+    let mut copy = Vec::with_capacity(vector.capacity());
+    copy.extend_from_slice(vector);
+    copy
+}

@@ -2,6 +2,9 @@
 //!
 //! Invariant: after [`Indexes::apply`], each index without a rescan equals the view of those changes. The other methods
 //! that change an index keep that true.
+//!
+//! A query reads a [`SharedIndex`], which never changes. A method that changes a shared index first copies it, so the
+//! caller should have waited for those queries, or have found the memory for [`Indexes::unshare`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -44,10 +47,50 @@ pub enum Compaction {
     Eager,
 }
 
+/// One index, as it was when it was [shared](Indexes::share).
+#[doc(hidden)]
+pub struct SharedIndex(Arc<Index>);
+
+impl SharedIndex {
+    /// Like [`Indexes::answer`].
+    ///
+    /// # Errors
+    /// The reply, if the request is invalid or exceeds its budget.
+    pub fn answer(&self, view: &View, request: &Request, budget: &Budget<'_>) -> Result<Answer, CmdError> {
+        shard_query::answer(&self.0, view, request, budget)
+    }
+}
+
+/// Work that changes indexes.
+#[doc(hidden)]
+#[derive(Clone, Copy)]
+pub enum IndexWork<'a> {
+    /// [`Indexes::apply`].
+    Apply(&'a IndexChanges),
+    /// [`Indexes::rescan`].
+    Rescan,
+    /// [`Indexes::work_on_graphs`].
+    Graphs,
+    /// [`Indexes::load_graphs`] or [`Indexes::save_graphs`].
+    GraphFile,
+}
+
+impl IndexWork<'_> {
+    fn may_change(self, index: &Index) -> bool {
+        let vector_fields = || index.fields.iter().filter_map(FieldIndex::vectors);
+        match self {
+            Self::Apply(changes) => is_changed_by(index, changes),
+            Self::Rescan => index.rescan.is_some(),
+            Self::Graphs => vector_fields().any(|vectors| is_graph_due(vectors, index.rescan)),
+            Self::GraphFile => index.rescan.is_none() && vector_fields().next().is_some(),
+        }
+    }
+}
+
 /// The indexes of a replica.
 #[derive(Default)]
 pub struct Indexes {
-    by_name: BTreeMap<Vec<u8>, Index>,
+    by_name: BTreeMap<Vec<u8>, Arc<Index>>,
     /// Whether it has adopted the definitions of any view.
     is_defined: bool,
     /// The buckets that the shard owns.
@@ -69,7 +112,7 @@ impl Indexes {
         }
 
         let mut grown = 0;
-        for index in self.by_name.values_mut() {
+        for index in self.changed_by(IndexWork::Apply(changes)) {
             if changes.is_replaced {
                 index.begin_rebuild();
             } else if changes.stale_buckets != 0 {
@@ -86,6 +129,11 @@ impl Indexes {
         has_new_definitions.then(prefixes)
     }
 
+    /// The indexes that some work may change. The others may stay shared.
+    fn changed_by(&mut self, work: IndexWork<'_>) -> impl Iterator<Item = &mut Index> {
+        self.by_name.values_mut().filter(move |index| work.may_change(index)).map(Arc::make_mut)
+    }
+
     fn define(&mut self, view: &View) {
         let mut former = std::mem::take(&mut self.by_name);
         for (name, encoded) in view.definitions() {
@@ -93,10 +141,10 @@ impl Indexes {
             let index = match former.remove(name) {
                 Some(index) if index.encoded == *encoded => Some(index),
                 Some(mut index) => decoded().map(|(definition, encoded)| {
-                    index.redefine(definition, encoded);
+                    Arc::make_mut(&mut index).redefine(definition, encoded);
                     index
                 }),
-                None => decoded().map(|(definition, encoded)| Index::new(definition, encoded)),
+                None => decoded().map(|(definition, encoded)| Arc::new(Index::new(definition, encoded))),
             };
             self.by_name.extend(index.map(|index| (name.to_vec(), index)));
         }
@@ -116,7 +164,7 @@ impl Indexes {
 
     /// When the next indexed document or field expires.
     pub fn next_expiry_ms(&self) -> Option<u64> {
-        self.by_name.values().filter_map(Index::next_expiry_ms).min()
+        self.by_name.values().filter_map(|index| index.next_expiry_ms()).min()
     }
 
     /// Whether an index is incomplete.
@@ -133,47 +181,43 @@ impl Indexes {
         let is_sharing = |index: &&mut Index| index.rescan == Some(start);
 
         let mut updates: Vec<Update<'_>> =
-            self.by_name.values_mut().filter(is_sharing).map(|index| index.update(view)).collect();
+            self.changed_by(IndexWork::Rescan).filter(is_sharing).map(|index| index.update(view)).collect();
         let end = scan(view, start, &mut updates, duration_ms * RESCAN_WORK_PER_MS);
 
-        for index in self.by_name.values_mut().filter(is_sharing) {
+        for index in self.changed_by(IndexWork::Rescan).filter(is_sharing) {
             index.continue_rescan(end);
         }
     }
 
-    /// Frees the memory of removed documents, if that is due.
+    /// Frees the memory of removed documents, if that is due. It leaves shared indexes to a later call.
     pub fn compact(&mut self, compaction: Compaction) {
         let parts = match compaction {
             Compaction::Lazy => 3,
             Compaction::Eager => 16,
         };
-        self.by_name.values_mut().for_each(|index| index.compact(parts));
+        self.by_name.values_mut().filter_map(Arc::get_mut).for_each(|index| index.compact(parts));
     }
 
     /// The vector fields of the complete indexes, each with its index and its position in the schema.
     fn vector_fields(&self) -> impl Iterator<Item = (&Index, usize, &VectorIndex)> {
         self.by_name.values().filter(|index| index.rescan.is_none()).flat_map(|index| {
-            index.fields.iter().enumerate().filter_map(move |(at, field)| Some((index, at, field.vectors()?)))
+            index.fields.iter().enumerate().filter_map(move |(at, field)| Some((&**index, at, field.vectors()?)))
         })
     }
 
     fn vector_fields_mut(&mut self) -> impl Iterator<Item = &mut VectorIndex> {
-        let complete = self.by_name.values_mut().filter(|index| index.rescan.is_none());
-        complete.flat_map(|index| &mut index.fields).filter_map(FieldIndex::vectors_mut)
+        self.changed_by(IndexWork::GraphFile).flat_map(|index| &mut index.fields).filter_map(FieldIndex::vectors_mut)
     }
 
     /// Whether a graph has nodes to link or to remove.
     pub fn has_graph_work(&self) -> bool {
-        let has_work = |index: &Index| {
-            index.fields.iter().filter_map(FieldIndex::vectors).any(|vectors| is_graph_due(vectors, index.rescan))
-        };
-        self.by_name.values().any(has_work)
+        self.by_name.values().any(|index| IndexWork::Graphs.may_change(index))
     }
 
     /// Works on the graphs for about this long.
     pub fn work_on_graphs(&mut self, duration_ms: usize) {
         let mut busy: Vec<&mut VectorIndex> = Vec::new();
-        for Index { fields, rescan, .. } in self.by_name.values_mut() {
+        for Index { fields, rescan, .. } in self.changed_by(IndexWork::Graphs) {
             let vector_fields = fields.iter_mut().filter_map(FieldIndex::vectors_mut);
             busy.extend(vector_fields.filter(|vectors| is_graph_due(vectors, *rescan)));
         }
@@ -220,7 +264,7 @@ impl Indexes {
     /// ignored.
     pub fn load_graphs(&mut self, bytes: &[u8]) {
         let saved = saved_graphs(bytes).unwrap_or_default();
-        for index in self.by_name.values_mut().filter(|index| index.rescan.is_none()) {
+        for index in self.changed_by(IndexWork::GraphFile) {
             for (at, field) in index.fields.iter_mut().enumerate() {
                 if let Some(vectors) = field.vectors_mut()
                     && let Some(graph) = saved.get(&graph_id(&index.definition, at))
@@ -235,7 +279,7 @@ impl Indexes {
     pub fn memory(&self) -> Memory {
         let add =
             |sum: Memory, index: Memory| Memory { used: sum.used + index.used, wasted: sum.wasted + index.wasted };
-        self.by_name.values().map(Index::memory).fold(Memory::default(), add)
+        self.by_name.values().map(|index| index.memory()).fold(Memory::default(), add)
     }
 
     /// The least number of distinct documents that the indexes hold. One document can be in several of them.
@@ -253,7 +297,7 @@ impl Indexes {
         // The sets of all indexes form one sequence of documents. Each set comes with the position of its first one.
         let mut sets = Vec::new();
         let mut total = 0;
-        for Index { documents, .. } in self.by_name.values() {
+        for documents in self.by_name.values().map(|index| &index.documents) {
             for set in documents.evictable(policy).into_iter().filter(|set| !set.is_empty()) {
                 sets.push((total, set, documents));
                 total += set.len();
@@ -288,6 +332,51 @@ impl Indexes {
         let index = view.index_name(request.index()).and_then(|name| self.by_name.get(&*name));
         shard_query::answer(index.ok_or_else(|| request.unknown_index())?, view, request, budget)
     }
+}
+
+/// Sharing indexes with queries.
+#[doc(hidden)]
+impl Indexes {
+    /// The index with this name, for a query that runs while these indexes change.
+    pub fn share(&self, name: &[u8]) -> Option<SharedIndex> {
+        self.by_name.get(name).cloned().map(SharedIndex)
+    }
+
+    /// The name and the memory of each shared index that some work would change or drop.
+    pub fn shared_in_way_of(&self, work: IndexWork<'_>) -> Vec<(Vec<u8>, u64)> {
+        let is_redefined = |index: &Index| matches!(work, IndexWork::Apply(changes) if is_redefined_by(index, changes));
+        let shared = self.by_name.iter().filter(|(_, index)| Arc::strong_count(index) > 1);
+        let in_way = shared.filter(|(_, index)| work.may_change(index) || is_redefined(index));
+        in_way.map(|(name, index)| (name.clone(), index.memory().total())).collect()
+    }
+
+    /// Whether a [`SharedIndex`] refers to the present version of an index.
+    pub fn is_shared(&self, name: &[u8]) -> bool {
+        self.by_name.get(name).is_some_and(|index| Arc::strong_count(index) > 1)
+    }
+
+    /// Leaves a shared index to its queries, and continues with a copy.
+    pub fn unshare(&mut self, name: &[u8]) {
+        if let Some(index) = self.by_name.get_mut(name) {
+            Arc::make_mut(index);
+        }
+    }
+}
+
+/// Whether some changes drop an index, or give it another definition.
+fn is_redefined_by(index: &Index, changes: &IndexChanges) -> bool {
+    let is_kept = || {
+        let definitions = changes.view.definitions();
+        definitions.iter().any(|(name, encoded)| *name == index.definition.name && index.encoded == **encoded)
+    };
+    changes.has_new_definitions && !is_kept()
+}
+
+/// Whether some changes concern the documents of an index.
+fn is_changed_by(index: &Index, changes: &IndexChanges) -> bool {
+    let needs_rescan = changes.is_replaced || changes.stale_buckets != 0;
+    let has_expired = index.next_expiry_ms().is_some_and(|expiry_ms| expiry_ms <= changes.view.now_ms());
+    needs_rescan || has_expired || changes.keys().any(|key| index.definition.covers(key))
 }
 
 /// During a rescan, a graph links no nodes, because a saved graph may have them. But it frees those that the rescan has

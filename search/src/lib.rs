@@ -46,6 +46,8 @@ pub use budget::{Budget, Limits};
 pub use index::documents::DocumentCount;
 pub use index::status::{IndexStatus, Memory};
 pub use indexes::{Compaction, Indexes};
+#[doc(hidden)]
+pub use indexes::{IndexWork, SharedIndex};
 pub use reply::{KeyBatch, Outcome, Rows};
 pub use request::{CursorOptions, Request};
 pub use shard_query::KEYS_PER_BATCH;

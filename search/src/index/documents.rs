@@ -28,6 +28,7 @@ const EXPIRY_BYTES: usize = 28;
 const LEAST_WEIGHT: u32 = 4;
 
 /// What the index knows of a document.
+#[derive(Clone)]
 pub(crate) struct Entry {
     pub(crate) key: Arc<[u8]>,
     pub(crate) revision: u64,
@@ -83,7 +84,7 @@ pub(super) struct Weights {
     pub(super) dead: u64,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Documents {
     numbers: HashMap<Arc<[u8]>, u32>,
     entries: Vec<Entry>,

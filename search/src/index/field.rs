@@ -15,6 +15,7 @@ use crate::vector::VectorIndex;
 use crate::words::{Language, lower_case};
 
 /// The structure that finds the documents with a value.
+#[derive(Clone)]
 pub(crate) enum Structure {
     Text(TextIndex),
     Tags(TagIndex),
@@ -23,6 +24,7 @@ pub(crate) enum Structure {
     Vectors(Box<VectorIndex>),
 }
 
+#[derive(Clone)]
 pub(crate) struct FieldIndex {
     pub(crate) structure: Structure,
     /// With `INDEXMISSING`: the documents that lack the field.

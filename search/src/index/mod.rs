@@ -9,6 +9,8 @@ pub(crate) mod tags;
 mod terms;
 pub(crate) mod text;
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use quorate_keyspace::base::buckets::BUCKET_SLOTS;
 use quorate_keyspace::schema::{Definition, FieldKind};
@@ -24,11 +26,13 @@ use crate::words::Language;
 /// Dead documents of less weight are not worth a compaction, unless no other document is left.
 const MIN_DEAD_WEIGHT: u64 = 128;
 
+/// The indexer copies an index that it has to change while a slow query reads it.
+#[derive(Clone)]
 pub(crate) struct Index {
     pub(crate) definition: Definition,
     /// The definition as it is stored.
     pub(crate) encoded: Bytes,
-    pub(crate) language: Language,
+    pub(crate) language: Arc<Language>,
     pub(crate) documents: Documents,
     /// One for each field of the definition.
     pub(crate) fields: Vec<FieldIndex>,
@@ -56,7 +60,7 @@ impl Index {
     /// An index that has yet to scan all keys.
     pub(crate) fn new(definition: Definition, encoded: Bytes) -> Self {
         let mut index = Self {
-            language: Language::of(&definition),
+            language: Arc::new(Language::of(&definition)),
             fields: definition.fields.iter().map(FieldIndex::new).collect(),
             definition,
             encoded,

@@ -54,7 +54,7 @@ fn collect(
     Ok(found & within)
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct NumberIndex {
     values: BTreeSet<(u64, u32)>,
     /// The first value of each document, or NaN.
@@ -117,7 +117,7 @@ impl NumberIndex {
 
 /// The latitude and the longitude of each place, with its document. A query looks at the band of latitudes that its
 /// circle covers.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct PlaceIndex(BTreeSet<(u64, u64, u32)>);
 
 impl PlaceIndex {

@@ -14,6 +14,7 @@ const BITMAP_BYTES: usize = 100;
 const DOCUMENT_BYTES: usize = 3;
 
 /// The documents of a tag. Many tags are identifiers, which only one document has.
+#[derive(Clone)]
 pub(crate) enum Tagged {
     One(u32),
     Many(Box<RoaringBitmap>),
@@ -65,7 +66,7 @@ impl Tagged {
     }
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct TagIndex {
     tags: BTreeMap<Box<[u8]>, Tagged>,
     bytes: usize,

@@ -21,6 +21,13 @@ pub(crate) struct Postings {
     len: u32,
 }
 
+impl Clone for Postings {
+    /// Keeps the capacity, which [`TextIndex::bytes`] has counted.
+    fn clone(&self) -> Self {
+        Self { bytes: growth::copy(&self.bytes), ..*self }
+    }
+}
+
 impl Postings {
     fn push(&mut self, document: u32, frequency: u32) {
         for mut number in [document - self.last_document, frequency] {
@@ -71,7 +78,7 @@ impl Postings {
     }
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct TextIndex {
     words: BTreeMap<Box<[u8]>, Postings>,
     /// For each stem: the other words that have it.

@@ -60,6 +60,7 @@ pub(super) struct Search<'a> {
     pub(super) budget: &'a Budget<'a>,
 }
 
+#[derive(Clone)]
 pub(super) struct Graph {
     spec: GraphSpec,
     /// For each node: the number of its links in the bottom layer, and room for those.

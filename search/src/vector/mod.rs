@@ -30,12 +30,14 @@ use crate::renumbering::{NONE, Renumbering};
 const DEAD_PARTS: u64 = 4;
 
 /// The removal of dead nodes from the graph. It visits every other node, and replaces its links to them.
+#[derive(Clone)]
 struct Sweep {
     doomed: RoaringBitmap,
     /// The nodes that it has yet to visit.
     pending: RoaringBitmap,
 }
 
+#[derive(Clone)]
 pub(crate) struct VectorIndex {
     spec: VectorSpec,
     store: Store,

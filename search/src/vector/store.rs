@@ -6,6 +6,7 @@ use std::hint::black_box;
 use quorate_keyspace::schema::{Metric, VectorSpec};
 
 use super::distance;
+use crate::growth;
 use crate::renumbering::Renumbering;
 
 /// The most elements in a chunk, unless one vector has more.
@@ -45,6 +46,13 @@ pub(super) struct Store {
     chunk_shift: u32,
     chunks: Vec<Vec<f32>>,
     len: usize,
+}
+
+impl Clone for Store {
+    /// Keeps the capacity of the last chunk, which could otherwise grow beyond the size of a chunk.
+    fn clone(&self) -> Self {
+        Self { chunks: self.chunks.iter().map(growth::copy).collect(), ..*self }
+    }
 }
 
 impl Store {

@@ -5,5 +5,6 @@ mod definitions;
 mod limits;
 mod random;
 mod replica;
+mod sharing;
 mod syntax;
 mod vectors;
