@@ -2,14 +2,19 @@
 //!
 //! Members of different releases exchange this encoding, so a change needs another [`VERSION`] and a new feature level.
 
+use std::time::Duration;
+
 use bytes::{Buf, BufMut};
 use quorate_keyspace::{ALL_BUCKETS, Buckets};
 
+use crate::budget::Stage;
 use crate::index::status::IndexStatus;
 use crate::row::{Rank, Row};
-use crate::value::Value;
+use crate::value::{PathMatches, Value};
 
 const VERSION: u8 = 1;
+/// From feature level 8 on: the answer to FT.PROFILE, which has its stages before the rows.
+const PROFILED_VERSION: u8 = 2;
 /// Stands for `None` in place of a count.
 const NO_COUNT: u64 = u64::MAX;
 
@@ -30,6 +35,8 @@ pub struct Answer {
     /// For FT.INFO: the encoded definition, and the figures.
     pub(crate) definition: Vec<u8>,
     pub(crate) status: IndexStatus,
+    /// For FT.PROFILE.
+    pub(crate) stages: Vec<Stage>,
 }
 
 impl Answer {
@@ -60,7 +67,7 @@ impl Answer {
 
     /// Encodes it for another member.
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = vec![VERSION];
+        let mut out = vec![if self.stages.is_empty() { VERSION } else { PROFILED_VERSION }];
         out.put_u128_le(self.buckets);
         let nearest_count = self.nearest_count.map_or(NO_COUNT, |count| count as u64);
         for number in [self.rules_version, self.definition_digest, self.total, nearest_count] {
@@ -69,13 +76,17 @@ impl Answer {
 
         put_bytes(&mut out, &self.definition);
         put_status(&mut out, self.status.clone());
+        if !self.stages.is_empty() {
+            put_stages(&mut out, &self.stages);
+        }
         self.rows.iter().for_each(|row| put_row(&mut out, row));
         out
     }
 
     /// The inverse of [`Answer::encode`]. `None` for any other bytes.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let rest = &mut bytes.strip_prefix(&[VERSION])?;
+        let rest = &mut &*bytes;
+        let version = rest.try_get_u8().ok().filter(|version| [VERSION, PROFILED_VERSION].contains(version))?;
         let mut answer = Self {
             buckets: rest.try_get_u128_le().ok()?,
             rules_version: get_number(rest)?,
@@ -84,6 +95,7 @@ impl Answer {
             nearest_count: Some(get_number(rest)?).filter(|count| *count != NO_COUNT).map(|count| count as usize),
             definition: get_bytes(rest)?,
             status: get_status(rest)?,
+            stages: if version == PROFILED_VERSION { get_stages(rest)? } else { Vec::new() },
             rows: Vec::new(),
         };
 
@@ -143,6 +155,27 @@ fn get_status(rest: &mut &[u8]) -> Option<IndexStatus> {
     Some(status)
 }
 
+fn put_stages(out: &mut Vec<u8>, stages: &[Stage]) {
+    out.put_u32_le(stages.len() as u32);
+    for stage in stages {
+        put_bytes(out, &stage.name);
+        out.put_u64_le(stage.results);
+        out.put_u64_le(stage.duration.as_nanos() as u64);
+    }
+}
+
+fn get_stages(rest: &mut &[u8]) -> Option<Vec<Stage>> {
+    let count = rest.try_get_u32_le().ok()?;
+    let stage = |_| {
+        Some(Stage {
+            name: get_bytes(rest)?,
+            results: get_number(rest)?,
+            duration: Duration::from_nanos(get_number(rest)?),
+        })
+    };
+    (0..count).map(stage).collect()
+}
+
 fn put_row(out: &mut Vec<u8>, row: &Row) {
     put_value(out, &row.rank.sort_value);
     out.put_f64_le(row.rank.score);
@@ -174,6 +207,8 @@ const NULL: u8 = 0;
 const NUMBER: u8 = 1;
 const TEXT: u8 = 2;
 const LIST: u8 = 3;
+/// From feature level 8 on. Only a query in dialect 3 or 4 gets it, which no earlier release sends.
+const MATCHES: u8 = 4;
 
 fn put_value(out: &mut Vec<u8>, value: &Value) {
     match value {
@@ -191,20 +226,34 @@ fn put_value(out: &mut Vec<u8>, value: &Value) {
             out.put_u32_le(elements.len() as u32);
             elements.iter().for_each(|element| put_value(out, element));
         }
+        Value::Matches(matches) => {
+            out.put_u8(MATCHES);
+            put_value(out, &matches.first);
+            put_bytes(out, &matches.json);
+        }
     }
 }
 
 fn get_value(rest: &mut &[u8]) -> Option<Value> {
     if rest.first() != Some(&LIST) {
-        return get_scalar(rest);
+        return get_element(rest);
     }
 
     rest.advance(1);
     let count = rest.try_get_u32_le().ok()?;
-    (0..count).map(|_| get_scalar(rest)).collect::<Option<_>>().map(Value::List)
+    (0..count).map(|_| get_element(rest)).collect::<Option<_>>().map(Value::List)
 }
 
 /// A value that is no list. The lists that a shard makes have no other elements.
+fn get_element(rest: &mut &[u8]) -> Option<Value> {
+    if rest.first() != Some(&MATCHES) {
+        return get_scalar(rest);
+    }
+
+    rest.advance(1);
+    Some(Value::Matches(Box::new(PathMatches { first: get_scalar(rest)?, json: get_bytes(rest)? })))
+}
+
 fn get_scalar(rest: &mut &[u8]) -> Option<Value> {
     match rest.try_get_u8().ok()? {
         NULL => Some(Value::Null),

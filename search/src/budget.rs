@@ -1,7 +1,8 @@
 //! The limits of a query. The crate has no clock and no accounts, so a query regularly asks its caller whether it may
 //! continue.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::time::Duration;
 
 use quorate_keyspace::CmdError;
 
@@ -25,6 +26,21 @@ pub trait Limits {
     /// # Errors
     /// The reply, if there is not enough.
     fn reserve(&self, bytes: usize) -> Result<(), CmdError>;
+
+    /// For how long the computation has been running. FT.PROFILE reports it.
+    #[doc(hidden)]
+    fn elapsed(&self) -> Duration {
+        Duration::ZERO
+    }
+}
+
+/// A finished part of a query, for FT.PROFILE.
+#[derive(Debug)]
+pub(crate) struct Stage {
+    pub(crate) name: Vec<u8>,
+    /// The number of documents or rows that it has passed on.
+    pub(crate) results: u64,
+    pub(crate) duration: Duration,
 }
 
 /// Counts the work and the memory of one query.
@@ -32,17 +48,37 @@ pub struct Budget<'a> {
     limits: &'a dyn Limits,
     unchecked_work: Cell<usize>,
     unreserved_bytes: Cell<usize>,
+    /// During a profile: the finished stages, and when the last one has ended.
+    profile: RefCell<Option<(Vec<Stage>, Duration)>>,
 }
 
 impl<'a> Budget<'a> {
     /// The budget of a query that begins now.
     pub fn new(limits: &'a dyn Limits) -> Self {
-        Self { limits, unchecked_work: Cell::new(0), unreserved_bytes: Cell::new(0) }
+        Self { limits, unchecked_work: Cell::new(0), unreserved_bytes: Cell::new(0), profile: RefCell::default() }
     }
 
     /// A budget for work that limits itself.
     pub fn unlimited() -> Budget<'static> {
         Budget::new(&Unlimited)
+    }
+
+    /// Makes [`Budget::end_stage`] record the stages.
+    pub(crate) fn begin_profile(&self) {
+        self.profile.replace(Some((Vec::new(), self.limits.elapsed())));
+    }
+
+    /// Ends the stage that began with the profile, or at the end of the stage before it.
+    pub(crate) fn end_stage(&self, name: &str, results: u64) {
+        if let Some((stages, last_end)) = &mut *self.profile.borrow_mut() {
+            let start = std::mem::replace(last_end, self.limits.elapsed());
+            stages.push(Stage { name: name.into(), results, duration: last_end.saturating_sub(start) });
+        }
+    }
+
+    /// The recorded stages. There are none without a profile.
+    pub(crate) fn end_profile(&self) -> Vec<Stage> {
+        self.profile.take().map(|(stages, _)| stages).unwrap_or_default()
     }
 
     #[inline]

@@ -3,11 +3,12 @@
 use std::borrow::Cow;
 
 use quorate_json::{Kind, Node, Path, Rules, Text, unquote};
-use quorate_keyspace::Document;
 use quorate_keyspace::schema::{Definition, FieldKind, Source, VectorSpec};
+use quorate_keyspace::{CmdError, Document};
 
+use crate::budget::Budget;
 use crate::place::Place;
-use crate::value::{Value, parse_number};
+use crate::value::{PathMatches, Value, parse_number};
 use crate::vector::elements;
 
 /// Why a document cannot be indexed.
@@ -92,6 +93,31 @@ impl<'a> Content<'a> {
         }
     }
 
+    /// Like [`Content::value`], but with all matches of a path. An empty array counts as no match, as in Redis.
+    pub(crate) fn all_matches(&self, selector: &Selector, budget: &Budget<'_>) -> Result<Option<Value>, CmdError> {
+        let (Self::Json(json, _), Selector::Path(path)) = (self, selector) else { return Ok(self.value(selector)) };
+        let nodes = json.select(path).unwrap_or_default();
+        let Some(first) = nodes.first().and_then(|node| first_element(json, *node)) else { return Ok(None) };
+
+        let mut array = Vec::new();
+        for text in nodes.iter().filter_map(|node| json_text(json, *node)) {
+            // Nested matches repeat their text, so the array can be much larger than the document.
+            if array.len() > self.searched_bytes() {
+                budget.reserve(text.len())?;
+            }
+            array.push(if array.is_empty() { b'[' } else { b',' });
+            array.extend(text);
+        }
+        array.push(b']');
+        Ok(Some(Value::Matches(Box::new(PathMatches { first, json: array }))))
+    }
+
+    /// Whether a path matches exactly one value, which is no array.
+    pub(crate) fn is_single(&self, selector: &Selector) -> bool {
+        let (Self::Json(json, _), Selector::Path(path)) = (self, selector) else { return true };
+        matches!(json.select(path).as_deref(), Ok([only]) if json.kind(*only) != Kind::Array)
+    }
+
     /// All fields of a hash, or the whole JSON document under the name `$`.
     pub(crate) fn for_each_field<E>(&self, mut each: impl FnMut(&[u8], Vec<u8>) -> Result<(), E>) -> Result<(), E> {
         match self {
@@ -168,6 +194,12 @@ fn json_text(json: &quorate_json::Document<'_>, node: Node) -> Option<Vec<u8>> {
     let mut text = Vec::with_capacity(range.len());
     json.pieces(range).for_each(|piece| text.extend_from_slice(piece));
     Some(text)
+}
+
+/// The first element of an array, or any other value itself.
+fn first_element(json: &quorate_json::Document<'_>, node: Node) -> Option<Value> {
+    let first = if json.kind(node) == Kind::Array { json.children(node, 0).next()?.ok()? } else { node };
+    json_value(json, first)
 }
 
 fn json_value(json: &quorate_json::Document<'_>, node: Node) -> Option<Value> {

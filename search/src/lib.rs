@@ -14,6 +14,7 @@
 //! |---|---|
 //! | `budget`, `value`, `words`, `place`, `renumbering` | limits of a query, values of rows, tokens and stems, coordinates, compaction |
 //! | `content` | reads the fields of a hash or a JSON document |
+//! | `expression` | computes the expressions of APPLY and FILTER |
 //! | `vector` | distances, exact search and the HNSW graph |
 //! | `index` | one index: its documents, and a structure for each field |
 //! | `query` | parses a query, finds its matches, and scores them |
@@ -27,6 +28,7 @@ mod aggregate;
 mod answer;
 mod budget;
 mod content;
+mod expression;
 mod growth;
 mod index;
 mod indexes;

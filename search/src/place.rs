@@ -22,9 +22,17 @@ impl Place {
 
     /// Parses a longitude and a latitude with a comma or a space between them.
     pub(crate) fn parse(text: &[u8]) -> Option<Self> {
+        Self::parse_unchecked(text).and_then(|place| Self::new(place.longitude, place.latitude))
+    }
+
+    /// Like [`Place::parse`], but the coordinates may be out of range.
+    pub(crate) fn parse_unchecked(text: &[u8]) -> Option<Self> {
         let text = text.trim_ascii();
         let gap = text.iter().position(|byte| *byte == b',').or_else(|| text.iter().position(|byte| *byte == b' '))?;
-        Self::new(parse_number(text[..gap].trim_ascii())?, parse_number(text[gap + 1..].trim_ascii())?)
+        Some(Self {
+            longitude: parse_number(text[..gap].trim_ascii())?,
+            latitude: parse_number(text[gap + 1..].trim_ascii())?,
+        })
     }
 
     /// The distance on a great circle.
@@ -52,5 +60,16 @@ impl Circle {
 
     pub(crate) fn contains(self, place: Place) -> bool {
         self.center.meters_to(place) <= self.meters
+    }
+}
+
+/// The meters in a unit of length.
+pub(crate) fn meters_in(unit: &[u8]) -> Option<f64> {
+    match unit.to_ascii_lowercase().as_slice() {
+        b"m" => Some(1.0),
+        b"km" => Some(1000.0),
+        b"mi" => Some(1609.34),
+        b"ft" => Some(0.3048),
+        _ => None,
     }
 }

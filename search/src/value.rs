@@ -15,11 +15,28 @@ pub(crate) enum Value {
     Number(f64),
     Text(Vec<u8>),
     List(Vec<Value>),
+    Matches(Box<PathMatches>),
+}
+
+/// From dialect 3 on: all that a path matches in a JSON document.
+#[derive(Clone, Debug)]
+pub(crate) struct PathMatches {
+    /// Steps compute with this: the first match, or its first element. It is null, a number or a string.
+    pub(crate) first: Value,
+    /// Replies show this: the text of an array with all matches.
+    pub(crate) json: Vec<u8>,
 }
 
 /// Parses a number in a document or in a query. It may be infinite.
 pub(crate) fn parse_number(text: &[u8]) -> Option<f64> {
     strtod(text).filter(|number| !number.is_nan() && !text.is_empty())
+}
+
+/// The number that a string spells in an expression. It may be `inf` or `nan`, but neither hexadecimal nor too large.
+fn spelled_number(text: &[u8]) -> Option<f64> {
+    let number: f64 = std::str::from_utf8(text).ok()?.parse().ok()?;
+    let has_overflowed = number.is_infinite() && text.iter().any(u8::is_ascii_digit);
+    (!has_overflowed).then_some(number)
 }
 
 /// Prints an integer exactly, and any other number like C's `%.12g`.
@@ -55,8 +72,13 @@ impl Value {
         Self::Number(u8::from(is_true).into())
     }
 
+    /// The value with which steps compute. It is never [`Value::Matches`].
+    pub(crate) fn plain(&self) -> &Self {
+        if let Self::Matches(matches) = self { &matches.first } else { self }
+    }
+
     pub(crate) fn is_null(&self) -> bool {
-        matches!(self, Self::Null)
+        matches!(self.plain(), Self::Null)
     }
 
     pub(crate) fn is_true(&self) -> bool {
@@ -65,16 +87,17 @@ impl Value {
             Self::Number(number) => *number != 0.0,
             Self::Text(text) => !text.is_empty(),
             Self::List(values) => !values.is_empty(),
+            Self::Matches(matches) => matches.first.is_true(),
         }
     }
 
-    /// The number that it is or spells. As in Redis, the empty string counts as 0.
+    /// The number that it is or spells.
     pub(crate) fn to_number(&self) -> Option<f64> {
         match self {
             Self::Number(number) => Some(*number),
-            Self::Text(text) if text.is_empty() => Some(0.0),
-            Self::Text(text) => parse_number(text),
+            Self::Text(text) => spelled_number(text),
             Self::Null | Self::List(_) => None,
+            Self::Matches(matches) => matches.first.to_number(),
         }
     }
 
@@ -84,6 +107,7 @@ impl Value {
             Self::Number(number) => format_number(*number).into_bytes().into(),
             Self::Text(text) => text.into(),
             Self::Null | Self::List(_) => Cow::default(),
+            Self::Matches(matches) => matches.first.to_text(),
         }
     }
 
@@ -93,6 +117,7 @@ impl Value {
             Self::Null | Self::Number(_) => 0,
             Self::Text(text) => text.len(),
             Self::List(values) => values.iter().map(Self::bytes).sum(),
+            Self::Matches(matches) => matches.first.bytes() + size_of::<Vec<u8>>() + matches.json.len(),
         };
         size_of::<Self>() + content
     }
@@ -104,6 +129,7 @@ impl Value {
             Self::Number(_) => 1,
             Self::Text(_) => 2,
             Self::List(_) => 3,
+            Self::Matches(matches) => matches.first.type_rank(),
         }
     }
 }
@@ -111,7 +137,7 @@ impl Value {
 /// A total order, for sorting and grouping. The comparisons in expressions also convert between strings and numbers.
 impl Ord for Value {
     fn cmp(&self, other: &Self) -> Ordering {
-        match (self, other) {
+        match (self.plain(), other.plain()) {
             (Self::Number(one), Self::Number(other)) => {
                 one.partial_cmp(other).unwrap_or_else(|| one.is_nan().cmp(&other.is_nan()))
             }

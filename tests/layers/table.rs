@@ -74,6 +74,7 @@ pub const CRATES: &[Crate] = &[
         layers: &[
             "budget growth place renumbering value words",
             "content vector",
+            "expression",
             "index",
             "query",
             "row",

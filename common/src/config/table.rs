@@ -12,6 +12,17 @@ use super::spec::{
 /// The choices of `reported-version`.
 pub(super) const REPORTED_VERSIONS: &[&str] = &["7.2.5", "7.4.0"];
 
+/// It has no [`Id`], because that released enum cannot grow. Queries read it from their shard's state.
+const SEARCH_DEFAULT_DIALECT: Spec = Spec {
+    name: "search-default-dialect",
+    alias: "",
+    kind: Kind::Int(1, 4),
+    default: "1",
+    flags: REPLICATED,
+    topic: "Search",
+    help: "Dialect of the search queries that have no DIALECT",
+};
+
 macro_rules! settings {
     ($( [$topic:literal]
         $( $id:ident $name:literal $(or $alias:literal)?, $kind:expr, $default:literal, $flags:expr, $help:literal; )*
@@ -23,7 +34,7 @@ macro_rules! settings {
         pub(super) static LIVE: &[Spec] = &[ $($( Spec {
             name: $name, alias: concat!($($alias)?), kind: $kind, default: $default, flags: $flags, topic: $topic,
             help: $help,
-        }, )*)* ];
+        }, )*)* SEARCH_DEFAULT_DIALECT ];
     };
 }
 

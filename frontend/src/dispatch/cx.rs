@@ -92,7 +92,7 @@ pub enum SessionOp {
     Sync,
     Subscribe(Kind),
     Unsubscribe(Kind),
-    /// FT.SEARCH, FT.AGGREGATE, FT.INFO or FT.TAGVALS.
+    /// A command that reads a search index, such as FT.SEARCH.
     Query,
     /// FT.CURSOR READ.
     ReadCursor,

@@ -45,7 +45,7 @@ pub(super) fn setting(cx: &ServerCx<'_>, name: &str) -> Option<String> {
 }
 
 /// Sets all pairs or none. Group settings go through the log.
-async fn set_all(cx: &ServerCx<'_>, pairs: &[(&[u8], &[u8])]) -> Result<(), CmdError> {
+pub(super) async fn set_all(cx: &ServerCx<'_>, pairs: &[(&[u8], &[u8])]) -> Result<(), CmdError> {
     let failed = |error: SetError| CmdError::new(error.to_string());
     for (name, value) in
         pairs.iter().map(|(name, value)| (String::from_utf8_lossy(name), String::from_utf8_lossy(value)))

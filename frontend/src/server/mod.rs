@@ -28,6 +28,7 @@ mod pubsub;
 pub(crate) mod replication;
 mod scripts;
 mod search;
+mod search_config;
 mod secrets;
 mod sentinel;
 mod site;
@@ -77,6 +78,7 @@ static TABLES: &[&[Command<ServerHandler>]] = &[
     replication::TABLE,
     scripts::TABLE,
     search::TABLE,
+    search_config::TABLE,
     site::TABLE,
 ];
 

@@ -9,6 +9,7 @@ use crate::dispatch::{ServerHandler, SessionOp};
 const SEARCH: Meta =
     Meta { since: "8.0.0", group: Group::Search, acl: acl::SEARCH, level: level::SEARCH, ..Meta::BASE };
 const READS: Meta = Meta { flags: flag::READONLY | flag::NOSCRIPT, tips: &["dont_cache"], ..SEARCH };
+const EXTENDED_READS: Meta = Meta { level: level::EXTENDED_SEARCH, ..READS };
 
 const INDEX: Arg = Arg::string("index");
 const QUERY: Arg = Arg::string("query");
@@ -19,6 +20,14 @@ const PAGE_SIZE: Arg = Arg::int("page-size").token("COUNT").optional();
 const FIELDS: &[Arg] = &[COUNT, Arg::string("field").multiple()];
 const PAIRS: &[Arg] = &[COUNT, Arg::block("parameter", &[Arg::string("name"), Arg::string("value")]).multiple()];
 const ORDER: &[Arg] = &[Arg::word("asc", "ASC"), Arg::word("desc", "DESC")];
+const NUMBERS: &[Arg] = &[Arg::string("field"), Arg::double("min"), Arg::double("max")];
+const CIRCLE: &[Arg] = &[
+    Arg::string("field"),
+    Arg::double("longitude"),
+    Arg::double("latitude"),
+    Arg::double("radius"),
+    Arg::string("unit"),
+];
 
 const VERBATIM: Arg = Arg::word("verbatim", "VERBATIM").optional();
 const SCORER: Arg = Arg::string("scorer").token("SCORER").optional();
@@ -33,6 +42,10 @@ const SEARCH_ARGS: &[Arg] = &[
     Arg::word("nocontent", "NOCONTENT").optional(),
     VERBATIM,
     Arg::word("withscores", "WITHSCORES").optional(),
+    Arg::word("withsortkeys", "WITHSORTKEYS").optional(),
+    Arg::block("filter", NUMBERS).token("FILTER").optional().multiple(),
+    Arg::block("geofilter", CIRCLE).token("GEOFILTER").optional().multiple(),
+    Arg::block("inkeys", &[COUNT, Arg::string("key").multiple()]).token("INKEYS").optional(),
     Arg::block("return", FIELDS).token("RETURN").optional(),
     Arg::int("slop").token("SLOP").optional(),
     Arg::word("inorder", "INORDER").optional(),
@@ -76,6 +89,39 @@ const AGGREGATE_ARGS: &[Arg] = &[
     DIALECT,
 ];
 
+const SCORE_NAME: Arg = Arg::string("name").token("YIELD_SCORE_AS").optional();
+const OPTIONS: &[Arg] = &[COUNT, Arg::string("option").multiple()];
+const REACHES: &[Arg] = &[Arg::block("knn", OPTIONS).token("KNN"), Arg::block("range", OPTIONS).token("RANGE")];
+const FUSIONS: &[Arg] = &[Arg::block("rrf", OPTIONS).token("RRF"), Arg::block("linear", OPTIONS).token("LINEAR")];
+const VECTOR_SEARCH: &[Arg] = &[
+    Arg::string("field"),
+    Arg::string("vector"),
+    Arg::one_of("reach", REACHES).optional(),
+    Arg::string("filter").token("FILTER").optional(),
+    SCORE_NAME,
+];
+
+const HYBRID_ARGS: &[Arg] = &[
+    INDEX,
+    Arg::block("search", &[QUERY, SCORER, SCORE_NAME]).token("SEARCH"),
+    Arg::block("vsim", VECTOR_SEARCH).token("VSIM"),
+    Arg::one_of("combine", FUSIONS).token("COMBINE").optional(),
+    Arg::block("load", FIELDS).token("LOAD").optional(),
+    Arg::one_of("step", STEPS).optional().multiple(),
+    Arg::word("nosort", "NOSORT").optional(),
+    PARAMS,
+    TIMEOUT,
+];
+
+const PROFILED: &[Arg] =
+    &[Arg::word("search", "SEARCH"), Arg::word("aggregate", "AGGREGATE"), Arg::word("hybrid", "HYBRID")];
+const PROFILE_ARGS: &[Arg] = &[
+    INDEX,
+    Arg::one_of("command", PROFILED),
+    Arg::word("limited", "LIMITED").optional(),
+    Arg::string("argument").token("QUERY").multiple(),
+];
+
 const fn row(op: SessionOp, meta: Meta) -> Command<ServerHandler> {
     Command { meta, handler: ServerHandler::Session(op), subcommands: &[] }
 }
@@ -101,6 +147,28 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[
             arity: -3,
             args: AGGREGATE_ARGS,
             ..READS
+        },
+    ),
+    row(
+        SessionOp::Query,
+        Meta {
+            name: "ft.hybrid",
+            summary: "Searches by text and by a vector, and fuses both rankings.",
+            complexity: "That of FT.SEARCH for each of the two searches",
+            arity: -7,
+            args: HYBRID_ARGS,
+            ..EXTENDED_READS
+        },
+    ),
+    row(
+        SessionOp::Query,
+        Meta {
+            name: "ft.profile",
+            summary: "Runs a query, and reports the time of each stage.",
+            complexity: "That of the query",
+            arity: -5,
+            args: PROFILE_ARGS,
+            ..EXTENDED_READS
         },
     ),
     row(

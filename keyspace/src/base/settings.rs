@@ -26,8 +26,12 @@ const fn since(level: Level, spec: Spec) -> Spec {
     Spec { level, ..spec }
 }
 
-/// In the order of [`Setting`].
-static SPECS: [Spec; 32] = [
+/// The setting for the dialect of the queries that name none.
+#[doc(hidden)]
+pub const SEARCH_DEFAULT_DIALECT: &str = "search-default-dialect";
+
+/// In the order of [`Setting`]. That released enum cannot grow, so the later settings are read by their names.
+static SPECS: [Spec; 33] = [
     spec("hash-max-listpack-entries", "hash-max-ziplist-entries", 512),
     spec("hash-max-listpack-value", "hash-max-ziplist-value", 64),
     spec("list-max-listpack-size", "list-max-ziplist-size", -2),
@@ -67,6 +71,7 @@ static SPECS: [Spec; 32] = [
     since(level::REVISED_DOCUMENTS, spec("bf-error-rate", "", 0.01_f64.to_bits().cast_signed())),
     since(level::REVISED_DOCUMENTS, spec("bf-initial-size", "", 100)),
     since(level::REVISED_DOCUMENTS, spec("bf-expansion-factor", "", 2)),
+    since(level::EXTENDED_SEARCH, spec(SEARCH_DEFAULT_DIALECT, "", 1)),
 ];
 
 /// The settings by name.

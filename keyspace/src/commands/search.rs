@@ -81,7 +81,7 @@ fn create(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf, if_done
         return if_done.reply(INDEX_EXISTS, out);
     }
 
-    let definition = Definition::parse(args)?;
+    let definition = Definition::parse_at(args, cx.indexes().level())?;
     check_access(cx, args, &definition)?;
     cx.put_definition(&definition)?;
     finish(cx, "FT._CREATEIFNX", arguments, out)
@@ -197,6 +197,7 @@ const CREATE: Meta = Meta {
         INDEX,
         Arg::one_of("data-type", &[Arg::word("hash", "HASH"), Arg::word("json", "JSON")]).token("ON").optional(),
         Arg::block("prefixes", &[Arg::int("count"), Arg::string("prefix").multiple()]).token("PREFIX").optional(),
+        Arg::string("filter").token("FILTER").optional(),
         Arg::string("language").token("LANGUAGE").optional(),
         Arg::double("score").token("SCORE").optional(),
         Arg::block("stopwords", &[Arg::int("count"), Arg::string("word").multiple()]).token("STOPWORDS").optional(),

@@ -85,6 +85,9 @@ impl Definition {
         line.push(&self.name);
         line.option("ON", self.source.name());
         line.list("PREFIX", &self.prefixes);
+        if let Some(filter) = &self.filter {
+            line.option("FILTER", filter);
+        }
         line.option("LANGUAGE", self.language);
         line.option("SCORE", format_double(self.score));
         if let Some(stopwords) = &self.stopwords {

@@ -5,6 +5,8 @@
 //! `parse.rs` accepts.
 
 mod arguments;
+#[doc(hidden)]
+pub mod expression;
 mod parse;
 pub mod rdb;
 
@@ -54,6 +56,9 @@ pub struct Definition {
     pub source: Source,
     /// It covers the keys that begin with any of these. There is at least one, which may be empty.
     pub prefixes: Vec<Vec<u8>>,
+    /// The text of its `FILTER`: it covers only the documents for which this expression is true.
+    #[doc(hidden)]
+    pub filter: Option<Vec<u8>>,
     /// The factor of all its scores.
     pub score: f64,
     /// The language of its texts, in lower case.
@@ -65,7 +70,7 @@ pub struct Definition {
 }
 
 impl Definition {
-    /// Whether the index covers a key, if that has the right type.
+    /// Whether the index covers a key, if that has the right type and passes the filter.
     pub fn covers(&self, key: &[u8]) -> bool {
         self.prefixes.iter().any(|prefix| key.starts_with(prefix))
     }

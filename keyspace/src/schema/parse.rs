@@ -10,6 +10,7 @@ use quorate_json::{Path, Rules};
 use super::{Definition, Element, Field, FieldKind, GraphSpec, LANGUAGES, MAX_FIELDS, Metric, Source, VectorSpec};
 use crate::base::args::{Args, is};
 use crate::base::error::CmdError;
+use crate::base::level::{self, Level};
 use crate::base::number::{parse_double, parse_int};
 
 const MAX_PREFIXES: usize = 256;
@@ -74,10 +75,16 @@ impl Definition {
     /// # Errors
     /// The reply, if they are invalid or use a feature that is not supported.
     pub fn parse(args: &mut Args<'_>) -> Result<Self, CmdError> {
+        Self::parse_at(args, Level::MAX)
+    }
+
+    /// Like [`Definition::parse`], with the options that a feature level has.
+    pub(crate) fn parse_at(args: &mut Args<'_>, level: Level) -> Result<Self, CmdError> {
         let mut definition = Self {
             name: args.next()?.to_vec(),
             source: Source::Hash,
             prefixes: Vec::new(),
+            filter: None,
             score: 1.0,
             language: LANGUAGES[0],
             stopwords: None,
@@ -86,7 +93,7 @@ impl Definition {
 
         while !args.keyword("schema") {
             let option = args.optional().ok_or(CmdError::fixed("No schema found"))?;
-            definition.parse_option(option, args)?;
+            definition.parse_option(option, args, level)?;
         }
         if definition.prefixes.is_empty() {
             definition.prefixes.push(Vec::new());
@@ -101,7 +108,7 @@ impl Definition {
         Ok(definition)
     }
 
-    fn parse_option(&mut self, option: &[u8], args: &mut Args<'_>) -> Result<(), CmdError> {
+    fn parse_option(&mut self, option: &[u8], args: &mut Args<'_>, level: Level) -> Result<(), CmdError> {
         match &option.to_ascii_lowercase()[..] {
             b"on" => self.source = choice(args, "ON", &[Source::Hash, Source::Json], Source::name)?,
             b"prefix" => self.prefixes = strings(args, "PREFIX", MAX_PREFIXES)?,
@@ -114,6 +121,11 @@ impl Definition {
                 }
             }
             b"indexall" => _ = value(args, "INDEXALL")?,
+            b"filter" if level >= level::EXTENDED_SEARCH => {
+                let text = value(args, "FILTER")?;
+                super::expression::parse(text)?;
+                self.filter = Some(text.to_vec());
+            }
             b"filter" | b"language_field" | b"score_field" | b"payload_field" | b"temporary" => {
                 return Err(unsupported(option));
             }

@@ -144,7 +144,7 @@ impl Reader<'_> {
         let source = if self.string()?.eq_ignore_ascii_case(b"json") { Source::Json } else { Source::Hash };
         let prefixes = self.repeated(Self::string)?;
         let filter = self.optional_string()?;
-        self.reject_if(filter.is_some(), "FILTER");
+        self.reject_if(filter.as_ref().is_some_and(|text| super::expression::parse(text).is_err()), "FILTER");
         // Older versions name these fields even if FT.CREATE has not.
         for (default, option) in
             [("__language", "LANGUAGE_FIELD"), ("__score", "SCORE_FIELD"), ("__payload", "PAYLOAD_FIELD")]
@@ -170,7 +170,7 @@ impl Reader<'_> {
         self.reject_if(flags & TEMPORARY != 0, "TEMPORARY");
         let aliases = self.repeated(Self::string)?;
 
-        let definition = Definition { name, source, prefixes, score, language, stopwords, fields };
+        let definition = Definition { name, source, prefixes, filter, score, language, stopwords, fields };
         let is_valid = Definition::decode(&definition.encode()).is_some();
         self.reject_if(!is_valid && self.unsupported.is_none(), "a definition beyond the limits");
         Some(StoredIndex { definition, aliases, unsupported: self.unsupported.take() })
@@ -326,8 +326,12 @@ impl Writer {
 
         self.string(definition.source.name().as_bytes());
         self.strings(&definition.prefixes);
-        // It has no filter, and no fields for the language, the score and the payload.
-        (0..4).for_each(|_| self.integer(0));
+        self.integer(definition.filter.is_some().into());
+        if let Some(filter) = &definition.filter {
+            self.string(filter);
+        }
+        // It has no fields for the language, the score and the payload.
+        (0..3).for_each(|_| self.integer(0));
         self.0.push(ModuleField::Double(definition.score));
         self.integer(number_of(&LANGUAGES, &definition.language));
 

@@ -227,6 +227,7 @@ static TABLE: &[Command<Handler>] = &[
 pub(super) fn names_at(level: crate::Level) -> impl Iterator<Item = &'static str> {
     let level_of = |name: &str| match name {
         "site" | "waitsites" => level::SITES,
+        "ft.config" | "ft.explain" | "ft.explaincli" | "ft.hybrid" | "ft.profile" => level::EXTENDED_SEARCH,
         _ if name.starts_with("ft.") => level::SEARCH,
         _ => 0,
     };
@@ -251,8 +252,11 @@ pub const SERVER_COMMANDS: &[&str] = &[
     "exec",
     "failover",
     "ft.aggregate",
+    "ft.config",
     "ft.cursor",
+    "ft.hybrid",
     "ft.info",
+    "ft.profile",
     "ft.search",
     "ft.tagvals",
     "hello",

@@ -78,14 +78,16 @@ impl<'a> Groups<'a> {
         Ok(self.accumulators.entry(keys).or_insert_with(|| reducers.iter().map(Reducer::begin).collect()))
     }
 
-    /// The keys of a row's groups. A list puts the row into a group for each of its elements.
+    /// The keys of a row's groups. A list puts the row into a group for each of its elements, and an empty one
+    /// counts as null.
     fn combinations_of(&mut self, row: &Row) -> Result<Vec<Vec<Value>>, CmdError> {
         let mut combinations: Vec<Vec<Value>> = vec![Vec::new()];
         let mut bytes = size_of::<Vec<Value>>();
 
         for name in &self.grouping.keys {
             let choices = match row.value(name) {
-                Value::List(elements) if !elements.is_empty() => elements.as_slice(),
+                Value::List(elements) if elements.is_empty() => &[Value::Null],
+                Value::List(elements) => elements.as_slice(),
                 single => std::slice::from_ref(single),
             };
             let of_choices: usize = choices.iter().map(Value::bytes).sum();

@@ -4,22 +4,18 @@
 //! after those, so that it sends few rows. The member that merges the shards' rows does the rest.
 
 mod arrangement;
-mod expression;
-mod functions;
 mod groups;
-mod parser;
 pub(crate) mod properties;
 mod reducers;
 
 use quorate_keyspace::CmdError;
 
 pub(crate) use self::arrangement::{Arrangement, MAX_SORT_KEYS};
-pub(crate) use self::expression::Expression;
 pub(crate) use self::groups::Grouping;
 use self::groups::Groups;
-pub(crate) use self::parser::parse as parse_expression;
 pub(crate) use self::reducers::{Reducer, ReducerKind};
 use crate::budget::Budget;
+use crate::expression::{Evaluator, Expression, MissingOperand};
 use crate::row::Row;
 
 #[derive(Debug)]
@@ -35,15 +31,26 @@ impl Step {
         matches!(self, Self::Apply { .. } | Self::Filter(_))
     }
 
+    /// Its name in a profile.
+    fn stage(&self) -> &'static str {
+        match self {
+            Self::Apply { .. } => "Projector",
+            Self::Filter(_) => "Filter",
+            Self::Group(_) => "Grouper",
+            Self::Arrange(_) => "Sorter",
+        }
+    }
+
     /// Runs an APPLY or a FILTER, and returns whether the row stays.
     pub(crate) fn run_on(&self, row: &mut Row, budget: &Budget<'_>) -> Result<bool, CmdError> {
+        let evaluator = Evaluator { properties: &row.fields, missing_operand: MissingOperand::Fails, budget };
         match self {
             Self::Apply { expression, name } => {
-                let value = expression.evaluate(row, budget)?.into_owned();
+                let value = evaluator.value(expression)?.into_owned();
                 row.set(name, value);
                 Ok(true)
             }
-            Self::Filter(expression) => Ok(expression.evaluate(row, budget)?.is_true()),
+            Self::Filter(expression) => Ok(evaluator.value(expression)?.is_true()),
             Self::Group(_) | Self::Arrange(_) => Ok(true),
         }
     }
@@ -82,6 +89,7 @@ pub(crate) fn finish(
 
             let rows = groups.into_rows();
             *total = rows.len() as u64;
+            budget.end_stage(steps[0].stage(), *total);
             run(later_steps, rows, total, budget)
         }
         _ => run(steps, rows, total, budget),
@@ -121,6 +129,7 @@ pub(crate) fn run(
                 rows = kept;
             }
         }
+        budget.end_stage(step.stage(), rows.len() as u64);
     }
     Ok(rows)
 }

@@ -6,6 +6,7 @@ use quorate_keyspace::CmdError;
 use quorate_keyspace::schema::{Definition, Source};
 
 use super::{Grouping, Step};
+use crate::expression::KEY;
 
 /// The names that rows have before the first step.
 pub(crate) struct Loaded<'a> {
@@ -14,8 +15,8 @@ pub(crate) struct Loaded<'a> {
     pub(crate) has_all: bool,
 }
 
-/// The name of a document's key in a row.
-pub(crate) const KEY: &[u8] = b"__key";
+/// The name of a row's score.
+pub(crate) const SCORE: &[u8] = b"__score";
 
 /// The names that the steps use, but that neither `loaded` nor an earlier step provides.
 pub(crate) fn implied<'a>(
@@ -37,8 +38,7 @@ pub(crate) fn implied<'a>(
             let is_in_schema = field.is_some_and(|field| field.is_sortable || !step.concerns_single_rows());
             let is_in_hash = loaded.has_all && definition.source == Source::Hash;
             if !(has_documents && (is_in_schema || is_in_hash || name == KEY)) {
-                let place = if step.concerns_single_rows() { "pipeline" } else { "schema" };
-                return Err(CmdError::new(format!("Property `{}` not loaded nor in {place}", CmdError::excerpt(name))));
+                return Err(unknown_property(step, name));
             }
             known.insert(name);
             implied.push(name);
@@ -56,13 +56,20 @@ pub(crate) fn implied<'a>(
     Ok(implied)
 }
 
+/// The errors of Redis differ between the steps.
+fn unknown_property(step: &Step, name: &[u8]) -> CmdError {
+    let shown = CmdError::excerpt(name);
+    CmdError::new(match step {
+        Step::Apply { .. } | Step::Filter(_) => format!("Property `{shown}` not loaded nor in pipeline"),
+        Step::Arrange(_) => format!("Property `{shown}` not loaded nor in schema"),
+        Step::Group(grouping) if grouping.keys.iter().any(|key| key == name) => format!("No such property `{shown}`"),
+        Step::Group(_) => format!("Property is not present in document or pipeline: `{shown}`"),
+    })
+}
+
 fn names_in(step: &Step) -> Vec<&[u8]> {
     match step {
-        Step::Apply { expression, .. } | Step::Filter(expression) => {
-            let mut names = Vec::new();
-            expression.collect_properties(&mut names);
-            names
-        }
+        Step::Apply { expression, .. } | Step::Filter(expression) => expression.properties(),
         Step::Group(Grouping { keys, reducers }) => {
             keys.iter().map(Vec::as_slice).chain(reducers.iter().flat_map(|reducer| reducer.properties())).collect()
         }

@@ -72,13 +72,22 @@ impl Summary {
     }
 }
 
-/// The elements of a list, or any other value except null as the only element.
+/// The elements of a list, or any other value as the only element.
 fn elements_of(value: &Value) -> &[Value] {
-    match value {
-        Value::Null => &[],
-        Value::List(elements) => elements,
-        single => std::slice::from_ref(single),
+    if let Value::List(elements) = value { elements } else { std::slice::from_ref(value) }
+}
+
+/// A string that stands for a whole list among distinct values, because partial rows cannot have lists of lists.
+fn identity_of(elements: &[Value]) -> Value {
+    /// No UTF-8 text has this byte.
+    const MARK: u8 = 0xFF;
+
+    let mut identity = vec![MARK];
+    for text in elements.iter().map(Value::to_text) {
+        identity.extend_from_slice(&text.len().to_le_bytes());
+        identity.extend_from_slice(&text);
     }
+    Value::Text(identity)
 }
 
 impl Accumulator {
@@ -163,7 +172,8 @@ impl Reducer {
     }
 
     pub(super) fn add(&self, accumulator: &mut Accumulator, row: &Row, budget: &Budget<'_>) -> Result<(), CmdError> {
-        let value = self.property.as_ref().map_or(&Value::Null, |name| row.value(name));
+        let present = self.property.as_ref().and_then(|name| row.get(name));
+        let value = present.unwrap_or(&Value::Null);
 
         match (accumulator, &self.kind) {
             (Accumulator::Count(count), _) => *count += 1,
@@ -177,7 +187,8 @@ impl Reducer {
                     *first = Some((value.clone(), key.clone()));
                 }
             }
-            (Accumulator::Sample { seen, values }, ReducerKind::Sample(size)) if !value.is_null() => {
+            _ if present.is_none() => {}
+            (Accumulator::Sample { seen, values }, ReducerKind::Sample(size)) => {
                 // Reservoir sampling. The crate has no source of randomness, so a hash stands in for it.
                 *seen += 1;
                 let random = xxh3_64(&row.rank.key) ^ xxh3_64(&seen.to_le_bytes());
@@ -189,6 +200,13 @@ impl Reducer {
                     replaced.clone_from(value);
                 }
             }
+            // As in Redis, these reducers do not look into a list.
+            (Accumulator::Summary(_), _) if matches!(value, Value::List(_)) => {}
+            (accumulator, ReducerKind::CountDistinct) => match value {
+                Value::Null => {}
+                Value::List(elements) => accumulator.add_elements(&identity_of(elements), budget)?,
+                single => accumulator.add_elements(single, budget)?,
+            },
             (accumulator, _) => accumulator.add_elements(value, budget)?,
         }
         Ok(())
@@ -200,6 +218,7 @@ impl Reducer {
             (Accumulator::Summary(summary), ReducerKind::Min) => Value::Number(summary.least),
             (Accumulator::Summary(summary), ReducerKind::Max) => Value::Number(summary.greatest),
             (Accumulator::Summary(summary), ReducerKind::Average) => Value::Number(summary.sum / summary.count),
+            (Accumulator::Summary(summary), _) if summary.count == 0.0 => Value::Number(f64::NAN),
             (Accumulator::Summary(summary), _) => Value::Number(summary.sum),
             (Accumulator::Numbers(numbers), ReducerKind::Quantile(fraction)) => {
                 Value::Number(quantile(numbers, *fraction))

@@ -64,6 +64,8 @@ pub(super) enum Indexed {
     Yes,
     /// One of its values is invalid.
     Failed,
+    /// The definition's filter rejects it.
+    Excluded,
 }
 
 /// A number of documents, including those that have failed.
@@ -90,7 +92,9 @@ pub(crate) struct Documents {
     entries: Vec<Entry>,
     live: RoaringBitmap,
     failed: RoaringBitmap,
-    /// The live and failed documents whose keys have a TTL.
+    /// The excluded documents in which something expires. The others have no number.
+    excluded: RoaringBitmap,
+    /// The documents whose keys have a TTL.
     with_ttl: RoaringBitmap,
     /// During a rescan: the documents that it has to find again.
     unconfirmed: RoaringBitmap,
@@ -116,7 +120,7 @@ impl Documents {
         &self.entries[number as usize]
     }
 
-    pub(super) fn number_of(&self, key: &[u8]) -> Option<u32> {
+    pub(crate) fn number_of(&self, key: &[u8]) -> Option<u32> {
         self.numbers.get(key).copied()
     }
 
@@ -130,7 +134,7 @@ impl Documents {
 
     /// The disjoint sets of the documents that a policy may evict.
     pub(crate) fn evictable(&self, policy: Policy) -> Vec<&RoaringBitmap> {
-        if policy.is_volatile { vec![&self.with_ttl] } else { vec![&self.live, &self.failed] }
+        if policy.is_volatile { vec![&self.with_ttl] } else { vec![&self.live, &self.failed, &self.excluded] }
     }
 
     pub(super) fn weights(&self) -> Weights {
@@ -147,6 +151,7 @@ impl Documents {
         match indexed {
             Indexed::Yes => self.live.insert(number),
             Indexed::Failed => self.failed.insert(number),
+            Indexed::Excluded => self.excluded.insert(number),
         };
         if entry.has_ttl {
             self.with_ttl.insert(number);
@@ -169,7 +174,7 @@ impl Documents {
         self.words -= u64::from(entry.words);
         self.weights.dead += u64::from(entry.weight);
 
-        for set in [&mut self.live, &mut self.failed, &mut self.with_ttl, &mut self.unconfirmed] {
+        for set in [&mut self.live, &mut self.failed, &mut self.excluded, &mut self.with_ttl, &mut self.unconfirmed] {
             set.remove(number);
         }
     }
@@ -186,7 +191,7 @@ impl Documents {
 
     /// Begins a rescan of these buckets.
     pub(super) fn doubt(&mut self, buckets: Buckets) {
-        let known = &self.live | &self.failed;
+        let known = &self.live | &self.failed | &self.excluded;
         let doubted = known.into_iter().filter(|number| buckets >> self.entries[*number as usize].bucket & 1 == 1);
         self.unconfirmed.extend(doubted);
     }
@@ -213,9 +218,9 @@ impl Documents {
 
     /// Removes the dead numbers.
     pub(super) fn compact(&mut self) -> Renumbering {
-        let renumbering = Renumbering::keeping(&(&self.live | &self.failed), self.entries.len());
+        let renumbering = Renumbering::keeping(&(&self.live | &self.failed | &self.excluded), self.entries.len());
         renumbering.apply_to_column(&mut self.entries);
-        for set in [&mut self.live, &mut self.failed, &mut self.with_ttl, &mut self.unconfirmed] {
+        for set in [&mut self.live, &mut self.failed, &mut self.excluded, &mut self.with_ttl, &mut self.unconfirmed] {
             renumbering.apply_to_set(set);
         }
 

@@ -9,6 +9,7 @@ pub(crate) mod tags;
 mod terms;
 pub(crate) mod text;
 
+use std::cell::OnceCell;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -21,6 +22,7 @@ use self::field::{DocumentNumbers, FieldIndex};
 use self::rescan::Rescan;
 use self::terms::{Allowance, Terms};
 use crate::content::{Failure, Selector, Values, with_content};
+use crate::expression::document_filter::DocumentFilter;
 use crate::words::Language;
 
 /// Dead documents of less weight are not worth a compaction, unless no other document is left.
@@ -48,6 +50,7 @@ pub(crate) struct Update<'a> {
     view: &'a View,
     /// They are parsed when the first document needs them.
     selectors: Option<Vec<Selector>>,
+    filter: OnceCell<Option<DocumentFilter>>,
     /// The documents from this number on were indexed from this view.
     first_new_number: u32,
     /// Whether the index may take another changed document. If not, that is left to a rescan of the `postponed`
@@ -89,7 +92,15 @@ impl Index {
 
     pub(crate) fn update<'a>(&'a mut self, view: &'a View) -> Update<'a> {
         let first_new_number = self.documents.next_number();
-        Update { index: self, view, selectors: None, first_new_number, has_room: &|_| true, postponed: 0 }
+        Update {
+            index: self,
+            view,
+            selectors: None,
+            filter: OnceCell::new(),
+            first_new_number,
+            has_room: &|_| true,
+            postponed: 0,
+        }
     }
 
     /// Follows the changes of some keys, and the expiry of those that are still stored. For the documents that find no
@@ -172,8 +183,30 @@ impl Update<'_> {
         (self.view.slot_of(key) / BUCKET_SLOTS) as u8
     }
 
+    fn passes_filter(&self, document: &Document<'_>) -> bool {
+        let filter = self.filter.get_or_init(|| DocumentFilter::of(&self.index.definition));
+        filter.as_ref().is_none_or(|filter| with_content(document, |content| filter.accepts(document.key(), content)))
+    }
+
+    /// Leaves out a document that fails the filter. It gets an entry only if something in it expires, because that may
+    /// change the result.
+    fn exclude(&mut self, document: &Document<'_>, former: Option<u32>) {
+        if let Some(number) = former {
+            self.index.remove(number);
+        }
+        if document.next_expiry_ms().is_some() {
+            let entry = Entry::new(document, self.bucket_of(document.key()));
+            self.index.documents.push(entry, Indexed::Excluded);
+        }
+    }
+
     /// Indexes a document in place of its `former` version. Returns the work, in about tenths of a microsecond.
     fn insert(&mut self, document: &Document<'_>, former: Option<u32>) -> usize {
+        if !self.passes_filter(document) {
+            self.exclude(document, former);
+            return self.index.definition.filter.as_ref().map_or(0, Vec::len);
+        }
+
         let key = document.key();
         let mut entry = Entry::new(document, self.bucket_of(key));
         let index = &mut *self.index;

@@ -30,7 +30,7 @@ pub(crate) enum Dialect {
 }
 
 /// The text of a query, with the arguments that change its meaning.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct QueryText {
     pub(crate) text: Vec<u8>,
     pub(crate) dialect: Dialect,

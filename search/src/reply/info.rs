@@ -1,26 +1,22 @@
-//! The reply of FT.INFO. Libraries read parts of it by position.
+//! The reply of FT.INFO. Libraries read it by position, so it has every field of Redis 8 in its place, and Quorate's own
+//! fields at the end. The figures of structures that only RediSearch has are 0.
 
+use quorate_keyspace::ReplyBuf;
 use quorate_keyspace::schema::{Definition, Field, FieldKind};
-use quorate_keyspace::{Proto, ReplyBuf};
 
+use super::part::{Part, text};
 use crate::index::status::IndexStatus;
 
 const MEGABYTE: f64 = (1 << 20) as f64;
-
-/// A part of the reply.
-enum Part {
-    Text(Vec<u8>),
-    Count(u64),
-    Number(f64),
-    List(Vec<Part>),
-    Map(Vec<(&'static str, Part)>),
-    /// A field of the schema: its attributes with values, and those without.
-    Field(Vec<(&'static str, Part)>, Vec<&'static str>),
-}
-
-fn text(text: impl AsRef<[u8]>) -> Part {
-    Part::Text(text.as_ref().to_vec())
-}
+const GC_FIGURES: [&str; 7] = [
+    "bytes_collected",
+    "total_ms_run",
+    "total_cycles",
+    "average_cycle_time_ms",
+    "last_run_time_ms",
+    "gc_numeric_trees_missed",
+    "gc_blocks_denied",
+];
 
 fn count(count: usize) -> Part {
     Part::Count(count as u64)
@@ -30,42 +26,88 @@ fn texts(texts: &[Vec<u8>]) -> Part {
     Part::List(texts.iter().map(text).collect())
 }
 
-pub(super) fn write(definition: &Definition, status: &IndexStatus, out: &mut ReplyBuf) {
-    let mut source = vec![("key_type", text(definition.source.name())), ("prefixes", texts(&definition.prefixes))];
-    if definition.language != "english" {
-        source.push(("default_language", text(definition.language)));
-    }
-    source.push(("default_score", Part::Number(definition.score)));
+/// A map of figures that Quorate does not have.
+fn zeros(names: &[&'static str], zero: fn() -> Part) -> Part {
+    Part::Map(names.iter().map(|name| (*name, zero())).collect())
+}
 
+fn ratio(dividend: u64, divisor: u64) -> Part {
+    Part::Number(if divisor == 0 { 0.0 } else { dividend as f64 / divisor as f64 })
+}
+
+pub(super) fn write(definition: &Definition, status: &IndexStatus, out: &mut ReplyBuf) {
     let megabytes = |bytes: u64| Part::Number(bytes as f64 / MEGABYTE);
-    let (failed_key, failure) = status.failure.clone().unwrap_or_else(|| (b"N/A".to_vec(), "N/A".to_owned()));
-    let errors = vec![
-        ("indexing failures", Part::Count(status.failed_documents)),
-        ("last indexing error", text(failure)),
-        ("last indexing error key", text(failed_key)),
-    ];
+    let inverted_bytes = status.bytes.saturating_sub(status.vector_bytes);
+    let no_number = || Part::Number(0.0);
+    let no_count = || Part::Count(0);
 
     let mut parts = vec![
         ("index_name", text(&definition.name)),
         ("index_options", Part::List(Vec::new())),
-        ("index_definition", Part::Map(source)),
+        ("index_definition", rule(definition)),
         ("attributes", Part::List(definition.fields.iter().map(field).collect())),
         ("num_docs", Part::Count(status.documents)),
         ("max_doc_id", Part::Count(status.documents + status.failed_documents)),
         ("num_terms", Part::Count(status.words)),
         ("num_records", Part::Count(status.records)),
-        ("inverted_sz_mb", megabytes(status.bytes.saturating_sub(status.vector_bytes))),
+        ("inverted_sz_mb", megabytes(inverted_bytes)),
         ("vector_index_sz_mb", megabytes(status.vector_bytes)),
+        ("total_inverted_index_blocks", no_count()),
+        ("offset_vectors_sz_mb", no_number()),
+        ("doc_table_size_mb", no_number()),
+        ("sortable_values_size_mb", no_number()),
+        ("key_table_size_mb", no_number()),
+        ("tag_overhead_sz_mb", no_number()),
+        ("text_overhead_sz_mb", no_number()),
         ("total_index_memory_sz_mb", megabytes(status.bytes)),
+        ("geoshapes_sz_mb", no_number()),
+        ("records_per_doc_avg", ratio(status.records, status.documents)),
+        ("bytes_per_record_avg", ratio(inverted_bytes, status.records)),
+        ("offsets_per_term_avg", no_number()),
+        ("offset_bits_per_record_avg", no_number()),
         ("hash_indexing_failures", Part::Count(status.failed_documents)),
+        ("total_indexing_time", no_number()),
         ("indexing", Part::Count((status.pending_buckets > 0).into())),
         ("percent_indexed", Part::Number(status.progress())),
-        ("lag_ms", Part::Count(status.lag_ms)),
-        ("unlinked_vectors", Part::Count(status.unlinked_vectors)),
+        ("number_of_uses", no_count()),
+        ("cleaning", no_count()),
+        ("gc_stats", zeros(&GC_FIGURES, no_number)),
+        ("cursor_stats", zeros(&["global_idle", "global_total", "index_capacity", "index_total"], no_count)),
     ];
     parts.extend(definition.stopwords.as_deref().map(|words| ("stopwords_list", texts(words))));
-    parts.push(("Index Errors", Part::Map(errors)));
+
+    let names = |field: &Field| Part::Map(vec![("identifier", text(&field.path)), ("attribute", text(&field.name))]);
+    parts.extend([
+        ("dialect_stats", zeros(&["dialect_1", "dialect_2", "dialect_3", "dialect_4"], no_count)),
+        ("Index Errors", errors(status)),
+        ("field statistics", Part::List(definition.fields.iter().map(names).collect())),
+        ("lag_ms", Part::Count(status.lag_ms)),
+        ("unlinked_vectors", Part::Count(status.unlinked_vectors)),
+    ]);
     Part::Map(parts).write(out);
+}
+
+/// Which keys the index covers, and its defaults.
+fn rule(definition: &Definition) -> Part {
+    let mut pairs = vec![("key_type", text(definition.source.name())), ("prefixes", texts(&definition.prefixes))];
+    pairs.extend(definition.filter.as_ref().map(|filter| ("filter", text(filter))));
+    if definition.language != "english" {
+        pairs.push(("default_language", text(definition.language)));
+    }
+    pairs.push(("default_score", Part::Number(definition.score)));
+    pairs.push(("indexes_all", text("false")));
+    Part::Map(pairs)
+}
+
+fn errors(status: &IndexStatus) -> Part {
+    let (failed_key, failure) = status.failure.clone().unwrap_or_else(|| (b"N/A".to_vec(), "N/A".to_owned()));
+    Part::Map(vec![
+        ("indexing failures", Part::Count(status.failed_documents)),
+        ("last indexing error", text(failure)),
+        ("last indexing error key", text(failed_key)),
+        // In Redis, the other value reports an index that stays incomplete.
+        ("background indexing status", text("OK")),
+    ])
 }
 
 fn field(field: &Field) -> Part {
@@ -98,33 +140,4 @@ fn field(field: &Field) -> Part {
         ("INDEXMISSING", field.indexes_missing),
     ];
     Part::Field(pairs, flags.into_iter().filter(|(_, is_set)| *is_set).map(|(name, _)| name).collect())
-}
-
-impl Part {
-    fn write(self, out: &mut ReplyBuf) {
-        match self {
-            Self::Text(text) => out.bulk(&text),
-            Self::Count(count) => out.int(count as i64),
-            Self::Number(number) => out.double(number),
-            Self::List(parts) => {
-                out.array(parts.len());
-                parts.into_iter().for_each(|part| part.write(out));
-            }
-            Self::Map(pairs) => {
-                out.map(pairs.len());
-                for (name, part) in pairs {
-                    out.simple(name);
-                    part.write(out);
-                }
-            }
-            Self::Field(mut pairs, flags) if out.proto() == Proto::Resp3 => {
-                pairs.push(("flags", Self::List(flags.into_iter().map(text).collect())));
-                Self::Map(pairs).write(out);
-            }
-            Self::Field(pairs, flags) => {
-                let flat = pairs.into_iter().flat_map(|(name, part)| [text(name), part]);
-                Self::List(flat.chain(flags.into_iter().map(text)).collect()).write(out);
-            }
-        }
-    }
 }

@@ -1,9 +1,12 @@
 //! The arguments of FT.AGGREGATE.
 
+use std::collections::BTreeSet;
+
 use quorate_keyspace::{Args, CmdError};
 
 use super::options::{self, MAX_FIELDS, Projection, Selection, bad_arguments, property};
-use crate::aggregate::{Arrangement, Grouping, MAX_SORT_KEYS, Reducer, ReducerKind, Step, parse_expression};
+use crate::aggregate::{Arrangement, Grouping, MAX_SORT_KEYS, Reducer, ReducerKind, Step};
+use crate::expression;
 use crate::value::parse_number;
 
 /// Maximum number of steps, and of the reducers of one step.
@@ -55,16 +58,15 @@ pub(crate) struct Aggregation {
 }
 
 impl Aggregation {
+    pub(super) fn of_query(text: &[u8]) -> Self {
+        Self { selection: Selection::of_query(text), ..Self::default() }
+    }
+
     /// Parses the query, the options and the steps.
     pub(super) fn parse(args: &mut Args<'_>) -> Result<Self, CmdError> {
-        let mut aggregation = Self { selection: Selection::of_query(args.next()?), ..Self::default() };
+        let mut aggregation = Self::of_query(args.next()?);
         while !args.is_empty() {
             aggregation.parse_option(args)?;
-            if aggregation.steps.len() > MAX_STEPS || aggregation.loads.len() > MAX_FIELDS {
-                return Err(CmdError::new(format!(
-                    "ERR an aggregation can have {MAX_STEPS} steps, and load {MAX_FIELDS} fields"
-                )));
-            }
         }
         Ok(aggregation)
     }
@@ -74,16 +76,17 @@ impl Aggregation {
         self.steps.split_at(self.steps.iter().take_while(|step| step.concerns_single_rows()).count())
     }
 
-    fn parse_option(&mut self, args: &mut Args<'_>) -> Result<(), CmdError> {
+    /// Parses the next option or step.
+    pub(super) fn parse_option(&mut self, args: &mut Args<'_>) -> Result<(), CmdError> {
         if args.keyword("load") {
             self.parse_load(args)?;
         } else if args.keyword("apply") {
             let text = self.expression_text(args, "APPLY")?;
             let name = if args.keyword("as") { options::value(args, "APPLY")? } else { text };
-            self.steps.push(Step::Apply { expression: parse_expression(text)?, name: name.to_vec() });
+            self.steps.push(Step::Apply { expression: expression::parse(text)?, name: name.to_vec() });
         } else if args.keyword("filter") {
             let text = self.expression_text(args, "FILTER")?;
-            self.steps.push(Step::Filter(parse_expression(text)?));
+            self.steps.push(Step::Filter(expression::parse(text)?));
         } else if args.keyword("groupby") {
             self.steps.push(parse_group(args)?);
         } else if args.keyword("sortby") {
@@ -98,6 +101,12 @@ impl Aggregation {
             self.cursor = Some(CursorOptions::parse(args)?);
         } else {
             self.selection.parse_option(args)?;
+        }
+
+        if self.steps.len() > MAX_STEPS || self.loads.len() > MAX_FIELDS {
+            return Err(CmdError::new(format!(
+                "ERR an aggregation can have {MAX_STEPS} steps, and load {MAX_FIELDS} fields"
+            )));
         }
         Ok(())
     }
@@ -124,7 +133,7 @@ impl Aggregation {
     }
 
     /// The step for the SORTBY and the LIMIT after the last GROUPBY.
-    fn arrangement(&mut self) -> &mut Arrangement {
+    pub(super) fn arrangement(&mut self) -> &mut Arrangement {
         let last = self.steps.iter().rposition(|step| !step.concerns_single_rows());
         let position = last.filter(|at| matches!(self.steps[*at], Step::Arrange(_))).unwrap_or_else(|| {
             self.steps.push(Step::Arrange(Arrangement::default()));
@@ -137,37 +146,48 @@ impl Aggregation {
     }
 
     fn parse_sort(&mut self, args: &mut Args<'_>) -> Result<(), CmdError> {
+        let mut list = Args::new(options::list(args, "SORTBY", 2 * MAX_FIELDS)?, 0);
+        let mut keys = Vec::new();
+        while let Some(name) = list.optional() {
+            keys.push((property(name), options::direction(&mut list)));
+        }
+        if keys.len() > MAX_SORT_KEYS {
+            return Err(bad_arguments("SORTBY", &format!("it can sort by {MAX_SORT_KEYS} fields")));
+        }
+
+        let most = args.keyword("max").then(|| options::count(args, "MAX")).transpose()?;
+        let has_effect = !keys.is_empty() || most.is_some_and(|count| count > 0);
+        if !has_effect {
+            return Ok(());
+        }
+
         let arrangement = self.arrangement();
         if !arrangement.keys.is_empty() {
             return Err(CmdError::fixed(
                 "Multiple SORTBY steps are not allowed. Sort multiple fields in a single step",
             ));
         }
-
-        let mut list = Args::new(options::list(args, "SORTBY", 2 * MAX_FIELDS)?, 0);
-        while let Some(name) = list.optional() {
-            arrangement.keys.push((property(name), options::direction(&mut list)));
-        }
-        if arrangement.keys.len() > MAX_SORT_KEYS {
-            return Err(bad_arguments("SORTBY", &format!("it can sort by {MAX_SORT_KEYS} fields")));
-        }
-
-        if args.keyword("max") {
-            arrangement.count = Some(options::count(args, "MAX")?).filter(|count| *count > 0);
+        arrangement.keys = keys;
+        if let Some(count) = most {
+            arrangement.count = Some(count).filter(|count| *count > 0);
         }
         Ok(())
     }
 }
 
 fn parse_group(args: &mut Args<'_>) -> Result<Step, CmdError> {
-    let keys = options::list(args, "GROUPBY", MAX_FIELDS)?.iter().map(|name| property(name)).collect();
-    let mut reducers = Vec::new();
+    let keys: Vec<_> = options::list(args, "GROUPBY", MAX_FIELDS)?.iter().map(|name| property(name)).collect();
+    let mut reducers: Vec<Reducer> = Vec::new();
     while args.keyword("reduce") {
         if reducers.len() == MAX_STEPS {
             return Err(bad_arguments("GROUPBY", &format!("it can have {MAX_STEPS} reducers")));
         }
         reducers.push(parse_reducer(args)?);
     }
+
+    // A repeated key has the same value each time, so it is harmless.
+    let key_names = BTreeSet::from_iter(keys.iter().map(Vec::as_slice));
+    options::check_distinct(key_names.into_iter().chain(reducers.iter().map(|reducer| &reducer.name[..])))?;
     Ok(Step::Group(Grouping { keys, reducers }))
 }
 
@@ -205,6 +225,10 @@ fn reducer_kind(function: &[u8], list: &mut Args<'_>, option: &str) -> Result<Re
         b"quantile" => {
             let fraction =
                 parse_number(options::value(list, option)?).filter(|fraction| (0.0..=1.0).contains(fraction));
+            // The resolution is a hint, because the result is exact.
+            if !list.is_empty() && !(1..=MAX_SAMPLE).contains(&options::count(list, option)?) {
+                return Err(CmdError::fixed("Invalid resolution"));
+            }
             ReducerKind::Quantile(
                 fraction.ok_or_else(|| bad_arguments(option, "the quantile must be between 0 and 1"))?,
             )

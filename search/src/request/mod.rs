@@ -2,14 +2,18 @@
 //! needs the schema.
 
 mod aggregate;
+mod hybrid;
 mod options;
+mod restrictions;
 mod search;
 
 use quorate_keyspace::{Args, CmdError};
 
 pub(crate) use self::aggregate::Aggregation;
 pub use self::aggregate::CursorOptions;
-pub(crate) use self::options::Selection;
+pub(crate) use self::hybrid::{Fusion, Hybrid, VectorSearch};
+pub(crate) use self::options::{DialectNumber, Selection};
+pub(crate) use self::restrictions::Restriction;
 pub(crate) use self::search::{Returned, Search};
 
 /// Maximum size of all arguments together, and their maximum number.
@@ -22,12 +26,15 @@ pub struct Request {
     arguments: Vec<Vec<u8>>,
     user: Option<Vec<u8>>,
     pub(crate) kind: Kind,
+    /// FT.PROFILE: the reply also reports the stages of the query.
+    pub(crate) is_profiled: bool,
 }
 
 #[derive(Debug)]
 pub(crate) enum Kind {
     Search(Search),
     Aggregate(Aggregation),
+    Hybrid(Box<Hybrid>),
     /// With a timeout, FT.INFO waits for a complete index like a query. Only a session can add one.
     Info {
         timeout_ms: Option<u64>,
@@ -38,10 +45,41 @@ pub(crate) enum Kind {
     Keys,
 }
 
+impl Kind {
+    /// Parses the arguments of FT.PROFILE after the index.
+    fn profiled(args: &mut Args<'_>) -> Result<Self, CmdError> {
+        let command = args.next()?.to_ascii_lowercase();
+        // It shortens lists that Quorate's profiles do not have.
+        args.keyword("limited");
+        if !args.keyword("query") {
+            return Err(CmdError::fixed("The QUERY keyword is expected"));
+        }
+
+        match command.as_slice() {
+            b"search" => Search::parse(args).map(Self::Search),
+            b"hybrid" => Hybrid::parse(args).map(Box::new).map(Self::Hybrid),
+            b"aggregate" => match Aggregation::parse(args)? {
+                Aggregation { cursor: Some(_), .. } => Err(CmdError::fixed("FT.PROFILE does not support cursor")),
+                aggregation => Ok(Self::Aggregate(aggregation)),
+            },
+            _ => Err(CmdError::fixed("No `SEARCH`, `AGGREGATE`, or `HYBRID` provided")),
+        }
+    }
+
+    /// Its query, or that for the text in FT.HYBRID.
+    pub(crate) fn selection(&self) -> Option<&Selection> {
+        match self {
+            Self::Search(search) => Some(&search.selection),
+            Self::Aggregate(aggregation) => Some(&aggregation.selection),
+            Self::Hybrid(hybrid) => Some(&hybrid.aggregation.selection),
+            Self::Info { .. } | Self::TagValues(_) | Self::Keys => None,
+        }
+    }
+}
+
 impl Request {
-    /// Parses FT.SEARCH, FT.AGGREGATE, FT.INFO or FT.TAGVALS. For FT.DROPINDEX, the request asks each shard for some of
-    /// the index's keys. Each shard checks that the `user` may use the index; `None` stands for a user without
-    /// restrictions.
+    /// Parses a command that reads an index. For FT.DROPINDEX, the request asks each shard for some of the index's
+    /// keys. Each shard checks that the `user` may use the index; `None` stands for a user without restrictions.
     ///
     /// # Errors
     /// The reply, if the arguments are invalid.
@@ -59,6 +97,8 @@ impl Request {
         let kind = match command.as_slice() {
             b"ft.search" => Kind::Search(Search::parse(&mut args)?),
             b"ft.aggregate" => Kind::Aggregate(Aggregation::parse(&mut args)?),
+            b"ft.hybrid" => Kind::Hybrid(Box::new(Hybrid::parse(&mut args)?)),
+            b"ft.profile" => Kind::profiled(&mut args)?,
             b"ft.info" => {
                 let timeout_ms = args.keyword("timeout").then(|| options::count(&mut args, "TIMEOUT")).transpose()?;
                 Kind::Info { timeout_ms: timeout_ms.map(|timeout_ms| timeout_ms as u64) }
@@ -69,7 +109,7 @@ impl Request {
         };
 
         let arguments = arguments.iter().map(|argument| argument.to_vec()).collect();
-        Ok(Self { arguments, user: user.map(<[u8]>::to_vec), kind })
+        Ok(Self { arguments, user: user.map(<[u8]>::to_vec), kind, is_profiled: command == b"ft.profile" })
     }
 
     /// The arguments from which it was parsed.
@@ -89,13 +129,7 @@ impl Request {
 
     /// Its `TIMEOUT`, unless that is 0.
     pub fn timeout_ms(&self) -> Option<u64> {
-        let selection = match &self.kind {
-            Kind::Search(search) => &search.selection,
-            Kind::Aggregate(aggregation) => &aggregation.selection,
-            Kind::Info { timeout_ms } => return *timeout_ms,
-            Kind::TagValues(_) | Kind::Keys => return None,
-        };
-        selection.timeout_ms
+        if let Kind::Info { timeout_ms } = self.kind { timeout_ms } else { self.kind.selection()?.timeout_ms }
     }
 
     /// Its `WITHCURSOR`.
@@ -106,7 +140,7 @@ impl Request {
     /// The reply if its index does not exist. Libraries compare these texts, which differ between the commands.
     pub fn unknown_index(&self) -> CmdError {
         match self.kind {
-            Kind::Search(_) | Kind::Aggregate(_) => {
+            Kind::Search(_) | Kind::Aggregate(_) | Kind::Hybrid(_) => {
                 CmdError::new(format!("{}: no such index", CmdError::excerpt(self.index())))
             }
             Kind::Info { .. } => CmdError::fixed("Unknown index name"),

@@ -1,35 +1,54 @@
 //! The options that FT.SEARCH and FT.AGGREGATE share.
 
+use std::collections::BTreeSet;
+
 use quorate_keyspace::args::is;
 use quorate_keyspace::number::parse_int;
 use quorate_keyspace::{Args, CmdError};
 
+use super::restrictions::Restriction;
 use crate::query::scoring::Scorer;
 use crate::query::{Dialect, QueryText};
 use crate::row::Direction;
+use crate::value::parse_number;
 
 /// Maximum number of the fields that a request names in one list.
 pub(super) const MAX_FIELDS: usize = 1024;
+/// Maximum number of the documents that FT.SEARCH or FT.HYBRID ranks, as in Redis.
+pub(super) const MAX_RESULTS: usize = 1_000_000;
 
 /// The options of Redis that Quorate does not have.
-const UNSUPPORTED: [&str; 11] = [
-    "highlight",
-    "summarize",
-    "expander",
-    "payload",
-    "withpayloads",
-    "withsortkeys",
-    "explainscore",
-    "inkeys",
-    "filter",
-    "geofilter",
-    "format",
-];
+const UNSUPPORTED: [&str; 6] = ["highlight", "summarize", "expander", "payload", "explainscore", "format"];
+
+/// The argument of `DIALECT`. The fourth dialect only adds a hint to the third.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct DialectNumber(pub(crate) u8);
+
+impl DialectNumber {
+    pub(crate) const FIRST: Self = Self(1);
+    pub(crate) const SECOND: Self = Self(2);
+
+    pub(crate) fn new(number: i64) -> Option<Self> {
+        (1..=4).contains(&number).then_some(Self(number as u8))
+    }
+
+    pub(crate) fn grammar(self) -> Dialect {
+        if self == Self::FIRST { Dialect::One } else { Dialect::Two }
+    }
+
+    /// Whether rows show all matches of a JSON path, instead of the first one.
+    pub(crate) fn shows_all_matches(self) -> bool {
+        self > Self::SECOND
+    }
+}
 
 /// Which documents a request finds, and how it scores them.
 #[derive(Debug, Default)]
 pub(crate) struct Selection {
     pub(crate) query: QueryText,
+    /// `DIALECT`. Without it, each shard takes the tenant's default.
+    pub(crate) dialect: Option<DialectNumber>,
+    pub(crate) restrictions: Vec<Restriction>,
     pub(crate) scorer: Scorer,
     /// `LANGUAGE`, which has to be that of the index.
     pub(crate) language: Option<Vec<u8>>,
@@ -56,6 +75,26 @@ pub(super) fn value<'a>(args: &mut Args<'a>, option: &str) -> Result<&'a [u8], C
 pub(super) fn count(args: &mut Args<'_>, option: &str) -> Result<usize, CmdError> {
     let count = parse_int(value(args, option)?).and_then(|count| usize::try_from(count).ok());
     count.ok_or_else(|| bad_arguments(option, "expected a whole number that is not negative"))
+}
+
+/// A finite number.
+pub(super) fn number(args: &mut Args<'_>, option: &str) -> Result<f64, CmdError> {
+    let number = parse_number(value(args, option)?).filter(|number| number.is_finite());
+    number.ok_or_else(|| bad_arguments(option, "expected a number"))
+}
+
+pub(super) fn magnitude(args: &mut Args<'_>, option: &str) -> Result<f64, CmdError> {
+    let number = parse_number(value(args, option)?).filter(|number| *number >= 0.0);
+    number.ok_or_else(|| bad_arguments(option, "expected a number that is not negative"))
+}
+
+/// Fails if two fields of a row would have the same name.
+pub(super) fn check_distinct<'a>(mut names: impl Iterator<Item = &'a [u8]>) -> Result<(), CmdError> {
+    let mut seen = BTreeSet::new();
+    match names.find(|name| !seen.insert(*name)) {
+        Some(name) => Err(CmdError::new(format!("Property `{}` specified more than once", CmdError::excerpt(name)))),
+        None => Ok(()),
+    }
 }
 
 /// A count with as many arguments, of which there can be at most `most`.
@@ -113,14 +152,12 @@ impl Selection {
                     list(args, "INFIELDS", MAX_FIELDS)?.iter().map(|name| property(name)).collect();
             }
             b"params" => self.parse_parameters(args)?,
-            b"dialect" => self.query.dialect = dialect(args)?,
+            b"inkeys" => self.restrictions.push(Restriction::keys(args)?),
+            b"dialect" => self.parse_dialect(args)?,
+            b"format" if args.keyword("string") => {}
             b"timeout" => self.timeout_ms = Some(count(args, "TIMEOUT")? as u64).filter(|timeout_ms| *timeout_ms > 0),
             b"language" => self.language = Some(value(args, "LANGUAGE")?.to_ascii_lowercase()),
-            b"scorer" => {
-                let name = value(args, "SCORER")?;
-                self.scorer = Scorer::named(name)
-                    .ok_or_else(|| CmdError::new(format!("No such scorer {}", CmdError::excerpt(name))))?;
-            }
+            b"scorer" => self.parse_scorer(args)?,
             // Counts are always exact.
             b"withcount" | b"withoutcount" => {}
             _ if UNSUPPORTED.iter().any(|name| is(option, name)) => {
@@ -137,6 +174,21 @@ impl Selection {
         Ok(())
     }
 
+    pub(super) fn parse_scorer(&mut self, args: &mut Args<'_>) -> Result<(), CmdError> {
+        let name = value(args, "SCORER")?;
+        let unknown = || CmdError::new(format!("No such scorer {}", CmdError::excerpt(name)));
+        self.scorer = Scorer::named(name).ok_or_else(unknown)?;
+        Ok(())
+    }
+
+    fn parse_dialect(&mut self, args: &mut Args<'_>) -> Result<(), CmdError> {
+        let dialect = parse_int(value(args, "DIALECT")?).and_then(DialectNumber::new);
+        let dialect = dialect.ok_or(CmdError::fixed("DIALECT requires a non negative integer >=1 and <= 4"))?;
+        self.dialect = Some(dialect);
+        self.query.dialect = dialect.grammar();
+        Ok(())
+    }
+
     fn parse_parameters(&mut self, args: &mut Args<'_>) -> Result<(), CmdError> {
         let (pairs, odd) = list(args, "PARAMS", usize::MAX)?.as_chunks();
         if !odd.is_empty() {
@@ -149,13 +201,5 @@ impl Selection {
             }
         }
         Ok(())
-    }
-}
-
-fn dialect(args: &mut Args<'_>) -> Result<Dialect, CmdError> {
-    match count(args, "DIALECT")? {
-        1 => Ok(Dialect::One),
-        2 => Ok(Dialect::Two),
-        other => Err(CmdError::new(format!("ERR DIALECT {other} is not supported; use 1 or 2"))),
     }
 }

@@ -2,11 +2,10 @@
 
 use quorate_keyspace::{Args, CmdError};
 
-use super::options::{self, Projection, Selection};
+use super::options::{self, MAX_RESULTS, Projection, Selection};
+use super::restrictions::Restriction;
 use crate::row::Direction;
 
-/// Maximum sum of the offset and the count of `LIMIT`, as in Redis.
-const MAX_RESULTS: usize = 1_000_000;
 const DEFAULT_RESULTS: usize = 10;
 
 /// The fields of each document in the reply.
@@ -23,6 +22,10 @@ pub(crate) struct Search {
     pub(crate) returned: Returned,
     /// `WITHSCORES`
     pub(crate) has_scores: bool,
+    /// `WITHPAYLOADS`. No document has one, so it adds a null.
+    pub(crate) has_payloads: bool,
+    /// `WITHSORTKEYS`
+    pub(crate) has_sort_keys: bool,
     pub(crate) sort: Option<(Vec<u8>, Direction)>,
     pub(crate) offset: usize,
     pub(crate) count: usize,
@@ -35,6 +38,8 @@ impl Search {
             selection: Selection::of_query(args.next()?),
             returned: Returned::All,
             has_scores: false,
+            has_payloads: false,
+            has_sort_keys: false,
             sort: None,
             offset: 0,
             count: DEFAULT_RESULTS,
@@ -46,13 +51,23 @@ impl Search {
                 has_content = false;
             } else if args.keyword("withscores") {
                 search.has_scores = true;
+            } else if args.keyword("withpayloads") {
+                search.has_payloads = true;
+            } else if args.keyword("withsortkeys") {
+                search.has_sort_keys = true;
+            } else if args.keyword("filter") {
+                search.selection.restrictions.push(Restriction::numbers(args)?);
+            } else if args.keyword("geofilter") {
+                search.selection.restrictions.push(Restriction::places(args)?);
             } else if args.keyword("return") {
                 let projections = options::projections(args, "RETURN")?;
                 has_content &= !projections.is_empty();
                 search.returned = Returned::These(projections);
             } else if args.keyword("sortby") {
                 let name = options::property(options::value(args, "SORTBY")?);
-                search.sort = Some((name, options::direction(args)));
+                if search.sort.replace((name, options::direction(args))).is_some() {
+                    return Err(CmdError::fixed("Multiple SORTBY steps are not allowed"));
+                }
             } else if args.keyword("limit") {
                 search.offset = options::count(args, "LIMIT")?;
                 search.count = options::count(args, "LIMIT")?;

@@ -3,17 +3,14 @@
 use quorate_keyspace::{CmdError, View};
 
 use super::matches::{Column, Matches, RowMemory, Scoring};
-use crate::aggregate::properties::{self, Loaded};
+use crate::aggregate::properties::{self, Loaded, SCORE};
 use crate::aggregate::{self, Step};
 use crate::answer::Answer;
 use crate::budget::Budget;
 use crate::index::Index;
 use crate::request::Aggregation;
-use crate::row::Row;
+use crate::row::{Rank, Row};
 use crate::value::Value;
-
-/// The name of a row's score.
-const SCORE: &[u8] = b"__score";
 
 pub(super) fn answer(
     index: &Index,
@@ -23,7 +20,7 @@ pub(super) fn answer(
 ) -> Result<Answer, CmdError> {
     let scoring = if aggregation.has_scores { Scoring::Needed } else { Scoring::Skipped };
     let matches = Matches::find(index, view, &aggregation.selection, scoring, budget)?;
-    let columns = columns(&matches, aggregation)?;
+    let columns = columns(&matches, aggregation, matches.distance_columns(), aggregation.has_scores.then_some(SCORE))?;
 
     // No step can run before the nearest documents of all shards are known.
     let nearest_count = matches.open_nearest_count();
@@ -32,7 +29,7 @@ pub(super) fn answer(
     let mut memory = RowMemory::new(budget);
     let mut total = 0;
     let mut row_if_passing = |number: u32| {
-        let mut row = load(&matches, number, aggregation, &columns, &mut memory)?;
+        let mut row = load(&matches, number, matches.rank(number, Value::Null), aggregation, &columns, &mut memory)?;
         let stays = passes(own_steps, &mut row, &mut memory, budget)?;
         total += u64::from(stays);
         Ok(stays.then_some(row))
@@ -40,30 +37,38 @@ pub(super) fn answer(
 
     let passing = matches.documents.iter().filter_map(|number| row_if_passing(number).transpose());
     let rows = aggregate::begin(later_steps, passing, budget)?;
+    // These steps run row by row, so they share one stage.
+    budget.end_stage("Loader and first steps", rows.len() as u64);
     Ok(Answer { total, nearest_count, rows, ..Answer::default() })
 }
 
-/// The distances, the fields of LOAD, and those that the steps need.
-fn columns<'a>(matches: &'a Matches<'_>, aggregation: &'a Aggregation) -> Result<Vec<Column<'a>>, CmdError> {
-    let column = |source: &[u8], name: &'a [u8]| Column { name, origin: matches.origin_of(source) };
-    let mut columns = matches.distance_columns();
-    columns.extend(aggregation.loads.iter().map(|load| column(&load.source, &load.name)));
+/// Adds the fields of LOAD to some `columns`, and those that the steps need besides the scores.
+pub(super) fn columns<'a>(
+    matches: &'a Matches<'_>,
+    aggregation: &'a Aggregation,
+    mut columns: Vec<Column<'a>>,
+    score_names: impl IntoIterator<Item = &'a [u8]>,
+) -> Result<Vec<Column<'a>>, CmdError> {
+    let loads = aggregation.loads.iter();
+    columns.extend(loads.map(|load| Column { name: &load.name, origin: matches.loaded_origin_of(&load.source) }));
 
-    let names = columns.iter().map(|column| column.name).chain(aggregation.has_scores.then_some(SCORE)).collect();
+    let names = columns.iter().map(|column| column.name).chain(score_names).collect();
     let loaded = Loaded { names, has_all: aggregation.loads_all };
     let implied = properties::implied(&aggregation.steps, loaded, &matches.index.definition)?;
-    columns.extend(implied.into_iter().map(|name| column(name, name)));
+    columns.extend(implied.into_iter().map(|name| Column { name, origin: matches.implied_origin_of(name) }));
     Ok(columns)
 }
 
-fn load(
+/// The row of a document before the first step.
+pub(super) fn load(
     matches: &Matches<'_>,
     number: u32,
+    rank: Rank<&[u8]>,
     aggregation: &Aggregation,
     columns: &[Column<'_>],
     memory: &mut RowMemory<'_>,
 ) -> Result<Row, CmdError> {
-    let mut row = memory.begin_row(matches.rank(number, Value::Null));
+    let mut row = memory.begin_row(rank);
     if aggregation.has_scores {
         let score = Value::Number(row.rank.score);
         memory.push(&mut row, SCORE, score)?;

@@ -2,17 +2,19 @@
 
 use std::collections::BTreeMap;
 
+use quorate_keyspace::schema::{Field, FieldKind, Source};
 use quorate_keyspace::{ALL_BUCKETS, CmdError, View};
 use roaring::RoaringBitmap;
 
-use crate::aggregate::properties::KEY;
+use super::selection::Resolved;
 use crate::budget::{Budget, Peak};
-use crate::content::{Selector, with_content};
+use crate::content::{Content, Selector, with_content};
+use crate::expression::KEY;
 use crate::index::Index;
 use crate::index::field::Structure;
-use crate::query;
 use crate::query::matching::{Distances, Matcher};
 use crate::query::scoring::{Scorer, Scores};
+use crate::query::tree::Query;
 use crate::request::Selection;
 use crate::row::{Rank, Row, field_bytes};
 use crate::value::Value;
@@ -33,6 +35,15 @@ pub(super) enum Origin<'a> {
     Distances(&'a BTreeMap<u32, f32>),
     /// A field of a hash or a path, with its position if it is in the schema.
     Content(Selector, Option<usize>),
+    /// From dialect 3 on: all matches of a JSON path.
+    AllMatches(Selector, SingleMatch),
+}
+
+/// How a row shows the only match of a path. Redis omits the array if it takes the value from a sortable field.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum SingleMatch {
+    InArray,
+    Bare,
 }
 
 /// A field of the rows.
@@ -50,6 +61,8 @@ pub(super) struct Matches<'a> {
     distances: Distances,
     /// The name of the distance and the count, if the query has a `KNN`.
     nearest: Option<(Vec<u8>, usize)>,
+    /// Whether rows show an array with all matches of a JSON path.
+    shows_all_matches: bool,
 }
 
 impl<'a> Matches<'a> {
@@ -60,27 +73,49 @@ impl<'a> Matches<'a> {
         scoring: Scoring,
         budget: &'a Budget<'a>,
     ) -> Result<Self, CmdError> {
-        let language = index.definition.language;
-        if selection.language.as_ref().is_some_and(|own| own != language.as_bytes()) {
-            return Err(CmdError::new(format!(
-                "ERR a LANGUAGE other than that of the index ({language}) is not supported"
-            )));
-        }
-        let query = query::parse(&selection.query, &index.definition, &index.language, budget)?;
+        let resolved = Resolved::new(selection, view);
+        Self::of_query(index, view, resolved, resolved.parse(index, budget)?, scoring, budget)
+    }
 
+    /// Like [`Matches::find`], for a query that has been parsed.
+    pub(super) fn of_query(
+        index: &'a Index,
+        view: &'a View,
+        resolved: Resolved<'_>,
+        query: Query,
+        scoring: Scoring,
+        budget: &'a Budget<'a>,
+    ) -> Result<Self, CmdError> {
+        let selection = resolved.selection;
         let matcher = Matcher::new(index, view, budget);
-        let mut documents = matcher.matches(&query.filter, index.documents.live())?;
+        let mut documents = matcher.matches(&query.filter, &*resolved.candidates(index, budget)?)?;
+        budget.end_stage("Index", documents.len());
         if let Some(knn) = &query.nearest {
             documents = matcher.nearest(knn, &documents)?;
+            budget.end_stage("Vector", documents.len());
         }
+
         let scorer = if scoring == Scoring::Needed { selection.scorer } else { Scorer::Constant };
         let mut scores = matcher.scores(&query.filter, scorer, &documents)?;
         if scorer == Scorer::NormalizedBm25 {
             scores.iter_mut().for_each(normalize);
         }
+        if scoring == Scoring::Needed {
+            budget.end_stage("Scorer", documents.len());
+        }
 
+        let shows_all_matches = resolved.dialect.shows_all_matches() && index.definition.source == Source::Json;
         let nearest = query.nearest.map(|knn| (knn.name, knn.count));
-        Ok(Self { index, view, budget, documents, scores, distances: matcher.into_distances(), nearest })
+        Ok(Self {
+            index,
+            view,
+            budget,
+            documents,
+            scores,
+            distances: matcher.into_distances(),
+            nearest,
+            shows_all_matches,
+        })
     }
 
     /// Whether no other shard has matches.
@@ -123,6 +158,29 @@ impl<'a> Matches<'a> {
         Origin::Content(Selector::new(definition.source, path), position)
     }
 
+    /// The origin of a field that RETURN or LOAD names.
+    pub(super) fn loaded_origin_of(&self, source: &[u8]) -> Origin<'_> {
+        self.shown(self.origin_of(source), |field| {
+            let is_exact = matches!(field.kind, FieldKind::Numeric | FieldKind::Tag { is_case_sensitive: true, .. });
+            field.is_sortable && (field.sorts_by_case || is_exact)
+        })
+    }
+
+    /// The origin of a field that rows have because a step or SORTBY uses it.
+    pub(super) fn implied_origin_of(&self, source: &[u8]) -> Origin<'_> {
+        self.shown(self.origin_of(source), |field| field.is_sortable)
+    }
+
+    fn shown<'o>(&self, origin: Origin<'o>, is_bare: fn(&Field) -> bool) -> Origin<'o> {
+        match origin {
+            Origin::Content(selector, position) if self.shows_all_matches => {
+                let is_bare = position.is_some_and(|at| is_bare(&self.index.definition.fields[at]));
+                Origin::AllMatches(selector, if is_bare { SingleMatch::Bare } else { SingleMatch::InArray })
+            }
+            other => other,
+        }
+    }
+
     /// The value of a numeric field, which the index keeps.
     pub(super) fn number_of(&self, number: u32, origin: &Origin<'_>) -> Option<f64> {
         let Origin::Content(_, Some(position)) = origin else { return None };
@@ -135,18 +193,26 @@ impl<'a> Matches<'a> {
         let value = match origin {
             Origin::Key => Some(Value::Text(key.to_vec())),
             Origin::Distances(distances) => distances.get(&number).map(|distance| Value::Number((*distance).into())),
-            Origin::Content(selector, _) => self.content_value(key, selector)?,
+            Origin::Content(selector, _) => self.read(key, |content| Ok(content.value(selector)))?,
+            Origin::AllMatches(selector, single) => self.read(key, |content| {
+                let is_bare = *single == SingleMatch::Bare && content.is_single(selector);
+                if is_bare { Ok(content.value(selector)) } else { content.all_matches(selector, self.budget) }
+            })?,
         };
         self.budget.spend(READ_WORK)?;
         self.budget.spend_on_bytes(value.as_ref().map_or(0, Value::bytes))?;
         Ok(value)
     }
 
-    fn content_value(&self, key: &[u8], selector: &Selector) -> Result<Option<Value>, CmdError> {
+    fn read(
+        &self,
+        key: &[u8],
+        read: impl FnOnce(&Content<'_>) -> Result<Option<Value>, CmdError>,
+    ) -> Result<Option<Value>, CmdError> {
         let Some(document) = self.view.document(key) else { return Ok(None) };
         with_content(&document, |content| {
             self.budget.spend_on_bytes(content.searched_bytes())?;
-            Ok(content.value(selector))
+            read(content)
         })
     }
 
@@ -159,6 +225,7 @@ impl<'a> Matches<'a> {
             content.for_each_field(|name, value| {
                 self.budget.spend(named)?;
                 self.budget.spend_on_bytes(value.len())?;
+                let value = if self.shows_all_matches { [b"[", &value[..], b"]"].concat() } else { value };
                 let is_new = row.fields[..named].iter().all(|(own, _)| own != name);
                 if is_new { memory.push(row, name, Value::Text(value)) } else { Ok(()) }
             })

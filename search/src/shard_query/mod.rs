@@ -1,19 +1,22 @@
 //! Runs a request in one shard.
 
 mod aggregate;
+mod hybrid;
 mod matches;
 mod search;
+mod selection;
 
 use quorate_keyspace::acl::IndexUse;
 use quorate_keyspace::schema::Definition;
 use quorate_keyspace::{CmdError, View};
 use xxhash_rust::xxh3::xxh3_64;
 
+use self::selection::default_dialect;
 use crate::answer::Answer;
 use crate::budget::Budget;
 use crate::index::Index;
 use crate::index::field::Structure;
-use crate::request::{Kind, Request};
+use crate::request::{DialectNumber, Kind, Request};
 use crate::row::{Rank, Row};
 
 /// The number of keys that FT.DROPINDEX gets from a shard at once.
@@ -24,9 +27,13 @@ pub(crate) fn answer(index: &Index, view: &View, request: &Request, budget: &Bud
     check_access(&index.definition, view, request)?;
     let buckets = view.layout().buckets;
 
+    if request.is_profiled {
+        budget.begin_profile();
+    }
     let answer = match &request.kind {
         Kind::Search(search) => search::answer(index, view, search, budget)?,
         Kind::Aggregate(aggregation) => aggregate::answer(index, view, aggregation, budget)?,
+        Kind::Hybrid(hybrid) => hybrid::answer(index, view, hybrid, budget)?,
         Kind::Info { .. } => {
             Answer { definition: index.encoded.to_vec(), status: index.status(buckets), ..Answer::default() }
         }
@@ -39,9 +46,19 @@ pub(crate) fn answer(index: &Index, view: &View, request: &Request, budget: &Bud
     Ok(Answer {
         buckets,
         rules_version: view.colocation().version(),
-        definition_digest: xxh3_64(&index.encoded),
+        definition_digest: digest(index, view, request),
+        stages: budget.end_profile(),
         ..answer
     })
+}
+
+/// Differs between two shards whose answers do not fit together, because the definition or the default dialect has
+/// changed between them.
+fn digest(index: &Index, view: &View, request: &Request) -> u64 {
+    let uses_default = request.kind.selection().is_some_and(|selection| selection.dialect.is_none());
+    let dialect = if uses_default { default_dialect(view) } else { DialectNumber::FIRST };
+    // The first dialect adds nothing, because members of feature level 7 know no other default.
+    xxh3_64(&index.encoded) ^ u64::from(dialect.0 - DialectNumber::FIRST.0)
 }
 
 fn check_access(definition: &Definition, view: &View, request: &Request) -> Result<(), CmdError> {

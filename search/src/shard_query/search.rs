@@ -21,6 +21,7 @@ pub(super) fn answer(index: &Index, view: &View, search: &Search, budget: &Budge
 
     let nearest_count = matches.open_nearest_count();
     let best = best_documents(&matches, search, nearest_count.unwrap_or(search.end()), budget)?;
+    budget.end_stage("Sorter", best.len() as u64);
     // The rows before the offset need no content, unless those of other shards can come before them.
     let first_shown = if matches.is_whole() { search.offset } else { 0 };
 
@@ -42,6 +43,7 @@ pub(super) fn answer(index: &Index, view: &View, search: &Search, budget: &Budge
         budget.reserve(row.bytes())?;
         rows.push(row);
     }
+    budget.end_stage("Loader", rows.len() as u64);
     Ok(Answer { total: matches.documents.len(), nearest_count, rows, ..Answer::default() })
 }
 
@@ -92,12 +94,12 @@ fn sort_value(matches: &Matches<'_>, number: u32, origin: &Origin<'_>) -> Result
 
 /// The named fields of each row. Without RETURN, Redis puts the distances and the SORTBY field before the content.
 fn columns<'a>(matches: &'a Matches<'_>, search: &'a Search) -> Vec<Column<'a>> {
-    let column = |source: &[u8], name: &'a [u8]| Column { name, origin: matches.origin_of(source) };
+    let column = |source: &[u8], name: &'a [u8]| Column { name, origin: matches.loaded_origin_of(source) };
     match &search.returned {
         Returned::Nothing => Vec::new(),
         Returned::These(projections) => projections.iter().map(|field| column(&field.source, &field.name)).collect(),
         Returned::All => {
-            let sorted = search.sort.as_ref().map(|(name, _)| column(name, name));
+            let sorted = search.sort.as_ref().map(|(name, _)| Column { name, origin: matches.implied_origin_of(name) });
             matches.distance_columns().into_iter().chain(sorted).collect()
         }
     }

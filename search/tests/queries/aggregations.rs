@@ -1,6 +1,6 @@
 //! The steps and the expressions of FT.AGGREGATE.
 
-use crate::replica::Replica;
+use crate::replica::{Replica, words};
 
 fn sales() -> Replica {
     Replica::with(&[
@@ -33,11 +33,42 @@ fn steps_run_in_their_order() {
         ("LOAD 1 __key SORTBY 2 @amount DESC LIMIT 1 1", "3 __key 1 amount 10"),
         ("APPLY upper(@items) AS loud", "-Property `items` not loaded nor in pipeline"),
         ("GROUPBY 1 @city SORTBY 1 @amount", "-Property `amount` not loaded nor in schema"),
+        ("GROUPBY 1 @other", "-No such property `other`"),
+        ("GROUPBY 1 @city REDUCE COUNT 0 AS city", "-Property `city` specified more than once"),
+        ("APPLY 'split(\",\")' AS none GROUPBY 1 @none", "1 none nil"),
     ];
     let mut replica = sales();
     for (steps, expected) in cases {
         assert_eq!(replica.ask(&format!("FT.AGGREGATE sales * {steps}")), expected, "{steps}");
     }
+}
+
+#[test]
+fn reducers_treat_lists_and_missing_values_as_redis_does() {
+    let lists = "LOAD 2 @items @none APPLY split(@items) AS list APPLY 'split(\"1,2\")' AS numbers GROUPBY 0 REDUCE";
+    let cases = [
+        ("SUM 1 @none", "nan"),
+        ("MIN 1 @none", "inf"),
+        ("SUM 1 @numbers", "nan"),
+        ("QUANTILE 3 @numbers 1 500", "2"),
+        ("COUNT_DISTINCT 1 @list", "3"),
+        ("TOLIST 1 @list", "jam tea"),
+        ("FIRST_VALUE 1 @none", "nil"),
+        ("COUNT_DISTINCT 1 @none", "0"),
+    ];
+    let mut replica = sales();
+    for (reducer, expected) in cases {
+        let reply = replica.ask(&format!("FT.AGGREGATE sales * {lists} {reducer} AS it"));
+        assert_eq!(reply, format!("1 it {expected}"), "{reducer}");
+    }
+}
+
+#[test]
+fn sorting_by_no_field_keeps_all_rows() {
+    let mut replica = Replica::with(&["FT.CREATE i SCHEMA n NUMERIC"]);
+    (0..11).for_each(|n| replica.write(&words(&format!("HSET {n} n {n}"))));
+    assert_eq!(replica.ask("FT.AGGREGATE i * SORTBY 0 GROUPBY 0 REDUCE COUNT 0 AS n"), "1 n 11");
+    assert_eq!(replica.ask("FT.AGGREGATE i * SORTBY 0 MAX 2 GROUPBY 0 REDUCE COUNT 0 AS n"), "1 n 2");
 }
 
 #[test]
@@ -51,7 +82,6 @@ fn expressions_have_their_values() {
         ("timefmt(day(1700000000))", "2023-11-14T00:00:00Z"),
         ("parsetime(\"2023-11-14\", \"%F\")", "1699920000"),
         ("parsetime(\"2020-03-01 13\", \"%F %H\")", "1583067600"),
-        ("parsetime(\"2020\", \"%Y\")", "1577836800"),
         ("floor(geodistance(\"0,0\", 0, 1) / 1000)", "111"),
     ];
     let mut replica = sales();

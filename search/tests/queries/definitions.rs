@@ -49,3 +49,57 @@ fn an_expired_field_is_not_found() {
     assert_eq!(replica.ask("FT.SEARCH i @a:{x}"), "0");
     assert_eq!(replica.ask("FT.SEARCH i *"), "1 k b y");
 }
+
+#[test]
+fn a_filter_chooses_the_documents() {
+    let mut replica = Replica::with(&[
+        "HSET user:1 years 20",
+        "HSET user:2 years 17",
+        "HSET user:3 role admin",
+        "HSET user:4 years many",
+        "HSET other years 30",
+        r#"FT.CREATE i FILTER 'startswith(@__key, "user:") && (@age >= 18 || @role == "admin")' SCHEMA years AS age NUMERIC"#,
+    ]);
+    assert_eq!(replica.ask("FT.SEARCH i * NOCONTENT"), "2 user:1 user:3");
+
+    replica.write(&words("HSET user:1 years 2"));
+    replica.write(&words("HSET user:2 years 18"));
+    replica.write(&words("FT.ALTER i SCHEMA ADD role TAG"));
+    assert_eq!(replica.ask("FT.SEARCH i * NOCONTENT"), "2 user:3 user:2");
+
+    let info = replica.ask("FT.INFO i");
+    assert!(info.contains("filter startswith(@__key") && info.contains("hash_indexing_failures 0"), "{info}");
+    assert!(replica.try_write(&words("FT.CREATE j FILTER '@a >' SCHEMA a TAG")).unwrap_err().contains("Syntax error"));
+}
+
+#[test]
+fn a_filter_reads_json_by_the_names_of_the_schema() {
+    let mut replica = Replica::with(&[
+        "FT.CREATE i ON JSON FILTER @n>1 SCHEMA $.a.n AS n NUMERIC",
+        r#"JSON.SET low $ {"a":{"n":1}}"#,
+        r#"JSON.SET high $ {"a":{"n":2}}"#,
+    ]);
+    assert_eq!(replica.ask("FT.SEARCH i * NOCONTENT"), "1 high");
+}
+
+#[test]
+fn a_document_passes_a_filter_once_a_field_has_expired() {
+    let mut replica = Replica::with(&[
+        "FT.CREATE i FILTER !exists(@hidden) SCHEMA a TAG",
+        "HSET k a x hidden 1",
+        "HPEXPIRE k 100 FIELDS 1 hidden",
+    ]);
+    assert_eq!(replica.ask("FT.SEARCH i *"), "0");
+
+    replica.now_ms += 200;
+    replica.write(&words("SET unrelated key"));
+    assert_eq!(replica.ask("FT.SEARCH i *"), "1 k a x");
+}
+
+#[test]
+fn a_costly_filter_excludes_its_document() {
+    let mut replica =
+        Replica::with(&["FT.CREATE i FILTER 'contains(@text, @part)' SCHEMA a TAG", "HSET short text aa part a"]);
+    replica.write(&words(&format!("HSET long text {} part {}", "a".repeat(200_000), "a".repeat(100_000))));
+    assert_eq!(replica.ask("FT.SEARCH i * NOCONTENT"), "1 short");
+}

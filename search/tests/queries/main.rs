@@ -2,7 +2,10 @@
 
 mod aggregations;
 mod definitions;
+mod expressions;
+mod hybrid;
 mod limits;
+mod options;
 mod random;
 mod replica;
 mod sharing;

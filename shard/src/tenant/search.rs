@@ -9,6 +9,7 @@ use futures_util::future::try_join_all;
 use quorate_common::config::ReadMode;
 use quorate_keyspace::ALL_BUCKETS;
 use quorate_search::{Answer, Budget, Outcome, Request};
+use tokio::time::Instant;
 
 use super::router::Router;
 use crate::shard::executor::{ExecError, Query, QueryMemory, Refusal, Searcher};
@@ -28,6 +29,13 @@ impl Router {
     /// # Errors
     /// The reply, if any shard rejects the query, or has no complete answer by the timeout.
     pub async fn search(&self, request: Arc<Request>, mode: ReadMode) -> Result<SearchResult, ExecError> {
+        let began = Instant::now();
+        let mut result = self.ask_and_merge(request, mode).await?;
+        result.outcome.set_elapsed(began.elapsed());
+        Ok(result)
+    }
+
+    async fn ask_and_merge(&self, request: Arc<Request>, mode: ReadMode) -> Result<SearchResult, ExecError> {
         let query = Query::begin(request, mode, self.primary().write_timeout());
         let (answers, memory_of_answers) = self.through_moves(|| self.ask_owners(&query)).await?;
 

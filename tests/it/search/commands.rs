@@ -41,7 +41,9 @@ fn a_user_needs_access_to_all_prefixes_of_an_index() {
     let follower = &cluster.members[cluster.follower()];
     for user in ["narrow", "plain", "split"] {
         let mut conn = connect_as(follower, user);
-        for line in ["SEARCH items *", "AGGREGATE items *", "INFO items", "TAGVALS items parity", "DROPINDEX items"] {
+        let queries =
+            ["SEARCH items *", "AGGREGATE items *", "HYBRID items SEARCH * VSIM @v x", "PROFILE items SEARCH QUERY *"];
+        for line in queries.into_iter().chain(["INFO items", "TAGVALS items parity", "DROPINDEX items"]) {
             fails(&mut conn, &format!("FT.{line}"), "NOPERM");
         }
         fails(&mut conn, "FT.CREATE all SCHEMA n NUMERIC", "NOPERM");

@@ -14,9 +14,9 @@ fn fill(conn: &mut Conn) {
     add_items(conn, 0..50);
 
     let vector = "$.v AS v VECTOR HNSW 6 TYPE FLOAT32 DIM 1 DISTANCE_METRIC L2";
-    ok(conn, &format!("FT.CREATE points ON JSON PREFIX 1 point: SCHEMA {vector}"));
+    ok(conn, &format!("FT.CREATE points ON JSON PREFIX 1 point: FILTER '@__key != \"point:hidden\"' SCHEMA {vector}"));
     ok(conn, "FT.ALIASADD places points");
-    ok(conn, r#"JSON.MSET point:near $ '{"v":[1]}' point:far $ '{"v":[9]}'"#);
+    ok(conn, r#"JSON.MSET point:near $ '{"v":[1]}' point:far $ '{"v":[9]}' point:hidden $ '{"v":[0]}'"#);
 }
 
 #[track_caller]
@@ -82,6 +82,6 @@ fn a_link_copies_definitions_and_follows_their_changes() {
     for here in &mut copies {
         eventually(here, "FT._LIST", "items later");
         assert_eq!(count(here, "@color:{red}"), 1);
-        assert_eq!(text(&here.cmd("DBSIZE").unwrap()), "50");
+        assert_eq!(text(&here.cmd("DBSIZE").unwrap()), "51");
     }
 }

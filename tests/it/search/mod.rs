@@ -5,4 +5,5 @@ mod consistency;
 mod files;
 mod helpers;
 mod indexer;
+mod replies;
 mod storage;

@@ -24,7 +24,7 @@ impl KeyspaceState {
     pub(super) fn stage_definition(&mut self, args: &[&[u8]]) -> Result<(), CmdError> {
         // An index that is not supported should stop the load now, and not at its end.
         if is(args[0], "ft._createifnx") || is(args[0], "ft.create") {
-            Definition::parse(&mut Args::new(args, 1))?;
+            Definition::parse_at(&mut Args::new(args, 1), self.level)?;
         }
 
         let mut bytes = Vec::new();

@@ -115,6 +115,10 @@ impl Limits for QueryLimits {
     fn reserve(&self, bytes: usize) -> Result<(), CmdError> {
         if self.reservation.grow(bytes) { Ok(()) } else { Err(NO_MEMORY) }
     }
+
+    fn elapsed(&self) -> Duration {
+        self.began.elapsed()
+    }
 }
 
 /// Ends a computation when its caller stops waiting.
