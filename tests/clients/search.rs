@@ -5,7 +5,7 @@ use std::process::Command;
 
 use quorate_testkit::{Cluster, ClusterOptions, wait_until};
 
-use crate::{BINARY, survives_in};
+use crate::{BINARY, node, survives_in};
 
 const KILLS: usize = 3;
 
@@ -13,12 +13,12 @@ fn python() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/clients/.venv/search/bin/python")
 }
 
-/// Starts a cluster, and waits until its feature level allows indexes.
+/// Starts a cluster, and waits until its feature level allows all commands of search.
 fn start() -> Cluster {
     let cluster = Cluster::start(ClusterOptions::new(BINARY).args("--checkpoint-interval 2s"));
     for member in &cluster.members {
-        let accepts_indexes = || member.conn().cmd("FT._DROPINDEXIFX none").ok()?.as_text().filter(|text| text == "OK");
-        wait_until("the member accepts indexes", accepts_indexes);
+        let knows_commands = || member.conn().cmd("FT.CONFIG GET *").ok().filter(|reply| reply.error().is_none());
+        wait_until("the member knows all commands of search", knows_commands);
     }
     cluster
 }
@@ -32,7 +32,18 @@ fn finds_every_write(file: &str, shards: usize) {
         wait_until("the tenant is split", || split.output().unwrap().status.success().then_some(()));
         cluster.wait_placed(0, |_, placed| placed.len() == shards);
     }
-    survives_in(cluster, &python(), file, KILLS);
+    let interpreter = if file.ends_with(".js") { node() } else { python() };
+    survives_in(cluster, &interpreter, file, KILLS);
+}
+
+#[test]
+fn langchain_js_finds_every_write_on_one_shard() {
+    finds_every_write("langchain/vector_store.js", 1);
+}
+
+#[test]
+fn langchain_js_finds_every_write_on_four_shards() {
+    finds_every_write("langchain/vector_store.js", 4);
 }
 
 #[test]

@@ -6,7 +6,15 @@ from collections import Counter
 import run
 from redis.commands.search import reducers
 from redisvl.index import SearchIndex
-from redisvl.query import AggregationQuery, CountQuery, FilterQuery, TextQuery, VectorQuery, VectorRangeQuery
+from redisvl.query import (
+    AggregationQuery,
+    CountQuery,
+    FilterQuery,
+    HybridQuery,
+    TextQuery,
+    VectorQuery,
+    VectorRangeQuery,
+)
 from redisvl.query.filter import Num, Tag, Text
 from search_run import DIMENSIONS, expect, insist, names, rounds
 
@@ -74,6 +82,23 @@ def check_text(new, items):
     expect(lambda: sorted(found(query)), sorted(names(item for item in items if animal in item.text)))
 
 
+def check_hybrid(new, items):
+    def hybrid(**options):
+        story = new.text.split()[-1]
+        return HybridQuery(story, "text", new.vector, "vector", return_fields=["name"], stopwords=None, **options)
+
+    # The new item is the best in both searches. The other scores for the text are 0, so the vectors order the rest.
+    by_distance = sorted(items, key=lambda item: item.distance(new.vector))
+    weighted = hybrid(vector_search_method="KNN", combination_method="LINEAR", num_results=5)
+    expect(lambda: found(weighted), names(by_distance[:5]))
+
+    ranked = hybrid(combination_method="RRF", yield_combined_score_as="score", num_results=1)
+    expect(lambda: [(row["name"], row["score"]) for row in index.query(ranked)], [(new.name, f"{2 / 61:.12g}")])
+
+    cheap = hybrid(filter_expression=Num("price") < 0, num_results=100)
+    expect(lambda: sorted(found(cheap)), sorted(names(item for item in items if item.price < 0)))
+
+
 def check_aggregation(items):
     def totals():
         query = AggregationQuery("*").group_by("@color", reducers.sum("@price").alias("total"))
@@ -91,4 +116,5 @@ for new, items in rounds(put, delete):
     check_vectors(new, items)
     check_filters(new, items)
     check_text(new, items)
+    check_hybrid(new, items)
     check_aggregation(items)
