@@ -119,8 +119,9 @@ impl Indexes {
                 index.begin_rescan(changes.stale_buckets);
             }
 
-            let before = index.memory().total();
-            let growth = |index: &Index| index.memory().total().saturating_sub(before);
+            let bytes = |index: &Index| index.memory().total() + index.spare_bytes();
+            let before = bytes(index);
+            let growth = |index: &Index| bytes(index).saturating_sub(before);
             index.follow(view, changes.keys(), &|index| may_grow(grown + growth(index)));
             grown += growth(index);
         }
@@ -196,6 +197,40 @@ impl Indexes {
             Compaction::Eager => 16,
         };
         self.by_name.values_mut().filter_map(Arc::get_mut).for_each(|index| index.compact(parts));
+    }
+
+    /// The memory that only saves time, which is mostly the positions of words. It is not part of [`Indexes::memory`].
+    #[doc(hidden)]
+    pub fn spare_bytes(&self) -> u64 {
+        self.by_name.values().map(|index| index.spare_bytes()).sum()
+    }
+
+    /// The estimated memory of the positions of all words, whether or not they are stored.
+    #[doc(hidden)]
+    pub fn bytes_for_positions(&self) -> u64 {
+        self.by_name.values().map(|index| index.bytes_for_positions()).sum()
+    }
+
+    /// Frees the positions of words, which makes phrases slower. It leaves shared indexes to a later call.
+    #[doc(hidden)]
+    pub fn give_up_positions(&mut self) {
+        self.by_name.values_mut().filter_map(Arc::get_mut).for_each(Index::give_up_positions);
+    }
+
+    /// Stores missing positions of one index for about this long. `view` must be that of the last changes. It leaves
+    /// shared indexes to a later call.
+    #[doc(hidden)]
+    pub fn restore_positions(&mut self, view: &View, duration_ms: usize) {
+        let mut unshared = self.by_name.values_mut().filter_map(Arc::get_mut);
+        if let Some(index) = unshared.find(|index| index.can_restore_positions()) {
+            index.restore_positions(view, duration_ms * RESCAN_WORK_PER_MS);
+        }
+    }
+
+    /// Whether [`Indexes::restore_positions`] has work.
+    #[doc(hidden)]
+    pub fn can_restore_positions(&self) -> bool {
+        self.by_name.values().any(|index| index.can_restore_positions())
     }
 
     /// The vector fields of the complete indexes, each with its index and its position in the schema.
@@ -347,7 +382,7 @@ impl Indexes {
         let is_redefined = |index: &Index| matches!(work, IndexWork::Apply(changes) if is_redefined_by(index, changes));
         let shared = self.by_name.iter().filter(|(_, index)| Arc::strong_count(index) > 1);
         let in_way = shared.filter(|(_, index)| work.may_change(index) || is_redefined(index));
-        in_way.map(|(name, index)| (name.clone(), index.memory().total())).collect()
+        in_way.map(|(name, index)| (name.clone(), index.memory().total() + index.spare_bytes())).collect()
     }
 
     /// Whether a [`SharedIndex`] refers to the present version of an index.

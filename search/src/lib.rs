@@ -18,6 +18,7 @@
 //! | `vector` | distances, exact search and the HNSW graph |
 //! | `index` | one index: its documents, and a structure for each field |
 //! | `query` | parses a query, finds its matches, and scores them |
+//! | `highlight` | marks the matching words of a text, and summarizes it |
 //! | `row`, `aggregate` | rows of results, and the steps of FT.AGGREGATE |
 //! | `request` | the arguments of the commands |
 //! | `answer`, `shard_query` | one shard's part of a result |
@@ -30,6 +31,7 @@ mod budget;
 mod content;
 mod expression;
 mod growth;
+mod highlight;
 mod index;
 mod indexes;
 mod place;

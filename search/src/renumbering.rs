@@ -22,6 +22,11 @@ impl Renumbering {
         self.0.get(old as usize).copied().filter(|new| *new != NONE)
     }
 
+    /// The number of survivors below an old number.
+    pub(crate) fn count_below(&self, old: u32) -> u32 {
+        self.0[..old as usize].iter().rfind(|new| **new != NONE).map_or(0, |new| new + 1)
+    }
+
     /// Replaces each number in a list, by [`NONE`] if it does not survive.
     pub(crate) fn apply_to_values(&self, numbers: &mut [u32]) {
         for number in numbers {

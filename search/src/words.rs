@@ -2,8 +2,9 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
+use std::ops::Range;
 
-use quorate_keyspace::schema::Definition;
+use quorate_keyspace::schema::{Definition, Field};
 use rust_stemmers::{Algorithm, Stemmer};
 
 /// The words that an index ignores, unless its definition has a list of its own. It is RediSearch's list.
@@ -15,6 +16,7 @@ const MIN_STEMMED_BYTES: usize = 4;
 const MAX_STEMMED_BYTES: usize = 100;
 
 /// Whether a byte can be part of a word without a backslash before it.
+#[inline]
 pub(crate) fn is_word_byte(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || byte == b'_' || !byte.is_ascii()
 }
@@ -32,7 +34,10 @@ pub(crate) fn lower_case(text: &[u8]) -> Vec<u8> {
 
 /// Reads the word at the start of a text. Returns it without its backslashes, and the number of bytes that it takes.
 pub(crate) fn read_word(text: &[u8]) -> (Vec<u8>, usize) {
-    let mut word = Vec::new();
+    /// Few words are longer.
+    const USUAL_BYTES: usize = 16;
+
+    let mut word = Vec::with_capacity(USUAL_BYTES);
     let mut at = 0;
     loop {
         match text[at..] {
@@ -49,18 +54,95 @@ pub(crate) fn read_word(text: &[u8]) -> (Vec<u8>, usize) {
     }
 }
 
-/// All words of a text, in lower case.
-pub(crate) fn split(mut text: &[u8]) -> impl Iterator<Item = Vec<u8>> {
-    std::iter::from_fn(move || {
-        while !text.is_empty() {
-            let (word, length) = read_word(text);
-            text = &text[length.max(1)..];
-            if length > 0 {
-                return Some(lower_case(&word));
-            }
+/// A word of a text.
+pub(crate) struct Token<'a> {
+    /// In lower case, and without backslashes.
+    pub(crate) word: Cow<'a, [u8]>,
+    /// Where the text has it.
+    pub(crate) span: Range<usize>,
+}
+
+/// Whether a byte is part of a word, and stays the same in the index.
+#[inline]
+fn is_plain(byte: u8) -> bool {
+    // A table is faster than comparisons, whose results the CPU cannot predict.
+    const PLAIN: [bool; 256] = {
+        let mut plain = [false; 256];
+        let mut byte = 0;
+        while byte < plain.len() {
+            plain[byte] = matches!(byte as u8, b'a'..=b'z' | b'0'..=b'9' | b'_');
+            byte += 1;
         }
-        None
+        plain
+    };
+    PLAIN[usize::from(byte)]
+}
+
+/// Whether a text begins with a word.
+#[inline]
+pub(crate) fn begins_with_word(text: &[u8]) -> bool {
+    match *text {
+        [b'\\', _, ..] => true,
+        [byte, ..] => is_word_byte(byte),
+        [] => false,
+    }
+}
+
+/// All words of a text. It copies only those that differ from their bytes in the text.
+pub(crate) fn tokens(text: &[u8]) -> impl Iterator<Item = Token<'_>> {
+    let mut end = 0;
+    std::iter::from_fn(move || {
+        let start = (end..text.len()).find(|at| begins_with_word(&text[*at..]))?;
+        let rest = &text[start..];
+
+        let plain = rest.iter().position(|byte| !is_plain(*byte)).unwrap_or(rest.len());
+        if !begins_with_word(&rest[plain..]) {
+            end = start + plain;
+            return Some(Token { word: rest[..plain].into(), span: start..end });
+        }
+
+        let (mut word, length) = read_word(rest);
+        if word.is_ascii() {
+            word.make_ascii_lowercase();
+        } else {
+            word = lower_case(&word);
+        }
+        end = start + length;
+        Some(Token { word: word.into(), span: start..end })
     })
+}
+
+/// The words in a value of a text field, including the stopwords. With `INDEXEMPTY`, an empty value is a word.
+pub(crate) fn of_value<'a>(value: &'a [u8], field: &Field) -> impl Iterator<Item = Cow<'a, [u8]>> + use<'a> {
+    let empty = (value.is_empty() && field.indexes_empty).then_some(value.into());
+    tokens(value).map(|token| token.word).chain(empty)
+}
+
+/// Gives the words of a document their positions, which continue from field to field. Stopwords get none, so a phrase
+/// ignores them.
+#[derive(Default)]
+pub(crate) struct Numbering {
+    last_position: u32,
+    /// The place of the last word's value among those of its field.
+    last_value: usize,
+}
+
+impl Numbering {
+    /// As in Redis, the values of a JSON array are this far apart.
+    const VALUE_DISTANCE: u32 = 100;
+
+    pub(crate) fn begin_field(&mut self) {
+        self.last_value = 0;
+    }
+
+    /// The position of the next word, which is in this value of its field.
+    #[inline]
+    pub(crate) fn next_in(&mut self, value: usize) -> u32 {
+        let distance = if value == self.last_value { 1 } else { Self::VALUE_DISTANCE };
+        self.last_value = value;
+        self.last_position = self.last_position.saturating_add(distance);
+        self.last_position
+    }
 }
 
 /// The rules of one index for its words.
@@ -73,7 +155,7 @@ pub(crate) struct Language {
 impl Language {
     pub(crate) fn of(definition: &Definition) -> Self {
         let stopwords = match &definition.stopwords {
-            Some(words) => words.iter().map(|word| lower_case(word)).collect(),
+            Some(words) => words.iter().filter(|word| !word.is_empty()).map(|word| lower_case(word)).collect(),
             None => STOPWORDS.split(' ').map(Vec::from).collect(),
         };
         Self { stopwords, stemmer: algorithm_of(definition.language).map(Stemmer::create) }
@@ -81,11 +163,6 @@ impl Language {
 
     pub(crate) fn is_stopword(&self, word: &[u8]) -> bool {
         self.stopwords.contains(word)
-    }
-
-    /// The words of a text that the index keeps. Stopwords have no position, so a phrase ignores them.
-    pub(crate) fn words<'a>(&'a self, text: &'a [u8]) -> impl Iterator<Item = Vec<u8>> + 'a {
-        split(text).filter(|word| !self.is_stopword(word))
     }
 
     /// The stem of a word in a query.

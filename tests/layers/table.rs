@@ -77,7 +77,7 @@ pub const CRATES: &[Crate] = &[
             "expression",
             "index",
             "query",
-            "row",
+            "highlight row",
             "aggregate",
             "request",
             "answer",

@@ -38,9 +38,10 @@ pub(crate) struct Entry {
     has_ttl: bool,
     bucket: u8,
     pub(super) weight: u32,
-    /// The number of its indexed words, and how often the most frequent one occurs.
+    /// The number of its indexed words, and how often the most frequent word or stem occurs. Each occurrence counts
+    /// with the weight of its field.
     pub(crate) words: u32,
-    pub(crate) top_frequency: u16,
+    pub(crate) top_frequency: u32,
 }
 
 impl Entry {

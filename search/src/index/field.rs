@@ -1,13 +1,14 @@
 //! All that an index keeps for one field of its schema.
 
+use std::borrow::Cow;
+
 use quorate_keyspace::schema::{Field, FieldKind};
 use roaring::RoaringBitmap;
 
-use super::documents::Entry;
 use super::numbers::{NumberIndex, PlaceIndex};
-use super::tags::TagIndex;
-use super::terms::Terms;
-use super::text::TextIndex;
+use super::tags::{self, TagIndex};
+use super::tally::Tally;
+use super::text::{FieldText, Positioning, TextIndex};
 use crate::content::Values;
 use crate::growth;
 use crate::renumbering::Renumbering;
@@ -41,13 +42,14 @@ pub(crate) fn sort_text(field: &Field, value: &[u8]) -> Vec<u8> {
     if ignores_case { lower_case(value) } else { value.to_vec() }
 }
 
-/// The numbers that the index has given to two versions of a document.
-#[derive(Clone, Copy)]
-pub(super) struct DocumentNumbers {
-    /// The version that is being added.
+/// A document that is being added to the fields of an index.
+pub(super) struct Insertion<'a> {
     pub(super) document: u32,
-    /// The version that it replaces.
+    /// The number of the version that it replaces.
     pub(super) former: Option<u32>,
+    pub(super) language: &'a Language,
+    pub(super) positioning: Positioning,
+    pub(super) tally: Tally,
 }
 
 impl FieldIndex {
@@ -66,45 +68,54 @@ impl FieldIndex {
         self.sort_texts.get(document as usize)?.as_deref()
     }
 
-    /// Adds the values of a document, in place of those of its `former` version. Counts its words in `entry`.
-    pub(super) fn insert(
-        &mut self,
-        field: &Field,
-        language: &Language,
-        DocumentNumbers { document, former }: DocumentNumbers,
-        values: &Values<'_>,
-        terms: &Terms,
-        entry: &mut Entry,
-    ) {
+    /// Adds the values of a document. Returns what they add to its weight. The memory of vectors is known without an
+    /// estimate.
+    pub(super) fn insert(&mut self, field: &Field, values: &Values<'_>, insertion: &mut Insertion<'_>) -> usize {
+        let Insertion { document, former, .. } = *insertion;
         match (&mut self.structure, values) {
-            (Structure::Vectors(index), Values::Vectors(vectors)) => index.insert(document, vectors, former),
-            (Structure::Numbers(index), Values::Numbers(numbers)) => index.insert(document, numbers),
-            (Structure::Places(index), Values::Places(places)) => index.insert(document, places),
+            (Structure::Vectors(index), Values::Vectors(vectors)) => {
+                index.insert(document, vectors, former);
+                0
+            }
+            (Structure::Numbers(index), Values::Numbers(numbers)) => {
+                index.insert(document, numbers);
+                numbers.len()
+            }
+            (Structure::Places(index), Values::Places(places)) => {
+                index.insert(document, places);
+                places.len()
+            }
             (_, Values::Strings(strings)) => {
-                self.insert_terms(field, language, document, terms, entry);
                 if let Some(first) = strings.first().filter(|_| field.is_sortable) {
                     self.sort_text_bytes += first.len();
                     growth::push_at(&mut self.sort_texts, document, Some(sort_text(field, first).into()), None);
                 }
+                if field.is_indexed { self.insert_terms(field, strings, insertion) } else { 0 }
             }
             _ => {
                 former.inspect(|former| self.remove(*former));
                 self.missing.extend(field.indexes_missing.then_some(document));
+                0
             }
         }
     }
 
-    fn insert_terms(&mut self, field: &Field, language: &Language, document: u32, terms: &Terms, entry: &mut Entry) {
-        match (&mut self.structure, &field.kind) {
-            (Structure::Tags(index), _) => terms.iter().for_each(|(tag, _)| index.insert(document, tag)),
-            (Structure::Text(index), FieldKind::Text { has_stems, .. }) => {
-                for (word, frequency) in terms {
-                    index.insert(document, word, *frequency, has_stems.then_some(language));
-                    entry.words = entry.words.saturating_add(*frequency);
-                    entry.top_frequency = entry.top_frequency.max((*frequency).try_into().unwrap_or(u16::MAX));
+    /// Returns the number of tags or distinct words.
+    fn insert_terms(&mut self, field: &Field, values: &[Cow<'_, [u8]>], insertion: &mut Insertion<'_>) -> usize {
+        match &mut self.structure {
+            Structure::Tags(index) => {
+                let mut count = 0;
+                for tag in tags::of_values(values, field) {
+                    index.insert(insertion.document, &tag);
+                    count += 1;
                 }
+                count
             }
-            _ => {}
+            Structure::Text(index) => {
+                let text = FieldText { field, language: insertion.language, values };
+                index.insert(insertion.document, &text, insertion.positioning, &mut insertion.tally)
+            }
+            _ => 0,
         }
     }
 
@@ -113,6 +124,10 @@ impl FieldIndex {
         if let Structure::Vectors(index) = &mut self.structure {
             index.remove(document);
         }
+    }
+
+    pub(crate) fn text(&self) -> Option<&TextIndex> {
+        if let Structure::Text(index) = &self.structure { Some(index) } else { None }
     }
 
     pub(crate) fn vectors(&self) -> Option<&VectorIndex> {

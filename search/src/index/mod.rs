@@ -3,25 +3,34 @@
 pub(crate) mod documents;
 pub(crate) mod field;
 pub(crate) mod numbers;
+mod placement;
+pub(crate) mod positions;
+pub(crate) mod postings;
+mod recent_words;
 pub(crate) mod rescan;
 pub(crate) mod status;
 pub(crate) mod tags;
+pub(crate) mod tally;
 mod terms;
 pub(crate) mod text;
+mod varint;
 
 use std::cell::OnceCell;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_keyspace::base::buckets::BUCKET_SLOTS;
-use quorate_keyspace::schema::{Definition, FieldKind};
+use quorate_keyspace::schema::{Definition, Field, FieldKind};
 use quorate_keyspace::{ALL_BUCKETS, Buckets, CmdError, Document, View};
 
 use self::documents::{Documents, Entry, Indexed, Weights};
-use self::field::{DocumentNumbers, FieldIndex};
+use self::field::{FieldIndex, Insertion};
+use self::placement::TEXT_BYTES_PER_UNIT;
 use self::rescan::Rescan;
-use self::terms::{Allowance, Terms};
-use crate::content::{Failure, Selector, Values, with_content};
+use self::tally::Tally;
+use self::terms::Allowance;
+use self::text::Positioning;
+use crate::content::{Content, Failure, Selector, Values, with_content};
 use crate::expression::document_filter::DocumentFilter;
 use crate::words::Language;
 
@@ -40,6 +49,8 @@ pub(crate) struct Index {
     pub(crate) fields: Vec<FieldIndex>,
     /// Queries cannot use the index while this is set.
     pub(crate) rescan: Option<Rescan>,
+    /// The live documents below this number have stored positions.
+    positioned_end: u32,
     /// The key of the last document that could not be indexed, and why.
     last_failure: Option<(Vec<u8>, String)>,
 }
@@ -69,6 +80,7 @@ impl Index {
             encoded,
             documents: Documents::default(),
             rescan: None,
+            positioned_end: 0,
             last_failure: None,
         };
         index.begin_rescan(ALL_BUCKETS);
@@ -123,11 +135,6 @@ impl Index {
         }
     }
 
-    /// Whether queries find the words of a field by their stems too.
-    pub(crate) fn has_stems(&self, field: usize) -> bool {
-        matches!(self.definition.fields[field].kind, FieldKind::Text { has_stems: true, .. })
-    }
-
     fn remove(&mut self, number: u32) {
         self.fields.iter_mut().for_each(|field| field.remove(number));
         self.documents.remove(number);
@@ -144,6 +151,7 @@ impl Index {
         let is_worthwhile = dead * parts >= all && dead >= MIN_DEAD_WEIGHT.min(all).max(1);
         if is_worthwhile {
             let renumbering = self.documents.compact();
+            self.positioned_end = renumbering.count_below(self.positioned_end);
             self.fields.iter_mut().for_each(|field| field.compact(&renumbering));
         }
 
@@ -212,28 +220,28 @@ impl Update<'_> {
         let index = &mut *self.index;
         let selectors = self.selectors.get_or_insert_with(|| Selector::of_fields(&index.definition));
         let number = index.documents.next_number();
+        let positioning = index.positioning();
 
         let inserted = with_content(document, |content| {
-            // As in Redis, one invalid value keeps the whole document out of the index.
             let fields = &index.definition.fields;
-            let mut allowance = Allowance::of_document();
-            let mut all_values: Vec<(Values<'_>, Terms)> = Vec::with_capacity(fields.len());
-            for (field, selector) in fields.iter().zip(selectors.iter()) {
-                let with_name =
-                    |why: Failure| format!("the field {} is invalid: {why}", CmdError::excerpt(&field.name));
-                let values = content.values(selector, &field.kind).map_err(with_name)?;
-                let terms = allowance.admit(field, &index.language, &values).map_err(with_name)?;
-                all_values.push((values, terms));
+            let all_values = read_values(content, fields, selectors, &index.language)?;
+
+            let mut insertion =
+                Insertion { document: number, former, language: &index.language, positioning, tally: Tally::default() };
+            let mut work = 0;
+            for ((field, structure), values) in fields.iter().zip(&mut index.fields).zip(&all_values) {
+                entry.weight += structure.insert(field, values, &mut insertion) as u32;
+                work += work_of(field, values);
             }
 
-            let numbers = DocumentNumbers { document: number, former };
-            for ((field, structure), (values, terms)) in fields.iter().zip(&mut index.fields).zip(&all_values) {
-                structure.insert(field, &index.language, numbers, values, terms, &mut entry);
-            }
-            entry.weight += all_values.iter().map(|(values, terms)| weight_of(values, terms)).sum::<u32>();
-            Ok(all_values.iter().map(|(values, _)| work_of(values)).sum::<usize>())
+            entry.words = insertion.tally.length;
+            entry.top_frequency = insertion.tally.top_frequency();
+            Ok(work)
         });
 
+        if positioning == Positioning::Stored {
+            index.positioned_end = number + 1;
+        }
         former.inspect(|former| index.remove(*former));
         match inserted {
             Ok(work) => {
@@ -249,24 +257,42 @@ impl Update<'_> {
     }
 }
 
-/// What the values of a field add to the weight of their document. The memory of vectors is known without an estimate.
-fn weight_of(values: &Values<'_>, terms: &Terms) -> u32 {
-    let count = match values {
-        Values::Missing | Values::Vectors(_) => 0,
-        Values::Strings(_) => terms.len(),
-        Values::Numbers(numbers) => numbers.len(),
-        Values::Places(places) => places.len(),
-    };
-    count as u32
+/// The values of all fields, or why the document cannot be indexed. As in Redis, one invalid value keeps the whole
+/// document out of the index.
+fn read_values<'a>(
+    content: &Content<'a>,
+    fields: &[Field],
+    selectors: &[Selector],
+    language: &Language,
+) -> Result<Vec<Values<'a>>, String> {
+    let invalid =
+        |field: &Field, why: Failure| format!("the field {} is invalid: {why}", CmdError::excerpt(&field.name));
+    let mut allowance = Allowance::of_document();
+
+    let mut all_values = Vec::with_capacity(fields.len());
+    for (field, selector) in fields.iter().zip(selectors) {
+        let values = content.values(selector, &field.kind).map_err(|why| invalid(field, why))?;
+        allowance.admit_values(field, &values).map_err(|why| invalid(field, why))?;
+        all_values.push(values);
+    }
+
+    if !allowance.surely_fits(&all_values) {
+        for (field, values) in fields.iter().zip(&all_values) {
+            allowance.admit_terms(field, language, values).map_err(|why| invalid(field, why))?;
+        }
+    }
+    Ok(all_values)
 }
 
 /// The work of indexing the values of a field, in about tenths of a microsecond.
-fn work_of(values: &Values<'_>) -> usize {
+fn work_of(field: &Field, values: &Values<'_>) -> usize {
     const FIELD_WORK: usize = 5;
+
+    let bytes_per_unit = if matches!(field.kind, FieldKind::Text { .. }) { TEXT_BYTES_PER_UNIT } else { 1 };
     FIELD_WORK
         + match values {
             Values::Missing => 0,
-            Values::Strings(strings) => strings.iter().map(|string| string.len()).sum(),
+            Values::Strings(strings) => strings.iter().map(|string| string.len()).sum::<usize>() / bytes_per_unit,
             Values::Numbers(numbers) => numbers.len(),
             Values::Places(places) => places.len(),
             Values::Vectors(vectors) => vectors.iter().map(|vector| vector.len() / 4).sum(),

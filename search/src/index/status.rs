@@ -3,7 +3,7 @@
 use quorate_keyspace::Buckets;
 
 use super::Index;
-use super::field::{FieldIndex, Structure};
+use super::field::FieldIndex;
 
 /// The estimated memory of indexes, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -93,10 +93,6 @@ impl Index {
 
     /// `owned` are the buckets of the shard.
     pub(crate) fn status(&self, owned: Buckets) -> IndexStatus {
-        let texts = || {
-            let structures = self.fields.iter().map(|field| &field.structure);
-            structures.filter_map(|structure| if let Structure::Text(index) = structure { Some(index) } else { None })
-        };
         let failed = self.documents.failed();
         let pending = self.rescan.map_or(0, |rescan| (rescan.buckets & owned).count_ones().max(1));
 
@@ -107,8 +103,8 @@ impl Index {
             failure: self.last_failure.clone().filter(|_| !failed.is_empty()),
             bytes: self.memory().used,
             vector_bytes: self.vector_memory().used,
-            words: texts().map(|index| index.words().len() as u64).sum(),
-            records: texts().map(|index| index.records()).sum(),
+            words: self.texts().map(|index| index.words().len() as u64).sum(),
+            records: self.texts().map(|index| index.records()).sum(),
             unlinked_vectors: self
                 .fields
                 .iter()

@@ -1,10 +1,13 @@
 //! The index of a tag field: an ordered map from each tag to its documents.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
+use quorate_keyspace::schema::{Field, FieldKind};
 use roaring::RoaringBitmap;
 
 use crate::renumbering::Renumbering;
+use crate::words::lower_case;
 
 /// A tag's share of the tree and its allocation, besides its bytes.
 const TAG_BYTES: usize = 60;
@@ -12,6 +15,19 @@ const TAG_BYTES: usize = 60;
 const BITMAP_BYTES: usize = 100;
 /// A document in a sparse bitmap, with the room that its container keeps for growth.
 const DOCUMENT_BYTES: usize = 3;
+
+/// The tags in the values of a tag field, as the index keeps them.
+pub(super) fn of_values<'a>(values: &'a [Cow<'_, [u8]>], field: &'a Field) -> impl Iterator<Item = Cow<'a, [u8]>> {
+    let separator = if let FieldKind::Tag { separator, .. } = field.kind { separator } else { None };
+    let is_case_sensitive = matches!(field.kind, FieldKind::Tag { is_case_sensitive: true, .. });
+
+    let parts = values.iter().flat_map(move |value| value.split(move |byte| Some(*byte) == separator));
+    let tags = parts.map(move |part| if separator.is_some() { part.trim_ascii() } else { part });
+    tags.filter(|tag| !tag.is_empty() || field.indexes_empty).map(move |tag| {
+        let is_lower_case = || tag.iter().all(|byte| byte.is_ascii() && !byte.is_ascii_uppercase());
+        if is_case_sensitive || is_lower_case() { tag.into() } else { lower_case(tag).into() }
+    })
+}
 
 /// The documents of a tag. Many tags are identifiers, which only one document has.
 #[derive(Clone)]
@@ -33,6 +49,14 @@ impl Tagged {
         match self {
             Self::One(document) => set.contains(*document),
             Self::Many(documents) => !documents.is_disjoint(set),
+        }
+    }
+
+    /// The number of its documents in a set.
+    pub(crate) fn count_in(&self, set: &RoaringBitmap) -> u64 {
+        match self {
+            Self::One(document) => set.contains(*document).into(),
+            Self::Many(documents) => documents.intersection_len(set),
         }
     }
 

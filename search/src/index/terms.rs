@@ -1,14 +1,15 @@
-//! Splits a document's strings into the words and tags to index, and limits what one document can add to an index.
+//! Limits what one document can add to an index.
 //!
 //! Invariant: the limit depends only on the document and the schema, so all replicas leave out the same documents.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 use quorate_keyspace::schema::{Field, FieldKind};
 
+use super::tags;
 use crate::content::{Failure, Values};
-use crate::words::{Language, lower_case};
+use crate::words::{self, Language};
 
 /// The most that one document can take in an index, by the estimates below.
 const MAX_DOCUMENT_BYTES: usize = 64 << 20;
@@ -18,9 +19,6 @@ const TERM_BYTES: usize = 200;
 const VALUE_BYTES: usize = 48;
 
 const TOO_LARGE: Failure = "with it, the document would take more than 64 MB in the index";
-
-/// The words of a field with their frequencies, or its tags.
-pub(super) type Terms = Vec<(Vec<u8>, u32)>;
 
 /// What the fields of one document may still take.
 pub(super) struct Allowance(usize);
@@ -35,38 +33,46 @@ impl Allowance {
         Ok(())
     }
 
-    /// Counts the values of a field, and returns its terms. Only an indexed text or tag field has any.
-    pub(super) fn admit(&mut self, field: &Field, language: &Language, values: &Values<'_>) -> Result<Terms, Failure> {
-        self.take(size_of_values(&field.kind, values))?;
+    /// Counts the values of a field, without their words and tags.
+    pub(super) fn admit_values(&mut self, field: &Field, values: &Values<'_>) -> Result<(), Failure> {
+        self.take(size_of_values(&field.kind, values))
+    }
 
+    /// Whether the words and tags of all fields fit even if each byte begins one. Then they need not be counted.
+    pub(super) fn surely_fits(&self, all_values: &[Values<'_>]) -> bool {
+        let most_terms = |values: &Values<'_>| match values {
+            Values::Strings(strings) => strings.iter().map(|string| 1 + string.len()).sum(),
+            _ => 0,
+        };
+        all_values.iter().map(most_terms).sum::<usize>() <= self.0 / TERM_BYTES
+    }
+
+    /// Counts the tags or the distinct words of a field.
+    pub(super) fn admit_terms(
+        &mut self,
+        field: &Field,
+        language: &Language,
+        values: &Values<'_>,
+    ) -> Result<(), Failure> {
         match (values, &field.kind) {
             (Values::Strings(strings), FieldKind::Text { .. }) if field.is_indexed => {
-                self.words(field, language, strings)
+                self.admit_words(field, language, strings)
             }
-            (Values::Strings(strings), FieldKind::Tag { separator, is_case_sensitive }) if field.is_indexed => {
-                let tags = strings.iter().flat_map(|string| split_tags(string, *separator));
-                let kept = tags.filter(|tag| !tag.is_empty() || field.indexes_empty);
-                let normalized = kept.map(|tag| if *is_case_sensitive { tag.to_vec() } else { lower_case(tag) });
-                normalized.map(|tag| self.take(TERM_BYTES).map(|()| (tag, 1))).collect()
+            (Values::Strings(strings), FieldKind::Tag { .. }) if field.is_indexed => {
+                tags::of_values(strings, field).try_for_each(|_| self.take(TERM_BYTES))
             }
-            _ => Ok(Terms::new()),
+            _ => Ok(()),
         }
     }
 
-    fn words(&mut self, field: &Field, language: &Language, strings: &[Cow<'_, [u8]>]) -> Result<Terms, Failure> {
-        let mut frequencies: BTreeMap<Vec<u8>, u32> = BTreeMap::new();
-        for word in strings.iter().flat_map(|string| language.words(string)) {
-            let frequency = frequencies.entry(word).or_default();
-            if *frequency == 0 {
+    fn admit_words(&mut self, field: &Field, language: &Language, strings: &[Cow<'_, [u8]>]) -> Result<(), Failure> {
+        let mut distinct = BTreeSet::new();
+        for word in strings.iter().flat_map(|string| words::of_value(string, field)) {
+            if !word.is_empty() && !language.is_stopword(&word) && distinct.insert(word) {
                 self.take(TERM_BYTES)?;
             }
-            *frequency += 1;
         }
-
-        if field.indexes_empty && strings.iter().any(|string| string.is_empty()) {
-            frequencies.insert(Vec::new(), 1);
-        }
-        Ok(frequencies.into_iter().collect())
+        Ok(())
     }
 }
 
@@ -82,10 +88,4 @@ fn size_of_values(kind: &FieldKind, values: &Values<'_>) -> usize {
         }
         (Values::Missing | Values::Vectors(_), _) => 0,
     }
-}
-
-/// The tags in one string of a document.
-fn split_tags(text: &[u8], separator: Option<u8>) -> impl Iterator<Item = &[u8]> {
-    let parts = text.split(move |byte| Some(*byte) == separator);
-    parts.map(move |part| if separator.is_some() { part.trim_ascii() } else { part })
 }

@@ -6,7 +6,9 @@ use std::collections::BTreeMap;
 use quorate_keyspace::{CmdError, View};
 use roaring::RoaringBitmap;
 
-use super::tree::{Knn, Node, Pattern, Proximity, VectorRange};
+use super::locator::Reader;
+use super::pattern::Pattern;
+use super::tree::{Knn, Node, Proximity, VectorRange};
 use super::{expansion, proximity};
 use crate::budget::Budget;
 use crate::index::Index;
@@ -33,10 +35,11 @@ pub(crate) struct Matcher<'a> {
 fn cost_of(node: &Node) -> u8 {
     match node {
         Node::All | Node::Nothing | Node::Optional(_) | Node::Tags(..) | Node::Missing(_) => 0,
-        Node::Word(..) => 1,
-        Node::Or(_) | Node::And(..) | Node::Weighted(..) => 2,
+        Node::Word(..) | Node::Stemmed(_) => 1,
+        Node::Or(_) | Node::And(..) | Node::Phrase(_) => 2,
         Node::Numbers(..) | Node::Places(..) | Node::Not(_) => 3,
         Node::Vectors(_) => 4,
+        Node::Weighted(_, child) | Node::InFields(_, child) => cost_of(child),
     }
 }
 
@@ -44,6 +47,10 @@ impl<'a> Matcher<'a> {
     /// The index must equal the view.
     pub(crate) fn new(index: &'a Index, view: &'a View, budget: &'a Budget<'a>) -> Self {
         Self { index, view, budget, distances: RefCell::default() }
+    }
+
+    pub(super) fn reader(&self) -> Reader<'a> {
+        Reader { index: self.index, view: self.view, budget: self.budget }
     }
 
     /// The named distances of the documents that it has found.
@@ -59,15 +66,16 @@ impl<'a> Matcher<'a> {
         match node {
             Node::All | Node::Optional(_) => Ok(within.clone()),
             Node::And(children, proximity) => self.all_of(children, *proximity, within),
-            Node::Or(children) => self.any_of(children, within),
+            Node::Phrase(words) => self.all_of(words, Proximity::PHRASE, within),
+            Node::Or(children) | Node::Stemmed(children) => self.any_of(children, within),
             Node::Not(child) => Ok(within - self.matches(child, within)?),
-            Node::Weighted(_, child) => self.matches(child, within),
+            Node::Weighted(_, child) | Node::InFields(_, child) => self.matches(child, within),
             Node::Word(fields, pattern) => self.word(fields, pattern, within),
             Node::Tags(field, patterns) => self.tags(*field, patterns, within),
             Node::Numbers(field, range) if let Structure::Numbers(numbers) = structure(field) => {
                 numbers.find(*range, within, self.budget)
             }
-            Node::Places(field, circle) if let Structure::Places(places) = structure(field) => {
+            Node::Places(field, circle, _) if let Structure::Places(places) = structure(field) => {
                 places.find(*circle, within, self.budget)
             }
             Node::Missing(field) => Ok(&self.index.fields[*field].missing & within),
@@ -92,7 +100,7 @@ impl<'a> Matcher<'a> {
         if proximity.is_any() {
             return Ok(found);
         }
-        proximity::filter(self.index, self.view, children, proximity, found, self.budget)
+        proximity::filter(self.reader(), children, proximity, found)
     }
 
     fn any_of(&self, children: &[Node], within: &RoaringBitmap) -> Result<RoaringBitmap, CmdError> {
@@ -103,7 +111,12 @@ impl<'a> Matcher<'a> {
         Ok(found)
     }
 
-    fn word(&self, fields: &[usize], pattern: &Pattern, within: &RoaringBitmap) -> Result<RoaringBitmap, CmdError> {
+    pub(super) fn word(
+        &self,
+        fields: &[usize],
+        pattern: &Pattern,
+        within: &RoaringBitmap,
+    ) -> Result<RoaringBitmap, CmdError> {
         let mut found = RoaringBitmap::new();
         for occurrences in expansion::words(self.index, fields, pattern, self.budget)? {
             self.budget.spend(occurrences.postings.len())?;
@@ -112,7 +125,12 @@ impl<'a> Matcher<'a> {
         Ok(found & within)
     }
 
-    fn tags(&self, field: usize, patterns: &[Pattern], within: &RoaringBitmap) -> Result<RoaringBitmap, CmdError> {
+    pub(super) fn tags(
+        &self,
+        field: usize,
+        patterns: &[Pattern],
+        within: &RoaringBitmap,
+    ) -> Result<RoaringBitmap, CmdError> {
         let mut found = RoaringBitmap::new();
         let Structure::Tags(index) = &self.index.fields[field].structure else { return Ok(found) };
         for pattern in patterns {

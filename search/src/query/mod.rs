@@ -1,11 +1,19 @@
 //! Queries: their text becomes a tree, which finds the matching documents of an index and scores them.
 
+mod attributes;
+mod distances;
 mod expansion;
+pub(crate) mod explain;
+mod formula;
+mod locator;
+pub(crate) mod marks;
 pub(crate) mod matching;
 mod parser;
+mod pattern;
 mod proximity;
 mod scanner;
 pub(crate) mod scoring;
+mod terms;
 pub(crate) mod tree;
 mod values;
 mod vectors;
@@ -39,7 +47,7 @@ pub(crate) struct QueryText {
     pub(crate) is_verbatim: bool,
     /// `NOSTOPWORDS`
     pub(crate) keeps_stopwords: bool,
-    /// `INFIELDS`: the fields for the words that name none. Empty stands for all.
+    /// `INFIELDS`: the only fields in which words are searched. Empty stands for all.
     pub(crate) default_fields: Vec<Vec<u8>>,
     /// `SLOP` and `INORDER`
     pub(crate) proximity: Proximity,

@@ -6,18 +6,18 @@
 use quorate_keyspace::CmdError;
 use quorate_keyspace::schema::{Definition, FieldKind};
 
+use super::attributes::Attributes;
+use super::pattern::Pattern;
 use super::scanner::Scanner;
-use super::tree::{Fields, Node, Pattern, Proximity, Query, TERM_BYTES};
+use super::terms::{NEEDS_INDEXEMPTY, Scope, Terms, Upcoming, number_length};
+use super::tree::{Node, Query, TERM_BYTES};
 use super::values::{self, Case};
-use super::vectors::{self, Attributes};
-use super::{Dialect, QueryText};
+use super::{Dialect, QueryText, vectors};
 use crate::budget::Budget;
-use crate::words::{self, Language, is_word_byte, lower_case, read_word};
+use crate::words::Language;
 
 /// Maximum depth of parentheses, fields and operators.
 const MAX_DEPTH: usize = 256;
-/// Maximum number of characters of a fuzzy term.
-const MAX_FUZZY_CHARACTERS: usize = 100;
 
 type Parsed = Result<Option<Node>, CmdError>;
 
@@ -28,39 +28,33 @@ pub(crate) fn parse(
     language: &Language,
     budget: &Budget<'_>,
 ) -> Result<Query, CmdError> {
-    let is_default = |at: &usize| {
-        let field = &definition.fields[*at];
-        let is_listed = query.default_fields.is_empty() || query.default_fields.contains(&field.name);
-        is_listed && matches!(field.kind, FieldKind::Text { .. })
-    };
-    let fields = (0..definition.fields.len()).filter(is_default).collect();
-    let scanner = Scanner::new(&query.text, &query.parameters);
-    let mut parser = Parser { scanner, query, definition, language, budget, fields, depth: 0 };
+    let terms = Terms { query, definition, language, budget, scope: Scope::of_query(query, definition) };
+    let mut parser = Parser { scanner: Scanner::new(query), terms, query, definition, budget, depth: 0 };
 
     let is_empty = parser.scanner.peek().is_none();
     let filter = if is_empty { None } else { parser.expression()? };
 
-    let has_knn = parser.scanner.take(b"=>") && parser.scanner.take(b"[");
-    let nearest = has_knn.then(|| vectors::knn(&mut parser.scanner, definition)).transpose()?;
+    let mut nearest = None;
+    if parser.scanner.take(b"=>") {
+        parser.scanner.expect("[")?;
+        nearest = Some(vectors::knn(&mut parser.scanner, definition)?);
+    }
     if parser.scanner.peek().is_some() {
         return Err(parser.scanner.expected("the end of the query"));
     }
-    Ok(Query { filter: filter.unwrap_or(Node::Nothing), nearest })
+
+    // Stopwords alone find nothing, but do not restrict a KNN either.
+    let filter = filter.unwrap_or(if nearest.is_some() { Node::All } else { Node::Nothing });
+    Ok(Query { filter, nearest })
 }
 
 struct Parser<'a> {
     scanner: Scanner<'a>,
+    terms: Terms<'a>,
     query: &'a QueryText,
     definition: &'a Definition,
-    language: &'a Language,
     budget: &'a Budget<'a>,
-    /// The fields in which the words at this position are searched.
-    fields: Fields,
     depth: usize,
-}
-
-fn all_of(mut nodes: Vec<Node>, proximity: Proximity) -> Option<Node> {
-    if nodes.len() > 1 { Some(Node::And(nodes, proximity)) } else { nodes.pop() }
 }
 
 impl Parser<'_> {
@@ -82,7 +76,7 @@ impl Parser<'_> {
             self.scanner.at += 1;
             nodes.extend(operand(self)?);
         }
-        Ok(if nodes.len() > 1 { Some(Node::Or(nodes)) } else { nodes.pop() })
+        Ok(self.any_of(nodes))
     }
 
     /// An intersection. It also ends before an operand that begins with one of the `ends`.
@@ -91,7 +85,28 @@ impl Parser<'_> {
         while self.scanner.peek().is_some_and(|next| !b")|=".contains(&next) && !ends.contains(&next)) {
             nodes.extend(operand(self)?);
         }
-        Ok(all_of(nodes, self.query.proximity))
+        Ok(self.all_of(nodes))
+    }
+
+    fn all_of(&self, mut nodes: Vec<Node>) -> Option<Node> {
+        let proximity = self.query.proximity;
+        self.open_parentheses(&mut nodes, |node| matches!(node, Node::And(_, own) if *own == proximity));
+        if nodes.len() > 1 { Some(Node::And(nodes, proximity)) } else { nodes.pop() }
+    }
+
+    fn any_of(&self, mut nodes: Vec<Node>) -> Option<Node> {
+        self.open_parentheses(&mut nodes, |node| matches!(node, Node::Or(_)));
+        if nodes.len() > 1 { Some(Node::Or(nodes)) } else { nodes.pop() }
+    }
+
+    /// As in Redis, `(a b) c` is `a b c`, and in dialect 2 so is `a (b c)`. That matters for the distances of words.
+    fn open_parentheses(&self, nodes: &mut Vec<Node>, is_alike: impl Fn(&Node) -> bool) {
+        let candidates = if self.query.dialect == Dialect::One { 1 } else { 2 };
+        if let Some(at) = nodes.iter().take(candidates).position(is_alike)
+            && let Node::And(operands, _) | Node::Or(operands) = nodes.remove(at)
+        {
+            nodes.splice(at..at, operands);
+        }
     }
 
     /// A term with its operator and its attributes. Every recursion passes through here.
@@ -103,20 +118,22 @@ impl Parser<'_> {
         }
 
         let node = match self.scanner.peek() {
-            Some(b'-') if number_length(self.scanner.rest()).is_none() => self.prefixed(Node::Not)?,
-            Some(b'~') => self.prefixed(Node::Optional)?,
-            Some(b'(') => self.group()?,
-            Some(b'@') => self.field()?,
-            _ => self.words()?,
+            Some(b'-') if number_length(self.scanner.rest()).is_none() => self.prefixed(Node::Not, b"-~\""),
+            Some(b'~') => self.prefixed(Node::Optional, b"~"),
+            Some(b'(') => self.group(),
+            Some(b'@') => self.field(),
+            _ if self.is_at_missing() => self.missing().map(Some),
+            _ => self.words(),
         };
         self.depth -= 1;
-        self.with_attributes(node)
+        self.with_attributes(node?)
     }
 
-    fn prefixed(&mut self, operator: fn(Box<Node>) -> Node) -> Parsed {
+    /// In dialect 1, the operator covers all terms up to one that begins with one of the `ends`.
+    fn prefixed(&mut self, operator: fn(Box<Node>) -> Node, ends: &[u8]) -> Parsed {
         self.scanner.at += 1;
         let operand = match self.query.dialect {
-            Dialect::One => self.sequence(Self::alternatives, b"-~\"")?,
+            Dialect::One => self.sequence(Self::alternatives, ends)?,
             Dialect::Two => self.unary()?,
         };
         Ok(operand.map(Box::new).map(operator))
@@ -130,15 +147,22 @@ impl Parser<'_> {
         Ok(node)
     }
 
-    fn with_attributes(&mut self, node: Option<Node>) -> Parsed {
-        let mut attributes = Attributes::default();
+    fn with_attributes(&mut self, mut node: Option<Node>) -> Parsed {
         loop {
+            self.scanner.peek();
             let start = self.scanner.at;
             if !(self.scanner.take(b"=>") && self.scanner.take(b"{")) {
                 self.scanner.at = start;
-                return Ok(node.map(|node| attributes.apply_to(node)));
+                return Ok(node);
             }
+
+            let mut attributes = Attributes::default();
             attributes.parse_list(&mut self.scanner)?;
+            self.budget.reserve(TERM_BYTES)?;
+            if let Some(name) = &attributes.distance_name {
+                vectors::check_distance_name(name, self.definition)?;
+            }
+            node = node.map(|node| attributes.apply_to(node, self.query.proximity, &self.scanner)).transpose()?;
         }
     }
 
@@ -161,8 +185,8 @@ impl Parser<'_> {
         self.scanner.at += 1;
         let start = self.scanner.at;
         let mut positions = vec![self.field_position()?];
-        while self.scanner.take_adjacent(b"|") {
-            self.scanner.take_adjacent(b"@");
+        while self.scanner.take(b"|") {
+            self.scanner.take(b"@");
             positions.push(self.field_position()?);
         }
 
@@ -175,7 +199,7 @@ impl Parser<'_> {
 
         match positions[..] {
             [position] if is_about_values => self.values(position, start).map(Some),
-            _ => self.in_fields(positions.into_iter().flatten().collect(), start),
+            _ => self.in_fields(&Vec::from_iter(positions.into_iter().flatten()), start),
         }
     }
 
@@ -214,7 +238,9 @@ impl Parser<'_> {
                 Err(scanner.error_at(start, "Syntax error", &advice))
             }
             (_, opening @ (b'{' | b'[')) => {
-                scanner.quoted(if opening == b'{' { "}" } else { "]" })?;
+                let closing = if opening == b'{' { "}" } else { "]" };
+                scanner.until(closing.as_bytes());
+                scanner.expect(closing)?;
                 Ok(Node::Nothing)
             }
             _ => values::comparison(scanner, 0).map(|_| Node::Nothing),
@@ -222,139 +248,54 @@ impl Parser<'_> {
     }
 
     /// An expression whose words are searched in the fields whose names begin at `start`.
-    fn in_fields(&mut self, mut positions: Vec<usize>, start: usize) -> Parsed {
+    fn in_fields(&mut self, positions: &[usize], start: usize) -> Parsed {
         let is_text = |at: &usize| matches!(self.definition.fields[*at].kind, FieldKind::Text { .. });
         if self.query.dialect == Dialect::Two && !positions.iter().all(is_text) {
             let advice = "tags stand in braces, and numbers, places and vectors in brackets";
             return Err(self.scanner.error_at(start, "Expected a TEXT field", advice));
         }
-        positions.retain(is_text);
-        positions.sort_unstable();
-        positions.dedup();
 
-        let outer = std::mem::replace(&mut self.fields, positions.into());
+        let scope = self.terms.scope.narrow(positions, self.definition);
+        let contradicts_outer_field = self.terms.scope.is_named && scope.fields.is_empty();
+        if self.query.dialect == Dialect::Two && contradicts_outer_field {
+            return Err(self.scanner.error_at(start, "Syntax error", "a text field cannot stand inside another one"));
+        }
+
+        let outer = std::mem::replace(&mut self.terms.scope, scope);
         let node = match self.query.dialect {
             Dialect::One => self.alternatives(),
             Dialect::Two => self.unary(),
         };
-        self.fields = outer;
-        node
+        let scope = std::mem::replace(&mut self.terms.scope, outer);
+        Ok(node?.map(|node| Node::InFields(scope.fields, Box::new(node))))
     }
 
-    /// One term. In dialect 1, adjacent words form one term together.
-    fn words(&mut self) -> Parsed {
-        let is_list = self.query.dialect == Dialect::One && self.is_at_word();
-        let mut nodes = Vec::from_iter(self.term()?);
-        while is_list && self.is_at_word() {
-            nodes.extend(self.term()?);
-        }
-        Ok(all_of(nodes, self.query.proximity))
-    }
-
-    fn is_at_word(&mut self) -> bool {
-        self.scanner.peek().is_some_and(|next| is_word_byte(next) || next == b'\\')
-    }
-
-    fn term(&mut self) -> Parsed {
-        self.budget.reserve(TERM_BYTES)?;
+    fn upcoming(&mut self) -> Upcoming {
         self.scanner.peek();
-
-        if self.scanner.take_adjacent(b"\"") {
-            return self.phrase();
-        }
-        if self.scanner.take_adjacent(b"w'") {
-            let pattern = Pattern::wildcard(&lower_case(values::wildcard_text(&mut self.scanner)?));
-            return Ok(Some(self.word_node(pattern)));
-        }
-        if self.scanner.take_adjacent(b"ismissing(") {
-            return self.missing().map(Some);
-        }
-
-        match self.scanner.rest() {
-            [b'%', ..] => self.fuzzy().map(Some),
-            [b'*', after @ ..] if read_word(after).1 == 0 && !after.starts_with(b"$") => {
-                self.scanner.at += 1;
-                Ok(Some(Node::All))
-            }
-            _ => self.word(),
-        }
+        if self.is_at_missing() { Upcoming::Other } else { self.terms.upcoming(&self.scanner) }
     }
 
-    fn word_node(&self, pattern: Pattern) -> Node {
-        Node::Word(self.fields.clone(), pattern)
-    }
-
-    /// A word, a number or a parameter, in lower case.
-    fn literal(&mut self) -> Result<Vec<u8>, CmdError> {
-        if let Some(value) = self.scanner.parameter()? {
-            return Ok(lower_case(value));
+    /// One term. In dialect 1, adjacent words form one term together. Its first two can also be numbers.
+    fn words(&mut self) -> Parsed {
+        let is_list =
+            self.query.dialect == Dialect::One && matches!(self.upcoming(), Upcoming::Word | Upcoming::Number);
+        let mut nodes = Vec::from_iter(self.terms.parse(&mut self.scanner)?);
+        if is_list && self.upcoming() == Upcoming::Number {
+            nodes.extend(self.terms.parse(&mut self.scanner)?);
         }
-        if let Some(length) = number_length(self.scanner.rest()) {
-            let number = self.scanner.rest()[..length].to_vec();
-            self.scanner.at += length;
-            return Ok(number);
+        while is_list && self.upcoming() == Upcoming::Word {
+            nodes.extend(self.terms.parse(&mut self.scanner)?);
         }
-        Ok(lower_case(&self.scanner.word("a term")?))
+        Ok(self.all_of(nodes))
     }
 
-    fn is_stopword(&self, word: &[u8]) -> bool {
-        !self.query.keeps_stopwords && self.language.is_stopword(word)
+    fn is_at_missing(&mut self) -> bool {
+        self.scanner.look_ahead(|scanner| scanner.take_keyword("ismissing") && scanner.take(b"("))
     }
 
-    fn word(&mut self) -> Parsed {
-        let has_star_before = self.scanner.take_adjacent(b"*");
-        let word = self.literal()?;
-        let has_star_after = self.scanner.take_adjacent(b"*");
-
-        let is_plain = !has_star_before && !has_star_after;
-        if is_plain && self.is_stopword(&word) {
-            return Ok(None);
-        }
-        let pattern = match is_plain && !self.query.is_verbatim {
-            true => Pattern::Stemmed { stem: self.language.stem(&word).into_owned(), word },
-            false => Pattern::affix(has_star_before, word, has_star_after),
-        };
-        Ok(Some(self.word_node(pattern)))
-    }
-
-    /// The words after an opening quote.
-    fn phrase(&mut self) -> Parsed {
-        let text = self.scanner.quoted("\"")?;
-        if text.is_empty() {
-            let is_indexed = self.fields.iter().any(|at| self.definition.fields[*at].indexes_empty);
-            return if is_indexed {
-                Ok(Some(self.word_node(Pattern::Exact(Vec::new()))))
-            } else {
-                Err(NEEDS_INDEXEMPTY)
-            };
-        }
-
-        let charged = words::split(text).map(|word| self.budget.reserve(TERM_BYTES).map(|()| word));
-        let mut words: Vec<Vec<u8>> = charged.collect::<Result<_, _>>()?;
-        // With a star after it, the last word is a prefix.
-        let prefix = if self.scanner.take_adjacent(b"*") { words.pop() } else { None };
-
-        let exact = words.into_iter().filter(|word| !self.is_stopword(word)).map(Pattern::Exact);
-        let nodes = exact.chain(prefix.map(Pattern::Prefix)).map(|pattern| self.word_node(pattern));
-        Ok(all_of(nodes.collect(), Proximity::PHRASE))
-    }
-
-    /// A word between one, two or three percent signs on each side.
-    fn fuzzy(&mut self) -> Result<Node, CmdError> {
-        let edits = (0..3).take_while(|_| self.scanner.take_adjacent(b"%")).count();
-        let start = self.scanner.at;
-        let characters: Vec<char> = String::from_utf8_lossy(&self.literal()?).chars().collect();
-        if characters.len() > MAX_FUZZY_CHARACTERS {
-            let advice = format!("a fuzzy term can have {MAX_FUZZY_CHARACTERS} characters");
-            return Err(self.scanner.error_at(start, "Syntax error", &advice));
-        }
-
-        self.scanner.expect(&"%".repeat(edits))?;
-        Ok(self.word_node(Pattern::Fuzzy(characters, edits)))
-    }
-
-    /// The field after `ismissing(`.
     fn missing(&mut self) -> Result<Node, CmdError> {
+        self.scanner.take_keyword("ismissing");
+        self.scanner.expect("(")?;
         self.scanner.expect("@")?;
         let start = self.scanner.at;
         let position = self.field_position()?.filter(|at| self.definition.fields[*at].indexes_missing);
@@ -363,20 +304,4 @@ impl Parser<'_> {
         let advice = "'ismissing' requires a field that is defined with 'INDEXMISSING'";
         position.map(Node::Missing).ok_or_else(|| self.scanner.error_at(start, "Syntax error", advice))
     }
-}
-
-const NEEDS_INDEXEMPTY: CmdError =
-    CmdError::fixed("Use `INDEXEMPTY` in field creation in order to index and query for empty strings");
-
-/// The length of the number at the start of a text. As in Redis, its sign and its point belong to the term.
-fn number_length(text: &[u8]) -> Option<usize> {
-    let digits_at = |at: usize| text[at..].iter().take_while(|byte| byte.is_ascii_digit()).count();
-    let sign = usize::from(text.starts_with(b"-"));
-    let mut length = sign + Some(digits_at(sign)).filter(|digits| *digits > 0)?;
-    if text[length..].starts_with(b".") && digits_at(length + 1) > 0 {
-        length += 1 + digits_at(length + 1);
-    }
-
-    let is_start_of_word = read_word(&text[length..]).1 > 0;
-    (!is_start_of_word).then_some(length)
 }

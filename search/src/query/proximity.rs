@@ -1,116 +1,126 @@
-//! Checks phrases and `SLOP`. The index has no positions, so this splits the texts of the candidates into words again.
+//! Checks phrases, `SLOP` and `INORDER`.
 
 use std::collections::BTreeSet;
 
-use quorate_keyspace::{CmdError, View};
+use quorate_keyspace::CmdError;
 use roaring::RoaringBitmap;
 
-use super::tree::{Node, Pattern, Proximity};
+use super::expansion::{self, Occurrences};
+use super::locator::{Location, Locator, Reader};
+use super::pattern::Pattern;
+use super::tree::{Node, Proximity};
 use crate::budget::Budget;
-use crate::content::{Selector, Values, with_content};
-use crate::index::Index;
 
-/// The alternatives for one word of a phrase, each with its fields.
-type Slot<'a> = Vec<(&'a [usize], &'a Pattern)>;
-
-/// The words of a node. An operand without words, such as a tag, has no position.
-fn collect_words<'a>(node: &'a Node, slot: &mut Slot<'a>) {
+/// The terms that a match of a node can consist of, each with its fields.
+pub(super) fn collect_words<'a>(node: &'a Node, words: &mut Vec<(&'a [usize], &'a Pattern)>) {
     match node {
-        Node::Word(fields, pattern) => slot.push((fields, pattern)),
-        Node::And(children, _) | Node::Or(children) => children.iter().for_each(|child| collect_words(child, slot)),
-        Node::Weighted(_, child) => collect_words(child, slot),
+        Node::Word(fields, pattern) => words.push((fields, pattern)),
+        Node::And(children, _) | Node::Phrase(children) | Node::Or(children) | Node::Stemmed(children) => {
+            children.iter().for_each(|child| collect_words(child, words));
+        }
+        Node::Weighted(_, child) | Node::InFields(_, child) => collect_words(child, words),
         _ => {}
     }
 }
 
-/// Keeps the `candidates` in which the words of the `operands` are near to each other, in one text.
+/// Keeps the `candidates` in which the words of the `operands` are near to each other, in one field. An operand without
+/// words, such as a tag, has no position.
 pub(super) fn filter(
-    index: &Index,
-    view: &View,
+    reader: Reader<'_>,
     operands: &[Node],
     proximity: Proximity,
     candidates: RoaringBitmap,
-    budget: &Budget<'_>,
 ) -> Result<RoaringBitmap, CmdError> {
-    let mut slots: Vec<Slot<'_>> = vec![Vec::new(); operands.len()];
-    operands.iter().zip(&mut slots).for_each(|(operand, slot)| collect_words(operand, slot));
-    slots.retain(|slot| !slot.is_empty());
-    if slots.len() < 2 {
+    let Reader { index, budget, .. } = reader;
+    let mut terms = vec![Vec::new(); operands.len()];
+    operands.iter().zip(&mut terms).for_each(|(operand, terms)| collect_words(operand, terms));
+    terms.retain(|terms| !terms.is_empty());
+    if terms.len() < 2 || candidates.is_empty() {
         return Ok(candidates);
     }
 
-    let definition = &index.definition;
-    let fields: BTreeSet<usize> = slots[0].iter().flat_map(|(fields, _)| fields.iter().copied()).collect();
-    let selector_of = |field: usize| (field, Selector::new(definition.source, &definition.fields[field].path));
-    let selectors: Vec<(usize, Selector)> = fields.into_iter().map(selector_of).collect();
-    let phrase = Phrase { index, slots, proximity, budget };
+    let mut words: Vec<Vec<Occurrences<'_>>> = terms.iter().map(|_| Vec::new()).collect();
+    for (terms, words) in terms.iter().zip(&mut words) {
+        for (fields, pattern) in terms {
+            let found = expansion::words(index, fields, pattern, budget)?;
+            budget.reserve(size_of_val(found.as_slice()))?;
+            words.extend(found);
+        }
+    }
+
+    let fields: BTreeSet<usize> = words[0].iter().map(|word| word.field).collect();
+    let mut locator = Locator::new(reader, &words, fields.into_iter().collect())?;
+    let mut window = Window::new(words.len(), proximity, budget);
 
     let mut found = RoaringBitmap::new();
     for number in candidates {
-        let Some(document) = view.document(&index.documents.entry(number).key) else { continue };
-        let is_found = with_content(&document, |content| {
-            for (field, selector) in &selectors {
-                budget.spend_on_bytes(content.searched_bytes())?;
-                let Ok(Values::Strings(texts)) = content.values(selector, &definition.fields[*field].kind) else {
-                    continue;
-                };
-                for text in texts {
-                    if phrase.is_in(*field, &text)? {
-                        return Ok(true);
-                    }
-                }
-            }
-            Ok::<bool, CmdError>(false)
-        })?;
-        found.extend(is_found.then_some(number));
+        if window.fits(locator.locate(number)?)? {
+            found.insert(number);
+        }
     }
     Ok(found)
 }
 
-struct Phrase<'a> {
-    index: &'a Index,
-    slots: Vec<Slot<'a>>,
-    proximity: Proximity,
+/// Slides over a document, with one location of each operand.
+struct Window<'a> {
+    /// The most by which the first and the last position of a match can differ.
+    longest_span: usize,
+    is_in_order: bool,
+    /// For each operand: how many of its locations are behind the window.
+    passed: Vec<usize>,
     budget: &'a Budget<'a>,
 }
 
-impl Phrase<'_> {
-    /// Reads the text once, and keeps for each slot the latest start of a match that has reached it.
-    fn is_in(&self, field: usize, text: &[u8]) -> Result<bool, CmdError> {
-        self.budget.spend_on_bytes(text.len())?;
-        let longest_span = self.proximity.slop.map_or(usize::MAX, |slop| slop.saturating_add(self.slots.len() - 1));
-        let mut starts: Vec<Option<usize>> = vec![None; self.slots.len()];
+impl<'a> Window<'a> {
+    fn new(operands: usize, proximity: Proximity, budget: &'a Budget<'a>) -> Self {
+        let longest_span = proximity.slop.map_or(usize::MAX, |slop| slop.saturating_add(operands - 1));
+        Self { longest_span, is_in_order: proximity.is_in_order, passed: vec![0; operands], budget }
+    }
 
-        for (position, word) in self.index.language.words(text).enumerate() {
-            // Going backwards keeps one word from filling two slots of an ordered match.
-            for at in (0..self.slots.len()).rev() {
-                if self.fills(&self.slots[at], field, &word)? {
-                    let continues = self.proximity.is_in_order && at > 0;
-                    starts[at] = if continues { starts[at - 1] } else { Some(position) };
-                }
+    fn fits(&mut self, operands: &[Vec<Location>]) -> Result<bool, CmdError> {
+        if operands.iter().any(Vec::is_empty) {
+            return Ok(false);
+        }
+        self.passed.fill(0);
+        if self.is_in_order { self.fits_in_order(operands) } else { self.fits_in_any_order(operands) }
+    }
+
+    fn spans(&self, first: Location, last: Location) -> bool {
+        first.field == last.field && first != last && (last.position - first.position) as usize <= self.longest_span
+    }
+
+    /// From each location of the first operand, it takes the earliest later location of each next one.
+    fn fits_in_order(&mut self, operands: &[Vec<Location>]) -> Result<bool, CmdError> {
+        for first in &operands[0] {
+            self.budget.spend(operands.len())?;
+            let mut last = *first;
+            for (locations, passed) in operands.iter().zip(&mut self.passed).skip(1) {
+                *passed += locations[*passed..].iter().take_while(|location| **location <= last).count();
+                let Some(next) = locations.get(*passed) else { return Ok(false) };
+                last = *next;
             }
 
-            let start = if self.proximity.is_in_order { starts.last() } else { starts.iter().min() };
-            if start.copied().flatten().is_some_and(|start| position - start <= longest_span) {
+            if self.spans(*first, last) {
                 return Ok(true);
             }
         }
         Ok(false)
     }
 
-    fn fills(&self, slot: &Slot<'_>, field: usize, word: &[u8]) -> Result<bool, CmdError> {
-        for (fields, pattern) in slot {
-            self.budget.spend(1)?;
-            let has_stem = || match pattern {
-                Pattern::Stemmed { stem, .. } if self.index.has_stems(field) => {
-                    word == stem || self.index.language.indexed_stem(word).is_some_and(|own| *own == **stem)
-                }
-                _ => false,
-            };
-            if fields.contains(&field) && (pattern.accepts(word, self.budget)? || has_stem()) {
+    /// It moves on the operand with the earliest location, until that has no other.
+    fn fits_in_any_order(&mut self, operands: &[Vec<Location>]) -> Result<bool, CmdError> {
+        let mut last = operands.iter().map(|locations| locations[0]).fold(operands[0][0], Location::max);
+        loop {
+            self.budget.spend(operands.len())?;
+            let present = |operand: &usize| operands[*operand][self.passed[*operand]];
+            let earliest = (0..operands.len()).min_by_key(present).unwrap_or_default();
+            if self.spans(present(&earliest), last) {
                 return Ok(true);
             }
+
+            self.passed[earliest] += 1;
+            let Some(next) = operands[earliest].get(self.passed[earliest]) else { return Ok(false) };
+            last = last.max(*next);
         }
-        Ok(false)
     }
 }

@@ -3,7 +3,7 @@
 use quorate_keyspace::CmdError;
 use quorate_keyspace::number::parse_int;
 
-use super::Parameters;
+use super::{Dialect, Parameters, QueryText};
 use crate::value::parse_number;
 use crate::words::{is_word_byte, read_word};
 
@@ -13,14 +13,15 @@ const OPERATORS: &[u8] = b"@:;$\"%{}[]()|-~*";
 pub(super) struct Scanner<'a> {
     text: &'a [u8],
     pub(super) at: usize,
+    dialect: Dialect,
     parameters: &'a Parameters,
     /// The bytes of the parameters that were read. A short query could otherwise copy a long parameter very often.
     substituted: usize,
 }
 
 impl<'a> Scanner<'a> {
-    pub(super) fn new(text: &'a [u8], parameters: &'a Parameters) -> Self {
-        Self { text, at: 0, parameters, substituted: 0 }
+    pub(super) fn new(query: &'a QueryText) -> Self {
+        Self { text: &query.text, at: 0, dialect: query.dialect, parameters: &query.parameters, substituted: 0 }
     }
 
     pub(super) fn rest(&self) -> &'a [u8] {
@@ -45,10 +46,62 @@ impl<'a> Scanner<'a> {
             match *self.rest() {
                 [] => return None,
                 [b'\\', _, ..] | [b'=', b'>', ..] => return Some(self.text[self.at]),
+                [b'\'', ..] if self.is_at_quoted_term() => return Some(b'\''),
                 [byte, ..] if is_word_byte(byte) || OPERATORS.contains(&byte) => return Some(byte),
                 _ => self.at += 1,
             }
         }
+    }
+
+    /// Whether the single quote at this position begins a term. Otherwise it separates words, like an apostrophe.
+    fn is_at_quoted_term(&self) -> bool {
+        match self.dialect {
+            // Ignoring the empty text would drop a condition.
+            Dialect::One => {
+                let before = || self.text[..self.at].trim_ascii_end();
+                self.rest().starts_with(b"''") && matches!(before(), [.., b':' | b'('])
+            }
+            Dialect::Two => self.is_at_quotes(),
+        }
+    }
+
+    /// Whether a quote comes next, which another one closes.
+    pub(super) fn is_at_quotes(&self) -> bool {
+        match self.rest() {
+            [quote @ (b'"' | b'\''), content @ ..] => length_until(content, &[*quote]) < content.len(),
+            _ => false,
+        }
+    }
+
+    /// Whether `w'…'` or `w"…"` comes next.
+    pub(super) fn is_at_wildcard(&self) -> bool {
+        match self.rest() {
+            [b'w', b'\'', ..] => true,
+            [b'w', b'"', ..] => self.dialect == Dialect::Two,
+            _ => false,
+        }
+    }
+
+    /// The pattern of the wildcard at this position.
+    pub(super) fn wildcard(&mut self) -> Result<&'a [u8], CmdError> {
+        self.at += 1;
+        let quote = self.rest()[0];
+        if self.rest().get(1) != Some(&b'$') {
+            return self.quoted();
+        }
+
+        self.at += 1;
+        let value = self.parameter()?.unwrap_or_default();
+        self.expect(&char::from(quote).to_string())?;
+        Ok(value)
+    }
+
+    /// Reads ahead, and returns to this position.
+    pub(super) fn look_ahead<T>(&mut self, read: impl FnOnce(&mut Self) -> T) -> T {
+        let start = self.at;
+        let result = read(self);
+        self.at = start;
+        result
     }
 
     pub(super) fn skip_spaces(&mut self) {
@@ -111,30 +164,27 @@ impl<'a> Scanner<'a> {
 
     /// The bytes before the next of the `ends` that has no backslash before it, with their backslashes.
     pub(super) fn until(&mut self, ends: &[u8]) -> &'a [u8] {
-        let start = self.at;
-        loop {
-            match self.rest() {
-                [b'\\', _, ..] => self.at += 2,
-                [byte, ..] if !ends.contains(byte) => self.at += 1,
-                _ => return &self.text[start..self.at],
-            }
-        }
+        let content = &self.rest()[..length_until(self.rest(), ends)];
+        self.at += content.len();
+        content
     }
 
-    /// The bytes after an opening quote, with their backslashes. It takes the closing quote too.
-    pub(super) fn quoted(&mut self, quote: &str) -> Result<&'a [u8], CmdError> {
-        let content = self.until(quote.as_bytes());
-        self.expect(quote)?;
+    /// The bytes between the quote at this position and the next one, with their backslashes.
+    pub(super) fn quoted(&mut self) -> Result<&'a [u8], CmdError> {
+        let quote = self.rest()[0];
+        self.at += 1;
+        let content = self.until(&[quote]);
+        self.expect(&char::from(quote).to_string())?;
         Ok(content)
     }
 
-    /// A parameter's value, or the bytes up to the next space or punctuation that ends a value.
+    /// A parameter's value, a text in quotes, or the bytes up to the next space or punctuation that ends a value.
     pub(super) fn value(&mut self, what: &str) -> Result<&'a [u8], CmdError> {
         self.skip_spaces();
         if let Some(value) = self.parameter()? {
             return Ok(value);
         }
-        let value = self.until(b" \t\r\n,;[]{}()|");
+        let value = if self.is_at_quotes() { self.quoted()? } else { self.until(b" \t\r\n,;[]{}()|~@") };
         if value.is_empty() { Err(self.expected(what)) } else { Ok(value) }
     }
 
@@ -147,9 +197,12 @@ impl<'a> Scanner<'a> {
     }
 
     pub(super) fn number(&mut self) -> Result<f64, CmdError> {
-        self.skip_spaces();
-        let is_negated = self.rest().starts_with(b"-$");
-        self.at += usize::from(is_negated || self.rest().starts_with(b"+$"));
+        let mut is_negated = false;
+        self.take(b"+");
+        while self.take(b"-") {
+            is_negated = !is_negated;
+        }
+
         let number = self.parsed("a number", parse_number)?;
         Ok(if is_negated { -number } else { number })
     }
@@ -164,11 +217,33 @@ impl<'a> Scanner<'a> {
     }
 }
 
+/// The number of bytes before the first of the `ends` that has no backslash before it.
+pub(super) fn length_until(text: &[u8], ends: &[u8]) -> usize {
+    let mut length = 0;
+    loop {
+        match text[length..] {
+            [b'\\', _, ..] => length += 2,
+            [byte, ..] if !ends.contains(&byte) => length += 1,
+            _ => return length,
+        }
+    }
+}
+
 /// Text without the backslashes that escape its bytes.
 pub(super) fn unescape(text: &[u8]) -> Vec<u8> {
-    let mut bytes = text.iter().copied();
+    without_escapes(text, |_| true)
+}
+
+/// A parameter or a quoted text without its escapes. As in Redis, a backslash escapes only punctuation and spaces
+/// there, so `C:\Users` stays as it is.
+pub(super) fn unescape_punctuation(text: &[u8]) -> Vec<u8> {
+    without_escapes(text, |byte| byte.is_ascii_punctuation() || byte.is_ascii_whitespace())
+}
+
+fn without_escapes(text: &[u8], is_escapable: fn(&u8) -> bool) -> Vec<u8> {
+    let mut bytes = text.iter().copied().peekable();
     std::iter::from_fn(|| match bytes.next()? {
-        b'\\' => bytes.next().or(Some(b'\\')),
+        b'\\' => bytes.next_if(is_escapable).or(Some(b'\\')),
         byte => Some(byte),
     })
     .collect()

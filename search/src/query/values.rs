@@ -4,11 +4,19 @@ use std::ops::Bound;
 
 use quorate_keyspace::CmdError;
 
-use super::scanner::{Scanner, unescape};
-use super::tree::{Node, Pattern, TERM_BYTES};
+use super::pattern::Pattern;
+use super::scanner::{Scanner, unescape, unescape_punctuation};
+use super::tree::{Node, TERM_BYTES, Unit};
 use crate::budget::Budget;
 use crate::place::{Circle, Place};
 use crate::words::lower_case;
+
+const UNITS: [Unit; 4] = [
+    Unit { name: "m", meters: 1.0 },
+    Unit { name: "km", meters: 1000.0 },
+    Unit { name: "mi", meters: 1609.34 },
+    Unit { name: "ft", meters: 0.3048 },
+];
 
 /// Whether a tag field distinguishes upper and lower case.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -34,43 +42,39 @@ pub(super) fn tags(scanner: &mut Scanner<'_>, case: Case, budget: &Budget<'_>) -
     Ok(patterns)
 }
 
+/// One alternative. Its pieces are joined by single spaces.
 fn tag(scanner: &mut Scanner<'_>, case: Case) -> Result<Pattern, CmdError> {
-    if scanner.take(b"w'") {
-        return Ok(Pattern::wildcard(&case.apply(wildcard_text(scanner)?)));
+    scanner.skip_spaces();
+    if scanner.is_at_wildcard() {
+        return Ok(Pattern::Wildcard(case.apply(scanner.wildcard()?)));
     }
 
     let has_star_before = scanner.take_adjacent(b"*");
-    let literal = if scanner.take_adjacent(b"\"") {
-        unescape(scanner.quoted("\"")?)
-    } else if scanner.take_adjacent(b"'") {
-        unescape(scanner.quoted("'")?)
-    } else if let Some(value) = scanner.parameter()? {
-        value.to_vec()
-    } else {
-        bare_tag(scanner)?
-    };
+    let mut literal = tag_piece(scanner)?;
+    loop {
+        scanner.skip_spaces();
+        if scanner.rest().first().is_none_or(|next| b"|{}*".contains(next)) {
+            break;
+        }
+        literal.push(b' ');
+        literal.extend(tag_piece(scanner)?);
+    }
+
     let has_star_after = scanner.take_adjacent(b"*");
     Ok(Pattern::affix(has_star_before, case.apply(&literal), has_star_after))
 }
 
-/// A tag without quotes. The spaces at its end belong to it only if they are escaped.
-fn bare_tag(scanner: &mut Scanner<'_>) -> Result<Vec<u8>, CmdError> {
-    let text = scanner.until(b"|{}*");
-    let trimmed = text.trim_ascii_end();
-    if trimmed.is_empty() {
-        return Err(scanner.expected("a tag"));
+/// A text in quotes, a parameter, or the bytes up to the next space.
+fn tag_piece(scanner: &mut Scanner<'_>) -> Result<Vec<u8>, CmdError> {
+    if scanner.is_at_quotes() || scanner.rest().starts_with(b"\"") {
+        return Ok(unescape_punctuation(scanner.quoted()?));
+    }
+    if let Some(value) = scanner.parameter()? {
+        return Ok(unescape_punctuation(value));
     }
 
-    let final_backslashes = trimmed.iter().rev().take_while(|byte| **byte == b'\\').count();
-    let length = (trimmed.len() + final_backslashes % 2).min(text.len());
-    Ok(unescape(&text[..length]))
-}
-
-/// The pattern after `w'`, with the closing quote.
-pub(super) fn wildcard_text<'a>(scanner: &mut Scanner<'a>) -> Result<&'a [u8], CmdError> {
-    let Some(value) = scanner.parameter()? else { return scanner.quoted("'") };
-    scanner.expect("'")?;
-    Ok(value)
+    let text = scanner.until(b"|{}* \t\r\n\x0c");
+    if text.is_empty() { Err(scanner.expected("a tag")) } else { Ok(unescape(text)) }
 }
 
 fn bound(scanner: &mut Scanner<'_>) -> Result<Bound<f64>, CmdError> {
@@ -126,14 +130,9 @@ pub(super) fn circle(scanner: &mut Scanner<'_>, field: usize) -> Result<Node, Cm
     scanner.take(b",");
     let radius = scanner.magnitude()?;
     scanner.take(b",");
-    let unit_meters = scanner.parsed("m, km, mi or ft", |unit| match unit.to_ascii_lowercase().as_slice() {
-        b"m" => Some(1.0),
-        b"km" => Some(1000.0),
-        b"mi" => Some(1609.34),
-        b"ft" => Some(0.3048),
-        _ => None,
-    })?;
+    let named = |name: &[u8]| UNITS.into_iter().find(|unit| name.eq_ignore_ascii_case(unit.name.as_bytes()));
+    let unit = scanner.parsed("m, km, mi or ft", named)?;
 
     scanner.expect("]")?;
-    Ok(Node::Places(field, Circle { center, meters: radius * unit_meters }))
+    Ok(Node::Places(field, Circle { center, meters: radius * unit.meters }, unit))
 }

@@ -3,6 +3,7 @@
 
 mod aggregate;
 mod hybrid;
+mod highlight;
 mod options;
 mod restrictions;
 mod search;

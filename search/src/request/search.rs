@@ -2,6 +2,7 @@
 
 use quorate_keyspace::{Args, CmdError};
 
+use super::highlight::Highlighting;
 use super::options::{self, MAX_RESULTS, Projection, Selection};
 use super::restrictions::Restriction;
 use crate::row::Direction;
@@ -20,6 +21,7 @@ pub(crate) enum Returned {
 pub(crate) struct Search {
     pub(crate) selection: Selection,
     pub(crate) returned: Returned,
+    pub(crate) highlighting: Highlighting,
     /// `WITHSCORES`
     pub(crate) has_scores: bool,
     /// `WITHPAYLOADS`. No document has one, so it adds a null.
@@ -37,6 +39,7 @@ impl Search {
         let mut search = Self {
             selection: Selection::of_query(args.next()?),
             returned: Returned::All,
+            highlighting: Highlighting::default(),
             has_scores: false,
             has_payloads: false,
             has_sort_keys: false,
@@ -63,6 +66,10 @@ impl Search {
                 let projections = options::projections(args, "RETURN")?;
                 has_content &= !projections.is_empty();
                 search.returned = Returned::These(projections);
+            } else if args.keyword("highlight") {
+                search.highlighting.parse_highlight(args)?;
+            } else if args.keyword("summarize") {
+                search.highlighting.parse_summarize(args)?;
             } else if args.keyword("sortby") {
                 let name = options::property(options::value(args, "SORTBY")?);
                 if search.sort.replace((name, options::direction(args))).is_some() {

@@ -12,9 +12,10 @@ use crate::content::{Content, Selector, with_content};
 use crate::expression::KEY;
 use crate::index::Index;
 use crate::index::field::Structure;
+use crate::query::marks::Marker;
 use crate::query::matching::{Distances, Matcher};
 use crate::query::scoring::{Scorer, Scores};
-use crate::query::tree::Query;
+use crate::query::tree::{Node, Query};
 use crate::request::Selection;
 use crate::row::{Rank, Row, field_bytes};
 use crate::value::Value;
@@ -57,7 +58,8 @@ pub(super) struct Matches<'a> {
     view: &'a View,
     budget: &'a Budget<'a>,
     pub(super) documents: RoaringBitmap,
-    scores: Option<Scores>,
+    filter: Node,
+    scores: Scores,
     distances: Distances,
     /// The name of the distance and the count, if the query has a `KNN`.
     nearest: Option<(Vec<u8>, usize)>,
@@ -96,10 +98,7 @@ impl<'a> Matches<'a> {
         }
 
         let scorer = if scoring == Scoring::Needed { selection.scorer } else { Scorer::Constant };
-        let mut scores = matcher.scores(&query.filter, scorer, &documents)?;
-        if scorer == Scorer::NormalizedBm25 {
-            scores.iter_mut().for_each(normalize);
-        }
+        let scores = matcher.scores(&query, scorer, &documents)?;
         if scoring == Scoring::Needed {
             budget.end_stage("Scorer", documents.len());
         }
@@ -111,6 +110,7 @@ impl<'a> Matches<'a> {
             view,
             budget,
             documents,
+            filter: query.filter,
             scores,
             distances: matcher.into_distances(),
             nearest,
@@ -130,12 +130,14 @@ impl<'a> Matches<'a> {
 
     pub(super) fn rank(&self, number: u32, sort_value: Value) -> Rank<&'a [u8]> {
         let entry = self.index.documents.entry(number);
-        let score = match &self.scores {
-            Some(scores) => scores.get(&number).copied().unwrap_or(0.0),
-            None => self.index.definition.score,
-        };
+        let score = self.scores.of(self.index, number);
         let distance = self.nearest.as_ref().and_then(|(name, _)| self.distances.get(name)?.get(&number).copied());
         Rank { sort_value, score, distance: distance.unwrap_or(0.0), revision: entry.revision, key: &entry.key }
+    }
+
+    /// Finds the matching words in the texts of some of the documents.
+    pub(super) fn marker(&self, documents: &RoaringBitmap) -> Result<Marker<'_>, CmdError> {
+        Marker::new(&Matcher::new(self.index, self.view, self.budget), &self.filter, documents)
     }
 
     /// A column for each distance that the query has named.
@@ -231,12 +233,6 @@ impl<'a> Matches<'a> {
             })
         })
     }
-}
-
-/// Divides scores by the best of them.
-fn normalize(scores: &mut Scores) {
-    let best = scores.values().copied().fold(f64::MIN_POSITIVE, f64::max);
-    scores.values_mut().for_each(|score| *score /= best);
 }
 
 /// Charges a query for the largest row that it has been building. It pays separately for the rows that it keeps.

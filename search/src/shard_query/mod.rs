@@ -2,6 +2,7 @@
 
 mod aggregate;
 mod hybrid;
+mod highlight;
 mod matches;
 mod search;
 mod selection;

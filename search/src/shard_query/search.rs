@@ -2,6 +2,7 @@
 
 use quorate_keyspace::{CmdError, View};
 
+use super::highlight::Styles;
 use super::matches::{Column, Matches, Origin, RowMemory, Scoring};
 use crate::answer::Answer;
 use crate::budget::Budget;
@@ -25,6 +26,10 @@ pub(super) fn answer(index: &Index, view: &View, search: &Search, budget: &Budge
     // The rows before the offset need no content, unless those of other shards can come before them.
     let first_shown = if matches.is_whole() { search.offset } else { 0 };
 
+    let styles = Styles::new(search, &index.definition, budget)?;
+    let shown = best.iter().skip(first_shown).map(|(_, number)| *number);
+    let marker = (!styles.is_empty()).then(|| matches.marker(&shown.collect())).transpose()?;
+
     let columns = columns(&matches, search);
     let mut memory = RowMemory::new(budget);
     let mut rows = Vec::new();
@@ -38,6 +43,9 @@ pub(super) fn answer(index: &Index, view: &View, search: &Search, budget: &Budge
             }
             if matches!(search.returned, Returned::All) {
                 matches.add_content(number, &mut row, &mut memory)?;
+            }
+            if let Some(marker) = &marker {
+                styles.apply(marker, number, &mut row, budget)?;
             }
         }
         budget.reserve(row.bytes())?;

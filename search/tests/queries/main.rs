@@ -3,11 +3,15 @@
 mod aggregations;
 mod definitions;
 mod expressions;
+mod grammar;
+mod highlights;
 mod hybrid;
 mod limits;
 mod options;
+mod positions;
 mod random;
 mod replica;
+mod scores;
 mod sharing;
 mod syntax;
 mod vectors;

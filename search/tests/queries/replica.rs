@@ -118,6 +118,12 @@ impl Replica {
         Ok(flatten(out.bytes()))
     }
 
+    /// The reply or the error of FT.SEARCH, as one line. The query may have single quotes.
+    pub fn search(&mut self, index: &str, query: &str, options: &str) -> String {
+        let command = [words(&format!("FT.SEARCH {index}")), vec![query.into()], words(options)].concat();
+        self.query_within(&command, &NoLimits).map_or_else(|error| format!("-{error}"), |reply| reply.join(" "))
+    }
+
     /// The reply or the error, as one line.
     pub fn ask(&mut self, command: &str) -> String {
         self.query_within(&words(command), &NoLimits).map_or_else(|error| format!("-{error}"), |reply| reply.join(" "))

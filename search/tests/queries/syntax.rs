@@ -69,7 +69,7 @@ fn errors_name_their_position() {
     }
 
     assert_eq!(replica.ask("FT.SEARCH shop * LIMIT 1 1000000"), "-LIMIT exceeds maximum of 1000000");
-    assert!(replica.ask("FT.SEARCH shop * HIGHLIGHT").contains("HIGHLIGHT is not supported"));
+    assert!(replica.ask("FT.SEARCH shop * EXPANDER x").contains("EXPANDER is not supported"));
 }
 
 #[test]
