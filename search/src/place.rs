@@ -63,13 +63,27 @@ impl Circle {
     }
 }
 
+/// A unit of length.
+#[derive(Clone, Copy)]
+pub(crate) struct Unit {
+    pub(crate) name: &'static str,
+    pub(crate) meters: f64,
+}
+
+impl Unit {
+    const ALL: [Self; 4] = [
+        Self { name: "m", meters: 1.0 },
+        Self { name: "km", meters: 1000.0 },
+        Self { name: "mi", meters: 1609.34 },
+        Self { name: "ft", meters: 0.3048 },
+    ];
+
+    pub(crate) fn named(name: &[u8]) -> Option<Self> {
+        Self::ALL.into_iter().find(|unit| name.eq_ignore_ascii_case(unit.name.as_bytes()))
+    }
+}
+
 /// The meters in a unit of length.
 pub(crate) fn meters_in(unit: &[u8]) -> Option<f64> {
-    match unit.to_ascii_lowercase().as_slice() {
-        b"m" => Some(1.0),
-        b"km" => Some(1000.0),
-        b"mi" => Some(1609.34),
-        b"ft" => Some(0.3048),
-        _ => None,
-    }
+    Unit::named(unit).map(|unit| unit.meters)
 }

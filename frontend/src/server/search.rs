@@ -36,6 +36,20 @@ const PARAMS: Arg = Arg::block("params", PAIRS).token("PARAMS").optional();
 const TIMEOUT: Arg = Arg::int("milliseconds").token("TIMEOUT").optional();
 const DIALECT: Arg = Arg::int("dialect").token("DIALECT").optional();
 
+const TEXT_FIELDS: Arg = Arg::block("fields", FIELDS).token("FIELDS").optional();
+const SUMMARY: &[Arg] = &[
+    Arg::word("summarize", "SUMMARIZE"),
+    TEXT_FIELDS,
+    Arg::int("fragments").token("FRAGS").optional(),
+    Arg::int("words").token("LEN").optional(),
+    Arg::string("separator").token("SEPARATOR").optional(),
+];
+const HIGHLIGHT: &[Arg] = &[
+    Arg::word("highlight", "HIGHLIGHT"),
+    TEXT_FIELDS,
+    Arg::block("tags", &[Arg::string("opening"), Arg::string("closing")]).token("TAGS").optional(),
+];
+
 const SEARCH_ARGS: &[Arg] = &[
     INDEX,
     QUERY,
@@ -47,6 +61,8 @@ const SEARCH_ARGS: &[Arg] = &[
     Arg::block("geofilter", CIRCLE).token("GEOFILTER").optional().multiple(),
     Arg::block("inkeys", &[COUNT, Arg::string("key").multiple()]).token("INKEYS").optional(),
     Arg::block("return", FIELDS).token("RETURN").optional(),
+    Arg::block("summarize", SUMMARY).optional(),
+    Arg::block("highlight", HIGHLIGHT).optional(),
     Arg::int("slop").token("SLOP").optional(),
     Arg::word("inorder", "INORDER").optional(),
     SCORER,
@@ -56,6 +72,8 @@ const SEARCH_ARGS: &[Arg] = &[
     TIMEOUT,
     DIALECT,
 ];
+
+const EXPLAIN_ARGS: &[Arg] = &[INDEX, QUERY, VERBATIM, PARAMS, DIALECT];
 
 const REDUCER: &[Arg] = &[
     Arg::string("function").token("REDUCE"),
@@ -147,6 +165,28 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[
             arity: -3,
             args: AGGREGATE_ARGS,
             ..READS
+        },
+    ),
+    row(
+        SessionOp::Query,
+        Meta {
+            name: "ft.explain",
+            summary: "Returns the tree of a query as one text.",
+            complexity: "O(N) for a query of N terms",
+            arity: -3,
+            args: EXPLAIN_ARGS,
+            ..EXTENDED_READS
+        },
+    ),
+    row(
+        SessionOp::Query,
+        Meta {
+            name: "ft.explaincli",
+            summary: "Returns the tree of a query as a list of lines.",
+            complexity: "O(N) for a query of N terms",
+            arity: -3,
+            args: EXPLAIN_ARGS,
+            ..EXTENDED_READS
         },
     ),
     row(

@@ -88,6 +88,9 @@ impl Definition {
         if let Some(filter) = &self.filter {
             line.option("FILTER", filter);
         }
+        if !self.stores_positions {
+            line.push("NOOFFSETS");
+        }
         line.option("LANGUAGE", self.language);
         line.option("SCORE", format_double(self.score));
         if let Some(stopwords) = &self.stopwords {

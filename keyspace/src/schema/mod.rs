@@ -65,6 +65,9 @@ pub struct Definition {
     pub language: &'static str,
     /// The words that it ignores. `None` stands for the default list.
     pub stopwords: Option<Vec<Vec<u8>>>,
+    /// False with `NOOFFSETS`: the index does not store the positions of words.
+    #[doc(hidden)]
+    pub stores_positions: bool,
     /// Its schema.
     pub fields: Vec<Field>,
 }

@@ -88,6 +88,7 @@ impl Definition {
             score: 1.0,
             language: LANGUAGES[0],
             stopwords: None,
+            stores_positions: true,
             fields: Vec::new(),
         };
 
@@ -120,6 +121,7 @@ impl Definition {
                     return Err(unsupported(b"LANGUAGE chinese"));
                 }
             }
+            b"nooffsets" if level >= level::EXTENDED_SEARCH => self.stores_positions = false,
             b"indexall" => _ = value(args, "INDEXALL")?,
             b"filter" if level >= level::EXTENDED_SEARCH => {
                 let text = value(args, "FILTER")?;

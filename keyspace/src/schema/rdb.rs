@@ -170,7 +170,8 @@ impl Reader<'_> {
         self.reject_if(flags & TEMPORARY != 0, "TEMPORARY");
         let aliases = self.repeated(Self::string)?;
 
-        let definition = Definition { name, source, prefixes, filter, score, language, stopwords, fields };
+        let definition =
+            Definition { name, source, prefixes, filter, score, language, stopwords, stores_positions: true, fields };
         let is_valid = Definition::decode(&definition.encode()).is_some();
         self.reject_if(!is_valid && self.unsupported.is_none(), "a definition beyond the limits");
         Some(StoredIndex { definition, aliases, unsupported: self.unsupported.take() })

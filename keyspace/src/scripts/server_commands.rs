@@ -254,6 +254,8 @@ pub const SERVER_COMMANDS: &[&str] = &[
     "ft.aggregate",
     "ft.config",
     "ft.cursor",
+    "ft.explain",
+    "ft.explaincli",
     "ft.hybrid",
     "ft.info",
     "ft.profile",

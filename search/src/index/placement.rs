@@ -34,7 +34,7 @@ impl Index {
     }
 
     fn wants_positions(&self) -> bool {
-        self.texts().next().is_some()
+        self.definition.stores_positions && self.texts().next().is_some()
     }
 
     /// The memory that only saves time. It is not part of [`Index::memory`].

@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use super::pattern::Pattern;
 use crate::index::numbers::Range;
-use crate::place::Circle;
+use crate::place::{Circle, Unit};
 
 /// The memory of a term in the tree, besides its text.
 pub(super) const TERM_BYTES: usize = 128;
@@ -41,11 +41,16 @@ pub(crate) enum Node {
     Vectors(Box<VectorRange>),
 }
 
-/// The unit in which a query gives a radius.
-#[derive(Clone, Copy)]
-pub(crate) struct Unit {
-    pub(super) name: &'static str,
-    pub(super) meters: f64,
+impl Node {
+    /// Gives all its tags a weight of 0.
+    pub(crate) fn mute_tags(&mut self) {
+        match self {
+            Self::Tags(..) => *self = Self::Weighted(0.0, Box::new(std::mem::replace(self, Self::Nothing))),
+            Self::And(children, _) | Self::Or(children) => children.iter_mut().for_each(Self::mute_tags),
+            Self::Optional(child) | Self::Weighted(_, child) | Self::InFields(_, child) => child.mute_tags(),
+            _ => {}
+        }
+    }
 }
 
 /// How near to each other the words of an intersection have to be.

@@ -6,17 +6,10 @@ use quorate_keyspace::CmdError;
 
 use super::pattern::Pattern;
 use super::scanner::{Scanner, unescape, unescape_punctuation};
-use super::tree::{Node, TERM_BYTES, Unit};
+use super::tree::{Node, TERM_BYTES};
 use crate::budget::Budget;
-use crate::place::{Circle, Place};
+use crate::place::{Circle, Place, Unit};
 use crate::words::lower_case;
-
-const UNITS: [Unit; 4] = [
-    Unit { name: "m", meters: 1.0 },
-    Unit { name: "km", meters: 1000.0 },
-    Unit { name: "mi", meters: 1609.34 },
-    Unit { name: "ft", meters: 0.3048 },
-];
 
 /// Whether a tag field distinguishes upper and lower case.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -130,8 +123,7 @@ pub(super) fn circle(scanner: &mut Scanner<'_>, field: usize) -> Result<Node, Cm
     scanner.take(b",");
     let radius = scanner.magnitude()?;
     scanner.take(b",");
-    let named = |name: &[u8]| UNITS.into_iter().find(|unit| name.eq_ignore_ascii_case(unit.name.as_bytes()));
-    let unit = scanner.parsed("m, km, mi or ft", named)?;
+    let unit = scanner.parsed("m, km, mi or ft", Unit::named)?;
 
     scanner.expect("]")?;
     Ok(Node::Places(field, Circle { center, meters: radius * unit.meters }, unit))

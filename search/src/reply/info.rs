@@ -43,7 +43,7 @@ pub(super) fn write(definition: &Definition, status: &IndexStatus, out: &mut Rep
 
     let mut parts = vec![
         ("index_name", text(&definition.name)),
-        ("index_options", Part::List(Vec::new())),
+        ("index_options", Part::List(Vec::from_iter((!definition.stores_positions).then(|| text("NOOFFSETS"))))),
         ("index_definition", rule(definition)),
         ("attributes", Part::List(definition.fields.iter().map(field).collect())),
         ("num_docs", Part::Count(status.documents)),

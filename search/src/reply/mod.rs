@@ -18,7 +18,7 @@ use crate::aggregate;
 use crate::answer::Answer;
 use crate::budget::Budget;
 use crate::index::status::IndexStatus;
-use crate::request::{Aggregation, Hybrid, Kind, Request, Returned, Search};
+use crate::request::{Aggregation, Explanation, Hybrid, Kind, Request, Returned, Search};
 use crate::row::Row;
 
 /// The result of a request.
@@ -35,6 +35,7 @@ enum Content {
     /// The rows of FT.HYBRID.
     Fused(Rows),
     Info(Box<(Definition, IndexStatus)>),
+    Tree(Vec<u8>, Explanation),
     Tags(Vec<Vec<u8>>),
     Keys(KeyBatch),
 }
@@ -105,6 +106,8 @@ impl Request {
                 answers.iter().for_each(|answer| status.add(&answer.status));
                 Content::Info(Box::new((definition.ok_or_else(|| self.unknown_index())?, status)))
             }
+            // All shards have the same definition, and so the same tree.
+            Kind::Explain(_, form) => Content::Tree(merge_listing(Gathered::of(answers, budget)?).concat(), *form),
             Kind::TagValues(_) => Content::Tags(merge_listing(Gathered::of(answers, budget)?)),
             Kind::Keys => {
                 let definition_digest = answers.first().map_or(0, |answer| answer.definition_digest);
@@ -169,6 +172,12 @@ impl Content {
                 rows.write_fused(milliseconds(elapsed), out);
             }
             Self::Info(info) => info::write(&info.0, &info.1, out),
+            Self::Tree(text, Explanation::Text) => out.bulk(&text),
+            Self::Tree(text, Explanation::Lines) => {
+                let lines = text.split(|byte| *byte == b'\n');
+                out.array(lines.clone().count());
+                lines.for_each(|line| out.bulk(line));
+            }
             Self::Tags(strings) | Self::Keys(KeyBatch { keys: strings, .. }) => {
                 out.set(strings.len());
                 strings.iter().for_each(|string| out.bulk(string));
@@ -232,6 +241,7 @@ impl Outcome {
         let of_content = match &self.content {
             Content::Rows(rows) | Content::Fused(rows) => rows.bytes(),
             Content::Info(info) => size_of_val(&**info) + size_of_val(info.0.fields.as_slice()),
+            Content::Tree(text, _) => text.len(),
             Content::Tags(strings) | Content::Keys(KeyBatch { keys: strings, .. }) => {
                 strings.iter().map(|string| size_of_val(string) + string.len()).sum()
             }

@@ -2,8 +2,8 @@
 //! needs the schema.
 
 mod aggregate;
-mod hybrid;
 mod highlight;
+mod hybrid;
 mod options;
 mod restrictions;
 mod search;
@@ -36,6 +36,8 @@ pub(crate) enum Kind {
     Search(Search),
     Aggregate(Aggregation),
     Hybrid(Box<Hybrid>),
+    /// The tree of a query. The options of FT.SEARCH that do not change the tree are ignored.
+    Explain(Selection, Explanation),
     /// With a timeout, FT.INFO waits for a complete index like a query. Only a session can add one.
     Info {
         timeout_ms: Option<u64>,
@@ -44,6 +46,15 @@ pub(crate) enum Kind {
     TagValues(Vec<u8>),
     /// Some keys of the index, which FT.DROPINDEX deletes.
     Keys,
+}
+
+/// The form of the reply that explains a query.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Explanation {
+    /// FT.EXPLAIN
+    Text,
+    /// FT.EXPLAINCLI
+    Lines,
 }
 
 impl Kind {
@@ -73,6 +84,7 @@ impl Kind {
             Self::Search(search) => Some(&search.selection),
             Self::Aggregate(aggregation) => Some(&aggregation.selection),
             Self::Hybrid(hybrid) => Some(&hybrid.aggregation.selection),
+            Self::Explain(selection, _) => Some(selection),
             Self::Info { .. } | Self::TagValues(_) | Self::Keys => None,
         }
     }
@@ -100,6 +112,8 @@ impl Request {
             b"ft.aggregate" => Kind::Aggregate(Aggregation::parse(&mut args)?),
             b"ft.hybrid" => Kind::Hybrid(Box::new(Hybrid::parse(&mut args)?)),
             b"ft.profile" => Kind::profiled(&mut args)?,
+            b"ft.explain" => Kind::Explain(Search::parse(&mut args)?.selection, Explanation::Text),
+            b"ft.explaincli" => Kind::Explain(Search::parse(&mut args)?.selection, Explanation::Lines),
             b"ft.info" => {
                 let timeout_ms = args.keyword("timeout").then(|| options::count(&mut args, "TIMEOUT")).transpose()?;
                 Kind::Info { timeout_ms: timeout_ms.map(|timeout_ms| timeout_ms as u64) }
@@ -141,7 +155,7 @@ impl Request {
     /// The reply if its index does not exist. Libraries compare these texts, which differ between the commands.
     pub fn unknown_index(&self) -> CmdError {
         match self.kind {
-            Kind::Search(_) | Kind::Aggregate(_) | Kind::Hybrid(_) => {
+            Kind::Search(_) | Kind::Aggregate(_) | Kind::Hybrid(_) | Kind::Explain(..) => {
                 CmdError::new(format!("{}: no such index", CmdError::excerpt(self.index())))
             }
             Kind::Info { .. } => CmdError::fixed("Unknown index name"),
@@ -151,6 +165,6 @@ impl Request {
 
     /// Whether it has to wait for the end of a rescan.
     pub(crate) fn needs_complete_index(&self) -> bool {
-        !matches!(self.kind, Kind::Info { timeout_ms: None })
+        !matches!(self.kind, Kind::Info { timeout_ms: None } | Kind::Explain(..))
     }
 }

@@ -12,7 +12,7 @@ use super::selection::{Resolved, default_dialect};
 use crate::answer::Answer;
 use crate::budget::Budget;
 use crate::index::Index;
-use crate::query::tree::{Knn, Query};
+use crate::query::tree::{Knn, Query, Spelling};
 use crate::request::{DialectNumber, Hybrid, VectorSearch};
 use crate::row::{Best, Rank, Row};
 use crate::value::Value;
@@ -27,7 +27,9 @@ pub(super) fn answer(index: &Index, view: &View, hybrid: &Hybrid, budget: &Budge
     let knn = nearest_of(&hybrid.vectors, field, spec)?;
 
     let text = Resolved { selection: &hybrid.aggregation.selection, dialect };
-    let query = without_knn(text.parse(index, budget)?, "SEARCH")?;
+    let mut query = without_knn(text.parse(index, budget)?, "SEARCH")?;
+    // As in Redis, tags only filter here.
+    query.filter.mute_tags();
     let matches = Matches::of_query(index, view, text, query, Scoring::Needed, budget)?;
     let mut rows = rows_of(&matches, best_texts(&matches, hybrid.window, budget)?, hybrid, budget)?;
 
@@ -61,7 +63,7 @@ fn vector_field<'a>(index: &'a Index, search: &VectorSearch) -> Result<(usize, &
 fn nearest_of(search: &VectorSearch, field: usize, spec: &VectorSpec) -> Result<Knn, CmdError> {
     let vector = elements::decode(spec, &search.vector)
         .map_err(|why| CmdError::new(format!("ERR the vector of the query is invalid: {why}")))?;
-    Ok(Knn { field, vector, count: search.count, ef: search.ef, name: Vec::new() })
+    Ok(Knn { field, vector, count: search.count, ef: search.ef, name: Vec::new(), spelling: Spelling::default() })
 }
 
 fn best_texts<'a>(matches: &Matches<'a>, count: usize, budget: &Budget<'_>) -> Result<Vec<Ranked<'a>>, CmdError> {

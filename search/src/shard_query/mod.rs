@@ -1,8 +1,8 @@
 //! Runs a request in one shard.
 
 mod aggregate;
-mod hybrid;
 mod highlight;
+mod hybrid;
 mod matches;
 mod search;
 mod selection;
@@ -12,11 +12,12 @@ use quorate_keyspace::schema::Definition;
 use quorate_keyspace::{CmdError, View};
 use xxhash_rust::xxh3::xxh3_64;
 
-use self::selection::default_dialect;
+use self::selection::{Resolved, default_dialect};
 use crate::answer::Answer;
 use crate::budget::Budget;
 use crate::index::Index;
 use crate::index::field::Structure;
+use crate::query::explain::explain;
 use crate::request::{DialectNumber, Kind, Request};
 use crate::row::{Rank, Row};
 
@@ -35,6 +36,10 @@ pub(crate) fn answer(index: &Index, view: &View, request: &Request, budget: &Bud
         Kind::Search(search) => search::answer(index, view, search, budget)?,
         Kind::Aggregate(aggregation) => aggregate::answer(index, view, aggregation, budget)?,
         Kind::Hybrid(hybrid) => hybrid::answer(index, view, hybrid, budget)?,
+        Kind::Explain(selection, _) => {
+            let query = Resolved::new(selection, view).parse(index, budget)?;
+            listing(std::iter::once(explain(&query, &index.definition, budget)?.as_bytes()), budget)?
+        }
         Kind::Info { .. } => {
             Answer { definition: index.encoded.to_vec(), status: index.status(buckets), ..Answer::default() }
         }

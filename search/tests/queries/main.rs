@@ -2,6 +2,7 @@
 
 mod aggregations;
 mod definitions;
+mod explanations;
 mod expressions;
 mod grammar;
 mod highlights;

@@ -76,6 +76,18 @@ fn a_phrase_costs_little_more_than_its_words() {
 }
 
 #[test]
+fn an_index_with_nooffsets_finds_phrases_without_positions() {
+    let mut replica =
+        Replica::with(&["FT.CREATE i NOOFFSETS SCHEMA t TEXT", "HSET a t 'red fox'", "HSET b t 'fox red'"]);
+    replica.write(&words(&format!("HSET c t '{}'", "word ".repeat(10_000))));
+    replica.write(&words("FT.ALTER i SCHEMA ADD u TEXT"));
+
+    assert_eq!(replica.search("i", "\"red fox\"", "NOCONTENT"), "1 a");
+    assert!(replica.indexes.spare_bytes() < 1000 && !replica.indexes.can_restore_positions());
+    assert!(replica.ask("FT.INFO i").contains("index_options NOOFFSETS"));
+}
+
+#[test]
 fn words_are_near_only_within_one_field() {
     let mut replica = Replica::with(&[
         "FT.CREATE i ON JSON SCHEMA $.t[*] AS t TEXT $.u AS u TEXT",

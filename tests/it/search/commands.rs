@@ -237,7 +237,7 @@ fn a_costly_query_ends_at_its_timeout_without_a_partial_result() {
     // On a busy machine, indexing these texts can take longer than the default timeout.
     assert_eq!(text(&conn.cmd("FT.SEARCH items alpha LIMIT 0 0 TIMEOUT 60000").unwrap()), "1000");
 
-    // Every document has these words, but none has the phrase. So the query reads all texts.
+    // Every document has these words, but none has the phrase. So the query reads all their positions.
     let reply = conn.call(&["FT.SEARCH", "items", "\"alpha gamma beta\"", "TIMEOUT", "1"]).unwrap();
     assert!(reply.error().is_some_and(|error| error.to_lowercase().contains("timeout")), "{reply:?}");
     assert_eq!(count(&mut conn, "gamma"), 1000);

@@ -7,3 +7,4 @@ mod helpers;
 mod indexer;
 mod replies;
 mod storage;
+mod texts;

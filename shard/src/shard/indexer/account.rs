@@ -20,17 +20,24 @@ const LEAST_ROOM: u64 = 16 << 20;
 /// The assumed growth of the indexes by one document of a large step.
 const DOCUMENT_BYTES: u64 = 1 << 20;
 
+/// The positions of words are kept while they fit this many times into the room of the indexes. They are restored only
+/// with twice that room, so that they do not come and go.
+const ROOM_FOR_POSITIONS: u64 = 2;
+/// A step restores positions for about this long.
+const RESTORE_MS: usize = 2;
+
 /// Invariant: only the holder of the indexer's exclusive lock records memory.
 pub(super) struct Account {
     metrics: Arc<Metrics>,
-    wasted: Charge,
+    /// The memory that counts towards no limit: of removed documents, and of the positions of words.
+    uncounted: Charge,
     pause: Mutex<Option<IndexShortage>>,
 }
 
 impl Account {
     /// `metrics` are those of the replica.
     pub(super) fn new(metrics: Arc<Metrics>) -> Self {
-        Self { wasted: metrics.local.work_charge(Purpose::Indexing), metrics, pause: Mutex::default() }
+        Self { uncounted: metrics.local.work_charge(Purpose::Indexing), metrics, pause: Mutex::default() }
     }
 
     /// Records the size of the indexes, and returns their memory.
@@ -41,8 +48,27 @@ impl Account {
         // In this order, the first documents of a cache never seem to exceed the limit with nothing to evict.
         self.metrics.note_documents(documents.all, documents.with_ttl);
         self.metrics.note_indexes(memory.used);
-        self.wasted.set(memory.wasted as usize);
+        self.uncounted.set((memory.wasted + indexes.spare_bytes()) as usize);
         memory
+    }
+
+    fn has_room_for_positions(&self, indexes: &Indexes, times: u64) -> bool {
+        let fits = indexes.bytes_for_positions().saturating_mul(times) <= self.metrics.index_room();
+        fits && !self.metrics.is_index_memory_short()
+    }
+
+    /// Frees the positions of words if memory is short. Phrases only get slower without them.
+    pub(super) fn limit_positions(&self, indexes: &mut Indexes) {
+        if !self.has_room_for_positions(indexes, ROOM_FOR_POSITIONS) {
+            indexes.give_up_positions();
+        }
+    }
+
+    /// Restores some of the positions that were given up, if memory is plentiful. The indexes must equal the view.
+    pub(super) fn restore_positions(&self, indexes: &mut Indexes, view: &View) {
+        if indexes.can_restore_positions() && self.has_room_for_positions(indexes, 2 * ROOM_FOR_POSITIONS) {
+            indexes.restore_positions(view, RESTORE_MS);
+        }
     }
 
     /// How soon the indexes free the memory of removed documents.
@@ -86,6 +112,7 @@ impl Account {
                 return;
             }
 
+            self.limit_positions(indexes);
             let memory = self.note(indexes);
             if let Some(shortage) = self.metrics.index_shortage().filter(|_| memory.used > before) {
                 *self.pause.lock() = Some(shortage);

@@ -34,6 +34,7 @@ impl Indexer {
             return StepProgress::NewPrefixes(prefixes);
         }
 
+        self.account.restore_positions(indexes, &changes.view);
         let view = match after {
             AfterStep::Nothing => None,
             AfterStep::Queries => Some(Box::new(changes.view)),
@@ -49,6 +50,7 @@ impl Indexer {
             }
         };
 
+        self.account.limit_positions(indexes);
         indexes.compact(self.account.compaction());
         StepProgress::Done(view)
     }
