@@ -1,7 +1,8 @@
 //! The documents of an index, and their numbers.
 //!
-//! A document gets the next number whenever it changes, so the structures of the fields only ever append. Its old
-//! number becomes *dead*: queries ignore it, and the next compaction removes it from those structures.
+//! A document gets the next number when it changes, so the structures of the fields only append. Its old number
+//! becomes *dead*: queries ignore it, and the next compaction removes it from those structures. `fingerprint.rs` has
+//! the exception.
 //!
 //! Documents share words, so only a compaction shows how much memory the dead ones took. Until then, their *weight*
 //! estimates their part: the number of their words, tags and other values.
@@ -166,6 +167,27 @@ impl Documents {
         self.weights.all += u64::from(entry.weight);
         self.numbers.insert(entry.key.clone(), number);
         growth::push(&mut self.entries, entry);
+    }
+
+    /// Records a new version of a document that keeps its number.
+    pub(super) fn revise(&mut self, number: u32, document: &Document<'_>, bucket: u8) {
+        self.confirm(number, bucket);
+        let entry = &mut self.entries[number as usize];
+        entry.revision = document.revision();
+
+        let expiry_ms = document.next_expiry_ms().unwrap_or(NEVER);
+        if expiry_ms != entry.expiry_ms {
+            self.expiries.remove(&(entry.expiry_ms, number));
+            self.expiries.extend((expiry_ms != NEVER).then_some((expiry_ms, number)));
+            entry.expiry_ms = expiry_ms;
+        }
+
+        entry.has_ttl = document.has_ttl();
+        if entry.has_ttl {
+            self.with_ttl.insert(number);
+        } else {
+            self.with_ttl.remove(number);
+        }
     }
 
     pub(super) fn remove(&mut self, number: u32) {

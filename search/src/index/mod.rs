@@ -2,6 +2,7 @@
 
 pub(crate) mod documents;
 pub(crate) mod field;
+mod fingerprint;
 pub(crate) mod numbers;
 mod placement;
 pub(crate) mod positions;
@@ -24,7 +25,8 @@ use quorate_keyspace::schema::{Definition, Field, FieldKind};
 use quorate_keyspace::{ALL_BUCKETS, Buckets, CmdError, Document, View};
 
 use self::documents::{Documents, Entry, Indexed, Weights};
-use self::field::{FieldIndex, Insertion};
+use self::field::{FieldIndex, Insertion, Structure};
+use self::fingerprint::Fingerprints;
 use self::placement::TEXT_BYTES_PER_UNIT;
 use self::rescan::Rescan;
 use self::tally::Tally;
@@ -49,6 +51,7 @@ pub(crate) struct Index {
     pub(crate) fields: Vec<FieldIndex>,
     /// Queries cannot use the index while this is set.
     pub(crate) rescan: Option<Rescan>,
+    fingerprints: Fingerprints,
     /// The live documents below this number have stored positions.
     positioned_end: u32,
     /// The key of the last document that could not be indexed, and why.
@@ -80,6 +83,7 @@ impl Index {
             encoded,
             documents: Documents::default(),
             rescan: None,
+            fingerprints: Fingerprints::default(),
             positioned_end: 0,
             last_failure: None,
         };
@@ -135,6 +139,43 @@ impl Index {
         }
     }
 
+    /// Adds a document with the next number, in place of its `former` version. Returns the work.
+    fn add(&mut self, mut entry: Entry, former: Option<u32>, all_values: &[Values<'_>]) -> usize {
+        let document = self.documents.next_number();
+        let positioning = self.positioning();
+        let mut insertion =
+            Insertion { document, former, language: &self.language, positioning, tally: Tally::default() };
+
+        let mut work = 0;
+        for ((field, structure), values) in self.definition.fields.iter().zip(&mut self.fields).zip(all_values) {
+            entry.weight += structure.insert(field, values, &mut insertion) as u32;
+            work += work_of(field, values);
+        }
+        entry.words = insertion.tally.length;
+        entry.top_frequency = insertion.tally.top_frequency();
+
+        if positioning == Positioning::Stored {
+            self.positioned_end = document + 1;
+        }
+        former.inspect(|former| self.remove(*former));
+        self.documents.push(entry, Indexed::Yes);
+        work
+    }
+
+    /// Follows a version of a document that differs only in its single numbers. Returns the work.
+    fn replace_numbers(&mut self, document: u32, all_values: &[Values<'_>]) -> usize {
+        let mut work = 0;
+        for ((field, index), values) in self.definition.fields.iter().zip(&mut self.fields).zip(all_values) {
+            if let (Structure::Numbers(index), Values::Numbers(numbers)) = (&mut index.structure, values)
+                && let [number] = numbers[..]
+            {
+                index.replace(document, number);
+            }
+            work += work_of(field, values);
+        }
+        work
+    }
+
     fn remove(&mut self, number: u32) {
         self.fields.iter_mut().for_each(|field| field.remove(number));
         self.documents.remove(number);
@@ -151,6 +192,7 @@ impl Index {
         let is_worthwhile = dead * parts >= all && dead >= MIN_DEAD_WEIGHT.min(all).max(1);
         if is_worthwhile {
             let renumbering = self.documents.compact();
+            self.fingerprints.compact(&renumbering);
             self.positioned_end = renumbering.count_below(self.positioned_end);
             self.fields.iter_mut().for_each(|field| field.compact(&renumbering));
         }
@@ -215,45 +257,30 @@ impl Update<'_> {
             return self.index.definition.filter.as_ref().map_or(0, Vec::len);
         }
 
-        let key = document.key();
-        let mut entry = Entry::new(document, self.bucket_of(key));
+        let bucket = self.bucket_of(document.key());
         let index = &mut *self.index;
         let selectors = self.selectors.get_or_insert_with(|| Selector::of_fields(&index.definition));
-        let number = index.documents.next_number();
-        let positioning = index.positioning();
 
-        let inserted = with_content(document, |content| {
-            let fields = &index.definition.fields;
-            let all_values = read_values(content, fields, selectors, &index.language)?;
+        with_content(document, |content| {
+            let all_values = match read_values(content, &index.definition.fields, selectors, &index.language) {
+                Ok(all_values) => all_values,
+                Err(why) => {
+                    former.inspect(|former| index.remove(*former));
+                    index.last_failure = Some((document.key().to_vec(), why));
+                    index.documents.push(Entry::new(document, bucket), Indexed::Failed);
+                    return index.fields.len();
+                }
+            };
 
-            let mut insertion =
-                Insertion { document: number, former, language: &index.language, positioning, tally: Tally::default() };
-            let mut work = 0;
-            for ((field, structure), values) in fields.iter().zip(&mut index.fields).zip(&all_values) {
-                entry.weight += structure.insert(field, values, &mut insertion) as u32;
-                work += work_of(field, values);
+            let fingerprint = index.fingerprints.compute(&all_values);
+            if let Some(number) = former.filter(|number| index.fingerprints.is_that_of(*number, fingerprint)) {
+                index.documents.revise(number, document, bucket);
+                return index.replace_numbers(number, &all_values);
             }
 
-            entry.words = insertion.tally.length;
-            entry.top_frequency = insertion.tally.top_frequency();
-            Ok(work)
-        });
-
-        if positioning == Positioning::Stored {
-            index.positioned_end = number + 1;
-        }
-        former.inspect(|former| index.remove(*former));
-        match inserted {
-            Ok(work) => {
-                index.documents.push(entry, Indexed::Yes);
-                work
-            }
-            Err(why) => {
-                index.last_failure = Some((key.to_vec(), why));
-                index.documents.push(entry, Indexed::Failed);
-                index.fields.len()
-            }
-        }
+            index.fingerprints.push(index.documents.next_number(), fingerprint);
+            index.add(Entry::new(document, bucket), former, &all_values)
+        })
     }
 }
 

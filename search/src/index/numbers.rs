@@ -71,6 +71,15 @@ impl NumberIndex {
         self.values.extend(numbers.iter().map(|number| (ordered(*number), document)));
     }
 
+    /// Changes the only value of a document.
+    pub(super) fn replace(&mut self, document: u32, number: f64) {
+        let former = std::mem::replace(&mut self.column[document as usize], number);
+        if ordered(former) != ordered(number) {
+            self.values.remove(&(ordered(former), document));
+            self.values.insert((ordered(number), document));
+        }
+    }
+
     pub(crate) fn first_value(&self, document: u32) -> Option<f64> {
         self.column.get(document as usize).copied().filter(|number| !number.is_nan())
     }

@@ -39,7 +39,7 @@ impl Index {
 
     /// The memory that only saves time. It is not part of [`Index::memory`].
     pub(crate) fn spare_bytes(&self) -> u64 {
-        self.texts().map(|text| text.spare_bytes() as u64).sum()
+        (self.fingerprints.bytes() + self.texts().map(TextIndex::spare_bytes).sum::<usize>()) as u64
     }
 
     /// The estimated memory of the positions of all documents, whether or not they are stored.

@@ -72,6 +72,7 @@ impl Index {
     /// Begins a rescan that indexes every document again, even if its revision is the same.
     pub(crate) fn begin_rebuild(&mut self) {
         self.documents.forget_revisions();
+        self.fingerprints.forget();
         self.begin_rescan(ALL_BUCKETS);
     }
 

@@ -12,6 +12,7 @@ mod options;
 mod positions;
 mod random;
 mod replica;
+mod revisions;
 mod scores;
 mod sharing;
 mod syntax;

@@ -68,7 +68,7 @@ fn a_phrase_costs_little_more_than_its_words() {
 
     replica.indexes.give_up_positions();
     assert!(work_of(replica, "\"w1 w2\"") > 5 * of_phrase);
-    assert!(replica.indexes.spare_bytes() < spare_bytes / 50);
+    assert!(replica.indexes.spare_bytes() < spare_bytes / 10);
     assert_eq!(replica.indexes.memory(), memory, "positions count towards no limit");
 
     restore_positions(replica);

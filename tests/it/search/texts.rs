@@ -64,7 +64,7 @@ fn positions_yield_to_the_limit_of_indexes_and_come_back() {
     };
     assert!(step(&mut conn) >= all_positions);
 
-    run(member, "tenant set cache --index-memory 200kb");
+    run(member, "tenant set cache --index-memory 1mb");
     assert!((0..100).any(|_| step(&mut conn) < all_positions / 10));
     assert_eq!(conn.info("stats", "evicted_keys"), "0");
 
