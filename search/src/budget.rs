@@ -7,7 +7,7 @@ use std::time::Duration;
 use quorate_keyspace::CmdError;
 
 /// A query asks after this much work. One unit is a look at one document or term, or takes about as long.
-const CHECK_EVERY: usize = 4096;
+pub(crate) const CHECK_EVERY: usize = 4096;
 /// Reading or copying this many bytes is one unit of work.
 const BYTES_PER_UNIT: usize = 64;
 /// It reserves memory in pieces of at least this size.
@@ -61,6 +61,11 @@ impl<'a> Budget<'a> {
     /// A budget for work that limits itself.
     pub fn unlimited() -> Budget<'static> {
         Budget::new(&Unlimited)
+    }
+
+    /// The work since it last asked its limits.
+    pub(crate) fn unchecked_work(&self) -> usize {
+        self.unchecked_work.get()
     }
 
     /// Makes [`Budget::end_stage`] record the stages.

@@ -15,7 +15,7 @@ pub(crate) use self::groups::Grouping;
 use self::groups::Groups;
 pub(crate) use self::reducers::{Reducer, ReducerKind};
 use crate::budget::Budget;
-use crate::expression::{Evaluator, Expression, MissingOperand};
+use crate::expression::{Evaluator, Expression, MATCHED_TERMS, MissingOperand};
 use crate::row::Row;
 
 #[derive(Debug)]
@@ -96,7 +96,7 @@ pub(crate) fn finish(
     }
 }
 
-/// Runs steps on the rows of all shards. `total` becomes the number of rows before the last limit.
+/// Runs the last steps on the rows of all shards. `total` becomes the number of rows before the last limit.
 pub(crate) fn run(
     steps: &[Step],
     mut rows: Vec<Row>,
@@ -131,5 +131,7 @@ pub(crate) fn run(
         }
         budget.end_stage(step.stage(), rows.len() as u64);
     }
+
+    rows.iter_mut().for_each(|row| row.fields.retain(|(name, _)| name != MATCHED_TERMS));
     Ok(rows)
 }

@@ -6,7 +6,7 @@ use quorate_keyspace::CmdError;
 use quorate_keyspace::schema::{Definition, Source};
 
 use super::{Grouping, Step};
-use crate::expression::KEY;
+use crate::expression::{KEY, MATCHED_TERMS};
 
 /// The names that rows have before the first step.
 pub(crate) struct Loaded<'a> {
@@ -30,14 +30,14 @@ pub(crate) fn implied<'a>(
 
     for step in steps {
         for name in names_in(step) {
-            if known.contains(name) {
+            if known.contains(name) || name == MATCHED_TERMS && !has_documents {
                 continue;
             }
             // As in Redis, an expression reads only sortable fields of its own accord.
             let field = definition.position_of(name).map(|at| &definition.fields[at]);
             let is_in_schema = field.is_some_and(|field| field.is_sortable || !step.concerns_single_rows());
             let is_in_hash = loaded.has_all && definition.source == Source::Hash;
-            if !(has_documents && (is_in_schema || is_in_hash || name == KEY)) {
+            if !(has_documents && (is_in_schema || is_in_hash || name == KEY || name == MATCHED_TERMS)) {
                 return Err(unknown_property(step, name));
             }
             known.insert(name);

@@ -7,7 +7,7 @@ use quorate_keyspace::CmdError;
 use quorate_keyspace::schema::Definition;
 
 use super::{Evaluator, Expression, KEY, MissingOperand, parse};
-use crate::budget::{Budget, Limits};
+use crate::budget::{Budget, CHECK_EVERY, Limits};
 use crate::content::{Content, Selector};
 use crate::value::Value;
 
@@ -20,6 +20,12 @@ pub(crate) struct DocumentFilter {
     expression: Expression,
     /// The properties that it reads.
     selectors: Vec<(Vec<u8>, Selector)>,
+}
+
+pub(crate) struct Verdict {
+    pub(crate) is_accepted: bool,
+    /// In the units of a budget.
+    pub(crate) work: usize,
 }
 
 impl DocumentFilter {
@@ -37,9 +43,11 @@ impl DocumentFilter {
     }
 
     /// As in Redis, an error in the expression excludes the document.
-    pub(crate) fn accepts(&self, key: &[u8], content: &Content<'_>) -> bool {
+    pub(crate) fn judge(&self, key: &[u8], content: &Content<'_>) -> Verdict {
         let limits = FilterLimits::default();
-        self.evaluate(key, content, &Budget::new(&limits)).unwrap_or(false)
+        let budget = Budget::new(&limits);
+        let is_accepted = self.evaluate(key, content, &budget).unwrap_or(false);
+        Verdict { is_accepted, work: limits.checks.get() * CHECK_EVERY + budget.unchecked_work() }
     }
 
     fn evaluate(&self, key: &[u8], content: &Content<'_>, budget: &Budget<'_>) -> Result<bool, CmdError> {

@@ -57,7 +57,9 @@ pub(super) fn call(function: Function, values: &[Cow<'_, Value>], budget: &Budge
         }
         Function::ParseTime => number_or_null(times::parse(text(0)?, text(1)?)),
         Function::GeoDistance => Value::Number(distance(values).unwrap_or(f64::NAN)),
-        Function::Exists | Function::Case => unreachable!("the evaluator decides which of their arguments it needs"),
+        Function::Exists | Function::Case | Function::MatchedTerms => {
+            unreachable!("the evaluator computes these itself")
+        }
     })
 }
 

@@ -10,13 +10,16 @@ use std::cmp::Ordering;
 
 use quorate_keyspace::CmdError;
 use quorate_keyspace::schema::expression::{Arithmetic, Comparison, Function, Operator};
-pub(crate) use quorate_keyspace::schema::expression::{Expression, parse};
+pub(crate) use quorate_keyspace::schema::expression::{Expression, MATCHED_TERMS, parse};
 
 use crate::budget::Budget;
 use crate::value::Value;
 
 /// The name of a document's key among its properties.
 pub(crate) const KEY: &[u8] = b"__key";
+
+/// Maximum number of the terms that `matched_terms` returns, as in Redis.
+pub(crate) const MAX_MATCHED_TERMS: usize = 100;
 
 /// What a missing property does as the operand of a comparison, of `&&` or of `||`.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -62,14 +65,18 @@ impl<'a> Evaluator<'a> {
         self.operand(expression)?.required()
     }
 
+    fn property(&self, name: &[u8]) -> Option<&'a Value> {
+        self.properties.iter().find(|(own, _)| own == name).map(|(_, value)| value)
+    }
+
     fn operand(&self, expression: &'a Expression) -> Result<Operand<'a>, CmdError> {
         let computed = |value: Value| Operand::Value(Cow::Owned(value));
         let operand = match expression {
             Expression::Null => computed(Value::Null),
             Expression::Number(number) => computed(Value::Number(*number)),
             Expression::Text(text) => computed(Value::Text(text.clone())),
-            Expression::Property(name) => match self.properties.iter().find(|(own, _)| own == name) {
-                Some((_, value)) => Operand::Value(Cow::Borrowed(value)),
+            Expression::Property(name) => match self.property(name) {
+                Some(value) => Operand::Value(Cow::Borrowed(value)),
                 None => Operand::Missing(name),
             },
             Expression::Not(inner) => Operand::of_bool(!self.value(inner)?.is_true()),
@@ -95,6 +102,7 @@ impl<'a> Evaluator<'a> {
             (Function::Case, [condition, then, otherwise]) => {
                 self.operand(if self.value(condition)?.is_true() { then } else { otherwise })
             }
+            (Function::MatchedTerms, _) => Ok(Operand::Value(Cow::Owned(self.matched_terms(arguments.first())?))),
             _ => {
                 let mut values = Vec::with_capacity(arguments.len());
                 let mut computed_bytes = 0;
@@ -107,6 +115,17 @@ impl<'a> Evaluator<'a> {
                 Ok(Operand::Value(Cow::Owned(functions::call(function, &values, self.budget)?)))
             }
         }
+    }
+
+    /// Null for a group, and for a document that has matched through no term. An invalid maximum is ignored.
+    fn matched_terms(&self, most: Option<&'a Expression>) -> Result<Value, CmdError> {
+        let most = most.map(|most| self.value(most)).transpose()?.and_then(|most| most.to_number());
+        let most = most.filter(|most| *most >= 1.0).map_or(MAX_MATCHED_TERMS, |most| most as usize);
+
+        Ok(match self.property(MATCHED_TERMS) {
+            Some(Value::List(terms)) if !terms.is_empty() => Value::List(terms.iter().take(most).cloned().collect()),
+            _ => Value::Null,
+        })
     }
 
     /// `&&` and `||` evaluate their right operand only if they need it.

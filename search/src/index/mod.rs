@@ -233,9 +233,19 @@ impl Update<'_> {
         (self.view.slot_of(key) / BUCKET_SLOTS) as u8
     }
 
-    fn passes_filter(&self, document: &Document<'_>) -> bool {
-        let filter = self.filter.get_or_init(|| DocumentFilter::of(&self.index.definition));
-        filter.as_ref().is_none_or(|filter| with_content(document, |content| filter.accepts(document.key(), content)))
+    /// Indexes a document in place of its `former` version, if it passes the filter. Returns the work, in about tenths
+    /// of a microsecond.
+    fn insert(&mut self, document: &Document<'_>, former: Option<u32>) -> usize {
+        let Some(filter) = self.filter.get_or_init(|| DocumentFilter::of(&self.index.definition)) else {
+            return self.insert_values(document, former);
+        };
+
+        let verdict = with_content(document, |content| filter.judge(document.key(), content));
+        if !verdict.is_accepted {
+            self.exclude(document, former);
+            return verdict.work;
+        }
+        verdict.work + self.insert_values(document, former)
     }
 
     /// Leaves out a document that fails the filter. It gets an entry only if something in it expires, because that may
@@ -250,13 +260,8 @@ impl Update<'_> {
         }
     }
 
-    /// Indexes a document in place of its `former` version. Returns the work, in about tenths of a microsecond.
-    fn insert(&mut self, document: &Document<'_>, former: Option<u32>) -> usize {
-        if !self.passes_filter(document) {
-            self.exclude(document, former);
-            return self.index.definition.filter.as_ref().map_or(0, Vec::len);
-        }
-
+    /// Like [`Update::insert`], without the filter.
+    fn insert_values(&mut self, document: &Document<'_>, former: Option<u32>) -> usize {
         let bucket = self.bucket_of(document.key());
         let index = &mut *self.index;
         let selectors = self.selectors.get_or_insert_with(|| Selector::of_fields(&index.definition));

@@ -7,6 +7,7 @@ pub(crate) mod explain;
 mod formula;
 mod locator;
 pub(crate) mod marks;
+pub(crate) mod matched_terms;
 pub(crate) mod matching;
 mod parser;
 mod pattern;

@@ -174,9 +174,10 @@ impl Content {
             Self::Info(info) => info::write(&info.0, &info.1, out),
             Self::Tree(text, Explanation::Text) => out.bulk(&text),
             Self::Tree(text, Explanation::Lines) => {
-                let lines = text.split(|byte| *byte == b'\n');
-                out.array(lines.clone().count());
-                lines.for_each(|line| out.bulk(line));
+                // redis-cli prints simple strings without quotes.
+                let text = String::from_utf8_lossy(&text).replace('\r', "\\r");
+                out.array(text.split('\n').count());
+                text.split('\n').for_each(|line| out.simple(line));
             }
             Self::Tags(strings) | Self::Keys(KeyBatch { keys: strings, .. }) => {
                 out.set(strings.len());

@@ -36,7 +36,7 @@ pub(crate) enum Kind {
     Search(Search),
     Aggregate(Aggregation),
     Hybrid(Box<Hybrid>),
-    /// The tree of a query. The options of FT.SEARCH that do not change the tree are ignored.
+    /// The tree of a query. The options and steps that do not change the tree are ignored.
     Explain(Selection, Explanation),
     /// With a timeout, FT.INFO waits for a complete index like a query. Only a session can add one.
     Info {
@@ -78,6 +78,15 @@ impl Kind {
         }
     }
 
+    /// Parses the arguments of FT.EXPLAIN after the index. They can be those of FT.SEARCH or of FT.AGGREGATE.
+    fn explained(args: &mut Args<'_>, form: Explanation) -> Result<Self, CmdError> {
+        let selection = match Search::parse(&mut args.clone()) {
+            Ok(search) => search.selection,
+            Err(error) => Aggregation::parse(args).map_err(|_| error)?.selection,
+        };
+        Ok(Self::Explain(selection, form))
+    }
+
     /// Its query, or that for the text in FT.HYBRID.
     pub(crate) fn selection(&self) -> Option<&Selection> {
         match self {
@@ -112,8 +121,8 @@ impl Request {
             b"ft.aggregate" => Kind::Aggregate(Aggregation::parse(&mut args)?),
             b"ft.hybrid" => Kind::Hybrid(Box::new(Hybrid::parse(&mut args)?)),
             b"ft.profile" => Kind::profiled(&mut args)?,
-            b"ft.explain" => Kind::Explain(Search::parse(&mut args)?.selection, Explanation::Text),
-            b"ft.explaincli" => Kind::Explain(Search::parse(&mut args)?.selection, Explanation::Lines),
+            b"ft.explain" => Kind::explained(&mut args, Explanation::Text)?,
+            b"ft.explaincli" => Kind::explained(&mut args, Explanation::Lines)?,
             b"ft.info" => {
                 let timeout_ms = args.keyword("timeout").then(|| options::count(&mut args, "TIMEOUT")).transpose()?;
                 Kind::Info { timeout_ms: timeout_ms.map(|timeout_ms| timeout_ms as u64) }

@@ -7,6 +7,7 @@ use crate::aggregate::properties::{self, Loaded, SCORE};
 use crate::aggregate::{self, Step};
 use crate::answer::Answer;
 use crate::budget::Budget;
+use crate::expression::MATCHED_TERMS;
 use crate::index::Index;
 use crate::request::Aggregation;
 use crate::row::{Rank, Row};
@@ -55,7 +56,10 @@ pub(super) fn columns<'a>(
     let names = columns.iter().map(|column| column.name).chain(score_names).collect();
     let loaded = Loaded { names, has_all: aggregation.loads_all };
     let implied = properties::implied(&aggregation.steps, loaded, &matches.index.definition)?;
-    columns.extend(implied.into_iter().map(|name| Column { name, origin: matches.implied_origin_of(name) }));
+    for name in implied {
+        let origin = if name == MATCHED_TERMS { matches.origin_of_terms()? } else { matches.implied_origin_of(name) };
+        columns.push(Column { name, origin });
+    }
     Ok(columns)
 }
 

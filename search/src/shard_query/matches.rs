@@ -9,10 +9,11 @@ use roaring::RoaringBitmap;
 use super::selection::Resolved;
 use crate::budget::{Budget, Peak};
 use crate::content::{Content, Selector, with_content};
-use crate::expression::KEY;
+use crate::expression::{KEY, MAX_MATCHED_TERMS};
 use crate::index::Index;
 use crate::index::field::Structure;
 use crate::query::marks::Marker;
+use crate::query::matched_terms::MatchedTerms;
 use crate::query::matching::{Distances, Matcher};
 use crate::query::scoring::{Scorer, Scores};
 use crate::query::tree::{Node, Query};
@@ -33,6 +34,7 @@ pub(super) enum Scoring {
 /// Where the values of a column come from.
 pub(super) enum Origin<'a> {
     Key,
+    Terms(MatchedTerms),
     Distances(&'a BTreeMap<u32, f32>),
     /// A field of a hash or a path, with its position if it is in the schema.
     Content(Selector, Option<usize>),
@@ -140,6 +142,13 @@ impl<'a> Matches<'a> {
         Marker::new(&Matcher::new(self.index, self.view, self.budget), &self.filter, documents)
     }
 
+    /// The origin of the words and tags through which each document matches.
+    pub(super) fn origin_of_terms(&self) -> Result<Origin<'_>, CmdError> {
+        let mut terms = MatchedTerms::new();
+        Matcher::new(self.index, self.view, self.budget).add_terms(&self.filter, &self.documents, &mut terms)?;
+        Ok(Origin::Terms(terms))
+    }
+
     /// A column for each distance that the query has named.
     pub(super) fn distance_columns(&self) -> Vec<Column<'_>> {
         self.distances.iter().map(|(name, distances)| Column { name, origin: Origin::Distances(distances) }).collect()
@@ -194,6 +203,11 @@ impl<'a> Matches<'a> {
         let key = &self.index.documents.entry(number).key;
         let value = match origin {
             Origin::Key => Some(Value::Text(key.to_vec())),
+            Origin::Terms(terms) => {
+                self.budget.spend(terms.len())?;
+                let own = terms.iter().filter(|(_, documents)| documents.contains(number)).take(MAX_MATCHED_TERMS);
+                Some(Value::List(own.map(|(term, _)| Value::Text(term.clone())).collect()))
+            }
             Origin::Distances(distances) => distances.get(&number).map(|distance| Value::Number((*distance).into())),
             Origin::Content(selector, _) => self.read(key, |content| Ok(content.value(selector)))?,
             Origin::AllMatches(selector, single) => self.read(key, |content| {

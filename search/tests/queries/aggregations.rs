@@ -64,6 +64,21 @@ fn reducers_treat_lists_and_missing_values_as_redis_does() {
 }
 
 #[test]
+fn a_row_knows_the_terms_through_which_it_has_matched() {
+    let cases = [
+        ("'tea | jam' APPLY matched_terms() AS it", "3 it tea jam it tea it jam"),
+        ("'@city:{oslo} ~ja*' APPLY matched_terms() AS it", "2 it oslo jam it oslo"),
+        ("'tea jam' LIMIT 0 1 APPLY matched_terms(1) AS it", "1 it tea"),
+        ("'-tea' APPLY matched_terms() AS it", "1 it nil"),
+        ("tea GROUPBY 0 APPLY matched_terms() AS it", "1 it nil"),
+    ];
+    let mut replica = sales();
+    for (arguments, expected) in cases {
+        assert_eq!(replica.ask(&format!("FT.AGGREGATE sales {arguments} DIALECT 2")), expected, "{arguments}");
+    }
+}
+
+#[test]
 fn sorting_by_no_field_keeps_all_rows() {
     let mut replica = Replica::with(&["FT.CREATE i SCHEMA n NUMERIC"]);
     (0..11).for_each(|n| replica.write(&words(&format!("HSET {n} n {n}"))));

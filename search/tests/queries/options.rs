@@ -70,3 +70,10 @@ fn a_profile_has_the_result_and_the_stages() {
     assert_eq!(stages("AGGREGATE QUERY * WITHCURSOR"), "-FT.PROFILE does not support cursor");
     assert_eq!(stages("SEARCH * LIMIT 0 1"), "-The QUERY keyword is expected");
 }
+
+#[test]
+fn an_explanation_accepts_the_steps_of_an_aggregation() {
+    let mut replica = towns();
+    let lines = replica.ask("FT.EXPLAINCLI i * GROUPBY 1 @t");
+    assert!(lines.contains("WILDCARD"), "{lines}");
+}

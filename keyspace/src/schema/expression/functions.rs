@@ -21,6 +21,7 @@ pub enum Function {
     GeoDistance,
     Exists,
     Case,
+    MatchedTerms,
 }
 
 /// A function of one number.
@@ -84,6 +85,7 @@ impl Function {
             b"geodistance" => Self::GeoDistance,
             b"exists" => Self::Exists,
             b"case" => Self::Case,
+            b"matched_terms" => Self::MatchedTerms,
             _ => return None,
         })
     }
@@ -95,6 +97,7 @@ impl Function {
             Self::Lower | Self::Upper | Self::Length | Self::ToNumber | Self::ToText | Self::Exists => 1..=1,
             Self::StartsWith | Self::Contains | Self::ParseTime => 2..=2,
             Self::Substring | Self::Case => 3..=3,
+            Self::MatchedTerms => 0..=1,
             Self::FormatTime => 1..=2,
             Self::Split => 1..=3,
             Self::GeoDistance => 2..=4,

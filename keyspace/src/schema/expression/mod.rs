@@ -10,6 +10,9 @@ mod parser;
 pub use self::functions::{Calendar, Function, Math};
 pub use self::parser::parse;
 
+/// The property that `matched_terms` reads. Rows have it only while the steps run.
+pub const MATCHED_TERMS: &[u8] = b"\0matched_terms";
+
 #[derive(Clone, Debug, PartialEq)]
 pub enum Expression {
     Null,
@@ -67,7 +70,10 @@ impl Expression {
                 first.collect_properties(names);
                 others.iter().for_each(|(_, operand)| operand.collect_properties(names));
             }
-            Self::Call(_, arguments) => arguments.iter().for_each(|argument| argument.collect_properties(names)),
+            Self::Call(function, arguments) => {
+                names.extend((*function == Function::MatchedTerms).then_some(MATCHED_TERMS));
+                arguments.iter().for_each(|argument| argument.collect_properties(names));
+            }
         }
     }
 }
