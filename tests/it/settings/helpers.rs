@@ -61,5 +61,5 @@ pub(super) const CASES: &[Case] = &[
     case("stream-node-max-bytes", "1", TRIM, ":0", ":2"),
     case("bf-initial-size", "777", "BF.ADD k a; BF.INFO k CAPACITY", ":100", ":777"),
     case("bf-expansion-factor", "7", "BF.ADD k a; BF.INFO k EXPANSION", ":2", ":7"),
-    case("search-default-dialect", "2", "FT._CREATEIFNX i PREFIX 1 i: SCHEMA a TAG; FT.SEARCH i @b:{x}", ":0", "-Unknown"),
+    case("search-default-dialect", "3", "FT._CREATEIFNX i ON JSON PREFIX 1 j SCHEMA $.a TAG; JSON.SET j $ {}; FT.SEARCH i *", "", "[{}]"),
 ];
