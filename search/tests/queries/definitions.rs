@@ -103,3 +103,10 @@ fn a_costly_filter_excludes_its_document() {
     replica.write(&words(&format!("HSET long text {} part {}", "a".repeat(200_000), "a".repeat(100_000))));
     assert_eq!(replica.ask("FT.SEARCH i * NOCONTENT"), "1 short");
 }
+
+/// A member of the last release gives this reply, and all replicas have to agree.
+#[test]
+fn feature_level_7_has_no_filter() {
+    let refusal = Replica::at_level(7, &[]).try_write(&words("FT.CREATE i FILTER @a>1 SCHEMA a TAG"));
+    assert_eq!(refusal, Err("ERR FILTER is not supported in an index; nothing was changed".to_owned()));
+}

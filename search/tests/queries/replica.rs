@@ -2,8 +2,8 @@
 
 use bytes::{Bytes, BytesMut};
 use quorate_keyspace::{
-    CmdError, Keyspace, LEVEL, Proto, ReplyBuf, Stamp, UnitHead, UnitKind, View, encode_create_unit, encode_entry_at,
-    encode_level_unit, encode_unit,
+    CmdError, Keyspace, LEVEL, Level, Proto, ReplyBuf, Stamp, UnitHead, UnitKind, View, encode_create_unit,
+    encode_entry_at, encode_level_unit, encode_unit,
 };
 use quorate_search::{Answer, Budget, Compaction, Indexes, Limits, Request};
 
@@ -53,13 +53,17 @@ pub struct Replica {
 
 impl Replica {
     pub fn with(commands: &[&str]) -> Self {
+        Self::at_level(LEVEL, commands)
+    }
+
+    pub fn at_level(level: Level, commands: &[&str]) -> Self {
         let mut replica = Self {
             keyspace: Keyspace::new(2, [1, 2]),
             indexes: Indexes::default(),
             now_ms: 1_700_000_000_000,
             room: u64::MAX,
         };
-        replica.apply(&[encode_create_unit(2, [1, 2]), encode_level_unit(LEVEL)]);
+        replica.apply(&[encode_create_unit(2, [1, 2]), encode_level_unit(level)]);
         for command in commands {
             replica.write(&words(command));
         }
