@@ -1,5 +1,5 @@
-//! The reply of FT.INFO. Libraries read it by position, so it has every field of Redis 8 in its place, and Quorate's own
-//! fields at the end. The figures of structures that only RediSearch has are 0.
+//! The reply of FT.INFO. Libraries read it by position, so it has every field of Redis 8 in its place, and Quorate's
+//! own fields at the end. The figures of structures that only RediSearch has are 0.
 
 use quorate_keyspace::ReplyBuf;
 use quorate_keyspace::schema::{Definition, Field, FieldKind};

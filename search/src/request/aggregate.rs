@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 
 use quorate_keyspace::{Args, CmdError};
 
-use super::options::{self, MAX_FIELDS, Projection, Selection, bad_arguments, property};
+use super::options::{self, MAX_FIELDS, Projection, bad_arguments, property};
+use super::selection::Selection;
 use crate::aggregate::{Arrangement, Grouping, MAX_SORT_KEYS, Reducer, ReducerKind, Step};
 use crate::expression;
 use crate::value::parse_number;

@@ -6,7 +6,8 @@ use quorate_keyspace::args::is;
 use quorate_keyspace::{Args, CmdError};
 
 use super::aggregate::Aggregation;
-use super::options::{self, MAX_RESULTS, Projection, Selection, bad_arguments};
+use super::options::{self, MAX_RESULTS, Projection, bad_arguments};
+use super::selection::Selection;
 use crate::aggregate::properties::SCORE;
 use crate::expression::KEY;
 use crate::words::is_word_byte;

@@ -7,15 +7,16 @@ mod hybrid;
 mod options;
 mod restrictions;
 mod search;
+mod selection;
 
 use quorate_keyspace::{Args, CmdError};
 
 pub(crate) use self::aggregate::Aggregation;
 pub use self::aggregate::CursorOptions;
 pub(crate) use self::hybrid::{Fusion, Hybrid, VectorSearch};
-pub(crate) use self::options::{DialectNumber, Selection};
 pub(crate) use self::restrictions::Restriction;
 pub(crate) use self::search::{Returned, Search};
+pub(crate) use self::selection::{DialectNumber, Selection};
 
 /// Maximum size of all arguments together, and their maximum number.
 const MAX_BYTES: usize = 16 << 20;

@@ -3,8 +3,9 @@
 use quorate_keyspace::{Args, CmdError};
 
 use super::highlight::Highlighting;
-use super::options::{self, MAX_RESULTS, Projection, Selection};
+use super::options::{self, MAX_RESULTS, Projection};
 use super::restrictions::Restriction;
+use super::selection::Selection;
 use crate::row::Direction;
 
 const DEFAULT_RESULTS: usize = 10;
