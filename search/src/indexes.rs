@@ -211,6 +211,12 @@ impl Indexes {
         self.by_name.values().map(|index| index.bytes_for_positions()).sum()
     }
 
+    /// Whether any positions of words are stored.
+    #[doc(hidden)]
+    pub fn has_positions(&self) -> bool {
+        self.by_name.values().any(|index| index.has_any_positions())
+    }
+
     /// Frees the positions of words, which makes phrases slower. It leaves shared indexes to a later call.
     #[doc(hidden)]
     pub fn give_up_positions(&mut self) {

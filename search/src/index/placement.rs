@@ -24,6 +24,10 @@ impl Index {
         document < self.positioned_end
     }
 
+    pub(crate) fn has_any_positions(&self) -> bool {
+        self.positioned_end > 0
+    }
+
     /// Whether the next document gets positions.
     pub(super) fn positioning(&self) -> Positioning {
         if self.has_all_positions() && self.wants_positions() { Positioning::Stored } else { Positioning::Omitted }

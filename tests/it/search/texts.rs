@@ -3,7 +3,7 @@
 use quorate_testkit::cli::run;
 use quorate_testkit::replies::{ok, text};
 use quorate_testkit::tenants::{create, log_in};
-use quorate_testkit::{Conn, Value};
+use quorate_testkit::{Conn, Value, wait_until};
 
 use super::helpers::{count, create_index, patiently};
 use crate::common::one_member;
@@ -36,23 +36,40 @@ fn account(conn: &mut Conn, name: &str) -> u64 {
     conn.info("memory", &format!("mem_account_{name}")).parse().unwrap()
 }
 
+/// The bytes of the positions of [`add_long_notes`], at least.
+const ALL_POSITIONS: u64 = 400_000;
+const ITEMS: usize = 40;
+
+/// The index takes a few bytes for each of these texts, and their positions one for each word.
+fn add_long_notes(conn: &mut Conn) {
+    create_index(conn);
+    let note = "red fox ".repeat(ALL_POSITIONS as usize / ITEMS / 2);
+    for number in 0..ITEMS {
+        assert_eq!(conn.call(&["HSET", &format!("item:{number}"), "note", &note]).unwrap(), Value::Int(1));
+    }
+    assert_eq!(count(conn, "\"fox red\""), ITEMS);
+    assert!(account(conn, "indexing") >= ALL_POSITIONS);
+}
+
+#[test]
+fn an_idle_index_frees_its_positions_near_the_limit_of_the_process() {
+    let cluster = one_member("");
+    let mut conn = cluster.members[0].conn();
+    add_long_notes(&mut conn);
+
+    ok(&mut conn, "CONFIG SET memory-limit 16mb");
+    wait_until("freed positions", || (account(&mut conn, "indexing") < ALL_POSITIONS / 10).then_some(()));
+    ok(&mut conn, "CONFIG SET memory-limit 4gb");
+    assert_eq!(count(&mut conn, "\"fox red\""), ITEMS);
+}
+
 #[test]
 fn positions_yield_to_the_limit_of_indexes_and_come_back() {
-    const ITEMS: usize = 40;
-    const WORDS: u64 = 10_000;
-
     let cluster = one_member("");
     let member = &cluster.members[0];
     create(member, "cache --maxmemory 100mb --maxmemory-policy allkeys-lru");
     let mut conn = log_in(member, "cache");
-    create_index(&mut conn);
-
-    // The index takes a few bytes for such a text, and its positions one for each word.
-    let note = "red fox ".repeat(WORDS as usize / 2);
-    for number in 0..ITEMS {
-        assert_eq!(conn.call(&["HSET", &format!("item:{number}"), "note", &note]).unwrap(), Value::Int(1));
-    }
-    let all_positions = ITEMS as u64 * WORDS;
+    add_long_notes(&mut conn);
 
     // Each call causes a step, and returns the memory of the positions after it.
     let mut version = 0;
@@ -62,12 +79,11 @@ fn positions_yield_to_the_limit_of_indexes_and_come_back() {
         assert_eq!(count(conn, "\"fox red\""), ITEMS);
         account(conn, "indexing")
     };
-    assert!(step(&mut conn) >= all_positions);
 
     run(member, "tenant set cache --index-memory 1mb");
-    assert!((0..100).any(|_| step(&mut conn) < all_positions / 10));
+    assert!((0..100).any(|_| step(&mut conn) < ALL_POSITIONS / 10));
     assert_eq!(conn.info("stats", "evicted_keys"), "0");
 
     run(member, "tenant set cache --index-memory 100mb");
-    assert!((0..200).any(|_| step(&mut conn) >= all_positions));
+    assert!((0..200).any(|_| step(&mut conn) >= ALL_POSITIONS));
 }

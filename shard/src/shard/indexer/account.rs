@@ -64,6 +64,11 @@ impl Account {
         }
     }
 
+    /// Waits until the member is so short of memory that [`Account::limit_positions`] frees them.
+    pub(super) async fn until_pressure(&self) {
+        self.metrics.memory_pressure().until(|| self.metrics.is_index_memory_short()).await;
+    }
+
     /// Restores some of the positions that were given up, if memory is plentiful. The indexes must equal the view.
     pub(super) fn restore_positions(&self, indexes: &mut Indexes, view: &View) {
         if indexes.can_restore_positions() && self.has_room_for_positions(indexes, 2 * ROOM_FOR_POSITIONS) {

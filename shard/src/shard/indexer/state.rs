@@ -79,6 +79,7 @@ pub(super) struct IndexSummary {
     has_large_graphs: bool,
     could_load_graphs: bool,
     should_save_graphs: bool,
+    pub(super) has_positions: bool,
 }
 
 impl IndexSummary {
@@ -88,6 +89,7 @@ impl IndexSummary {
             has_large_graphs: indexes.has_large_graphs(),
             could_load_graphs: indexes.could_load_graphs(),
             should_save_graphs: indexes.should_save_graphs(),
+            has_positions: indexes.has_positions(),
         }
     }
 

@@ -106,6 +106,12 @@ impl IndexerTask {
                     let _ = timeout(SHORTAGE_CHECK, wakeup.until(is_turn_due)).await;
                     self.indexer.account.review_pause();
                 }
+                // Only a step frees positions, so an idle index needs one when the member is short of memory.
+                NextAction::Sleep if self.state.indexes.has_positions => tokio::select! {
+                    biased;
+                    () = wakeup.until(is_turn_due) => {}
+                    () = self.indexer.account.until_pressure() => return Turn::Step,
+                },
                 NextAction::Sleep => wakeup.until(is_turn_due).await,
             }
         }
