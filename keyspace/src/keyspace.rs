@@ -27,6 +27,7 @@ mod flash;
 mod handlers;
 mod idempotency;
 mod index_changes;
+mod indexed_prefixes;
 #[cfg(debug_assertions)]
 mod invariants;
 pub mod link;
@@ -50,6 +51,8 @@ pub use self::defrag::DefragCursor;
 pub use self::eviction::{EvictionSample, Evictor, Excess};
 pub use self::flash::sweep::{FlashUsage, MIN_FLASH_BUDGET, SweepBatch, SweepGoal, SweepPlan, Sweeper};
 pub use self::index_changes::IndexChanges;
+#[doc(hidden)]
+pub use self::indexed_prefixes::IndexedPrefixes;
 pub use self::shards::claims::SlotClaim;
 pub use self::shards::departures::Departures;
 use crate::base::level::{self, Level};

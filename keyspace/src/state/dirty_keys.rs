@@ -8,11 +8,30 @@ use crate::base::wire;
 /// The list stops growing at this size. The indexer then compares all keys instead.
 const MAX_BYTES: usize = 16 << 20;
 
+/// Prefixes of keys. Invariant: they are sorted, and none begins with another.
+#[derive(Default)]
+pub(crate) struct Prefixes(Vec<Vec<u8>>);
+
+impl Prefixes {
+    pub(crate) fn new(mut prefixes: Vec<Vec<u8>>) -> Self {
+        prefixes.sort_unstable();
+        prefixes.dedup_by(|later, earlier| later.starts_with(earlier));
+        Self(prefixes)
+    }
+
+    /// Whether a key begins with one of them.
+    #[inline]
+    pub(crate) fn cover(&self, key: &[u8]) -> bool {
+        // A prefix of the key sorts before it, and no other prefix can lie between the two.
+        let earlier = self.0.partition_point(|prefix| prefix.as_slice() <= key);
+        self.0[..earlier].last().is_some_and(|prefix| key.starts_with(prefix))
+    }
+}
+
 /// The changed keys, in the order of their changes. A key can occur several times.
 #[derive(Default)]
 pub(crate) struct DirtyKeys {
-    /// Sorted. None begins with another.
-    prefixes: Vec<Vec<u8>>,
+    prefixes: Prefixes,
     /// Each key after its length.
     bytes: Vec<u8>,
     /// Where the last key begins.
@@ -22,24 +41,19 @@ pub(crate) struct DirtyKeys {
 
 impl DirtyKeys {
     /// Lists the keys with these prefixes from now on.
-    pub(crate) fn watch(&mut self, mut prefixes: Vec<Vec<u8>>) {
-        prefixes.sort_unstable();
-        prefixes.dedup_by(|later, earlier| later.starts_with(earlier));
-        self.prefixes = prefixes;
+    pub(crate) fn watch(&mut self, prefixes: Vec<Vec<u8>>) {
+        self.prefixes = Prefixes::new(prefixes);
     }
 
     #[inline]
     pub(crate) fn is_watching(&self) -> bool {
-        !self.prefixes.is_empty()
+        !self.prefixes.0.is_empty()
     }
 
     /// Records that a key changes.
     #[inline(never)]
     pub(crate) fn add(&mut self, key: &[u8]) {
-        // A prefix of the key sorts before it, and no other prefix can lie between the two.
-        let earlier = self.prefixes.partition_point(|prefix| prefix.as_slice() <= key);
-        let is_watched = self.prefixes[..earlier].last().is_some_and(|prefix| key.starts_with(prefix));
-        if !is_watched || self.has_overflowed {
+        if !self.prefixes.cover(key) || self.has_overflowed {
             return;
         }
 

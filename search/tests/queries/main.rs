@@ -10,6 +10,7 @@ mod hybrid;
 mod limits;
 mod options;
 mod positions;
+mod prefixes;
 mod random;
 mod replica;
 mod revisions;

@@ -16,7 +16,7 @@ fn figure(member: &Member, name: &str) -> u64 {
 #[test]
 fn the_indexer_continues_while_queries_occupy_all_their_threads() {
     /// A tenant has at most this many threads for queries.
-    const THREADS: usize = 4;
+    const THREADS: usize = 32;
 
     let cluster = one_member("");
     let member = &cluster.members[0];
@@ -25,7 +25,7 @@ fn the_indexer_continues_while_queries_occupy_all_their_threads() {
     assert_eq!(conn.call(&["HSET", "item:long", "note", &"a".repeat(4_000_000)]).unwrap(), Value::Int(1));
     assert_eq!(count(&mut conn, "*"), 1);
 
-    // After GROUPBY, a query no longer holds the index, so nothing cancels it.
+    // After GROUPBY, a query does not hold the index any more.
     let endless = "FT.AGGREGATE items * TIMEOUT 600000 GROUPBY 1 @note APPLY contains(@note,substr(@note,0,2000000))";
     let mut clients = Vec::from_iter((0..THREADS).map(|_| member.conn()));
     clients.iter_mut().for_each(|client| client.send(&Vec::from_iter(endless.split(' '))).unwrap());

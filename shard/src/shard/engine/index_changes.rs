@@ -8,13 +8,18 @@ use quorate_raft::Signal;
 
 use super::{Engine, LOCK_TIMEOUT};
 
-/// Invariant: both atomics change only under the keyspace's exclusive lock.
+/// An entry that is applied this long after its time is being *replayed*: the replica catches up with its group.
+const REPLAY_AGE_MS: u64 = 1000;
+
+/// Invariant: `changed_at_ms` and `had_definitions` change only under the keyspace's exclusive lock.
 #[derive(Default)]
 pub(super) struct IndexWatch {
     /// The group time of the oldest change that the indexer has not taken, or 0.
     changed_at_ms: AtomicU64,
     /// Whether the last changes that it took had a definition. It must then learn of the removal of the last one.
     had_definitions: AtomicBool,
+    /// See [`TakenChanges::are_replayed`].
+    is_replaying: AtomicBool,
     wakeup: Signal,
 }
 
@@ -23,6 +28,8 @@ pub(in crate::shard) struct TakenChanges {
     pub(in crate::shard) changes: IndexChanges,
     /// The group time of the oldest one, or 0.
     pub(in crate::shard) changed_at_ms: u64,
+    /// Whether they come from old entries. A replica applies those as fast as it can, and no delay of writes slows it.
+    pub(in crate::shard) are_replayed: bool,
 }
 
 impl Engine {
@@ -38,9 +45,18 @@ impl Engine {
         let is_watched = keyspace.has_definitions() || watch.had_definitions.load(SeqCst);
         let is_first_change = is_watched && self.index_changed_at_ms() == 0 && keyspace.has_index_changes();
         if is_first_change {
-            watch.changed_at_ms.store(self.now_ms().max(1), SeqCst);
+            let now_ms = self.now_ms();
+            watch.changed_at_ms.store(now_ms.max(1), SeqCst);
+            if now_ms.saturating_sub(keyspace.now_ms()) > REPLAY_AGE_MS {
+                self.note_replay();
+            }
         }
         is_first_change
+    }
+
+    /// Marks the changes that the indexer takes next as replayed.
+    pub(in crate::shard) fn note_replay(&self) {
+        self.index_watch.is_replaying.store(true, SeqCst);
     }
 
     /// Signals that the indexer may have work.
@@ -76,6 +92,7 @@ impl Engine {
     fn take_from(&self, keyspace: &mut Keyspace, prefixes: Option<Vec<Vec<u8>>>) -> TakenChanges {
         self.index_watch.had_definitions.store(keyspace.has_definitions(), SeqCst);
         let changed_at_ms = self.index_watch.changed_at_ms.swap(0, SeqCst);
-        TakenChanges { changes: keyspace.take_index_changes(prefixes), changed_at_ms }
+        let are_replayed = self.index_watch.is_replaying.swap(false, SeqCst);
+        TakenChanges { changes: keyspace.take_index_changes(prefixes), changed_at_ms, are_replayed }
     }
 }

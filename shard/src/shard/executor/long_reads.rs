@@ -23,6 +23,9 @@ use tokio::time::Instant;
 
 use super::error::Refusal;
 use super::export_turns::ExportLimits;
+#[cfg(not(madsim))]
+use super::query_turns::QUERY_THREADS;
+use super::query_turns::QueryTurns;
 use super::reply_memory::{LongReply, ReplyMemory};
 use super::{ANSWER_BYTES, Attempt, ExecError, Executor, ReadReplies};
 use crate::shard::engine::{Engine, lacks_data};
@@ -200,6 +203,10 @@ pub struct LongReads {
     /// The threads of the tenant's search indexers, which must not wait behind long reads. Only an index starts them.
     #[cfg(not(madsim))]
     indexing_threads: std::sync::OnceLock<BackgroundThreads>,
+    /// The threads of its search queries, and their turns.
+    #[cfg(not(madsim))]
+    query_threads: std::sync::OnceLock<BackgroundThreads>,
+    pub(super) query_turns: QueryTurns,
     /// The reply memory that all tenants without a limit of local memory share.
     pub(super) memory: Arc<ReplyMemory>,
     /// Replaces `memory` while this tenant has such a limit.
@@ -208,9 +215,14 @@ pub struct LongReads {
     workers: Workers,
 }
 
+/// The number of cores that each of a tenant's pools may use.
+fn cores_of_pool() -> usize {
+    if cfg!(madsim) { 2 } else { std::thread::available_parallelism().map_or(1, usize::from).clamp(2, 4) }
+}
+
 #[cfg(not(madsim))]
 fn start_threads(name: &str) -> BackgroundThreads {
-    BackgroundThreads::new(name, std::thread::available_parallelism().map_or(1, usize::from).clamp(2, 4))
+    BackgroundThreads::new(name, cores_of_pool())
 }
 
 /// One of a tenant's pools of background threads.
@@ -218,6 +230,8 @@ fn start_threads(name: &str) -> BackgroundThreads {
 pub(in crate::shard) enum Pool {
     Reads,
     Indexing,
+    /// Only for work that has a turn (`query_turns.rs`).
+    Queries,
 }
 
 impl Default for LongReads {
@@ -227,6 +241,9 @@ impl Default for LongReads {
             threads: start_threads("long-reads"),
             #[cfg(not(madsim))]
             indexing_threads: std::sync::OnceLock::new(),
+            #[cfg(not(madsim))]
+            query_threads: std::sync::OnceLock::new(),
+            query_turns: QueryTurns::new(cores_of_pool()),
             memory: ReplyMemory::new(0),
             own_memory: ReplyMemory::new(0),
             exports: ExportLimits::default(),
@@ -269,6 +286,7 @@ impl LongReads {
         let threads = match pool {
             Pool::Reads => &self.threads,
             Pool::Indexing => self.indexing_threads.get_or_init(|| start_threads("indexing")),
+            Pool::Queries => self.query_threads.get_or_init(|| BackgroundThreads::new("queries", QUERY_THREADS)),
         };
 
         let (answer, answered) = tokio::sync::oneshot::channel();

@@ -62,6 +62,7 @@ mod peers;
 mod portable;
 mod proposal;
 mod query_limits;
+mod query_turns;
 mod quick_reads;
 mod read_batches;
 mod reads;

@@ -8,7 +8,7 @@
 //! |---|---|---|---|---|---|
 //! | 1 | eviction | a very large unit | room below the tenant's ceiling | until the deadline | |
 //! | 2 | memory | a large unit, unless it is a step | room for its copies in this process | half of its time | a *reservation* |
-//! | 3 | indexer | any unit but a step | an indexer that is behind | a fixed delay | |
+//! | 3 | indexer | a unit that may write documents, unless it is a step | an indexer that is behind | a fixed delay | |
 //! | 4 | locks | a unit whose keys may be locked | earlier units and locks on its keys | 3/4 of `write-timeout` | a *place* |
 //! | 5 | log share | a large unit, unless it is a step or has a place | the tenant's earlier large units | half of its time | a *turn* |
 //! | 6 | commit | every unit | a majority, and this replica | until the deadline | |
@@ -118,7 +118,7 @@ impl Executor {
     /// Whether a unit is delayed, because writes arrive faster than the indexer can follow.
     #[inline]
     fn must_wait_for_indexer(&self, unit: &Chain) -> bool {
-        self.indexer.is_behind() && !is_step(&unit.first)
+        self.indexer.is_behind() && !is_step(&unit.first) && self.indexer.is_concerned_by(&unit.first)
     }
 
     /// Waits in the lock queue, and returns the unit's place if it needs one. Fails if the unit would take locks, and

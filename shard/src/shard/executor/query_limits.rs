@@ -9,9 +9,10 @@ use quorate_keyspace::CmdError;
 use quorate_search::{Budget, Limits, Request};
 use tokio::time::{Instant, timeout};
 
+use super::query_turns::QueryTurn;
 use super::reply_memory::LongReply;
 use super::{ExecError, Pool, Refusal, Searcher, left};
-use crate::shard::indexer::{Indexer, LONGEST_HOLD, LONGEST_HOLD_OF_WRITES};
+use crate::shard::indexer::Version;
 
 /// The limit for the option `TIMEOUT`.
 const LONGEST_TIMEOUT: Duration = Duration::from_secs(600);
@@ -22,14 +23,6 @@ const TIMED_OUT: CmdError =
 const NO_MEMORY: CmdError = CmdError::fixed(
     "OOM the query needs more memory than is available (local-memory, reply-memory-limit, memory-limit). Narrow it, load fewer \
      fields, or lower its LIMIT",
-);
-const HELD_UP_INDEXER: CmdError = CmdError::fixed(
-    "TRYAGAIN The query was cancelled, because it kept the index from following writes for 2 seconds. Narrow the query, or retry \
-     when there are fewer writes",
-);
-const HELD_UP_WRITES: CmdError = CmdError::fixed(
-    "TRYAGAIN The query was cancelled, because writes wait for an eviction, which has to shrink the index. Narrow the query, or \
-     retry",
 );
 
 /// A search query that has begun.
@@ -84,14 +77,15 @@ pub(super) struct QueryLimits {
     ends_at: Instant,
     is_abandoned: Arc<AtomicBool>,
     reservation: Arc<LongReply>,
-    /// The indexer that the computation keeps from its work.
-    indexer: Option<Arc<Indexer>>,
+    turn: QueryTurn,
+    /// The version of the index that the computation reads.
+    version: Option<Arc<Version>>,
 }
 
 impl QueryLimits {
-    /// For a computation that holds the lock of these indexes.
-    pub(super) fn holding(self, indexer: Arc<Indexer>) -> Self {
-        Self { indexer: Some(indexer), ..self }
+    /// For a computation that reads this version of an index.
+    pub(super) fn reading(self, version: Arc<Version>) -> Self {
+        Self { version: Some(version), ..self }
     }
 }
 
@@ -102,13 +96,11 @@ impl Limits for QueryLimits {
             return Err(TIMED_OUT);
         }
 
-        let Some(indexer) = &self.indexer else { return Ok(()) };
-        if now >= self.began + LONGEST_HOLD && indexer.is_held_up() {
-            return Err(HELD_UP_INDEXER);
+        if let Some(version) = &self.version {
+            version.check(self.began, now)?;
         }
-        if now >= self.began + LONGEST_HOLD_OF_WRITES && indexer.is_awaited_by_writes() {
-            return Err(HELD_UP_WRITES);
-        }
+
+        self.turn.pass_if_due(now);
         Ok(())
     }
 
@@ -141,11 +133,14 @@ impl Searcher<'_> {
         let is_abandoned = abandon.0.clone();
         let reservation = self.executor.reply_memory().begin(&self.executor.metrics.local);
         let ends_at = query.ends_at;
-        let limited =
-            move || work(QueryLimits { began: Instant::now(), ends_at, is_abandoned, reservation, indexer: None });
+        let running = async {
+            let turn = self.executor.long_reads.query_turns.begin().await;
+            let limits =
+                move || QueryLimits { began: Instant::now(), ends_at, is_abandoned, reservation, turn, version: None };
+            self.executor.in_background(Pool::Queries, move || work(limits())).await
+        };
 
-        let done =
-            query.in_time(self.executor.unless_disk_hangs(self.executor.in_background(Pool::Reads, limited))).await??;
+        let done = query.in_time(self.executor.unless_disk_hangs(running)).await??;
         let result = done.ok_or_else(|| ExecError::invalid("the query failed on this member; see its log"))?;
         result.map_err(|error| refused(&error))
     }

@@ -6,6 +6,7 @@
 //!
 //! Only the leader waits for locks, for rescans, and for the entry that expires keys. A follower forwards such queries.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,13 +24,22 @@ use super::query_limits::{Query, QueryLimits, QueryMemory, refused, timed_out};
 use super::searcher::Searcher;
 use super::{Attempt, ExecError, NO_GRACE, ReadReplies, Refusal, left, wire};
 use crate::shard::engine::lacks_data;
-use crate::shard::indexer::IndexedView;
+use crate::shard::indexer::{IndexedView, Loan};
 
 /// Maximum number of queries that the leader runs for other members. They can wait long, and must leave room for other
 /// requests.
 pub(super) const MAX_FORWARDED_QUERIES: usize = 256;
 /// How long after its timeout a query waits for the leader's error, which names the cause.
 const ERROR_GRACE: Duration = Duration::from_millis(500);
+
+/// The simulator has no background thread. So a query with a `TIMEOUT` counts as slow there, and keeps its index for
+/// this long.
+#[cfg(madsim)]
+const SLOW_QUERY: Duration = Duration::from_millis(60);
+
+const BEHIND_WRITES: CmdError = CmdError::fixed(
+    "TRYAGAIN The index has not caught up with a burst of writes yet. Retry later, or raise the query's TIMEOUT",
+);
 
 /// The result of running a query on this replica.
 enum Run {
@@ -39,7 +49,7 @@ enum Run {
     Incomplete(Vec<u8>),
     /// A document has expired since the last entry (`expiry.rs`).
     ExpiryDue,
-    /// The query has held up the indexer while it waited for a thread, and needs the indexes anew.
+    /// Its index became outdated while the query waited for a thread, so it has to borrow it anew.
     Displaced,
     /// The replica has lost its state, or its indexer has failed.
     Unusable,
@@ -127,7 +137,20 @@ impl Searcher<'_> {
             waited = query.in_time(self.executor.indexer.until_complete(index)) => waited,
         };
         waited.err()?;
+        Some(Attempt::Done(Err(self.error_of_rescan(index)?)))
+    }
 
+    /// The error for a query that has timed out while it waited for a step.
+    fn error_of_step(self, request: &Request) -> ExecError {
+        let index = self.executor.engine.with(|view| view.index_name(request.index()).map(Cow::into_owned));
+        if let Some(error) = index.and_then(|index| self.error_of_rescan(&index)) {
+            return error;
+        }
+        if self.executor.indexer.is_behind() { refused(&BEHIND_WRITES) } else { timed_out() }
+    }
+
+    /// The error for a query that has timed out, if its index is incomplete.
+    fn error_of_rescan(self, index: &[u8]) -> Option<ExecError> {
         let percent = (self.executor.indexer.rescan_progress(index)? * 100.0).floor();
         let place = self.executor.shard_id().map(|id| format!(" in shard {id}")).unwrap_or_default();
         let error = CmdError::new(match self.executor.indexer.pause() {
@@ -138,7 +161,7 @@ impl Searcher<'_> {
                 "TRYAGAIN The index is being built, and is {percent}% complete{place}. Retry later, or raise the query's TIMEOUT"
             ),
         });
-        Some(Attempt::Done(Err(refused(&error))))
+        Some(refused(&error))
     }
 
     /// Makes one attempt while another member leads: on this replica if that needs no wait, or else at the leader.
@@ -194,38 +217,64 @@ impl Searcher<'_> {
         checked?;
 
         let lag_ms = self.executor.indexer.lag_ms();
-        let Some(indexed) = query.in_time(self.executor.indexer.current()).await? else { return Ok(Run::Unusable) };
+        let current = query.in_time(self.executor.indexer.current()).await;
+        let Some(indexed) = current.map_err(|_| self.error_of_step(&query.request))? else { return Ok(Run::Unusable) };
         if indexed.view.revision() < floor.revision || !self.has_own_state() {
             return Ok(Run::Unusable);
         }
         check_view(&indexed.view, &query.request)?;
 
-        // While the query waits for a thread, the indexes stay here. So it can release them if it ends, or holds up the
-        // indexer.
-        let waiting = Arc::new(Mutex::new(Some(indexed)));
+        if let Some(obstacle) = obstacle(&indexed, &query.request, floor) {
+            return Ok(obstacle);
+        }
+
+        let view = indexed.view.clone();
+        let name = view.index_name(query.request.index()).unwrap_or_default().into_owned();
+        let loan = self.executor.indexer.loans.lend(&indexed.indexes, &name);
+        let loan = loan.ok_or_else(|| refused(&query.request.unknown_index()))?;
+        drop(indexed);
+
+        #[cfg(madsim)]
+        if query.request.timeout_ms().is_some() {
+            tokio::time::sleep(SLOW_QUERY).await;
+        }
+
+        let mut run = self.run_on_loan(query, loan, view).await?;
+        if let Run::Answered(answer, _) = &mut run {
+            answer.set_lag_ms(lag_ms);
+        }
+        Ok(run)
+    }
+
+    /// Runs a query on a background thread, which also frees the index and the view if they are outdated by then.
+    async fn run_on_loan(self, query: &Query, loan: Loan, view: View) -> Result<Run, ExecError> {
+        // While the query waits for a thread, its loan stays here. So it can return that if it ends, or is recalled.
+        let version = loan.version().clone();
+        let waiting = Arc::new(Mutex::new(Some((loan, view))));
         let handover = Arc::downgrade(&waiting);
         let displaced = async {
-            self.executor.indexer.until_held_up().await;
+            version.until_recalled().await;
             let has_begun = waiting.lock().take().is_none();
             if has_begun { std::future::pending().await } else { Ok(Run::Displaced) }
         };
 
-        let indexer = self.executor.indexer.clone();
         let request = query.request.clone();
         let headroom = self.executor.metrics.local.headroom().clone();
         let work = move |limits: QueryLimits| {
-            let Some(indexed) = handover.upgrade().and_then(|waiting| waiting.lock().take()) else {
+            let Some((loan, view)) = handover.upgrade().and_then(|waiting| waiting.lock().take()) else {
                 return Ok(Run::Displaced);
             };
 
             // The view keeps the data that entries replace meanwhile. If memory is short, entries can wait for the end
             // of the query.
-            let _relief = headroom.begin_view_relief();
-            let mut run = answer(indexed, &request, floor, &limits.holding(indexer))?;
-            if let Run::Answered(answer, _) = &mut run {
-                answer.set_lag_ms(lag_ms);
-            }
-            Ok(run)
+            let relief = headroom.begin_view_relief();
+            let limits = limits.reading(loan.version().clone());
+            let answered = loan.index.answer(&view, &request, &Budget::new(&limits));
+            drop((loan, view, relief));
+
+            let answer = answered?;
+            let bytes = answer.bytes();
+            Ok(Run::Answered(Box::new(answer), bytes))
         };
         tokio::select! {
             biased;
@@ -318,21 +367,14 @@ fn check_view(view: &View, request: &Request) -> Result<(), ExecError> {
     Ok(())
 }
 
-/// The part of a query that runs on a background thread. It releases the indexes and frees the view there.
-fn answer(indexed: Arc<IndexedView>, request: &Request, floor: Floor, limits: &dyn Limits) -> Result<Run, CmdError> {
-    let IndexedView { indexes, view } = &*indexed;
+/// Why a request cannot run on these indexes yet.
+fn obstacle(IndexedView { indexes, view }: &IndexedView, request: &Request, floor: Floor) -> Option<Run> {
     if indexes.progress_before(view, request).is_some() {
         let index = view.index_name(request.index()).unwrap_or_default();
-        return Ok(Run::Incomplete(index.into_owned()));
+        return Some(Run::Incomplete(index.into_owned()));
     }
 
     // The indexes know only the time of the last entry.
     let has_expired = indexes.next_expiry_ms().is_some_and(|expiry_ms| expiry_ms <= floor.now_ms);
-    if has_expired && view.now_ms() < floor.now_ms {
-        return Ok(Run::ExpiryDue);
-    }
-
-    let answer = indexes.answer(view, request, &Budget::new(limits))?;
-    let bytes = answer.bytes();
-    Ok(Run::Answered(Box::new(answer), bytes))
+    (has_expired && view.now_ms() < floor.now_ms).then_some(Run::ExpiryDue)
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use quorate_common::memory::local::{Charge, Purpose};
-use quorate_common::memory::{IndexShortage, Limit, Need, Reservation};
+use quorate_common::memory::{IndexShortage, Limit, Need, Pressure, Reservation};
 use quorate_common::metrics::Metrics;
 use quorate_keyspace::View;
 use quorate_search::{Compaction, Indexes, Memory};
@@ -19,6 +19,8 @@ const SMALL_STEP_BYTES: u64 = 1 << 20;
 const LEAST_ROOM: u64 = 16 << 20;
 /// The assumed growth of the indexes by one document of a large step.
 const DOCUMENT_BYTES: u64 = 1 << 20;
+/// The versions of indexes that slow queries keep may take this many times the tenant's `--index-memory`.
+const COPIES_OF_LIMIT: u64 = 2;
 
 /// The positions of words are kept while they fit this many times into the room of the indexes. They are restored only
 /// with twice that room, so that they do not come and go.
@@ -103,6 +105,20 @@ impl Account {
         *reservation = None;
         *reservation = Some(self.metrics.local.headroom().try_reserve(Need::Indexing, DOCUMENT_BYTES)?);
         Ok(())
+    }
+
+    /// Reserves the memory for the copy of an index that a query reads, if there is plenty.
+    pub(super) fn reserve_copy(&self, bytes: u64) -> Option<Reservation> {
+        let local = &self.metrics.local;
+        let headroom = local.headroom();
+        let fits_member = headroom.pressure() == Pressure::Low && bytes <= headroom.free_bytes() / 2;
+
+        let limit = self.metrics.index_limit();
+        let kept_bytes = local.work_bytes(Purpose::Indexing) + bytes;
+        let fits_tenant = limit == 0 || kept_bytes <= limit.saturating_mul(COPIES_OF_LIMIT);
+
+        let has_room = fits_member && fits_tenant && self.metrics.index_shortage().is_none();
+        has_room.then(|| headroom.try_reserve(Need::Indexing, bytes).ok()).flatten()
     }
 
     /// Continues a rescan for about this long, or until it has to pause.

@@ -3,10 +3,11 @@
 //!
 //! A *step* takes the changed keys together with a view, and indexes them under the exclusive lock. The indexes then
 //! equal that view. A query gets an [`IndexedView`]: at once if nothing has changed since the last step, and otherwise
-//! from the next step.
+//! from the next step. It borrows its index from that, and runs without the lock.
 //!
 //! A *rescan* builds an index from the stored keys instead, in many short slices. A new index needs one, and so do
-//! changes that a step has no memory for. An index is *incomplete* until its rescan ends.
+//! changes that a step has no memory for, or that a replay of the log has piled up. An index is *incomplete* until its
+//! rescan ends.
 //!
 //! Invariant: only the holder of the exclusive lock takes changes, and it applies them before it releases the lock.
 //!
@@ -17,11 +18,15 @@
 //! | `task.rs` | the loop that waits, takes the lock, and acts on those decisions |
 //! | `step.rs` | the work of a step, on a background thread |
 //! | `running_step.rs` | how far the running step is behind |
+//! | `loans.rs` | the versions of indexes that queries read |
+//! | `reclaim.rs` | how the task gets a lent index back, or a copy of it |
 //! | `account.rs` | the memory of the indexes, and the pause of a rescan |
 //! | `graph_file.rs` | the file that caches the graphs of vector fields |
 
 mod account;
 mod graph_file;
+mod loans;
+mod reclaim;
 mod running_step;
 mod state;
 mod step;
@@ -34,6 +39,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorate_common::memory::IndexShortage;
 use quorate_keyspace::View;
+use quorate_keyspace::keyspace::IndexedPrefixes;
 use quorate_raft::Signal;
 use quorate_search::{IndexStatus, Indexes};
 #[cfg(madsim)]
@@ -43,21 +49,21 @@ use tokio::time::timeout;
 
 use self::account::Account;
 use self::graph_file::GraphFile;
+use self::loans::Loans;
+pub(super) use self::loans::{Loan, Version};
 use self::running_step::RunningStep;
 use self::state::ReplicaPhase;
 use super::engine::Engine;
 
-/// A query may keep the indexer from its work for this long. The indexer then cancels the queries that have run for as
-/// long.
-pub(super) const LONGEST_HOLD: Duration = Duration::from_secs(2);
-/// A query may run only for this long while writes wait for an eviction, which needs the indexer.
-pub(super) const LONGEST_HOLD_OF_WRITES: Duration = Duration::from_millis(100);
-/// Writes slow down once a step has run for this long.
+/// The task checks at this interval whether a shortage of memory is over. Nothing signals that a limit has risen, or
+/// that other replicas have shrunk.
+const SHORTAGE_CHECK: Duration = Duration::from_millis(250);
+/// Writes of documents slow down once a step has run for this long.
 const LONG_STEP: Duration = Duration::from_secs(1);
 /// The longest wait of one write for the end of such a step.
 const WRITE_DELAY: Duration = Duration::from_millis(100);
 
-/// The indexes, and a view that they equal. No step runs while this exists.
+/// The indexes, and a view that they equal. No step runs while this exists, so keep it only briefly.
 pub(super) struct IndexedView {
     pub(super) indexes: OwnedRwLockReadGuard<Indexes>,
     pub(super) view: View,
@@ -67,6 +73,7 @@ pub(super) struct IndexedView {
 pub(crate) struct Indexer {
     engine: Arc<Engine>,
     indexes: Arc<RwLock<Indexes>>,
+    pub(super) loans: Loans,
     account: Account,
     pub(super) graph_file: GraphFile,
 
@@ -76,9 +83,7 @@ pub(crate) struct Indexer {
     replica_phase: Mutex<ReplicaPhase>,
 
     // The task writes these, and others read them.
-    /// Whether the task has waited for the lock for [`LONGEST_HOLD`], and the signal that it has.
-    is_held_up: AtomicBool,
-    held_up: Signal,
+    prefixes: Mutex<Arc<IndexedPrefixes>>,
     running_step: RunningStep,
     /// The figures of the indexes after their last change.
     figures: Mutex<Vec<IndexStatus>>,
@@ -94,6 +99,8 @@ pub(super) struct Loading<'a>(&'a Indexer);
 
 impl Drop for Loading<'_> {
     fn drop(&mut self) {
+        // The last entries of the log may still await their step.
+        self.0.engine.note_replay();
         *self.0.replica_phase.lock() = ReplicaPhase::Running;
         self.0.engine.indexer_wakeup().notify();
     }
@@ -102,14 +109,14 @@ impl Drop for Loading<'_> {
 impl Indexer {
     pub(super) fn new(engine: Arc<Engine>) -> Self {
         Self {
+            loans: Loans::new(engine.memory().clone()),
             account: Account::new(engine.memory().clone()),
             engine,
             indexes: Arc::default(),
             graph_file: GraphFile::default(),
             waiters: Mutex::default(),
             replica_phase: Mutex::default(),
-            is_held_up: AtomicBool::new(false),
-            held_up: Signal::default(),
+            prefixes: Mutex::default(),
             running_step: RunningStep::new(),
             figures: Mutex::default(),
             progress: Signal::default(),
@@ -151,17 +158,6 @@ impl Indexer {
         indexes.is_current_at(&view).then_some(IndexedView { indexes, view })
     }
 
-    /// Whether queries have kept the indexer from its work for [`LONGEST_HOLD`].
-    pub(super) fn is_held_up(&self) -> bool {
-        self.is_held_up.load(SeqCst)
-    }
-
-    /// Whether writes wait for an eviction that cannot continue before the next step.
-    pub(super) fn is_awaited_by_writes(&self) -> bool {
-        let memory = self.engine.memory();
-        self.has_waiters() && memory.is_eviction_behind() && memory.do_indexes_count_for_eviction()
-    }
-
     fn has_waiters(&self) -> bool {
         !self.waiters.lock().is_empty()
     }
@@ -172,11 +168,6 @@ impl Indexer {
 
     fn has_changes_or_waiters(&self) -> bool {
         self.has_changes() || self.has_waiters()
-    }
-
-    /// Waits until the indexer [is held up](Self::is_held_up).
-    pub(super) async fn until_held_up(&self) {
-        self.held_up.until(|| self.is_held_up()).await;
     }
 
     /// Leaves the graphs alone until the result is dropped. The saved graphs fit only the state at the end of the log.
@@ -218,10 +209,16 @@ impl Indexer {
         self.progress.until(|| self.rescan_progress(name).is_none()).await;
     }
 
-    /// Whether writes arrive faster than the indexer can follow. Waits for queries and rescans do not count.
+    /// Whether writes arrive faster than the indexer can follow. Waits for queries, rescans and replays do not count.
     #[inline]
     pub(super) fn is_behind(&self) -> bool {
         self.running_step.is_indexing_for(LONG_STEP)
+    }
+
+    /// Whether a unit may add to the indexer's work.
+    pub(super) fn is_concerned_by(&self, unit: &[u8]) -> bool {
+        let prefixes = self.prefixes.lock().clone();
+        prefixes.may_be_written_by(unit)
     }
 
     /// Delays a write while the indexer [is behind](Self::is_behind), at most for [`WRITE_DELAY`].

@@ -1,13 +1,21 @@
 //! The part of a step that runs on a background thread, under the exclusive lock: it indexes the changes that the task
 //! has taken, and then does the turn's upkeep.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_keyspace::{IndexChanges, View};
+use quorate_keyspace::View;
+use quorate_keyspace::keyspace::IndexedPrefixes;
 use quorate_search::Indexes;
+use tokio::time::Instant;
 
 use super::Indexer;
 use super::state::Upkeep;
+use crate::shard::engine::TakenChanges;
+
+/// A step leaves replayed changes to a rescan after this time. A replay can pile up any number of them, and during a
+/// step, queries and FT.INFO can only wait.
+const LONGEST_REPLAY_STEP: Duration = Duration::from_millis(250);
 
 /// What follows a step, under the same lock.
 #[derive(Clone, Copy)]
@@ -29,11 +37,13 @@ pub(super) enum StepProgress {
 
 impl Indexer {
     /// Indexes the changes, and does what follows the step. Frees their view on this thread, unless queries need it.
-    pub(super) fn run_step(&self, indexes: &mut Indexes, changes: IndexChanges, after: AfterStep) -> StepProgress {
-        if let Some(prefixes) = self.index_changes(indexes, &changes) {
+    pub(super) fn run_step(&self, indexes: &mut Indexes, taken: TakenChanges, after: AfterStep) -> StepProgress {
+        if let Some(prefixes) = self.index_changes(indexes, &taken) {
+            *self.prefixes.lock() = Arc::new(IndexedPrefixes::new(prefixes.clone()));
             return StepProgress::NewPrefixes(prefixes);
         }
 
+        let changes = taken.changes;
         self.account.restore_positions(indexes, &changes.view);
         let view = match after {
             AfterStep::Nothing => None,
@@ -56,10 +66,12 @@ impl Indexer {
     }
 
     /// Returns the prefixes of all indexes if the definitions have changed.
-    fn index_changes(&self, indexes: &mut Indexes, changes: &IndexChanges) -> Option<Vec<Vec<u8>>> {
-        // A long step slows writes down. Freeing a whole index takes long as well, but slower writes would not help.
+    fn index_changes(&self, indexes: &mut Indexes, taken: &TakenChanges) -> Option<Vec<Vec<u8>>> {
+        let changes = &taken.changes;
+
+        // A long step slows writes down. That would help neither a replay, nor the freeing of a whole index.
         let may_free_index = changes.has_new_definitions || changes.is_replaced;
-        if !may_free_index {
+        if !may_free_index && !taken.are_replayed {
             self.running_step.begin_indexing();
         }
 
@@ -68,7 +80,10 @@ impl Indexer {
             self.account.resume();
         }
 
-        let prefixes = indexes.apply(changes, self.account.limit_of_step());
+        let ends_at = taken.are_replayed.then(|| Instant::now() + LONGEST_REPLAY_STEP);
+        let has_time = || ends_at.is_none_or(|ends_at| Instant::now() < ends_at);
+        let has_room = self.account.limit_of_step();
+        let prefixes = indexes.apply(changes, |grown| has_time() && has_room(grown));
         self.running_step.end_indexing();
         self.running_step.set_changed_at_ms(0);
         prefixes

@@ -2,37 +2,34 @@
 //!
 //! 1. It waits until a *turn* is due. It sleeps while the indexes have no work, and so always in a tenant without one.
 //! 2. It takes the exclusive lock, and runs a step (`step.rs`). Upkeep runs in short slices, one in each turn, so that
-//!    queries can run between them.
+//!    queries can begin between them. Before each change, it reclaims the lent indexes (`reclaim.rs`).
 //! 3. It hands the lock to the queries that wait, or releases it.
 //! 4. It loads, saves or removes the file of the graphs, if that is due.
 //!
 //! After a failure it discards the indexes, pauses, and builds them again.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use quorate_keyspace::View;
 use quorate_raft::Backoff;
-use quorate_search::Indexes;
+use quorate_search::{IndexWork, Indexes};
 use tokio::sync::OwnedRwLockWriteGuard;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
-use super::state::{FileAction, IndexSummary, NextAction, Surroundings, TaskState, Turn};
+use super::reclaim::Urgency;
+use super::state::{FileAction, IndexSummary, NextAction, ReplicaPhase, Surroundings, TaskState, Turn, Upkeep};
 use super::step::{AfterStep, StepProgress};
-use super::{IndexedView, Indexer, LONGEST_HOLD};
+use super::{IndexedView, Indexer, SHORTAGE_CHECK};
 use crate::shard::executor::{Executor, Pool};
 
 /// The pause before a step for which no query waits. Each step's view makes the next entries copy the paths that they
 /// change.
 const STEP_PAUSE: Duration = Duration::from_millis(20);
-/// A slice of upkeep lasts as long as its wait for the lock, within these bounds. So busy queries leave it about half
-/// of the time.
+/// A slice of upkeep lasts as long as its wait for queries, within these bounds. So busy queries leave it about half of
+/// the time.
 const SHORTEST_SLICE: Duration = Duration::from_millis(5);
 const LONGEST_SLICE: Duration = Duration::from_millis(250);
-/// A paused rescan checks the memory at this interval. Nothing signals that a limit has risen, or that other replicas
-/// have shrunk.
-const SHORTAGE_CHECK: Duration = Duration::from_millis(250);
 /// The pauses before the indexes are built again after a failure.
 const FAILURE_PAUSES: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(60));
 
@@ -138,6 +135,10 @@ impl IndexerTask {
         self.state.replica_at_last_turn = self.indexer.replica_phase();
 
         if let Turn::Upkeep(upkeep) = turn {
+            lock = match upkeep {
+                Upkeep::Rescan => self.reclaim(lock, IndexWork::Rescan, Urgency::Always).await?,
+                Upkeep::Graphs => self.reclaim(lock, IndexWork::Graphs, Urgency::WhileAwaited).await?,
+            };
             let slice = wait_began.elapsed().clamp(SHORTEST_SLICE, LONGEST_SLICE);
             lock = self.step(lock, AfterStep::Upkeep(upkeep, slice)).await?.lock;
         }
@@ -158,43 +159,45 @@ impl IndexerTask {
         Ok(())
     }
 
-    /// Takes the exclusive lock. Cancels long queries if a rescan, changes or other queries wait for it, but not for
-    /// work on graphs.
     async fn lock(&self) -> ExclusiveLock {
-        let indexer = &self.indexer;
-        let is_urgent = || self.state.indexes.needs_rescan() || indexer.has_changes_or_waiters();
-        let cancel_queries = async {
-            sleep(LONGEST_HOLD).await;
-            indexer.engine.indexer_wakeup().until(is_urgent).await;
-            indexer.is_held_up.store(true, SeqCst);
-            indexer.held_up.notify();
-            std::future::pending().await
-        };
+        self.indexer.indexes.clone().write_owned().await
+    }
 
-        let lock = tokio::select! {
-            biased;
-            lock = indexer.indexes.clone().write_owned() => lock,
-            never = cancel_queries => never,
-        };
-        indexer.is_held_up.store(false, SeqCst);
-        lock
+    /// Makes sure that no query has an index that some work changes.
+    async fn reclaim(
+        &mut self,
+        mut lock: ExclusiveLock,
+        work: IndexWork<'_>,
+        urgency: Urgency,
+    ) -> Result<ExclusiveLock, IndexingFailed> {
+        for (name, bytes) in lock.shared_in_way_of(work) {
+            let permit = self.indexer.reclaim(&lock, name, bytes, urgency).await;
+            if let Some(permit) = permit {
+                (lock, ()) = self.change(lock, move |indexes| permit.copy(indexes)).await?;
+            }
+        }
+        Ok(lock)
     }
 
     /// Makes the indexes equal the latest state. After new definitions, it takes changes a second time.
     async fn step(&mut self, mut lock: ExclusiveLock, after: AfterStep) -> Result<FinishedStep, IndexingFailed> {
         let mut new_prefixes = None;
         loop {
+            // While a member starts, its clock follows the replayed entries, so they do not look old.
+            if self.indexer.replica_phase() == ReplicaPhase::Loading {
+                self.indexer.engine.note_replay();
+            }
             let taken = self.indexer.engine.take_index_changes(new_prefixes).await.ok_or(IndexingFailed)?;
             self.indexer.running_step.set_changed_at_ms(taken.changed_at_ms);
+            lock = self.reclaim(lock, IndexWork::Apply(&taken.changes), Urgency::Always).await?;
 
             // The simulator has no background thread, so the duration of the step passes here.
             #[cfg(madsim)]
-            sleep(Duration::from_micros(200)).await;
+            tokio::time::sleep(Duration::from_micros(200)).await;
 
             let indexer = self.indexer.clone();
-            let changes = taken.changes;
             let progress;
-            (lock, progress) = self.change(lock, move |indexes| indexer.run_step(indexes, changes, after)).await?;
+            (lock, progress) = self.change(lock, move |indexes| indexer.run_step(indexes, taken, after)).await?;
 
             match progress {
                 StepProgress::NewPrefixes(prefixes) => new_prefixes = Some(prefixes),
@@ -239,10 +242,15 @@ impl IndexerTask {
         self.indexer.publish(&lock);
     }
 
+    async fn lock_for_graph_file(&mut self) -> Result<ExclusiveLock, IndexingFailed> {
+        let lock = self.lock().await;
+        self.reclaim(lock, IndexWork::GraphFile, Urgency::WhileAwaited).await
+    }
+
     async fn load_graphs(&mut self) -> Result<(), IndexingFailed> {
         let Some(saved) = self.indexer.graph_file.read().await else { return Ok(()) };
 
-        let lock = self.lock().await;
+        let lock = self.lock_for_graph_file().await?;
         self.change(lock, move |indexes| indexes.load_graphs(saved.bytes())).await.map(drop)
     }
 
@@ -250,7 +258,7 @@ impl IndexerTask {
         // During an earlier save, the graphs stay due until their next change.
         let Some(writer) = self.indexer.graph_file.writer() else { return Ok(()) };
 
-        let lock = self.lock().await;
+        let lock = self.lock_for_graph_file().await?;
         let (_, bytes) = self.change(lock, Indexes::save_graphs).await?;
         writer.start(bytes);
         Ok(())
