@@ -64,6 +64,7 @@ mod output;
 mod parsing;
 mod pipelines;
 mod plain;
+mod queued_queries;
 mod replica;
 mod reservations;
 mod routing;

@@ -3,6 +3,7 @@
 //! A transaction is one unit and therefore part of one log entry: it is applied completely or not at all, without other
 //! commands in between. WATCH stores the revisions of keys. They are compared when the transaction is applied, so a
 //! change of the leader does not matter. A read-only transaction runs under the shared lock, without the log.
+//! Only such a transaction can have search queries (`queued_queries.rs`).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -25,6 +26,7 @@ use tokio::time::Instant;
 
 use super::effort::steps_of_handler;
 use super::idempotency::sets_key;
+use super::queued_queries::{check_queries, runs_first};
 use super::routing::Target;
 use super::{CLOSING, FLUSH_BYTES, Session};
 use crate::connection::state::{IdempotencyKey, Multi, Queued, ReplyMode, Watches};
@@ -45,6 +47,7 @@ const READS_TOO_LARGE: CmdError = CmdError::fixed(
     "OOM the replies to the reads of this transaction exceed the available memory (reply-memory-limit, memory-limit); nothing \
      was changed. Try again later, or read less data",
 );
+const MISSING_REPLY: &[u8] = b"-ERR a reply is missing\r\n";
 
 /// The reply to a queued command if its user is no longer permitted to run it at EXEC.
 fn denied_since(denial: Option<Denial>) -> CmdError {
@@ -184,6 +187,8 @@ impl Session {
         let level = self.shared.level();
         let calls: Vec<Resolved<'_>> =
             multi.queued.iter().map(|queued| catalog().call(&queued.command, level)).collect();
+        check_queries(&calls)?;
+
         let steps: Vec<ExecCommand<'_>> = multi
             .queued
             .iter()
@@ -358,9 +363,15 @@ impl Session {
         answered.map(|answered| answered.replies)
     }
 
-    /// Runs a transaction that mixes keyspace commands with those of the session or the server. The keyspace commands
-    /// run first, as one unit; then all replies are put into order.
+    /// Runs a transaction that mixes keyspace commands with those of the session or the server. Search queries run
+    /// first, and then the keyspace commands as one unit; then all replies are put into order.
     async fn run_mixed(&mut self, plan: &Plan<'_>) -> Result<(), ExecError> {
+        let queries =
+            Vec::from_iter(plan.steps.iter().filter(|step| step.runs_first()).map(|step| (step.db, step.resolved)));
+        // Boxed, to keep the future of every session small.
+        let found = if queries.is_empty() { None } else { Some(Box::pin(self.run_queries(&queries)).await) };
+        let mut query_replies = found.as_ref().and_then(|found| split_array(&found.array));
+
         let mut replies = ReplyBuf::new(self.state.proto);
         if plan.keyspace().next().is_some() || !plan.watches.is_empty() {
             let rest = self.run_plan(plan, &mut replies).await?;
@@ -383,10 +394,13 @@ impl Session {
             let silent = self.state.reply == ReplyMode::Off;
             match &step.call {
                 Err(denied) => self.out.fail(denied),
+                Ok(_) if step.runs_first() => {
+                    self.out.raw(query_replies.as_mut().and_then(Iterator::next).unwrap_or(MISSING_REPLY));
+                }
                 Ok(call) if call.first().entry.class == Class::Server => {
                     Box::pin(self.server_step(step.resolved)).await
                 }
-                Ok(_) => self.out.raw(answered.next().unwrap_or(b"-ERR a reply is missing\r\n")),
+                Ok(_) => self.out.raw(answered.next().unwrap_or(MISSING_REPLY)),
             }
             // After CLIENT REPLY OFF nothing more is sent, as in Redis, which leaves an incomplete array.
             if silent && self.state.reply == ReplyMode::Off {
@@ -399,7 +413,7 @@ impl Session {
     }
 
     /// Runs a queued server command under the present rules, which the commands before it may have changed.
-    async fn server_step<'c>(&mut self, call: &'c Resolved<'c>) {
+    pub(super) async fn server_step<'c>(&mut self, call: &'c Resolved<'c>) {
         loop {
             if !self.follow_users() || self.client.is_killed() {
                 return self.out.fail(&CLOSING);
@@ -423,6 +437,12 @@ struct ExecCommand<'a> {
     resolved: &'a Resolved<'a>,
     /// The command, or an error reply if its user is no longer permitted to run it.
     call: Result<Admitted<'a>, CmdError>,
+}
+
+impl ExecCommand<'_> {
+    fn runs_first(&self) -> bool {
+        self.call.as_ref().is_ok_and(|call| runs_first(call.first().entry))
+    }
 }
 
 #[derive(Clone, Copy)]

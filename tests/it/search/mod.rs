@@ -6,5 +6,7 @@ mod files;
 mod helpers;
 mod indexer;
 mod replies;
+mod stalls;
 mod storage;
 mod texts;
+mod transactions;

@@ -4,7 +4,7 @@
 use quorate_common::resp::Command;
 use quorate_keyspace::LEVEL;
 use quorate_keyspace::error::CmdError;
-use quorate_keyspace::spec::{Group, flag};
+use quorate_keyspace::spec::flag;
 
 use super::Check;
 use crate::connection::state::{IdempotencyKey, Watches};
@@ -19,9 +19,9 @@ use crate::session::search::drops_documents;
 /// MIGRATE cannot be part of an atomic transaction.
 const MIGRATE_IN_MULTI: CmdError =
     CmdError::fixed("ERR MIGRATE is not allowed in a transaction, because it waits for another server");
-/// Every replica would need the same reply, but each builds its own index. redis-py's pipelines use MULTI by default.
-const SEARCH_IN_MULTI: CmdError = CmdError::fixed(
-    "ERR Search queries and FT.DROPINDEX DD are not allowed in a transaction. Send them outside MULTI; in redis-py, use \
+/// It deletes the documents in many batches. redis-py's pipelines use MULTI by default.
+const DELETION_IN_MULTI: CmdError = CmdError::fixed(
+    "ERR FT.DROPINDEX DD is not allowed in a transaction, because it is not atomic. Send it outside MULTI; in redis-py, use \
      pipeline(transaction=False)",
 );
 const MONITOR_IN_MULTI: CmdError = CmdError::fixed("ERR MONITOR isn't allowed for DENY BLOCKING client");
@@ -57,9 +57,8 @@ impl Session {
         {
             return Some(error);
         }
-        let reads_index = entry.meta.group == Group::Search && entry.class == Class::Server;
-        if reads_index || drops_documents(call) {
-            return Some(SEARCH_IN_MULTI);
+        if drops_documents(call) {
+            return Some(DELETION_IN_MULTI);
         }
         let may_repeat = self.state.idempotency_key.is_some() || sets_key(request);
         (!entry.ends_multi() && !may_repeat && self.memory_is_used_up()).then(|| self.memory().out_of_memory())
