@@ -18,6 +18,7 @@
 //! | [`rdb`], [`stream`], [`import`] | the formats: RDB files, commands, and files with either |
 //! | `description`, [`state`], `writer` | the link's replicated state, and the units that change it |
 //! | `source`, `refusal` | finding the nodes of a source, and whether they accept a replica |
+//! | `lacking_commands` | the warnings about a source's commands that Quorate lacks |
 //! | `cluster` | the masters of a Redis Cluster, and keys that move between them |
 //! | [`follow`] | the leader's task that acts as a replica |
 //! | `scan`, `notifications` | what that task does if the source refuses replicas |
@@ -42,6 +43,7 @@ pub mod follow;
 pub mod import;
 pub mod input;
 mod key_reads;
+mod lacking_commands;
 pub mod links;
 mod notifications;
 mod peer;

@@ -166,7 +166,7 @@ pub const CRATES: &[Crate] = &[
             "address input",
             "stream",
             "connection description peer_status rdb state",
-            "cluster key_reads notifications peer refusal writer",
+            "cluster key_reads lacking_commands notifications peer refusal writer",
             "credentials import source spool",
             "links",
             "site_status site_verify",

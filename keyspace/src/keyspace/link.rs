@@ -33,6 +33,7 @@ use crate::commands::{self, Reach, load};
 use crate::cx::read_replies::Blocking;
 use crate::cx::{ReadCx, WriteCx};
 use crate::item::{Head, Item, NEVER};
+use crate::scripts::SERVER_COMMANDS;
 use crate::spec::{Command, Handler, Sharding};
 use crate::state::db::{Expiries, Slots};
 use crate::state::keyspace_state::KeyspaceState;
@@ -536,6 +537,14 @@ impl KeyspaceState {
 
 fn is_ignored(args: &[&[u8]]) -> bool {
     args.first().is_none_or(|name| IGNORED.iter().any(|ignored| is(name, ignored)))
+}
+
+/// Whether Quorate has a command of a source, or a link ignores it. A `|` precedes a subcommand, as in INFO.
+#[doc(hidden)]
+pub fn knows_command(name: &str) -> bool {
+    let words: Vec<&[u8]> = name.split('|').map(str::as_bytes).collect();
+    let is_of_server = SERVER_COMMANDS.iter().any(|known| is(words[0], known));
+    commands::is_known(&words) || is_ignored(&words) || is_of_server
 }
 
 /// Describes a command that has failed, by its name and its first argument.

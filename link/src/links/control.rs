@@ -14,6 +14,7 @@ use crate::connection::{GROUP_ID_CHARS, Info, Node, greet};
 use crate::credentials::StoredCredentials;
 use crate::description::{Description, SourceShard};
 use crate::error::{Error, Result};
+use crate::lacking_commands::warn_of_lacking_commands;
 use crate::notifications::check_scan;
 use crate::refusal::check_replication;
 use crate::source::discover;
@@ -56,7 +57,7 @@ pub struct Resume {
 struct Adopted {
     /// The id that the link must get. Its credentials are stored under it.
     link_id: u64,
-    /// Advice about the source's settings.
+    /// Advice about the source's settings and commands.
     warnings: Vec<String>,
 }
 
@@ -96,9 +97,13 @@ impl Links {
         created?;
         tracing::info!(sources = ?description.sources, "the tenant now follows a source");
 
+        Ok(self.view_with(adopted.warnings))
+    }
+
+    fn view_with(&self, warnings: Vec<String>) -> LinkView {
         let mut view = self.view().unwrap_or_default();
-        view.warnings.extend(adopted.warnings);
-        Ok(view)
+        view.warnings.extend(warnings);
+        view
     }
 
     /// Lets a link that has stopped go on, or gives a link another origin.
@@ -113,9 +118,9 @@ impl Links {
         }
 
         let mut description = Description::of(&link);
-        let id = match resume.origin {
-            Some(origin) => self.adopt_origin(origin, &mut description).await?.link_id,
-            None => link.id,
+        let Adopted { link_id: id, warnings } = match resume.origin {
+            Some(origin) => self.adopt_origin(origin, &mut description).await?,
+            None => Adopted { link_id: link.id, warnings: Vec::new() },
         };
 
         let mut must_reload = false;
@@ -136,7 +141,7 @@ impl Links {
             };
 
             match Writer::of(&self.router, &link).attempt(&LinkStep::Set(resumed)).await {
-                Ok(StepOutcome::Applied { .. } | StepOutcome::NoLink) => return Ok(self.view().unwrap_or_default()),
+                Ok(StepOutcome::Applied { .. } | StepOutcome::NoLink) => return Ok(self.view_with(warnings)),
                 // A unit of a link that still runs has come first.
                 Ok(StepOutcome::Outdated { .. }) => {}
                 // A shard refuses if it may have stopped at another command than the others.
@@ -186,6 +191,11 @@ impl Links {
                 warnings.extend(backlog_warning(first_address, &info));
             }
             check_replicable(&topology.shards, &credentials).await?;
+
+            for warning in warn_of_lacking_commands(&topology.shards, &credentials).await {
+                tracing::warn!("{warning}");
+                warnings.push(warning);
+            }
         }
         warnings.extend(topology.visibility_warning);
 

@@ -6,6 +6,7 @@ mod failures;
 mod helpers;
 mod histories;
 mod imports;
+mod lacking_commands;
 mod large_values;
 mod packing;
 mod restores;
