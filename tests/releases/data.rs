@@ -10,6 +10,7 @@ use quorate_testkit::resp::{decode, encode, reply_length, split_line};
 use quorate_testkit::tenants::log_in;
 use quorate_testkit::{Cluster, ClusterOptions, Conn, Value, http, wait_until};
 use std::collections::BTreeSet;
+use std::ffi::OsStr;
 use std::fs;
 use std::mem::{replace, take};
 use std::path::Path;
@@ -251,6 +252,10 @@ fn compare(cluster: &mut Cluster, release: &Path, origin: Origin) {
     wait_until("the group has the newest level", || {
         (member.status()?["feature_level"] == quorate_keyspace::LEVEL).then_some(())
     });
+    // Only the clusters that 0.7.0 or a later release has created report 7.4.0.
+    let is_old_cluster = release.file_name().is_some_and(|name| name <= OsStr::new("0.6.0"));
+    assert_eq!(member.conn().info("server", "redis_version"), if is_old_cluster { "7.2.5" } else { "7.4.0" });
+
     let (mut conn, mut rest, mut differences) = (member.conn(), &contents[..], Vec::new());
     let mut next = || rest.split_off(..reply_length(rest).unwrap()?);
     while let Some(request) = next() {

@@ -131,6 +131,8 @@ impl Settings {
         let _one_at_a_time = self.inner.changing.lock();
         let before: Vec<(usize, Value)> =
             change.local.iter().map(|(index, _)| (*index, self.value_at(*index))).collect();
+        let not_given: Vec<usize> =
+            before.iter().map(|(index, _)| *index).filter(|index| !self.is_given(*index)).collect();
         for (index, value) in &change.local {
             self.store(*index, value.clone());
         }
@@ -139,6 +141,7 @@ impl Settings {
                 for (index, value) in &before {
                     self.store(*index, value.clone());
                 }
+                not_given.iter().for_each(|index| self.mark_not_given(*index));
                 // Restore the hooks that have accepted the new values. They cannot fail for the old ones.
                 for (index, _) in &before {
                     self.hooks_of(*index).iter().for_each(|hook| drop(hook(self)));

@@ -47,7 +47,10 @@ impl Settings {
             let is_of_this_start =
                 spec.has(SENSITIVE) || [Id::InitialMembers as usize, Id::Join as usize].contains(&index);
             let stays_out = spec.has(REPLICATED | FACT | REPEATED) || is_of_this_start && self.is_by_flag(index);
-            if stays_out || value == written.text_at(index) {
+            // Without a line, the cluster's default would apply, which may be another one.
+            let overrides_cluster =
+                index == Id::ReportedVersion as usize && self.is_given(index) && !written.is_given(index);
+            if stays_out || value == written.text_at(index) && !overrides_cluster {
                 continue;
             }
             // An included file may have stricter permissions.

@@ -301,6 +301,11 @@ impl Settings {
         self.inner.slots[index].given.load(Ordering::Relaxed)
     }
 
+    /// Makes a setting count as not set, after a change was reverted.
+    pub(super) fn mark_not_given(&self, index: usize) {
+        self.inner.slots[index].given.store(false, Ordering::Relaxed);
+    }
+
     pub(super) fn is_by_flag(&self, index: usize) -> bool {
         self.inner.slots[index].by_flag.load(Ordering::Relaxed)
     }

@@ -149,8 +149,9 @@ settings! {
     AnnounceMoving "announce-moving", Kind::Bool, "no", NONE,
         "Before a stop, push MOVING with another member's address to clients that want maintenance notifications. \
          Such clients may never return to a load balancer";
-    ReportedVersion "reported-version", Kind::Enum(REPORTED_VERSIONS), "7.2.5", NONE,
-        "The version of Redis in INFO and HELLO. Some libraries use TTLs of hash fields only from 7.4.0 on";
+    ReportedVersion "reported-version", Kind::Enum(REPORTED_VERSIONS), "7.4.0", NONE,
+        "The version of Redis in INFO and HELLO. Some libraries use TTLs of hash fields only from 7.4.0 on. In a cluster that \
+         was created before Quorate 0.7.0, the default is 7.2.5";
 
     ["Client limits"]
     Maxclients "maxclients", Kind::Int(1, u32::MAX as i64), "10000", NONE, "Maximum number of client connections";

@@ -289,6 +289,19 @@ impl Settings {
         REPORTED_VERSIONS[self.natural(Id::ReportedVersion) as usize]
     }
 
+    /// `reported-version` if it was set explicitly, or else the choice with the index that the cluster has stored.
+    #[doc(hidden)]
+    pub fn reported_version_or(&self, stored: i64) -> &'static str {
+        let of_cluster = usize::try_from(stored).ok().and_then(|index| REPORTED_VERSIONS.get(index).copied());
+        of_cluster.filter(|_| !self.is_given(Id::ReportedVersion as usize)).unwrap_or_else(|| self.reported_version())
+    }
+
+    /// The index of the default of `reported-version`, which a new cluster stores.
+    #[doc(hidden)]
+    pub fn default_reported_version(&self) -> i64 {
+        self.spec_at(Id::ReportedVersion as usize).default_value().number
+    }
+
     /// `zone`.
     pub fn zone(&self) -> Option<Arc<str>> {
         self.given_text(Id::Zone)

@@ -26,6 +26,10 @@ const VALUE_BYTES: usize = 4096;
 /// The value of a setting as CONFIG GET shows it.
 pub(super) fn setting(cx: &ServerCx<'_>, name: &str) -> Option<String> {
     let spec = specs().find(|spec| spec.name.eq_ignore_ascii_case(name) || spec.alias.eq_ignore_ascii_case(name))?;
+    if spec.name == "reported-version" {
+        return Some(cx.member().reported_version().to_owned());
+    }
+
     let of_group = cx.executor().ok().and_then(|executor| match spec.name {
         "databases" => Some(executor.engine().known(View::databases).to_string()),
         "replicaof" => {

@@ -108,7 +108,7 @@ fn server(facts: &Facts<'_>, out: &mut String) {
     let uptime = server.started.elapsed().as_secs();
     let now_us = facts.cx.env.wall_us();
     fields!(out,
-        "redis_version" => facts.cx.settings.reported_version(),
+        "redis_version" => facts.cx.member().reported_version(),
         "quorate_version" => env!("CARGO_PKG_VERSION"),
         "redis_git_sha1" => "00000000",
         "redis_git_dirty" => 0,

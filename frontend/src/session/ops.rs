@@ -256,7 +256,7 @@ impl Session {
         out.bulk(b"server");
         out.bulk(b"redis");
         out.bulk(b"version");
-        out.bulk(settings.reported_version().as_bytes());
+        out.bulk(self.shared.member().reported_version().as_bytes());
         out.bulk(b"proto");
         out.int(if self.state.proto == Proto::Resp3 { 3 } else { 2 });
         out.bulk(b"id");

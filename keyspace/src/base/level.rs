@@ -245,3 +245,7 @@ pub(crate) const PACED_CALLS: Level = 8;
 /// From this level on, members name the limit behind each `-OOM`. It changes no result.
 #[doc(hidden)]
 pub const NAMED_LIMITS: Level = 8;
+
+/// From this level on, a new cluster stores the default of `reported-version`.
+#[doc(hidden)]
+pub const STORED_VERSION: Level = 8;

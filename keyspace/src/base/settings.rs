@@ -10,6 +10,11 @@ use crate::base::level::{self, Level};
 /// Followed by a command's name in lower case, this is a setting. While it is 1, scripts cannot call the command.
 const DISABLE: &str = "disable:";
 
+/// The setting of the meta group for the members that have no `reported-version` of their own. Its value is the index
+/// of a choice. A new cluster stores it, and no client can change it.
+#[doc(hidden)]
+pub const DEFAULT_REPORTED_VERSION: &str = "default-reported-version";
+
 /// A setting: its name in redis.conf, its alias, its default, and the feature level that it needs.
 struct Spec {
     name: &'static str,
@@ -31,7 +36,7 @@ const fn since(level: Level, spec: Spec) -> Spec {
 pub const SEARCH_DEFAULT_DIALECT: &str = "search-default-dialect";
 
 /// In the order of [`Setting`]. That released enum cannot grow, so the later settings are read by their names.
-static SPECS: [Spec; 33] = [
+static SPECS: [Spec; 34] = [
     spec("hash-max-listpack-entries", "hash-max-ziplist-entries", 512),
     spec("hash-max-listpack-value", "hash-max-ziplist-value", 64),
     spec("list-max-listpack-size", "list-max-ziplist-size", -2),
@@ -72,6 +77,7 @@ static SPECS: [Spec; 33] = [
     since(level::REVISED_DOCUMENTS, spec("bf-initial-size", "", 100)),
     since(level::REVISED_DOCUMENTS, spec("bf-expansion-factor", "", 2)),
     since(level::EXTENDED_SEARCH, spec(SEARCH_DEFAULT_DIALECT, "", 1)),
+    since(level::STORED_VERSION, spec(DEFAULT_REPORTED_VERSION, "", 0)),
 ];
 
 /// The settings by name.

@@ -21,6 +21,7 @@ use quorate_common::metrics::Metrics;
 use quorate_common::metrics::histogram::Counter;
 use quorate_common::stop::Stop;
 use quorate_common::tls::Tls;
+use quorate_keyspace::settings::DEFAULT_REPORTED_VERSION;
 use quorate_raft::{GroupClock, GroupId, MemberId};
 use tokio::sync::Notify;
 use uuid::Uuid;
@@ -215,6 +216,14 @@ impl Member {
         }
         tenant.store_record(record);
         self.caps_changed.notify_one();
+    }
+
+    /// The version of Redis that its tenants report. Until the cluster's default is known, that counts as the lowest.
+    #[doc(hidden)]
+    pub fn reported_version(&self) -> &'static str {
+        let stored =
+            self.meta().and_then(|meta| meta.engine().known(|view| view.get_setting(DEFAULT_REPORTED_VERSION)));
+        self.settings.reported_version_or(stored.unwrap_or(0))
     }
 
     /// Passes changes of the member's settings on to its tenants.

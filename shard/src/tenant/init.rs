@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use quorate_keyspace::settings::Settings as GroupSettings;
+use quorate_keyspace::settings::{DEFAULT_REPORTED_VERSION, Settings as GroupSettings};
 use quorate_keyspace::{Admission, View, encode_create_unit, encode_level_unit, encode_setting_unit, level};
 use quorate_raft::Backoff;
 use tokio::sync::{Mutex, MutexGuard};
@@ -87,7 +87,7 @@ impl Initializer {
 
         if role == Role::Founder || is_new {
             let mut backoff = RETRY_PAUSES;
-            while let Err(error) = self.create_keyspace().await {
+            while let Err(error) = self.create_keyspace(is_new).await {
                 tracing::warn!(%error, "cannot initialize the keyspace yet, retrying");
                 backoff.pause().await;
             }
@@ -136,8 +136,8 @@ impl Initializer {
     }
 
     /// Gives the primary shard its secret hash seed, its databases, and the settings of this member. Repeating it
-    /// changes nothing that has been done.
-    async fn create_keyspace(&self) -> Result<(), ExecError> {
+    /// changes nothing that has been done. Unless the shard `is_new`, it may have been restored from a backup.
+    async fn create_keyspace(&self, is_new: bool) -> Result<(), ExecError> {
         let Tenant { env, settings, .. } = &*self.tenant;
 
         // A seed of zero means that the keyspace is not initialized.
@@ -146,7 +146,20 @@ impl Initializer {
 
         // A single-member group starts with the newest level, which some settings need.
         self.raise_level_once().await?;
+        if is_new {
+            self.store_default_version().await?;
+        }
         self.store_configured_settings().await
+    }
+
+    /// Stores the default of `reported-version` in a new cluster. An existing one keeps its version through upgrades,
+    /// because libraries choose their commands by it.
+    async fn store_default_version(&self) -> Result<(), ExecError> {
+        if self.tenant.controls_member() && self.shard.engine().level() >= level::STORED_VERSION {
+            let version = self.tenant.settings.default_reported_version();
+            self.router.change_metadata(encode_setting_unit(DEFAULT_REPORTED_VERSION, version)).await?;
+        }
+        Ok(())
     }
 
     /// Stores the replicated settings for which this member's configuration differs from the default.

@@ -2,11 +2,12 @@
 //! in `tests/peers`.
 
 use crate::BINARY;
-use crate::common::{one_member, three_members};
+use crate::common::{three_members, with_one_command_line};
 use quorate_testkit::cli::try_run;
 use quorate_testkit::replies::ok;
 use quorate_testkit::resp::encode_into;
-use quorate_testkit::{Cluster, ClusterOptions, Value, wait_until};
+use quorate_testkit::tenants::{create, log_in};
+use quorate_testkit::{Cluster, ClusterOptions, Conn, Member, Value, wait_until};
 use redis::Commands;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -304,13 +305,25 @@ fn a_new_timeout_closes_connections_that_are_idle_already() {
     assert_eq!(admin.cmd("PUBLISH news 1").unwrap().as_int(), Some(1));
 }
 
+/// The version of Redis in INFO, which HELLO must report too.
+#[track_caller]
+fn reported_version(conn: &mut Conn) -> String {
+    let version = conn.info("server", "redis_version");
+    assert_eq!(conn.cmd("HELLO 2").unwrap().items()[3].as_text().as_ref(), Some(&version));
+    version
+}
+
 #[test]
 fn info_and_hello_report_the_chosen_version_of_redis() {
-    let cluster = one_member("");
-    let mut conn = cluster.members[0].conn();
-    assert_eq!(conn.info("server", "redis_version"), "7.2.5");
+    let mut cluster = with_one_command_line();
+    cluster.members.iter_mut().for_each(Member::start);
+    cluster.wait_healthy();
+    create(&cluster.members[0], "shop");
+    let versions =
+        |member: &Member| [member.conn(), log_in(member, "shop")].map(|mut conn| reported_version(&mut conn));
+    cluster.members.iter().for_each(|member| assert_eq!(versions(member), ["7.4.0"; 2]));
 
-    ok(&mut conn, "CONFIG SET reported-version 7.4.0");
-    assert_eq!(conn.info("server", "redis_version"), "7.4.0");
-    assert_eq!(conn.cmd("HELLO 2").unwrap().items()[3].as_text().as_deref(), Some("7.4.0"));
+    ok(&mut cluster.members[1].conn(), "CONFIG SET reported-version 7.2.5");
+    assert_eq!(versions(&cluster.members[1]), ["7.2.5"; 2]);
+    assert_eq!(versions(&cluster.members[2]), ["7.4.0"; 2]);
 }
