@@ -5,7 +5,8 @@
 //! write that began later becomes visible, or a later read finds the document gone. The second one covers expiry
 //! without a clock.
 //!
-//! A query sees one instant of each shard, so it may show a part of a concurrent transaction.
+//! A query sees one instant of each shard, so it may show a part of a concurrent transaction. The pages of a cursor
+//! together are one query, which has ended with the first page.
 
 use std::collections::BTreeMap;
 
@@ -153,6 +154,20 @@ impl History {
         };
         let omitted: Vec<String> = self.keys.keys().filter(|key| !shown.contains_key(key)).cloned().collect();
         omitted.iter().try_for_each(|key| self.check_omitted(began, key, is_due))
+    }
+
+    /// Checks the hits of all pages of a cursor. Its first page had arrived at `opened`.
+    pub fn check_cursor(&mut self, began: Moment, opened: Moment, query: &Query, hits: &[Hit]) -> Result<(), String> {
+        for Hit { key, version: name } in hits {
+            let is_late = |version: &Version| {
+                let is_shown = version.document.as_ref().is_some_and(|document| document.version == *name);
+                is_shown && self.writes[version.write.0].sent > opened
+            };
+            if self.keys.get(key).is_some_and(|versions| versions.iter().any(is_late)) {
+                return Err(format!("{key} has the version {name}, which was written after the first page"));
+            }
+        }
+        self.check_query(began, query, hits)
     }
 
     fn check_shown(&mut self, began: Moment, key: &str, name: &str) -> Result<Document, String> {

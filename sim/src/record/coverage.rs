@@ -39,6 +39,8 @@ pub const MOVES: &str = "moves of buckets";
 pub const LONG_PIPELINES: &str = "pipelines for several shards";
 pub const LISTINGS: &str = "listings after a transaction across shards";
 pub const QUERIES: &str = "queries";
+pub const QUEUED_QUERIES: &str = "queries in transactions";
+pub const CURSOR_PAGES: &str = "further pages of cursors";
 pub const SITE_QUERIES: &str = "queries at sites";
 pub const SITE_INCREMENTS: &str = "increments at sites";
 pub const SITES_LEFT: &str = "sites that left";
@@ -67,6 +69,8 @@ const CHIEF: &[(u64, &str)] = &[
     (80, LONG_PIPELINES),
     (100, LISTINGS),
     (80, QUERIES),
+    (100, QUEUED_QUERIES),
+    (100, CURSOR_PAGES),
     (500, SITE_QUERIES),
     (30, REPEATED),
     (60, DOCUMENTS),

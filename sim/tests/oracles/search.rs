@@ -68,6 +68,20 @@ fn a_query_may_miss_a_write_that_is_acknowledged_while_it_runs() {
 }
 
 #[test]
+fn a_cursor_shows_no_write_that_follows_its_first_page() {
+    let judge = |versions: &[&str]| {
+        let mut history = with(&["a1", "b1"]);
+        let began = history.now();
+        let opened = history.now();
+        write(&mut history, "b", Change::Put(document("b2", "red")));
+        history.check_cursor(began, opened, &ALL, &hits(versions)).is_ok()
+    };
+    assert!(judge(&["a1", "b1"]));
+    assert!(!judge(&["a1", "b2"]));
+    assert!(!judge(&["a1"]));
+}
+
+#[test]
 fn a_write_with_an_unknown_outcome_may_take_effect_late_unless_it_was_rejected() {
     let mut history = History::default();
     send(&mut history, &["a1"]);

@@ -26,6 +26,15 @@ pub enum Form {
     Search,
     /// FT.AGGREGATE lists and counts the versions of each tag.
     Groups,
+    /// FT.AGGREGATE returns the versions in pages. See [`page_in`].
+    Cursor,
+}
+
+/// One reply of a cursor.
+pub struct Page {
+    pub hits: Vec<Hit>,
+    /// 0 after the last page.
+    pub cursor: i64,
 }
 
 pub fn draw_vector(chance: &mut Chance) -> String {
@@ -100,6 +109,8 @@ pub fn of_query(query: &Query, form: Form) -> Command {
             "FT.AGGREGATE",
             "LOAD 2 @tag @version GROUPBY 1 @tag REDUCE TOLIST 1 @version AS versions REDUCE COUNT 0 AS count",
         ),
+        // The cursors of clients that have given up must not outlast the run.
+        Form::Cursor => ("FT.AGGREGATE", "LOAD 1 @version WITHCURSOR COUNT 7 MAXIDLE 3000"),
     };
 
     let mut words = vec![name.to_owned(), "documents".to_owned(), text];
@@ -141,15 +152,27 @@ pub fn hits_in(reply: &Reply, form: Form) -> Option<Vec<Hit>> {
             (*total == Reply::Int(hits.len() as i64)).then_some(hits)
         }
         Form::Groups => Some(rest.iter().map(hits_in_group).collect::<Option<Vec<_>>>()?.concat()),
+        // One reply has only a page of the hits.
+        Form::Cursor => None,
     }
 }
 
+/// Decodes the reply to a query with a cursor, or to FT.CURSOR READ. `None` if it is malformed.
+pub fn page_in(reply: &Reply) -> Option<Page> {
+    let [rows, Reply::Int(cursor)] = reply.elements()? else { return None };
+    let (_count, rows) = rows.elements()?.split_first()?;
+    let hits = rows.iter().map(|row| hit_of_version(field(row, "version")?)).collect::<Option<Vec<Hit>>>()?;
+    Some(Page { hits, cursor: *cursor })
+}
+
+/// A version begins with its key.
+fn hit_of_version(reply: &Reply) -> Option<Hit> {
+    let version = text_in(reply)?;
+    Some(Hit { key: version.split_once('@')?.0.to_owned(), version })
+}
+
 fn hits_in_group(group: &Reply) -> Option<Vec<Hit>> {
-    let hit = |reply| {
-        let version = text_in(reply)?;
-        Some(Hit { key: version.split_once('@')?.0.to_owned(), version })
-    };
-    let hits = field(group, "versions")?.elements()?.iter().map(hit).collect::<Option<Vec<Hit>>>()?;
+    let hits = field(group, "versions")?.elements()?.iter().map(hit_of_version).collect::<Option<Vec<Hit>>>()?;
     (text_in(field(group, "count")?)? == hits.len().to_string()).then_some(hits)
 }
 
@@ -164,4 +187,8 @@ pub fn is_unknown_index(reply: &Reply) -> bool {
 
 pub fn is_timeout(reply: &Reply) -> bool {
     reply.error().is_some_and(|error| error.starts_with(b"Timeout limit was reached"))
+}
+
+pub fn is_closed_cursor(reply: &Reply) -> bool {
+    reply.error().is_some_and(|error| error.starts_with(b"Cursor not found"))
 }

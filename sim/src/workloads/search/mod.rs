@@ -3,28 +3,35 @@
 //!
 //! A client often queries right after it has written or read a document. The indexer may then lag, and other shards may
 //! still hold the locks of a transaction.
+//!
+//! Some queries are slow, some are part of a transaction that only reads, and some return their hits through a cursor.
 
 pub mod commands;
 pub mod scan;
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use quorate::resp::Reply;
+use tokio::time::sleep;
 
 use crate::invariants::calm;
-use crate::invariants::search::{Change, NAME};
+use crate::invariants::search::{Change, Moment, NAME};
 use crate::plan::chance::Chance;
 use crate::record::coverage;
+use crate::record::documents::Query;
 use crate::record::history::Outcome;
 use crate::workloads::caller::{Caller, Command, command};
 use crate::workloads::client::of_error;
-use commands::{CREATE, PREFIX};
+use commands::{CREATE, Form, PREFIX};
 
 /// The keys have the numbers below this one. Those below `EXPIRING_KEYS` always get a TTL, and the others never.
 const KEYS: u64 = 40;
 const EXPIRING_KEYS: u64 = 4;
 /// Every transaction writes this key. It is in the first bucket, whose shard usually runs its part first.
 const HOT_KEY: u64 = KEYS;
+
+const PAGE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Another index comes and goes, which changes the definitions and starts rescans.
 const OTHER_INDEX: &[&str] = &[
@@ -128,28 +135,111 @@ impl Searcher {
     async fn read(&mut self, key: u64) -> Result<(), String> {
         let key = key_name(key);
         let began = self.client.run.oracles.search.lock().now();
-        let reply = self.ask(&[command(&format!("HGET {key} version"))]).await;
-        let Some(reply) = reply.filter(|reply| reply.error().is_none()) else { return Ok(()) };
+        let Some(reply) = self.ask(&[command(&format!("HGET {key} version"))]).await else { return Ok(()) };
+        self.check_read(began, &key, &reply)
+    }
 
-        let version = commands::text_in(&reply);
-        let checked = self.client.run.oracles.search.lock().check_read(began, &key, version.as_deref());
+    fn check_read(&self, began: Moment, key: &str, reply: &Reply) -> Result<(), String> {
+        if reply.error().is_some() {
+            return Ok(());
+        }
+
+        let version = commands::text_in(reply);
+        let checked = self.client.run.oracles.search.lock().check_read(began, key, version.as_deref());
         checked.map_err(|why| format!("HGET: {why}"))
     }
 
     async fn query(&mut self) -> Result<(), String> {
         let queries = commands::draw_queries(&mut self.client.chance);
         let (query, form) = self.client.chance.pick(&queries);
-        let request = commands::of_query(query, *form);
+        let way = self.client.chance.below(12);
+        match way {
+            0 => self.query_in_transaction(query, *form).await,
+            1 => self.query_with_cursor(&Query { filter: query.filter, ranking: None }).await,
+            // In the simulator, a query with a timeout is slow. The indexer has to copy its index for the writes of the
+            // other clients (`shard/src/shard/executor/search.rs`).
+            2 => self.query_alone(query, *form, command("TIMEOUT 5000")).await,
+            _ => self.query_alone(query, *form, Command::new()).await,
+        }
+    }
+
+    async fn query_alone(&mut self, query: &Query, form: Form, options: Command) -> Result<(), String> {
+        let mut request = commands::of_query(query, form);
+        request.extend(options);
+        let text = request.join(" ");
+
+        let began = self.client.run.oracles.search.lock().now();
+        let Some(reply) = self.ask(&[request]).await else { return Ok(()) };
+        self.check_query(began, query, form, &reply, &text)
+    }
+
+    /// The query and the read have different instants, but both come after the transaction was sent.
+    async fn query_in_transaction(&mut self, query: &Query, form: Form) -> Result<(), String> {
+        let request = commands::of_query(query, form);
+        let text = format!("{} in a transaction", request.join(" "));
+        let key = key_name(HOT_KEY);
+        let transaction = [command("MULTI"), command(&format!("HGET {key} version")), request, command("EXEC")];
+
+        let began = self.client.run.oracles.search.lock().now();
+        let Some(reply) = self.ask(&transaction).await else { return Ok(()) };
+        if reply.error().is_some() {
+            return self.check_error(&reply, &text);
+        }
+        let Some([of_read, of_query]) = reply.elements() else { return Err(format!("{text} has returned {reply:?}")) };
+
+        self.client.run.cover(coverage::QUEUED_QUERIES);
+        self.check_read(began, &key, of_read)?;
+        self.check_query(began, query, form, of_query, &text)
+    }
+
+    /// Reads all pages through one connection, while the other clients write.
+    async fn query_with_cursor(&mut self, query: &Query) -> Result<(), String> {
+        let request = commands::of_query(query, Form::Cursor);
         let text = request.join(" ");
 
         let run = self.client.run.clone();
         let began = run.oracles.search.lock().now();
-        let Some(reply) = self.ask(&[request]).await else { return Ok(()) };
-        if reply.error().is_some() {
-            return self.check_error(&reply, &text);
+        let Some(mut reply) = self.ask(&[request]).await else { return Ok(()) };
+        let opened = run.oracles.search.lock().now();
+
+        let mut hits = Vec::new();
+        loop {
+            if reply.error().is_some() {
+                return self.check_error(&reply, &text);
+            }
+            let page = commands::page_in(&reply).ok_or_else(|| format!("{text} has returned {reply:?}"))?;
+            hits.extend(page.hits);
+            if page.cursor == 0 {
+                break;
+            }
+
+            sleep(self.client.chance.millis(1, 30)).await;
+            let read = format!("FT.CURSOR READ documents {}", page.cursor);
+            let next = self.client.send(&read, PAGE_TIMEOUT).await.and_then(|mut replies| replies.pop());
+            // A pause can outlast the cursor, and so can a change of its user.
+            let Some(next) = next.filter(|next| !commands::is_closed_cursor(next)) else { return Ok(()) };
+            run.cover(coverage::CURSOR_PAGES);
+            reply = next;
         }
 
-        let hits = commands::hits_in(&reply, *form).ok_or_else(|| format!("{text} has returned {reply:?}"))?;
+        let checked = run.oracles.search.lock().check_cursor(began, opened, query, &hits);
+        checked.map_err(|why| format!("{text}: {why}"))
+    }
+
+    fn check_query(
+        &mut self,
+        began: Moment,
+        query: &Query,
+        form: Form,
+        reply: &Reply,
+        text: &str,
+    ) -> Result<(), String> {
+        if reply.error().is_some() {
+            return self.check_error(reply, text);
+        }
+
+        let run = &self.client.run;
+        let hits = commands::hits_in(reply, form).ok_or_else(|| format!("{text} has returned {reply:?}"))?;
         run.cover(if run.plan.has_sites { coverage::SITE_QUERIES } else { coverage::QUERIES });
         run.oracles.search.lock().check_query(began, query, &hits).map_err(|why| format!("{text}: {why}"))
     }
