@@ -251,6 +251,8 @@ fn deleting_a_few_large_documents_among_many_small_ones_makes_room() {
     let mut conn = shop(&cluster.members[0], "--maxmemory 100mb");
     ok(&mut conn, CREATE);
     add_small_documents(&mut conn, 0..5000);
+    // A rescan that is still running would pause at the large document.
+    assert_eq!(wait_until("the index answers", || indexed(&mut conn)), 5000);
 
     let text: String = (0..20_000).map(|word| format!("w{word} ")).collect();
     assert_eq!(conn.call(&["HSET", "book:large", "text", &text]).unwrap().as_int(), Some(1));

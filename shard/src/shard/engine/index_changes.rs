@@ -8,8 +8,9 @@ use quorate_raft::Signal;
 
 use super::{Engine, LOCK_TIMEOUT};
 
-/// An entry that is applied this long after its time is being *replayed*: the replica catches up with its group.
-const REPLAY_AGE_MS: u64 = 1000;
+/// An entry that is applied this long after its time is being *replayed*: the replica catches up with its group. A
+/// slow script is applied late too, but rarely this late.
+const REPLAY_AGE_MS: u64 = 5000;
 
 /// Invariant: `changed_at_ms` and `had_definitions` change only under the keyspace's exclusive lock.
 #[derive(Default)]
