@@ -32,7 +32,8 @@ struct Lacking {
     effect: Effect,
 }
 
-/// Returns a warning for each write command of these shards that Quorate lacks, and one for all whose effect is unknown.
+/// Returns a warning for each write command of these shards that Quorate lacks, and one for all commands whose effect
+/// is unknown.
 pub(crate) async fn warn_of_lacking_commands(shards: &[SourceShard], credentials: &Credentials) -> Vec<String> {
     let mut surveys = Vec::new();
     for shard in shards {

@@ -102,7 +102,13 @@ fn a_query_gives_way_to_an_eviction_that_takes_no_more_keys_than_it_needs() {
         assert_eq!(conn.call(&["HSET", &format!("item:{number}"), "note", &note]).unwrap(), Value::Int(1));
     };
     (0..ITEMS).for_each(|number| write(&mut conn, number));
-    let documents = count(&mut conn, "*");
+
+    // For an eviction so near the limit, the indexer would copy the index instead of cancelling the query.
+    let documents = wait_until("eviction has caught up", || {
+        let documents = count(&mut conn, "*");
+        let index_bytes: u64 = conn.info("memory", "mem_account_indexes").parse().unwrap();
+        (index_bytes <= 4 << 20).then_some(documents)
+    });
 
     // For each document, the query counts the overlaps in a long text.
     let text = format!("format('{}',{})", "%s".repeat(50), vec![format!("'{}'", "a".repeat(1000)); 50].join(","));
