@@ -226,8 +226,8 @@ pub const PACKED_BACKUPS: Level = 7;
 /// From this level on, a tenant can have the definitions of search indexes.
 pub const SEARCH: Level = 7;
 
-/// From this level on, a definition can have a `FILTER`, a tenant has the setting `search-default-dialect`, and members
-/// know FT.HYBRID, FT.PROFILE, FT.EXPLAIN, FT.EXPLAINCLI and FT.CONFIG.
+/// From this level on, a definition can have `FILTER` and `NOOFFSETS`, a tenant has `search-default-dialect`, and
+/// members know FT.HYBRID, FT.PROFILE, FT.EXPLAIN, FT.EXPLAINCLI and FT.CONFIG.
 #[doc(hidden)]
 pub const EXTENDED_SEARCH: Level = 8;
 
