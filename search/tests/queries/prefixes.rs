@@ -1,7 +1,8 @@
 //! Which writes a leader delays while its indexer is behind.
 
+use quorate_keyspace::entry::encode_ping_unit;
 use quorate_keyspace::keyspace::IndexedPrefixes;
-use quorate_keyspace::{Proto, UnitHead, UnitKind, encode_ping_unit, encode_unit};
+use quorate_keyspace::{Proto, UnitHead, UnitKind, encode_unit};
 
 use crate::replica::words;
 
