@@ -57,6 +57,7 @@ pub(super) use self::entry_changes::OldState;
 pub(crate) use self::freeing::hurry_under_pressure;
 use self::index_changes::IndexWatch;
 pub(super) use self::index_changes::TakenChanges;
+pub(super) use self::memory_limit::views_matter;
 pub(crate) use self::pins::PinWatch;
 use self::pins::Pins;
 pub use self::pins::{until_revoked, until_too_costly};

@@ -103,7 +103,8 @@ fn a_query_gives_way_to_an_eviction_that_takes_no_more_keys_than_it_needs() {
     };
     (0..ITEMS).for_each(|number| write(&mut conn, number));
 
-    // For an eviction so near the limit, the indexer would copy the index instead of cancelling the query.
+    // The query must not meet the last eviction for this limit. Within an eighth above it, the indexer has room for a
+    // copy of the index, so the query would hold up no eviction, and would never be cancelled.
     let documents = wait_until("eviction has caught up", || {
         let documents = count(&mut conn, "*");
         let index_bytes: u64 = conn.info("memory", "mem_account_indexes").parse().unwrap();

@@ -101,6 +101,35 @@ fn a_slow_query_gives_way_to_writes_if_its_index_cannot_be_copied() {
 }
 
 #[test]
+fn a_slow_query_gives_way_to_writes_that_wait_for_the_memory_of_its_view() {
+    let cluster = one_member("");
+    let member = &cluster.members[0];
+    let mut conn = member.conn();
+    create_index(&mut conn);
+    add_long_notes(&mut conn, 1);
+    assert_eq!(count(&mut conn, "*"), 1);
+
+    // These keys have no index, so the query's index stays current.
+    let replaced = Vec::from_iter((0..200).map(|number| format!("other:{number}")));
+    let value = "v".repeat(10_000);
+    let replace_all = |conn: &mut Conn| replaced.iter().for_each(|key| ok(conn, &format!("SET {key} {value}")));
+    replace_all(&mut conn);
+
+    let mut slow = member.conn();
+    send(&mut slow, ENDLESS);
+    wait_until("the query keeps replaced values", || {
+        replace_all(&mut conn);
+        (metric(member, "quorate_memory_account_bytes{account=\"views\"}") > 1e6).then_some(())
+    });
+    assert_is_running(&slow);
+
+    ok(&mut conn, "CONFIG SET memory-limit 16mb");
+    assert_eq!(conn.cmd("DEL other:0").unwrap(), Value::Int(1));
+    let reply = slow.read().unwrap();
+    assert!(reply.error().is_some_and(|error| error.contains("data that writes have replaced")), "{reply:?}");
+}
+
+#[test]
 fn the_replay_after_a_restart_leaves_its_documents_to_a_rescan_with_progress() {
     const ITEMS: usize = 3000;
 

@@ -57,7 +57,7 @@ fn fits_reserve(metrics: &Metrics, bytes: usize) -> bool {
 
 /// A member that is always near its limit must not stop its writes for each checkpoint. But even a view that keeps
 /// nothing delays the defragmenting. The simulator does not measure what views keep.
-fn views_matter(metrics: &Metrics) -> bool {
+pub(in crate::shard) fn views_matter(metrics: &Metrics) -> bool {
     let headroom = metrics.local.headroom();
     cfg!(madsim) || metrics.held_bytes() > headroom.share() as u64 / 2 || headroom.is_exhausted()
 }

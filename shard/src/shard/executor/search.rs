@@ -265,8 +265,8 @@ impl Searcher<'_> {
                 return Ok(Run::Displaced);
             };
 
-            // The view keeps the data that entries replace meanwhile. If memory is short, entries can wait for the end
-            // of the query.
+            // The view keeps the data that entries replace meanwhile. If memory is short, entries wait for this
+            // relief, which cancels the query.
             let relief = headroom.begin_view_relief();
             let limits = limits.reading(loan.version().clone());
             let answered = loan.index.answer(&view, &request, &Budget::new(&limits));

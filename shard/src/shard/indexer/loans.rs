@@ -5,9 +5,12 @@
 //!
 //! | standing | meaning | its queries are cancelled |
 //! |---|---|---|
-//! | `Current` | the indexer has it too | never |
+//! | `Current` | the indexer has it too | only for their views |
 //! | `Replaced` | only its queries keep it, and the tenant's account is charged for it | if the member lacks memory |
 //! | `Awaited` | the indexer needs it, and has no memory for a copy | after [`LONGEST_HOLD`], or for an eviction |
+//!
+//! A query also has a view, which keeps the data that entries replace. A member that is short of memory lets its
+//! entries wait for such views. So the query is cancelled then, whatever the standing of its index is.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -21,6 +24,8 @@ use quorate_keyspace::CmdError;
 use quorate_raft::Signal;
 use quorate_search::{Indexes, SharedIndex};
 use tokio::time::{Instant, sleep};
+
+use crate::shard::engine::views_matter;
 
 /// Without memory for a copy, a query may keep the indexer from its work for this long.
 const LONGEST_HOLD: Duration = Duration::from_secs(2);
@@ -39,6 +44,10 @@ const HELD_UP_WRITES: CmdError = CmdError::fixed(
 const HELD_MEMORY: CmdError = CmdError::fixed(
     "TRYAGAIN The query was cancelled, because the member needs the memory of its copy of the index (memory-limit). Narrow the \
      query, or retry when there are fewer writes",
+);
+const HELD_OLD_DATA: CmdError = CmdError::fixed(
+    "TRYAGAIN The query was cancelled, because it keeps data that writes have replaced, and the member needs that memory \
+     (memory-limit). Narrow the query, or retry when there are fewer writes",
 );
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -104,6 +113,7 @@ impl Version {
             Standing::Replaced if self.is_memory_needed() => Err(HELD_MEMORY),
             Standing::Awaited { .. } if self.do_writes_await_eviction() => Err(HELD_UP_WRITES),
             Standing::Awaited { since } if now >= since + LONGEST_HOLD => Err(HELD_UP_INDEXER),
+            _ if self.are_views_awaited() => Err(HELD_OLD_DATA),
             _ => Ok(()),
         }
     }
@@ -115,6 +125,12 @@ impl Version {
             Pressure::High => headroom.has_waiters(),
             Pressure::Critical => true,
         }
+    }
+
+    /// Whether entries or other work wait for the memory that views keep.
+    fn are_views_awaited(&self) -> bool {
+        let is_memory_short = self.metrics.pressure_on_views() > Pressure::Low;
+        is_memory_short && self.metrics.local.headroom().has_waiters() && views_matter(&self.metrics)
     }
 
     /// Whether writes wait for an eviction that cannot continue before the next step.
