@@ -1,7 +1,7 @@
 //! Gets an index back from the queries that have borrowed it (`loans.rs`), before the task changes it.
 //!
-//! Most queries end soon, so the task first waits for about as long as a copy would take. It thereby loses at most
-//! twice that time, however slow a query is. Only without memory for the copy does it wait for the queries themselves.
+//! Most queries end soon, so the task first waits for a time in proportion to the cost of a copy. That bounds its
+//! loss, however slow a query is. Only without memory for the copy does it wait for the queries themselves.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout};
 use super::loans::Version;
 use super::{Indexer, SHORTAGE_CHECK};
 
-/// The assumed speed of copying an index.
+/// The assumed speed of copying an index. It is on the low side, because a copy also takes memory, and has to be freed.
 const COPIED_BYTES_PER_MS: u64 = 500_000;
 const SHORTEST_WAIT: Duration = Duration::from_millis(10);
 
