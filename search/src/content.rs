@@ -10,6 +10,7 @@ use crate::budget::Budget;
 use crate::place::Place;
 use crate::value::{PathMatches, Value, parse_number};
 use crate::vector::elements;
+use crate::words::is_word_byte;
 
 /// Why a document cannot be indexed.
 pub(crate) type Failure = &'static str;
@@ -29,13 +30,21 @@ impl Selector {
     pub(crate) fn new(source: Source, path: &[u8]) -> Self {
         match source {
             Source::Hash => Self::Field(path.to_vec()),
-            Source::Json => Path::parse_with(path, Rules::Revised).map_or(Self::Invalid, Self::Path),
+            Source::Json => Path::parse_with(&with_first_dot(path), Rules::Revised).map_or(Self::Invalid, Self::Path),
         }
     }
 
     /// One for each field of a schema. An index cannot keep them, because threads cannot share a parsed path.
     pub(crate) fn of_fields(definition: &Definition) -> Vec<Self> {
         definition.fields.iter().map(|field| Self::new(definition.source, &field.path)).collect()
+    }
+}
+
+/// As in Redis, `$name` means `$.name`.
+fn with_first_dot(path: &[u8]) -> Cow<'_, [u8]> {
+    match path {
+        [b'$', first, ..] if is_word_byte(*first) => [b"$.", &path[1..]].concat().into(),
+        _ => path.into(),
     }
 }
 

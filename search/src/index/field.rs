@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use quorate_keyspace::schema::{Field, FieldKind};
+use quorate_keyspace::schema::{Field, FieldKind, Source};
 use roaring::RoaringBitmap;
 
 use super::numbers::{NumberIndex, PlaceIndex};
@@ -36,9 +36,10 @@ pub(crate) struct FieldIndex {
 }
 
 /// The text by which a value of this field is sorted.
-pub(crate) fn sort_text(field: &Field, value: &[u8]) -> Vec<u8> {
+pub(crate) fn sort_text(field: &Field, source: Source, value: &[u8]) -> Vec<u8> {
     let is_case_sensitive = matches!(field.kind, FieldKind::Tag { is_case_sensitive: true, .. });
-    let ignores_case = field.is_sortable && !field.sorts_by_case && !is_case_sensitive;
+    // As in Redis, `UNF` is implied for JSON.
+    let ignores_case = field.is_sortable && source == Source::Hash && !field.sorts_by_case && !is_case_sensitive;
     if ignores_case { lower_case(value) } else { value.to_vec() }
 }
 
@@ -47,6 +48,7 @@ pub(super) struct Insertion<'a> {
     pub(super) document: u32,
     /// The number of the version that it replaces.
     pub(super) former: Option<u32>,
+    pub(super) source: Source,
     pub(super) language: &'a Language,
     pub(super) positioning: Positioning,
     pub(super) tally: Tally,
@@ -88,7 +90,8 @@ impl FieldIndex {
             (_, Values::Strings(strings)) => {
                 if let Some(first) = strings.first().filter(|_| field.is_sortable) {
                     self.sort_text_bytes += first.len();
-                    growth::push_at(&mut self.sort_texts, document, Some(sort_text(field, first).into()), None);
+                    let text = sort_text(field, insertion.source, first);
+                    growth::push_at(&mut self.sort_texts, document, Some(text.into()), None);
                 }
                 if field.is_indexed { self.insert_terms(field, strings, insertion) } else { 0 }
             }

@@ -143,8 +143,9 @@ impl Index {
     fn add(&mut self, mut entry: Entry, former: Option<u32>, all_values: &[Values<'_>]) -> usize {
         let document = self.documents.next_number();
         let positioning = self.positioning();
+        let source = self.definition.source;
         let mut insertion =
-            Insertion { document, former, language: &self.language, positioning, tally: Tally::default() };
+            Insertion { document, former, source, language: &self.language, positioning, tally: Tally::default() };
 
         let mut work = 0;
         for ((field, structure), values) in self.definition.fields.iter().zip(&mut self.fields).zip(all_values) {

@@ -8,6 +8,7 @@ use roaring::RoaringBitmap;
 
 use super::locator::Reader;
 use super::pattern::Pattern;
+use super::proximity::Extent;
 use super::tree::{Knn, Node, Proximity, VectorRange};
 use super::{expansion, proximity};
 use crate::budget::Budget;
@@ -65,8 +66,8 @@ impl<'a> Matcher<'a> {
 
         match node {
             Node::All | Node::Optional(_) => Ok(within.clone()),
-            Node::And(children, proximity) => self.all_of(children, *proximity, within),
-            Node::Phrase(words) => self.all_of(words, Proximity::PHRASE, within),
+            Node::And(children, proximity) => self.all_of(children, *proximity, Extent::Document, within),
+            Node::Phrase(words) => self.all_of(words, Proximity::PHRASE, Extent::OneField, within),
             Node::Or(children) | Node::Stemmed(children) => self.any_of(children, within),
             Node::Not(child) => Ok(within - self.matches(child, within)?),
             Node::Weighted(_, child) | Node::InFields(_, child) => self.matches(child, within),
@@ -88,6 +89,7 @@ impl<'a> Matcher<'a> {
         &self,
         children: &[Node],
         proximity: Proximity,
+        extent: Extent,
         within: &RoaringBitmap,
     ) -> Result<RoaringBitmap, CmdError> {
         let mut ordered: Vec<&Node> = children.iter().collect();
@@ -100,7 +102,7 @@ impl<'a> Matcher<'a> {
         if proximity.is_any() {
             return Ok(found);
         }
-        proximity::filter(self.reader(), children, proximity, found)
+        proximity::filter(self.reader(), children, proximity, extent, found)
     }
 
     fn any_of(&self, children: &[Node], within: &RoaringBitmap) -> Result<RoaringBitmap, CmdError> {

@@ -7,12 +7,10 @@ use quorate_keyspace::CmdError;
 use quorate_keyspace::schema::{Definition, FieldKind};
 
 use super::attributes::Attributes;
-use super::pattern::Pattern;
 use super::scanner::Scanner;
-use super::terms::{NEEDS_INDEXEMPTY, Scope, Terms, Upcoming, number_length};
+use super::terms::{Scope, Terms, Upcoming, number_length};
 use super::tree::{Node, Query, TERM_BYTES};
-use super::values::{self, Case};
-use super::{Dialect, QueryText, vectors};
+use super::{Dialect, QueryText, values, vectors};
 use crate::budget::Budget;
 use crate::words::Language;
 
@@ -132,6 +130,7 @@ impl Parser<'_> {
     /// In dialect 1, the operator covers all terms up to one that begins with one of the `ends`.
     fn prefixed(&mut self, operator: fn(Box<Node>) -> Node, ends: &[u8]) -> Parsed {
         self.scanner.at += 1;
+        self.budget.reserve(TERM_BYTES)?;
         let operand = match self.query.dialect {
             Dialect::One => self.sequence(Self::alternatives, ends)?,
             Dialect::Two => self.unary()?,
@@ -152,6 +151,8 @@ impl Parser<'_> {
             self.scanner.peek();
             let start = self.scanner.at;
             if !(self.scanner.take(b"=>") && self.scanner.take(b"{")) {
+                // Each enclosing term reads these bytes again.
+                self.budget.spend_on_bytes(self.scanner.at - start)?;
                 self.scanner.at = start;
                 return Ok(node);
             }
@@ -209,16 +210,9 @@ impl Parser<'_> {
         let field = position.map(|at| (at, &self.definition.fields[at]));
 
         match (field.map(|(at, field)| (at, &field.kind)), scanner.rest()[0]) {
-            (Some((at, FieldKind::Tag { is_case_sensitive, .. })), b'{') => {
+            (Some((at, FieldKind::Tag { .. })), b'{') => {
                 scanner.at += 1;
-                let case = if *is_case_sensitive { Case::Kept } else { Case::Ignored };
-                let patterns = values::tags(scanner, case, self.budget)?;
-
-                let has_empty = patterns.iter().any(|pattern| matches!(pattern, Pattern::Exact(tag) if tag.is_empty()));
-                if has_empty && !self.definition.fields[at].indexes_empty {
-                    return Err(NEEDS_INDEXEMPTY);
-                }
-                Ok(Node::Tags(at, patterns))
+                Ok(Node::Tags(at, values::tags(scanner, &self.definition.fields[at], self.budget)?))
             }
             (Some((at, FieldKind::Numeric)), b'[') => {
                 scanner.at += 1;

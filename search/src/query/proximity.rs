@@ -23,12 +23,34 @@ pub(super) fn collect_words<'a>(node: &'a Node, words: &mut Vec<(&'a [usize], &'
     }
 }
 
-/// Keeps the `candidates` in which the words of the `operands` are near to each other, in one field. An operand without
-/// words, such as a tag, has no position.
+/// Where the words of one match can be.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Extent {
+    OneField,
+    /// The text fields follow each other in the order of the schema.
+    Document,
+}
+
+impl Extent {
+    /// The fields whose words have to be counted to find the distances between these operands.
+    fn counted_fields(self, operands: &[Vec<Occurrences<'_>>]) -> Vec<usize> {
+        match self {
+            Self::OneField => Vec::from_iter(BTreeSet::from_iter(operands[0].iter().map(|word| word.field))),
+            Self::Document => {
+                let fields = || operands.iter().flatten().map(|word| word.field);
+                fields().min().zip(fields().max()).map_or_else(Vec::new, |(first, last)| (first..=last).collect())
+            }
+        }
+    }
+}
+
+/// Keeps the `candidates` in which the words of the `operands` are near to each other. An operand without words, such
+/// as a tag, has no position.
 pub(super) fn filter(
     reader: Reader<'_>,
     operands: &[Node],
     proximity: Proximity,
+    extent: Extent,
     candidates: RoaringBitmap,
 ) -> Result<RoaringBitmap, CmdError> {
     let Reader { index, budget, .. } = reader;
@@ -48,9 +70,8 @@ pub(super) fn filter(
         }
     }
 
-    let fields: BTreeSet<usize> = words[0].iter().map(|word| word.field).collect();
-    let mut locator = Locator::new(reader, &words, fields.into_iter().collect())?;
-    let mut window = Window::new(words.len(), proximity, budget);
+    let mut locator = Locator::new(reader, &words, extent.counted_fields(&words))?;
+    let mut window = Window::new(words.len(), proximity, extent, budget);
 
     let mut found = RoaringBitmap::new();
     for number in candidates {
@@ -66,15 +87,16 @@ struct Window<'a> {
     /// The most by which the first and the last position of a match can differ.
     longest_span: usize,
     is_in_order: bool,
+    extent: Extent,
     /// For each operand: how many of its locations are behind the window.
     passed: Vec<usize>,
     budget: &'a Budget<'a>,
 }
 
 impl<'a> Window<'a> {
-    fn new(operands: usize, proximity: Proximity, budget: &'a Budget<'a>) -> Self {
+    fn new(operands: usize, proximity: Proximity, extent: Extent, budget: &'a Budget<'a>) -> Self {
         let longest_span = proximity.slop.map_or(usize::MAX, |slop| slop.saturating_add(operands - 1));
-        Self { longest_span, is_in_order: proximity.is_in_order, passed: vec![0; operands], budget }
+        Self { longest_span, is_in_order: proximity.is_in_order, extent, passed: vec![0; operands], budget }
     }
 
     fn fits(&mut self, operands: &[Vec<Location>]) -> Result<bool, CmdError> {
@@ -86,7 +108,8 @@ impl<'a> Window<'a> {
     }
 
     fn spans(&self, first: Location, last: Location) -> bool {
-        first.field == last.field && first != last && (last.position - first.position) as usize <= self.longest_span
+        let is_within_extent = self.extent == Extent::Document || first.field == last.field;
+        is_within_extent && first != last && (last.position - first.position) as usize <= self.longest_span
     }
 
     /// From each location of the first operand, it takes the earliest later location of each next one.

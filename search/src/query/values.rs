@@ -3,45 +3,41 @@
 use std::ops::Bound;
 
 use quorate_keyspace::CmdError;
+use quorate_keyspace::schema::{Field, FieldKind};
 
 use super::pattern::Pattern;
 use super::scanner::{Scanner, unescape, unescape_punctuation};
+use super::terms::NEEDS_INDEXEMPTY;
 use super::tree::{Node, TERM_BYTES};
 use crate::budget::Budget;
 use crate::place::{Circle, Place, Unit};
 use crate::words::lower_case;
 
-/// Whether a tag field distinguishes upper and lower case.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Case {
-    Kept,
-    Ignored,
-}
-
-impl Case {
-    fn apply(self, text: &[u8]) -> Vec<u8> {
-        if self == Self::Kept { text.to_vec() } else { lower_case(text) }
-    }
+/// A tag or a pattern in the case in which the field keeps its tags.
+fn in_case_of(field: &Field, text: &[u8]) -> Vec<u8> {
+    let is_case_sensitive = matches!(field.kind, FieldKind::Tag { is_case_sensitive: true, .. });
+    if is_case_sensitive { text.to_vec() } else { lower_case(text) }
 }
 
 /// The alternatives after `{`, with the closing brace.
-pub(super) fn tags(scanner: &mut Scanner<'_>, case: Case, budget: &Budget<'_>) -> Result<Vec<Pattern>, CmdError> {
-    let mut patterns = vec![tag(scanner, case)?];
+pub(super) fn tags(scanner: &mut Scanner<'_>, field: &Field, budget: &Budget<'_>) -> Result<Vec<Pattern>, CmdError> {
+    let mut patterns = vec![tag(scanner, field)?];
     while scanner.take(b"|") {
         budget.reserve(TERM_BYTES)?;
-        patterns.push(tag(scanner, case)?);
+        patterns.push(tag(scanner, field)?);
     }
     scanner.expect("}")?;
     Ok(patterns)
 }
 
 /// One alternative. Its pieces are joined by single spaces.
-fn tag(scanner: &mut Scanner<'_>, case: Case) -> Result<Pattern, CmdError> {
+fn tag(scanner: &mut Scanner<'_>, field: &Field) -> Result<Pattern, CmdError> {
     scanner.skip_spaces();
     if scanner.is_at_wildcard() {
-        return Ok(Pattern::Wildcard(case.apply(scanner.wildcard()?)));
+        return Ok(Pattern::Wildcard(in_case_of(field, scanner.wildcard()?)));
     }
 
+    let is_parameter = scanner.rest().starts_with(b"$");
     let has_star_before = scanner.take_adjacent(b"*");
     let mut literal = tag_piece(scanner)?;
     loop {
@@ -54,7 +50,11 @@ fn tag(scanner: &mut Scanner<'_>, case: Case) -> Result<Pattern, CmdError> {
     }
 
     let has_star_after = scanner.take_adjacent(b"*");
-    Ok(Pattern::affix(has_star_before, case.apply(&literal), has_star_after))
+    let pattern = Pattern::affix(has_star_before, in_case_of(field, &literal), has_star_after);
+
+    // As in Redis, an empty parameter is no error, because it is often a user's input.
+    let is_empty = matches!(&pattern, Pattern::Exact(tag) if tag.is_empty());
+    if is_empty && !is_parameter && !field.indexes_empty { Err(NEEDS_INDEXEMPTY) } else { Ok(pattern) }
 }
 
 /// A text in quotes, a parameter, or the bytes up to the next space.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_keyspace::schema::{Field, FieldKind, Source};
+use quorate_keyspace::schema::Source;
 use quorate_keyspace::{ALL_BUCKETS, CmdError, View};
 use roaring::RoaringBitmap;
 
@@ -171,25 +171,29 @@ impl<'a> Matches<'a> {
 
     /// The origin of a field that RETURN or LOAD names.
     pub(super) fn loaded_origin_of(&self, source: &[u8]) -> Origin<'_> {
-        self.shown(self.origin_of(source), |field| {
-            let is_exact = matches!(field.kind, FieldKind::Numeric | FieldKind::Tag { is_case_sensitive: true, .. });
-            field.is_sortable && (field.sorts_by_case || is_exact)
-        })
+        let is_json = self.index.definition.source == Source::Json;
+        match self.implied_origin_of(source) {
+            // The path may lead to an array, of which the index keeps only the first number.
+            Origin::Content(selector, position) if is_json && !self.is_sortable(position) => {
+                Origin::Content(selector, None)
+            }
+            other => other,
+        }
     }
 
     /// The origin of a field that rows have because a step or SORTBY uses it.
     pub(super) fn implied_origin_of(&self, source: &[u8]) -> Origin<'_> {
-        self.shown(self.origin_of(source), |field| field.is_sortable)
-    }
-
-    fn shown<'o>(&self, origin: Origin<'o>, is_bare: fn(&Field) -> bool) -> Origin<'o> {
-        match origin {
+        match self.origin_of(source) {
             Origin::Content(selector, position) if self.shows_all_matches => {
-                let is_bare = position.is_some_and(|at| is_bare(&self.index.definition.fields[at]));
-                Origin::AllMatches(selector, if is_bare { SingleMatch::Bare } else { SingleMatch::InArray })
+                let single = if self.is_sortable(position) { SingleMatch::Bare } else { SingleMatch::InArray };
+                Origin::AllMatches(selector, single)
             }
             other => other,
         }
+    }
+
+    fn is_sortable(&self, position: Option<usize>) -> bool {
+        position.is_some_and(|at| self.index.definition.fields[at].is_sortable)
     }
 
     /// The value of a numeric field, which the index keeps.

@@ -94,8 +94,9 @@ fn sort_value(matches: &Matches<'_>, number: u32, origin: &Origin<'_>) -> Result
         return Ok(Value::Text(text.to_vec()));
     }
 
+    let definition = &matches.index.definition;
     Ok(match matches.value(number, origin)? {
-        Some(Value::Text(text)) => Value::Text(sort_text(&matches.index.definition.fields[*position], &text)),
+        Some(Value::Text(text)) => Value::Text(sort_text(&definition.fields[*position], definition.source, &text)),
         other => other.unwrap_or(Value::Null),
     })
 }

@@ -196,3 +196,15 @@ fn attributes_apply_or_fail() {
         ],
     );
 }
+
+#[test]
+fn an_empty_parameter_matches_no_tag_without_indexempty() {
+    check(
+        2,
+        &[
+            ("@g:{$p}", "PARAMS 2 p ''", ""),
+            ("@g:{$p | müller}", "PARAMS 2 p ''", "glasses"),
+            ("@g:{müller | \"\"}", "", "-Use `INDEXEMPTY`"),
+        ],
+    );
+}

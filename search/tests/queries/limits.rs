@@ -81,6 +81,18 @@ fn no_single_comparison_outlasts_the_timeout() {
     assert_eq!(replica.ask(&sort), "-Bad arguments for SORTBY: it can sort by 8 fields");
 }
 
+#[test]
+fn the_parser_is_charged_for_operators_and_for_reading_again() {
+    let replica = &mut one_long_word();
+    let negation = "-".repeat(200) + "x";
+
+    let many = format!("FT.EXPLAIN long '{} )' DIALECT 2", format!("{negation} ").repeat(500));
+    assert_eq!(error_within(replica, &many, usize::MAX, 1_000_000).as_deref(), Some("no memory"));
+
+    let spaced = format!("FT.SEARCH long '{negation}=>{}' DIALECT 2", " ".repeat(100_000));
+    assert_eq!(error_within(replica, &spaced, 10, usize::MAX).as_deref(), Some("no time"));
+}
+
 fn tags(count: usize) -> String {
     (0..count).map(|tag| format!("{tag},")).collect()
 }

@@ -42,7 +42,7 @@ fn dialect_3_shows_all_matches_of_a_path() {
     ]);
     let cases = [
         ("SEARCH i * RETURN 3 s t p DIALECT 2", "1 k s 4 t x p 9"),
-        ("SEARCH i * RETURN 5 s t p $.s $.none DIALECT 3", r#"1 k s [4,2] t ["x"] p 9 $.s [[4,2]]"#),
+        ("SEARCH i * RETURN 5 s t p $.s $.none DIALECT 3", "1 k s [4,2] t x p 9 $.s [[4,2]]"),
         ("SEARCH i * DIALECT 4", r#"1 k $ [{"s":[4,2],"t":"x","p":9}]"#),
         ("AGGREGATE i * LOAD 1 @s APPLY @s*2 AS twice DIALECT 3", "1 s [4,2] twice 8"),
         ("AGGREGATE i * GROUPBY 1 @t REDUCE SUM 1 @s AS a REDUCE TOLIST 1 @s AS b DIALECT 3", "1 t x a 4 b [4,2]"),
@@ -76,4 +76,29 @@ fn an_explanation_accepts_the_steps_of_an_aggregation() {
     let mut replica = towns();
     let lines = replica.ask("FT.EXPLAINCLI i * GROUPBY 1 @t");
     assert!(lines.contains("WILDCARD"), "{lines}");
+}
+
+#[test]
+fn sortable_fields_of_json_documents_keep_their_case() {
+    let mut replica = Replica::with(&[
+        "FT.CREATE i ON JSON SCHEMA $.t AS t TEXT SORTABLE",
+        r#"JSON.SET lower $ '{"t":"apple"}'"#,
+        r#"JSON.SET upper $ '{"t":"Pear"}'"#,
+    ]);
+    assert_eq!(replica.search("i", "*", "NOCONTENT WITHSORTKEYS SORTBY t"), "2 upper $Pear lower $apple");
+    assert_eq!(replica.search("i", "pear", "RETURN 1 t DIALECT 3"), "1 upper t Pear");
+}
+
+#[test]
+fn load_returns_a_whole_array_of_numbers() {
+    let mut replica =
+        Replica::with(&["FT.CREATE i ON JSON SCHEMA $.n AS n NUMERIC", r#"JSON.SET a $ '{"n":[1,2,3]}'"#]);
+    assert_eq!(replica.ask("FT.AGGREGATE i '@n:[2 3]' LOAD 1 @n"), "1 n [1,2,3]");
+}
+
+#[test]
+fn a_path_needs_no_dot_after_its_dollar_sign() {
+    let mut replica =
+        Replica::with(&["FT.CREATE i ON JSON SCHEMA $g[*] AS g TAG", r#"JSON.SET a $ '{"g":["x","y"],"n":1}'"#]);
+    assert_eq!(replica.search("i", "@g:{y}", "RETURN 1 $n"), "1 a $n 1");
 }

@@ -88,7 +88,7 @@ fn an_index_with_nooffsets_finds_phrases_without_positions() {
 }
 
 #[test]
-fn words_are_near_only_within_one_field() {
+fn only_a_phrase_has_to_be_in_one_field() {
     let mut replica = Replica::with(&[
         "FT.CREATE i ON JSON SCHEMA $.t[*] AS t TEXT $.u AS u TEXT",
         r#"JSON.SET values $ '{"t":["red","fox"]}'"#,
@@ -102,9 +102,24 @@ fn words_are_near_only_within_one_field() {
         assert_eq!(search("\"fox red\"", ""), "1 turned");
         assert_eq!(search("\"red red\"", ""), "0");
         assert_eq!(search("red red", "SLOP 5"), "0");
-        assert_eq!(search("red fox", "SLOP 98"), "1 turned");
-        assert_eq!(search("red fox", "SLOP 99"), "2 values turned");
-        assert_eq!(search("red fox", "INORDER"), "1 values");
+        assert_eq!(search("red fox", "SLOP 98"), "2 fields turned");
+        assert_eq!(search("red fox", "SLOP 99"), "3 values fields turned");
+        assert_eq!(search("red fox", "INORDER"), "2 values fields");
+        replica.indexes.give_up_positions();
+    }
+}
+
+#[test]
+fn slop_counts_the_words_of_the_fields_in_between() {
+    let mut replica = Replica::with(&[
+        "FT.CREATE i SCHEMA t TEXT n NUMERIC u TEXT w TEXT",
+        "HSET a w 'fox one' u 'two three' n 1 t 'four red'",
+    ]);
+    for _ in 0..2 {
+        assert_eq!(replica.search("i", "red fox", "NOCONTENT SLOP 1"), "0");
+        assert_eq!(replica.search("i", "red fox", "NOCONTENT SLOP 2 INORDER"), "1 a");
+        assert_eq!(replica.search("i", "@w:fox @t:red", "NOCONTENT SLOP 2 DIALECT 2"), "1 a");
+        assert_eq!(replica.search("i", "fox red", "NOCONTENT INORDER"), "0");
         replica.indexes.give_up_positions();
     }
 }
@@ -161,8 +176,8 @@ fn no_result_depends_on_which_positions_are_stored() {
 
         let sought: Vec<&str> = sought.split(' ').collect();
         let has_them =
-            |text: &String| has_in_order(&Vec::from_iter(text.split(' ').filter(|word| *word != "the")), &sought, slop);
-        let expected = texts.values().flatten().filter(|fields| fields.iter().any(has_them)).count();
+            |text: &str| has_in_order(&Vec::from_iter(text.split(' ').filter(|word| *word != "the")), &sought, slop);
+        let expected = texts.values().flatten().filter(|fields| has_them(&fields.join(" "))).count();
         assert_eq!(replies[0][0].split(' ').next(), Some(&*expected.to_string()), "round {round}");
         found_in_all += expected;
     }
