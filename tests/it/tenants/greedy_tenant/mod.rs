@@ -62,6 +62,13 @@ const TEMPLATES: &[(&str, &str)] = &[
     ("ft._createifnx", "FT._CREATEIFNX i% STOPWORDS 1 $ SCHEMA f TAG"),
     ("ft.alter", "FT._CREATEIFNX i SCHEMA f TAG; FT.ALTER i SCHEMA ADD f% TEXT; HSET % f% $"),
     ("ft._alterifnx", "FT._CREATEIFNX i SCHEMA f TAG; FT._ALTERIFNX i SCHEMA ADD f% TAG; HSET % f% $"),
+    ("ft.config|set", "FT.CONFIG SET DEFAULT_DIALECT 1"),
+    (
+        "ft.hybrid",
+        "FT._CREATEIFNX h SCHEMA t TEXT v VECTOR FLAT 6 TYPE FLOAT32 DIM 1 DISTANCE_METRIC L2; HSET k t word v aaaa long $; \
+         FT.HYBRID h SEARCH word VSIM @v aaaa LOAD 1 @long",
+    ),
+    ("ft.profile", "FT._CREATEIFNX i SCHEMA f TAG; HSET k long $; FT.PROFILE i SEARCH QUERY *"),
     ("replconf", "REPLCONF capa $"),
 ];
 
