@@ -235,6 +235,7 @@ impl Session {
     /// Runs the reads of a run in pieces with a limited number of commands and reply bytes, so that a client cannot
     /// make the member buffer the replies to a pipeline of large values. A socket error closes the connection.
     pub(super) async fn reads_in_pieces(&mut self, run: Admitted<'_>) {
+        let earlier_bytes = self.out.bytes().len();
         let mut at = 0;
         while at < run.len() {
             // `run_batch` has checked the turn before the first piece.
@@ -274,7 +275,7 @@ impl Session {
             // the client has disconnected. Replies that CLIENT REPLY suppresses must not be sent early.
             let wants_replies = self.state.reply == ReplyMode::On;
             let is_flush_due = was_cut_short || self.out.bytes().len() >= FLUSH_BYTES;
-            if wants_replies && is_flush_due && self.flush().await.is_err() {
+            if wants_replies && is_flush_due && self.flush_reads(earlier_bytes).await.is_err() {
                 self.state.closing = true;
             }
             if self.state.closing || self.client.is_killed() {

@@ -20,6 +20,30 @@ impl Session {
         sent
     }
 
+    /// Like [`Session::flush`], if only the first `earlier_bytes` can be replies to writes. Those leave first, so that
+    /// their protection (`write_replies.rs`) does not keep the replies to later reads in memory.
+    pub(super) async fn flush_reads(&mut self, earlier_bytes: usize) -> Result<()> {
+        if self.socket.owes_write_replies() {
+            // Boxed, to keep the future of every session small.
+            Box::pin(self.send_write_replies(earlier_bytes)).await?;
+        }
+        self.flush().await
+    }
+
+    /// Sends this many bytes of the output, or all if there are fewer, and keeps the rest.
+    async fn send_write_replies(&mut self, bytes: usize) -> Result<()> {
+        self.charge_output();
+        let mut rest = self.out.take();
+        let owed = rest.split_to(bytes.min(rest.len()));
+
+        self.client.count_output(&self.shared.metrics, owed.len());
+        self.socket.send(&owed, rest.len(), None).await?;
+        self.socket.settle_write_replies();
+
+        self.out.raw(&rest);
+        Ok(())
+    }
+
     /// Frees the buffer, which must be empty.
     pub(super) fn free_output(&mut self) {
         self.out = ReplyBuf::new(self.state.proto);
