@@ -60,6 +60,7 @@ pub async fn reshard(run: Arc<Run>) {
     while !run.is_healed() {
         let shards = chance.between(1, MOST_SHARDS) as usize;
         let text = format!("change to {shards} shards");
+        run.reshardings.lock().push(run.trace.now_ns());
         ask(&run, chance.pick(&run.machines()), with_shards(TENANT, shards), text);
         sleep(chance.millis(1000, 6000)).await;
     }

@@ -17,13 +17,30 @@ const GRACE: u64 = 1_500_000_000;
 /// other consumers.
 const HOPS: u64 = 100;
 
-/// Checks all such queues. `calm_latency`: the longest latency of a packet, if the run has no faults.
-pub fn check(jobs: &[Job], log: &Log, calm_latency: Option<Duration>, trace: &Trace) {
-    check_each(jobs, trace, |jobs| if is_spread(jobs) { judge(jobs, log, calm_latency) } else { Ok(()) });
+/// What may delay the clients of a run without faults.
+#[derive(Clone, Copy, Default)]
+pub struct Calm<'a> {
+    /// The longest latency of a packet.
+    pub latency: Duration,
+    /// When each change of the number of shards was requested, in nanoseconds.
+    pub reshardings: &'a [u64],
+}
+
+impl Calm<'_> {
+    /// Whether a client has waited for too long. Each resharding that begins meanwhile may move its keys again.
+    fn is_too_long(self, since: u64, until: u64) -> bool {
+        let further_moves = self.reshardings.iter().filter(|at| (since..until).contains(at)).count() as u64;
+        until > since + GRACE * (1 + further_moves) + HOPS * self.latency.as_nanos() as u64
+    }
+}
+
+/// Checks all such queues. `calm` is `None` if the run has faults.
+pub fn check(jobs: &[Job], log: &Log, calm: Option<Calm<'_>>, trace: &Trace) {
+    check_each(jobs, trace, |jobs| if is_spread(jobs) { judge(jobs, log, calm) } else { Ok(()) });
 }
 
 /// Checks the operations on one queue.
-pub fn judge<'a>(jobs: &[&'a Job], log: &Log, calm_latency: Option<Duration>) -> Verdict<'a> {
+pub fn judge<'a>(jobs: &[&'a Job], log: &Log, calm: Option<Calm<'_>>) -> Verdict<'a> {
     let takes = || jobs.iter().copied().filter(|job| matches!(job.kind, Kind::Take { .. }));
     let takers: BTreeMap<&str, &Job> =
         takes().flat_map(|take| take.got().into_iter().flatten().map(move |element| (element, take))).collect();
@@ -46,7 +63,7 @@ pub fn judge<'a>(jobs: &[&'a Job], log: &Log, calm_latency: Option<Duration>) ->
                 return Err((format!("a command has passed over {element}"), vec![*push, take]));
             }
             let until = taker.map_or(take.ret, |taker| taker.ret.min(take.ret));
-            if calm_latency.is_some_and(|hop| until > push.ret.max(take.call) + GRACE + HOPS * hop.as_nanos() as u64) {
+            if calm.is_some_and(|calm| calm.is_too_long(push.ret.max(take.call), until)) {
                 return Err((format!("a client has waited although {element} was there"), vec![*push, take]));
             }
         }

@@ -111,10 +111,11 @@ pub fn judge(run: &Run, calm_since: u64) -> (Figures, Vec<Op>) {
     durability::check(&ops, &run.trace);
     cached_values::check(&run.looks.lock(), caches::limit(&run.plan).as_nanos() as u64, &run.trace);
     let is_calm = run.plan.faults.is_empty() && run.plan.scenario.is_none() && run.plan.tuning.step_us == 0;
+    let reshardings = std::mem::take(&mut *run.reshardings.lock());
     spread_queues::check(
         &run.jobs.lock(),
         &run.oracles.queues.lock(),
-        is_calm.then(|| run.plan.latency().1),
+        is_calm.then(|| spread_queues::Calm { latency: run.plan.latency().1, reshardings: &reshardings }),
         &run.trace,
     );
     let served = queues::check(&run.jobs.lock(), &run.oracles.queues.lock(), calm_since, &run.trace);

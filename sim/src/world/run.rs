@@ -29,6 +29,8 @@ pub struct Run {
     pub history: Mutex<Vec<Op>>,
     /// Local reads, with the number of the connection.
     pub local_reads: Mutex<Vec<(u64, Op)>>,
+    /// When each change of the number of shards was requested, in nanoseconds.
+    pub reshardings: Mutex<Vec<u64>>,
     /// Operations on queues.
     pub jobs: Mutex<Vec<Job>>,
     /// What clients have seen of the counters that they cache.
@@ -83,6 +85,7 @@ impl Run {
             remains: Mutex::default(),
             history: Mutex::default(),
             local_reads: Mutex::default(),
+            reshardings: Mutex::default(),
             jobs: Mutex::default(),
             looks: Mutex::default(),
             messages: Mutex::default(),
