@@ -60,6 +60,9 @@ async fn a_failed_sync_stops_the_member_and_loses_no_acknowledged_write() {
     }
     // Otherwise the sync that fails could be that of the next segment, after the write has had its own.
     eventually("the next segment exists", || (node.wal_stats().spare_segments > 0).then_some(())).await;
+    // It could also be that of the marker, whose failure is only logged.
+    let marker = alone.dir.path().join(format!("group-{GROUP}.begun"));
+    eventually("the marker exists", || alone.disk.contents(&marker).ok()).await;
     alone.disk.fail_sync_after(0);
     let outcome = tokio::time::timeout(LONG, group.propose(Bytes::from_static(b"add n 1"))).await.unwrap();
     assert!(matches!(outcome, Err(ProposeError::Unknown(_) | ProposeError::Stopped)), "{outcome:?}");
