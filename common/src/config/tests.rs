@@ -434,12 +434,16 @@ fn secrets_are_not_printed() {
 
 #[test]
 fn the_settings_of_the_group_are_those_that_the_keyspace_knows() {
+    use quorate_keyspace::settings::DEFAULT_REPORTED_VERSION;
+
     let keyspace = quorate_keyspace::Settings::default();
     for spec in specs().filter(|spec| spec.has(REPLICATED)) {
         assert!(keyspace.by_name(spec.name).is_some(), "the keyspace does not know {}", spec.name);
     }
     let settings = Settings::default();
-    for (name, number) in keyspace.all() {
+    // A new cluster stores this one for itself, so clients must not be able to set it.
+    assert!(settings.index(DEFAULT_REPORTED_VERSION).is_none());
+    for (name, number) in keyspace.all().filter(|(name, _)| *name != DEFAULT_REPORTED_VERSION) {
         assert!(
             settings.set_replicated(name, &settings.replicated_text(name, number)),
             "{name} is not replicated here"
