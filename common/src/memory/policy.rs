@@ -56,7 +56,7 @@ pub enum Need {
     Records,
     /// The buffers of a backup that a client downloads.
     Backup,
-    /// An open checkpoint store. This variant must stay the last, for [`Need::COUNT`].
+    /// An open checkpoint store. This variant must stay the last, for `Need::COUNT`.
     Store,
 }
 

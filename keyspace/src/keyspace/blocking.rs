@@ -5,7 +5,7 @@
 //! succeeds and is removed, or finds nothing and makes no key ready.
 //!
 //! One write can serve thousands of calls, each with a copy of its elements, and every replica keeps those outcomes. So
-//! the calls of a member run only until its outcomes have reached a limit. Its acknowledgement then serves the next ones.
+//! the calls of a member run only until its outcomes have reached a limit. Its acknowledgement serves the next ones.
 
 use crate::base::admission::USERS_CHANGED;
 use crate::base::entry_budget::OnExcess;
