@@ -318,6 +318,12 @@ def entries(printer: Printer, label: str, item: Item, is_promised: bool) -> Iter
             if trait["path"] in UNSTABLE_TRAITS or (ours and ours not in printer.names):
                 continue
 
+            # `impl From<Public> for Private` is listed with the public type, but no program can use it.
+            implementer = block.inner["for"].get("resolved_path")
+            own_type = implementer and workspace.resolve(item.crate, implementer["id"])
+            if own_type and own_type not in printer.names:
+                continue
+
             associated = [one for one in members if one.kind == "assoc_type"]
             types = sorted(f"{one.json['name']} = {inside.signature(one)}" for one in associated)
             header = f"impl {inside.path(trait)} for {inside.generics['Self']}"
