@@ -25,6 +25,19 @@ pub mod headroom {
         reservation: Option<Reservation>,
     }
 
+    // The released guards implement `Drop`. Their reservations do the work.
+    impl Drop for BackupTurn {
+        fn drop(&mut self) {}
+    }
+
+    impl Drop for StoreTurn {
+        fn drop(&mut self) {}
+    }
+
+    impl Drop for LargeRequest {
+        fn drop(&mut self) {}
+    }
+
     impl Headroom {
         pub fn backup_turn(self: &Arc<Self>, data_bytes: u64) -> Option<BackupTurn> {
             Some(BackupTurn { _reservation: self.reserve_backup(data_bytes).ok()? })

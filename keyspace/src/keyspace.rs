@@ -53,13 +53,15 @@ pub use self::flash::sweep::{FlashUsage, MIN_FLASH_BUDGET, SweepBatch, SweepGoal
 pub use self::index_changes::IndexChanges;
 #[doc(hidden)]
 pub use self::indexed_prefixes::IndexedPrefixes;
-pub use self::shards::claims::SlotClaim;
+// `Claim` and this path of `Parcel` belong to earlier releases.
+pub use self::shards::claims::{SlotClaim, SlotClaim as Claim};
 pub use self::shards::departures::Departures;
 use crate::base::level::{self, Level};
 use crate::item::Item;
 use crate::state::blocking::waiters::CallOwner;
 use crate::state::garbage::Garbage;
 use crate::state::keyspace_state::KeyspaceState;
+pub use crate::state::shards::parcel::Parcel;
 use crate::state::view::View;
 
 /// The state machine of one shard. It dereferences to its current [`View`], which has the methods for reads.

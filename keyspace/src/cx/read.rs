@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::cell::{Cell, OnceCell, RefCell};
+use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -36,6 +37,10 @@ pub struct ScriptSwitch {
     is_stopped: AtomicBool,
     pub(crate) room: Option<Grant>,
 }
+
+// Earlier releases had these traits. A panic leaves the grant's figures consistent, because a guard owns them.
+impl UnwindSafe for ScriptSwitch {}
+impl RefUnwindSafe for ScriptSwitch {}
 
 impl ScriptSwitch {
     /// A switch whose scripts ask before they take more than a few megabytes. `room` gets the total that the running

@@ -5,6 +5,7 @@
 //! export.
 
 use std::ops::ControlFlow::{Break, Continue};
+use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
@@ -25,6 +26,10 @@ pub struct OutgoingKey {
     pub left_ms: Option<u64>,
     value: OutgoingValue,
 }
+
+// Earlier releases had these traits. The value is immutable, and its turn only ends when it is dropped.
+impl UnwindSafe for OutgoingKey {}
+impl RefUnwindSafe for OutgoingKey {}
 
 enum OutgoingValue {
     /// In the format of DUMP.
