@@ -1,6 +1,6 @@
 //! The task of a shard's leader that sends the shard's changes to the other sites.
 //!
-//! It runs one [`Sender`] for each peer. A *round* has all changes of one view that the peer lacks, and consists of
+//! It runs one `Sender` for each peer. A *round* has all changes of one view that the peer lacks, and consists of
 //! *pages*. `docs/internals/sites.md` follows a write from one site to another.
 //!
 //! | module | contents |
