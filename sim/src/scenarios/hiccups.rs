@@ -66,7 +66,9 @@ pub async fn an_outage_below_the_silence_causes_no_election(s: Stage) -> Scenari
 /// TCP alone would resume only after the leader has given up.
 pub async fn an_outage_without_fast_failover_causes_no_election(s: Stage) -> ScenarioResult {
     s.wait(SETTLE_MS).await;
-    for outage_ms in [300, 450] {
+
+    // The election timeouts are random, so TCP alone sometimes wins the race.
+    for outage_ms in [300, 450].repeat(6) {
         let terms = interrupt_clients(&s, s.leader().await?, outage_ms, None).await?;
         expect(terms == 0, format!("an outage of {outage_ms} ms has caused an election"))?;
     }
