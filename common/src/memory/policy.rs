@@ -107,7 +107,7 @@ enum Allowance {
     Any,
     /// All that is free below the high mark, unless a crowd of clients waits.
     Plenty,
-    /// All that is free up to half a share below the exhausted mark. Shorter answers get further.
+    /// All that is free up to half a share below the exhausted mark. Quick answers always fit.
     BySize,
     /// All that is free below the exhausted mark.
     UntilExhausted,
@@ -278,8 +278,7 @@ fn is_allowed(allowance: Allowance, marks: Marks, sample: Sample, reserved: Rese
     match allowance {
         Allowance::Any => true,
         Allowance::Plenty => used_afterwards < marks.high() && reserved.waiting_clients <= marks.share() / CROWD_BYTES,
-        Allowance::BySize if demand.bytes <= SMALL_BYTES => true,
-        Allowance::BySize if demand.bytes <= QUICK_ANSWER_BYTES => used_afterwards < marks.last(),
+        Allowance::BySize if demand.bytes <= QUICK_ANSWER_BYTES => true,
         Allowance::BySize => used_afterwards + marks.share() / 2 < marks.exhausted(),
         Allowance::UntilExhausted => used_afterwards < marks.exhausted(),
         Allowance::Borrowing => fits_or_borrows(),
