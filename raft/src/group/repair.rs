@@ -19,7 +19,7 @@ use tokio::time::{sleep, timeout};
 use super::majority::no_majority;
 use super::messages::{GroupRequest, MALFORMED, outcome};
 use super::replica::Replica;
-use crate::api::{Residency, View, can_hold};
+use crate::api::{AnswerSize, Residency, View, can_hold};
 use crate::codec::repair::{Condition, Offer, RepairRequest, read_chunks};
 use crate::consensus::checkpoint::borrow;
 use crate::consensus::receive_snapshot::checkpoint_bytes;
@@ -486,7 +486,9 @@ impl Replica {
 
         let mut failed_at = None;
         let answer = loop {
-            match self.transport.call(id, GROUPS, GroupRequest::Repair(request).encode(self.id), limit).await {
+            // A copy checks the memory itself, and then names the real obstacle.
+            let body = GroupRequest::Repair(request).encode(self.id);
+            match self.transport.call_sized(id, GROUPS.into(), body, limit, AnswerSize::Any).await {
                 Err(_) if may_resume && failed_at.get_or_insert_with(Instant::now).elapsed() < RESUME_TIMEOUT => {
                     sleep(RETRY_PAUSE).await;
                 }

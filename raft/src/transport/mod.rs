@@ -345,11 +345,21 @@ impl Transport {
         body: Bytes,
         timeout: Duration,
     ) -> Result<Bytes, CallError> {
+        self.call_sized(to, service.into(), body, timeout, AnswerSize::Limited).await
+    }
+
+    /// Like [`Self::call`], for an answer of this size.
+    pub(crate) async fn call_sized(
+        &self,
+        to: MemberId,
+        service: ServiceId,
+        body: Bytes,
+        timeout: Duration,
+        size: AnswerSize,
+    ) -> Result<Bytes, CallError> {
         let body = Chain::from(body);
         let peer = self.find(to, &body)?;
-        Ok(joined(
-            call_directly(&peer, service.into(), &body, timeout, AnswerSize::Limited, std::future::pending()).await?,
-        ))
+        Ok(joined(call_directly(&peer, service, &body, timeout, size, std::future::pending()).await?))
     }
 
     /// Returns the maximum size of a call, in bytes.

@@ -131,9 +131,14 @@ fn a_learner_votes_only_once_it_has_the_data() {
 fn the_last_intact_replica_of_a_tenant_outlasts_a_removal_and_a_drain() {
     let mut cluster = group(3, UNSYNCED);
     let unloaded = fill_shop(&cluster, "--replicas 3");
-    let spare = cluster.grow("");
     cluster.members[1..3].iter_mut().for_each(unload);
     wait_shop_lacks(&cluster, &unloaded);
+
+    // If it joined earlier, it could take over the first unloaded replica before the second one is unloaded.
+    let spare = cluster.add_member();
+    cluster.members[spare].start();
+    cluster.members[spare].wait_ready();
+    wait_until("it votes", || listed(&cluster.members[0], 4).filter(|one| one["voter"] == true));
 
     // While both try to copy the data, only the tenant's leader rejects the removal, and the error is less exact.
     wait_until("the error names the reason", || {
@@ -152,6 +157,19 @@ fn the_last_intact_replica_of_a_tenant_outlasts_a_removal_and_a_drain() {
     give_memory(&mut cluster.members[1]);
     cluster.members[0].wait_shards(|_, shards| hosts_of(&shards[0]) == [1, 2, spare]);
     assert_eq!(log_in(&cluster.members[spare], "shop").cmd("DBSIZE").unwrap(), Value::Int(120));
+}
+
+#[test]
+fn a_leader_beyond_its_memory_limit_still_changes_the_catalog() {
+    let mut cluster = group(3, UNSYNCED);
+    fill_shop(&cluster, "--replicas 3");
+    unload(&mut cluster.members[1]);
+    cluster.transfer_leader(Some(1));
+
+    for quota in 1..=10 {
+        run(&cluster.members[0], &format!("tenant set shop --maxmemory {quota}gb"));
+    }
+    assert_eq!(cluster.leader(), 1);
 }
 
 #[test]

@@ -27,6 +27,9 @@ const PASSES_UNTIL_RELIEF: u32 = 2;
 const LEAST_PASS_TIME: Duration = Duration::from_millis(250);
 /// The memory that a checkpoint takes for its store, whatever the entries do.
 const STORE_BYTES: u64 = 40 << 20;
+/// Entries always get this rate, also on an exhausted member. They include elections, the catalog and deletions, which
+/// may be what frees the memory.
+const LEAST_BYTES_PER_SECOND: f64 = (256 << 10) as f64;
 /// The rate is limited once the waste grows at this part of the affordable speed. A later limit would lift itself by
 /// working.
 const LEAST_STRAIN: f64 = 0.125;
@@ -50,8 +53,8 @@ struct Outlook {
 
 /// The bytes of entries that the member should apply in a second. `None`: any amount.
 fn write_rate(outlook: Outlook) -> Option<u64> {
-    let room = outlook.free_bytes.saturating_sub(outlook.store_bytes).max(outlook.least_bytes).max(1);
-    let affordable = room as f64 / outlook.time_to_relief.as_secs_f64();
+    let room = outlook.free_bytes.saturating_sub(outlook.store_bytes).max(outlook.least_bytes);
+    let affordable = (room as f64 / outlook.time_to_relief.as_secs_f64()).max(LEAST_BYTES_PER_SECOND);
     let strain = outlook.waste_per_second as f64 / affordable;
 
     // Entries without a rate stop at the critical mark, so no growth means nothing there.
@@ -153,8 +156,10 @@ impl Pacer {
             let is_short = growth.bytes_per_second >= 1.0 || free_bytes == 0;
             let share = headroom.share() as u64;
             let has_gaps_to_close = self.closable_bytes(memory.gaps) >= share / 2;
-            let expects_pass = is_short && has_gaps_to_close && memory.cpu_percent(&member.settings).is_some();
-            let engines = if may_matter || expects_pass { replicas::engines(member) } else { Vec::new() };
+            let needs_pass = is_short && has_gaps_to_close && memory.cpu_percent(&member.settings).is_some();
+            let engines = if may_matter || needs_pass { replicas::engines(member) } else { Vec::new() };
+            // A member without data has gaps too, but runs no pass.
+            let expects_pass = needs_pass && engines.iter().any(|engine| engine.memory().own_data() > 0);
 
             // Near the limit, checkpoints are written one after another.
             let checkpoint_time: Duration = engines.iter().map(|engine| engine.pace().checkpoint_time_left()).sum();
@@ -215,6 +220,12 @@ mod tests {
         assert_eq!([10, 20, 200].map(|waste| rate(120, waste)), [Some(80), Some(40), Some(40)]);
         assert_eq!([30, 0].map(|free| rate(free, 200)), [Some(4), Some(4)]);
         assert_eq!(rate(0, 0), Some(4), "entries that have stopped continue");
+    }
+
+    #[test]
+    fn an_exhausted_member_still_applies_small_entries() {
+        let exhausted = Outlook { least_bytes: 0, ..outlook(0, 0) };
+        assert_eq!(write_rate(exhausted), Some(256 << 10));
     }
 
     /// Clients that could write 300 MB a second waste all of it, and the store grows during the first second.
