@@ -23,6 +23,9 @@ const READS: [&str; 4] = ["GET", "JSON.GET", "ZRANGE", "PUBLISH"];
 const DIGITS: usize = 12;
 const NUMBERS: [char; 4] = ['#', '%', '+', '?'];
 
+/// The command of [`Wait::Synced`].
+pub const WAIT_FOR_SYNC: &[u8] = b"*4\r\n$7\r\nWAITAOF\r\n$1\r\n1\r\n$1\r\n1\r\n$1\r\n0\r\n";
+
 pub const SET: Mix = Mix::only("SET key:# @");
 pub const GET: Mix = Mix::only("GET key:#");
 
@@ -114,7 +117,7 @@ struct Client {
 }
 
 /// An encoded template.
-struct Request {
+pub struct Request {
     bytes: Vec<u8>,
     /// Where numbers belong, each with its sign in the template.
     numbers: Vec<(usize, u8)>,
@@ -122,7 +125,7 @@ struct Request {
 }
 
 impl Request {
-    fn new(template: &str) -> Request {
+    pub fn new(template: &str) -> Request {
         let zeros = "0".repeat(DIGITS);
         let words: Vec<&str> = template.split(' ').collect();
         let mut request = Request {
@@ -146,7 +149,7 @@ impl Request {
         request
     }
 
-    fn push(&self, out: &mut Vec<u8>, key: u64, number: u64, rising: u64) {
+    pub fn push(&self, out: &mut Vec<u8>, key: u64, number: u64, rising: u64) {
         let start = out.len();
         out.extend_from_slice(&self.bytes);
         for (at, sign) in &self.numbers {
@@ -355,7 +358,7 @@ impl Client {
         self.waits = writes && shared.plan.wait != Wait::No;
         if self.waits {
             self.out.extend_from_slice(match shared.plan.wait {
-                Wait::Synced => b"*4\r\n$7\r\nWAITAOF\r\n$1\r\n1\r\n$1\r\n1\r\n$1\r\n0\r\n",
+                Wait::Synced => WAIT_FOR_SYNC,
                 _ => b"*3\r\n$4\r\nWAIT\r\n$1\r\n1\r\n$1\r\n0\r\n",
             });
         }

@@ -4,6 +4,7 @@
 //! of writes. Quorate is three `quorate serve` processes with default settings. Only the ratios matter: absolute
 //! figures depend on the machine.
 
+mod background;
 mod backups;
 mod bullmq;
 mod change_log;
@@ -24,6 +25,7 @@ mod report;
 mod restart;
 mod rounds;
 mod scaling;
+mod schedule;
 mod search;
 mod sentinel;
 mod shards;
@@ -32,6 +34,7 @@ mod site_types;
 mod sites;
 mod slow;
 mod soak;
+mod steady;
 mod subscribers;
 mod tenants;
 
@@ -86,7 +89,10 @@ fn main() -> anyhow::Result<()> {
     if options.wants("eviction") {
         report.eviction = eviction::measure(&options)?;
     }
-    // These take long and have no Redis side, so they run only on request.
+    // These take long, so they run only on request.
+    if options.only.iter().any(|part| part == "steady") {
+        report.tenants += &steady::measure(&options)?;
+    }
     if options.only.iter().any(|part| part == "soak") {
         report.soak = soak::run(&options)?;
     }

@@ -11,7 +11,7 @@ pub struct Options {
     #[arg(long, default_value_t = 7, value_parser = clap::value_parser!(u16).range(1..))]
     pub rounds: u16,
     /// Seconds to measure in each round, after a warm-up; three times as long for neighbours, four for checkpoints and
-    /// slow commands
+    /// slow commands, and five for the steady load
     #[arg(long, default_value_t = 2.0)]
     pub seconds: f64,
     /// Binaries of Redis or Valkey for the workloads and the memory usage; the last one also runs with everysec
@@ -44,6 +44,9 @@ pub struct Options {
     /// Number of keys for the latency during checkpoints
     #[arg(long, default_value_t = 1_000_000)]
     pub checkpoint_keys: u64,
+    /// Number of keys for the steady load
+    #[arg(long, default_value_t = 400_000, value_parser = clap::value_parser!(u64).range(100_000..))]
+    pub steady_keys: u64,
     /// Number of keys for the latency during slow commands
     #[arg(long, default_value_t = 5_000_000)]
     pub slow_keys: u64,
@@ -94,11 +97,11 @@ pub struct Options {
     pub kvrocks: PathBuf,
     /// Run only these parts: load, memory, restart, checkpoint, slow, eviction, kill, handover; only if listed:
     /// change-log, soak, tenants, neighbours (a part of tenants), placement, shards, sharded-apps (the part of shards
-    /// that compares four with one), sites, scaling, cores, site-types, flash, flash-peak, backups, search
+    /// that compares four with one), sites, scaling, cores, site-types, flash, flash-peak, backups, search, steady
     #[arg(long, value_delimiter = ',')]
     pub only: Vec<String>,
-    /// Run only the workload with this name, or the memory contents and rows of neighbours, scaling, cores or
-    /// flash-peak whose name contains it; repeatable
+    /// Run only the workload or steady row with this name, or the memory contents and rows of neighbours,
+    /// scaling, cores or flash-peak whose name contains it; repeatable
     #[arg(long)]
     pub workload: Vec<String>,
     /// Run only one side: redis or ours
@@ -124,6 +127,7 @@ impl Options {
             options.memory_keys = options.memory_keys.min(200_000);
             options.restart_keys = options.restart_keys.min(200_000);
             options.checkpoint_keys = options.checkpoint_keys.min(200_000);
+            options.steady_keys = options.steady_keys.min(100_000);
             options.slow_keys = options.slow_keys.min(200_000);
             options.slow_fields = options.slow_fields.min(500_000);
             options.cache_keys = options.cache_keys.min(200_000);

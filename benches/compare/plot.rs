@@ -1,8 +1,9 @@
-//! Draws results as SVG: the throughput relative to the faster peer, and the gaps of failovers.
+//! Draws results as SVG: throughputs, the gaps of failovers, and latency over time.
 
 use crate::failover::Gaps;
 use crate::rounds::{Role, Row};
 use std::fmt::Write as _;
+use std::time::Duration;
 
 /// Draws two bars for each workload: the throughput, and the requests per CPU time of the leader.
 pub fn ratios(rows: &[Row]) -> String {
@@ -73,4 +74,74 @@ pub fn scaling(members: &[u8], rows: &[(String, Vec<f64>)]) -> String {
         }
     }
     out + "</svg>\n"
+}
+
+/// The slowest request of one side in each interval of a run.
+pub struct Curve {
+    pub name: String,
+    pub colour: &'static str,
+    pub interval: Duration,
+    pub latencies: Vec<Duration>,
+}
+
+/// One small chart of [`latencies`].
+pub struct Panel {
+    pub title: String,
+    pub curves: Vec<Curve>,
+}
+
+/// The size of a panel's drawing area, and of the cell that also has its labels.
+const PANEL_WIDTH: f64 = 370.0;
+const PANEL_HEIGHT: f64 = 90.0;
+const CELL_WIDTH: usize = 430;
+const CELL_HEIGHT: usize = 135;
+
+/// Draws latency over time, with two panels in a row.
+pub fn latencies(panels: &[Panel]) -> String {
+    let height = 56 + CELL_HEIGHT * panels.len().div_ceil(2);
+    let mut out = format!(
+        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 860 {height}\" font-family=\"sans-serif\" font-size=\"12\">\n\
+         <rect width=\"860\" height=\"{height}\" fill=\"white\"/>\n\
+         <text x=\"16\" y=\"22\" font-weight=\"bold\" font-size=\"13\">The slowest request over time, in ms</text>\n"
+    );
+
+    let legend = panels.first().map_or(&[][..], |panel| &panel.curves);
+    for (number, Curve { name, colour, .. }) in legend.iter().enumerate() {
+        let _ = writeln!(out, "<text x=\"{}\" y=\"42\" fill=\"{colour}\">{name}</text>", 16 + 170 * number);
+    }
+
+    for (number, panel) in panels.iter().enumerate() {
+        let left = 48 + CELL_WIDTH * (number % 2);
+        let top = 76 + CELL_HEIGHT * (number / 2);
+        let _ = writeln!(out, "<g transform=\"translate({left} {top})\">\n{}</g>", draw_panel(panel));
+    }
+    out + "</svg>\n"
+}
+
+/// Draws a panel at the origin. Its scale is logarithmic, from 0.1 ms to a second.
+fn draw_panel(panel: &Panel) -> String {
+    let y_of = |ms: f64| PANEL_HEIGHT * (3.0 - ms.log10().clamp(-1.0, 3.0)) / 4.0;
+    let length_of = |curve: &Curve| curve.interval.as_secs_f64() * curve.latencies.len() as f64;
+    let seconds = panel.curves.iter().map(length_of).fold(1.0, f64::max);
+
+    let mut out = format!(
+        "<text y=\"-6\">{}</text><text x=\"{PANEL_WIDTH}\" y=\"{}\" text-anchor=\"end\">{seconds:.0} s</text>\n",
+        panel.title,
+        PANEL_HEIGHT + 12.0
+    );
+    for ms in [0.1, 1.0, 10.0, 100.0, 1000.0] {
+        let y = y_of(ms);
+        let _ = writeln!(out, "<path d=\"M0 {y:.0}h{PANEL_WIDTH}\" stroke=\"#eee\"/>");
+        let _ = writeln!(out, "<text x=\"-4\" y=\"{:.0}\" text-anchor=\"end\" fill=\"#888\">{ms}</text>", y + 4.0);
+    }
+
+    for curve in &panel.curves {
+        let point = |(number, latency): (usize, &Duration)| {
+            let x = PANEL_WIDTH * curve.interval.as_secs_f64() * number as f64 / seconds;
+            format!("{x:.0},{:.0}", y_of(latency.as_secs_f64() * 1e3))
+        };
+        let points = Vec::from_iter(curve.latencies.iter().enumerate().map(point)).join(" ");
+        let _ = writeln!(out, "<polyline points=\"{points}\" fill=\"none\" stroke=\"{}\"/>", curve.colour);
+    }
+    out
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 /// One side, running.
 pub enum Side {
-    Redis { primary: RedisServer, replicas: Vec<RedisServer>, _ports: PortBlock },
+    Redis { primary: RedisServer, replicas: Vec<RedisServer>, ports: PortBlock },
     Ours(Cluster),
 }
 
@@ -31,7 +31,7 @@ impl Side {
         let mut ports = PortBlock::take();
         let primary = RedisServer::start_binary(binary, &mut ports, &settings);
         let replicas = (0..2).map(|_| primary.start_replica(&mut ports, &settings)).collect();
-        Side::Redis { primary, replicas, _ports: ports }
+        Side::Redis { primary, replicas, ports }
     }
 
     /// The name of the product, with the version of a peer.
@@ -191,6 +191,6 @@ impl Side {
     }
 }
 
-fn info_field(info: &str, name: &str) -> Option<u64> {
+pub fn info_field(info: &str, name: &str) -> Option<u64> {
     info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')?.trim().parse().ok())
 }
