@@ -9,7 +9,7 @@
 //! * the last replica with the right value leaves its group only after it has kept its state in a file;
 //! * `recover` chooses no state that was marked as wrong (`run/rehearsal.rs`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::record::trace::Trace;
@@ -53,6 +53,8 @@ pub type Holder = (usize, String);
 #[derive(Default)]
 pub struct Copies {
     holders: BTreeMap<Holder, Canary>,
+    /// The verdicts that have been checked, each with the replica that it has outvoted.
+    verdicts: BTreeSet<(Holder, String)>,
     /// When a replica last lost the right value.
     last_loss: Option<Duration>,
     /// The memory of a machine has been damaged.
@@ -100,8 +102,12 @@ impl Copies {
     }
 
     /// Checks a replica that is about to drop its state because of a digest.
-    pub fn outvoted(&self, holder: &Holder, trace: &Trace) {
-        if self.of(holder) == Some(Canary::Right) && !self.was_lost {
+    ///
+    /// A restart during the repair repeats the verdict, for a state from the disk. That state may be right, because the
+    /// bit has flipped only in memory. The verdict was not about it, and it is kept in a file like any other.
+    pub fn outvoted(&mut self, holder: &Holder, verdict: &str, trace: &Trace) {
+        let is_new = self.verdicts.insert((holder.clone(), verdict.to_owned()));
+        if is_new && self.of(holder) == Some(Canary::Right) && !self.was_lost {
             trace.violation(NAME, format!("machine {} gives up the right state of {}", holder.0, holder.1));
         }
     }

@@ -73,7 +73,7 @@ impl CheckedEngine {
     }
 
     /// Checks a replica that is about to drop its state because of a digest.
-    fn check_giving_up(&self) {
+    fn check_giving_up(&self, verdict: &str) {
         let Context { oracles, trace, .. } = &*self.machine.context;
         // A start without a state gives up nothing.
         if self.replica.canary().is_none() {
@@ -81,7 +81,7 @@ impl CheckedEngine {
         }
 
         self.machine.context.cover(coverage::OUTVOTED);
-        oracles.copies.lock().outvoted(&self.holder(), trace);
+        oracles.copies.lock().outvoted(&self.holder(), verdict, trace);
         *self.files_before.lock() = Some(canary::kept_files(&self.machine).len());
     }
 
@@ -266,7 +266,7 @@ impl Repairable for CheckedEngine {
         self.machine.record(Kind::Raft, format!("{} of {}: {reason}", damage::DROPS, self.shard));
         damage::check_cause(&self.machine, &reason);
         if canary::is_about_digest(&reason) {
-            self.check_giving_up();
+            self.check_giving_up(&reason);
         }
 
         self.replica.dropped();
