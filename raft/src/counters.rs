@@ -12,6 +12,7 @@ use crate::events::Event;
 use crate::runtime::Instant;
 use crate::throttle::Throttle;
 use quorate_storage::histogram::Histogram;
+use quorate_storage::stalls::Stalls;
 
 /// Number of events that a slow listener may lag behind.
 const EVENTS: usize = 256;
@@ -23,6 +24,14 @@ const FULL_FOR: Duration = Duration::from_secs(10);
 /// Limits how often an error of the checkpoint store is logged.
 type ErrorThrottle = Mutex<Throttle<Discriminant<CheckpointError>>>;
 
+/// What has lately held up the entries of a replica. See [`Delay`](crate::Delay).
+#[derive(Default)]
+pub(crate) struct EntryStalls {
+    pub(crate) memory: Stalls,
+    pub(crate) preparing: Stalls,
+    pub(crate) applying: Stalls,
+}
+
 pub(crate) struct Counters {
     pub(crate) proposals: AtomicU64,
     pub(crate) proposals_unknown: AtomicU64,
@@ -33,6 +42,7 @@ pub(crate) struct Counters {
     pub(crate) batch_bytes: Histogram,
     pub(crate) commit_us: Histogram,
     pub(crate) apply_us: Histogram,
+    pub(crate) stalls: EntryStalls,
     pub(crate) checkpoints: AtomicU64,
     pub(crate) checkpoint_failures: AtomicU64,
     pub(crate) checkpoint_us: AtomicU64,
@@ -78,6 +88,7 @@ impl Default for Counters {
             batch_bytes: Histogram::default(),
             commit_us: Histogram::default(),
             apply_us: Histogram::default(),
+            stalls: EntryStalls::default(),
             checkpoints: zero(),
             checkpoint_failures: zero(),
             checkpoint_us: zero(),

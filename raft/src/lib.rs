@@ -60,6 +60,7 @@ pub use error::{CallError, ChangeError, NodeError, ProposeError, ReadError};
 pub use events::{Event, Events};
 pub use gather::gather;
 pub use group::comparison::{CheckReport, Comparison};
+pub use group::delays::Delay;
 pub use group::holders::ReplicaReport;
 pub use group::membership::Joined;
 pub use group::status::{CheckStatus, FailureCounts, GroupStatus, MemberStatus, Role};

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use clap::Args;
 use quorate_cluster::api::MembersView;
 use quorate_keyspace::rdb::crc64_after;
+use quorate_shard::backup::WriteBack;
 use quorate_shard::catalog::DEFAULT_TENANT;
 use quorate_shard::objects::Upload;
 use serde_json::json;
@@ -63,8 +64,8 @@ impl Export {
                 let size = copy(input, &mut upload)?;
                 return upload.finish().map(|()| size);
             }
-            let mut file = File::create_new(&part)?;
-            let size = copy(input, &mut file)?;
+            let file = File::create_new(&part)?;
+            let size = copy(input, &mut WriteBack::new(&file))?;
             file.sync_all().and_then(|()| fs::rename(&part, &self.file)).map(|()| size)
         };
         let size = if is_piped { copy(&mut input, &mut io::stdout().lock()) } else { save(&mut input) };

@@ -33,4 +33,6 @@ pub mod scratch;
 pub mod segments;
 pub mod space;
 mod splitmix;
+#[doc(hidden)]
+pub mod stalls;
 pub mod wal;

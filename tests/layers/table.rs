@@ -22,7 +22,7 @@ pub const CRATES: &[Crate] = &[
         root: "storage/src/lib.rs",
         crates: &[],
         layers: &[
-            "codec disk histogram mutants splitmix",
+            "codec disk histogram mutants splitmix stalls",
             "space",
             "backup changes flash identity checkpoint memdisk scratch wal",
             "segments",

@@ -69,6 +69,16 @@ impl Headroom {
         self.attempt_behind(self.line_of(demand), demand).map_err(limit_of)
     }
 
+    /// Makes `held` cover these bytes, if that needs no wait: reserves them, or raises the reservation that it has.
+    #[doc(hidden)]
+    pub fn try_cover(&self, held: &mut Option<Reservation>, need: Need, bytes: u64) -> Result<(), Limit> {
+        match held {
+            Some(reservation) if reservation.bytes() >= bytes => Ok(()),
+            Some(reservation) => reservation.expect(bytes),
+            None => self.try_reserve(need, bytes).map(|reservation| *held = Some(reservation)),
+        }
+    }
+
     /// An empty reservation, for work that [grows](Reservation::grow) piece by piece.
     #[doc(hidden)]
     pub fn reserve_nothing(&self, need: Need) -> Reservation {

@@ -62,6 +62,8 @@ pub(crate) use self::figures::{Accounting, Ledger, TenantLimits};
 pub use self::headroom::Headroom;
 pub use self::hold::Hold;
 pub use self::outcomes::{DataLimit, Deferred, Fit, IndexShortage, Room, SWEEP_PERCENT};
-pub use self::policy::{Limit, Need, OwnLimit, Pressure, is_no_room_for_reply, no_room_for_reply, no_room_for_request};
+pub use self::policy::{
+    Limit, Need, OwnLimit, Pressure, QUICK_ANSWER_BYTES, is_no_room_for_reply, no_room_for_reply, no_room_for_request,
+};
 pub use self::relief::{Frees, Relief};
 pub use self::reservation::Reservation;

@@ -17,7 +17,8 @@ const SMALL_BYTES: u64 = 72 << 10;
 /// read ahead, so a larger crowd would fill the memory for which it waits.
 const CROWD_BYTES: u64 = 128 << 10;
 /// An answer of at most this size has the replies to quick reads. Its session drops it at once if it has to wait.
-const QUICK_ANSWER_BYTES: u64 = 256 << 10;
+#[doc(hidden)]
+pub const QUICK_ANSWER_BYTES: usize = 256 << 10;
 /// The beginning of all errors about the memory of a long reply.
 const NO_ROOM_FOR_REPLY: &str = "OOM the reply exceeds the available memory";
 
@@ -278,7 +279,7 @@ fn is_allowed(allowance: Allowance, marks: Marks, sample: Sample, reserved: Rese
     match allowance {
         Allowance::Any => true,
         Allowance::Plenty => used_afterwards < marks.high() && reserved.waiting_clients <= marks.share() / CROWD_BYTES,
-        Allowance::BySize if demand.bytes <= QUICK_ANSWER_BYTES => true,
+        Allowance::BySize if demand.bytes <= QUICK_ANSWER_BYTES as u64 => true,
         Allowance::BySize => used_afterwards + marks.share() / 2 < marks.exhausted(),
         Allowance::UntilExhausted => used_afterwards < marks.exhausted(),
         Allowance::Borrowing => fits_or_borrows(),

@@ -18,6 +18,8 @@ pub mod sampler;
 pub mod slowlog;
 pub mod text;
 pub mod usage;
+#[doc(hidden)]
+pub mod waits;
 
 pub use self::compat::*;
 
@@ -68,6 +70,9 @@ pub struct Metrics {
     pub history: History,
     /// Latency spikes.
     pub latency: LatencyMonitor,
+    /// What slow requests have waited for.
+    #[doc(hidden)]
+    pub waits: waits::Waits,
     /// The requests that several shards would refuse.
     pub cross_slot: cross_slot::CrossSlot,
     /// What defragmenting has done.
@@ -196,6 +201,7 @@ impl Metrics {
             cross_slot: Default::default(),
             usage: Default::default(),
             latency: LatencyMonitor::default(),
+            waits: waits::Waits::default(),
             connections: Counter::new(),
             connections_rejected: Counter::new(),
             clients: Gauge::new(),

@@ -2,6 +2,7 @@
 
 use quorate_common::metrics::histogram::Histogram;
 use quorate_common::metrics::slowlog::SlowLog;
+use quorate_common::metrics::waits::{SLOW, Summary, Waits};
 use quorate_keyspace::args::Args;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::reply::ReplyBuf;
@@ -109,20 +110,50 @@ fn latency_graph(cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> 
 }
 
 fn latency_reset(cx: &ServerCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+    let resets_all = args.is_empty();
     let names: Vec<&str> = args.rest().iter().filter_map(|name| std::str::from_utf8(name).ok()).collect();
     // Invalid UTF-8 matches no event. It must not be treated like a missing name, which means all events.
-    let forgotten = if names.is_empty() && !args.is_empty() { 0 } else { cx.metrics.latency.reset(&names) };
+    let forgotten = if names.is_empty() && !resets_all { 0 } else { cx.metrics.latency.reset(&names) };
+    if resets_all {
+        cx.metrics.waits.reset();
+    }
     out.int(forgotten as i64);
     Ok(())
+}
+
+/// Says what slow requests have waited for.
+fn describe_waits(waits: &Waits) -> String {
+    let slow_ms = SLOW.as_millis();
+    let summaries = waits.summaries();
+    if summaries.is_empty() {
+        return format!(
+            "No request has waited {slow_ms} ms or longer on this member since its start or LATENCY RESET. If clients are \
+             slow anyway, check SLOWLOG GET, the member's CPU, the tenant's rate caps and the network.\n"
+        );
+    }
+
+    let describe = |summary: Summary| {
+        format!(
+            "{}: {} waits, {} ms in total, {} ms at worst, the last {} s ago.\n  {}\n",
+            summary.cause.name(),
+            summary.count,
+            summary.total.as_millis(),
+            summary.longest.as_millis(),
+            summary.last.elapsed().as_secs(),
+            summary.cause.advice()
+        )
+    };
+    let lines: String = summaries.into_iter().map(describe).collect();
+    format!("Waits of {slow_ms} ms or longer on this member, since its start or LATENCY RESET:\n{lines}")
 }
 
 fn latency_doctor(cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let events = cx.metrics.latency.events();
     let threshold = cx.settings.get("latency-monitor-threshold").unwrap_or_default();
-    let mut text = String::new();
+    let mut text = describe_waits(&cx.metrics.waits) + "\n";
     if threshold == "0" {
         text.push_str(
-            "Latency monitoring is disabled. To enable it, run CONFIG SET latency-monitor-threshold <milliseconds>.\n",
+            "Latency monitoring is disabled. For a history of spikes, run CONFIG SET latency-monitor-threshold <milliseconds>.\n",
         );
     } else if events.is_empty() {
         text.push_str(&format!(
@@ -196,7 +227,7 @@ fn latency_help(_cx: &ServerCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) ->
         "LATENCY",
         &[
             "DOCTOR",
-            "    Summarize the recorded latency spikes in plain text.",
+            "    Say what slow requests have waited for, and summarize the recorded latency spikes.",
             "GRAPH <event>",
             "    Draw the latency spikes of <event> as an ASCII graph.",
             "HISTOGRAM [<command> ...]",
@@ -228,7 +259,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[
             Command {
                 meta: Meta {
                     name: "doctor",
-                    summary: "Summarizes the recorded latency spikes in plain text.",
+                    summary: "Says what slow requests have waited for, and summarizes the recorded latency spikes.",
                     since: "2.8.13",
                     group: Group::Server,
                     arity: 2,

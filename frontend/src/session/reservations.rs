@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use quorate_common::memory::{Headroom, Limit, Need, Reservation, no_room_for_request};
+use quorate_common::metrics::waits::Cause;
 use quorate_common::resp::Parser;
 #[cfg(madsim)]
 use quorate_keyspace::base::mutants::{self, Mutant};
@@ -209,12 +210,8 @@ impl Session {
         }
 
         let bytes = (REPLY_COPIES * bytes) as u64;
-        let reserved = match &mut self.reply_room {
-            Some(room) if room.bytes() >= bytes => Ok(()),
-            Some(room) => room.expect(bytes),
-            None => self.headroom().try_reserve(Need::Reply, bytes).map(|room| self.reply_room = Some(room)),
-        };
-        reserved.map_err(|_| ReplyShortage(bytes))
+        let headroom = self.shared.metrics.local.headroom();
+        headroom.try_cover(&mut self.reply_room, Need::Reply, bytes).map_err(|_| ReplyShortage(bytes))
     }
 
     /// Sends the earlier replies, and waits for the memory of those that were dropped. The caller then reads again.
@@ -249,6 +246,7 @@ impl Session {
         // Thousands may wait, so each keeps only the input that it has.
         self.socket.stream.compact_input(&self.client);
 
+        let _wait = self.shared.metrics.waits.begin(Cause::Memory);
         tokio::select! {
             biased;
             reservation = self.shared.metrics.local.reserve_for_client(need, bytes) => reservation,

@@ -9,6 +9,7 @@
 //! * So the limits have to act before the proposal: while such replies fill the tenant's account, or their part of the
 //!   member's memory, writes that return values wait or fail.
 
+use quorate_common::metrics::waits::Cause;
 use quorate_keyspace::error::CmdError;
 use tokio::time::sleep;
 
@@ -36,6 +37,7 @@ impl Session {
     /// Waits until other clients have read their replies, at most for `write-timeout`.
     async fn await_room_for_replies(&mut self) -> Result<(), CmdError> {
         let account = &self.shared.metrics.local;
+        let _wait = self.shared.metrics.waits.begin(Cause::Memory);
         tokio::select! {
             biased;
             () = account.until_room_for_write_replies() => return Ok(()),

@@ -16,10 +16,13 @@ use crate::codec::comparison::Digest;
 use crate::consensus::health::{Health, Suspect};
 use crate::runtime::{self, Instant, spawn};
 
-/// Bytes and chunks that are digested in one step, and the pause after it: about a tenth of one core.
-const STEP_BYTES: usize = 512 << 10;
-const STEP_CHUNKS: usize = 4096;
-const STEP_PAUSE: Duration = Duration::from_millis(10);
+/// Bytes and chunks that are digested in one step. The kernel lets a running thread keep its core for milliseconds, so
+/// a request may have to wait for the end of a step.
+const STEP_BYTES: usize = 64 << 10;
+const STEP_CHUNKS: usize = 512;
+/// The pause after this many bytes limits a digest to about a tenth of one core.
+const PAUSE_BYTES: usize = 512 << 10;
+const PAUSE: Duration = Duration::from_millis(10);
 /// Each chunk is read again at least once in this many digests, even if it did not change.
 const ROUNDS: u64 = 16;
 /// Number of digests that are kept for members that ask late.
@@ -125,6 +128,7 @@ impl Digests {
         sum.update(view.header());
         let mut read = BTreeMap::new();
         let mut work = Duration::ZERO;
+        let mut bytes_since_pause = 0;
         let mut rest = &chunks[..];
         while !rest.is_empty() {
             let this = self.clone();
@@ -165,8 +169,10 @@ impl Digests {
             }
             rest = &rest[digests.len()..];
             let is_urgent = hurry || relief.as_deref().is_some_and(Relief::is_urgent);
-            if !is_urgent && bytes > 0 {
-                tokio::time::sleep(STEP_PAUSE).await;
+            bytes_since_pause += bytes;
+            if !is_urgent && bytes_since_pause >= PAUSE_BYTES {
+                bytes_since_pause = 0;
+                tokio::time::sleep(PAUSE).await;
             }
         }
         let mut state = self.state.lock();

@@ -27,8 +27,10 @@ use crate::types::{SnapshotMeta, TypeConfig, Vote};
 
 /// Maximum number of pieces without an answer. The receiver allows more.
 const PIECES: usize = 6;
-/// No further chunk is encoded in advance from this size on.
-const ENCODED_BYTES: usize = 2 << 20;
+/// No further chunk is encoded in advance from this size on, because requests may wait for the core meanwhile.
+const ENCODED_BYTES: usize = 128 << 10;
+/// The same for a state that is partly on disk, whose chunks are read together.
+const PAGED_ENCODED_BYTES: usize = 2 << 20;
 /// An interrupted snapshot is resumed after this pause, in which the transport can usually reconnect.
 const RESUME_PAUSE: Duration = Duration::from_millis(200);
 /// An interrupted snapshot is abandoned when it makes no progress for this time.
@@ -94,6 +96,7 @@ impl Outgoing {
             }
 
             view.read_ahead(&ids);
+            let enough_bytes = if view.is_paged() { PAGED_ENCODED_BYTES } else { ENCODED_BYTES };
             let mut chunks = VecDeque::new();
             let mut total = 0;
             for id in ids {
@@ -101,7 +104,7 @@ impl Outgoing {
                 view.encode(id, &mut bytes);
                 total += bytes.len();
                 chunks.push_back(bytes);
-                if total >= ENCODED_BYTES {
+                if total >= enough_bytes {
                     break;
                 }
             }

@@ -15,6 +15,7 @@ pub(crate) mod clocks;
 mod compaction;
 pub(crate) mod comparison;
 mod cut_off;
+pub(crate) mod delays;
 mod dependents;
 mod exchange;
 mod failover;

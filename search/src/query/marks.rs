@@ -18,7 +18,7 @@ pub(crate) struct Mark {
     pub(crate) span: Range<usize>,
     /// The number of words before it, without stopwords.
     pub(crate) position: usize,
-    /// The same for all words of one term.
+    /// The number of the query's term that has found the word.
     pub(crate) term: usize,
     pub(crate) rarity: f64,
 }

@@ -20,9 +20,9 @@ pub(super) const NEEDS_INDEXEMPTY: CmdError =
 /// The fields in which the words at some place of a query are searched.
 pub(super) struct Scope {
     pub(super) fields: Fields,
-    /// Those in which a word also finds its stem.
+    /// The fields in which a word also finds its stem.
     stemmed_fields: Fields,
-    /// Whether `@` names them.
+    /// Whether the query names the fields with `@`.
     pub(super) is_named: bool,
 }
 

@@ -29,6 +29,8 @@ pub struct Writer {
     committed: bool,
     /// Bytes written since the last check of the free disk space.
     written: u64,
+    /// Bytes that the store has not written to the disk yet.
+    buffered: u64,
     /// The size of all chunks put, and of those of the last checkpoint.
     bytes: u64,
     last_bytes: u64,
@@ -48,6 +50,7 @@ impl Writer {
             reserved: Vec::new(),
             committed: false,
             written: 0,
+            buffered: 0,
             bytes: 0,
             last_bytes: group.bytes(),
         })
@@ -147,6 +150,7 @@ impl Writer {
         let reserved_before = self.reserved_bytes();
         self.bytes += bytes;
         self.written += bytes;
+        self.buffered += bytes;
 
         let is_step_over = self.written >= CHECK_ROOM_EVERY_BYTES;
         if is_step_over || self.reserved_bytes() > reserved_before {
@@ -154,9 +158,23 @@ impl Writer {
         }
         if is_step_over {
             self.written = 0;
-            self.rows.write_back().map_err(|error| self.write_error(error))?;
+            self.write_back_from(0)?;
         }
         Ok(())
+    }
+
+    /// Writes the buffered rows to the disk, if they have at least this size. That does not make them durable.
+    ///
+    /// # Errors
+    /// If the disk is full, or has failed.
+    #[doc(hidden)]
+    pub fn write_back_from(&mut self, least_bytes: u64) -> Result<(), CheckpointError> {
+        if self.buffered < least_bytes {
+            return Ok(());
+        }
+
+        self.buffered = 0;
+        self.rows.write_back().map_err(|error| self.write_error(error))
     }
 
     /// The disk space that this checkpoint must leave free.

@@ -273,4 +273,11 @@ impl GroupLog {
     pub fn stats(&self) -> WalStats {
         Wal { handle: Arc::clone(&self.handle) }.stats()
     }
+
+    /// The latest slow syncs of the log, which all groups share.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn slow_syncs(&self) -> &crate::stalls::Stalls {
+        &self.handle.shared.counters.slow_syncs
+    }
 }

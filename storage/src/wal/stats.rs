@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use crate::histogram::{Buckets, Histogram};
+use crate::stalls::Stalls;
 
 /// Bucket bounds for the latency of a sync in microseconds; the last bucket has no bound.
 pub const LATENCY_BOUNDS_US: [u64; 14] =
@@ -59,6 +60,7 @@ pub struct WalStats {
 #[derive(Debug)]
 pub(crate) struct Counters {
     sync_us: Histogram,
+    pub(crate) slow_syncs: Stalls,
     batch_bytes: Histogram,
     batch_ops: Histogram,
     pub(crate) sync_failures: AtomicU64,
@@ -80,6 +82,7 @@ impl Counters {
         let zero = || AtomicU64::new(0);
         Self {
             sync_us: Histogram::with_bounds(&LATENCY_BOUNDS_US),
+            slow_syncs: Stalls::default(),
             batch_bytes: Histogram::with_bounds(&BYTES_BOUNDS),
             batch_ops: Histogram::with_bounds(&OPS_BOUNDS),
             sync_failures: zero(),
@@ -98,6 +101,7 @@ impl Counters {
 
     pub(crate) fn synced(&self, took: Duration) {
         self.sync_us.record(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
+        self.slow_syncs.record(took);
     }
 
     pub(crate) fn wrote(&self, bytes: u64, ops: u64) {

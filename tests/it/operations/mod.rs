@@ -7,5 +7,6 @@ mod overview;
 mod redis_conf;
 mod references;
 mod settings_route;
+mod slow_requests;
 mod supervisor;
 mod troubles;

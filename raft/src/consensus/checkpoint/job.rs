@@ -38,6 +38,9 @@ const LEAST_PUT_COST_BYTES: usize = 64;
 const BUFFER_BYTES: usize = 64 << 10;
 /// While the member is short of memory, the job runs this many steps for each switch to another thread.
 const URGENT_STEPS: usize = 64;
+/// A job that is on schedule writes its rows to the disk in pieces of this size. The store's own pieces would keep a
+/// thread of normal priority, and the disk, busy for more than a millisecond.
+const WRITE_BACK_BYTES: u64 = 96 << 10;
 /// Bytes of an obsolete file that are given back in one step.
 const DISCARD_BYTES: u64 = 1 << 20;
 
@@ -254,7 +257,7 @@ impl Job {
             let written_before = self.chunks_put;
             let start = Instant::now();
             let work = move || {
-                let outcome = self.run_steps(steps);
+                let outcome = if pace == Pace::Step { self.run_gentle_step() } else { self.run_steps(steps) };
                 (self, outcome)
             };
             let (job, outcome) = match &background {
@@ -332,6 +335,15 @@ impl Job {
             }
         }
         Ok(())
+    }
+
+    /// Does the next step of a job that is on schedule. Blocks.
+    fn run_gentle_step(&mut self) -> Result<(), CheckpointError> {
+        self.step()?;
+        match &mut self.stage {
+            Stage::Put { writer, .. } => writer.write_back_from(WRITE_BACK_BYTES),
+            _ => Ok(()),
+        }
     }
 
     /// Does the next step. Blocks.

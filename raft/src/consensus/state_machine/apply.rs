@@ -38,13 +38,19 @@ impl StateMachineAdapter {
         let want_replies = apply_reason == ApplyReason::Awaited;
 
         if let Payload::Normal(Data::App(bytes)) = &payload {
+            let stalls = &self.shared.checkpoints.counters.stalls;
+
             // If the state still does not fit after the wait, `check_fit` may treat it as damaged.
             if let Some(relieved) = self.wait_for_memory(bytes) {
+                let start = Instant::now();
                 relieved.await;
+                stalls.memory.record(start.elapsed());
                 self.check_fit(apply_reason)?;
             }
             if let Some(preparation) = self.shared.machine.prepare(bytes) {
+                let start = Instant::now();
                 self.prepare(preparation).await?;
+                stalls.preparing.record(start.elapsed());
             }
         }
 
@@ -200,6 +206,7 @@ impl StateMachineAdapter {
 
         let took = start.elapsed();
         shared.checkpoints.counters.apply_us.record(took.as_micros() as u64);
+        shared.checkpoints.counters.stalls.applying.record(took);
         if let Some(threads) = shared.apply_threads.get() {
             threads.note_applied(took);
         }

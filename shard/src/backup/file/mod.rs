@@ -16,6 +16,7 @@ mod loader;
 mod loading;
 mod reading;
 mod saving;
+mod write_back;
 
 pub(super) use self::error::WRONG_KEYS;
 pub use self::error::{FileError, no_such_tenant};
@@ -25,6 +26,7 @@ pub use self::loading::{flash_dir_for, load, load_first, load_for_changes, load_
 pub use self::reading::{Facts, facts, unpack};
 pub(super) use self::reading::{Start, open, read_tenants};
 pub use self::saving::{Existing, Saved, save, save_packed};
+pub use self::write_back::WriteBack;
 
 /// `2026-11-21T04:56:41Z`
 pub fn utc(ms: u64) -> String {

@@ -17,6 +17,7 @@ use super::copying::copy;
 use super::error::{FileError, io_error};
 use super::loader::{command_with_keys, loaded_facts, test_load};
 use super::reading::{Facts, Start};
+use super::write_back::WriteBack;
 use crate::objects::{self, Upload};
 use crate::packing::Packing;
 
@@ -205,7 +206,7 @@ pub fn save_packed(
     std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
     let file = options.open(&part).map_err(io_error("write", &part))?;
     let guard = Unfinished(&part);
-    let mut output = BackupOutput { file: &file, path: &part };
+    let mut output = BackupOutput { file: WriteBack::new(&file), path: &part };
     let (facts, starts) = copy(path, input, &mut output, &part, packing, &mut progress)?;
     file.sync_all().map_err(io_error("sync", &part))?;
     std::mem::forget(guard);
@@ -214,7 +215,7 @@ pub fn save_packed(
 
 /// A file that fails before its disk is full, because a member may use the same disk.
 struct BackupOutput<'a> {
-    file: &'a File,
+    file: WriteBack<'a>,
     path: &'a Path,
 }
 

@@ -11,7 +11,7 @@ use super::Engine;
 use super::pace::EntryPace;
 
 /// Less than [`super::LOCK_TIMEOUT`], so that others do not take a step for a long entry.
-const STEP: Duration = Duration::from_micros(500);
+const STEP: Duration = Duration::from_micros(200);
 /// A walk leaves out the rest of a replica if an entry holds its lock for this long.
 const PATIENCE: Duration = Duration::from_secs(1);
 

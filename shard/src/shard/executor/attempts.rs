@@ -11,6 +11,7 @@
 use std::future::Ready;
 use std::time::Duration;
 
+use quorate_common::metrics::waits::Cause;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{ExecError, Executor};
@@ -100,10 +101,18 @@ impl Executor {
             let _ = timeout(RETRY_PAUSE, change).await;
         } else {
             // No attempt can succeed before an election.
+            let _wait = self.metrics.waits.begin(Cause::Leader);
             self.within(deadline, change).await.ok_or_else(|| self.too_late())?;
         }
 
         self.check_reach()
+    }
+
+    /// Records a commit or a barrier that has just ended, if it was slow.
+    #[inline]
+    pub(super) fn record_wait_for_majority(&self, began: Instant) {
+        let waited = began.elapsed();
+        self.metrics.waits.record(waited, || self.group.explain_delay(waited).into());
     }
 
     /// The error of a request that has had no effect by its deadline. The text names what the request has waited for.

@@ -36,7 +36,11 @@ impl Executor {
         confirmation: impl Future<Output = Result<(), ReadError>>,
         deadline: Instant,
     ) -> Option<Attempt<T>> {
-        match self.within(deadline, confirmation).await {
+        let began = Instant::now();
+        let confirmed = self.within(deadline, confirmation).await;
+        self.record_wait_for_majority(began);
+
+        match confirmed {
             Some(Ok(())) => None,
             Some(Err(ReadError::NotLeader { .. } | ReadError::NoQuorum)) => Some(Attempt::Again),
             Some(Err(ReadError::Stopped)) => Some(Attempt::Done(Err(ExecError::stopped()))),

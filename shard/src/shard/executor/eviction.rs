@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_common::metrics::Metrics;
+use quorate_common::metrics::waits::Cause;
 use quorate_keyspace::eviction::Policy;
 use quorate_keyspace::{Evictor, Excess, Moment};
 use quorate_raft::Signal;
@@ -75,6 +76,8 @@ impl Executor {
         let Eviction { round, is_stuck, .. } = &self.eviction;
         let may_go_on = || !lacks_room(self.engine.memory()) || is_stuck.load(Relaxed) || !self.receives_log();
         self.want_room();
+
+        let _wait = self.metrics.waits.begin(Cause::Memory);
         let _ = timeout(self.write_timeout(), round.until(may_go_on)).await;
     }
 
@@ -164,6 +167,7 @@ impl Executor {
     /// On the leader: evicts keys until a write of this size fits below the tenant's ceiling. Returns false if the
     /// write has to be retried, because this member no longer leads or the deadline has passed.
     pub(super) async fn evict_before(&self, bytes: usize, deadline: Instant) -> bool {
+        let _wait = self.metrics.waits.begin(Cause::Memory);
         while let Some(lack) = self.engine.memory().eviction_before(bytes as u64) {
             let evicted = self.metrics.evicted_keys.get();
             let excess = Excess::Bytes(lack);

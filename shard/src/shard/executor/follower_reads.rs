@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
+use quorate_common::metrics::waits::Cause;
 use quorate_keyspace::level::USERS;
 use quorate_raft::MemberId;
 #[cfg(madsim)]
@@ -109,6 +110,7 @@ impl Executor {
     /// Runs one round: asks the leader for its read index, and waits until this member has applied it. `None` if either
     /// fails.
     async fn reach_read_index(&self, leader: MemberId) -> Option<()> {
+        let _wait = self.metrics.waits.begin(Cause::Leader);
         // Without a direct connection, the entries cannot arrive.
         self.group.connected_run(leader)?;
 

@@ -123,7 +123,7 @@ pub use writes::CommitPolicy;
 
 /// Adjacent reads stop running once their replies have this size, so the last reply may exceed it. The remaining reads
 /// run when the client, or the member that has forwarded them, has taken those replies.
-pub const ANSWER_BYTES: usize = 256 << 10;
+pub const ANSWER_BYTES: usize = quorate_common::memory::QUICK_ANSWER_BYTES;
 /// Maximum number of forwarded requests in flight. The leader accepts 1024 requests of a member at once, and some must
 /// be left for [`wire::Request::Position`], by which late requests ask the leader about its backlog.
 const MAX_FORWARDED: usize = 1000;

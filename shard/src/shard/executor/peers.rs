@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_common::config::ReadMode;
 use quorate_common::memory::Limit;
+use quorate_common::metrics::waits::Cause;
 use quorate_common::offload::LARGE_BYTES;
 use quorate_keyspace::Excess;
 use quorate_keyspace::error::CmdError;
@@ -67,6 +68,7 @@ impl Executor {
             ))));
         }
         self.metrics.proxied.inc();
+        let _wait = self.metrics.waits.begin(Cause::Leader);
         let mut over = std::pin::pin!(async {
             let why = tokio::select! {
                 biased;

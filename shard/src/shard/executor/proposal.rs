@@ -32,6 +32,7 @@
 
 use bytes::Bytes;
 use quorate_common::memory::{Need, Reservation, no_room_for_request};
+use quorate_common::metrics::waits::Cause;
 use quorate_keyspace::Obstacle;
 use quorate_keyspace::entry::is_step;
 use quorate_raft::{Chain, ProposeError};
@@ -75,7 +76,7 @@ impl Executor {
 
         // 3. The indexer.
         if self.must_wait_for_indexer(&unit) {
-            Box::pin(self.indexer.delay_write()).await;
+            Box::pin(self.wait_for_indexer()).await;
         }
 
         // 4. Locks. The unit keeps its place until it is applied, so that later units on its keys wait for it.
@@ -99,12 +100,16 @@ impl Executor {
         if self.group.lacks_room_for(unit.size()) {
             return Box::pin(self.propose(self.propose_on_full_disk(unit), deadline)).await;
         }
-        self.propose(self.group.propose_chain(unit), deadline).await
+        let began = Instant::now();
+        let attempt = self.propose(self.group.propose_chain(unit), deadline).await;
+        self.record_wait_for_majority(began);
+        attempt
     }
 
     /// Waits for room for a unit's copies in the log and in the data. The reservation of a session does not suffice: it
     /// covers one command, and may be on another member.
     async fn reserve_copies(&self, unit: &Chain, deadline: Instant) -> Result<Reservation, ExecError> {
+        let _wait = self.metrics.waits.begin(Cause::Memory);
         let bytes = (UNIT_COPIES * unit.size()) as u64;
         let reserving = self.metrics.local.headroom().reserve(Need::Proposal, bytes);
 
@@ -121,11 +126,18 @@ impl Executor {
         self.indexer.is_behind() && !is_step(&unit.first) && self.indexer.is_concerned_by(&unit.first)
     }
 
+    async fn wait_for_indexer(&self) {
+        let _wait = self.metrics.waits.begin(Cause::Index);
+        self.indexer.delay_write().await;
+    }
+
     /// Waits in the lock queue, and returns the unit's place if it needs one. Fails if the unit would take locks, and
     /// has left the queue to avoid a deadlock, or after waiting in vain.
     async fn wait_for_locks(&self, unit: &mut Chain) -> Result<Option<Place<'_>>, GaveWay> {
         // The queue decodes the unit to find its keys, and needs it in one piece.
         *unit = unit.joined().into();
+
+        let _wait = self.metrics.waits.begin(Cause::Lock);
         self.turn_of(&unit.first).await
     }
 
@@ -138,6 +150,7 @@ impl Executor {
             return None;
         }
 
+        let _wait = self.metrics.waits.begin(Cause::Neighbour);
         // Fairness must not make the write fail, so half of the time stays for the write itself.
         timeout(left(deadline) / 2, share.turn(bytes)).await.ok().flatten()
     }

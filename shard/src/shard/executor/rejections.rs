@@ -7,6 +7,7 @@
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use quorate_common::metrics::waits::Cause;
 use quorate_keyspace::Rejection;
 use tokio::time::{Instant, timeout};
 
@@ -42,6 +43,7 @@ impl Executor {
 
         // The end of any lock ends the pause. The next attempt shows whether it was the lock on these keys.
         let any_unlock = self.engine.unlocked().until(|| self.engine.unlocks() != unlocks);
+        let _wait = self.metrics.waits.begin(Cause::Lock);
         let _ = timeout(pause, any_unlock).await;
         true
     }

@@ -14,6 +14,7 @@ use std::future::ready;
 
 use bytes::BytesMut;
 use quorate_common::config::ReadMode;
+use quorate_common::metrics::waits::Cause;
 use quorate_keyspace::flash::{Misses, try_without_io};
 use quorate_keyspace::reply::ReplyBuf;
 use quorate_keyspace::{Budget, Moment, View};
@@ -125,6 +126,7 @@ impl Executor {
             }
         }
 
+        let _wait = self.metrics.waits.begin(Cause::Command);
         self.read_long(reads.mode, (reads.unit)().bytes.joined(), reads.may_need_memory, deadline).await
     }
 
@@ -248,6 +250,8 @@ impl Executor {
             self.read_quickly(reads, |_| false);
             reads.misses.take().map(|misses| *misses)
         };
+
+        let _wait = self.metrics.waits.begin(Cause::Flash);
         self.unless_disk_hangs(self.engine.load_for_read(misses, look_again)).await
     }
 

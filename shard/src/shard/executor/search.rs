@@ -13,6 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_common::config::ReadMode;
+use quorate_common::metrics::waits::Cause;
 use quorate_keyspace::{CmdError, View, level};
 use quorate_raft::MemberId;
 use quorate_search::{Answer, Budget, Limits, Request};
@@ -217,7 +218,10 @@ impl Searcher<'_> {
         checked?;
 
         let lag_ms = self.executor.indexer.lag_ms();
+        let wait = self.executor.metrics.waits.begin(Cause::Index);
         let current = query.in_time(self.executor.indexer.current()).await;
+        drop(wait);
+
         let Some(indexed) = current.map_err(|_| self.error_of_step(&query.request))? else { return Ok(Run::Unusable) };
         if indexed.view.revision() < floor.revision || !self.has_own_state() {
             return Ok(Run::Unusable);

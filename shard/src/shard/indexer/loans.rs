@@ -59,7 +59,7 @@ enum Standing {
 
 /// What the loans of one version of an index share. It ends with the last of them.
 pub(in crate::shard) struct Version {
-    /// Those of the replica.
+    /// The statistics of the replica that has the index.
     metrics: Arc<Metrics>,
     standing: Mutex<Standing>,
     outdated: Signal,

@@ -62,11 +62,7 @@ impl ReadRoom {
         }
 
         let bytes = (COPIES * arrived.bytes) as u64;
-        let reserved = match &mut arrived.reservation {
-            Some(reservation) if reservation.bytes() >= bytes => Ok(()),
-            Some(reservation) => reservation.expect(bytes),
-            None => headroom.try_reserve(Need::Reply, bytes).map(|reservation| arrived.reservation = Some(reservation)),
-        };
+        let reserved = headroom.try_cover(&mut arrived.reservation, Need::Reply, bytes);
         arrived.is_short |= reserved.is_err();
         reserved.map_err(refusal)
     }

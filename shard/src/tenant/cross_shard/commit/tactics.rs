@@ -47,7 +47,7 @@ pub(super) enum Precedence {
     InOrder,
     /// It waits only briefly, because its transaction may have the lock of a later shard. For participants.
     GivesWay,
-    /// Those that wait for it give way, because its transaction goes on to an earlier shard. For the coordinator.
+    /// The steps that wait for it give way, because its transaction goes on to an earlier shard. For the coordinator.
     Insists,
 }
 
