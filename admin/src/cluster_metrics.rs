@@ -8,10 +8,12 @@ use quorate_keyspace::View;
 use quorate_shard::member::Member;
 use quorate_shard::shard::Shard;
 use quorate_shard::shard::executor::Executor;
+use serde::Deserialize;
 
 use crate::inventory::{OpenTenant, open_tenants};
 use crate::service::AdminService;
-use quorate_cluster::api::{Request, ShardRequest, ShardsView};
+use quorate_cluster::api::extension::{READ_REPLICA, RolesView};
+use quorate_cluster::api::{Request, ShardRequest, ShardView, ShardsView};
 
 type Labels = Vec<(&'static str, String)>;
 
@@ -154,6 +156,19 @@ fn background_metrics(page: &mut Page, member: &Member) {
     );
 }
 
+fn role_metrics(page: &mut Page, shards: &[ShardView], roles: &RolesView) {
+    let with_read_replicas = shards.iter().zip(&roles.shards).filter(|(_, roles)| roles.read_replicas > 0);
+    page.gauges(
+        "quorate_shard_read_replicas_missing",
+        "Read replicas that a shard should have, and that are absent, down or behind. Only the leader of `default` \
+         reports it.",
+        with_read_replicas.map(|(shard, roles)| {
+            let working = shard.replicas.iter().filter(|replica| replica.state == READ_REPLICA).count();
+            (labels(shard.tenant_name(), Some(shard.group)), roles.read_replicas.saturating_sub(working) as f64)
+        }),
+    );
+}
+
 impl AdminService {
     /// Adds nothing to the page of a single tenant.
     pub(crate) async fn cluster_metrics(&self, page: &mut Page) {
@@ -172,14 +187,18 @@ impl AdminService {
         certificate_metrics(page, member);
         background_metrics(page, member);
 
-        let (leads, mut shards) = (meta.group().is_leader(), Vec::new());
+        let leads = meta.group().is_leader();
+        let mut shards = Vec::new();
+        let mut roles = RolesView::default();
         if leads
             && !meta.group().catalog().records.is_empty()
             && let Ok(answer) = self.here(Request::Shards(ShardRequest::List)).await
-            && let Ok(view) = serde_json::from_value::<ShardsView>(answer)
+            && let Ok(view) = ShardsView::deserialize(&answer)
         {
             shards = view.shards;
+            roles = RolesView::of(&answer);
         }
+        role_metrics(page, &shards, &roles);
         page.gauges(
             "quorate_shard_placement_pending",
             "1 while a replica of a shard moves, or waits to move. Only the leader of `default` reports it.",

@@ -13,6 +13,7 @@ use crate::indexes;
 use crate::repairs::DamagedReplica;
 use crate::service::AdminService;
 use crate::summary::Findings;
+use quorate_cluster::api::extension::RolesView;
 use quorate_cluster::api::{LinkRequest, MembersView, Request, ShardRequest, ShardsView, SiteRequest, TenantRequest};
 use quorate_cluster::{Cluster, REPORT_TIMEOUT};
 
@@ -90,10 +91,11 @@ impl AdminService {
         };
         let (link, site) =
             (ask_tenant(Request::Link(LinkRequest::Status)), ask_tenant(Request::Site(SiteRequest::Status)));
-        let (reports, members, link, site, placement) = tokio::join!(join_all(reports), members, link, site, placement);
+        let (reports, members, link, site, shards) = tokio::join!(join_all(reports), members, link, site, placement);
         let reports: Vec<Value> = reports.into_iter().flatten().collect();
         let group: MembersView = members.and_then(|members| serde_json::from_value(members).ok()).unwrap_or(known);
-        let placement: Option<ShardsView> = placement.and_then(|placement| serde_json::from_value(placement).ok());
+        let placement: Option<ShardsView> = shards.as_ref().and_then(|shards| ShardsView::deserialize(shards).ok());
+        let roles = shards.as_ref().map(RolesView::of).unwrap_or_default();
         let mut tenants = self.cluster().ok().map(Cluster::tenants);
         for report in &reports {
             raise_local_bytes(tenants.as_deref_mut().unwrap_or_default(), &report["activity"]);
@@ -107,8 +109,9 @@ impl AdminService {
         let listed = tenants.as_deref().filter(|tenants| !tenants.is_empty());
         let cluster = member.zip(listed).map(|(member, tenants)| {
             let placement = placement.as_ref();
-            self.summary(member, &Findings { tenants, members: &group, placement, damaged, used_memory })
+            self.summary(member, &Findings { tenants, members: &group, placement, roles, damaged, used_memory })
         });
+        let tenants = self.cluster().ok().zip(tenants).map(|(cluster, tenants)| cluster.extend_views(tenants));
         json!({
             "id": status.id,
             "now_ms": self.backend().local().now_ms(),
@@ -117,7 +120,7 @@ impl AdminService {
             "cluster": cluster,
             "reports": reports,
             "tenants": tenants,
-            "placement": placement,
+            "placement": shards,
             "knows_link": link.is_some(),
             "link": link,
             "site": site.unwrap_or_else(|| json!(self.site_of(tenant.unwrap_or(DEFAULT_TENANT)))),

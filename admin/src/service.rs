@@ -27,6 +27,7 @@ use crate::indexes;
 use crate::inventory::open_tenants;
 use crate::local::ShardFacts;
 use crate::site::SiteRow;
+use quorate_cluster::api::extension::{ExtendedRequest, OptionsExtension};
 use quorate_cluster::api::{
     AddMember, ApiError, CheckView, LinkRequest, Request, SiteRequest, StatusView, TenantOptions, TenantRequest,
     TenantView,
@@ -183,14 +184,20 @@ impl AdminService {
     }
 
     /// Answers a request from a client.
-    pub async fn respond(&self, mut request: Request) -> Result<Value, ApiError> {
-        if let Request::Add(add) = &mut request {
+    pub async fn respond(&self, request: Request) -> Result<Value, ApiError> {
+        self.respond_extended(request.into()).await
+    }
+
+    /// Like [`Self::respond`], with the further options of a tenant.
+    #[doc(hidden)]
+    pub async fn respond_extended(&self, mut request: ExtendedRequest) -> Result<Value, ApiError> {
+        if let Request::Add(add) = &mut request.base {
             self.check_secret(add)?;
         }
-        if !request.needs_leader() {
-            return self.here(request).await;
+        if !request.base.needs_leader() {
+            return self.here_extended(request).await;
         }
-        let members_only = request == Request::Members;
+        let members_only = request.base == Request::Members;
         match self.at_leader(request).await {
             // Every member knows the membership, and operators need it most when there is no leader.
             Err(_) if members_only => Ok(to_value(self.members_here(false).await)),
@@ -216,16 +223,16 @@ impl AdminService {
         ))
     }
 
-    async fn at_leader(&self, request: Request) -> Result<Value, ApiError> {
+    async fn at_leader(&self, request: ExtendedRequest) -> Result<Value, ApiError> {
         let mut last = ApiError::no_leader();
-        let timeout = if request == Request::Members { RETRY_PAUSE } else { LEADER_TIMEOUT };
+        let timeout = if request.base == Request::Members { RETRY_PAUSE } else { LEADER_TIMEOUT };
         for _ in 0..ATTEMPTS {
             let leader = self.find_leader(timeout).await?;
             let result = match leader {
-                None => self.here(request.clone()).await,
+                None => self.here_extended(request.clone()).await,
                 Some(leader) => {
                     let is_long = matches!(
-                        request,
+                        request.base,
                         Request::Check
                             | Request::Tenant(TenantRequest::Set {
                                 options: TenantOptions { colocate: Some(_), .. },
@@ -235,7 +242,7 @@ impl AdminService {
                             | Request::Site(SiteRequest::Join(_) | SiteRequest::Leave(_) | SiteRequest::Verify(_))
                     );
                     let timeout = if is_long { CHECK_TIMEOUT } else { CHANGE_TIMEOUT };
-                    self.ask(leader, &request, timeout).await
+                    self.send(leader, request.to_json().to_string().into(), timeout).await
                 }
             };
             match result {
@@ -277,13 +284,17 @@ impl AdminService {
 
     /// Sends a request to another member, which answers it itself.
     pub(super) async fn ask(&self, to: MemberId, request: &Request, timeout: Duration) -> Result<Value, ApiError> {
-        peers::decode_answer(&self.backend.call(to, peers::encode_request(request)?, timeout).await?)
+        self.send(to, peers::encode_request(request)?, timeout).await
+    }
+
+    async fn send(&self, to: MemberId, request: Bytes, timeout: Duration) -> Result<Value, ApiError> {
+        peers::decode_answer(&self.backend.call(to, request, timeout).await?)
     }
 
     /// Answers a request from a peer. Never forwards it.
     pub async fn handle_peer(&self, body: &[u8]) -> Bytes {
-        let result = match serde_json::from_slice::<Request>(body) {
-            Ok(request) => self.here(request).await,
+        let result = match ExtendedRequest::read(body) {
+            Ok(request) => self.here_extended(request).await,
             Err(error) => Err(ApiError::bad_request(
                 format!("unknown request from another member: {error}"),
                 "the members may run incompatible versions",
@@ -295,12 +306,16 @@ impl AdminService {
     /// Answers a request on this member. The box lets handlers call it again, and keeps their state out of the callers'
     /// types, which the compiler would inspect for each route.
     pub(super) fn here(&self, request: Request) -> BoxFuture<'_, Result<Value, ApiError>> {
-        Box::pin(self.dispatch(request))
+        self.here_extended(request.into())
     }
 
-    async fn dispatch(&self, request: Request) -> Result<Value, ApiError> {
+    fn here_extended(&self, request: ExtendedRequest) -> BoxFuture<'_, Result<Value, ApiError>> {
+        Box::pin(self.dispatch(request.base, request.extension))
+    }
+
+    async fn dispatch(&self, request: Request, extension: OptionsExtension) -> Result<Value, ApiError> {
         match request {
-            Request::Tenant(request) => self.answer_tenants(request).await,
+            Request::Tenant(request) => self.answer_tenants(request, &extension).await,
             Request::Shards(request) => self.cluster()?.answer_shards(request).await,
             Request::Status => Ok(to_value(self.status().await)),
             Request::Activity => {
@@ -361,7 +376,7 @@ impl AdminService {
     }
 
     /// Adds the dashboard's part to what the cluster answers.
-    async fn answer_tenants(&self, request: TenantRequest) -> Result<Value, ApiError> {
+    async fn answer_tenants(&self, request: TenantRequest, extension: &OptionsExtension) -> Result<Value, ApiError> {
         let cluster = self.cluster()?;
         if let TenantRequest::Activity { name } = &request {
             return Ok(self.activity.of_tenant(&cluster.member, name));
@@ -369,7 +384,7 @@ impl AdminService {
         if request == TenantRequest::List {
             return self.list_tenants(cluster).await;
         }
-        let answer = cluster.answer_tenants(request.clone()).await?;
+        let answer = cluster.answer_extended(request.clone(), extension).await?;
         if let TenantRequest::Set { name, options } = request {
             // The catalog has none of these, so the other members record no event.
             let policy = options.maxmemory_policy.map(|policy| format!("eviction policy {policy}"));
@@ -408,7 +423,7 @@ impl AdminService {
 
         // The `viewer-token` gets this list, and must see no key.
         tenants.iter_mut().flat_map(|tenant| &mut tenant.indexes).for_each(|index| index.last_failure = None);
-        Ok(json!({ "tenants": tenants }))
+        Ok(json!({ "tenants": cluster.extend_views(tenants) }))
     }
 
     /// Whether this is the service of a tenant whose replicas are all on other members.

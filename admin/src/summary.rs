@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use quorate_common::metrics::process::format_size;
 use quorate_link::sites::SiteView;
+use quorate_raft::ReplicaRole;
 use quorate_shard::catalog::DEFAULT_TENANT;
 use quorate_shard::member::Member;
 use serde::{Deserialize, Serialize};
@@ -15,6 +16,7 @@ pub use crate::repairs::REPAIR_WARNING;
 use crate::service::{AdminService, DISK_HANGS};
 pub use crate::threads::SHARD_ADVICE;
 use crate::trouble_code::TroubleCode;
+use quorate_cluster::api::extension::RolesView;
 use quorate_cluster::api::{MembersView, ShardView, ShardsView, TenantView};
 
 /// A tenant that cannot evict is in trouble above this percentage of its quota.
@@ -66,6 +68,8 @@ pub(crate) struct Findings<'a> {
     pub(crate) members: &'a MembersView,
     /// `None` if the cluster has only `default`, or if no leader has answered.
     pub(crate) placement: Option<&'a ShardsView>,
+    /// The roles in that placement.
+    pub(crate) roles: RolesView,
     pub(crate) damaged: Vec<DamagedReplica>,
     pub(crate) used_memory: u64,
 }
@@ -94,13 +98,22 @@ impl Findings<'_> {
 
         for replica in &shard.replicas {
             match replica.state.as_str() {
-                "down" => found.push(replica_down(replica.member)),
+                "down" => found.push(self.placed_replica_down(shard, replica.member)),
                 "leaving" => {}
                 // The placement asks only the voters, and only whether they respond.
                 _ => found.extend(self.member_trouble(replica.member)),
             }
         }
         found
+    }
+
+    fn placed_replica_down(&self, shard: &ShardView, member: u64) -> (TroubleCode, String) {
+        match self.roles.role_of(shard.group, member) {
+            ReplicaRole::ReadReplica if shard.tenant != DEFAULT_TENANT => {
+                (TroubleCode::ReplicaDown, format!("the read replica on member {member} is down"))
+            }
+            _ => replica_down(member),
+        }
     }
 
     /// Like [`Self::shard_troubles`], for a tenant that no placement lists.

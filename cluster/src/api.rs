@@ -10,6 +10,8 @@
 //! unset.
 
 mod error;
+#[doc(hidden)]
+pub mod extension;
 mod joining;
 mod members;
 mod shards;

@@ -1,8 +1,8 @@
 //! Begins and ends the *drain* of a member. A drain is only a mark in the catalog; the placer then moves the member's
 //! replicas to other members.
 
-use quorate_raft::{Catalog, CatalogChange, ChangeError, MemberId};
-use quorate_shard::catalog::TenantRecord;
+use quorate_raft::{Catalog, CatalogChange, ChangeError, GroupId, MemberId, ReplicaRole};
+use quorate_shard::catalog::{RecordExtension, TenantRecord};
 use serde_json::{Value, json};
 
 use crate::api::ApiError;
@@ -49,15 +49,18 @@ impl Cluster {
 /// Checks that this number of members can hold the replicas of each shard.
 ///
 /// All shards count, not only those on the drained member: a replica that leaves another drained member may need this
-/// one.
+/// one. Read replicas do not count, because a shard can do without them.
 fn check_enough_hosts(catalog: &Catalog, hosts: usize) -> Result<(), ApiError> {
-    let needs_more = |record: &TenantRecord| record.placement.len().min(record.replicas) > hosts;
+    let copies = |group: GroupId, record: &TenantRecord| {
+        RecordExtension::of(catalog, group).members_in(record, ReplicaRole::Voter).len()
+    };
+    let needs_more = |(group, record): &(GroupId, TenantRecord)| copies(*group, record).min(record.replicas) > hosts;
 
-    let why = match TenantRecord::all(catalog).into_values().find(needs_more) {
-        Some(record) => format!(
+    let why = match TenantRecord::all(catalog).into_iter().find(needs_more) {
+        Some((group, record)) => format!(
             "the tenant {} has {} replicas, but only {hosts} other members could hold them",
             record.name,
-            record.placement.len()
+            copies(group, &record)
         ),
         None if hosts == 0 => "no other member could take over".to_owned(),
         None => return Ok(()),

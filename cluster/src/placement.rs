@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use quorate_raft::{CatalogChange, ChangeError, GroupId, MemberId};
+use quorate_raft::{CatalogChange, ChangeError, GroupId, MemberId, ReplicaRole};
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 use serde_json::Value;
@@ -91,7 +91,7 @@ impl Cluster {
         planned: ReplicaMove,
         version: u64,
     ) -> Result<(), ApiError> {
-        let ReplicaMove { from, to, why } = planned;
+        let ReplicaMove { from, to, role, why } = planned;
 
         // The placement number tells the new replica from any that the same member has had before.
         let number = u32::try_from(version + 1).map_err(|_| ChangeError::Refused("too many changes".into()))?;
@@ -99,20 +99,33 @@ impl Cluster {
         let number = if mutants::on(Mutant::ReplicaIdReused) { 0 } else { number };
 
         let mut record = survey.records[&group].clone();
+        let mut extension = survey.extensions[&group].clone();
         record.placement.retain(|(id, _)| Some(*id) != from);
-        record.placement.extend(to.map(|to| (to, number)));
+        extension.roles.retain(|id, _| Some(*id) != from);
         record.moved_because.clone_from(&why);
 
+        if let Some(to) = to {
+            // A promoted read replica keeps its number, and so its data.
+            if record.number_on(to).is_none() {
+                record.placement.push((to, number));
+            }
+            extension.set_role(to, role);
+        }
+
         self.change_catalog(|catalog, voters| {
-            let target_still_votes = to.is_none_or(|to| voters.contains(&to));
-            if catalog.version != version || !target_still_votes {
+            let can_take_replica = match to {
+                Some(to) if role == ReplicaRole::ReadReplica => self.has_member(to)?,
+                Some(to) => voters.contains(&to),
+                None => true,
+            };
+            if catalog.version != version || !can_take_replica {
                 return Err(ChangeError::Busy.into());
             }
-            Ok(CatalogChange::Update(group, record.encode()))
+            Ok(CatalogChange::Update(group, extension.encode_with(&record)))
         })
         .await?;
 
-        tracing::info!(tenant = record.name, from, to, why, "moving a replica");
+        tracing::info!(tenant = record.name, from, to, ?role, why, "moving a replica");
         Ok(())
     }
 

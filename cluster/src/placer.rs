@@ -8,6 +8,7 @@
 //! 3. Members stay below 70 % of their `maxmemory` and `flash-max-bytes`. A replica with flash counts its budget
 //!    against the first, and its data against the second.
 //! 4. Members hold about the same number of bytes, and lead about the same number of shards.
+//! 5. Each shard has its number of read replicas (`read_replicas.rs`).
 //!
 //! Rule 1 (`required.rs`) always applies. Rules 2 to 4 (`optional.rs`) wait while a member is down, because it will
 //! probably return. They leave a shard alone while it has a damaged replica, or is *pinned* because its tenant is being
@@ -18,14 +19,15 @@
 
 mod input;
 mod optional;
+mod read_replicas;
 mod required;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use quorate_raft::{GroupId, MemberId};
+use quorate_raft::{GroupId, MemberId, ReplicaRole};
 
-pub(crate) use self::input::{Health, Host, ShardState, fits_within, is_damaged};
+pub(crate) use self::input::{Health, Host, HostKind, ShardState, fits_within, is_damaged};
 
 /// A member takes no replica that would bring it above this percentage of its `maxmemory` or `flash-max-bytes`, unless
 /// a shard lacks a replica.
@@ -38,8 +40,10 @@ const MAX_INCOMING: usize = 4;
 pub(crate) struct ReplicaMove {
     /// The member that loses its replica; `None` if the shard only gains one.
     pub(crate) from: Option<MemberId>,
-    /// The member that gets a replica; `None` if the shard only loses one.
+    /// The member that gets a replica; `None` if the shard only loses one. If it has a read replica, that is promoted.
     pub(crate) to: Option<MemberId>,
+    /// The role of the replica that moves.
+    pub(crate) role: ReplicaRole,
     /// The reason, for operators.
     pub(crate) why: String,
 }
@@ -122,16 +126,18 @@ impl<'a> Placer<'a> {
             self.plan_required_move(*group, shard);
         }
 
-        let waits_for_member = self.hosts.values().any(|host| host.health == Health::Down && !host.is_draining);
-        if waits_for_member {
-            return self.plan;
+        let is_awaited = |host: &Host| host.kind == HostKind::Voter && host.health == Health::Down && !host.is_draining;
+        if !self.hosts.values().any(is_awaited) {
+            for (group, shard) in with_leader() {
+                self.spread_over_zones(*group, shard);
+            }
+            self.even_out_replicas();
+            self.even_out_leaders();
         }
 
         for (group, shard) in with_leader() {
-            self.spread_over_zones(*group, shard);
+            self.plan_read_replicas(*group, shard);
         }
-        self.even_out_replicas();
-        self.even_out_leaders();
         self.plan
     }
 
@@ -159,6 +165,11 @@ impl<'a> Placer<'a> {
 
     /// Returns whether a member can take a replica of a shard, and stay within this percentage of its limits.
     pub(crate) fn has_room(&self, id: MemberId, shard: &ShardState, percent: u64) -> bool {
+        // A promotion needs no room.
+        if shard.read_replicas.contains(&id) {
+            return true;
+        }
+
         let host = &self.hosts[&id];
         let has_memory = fits_within(self.memory_with(id, shard), host.memory_limit, percent);
         !host.has_refused_copy && has_memory && self.has_flash_for(id, shard, percent)
@@ -176,8 +187,9 @@ impl<'a> Placer<'a> {
 
     /// Adds a shard to the loads of its members, as if its running move had ended.
     fn count_shard(&mut self, shard: &ShardState) {
-        for id in &shard.placed {
-            let is_copying = shard.leader.is_some() && !shard.voters.contains(id);
+        for id in shard.placed.iter().chain(&shard.read_replicas) {
+            let is_new_voter = shard.placed.contains(id) && !shard.voters.contains(id);
+            let is_copying = shard.leader.is_some() && (is_new_voter || shard.lagging_read_replicas.contains(id));
             self.change_load(*id, |load| {
                 load.weight += shard.weight();
                 if is_copying {
@@ -197,7 +209,7 @@ impl<'a> Placer<'a> {
     /// Adds a move to the plan, and to the loads that later decisions see.
     fn plan_move(&mut self, group: GroupId, planned: ReplicaMove) {
         let shard = &self.shards[&group];
-        if let Some(to) = planned.to {
+        if let Some(to) = planned.to.filter(|to| !shard.read_replicas.contains(to)) {
             self.change_load(to, |load| {
                 load.weight += shard.weight();
                 load.reserve(shard);
@@ -219,9 +231,11 @@ impl<'a> Placer<'a> {
         self.loads.entry(id).and_modify(change);
     }
 
-    /// Returns the members that could get a replica of a shard, now or later.
+    /// Returns the members that could get a voter of a shard, now or later.
     fn possible_targets(&self, shard: &ShardState) -> impl Iterator<Item = MemberId> {
-        let may_host = |(id, host): &(&MemberId, &Host)| !host.is_draining && !shard.placed.contains(id);
+        let may_host = |(id, host): &(&MemberId, &Host)| {
+            host.kind == HostKind::Voter && !host.is_draining && !shard.placed.contains(id)
+        };
         self.hosts.iter().filter(may_host).map(|(id, _)| *id)
     }
 

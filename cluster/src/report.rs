@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use quorate_keyspace::View;
 use quorate_keyspace::level::SHARED_TRANSACTIONS;
-use quorate_raft::{GroupId, MemberId, MemberStatus, Role, Trouble};
+use quorate_raft::{GroupId, MemberId, MemberStatus, ReplicaRole, Role, Trouble};
 use quorate_shard::catalog::TenantRecord;
 use quorate_shard::shard::Shard;
 use quorate_shard::shard::executor::Executor;
@@ -178,7 +178,9 @@ async fn leader_report(executor: &Executor, tenant: &TenantRecord) -> Option<Lea
         member: replica.id,
         votes: replica.voter,
         // The meta group also keeps the members that want no vote.
-        is_wanted: replica.member.wants_vote || !group.is_dependent(),
+        is_wanted: replica.member.wants_vote
+            || !group.is_dependent()
+            || group.role_of(replica.id) == Some(ReplicaRole::ReadReplica) && !replica.voter,
         lacks_disk: !replica.voter && replica.trouble == Some(Trouble::NoRoom),
         is_sound: is_sound(replica, status.id),
         progress: replica.snapshot.map(Into::into),

@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize};
 
 use self::plan::BucketPlan;
 use crate::balance;
-use crate::placer::{Host, ShardState};
+use crate::placer::{Host, HostKind, ShardState};
 
 /// A move of buckets brings no member above this percentage of its `maxmemory`. The rest is for the writes that arrive
 /// meanwhile.
@@ -257,6 +257,11 @@ impl Resharder<'_> {
         (0..MAX_SHARDS).map(size_of).collect()
     }
 
+    /// The members that can hold the voters of shards.
+    fn voters(&self) -> impl Iterator<Item = (&MemberId, &Host)> {
+        self.hosts.iter().filter(|(_, host)| host.kind == HostKind::Voter)
+    }
+
     fn report_of(&self, group: GroupId) -> Result<&Ownership, WaitReason> {
         match self.reports.get(&group) {
             Some(report) if report.is_created => Ok(report),
@@ -266,7 +271,8 @@ impl Resharder<'_> {
 
     /// Checks the target of a move. Buckets that move to a shard with a damaged replica would have one copy less.
     fn check_intact(&self, target: GroupId) -> Result<(), WaitReason> {
-        match self.hosts.iter().find(|(_, host)| host.damaged.contains(&target)) {
+        let read_replicas = self.shards.get(&target).map_or(&[][..], |shard| &shard.read_replicas);
+        match self.voters().find(|(id, host)| host.damaged.contains(&target) && !read_replicas.contains(id)) {
             Some((id, _)) => Err(format!("the replica of shard {target} on member {id} is damaged or unloaded")),
             None => Ok(()),
         }

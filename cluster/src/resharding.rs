@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use quorate_keyspace::steps::Step;
 use quorate_keyspace::{Move, View};
-use quorate_raft::{Catalog, CatalogChange, ChangeError, GroupId, MemberId};
-use quorate_shard::catalog::{Moving, TenantRecord};
+use quorate_raft::{Catalog, CatalogChange, ChangeError, GroupId, MemberId, ReplicaRole};
+use quorate_shard::catalog::{Moving, RecordExtension, TenantRecord, update};
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 use serde_json::{Value, json};
@@ -133,9 +133,16 @@ impl Resharding<'_> {
         self.change_catalog(|catalog| {
             // A member that keeps its placement number keeps its replica.
             let number_for = |id: MemberId| record.number_on(id).unwrap_or(catalog.version as u32 + 1);
-            let placement = members.iter().map(|id| (*id, number_for(*id))).collect();
+
+            // A read replica on one of these members becomes a voter. The others stay as they are.
+            let mut extension = RecordExtension::of(catalog, group);
+            extension.roles.retain(|id, _| !members.contains(id));
+            let read_replicas = extension.members_in(record, ReplicaRole::ReadReplica);
+
+            let placement = members.iter().chain(&read_replicas).map(|id| (*id, number_for(*id))).collect();
             let moved_because = "a move of buckets needs both shards on the same members".to_owned();
-            CatalogChange::Update(group, TenantRecord { placement, moved_because, ..record.clone() }.encode())
+            let record = TenantRecord { placement, moved_because, ..record.clone() };
+            CatalogChange::Update(group, extension.encode_with(&record))
         })
         .await
     }
@@ -214,7 +221,7 @@ impl Resharding<'_> {
     }
 
     async fn update_tenant(&self, tenant: TenantRecord) -> Result<(), ApiError> {
-        self.change_catalog(|_| CatalogChange::Update(self.primary, tenant.encode())).await
+        self.change_catalog(|catalog| update(catalog, self.primary, &tenant)).await
     }
 
     /// Commits a change, unless the survey is outdated for this tenant.

@@ -11,7 +11,7 @@ impl Cluster {
     pub async fn answer_shards(&self, request: ShardRequest) -> Result<Value, ApiError> {
         match request {
             // What operators ask the leader of the meta group.
-            ShardRequest::List => Ok(json!(self.survey().await?.view())),
+            ShardRequest::List => Ok(self.survey().await?.response()),
             ShardRequest::Drain { id, drains: true } => self.begin_drain(id).await,
             ShardRequest::Drain { id, drains: false } => self.end_drain(id).await,
             ShardRequest::Permit { id, options: Some(options) } => self.grant_stop_permit(id, options).await,

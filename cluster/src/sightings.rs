@@ -17,7 +17,7 @@ const PROBATION: Duration = Duration::from_secs(3);
 /// A member whose disk was too full for a copy gets no other one for this time.
 const REFUSED_COPY_PAUSE: Duration = Duration::from_secs(300);
 
-/// What the leader has seen of the voters.
+/// What the leader has seen of the members.
 #[derive(Default)]
 pub(crate) struct Sightings {
     /// The term in which this member has made these sightings.
@@ -26,12 +26,12 @@ pub(crate) struct Sightings {
 }
 
 impl Sightings {
-    /// Forgets the sightings of another term, and those of members that no longer vote.
-    pub(crate) fn forget_outdated(&mut self, term: u64, voters: &[MemberId]) {
+    /// Forgets the sightings of another term, and those of members that the surveys no longer ask.
+    pub(crate) fn forget_outdated(&mut self, term: u64, surveyed: &[MemberId]) {
         if self.term != term {
             *self = Self { term, members: BTreeMap::new() };
         }
-        self.members.retain(|id, _| voters.contains(id));
+        self.members.retain(|id, _| surveyed.contains(id));
     }
 
     /// Adds what a survey has found out about a member, and returns all that is known about it.

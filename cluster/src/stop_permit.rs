@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorate_keyspace::level;
 use quorate_raft::{Catalog, CatalogChange, ChangeError, GroupId, MemberId};
 use quorate_shard::backup::utc;
-use quorate_shard::catalog::{StopPermit, TenantRecord};
+use quorate_shard::catalog::{RecordExtension, StopPermit, TenantRecord};
 use serde_json::{Value, json};
 
 use crate::api::{ApiError, PermitOptions};
@@ -40,7 +40,7 @@ impl Cluster {
 
         let permit = StopPermit { member: id, until_ms: survey.now_ms + options.seconds * 1000 };
         self.change_catalog(|catalog, voters| {
-            let is_survey_current = catalog.version == survey.catalog.version && voters.iter().eq(survey.hosts.keys());
+            let is_survey_current = catalog.version == survey.catalog.version && voters == survey.voters();
             if !is_survey_current {
                 return Err(ChangeError::Busy.into());
             }
@@ -92,8 +92,10 @@ fn with_stop_permit(catalog: &Catalog, meta: GroupId, stop_permit: Option<StopPe
     let record = TenantRecord { stop_permit, ..TenantRecord::of_default(catalog) };
 
     // Without a record, the placer can sleep.
-    let has_only_defaults = record == TenantRecord::of_default(&Catalog::default());
-    CatalogChange::Update(meta, if has_only_defaults { Bytes::new() } else { record.encode() })
+    let extension = RecordExtension::of(catalog, meta);
+    let has_only_defaults =
+        record == TenantRecord::of_default(&Catalog::default()) && extension == RecordExtension::default();
+    CatalogChange::Update(meta, if has_only_defaults { Bytes::new() } else { extension.encode_with(&record) })
 }
 
 /// The voters of one shard, and which of them could stand in for a member that stops.
@@ -122,8 +124,9 @@ impl Quorum {
 
         let Some(leader) = survey.leaders.get(&group).filter(|leader| !leader.report.is_changing) else {
             // The placement is not enough, because any member may hold a replica that is leaving.
-            let may_hold = |id: &MemberId| survey.has_loaded(*id, group) != Some(false);
-            quorum.voters = survey.hosts.keys().copied().filter(may_hold).collect();
+            let read_replicas = survey.shards.get(&group).map_or(&[][..], |shard| &shard.read_replicas);
+            let may_vote = |id: &MemberId| survey.has_loaded(*id, group) != Some(false) && !read_replicas.contains(id);
+            quorum.voters = survey.voters().into_iter().filter(may_vote).collect();
             return quorum;
         };
 

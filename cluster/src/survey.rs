@@ -10,13 +10,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use quorate_raft::{Catalog, Group, GroupId, MemberId};
-use quorate_shard::catalog::TenantRecord;
+use quorate_raft::{Catalog, Group, GroupId, MemberId, ReplicaRole};
+use quorate_shard::catalog::{RecordExtension, TenantRecord};
 use tokio::time::Instant;
 
 use crate::api::{ApiError, Request, ShardRequest};
 use crate::cluster::Cluster;
-use crate::placer::{Host, ShardState};
+use crate::placer::{Host, HostKind, ShardState};
 use crate::report::{LeaderReport, ListedReplica, MemberReport};
 use crate::resharder::{Ownership, Resharder, ReshardingStep};
 use crate::sightings::{Contact, Observation};
@@ -35,17 +35,19 @@ pub(crate) struct Survey {
     pub(crate) default: TenantRecord,
     /// The records of all other groups: those of tenants, and those of shards that are not primary.
     pub(crate) records: BTreeMap<GroupId, TenantRecord>,
+    /// The extensions of all records, including that of the meta group.
+    pub(crate) extensions: BTreeMap<GroupId, RecordExtension>,
     /// The state of each group in `records`.
     pub(crate) shards: BTreeMap<GroupId, ShardState>,
-    /// All voters.
+    /// All voters, and while a tenant has read replicas, also the learners.
     pub(crate) hosts: BTreeMap<MemberId, Host>,
-    /// The voters that do not respond.
+    /// The hosts that do not respond.
     pub(crate) silent: Vec<MemberId>,
     /// The leader of each group that has one, including the meta group.
     pub(crate) leaders: BTreeMap<GroupId, Leader>,
     /// The part of the leaders' reports that the resharder reads.
     pub(crate) ownerships: BTreeMap<GroupId, Ownership>,
-    /// The reports of the voters that have sent one.
+    /// The reports of the hosts that have sent one.
     reports: BTreeMap<MemberId, MemberReport>,
 }
 
@@ -64,19 +66,21 @@ pub(crate) struct PendingResharding<'a> {
 }
 
 impl Cluster {
-    /// Asks all voters for their reports. Leader only.
+    /// Asks all hosts for their reports. Leader only.
     pub(crate) async fn survey(&self) -> Result<Survey, ApiError> {
         let meta = self.meta()?.group();
         let term = meta.leading_term().ok_or_else(ApiError::not_leader)?;
         let catalog = meta.catalog();
-        let voters = meta.voters();
+        let groups = catalog.records.keys().copied().chain([meta.id()]);
+        let extensions: BTreeMap<_, _> = groups.map(|group| (group, RecordExtension::of(&catalog, group))).collect();
+        let kinds = host_kinds(meta, &extensions);
 
-        let requests: Vec<_> = voters.iter().map(|id| self.fetch_report(meta, *id)).collect();
+        let requests: Vec<_> = kinds.keys().map(|id| self.fetch_report(meta, *id)).collect();
         let answers = join_all(requests).await;
-        let reports = voters.iter().zip(answers).filter_map(|(id, report)| Some((*id, report?))).collect();
+        let reports = kinds.keys().zip(answers).filter_map(|(id, report)| Some((*id, report?))).collect();
 
-        let mut survey = Survey::new(catalog, meta.id(), reports, self.member.env.wall_ms());
-        self.add_hosts(&mut survey, meta, term, &voters);
+        let mut survey = Survey::new(catalog, extensions, meta.id(), reports, self.member.env.wall_ms());
+        self.add_hosts(&mut survey, meta, term, &kinds);
         survey.add_shards();
         survey.pin_resharding_tenants();
         survey.expect_imports();
@@ -93,8 +97,8 @@ impl Cluster {
         serde_json::from_value(answer).ok()
     }
 
-    /// Describes each voter by its report, and by the earlier surveys of this term.
-    fn add_hosts(&self, survey: &mut Survey, meta: &Group, term: u64, voters: &[MemberId]) {
+    /// Describes each host by its report, and by the earlier surveys of this term.
+    fn add_hosts(&self, survey: &mut Survey, meta: &Group, term: u64, kinds: &BTreeMap<MemberId, HostKind>) {
         let now = Instant::now();
         let replace_after = self.member.settings.replace_after();
         let refusing_copies = survey.members_that_refuse_copies();
@@ -103,10 +107,10 @@ impl Cluster {
         let stopping = survey.default.stop_permit.filter(|held| held.until_ms > survey.now_ms).map(|held| held.member);
 
         let mut sightings = self.sightings.lock();
-        sightings.forget_outdated(term, voters);
+        sightings.forget_outdated(term, &Vec::from_iter(kinds.keys().copied()));
 
         let no_report = MemberReport::default();
-        for id in voters.iter().copied() {
+        for (&id, &kind) in kinds {
             let contact = match survey.reports.get(&id) {
                 Some(report) => Contact::Reported { zone: report.zone.clone() },
                 None if meta.is_alive(id) => Contact::Alive,
@@ -127,6 +131,7 @@ impl Cluster {
             let damaged = report.damaged.iter().copied().filter(|group| report.loaded.contains(group)).collect();
 
             let host = Host {
+                kind,
                 zone: sighting.zone.clone(),
                 health: sighting.health(now, replace_after),
                 is_draining: survey.catalog.draining.contains(&id),
@@ -157,6 +162,11 @@ impl Survey {
     pub(crate) fn other_groups_of(&self, primary: GroupId) -> Vec<GroupId> {
         let own = self.records.iter().filter(|(_, record)| record.shard_of == Some(primary));
         own.map(|(group, _)| *group).collect()
+    }
+
+    /// Returns the voters of the cluster, in ascending order.
+    pub(crate) fn voters(&self) -> Vec<MemberId> {
+        self.hosts.iter().filter(|(_, host)| host.kind != HostKind::Learner).map(|(id, _)| *id).collect()
     }
 
     pub(crate) fn leader_of(&self, group: GroupId) -> Option<MemberId> {
@@ -221,7 +231,13 @@ impl Survey {
 // The steps that build a survey.
 impl Survey {
     /// Returns a survey without hosts and shards.
-    fn new(catalog: Catalog, meta: GroupId, reports: BTreeMap<MemberId, MemberReport>, now_ms: u64) -> Self {
+    fn new(
+        catalog: Catalog,
+        extensions: BTreeMap<GroupId, RecordExtension>,
+        meta: GroupId,
+        reports: BTreeMap<MemberId, MemberReport>,
+        now_ms: u64,
+    ) -> Self {
         let leaders = latest_leaders(&reports);
         let ownerships = leaders.iter().map(|(group, leader)| (*group, leader.report.ownership.clone())).collect();
 
@@ -229,6 +245,7 @@ impl Survey {
             default: TenantRecord::of_default(&catalog),
             records: TenantRecord::all(&catalog),
             catalog,
+            extensions,
             now_ms,
             meta,
             shards: BTreeMap::new(),
@@ -250,6 +267,8 @@ impl Survey {
     }
 
     fn add_shards(&mut self) {
+        let adopting = self.targets_of_bucket_moves();
+
         for (group, record) in &self.records {
             // A shard goes by the number of replicas of its tenant, which may have changed since the shard's creation.
             let tenant = match record.shard_of {
@@ -257,7 +276,15 @@ impl Survey {
                 Some(primary) => self.records.get(&primary).unwrap_or(record),
                 None => record,
             };
-            self.shards.insert(*group, shard_state(record, tenant.replicas, self.leaders.get(group)));
+            let tenant_extension = self.extensions.get(&record.shard_of.unwrap_or(*group));
+
+            let shard = ShardState {
+                wanted: tenant.replicas,
+                wanted_read_replicas: tenant_extension.map_or(0, |extension| extension.read_replicas),
+                is_adopting: adopting.contains(group),
+                ..shard_state(record, &self.extensions[group], self.leaders.get(group))
+            };
+            self.shards.insert(*group, shard);
         }
     }
 
@@ -294,6 +321,18 @@ impl Survey {
     }
 }
 
+/// Returns the members that a survey asks. It leaves out the learners while nothing can be placed on them, so that one
+/// that hangs delays no round.
+fn host_kinds(meta: &Group, extensions: &BTreeMap<GroupId, RecordExtension>) -> BTreeMap<MemberId, HostKind> {
+    let has_read_replicas = |extension: &RecordExtension| {
+        extension.read_replicas > 0 || extension.roles.values().any(|role| *role == ReplicaRole::ReadReplica)
+    };
+    let needs_learners = extensions.values().any(has_read_replicas);
+
+    let members = meta.members().into_iter().filter(|(.., votes)| *votes || needs_learners);
+    members.map(|(id, _, votes)| (id, if votes { HostKind::Voter } else { HostKind::Learner })).collect()
+}
+
 /// Returns the leader of each group. A deposed leader may still report, but with an earlier term.
 fn latest_leaders(reports: &BTreeMap<MemberId, MemberReport>) -> BTreeMap<GroupId, Leader> {
     let mut leaders: BTreeMap<GroupId, Leader> = BTreeMap::new();
@@ -308,26 +347,29 @@ fn latest_leaders(reports: &BTreeMap<MemberId, MemberReport>) -> BTreeMap<GroupI
 }
 
 /// Compares a shard's placement with the membership that its leader reports.
-fn shard_state(record: &TenantRecord, wanted: usize, leader: Option<&Leader>) -> ShardState {
-    let placed: Vec<MemberId> = record.placement.iter().map(|(id, _)| *id).collect();
+fn shard_state(record: &TenantRecord, extension: &RecordExtension, leader: Option<&Leader>) -> ShardState {
+    let placed = extension.members_in(record, ReplicaRole::Voter);
+    let read_replicas = extension.members_in(record, ReplicaRole::ReadReplica);
     // A shard that a restore still seeds counts as leaderless, so that its placement stays.
     let Some(Leader { id, report }) = leader.filter(|_| !record.is_seeding()) else {
-        return ShardState { wanted, placed, ..ShardState::default() };
+        return ShardState { placed, read_replicas, ..ShardState::default() };
     };
 
     // The leader may not know the latest placement yet, so a replica stays only if both want it.
     let (staying, leaving): (Vec<&ListedReplica>, Vec<&ListedReplica>) =
-        report.replicas.iter().partition(|replica| replica.is_wanted && placed.contains(&replica.member));
+        report.replicas.iter().partition(|replica| replica.is_wanted && record.number_on(replica.member).is_some());
+    let is_lagging = |id: &MemberId| !staying.iter().any(|replica| replica.member == *id && replica.is_sound);
 
     ShardState {
-        wanted,
         placed,
+        lagging_read_replicas: read_replicas.iter().copied().filter(is_lagging).collect(),
+        read_replicas,
         leader: (!report.is_changing).then_some(*id),
         voters: staying.iter().filter(|replica| replica.votes).map(|replica| replica.member).collect(),
         leaving: leaving.iter().map(|replica| replica.member).collect(),
         bytes: report.bytes,
         ram: report.ram,
-        is_pinned: false,
+        ..ShardState::default()
     }
 }
 
@@ -342,7 +384,9 @@ fn size_after_import(records: &BTreeMap<GroupId, TenantRecord>, shard: GroupId) 
 /// copied.
 fn charge_holders(hosts: &mut BTreeMap<MemberId, Host>, shard: &ShardState, bytes: u64) {
     let staying = if shard.leader.is_some() { &shard.voters } else { &shard.placed };
-    let holders = hosts.iter_mut().filter(|(id, _)| staying.contains(id) || shard.leaving.contains(id));
+    let holders = hosts
+        .iter_mut()
+        .filter(|(id, _)| staying.contains(id) || shard.leaving.contains(id) || shard.read_replicas.contains(id));
 
     for (_, host) in holders {
         if shard.ram.is_some() {

@@ -31,25 +31,39 @@ use serde_json::{Value, json};
 
 pub use self::metadata::generate_password;
 pub use self::records::no_such_tenant;
+use crate::api::extension::OptionsExtension;
 use crate::api::{ApiError, TenantRequest};
 use crate::cluster::Cluster;
 
 impl Cluster {
     /// Answers a request on this member.
     pub async fn answer_tenants(&self, request: TenantRequest) -> Result<Value, ApiError> {
+        self.answer_extended(request, &OptionsExtension::default()).await
+    }
+
+    /// Like [`Self::answer_tenants`], with the further options of a request that creates or changes a tenant.
+    #[doc(hidden)]
+    pub async fn answer_extended(
+        &self,
+        request: TenantRequest,
+        extension: &OptionsExtension,
+    ) -> Result<Value, ApiError> {
         // A member that is still loading answers no request.
         self.meta()?;
         self.supports_options_in(&request)?;
+        self.supports_extension(extension)?;
 
         match request {
             // What operators ask for.
-            TenantRequest::List => Ok(json!({ "tenants": self.tenants() })),
-            TenantRequest::Create { name, options } => self.create_tenant(&name, options).await,
-            TenantRequest::Set { name, options } => self.set_tenant(&name, &options).await,
+            TenantRequest::List => Ok(json!({ "tenants": self.extend_views(self.tenants()) })),
+            TenantRequest::Create { name, options } => self.create_tenant(&name, options, extension).await,
+            TenantRequest::Set { name, options } => self.set_tenant(&name, &options, extension).await,
             TenantRequest::Delete { name, group } => self.delete_tenant(&name, group).await,
 
             // The steps of a restore.
-            TenantRequest::Reserve { name, options, member } => self.reserve_tenant(&name, &options, member).await,
+            TenantRequest::Reserve { name, options, member } => {
+                self.reserve_tenant(&name, &options, extension, member).await
+            }
             TenantRequest::Import { name, group, importing } => self.begin_import(&name, group, importing).await,
             TenantRequest::Activate { group, name } => self.activate_tenant(&name, group).await,
 

@@ -4,8 +4,10 @@
 //! *placement number*, which the membership stores. Requests, log records and files name the group together with that
 //! number, and a request for a deleted replica never reaches its successor.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Deref;
 
+use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::types::{GroupId, Member, MemberId};
@@ -23,6 +25,55 @@ impl Placement {
     /// Whether it lists this replica.
     pub fn wants(&self, member: MemberId, number: u32) -> bool {
         self.replicas.get(&member) == Some(&number)
+    }
+}
+
+/// The part that a replica takes in its group.
+///
+/// Invariant: a replica keeps its role as long as its placement number, except that a read replica may become a voter.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ReplicaRole {
+    /// It votes, and has the data.
+    #[default]
+    Voter,
+    /// It has the data, and stays a learner. So no commit and no election waits for it.
+    ReadReplica,
+}
+
+/// The roles in a [`Placement`] other than [`ReplicaRole::Voter`].
+#[doc(hidden)]
+pub type Roles = BTreeMap<MemberId, ReplicaRole>;
+
+/// A placement with its roles.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct PlacedReplicas {
+    pub(crate) placement: Placement,
+    pub(crate) roles: Roles,
+}
+
+impl Deref for PlacedReplicas {
+    type Target = Placement;
+
+    fn deref(&self) -> &Placement {
+        &self.placement
+    }
+}
+
+impl PlacedReplicas {
+    /// Returns `None` if the member should have no replica.
+    pub(crate) fn role_of(&self, member: MemberId) -> Option<ReplicaRole> {
+        self.replicas.contains_key(&member).then(|| self.roles.get(&member).copied().unwrap_or_default())
+    }
+
+    pub(crate) fn is_read_replica(&self, member: MemberId) -> bool {
+        self.role_of(member) == Some(ReplicaRole::ReadReplica)
+    }
+
+    /// The members whose replicas should vote.
+    pub(crate) fn voters(&self) -> BTreeSet<MemberId> {
+        self.replicas.keys().copied().filter(|id| !self.is_read_replica(*id)).collect()
     }
 }
 

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
+use quorate_cluster::api::extension::{READ_REPLICA, RolesView};
 use quorate_cluster::api::{MembersView, NO_DATA, ReplicaView, ReshardingView, ShardView, ShardsView, TenantView};
+use quorate_raft::ReplicaRole;
 use quorate_shard::catalog::DEFAULT_TENANT;
 use serde_json::Value;
 
@@ -41,7 +43,8 @@ impl ShardCommand {
         if self.target.json {
             http::print_json(&answer);
         } else {
-            print!("{}", tables(&http::view(&client, answer)?));
+            let roles = RolesView::of(&answer);
+            print!("{}", tables(&http::view(&client, answer)?, &roles));
         }
         Ok(())
     }
@@ -53,20 +56,25 @@ pub(super) fn members_without_data(view: &ShardsView) -> BTreeSet<u64> {
     replicas.filter(|replica| replica.state == NO_DATA).map(|replica| replica.member).collect()
 }
 
-fn replica_text(replica: &ReplicaView) -> String {
+fn replica_text(replica: &ReplicaView, role: ReplicaRole) -> String {
     let percent = replica.progress.and_then(|sent| (sent.bytes * 100).checked_div(sent.total));
-    match (replica.state.as_str(), percent) {
+    let state = match (role, replica.state.as_str()) {
+        (ReplicaRole::Voter, state) | (_, state @ (READ_REPLICA | "learner")) => state.to_owned(),
+        (ReplicaRole::ReadReplica, state) => format!("{READ_REPLICA}, {state}"),
+    };
+    match (state.as_str(), percent) {
         ("voter", _) => replica.member.to_string(),
         (state, Some(percent)) => format!("{} ({state} {percent} %)", replica.member),
         (state, None) => format!("{} ({state})", replica.member),
     }
 }
 
-fn replicas_text(shard: &ShardView) -> String {
-    shard.replicas.iter().map(replica_text).collect::<Vec<_>>().join(", ")
+fn replicas_text(shard: &ShardView, roles: &RolesView) -> String {
+    let text = |replica: &ReplicaView| replica_text(replica, roles.role_of(shard.group, replica.member));
+    shard.replicas.iter().map(text).collect::<Vec<_>>().join(", ")
 }
 
-fn tables(view: &ShardsView) -> String {
+fn tables(view: &ShardsView, roles: &RolesView) -> String {
     let shards = view.shards.iter().map(|shard| {
         let leader = shard.leader.map_or_else(|| "-".to_owned(), |id| id.to_string());
         let why = shard.why.clone().unwrap_or_default();
@@ -77,7 +85,7 @@ fn tables(view: &ShardsView) -> String {
             leader,
             bytes(shard.bytes),
             shard.buckets.to_string(),
-            replicas_text(shard),
+            replicas_text(shard, roles),
             why,
         ]
     });
@@ -153,9 +161,10 @@ pub(super) fn follow_drain(client: &Client, id: u64, limit: Duration) -> Result<
     let mut patience = Patience::default();
     loop {
         if let Some(answer) = patience.get(client, "/v1/shards")? {
+            let roles = RolesView::of(&answer);
             let view: ShardsView = http::view(client, answer)?;
             let Some(member) = view.members.iter().find(|member| member.id == id) else {
-                // A learner is not listed, because it has no replicas.
+                // A learner is listed only while a tenant has read replicas.
                 let all: MembersView = http::view(client, client.get("/v1/members")?)?;
                 return all.members.iter().any(|member| member.id == id).then_some(()).ok_or_else(|| removed(id));
             };
@@ -168,7 +177,7 @@ pub(super) fn follow_drain(client: &Client, id: u64, limit: Duration) -> Result<
             let held = view.shards.iter().skip(1).filter(|shard| shard.replicas.iter().any(|one| one.member == id));
             let next = held.min_by_key(|shard| (shard.state != "moving", shard.state == "ok")).map(|shard| {
                 let why = shard.why.clone().filter(|_| shard.state == "waiting");
-                format!("; {}: {}", shard.tenant, why.unwrap_or_else(|| replicas_text(shard)))
+                format!("; {}: {}", shard.tenant, why.unwrap_or_else(|| replicas_text(shard, &roles)))
             });
             state =
                 format!("{} replicas with {} left{}", member.replicas, bytes(member.bytes), next.unwrap_or_default());

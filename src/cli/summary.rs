@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use quorate_admin::summary::{ClusterView, REPAIR_WARNING, SHARD_ADVICE, TroubleView};
+use quorate_cluster::api::extension::READ_REPLICA;
 use quorate_cluster::api::{MembersView, ShardsView, StatusView, TenantView};
 use quorate_common::metrics::backups::BACKUP_WARNING;
 use serde::Deserialize;
@@ -70,7 +71,15 @@ impl Summary {
             ),
             ("moves", if moves.is_empty() { "none".to_owned() } else { moves.join("\n              ") }),
         ];
-        lines.map(|(label, text)| format!("  {label:<12}{text}\n")).concat()
+        let roles = self.roles().map(|text| ("roles", text));
+        lines.into_iter().chain(roles).map(|(label, text)| format!("  {label:<12}{text}\n")).collect()
+    }
+
+    /// Counts the working replicas that are no voters with data. `None` if there are none.
+    fn roles(&self) -> Option<String> {
+        let replicas = self.placement.iter().flat_map(|view| &view.shards).flat_map(|shard| &shard.replicas);
+        let read_replicas = replicas.filter(|replica| replica.state == READ_REPLICA).count();
+        (read_replicas > 0).then(|| counted(read_replicas, READ_REPLICA))
     }
 
     /// One line for each damaged or repaired replica of any member.

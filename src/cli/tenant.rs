@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use clap::builder::BoolishValueParser;
 use clap::{Args, Subcommand};
+use quorate_cluster::api::extension::{ExtendedOptions, ExtendedTenantView, OptionsExtension};
 use quorate_cluster::api::{TenantOptions, TenantView};
 use quorate_common::config::{parse_size, read_secret};
 use quorate_keyspace::colocation::advice::quoted;
@@ -149,6 +150,9 @@ struct Limits {
     /// Number of members that hold its data [default: 3, or all members of a smaller cluster]
     #[arg(long, value_name = "3|5")]
     replicas: Option<usize>,
+    /// Further copies of each shard that serve reads, and that no write waits for
+    #[arg(long, value_name = "0-5")]
+    read_replicas: Option<usize>,
     /// Number of Raft groups that share its keys; the command shows the progress of the moves
     #[arg(long, value_name = "1-128")]
     shards: Option<usize>,
@@ -177,24 +181,29 @@ impl Limits {
             TenantOptions { change_log_bytes, max_requests, max_write_bytes, index_memory, ..TenantOptions::default() };
         TenantOptions { maxmemory, ram, local_memory, enforce, replicas, shards, port, tls, allow_migrate, ..others }
     }
+
+    fn extension(&self) -> OptionsExtension {
+        OptionsExtension { read_replicas: self.read_replicas }
+    }
 }
 
 impl Change {
-    fn options(&self) -> Result<TenantOptions, Problem> {
+    fn options(&self) -> Result<ExtendedOptions, Problem> {
         let password = self.password_file.as_deref().map(read_secret).transpose();
         let password =
             password.map_err(|error| refused("bad_password_file", error.to_string(), "nothing was changed"))?;
         if password.as_ref().is_some_and(|password| password != password.trim()) {
             eprintln!("warning: the password in the file begins or ends with whitespace, which counts as part of it");
         }
-        Ok(TenantOptions {
+        let base = TenantOptions {
             password,
             force: self.force.then_some(true),
             colocate: (self.no_colocate || !self.colocate.is_empty()).then(|| self.colocate.clone()),
             maxmemory_policy: self.maxmemory_policy.clone(),
             rebalance: self.rebalance,
             ..self.limits.options()
-        })
+        };
+        Ok(ExtendedOptions { base, extension: self.limits.extension() })
     }
 }
 
@@ -213,7 +222,7 @@ impl TenantCommand {
             }
             Action::Set(change) => {
                 let options = change.options()?;
-                if options == TenantOptions::default() {
+                if options == ExtendedOptions::default() {
                     let hint = "nothing was changed: 'quorate tenant set --help' lists the options";
                     return Err(refused("bad_request", "there is nothing to set".to_owned(), hint));
                 }
@@ -233,8 +242,9 @@ impl TenantCommand {
             }
             Action::Restore { name, file, from, point, key_file, colocate, limits } => {
                 key_file.select();
-                let options =
+                let base =
                     TenantOptions { colocate: (!colocate.is_empty()).then(|| colocate.clone()), ..limits.options() };
+                let options = ExtendedOptions { base, extension: limits.extension() };
                 let answer = self.restore(name, file, from.as_deref().unwrap_or(name), point, options)?;
                 (answer, format!("Restored the tenant {name}.\n\n"))
             }
@@ -257,7 +267,9 @@ impl TenantCommand {
     fn print(client: &Client, answer: &Value, done: &str) -> Result<(), Problem> {
         print!("{done}");
         if let Some(tenants) = answer.get("tenants").cloned().or_else(|| Some(json!([answer.get("tenant")?]))) {
-            print!("{}", tenants_table(&http::view::<Vec<TenantView>>(client, tenants)?));
+            let extended: Vec<ExtendedTenantView> = http::view(client, tenants)?;
+            let tenants: Vec<TenantView> = extended.iter().map(|tenant| tenant.base.clone()).collect();
+            print!("{}{}", tenants_table(&tenants), roles_table(&extended));
         }
         if let (Some(password), Some(name)) = (answer["password"].as_str(), answer["tenant"]["name"].as_str()) {
             println!("\nIts password is shown only this once:\n\n  {password}\n");
@@ -300,7 +312,7 @@ impl TenantCommand {
         file: &Path,
         from: &str,
         point: &PointInTime,
-        options: TenantOptions,
+        options: ExtendedOptions,
     ) -> Result<Value, Problem> {
         let unreadable =
             |error| refused("file", format!("cannot read {}: {error}", file.display()), "nothing was changed");
@@ -308,7 +320,7 @@ impl TenantCommand {
             true => Box::new(io::stdin().lock()),
             false => Box::new(quorate_shard::objects::open(file).map_err(unreadable)?),
         };
-        if self.streams(name, file, point, &options)? {
+        if self.streams(name, file, point, &options.base)? {
             return tenant_restore::restore(&self.target, name, BackupInput::check(file, from, point)?, options);
         }
         let query = query_of(&options);
@@ -389,6 +401,19 @@ fn tenants_table(tenants: &[TenantView]) -> String {
     ];
     let search = index_memory_table(tenants) + &indexes_text(tenants);
     table(&head, &rows) + &flash_table(tenants) + &search + &caps_table(tenants) + &rules_text(tenants)
+}
+
+/// Empty unless a tenant has replicas in other roles than that of a voter with data.
+fn roles_table(tenants: &[ExtendedTenantView]) -> String {
+    let has_roles = |tenant: &&ExtendedTenantView| tenant.extension.read_replicas > 0;
+    let row = |ExtendedTenantView { base, extension }: &ExtendedTenantView| {
+        let copies = base.replicas.map_or_else(|| "all".to_owned(), |copies| copies.to_string());
+        vec![base.name.clone(), copies, extension.read_replicas.to_string()]
+    };
+
+    let rows: Vec<_> = tenants.iter().filter(has_roles).map(row).collect();
+    let head = ["name", "copies", "read replicas"];
+    if rows.is_empty() { String::new() } else { format!("\nReplicas of each shard:\n\n{}", table(&head, &rows)) }
 }
 
 /// Empty unless a tenant has flash.

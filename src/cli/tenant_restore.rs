@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use quorate_cluster::api::{ApiError, ShardsView, TenantOptions, TenantView};
+use quorate_cluster::api::extension::ExtendedOptions;
+use quorate_cluster::api::{ApiError, ShardsView, TenantView};
 use quorate_common::errors::with_causes;
 use quorate_raft::Capture;
 use quorate_shard::backup::changes::{check_ram, with_rules};
@@ -23,7 +24,7 @@ use super::shard::follow_resharding;
 const PROGRESS_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The options as the end of a URL's query.
-pub(super) fn query_of(options: &TenantOptions) -> String {
+pub(super) fn query_of(options: &ExtendedOptions) -> String {
     let options = json!(options);
     let given = options.as_object().into_iter().flatten().filter(|(_, value)| !value.is_null());
     given.map(|(option, value)| format!("&{option}={value}")).collect()
@@ -34,9 +35,9 @@ pub(super) fn restore(
     target: &Target,
     name: &str,
     input: BackupInput,
-    options: TenantOptions,
+    options: ExtendedOptions,
 ) -> Result<Value, Problem> {
-    let (client, shards) = (target.client_for_long_requests()?, options.shards.unwrap_or(1));
+    let (client, shards) = (target.client_for_long_requests()?, options.base.shards.unwrap_or(1));
     let mut created = create(&client, name, &input.tenant, options)?;
     let TenantView { group, .. } = http::view(&client, created["tenant"].clone())?;
     let fill = || {
@@ -62,7 +63,8 @@ pub(super) fn restore(
 }
 
 /// Sends a backup without keys.
-fn create(client: &Client, name: &str, tenant: &Scanned, mut options: TenantOptions) -> Result<Value, Problem> {
+fn create(client: &Client, name: &str, tenant: &Scanned, options: ExtendedOptions) -> Result<Value, Problem> {
+    let ExtendedOptions { base: mut options, extension } = options;
     let Scanned { record, head, metadata, bytes, index_bytes, .. } = tenant;
     check_ram(metadata, options.ram.unwrap_or(0), options.shards.unwrap_or(1), *index_bytes)
         .map_err(|error| refused("ram_too_small", error.to_string(), "nothing was changed"))?;
@@ -76,7 +78,8 @@ fn create(client: &Client, name: &str, tenant: &Scanned, mut options: TenantOpti
 
     let state = Capture { index: head.index, term: head.term, leader: head.leader, view: state_of(metadata) };
     let mut backup = Source::new(head.group_uuid, head.member, head.taken_ms, state).into_read();
-    client.upload(&format!("/v1/tenants/{name}/restore?import_bytes={bytes}{}", query_of(&options)), &mut backup)
+    let query = query_of(&ExtendedOptions { base: options, extension });
+    client.upload(&format!("/v1/tenants/{name}/restore?import_bytes={bytes}{query}"), &mut backup)
 }
 
 /// Waits until the shards have spread over the members. A split leaves them all on those of the primary group.

@@ -30,7 +30,7 @@ use futures_util::stream::FuturesUnordered;
 use quorate_frontend::session::Shared;
 use quorate_raft::{Catalog, GroupId, ReplicaId};
 use quorate_shard::Task;
-use quorate_shard::catalog::TenantRecord;
+use quorate_shard::catalog::{RecordExtension, TenantRecord};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
@@ -206,7 +206,7 @@ impl<'a> Tenants<'a> {
 
         for (id, record) in &records {
             if !self.deleted.contains_key(id) {
-                let outcome = self.follow_record(*id, record, catalog.version).await;
+                let outcome = self.follow_record(*id, record, &catalog).await;
                 self.problems.note(*id, Stage::Record, &outcome);
             }
         }
@@ -264,7 +264,7 @@ impl<'a> Tenants<'a> {
     }
 
     /// Opens a shard if it is new, and applies its record. That of a primary shard also applies to its tenant.
-    async fn follow_record(&mut self, id: GroupId, record: &TenantRecord, catalog_version: u64) -> anyhow::Result<()> {
+    async fn follow_record(&mut self, id: GroupId, record: &TenantRecord, catalog: &Catalog) -> anyhow::Result<()> {
         if !self.shards.contains_key(&id) {
             let _span = tracing::info_span!("tenant", name = record.name).entered();
             self.open(id, record).with_context(|| format!("cannot open the tenant {}", record.name))?;
@@ -273,8 +273,9 @@ impl<'a> Tenants<'a> {
 
         let Some(listed) = self.shards.get_mut(&id) else { return Ok(()) };
         let group = listed.served.shard.group();
+        let extension = RecordExtension::of(catalog, id);
         if group.is_dependent() {
-            group.set_placement(record.placement(catalog_version));
+            group.set_placement_with_roles(record.placement(catalog.version), extension.roles);
         }
         let has_changed = listed.record != *record;
         listed.record = record.clone();

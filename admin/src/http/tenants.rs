@@ -28,6 +28,7 @@ use super::data::read_query;
 use super::{App, Connection, answer, read_body, refuse};
 use crate::service::AdminService;
 use quorate_cluster::Cluster;
+use quorate_cluster::api::extension::{ExtendedOptions, ExtendedRequest, OptionsExtension};
 use quorate_cluster::api::{ApiError, Request, TenantOptions, TenantRequest};
 use quorate_cluster::tenants::{generate_password, no_such_tenant};
 
@@ -77,14 +78,15 @@ pub(super) async fn create(
 ) -> Response {
     let create = async {
         let mut body: serde_json::Map<String, Value> = read_body(&headers, body, None)?;
-        let invalid = |why: String| {
-            ApiError::bad_request(format!("invalid request body: {why}"), "GET /openapi.json describes the body")
-        };
-        let Some(Value::String(name)) = body.remove("name") else { return Err(invalid("it has no name".to_owned())) };
-        let options = serde_json::from_value(body.into()).map_err(|error| invalid(error.to_string()))?;
-        change(&app, TenantRequest::Create { name, options }).await
+        let Some(Value::String(name)) = body.remove("name") else { return Err(invalid_body("it has no name")) };
+        let ExtendedOptions { base: options, extension } = ExtendedOptions::read(body).map_err(invalid_body)?;
+        change(&app, TenantRequest::Create { name, options }, extension).await
     };
     answer(create.await)
+}
+
+fn invalid_body(why: impl std::fmt::Display) -> ApiError {
+    ApiError::bad_request(format!("invalid request body: {why}"), "GET /openapi.json describes the body")
 }
 
 pub(super) async fn set(
@@ -93,7 +95,12 @@ pub(super) async fn set(
     headers: HeaderMap,
     body: Result<Bytes, BytesRejection>,
 ) -> Response {
-    answer(async { change(&app, TenantRequest::Set { name, options: read_body(&headers, body, None)? }).await }.await)
+    let set = async {
+        let body = read_body(&headers, body, None)?;
+        let ExtendedOptions { base: options, extension } = ExtendedOptions::read(body).map_err(invalid_body)?;
+        change(&app, TenantRequest::Set { name, options }, extension).await
+    };
+    answer(set.await)
 }
 
 #[derive(Deserialize)]
@@ -116,7 +123,7 @@ pub(super) async fn delete(
                 hint,
             ));
         }
-        change(&app, TenantRequest::Delete { name, group }).await
+        change(&app, TenantRequest::Delete { name, group }, OptionsExtension::default()).await
     };
     answer(delete.await)
 }
@@ -133,11 +140,14 @@ pub(super) async fn clear_idempotency_keys(Extension(app): Extension<App>, Path(
 }
 
 /// In a task of its own: a change must not end half done when its client disconnects.
-async fn change(app: &App, request: TenantRequest) -> Result<Value, ApiError> {
+async fn change(app: &App, request: TenantRequest, extension: OptionsExtension) -> Result<Value, ApiError> {
     app.service.cluster()?.supports_tenants()?;
     app.service.cluster()?.supports_options_in(&request)?;
+    app.service.cluster()?.supports_extension(&extension)?;
+
     let service = app.service.clone();
-    detached(async move { service.respond(Request::Tenant(request)).await }).await
+    let request = ExtendedRequest { base: Request::Tenant(request), extension };
+    detached(async move { service.respond_extended(request).await }).await
 }
 
 async fn detached(work: impl Future<Output = Result<Value, ApiError>> + Send + 'static) -> Result<Value, ApiError> {
@@ -160,6 +170,7 @@ pub(super) struct RestoreQuery {
     tls: Option<bool>,
     allow_migrate: Option<bool>,
     replicas: Option<usize>,
+    read_replicas: Option<usize>,
     shards: Option<usize>,
     import_bytes: Option<u64>,
 }
@@ -225,6 +236,7 @@ pub(super) async fn restore(
             tls,
             allow_migrate,
             replicas,
+            read_replicas,
             shards,
             import_bytes,
         } = read_query(query)?;
@@ -269,7 +281,9 @@ pub(super) async fn restore(
             shards,
             ..TenantOptions::default()
         };
-        let (service, options) = (app.service.clone(), options.or_limits_of(&record));
+        let extension = OptionsExtension { read_replicas };
+        let options = ExtendedOptions { base: options.or_limits_of(&record), extension };
+        let service = app.service.clone();
         detached(async move { service.restore_tenant(name, options, view, importing).await }).await
     };
     answer(restore.await)
@@ -324,7 +338,7 @@ impl AdminService {
     async fn restore_tenant(
         &self,
         name: String,
-        options: TenantOptions,
+        options: ExtendedOptions,
         view: View,
         importing: Option<Importing>,
     ) -> Result<Value, ApiError> {
@@ -333,10 +347,13 @@ impl AdminService {
         let default = view.users().by_name.get(DEFAULT.as_bytes());
         let needs_password = default.is_none_or(|user| user.definition.passwords == Passwords::Configured);
         let busy = || ApiError::new(409, "busy", format!("{name} is being restored already"), "nothing was changed");
+        let ExtendedOptions { base: options, extension } = options;
         let reserve = TenantRequest::Reserve { name: name.clone(), options, member: meta.group().member_id() };
         cluster.supports_options_in(&reserve)?;
+        cluster.supports_extension(&extension)?;
+        let reserve = ExtendedRequest { base: Request::Tenant(reserve), extension };
         let mut seed = member.tenants.offer_seed(&name, view).ok_or_else(busy)?;
-        let group = self.respond(Request::Tenant(reserve)).await?["group"].as_u64().unwrap_or_default();
+        let group = self.respond_extended(reserve).await?["group"].as_u64().unwrap_or_default();
         let password = needs_password.then(|| generate_password(member));
         let filled = async {
             let failed = |why: String| ApiError::new(500, "not_restored", why, "the new tenant was deleted again");

@@ -60,7 +60,7 @@ impl Default for PermitOptions {
 /// `GET /v1/shards`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ShardsView {
-    /// The voters of the cluster, ordered by id.
+    /// The voters of the cluster, ordered by id. While a tenant has read replicas, also the learners.
     pub members: Vec<HostView>,
     /// The shard of `default` first, and then the others by their tenants' names.
     pub shards: Vec<ShardView>,
@@ -133,8 +133,8 @@ impl ShardView {
 pub struct ReplicaView {
     /// The member that has it.
     pub member: u64,
-    /// `voter`, `learner`, `copying`, `leaving`, `down`, `no data` (damaged or unloaded), or `unknown` without a
-    /// leader.
+    /// `voter`, `learner`, `read replica`, `copying`, `leaving`, `down`, `no data` (damaged or unloaded), or `unknown`
+    /// without a leader.
     pub state: String,
     /// The snapshot being sent to it.
     pub progress: Option<ProgressView>,

@@ -19,9 +19,20 @@ pub(crate) enum Health {
     Lost,
 }
 
-/// A voter of the cluster. Only voters hold replicas of tenants.
+/// Which replicas of tenants a member can hold.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum HostKind {
+    /// A voter of the cluster holds replicas in any role.
+    #[default]
+    Voter,
+    /// A learner of the cluster holds only read replicas.
+    Learner,
+}
+
+/// A member of the cluster.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Host {
+    pub(crate) kind: HostKind,
     pub(crate) zone: Option<String>,
     pub(crate) health: Health,
     /// An operator wants its replicas to move to other members.
@@ -78,8 +89,14 @@ pub(crate) fn fits_within(bytes: u64, limit: u64, percent: u64) -> bool {
 pub(crate) struct ShardState {
     /// The number of replicas that it should have.
     pub(crate) wanted: usize,
-    /// The members that should have a replica, according to the catalog.
+    /// The members that should have a voter with data, according to the catalog.
     pub(crate) placed: Vec<MemberId>,
+    /// The number of read replicas that it should have.
+    pub(crate) wanted_read_replicas: usize,
+    /// The members that should have a read replica, according to the catalog.
+    pub(crate) read_replicas: Vec<MemberId>,
+    /// Those of them that have not caught up.
+    pub(crate) lagging_read_replicas: Vec<MemberId>,
     /// `None` if the shard has no leader, or must not be touched. Then its placement stays.
     pub(crate) leader: Option<MemberId>,
     /// The placed members that vote. The others still copy the data.
@@ -92,10 +109,17 @@ pub(crate) struct ShardState {
     pub(crate) ram: Option<u64>,
     /// Its tenant is being resharded, so only rule 1 of the placer applies.
     pub(crate) is_pinned: bool,
+    /// It is the target of a move of buckets, which ends only when each of its replicas has them.
+    pub(crate) is_adopting: bool,
 }
 
 impl ShardState {
-    /// Returns whether the shard's membership equals its placement, so that no replica is on the move.
+    /// Returns whether the catalog gives a member a replica with data, in any role.
+    pub(crate) fn has_copy_on(&self, id: MemberId) -> bool {
+        self.placed.contains(&id) || self.read_replicas.contains(&id)
+    }
+
+    /// Returns whether the shard's voters are those of its placement, and no replica is leaving.
     pub(crate) fn is_settled(&self) -> bool {
         self.leader.is_some() && self.voters.len() == self.placed.len() && self.leaving.is_empty()
     }

@@ -4,9 +4,9 @@
 //! Invariant: no step breaks a rule of a higher priority. So rules 3 and 4 never crowd a zone more, and no rule moves a
 //! replica to a member that it would make full.
 
-use quorate_raft::{GroupId, MemberId};
+use quorate_raft::{GroupId, MemberId, ReplicaRole};
 
-use super::input::{EMPTY_REPLICA_BYTES, Host, ShardState, is_damaged};
+use super::input::{EMPTY_REPLICA_BYTES, Host, HostKind, ShardState, is_damaged};
 use super::{FULL_PERCENT, Load, Placer, ReplicaMove};
 
 /// A member may differ from the mean by this percentage.
@@ -127,7 +127,7 @@ impl Placer<'_> {
 
     fn plan_improvement(&mut self, improvement: Improvement) {
         let Improvement { group, from, to, why } = improvement;
-        self.plan_move(group, ReplicaMove { from: Some(from), to: Some(to), why });
+        self.plan_move(group, ReplicaMove { from: Some(from), to: Some(to), role: ReplicaRole::Voter, why });
     }
 
     /// Finds a replica that can leave a member that is too near to a limit. It goes to the emptiest member that can
@@ -204,7 +204,7 @@ impl Placer<'_> {
     ) -> Option<GroupId> {
         let may_go = |(group, shard): &(&GroupId, &ShardState)| {
             shard.placed.contains(&from)
-                && !shard.placed.contains(&to)
+                && !shard.has_copy_on(to)
                 && is_suitable(shard)
                 && self.may_move(**group, shard)
                 && self.welcomes(to, shard)
@@ -225,9 +225,9 @@ impl Placer<'_> {
         self.hosts[&id].is_up_and_stays() && !self.is_busy_copying(id) && self.has_room(id, shard, FULL_PERCENT)
     }
 
-    /// Returns the members that are up and stay, ordered by a figure of their loads, the lowest first.
+    /// Returns the voters that are up and stay, ordered by a figure of their loads, the lowest first.
     fn members_by(&self, figure_of: impl Fn(&Load) -> u64) -> Vec<MemberFigure> {
-        let staying = self.hosts.iter().filter(|(_, host)| host.is_up_and_stays());
+        let staying = self.hosts.iter().filter(|(_, host)| host.kind == HostKind::Voter && host.is_up_and_stays());
         let mut members: Vec<_> =
             staying.map(|(id, _)| MemberFigure { figure: figure_of(&self.loads[id]), id: *id }).collect();
         members.sort_unstable();

@@ -1,9 +1,10 @@
 //! Rule 1 of the placer: each shard has its number of replicas, and none on a member that is lost, drained or removed.
 //!
 //! The placer first finds the shard's most pressing [`Defect`], and then a member that can mend it. If there is no such
-//! member, the plan says why the shard is stuck.
+//! member, the plan says why the shard is stuck. Among the members in the best zones, one with a read replica comes
+//! first, because its promotion copies no data.
 
-use quorate_raft::{GroupId, MemberId};
+use quorate_raft::{GroupId, MemberId, ReplicaRole};
 
 use super::input::{Health, ShardState, is_damaged};
 use super::{FULL_PERCENT, Placer, ReplicaMove};
@@ -75,6 +76,7 @@ struct TargetRank {
     is_source: bool,
     replicas_in_zone: usize,
     is_down: bool,
+    needs_copy: bool,
     is_full: bool,
     weight: u64,
 }
@@ -101,9 +103,10 @@ impl Placer<'_> {
 
         let from = defect.member();
         let why = defect.describe(shard);
-        match self.find_remedy(shard, defect) {
-            Remedy::CopyTo(to) => self.plan_move(group, ReplicaMove { from, to: Some(to), why }),
-            Remedy::DropReplica => self.plan_move(group, ReplicaMove { from, to: None, why }),
+        let role = ReplicaRole::Voter;
+        match self.find_remedy(group, shard, defect) {
+            Remedy::CopyTo(to) => self.plan_move(group, ReplicaMove { from, to: Some(to), role, why }),
+            Remedy::DropReplica => self.plan_move(group, ReplicaMove { from, to: None, role, why }),
             Remedy::Stuck(obstacle) => {
                 self.plan.stuck.insert(group, format!("{why}, but {obstacle}"));
             }
@@ -184,13 +187,14 @@ impl Placer<'_> {
         })
     }
 
-    fn find_remedy(&self, shard: &ShardState, defect: Defect) -> Remedy {
+    fn find_remedy(&self, group: GroupId, shard: &ShardState, defect: Defect) -> Remedy {
         if shard.placed.len() > shard.wanted {
             return Remedy::DropReplica;
         }
 
-        match self.best_target(shard, defect) {
+        match self.best_target(group, shard, defect) {
             Some(to) if !self.hosts[&to].is_up() => Remedy::Stuck(self.hosts[&to].describe_trouble(to)),
+            Some(to) if shard.read_replicas.contains(&to) => Remedy::CopyTo(to),
             Some(to) if self.is_busy_copying(to) => Remedy::Stuck(format!("member {to} receives other replicas first")),
             Some(to) => Remedy::CopyTo(to),
             // A removed member never returns, so its replica leaves the placement even without a successor.
@@ -201,7 +205,7 @@ impl Placer<'_> {
 
     /// Returns the best member for the replica that mends a defect. Unless the defect is urgent, that member may be
     /// down.
-    fn best_target(&self, shard: &ShardState, defect: Defect) -> Option<MemberId> {
+    fn best_target(&self, group: GroupId, shard: &ShardState, defect: Defect) -> Option<MemberId> {
         let percent = if defect.is_urgent() { 100 } else { FULL_PERCENT };
         // Placing a replica on a source would delete its present one first. That is only worth it if a member is gone.
         let may_use_source = matches!(defect, Defect::Removed(_) | Defect::Lost(_));
@@ -210,10 +214,13 @@ impl Placer<'_> {
             .filter(|id| self.is_healthy_enough(*id, defect))
             .filter(|id| may_use_source || !self.is_source(shard, *id))
             .filter(|id| self.has_room(*id, shard, percent))
+            // A read replica without its data could not vote, and may lack the memory for a repair.
+            .filter(|id| !(shard.read_replicas.contains(id) && is_damaged(self.hosts, group, *id)))
             .min_by_key(|id| TargetRank {
                 is_source: self.is_source(shard, *id),
                 replicas_in_zone: self.other_replicas_in_zone(shard, *id, defect.member()),
                 is_down: !self.hosts[id].is_up(),
+                needs_copy: !shard.read_replicas.contains(id),
                 is_full: !self.has_room(*id, shard, FULL_PERCENT),
                 weight: self.loads[id].weight,
             })

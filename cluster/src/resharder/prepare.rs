@@ -61,10 +61,10 @@ impl Resharder<'_> {
             // The shards of `default` merge into the meta group, which cannot move.
             (Holders::Only(sources), Holders::Everyone) => {
                 let undrained: Vec<MemberId> =
-                    self.hosts.iter().filter(|(_, host)| !host.is_draining).map(|(id, _)| *id).collect();
+                    self.voters().filter(|(_, host)| !host.is_draining).map(|(id, _)| *id).collect();
                 self.check_all_up(&undrained)?;
                 // A drained member gets no replica of the source, but it does get the buckets.
-                self.check_room(self.hosts.keys(), from)?;
+                self.check_room(self.voters().map(|(id, _)| id), from)?;
 
                 if includes_all(&sources, &undrained) { Ok(begin) } else { self.place_step(from, undrained) }
             }
@@ -85,12 +85,13 @@ impl Resharder<'_> {
         let held_by = |id: &MemberId| -> u64 {
             present.iter().filter(|shard| shard.placed.contains(id)).map(|shard| shard.bytes).sum()
         };
-        let growing = self.hosts.iter().filter(|(id, _)| held_by(id) < bytes);
+        let growing = self.voters().filter(|(id, _)| held_by(id) < bytes);
         let mut too_small = growing.filter_map(|(id, host)| why_too_small(*id, host, memory, flash));
 
         // Every member holds the only shard of `default`. Other shards can avoid the members that they do not need.
         let needs_every_member = self.is_default && wanted == 1;
-        let spare_members = if needs_every_member { 0 } else { self.hosts.len().saturating_sub(self.tenant.replicas) };
+        let spare_members =
+            if needs_every_member { 0 } else { self.voters().count().saturating_sub(self.tenant.replicas) };
         match too_small.nth(spare_members) {
             Some(why) => Err(why),
             None => Ok(()),
@@ -141,7 +142,7 @@ impl Resharder<'_> {
         let shard = &self.shards[&group];
         let placer = Placer::new(self.hosts, self.shards);
 
-        for id in members.into_iter().filter(|id| !shard.placed.contains(id)) {
+        for id in members.into_iter().filter(|id| !shard.has_copy_on(**id)) {
             let host = &self.hosts[id];
             let no_room = format!("member {id} has no room for a replica of shard {group}");
             if host.has_refused_copy {

@@ -4,10 +4,12 @@
 
 use std::collections::BTreeSet;
 
-use quorate_raft::{GroupId, MemberId};
+use quorate_raft::{GroupId, MemberId, ReplicaRole};
 use quorate_shard::catalog::{DEFAULT_TENANT, TenantRecord};
+use serde_json::{Value, json};
 
 use super::{PendingResharding, Survey, size_after_import};
+use crate::api::extension::READ_REPLICA;
 use crate::api::{HostView, NO_DATA, ReplicaView, ReshardingView, ShardView, ShardsView};
 use crate::placer::{Health, Host, PlacementPlan, Placer, is_damaged};
 use crate::report::ListedReplica;
@@ -21,6 +23,7 @@ enum ReplicaCondition {
     NoData,
     Voter,
     Learner,
+    ReadReplica,
     Unknown,
     Copying,
 }
@@ -33,6 +36,7 @@ impl ReplicaCondition {
             Self::NoData => NO_DATA,
             Self::Voter => "voter",
             Self::Learner => "learner",
+            Self::ReadReplica => READ_REPLICA,
             Self::Unknown => "unknown",
             Self::Copying => "copying",
         }
@@ -79,7 +83,31 @@ impl ShardCondition {
 }
 
 impl Survey {
-    pub(crate) fn view(&self) -> ShardsView {
+    /// Returns the view, with the fields of [`RolesView`](crate::api::extension::RolesView).
+    pub(crate) fn response(&self) -> Value {
+        let view = self.view();
+        let mut response = json!(view);
+
+        for (at, shard) in view.shards.iter().enumerate() {
+            let extended = &mut response["shards"][at];
+            let state = self.shards.get(&shard.group);
+            extended["read_replicas"] = json!(state.map_or(0, |state| state.wanted_read_replicas));
+            for (at, replica) in shard.replicas.iter().enumerate() {
+                extended["replicas"][at]["role"] = json!(self.role_of(shard.group, replica.member));
+            }
+        }
+        response
+    }
+
+    /// The learners of the meta group are its read replicas. A replica that leaves keeps no role in the catalog.
+    fn role_of(&self, group: GroupId, id: MemberId) -> ReplicaRole {
+        if group == self.meta && !self.voters().contains(&id) {
+            return ReplicaRole::ReadReplica;
+        }
+        self.extensions[&group].role_of(id)
+    }
+
+    fn view(&self) -> ShardsView {
         let plan = Placer::new(&self.hosts, &self.shards).plan();
 
         // The meta group has no placement, so only its leader's report can describe it.
@@ -140,6 +168,8 @@ impl Survey {
         // Every member keeps a replica of the meta group, whether it votes or not.
         let is_meta_group = record.name == DEFAULT_TENANT;
         let is_placed = is_meta_group || record.number_on(id).is_some();
+        let is_current_read_replica = self.role_of(group, id) == ReplicaRole::ReadReplica
+            && listed.is_some_and(|listed| listed.is_wanted && listed.is_sound);
 
         if listed.is_some() && !is_placed {
             ReplicaCondition::Leaving
@@ -153,6 +183,8 @@ impl Survey {
             ReplicaCondition::Learner
         } else if !self.leaders.contains_key(&group) {
             ReplicaCondition::Unknown
+        } else if is_current_read_replica {
+            ReplicaCondition::ReadReplica
         } else {
             ReplicaCondition::Copying
         }

@@ -3,26 +3,33 @@
 //! A change is checked before its first write, so that a refusal changes nothing. Then it writes the colocation rules,
 //! the catalog record, the password and the eviction policy, and the RAM, in that order.
 
-use quorate_raft::{Catalog, CatalogChange, GroupId, MemberId};
+use quorate_raft::{Catalog, CatalogChange, Group, GroupId, MemberId};
+use quorate_shard::catalog::RecordExtension;
 use serde_json::{Value, json};
 
-use super::options::{apply_options, suit_default};
+use super::options::{apply_extension, apply_options, suit_default};
 use super::records::{
-    CatalogTenant, check_group_count, check_replicas, check_unique_port, find_created_tenant, find_tenant,
-    no_such_tenant,
+    CatalogTenant, check_group_count, check_read_replicas, check_replicas, check_unique_port, find_created_tenant,
+    find_tenant, no_such_tenant,
 };
+use crate::api::extension::OptionsExtension;
 use crate::api::{ApiError, TenantOptions};
 use crate::cluster::Cluster;
 
 impl Cluster {
-    pub(super) async fn set_tenant(&self, name: &str, options: &TenantOptions) -> Result<Value, ApiError> {
-        let split_warning = self.check_change(name, options).await?;
+    pub(super) async fn set_tenant(
+        &self,
+        name: &str,
+        options: &TenantOptions,
+        extension: &OptionsExtension,
+    ) -> Result<Value, ApiError> {
+        let split_warning = self.check_change(name, options, extension).await?;
 
         // The rules come before the catalog, because they cannot change once buckets move.
         if let Some(rules) = &options.colocate {
             self.set_colocation_rules(name, rules).await?;
         }
-        self.update_record(name, options).await?;
+        self.update_record(name, options, extension).await?;
         self.configure(name, options).await?;
         if let Some(ram) = options.ram {
             self.set_ram(name, ram).await?;
@@ -50,7 +57,12 @@ impl Cluster {
     }
 
     /// Checks all options of a change. Returns a warning if the change splits a tenant whose pipelines will suffer.
-    async fn check_change(&self, name: &str, options: &TenantOptions) -> Result<Option<String>, ApiError> {
+    async fn check_change(
+        &self,
+        name: &str,
+        options: &TenantOptions,
+        extension: &OptionsExtension,
+    ) -> Result<Option<String>, ApiError> {
         let meta = self.meta()?.group();
         meta.read_index().await?;
 
@@ -71,22 +83,27 @@ impl Cluster {
         }
 
         // The change of the catalog makes checks of its own, so try it without committing it.
-        record_change(&meta.catalog(), &meta.voters(), meta.id(), name, options)?;
+        record_change(&meta.catalog(), &meta.voters(), meta, name, options, extension)?;
         Ok(warning)
     }
 
     /// Writes the options that belong to the tenant's catalog record.
-    async fn update_record(&self, name: &str, options: &TenantOptions) -> Result<(), ApiError> {
+    async fn update_record(
+        &self,
+        name: &str,
+        options: &TenantOptions,
+        extension: &OptionsExtension,
+    ) -> Result<(), ApiError> {
         // The catalog has no rules. A needless write to it could fail while the members are still busy with the moved
         // keys.
         let has_rules = options.colocate.is_some();
         let other_options = TenantOptions { colocate: None, ..options.clone() };
-        if has_rules && other_options == TenantOptions::default() {
+        if has_rules && other_options == TenantOptions::default() && *extension == OptionsExtension::default() {
             return Ok(());
         }
 
         let change = |catalog: &Catalog, voters: Vec<MemberId>| {
-            record_change(catalog, &voters, self.meta()?.group().id(), name, options)
+            record_change(catalog, &voters, self.meta()?.group(), name, options, extension)
         };
         match self.change_catalog(change).await {
             Ok(_) => Ok(()),
@@ -113,13 +130,16 @@ fn find_for_change(
 fn record_change(
     catalog: &Catalog,
     voters: &[MemberId],
-    meta: GroupId,
+    meta: &Group,
     name: &str,
     options: &TenantOptions,
+    extension: &OptionsExtension,
 ) -> Result<CatalogChange, ApiError> {
     check_replicas(catalog, voters, options)?;
-    let CatalogTenant { primary, record } = find_for_change(catalog, meta, name, options)?;
+    let CatalogTenant { primary, record } = find_for_change(catalog, meta.id(), name, options)?;
     let mut record = apply_options(record, options)?;
+    let extended = apply_extension(RecordExtension::of(catalog, primary), extension)?;
+    check_read_replicas(catalog, meta, &record, extension)?;
 
     // When balancing ends, the present owners become the plan, so that the buckets stay where they are.
     if options.rebalance == Some(false) && !record.plan.is_empty() {
@@ -128,5 +148,5 @@ fn record_change(
 
     check_group_count(catalog, &record)?;
     check_unique_port(catalog, &record)?;
-    Ok(CatalogChange::Update(primary, record.encode()))
+    Ok(CatalogChange::Update(primary, extended.encode_with(&record)))
 }

@@ -3,12 +3,13 @@
 
 use quorate_keyspace::level;
 use quorate_raft::{Catalog, CatalogChange, ChangeError, GroupId, MemberId};
-use quorate_shard::catalog::{DEFAULT_TENANT, Sharding, TenantRecord, check_name};
+use quorate_shard::catalog::{DEFAULT_TENANT, RecordExtension, Sharding, TenantRecord, check_name};
 use serde_json::{Value, json};
 
 use super::metadata::generate_password;
-use super::options::apply_options;
-use super::records::{check_group_count, check_replicas, check_unique_port, find_created_tenant};
+use super::options::{apply_extension, apply_options};
+use super::records::{check_group_count, check_read_replicas, check_replicas, check_unique_port, find_created_tenant};
+use crate::api::extension::OptionsExtension;
 use crate::api::{ApiError, TenantOptions};
 use crate::cluster::Cluster;
 use crate::errors::rejected;
@@ -26,8 +27,13 @@ pub(super) enum FirstState {
 }
 
 impl Cluster {
-    pub(super) async fn create_tenant(&self, name: &str, options: TenantOptions) -> Result<Value, ApiError> {
-        self.add_tenant(name, &options, FirstState::Empty).await?;
+    pub(super) async fn create_tenant(
+        &self,
+        name: &str,
+        options: TenantOptions,
+        extension: &OptionsExtension,
+    ) -> Result<Value, ApiError> {
+        self.add_tenant(name, &options, extension, FirstState::Empty).await?;
 
         let generated_password = options.password.is_none().then(|| generate_password(&self.member));
         let options = TenantOptions { password: options.password.or(generated_password.clone()), ..options };
@@ -37,7 +43,8 @@ impl Cluster {
         if let Some(rules) = options.colocate.clone() {
             let deferred = TenantOptions { colocate: Some(rules), shards: options.shards, ..TenantOptions::default() };
             let hint = format!("the tenant exists: run 'quorate tenant set {name}' with these options, or delete it");
-            self.set_tenant(name, &deferred).await.map_err(|error| ApiError { hint, ..error })?;
+            let outcome = self.set_tenant(name, &deferred, &OptionsExtension::default()).await;
+            outcome.map_err(|error| ApiError { hint, ..error })?;
         }
 
         if let Some(ram) = options.ram {
@@ -53,6 +60,7 @@ impl Cluster {
         &self,
         name: &str,
         options: &TenantOptions,
+        extension: &OptionsExtension,
         first_state: FirstState,
     ) -> Result<GroupId, ApiError> {
         let meta = self.meta()?.group();
@@ -62,6 +70,7 @@ impl Cluster {
 
         // The checks that ask other members come last.
         let tenant = apply_options(self.record_without_options(name, first_state)?, options)?;
+        let extended = apply_extension(RecordExtension::default(), extension)?;
         check_enough_ram(name, options.ram.unwrap_or(0), tenant.sharding.wanted, 0)?;
         self.check_against_catalog(&meta.catalog(), &tenant)?;
         self.check_port(&tenant, None).await?;
@@ -71,8 +80,9 @@ impl Cluster {
             .change_catalog(|catalog, voters| {
                 self.check_against_catalog(catalog, &tenant)?;
                 check_replicas(catalog, &voters, options)?;
+                check_read_replicas(catalog, meta, &tenant, extension)?;
                 let members = choose_members(&tenant, &survey, catalog, &voters)?;
-                Ok(CatalogChange::Create(first_record(tenant, members, options).encode()))
+                Ok(CatalogChange::Create(extended.encode_with(&first_record(tenant, members, options))))
             })
             .await?;
 

@@ -4,8 +4,9 @@
 use quorate_keyspace::colocation::check_rules;
 use quorate_keyspace::eviction::POLICIES;
 use quorate_keyspace::{Level, level};
-use quorate_shard::catalog::{MAX_SHARDS, Sharding, TenantRecord};
+use quorate_shard::catalog::{MAX_READ_REPLICAS, MAX_SHARDS, RecordExtension, Sharding, TenantRecord};
 
+use crate::api::extension::OptionsExtension;
 use crate::api::{ApiError, TenantOptions, TenantRequest};
 use crate::cluster::Cluster;
 use crate::errors::{rejected, too_old};
@@ -57,6 +58,15 @@ impl Cluster {
         Ok(())
     }
 
+    /// Like [`Cluster::supports_options_in`], for the further options.
+    #[doc(hidden)]
+    pub fn supports_extension(&self, extension: &OptionsExtension) -> Result<(), ApiError> {
+        if extension.read_replicas.is_some() {
+            self.require_level(level::REPLICA_ROLES, "read replicas")?;
+        }
+        Ok(())
+    }
+
     /// `features` is the plural subject of the error message.
     fn require_level(&self, needed: Level, features: &str) -> Result<(), ApiError> {
         if self.level()? < needed {
@@ -102,6 +112,18 @@ pub(super) fn apply_options(tenant: TenantRecord, options: &TenantOptions) -> Re
         allow_migrate: options.allow_migrate.unwrap_or(tenant.allow_migrate),
         ..tenant
     })
+}
+
+/// Like [`apply_options`], for the further options.
+pub(super) fn apply_extension(
+    tenant: RecordExtension,
+    options: &OptionsExtension,
+) -> Result<RecordExtension, ApiError> {
+    if options.read_replicas.is_some_and(|count| count > MAX_READ_REPLICAS) {
+        return Err(rejected(400, "bad_request", format!("a tenant has 0 to {MAX_READ_REPLICAS} read replicas")));
+    }
+
+    Ok(RecordExtension { read_replicas: options.read_replicas.unwrap_or(tenant.read_replicas), ..tenant })
 }
 
 /// Checks each option that is present.

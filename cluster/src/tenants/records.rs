@@ -3,9 +3,10 @@
 //! A request makes these checks again within `change_catalog`, because another request may have changed the catalog
 //! since the first time.
 
-use quorate_raft::{Catalog, GroupId, MemberId};
+use quorate_raft::{Catalog, Group, GroupId, MemberId};
 use quorate_shard::catalog::{DEFAULT_TENANT, MAX_TENANTS, TenantRecord};
 
+use crate::api::extension::OptionsExtension;
 use crate::api::{ApiError, TenantOptions};
 use crate::errors::rejected;
 
@@ -81,6 +82,29 @@ pub(super) fn check_replicas(catalog: &Catalog, voters: &[MemberId], options: &T
     if replicas > hosts {
         let why = format!("{replicas} replicas need as many members, but only {hosts} vote and are not drained");
         return Err(ApiError::new(409, "too_few_members", why, "nothing was changed: add members first"));
+    }
+    Ok(())
+}
+
+/// Checks that the cluster has members for the read replicas that a request asks for, besides those for the tenant's
+/// voters.
+pub(super) fn check_read_replicas(
+    catalog: &Catalog,
+    meta: &Group,
+    tenant: &TenantRecord,
+    options: &OptionsExtension,
+) -> Result<(), ApiError> {
+    let wanted = options.read_replicas.unwrap_or(0);
+    let voters = tenant.replicas.min(catalog.hosts(&meta.voters()).len());
+    let members = meta.members().into_iter().filter(|(id, ..)| !catalog.draining.contains(id)).count();
+    let spare = members.saturating_sub(voters);
+
+    if wanted > spare {
+        let why = format!(
+            "each read replica needs a member without another replica of the shard, but only {spare} of the {members} \
+             members that are not drained have none"
+        );
+        return Err(ApiError::new(409, "too_few_members", why, "nothing was changed: add members or learners first"));
     }
     Ok(())
 }

@@ -8,12 +8,14 @@
 //! The later steps name the tenant's primary group, so that they never affect a newer tenant of the same name.
 
 use quorate_keyspace::encode_setting_unit;
-use quorate_raft::{CatalogChange, GroupId, MemberId};
-use quorate_shard::catalog::{Importing, TenantRecord};
+use quorate_raft::{GroupId, MemberId};
+use quorate_shard::catalog::{Importing, TenantRecord, update};
 use serde_json::{Value, json};
 
 use super::create::FirstState;
 use super::records::{find_created_tenant, find_in_group, no_such_tenant};
+use super::views::extend_view;
+use crate::api::extension::OptionsExtension;
 use crate::api::{ApiError, TenantOptions};
 use crate::cluster::Cluster;
 
@@ -23,9 +25,10 @@ impl Cluster {
         &self,
         name: &str,
         options: &TenantOptions,
+        extension: &OptionsExtension,
         restorer: MemberId,
     ) -> Result<Value, ApiError> {
-        let group = self.add_tenant(name, options, FirstState::RestoredOn(restorer)).await?;
+        let group = self.add_tenant(name, options, extension, FirstState::RestoredOn(restorer)).await?;
         Ok(json!({ "group": group }))
     }
 
@@ -41,14 +44,15 @@ impl Cluster {
             if record.restoring_on.is_none() {
                 return Err(no_such_tenant(name));
             }
-            Ok(CatalogChange::Update(group, TenantRecord { importing: Some(importing), ..record }.encode()))
+            Ok(update(catalog, group, &TenantRecord { importing: Some(importing), ..record }))
         })
         .await?;
 
         // Clients cannot use the tenant yet, so the members only have to open it.
         self.until_members_follow_catalog().await?;
-        let record = find_created_tenant(&self.meta()?.group().catalog(), name)?.record;
-        Ok(json!({ "tenant": self.tenant_view(group, record) }))
+        let catalog = self.meta()?.group().catalog();
+        let record = find_created_tenant(&catalog, name)?.record;
+        Ok(json!({ "tenant": extend_view(&catalog, self.tenant_view(group, record)) }))
     }
 
     /// Opens a restored tenant to clients.
@@ -57,7 +61,7 @@ impl Cluster {
 
         self.change_catalog(|catalog, _| {
             let record = find_in_group(catalog, name, group)?;
-            Ok(CatalogChange::Update(group, TenantRecord { restoring_on: None, importing: None, ..record }.encode()))
+            Ok(update(catalog, group, &TenantRecord { restoring_on: None, importing: None, ..record }))
         })
         .await?;
 

@@ -5,21 +5,22 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_keyspace::View;
-use quorate_raft::{GroupId, MemberId};
-use quorate_shard::catalog::{DEFAULT_TENANT, TenantRecord};
+use quorate_raft::{Catalog, GroupId, MemberId};
+use quorate_shard::catalog::{DEFAULT_TENANT, RecordExtension, TenantRecord};
 use quorate_shard::member::Member;
 use quorate_shard::shard::executor::Executor;
 use quorate_shard::tenant::{Router, Tenant};
 use serde::Serialize;
 
 use super::records::{CatalogTenant, find_tenant};
+use crate::api::extension::{ExtendedTenantView, ViewExtension};
 use crate::api::{ApiError, TenantView};
 use crate::cluster::Cluster;
 
 /// The response to a request that has created or changed a tenant.
 #[derive(Serialize)]
 pub(super) struct ChangeResponse {
-    tenant: TenantView,
+    tenant: ExtendedTenantView,
     /// The password of a new tenant, if the cluster has generated it.
     password: Option<String>,
     warning: Option<String>,
@@ -52,6 +53,13 @@ impl Cluster {
         self.views_where(|record, all| record.shard_of.is_none_or(|primary| all.contains_key(&primary)))
     }
 
+    /// Adds the further fields to the views of tenants.
+    #[doc(hidden)]
+    pub fn extend_views(&self, views: Vec<TenantView>) -> Vec<ExtendedTenantView> {
+        let catalog = self.member.meta().map(|meta| meta.group().catalog()).unwrap_or_default();
+        views.into_iter().map(|view| extend_view(&catalog, view)).collect()
+    }
+
     /// `is_listed` gets one record, and all records by their groups.
     fn views_where(&self, is_listed: fn(&TenantRecord, &BTreeMap<GroupId, TenantRecord>) -> bool) -> Vec<TenantView> {
         let Some(meta) = self.member.meta().map(|meta| meta.group()) else { return Vec::new() };
@@ -69,9 +77,11 @@ impl Cluster {
         self.until_members_follow_tenant(name).await?;
 
         let meta = self.meta()?.group();
-        let CatalogTenant { primary, record } = find_tenant(&meta.catalog(), meta.id(), name)?;
+        let catalog = meta.catalog();
+        let CatalogTenant { primary, record } = find_tenant(&catalog, meta.id(), name)?;
         let warning = self.quota_warning(&record).await;
-        Ok(ChangeResponse { tenant: self.tenant_view(primary, record), password: None, warning })
+        let tenant = extend_view(&catalog, self.tenant_view(primary, record));
+        Ok(ChangeResponse { tenant, password: None, warning })
     }
 
     /// Returns the view of a tenant, or of a shard as if it were one.
@@ -120,6 +130,11 @@ impl Cluster {
             name: record.name,
         }
     }
+}
+
+pub(super) fn extend_view(catalog: &Catalog, base: TenantView) -> ExtendedTenantView {
+    let record = RecordExtension::of(catalog, base.group);
+    ExtendedTenantView { base, extension: ViewExtension { read_replicas: record.read_replicas } }
 }
 
 /// A group of the catalog that this member has opened.

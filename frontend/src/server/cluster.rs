@@ -5,6 +5,7 @@
 //! Only on `cluster-client-port`, or with `cluster-enabled` or `follower-mode redirect`. Otherwise it replies like
 //! Redis without cluster support, because some plain clients probe with CLUSTER NODES.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_common::config::ReadMode;
@@ -17,7 +18,7 @@ use quorate_keyspace::reply::ReplyBuf;
 use quorate_keyspace::spec::{Arg, Command, Deprecated, Group, KeySpec, Meta, ReadFn, Sharding, acl, flag, key};
 use quorate_keyspace::trie::Keyed;
 use quorate_keyspace::{ALL_BUCKETS, Buckets, View, level};
-use quorate_raft::GroupStatus;
+use quorate_raft::{GroupStatus, MemberId, ReplicaRole};
 use quorate_shard::shard::executor::Executor;
 use quorate_shard::shard::roster::{Listed, Presence};
 use quorate_shard::tenant::Router;
@@ -83,8 +84,11 @@ struct Nodes {
     status: GroupStatus,
     /// The primary comes first. Other members that stop are left out.
     members: Vec<Listed>,
-    /// The buckets of each master. The members after these are replicas of the first.
+    /// The buckets of each master. The members after these are replicas.
     buckets: Vec<Buckets>,
+    /// For each member with a read replica of a shard, the leader of the first such shard. Other replicas count for the
+    /// first master.
+    followed: BTreeMap<MemberId, MemberId>,
     group: String,
 }
 
@@ -108,8 +112,15 @@ impl Nodes {
         // Other clients may send each command to any member.
         let routes = cx.routes().filter(|_| cx.redirects());
         let mut masters = Vec::new();
+        let mut followed = BTreeMap::new();
         for (shard, buckets) in routes.iter().flat_map(|routes| routes.shards()) {
-            masters.push((master_of(shard), buckets));
+            let master = master_of(shard);
+            masters.push((master, buckets));
+            let placed = shard.group().placement().replicas.into_keys();
+            for id in placed.filter(|id| shard.group().role_of(*id) == Some(ReplicaRole::ReadReplica)) {
+                followed.entry(id).or_insert(master);
+            }
+
             // A tenant's primary group is not on all members that have its shards.
             members.extend(cx.members(&shard.group().status().await));
         }
@@ -128,7 +139,7 @@ impl Nodes {
             members.retain(|member| member.serves() || led(member) != 0 || member.status.id == status.id);
             members.sort_by_key(|member| led(member) == 0);
             let masters = members.iter().filter(|member| led(member) != 0).count().max(1);
-            return Self { buckets: members.iter().take(masters).map(led).collect(), status, members, group };
+            return Self { buckets: members.iter().take(masters).map(led).collect(), followed, status, members, group };
         }
         let leads = |member: &Listed| status.leader == Some(member.status.id) && member.presence != Presence::Down;
         members
@@ -137,7 +148,7 @@ impl Nodes {
         if let Some(primary) = primary {
             members[..=primary].rotate_right(1);
         }
-        Self { status, members, buckets: vec![ALL_BUCKETS], group }
+        Self { status, members, buckets: vec![ALL_BUCKETS], followed, group }
     }
 
     fn id(&self, member: &Listed) -> String {
@@ -146,8 +157,19 @@ impl Nodes {
 
     /// The master at this position, and its replicas.
     fn shard(&self, at: usize) -> impl Iterator<Item = &Listed> {
-        let replicas = self.members.iter().skip(self.buckets.len()).filter(move |_| at == 0);
-        self.members.get(at).into_iter().chain(replicas)
+        self.members.get(at).into_iter().chain(self.replicas_of(at).map(|replica| &self.members[replica]))
+    }
+
+    /// The positions of the replicas of the master at this position.
+    fn replicas_of(&self, master: usize) -> impl Iterator<Item = usize> {
+        (self.buckets.len()..self.members.len()).filter(move |at| self.master_at(*at) == master)
+    }
+
+    /// The position of the master of the replica at this position.
+    fn master_at(&self, replica: usize) -> usize {
+        let followed = self.followed.get(&self.members[replica].status.id);
+        let mut masters = self.members.iter().take(self.buckets.len());
+        masters.position(|master| Some(&master.status.id) == followed).unwrap_or(0)
     }
 
     /// The line of the member at this position in CLUSTER NODES.
@@ -164,7 +186,7 @@ impl Nodes {
             if member.status.id == self.status.id { "myself," } else { "" },
             if buckets.is_some() { "master" } else { "slave" },
             if is_down { ",fail" } else { "" },
-            if buckets.is_some() { "-".to_owned() } else { self.id(&self.members[0]) },
+            if buckets.is_some() { "-".to_owned() } else { self.id(&self.members[self.master_at(at)]) },
             self.status.term,
             if is_down { "disconnected" } else { "connected" },
             ranges.collect::<String>(),
@@ -265,11 +287,10 @@ fn replicas<'a>(
             Some(at) if at >= nodes.buckets.len() => {
                 return Err(CmdError::fixed("ERR The specified node is not a master"));
             }
-            Some(0) => {
-                out.array(nodes.members.len() - nodes.buckets.len());
-                (nodes.buckets.len()..nodes.members.len()).for_each(|at| out.bulk(nodes.line(at).as_bytes()));
+            Some(master) => {
+                out.array(nodes.replicas_of(master).count());
+                nodes.replicas_of(master).for_each(|at| out.bulk(nodes.line(at).as_bytes()));
             }
-            Some(_) => out.array(0),
         }
         Ok(())
     })

@@ -249,3 +249,7 @@ pub const NAMED_LIMITS: Level = 8;
 /// From this level on, a new cluster stores the default of `reported-version`.
 #[doc(hidden)]
 pub const STORED_VERSION: Level = 8;
+
+/// From this level on, the catalog may give replicas other roles than that of a voter with data. It changes no result.
+#[doc(hidden)]
+pub const REPLICA_ROLES: Level = 8;

@@ -21,7 +21,7 @@ use super::replica::{CAUGHT_UP, Handle, Replica};
 use crate::codec::catalog::{Catalog, CatalogChange};
 use crate::codec::system::SystemCommand;
 use crate::error::ChangeError;
-use crate::placement::{Placement, listing, number_of};
+use crate::placement::{PlacedReplicas, Placement, ReplicaRole, Roles, listing, number_of};
 use crate::runtime::Instant;
 use crate::services::GROUPS;
 use crate::signal::Signal;
@@ -68,15 +68,29 @@ impl Group {
 
     /// Returns the replicas that this dependent group should have.
     pub fn placement(&self) -> Placement {
-        self.handle.placement.lock().clone()
+        self.handle.placement.lock().placement.clone()
     }
 
     /// Sets them.
     pub fn set_placement(&self, placement: Placement) {
-        let replicas = placement.replicas.clone();
-        if std::mem::replace(&mut *self.handle.placement.lock(), placement).replicas != replicas {
+        self.set_placement_with_roles(placement, Roles::new());
+    }
+
+    /// Like [`Group::set_placement`], for replicas that are not all voters with data.
+    #[doc(hidden)]
+    pub fn set_placement_with_roles(&self, placement: Placement, roles: Roles) {
+        let placed = PlacedReplicas { placement, roles };
+        let before = std::mem::replace(&mut *self.handle.placement.lock(), placed.clone());
+
+        if before.replicas != placed.replicas || before.roles != placed.roles {
             self.handle.listen_to_others();
         }
+    }
+
+    /// Returns the role that the placement gives to a member's replica, or `None` if the member should have none.
+    #[doc(hidden)]
+    pub fn role_of(&self, member: MemberId) -> Option<ReplicaRole> {
+        self.handle.placement.lock().role_of(member)
     }
 
     /// Returns the placement number of this member's replica, if one is open.
@@ -174,7 +188,8 @@ impl Replica {
     }
 
     /// Compares the members of this leader's group with its placement. A voter goes only after all new ones vote,
-    /// unless its member leaves the cluster or needs the place for its next replica.
+    /// unless its member leaves the cluster or needs the place for its next replica. A read replica stays a learner,
+    /// and no other change waits for it.
     pub(super) fn next_adjustment(&self, main: &Replica, metrics: &Metrics) -> Option<Adjustment> {
         let main = main.consensus.machine.applied();
         let own = metrics.membership_config.membership();
@@ -194,14 +209,19 @@ impl Replica {
             matched.map(|matched| matched.index() + CAUGHT_UP) >= metrics.last_log_index
         };
         let voters: BTreeSet<_> = own.voter_ids().collect();
+        // A promotion changes no placement number, so only the vote shows that this member's catalog is older.
+        if voters.iter().any(|id| placement.is_read_replica(*id) && is_wanted(id)) {
+            return None;
+        }
         let answering = self.answering(metrics);
-        let is_complete = placement.replicas.keys().all(|id| is_wanted(id) && voters.contains(id));
+        let is_complete = placement.voters().iter().all(|id| is_wanted(id) && voters.contains(id));
         let may_go = |id: &MemberId| {
             let is_due = is_complete || !stays(id) || placement.replicas.contains_key(id);
             !is_wanted(id) && (!voters.contains(id) || is_due && majority_stays(&voters, &answering, *id).is_ok())
         };
         let is_missing = |id: &MemberId| own.get_node(id).is_none() && stays(id) && self.siblings.is_alive(*id);
-        let is_ready = |id: &MemberId| is_wanted(id) && self.siblings.is_alive(*id) && has_caught_up(id);
+        let should_vote = |id: &MemberId| is_wanted(id) && !placement.is_read_replica(*id);
+        let is_ready = |id: &MemberId| should_vote(id) && self.siblings.is_alive(*id) && has_caught_up(id);
         if let Some((id, number)) = placement.replicas.iter().find(|(id, _)| is_missing(id)) {
             return Some(Adjustment::Add(*id, *number));
         }

@@ -147,7 +147,7 @@ impl Handle {
         let claim =
             siblings.latest_claim(self.id).filter(|(term, _)| *term >= leader_hint.term.fetch_max(*term, SeqCst));
         *leader = claim.map(|(_, id)| id);
-        let voters: BTreeSet<MemberId> = self.placement.lock().replicas.keys().copied().collect();
+        let voters = self.placement.lock().voters();
         let alive = voters.iter().copied().filter(|id| !siblings.is_dead(*id)).collect();
         match missing_voters(&voters, &alive).filter(|_| leader.is_none_or(|id| siblings.is_dead(id))) {
             Some(why) if !voters.is_empty() => leader_hint.cut_off.begin(why),

@@ -223,7 +223,7 @@ impl Handle {
     /// Otherwise the other groups would drop their replicas for a removal that fails. The placement only approximates
     /// the voters, so the group's leader still decides, and may wait for replicas that are on their way.
     pub(super) async fn foresee_removal(&self, id: MemberId) -> Result<(), ChangeError> {
-        let placed: BTreeSet<MemberId> = self.placement.lock().replicas.keys().copied().collect();
+        let placed = self.placement.lock().voters();
         if !placed.contains(&id) {
             return Ok(());
         }
@@ -341,7 +341,9 @@ impl Replica {
 
     /// Pairs each voter that the placement has dropped with the voters that it has placed last.
     fn moving_replicas(&self, metrics: &Metrics) -> BTreeMap<MemberId, Vec<MemberId>> {
-        let placed = self.placement.lock().replicas.clone();
+        let placement = self.placement.lock().clone();
+        let mut placed = placement.replicas.clone();
+        placed.retain(|id, _| !placement.is_read_replica(*id));
         let Some(newest) = placed.values().copied().max().filter(|_| self.is_dependent()) else {
             return BTreeMap::new();
         };

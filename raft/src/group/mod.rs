@@ -353,7 +353,7 @@ impl Group {
         let own = self.handle.with(|replica| replica.consensus.metrics().membership_config);
         let voters: Vec<_> = match &own {
             Some(membership) => membership.voter_ids().collect(),
-            None => self.placement().replicas.into_keys().collect(),
+            None => handle.placement.lock().voters().into_iter().collect(),
         };
         let members: BTreeMap<MemberId, Member> = match own.filter(|_| !self.is_dependent()) {
             Some(membership) => membership.nodes().map(owned).collect(),

@@ -48,7 +48,7 @@ impl Handle {
         if system.cluster != self.me.cluster || members.get_node(&self.me.member).is_none() {
             return Ok(());
         }
-        self.placement.lock().replicas = members.voter_ids().map(|id| (id, 0)).collect();
+        self.placement.lock().placement.replicas = members.voter_ids().map(|id| (id, 0)).collect();
         *self.early_catalog.lock() = system.catalog;
         let members = members.nodes().map(owned).collect();
         self.transport.directory().update(self.id, GroupView { members, removed: system.removed });

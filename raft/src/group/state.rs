@@ -13,7 +13,7 @@ use crate::config::{ClientAddress, Identity, NodeConfig, RaftTimings};
 use crate::consensus::stand_back::StandBack;
 use crate::counters::event_channel;
 use crate::events::Event;
-use crate::placement::{Placement, number_of};
+use crate::placement::{PlacedReplicas, number_of};
 use crate::signal::Signal;
 use crate::transport::{Refusal, Transport};
 use crate::types::{GroupId, Member, MemberId};
@@ -29,7 +29,7 @@ pub(crate) struct GroupState {
     /// `None` for the main group.
     client_address: Option<ClientAddress>,
     /// For the main group: its voters before it was loaded.
-    pub(crate) placement: Mutex<Placement>,
+    pub(crate) placement: Mutex<PlacedReplicas>,
     /// The catalog of the main group before it was loaded.
     pub(crate) early_catalog: Mutex<Catalog>,
     pub(crate) catalog_changed: Signal,
@@ -112,7 +112,8 @@ impl GroupState {
         let mut member = self.transport.directory().member(id).unwrap_or_default();
         if let Some(address) = &self.client_address {
             member.client = address(id, &member.client);
-            member.wants_vote = self.placement.lock().replicas.contains_key(&id);
+            let placement = self.placement.lock();
+            member.wants_vote = placement.replicas.contains_key(&id) && !placement.is_read_replica(id);
         }
         member
     }
@@ -122,8 +123,9 @@ impl GroupState {
         if !self.is_dependent() {
             return listed.clone();
         }
-        let wants_vote = self.placement.lock().wants(id, number_of(listed));
-        Member { wants_vote, ..self.member(id) }
+        let member = self.member(id);
+        let wants_vote = member.wants_vote && self.placement.lock().wants(id, number_of(listed));
+        Member { wants_vote, ..member }
     }
 
     /// This member was removed from the group, or the group was deleted.

@@ -288,7 +288,9 @@ impl Handle {
     fn status_by_leader_hint(&self) -> GroupStatus {
         let me = self.me.member;
         let leader = *self.leader_hint.leader.lock();
-        let voters: BTreeSet<MemberId> = self.placement.lock().replicas.keys().copied().chain(leader).collect();
+        let placement = self.placement.lock().clone();
+        let voters: BTreeSet<MemberId> = placement.voters().into_iter().chain(leader).collect();
+        let listed: BTreeSet<MemberId> = placement.replicas.keys().copied().chain(leader).chain([me]).collect();
         let member = |id: MemberId| MemberStatus {
             id,
             member: self.member(id),
@@ -310,7 +312,7 @@ impl Handle {
         GroupStatus {
             term: self.leader_hint.term.load(SeqCst),
             leader,
-            members: voters.union(&[me].into()).copied().map(member).collect(),
+            members: listed.into_iter().map(member).collect(),
             removed: self.removed.load(SeqCst),
             cut_off: self.leader_hint.cut_off.reason(),
             ..GroupStatus::loading(me)

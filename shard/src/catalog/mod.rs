@@ -1,6 +1,7 @@
 //! The records of the catalog, in which the meta group lists all tenants and shards.
 
 pub(crate) mod compat;
+mod extension;
 mod sharding;
 
 use std::collections::BTreeMap;
@@ -9,6 +10,8 @@ use bytes::Bytes;
 use quorate_raft::{Catalog, GroupId, MemberId, Placement};
 use serde::{Deserialize, Serialize};
 
+#[doc(hidden)]
+pub use self::extension::{MAX_READ_REPLICAS, RecordExtension, update};
 pub use self::sharding::{MAX_SHARDS, Moving, Sharding};
 
 /// The name of the tenant that every cluster has.
@@ -248,6 +251,18 @@ mod tests {
             assert_eq!(record.change_log_limit(), change_log_limit);
             assert_eq!(record.encode(), stored.trim_end());
         }
+    }
+
+    #[test]
+    fn roles_are_stored_beside_the_fields_of_earlier_versions() {
+        let stored = include_str!("../../../tests/formats/tenant-roles-v1.json");
+        let catalog = Catalog { main: stored.into(), ..Catalog::default() };
+        let extension = RecordExtension::of(&catalog, 1);
+        let record = TenantRecord::decode(stored.as_bytes());
+
+        assert_eq!(extension.members_in(&record, quorate_raft::ReplicaRole::ReadReplica), [4]);
+        assert_eq!(extension.encode_with(&record), stored.trim_end());
+        assert_eq!(RecordExtension::default().encode_with(&record), record.encode());
     }
 
     #[test]

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use quorate_common::metrics::process::format_size;
 use quorate_keyspace::View;
-use quorate_raft::MemberId;
+use quorate_raft::{MemberId, ReplicaRole};
 
 use super::Member;
 use crate::shard::Shard;
@@ -23,6 +23,13 @@ struct ShardSize {
     is_cache: bool,
     /// The members with a replica.
     holders: BTreeSet<MemberId>,
+}
+
+impl ShardSize {
+    /// Whether the shard must fit on a member. A read replica limits no write: it unloads its data instead.
+    fn must_fit_on(&self, id: MemberId) -> bool {
+        self.holders.contains(&id) && self.shard.group().role_of(id) != Some(ReplicaRole::ReadReplica)
+    }
 }
 
 /// A member that may run out of memory before this one.
@@ -63,9 +70,9 @@ impl Member {
         let shards = self.shard_sizes();
         let peers = self.endangered_peers(&shards);
 
-        for size @ ShardSize { shard, bytes, holders, .. } in &shards {
+        for size @ ShardSize { shard, bytes, .. } in &shards {
             let engine = shard.executor().engine();
-            let limits = peers.iter().filter(|peer| holders.contains(&peer.id)).map(|peer| peer.limit_for(size));
+            let limits = peers.iter().filter(|peer| size.must_fit_on(peer.id)).map(|peer| peer.limit_for(size));
             let limit = limits.min().filter(|_| !engine.is_fed() && !engine.uses_flash());
             engine.memory().set_peer_limit(limit);
             if limit.is_some_and(|limit| *bytes > limit) {

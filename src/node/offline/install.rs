@@ -13,7 +13,7 @@ use std::sync::Arc;
 use anyhow::Context;
 use bytes::Bytes;
 use quorate_raft::{GroupId, MemberId, NewNode, ReplicaId};
-use quorate_shard::catalog::TenantRecord;
+use quorate_shard::catalog::{RecordExtension, TenantRecord};
 use quorate_shard::shard::flash::BLOCKS_DIR;
 use quorate_storage::disk::{Disk as _, OsDisk};
 use quorate_storage::identity::{DataDir, IDENTITY_FILE};
@@ -28,16 +28,17 @@ pub(super) const DRAFT: &str = "new-group.part";
 /// The parts of a member's directory, in the order in which they are moved. The identity comes last.
 const PARTS: [&str; 5] = [LOG_DIR, CHECKPOINT, BLOCKS_DIR, TENANTS, IDENTITY_FILE];
 
-/// The encoded record of a group in the new cluster, where `member` has its only replica. The founders and the floors
-/// of the old record refer to the old cluster.
-pub(super) fn record_with_only_replica(member: MemberId, old: &TenantRecord) -> Bytes {
+/// The encoded record of a group in the new cluster, where `member` has its only replica. The founders, the floors
+/// and the roles of the old record refer to the old cluster.
+pub(super) fn record_with_only_replica(member: MemberId, old: &TenantRecord, mut extension: RecordExtension) -> Bytes {
     let record = TenantRecord {
         founders: Default::default(),
         floors: Default::default(),
         placement: vec![(member, 0)],
         ..old.clone()
     };
-    record.encode()
+    extension.roles.clear();
+    extension.encode_with(&record)
 }
 
 /// The directory of the replica that [`record_with_only_replica`] has placed.

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use quorate_keyspace::{Restore, View, cuts};
 use quorate_raft::inspect::LogPlace;
 use quorate_raft::{Catalog, CatalogChange, GroupId, Identity, NewGroup};
-use quorate_shard::catalog::TenantRecord;
+use quorate_shard::catalog::{RecordExtension, TenantRecord};
 use quorate_shard::shard::engine::state_of;
 use quorate_shard::shard::flash::BLOCKS_DIR;
 use quorate_storage::disk::{Disk as _, OsDisk};
@@ -184,7 +184,8 @@ impl Recovery {
                     // All groups but the meta group are *dependent*: the catalog decides their members.
                     let group = NewGroup::dependent(new_owner.for_raft(), self.last_of(*id).into());
                     node.add(&first_replica_dir(draft, *id), *id, &group, Catalog::default(), &*state_of_group(id))?;
-                    catalog.apply(&CatalogChange::Update(*id, record_with_only_replica(member, record)));
+                    let record = record_with_only_replica(member, record, RecordExtension::of(&catalog, *id));
+                    catalog.apply(&CatalogChange::Update(*id, record));
                 } else {
                     catalog.apply(&CatalogChange::Delete(*id));
                 }
@@ -244,7 +245,7 @@ impl Recovery {
         let mut default = TenantRecord::of_default(&catalog);
         if !default.floors.is_empty() {
             default.floors.clear();
-            catalog.main = default.encode();
+            catalog.main = RecordExtension::of(&catalog, META_GROUP).encode_with(&default);
         }
         catalog
     }

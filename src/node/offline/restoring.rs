@@ -14,7 +14,7 @@ use quorate_keyspace::{Restore, View};
 use quorate_raft::{Catalog, CatalogChange, Identity, Member, MemberId, NewGroup, NewNode};
 use quorate_shard::backup::changes::without_link;
 use quorate_shard::backup::{self, Facts};
-use quorate_shard::catalog::DEFAULT_TENANT;
+use quorate_shard::catalog::{DEFAULT_TENANT, RecordExtension};
 use quorate_shard::objects;
 use quorate_shard::shard::engine::state_of;
 use quorate_storage::backup::Reader;
@@ -124,7 +124,7 @@ fn add_tenants(file: &Path, dir: &Path, node: &NewNode, draft: &Path, identity: 
         node.add(&first_replica_dir(draft, id), id, &group, Catalog::default(), &*state)?;
 
         let tenant = tenant.context("a tenant has no name")?;
-        catalog.apply(&CatalogChange::Create(record_with_only_replica(MEMBER, tenant)));
+        catalog.apply(&CatalogChange::Create(record_with_only_replica(MEMBER, tenant, RecordExtension::default())));
         Ok::<(), anyhow::Error>(())
     })?;
     Ok(catalog)

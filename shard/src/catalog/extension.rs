@@ -1,0 +1,81 @@
+//! The part of a catalog record that is newer than [`TenantRecord`], whose fields a release has fixed.
+//!
+//! Both types read the same JSON object, and each ignores the keys of the other. A record without the newer features
+//! has none of these keys, so its bytes are those of earlier versions.
+//!
+//! Invariant: code that changes a record writes both parts, with [`update`] or [`RecordExtension::encode_with`].
+
+use bytes::Bytes;
+use quorate_raft::{Catalog, CatalogChange, GroupId, MemberId, ReplicaRole, Roles};
+use serde::{Deserialize, Serialize};
+
+use super::TenantRecord;
+
+/// Maximum number of read replicas of a shard.
+#[doc(hidden)]
+pub const MAX_READ_REPLICAS: usize = 5;
+
+/// The further fields of a [`TenantRecord`].
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RecordExtension {
+    /// Only in the record of a tenant: how many read replicas each of its shards should have.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub read_replicas: usize,
+    /// The roles of the replicas in [`TenantRecord::placement`].
+    #[serde(skip_serializing_if = "Roles::is_empty")]
+    pub roles: Roles,
+}
+
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+fn is_zero(number: &usize) -> bool {
+    *number == 0
+}
+
+impl RecordExtension {
+    /// Reads the extension of a group, which may be the meta group. A deleted group has the default one.
+    pub fn of(catalog: &Catalog, group: GroupId) -> Self {
+        let is_meta_group = group < *catalog.allocated().start();
+        let record = if is_meta_group { Some(&catalog.main) } else { catalog.records.get(&group) };
+        record.and_then(|record| serde_json::from_slice(record).ok()).unwrap_or_default()
+    }
+
+    /// The whole record.
+    pub fn encode_with(&self, record: &TenantRecord) -> Bytes {
+        #[derive(Serialize)]
+        struct Whole<'a> {
+            #[serde(flatten)]
+            record: &'a TenantRecord,
+            #[serde(flatten)]
+            extension: &'a RecordExtension,
+        }
+
+        serde_json::to_vec(&Whole { record, extension: self }).unwrap_or_default().into()
+    }
+
+    /// The role of a member that the placement lists.
+    pub fn role_of(&self, member: MemberId) -> ReplicaRole {
+        self.roles.get(&member).copied().unwrap_or_default()
+    }
+
+    /// Records the role of a member that the placement lists.
+    pub fn set_role(&mut self, member: MemberId, role: ReplicaRole) {
+        if role == ReplicaRole::Voter {
+            self.roles.remove(&member);
+        } else {
+            self.roles.insert(member, role);
+        }
+    }
+
+    /// The members whose replicas have this role.
+    pub fn members_in(&self, record: &TenantRecord, role: ReplicaRole) -> Vec<MemberId> {
+        record.placement.iter().map(|(id, _)| *id).filter(|id| self.role_of(*id) == role).collect()
+    }
+}
+
+/// Returns the change that replaces a group's record, and keeps its extension.
+#[doc(hidden)]
+pub fn update(catalog: &Catalog, group: GroupId, record: &TenantRecord) -> CatalogChange {
+    CatalogChange::Update(group, RecordExtension::of(catalog, group).encode_with(record))
+}
