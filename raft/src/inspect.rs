@@ -110,7 +110,9 @@ fn describe_membership(membership: &Membership) -> String {
         .iter()
         .map(|config| config.iter().map(u64::to_string).collect::<Vec<_>>().join(", "))
         .collect();
-    let members: Vec<String> = membership.nodes().map(|(id, member)| format!("{id} at {}", member.peer)).collect();
+    let role = |is_witness| if is_witness { " (witness)" } else { "" };
+    let members: Vec<String> =
+        membership.nodes().map(|(id, listed)| format!("{id} at {}{}", listed.peer, role(listed.is_witness))).collect();
     format!("voters {}; members {}", voters.join(" and "), members.join(", "))
 }
 

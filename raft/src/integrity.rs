@@ -3,9 +3,12 @@
 //! Invariant: damage is recorded here before the state is dropped, and stays recorded until a new state is complete and
 //! durable. So a reader that takes a [`Trust`] first, and finds that it still holds afterwards, has seen an intact
 //! state.
+//!
+//! A witness has no state either. It counts as damaged for as long as it exists, so every check that keeps a damaged
+//! replica from serving also covers witnesses. Only [`Integrity::status`] tells the two apart.
 
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -43,6 +46,7 @@ const REPORT: u64 = 2;
 pub struct Integrity {
     /// Changes only under the lock of `record`.
     state: AtomicU64,
+    is_witness: AtomicBool,
     record: Mutex<Record>,
     changed: Signal,
 }
@@ -139,7 +143,7 @@ impl Integrity {
         self.changed.notify();
     }
 
-    /// Returns whether nothing may be served from the state.
+    /// Returns whether nothing may be served from the state: it is damaged or unloaded, or the replica is a witness.
     #[inline]
     pub fn is_damaged(&self) -> bool {
         !self.holds(self.trust())
@@ -155,7 +159,7 @@ impl Integrity {
     #[inline]
     pub fn holds(&self, trust: Trust) -> bool {
         #[cfg(madsim)]
-        if mutants::on(Mutant::DamagedStateServes) {
+        if mutants::on(if self.is_witness() { Mutant::WitnessServes } else { Mutant::DamagedStateServes }) {
             return true;
         }
         trust.0 & DAMAGED == 0 && self.state.load(SeqCst) == trust.0
@@ -165,7 +169,7 @@ impl Integrity {
     pub fn status(&self) -> RepairStatus {
         let record = self.record.lock();
         RepairStatus {
-            is_damaged: self.needs_repair(),
+            is_damaged: self.needs_repair() && !self.is_witness(),
             reason: record.reason.clone(),
             obstacle: record.obstacle.clone(),
             repairs: record.repairs,
@@ -242,6 +246,7 @@ impl Integrity {
     }
 
     pub(crate) fn end_repair(&self) {
+        assert!(!self.is_witness(), "invariant: a witness never gets a state");
         let mut record = self.record.lock();
         record.repairs += 1;
         record.repaired_at = Some(Instant::now());
@@ -257,6 +262,25 @@ impl Integrity {
         let mut record = self.record.lock();
         record.obstacle = None;
         record.dispute = Dispute::None;
+        self.is_witness.store(false, SeqCst);
         self.state.fetch_and(!DAMAGED, SeqCst);
+    }
+
+    /// Like [`Integrity::begin_replica`], for a replica that never gets a state.
+    pub(crate) fn begin_witness(&self) {
+        let mut record = self.record.lock();
+        record.obstacle = None;
+        record.dispute = Dispute::None;
+        record.must_keep = false;
+        self.is_witness.store(true, SeqCst);
+        self.state.store((self.state.load(SeqCst) + REPORT) | DAMAGED, SeqCst);
+
+        drop(record);
+        self.changed.notify();
+    }
+
+    #[inline]
+    pub(crate) fn is_witness(&self) -> bool {
+        self.is_witness.load(SeqCst)
     }
 }

@@ -54,6 +54,7 @@ pub use backoff::Backoff;
 pub use chain::Chain;
 pub use clock::GroupClock;
 pub use codec::catalog::{Catalog, CatalogChange};
+pub use codec::witness::KeptLog;
 pub use config::{ClientAddress, Dependent, Identity, Limits, LoadProgress, NodeConfig, RaftTimings, Restart, Start};
 pub use consensus::followers::{SnapshotProgress, Trouble};
 pub use error::{CallError, ChangeError, NodeError, ProposeError, ReadError};

@@ -28,7 +28,7 @@ use crate::group::siblings::Siblings;
 use crate::group::state::GroupState;
 use crate::group::{Group, clocks};
 use crate::offline::{NewGroup, chunks_of, write_group};
-use crate::placement::ReplicaId;
+use crate::placement::{ReplicaId, ReplicaRole};
 use crate::runtime::{self, Instant, Spawner, ThreadLoad, spawn};
 use crate::services::{self, service_fn};
 use crate::transport::{Directory, Security, Transport};
@@ -61,6 +61,8 @@ struct Inner {
     /// The runtime on which the node was opened.
     consensus: Spawner,
     stopped: AtomicBool,
+    /// See [`Node::become_witness`].
+    is_witness: AtomicBool,
 }
 
 /// A node's log and checkpoints, opened.
@@ -168,6 +170,7 @@ impl Node {
             other_file: OnceLock::new(),
             consensus: Spawner::current(),
             stopped: AtomicBool::new(false),
+            is_witness: AtomicBool::new(false),
         });
         let (groups, clock) = (Arc::downgrade(&inner.groups), inner.config.clock.clone());
         let answer = move |from, body| service::answer(groups.clone(), from, body).map(|answer| vec![answer]);
@@ -291,8 +294,15 @@ impl Node {
 
         let log = node.wal.group(id.key());
         let cpu_shortage = if handle.is_dependent() { handle.siblings.cpu_shortage.clone() } else { Arc::default() };
+        let role = if handle.is_dependent() {
+            let placed = handle.placement.lock();
+            placed.role_of(handle.me.member).filter(|_| placed.wants(handle.me.member, number))
+        } else {
+            node.is_witness.load(SeqCst).then_some(ReplicaRole::Witness)
+        };
         let host = Host {
             is_dependent: handle.is_dependent(),
+            role: role.unwrap_or_default(),
             stand_back: handle.stand_back.clone(),
             events: handle.events.clone(),
             promises: node.promises.clone(),
@@ -385,6 +395,19 @@ impl Node {
     /// Returns the number that all files of this log contain, and no files of another log.
     pub fn log_salt(&self) -> u64 {
         self.inner.wal.salt()
+    }
+
+    /// Makes the replica of the main group a witness. Call it before [`Node::open_group`], on a member that
+    /// [`Group::add_witness`] has added.
+    #[doc(hidden)]
+    pub fn become_witness(&self) {
+        self.inner.is_witness.store(true, SeqCst);
+    }
+
+    /// Sets how much log each witness on this member keeps for copies that lack it, before its group rejects writes.
+    #[doc(hidden)]
+    pub fn cap_kept_logs(&self, bytes: u64) {
+        self.inner.siblings.kept_log_cap.store(bytes, SeqCst);
     }
 
     /// Sets when the log is synced from now on (`appendfsync`).
@@ -525,7 +548,7 @@ impl Node {
         let deadline = Instant::now() + timeout;
         let groups: Vec<Group> = self.inner.groups.lock().values().cloned().collect();
         let left = timeout / 3;
-        let may_hand_over = |group: &&Group| group.is_leader() && group.voters().len() > 1;
+        let may_hand_over = |group: &&Group| group.is_leader() && group.voters_with_data().len() > 1;
         let hand_over = async |group: &Group| match tokio::time::timeout(left, group.transfer(None)).await {
             Ok(Ok(to)) => tracing::info!(to, "leadership transferred before shutdown"),
             Ok(Err(error)) => tracing::warn!(%error, "cannot transfer leadership before shutdown"),
@@ -536,6 +559,7 @@ impl Node {
             let (consensus, left) = (&replica.consensus, (deadline - Instant::now()) / 2);
             let unsaved = || consensus.log.bytes_after(consensus.machine.checkpoints().durable.index());
             if consensus.machine.applied_index().is_some()
+                && !consensus.is_witness()
                 && (!replica.is_dependent() || unsaved() >= QUICK_REPLAY_BYTES)
                 && let Ok(Err(error)) = tokio::time::timeout(left, consensus.checkpoint(left)).await
             {

@@ -33,7 +33,8 @@ use crate::consensus::state_machine::StateMachineAdapter;
 use crate::error::NodeError;
 use crate::placement::listing;
 use crate::types::{
-    Data, GroupId, LeaderId, LogId, Member, MemberId, Membership, Payload, SnapshotMeta, StoredMembership, Vote,
+    Data, GroupId, LeaderId, Listing, LogId, Member, MemberId, Membership, Payload, SnapshotMeta, StoredMembership,
+    Vote,
 };
 
 /// A node's data directory, and the configuration of its files.
@@ -189,6 +190,12 @@ impl Surveyor {
     pub fn damage_mark(&self, dir: &Path, group: GroupId) -> Option<String> {
         let marker = Marker::damaged(self.place.disk.clone(), dir, group);
         marker.read().or_else(|| marker.exists().then(|| "its marker is unreadable".to_owned()))
+    }
+
+    /// Returns whether the replica in `dir` is a witness.
+    #[doc(hidden)]
+    pub fn is_witness(&self, dir: &Path, group: GroupId) -> bool {
+        Marker::witness(self.place.disk.clone(), dir, group).exists()
     }
 
     /// Lists the files in which the member has kept disputed or outvoted states of a group.
@@ -358,9 +365,11 @@ pub(crate) fn write_group(
     let (term, node_id, index) = new.at;
     let last = LogId::new(LeaderId { term, node_id }, index);
     let member = Member { incarnation: new.identity.incarnation, wants_vote: true, ..new.member.clone() };
-    let membership =
-        Membership::new(vec![BTreeSet::from([me])], std::collections::BTreeMap::from([(me, Arc::new(member))]))
-            .map_err(storage)?;
+    let membership = Membership::new(
+        vec![BTreeSet::from([me])],
+        std::collections::BTreeMap::from([(me, Listing::with_data(member))]),
+    )
+    .map_err(storage)?;
     let meta = SnapshotMeta { last_log_id: Some(last), last_membership: StoredMembership::new(Some(last), membership) };
     let system = SystemState {
         cluster: new.identity.cluster,

@@ -40,6 +40,8 @@ pub enum ReplicaRole {
     Voter,
     /// It has the data, and stays a learner. So no commit and no election waits for it.
     ReadReplica,
+    /// It votes and keeps the log, but has no data.
+    Witness,
 }
 
 /// The roles in a [`Placement`] other than [`ReplicaRole::Voter`].
@@ -69,6 +71,11 @@ impl PlacedReplicas {
 
     pub(crate) fn is_read_replica(&self, member: MemberId) -> bool {
         self.role_of(member) == Some(ReplicaRole::ReadReplica)
+    }
+
+    /// The members whose replicas should be witnesses.
+    pub(crate) fn witnesses(&self) -> BTreeSet<MemberId> {
+        self.replicas.keys().copied().filter(|id| self.role_of(*id) == Some(ReplicaRole::Witness)).collect()
     }
 
     /// The members whose replicas should vote.

@@ -24,7 +24,7 @@ use crate::consensus::marker::Marker;
 use crate::consensus::panics::Panics;
 use crate::consensus::state_machine::StateMachineAdapter;
 use crate::counters::Counters;
-use crate::types::{Data, Entry, LeaderId, LogId, Member, MemberId, Membership, Payload, TypeConfig, Vote};
+use crate::types::{Data, Entry, LeaderId, Listing, LogId, MemberId, Membership, Payload, TypeConfig, Vote};
 use crate::{Group, Identity, Node, NodeConfig, Start, Stores};
 use bytes::{Bytes, BytesMut};
 use uuid::Uuid;
@@ -56,7 +56,7 @@ pub(crate) const LEADER: LeaderId = LeaderId { term: 1, node_id: 1 };
 /// A request to append these entries. The first one holds the members.
 pub(crate) fn entries(range: std::ops::Range<u64>) -> AppendEntriesRequest<TypeConfig> {
     let id = |index| LogId::new(LEADER, index);
-    let nodes: BTreeMap<u64, Arc<Member>> = [1, 2, 3].map(|id| (id, Arc::default())).into();
+    let nodes: BTreeMap<u64, Arc<Listing>> = [1, 2, 3].map(|id| (id, Arc::default())).into();
     let members = Membership::new(vec![BTreeSet::from([1, 2, 3])], nodes).unwrap();
     let payload = |index| if index == 0 { Payload::Membership(members.clone()) } else { Payload::Blank };
     AppendEntriesRequest {

@@ -1,6 +1,8 @@
 //! Ids, members, and openraft's type configuration.
 
+use std::collections::BTreeSet;
 use std::fmt;
+use std::ops::Deref;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -42,9 +44,45 @@ impl fmt::Display for Member {
     }
 }
 
+/// A member in the [`Membership`] of a group.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Listing {
+    pub(crate) member: Member,
+    /// Its replica has the log, and never the data. Invariant: this does not change while the replica exists.
+    pub(crate) is_witness: bool,
+}
+
+impl Listing {
+    pub(crate) fn with_data(member: Member) -> Arc<Self> {
+        Arc::new(Self { member, is_witness: false })
+    }
+
+    pub(crate) fn witness(member: Member) -> Arc<Self> {
+        Arc::new(Self { member, is_witness: true })
+    }
+
+    /// The same replica, with other addresses or wishes.
+    pub(crate) fn updated(&self, member: Member) -> Arc<Self> {
+        Arc::new(Self { member, is_witness: self.is_witness })
+    }
+}
+
+impl Deref for Listing {
+    type Target = Member;
+
+    fn deref(&self) -> &Member {
+        &self.member
+    }
+}
+
+/// Returns the witnesses of a membership, whether they vote already or not.
+pub(crate) fn witnesses_in(membership: &Membership) -> BTreeSet<MemberId> {
+    membership.nodes().filter(|(_, listed)| listed.is_witness).map(|(id, _)| *id).collect()
+}
+
 /// Copies a member out of a [`Membership`].
-pub(crate) fn owned((id, member): (&MemberId, &Arc<Member>)) -> (MemberId, Member) {
-    (*id, Member::clone(member))
+pub(crate) fn owned((id, member): (&MemberId, &Arc<Listing>)) -> (MemberId, Member) {
+    (*id, member.member.clone())
 }
 
 /// The leader that openraft names in a refusal.
@@ -88,7 +126,7 @@ openraft::declare_raft_types!(
         R = Replies,
         NodeId = MemberId,
         // openraft clones the leader several times for each entry that a follower gets.
-        Node = Arc<Member>,
+        Node = Arc<Listing>,
         AsyncRuntime = crate::runtime::Runtime,
 );
 
@@ -96,7 +134,7 @@ pub(crate) type LogId = openraft::type_config::alias::LogIdOf<TypeConfig>;
 pub(crate) type Vote = openraft::type_config::alias::VoteOf<TypeConfig>;
 pub(crate) type Entry = openraft::type_config::alias::EntryOf<TypeConfig>;
 pub(crate) type Payload = openraft::EntryPayload<Data, Membership>;
-pub(crate) type Membership = openraft::Membership<MemberId, Arc<Member>>;
+pub(crate) type Membership = openraft::Membership<MemberId, Arc<Listing>>;
 pub(crate) type StoredMembership = openraft::type_config::alias::StoredMembershipOf<TypeConfig>;
 pub(crate) type LeaderId = openraft::type_config::alias::LeaderIdOf<TypeConfig>;
 pub(crate) type Metrics = openraft::RaftMetrics<TypeConfig>;

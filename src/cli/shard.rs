@@ -61,6 +61,7 @@ fn replica_text(replica: &ReplicaView, role: ReplicaRole) -> String {
     let state = match (role, replica.state.as_str()) {
         (ReplicaRole::Voter, state) | (_, state @ (READ_REPLICA | "learner")) => state.to_owned(),
         (ReplicaRole::ReadReplica, state) => format!("{READ_REPLICA}, {state}"),
+        (ReplicaRole::Witness, state) => format!("witness, {state}"),
     };
     match (state.as_str(), percent) {
         ("voter", _) => replica.member.to_string(),

@@ -28,6 +28,8 @@ const HAS_LOG: u64 = 2;
 const INCARNATION_NOTE: &str = "incarnation";
 /// The name of the stored note with the salt of the log, which identifies this member's files in any directory.
 const LOG_SALT_NOTE: &str = "log";
+/// The name of the stored note, without content, that marks a witness.
+const WITNESS_NOTE: &str = "witness";
 
 /// The identity of this member, as known before its group opens.
 pub(super) struct MemberIdentity {
@@ -38,13 +40,22 @@ pub(super) struct MemberIdentity {
     flags: u64,
     /// `None` until the log exists or, if an older version created it, until the next start.
     log_salt: Option<u64>,
+    /// The member has joined as a witness, and stays one.
+    is_witness: bool,
 }
 
 impl MemberIdentity {
     /// The identity of the only member of a cluster that a restore or a recovery creates. Its log is written before its
     /// first start.
     pub(super) fn of_new_cluster(member: u64) -> Self {
-        Self { cluster: Uuid::new_v4(), member, incarnation: Uuid::new_v4(), flags: HAS_LOG, log_salt: None }
+        Self {
+            cluster: Uuid::new_v4(),
+            member,
+            incarnation: Uuid::new_v4(),
+            flags: HAS_LOG,
+            log_salt: None,
+            is_witness: false,
+        }
     }
 
     pub(super) fn for_raft(&self) -> Identity {
@@ -54,6 +65,11 @@ impl MemberIdentity {
     /// Whether the member had a log before this start, and so may have data to load.
     pub(super) fn has_run_before(&self) -> bool {
         self.flags & HAS_LOG != 0
+    }
+
+    /// Whether the member has only the log of the meta group.
+    pub(super) fn is_witness(&self) -> bool {
+        self.is_witness
     }
 
     /// Whether this start creates the cluster.
@@ -75,11 +91,12 @@ impl MemberIdentity {
     pub(super) fn to_stored(&self) -> Stored {
         let incarnation = (INCARNATION_NOTE.into(), self.incarnation.as_bytes().to_vec());
         let log_salt = self.log_salt.map(|salt| (LOG_SALT_NOTE.into(), salt.to_le_bytes().to_vec()));
+        let witness = self.is_witness.then(|| (WITNESS_NOTE.into(), Vec::new()));
         Stored {
             group_uuid: *self.cluster.as_bytes(),
             member_id: self.member,
             flags: self.flags,
-            notes: [incarnation].into_iter().chain(log_salt).collect(),
+            notes: [incarnation].into_iter().chain(log_salt).chain(witness).collect(),
         }
     }
 
@@ -100,6 +117,7 @@ impl MemberIdentity {
             incarnation,
             flags: stored.flags,
             log_salt,
+            is_witness: note(WITNESS_NOTE).is_some(),
         })
     }
 }

@@ -30,7 +30,7 @@ use super::{Start, identity};
 
 /// The parts to set aside, in this order. While the identity is in place, missing parts count as damage. Without the
 /// identity, a leftover log would be taken for that of the new member.
-const PARTS: [&str; 12] = [
+const PARTS: [&str; 13] = [
     LOG_DIR,
     TENANTS,
     CHECKPOINT,
@@ -42,6 +42,7 @@ const PARTS: [&str; 12] = [
     "group-1.position",
     "group-1.stuck",
     "group-1.skipped",
+    "group-1.witness",
     IDENTITY_FILE,
 ];
 

@@ -211,7 +211,7 @@ async fn until_all_closed(sessions: &[Arc<Shared>]) {
 /// Transfers the leadership of a shard, if this member leads it and has a successor.
 async fn transfer_leadership(open: &OpenShard) {
     let group = open.group();
-    if !group.is_leader() || group.voters().len() < 2 {
+    if !group.is_leader() || group.voters_with_data().len() < 2 {
         return;
     }
 

@@ -143,7 +143,10 @@ impl BoundMember {
             return Err(error);
         }
 
-        environment.start_cluster_backups(&meta, self.default.tenant());
+        // A witness would have to fetch all data for a backup, and would keep the turn from a member that has it.
+        if !identity.is_witness() {
+            environment.start_cluster_backups(&meta, self.default.tenant());
+        }
         self.review_loaded_data(&meta, environment);
         if identity.has_run_before() {
             self.find_moved_members(meta.group(), &identity, &start, environment);
@@ -234,6 +237,11 @@ impl BoundMember {
         };
         let node = Task::on(&environment.consensus(), environment.open(config)).opened().await??;
         node.keep_reserve(self.reserve.clone());
+        if identity.is_witness() {
+            node.become_witness();
+        }
+        let capped = node.clone();
+        settings.follow_witness_log_bytes(move |bytes| capped.cap_kept_logs(bytes));
 
         let threads = node.apply_threads().clone();
         settings.follow(&[Id::ApplyThreads, Id::ApplyThreadsAlwaysActive], move |settings| {

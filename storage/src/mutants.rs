@@ -153,6 +153,12 @@ pub enum Mutant {
     QuerySkipsWait,
     /// A search query does not wait for the transactions that have locks in a shard.
     QueryIgnoresLocks,
+    /// A witness purges the entries that any one copy has.
+    WitnessPurgesEarly,
+    /// A new witness skips entries and gets its vote, although a copy lacks those entries.
+    WitnessVotesEarly,
+    /// A witness serves reads from its empty state.
+    WitnessServes,
 }
 
 thread_local!(static HERE: Cell<Option<Mutant>> = const { Cell::new(None) });

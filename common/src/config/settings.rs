@@ -271,7 +271,15 @@ impl Settings {
     /// Registers a hook that runs after CONFIG SET has changed this setting. If it fails, the client gets its error,
     /// and all changes of the command are reverted.
     pub fn on_change(&self, id: Id, hook: impl Fn(&Settings) -> Result<(), String> + Send + Sync + 'static) {
-        self.inner.hooks.write().push((id as usize, Arc::new(hook)));
+        self.on_change_at(id as usize, hook);
+    }
+
+    pub(super) fn on_change_at(
+        &self,
+        index: usize,
+        hook: impl Fn(&Settings) -> Result<(), String> + Send + Sync + 'static,
+    ) {
+        self.inner.hooks.write().push((index, Arc::new(hook)));
     }
 
     pub(super) fn hooks_of(&self, index: usize) -> Vec<Hook> {

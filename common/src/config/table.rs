@@ -23,6 +23,18 @@ const SEARCH_DEFAULT_DIALECT: Spec = Spec {
     help: "Dialect of the search queries that have no DIALECT",
 };
 
+/// It has no [`Id`] either.
+pub(super) const WITNESS_LOG_BYTES: Spec = Spec {
+    name: "witness-log-bytes",
+    alias: "",
+    kind: Kind::Memory(1 << 20, ANY),
+    default: "1gb",
+    flags: NONE,
+    topic: "Witnesses",
+    help: "Log that a witness keeps for each shard while a copy lacks it; at this size, the shard rejects writes that \
+           add data",
+};
+
 macro_rules! settings {
     ($( [$topic:literal]
         $( $id:ident $name:literal $(or $alias:literal)?, $kind:expr, $default:literal, $flags:expr, $help:literal; )*
@@ -34,7 +46,7 @@ macro_rules! settings {
         pub(super) static LIVE: &[Spec] = &[ $($( Spec {
             name: $name, alias: concat!($($alias)?), kind: $kind, default: $default, flags: $flags, topic: $topic,
             help: $help,
-        }, )*)* SEARCH_DEFAULT_DIALECT ];
+        }, )*)* SEARCH_DEFAULT_DIALECT, WITNESS_LOG_BYTES ];
     };
 }
 

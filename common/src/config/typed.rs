@@ -9,7 +9,7 @@ use super::check::{is_loopback, is_wildcard};
 use super::cores::{apply_threads_for, io_threads_for, usable_cores};
 use super::settings::Settings;
 use super::shapes::{self, BufferLimit};
-use super::table::{Id, REPORTED_VERSIONS};
+use super::table::{Id, REPORTED_VERSIONS, WITNESS_LOG_BYTES};
 
 /// `follower-mode`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -554,6 +554,18 @@ impl Settings {
     /// `keep-log-bytes`.
     pub fn keep_log_bytes(&self) -> u64 {
         self.natural(Id::KeepLogBytes)
+    }
+
+    /// Runs `update` with `witness-log-bytes` now, and whenever that changes.
+    #[doc(hidden)]
+    pub fn follow_witness_log_bytes(&self, update: impl Fn(u64) + Send + Sync + 'static) {
+        let index = self.index(WITNESS_LOG_BYTES.name).expect("the table has this setting");
+        let hook = move |settings: &Settings| {
+            update(settings.value_at(index).number.unsigned_abs());
+            Ok(())
+        };
+        let _ = hook(self);
+        self.on_change_at(index, hook);
     }
 
     /// `segment-bytes`.

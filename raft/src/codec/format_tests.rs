@@ -20,7 +20,9 @@ use crate::codec::snapshot;
 use crate::codec::system::{SystemCommand, SystemState};
 use crate::codec::wire::{Reader, put_log_id, put_maybe_log_id, put_vote};
 use crate::transport::frame::{self, Kind};
-use crate::types::{Data, Entry, LeaderId, LogId, Member, Membership, Payload, SnapshotMeta, StoredMembership, Vote};
+use crate::types::{
+    Data, Entry, LeaderId, Listing, LogId, Member, Membership, Payload, SnapshotMeta, StoredMembership, Vote,
+};
 
 const RAFT_V1: &str = include_str!("../../../tests/formats/raft-v1.hex");
 const CATALOG_V1: &str = include_str!("../../../tests/formats/catalog-v1.hex");
@@ -40,7 +42,11 @@ fn membership() -> Membership {
         wants_vote: n == 1,
         incarnation: Uuid::from_u128(0x1111 * u128::from(n)),
     };
-    Membership::new(vec![BTreeSet::from([1])], BTreeMap::from([1, 2].map(|id| (id, member(id as _).into())))).unwrap()
+    Membership::new(
+        vec![BTreeSet::from([1])],
+        BTreeMap::from([1, 2].map(|id| (id, Listing::with_data(member(id as _))))),
+    )
+    .unwrap()
 }
 
 fn stored() -> StoredMembership {

@@ -12,3 +12,4 @@ pub(crate) mod rpc;
 pub(crate) mod snapshot;
 pub(crate) mod system;
 pub(crate) mod wire;
+pub(crate) mod witness;

@@ -56,9 +56,22 @@ pub(crate) enum Condition {
     },
     /// It is getting the state of another replica.
     Receiving,
+    /// It never has a state. Its log continues any state from the index `purged` on.
+    Witness {
+        purged: u64,
+        last_log: u64,
+    },
 }
 
 impl Condition {
+    /// For a replica without a state: the index from which its log continues the state of another one.
+    pub(crate) fn continues_from(self) -> Option<u64> {
+        match self {
+            Self::Damaged { purged } | Self::Witness { purged, .. } => Some(purged),
+            Self::Intact { .. } | Self::Receiving => None,
+        }
+    }
+
     pub(crate) fn put(self, out: &mut BytesMut) {
         match self {
             Self::Intact { applied, last_log } => {
@@ -71,6 +84,11 @@ impl Condition {
                 out.put_u64(purged);
             }
             Self::Receiving => out.put_u8(3),
+            Self::Witness { purged, last_log } => {
+                out.put_u8(4);
+                out.put_u64(purged);
+                out.put_u64(last_log);
+            }
         }
     }
 
@@ -80,6 +98,7 @@ impl Condition {
             1 => Ok(Self::Intact { applied: reader.u64()?, last_log: reader.u64()? }),
             2 => Ok(Self::Damaged { purged: reader.u64()? }),
             3 => Ok(Self::Receiving),
+            4 => Ok(Self::Witness { purged: reader.u64()?, last_log: reader.u64()? }),
             _ => Err(Malformed::Bytes("condition of a replica")),
         }
     }

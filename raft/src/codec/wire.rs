@@ -10,7 +10,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use openraft::vote::RaftVote;
 use uuid::Uuid;
 
-use crate::types::{LeaderId, LogId, Member, Membership, StoredMembership, Vote};
+use crate::types::{LeaderId, Listing, LogId, Member, Membership, StoredMembership, Vote};
 
 /// Why bytes can't be decoded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -29,6 +29,10 @@ pub(crate) enum Malformed {
 const MAX_MEMBERS: usize = 1024;
 /// No group runs long enough to reach this term or index.
 const MAX_NUMBER: u64 = 1 << 60;
+
+/// The flags of a member. Versions before 0.7.0 reject the second, so none of them takes a witness for a copy.
+const WANTS_VOTE: u8 = 1;
+const WITNESS: u8 = 2;
 
 /// Decodes basic types from a buffer.
 pub(crate) struct Reader(pub(crate) Bytes);
@@ -125,13 +129,21 @@ impl Reader {
     }
 
     pub(crate) fn member(&mut self) -> Result<Member> {
-        Ok(Member {
-            peer: self.string()?,
-            client: self.string()?,
-            admin: self.string()?,
-            wants_vote: self.bool()?,
-            incarnation: self.uuid()?,
-        })
+        self.listing().map(|listed| listed.member)
+    }
+
+    fn listing(&mut self) -> Result<Listing> {
+        let peer = self.string()?;
+        let client = self.string()?;
+        let admin = self.string()?;
+
+        let flags = self.u8()?;
+        if flags & !(WANTS_VOTE | WITNESS) != 0 {
+            return Err(Malformed::Bytes("flag"));
+        }
+
+        let member = Member { peer, client, admin, wants_vote: flags & WANTS_VOTE != 0, incarnation: self.uuid()? };
+        Ok(Listing { member, is_witness: flags & WITNESS != 0 })
     }
 
     pub(crate) fn membership(&mut self) -> Result<Membership> {
@@ -147,7 +159,7 @@ impl Reader {
         let mut nodes = BTreeMap::new();
         for _ in 0..n {
             let id = self.u64()?;
-            nodes.insert(id, Arc::new(self.member()?));
+            nodes.insert(id, Arc::new(self.listing()?));
         }
         Membership::new(configs, nodes).map_err(|_| Malformed::Bytes("membership"))
     }
@@ -186,10 +198,14 @@ pub(crate) fn put_vote(out: &mut BytesMut, vote: &Vote) {
 }
 
 pub(crate) fn put_member(out: &mut BytesMut, member: &Member) {
+    put_member_with(out, member, 0);
+}
+
+fn put_member_with(out: &mut BytesMut, member: &Member, flags: u8) {
     put_bytes(out, member.peer.as_bytes());
     put_bytes(out, member.client.as_bytes());
     put_bytes(out, member.admin.as_bytes());
-    put_bool(out, member.wants_vote);
+    out.put_u8(if member.wants_vote { flags | WANTS_VOTE } else { flags });
     out.put_u128(member.incarnation.as_u128());
 }
 
@@ -204,9 +220,9 @@ pub(crate) fn put_membership(out: &mut BytesMut, membership: &Membership) {
     }
     let nodes: Vec<_> = membership.nodes().collect();
     out.put_u32(nodes.len() as u32);
-    for (id, member) in nodes {
+    for (id, listed) in nodes {
         out.put_u64(*id);
-        put_member(out, member);
+        put_member_with(out, listed, if listed.is_witness { WITNESS } else { 0 });
     }
 }
 
@@ -229,7 +245,7 @@ mod tests {
         };
         Membership::new(
             vec![BTreeSet::from([1, 2, 3]), BTreeSet::from([1, 2])],
-            BTreeMap::from([1, 2, 3, 9].map(|id| (id, Arc::new(member(id))))),
+            BTreeMap::from([1, 2, 3, 9].map(|id| (id, Arc::new(Listing { member: member(id), is_witness: id == 2 })))),
         )
         .unwrap()
     }

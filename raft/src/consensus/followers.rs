@@ -84,13 +84,15 @@ pub(crate) struct Followers {
     snapshots: Mutex<BTreeMap<MemberId, SnapshotProgress>>,
     needed_logs: Mutex<BTreeMap<MemberId, NeededLog>>,
     voters: Mutex<BTreeSet<MemberId>>,
+    witnesses: Mutex<BTreeSet<MemberId>>,
     /// When each member last sent a request of its clients.
     served: Mutex<BTreeMap<MemberId, Instant>>,
 }
 
 impl Followers {
-    pub(crate) fn set_voters(&self, voters: BTreeSet<MemberId>) {
+    pub(crate) fn set_voters(&self, voters: BTreeSet<MemberId>, witnesses: BTreeSet<MemberId>) {
         *self.voters.lock() = voters;
+        *self.witnesses.lock() = witnesses;
     }
 
     /// Forgets the logs of former members. One of them may return with an empty replica.
@@ -107,11 +109,14 @@ impl Followers {
     /// majority without it, and the member serves no clients. This only decides about latency, never about a commit.
     pub(crate) fn is_spare(&self, id: MemberId, vote: Vote, index: u64) -> bool {
         let voters = self.voters.lock();
+        // A witness that is ahead of a copy would win the next election, and then have to hand over.
+        let witnesses = self.witnesses.lock();
         let matched = self.matched.lock();
         let has_entry = |other: &&MemberId| {
             **other != id && matched.get(other).is_some_and(|matched| matched.vote == vote && matched.index >= index)
         };
-        voters.iter().filter(has_entry).count() >= voters.len() / 2 && !self.has_served_within(id, SERVES_FOR)
+        voters.difference(&witnesses).filter(has_entry).count() >= voters.len() / 2
+            && !self.has_served_within(id, SERVES_FOR)
     }
 
     pub(crate) fn has_served_within(&self, id: MemberId, time: Duration) -> bool {
@@ -265,11 +270,16 @@ mod tests {
     #[test]
     fn a_member_is_spare_only_if_other_voters_have_a_majority_and_it_serves_nobody() {
         let (followers, vote) = (Followers::default(), Vote::new(2, 1));
-        followers.set_voters([1, 2, 3, 4, 5].into());
+        followers.set_voters([1, 2, 3, 4, 5].into(), BTreeSet::new());
         [2, 3, 6].into_iter().for_each(|id| followers.matches(id, 0, vote, 10));
         followers.matches(4, 0, Vote::new(1, 1), 10);
         assert!(!followers.is_spare(2, vote, 10), "neither a learner nor an earlier term counts");
         assert!(followers.is_spare(5, vote, 10) && followers.is_spare(6, vote, 10) && !followers.is_spare(5, vote, 11));
+
+        followers.set_voters([1, 2, 3, 4, 5].into(), [3].into());
+        assert!(!followers.is_spare(5, vote, 10), "a witness does not count");
+
+        followers.set_voters([1, 2, 3, 4, 5].into(), BTreeSet::new());
         followers.served.lock().insert(5, Instant::now() + Duration::from_secs(3600));
         assert!(!followers.is_spare(5, vote, 10));
     }

@@ -1,4 +1,4 @@
-//! Records whether a replica's state is a witness of its own in a comparison.
+//! Records whether a replica's state has a vote of its own in a comparison.
 //!
 //! A state that a replica has computed from the log is *independent*: damage on another member cannot have reached it.
 //! A *copy* has any silent damage of its source, so the two would outvote a right state. A copy becomes independent

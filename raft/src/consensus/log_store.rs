@@ -251,6 +251,13 @@ pub(crate) async fn write_ahead(log: &GroupLog, data: &Bytes) {
     }
 }
 
+/// Waits until all earlier operations of the log are synced, whatever its policy.
+pub(crate) async fn sync(log: &GroupLog) -> io::Result<()> {
+    let (done, synced) = wait();
+    log.sync(done);
+    synced.await
+}
+
 /// Decodes the entry at an index.
 pub(crate) fn read_entry(index: u64, bytes: Bytes) -> io::Result<Entry> {
     let entry = decode_entry(bytes).map_err(damaged)?;

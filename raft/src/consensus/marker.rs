@@ -50,6 +50,11 @@ impl Marker {
         Self { disk, path: dir.join(format!("group-{group}.position")) }
     }
 
+    /// Records that the replica is a witness. The catalog forgets that as soon as it drops the replica.
+    pub(crate) fn witness(disk: Arc<dyn Disk>, dir: &Path, group: GroupId) -> Self {
+        Self { disk, path: dir.join(format!("group-{group}.witness")) }
+    }
+
     /// Holds the indexes of the entries on which the state machine panicked.
     pub(crate) fn panicked(disk: Arc<dyn Disk>, dir: &Path, group: GroupId) -> Self {
         Self { disk, path: dir.join(format!("group-{group}.panicked")) }

@@ -35,6 +35,7 @@ pub(crate) mod receive_snapshot;
 mod recovery;
 pub(crate) mod requests;
 pub(crate) mod send_snapshot;
+pub(crate) mod settled;
 mod staged;
 pub(crate) mod stand_back;
 pub(crate) mod state_machine;
@@ -73,6 +74,7 @@ use crate::consensus::proposer::Proposer;
 use crate::consensus::receive_snapshot::SnapshotReceiver;
 use crate::consensus::recovery::{Recovered, Recovery};
 use crate::consensus::requests::Requests;
+use crate::consensus::settled::SyncInquiry;
 use crate::consensus::stand_back::StandBack;
 use crate::consensus::state_machine::{RaftHandle, StateMachineAdapter};
 use crate::consensus::successor::Successor;
@@ -80,6 +82,7 @@ use crate::counters::Counters;
 use crate::cpu_shortage::{CpuShortage, EntryInterval};
 use crate::error::{ChangeError, NodeError, plain};
 use crate::events::Event;
+use crate::placement::ReplicaRole;
 use crate::runtime::{self, Instant};
 use crate::transport::Transport;
 use crate::types::{GroupId, Member, MemberId, Metrics};
@@ -106,11 +109,14 @@ pub(crate) struct Consensus {
     /// Says that this directory has held a log of the group.
     pub(crate) begun: Marker,
     pub(crate) requests: Arc<Requests>,
+    pub(crate) sync_inquiry: SyncInquiry,
 }
 
 /// What consensus needs from the group on this member.
 pub(crate) struct Host {
     pub(crate) is_dependent: bool,
+    /// The role that a new replica takes. One that exists keeps its own.
+    pub(crate) role: ReplicaRole,
     pub(crate) stand_back: Arc<StandBack>,
     pub(crate) events: broadcast::Sender<Event>,
     pub(crate) promises: Arc<Promises>,
@@ -122,7 +128,7 @@ pub(crate) struct Host {
 impl Consensus {
     /// Recovers a replica from its checkpoint and its log, and starts openraft.
     pub(crate) async fn open(
-        Host { is_dependent, stand_back, events, promises, cpu_shortage, disk, apply_threads }: Host,
+        Host { is_dependent, role, stand_back, events, promises, cpu_shortage, disk, apply_threads }: Host,
         machine: Arc<dyn StateMachine>,
         config: &NodeConfig,
         log: GroupLog,
@@ -141,8 +147,14 @@ impl Consensus {
         let log_store = LogStore::new(log.clone(), durable.clone()).skipping(skips.clone(), machine.clone());
         pause_for_skips(group, config, &store, &log_store, transport).await?;
         let purged = log.purged().map(|(index, _)| index);
-        let recovery =
-            Recovery { machine: machine.clone(), checkpoints, log: log_store.clone(), purged, config: config.clone() };
+        let recovery = Recovery {
+            machine: machine.clone(),
+            checkpoints,
+            log: log_store.clone(),
+            purged,
+            role,
+            config: config.clone(),
+        };
         let recovered = runtime::blocking(move || recovery.run()).await;
         let Recovered { machine: adapter, difference } =
             recovered.map_err(|e| NodeError::Storage(format!("group {group} can't be recovered: {e}")))??;
@@ -160,12 +172,15 @@ impl Consensus {
         let promise = Arc::new(Promise::new(promises));
         let own_flush = log_store.own_flush.clone();
         let interval = Arc::new(EntryInterval::new(cpu_shortage));
+        let sync_inquiry =
+            SyncInquiry { me, is_dependent, transport: transport.clone(), log: log.clone(), machine: adapter.clone() };
         let network = Network {
             group,
             is_dependent,
             transport: transport.clone(),
             log: log.clone(),
             machine: adapter.clone(),
+            sync_inquiry: sync_inquiry.clone(),
             followers: followers.clone(),
             own_flush: own_flush.clone(),
             last_contact: last_contact.clone(),
@@ -246,6 +261,7 @@ impl Consensus {
             counters,
             begun,
             requests: Arc::new(requests),
+            sync_inquiry,
         })
     }
 
@@ -281,14 +297,25 @@ impl Consensus {
         self.machine.integrity().is_damaged()
     }
 
+    /// Returns whether this replica never has a state. It then counts as [damaged](Consensus::is_damaged) too.
+    pub(crate) fn is_witness(&self) -> bool {
+        self.machine.integrity().is_witness()
+    }
+
     pub(crate) fn check_intact(&self) -> Result<(), ChangeError> {
+        const WITNESS: &str = "this member is a witness, which has no data; nothing was done. Use another member";
         const DAMAGED: &str =
             "this member is repairing its data; nothing was done. Use another member, or try again later";
-        if self.is_damaged() { Err(ChangeError::Refused(DAMAGED.into())) } else { Ok(()) }
+        let why = if self.is_witness() { WITNESS } else { DAMAGED };
+        if self.is_damaged() { Err(ChangeError::Refused(why.into())) } else { Ok(()) }
     }
 
     /// Takes a checkpoint at full speed and waits until it is durable. Returns the last index in it.
     pub(crate) async fn checkpoint(&self, timeout: Duration) -> Result<u64, ChangeError> {
+        // The position of a witness counts as a checkpoint below.
+        if self.is_witness() {
+            self.check_intact()?;
+        }
         let Some(target) = self.machine.applied_index() else {
             return Err(ChangeError::Refused("there is no data to save yet".into()));
         };

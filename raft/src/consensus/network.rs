@@ -34,6 +34,7 @@ use crate::consensus::lease::LastContact;
 use crate::consensus::own_flush::OwnFlush;
 use crate::consensus::paced_input::PacedInput;
 use crate::consensus::promise::{BOUND, Promise};
+use crate::consensus::settled::SyncInquiry;
 use crate::consensus::stand_back::StandBack;
 use crate::consensus::state_machine::{Snapshot, SnapshotData, StateMachineAdapter};
 use crate::counters::Counters;
@@ -43,7 +44,7 @@ use crate::placement::{ReplicaId, number_of};
 use crate::runtime::branch::rare;
 use crate::runtime::{Instant, sleep};
 use crate::transport::{Exchange, HeldPeer, Kind, Lane, RequestError, Transport};
-use crate::types::{GroupId, LogId, Member, MemberId, TypeConfig, Vote};
+use crate::types::{GroupId, Listing, LogId, MemberId, TypeConfig, Vote};
 
 type RpcError = RPCError<TypeConfig>;
 
@@ -76,6 +77,7 @@ pub(crate) struct Network {
     pub(crate) log: GroupLog,
     /// This member's own state.
     pub(crate) machine: StateMachineAdapter,
+    pub(crate) sync_inquiry: SyncInquiry,
     pub(crate) followers: Arc<Followers>,
     pub(crate) own_flush: Arc<OwnFlush>,
     pub(crate) last_contact: LastContact,
@@ -117,18 +119,19 @@ impl Network {
 impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = Client;
 
-    async fn new_client(&mut self, target: MemberId, node: &Arc<Member>) -> Client {
+    async fn new_client(&mut self, target: MemberId, node: &Arc<Listing>) -> Client {
         let number = if self.is_dependent { number_of(node) } else { 0 };
         let group = ReplicaId { number, ..ReplicaId::of_key(self.group) }.key();
         Client {
             network: Arc::new(Network { group, ..self.clone() }),
             target,
             peer: self.transport.hold(target, node),
+            is_witness: node.is_witness,
             lane: Lane::Log,
         }
     }
 
-    async fn new_heartbeat_client(&mut self, target: MemberId, node: &Arc<Member>) -> Client {
+    async fn new_heartbeat_client(&mut self, target: MemberId, node: &Arc<Listing>) -> Client {
         // Heartbeats overtake queued entries, because they only show that the leader is alive.
         Client { lane: Lane::Urgent, ..self.new_client(target, node).await }
     }
@@ -140,6 +143,8 @@ pub(crate) struct Client {
     pub(crate) target: MemberId,
     /// Held, because openraft knows a member earlier and longer than the directory does.
     pub(crate) peer: HeldPeer,
+    /// The target gets snapshots without data.
+    pub(crate) is_witness: bool,
     /// All requests of a stream take one lane, so that they can't overtake each other.
     lane: Lane,
 }

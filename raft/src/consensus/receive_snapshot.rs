@@ -26,6 +26,7 @@ use crate::codec::rpc::Append;
 use crate::codec::snapshot::{Begin, Resume, read_end, read_piece};
 use crate::codec::system::SystemState;
 use crate::codec::wire::put_vote;
+use crate::codec::witness::{SETTLED_POSITION, UNSETTLED_POSITION};
 use crate::consensus::staged::StagedSnapshot;
 use crate::consensus::state_machine::{RaftHandle, SnapshotData};
 use crate::consensus::wanted_room::WantedRoom;
@@ -218,7 +219,13 @@ impl SnapshotReceiver {
     /// Receives one snapshot and hands it to openraft.
     pub(crate) async fn receive(&self, begin: Begin, mut frames: mpsc::Receiver<Frame>, answers: Answers) {
         let _loan = super::checkpoint::borrow(self.log.reserve(), Borrower::Checkpoint).await;
+        let is_witness = self.machine.repairable().is_some_and(|machine| machine.integrity().is_witness());
+        let lacks_data = [SETTLED_POSITION, UNSETTLED_POSITION].contains(&&begin.header[..]);
         let done = match self.check_log_and_room() {
+            _ if is_witness != lacks_data => {
+                Err("the leader and this member disagree on whether it is a witness".to_owned().into())
+            }
+            Ok(()) if is_witness => self.move_witness(begin).await.map(Some),
             Ok(()) => self.run(begin, &mut frames, &answers).await,
             Err(rejected) => Err(rejected),
         };
@@ -333,8 +340,27 @@ impl SnapshotReceiver {
             return Ok(vote);
         }
         self.check_room_for(&partial, total)?;
-        let snapshot = partial.finish(begin.system).await?;
+        let snapshot = partial.finish(begin.system.clone()).await?;
         self.counters.snapshot_bytes_received.fetch_add(total, Relaxed);
+        self.hand_to_raft(begin, snapshot).await
+    }
+
+    /// Moves a witness to the position of a snapshot without data.
+    async fn move_witness(&self, begin: Begin) -> Result<Vote, Rejected> {
+        if let Some(vote) = self.already_held(&begin).await? {
+            return Ok(vote);
+        }
+        if begin.header != SETTLED_POSITION {
+            const UNSETTLED: &str = "a witness can skip only entries that the copies of the data have. Start the \
+                                     members that 'quorate status' shows as unreachable";
+            return Err(UNSETTLED.to_owned().into());
+        }
+
+        let snapshot = SnapshotData::without_state(begin.system.clone());
+        self.hand_to_raft(begin, snapshot).await
+    }
+
+    async fn hand_to_raft(&self, begin: Begin, snapshot: SnapshotData) -> Result<Vote, Rejected> {
         let last_membership = begin.membership;
         #[cfg(madsim)]
         let last_membership =

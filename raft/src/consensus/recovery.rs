@@ -8,6 +8,8 @@
 //! * The member must stop. [`NodeError::Damaged`] says that data is lost, so that `--rebuild` may set the directory
 //!   aside and join anew. [`NodeError::Storage`] says that the data may still be usable.
 //!
+//! A witness has no checkpoint, and starts from its position alone.
+//!
 //! A *position* is a log id, with the membership and the *system state* there ([`Applied`]). The system state is this
 //! crate's own replicated state, as opposed to the application's.
 //! A [`Marker`] is a small file with one fact that a start needs before it reads the log.
@@ -32,6 +34,7 @@ use crate::consensus::panics::Panics;
 use crate::consensus::state_machine::StateMachineAdapter;
 use crate::error::NodeError;
 use crate::integrity::{NO_INTACT_REPLICA, TOO_LARGE, too_large_to_continue};
+use crate::placement::ReplicaRole;
 
 /// The parts of a replica that starts.
 pub(super) struct Recovery {
@@ -40,6 +43,8 @@ pub(super) struct Recovery {
     pub(super) log: LogStore,
     /// The index of the last entry that was purged from the log. `None` if no entry was.
     pub(super) purged: Option<u64>,
+    /// The role that a new replica takes.
+    pub(super) role: ReplicaRole,
     pub(super) config: NodeConfig,
 }
 
@@ -71,6 +76,11 @@ impl Recovery {
 
         // This file has a copy of the checkpoint's position, for the case that the checkpoint is damaged.
         let position = Marker::position(disk.clone(), dir, group);
+        let witness = Marker::witness(disk.clone(), dir, group);
+        if self.role == ReplicaRole::Witness || witness.exists() {
+            return self.start_witness(&witness, &position);
+        }
+
         if let Some(machine) = self.machine.repairable() {
             machine.integrity().begin_replica();
             self.checkpoints = self.checkpoints.with_repairs(machine.integrity().clone(), position.clone());
@@ -109,6 +119,45 @@ impl Recovery {
         let panics = Panics::read(Marker::panicked(disk.clone(), dir, group), restart.clone());
         let machine = StateMachineAdapter::new(self.machine, self.checkpoints, applied, panics);
         Ok(Recovered { machine, difference })
+    }
+
+    /// Starts a witness at the position up to which it may have purged its log.
+    fn start_witness(mut self, marker: &Marker, position: &Marker) -> Result<Recovered, NodeError> {
+        let NodeConfig { disk, dir, restart, .. } = &self.config;
+        let group = self.checkpoints.group;
+        let Some(machine) = self.machine.repairable() else {
+            return Err(NodeError::Config("a witness needs a state machine that can run without a state".into()));
+        };
+
+        if !marker.exists() {
+            let cannot = |why: String| NodeError::Storage(format!("{}: cannot become a witness: {why}", dir.display()));
+            // The group may count on that data.
+            if matches!(self.checkpoints.store.manifest(group), Ok(Some(_))) {
+                return Err(cannot("the replica has data; nothing was changed".into()));
+            }
+            marker.write("this replica is a witness, and has no data").map_err(|error| cannot(error.to_string()))?;
+        }
+        machine.integrity().begin_witness();
+        self.checkpoints = self.checkpoints.with_repairs(machine.integrity().clone(), position.clone());
+
+        let Some(applied) = self.last_position(position) else {
+            let dir = dir.display();
+            return Err(NodeError::Damaged(format!("{dir}: the file group-{group}.position is damaged or lost")));
+        };
+        self.check_log(&applied, &Marker::begun(disk.clone(), dir, group))?;
+        self.begin_without_state(&applied);
+
+        let panics = Panics::read(Marker::panicked(disk.clone(), dir, group), restart.clone());
+        let machine = StateMachineAdapter::new(self.machine, self.checkpoints, applied, panics);
+        Ok(Recovered { machine, difference: None })
+    }
+
+    /// Lets a position stand for a checkpoint, because openraft expects a snapshot that covers the purged entries.
+    fn begin_without_state(&self, applied: &Applied) {
+        let Some(index) = applied.index() else { return };
+        let mut contents = self.checkpoints.contents.try_lock().expect("no checkpoint runs yet");
+        *contents = Contents { meta: Some(applied.meta()), ..Contents::default() };
+        self.checkpoints.durable.raise(index);
     }
 
     /// Loads a state that was given up for its digest, if the last process has not kept it in a file.
@@ -194,12 +243,7 @@ impl Recovery {
             )));
         }
 
-        // openraft expects a snapshot that covers the purged entries.
-        if let Some(index) = applied.index() {
-            let mut contents = checkpoints.contents.try_lock().expect("no checkpoint runs yet");
-            *contents = Contents { meta: Some(applied.meta()), ..Contents::default() };
-            checkpoints.durable.raise(index);
-        }
+        self.begin_without_state(&applied);
 
         // The group sees this report once it runs, and begins the repair.
         checkpoints.integrity.report(&reason);

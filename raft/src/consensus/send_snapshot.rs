@@ -11,11 +11,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use openraft::raft::SnapshotResponse;
+#[cfg(madsim)]
+use quorate_storage::mutants::{self, Mutant};
 
 use crate::api::{READ_AHEAD_CHUNKS, View};
+use crate::backoff::Backoff;
 use crate::codec::snapshot::{Resume, put_begin, put_end, put_piece};
 use crate::codec::system::SystemState;
 use crate::codec::wire::Reader;
+use crate::codec::witness::{SETTLED_POSITION, UNSETTLED_POSITION};
 use crate::config::CHECKPOINT_STEP_BYTES;
 use crate::consensus::followers::SnapshotProgress;
 use crate::consensus::network::Client;
@@ -37,6 +41,12 @@ const RESUME_PAUSE: Duration = Duration::from_millis(200);
 const RESUME_TIMEOUT: Duration = Duration::from_secs(30);
 /// A piece without an answer for this long is lost.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the snapshot for a witness waits for copies that respond, but lack entries.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The pauses between two questions to those copies. They usually lack only the last commit.
+const SETTLE_PAUSES: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(200));
+/// The pause after a witness has rejected a snapshot that is not settled. openraft would try five times a second.
+const UNSETTLED_PAUSE: Duration = Duration::from_secs(1);
 /// Why a snapshot ends if its state is no longer intact.
 const DAMAGED: &str = "this member's data was found to be damaged";
 
@@ -142,6 +152,12 @@ impl Client {
         snapshot: Snapshot,
         sent: &AtomicU64,
     ) -> Result<SnapshotResponse<TypeConfig>, RequestError> {
+        if self.is_witness {
+            let Snapshot { meta, snapshot } = snapshot;
+            drop(snapshot.view);
+            return self.send_position(vote, &meta, &snapshot.system).await;
+        }
+
         let trust = self.network.machine.integrity().trust();
         let Some(mut outgoing) = Outgoing::new(snapshot, &self.network.machine, trust).await else {
             return Err(RequestError::Rejected(0, "there is no data to send yet".into()));
@@ -163,6 +179,55 @@ impl Client {
             let group = self.network.group;
             tracing::info!(group, to = self.target, bytes = now, %error, "a snapshot was interrupted");
             tokio::time::sleep(RESUME_PAUSE).await;
+        }
+    }
+
+    /// Sends a snapshot without data to a witness, as a single message.
+    ///
+    /// The leader finds out whether the position is settled, because a new witness knows no other member. It sends an
+    /// unsettled one too: a new leader does not know yet whether the witness lacks anything.
+    async fn send_position(
+        &self,
+        vote: &Vote,
+        meta: &SnapshotMeta,
+        system: &SystemState,
+    ) -> Result<SnapshotResponse<TypeConfig>, RequestError> {
+        let is_settled = self.await_settled(meta).await;
+        let header = if is_settled { SETTLED_POSITION } else { UNSETTLED_POSITION };
+
+        let mut exchange = self.peer.open(self.network.group, PIECE_TIMEOUT).await?;
+        exchange.at_end(Some(Kind::SnapshotCancel));
+        exchange
+            .send(Lane::Bulk, Kind::SnapshotBegin, |out| {
+                put_begin(out, vote, meta.last_log_id.as_ref(), &meta.last_membership, system, header);
+            })
+            .await?;
+
+        let answer = answered(&mut exchange).await;
+        if answer.is_err() && !is_settled {
+            tokio::time::sleep(UNSETTLED_PAUSE).await;
+        }
+        let vote = Reader(answer?).vote().map_err(|e| RequestError::Unknown(e.to_string()))?;
+        Ok(SnapshotResponse::new(vote))
+    }
+
+    /// Returns whether all entries of a snapshot are settled (`settled.rs`), now or soon.
+    async fn await_settled(&self, meta: &SnapshotMeta) -> bool {
+        let membership = meta.last_membership.membership();
+        #[cfg(madsim)]
+        if mutants::on(Mutant::WitnessVotesEarly) && membership.voter_ids().all(|id| id != self.target) {
+            return true;
+        }
+
+        let last = meta.last_log_id.map_or(0, |last| last.index());
+        let deadline = Instant::now() + SETTLE_TIMEOUT;
+        let mut pauses = SETTLE_PAUSES;
+        loop {
+            match self.network.sync_inquiry.settled(&[membership]).await.index {
+                Some(settled) if settled >= last => return true,
+                Some(_) if Instant::now() < deadline => pauses.pause().await,
+                _ => return false,
+            }
         }
     }
 

@@ -82,6 +82,11 @@ impl SnapshotData {
         Self { view: Some(view), staged: None, system, received_bytes: Some(bytes) }
     }
 
+    /// A snapshot from the leader for a witness, which has no state.
+    pub(super) fn without_state(system: SystemState) -> Self {
+        Self { system, ..Self::default() }
+    }
+
     /// A snapshot from the leader, whose state still has to be built from a file.
     pub(super) fn staged(staged: StagedSnapshot, system: SystemState, bytes: u64) -> Self {
         Self { view: None, staged: Some(staged), system, received_bytes: Some(bytes) }
@@ -115,7 +120,7 @@ struct Shared {
     entry_in_progress: Mutex<()>,
     /// See [`StateMachineAdapter::has_deferred`].
     has_deferred: AtomicBool,
-    /// The state machine has dropped a damaged state, and has no replacement yet.
+    /// The state machine has dropped a damaged state, and has no replacement yet, or belongs to a witness.
     is_stateless: AtomicBool,
     /// Counts changes of the system state and of the membership.
     version: AtomicU64,
@@ -188,6 +193,7 @@ impl StateMachineAdapter {
         applied: Applied,
         panics: Panics,
     ) -> Self {
+        let is_witness = checkpoints.integrity.is_witness();
         let shared = Shared {
             machine,
             checkpoints: Arc::new(checkpoints),
@@ -198,7 +204,7 @@ impl StateMachineAdapter {
             is_deleted: AtomicBool::new(false),
             entry_in_progress: Mutex::new(()),
             has_deferred: AtomicBool::new(false),
-            is_stateless: AtomicBool::new(false),
+            is_stateless: AtomicBool::new(is_witness),
             version: AtomicU64::new(1),
             begun: AtomicU64::new(0),
             advanced: Signal::default(),
@@ -435,6 +441,9 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> io::Result<()> {
+        if self.integrity().is_witness() {
+            return self.install_position(meta, snapshot).await;
+        }
         self.install(meta, snapshot).await
     }
 

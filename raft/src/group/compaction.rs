@@ -1,6 +1,7 @@
 //! Removes an entry from the logs of all replicas, so that none applies it again: not after a restart, and not as a new
 //! member.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 
 use futures_util::future::join_all;
@@ -8,6 +9,7 @@ use futures_util::future::join_all;
 use super::Group;
 use super::messages::{GroupRequest, outcome};
 use super::replica::Replica;
+use crate::consensus::log_store::sync;
 use crate::error::ChangeError;
 use crate::placement::number_of;
 use crate::services::GROUPS;
@@ -57,18 +59,20 @@ impl Group {
 
 impl Replica {
     /// Returns whether the log no longer has an entry. Otherwise begins a checkpoint, or the purge after it.
-    pub(super) async fn compact(&self, index: u64, may_purge: bool) -> bool {
+    pub(super) async fn compact(self: &Arc<Self>, index: u64, may_purge: bool) -> bool {
         let consensus = &self.consensus;
         if consensus.log.purged().is_some_and(|(upto, _)| upto >= index) {
-            let (done, synced) = tokio::sync::oneshot::channel();
-            consensus.log.sync(Box::new(move |result| _ = done.send(result)));
-            return matches!(synced.await, Ok(Ok(())));
+            return sync(&consensus.log).await.is_ok();
+        }
+        // A witness takes no parcel, but as a leader it could send the entry to a new copy.
+        if consensus.is_witness() && consensus.machine.applied_index() >= Some(index) {
+            self.begin_witness_purge();
         }
         if consensus.is_damaged() {
             return false;
         }
         if consensus.machine.checkpoints().durable.index() >= Some(index) {
-            if may_purge {
+            if may_purge && self.have_witnesses_synced(index).await {
                 let _ = consensus.raft.trigger().purge_log(index).await;
             }
         } else if consensus.machine.applied_index() >= Some(index) {

@@ -8,14 +8,14 @@
 //! | `schedule.rs`, `record.rs` | decide when the leader compares |
 //! | `removal.rs` | makes a removal wait for a comparison, if only copies might remain |
 //! | `tally.rs` | decides which state is right, if the digests show that |
-//! | `witness.rs` | answers the leader; an outvoted replica repairs itself, and a disputed one keeps its state in a file |
+//! | `testimony.rs` | answers the leader; an outvoted replica repairs itself, and a disputed one keeps its state in a file |
 
 mod answer;
 pub(super) mod record;
 mod removal;
 mod schedule;
 mod tally;
-mod witness;
+mod testimony;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -137,7 +137,9 @@ impl Replica {
 
         let membership = self.consensus.metrics().membership_config;
         let ask = async |id: MemberId| (id, self.await_testimony(id, index).await);
-        let ids: Vec<MemberId> = membership.nodes().map(|(id, _)| *id).collect();
+        // A witness has no digest, but counts among the voters. So two copies that differ are in a dispute.
+        let ids: Vec<MemberId> =
+            membership.nodes().filter(|(_, listed)| !listed.is_witness).map(|(id, _)| *id).collect();
         let answers = join_all(ids.into_iter().map(ask)).await;
 
         // No removal has to wait for these replicas any more, apart from their files.

@@ -25,7 +25,7 @@ use crate::placement::{PlacedReplicas, Placement, ReplicaRole, Roles, listing, n
 use crate::runtime::Instant;
 use crate::services::GROUPS;
 use crate::signal::Signal;
-use crate::types::{GroupId, Member, MemberId, Metrics};
+use crate::types::{GroupId, Listing, MemberId, Metrics};
 
 /// How long the dependent groups may take to remove a member.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(12);
@@ -38,7 +38,7 @@ const ASK_EVERY: Duration = Duration::from_millis(10);
 /// The next step towards the placement.
 #[derive(Debug)]
 pub(super) enum Adjustment {
-    Add(MemberId, u32),
+    Add(MemberId, Arc<Listing>),
     /// Any of these changes, if the replicas' data allows it. One that has to wait must not hold up the others.
     AnyOf(Vec<RoleChange>),
 }
@@ -195,7 +195,7 @@ impl Replica {
         let own = metrics.membership_config.membership();
         let placement = self.placement.lock().clone();
         // This member may lag in the main group.
-        let is_unknown = |(id, listed): (&MemberId, &Arc<Member>)| {
+        let is_unknown = |(id, listed): (&MemberId, &Arc<Listing>)| {
             *id >= main.system.next_member || u64::from(number_of(listed)) > placement.version
         };
         if placement.replicas.is_empty() || own.nodes().any(is_unknown) {
@@ -223,7 +223,8 @@ impl Replica {
         let should_vote = |id: &MemberId| is_wanted(id) && !placement.is_read_replica(*id);
         let is_ready = |id: &MemberId| should_vote(id) && self.siblings.is_alive(*id) && has_caught_up(id);
         if let Some((id, number)) = placement.replicas.iter().find(|(id, _)| is_missing(id)) {
-            return Some(Adjustment::Add(*id, *number));
+            let is_witness = placement.role_of(*id) == Some(ReplicaRole::Witness);
+            return Some(Adjustment::Add(*id, Arc::new(Listing { member: listing(*number), is_witness })));
         }
 
         let promotions = own.non_write_voter_ids().filter(is_ready).map(RoleChange::Promote);
@@ -252,7 +253,8 @@ impl Replica {
             tokio::time::sleep(ASK_EVERY).await;
         }
         if is_needed() {
-            let members: BTreeMap<MemberId, Arc<Member>> = founders.iter().map(|id| (*id, listing(0).into())).collect();
+            let members: BTreeMap<MemberId, Arc<Listing>> =
+                founders.iter().map(|id| (*id, Listing::with_data(listing(0)))).collect();
             // openraft refuses this if the member has an entry or a vote by now.
             let _ = self.consensus.raft.initialize(members).await;
         }

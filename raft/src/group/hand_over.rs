@@ -21,7 +21,7 @@ use super::replica::{CAUGHT_UP, Replica};
 use crate::error::ChangeError;
 use crate::runtime::Instant;
 use crate::services::GROUPS;
-use crate::types::{MemberId, Metrics};
+use crate::types::{MemberId, Metrics, witnesses_in};
 
 /// How long a successor may take to catch up while writes continue.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -62,6 +62,8 @@ pub(crate) enum Target {
     Only(MemberId),
     /// The best voter. If a member is given, it is asked first.
     Any(Option<MemberId>),
+    /// A voter without a state, which only passes its log on to one that has the data.
+    Courier(MemberId),
 }
 
 /// What a probe has shown about a possible successor.
@@ -171,10 +173,13 @@ impl Replica {
         self.step_down(term, Some(successor)).await;
     }
 
-    /// Returns the other voters that have answered lately, the best successor first: those that have caught up, do not
-    /// stand back (`consensus/stand_back.rs`) and will keep their replica. Among equals, the longer log comes first.
+    /// Returns the other voters with data that have answered lately, the best successor first: those that have caught
+    /// up, do not stand back (`consensus/stand_back.rs`) and will keep their replica. Among equals, the longer log
+    /// comes first.
     fn successors(&self, metrics: &Metrics) -> Vec<MemberId> {
-        let mut candidates: Vec<_> = self.answering(metrics).into_iter().filter(|id| *id != self.me.member).collect();
+        let witnesses = witnesses_in(metrics.membership_config.membership());
+        let may_lead = |id: &MemberId| *id != self.me.member && !witnesses.contains(id);
+        let mut candidates: Vec<_> = self.answering(metrics).into_iter().filter(may_lead).collect();
         candidates.sort_by_key(|id| {
             // The placement of a dependent group may be about to move a replica away.
             let keeps_replica = !self.is_dependent() || self.placement.lock().replicas.contains_key(id);
@@ -190,6 +195,7 @@ impl Replica {
         let preferred = match to {
             Target::Only(id) => return self.await_successor(id, metrics).await.map(|()| id),
             Target::Any(preferred) => preferred,
+            Target::Courier(id) => return Ok(id),
         };
 
         // The stable sort moves the preferred member to the front, and keeps the order of the others.
@@ -215,6 +221,10 @@ impl Replica {
                 Some(_) => ChangeError::Refused(format!("member {id} does not vote, so it can't lead")),
                 None => ChangeError::NoSuchMember(id),
             });
+        }
+
+        if metrics.membership_config.get_node(&id).is_some_and(|listed| listed.is_witness) {
+            return Err(stays(format_args!("member {id} is a witness, which has no data")));
         }
 
         // The loop needs no pause: each probe takes a round trip, and a member that is not ready delays its answer.

@@ -7,6 +7,12 @@
 //! * A replica that moves leaves only once its successor has the data.
 //! * A learner becomes a voter only once it has the data.
 //!
+//! A group with a witness has further rules, which keep the invariant of `consensus/settled.rs` for the new voters:
+//!
+//! * A copy counts only once it has synced all that the witness may have purged.
+//! * A witness becomes a voter only beside two copies, and only if enough copies count.
+//! * A copy that may have the data never leaves a witness with a single copy.
+//!
 //! A replica that is damaged or dead may always leave, so no rule outlasts the repairs.
 //!
 //! A replica may lose its state between its answer and the commit of the change. That is no worse than a loss just
@@ -30,11 +36,12 @@ use super::state::GroupState;
 use crate::backoff::Backoff;
 use crate::codec::repair::{Condition, RepairRequest};
 use crate::consensus::followers::Trouble;
+use crate::consensus::settled::needed_copies;
 use crate::error::{CallError, ChangeError};
 use crate::placement::number_of;
 use crate::runtime::Instant;
 use crate::services::GROUPS;
-use crate::types::{GroupId, MemberId, Metrics};
+use crate::types::{GroupId, MemberId, Metrics, witnesses_in};
 
 /// How long a replica may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -57,7 +64,9 @@ enum Holding {
     /// Its state is intact, and includes the latest membership change. So a new replica has loaded all that it has
     /// joined for.
     Data,
-    /// Its state is intact, but older.
+    /// It is a witness, and its log includes the latest membership change.
+    Log,
+    /// Its state is intact, or it is a witness, but it lacks entries.
     Behind,
     /// It is damaged or unloaded.
     Damaged,
@@ -73,7 +82,8 @@ impl Holding {
     fn of(condition: Condition, since: u64) -> Self {
         match condition {
             Condition::Intact { applied, .. } if applied >= since => Self::Data,
-            Condition::Intact { .. } => Self::Behind,
+            Condition::Witness { last_log, .. } if last_log >= since => Self::Log,
+            Condition::Intact { .. } | Condition::Witness { .. } => Self::Behind,
             Condition::Damaged { .. } => Self::Damaged,
             Condition::Receiving => Self::Receiving,
         }
@@ -97,6 +107,7 @@ impl Holding {
     fn as_str(self) -> &'static str {
         match self {
             Self::Data => "has the data",
+            Self::Log => "is a witness",
             Self::Behind => "is catching up",
             Self::Damaged => "is damaged or unloaded",
             Self::Receiving => "is still receiving the data",
@@ -116,6 +127,8 @@ fn condition_in(answer: &Bytes) -> Option<Condition> {
 struct Census {
     group: GroupId,
     voters: BTreeSet<MemberId>,
+    /// They may be voters or learners.
+    witnesses: BTreeSet<MemberId>,
     /// For each replica that moves to another member, the voters that take its place.
     successors: BTreeMap<MemberId, Vec<MemberId>>,
     holdings: BTreeMap<MemberId, Holding>,
@@ -123,7 +136,7 @@ struct Census {
 
 impl Census {
     fn new(group: GroupId, voters: BTreeSet<MemberId>) -> Self {
-        Self { group, voters, successors: BTreeMap::new(), holdings: BTreeMap::new() }
+        Self { group, voters, witnesses: BTreeSet::new(), successors: BTreeMap::new(), holdings: BTreeMap::new() }
     }
 
     fn holding(&self, id: MemberId) -> Holding {
@@ -147,6 +160,14 @@ impl Census {
     /// Applies the rules of this module. An answer that is still missing never turns a permission into a refusal.
     fn allows(&self, change: RoleChange) -> Result<(), String> {
         match change {
+            RoleChange::Promote(id) if self.witnesses.contains(&id) => {
+                self.allows_witness(id).map_err(|why| format!("the witness {id} cannot vote yet: {why}"))
+            }
+            RoleChange::Remove(id) if self.leaves_single_copy(id) => Err(format!(
+                "group {} needs the data on member {id}: without it, a witness would remain with a single copy. First \
+                 add another copy (drain the member), or remove the witness",
+                self.group
+            )),
             RoleChange::Promote(id) if self.has_data(id) => Ok(()),
             RoleChange::Promote(id) => Err(format!("{}, and can vote only once it has the data", self.describe(id))),
             RoleChange::Remove(id) => self.allows_removal(id).map_err(|why| {
@@ -159,8 +180,35 @@ impl Census {
         }
     }
 
+    fn allows_witness(&self, id: MemberId) -> Result<(), String> {
+        #[cfg(madsim)]
+        if mutants::on(Mutant::WitnessVotesEarly) {
+            return Ok(());
+        }
+        if self.holding(id) != Holding::Log {
+            return Err(self.describe(id));
+        }
+        if self.voters.difference(&self.witnesses).count() < 2 {
+            return Err("fewer than two copies of the data vote".into());
+        }
+        self.check_majority(&self.voters.iter().copied().chain([id]).collect())
+    }
+
+    /// Whether a replica certainly has no data.
+    fn is_lost(&self, id: MemberId) -> bool {
+        matches!(self.holding(id), Holding::Damaged | Holding::Receiving | Holding::Gone)
+    }
+
+    fn leaves_single_copy(&self, id: MemberId) -> bool {
+        let copies = &self.voters - &self.witnesses;
+        let has_voting_witness = copies.len() < self.voters.len();
+        has_voting_witness && copies.len() == 2 && copies.contains(&id) && !self.is_lost(id)
+    }
+
     fn allows_removal(&self, id: MemberId) -> Result<(), String> {
-        if matches!(self.holding(id), Holding::Damaged | Holding::Receiving | Holding::Gone) {
+        // No commit has counted on such a witness.
+        let is_new_witness = self.witnesses.contains(&id) && !self.voters.contains(&id);
+        if self.is_lost(id) || is_new_witness {
             return Ok(());
         }
 
@@ -168,7 +216,8 @@ impl Census {
         self.check_majority(&remaining).map_err(|why| format!("without it, {why}"))?;
 
         // A successor that has died is a dead voter like any other, which the placer replaces.
-        let is_awaited = |next: &&MemberId| !self.has_data(**next) && self.holding(**next) != Holding::Gone;
+        let is_awaited =
+            |next: &&MemberId| !self.has_data(**next) && !matches!(self.holding(**next), Holding::Log | Holding::Gone);
         match self.successors.get(&id).into_iter().flatten().find(is_awaited) {
             Some(next) => Err(format!("its successor on {}", self.describe(*next))),
             None => Ok(()),
@@ -179,7 +228,7 @@ impl Census {
         let lacking: Vec<String> =
             voters.iter().filter(|id| !self.has_data(**id)).map(|id| self.describe(*id)).collect();
         let holders = voters.len() - lacking.len();
-        if holders > voters.len() / 2 {
+        if holders >= needed_copies(voters.len(), voters.difference(&self.witnesses).count()) {
             return Ok(());
         }
         Err(format!(
@@ -218,7 +267,7 @@ impl Handle {
         join_all(members.iter().map(ask).collect::<Vec<_>>()).await.into_iter().collect()
     }
 
-    /// Rejects the removal of a member at once if damaged replicas keep this dependent group from sparing it.
+    /// Rejects the removal of a member at once if this dependent group has too few intact copies to spare it.
     ///
     /// Otherwise the other groups would drop their replicas for a removal that fails. The placement only approximates
     /// the voters, so the group's leader still decides, and may wait for replicas that are on their way.
@@ -229,10 +278,13 @@ impl Handle {
         }
 
         let holdings = self.holdings(&placed).await;
-        if !holdings.values().any(|holding| *holding == Holding::Damaged) {
+        let has_damage = holdings.values().any(|holding| *holding == Holding::Damaged);
+        let witnesses = self.placement.lock().witnesses();
+        let census = Census { holdings, witnesses, ..Census::new(self.id, placed) };
+        if !has_damage && !census.leaves_single_copy(id) {
             return Ok(());
         }
-        Census { holdings, ..Census::new(self.id, placed) }.allows(RoleChange::Remove(id)).map_err(ChangeError::Refused)
+        census.allows(RoleChange::Remove(id)).map_err(ChangeError::Refused)
     }
 }
 
@@ -245,6 +297,8 @@ pub enum ReplicaReport {
     Applied(u64),
     /// It is damaged or unloaded, or still receives its data.
     NoData,
+    /// It is a witness, and its log includes this entry.
+    Witness(u64),
     /// Its member has responded, but has not opened the replica, or runs a version without repairs.
     Unknown,
     /// Its member has not responded.
@@ -260,6 +314,7 @@ impl Group {
         match condition_in(&answer) {
             Some(Condition::Intact { applied, .. }) => ReplicaReport::Applied(applied),
             Some(Condition::Damaged { .. } | Condition::Receiving) => ReplicaReport::NoData,
+            Some(Condition::Witness { last_log, .. }) => ReplicaReport::Witness(last_log),
             None => ReplicaReport::Unknown,
         }
     }
@@ -292,8 +347,10 @@ impl Replica {
         let before = self.leading()?;
         let deadline = Instant::now() + PATIENCE;
         let mut pauses = PAUSES;
+        // A witness lacks only committed entries, and learns of a commit only after the leader has applied it.
+        let committed = self.consensus.machine.applied_index();
         loop {
-            let census = self.census(&before, |census| rule(census).is_ok()).await;
+            let census = self.census(&before, committed, |census| rule(census).is_ok()).await;
 
             // The answers belong to one membership, and another leader may have changed it meanwhile.
             let now = self.leading()?;
@@ -311,10 +368,13 @@ impl Replica {
         }
     }
 
-    /// Collects answers until they suffice, so that a silent member delays only the changes that depend on it.
-    async fn census(&self, metrics: &Metrics, suffices: impl Fn(&Census) -> bool) -> Census {
+    /// Collects answers until they suffice, so that a silent member delays only the changes that depend on it. Beside
+    /// a witness, a copy has the data only once it has synced the entry `committed`.
+    async fn census(&self, metrics: &Metrics, committed: Option<u64>, suffices: impl Fn(&Census) -> bool) -> Census {
         let membership = &metrics.membership_config;
         let since = membership.log_id().map_or(0, |id| id.index());
+        let witnesses = witnesses_in(membership.membership());
+        let has_witness = !witnesses.is_empty();
         let ask = async |id: MemberId| {
             let holding = if id == self.me.member {
                 Holding::of(self.condition(), since)
@@ -323,13 +383,20 @@ impl Replica {
             } else {
                 self.ask_holding(id, since).await
             };
-            (id, holding)
+            let must_sync = membership.get_node(&id).filter(|_| has_witness && holding == Holding::Data);
+            match must_sync {
+                Some(listed) if self.consensus.sync_inquiry.synced_by(id, listed).await < committed => {
+                    (id, Holding::Behind)
+                }
+                _ => (id, holding),
+            }
         };
         let members: Vec<MemberId> = membership.nodes().map(|(id, _)| *id).collect();
         let mut answers: FuturesUnordered<_> = members.into_iter().map(ask).collect();
 
         let voters = membership.voter_ids().collect();
-        let mut census = Census { successors: self.moving_replicas(metrics), ..Census::new(self.id, voters) };
+        let mut census =
+            Census { witnesses, successors: self.moving_replicas(metrics), ..Census::new(self.id, voters) };
         while let Some((id, holding)) = answers.next().await {
             census.holdings.insert(id, holding);
             if suffices(&census) {

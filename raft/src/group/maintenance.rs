@@ -20,10 +20,9 @@ use crate::codec::catalog::CatalogChange;
 use crate::codec::system::SystemCommand;
 use crate::config::paged_interval;
 use crate::error::ChangeError;
-use crate::placement::listing;
 use crate::runtime::{self, Instant, spawn};
 use crate::throttle::Throttle;
-use crate::types::{Data, Member, MemberId, Metrics};
+use crate::types::{Data, Listing, Member, MemberId, Metrics};
 
 /// The pause between two rounds.
 const ROUND_EVERY: Duration = Duration::from_millis(200);
@@ -91,8 +90,8 @@ enum MaintenanceTask {
     SetAddresses(MemberId, Member),
     /// Report this member's addresses to the leader.
     ReportAddresses(MemberId),
-    /// Add a learner with this placement number to a dependent group.
-    Add(MemberId, u32),
+    /// Add a learner to a dependent group.
+    Add(MemberId, Arc<Listing>),
     /// Clear the catalog's mark of a removal that has ended. Holds the catalog's version.
     ClearLeaving(u64),
 }
@@ -150,7 +149,9 @@ impl Maintenance {
         self.replica.watch_voter_disks(metrics);
         self.mark();
         // A repair decides by itself which entries it still needs.
-        if !self.replica.consensus.is_damaged() {
+        if self.replica.consensus.is_witness() {
+            self.replica.purge_witness_if_due();
+        } else if !self.replica.consensus.is_damaged() {
             self.checkpoint(metrics);
             self.purge(metrics);
         }
@@ -291,11 +292,20 @@ impl Maintenance {
         }
 
         consensus.counters.purged_for.store(0, SeqCst);
-        let raft = consensus.raft.clone();
+        let replica = self.replica.clone();
+        let must_purge = self.must_purge();
         spawn(async move {
-            let _ = raft.trigger().purge_log(upto).await;
+            let upto = if must_purge { upto } else { replica.spare_witnesses(upto).await };
+            if upto > replica.purged() {
+                let _ = replica.consensus.raft.trigger().purge_log(upto).await;
+            }
         });
         self.cut_streams_before(upto, metrics);
+    }
+
+    /// Whether the log is too large to wait for any member.
+    fn must_purge(&self) -> bool {
+        self.is_full() || self.replica.consensus.log.bytes() > self.most_log_bytes()
     }
 
     /// A purge waits for each member whose stream still covers the entries. A member that makes progress may delay it
@@ -306,7 +316,7 @@ impl Maintenance {
             return;
         }
         let consensus = &self.replica.consensus;
-        let must_purge = self.is_full() || consensus.log.bytes() > self.most_log_bytes();
+        let must_purge = self.must_purge();
         let matched = metrics.replication.iter().flatten().map(|(id, last)| (*id, last.map(|last| last.index())));
         let lagging: BTreeMap<_, _> = matched.filter(|(id, last)| *id != consensus.me && *last < Some(upto)).collect();
         if let Some((_, before)) = self.purge_due.take_if(|(since, _)| since.elapsed() >= STALLED_AFTER) {
@@ -324,11 +334,13 @@ impl Maintenance {
         self.purge_due.get_or_insert_with(|| (Instant::now(), lagging));
     }
 
-    /// Without a majority, the last entries are never committed, so no purge removes them. Other groups go on writing.
+    /// Without a majority, the last entries are never committed, so no purge removes them. Nor does a witness purge
+    /// what a copy lacks. Other groups go on writing.
     fn relocate(&self, metrics: &Metrics) {
         let consensus = &self.replica.consensus;
         let applied = metrics.last_applied.map(|id| id.index());
-        let is_stuck = consensus.log.first_index() > applied && self.pins_log() && consensus.log.has_room();
+        let cannot_purge = consensus.log.first_index() > applied || consensus.is_witness();
+        let is_stuck = cannot_purge && self.pins_log() && consensus.log.has_room();
         if is_stuck
             && consensus.log.bytes() < consensus.log.pinned_bytes() / 4
             && let Ok(turn) = self.replica.siblings.checkpoint_turns.clone().try_acquire_owned()
@@ -403,7 +415,7 @@ impl Maintenance {
         }
         if let Some(main) = &replica.main {
             return replica.next_adjustment(main, metrics).map(|adjustment| match adjustment {
-                Adjustment::Add(id, number) => MaintenanceTask::Add(id, number),
+                Adjustment::Add(id, listed) => MaintenanceTask::Add(id, listed),
                 Adjustment::AnyOf(changes) => MaintenanceTask::ChangeRole(changes),
             });
         }
@@ -439,8 +451,8 @@ impl Replica {
         };
         self.wake();
         let outcome = match &task {
-            MaintenanceTask::Add(id, number) => {
-                self.change(ChangeMembers::AddNodes(BTreeMap::from([(*id, Arc::new(listing(*number)))])), true).await
+            MaintenanceTask::Add(id, listed) => {
+                self.change(ChangeMembers::AddNodes(BTreeMap::from([(*id, listed.clone())])), true).await
             }
             MaintenanceTask::ChangeRole(changes) => self.change_a_role(changes).await,
             MaintenanceTask::ClearLeaving(version) => self.change_catalog(*version, CatalogChange::Leaving(None)).await,

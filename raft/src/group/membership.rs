@@ -28,7 +28,7 @@ use crate::codec::system::SystemCommand;
 use crate::error::{CallError, ChangeError};
 use crate::runtime::{Instant, random_u128};
 use crate::services::GROUPS;
-use crate::types::{Data, Member, MemberId, Metrics, TypeConfig, leader_of, owned};
+use crate::types::{Data, Listing, Member, MemberId, Metrics, TypeConfig, leader_of, owned};
 
 /// A change takes two entries. If it takes longer than this, the majority is gone.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -51,7 +51,7 @@ pub struct Joined {
     pub members: Vec<(MemberId, Member)>,
 }
 
-type Changes = ChangeMembers<MemberId, Arc<Member>>;
+type Changes = ChangeMembers<MemberId, Arc<Listing>>;
 
 /// The promotion or removal among some changes. Invariant: there is at most one, because each check assumes that all
 /// others stay.
@@ -78,11 +78,21 @@ impl Group {
         voter: bool,
         fits: impl Fn() -> bool,
     ) -> Result<Joined, ChangeError> {
+        self.add(Listing::with_data(Member { wants_vote: voter, ..member }), fits).await
+    }
+
+    /// Like [`Group::add_member`], for a witness. It votes as soon as two copies do, and have synced the log.
+    #[doc(hidden)]
+    pub async fn add_witness(&self, member: Member, fits: impl Fn() -> bool) -> Result<Joined, ChangeError> {
+        self.add(Listing::witness(Member { wants_vote: true, ..member }), fits).await
+    }
+
+    async fn add(&self, new: Arc<Listing>, fits: impl Fn() -> bool) -> Result<Joined, ChangeError> {
         let replica = self.leading_replica()?;
         let _one = replica.lock_changes().await?;
         replica.majority_answers().await?;
         let metrics = replica.leading()?;
-        if let Some((id, known)) = replica.same_address(&metrics, &member)? {
+        if let Some((id, known)) = replica.same_address(&metrics, &new)? {
             return Ok(replica.joined(id, known.incarnation));
         }
         let answer = replica.system(SystemCommand::AllocateMember).await?;
@@ -92,9 +102,9 @@ impl Group {
             return Err(ChangeError::Busy);
         }
         let incarnation = Uuid::from_u128(random_u128());
-        let member = Member { wants_vote: voter, incarnation, ..member };
-        tracing::debug!(group = replica.id, member = id, peer = %member.peer, voter, "a member joins");
-        replica.change(ChangeMembers::AddNodes(BTreeMap::from([(id, Arc::new(member))])), true).await?;
+        let listed = new.updated(Member { incarnation, ..new.member.clone() });
+        tracing::debug!(group = replica.id, member = id, peer = %new.peer, voter = new.wants_vote, "a member joins");
+        replica.change(ChangeMembers::AddNodes(BTreeMap::from([(id, listed)])), true).await?;
         Ok(replica.joined(id, incarnation))
     }
 
@@ -120,8 +130,8 @@ impl Group {
         if has_caught_up && replica.check_safe(RoleChange::Promote(id)).await.is_ok() {
             return replica.change(ChangeMembers::AddVoterIds(BTreeSet::from([id])), true).await;
         }
-        let member = Member { wants_vote: true, ..Member::clone(member) };
-        replica.change(ChangeMembers::SetNodes(BTreeMap::from([(id, Arc::new(member))])), true).await
+        let listed = member.updated(Member { wants_vote: true, ..Member::clone(member) });
+        replica.change(ChangeMembers::SetNodes(BTreeMap::from([(id, listed)])), true).await
     }
 
     /// Removes a member. Rejected if the remaining members that answer are no majority, or if too few of them have the
@@ -165,7 +175,7 @@ impl Replica {
 
     /// Returns the member that has this peer address, if it asked before and never got the answer. Any other member
     /// with one of these addresses is a conflict.
-    fn same_address(&self, metrics: &Metrics, new: &Member) -> Result<Option<(MemberId, Member)>, ChangeError> {
+    fn same_address(&self, metrics: &Metrics, new: &Listing) -> Result<Option<(MemberId, Member)>, ChangeError> {
         let membership = metrics.membership_config.membership();
         let voters: Vec<_> = membership.voter_ids().collect();
         for (id, member) in membership.nodes() {
@@ -180,7 +190,7 @@ impl Replica {
             }
             let contacted = metrics.replication.as_ref().and_then(|r| r.get(id).cloned().flatten()).is_some()
                 || metrics.heartbeat.as_ref().and_then(|h| h.get(id).cloned().flatten()).is_some();
-            if voters.contains(id) || contacted {
+            if voters.contains(id) || contacted || member.is_witness != new.is_witness {
                 return Err(ChangeError::Refused(format!(
                     "member {id} has the peer address {} already: give the new member its own 'advertise-peer'. Only if \
                      member {id} has lost its disk, remove it first, then let the machine join as a new member",
@@ -382,7 +392,7 @@ impl Replica {
             ..Member::clone(known)
         };
         tracing::info!(group = self.id, member = id, peer = %member.peer, "a member's addresses have changed");
-        self.change(ChangeMembers::SetNodes(BTreeMap::from([(id, Arc::new(member))])), true).await
+        self.change(ChangeMembers::SetNodes(BTreeMap::from([(id, known.updated(member))])), true).await
     }
 
     /// Whether this member leads and knows these addresses of a member.

@@ -5,6 +5,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use crate::codec::comparison::{ComparisonRequest, Digest};
 use crate::codec::repair::RepairRequest;
 use crate::codec::wire::{Reader, put_member, put_vote};
+use crate::codec::witness::SyncRequest;
 use crate::types::{GroupId, Member, MemberId, Vote};
 
 /// The text of the answer to a request that this version does not know.
@@ -50,6 +51,10 @@ pub(crate) enum GroupRequest {
     Compact(u64, u32),
     /// Asks a voter whether it agrees to replace this leader.
     Replace(Vote),
+    /// Asks a replica to sync its log.
+    Sync(SyncRequest),
+    /// Asks a witness for its [`KeptLog`](crate::KeptLog).
+    KeptLog,
 }
 
 impl GroupRequest {
@@ -97,6 +102,8 @@ impl GroupRequest {
             }
             GroupRequest::Pause => out.put_u8(6),
             GroupRequest::Resume => out.put_u8(7),
+            GroupRequest::Sync(request) => return request.encode(group),
+            GroupRequest::KeptLog => out.put_u8(19),
             GroupRequest::Lacks(id, number) => {
                 out.put_u8(8);
                 out.put_u64(*id);
@@ -122,6 +129,8 @@ impl GroupRequest {
             10 => GroupRequest::Replace(reader.vote().ok()?),
             16 => GroupRequest::Repair(RepairRequest::read(&mut reader).ok()?),
             17 => GroupRequest::Comparison(ComparisonRequest::read(&mut reader).ok()?),
+            SyncRequest::KIND => GroupRequest::Sync(SyncRequest::read(&mut reader).ok()?),
+            19 => GroupRequest::KeptLog,
             _ => return None,
         };
         Some((group, request))

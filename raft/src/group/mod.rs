@@ -4,7 +4,8 @@
 //! `state` holds what each member knows of a group, and `replica` what only one with its data has. `watch` follows
 //! openraft's metrics and runs the periodic `maintenance`;
 //! `membership`, `hand_over` and `step_down` change who belongs and who leads, and `holders` keeps those changes from
-//! losing data; `comparison` finds members whose data differs, and `repair` mends them; `clocks` keeps group time.
+//! losing data; `comparison` finds members whose data differs, and `repair` mends them; a `witness` has only the log;
+//! `clocks` keeps group time.
 //! Members ask each other through `messages` and `service`.
 //!
 //! A node has one *main* group, and may have many `dependents`. These `sleep` while they are idle, and rely on
@@ -38,6 +39,7 @@ pub(crate) mod state;
 pub(crate) mod status;
 mod step_down;
 mod watch;
+mod witness;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -426,8 +428,8 @@ impl Group {
             && !consensus.followers.any_syncs_later(&vote)
     }
 
-    /// Waits until `wanted` other voters have on their disks everything that this member had applied at the time of the
-    /// call, at most for `timeout` (`None`: without a limit). Returns how many have. This is what WAIT returns.
+    /// Waits until `wanted` other voters with data have on their disks everything that this member had applied at the
+    /// time of the call, at most for `timeout` (`None`: without a limit). Returns how many have, as WAIT does.
     pub async fn wait_synced(&self, wanted: usize, timeout: Option<Duration>) -> usize {
         let target = self.applied_index();
         let me = self.member_id();
@@ -440,7 +442,9 @@ impl Group {
                 let holds = |id: &MemberId| {
                     matched.and_then(|m| m.get(id).cloned().flatten()).map(|log_id| log_id.index()) >= target
                 };
-                (now.membership_config.voter_ids().filter(|id| *id != me && holds(id)).count(), matched.is_some())
+                let is_copy = |id: &MemberId| now.membership_config.get_node(id).is_some_and(|it| !it.is_witness);
+                let copies = now.membership_config.voter_ids().filter(is_copy);
+                (copies.filter(|id| *id != me && holds(id)).count(), matched.is_some())
             };
             let late = deadline.is_some_and(|at| Instant::now() >= at);
             if synced >= wanted || late || !leads {

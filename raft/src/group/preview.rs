@@ -9,8 +9,9 @@ use super::replica::Handle;
 use crate::codec::manifest::decode_manifest;
 use crate::codec::system::{SystemCommand, SystemState};
 use crate::consensus::log_store::LogStore;
+use crate::placement::ReplicaRole;
 use crate::transport::GroupView;
-use crate::types::{Data, Membership, Payload, owned};
+use crate::types::{Data, Membership, Payload, owned, witnesses_in};
 
 /// Maximum bytes of entries in one step.
 const STEP_BYTES: u64 = 1 << 20;
@@ -49,6 +50,7 @@ impl Handle {
             return Ok(());
         }
         self.placement.lock().placement.replicas = members.voter_ids().map(|id| (id, 0)).collect();
+        self.placement.lock().roles = witnesses_in(&members).into_iter().map(|id| (id, ReplicaRole::Witness)).collect();
         *self.early_catalog.lock() = system.catalog;
         let members = members.nodes().map(owned).collect();
         self.transport.directory().update(self.id, GroupView { members, removed: system.removed });

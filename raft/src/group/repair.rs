@@ -16,12 +16,15 @@ use quorate_storage::mutants::{self, Mutant};
 use quorate_storage::space::Borrower;
 use tokio::time::{sleep, timeout};
 
+use super::hand_over::Target;
 use super::majority::no_majority;
 use super::messages::{GroupRequest, MALFORMED, outcome};
 use super::replica::Replica;
 use crate::api::{AnswerSize, Residency, View, can_hold};
+use crate::backoff::Backoff;
 use crate::codec::repair::{Condition, Offer, RepairRequest, read_chunks};
 use crate::consensus::checkpoint::borrow;
+use crate::consensus::log_store::sync;
 use crate::consensus::receive_snapshot::checkpoint_bytes;
 use crate::consensus::send_snapshot::RateLimit;
 use crate::consensus::state_machine::Rebuilt;
@@ -38,6 +41,9 @@ const COPY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pause between two attempts. It does not grow, because each attempt also samples the conditions of the other
 /// replicas.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
+/// The first pause after a leader without a state has failed to hand over. Just after its election, it knows no
+/// successor yet.
+const FIRST_HAND_OVER_PAUSE: Duration = Duration::from_millis(2);
 /// After an attempt that lacked memory or disk space, the pause is this many times as long as the attempt.
 const PAUSE_AFTER_OVERFLOW: u32 = 10;
 /// How long a copy waits for a broken connection, before it begins anew.
@@ -69,13 +75,10 @@ enum Prospect {
 
 fn prospect(own_purged: u64, others: &Conditions) -> Prospect {
     let known = || others.values().flatten();
-    let oldest_usable = known().fold(own_purged, |oldest, condition| match condition {
-        Condition::Damaged { purged } => oldest.min(*purged),
-        _ => oldest,
-    });
+    let oldest_usable = known().filter_map(|condition| condition.continues_from()).fold(own_purged, u64::min);
     let helps = |condition: &Condition| match *condition {
         Condition::Intact { applied, last_log } => applied.max(last_log) >= oldest_usable,
-        Condition::Damaged { .. } => false,
+        Condition::Damaged { .. } | Condition::Witness { .. } => false,
         Condition::Receiving => true,
     };
 
@@ -130,7 +133,10 @@ impl Replica {
     /// Never returns.
     pub(super) async fn repair_damage(self: &Arc<Self>) {
         // An earlier replica of the group may have ended while it was damaged.
-        self.stand_back.set_damaged(false);
+        self.stand_back.set_damaged(self.consensus.is_witness());
+        if self.consensus.is_witness() {
+            return self.avoid_leading(std::future::pending()).await;
+        }
         loop {
             self.consensus.machine.integrity().until_damaged().await;
             Box::pin(self.repair()).await;
@@ -180,6 +186,8 @@ impl Replica {
     /// Hands over whenever this member leads, until the repair ends. A transfer that has begun must not be cancelled.
     async fn avoid_leading(&self, repaired: impl Future<Output = ()>) {
         let mut repaired = std::pin::pin!(repaired);
+        let first_pauses = || Backoff::new(FIRST_HAND_OVER_PAUSE.min(self.timings.heartbeat), self.timings.heartbeat);
+        let mut pauses = first_pauses();
         loop {
             let turn = async {
                 self.leader_changed.until(|| self.consensus.raft.is_leader()).await;
@@ -192,10 +200,46 @@ impl Replica {
             };
 
             if let Err(error) = self.hand_over_for_repair().await {
-                tracing::debug!(group = self.id, %error, "a damaged leader cannot hand over yet");
+                tracing::debug!(group = self.id, %error, "a leader without a state cannot hand over yet");
+                self.hand_over_to_courier().await;
             }
             drop(one);
-            sleep(self.timings.heartbeat).await;
+
+            if !self.consensus.raft.is_leader() {
+                pauses = first_pauses();
+            }
+            pauses.pause().await;
+        }
+    }
+
+    /// Hands over to another voter without a state, if this leader has purged what the intact voters lack, and that
+    /// voter has not. Each such transfer leads to a longer log, so they cannot form a cycle.
+    async fn hand_over_to_courier(&self) {
+        let Ok(metrics) = self.leading() else { return };
+        // A witness has not purged what the copies lack.
+        if self.consensus.is_witness() {
+            return;
+        }
+
+        let conditions = self.conditions().await;
+        let of_voters =
+            || metrics.membership_config.voter_ids().filter_map(|id| Some((id, *conditions.get(&id)?.as_ref().ok()?)));
+        let intact = of_voters().filter_map(|(_, condition)| match condition {
+            Condition::Intact { applied, last_log } => Some((applied, last_log)),
+            _ => None,
+        });
+        let Some((applied, last_log)) = intact.max() else { return };
+        if applied >= self.purged() {
+            return;
+        }
+
+        let oldest = of_voters().filter_map(|(id, condition)| Some((condition.continues_from()?, id))).min();
+        let helps = |(purged, _): &(u64, MemberId)| *purged < self.purged() && *purged <= applied.max(last_log);
+        let Some((_, courier)) = oldest.filter(helps) else { return };
+
+        tracing::warn!(group = self.id, to = courier, "transferring leadership to a member with the older entries");
+        if let Err(error) = self.hand_over(Target::Courier(courier)).await {
+            tracing::debug!(group = self.id, %error, "a damaged leader cannot hand over yet");
         }
     }
 
@@ -291,16 +335,30 @@ impl Replica {
         };
         let Some(index) = purgeable.filter(|index| *index > self.purged()) else { return };
 
-        let machine = consensus.machine.clone();
-        let mut contents = machine.checkpoints().contents.clone().lock_owned().await;
-        let advance = move || machine.checkpoints().advance_without_state(&mut contents, &machine.applied());
-        if let Err(error) = blocking(advance).await.flatten() {
-            return tracing::debug!(group = self.id, %error, "cannot save the position of a damaged replica");
+        if let Err(error) = self.purge_without_state(index).await {
+            tracing::debug!(group = self.id, %error, "cannot save the position of a damaged replica");
+        }
+    }
+
+    /// Purges the log up to an entry, or up to the last applied one, with only a position in place of a checkpoint.
+    pub(super) async fn purge_without_state(&self, index: u64) -> std::io::Result<()> {
+        let consensus = &self.consensus;
+        let durable = || consensus.machine.checkpoints().durable.index();
+
+        if durable() < Some(index) {
+            // If a start finds a position beyond the end of the log, openraft purges the whole log.
+            let applied = consensus.machine.applied();
+            sync(&consensus.log).await?;
+            let _loan = borrow(consensus.log.reserve(), Borrower::Checkpoint).await;
+            consensus.machine.save_position(applied).await?;
         }
 
-        // openraft purges only up to the last checkpoint that it has asked for, so the next call may purge more.
+        // openraft purges only up to the last checkpoint that it has asked for. If it is late, the next call purges.
         let _ = consensus.raft.trigger().snapshot().await;
+        let is_known = |metrics: &Metrics| metrics.snapshot.map(|id| id.index()) >= durable();
+        consensus.wait_for(Instant::now() + RETRY_PAUSE, is_known).await;
         let _ = consensus.raft.trigger().purge_log(index).await;
+        Ok(())
     }
 
     /// The last entry that a majority of the voters has applied to intact states.
@@ -334,7 +392,7 @@ impl Replica {
         ));
     }
 
-    fn purged(&self) -> u64 {
+    pub(super) fn purged(&self) -> u64 {
         self.consensus.log.purged().map_or(0, |(index, _)| index)
     }
 
@@ -387,6 +445,7 @@ impl Replica {
                 },
                 Ok(Condition::Damaged { .. }) => "its data is damaged, too".into(),
                 Ok(Condition::Receiving) => "it is still receiving its data".into(),
+                Ok(Condition::Witness { .. }) => "it is a witness".into(),
                 Err(why) => why,
             };
             reasons.push(format!("member {id}: {reason}"));
@@ -521,16 +580,17 @@ impl Replica {
 
     pub(super) fn condition(&self) -> Condition {
         let consensus = &self.consensus;
+        let last_log = consensus.log.last_index().unwrap_or(0);
+        if consensus.is_witness() {
+            return Condition::Witness { purged: self.purged(), last_log: last_log.max(self.purged()) };
+        }
         if self.copying.is_in_progress() || consensus.requests.snapshots.is_receiving() {
             return Condition::Receiving;
         }
         if consensus.machine.integrity().needs_repair() {
             return Condition::Damaged { purged: self.purged() };
         }
-        Condition::Intact {
-            applied: consensus.machine.applied_index().unwrap_or(0),
-            last_log: consensus.log.last_index().unwrap_or(0),
-        }
+        Condition::Intact { applied: consensus.machine.applied_index().unwrap_or(0), last_log }
     }
 }
 

@@ -13,6 +13,7 @@ use super::comparison::record::Comparisons;
 use super::cut_off::CutOff;
 use super::siblings::Siblings;
 use super::state::GroupState;
+use super::witness::Keeping;
 use crate::activity::Activity;
 use crate::clock::Clocks;
 use crate::config::Limits;
@@ -121,6 +122,8 @@ pub(crate) struct Replica {
     pub(crate) supplies: Supplies,
     /// In progress while a repair copies or installs a state.
     pub(crate) copying: Activity,
+    /// Used only by a witness.
+    pub(crate) keeping: Keeping,
     /// Ends the task that watches openraft's metrics.
     pub(crate) stop: Notify,
 }

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use super::Group;
 use super::messages::{GroupRequest, MALFORMED, NOT_OPEN, outcome};
-use super::room::{DISK_IS_FULL, LOG_IS_FULL};
+use super::room::{DISK_IS_FULL, LOG_IS_FULL, kept_log_refusal};
 use crate::codec::comparison::Verdict;
 use crate::consensus::digests::DigestAt;
 use crate::error::ChangeError;
@@ -29,8 +29,13 @@ pub(crate) async fn answer(groups: Weak<Groups>, from: MemberId, body: Bytes) ->
         GroupRequest::Fit(_) if !replica.consensus.log.has_room_to_delete(0) => {
             Err(ChangeError::Refused(LOG_IS_FULL.into()))
         }
+        GroupRequest::Fit(_) if let Some(why) = replica.kept_log().as_ref().and_then(kept_log_refusal) => {
+            Err(ChangeError::Refused(why.into()))
+        }
         GroupRequest::Fit(_) if !replica.consensus.log.has_room() => Err(ChangeError::Refused(DISK_IS_FULL.into())),
         GroupRequest::Fit(_) if replica.consensus.disk.hangs() => Err(ChangeError::Refused("its disk hangs".into())),
+        // A leader never names a witness as its successor, and asks it only for its room.
+        GroupRequest::Fit(_) if replica.consensus.is_witness() => Err(ChangeError::Busy),
         // A leader overrides a refusal for a member that was named, but not this answer. It asks again at once, so the
         // wait paces its questions, and the one after the repair gets a fresh answer.
         GroupRequest::Fit(_) if replica.consensus.is_damaged() => {
@@ -62,6 +67,18 @@ pub(crate) async fn answer(groups: Weak<Groups>, from: MemberId, body: Bytes) ->
         }
         GroupRequest::Lacks(..) | GroupRequest::Compact(..) => Err(ChangeError::Busy),
         GroupRequest::Replace(leader) => return replica.answer_canvass(leader).await,
+        GroupRequest::Sync(request) => match replica.consensus.sync_inquiry.answer(request).await {
+            Some(index) => return encode(outcome::DONE, &index.to_be_bytes()),
+            None => Err(ChangeError::Busy),
+        },
+        GroupRequest::KeptLog => match replica.kept_log() {
+            Some(kept) => {
+                let mut body = BytesMut::new();
+                kept.put(&mut body);
+                return encode(outcome::DONE, &body);
+            }
+            None => Err(ChangeError::Refused("the replica is no witness".into())),
+        },
         GroupRequest::Pause => return replica.pause_here().await,
         GroupRequest::Resume => {
             replica.resumed.notify();

@@ -65,6 +65,8 @@ pub(crate) struct Siblings<G> {
     pub(super) comparison_turn: tokio::sync::Mutex<()>,
     /// How much more log than `checkpoint_log_bytes` the groups with a paged state write between checkpoints, together.
     pub(super) extra_log_bytes: AtomicU64,
+    /// See [`Node::cap_kept_logs`](crate::Node::cap_kept_logs).
+    pub(crate) kept_log_cap: AtomicU64,
 }
 
 impl<G> Default for Siblings<G> {
@@ -79,6 +81,7 @@ impl<G> Default for Siblings<G> {
             install_turn: Arc::new(Semaphore::new(1)),
             comparison_turn: tokio::sync::Mutex::default(),
             extra_log_bytes: AtomicU64::new(0),
+            kept_log_cap: AtomicU64::new(u64::MAX),
         }
     }
 }

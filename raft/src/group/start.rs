@@ -17,7 +17,7 @@ use crate::consensus::Consensus;
 use crate::consensus::evidence::Evidence;
 use crate::error::NodeError;
 use crate::runtime::spawn;
-use crate::types::Member;
+use crate::types::{Listing, Member};
 
 impl Handle {
     /// Takes over a replica whose consensus runs, starts its background tasks and lets peers in.
@@ -54,6 +54,7 @@ impl Handle {
             comparisons: Default::default(),
             supplies: Default::default(),
             copying: Activity::default(),
+            keeping: Default::default(),
             stop: Notify::new(),
         });
         let memberships = replica.consensus.raft.with_raft_state(|state| {
@@ -114,7 +115,7 @@ impl Replica {
         }
         // This returns when the entry is on disk. The caller records that the group exists, and a member with that
         // record and an empty log could never continue.
-        let initialized = raft.initialize(BTreeMap::from([(me.member, Arc::new(own))])).await;
+        let initialized = raft.initialize(BTreeMap::from([(me.member, Listing::with_data(own))])).await;
         initialized.map_err(|e| NodeError::Raft(format!("the group can't be bootstrapped: {e}")))
     }
 

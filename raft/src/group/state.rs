@@ -60,10 +60,12 @@ pub(crate) struct LeaderHint {
 /// What a leader knows about the disks of the other voters (`room.rs`).
 #[derive(Default)]
 pub(crate) struct VoterDisks {
-    /// No majority is possible without a voter whose disk is full.
+    /// No majority is possible without a voter whose disk is full, or a kept log is full.
     pub(super) are_full: AtomicBool,
     /// No majority is possible without a voter that has no room to delete.
     pub(super) are_logs_full: AtomicBool,
+    /// The kept log of a witness has reached its cap.
+    pub(super) is_kept_log_full: AtomicBool,
     pub(super) is_asking: AtomicBool,
     /// The size of all applied entries at the last question.
     pub(super) asked_at_bytes: AtomicU64,

@@ -454,7 +454,7 @@ impl Replica {
                 undecided: counters.checks_undecided.load(Relaxed),
                 last_good: counters.check_good.load(Relaxed).checked_sub(1),
             },
-            damaged: counters.damaged.load(Relaxed) || consensus.is_damaged(),
+            damaged: counters.damaged.load(Relaxed) || consensus.is_damaged() && !consensus.is_witness(),
             removed: self.removed.load(SeqCst),
             cut_off: self.cut_off.reason(),
             failed: consensus.health.failure(),

@@ -20,7 +20,7 @@ use crate::events::Event;
 use crate::runtime::branch::rare;
 use crate::runtime::{Instant, spawn};
 use crate::signal::Signal;
-use crate::types::{LogId, Member, MemberId, Metrics, TypeConfig, Vote, owned};
+use crate::types::{LogId, Member, MemberId, Metrics, TypeConfig, Vote, owned, witnesses_in};
 
 /// Minimum time between two looks at openraft's metrics, which change with every batch.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(3);
@@ -324,7 +324,7 @@ impl Watch {
             && !members.contains_key(&me)
             && metrics.committed_membership_config.get_node(&me).is_none();
         self.was_member |= members.contains_key(&me);
-        replica.consensus.followers.set_voters(voters.clone());
+        replica.consensus.followers.set_voters(voters.clone(), witnesses_in(effective));
         replica.consensus.followers.forget_all_but(|id| members.contains_key(&id));
         self.members = members;
         self.voters = voters;

@@ -1,7 +1,7 @@
 //! Runs several nodes in one process, with real TCP and real disks. Each has its own runtime, so that a test can kill
 //! it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
@@ -11,7 +11,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_raft::{
     ChangeError, Group, GroupClock, Identity, Limits, LoadProgress, Member, MemberId, Node, NodeConfig, ProposeError,
-    RaftTimings, Start,
+    RaftTimings, ReplicaRole, Start,
 };
 use quorate_testkit::ports::{PORTS_PER_BLOCK, PortBlock};
 use tempfile::TempDir;
@@ -66,6 +66,9 @@ pub struct Cluster {
     pub running: BTreeMap<MemberId, Running>,
     pub limits: Limits,
     pub timings: RaftTimings,
+    /// The members that start from now on can run without a state.
+    pub is_repairable: bool,
+    witnesses: BTreeSet<MemberId>,
     next_dir: Mutex<u32>,
 }
 
@@ -130,6 +133,8 @@ impl Cluster {
             running: BTreeMap::new(),
             limits,
             timings,
+            is_repairable: false,
+            witnesses: BTreeSet::new(),
             next_dir: Mutex::new(0),
         };
         let member = addresses();
@@ -168,12 +173,16 @@ impl Cluster {
         let config = self.config(home);
         let (clock, progress) = (config.clock.clone(), config.progress.clone());
         let member = home.member.clone();
-        let toy = Arc::new(Toy::default());
+        let toy = Arc::new(Toy::new(self.is_repairable));
+        let is_witness = self.witnesses.contains(&home.identity.member);
         let machine = toy.clone();
         let opened = runtime
             .spawn(async move {
                 std::fs::create_dir_all(&config.dir).unwrap();
                 let node = Node::open(config).await?;
+                if is_witness {
+                    node.become_witness();
+                }
                 let start = if bootstrap { Start::Bootstrap(member) } else { Start::Open(member) };
                 let group = node.open_group(GROUP, machine, start).await?;
                 Ok::<_, quorate_raft::NodeError>((node, group))
@@ -236,12 +245,20 @@ impl Cluster {
 
     /// Adds a new member, and returns when it runs.
     pub async fn join(&mut self, voter: bool) -> MemberId {
+        self.join_as(if voter { ReplicaRole::Voter } else { ReplicaRole::ReadReplica }).await
+    }
+
+    pub async fn join_as(&mut self, role: ReplicaRole) -> MemberId {
         let member = addresses();
         let begun = Instant::now();
         let joined = loop {
             let leader = self.leader().await;
             let group = self.running[&leader].group.clone();
-            match group.add_member(member.clone(), voter, || true).await {
+            let added = match role {
+                ReplicaRole::Witness => group.add_witness(member.clone(), || true).await,
+                _ => group.add_member(member.clone(), role == ReplicaRole::Voter, || true).await,
+            };
+            match added {
                 Ok(joined) => break joined,
                 Err(error @ ChangeError::Refused(_)) => panic!("no join ever: {error}"),
                 Err(error) => {
@@ -254,6 +271,9 @@ impl Cluster {
         let identity = Identity { cluster: joined.cluster, member: joined.id, incarnation: joined.incarnation };
         let home = Home { identity, member, dir: self.fresh_dir(), secret: "s3cret".into(), ahead_us: Arc::default() };
         self.homes.insert(joined.id, home);
+        if role == ReplicaRole::Witness {
+            self.witnesses.insert(joined.id);
+        }
         self.start(joined.id).await;
         joined.id
     }
@@ -287,10 +307,11 @@ impl Cluster {
         }
     }
 
-    /// Waits until all running members have the same counters, and returns them.
+    /// Waits until all running members with data have the same counters, and returns them.
     pub async fn agree(&self) -> BTreeMap<Bytes, i64> {
         eventually("agreement", || {
-            let mut all = self.running.values().map(|r| (r.group.applied_index(), r.toy.values()));
+            let copies = self.running.values().filter(|r| !r.group.is_witness());
+            let mut all = copies.map(|r| (r.group.applied_index(), r.toy.values()));
             let first = all.next()?;
             all.all(|other| other == first).then_some(first.1)
         })

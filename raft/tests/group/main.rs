@@ -12,3 +12,4 @@ mod power;
 mod snapshots;
 mod strangers;
 mod unsynced;
+mod witnesses;

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use parking_lot::Mutex;
-use quorate_raft::{ApplyError, Restore, StateMachine, View};
+use quorate_raft::{ApplyError, Integrity, Repairable, Restore, StateMachine, View};
 
 pub const CHUNKS: u64 = 64;
 
@@ -33,6 +33,8 @@ pub struct Toy {
     pub released: Arc<AtomicU64>,
     /// Entries take until this is reset.
     pub is_slow: AtomicBool,
+    /// With it, the toy can run without a state.
+    pub integrity: Option<Arc<Integrity>>,
 }
 
 fn chunk_of(name: &[u8]) -> u128 {
@@ -40,6 +42,10 @@ fn chunk_of(name: &[u8]) -> u128 {
 }
 
 impl Toy {
+    pub fn new(is_repairable: bool) -> Self {
+        Self { integrity: is_repairable.then(Arc::default), ..Self::default() }
+    }
+
     pub fn value(&self, name: &str) -> i64 {
         let name = Bytes::copy_from_slice(name.as_bytes());
         let state = self.state.lock();
@@ -131,6 +137,22 @@ impl StateMachine for Toy {
         let view = view.as_any().downcast_ref::<ToyView>().expect("a view of this machine");
         *self.state.lock() = view.0.clone();
     }
+
+    fn repairable(&self) -> Option<&dyn Repairable> {
+        self.integrity.as_ref().map(|_| self as &dyn Repairable)
+    }
+}
+
+impl Repairable for Toy {
+    fn integrity(&self) -> &Arc<Integrity> {
+        self.integrity.as_ref().expect("a repairable toy")
+    }
+
+    fn drop_state(&self) {
+        *self.state.lock() = State::default();
+    }
+
+    fn end_repair(&self) {}
 }
 
 pub struct ToyView(State, Arc<AtomicU64>);

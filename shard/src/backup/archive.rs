@@ -246,7 +246,7 @@ impl Archive {
         if fills && self.complete_before != live.series {
             let group = primary.group();
             let is_asked = |id: &u64| *id == group.member_id() || group.connected_run(*id).is_some();
-            let asks_all = group.voters().iter().all(is_asked);
+            let asks_all = group.voters_with_data().iter().all(is_asked);
             if self.copy_range(primary, after, live.index, live, needs).await? == Copied::Lacking && asks_all {
                 self.complete_before = live.series;
             }

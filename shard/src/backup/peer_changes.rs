@@ -120,7 +120,8 @@ pub(super) async fn fetch(primary: &Executor, after: u64, before: u64) -> Vec<Re
     let start = |records: &[Record]| records.first().map_or(u64::MAX, |first| first.previous);
 
     let mut others = group.members();
-    others.retain(|(id, ..)| *id != group.member_id() && group.connected_run(*id).is_some());
+    let witnesses = group.witnesses();
+    others.retain(|(id, ..)| *id != group.member_id() && !witnesses.contains(id) && group.connected_run(*id).is_some());
     others.sort_by_key(|(.., votes)| !votes);
 
     for (id, ..) in others {

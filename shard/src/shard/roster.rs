@@ -240,8 +240,10 @@ impl Roster {
     /// The voter that should follow the leader: of those that serve, the one with complete search indexes, then with
     /// the highest priority, and then with the longest log. A voter with priority 0 comes last.
     pub fn successor(&self, executor: &Executor, status: &GroupStatus) -> Option<Listed> {
+        let witnesses = executor.group().witnesses();
         let may_lead = |member: &Listed| {
             member.serves()
+                && !witnesses.contains(&member.status.id)
                 && member.status.voter
                 && Some(member.status.id) != status.leader
                 && member.status.trouble.is_none()

@@ -99,8 +99,7 @@ impl Tenant {
     /// that would evict keys or reject writes.
     fn check_flash_max_bytes(&self, router: &Router) -> Result<(), String> {
         let shards = router.groups();
-        let without_flash =
-            shards.iter().filter(|shard| shard.group().replica_number().is_some() && !shard.engine().uses_flash());
+        let without_flash = shards.iter().filter(|shard| shard.group().has_data() && !shard.engine().uses_flash());
         let added_bytes: u64 = without_flash.map(|shard| shard.engine().with(View::data_bytes)).sum();
 
         // A limit of 0 means none.

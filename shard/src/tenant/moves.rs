@@ -120,10 +120,10 @@ async fn take_nearby(source: &Executor, number: u64) -> Parcel {
 
 /// Copies the buckets from the leader of the source. Tries until it succeeds.
 async fn copy_from_leader(source: &Arc<Executor>, number: u64) -> Parcel {
-    // Every member has a replica of the meta group.
+    // Every member has a replica of the meta group. A witness has no keys to take.
     let group = source.group();
     let expects_nearby_replica = group.placement().replicas.contains_key(&group.member_id()) || !group.is_dependent();
-    if expects_nearby_replica {
+    if expects_nearby_replica && !group.is_witness() {
         sleep(NEARBY_TIMEOUT).await;
     }
 

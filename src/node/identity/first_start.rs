@@ -97,7 +97,7 @@ fn request_to_join(settings: &Settings, addresses: &Member, environment: &dyn Me
 fn of_founder(env: &dyn Env) -> MemberIdentity {
     let cluster = new_uuid(env);
     let incarnation = new_uuid(env);
-    MemberIdentity { cluster, member: 1, incarnation, flags: FOUNDING, log_salt: None }
+    MemberIdentity { cluster, member: 1, incarnation, flags: FOUNDING, log_salt: None, is_witness: false }
 }
 
 /// The identity that a group has assigned.
@@ -108,6 +108,7 @@ fn of_added_member(view: &AddedView) -> anyhow::Result<MemberIdentity> {
         incarnation: view.incarnation.parse().context("the response contains an invalid incarnation")?,
         flags: 0,
         log_salt: None,
+        is_witness: false,
     })
 }
 

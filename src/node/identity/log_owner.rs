@@ -140,7 +140,8 @@ mod tests {
     fn the_owner_file_has_the_documented_format() {
         let cluster = Uuid::from_u128(0xabcd);
         let incarnation = Uuid::from_u128(0x1234);
-        let found = MemberIdentity { cluster, member: 3, incarnation, flags: HAS_LOG, log_salt: None };
+        let found =
+            MemberIdentity { cluster, member: 3, incarnation, flags: HAS_LOG, log_salt: None, is_witness: false };
         let bytes = codec::encode(OWNER_FORMAT, &describe(&found)).unwrap();
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         assert_eq!(hex, include_str!("../../../tests/formats/owner-v1.hex").split_whitespace().collect::<String>());
@@ -161,6 +162,7 @@ mod tests {
 
         create_log(7);
         let old = MemberIdentity {
+            is_witness: false,
             cluster: Uuid::from_u128(1),
             member: 3,
             incarnation: Uuid::from_u128(2),

@@ -109,6 +109,12 @@ impl Recovery {
             bail!("{first} and {} belong to different clusters; nothing was changed", other.path().display());
         }
 
+        ensure!(
+            !dirs[0].owner.is_witness(),
+            "{first} belongs to a witness, which has only the log; nothing was changed. Name the directory of a member \
+             with the data first, and add this one with another --dir"
+        );
+
         let mut recovery = Self {
             dirs,
             records: BTreeMap::new(),

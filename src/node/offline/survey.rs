@@ -156,6 +156,10 @@ impl Directory {
         other_logs: &[Rc<Self>],
     ) -> anyhow::Result<Option<(Replica, View)>> {
         let Some((folder, key_in_log)) = self.locate(id) else { return Ok(None) };
+        // Only its log is of use, to continue the state of another directory.
+        if self.log.is_witness(&folder, key_in_log) {
+            return Ok(None);
+        }
         let others: Vec<ReplicaLog<'_>> = other_logs.iter().filter_map(|dir| dir.log_of(id)).collect();
         let engine = self.temporary_engine(&folder)?;
 

@@ -87,6 +87,37 @@ impl StateMachineAdapter {
         Ok(())
     }
 
+    /// Makes the position of a snapshot durable, and moves a witness there.
+    pub(super) async fn install_position(&self, meta: &SnapshotMeta, snapshot: SnapshotData) -> io::Result<()> {
+        let applied =
+            Applied { last: meta.last_log_id, membership: meta.last_membership.clone(), system: snapshot.system };
+
+        // openraft would stop the member on an error, so a full disk has to be waited out.
+        while let Err(error) = self.save_position(applied.clone()).await {
+            if error.kind() != io::ErrorKind::StorageFull || !self.may_wait_for_room() {
+                return Err(error);
+            }
+            tokio::time::sleep(ROOM_EVERY).await;
+        }
+        self.checkpoints().assert_is_durable(applied.last);
+
+        let shared = &*self.shared;
+        shared.checkpoints.counters.snapshots_received.fetch_add(1, SeqCst);
+        shared.checkpoints.counters.snapshot_installed(applied.index().unwrap_or(0), 0);
+        *shared.applied.lock() = applied;
+        shared.version.fetch_add(1, SeqCst);
+        shared.advanced.notify();
+        Ok(())
+    }
+
+    /// Makes a position durable in place of a checkpoint, for a replica without a state.
+    pub(crate) async fn save_position(&self, applied: Applied) -> io::Result<()> {
+        let checkpoints = self.shared.checkpoints.clone();
+        let mut contents = checkpoints.contents.clone().lock_owned().await;
+        self.check_not_deleted()?;
+        runtime::blocking(move || checkpoints.advance_without_state(&mut contents, &applied)).await?
+    }
+
     /// Builds the state of a snapshot in place of the present one. An error stops the member, but is no damage.
     async fn load_staged(&self, staged: StagedSnapshot) -> io::Result<Loaded> {
         let shared = &*self.shared;

@@ -64,7 +64,7 @@ impl Executor {
     /// If the replica is being repaired or loaded, or is on other members.
     pub fn check_replica(&self) -> Result<(), ExecError> {
         // A replica has a number while it is open on this member.
-        let is_repairing = self.engine.integrity().is_damaged() && self.group.replica_number().is_some();
+        let is_repairing = self.engine.integrity().status().is_damaged && self.group.replica_number().is_some();
         if is_repairing {
             return Err(ExecError::unavailable(
                 "This member is repairing its data; nothing was done. Use another member",
@@ -74,13 +74,14 @@ impl Executor {
             return Ok(());
         }
 
-        // Every member keeps a replica of the meta group, so it is fed only until that replica has caught up.
-        if !self.group.is_dependent() {
+        // Every member but a witness has the data of the meta group, so it is fed only until that has caught up.
+        if !self.group.is_dependent() && !self.group.is_witness() {
             return Err(ExecError::NotDone(Refusal::Loading));
         }
 
         let own_id = self.group.member_id();
-        let other_voters = self.group.members().into_iter().filter(|(id, _, votes)| *votes && *id != own_id);
+        let copies = self.group.voters_with_data();
+        let other_voters = self.group.members().into_iter().filter(|(id, ..)| copies.contains(id) && *id != own_id);
         let addresses: Vec<String> = other_voters.map(|(_, member, _)| member.client).collect();
         Err(ExecError::invalid(format!("this member has no replica of the tenant; use {}", addresses.join(" or "))))
     }

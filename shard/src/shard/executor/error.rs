@@ -133,6 +133,13 @@ impl ExecError {
         matches!(self, Self::NotDone(Refusal::Invalid(_)))
     }
 
+    /// Counts as [a full disk](Self::is_disk_full).
+    pub(super) fn kept_log_is_full() -> Self {
+        const LINE: &str = "MISCONF A witness has reached witness-log-bytes, because a copy of the data is behind; nothing \
+                            was done. Start, replace or remove the member that 'quorate status' names";
+        Self::NotDone(Refusal::Forwarded(LINE.to_owned()))
+    }
+
     pub(crate) fn removed() -> Self {
         Self::unavailable("This member was removed from its cluster; connect to another member")
     }

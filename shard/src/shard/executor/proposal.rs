@@ -162,6 +162,9 @@ impl Executor {
         deadline: Instant,
     ) -> Attempt<Bytes> {
         match self.within(deadline, proposal).await {
+            Some(Err(ProposeError::NoRoom)) if self.group.is_kept_log_full() => {
+                Attempt::Done(Err(ExecError::kept_log_is_full()))
+            }
             Some(result) => from_proposal(result),
             // The entry may be in the log, and may still be committed.
             None => Attempt::Done(Err(ExecError::unknown("no majority confirmed it in time"))),

@@ -160,7 +160,9 @@ impl Executor {
         let mut polled = self.poll(leader, from, after, interests, at).await;
         if matches!(polled, Polled::Gap) {
             // A new replica begins with a snapshot, but the older ones may have the effects.
-            for other in group.voters().into_iter().filter(|id| *id != leader && group.connected_run(*id).is_some()) {
+            for other in
+                group.voters_with_data().into_iter().filter(|id| *id != leader && group.connected_run(*id).is_some())
+            {
                 self.poll(other, from, after, interests, Some(0)).await;
                 if self.engine.fed_up_to() != from {
                     return;

@@ -1,0 +1,137 @@
+//! Finds out which entries a witness may lack. `docs/internals/witness.md` has the argument.
+//!
+//! A *copy* is a replica that is no witness. An entry is *settled* once it is committed, and a majority of the voters
+//! has synced it in copies with intact states.
+//!
+//! Invariant: a witness lacks only settled entries. It can come to lack one in two ways, and both ask this module: by a
+//! purge (`group/witness.rs`), and by a snapshot without data (`send_snapshot.rs`).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+#[cfg(madsim)]
+use quorate_storage::mutants::{self, Mutant};
+use quorate_storage::wal::GroupLog;
+
+use crate::codec::witness::SyncRequest;
+use crate::consensus::log_store::sync;
+use crate::consensus::state_machine::StateMachineAdapter;
+use crate::placement::{ReplicaId, number_of};
+use crate::services::GROUPS;
+use crate::transport::Transport;
+use crate::types::{Listing, MemberId, Membership, witnesses_in};
+
+/// How long a replica may take to sync its log.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Returns how many of the `copies` among these `voters` must have the data: a majority of the voters, or all copies
+/// if they are fewer. That happens while a witness moves, and after a lost copy was removed.
+pub(crate) fn needed_copies(voters: usize, copies: usize) -> usize {
+    (voters / 2 + 1).min(copies).max(1)
+}
+
+/// Copies of which a number must have synced an entry.
+struct Quorum {
+    copies: BTreeSet<MemberId>,
+    needed: usize,
+}
+
+impl Quorum {
+    /// Returns one for each configuration of a membership.
+    fn all_of(membership: &Membership) -> Vec<Self> {
+        let witnesses = witnesses_in(membership);
+        let of_voters = |voters: &BTreeSet<MemberId>| {
+            let copies = voters - &witnesses;
+            if copies.len() >= 2 {
+                return Self { needed: needed_copies(voters.len(), copies.len()), copies };
+            }
+
+            // A learner may become the second copy at any moment, before the witness learns of it.
+            let copies = &membership.nodes().map(|(id, _)| *id).collect::<BTreeSet<_>>() - &witnesses;
+            Self { needed: copies.len().max(1), copies }
+        };
+        membership.get_joint_config().iter().map(of_voters).collect()
+    }
+
+    /// Returns the last entry that enough of its copies have synced.
+    fn settled(&self, synced: &BTreeMap<MemberId, Option<u64>>) -> Option<u64> {
+        let mut indexes: Vec<u64> = self.copies.iter().filter_map(|id| synced[id]).collect();
+        indexes.sort_unstable();
+        #[cfg(madsim)]
+        if mutants::on(Mutant::WitnessPurgesEarly) {
+            return indexes.pop();
+        }
+        indexes.into_iter().rev().nth(self.needed - 1)
+    }
+}
+
+/// The answers of the copies.
+pub(crate) struct Settled {
+    /// The last settled entry. `None` if too few copies have answered with an intact state.
+    pub(crate) index: Option<u64>,
+    /// The copies that keep later entries from being settled.
+    pub(crate) awaited: Vec<MemberId>,
+}
+
+/// Asks the replicas of a group what they have synced.
+#[derive(Clone)]
+pub(crate) struct SyncInquiry {
+    pub(super) me: MemberId,
+    pub(super) is_dependent: bool,
+    pub(super) transport: Transport,
+    pub(super) log: GroupLog,
+    pub(super) machine: StateMachineAdapter,
+}
+
+impl SyncInquiry {
+    /// Finds the last entry that is settled in all these memberships.
+    pub(crate) async fn settled(&self, memberships: &[&Membership]) -> Settled {
+        let mut index = (!memberships.is_empty()).then_some(u64::MAX);
+        let mut awaited = BTreeSet::new();
+
+        // The same member may have different replicas in two memberships, so each gets its own questions.
+        for membership in memberships {
+            let quorums = Quorum::all_of(membership);
+            let is_asked = |id: &MemberId| quorums.iter().any(|quorum| quorum.copies.contains(id));
+            let asked = membership.nodes().filter(|(id, _)| is_asked(id));
+            let questions: Vec<_> =
+                asked.map(|(id, listed)| async move { (*id, self.synced_by(*id, listed).await) }).collect();
+            let synced: BTreeMap<MemberId, Option<u64>> = join_all(questions).await.into_iter().collect();
+
+            let here = quorums.iter().map(|quorum| quorum.settled(&synced)).min().flatten();
+            awaited.extend(synced.iter().filter(|(_, theirs)| **theirs <= here).map(|(id, _)| *id));
+            index = index.min(here);
+        }
+        Settled { index, awaited: awaited.into_iter().collect() }
+    }
+
+    /// Has a replica sync its log, and returns the last entry that it had applied before. `None` if it does not
+    /// respond, or is a copy without an intact state.
+    pub(crate) async fn synced_by(&self, id: MemberId, listed: &Listing) -> Option<u64> {
+        let number = if self.is_dependent { number_of(listed) } else { 0 };
+        let request = SyncRequest { number, is_witness: listed.is_witness };
+        if id == self.me {
+            return tokio::time::timeout(ANSWER_TIMEOUT, self.answer(request)).await.ok()?;
+        }
+
+        let body = request.encode(ReplicaId::of_key(self.log.id()).group);
+        SyncRequest::read_answer(self.transport.call(id, GROUPS, body, ANSWER_TIMEOUT).await.ok()?)
+    }
+
+    /// Answers the question of [`SyncInquiry::synced_by`] for this replica.
+    pub(crate) async fn answer(&self, request: SyncRequest) -> Option<u64> {
+        let integrity = self.machine.integrity();
+        let own = SyncRequest { number: ReplicaId::of_key(self.log.id()).number, is_witness: integrity.is_witness() };
+        if request != own {
+            return None;
+        }
+
+        // An applied entry is committed, so no leader replaces it. It has entered the log's queue before it was
+        // applied, so the sync covers it, whatever the policy.
+        let applied = self.machine.applied_index()?;
+        sync(&self.log).await.ok()?;
+
+        (own.is_witness || !integrity.needs_repair()).then_some(applied)
+    }
+}
