@@ -60,6 +60,9 @@ struct Options {
     /// Skip the seeds without a search index
     #[arg(long, conflicts_with_all = ["scenarios", "mutants"])]
     only_search: bool,
+    /// Skip the seeds without a witness
+    #[arg(long, conflicts_with_all = ["scenarios", "mutants"])]
+    only_witnesses: bool,
     /// Start no new seeds after this many seconds
     #[arg(long, value_name = "SECONDS")]
     seconds: Option<u64>,
@@ -110,6 +113,7 @@ impl Options {
             && (!self.only_headroom || plan.has_little_headroom)
             && (!self.only_apply_threads || plan.has_apply_threads)
             && (!self.only_search || plan.searchers > 0)
+            && (!self.only_witnesses || plan.has_witnesses())
             && (!self.only_damage || plan.has_damage())
             && (!self.only_corruption || plan.has_canary())
             && (!self.only_documents
@@ -292,6 +296,7 @@ fn all(options: &Options, first: u64, count: u64) -> usize {
     flags.extend(options.only_headroom.then(|| "--only-headroom".to_owned()));
     flags.extend(options.only_apply_threads.then(|| "--only-apply-threads".to_owned()));
     flags.extend(options.only_search.then(|| "--only-search".to_owned()));
+    flags.extend(options.only_witnesses.then(|| "--only-witnesses".to_owned()));
     flags.extend(options.only_damage.then(|| "--only-damage".to_owned()));
     flags.extend(options.only_corruption.then(|| "--only-corruption".to_owned()));
     flags.extend(options.trace.then(|| "--trace".to_owned()));

@@ -12,9 +12,6 @@ use crate::world::machine::Machine;
 use crate::world::remains::Remains;
 use crate::world::run::Run;
 
-/// The number of replicas of a tenant's shard.
-const TENANT_REPLICAS: usize = 3;
-
 pub fn strike(run: &Run, chance: &mut Chance) {
     // Silent damage spreads only while the group keeps working, so such a run damages one machine at a time.
     if run.plan.has_canary() {
@@ -32,8 +29,8 @@ pub fn strike(run: &Run, chance: &mut Chance) {
 
 /// They are the same for the whole run, because damage can stay unnoticed for any time.
 fn victims(run: &Run) -> Vec<Arc<Machine>> {
-    let machines = run.plan.machines;
-    let replicas = if run.plan.has_tenant { TENANT_REPLICAS } else { machines };
+    let machines = run.plan.machines - usize::from(run.plan.has_witness_member);
+    let replicas = if run.plan.has_tenant { run.plan.tenant_copies.min(machines) } else { machines };
     let first = Chance::new(run.plan.seed).below(machines as u64) as usize;
     (1..replicas).filter_map(|step| run.machine((first + step) % machines + 1)).collect()
 }
@@ -86,7 +83,11 @@ pub fn copy_disks(run: &Run, first: usize) {
         is_sound && machine.votes()
     };
     let mut machines: Vec<Arc<Machine>> = run.machines().into_iter().filter(is_usable).collect();
-    machines.sort_by_key(|machine| machine.number != first);
+    // The first directory gets the new cluster, so it must be that of a copy.
+    machines.sort_by_key(|machine| (run.plan.is_witness(machine.number), machine.number != first));
+    if machines.first().is_some_and(|first| run.plan.is_witness(first.number)) {
+        return;
+    }
 
     *remains = machines.iter().map(|machine| Remains::of(machine)).collect();
     if !remains.is_empty() {

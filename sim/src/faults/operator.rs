@@ -1,6 +1,7 @@
 //! The simulated operator: transfers leadership, adds, promotes and removes members, and replaces lost disks. It uses
 //! the admin service over the network.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -15,7 +16,7 @@ use crate::record::coverage;
 use crate::record::trace::{Kind, Lane};
 use crate::world::machine::{ADMIN_PORT, Machine, PEER_PORT};
 use crate::world::run::Run;
-use crate::world::{admin, canary, process};
+use crate::world::{admin, canary, process, witnesses};
 
 /// Timeout for requests to the admin service.
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -119,8 +120,31 @@ pub async fn can_spare_one(run: &Run) -> bool {
     if has_tenants && run.misplaced().await.is_some() {
         return false;
     }
+    if run.plan.has_witnesses() && !are_witnesses_current(run).await {
+        return false;
+    }
     // Check again: another disk may have been lost meanwhile.
     newest.is_some_and(|(_, voters)| voters >= 3) && run.machines().iter().all(|machine| !machine.ruined.load(Relaxed))
+}
+
+/// Whether all machines run, and no witness may need a snapshot. It would get one only while both copies run.
+async fn are_witnesses_current(run: &Run) -> bool {
+    let mut checkpoints = BTreeMap::new();
+    let mut witness_logs = Vec::new();
+    for machine in run.machines() {
+        if machine.group().is_none() {
+            return false;
+        }
+        for group in witnesses::replicas(&machine) {
+            if group.is_witness() {
+                witness_logs.push((group.id(), group.applied_index()));
+            } else {
+                let newest: &mut Option<u64> = checkpoints.entry(group.id()).or_default();
+                *newest = group.status().await.checkpoint.max(*newest);
+            }
+        }
+    }
+    witness_logs.iter().all(|(group, applied)| checkpoints.get(group).is_none_or(|newest| applied >= newest))
 }
 
 /// Replaces a machine's disk with an empty one. One machine at a time, since a group survives only the loss of a

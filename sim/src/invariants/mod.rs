@@ -22,6 +22,7 @@ pub mod search;
 pub mod spread_queues;
 pub mod survival;
 pub mod transactions;
+pub mod witness_log;
 
 // These read types of the server. `tests/oracles` compiles this folder without it.
 #[cfg(madsim)]

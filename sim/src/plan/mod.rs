@@ -159,6 +159,10 @@ pub struct Plan {
     pub has_shards: bool,
     /// That tenant has `pipeline-order key`.
     pub has_key_order: bool,
+    /// The copies of that tenant's data. Two or four have a witness beside them.
+    pub tenant_copies: usize,
+    /// The last of the first machines is a witness.
+    pub has_witness_member: bool,
     /// The run has [`SITES`] clusters, whose tenants become sites. This plan is that of the cluster `site`.
     pub has_sites: bool,
     pub site: usize,
@@ -367,6 +371,40 @@ impl Plan {
         (self.tuning.known_level, self.tuning.forms) = (LEVEL, false);
     }
 
+    /// Makes the last machine a witness, and gives the tenant two copies and a witness.
+    pub fn use_witness(&mut self) {
+        self.has_witness_member = true;
+        self.tenant_copies = 2;
+        self.tuning.known_level = LEVEL;
+        self.tuning.forms = false;
+    }
+
+    /// Whether any replica of the run is a witness.
+    pub fn has_witnesses(&self) -> bool {
+        self.has_witness_member || self.has_tenant && self.tenant_copies.is_multiple_of(2)
+    }
+
+    /// Whether that machine joins as a witness, also with each new disk.
+    pub fn is_witness(&self, machine: usize) -> bool {
+        self.has_witness_member && machine == self.machines
+    }
+
+    /// Gives some of the runs witnesses. A tenant's witness may also be on an ordinary member.
+    fn draw_witnesses(&mut self) {
+        let mut chance = Chance::new(self.seed.rotate_left(46));
+        // The limits of an eviction take the smallest voter's, which a witness is not.
+        let evicts = self.eviction.is_some() || self.evicts_at_sites();
+        if self.machines < 3 || self.tuning.known_level < LEVEL || evicts || !chance.one_in(3) {
+            return;
+        }
+
+        self.use_witness();
+        if self.has_tenant {
+            self.has_witness_member = chance.one_in(2);
+            self.tenant_copies = if self.machines >= 5 && chance.one_in(3) { 4 } else { 2 };
+        }
+    }
+
     /// Turns the run into one with sites. Each has up to three machines and two clients.
     pub fn use_sites(&mut self) {
         self.use_no_extras();
@@ -493,6 +531,7 @@ impl Plan {
                 _ => {}
             }
         }
+        plan.draw_witnesses();
         // An index takes a part of `maxmemory`, and the final scan needs a member that lists all keys.
         let evicts = plan.eviction.is_some() || plan.evicts_at_sites();
         let can_search = plan.tuning.known_level >= level::SEARCH && plan.tuning.follower_mode == "proxy" && !evicts;
@@ -575,6 +614,8 @@ impl Plan {
             has_shards: false,
             databases: 1,
             has_key_order: false,
+            tenant_copies: 3,
+            has_witness_member: false,
             has_sites: false,
             site: 0,
             eviction: None,

@@ -52,6 +52,8 @@ pub const SITE_COMPARISONS: &str = "comparisons of sites";
 pub const SITE_EVICTIONS: &str = "evictions at sites";
 pub const TEMPORARY_FILES: &str = "uses of spilled or staged snapshots";
 pub const KILLS_AT_TEMPORARY_FILES: &str = "kills while a snapshot is spilled, staged or loaded";
+pub const WITNESS_PURGES: &str = "looks at a witness that has purged";
+pub const WITNESS_LEADERS: &str = "looks at a witness that leads";
 pub const FULL: &str = "runs that reached maxmemory";
 
 /// Events that a swarm with at least this many seeds must cause. By chance alone, none would be missing in a thousand
@@ -91,6 +93,8 @@ const CHIEF: &[(u64, &str)] = &[
     (150, TORN_TAILS),
     (200, FLIPS_FOUND),
     (150, REPAIRS),
+    (80, WITNESS_PURGES),
+    (300, WITNESS_LEADERS),
     (150, CORRUPTIONS),
     (400, OUTVOTED),
     (200, LOCAL_FAILURES),

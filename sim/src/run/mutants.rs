@@ -7,7 +7,7 @@ use quorate_keyspace::LEVEL;
 use crate::invariants::{
     cached_values, calm, convergence, definite_errors, durability, election_safety, expiry, known_members,
     linearizability, loaded_scripts, log_matching, membership, memory, messages, one_reply, queues, read_freshness,
-    right_copy, search, sites, state_machine, survival, transactions,
+    right_copy, search, sites, state_machine, survival, transactions, witness_log,
 };
 use crate::plan::mutant::{InKeyspace, Inside, Mutant};
 use crate::plan::{Fault, LONG_STEP_US, Plan, Tuning};
@@ -95,6 +95,11 @@ const fn in_search(mutant: Mutant, words: &'static str, needs: fn(&mut Plan)) ->
 /// A fault that gives up the right value of the canary.
 const fn of_copies(mutant: Inside, words: &'static str, needs: fn(&mut Plan)) -> MutantSpec {
     MutantSpec { oracles: &[right_copy::NAME], ..scripted(Mutant::Inside(mutant), words, needs) }
+}
+
+/// A fault that lets a witness lack entries which only one copy has.
+const fn of_witnesses(mutant: Inside, words: &'static str, needs: fn(&mut Plan)) -> MutantSpec {
+    MutantSpec { oracles: &[witness_log::NAME], ..scripted(Mutant::Inside(mutant), words, needs) }
 }
 
 fn busy_flash(plan: &mut Plan) {
@@ -903,6 +908,18 @@ pub const ROWS: &[MutantSpec] = &[
     scripted(Mutant::InKeyspace(InKeyspace::UnlinkedVectorsIgnored), "a query searches only the graph", |plan| {
         play(plan, "queries_find_vectors_that_the_graph_lacks");
     }),
+    of_witnesses(Inside::WitnessPurgesEarly, "a witness purges what one copy lacks", |plan| {
+        play(plan, "a_witness_keeps_what_a_stopped_copy_lacks");
+    }),
+    of_witnesses(Inside::WitnessVotesEarly, "a new witness votes too early", |plan| {
+        play(plan, "a_new_witness_votes_only_once_both_copies_have_the_log");
+    }),
+    MutantSpec {
+        oracles: &[scenarios::NAME, read_freshness::NAME],
+        ..scripted(Mutant::Inside(Inside::WitnessServes), "a witness serves a read", |plan| {
+            play(plan, "a_witness_serves_no_read_of_its_own");
+        })
+    },
 ];
 
 /// Faults that make members restart from checkpoints and receive snapshots.

@@ -20,7 +20,7 @@ use crate::workloads::caches;
 use crate::world::context::GroupOracles;
 use crate::world::machine::Machine;
 use crate::world::run::Run;
-use crate::world::{canary, damage};
+use crate::world::{canary, damage, witnesses};
 
 /// Runs the oracles that observe members during the run.
 pub async fn run_live_oracles(run: Arc<Run>) {
@@ -31,6 +31,10 @@ pub async fn run_live_oracles(run: Arc<Run>) {
 }
 
 pub async fn look(run: &Run) {
+    if run.plan.has_witnesses() {
+        run.machines().iter().for_each(|machine| witnesses::look_at_copies(machine));
+        run.machines().iter().for_each(|machine| witnesses::check(machine));
+    }
     for machine in run.machines() {
         if let Some(group) = machine.group() {
             let status = look_at(run, &machine, &group, &run.oracles.main).await;

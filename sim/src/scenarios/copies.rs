@@ -12,7 +12,7 @@ use crate::world::canary;
 use crate::world::damage::{DROPS, REPAIRED};
 
 /// Damages the canary in a machine's memory. That happens with the next entry.
-async fn corrupt(s: &Stage, machine: usize) -> ScenarioResult {
+pub(super) async fn corrupt(s: &Stage, machine: usize) -> ScenarioResult {
     let victim = s.machine(machine)?;
     victim.corrupts_canary.store(true, Relaxed);
     s.client(s.leader().await?).write(NOTES).await?;
@@ -20,7 +20,7 @@ async fn corrupt(s: &Stage, machine: usize) -> ScenarioResult {
 }
 
 /// Flips a bit in each of a machine's checkpoints, and restarts it. Returns when its repair has begun.
-async fn damage_checkpoint(s: &Stage, number: usize) -> ScenarioResult {
+pub(super) async fn damage_checkpoint(s: &Stage, number: usize) -> ScenarioResult {
     let machine = s.machine(number)?;
     let drops = s.count_events(number, DROPS);
     s.admin(number, Request::Snapshot).await?;
@@ -33,17 +33,17 @@ async fn damage_checkpoint(s: &Stage, number: usize) -> ScenarioResult {
     s.until("its repair begins", || s.count_events(number, DROPS) > drops).await
 }
 
-async fn until_repaired(s: &Stage, machine: usize) -> ScenarioResult {
+pub(super) async fn until_repaired(s: &Stage, machine: usize) -> ScenarioResult {
     s.until("it is repaired", || s.count_events(machine, REPAIRED) > 0).await
 }
 
 /// Checks a machine's own replica. A read could be forwarded.
-fn expect_canary(s: &Stage, machine: usize, expected: Canary) -> ScenarioResult {
+pub(super) fn expect_canary(s: &Stage, machine: usize, expected: Canary) -> ScenarioResult {
     let found = s.run.oracles.copies.lock().of(&(machine, "default".to_owned()));
     expect(found == Some(expected), format!("the canary on machine {machine} is {found:?}"))
 }
 
-async fn until_right_state_is_kept(s: &Stage, number: usize) -> ScenarioResult {
+pub(super) async fn until_right_state_is_kept(s: &Stage, number: usize) -> ScenarioResult {
     let machine = s.machine(number)?;
     s.until("it keeps the right state", || canary::kept_files(&machine).contains(&Some(Canary::Right))).await
 }

@@ -38,6 +38,7 @@ mod sites;
 mod spread_queues;
 mod tenants;
 mod upgrades;
+mod witnesses;
 
 use std::future::Future;
 use std::pin::Pin;
@@ -412,6 +413,16 @@ pub const ALL: &[Scenario] = &[
         plan.use_no_extras();
         plan.tuning.follower_mode = "proxy";
     }),
+    scenario!(witnesses::a_witness_keeps_what_a_stopped_copy_lacks, with_witness),
+    scenario!(witnesses::a_witness_purges_only_what_a_power_failure_cannot_take, with_witness),
+    scenario!(witnesses::a_witness_serves_no_read_of_its_own, with_witness),
+    scenario!(witnesses::a_new_witness_votes_only_once_both_copies_have_the_log, with_witness),
+    scenario!(witnesses::a_damaged_leader_hands_over_to_the_witness, with_witness),
+    scenario!(witnesses::a_full_kept_log_stops_writes_until_the_copy_returns, with_witness),
+    scenario!(witnesses::two_copies_that_differ_both_stay, |plan| {
+        with_witness(plan);
+        with_canary(plan);
+    }),
 ];
 
 /// The row of [`ALL`] with this name.
@@ -425,6 +436,12 @@ fn with_snapshots(plan: &mut Plan) {
     plan.use_small_log();
     plan.tuning.segment_bytes = 32 << 10;
     plan.tuning.snapshot_frame_bytes = 1 << 10;
+}
+
+/// Two copies and a witness, which all purge their logs as early as they may.
+fn with_witness(plan: &mut Plan) {
+    plan.use_witness();
+    plan.use_small_log();
 }
 
 fn with_tiny_machines(plan: &mut Plan) {

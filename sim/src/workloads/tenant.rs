@@ -21,6 +21,7 @@ pub async fn create(run: &Arc<Run>) {
     let asker = run.clone();
     let created = run.operator().spawn(async move {
         let options = TenantOptions { port: Some(TENANT_PORT), password: Some("x".into()), ..TenantOptions::default() };
+        let options = TenantOptions { replicas: Some(asker.plan.tenant_copies), ..options };
         let request = Request::Tenant(TenantRequest::Create { name: TENANT.to_owned(), options });
         let deadline = asker.trace.now() + convergence::TOGETHER;
         // The feature level rises shortly after the group has formed.

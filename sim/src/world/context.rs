@@ -12,6 +12,7 @@ use quorate_keyspace::sites::Sites;
 use crate::invariants::sites::Shards;
 use crate::invariants::{
     election_safety, known_members, log_matching, membership, memory, queues, right_copy, search, sites, state_machine,
+    witness_log,
 };
 use crate::plan::Plan;
 use crate::record::coverage::Coverage;
@@ -35,6 +36,7 @@ pub struct Oracles {
     pub states: Mutex<BTreeMap<String, state_machine::CanonicalHistory>>,
     pub known_members: known_members::CommittedMembers,
     pub copies: Mutex<right_copy::Copies>,
+    pub last_entries: Mutex<witness_log::LastEntries>,
     pub memory: Mutex<memory::Memory>,
     pub queues: Mutex<queues::Log>,
     /// All sites of a run share it.

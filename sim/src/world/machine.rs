@@ -79,6 +79,8 @@ pub struct Machine {
     pub engine: Mutex<Weak<Engine>>,
     pub wal: Mutex<Option<Wal>>,
     pub live: Mutex<Option<RunningMember>>,
+    /// The id under which it last had data, unless that disk is lost.
+    pub(super) last_member: Mutex<Option<u64>>,
     pub power: Mutex<Power>,
     pub skew_us: AtomicI64,
     /// Maximum duration of a log sync.
@@ -111,6 +113,8 @@ pub struct Machine {
     pub known_level: AtomicU8,
     /// Joins as a learner that never votes.
     pub learner: AtomicBool,
+    /// Joins as a witness.
+    pub is_witness: AtomicBool,
     pub stop: Mutex<Arc<Stop>>,
     pub(super) lives: AtomicU64,
     /// An operator is looking after the machine.
@@ -124,6 +128,7 @@ impl Machine {
         let tuning = &context.plan.tuning;
         let (sync_us, known_level) = (tuning.sync_us, tuning.known_level);
         let begins = number == 1 || tuning.forms && number <= context.plan.machines;
+        let is_witness = context.plan.is_witness(number);
         Arc::new(Self {
             number,
             context,
@@ -136,6 +141,7 @@ impl Machine {
             engine: Mutex::default(),
             wal: Mutex::new(None),
             live: Mutex::new(None),
+            last_member: Mutex::new(None),
             power: Mutex::new(Power::Off),
             skew_us: AtomicI64::new(0),
             sync_us: AtomicU64::new(sync_us),
@@ -153,6 +159,7 @@ impl Machine {
             refuses_memory: AtomicBool::new(false),
             known_level: AtomicU8::new(known_level),
             learner: AtomicBool::new(false),
+            is_witness: AtomicBool::new(is_witness),
             stop: Mutex::new(Arc::new(Stop::default())),
             lives: AtomicU64::new(0),
             under_repair: AtomicBool::new(false),
@@ -318,6 +325,7 @@ impl Machine {
 
     pub(super) fn went_down(&self, power_cut: bool) {
         *self.power.lock() = Power::Off;
+        super::witnesses::look_at_copies(self);
         self.forget_process();
         let (mut disk, mut rows) = (self.disk.lock(), self.rows.lock());
         if power_cut {
@@ -385,6 +393,7 @@ impl Machine {
         self.context.oracles.main.elections.forget(self.number);
         self.context.oracles.tenant.elections.forget(self.number);
         self.context.oracles.copies.lock().lose_disk(self.number, self.context.trace.now());
+        *self.last_member.lock() = None;
         self.faulty_disk.store(false, Relaxed);
         self.flipped.store(false, Relaxed);
         *self.disk.lock() = MemDisk::new();

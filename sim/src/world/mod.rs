@@ -17,3 +17,4 @@ pub mod memory;
 pub mod process;
 pub mod remains;
 pub mod run;
+pub mod witnesses;

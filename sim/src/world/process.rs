@@ -14,9 +14,9 @@ use crate::plan::chance::Chance;
 use crate::plan::mutant::Mutant;
 use crate::record::coverage;
 use crate::record::trace::{Kind, Mark};
-use crate::world::damage;
 use crate::world::machine::{ADMIN_PORT, CLIENT_PORT, Machine, PEER_PORT, Power, address, ip};
 use crate::world::member::SimWorld;
+use crate::world::{damage, witnesses};
 
 /// Connects the machine to the network and starts its process.
 pub fn boot(machine: &Arc<Machine>) {
@@ -51,6 +51,7 @@ async fn process(machine: Arc<Machine>) {
     *machine.started_at.lock() = machine.context.trace.now();
     machine.record(Kind::Process, "starts");
     machine.mark(Mark::Starts);
+    witnesses::lose_sight_of(&machine);
     let (world, plan) = (SimWorld(machine.clone()), &machine.context.plan);
     let numbers = 1..=machine.context.machine_count.load(Relaxed);
     let start = if machine.begins.load(Relaxed) {

@@ -8,3 +8,4 @@ mod large_writes;
 mod membership;
 mod snapshots;
 mod stale_reads;
+mod witnesses;

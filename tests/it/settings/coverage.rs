@@ -74,6 +74,8 @@ const TESTS: &[(&str, &str, &str)] = &[
     ("tests/it/replication/forming.rs", "a_member_that_expects_a_group_stays_out_of_others", "expected-group"),
     ("tests/it/replication/stale_reads.rs", "a_setting_makes_readonly_connections_linearizable",
         "linearizable-readonly"),
+    ("tests/it/replication/witnesses.rs", "only_the_shard_whose_kept_log_is_full_rejects_writes",
+        "witness-log-bytes"),
     ("tests/it/resources/eviction.rs", "the_clients_with_the_largest_buffers_are_disconnected", "maxmemory-clients"),
     ("tests/it/security/binding.rs", "protected_mode_serves_only_this_machine_until_there_is_a_password",
         "protected-mode"),

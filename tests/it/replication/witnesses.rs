@@ -1,0 +1,121 @@
+//! Two copies of the data and a witness.
+
+use std::fs;
+use std::path::Path;
+
+use quorate_testkit::cli::said;
+use quorate_testkit::replies::{fails, has, ok};
+use quorate_testkit::tenants::{create, log_in};
+use quorate_testkit::{Cluster, Conn, Member, Value, wait_until};
+
+use crate::BINARY;
+use crate::common::{group, quorate};
+
+/// The indexes of the members. The first one leads.
+const LEADER: usize = 0;
+const STALE: usize = 1;
+const WITNESS: usize = 2;
+
+/// The copies purge their logs after each checkpoint, and the witness as early as it may.
+fn two_copies_and_a_witness(witness_args: &str) -> Cluster {
+    let mut cluster = group(2, "--keep-log-bytes 0");
+    cluster.grow(&format!("--witness {witness_args}"));
+    create(&cluster.members[LEADER], "shop --replicas 2");
+    cluster.wait_placed(LEADER, |_, _| true);
+    cluster
+}
+
+/// Returns connections to `default` and to `shop`.
+fn both_tenants(member: &Member) -> [Conn; 2] {
+    [member.conn(), log_in(member, "shop")]
+}
+
+/// Repeats a command until it succeeds, which may take an election.
+fn until_ok(conn: &mut Conn, line: &str) {
+    wait_until("the command succeeds", || (conn.cmd(line).unwrap() == Value::ok()).then_some(()));
+}
+
+fn write_keys(member: &Member, prefix: &str) {
+    for mut conn in both_tenants(member) {
+        until_ok(&mut conn, "SET ready 1");
+        (0..200).for_each(|n| ok(&mut conn, &format!("SET {prefix}:{n} {n}")));
+        ok(&mut conn, "SAVE");
+    }
+}
+
+fn check_keys(member: &Member, prefixes: &[&str]) {
+    for mut conn in both_tenants(member) {
+        until_ok(&mut conn, "SET ready 1");
+        for prefix in prefixes {
+            (0..200).for_each(|n| has(&mut conn, &format!("{prefix}:{n}"), &n.to_string()));
+        }
+    }
+}
+
+/// Leaves acknowledged writes that only the witness' log has.
+fn lose_the_only_current_copy() -> Cluster {
+    let mut cluster = two_copies_and_a_witness("");
+    write_keys(&cluster.members[LEADER], "early");
+    cluster.members[STALE].kill();
+    write_keys(&cluster.members[LEADER], "late");
+
+    cluster.members[LEADER].kill();
+    fs::remove_dir_all(&cluster.members[LEADER].dir).unwrap();
+    cluster
+}
+
+#[test]
+fn no_acknowledged_write_is_lost_with_the_disk_of_the_only_current_copy() {
+    let mut cluster = lose_the_only_current_copy();
+    cluster.members[WITNESS].kill();
+
+    cluster.members[WITNESS].start();
+    cluster.members[STALE].start();
+    cluster.members[STALE].wait_ready();
+    check_keys(&cluster.members[STALE], &["early", "late"]);
+
+    // The witness has no keys, and forwards the commands.
+    cluster.members[WITNESS].wait_ready();
+    check_keys(&cluster.members[WITNESS], &["late"]);
+}
+
+fn recover(dirs: [&Path; 2]) -> Result<String, String> {
+    let [first, second] = dirs.map(|dir| dir.to_str().unwrap());
+    let output = quorate(&["recover", "--dir", first, "--dir", second, "--accept-data-loss"]);
+    if output.status.success() { Ok(said(&output)) } else { Err(said(&output)) }
+}
+
+#[test]
+fn a_recovery_continues_a_stale_copy_with_the_log_of_the_witness() {
+    let mut cluster = lose_the_only_current_copy();
+    cluster.members[WITNESS].kill();
+    let [stale, witness] = [STALE, WITNESS].map(|at| cluster.members[at].dir.clone());
+
+    let refusal = recover([&witness, &stale]).unwrap_err();
+    assert!(refusal.contains("belongs to a witness") && refusal.contains("nothing was changed"), "{refusal}");
+
+    let report = recover([&stale, &witness]).unwrap();
+    assert!(report.contains("from the log in") && !report.contains("LOST"), "{report}");
+
+    let mut member = Member::new(BINARY.as_ref(), stale, &mut cluster.ports, &[], &[]);
+    member.start();
+    member.wait_ready();
+    check_keys(&member, &["early", "late"]);
+}
+
+#[test]
+fn only_the_shard_whose_kept_log_is_full_rejects_writes() {
+    let mut cluster = two_copies_and_a_witness("--witness-log-bytes 2mb");
+    cluster.members[STALE].kill();
+    let [mut default, mut shop] = both_tenants(&cluster.members[LEADER]);
+    until_ok(&mut shop, "SET kept 1");
+
+    let large = format!("SET large {}", "x".repeat(32 << 10));
+    wait_until("a write is rejected", || (shop.cmd(&large).unwrap() != Value::ok()).then_some(()));
+    fails(&mut shop, "SET more 1", "MISCONF A witness has reached witness-log-bytes");
+    has(&mut shop, "kept", "1");
+    until_ok(&mut default, "SET other 1");
+
+    cluster.members[STALE].start();
+    until_ok(&mut shop, "SET more 1");
+}
