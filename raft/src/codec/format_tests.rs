@@ -18,7 +18,8 @@ use crate::codec::manifest::{decode_manifest, encode_manifest};
 use crate::codec::repair::{self, Condition, Offer, RepairRequest};
 use crate::codec::snapshot;
 use crate::codec::system::{SystemCommand, SystemState};
-use crate::codec::wire::{Reader, put_log_id, put_maybe_log_id, put_vote};
+use crate::codec::wire::{Reader, put_log_id, put_maybe_log_id, put_membership, put_vote};
+use crate::codec::witness::{KeptLog, SETTLED_POSITION, SyncRequest, UNSETTLED_POSITION};
 use crate::transport::frame::{self, Kind};
 use crate::types::{
     Data, Entry, LeaderId, Listing, LogId, Member, Membership, Payload, SnapshotMeta, StoredMembership, Vote,
@@ -29,6 +30,7 @@ const CATALOG_V1: &str = include_str!("../../../tests/formats/catalog-v1.hex");
 const COMPARISON_V1: &str = include_str!("../../../tests/formats/comparison-v1.hex");
 const REPAIR_V1: &str = include_str!("../../../tests/formats/repair-v1.hex");
 const SNAPSHOT_V2: &str = include_str!("../../../tests/formats/snapshot-v2.hex");
+const WITNESS_V1: &str = include_str!("../../../tests/formats/witness-v1.hex");
 
 fn log_id(index: u64) -> LogId {
     LogId::new(LeaderId { term: 3, node_id: 2 }, index)
@@ -239,6 +241,34 @@ fn the_snapshot_protocol_is_unchanged() {
     assert_eq!((begin.system, &begin.header[..]), (system(), &b"header"[..]));
     assert_eq!(snapshot::read_piece(body(1)).unwrap(), (77 << 64, false, Bytes::from_static(b"first part")));
     assert_eq!(snapshot::read_piece(body(2)).unwrap(), (77 << 64, true, Bytes::from_static(b"second part")));
+}
+
+#[test]
+fn the_bytes_of_witnesses_are_unchanged() {
+    let witness = Listing::witness(Member { wants_vote: true, ..Member::default() });
+    let members = Membership::new(vec![BTreeSet::from([3])], BTreeMap::from([(3, witness)])).unwrap();
+    let kept = KeptLog { bytes: 9, cap_bytes: 16, awaited: vec![2] };
+    let condition = Condition::Witness { purged: 8, last_log: 9 };
+    let encoded = |put: &dyn Fn(&mut BytesMut)| {
+        let mut out = BytesMut::new();
+        put(&mut out);
+        out.to_vec()
+    };
+
+    let files = [
+        ("membership", encoded(&|out| put_membership(out, &members))),
+        ("sync", SyncRequest { number: 7, is_witness: true }.encode(5).to_vec()),
+        ("kept-log", encoded(&|out| kept.put(out))),
+        ("condition", encoded(&|out| condition.put(out))),
+        ("settled", SETTLED_POSITION.to_vec()),
+        ("unsettled", UNSETTLED_POSITION.to_vec()),
+    ];
+    golden::check("witnesses", WITNESS_V1, &files.map(|(name, bytes)| (name.to_owned(), bytes)));
+
+    let body = |at: usize| Bytes::from(golden::parse(WITNESS_V1)[at].1.clone());
+    assert_eq!(Reader(body(0)).membership().unwrap(), members);
+    assert_eq!(KeptLog::read(body(2)).unwrap(), kept);
+    assert_eq!(Condition::read(body(3)).unwrap(), condition);
 }
 
 /// Data of another version is reported as such, not as damage, and never decoded as this version's.
