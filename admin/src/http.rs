@@ -41,8 +41,9 @@ use self::connection::Connection;
 use crate::backend::APPLY_TIMEOUT;
 use crate::health::Report;
 use crate::service::AdminService;
+use quorate_cluster::api::extension::NewMember;
 use quorate_cluster::api::{
-    AddMember, ApiError, LinkRequest, PermitOptions, Request, ShardRequest, SiteRequest, TenantRequest, TransferTo,
+    ApiError, LinkRequest, PermitOptions, Request, ShardRequest, SiteRequest, TenantRequest, TransferTo,
 };
 
 /// Limits and the token.
@@ -507,8 +508,8 @@ async fn ask_about_shards(app: Extension<App>, request: Result<ShardRequest, Api
 }
 
 async fn add(Extension(app): Extension<App>, headers: HeaderMap, body: Result<Bytes, BytesRejection>) -> Response {
-    match read_body::<AddMember>(&headers, body, None) {
-        Ok(add) => answer(app.service.respond(Request::Add(add)).await),
+    match read_body::<NewMember>(&headers, body, None) {
+        Ok(new) => answer(app.service.respond_extended(new.into()).await),
         Err(error) => refuse(error),
     }
 }

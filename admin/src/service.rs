@@ -27,7 +27,7 @@ use crate::indexes;
 use crate::inventory::open_tenants;
 use crate::local::ShardFacts;
 use crate::site::SiteRow;
-use quorate_cluster::api::extension::{ExtendedRequest, OptionsExtension};
+use quorate_cluster::api::extension::{ExtendedRequest, NewMember, OptionsExtension};
 use quorate_cluster::api::{
     AddMember, ApiError, CheckView, LinkRequest, Request, SiteRequest, StatusView, TenantOptions, TenantRequest,
     TenantView,
@@ -310,11 +310,12 @@ impl AdminService {
     }
 
     fn here_extended(&self, request: ExtendedRequest) -> BoxFuture<'_, Result<Value, ApiError>> {
-        Box::pin(self.dispatch(request.base, request.extension))
+        Box::pin(self.dispatch(request))
     }
 
-    async fn dispatch(&self, request: Request, extension: OptionsExtension) -> Result<Value, ApiError> {
-        match request {
+    async fn dispatch(&self, request: ExtendedRequest) -> Result<Value, ApiError> {
+        let ExtendedRequest { base, extension, adds_witness } = request;
+        match base {
             Request::Tenant(request) => self.answer_tenants(request, &extension).await,
             Request::Shards(request) => self.cluster()?.answer_shards(request).await,
             Request::Status => Ok(to_value(self.status().await)),
@@ -335,7 +336,7 @@ impl AdminService {
                 }
                 Ok(to_value(self.members_here(true).await))
             }
-            Request::Add(add) => Ok(to_value(self.add(add).await?)),
+            Request::Add(base) => Ok(to_value(self.add(NewMember { base, is_witness: adds_witness }).await?)),
             Request::Promote { id } => {
                 let answer = self.answer_to_change(id, true).await;
                 self.backend.promote(id).await?;

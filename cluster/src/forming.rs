@@ -6,8 +6,8 @@
 //! * One of them belongs to a group: join that group. If the group has a member at this process's address, that member
 //!   has lost its disk, so the group removes it first, and this process gets a new id. The member's admin address must
 //!   lead to this process. Otherwise the peer address is wrong, perhaps copied, and belongs to a healthy member.
-//! * All report empty directories, twice in a row and without a restart in between: the first in the sorted list
-//!   creates the group, and the others wait for it.
+//! * All report empty directories, twice in a row and without a restart in between: the first in the sorted list that
+//!   is no witness creates the group, and the others wait for it.
 //! * Otherwise: wait, and report the missing members.
 //!
 //! Invariant: when a group is created, no listed member belongs to another one. These races are considered:
@@ -20,6 +20,8 @@
 //!   belonged to a group, because a process never leaves the group that it has joined.
 //! * A process that has asked a group to add it may already belong to it. It reports this, and does not count as an
 //!   empty directory.
+//! * A witness at the head of the list restarts as an ordinary member, and would create the group too. So a process
+//!   that passes over a witness reports that it is joining, from before its second round on.
 //! * A process is killed while it creates or joins the group. Its identity is on disk before another member can depend
 //!   on it, so it continues, or it has changed nothing. The group returns the same id if the answer was lost.
 //!
@@ -42,7 +44,8 @@ use tokio::time::{sleep, timeout};
 
 use self::rounds::{FormingStep, ProcessState, Rounds};
 use crate::admin_client::{Access, AdminPort, RequestFailure};
-use crate::api::{AddMember, ApiError, NotJoined, StatusView};
+use crate::api::extension::{ExtendedNotJoined, NewMember};
+use crate::api::{AddMember, ApiError, StatusView};
 use crate::join::{Identity, JoinError, ask_to_add};
 use crate::leave::{FormerSelf, try_to_remove};
 use crate::waiting::Waiting;
@@ -87,13 +90,16 @@ pub async fn form(waiting: &Waiting, access: &Access, wish: &AddMember) -> Resul
     let only_joins = access.group.is_some();
     waiting.set_joining(only_joins);
 
+    let wish = &NewMember { base: wish.clone(), is_witness: waiting.is_witness() };
     let own = waiting.candidate();
     let ports = AdminPort::parse_all(&own.initial_members, access)?;
     let mut rounds = Rounds::new(own);
     loop {
         let states = join_all(ports.iter().map(|port| read_state(port, access))).await;
 
-        match rounds.decide(&states) {
+        let step = rounds.decide(&states);
+        waiting.set_joining(only_joins || rounds.passes_over_witness());
+        match step {
             FormingStep::Join(positions) => {
                 waiting.set_joining(true);
                 for position in positions {
@@ -121,14 +127,14 @@ pub async fn form(waiting: &Waiting, access: &Access, wish: &AddMember) -> Resul
 async fn join_through(
     port: &AdminPort,
     access: &Access,
-    wish: &AddMember,
+    wish: &NewMember,
     waiting: &Waiting,
 ) -> Result<Option<Identity>, JoinError> {
     match ask_to_add(port, access, wish).await {
         Ok(identity) => return Ok(Some(identity)),
         // The member at this address is probably this process, before it lost its disk.
         Err(RequestFailure::Rejected(error)) if error.code == ApiError::ADDRESS_IN_USE => {
-            let former = FormerSelf { identity: None, peer: wish.peer.clone(), run: waiting.candidate().run };
+            let former = FormerSelf { identity: None, peer: wish.base.peer.clone(), run: waiting.candidate().run };
             if let Err(problem) = try_to_remove(port, access, &former).await {
                 waiting.explain(&problem);
             }
@@ -153,8 +159,9 @@ async fn read_state(port: &AdminPort, access: &Access) -> ProcessState {
     if response.json::<StatusView>().is_ok() {
         return ProcessState::Member;
     }
-    match response.json::<NotJoined>() {
-        Ok(answer) => ProcessState::Candidate(answer.candidate),
+    match response.json::<ExtendedNotJoined>() {
+        Ok(answer) if answer.witness => ProcessState::Witness(answer.base.candidate),
+        Ok(answer) => ProcessState::Candidate(answer.base.candidate),
         Err(malformed) => ProcessState::Unknown(response.json::<ApiError>().map_or(malformed, |error| error.message)),
     }
 }

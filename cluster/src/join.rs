@@ -9,6 +9,7 @@ use tokio::time::{Instant, sleep};
 
 pub use crate::admin_client::Access;
 use crate::admin_client::{AdminPort, InvalidUrl, RETRY_PAUSES, RequestFailure};
+use crate::api::extension::NewMember;
 use crate::api::{AddMember, AddedView, ApiError, StatusView};
 
 /// The identity that a new member stores.
@@ -65,6 +66,17 @@ pub async fn join(
     wish: &AddMember,
     timeout: Option<Duration>,
 ) -> Result<Identity, JoinError> {
+    join_as(urls, access, &wish.clone().into(), timeout).await
+}
+
+/// Like [`join`], for a member that may be a witness.
+#[doc(hidden)]
+pub async fn join_as(
+    urls: &[String],
+    access: &Access,
+    wish: &NewMember,
+    timeout: Option<Duration>,
+) -> Result<Identity, JoinError> {
     let ports = AdminPort::parse_all(urls, access)?;
     if ports.is_empty() {
         return Err(JoinError::Url { url: String::new(), why: "at least one address is required" });
@@ -104,7 +116,7 @@ pub async fn join(
 pub(crate) async fn ask_to_add(
     port: &AdminPort,
     access: &Access,
-    wish: &AddMember,
+    wish: &NewMember,
 ) -> Result<Identity, RequestFailure> {
     // Check `expected-group` first, because another group would keep the member that it has added.
     if access.group.is_some() {
@@ -116,9 +128,9 @@ pub(crate) async fn ask_to_add(
     let mut wish = wish.clone();
     let mut answer = post_member(port, access, &wish).await;
     while let Err(RequestFailure::Rejected(error)) = &answer
-        && let Some(older) = wish.for_old_group(error)
+        && let Some(older) = wish.base.for_old_group(error)
     {
-        wish = older;
+        wish.base = older;
         answer = post_member(port, access, &wish).await;
     }
 
@@ -127,9 +139,12 @@ pub(crate) async fn ask_to_add(
     Ok(identity)
 }
 
-async fn post_member(port: &AdminPort, access: &Access, wish: &AddMember) -> Result<Identity, RequestFailure> {
+async fn post_member(port: &AdminPort, access: &Access, wish: &NewMember) -> Result<Identity, RequestFailure> {
     let body = serde_json::to_vec(wish).unwrap_or_default();
-    let identity: Identity = port.call("POST", "/v1/members", access, &body).await?;
+    let identity: Identity = match port.call("POST", "/v1/members", access, &body).await {
+        Err(RequestFailure::Rejected(error)) => return Err(RequestFailure::Rejected(wish.explain(error))),
+        answer => answer?,
+    };
     access.check_group(&identity.group).map_err(RequestFailure::Temporary)?;
     Ok(identity)
 }
@@ -220,6 +235,17 @@ mod tests {
         let seen = task.await.unwrap();
         assert!(seen[0].contains(r#""level":7,"proof":"#), "{seen:?}");
         assert!(seen[1].ends_with(r#""level":7}"#) && !seen[2].contains("level"), "{seen:?}");
+    }
+
+    #[tokio::test]
+    async fn a_witness_never_falls_back_to_a_role_that_an_old_group_knows() {
+        let refusal = r#"{"code":"bad_request","message":"unknown variant `witness`","hint":""}"#;
+        let (url, task) = answering(vec![http(400, refusal)]).await;
+        let witness = NewMember { base: AddMember { level: 8, ..wish() }.prove("s"), is_witness: true };
+
+        let error = join_as(&[url], &Access::default(), &witness, None).await.unwrap_err();
+        assert!(error.to_string().contains("a witness needs version 0.7.0 on all members"), "{error}");
+        assert!(task.await.unwrap()[0].contains(r#""role":"witness""#));
     }
 
     #[test]

@@ -18,6 +18,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
 use crate::admin_client::MAX_HEADERS;
+use crate::api::extension::ExtendedNotJoined;
 use crate::api::{ApiError, Candidate, NotJoined};
 
 /// Maximum number of connections; further ones replace older ones.
@@ -36,6 +37,7 @@ pub struct Waiting {
 
 struct JoinProgress {
     candidate: Candidate,
+    is_witness: bool,
     /// What the process waits for; empty if unknown.
     reason: String,
 }
@@ -44,7 +46,19 @@ impl Waiting {
     /// `run` is a random number; `initial_members` are sorted.
     pub fn new(run: u64, initial_members: Vec<String>) -> Self {
         let candidate = Candidate { run, initial_members, joining: false };
-        Self { state: Mutex::new(JoinProgress { candidate, reason: String::new() }) }
+        Self { state: Mutex::new(JoinProgress { candidate, is_witness: false, reason: String::new() }) }
+    }
+
+    /// Sets whether the process will join as a witness. That must not change during a run.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_witness_role(mut self, is_witness: bool) -> Self {
+        self.state.get_mut().is_witness = is_witness;
+        self
+    }
+
+    pub(crate) fn is_witness(&self) -> bool {
+        self.state.lock().is_witness
     }
 
     /// The state that this process reports to others.
@@ -87,7 +101,8 @@ impl Waiting {
             }
             _ => {
                 let error = ApiError::new(503, "joining", self.message(), "use a member of the cluster");
-                let answer = NotJoined { error, candidate: self.candidate() };
+                let base = NotJoined { error, candidate: self.candidate() };
+                let answer = ExtendedNotJoined { base, witness: self.is_witness() };
                 http_response(UNAVAILABLE, "application/json", &serde_json::to_string(&answer).unwrap_or_default())
             }
         }

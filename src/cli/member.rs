@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
+use quorate_cluster::api::extension::NewMember;
 use quorate_cluster::api::{AddMember, AddedView, ApiError, MembersView, PermitOptions, WantedRole};
 use quorate_keyspace::LEVEL;
 
@@ -79,6 +80,9 @@ struct Add {
     /// Add it as a learner, which replicates the data but does not vote
     #[arg(long)]
     learner: bool,
+    /// Add it as a witness, which votes and keeps the log, but has no data
+    #[arg(long, conflicts_with = "learner")]
+    witness: bool,
     #[command(flatten)]
     wait: Wait,
 }
@@ -229,7 +233,7 @@ impl Add {
                 why: "expected HOST:PORT; for ports above 55535, also pass --peer",
             }),
         };
-        let wish = AddMember {
+        let base = AddMember {
             peer: beside(&self.peer, 10_000)?,
             client: self.client.clone(),
             admin: beside(&self.admin_address, 1_000)?,
@@ -238,9 +242,11 @@ impl Add {
             level: LEVEL,
             proof: None,
         };
+        let wish = NewMember { base, is_witness: self.witness };
         let answer = client.post("/v1/members", &wish).or_else(|problem| match &problem {
+            Problem::Refused(error) if self.witness => Err(Problem::Refused(wish.explain(error.clone()))),
             Problem::Refused(error) => {
-                let wish = wish.for_old_group(error).ok_or(problem)?;
+                let wish = wish.base.for_old_group(error).ok_or(problem)?;
                 client.post("/v1/members", &wish)
             }
             _ => Err(problem),
@@ -264,8 +270,13 @@ fn beside(address: &str, offset: u16) -> Option<String> {
     Some(format!("{host}:{port}"))
 }
 
-fn start_command(wish: &AddMember, admin: &str) -> String {
+fn start_command(new: &NewMember, admin: &str) -> String {
+    let wish = &new.base;
     let port = wish.client.rsplit_once(':').map_or("", |(_, port)| port);
-    let role = if wish.role == WantedRole::Learner { " --join-as learner" } else { "" };
+    let role = match wish.role {
+        WantedRole::Voter if new.is_witness => " --witness",
+        WantedRole::Voter => "",
+        WantedRole::Learner => " --join-as learner",
+    };
     format!("quorate serve --dir DIR --port {port} --peer {} --admin {} --join {admin}{role}", wish.peer, wish.admin)
 }

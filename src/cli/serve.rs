@@ -58,6 +58,9 @@ pub(super) struct Serve {
     /// new member; has no effect without 'initial-members' or 'join'
     #[arg(long)]
     rebuild: bool,
+    /// Join as a witness, which votes and keeps the log, but has no data; the same as --join-as witness
+    #[arg(long, conflicts_with = "join-as")]
+    witness: bool,
     /// Shut down cleanly at the end of standard input
     #[arg(long, hide = true)]
     exit_with_parent: bool,
@@ -129,6 +132,7 @@ impl Serve {
     /// The settings and their problems, if these variables override the file with their empty values.
     fn load(&self, empty: &[&EmptyVariable]) -> (Settings, Vec<String>) {
         let mut flags = self.settings.0.clone();
+        flags.extend(self.witness.then(|| ("join-as".to_owned(), "witness".to_owned())));
         flags.extend(empty.iter().map(|variable| (variable.argument.clone(), String::new())));
         let (settings, problems) = Settings::load_all(self.file.as_deref().or(self.config.as_deref()), &flags);
         (settings, problems.iter().map(ToString::to_string).collect())

@@ -145,5 +145,13 @@ pub(super) fn read_for_start(disk: &dyn Disk, settings: &Settings) -> anyhow::Re
             identity.cluster,
         );
     }
+    if settings.joins_as_witness() && !identity.is_witness {
+        bail!(
+            "{} belongs to member {}, which has the data and cannot become a witness; nothing was changed. Start it \
+             without --witness, or remove it from the cluster and let it join again with an empty directory",
+            path.display(),
+            identity.member,
+        );
+    }
     Ok(Some(identity))
 }

@@ -89,6 +89,12 @@ pub(super) async fn rebuild(
 
     // If the identity is lost too, the group finds the old member by its peer address.
     let old = identity::read(&dir).ok().flatten();
+    if old.as_ref().is_some_and(|old| old.is_witness()) && !settings.joins_as_witness() {
+        anyhow::bail!(
+            "this witness is damaged ({why}), and would join again as a member with all data; nothing was changed. \
+             Start it with --witness"
+        );
+    }
     tracing::warn!(
         member = old.as_ref().map(|old| old.member),
         reason = why,

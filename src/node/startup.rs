@@ -176,7 +176,8 @@ impl BoundMember {
     ) -> anyhow::Result<MemberIdentity> {
         let member = &self.member;
         let addresses = self.default.addresses();
-        let progress = Arc::new(Waiting::new(member.env.random(), initial_members.to_vec()));
+        let waiting = Waiting::new(member.env.random(), initial_members.to_vec());
+        let progress = Arc::new(waiting.with_witness_role(member.settings.joins_as_witness()));
         let admin_port = self.ports.admin_port.as_ref().context("the admin port is served already")?;
 
         let finding =

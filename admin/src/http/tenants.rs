@@ -146,7 +146,7 @@ async fn change(app: &App, request: TenantRequest, extension: OptionsExtension) 
     app.service.cluster()?.supports_extension(&extension)?;
 
     let service = app.service.clone();
-    let request = ExtendedRequest { base: Request::Tenant(request), extension };
+    let request = ExtendedRequest { extension, ..Request::Tenant(request).into() };
     detached(async move { service.respond_extended(request).await }).await
 }
 
@@ -351,7 +351,7 @@ impl AdminService {
         let reserve = TenantRequest::Reserve { name: name.clone(), options, member: meta.group().member_id() };
         cluster.supports_options_in(&reserve)?;
         cluster.supports_extension(&extension)?;
-        let reserve = ExtendedRequest { base: Request::Tenant(reserve), extension };
+        let reserve = ExtendedRequest { extension, ..Request::Tenant(reserve).into() };
         let mut seed = member.tenants.offer_seed(&name, view).ok_or_else(busy)?;
         let group = self.respond_extended(reserve).await?["group"].as_u64().unwrap_or_default();
         let password = needs_password.then(|| generate_password(member));

@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 
 use futures_util::future::join_all;
-use quorate_cluster::api::{
-    AddMember, AddedView, ApiError, MemberView, MembersView, NO_DATA, Request, WantedRole, address_view,
-};
-use quorate_keyspace::level::required_version;
+use quorate_cluster::api::extension::{NewMember, witness_needs_upgrade};
+use quorate_cluster::api::{AddedView, ApiError, MemberView, MembersView, NO_DATA, Request, WantedRole, address_view};
+use quorate_keyspace::level::{REPLICA_ROLES, required_version};
 use quorate_raft::{ChangeError, GroupStatus, Member, MemberId, MemberStatus, ReplicaReport, Role, Trouble};
 use serde_json::{Value, json};
 
@@ -81,7 +80,8 @@ impl AdminService {
         MemberReport { applied, lacks_data: replica == ReplicaReport::NoData }
     }
 
-    pub(super) async fn add(&self, add: AddMember) -> Result<AddedView, ApiError> {
+    pub(super) async fn add(&self, new: NewMember) -> Result<AddedView, ApiError> {
+        let add = &new.base;
         for (what, address) in [("peer", &add.peer), ("client", &add.client), ("admin", &add.admin)] {
             check_address(what, address)?;
         }
@@ -89,6 +89,10 @@ impl AdminService {
         let status = self.backend.status().await;
         if status.role != Role::Leader {
             return Err(ApiError::not_leader());
+        }
+        // A witness may not know the feature level, and leads only until it can hand over.
+        if self.backend.local().main().is_some_and(|main| main.group().is_witness()) {
+            return Err(ApiError::loading());
         }
         let level = self.backend.local().level();
         if add.level < level {
@@ -105,13 +109,25 @@ impl AdminService {
                  request must contain the 'level' of the new member",
             ));
         }
-        if let Some(known) = status.members.iter().find(|m| m.member.peer == add.peer) {
-            return self.known_address(known, &status, &add);
+        if new.is_witness && level < REPLICA_ROLES {
+            return Err(witness_needs_upgrade());
         }
+        if let Some(known) = status.members.iter().find(|m| m.member.peer == add.peer) {
+            return self.known_address(known, &status, &new);
+        }
+
+        let NewMember { base: add, is_witness } = new;
         let voter = add.role == WantedRole::Voter;
         let member =
             Member { peer: add.peer, client: add.client, admin: add.admin, wants_vote: voter, ..Member::default() };
-        let joined = self.backend.add_member(member, voter, add.level).await?;
+        let joined = if is_witness {
+            let local = self.backend.local();
+            let group = local.main().ok_or_else(ApiError::loading)?.group();
+            group.add_witness(member, || local.level() <= add.level).await?
+        } else {
+            self.backend.add_member(member, voter, add.level).await?
+        };
+
         // Every member logs the addition itself.
         tracing::debug!(member = joined.id, voter, "member added on request");
         Ok(AddedView {
@@ -128,10 +144,12 @@ impl AdminService {
         &self,
         known: &MemberStatus,
         status: &GroupStatus,
-        add: &AddMember,
+        new: &NewMember,
     ) -> Result<AddedView, ApiError> {
+        let add = &new.base;
+        let is_witness = self.backend.local().main().is_some_and(|main| main.group().witnesses().contains(&known.id));
         let never_heard = !known.voter && known.matched.unwrap_or(0) == 0 && known.id != status.id;
-        let wants_the_same = known.member.wants_vote == (add.role == WantedRole::Voter);
+        let wants_the_same = known.member.wants_vote == (add.role == WantedRole::Voter) && is_witness == new.is_witness;
         if never_heard && wants_the_same && known.member.client == add.client && known.member.admin == add.admin {
             return Ok(AddedView {
                 id: known.id,

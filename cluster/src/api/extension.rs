@@ -2,14 +2,20 @@
 //!
 //! An *extension* has further keys of the same JSON object, so a client of the admin interface sees no difference.
 
+use quorate_keyspace::level;
 use quorate_raft::{GroupId, MemberId, ReplicaRole};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Map, Value, json};
 
-use super::{Request, TenantOptions, TenantView};
+use super::{AddMember, ApiError, NotJoined, Request, TenantOptions, TenantView};
+use crate::errors::too_old;
 
 /// The key under which a request to the leader carries its [`OptionsExtension`].
 const EXTENSION_KEY: &str = "extension";
+/// The key of a new member's role.
+const ROLE_KEY: &str = "role";
+/// The role of a new witness. Older members reject it, so none of them adds a witness as a copy.
+const WITNESS_ROLE: &str = "witness";
 
 /// The further fields of [`TenantOptions`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,11 +60,19 @@ pub struct ExtendedRequest {
     pub base: Request,
     /// The default one for a request without options.
     pub extension: OptionsExtension,
+    /// The request adds a member, which is a witness.
+    pub adds_witness: bool,
 }
 
 impl From<Request> for ExtendedRequest {
     fn from(base: Request) -> Self {
-        Self { base, extension: OptionsExtension::default() }
+        Self { base, extension: OptionsExtension::default(), adds_witness: false }
+    }
+}
+
+impl From<NewMember> for ExtendedRequest {
+    fn from(new: NewMember) -> Self {
+        Self { adds_witness: new.is_witness, ..Request::Add(new.base).into() }
     }
 }
 
@@ -69,6 +83,9 @@ impl ExtendedRequest {
         if self.extension != OptionsExtension::default() {
             body[EXTENSION_KEY] = json!(self.extension);
         }
+        if self.adds_witness {
+            body[ROLE_KEY] = WITNESS_ROLE.into();
+        }
         body
     }
 
@@ -76,8 +93,76 @@ impl ExtendedRequest {
     pub fn read(body: &[u8]) -> serde_json::Result<Self> {
         let mut body: Map<String, Value> = serde_json::from_slice(body)?;
         let extension = body.remove(EXTENSION_KEY).map(serde_json::from_value).transpose()?;
-        Ok(Self { base: serde_json::from_value(body.into())?, extension: extension.unwrap_or_default() })
+        let adds_witness = take_witness_role(&mut body);
+        Ok(Self { base: serde_json::from_value(body.into())?, extension: extension.unwrap_or_default(), adds_witness })
     }
+}
+
+/// The body of `POST /v1/members`, whose role may also be that of a witness.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NewMember {
+    /// The request of earlier releases. For a witness, it has the role of a voter.
+    pub base: AddMember,
+    /// The member gets the log, and never the data.
+    pub is_witness: bool,
+}
+
+impl From<AddMember> for NewMember {
+    fn from(base: AddMember) -> Self {
+        Self { base, is_witness: false }
+    }
+}
+
+impl Serialize for NewMember {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        if !self.is_witness {
+            return self.base.serialize(serializer);
+        }
+        let mut body = json!(self.base);
+        body[ROLE_KEY] = WITNESS_ROLE.into();
+        body.serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for NewMember {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let mut body = Map::deserialize(deserializer)?;
+        let is_witness = take_witness_role(&mut body);
+        let base = serde_json::from_value(body.into()).map_err(serde::de::Error::custom)?;
+        Ok(Self { base, is_witness })
+    }
+}
+
+impl NewMember {
+    /// Explains a refusal by a member that knows no witnesses. Returns any other refusal as it is.
+    pub fn explain(&self, refusal: ApiError) -> ApiError {
+        let is_role_unknown = refusal.code == "bad_request" && refusal.message.contains("unknown variant");
+        if self.is_witness && is_role_unknown { witness_needs_upgrade() } else { refusal }
+    }
+}
+
+/// The refusal of a witness by a cluster whose feature level is too low.
+pub fn witness_needs_upgrade() -> ApiError {
+    too_old(format!("a witness needs version {} on all members", level::required_version(level::REPLICA_ROLES)))
+}
+
+/// Removes the role of a witness from a request. Returns whether the request had it.
+fn take_witness_role(body: &mut Map<String, Value>) -> bool {
+    let is_witness = body.get(ROLE_KEY).is_some_and(|role| role == WITNESS_ROLE);
+    if is_witness {
+        body.remove(ROLE_KEY);
+    }
+    is_witness
+}
+
+/// The answer of a process that belongs to no group.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ExtendedNotJoined {
+    #[serde(flatten)]
+    pub(crate) base: NotJoined,
+    /// The process will join as a witness.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) witness: bool,
 }
 
 /// The further fields of [`TenantView`].

@@ -13,6 +13,8 @@ pub(super) enum ProcessState {
     Member,
     /// The process belongs to no group yet.
     Candidate(Candidate),
+    /// The same, for a process that will join as a witness.
+    Witness(Candidate),
     /// The state could not be read, for this reason.
     Unknown(String),
 }
@@ -43,6 +45,12 @@ impl Rounds {
         Self { own, last_empty_runs: None }
     }
 
+    /// Whether this process is about to create the group, although it is not the first in the list. It must then
+    /// report that it is joining.
+    pub(super) fn passes_over_witness(&self) -> bool {
+        self.last_empty_runs.as_ref().is_some_and(|runs| runs.first() != Some(&self.own.run))
+    }
+
     /// Decides after a round. `states` has one state for each initial member, in their order.
     pub(super) fn decide(&mut self, states: &[ProcessState]) -> FormingStep {
         // Only the round directly before this one counts.
@@ -59,18 +67,22 @@ impl Rounds {
             Err(missing) => return FormingStep::Wait(format!("waiting for {}", missing.join(", "))),
         };
 
-        let is_first_in_list = runs.first() == Some(&self.own.run);
-        if !is_first_in_list {
-            let founder = self.own.initial_members.first().map_or("", String::as_str);
+        let is_copy = |position: &usize| !matches!(states[*position], ProcessState::Witness(_));
+        let copies: Vec<usize> = (0..states.len()).filter(is_copy).collect();
+        if copies.len() < states.len() && copies.len() < 2 {
+            return FormingStep::Wait("a witness needs two members with data in --initial-members".to_owned());
+        }
+
+        let first_copy = copies.first().copied().unwrap_or(0);
+        if runs.get(first_copy) != Some(&self.own.run) {
+            let founder = self.own.initial_members.get(first_copy).map_or("", String::as_str);
             return FormingStep::Wait(format!("waiting for {founder} to create the cluster"));
         }
 
         // Two equal rounds prove that at one moment, no listed process belonged to a group.
-        if previous_runs.as_ref() == Some(&runs) {
-            return FormingStep::Create;
-        }
+        let is_proven = previous_runs.as_ref() == Some(&runs);
         self.last_empty_runs = Some(runs);
-        FormingStep::LookAgain
+        if is_proven { FormingStep::Create } else { FormingStep::LookAgain }
     }
 
     /// Returns the runs of the listed processes, if all have empty directories. Otherwise it returns the addresses of
@@ -81,17 +93,19 @@ impl Rounds {
         let mut missing = Vec::new();
 
         for (url, state) in listed.iter().zip(states) {
-            let why = match state {
+            let candidate = match state {
                 ProcessState::Member => unreachable!("invariant: a process that finds a member joins its group"),
-                ProcessState::Unknown(why) => why.as_str(),
-                ProcessState::Candidate(other) if other.joining => "it is joining a cluster",
-                ProcessState::Candidate(other) if other.initial_members != *listed => {
+                ProcessState::Unknown(why) => Err(why.as_str()),
+                ProcessState::Candidate(other) | ProcessState::Witness(other) => Ok(other),
+            };
+            let why = match candidate {
+                Err(why) => why,
+                Ok(other) if other.joining && other.run != self.own.run => "it is joining a cluster",
+                Ok(other) if other.initial_members != *listed => {
                     "it was started without --initial-members, or with a different list"
                 }
-                ProcessState::Candidate(other) if runs.contains(&other.run) => {
-                    "another address leads to the same process"
-                }
-                ProcessState::Candidate(other) => {
+                Ok(other) if runs.contains(&other.run) => "another address leads to the same process",
+                Ok(other) => {
                     runs.push(other.run);
                     continue;
                 }

@@ -18,6 +18,7 @@ struct Machine {
 
 struct Process {
     rounds: Rounds,
+    is_witness: bool,
     /// Answers of this round.
     reports: [Option<ProcessState>; MACHINES],
     /// The member that it asks to add it.
@@ -33,12 +34,14 @@ struct World {
     runs: u64,
     groups: u64,
     lost_messages: u64,
+    /// The first machine starts as a witness half of the time.
+    has_witness: bool,
 }
 
 impl World {
     fn new(seed: u64) -> Self {
         let machines = std::array::from_fn(|_| Machine::default());
-        Self { machines, random: seed * 2 + 1, runs: 0, groups: 0, lost_messages: 0 }
+        Self { machines, random: seed * 2 + 1, runs: 0, groups: 0, lost_messages: 0, has_witness: seed % 4 >= 2 }
     }
 
     fn below(&mut self, limit: u64) -> u64 {
@@ -51,7 +54,9 @@ impl World {
             self.runs += 1;
             let own = Candidate { run: self.runs, initial_members: list(), joining: false };
             let reports = std::array::from_fn(|_| None);
-            self.machines[at].process = Some(Process { rounds: Rounds::new(own), reports, asks: None, added_by: None });
+            let is_witness = self.has_witness && at == 0 && self.below(2) == 0;
+            self.machines[at].process =
+                Some(Process { rounds: Rounds::new(own), is_witness, reports, asks: None, added_by: None });
         }
     }
 
@@ -61,7 +66,9 @@ impl World {
             None => ProcessState::Unknown("connection refused".to_owned()),
             Some(_) if disk.is_some() => ProcessState::Member,
             Some(process) => {
-                ProcessState::Candidate(Candidate { joining: process.asks.is_some(), ..process.rounds.own.clone() })
+                let joining = process.asks.is_some() || process.rounds.passes_over_witness();
+                let candidate = Candidate { joining, ..process.rounds.own.clone() };
+                if process.is_witness { ProcessState::Witness(candidate) } else { ProcessState::Candidate(candidate) }
             }
         }
     }
@@ -105,6 +112,7 @@ impl World {
         let reports = std::mem::replace(&mut process.reports, std::array::from_fn(|_| None));
         match process.rounds.decide(&reports.map(|report| report.expect("all have answered"))) {
             FormingStep::Create => {
+                assert!(!process.is_witness, "a witness creates the cluster");
                 for other in &self.machines {
                     let added = other.process.as_ref().and_then(|process| process.added_by);
                     assert_eq!((other.disk, added), (None, None), "another cluster exists");
@@ -189,4 +197,24 @@ fn a_restart_between_the_rounds_needs_another_one() {
     assert_eq!(decide([1, 4, 3]), FormingStep::Create);
     let joined = [ProcessState::Candidate(candidate(1)), ProcessState::Member, ProcessState::Unknown(String::new())];
     assert_eq!(rounds.decide(&joined), FormingStep::Join(vec![1]));
+}
+
+#[test]
+fn the_first_member_with_data_creates_the_group() {
+    let candidate = |run| Candidate { run, initial_members: list(), joining: false };
+    let copy = |run| ProcessState::Candidate(candidate(run));
+    let witness = |run| ProcessState::Witness(candidate(run));
+    let states = [witness(1), copy(2), copy(3)];
+    let wait = |reason: &str| FormingStep::Wait(reason.to_owned());
+
+    assert_eq!(Rounds::new(candidate(1)).decide(&states), wait("waiting for b:1 to create the cluster"));
+
+    let mut rounds = Rounds::new(candidate(2));
+    assert_eq!(rounds.decide(&states), FormingStep::LookAgain);
+    assert!(rounds.passes_over_witness());
+    assert_eq!(rounds.decide(&states), FormingStep::Create);
+
+    let single_copy = [witness(1), copy(2), witness(3)];
+    assert_eq!(rounds.decide(&single_copy), wait("a witness needs two members with data in --initial-members"));
+    assert!(!rounds.passes_over_witness());
 }

@@ -241,8 +241,8 @@ settings! {
         "Admin addresses of members of the cluster to join, if the data directory is empty";
     ExpectedGroup "expected-group", Kind::Shaped(shapes::uuid), "", PINNED,
         "UUID of the only cluster that this member may join or run in; with it, the member never creates a cluster";
-    JoinAs "join-as", Kind::Enum(&["voter", "learner"]), "voter", PINNED,
-        "Role to request with --join; a learner replicates the data but does not vote";
+    JoinAs "join-as", Kind::Enum(&["voter", "learner", "witness"]), "voter", PINNED,
+        "Role of a new member; a learner has the data but does not vote, and a witness votes but has no data";
     Zone "zone" or "availability-zone", Kind::Shaped(shapes::optional_name), "", NONE,
         "Rack or availability zone of this member";
     LeaderPriority "leader-priority", Kind::Int(0, 1000), "1", NONE,

@@ -357,6 +357,12 @@ impl Settings {
         self.number(Id::JoinAs) == 1
     }
 
+    /// `join-as`: true for a witness, which votes and has no data.
+    #[doc(hidden)]
+    pub fn joins_as_witness(&self) -> bool {
+        self.number(Id::JoinAs) == 2
+    }
+
     /// `requirepass`.
     pub fn requirepass(&self) -> Option<Arc<str>> {
         self.given_text(Id::Requirepass)

@@ -2,9 +2,11 @@
 //! or asks a cluster to add it. [`forming`] decides which of several initial members is the founder.
 
 use anyhow::{Context, bail};
-use quorate_admin::{AddedView, join};
+use quorate_admin::AddedView;
+use quorate_cluster::api::extension::NewMember;
 use quorate_cluster::api::{AddMember, WantedRole};
 use quorate_cluster::forming::{self, Formed};
+use quorate_cluster::join;
 use quorate_cluster::waiting::Waiting;
 use quorate_common::config::Settings;
 use quorate_common::env::Env;
@@ -48,11 +50,11 @@ pub(in crate::node) async fn find_or_create(
         Start::Bootstrap | Start::Resume => of_founder(&*env),
         Start::Join(urls) | Start::Rebuild(urls) => {
             waiting.set_joining(true);
-            of_added_member(&join::join(urls, &access, &request, None).await?)?
+            of_added_member(&join::join_as(urls, &access, &request, None).await?, &request)?
         }
-        Start::Form { .. } => match forming::form(waiting, &access, &request).await? {
+        Start::Form { .. } => match forming::form(waiting, &access, &request.base).await? {
             Formed::Founder => of_founder(&*env),
-            Formed::Member(added) => of_added_member(&added)?,
+            Formed::Member(added) => of_added_member(&added, &request)?,
         },
     };
 
@@ -67,6 +69,11 @@ pub(in crate::node) fn check(settings: &Settings, start: &Start) -> anyhow::Resu
         (Start::Form { members: urls, .. } | Start::Join(urls) | Start::Rebuild(urls), _) => {
             Ok(join::check_urls(urls)?)
         }
+        _ if settings.joins_as_witness() => bail!(
+            "{} belongs to no member, and a witness creates no cluster, because it has no data: use --join \
+             http://HOST:ADMIN-PORT or --initial-members",
+            dir.display()
+        ),
         (_, Some(expected)) => bail!(
             "{} belongs to no member, and with 'expected-group' this process creates no cluster: join cluster \
              {expected} with --join http://HOST:ADMIN-PORT or --initial-members",
@@ -81,7 +88,7 @@ pub(in crate::node) fn check(settings: &Settings, start: &Start) -> anyhow::Resu
     }
 }
 
-fn request_to_join(settings: &Settings, addresses: &Member, environment: &dyn MemberEnvironment) -> AddMember {
+fn request_to_join(settings: &Settings, addresses: &Member, environment: &dyn MemberEnvironment) -> NewMember {
     let request = AddMember {
         peer: addresses.peer.clone(),
         client: addresses.client.clone(),
@@ -90,7 +97,7 @@ fn request_to_join(settings: &Settings, addresses: &Member, environment: &dyn Me
         level: environment.known_level(),
         proof: None,
     };
-    request.prove(&settings.secret())
+    NewMember { base: request.prove(&settings.secret()), is_witness: settings.joins_as_witness() }
 }
 
 /// The identity of the first member of a new cluster.
@@ -101,14 +108,14 @@ fn of_founder(env: &dyn Env) -> MemberIdentity {
 }
 
 /// The identity that a group has assigned.
-fn of_added_member(view: &AddedView) -> anyhow::Result<MemberIdentity> {
+fn of_added_member(view: &AddedView, request: &NewMember) -> anyhow::Result<MemberIdentity> {
     Ok(MemberIdentity {
         cluster: view.group.parse().context("the response contains an invalid cluster UUID")?,
         member: view.id,
         incarnation: view.incarnation.parse().context("the response contains an invalid incarnation")?,
         flags: 0,
         log_salt: None,
-        is_witness: false,
+        is_witness: request.is_witness,
     })
 }
 
