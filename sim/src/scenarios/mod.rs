@@ -419,6 +419,8 @@ pub const ALL: &[Scenario] = &[
     scenario!(witnesses::a_new_witness_votes_only_once_both_copies_have_the_log, with_witness),
     scenario!(witnesses::a_damaged_leader_hands_over_to_the_witness, with_witness),
     scenario!(witnesses::a_full_kept_log_stops_writes_until_the_copy_returns, with_witness),
+    scenario!(upgrades::a_witness_joins_only_after_the_last_upgrade, |plan| plan.tuning.known_level =
+        level::REPLICA_ROLES - 1),
     scenario!(witnesses::two_copies_that_differ_both_stay, |plan| {
         with_witness(plan);
         with_canary(plan);

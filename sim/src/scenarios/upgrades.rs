@@ -9,6 +9,7 @@ use super::script::{NOTES, ScenarioResult, Stage, expect, say};
 use super::shards::reshard;
 use crate::plan::TENANT;
 use crate::record::coverage;
+use crate::world::process;
 
 /// Members are upgraded one by one while clients write. New features become available after the last upgrade, and then
 /// no older version may return.
@@ -82,6 +83,33 @@ pub async fn clients_block_on_two_slots_only_after_the_last_upgrade(s: Stage) ->
         s.wait(100).await;
     }
     Ok(())
+}
+
+/// A member of 0.6.0 could not read a membership with a witness.
+pub async fn a_witness_joins_only_after_the_last_upgrade(s: Stage) -> ScenarioResult {
+    for number in [1, 2] {
+        restart_with(&s, number, LEVEL).await?;
+        s.serves(number).await?;
+    }
+    s.hand_over(1).await?;
+
+    let witness = s.run.add_machine();
+    witness.known_level.store(LEVEL, Relaxed);
+    witness.is_witness.store(true, Relaxed);
+    process::boot(&witness);
+    s.until("the witness is refused", || witness.failure().is_some() && !witness.is_on()).await?;
+    let words = witness.failure().unwrap_or_default();
+    expect(words.contains("a witness needs version"), format!("the witness said: {words}"))?;
+
+    restart_with(&s, 3, LEVEL).await?;
+    s.serves(3).await?;
+    let deadline = s.deadline();
+    while level(&s, s.leader().await?).await? < LEVEL {
+        expect(s.run.trace.now() < deadline, "the level does not rise")?;
+        s.wait(100).await;
+    }
+    s.start(witness.number)?;
+    s.serves(witness.number).await
 }
 
 async fn sets_order(s: &Stage) -> Result<bool, String> {

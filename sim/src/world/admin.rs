@@ -8,7 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate::admin::AdminService;
-use quorate::cluster::api::{AddMember, ApiError, Request};
+use quorate::cluster::api::extension::{ExtendedRequest, NewMember};
+use quorate::cluster::api::{ApiError, Request};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -34,23 +35,25 @@ async fn answer(mut stream: TcpStream, admin: &AdminService, machine: &Machine) 
     let Some((head, body)) = read_message(&mut stream).await? else { return Ok(()) };
     let id = head.strip_prefix(REMOVE).and_then(|rest| rest.split(' ').next()?.parse().ok());
     let request = if let Some((_, request)) = GETS.into_iter().find(|(path, _)| head.starts_with(path)) {
-        Ok(request)
+        Ok(request.into())
     } else if let Some(id) = id {
-        Ok(Request::Remove { id })
+        Ok(Request::Remove { id }.into())
     } else if head.starts_with(JOIN) {
-        serde_json::from_slice::<AddMember>(&body).map(Request::Add)
+        serde_json::from_slice::<NewMember>(&body).map(ExtendedRequest::from)
     } else {
-        serde_json::from_slice::<Request>(&body)
+        ExtendedRequest::read(&body)
     };
     let answer = match request {
-        Ok(request @ (Request::Site(_) | Request::Link(_))) if machine.context.plan.has_tenant => {
+        Ok(ExtendedRequest { base: request @ (Request::Site(_) | Request::Link(_)), .. })
+            if machine.context.plan.has_tenant =>
+        {
             let tenant = machine.member.lock().upgrade().and_then(|member| member.tenants.get(TENANT));
             match tenant.and_then(|tenant| tenant.attachments.get::<AdminService>()) {
                 Some(admin) => admin.respond(request).await,
                 None => Err(ApiError::loading()),
             }
         }
-        Ok(request) => admin.respond(request).await,
+        Ok(request) => admin.respond_extended(request).await,
         Err(error) => Err(ApiError::bad_request(error.to_string(), "")),
     };
     let (status, body) = match answer {

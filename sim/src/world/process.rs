@@ -87,6 +87,16 @@ async fn process(machine: Arc<Machine>) {
     machine.went_down(false);
 }
 
+fn role(machine: &Machine) -> &'static str {
+    if machine.is_witness.load(Relaxed) {
+        "witness"
+    } else if machine.learner.load(Relaxed) {
+        "learner"
+    } else {
+        "voter"
+    }
+}
+
 fn settings(machine: &Machine) -> Settings {
     let tuning = machine.tuning();
     let plan = &machine.context.plan;
@@ -110,7 +120,7 @@ fn settings(machine: &Machine) -> Settings {
         ("admin-token", "token".into()),
         ("dir", "/data".into()),
         ("databases", plan.databases.to_string()),
-        ("join-as", if machine.learner.load(Relaxed) { "learner" } else { "voter" }.into()),
+        ("join-as", role(machine).into()),
         ("heartbeat-ms", tuning.heartbeat_ms.to_string()),
         ("election-timeout-ms", (tuning.election_ms * factor).to_string()),
         ("write-timeout", (tuning.write_timeout_ms + (factor - 1) * tuning.election_ms).to_string()),
