@@ -154,7 +154,10 @@ impl Backend for LiveBackend {
         })
     }
     fn loading(&self) -> bool {
-        self.local.main().is_none_or(|main| main.engine().is_fed())
+        // A witness is always fed.
+        let serves =
+            |main: &Executor| !main.engine().is_fed() || main.group().is_witness() && main.engine().is_informed();
+        !self.local.main().is_some_and(serves)
     }
     fn skips(&self) -> Option<(&SkipService, Option<&Group>)> {
         Some((self.skips.as_ref()?, self.group().ok().filter(|group| group.replica_number().is_some())))

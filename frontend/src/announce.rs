@@ -133,7 +133,9 @@ pub async fn transfers(shared: Arc<Shared>) {
 
 /// Pushes MOVING: this member closes its connections within `time`. Spreads the clients over the members that serve.
 pub fn moving(shared: &Shared, members: &[Listed], time: Duration) {
-    let targets: Vec<&str> = members.iter().filter(|m| m.serves()).map(|m| &*m.status.member.client).collect();
+    let witnesses = shared.witnesses();
+    let is_target = |member: &&Listed| member.serves() && !witnesses.contains(&member.status.id);
+    let targets: Vec<&str> = members.iter().filter(is_target).map(|m| &*m.status.member.client).collect();
     if targets.is_empty() || !shared.settings.announce_moving() {
         return;
     }

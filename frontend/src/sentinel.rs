@@ -1,5 +1,6 @@
 //! The group as Sentinel clients see it: a master with replicas, and a Sentinel in each member.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quorate_common::hub::Message;
@@ -40,6 +41,8 @@ pub(crate) struct Topology {
     pub(crate) master: Listed,
     pub(crate) members: Vec<Listed>,
     pub(crate) status: GroupStatus,
+    /// They may be Sentinels, but are neither the master nor replicas.
+    witnesses: BTreeSet<MemberId>,
 }
 
 impl Topology {
@@ -61,17 +64,22 @@ impl Topology {
         Err(CmdError::fixed("CLUSTERDOWN This member does not know the leader yet; ask another one"))
     }
 
-    /// `None` if no leader is known.
+    /// `None` if no leader with the data is known.
     pub(crate) fn of(tenant: &Tenant, status: GroupStatus) -> Option<Self> {
         let members = tenant.members(&status);
-        let master = members.iter().find(|member| Some(member.status.id) == status.leader)?.clone();
-        Some(Self { name: tenant.settings.sentinel_master_name().to_string(), master, members, status })
+        let witnesses = tenant.witnesses();
+        let leader = status.leader.filter(|id| !witnesses.contains(id))?;
+        let master = members.iter().find(|member| member.status.id == leader)?.clone();
+        Some(Self { name: tenant.settings.sentinel_master_name().to_string(), master, members, status, witnesses })
     }
 
-    /// All members but the leader and those that stop.
+    fn is_replica(&self, member: &Listed) -> bool {
+        member.status.id != self.master.status.id && !self.witnesses.contains(&member.status.id)
+    }
+
+    /// All members but the leader, the witnesses and those that stop.
     pub(crate) fn replicas(&self) -> impl Iterator<Item = &Listed> + Clone {
-        let is_listed =
-            |member: &&Listed| member.status.id != self.master.status.id && member.presence != Presence::Stopping;
+        let is_listed = |member: &&Listed| self.is_replica(member) && member.presence != Presence::Stopping;
         self.members.iter().filter(is_listed)
     }
 
@@ -119,7 +127,7 @@ impl Topology {
                 }
             };
             // node-redis misses `+switch-master`, and moves on the `+slave` that follows it.
-            if member.status.id != self.master.status.id {
+            if self.is_replica(member) {
                 let address = &member.status.member.client;
                 add("slave", address, address, has_switched || known.is_none());
             }

@@ -36,7 +36,7 @@ const REPORT_PAUSE: Duration = Duration::from_secs(1);
 /// The leader of a shard. Without one, its first voter stands in, so that the slots always have an owner.
 pub(crate) fn master_of(shard: &Executor) -> MemberId {
     let group = shard.group();
-    let stand_in = || group.voters().into_iter().find(|id| group.is_alive(*id));
+    let stand_in = || group.voters_with_data().into_iter().find(|id| group.is_alive(*id));
     group.leader().map(|(id, _)| id).or_else(stand_in).unwrap_or(group.member_id())
 }
 

@@ -5,7 +5,7 @@
 //! Only on `cluster-client-port`, or with `cluster-enabled` or `follower-mode redirect`. Otherwise it replies like
 //! Redis without cluster support, because some plain clients probe with CLUSTER NODES.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use quorate_common::config::ReadMode;
@@ -108,7 +108,13 @@ impl Nodes {
 
     async fn list(cx: &ServerCx<'_>) -> Self {
         let (status, group) = (cx.group().await, cx.facts().group.clone());
-        let mut members = cx.members(&status);
+        // The member that answers must list itself.
+        let without = |witnesses: BTreeSet<MemberId>, status: &GroupStatus| {
+            let mut members = cx.members(status);
+            members.retain(|member| member.status.id == status.id || !witnesses.contains(&member.status.id));
+            members
+        };
+        let mut members = without(cx.witnesses(), &status);
         // Other clients may send each command to any member.
         let routes = cx.routes().filter(|_| cx.redirects());
         let mut masters = Vec::new();
@@ -122,7 +128,11 @@ impl Nodes {
             }
 
             // A tenant's primary group is not on all members that have its shards.
-            members.extend(cx.members(&shard.group().status().await));
+            let of_shard = shard.group().status().await;
+            let mut witnesses = shard.group().witnesses();
+            // A witness leads only for a moment, but the slots must have an owner.
+            witnesses.remove(&master);
+            members.extend(without(witnesses, &of_shard));
         }
         members.sort_by_key(|member| member.status.id);
         members.dedup_by_key(|member| member.status.id);

@@ -15,7 +15,7 @@ fn role<'a>(cx: &'a ServerCx<'_>, _: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> B
     Box::pin(async move {
         let status = cx.group().await;
         if cx.is_master(status.role == Role::Leader) {
-            role_of_master(&status, out);
+            role_of_master(cx, &status, out);
         } else {
             role_of_replica(&status, out);
         }
@@ -23,11 +23,11 @@ fn role<'a>(cx: &'a ServerCx<'_>, _: &'a [&'a [u8]], out: &'a mut ReplyBuf) -> B
     })
 }
 
-fn role_of_master(status: &GroupStatus, out: &mut ReplyBuf) {
+fn role_of_master(cx: &ServerCx<'_>, status: &GroupStatus, out: &mut ReplyBuf) {
     out.array(3);
     out.bulk(b"master");
     out.int(status.applied.unwrap_or(0) as i64);
-    let replicas = replicas(status);
+    let replicas = replicas(cx, status);
     out.array(replicas.len());
     for member in replicas {
         let (host, port) = host_port(&member.member.client);
@@ -39,9 +39,11 @@ fn role_of_master(status: &GroupStatus, out: &mut ReplyBuf) {
 }
 
 /// The members that a leader reports as its replicas. Others have none.
-pub(super) fn replicas(status: &GroupStatus) -> Vec<&MemberStatus> {
+pub(super) fn replicas<'a>(cx: &ServerCx<'_>, status: &'a GroupStatus) -> Vec<&'a MemberStatus> {
     let leads = status.role == Role::Leader;
-    status.members.iter().filter(|m| leads && m.id != status.id && m.healthy != Some(false)).collect()
+    let witnesses = cx.witnesses();
+    let is_replica = |m: &&MemberStatus| m.id != status.id && m.healthy != Some(false) && !witnesses.contains(&m.id);
+    status.members.iter().filter(|m| leads && is_replica(m)).collect()
 }
 
 fn role_of_replica(status: &GroupStatus, out: &mut ReplyBuf) {

@@ -479,7 +479,7 @@ fn replication(facts: &Facts<'_>, out: &mut String) {
             "replica_announced" => 1,
         );
     }
-    let replicas = replicas(group);
+    let replicas = replicas(facts.cx, group);
     fields!(out, "connected_slaves" => replicas.len());
     for (at, member) in replicas.into_iter().enumerate() {
         let (host, port) = host_port(&member.member.client);

@@ -303,7 +303,8 @@ impl Consensus {
     }
 
     pub(crate) fn check_intact(&self) -> Result<(), ChangeError> {
-        const WITNESS: &str = "this member is a witness, which has no data; nothing was done. Use another member";
+        const WITNESS: &str =
+            "this member's replica is a witness, which has no data; nothing was done. Use another member";
         const DAMAGED: &str =
             "this member is repairing its data; nothing was done. Use another member, or try again later";
         let why = if self.is_witness() { WITNESS } else { DAMAGED };

@@ -108,10 +108,11 @@ impl Member {
     fn shard_sizes(&self) -> Vec<ShardSize> {
         let size_of = |shard: Arc<Shard>| {
             let group = shard.group();
-            let holders = match group.is_dependent() {
+            let replicas: BTreeSet<MemberId> = match group.is_dependent() {
                 true => group.placement().replicas.into_keys().collect(),
                 false => group.members().into_iter().map(|(id, ..)| id).collect(),
             };
+            let holders = &replicas - &group.witnesses();
             let engine = shard.executor().engine();
             let is_cache = engine.memory().shard_sizes().is_none() && engine.known(can_evict_all_keys);
             let bytes = engine.replica_bytes() + engine.memory().own_index_bytes();

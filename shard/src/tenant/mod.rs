@@ -40,7 +40,7 @@ mod users;
 mod warnings;
 
 use std::any::Any;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
@@ -51,7 +51,7 @@ use quorate_common::env::Env;
 use quorate_common::hub::Hub;
 use quorate_common::metrics::Metrics;
 use quorate_common::rates::RateCaps;
-use quorate_raft::{GroupClock, GroupId, GroupStatus, LoadProgress, Signal};
+use quorate_raft::{GroupClock, GroupId, GroupStatus, LoadProgress, MemberId, Signal};
 
 pub use self::cross_shard::{
     Caller, CrossShardReply, CrossShardRequest, CrossSlotCall, LinkCommands, LinkOutcome, RuleChange,
@@ -286,6 +286,12 @@ impl Tenant {
     /// The members in a status of the primary shard, with their profiles.
     pub fn members(&self, status: &GroupStatus) -> Vec<Listed> {
         self.router().map_or_else(Vec::new, |router| self.roster.list(router.primary(), status))
+    }
+
+    /// The members whose replicas of the primary shard are witnesses. No client is sent to them.
+    #[doc(hidden)]
+    pub fn witnesses(&self) -> BTreeSet<MemberId> {
+        self.router().map(|router| router.primary().group().witnesses()).unwrap_or_default()
     }
 
     /// Facts about the server. They name no group and no member before it has an identity.

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_keyspace::KeyUse;
+use quorate_raft::MemberId;
 use quorate_raft::services::KEY_USES;
 
 use super::Executor;
@@ -17,7 +18,10 @@ impl Executor {
         let group = &self.group;
         let reads = Bytes::copy_from_slice(reads.as_flattened());
         let may_lead = |votes: bool| votes || !group.is_dependent();
-        let others = group.members().into_iter().filter(|(id, _, votes)| *id != group.member_id() && may_lead(*votes));
+        let witnesses = group.witnesses();
+        let may_evict = |id: &MemberId, votes: bool| may_lead(votes) && !witnesses.contains(id);
+        let others =
+            group.members().into_iter().filter(|(id, _, votes)| *id != group.member_id() && may_evict(id, *votes));
         join_all(others.map(|(id, ..)| self.node.call(id, group.service(KEY_USES), reads.clone(), USES_PACE))).await;
     }
 }
