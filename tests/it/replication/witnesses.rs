@@ -3,13 +3,13 @@
 use std::fs;
 use std::path::Path;
 
-use quorate_testkit::cli::said;
-use quorate_testkit::replies::{fails, has, ok};
+use quorate_testkit::cli::{refuses, run, said, try_run};
+use quorate_testkit::replies::{fails, has, ok, shown};
 use quorate_testkit::tenants::{create, log_in};
-use quorate_testkit::{Cluster, Conn, Member, Value, wait_until};
+use quorate_testkit::{Cluster, ClusterOptions, Conn, Member, Value, wait_until};
 
 use crate::BINARY;
-use crate::common::{group, quorate};
+use crate::common::{group, quorate, with_one_command_line};
 
 /// The indexes of the members. The first one leads.
 const LEADER: usize = 0;
@@ -118,4 +118,99 @@ fn only_the_shard_whose_kept_log_is_full_rejects_writes() {
 
     cluster.members[STALE].start();
     until_ok(&mut shop, "SET more 1");
+}
+
+#[test]
+fn a_witness_at_the_head_of_the_initial_members_lets_another_member_create_the_cluster() {
+    let mut cluster = with_one_command_line();
+    cluster.members[0].command_mut().push("--witness".to_owned());
+    cluster.members.iter_mut().for_each(Member::start);
+    cluster.wait_healthy();
+    assert_eq!(cluster.members[1].id(), 1);
+
+    ok(&mut cluster.members[0].conn(), "SET k v");
+    cluster.members[1].kill();
+    until_ok(&mut cluster.members[2].conn(), "SET other 1");
+    has(&mut cluster.members[2].conn(), "k", "v");
+    assert_eq!(cluster.members[0].status().unwrap()["snapshot"], 0, "the witness has a checkpoint");
+}
+
+#[test]
+fn a_witness_forwards_commands_and_no_client_is_sent_to_it() {
+    let options = ClusterOptions::new(BINARY).members(2).sentinels().args("--cluster-enabled yes");
+    let mut cluster = Cluster::start(options);
+    cluster.grow("--witness --read-mode local");
+    let [leader, copy, witness] = &cluster.members[..] else { unreachable!() };
+
+    let mut conn = witness.conn();
+    ok(&mut conn, "SET k v");
+    has(&mut conn, "k", "v");
+    assert_eq!(conn.cmd("DBSIZE").unwrap().as_int(), Some(1));
+    fails(&mut conn, "SAVE", "ERR this member's replica is a witness");
+
+    let names = |listing: &str, member: &Member| listing.contains(&member.client.port().to_string());
+    let of_leader = ["ROLE", "INFO replication", "CLUSTER SLOTS", "CLUSTER NODES"].map(|line| (leader.conn(), line));
+    for (mut conn, line) in of_leader.into_iter().chain([(witness.sentinel_conn(), "SENTINEL REPLICAS mymaster")]) {
+        let listing = wait_until(line, || Some(shown(&mut conn, line)).filter(|listing| names(listing, copy)));
+        assert!(!names(&listing, witness), "{line}: {listing}");
+    }
+}
+
+#[test]
+fn a_backup_and_a_comparison_use_only_the_copies() {
+    let cluster = two_copies_and_a_witness("");
+    write_keys(&cluster.members[WITNESS], "key");
+
+    let file = cluster.root().join("backup").display().to_string();
+    run(&cluster.members[WITNESS], &format!("backup {file}"));
+    let refusal = try_run(&cluster.members[WITNESS], &format!("backup --here {file}2")).unwrap_err();
+    assert!(refusal.contains("witness"), "{refusal}");
+
+    run(&cluster.members[WITNESS], "check");
+}
+
+#[test]
+fn a_copy_leaves_a_witness_only_once_another_has_the_data() {
+    let mut cluster = group(2, "");
+    cluster.grow("--witness");
+    ok(&mut cluster.members[LEADER].conn(), "SET k v");
+
+    refuses(&cluster.members[WITNESS], "member remove 2", "a witness would remain with a single copy");
+    let refusal = try_run(&cluster.members[LEADER], "leader transfer 3").unwrap_err();
+    assert!(refusal.contains("is a witness"), "{refusal}");
+
+    let new = cluster.grow("");
+    run(&cluster.members[LEADER], "member remove 2");
+    cluster.members[STALE].kill();
+    cluster.members[LEADER].kill();
+    until_ok(&mut cluster.members[new].conn(), "SET other 1");
+    has(&mut cluster.members[new].conn(), "k", "v");
+}
+
+#[test]
+fn a_directory_keeps_its_role() {
+    let mut cluster = group(2, "");
+    cluster.grow("--witness");
+
+    cluster.members[WITNESS].stop();
+    cluster.members[WITNESS].command_mut().retain(|word| word != "--witness");
+    cluster.members[WITNESS].start();
+    cluster.members[WITNESS].wait_ready();
+    fails(&mut cluster.members[WITNESS].conn(), "SAVE", "ERR this member's replica is a witness");
+
+    let copy = &mut cluster.members[STALE];
+    copy.stop();
+    copy.command_mut().push("--witness".to_owned());
+    copy.start();
+    assert!(!copy.wait_end().success());
+    assert!(copy.output().contains("cannot become a witness; nothing was changed"), "{}", copy.output());
+}
+
+#[test]
+fn a_witness_creates_no_cluster() {
+    let mut cluster = Cluster::prepare(ClusterOptions::new(BINARY).args("--witness"));
+    let member = &mut cluster.members[0];
+    member.start();
+    assert!(!member.wait_end().success());
+    assert!(member.output().contains("a witness creates no cluster"), "{}", member.output());
 }
