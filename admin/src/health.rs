@@ -110,7 +110,9 @@ impl AdminService {
         let warning = self.had_all_tenants.load(Relaxed);
         let main = self.backend().local().main()?.group();
         let voters = main.voters();
-        let hosts = main.catalog().hosts(&voters).len();
+        let catalog = main.catalog();
+        let all_hosts = catalog.hosts(&voters).len();
+        let hosts_for_copies = catalog.hosts(&main.voters_with_data()).len();
         // A replica that is still being copied does not count. Without a replica, only the leader knows which ones
         // vote.
         let lacks_replicas = async |tenant: &TenantView, service: &AdminService| {
@@ -119,7 +121,10 @@ impl AdminService {
                 let listed = service.members_of_leader().await.into_iter().flat_map(|view| view.members);
                 voting = listed.filter(|member| member.voter).map(|member| member.id).collect();
             }
-            voting.iter().filter(|id| voters.contains(id)).count() < tenant.replicas.unwrap_or(0).min(hosts)
+
+            let copies = tenant.replicas.unwrap_or(0).min(hosts_for_copies);
+            let has_witness = copies > 0 && copies.is_multiple_of(2) && copies < all_hosts;
+            voting.iter().filter(|id| voters.contains(id)).count() < copies + usize::from(has_witness)
         };
         let check = async |tenant: &TenantView| {
             let why = match self.find(&tenant.name).filter(|_| ["ok", "no password"].contains(&&*tenant.state)) {

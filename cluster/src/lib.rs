@@ -21,6 +21,7 @@
 //! | `idempotency` | clears a tenant's idempotency keys |
 //! | `warnings` | warns about limits that cannot keep tenants apart, and about large copies |
 //! | `shards` | passes the requests about shards to their modules |
+//! | `hosts` | counts the members that can hold replicas |
 //! | `drain` | marks a member whose replicas should move away |
 //! | `stop_permit` | lets one member at a time stop, if no shard loses its majority |
 //!
@@ -43,6 +44,7 @@ mod drain;
 mod errors;
 mod flash;
 pub mod forming;
+mod hosts;
 mod idempotency;
 pub mod join;
 pub mod leave;

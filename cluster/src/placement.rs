@@ -47,7 +47,8 @@ impl Cluster {
 
         loop {
             meta.catalog_changed().until(has_records).await;
-            meta.leadership().until(|| meta.is_leader()).await;
+            // A witness leads only until a copy has its log.
+            meta.leadership().until(|| meta.is_leader() && !meta.is_witness()).await;
 
             let pace = self.run_round().await.unwrap_or_else(|error| {
                 tracing::debug!(%error, "cannot change the placement now");
@@ -84,7 +85,7 @@ impl Cluster {
     }
 
     /// Writes a shard's new placement, if the catalog still has this version.
-    async fn move_replica(
+    pub(crate) async fn move_replica(
         &self,
         survey: &Survey,
         group: GroupId,
@@ -106,7 +107,9 @@ impl Cluster {
 
         if let Some(to) = to {
             // A promoted read replica keeps its number, and so its data.
-            if record.number_on(to).is_none() {
+            let is_promotion = extension.role_of(to) == ReplicaRole::ReadReplica && role == ReplicaRole::Voter;
+            if !is_promotion {
+                record.placement.retain(|(id, _)| *id != to);
                 record.placement.push((to, number));
             }
             extension.set_role(to, role);

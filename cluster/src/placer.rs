@@ -3,17 +3,17 @@
 //!
 //! The rules, by priority:
 //!
-//! 1. Each shard has its number of replicas, and none on a member that is lost, drained or removed.
+//! 1. Each shard has its number of copies and its witness, and none on a member that is lost, drained or removed.
 //! 2. No zone has a majority of a shard's replicas, if another zone could take one.
 //! 3. Members stay below 70 % of their `maxmemory` and `flash-max-bytes`. A replica with flash counts its budget
 //!    against the first, and its data against the second.
 //! 4. Members hold about the same number of bytes, and lead about the same number of shards.
 //! 5. Each shard has its number of read replicas (`read_replicas.rs`).
 //!
-//! Rule 1 (`required.rs`) always applies. Rules 2 to 4 (`optional.rs`) wait while a member is down, because it will
-//! probably return. They leave a shard alone while it has a damaged replica, or is *pinned* because its tenant is being
-//! resharded. Each of their steps narrows a difference by more than the step is worth, so the placement converges, and
-//! then stays.
+//! Rule 1 (`required.rs`, `witnesses.rs`) always applies. Rules 2 to 4 (`optional.rs`) wait while a member is down,
+//! because it will probably return. They leave a shard alone while it has a damaged replica, or is *pinned* because its
+//! tenant is being resharded. Each of their steps narrows a difference by more than the step is worth, so the placement
+//! converges, and then stays.
 //!
 //! Invariant: a plan changes at most one replica of each shard.
 
@@ -21,6 +21,7 @@ mod input;
 mod optional;
 mod read_replicas;
 mod required;
+mod witnesses;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -40,9 +41,10 @@ const MAX_INCOMING: usize = 4;
 pub(crate) struct ReplicaMove {
     /// The member that loses its replica; `None` if the shard only gains one.
     pub(crate) from: Option<MemberId>,
-    /// The member that gets a replica; `None` if the shard only loses one. If it has a read replica, that is promoted.
+    /// The member that gets a replica; `None` if the shard only loses one. A read replica there is promoted to a
+    /// copy. Any other replica there is replaced.
     pub(crate) to: Option<MemberId>,
-    /// The role of the replica that moves.
+    /// The role of the new replica, or else of the one that goes.
     pub(crate) role: ReplicaRole,
     /// The reason, for operators.
     pub(crate) why: String,
@@ -69,6 +71,8 @@ struct Load {
     incoming: usize,
     /// The number of shards that it leads.
     leaders: u64,
+    /// The number of its witnesses, which count for none of the other figures.
+    witnesses: usize,
 }
 
 impl Load {
@@ -86,12 +90,20 @@ impl Load {
     }
 }
 
+/// The voters of a shard that share a zone with a member. Copies weigh more, because they should be in different zones
+/// even if the witness cannot be.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Crowding {
+    copies: usize,
+    witnesses: usize,
+}
+
 /// How badly a member suits a new shard. Earlier fields weigh more, and the lowest rank wins.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct FounderRank {
     /// Members that are down come last. But they count, so that no write is ever acknowledged by too few.
     is_down: bool,
-    replicas_in_zone: usize,
+    crowding: Crowding,
     is_full: bool,
     weight: u64,
 }
@@ -124,11 +136,15 @@ impl<'a> Placer<'a> {
 
         for (group, shard) in with_leader() {
             self.plan_required_move(*group, shard);
+            self.plan_witness(*group, shard);
         }
 
-        let is_awaited = |host: &Host| host.kind == HostKind::Voter && host.health == Health::Down && !host.is_draining;
+        let is_awaited =
+            |host: &Host| host.kind != HostKind::Learner && host.health == Health::Down && !host.is_draining;
         if !self.hosts.values().any(is_awaited) {
             for (group, shard) in with_leader() {
+                // A witness moves first, because that copies no data.
+                self.improve_witness(*group, shard);
                 self.spread_over_zones(*group, shard);
             }
             self.even_out_replicas();
@@ -141,13 +157,13 @@ impl<'a> Placer<'a> {
         self.plan
     }
 
-    /// Returns up to `wanted` members for a new shard, its first leader first. They include `required`.
+    /// Returns up to `wanted` members for the copies of a new shard, its first leader first. They include `required`.
     pub(crate) fn place_new_shard(&self, wanted: usize, required: Option<MemberId>) -> Vec<MemberId> {
         let mut shard = ShardState { placed: required.into_iter().collect(), ..ShardState::default() };
         while shard.placed.len() < wanted {
             let rank = |id: &MemberId| FounderRank {
                 is_down: !self.hosts[id].is_up(),
-                replicas_in_zone: self.other_replicas_in_zone(&shard, *id, None),
+                crowding: self.crowding(&shard, *id, None),
                 is_full: !self.has_room(*id, &shard, FULL_PERCENT),
                 weight: self.loads[id].weight,
             };
@@ -198,8 +214,12 @@ impl<'a> Placer<'a> {
             });
         }
 
-        for id in &shard.leaving {
+        // The shard's size does not fit a witness that leaves.
+        for id in shard.leaving.iter().filter(|id| !shard.leaving_witnesses.contains(id)) {
             self.change_load(*id, |load| load.release(shard));
+        }
+        if let Some(witness) = shard.witness {
+            self.change_load(witness, |load| load.witnesses += 1);
         }
         if let Some(leader) = shard.leader {
             self.change_load(leader, |load| load.leaders += 1);
@@ -209,17 +229,21 @@ impl<'a> Placer<'a> {
     /// Adds a move to the plan, and to the loads that later decisions see.
     fn plan_move(&mut self, group: GroupId, planned: ReplicaMove) {
         let shard = &self.shards[&group];
-        if let Some(to) = planned.to.filter(|to| !shard.read_replicas.contains(to)) {
-            self.change_load(to, |load| {
+        match planned.to {
+            Some(to) if planned.role == ReplicaRole::Witness => self.change_load(to, |load| load.witnesses += 1),
+            Some(to) if !shard.read_replicas.contains(&to) => self.change_load(to, |load| {
                 load.weight += shard.weight();
                 load.reserve(shard);
-            });
+            }),
+            _ => {}
         }
-        if let Some(from) = planned.from {
-            self.change_load(from, |load| {
+        match planned.from {
+            Some(from) if shard.witness == Some(from) => self.change_load(from, |load| load.witnesses -= 1),
+            Some(from) => self.change_load(from, |load| {
                 load.weight -= shard.weight();
                 load.release(shard);
-            });
+            }),
+            None => {}
         }
 
         let earlier = self.plan.moves.insert(group, planned);
@@ -231,21 +255,24 @@ impl<'a> Placer<'a> {
         self.loads.entry(id).and_modify(change);
     }
 
-    /// Returns the members that could get a voter of a shard, now or later.
+    /// Returns the members that could get a copy of a shard, now or later.
     fn possible_targets(&self, shard: &ShardState) -> impl Iterator<Item = MemberId> {
         let may_host = |(id, host): &(&MemberId, &Host)| {
-            host.kind == HostKind::Voter && !host.is_draining && !shard.placed.contains(id)
+            host.kind == HostKind::Voter && !host.is_draining && !shard.has_vote_on(**id)
         };
         self.hosts.iter().filter(may_host).map(|(id, _)| *id)
     }
 
-    /// Counts a shard's replicas on the other members in the zone of member `id`, without the replica on `leaving`.
-    fn other_replicas_in_zone(&self, shard: &ShardState, id: MemberId, leaving: Option<MemberId>) -> usize {
+    /// Counts a shard's voters on the other members in the zone of member `id`, without the replica on `leaving`.
+    fn crowding(&self, shard: &ShardState, id: MemberId, leaving: Option<MemberId>) -> Crowding {
         let zone_of = |id: MemberId| self.hosts.get(&id).and_then(|host| host.zone.as_ref());
-        let Some(zone) = zone_of(id) else { return 0 };
+        let Some(zone) = zone_of(id) else { return Crowding::default() };
 
-        let others = shard.placed.iter().copied().filter(|other| *other != id && Some(*other) != leaving);
-        others.filter(|other| zone_of(*other) == Some(zone)).count()
+        let counts = |other: &&MemberId| **other != id && Some(**other) != leaving && zone_of(**other) == Some(zone);
+        Crowding {
+            copies: shard.placed.iter().filter(counts).count(),
+            witnesses: shard.witness.iter().filter(counts).count(),
+        }
     }
 
     /// Returns whether a member receives as many replicas as it may.

@@ -78,6 +78,8 @@ pub(crate) struct LeaderReport {
 pub(crate) struct ListedReplica {
     pub(crate) member: MemberId,
     pub(crate) votes: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_witness: bool,
     /// The leader means to keep the replica.
     pub(crate) is_wanted: bool,
     /// The replica cannot copy the data, because its disk has no room.
@@ -135,7 +137,7 @@ impl MemberReport {
         if shard.group().replica_number().is_some() {
             self.loaded.push(group);
         }
-        if shard.executor().engine().integrity().is_damaged() {
+        if shard.executor().engine().integrity().status().is_damaged {
             self.damaged.push(group);
         }
         if shard.is_rescanning() && shard.rescan_pause().is_none() {
@@ -174,9 +176,11 @@ async fn leader_report(executor: &Executor, tenant: &TenantRecord) -> Option<Lea
         return None;
     }
 
+    let witnesses = group.witnesses();
     let listed = |replica: &MemberStatus| ListedReplica {
         member: replica.id,
         votes: replica.voter,
+        is_witness: witnesses.contains(&replica.id),
         // The meta group also keeps the members that want no vote.
         is_wanted: replica.member.wants_vote
             || !group.is_dependent()

@@ -97,8 +97,10 @@ pub(crate) enum ReshardingStep {
     Plan(Vec<u8>),
     /// Create a shard on these members. With `None`, the placer chooses them.
     Create(Option<Vec<MemberId>>),
-    /// Put the replicas of a shard on these members.
+    /// Put the copies of a shard on these members.
     Place(GroupId, Vec<MemberId>),
+    /// Put the witness of a shard on this member.
+    PlaceWitness(GroupId, MemberId),
     /// Record a move in the catalog.
     Begin(Moving),
     /// Have the source release the buckets. Its leader then has the target adopt them.
@@ -257,7 +259,7 @@ impl Resharder<'_> {
         (0..MAX_SHARDS).map(size_of).collect()
     }
 
-    /// The members that can hold the voters of shards.
+    /// The members that can hold the copies of shards.
     fn voters(&self) -> impl Iterator<Item = (&MemberId, &Host)> {
         self.hosts.iter().filter(|(_, host)| host.kind == HostKind::Voter)
     }

@@ -21,12 +21,14 @@ use serde_json::{Value, json};
 use crate::api::{ApiError, Request, ShardRequest};
 use crate::cluster::{Cluster, record_of};
 use crate::errors::refused;
-use crate::placer::Placer;
+use crate::placer::{Placer, ReplicaMove};
 use crate::resharder::ReshardingStep;
 use crate::survey::{PendingResharding, Survey};
 
 /// How long the leader of a target may take to ask its replicas.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Why the resharder moves a replica.
+const SAME_MEMBERS: &str = "a move of buckets needs both shards on the same members";
 
 impl Cluster {
     /// Deletes the shards whose tenant is deleted. The deletion of a tenant removes only its primary group.
@@ -86,6 +88,7 @@ impl Resharding<'_> {
             ReshardingStep::Plan(plan) => self.record_plan(plan).await,
             ReshardingStep::Create(members) => self.create_shard(members.as_deref()).await,
             ReshardingStep::Place(group, members) => self.place_shard(*group, members).await,
+            ReshardingStep::PlaceWitness(group, member) => self.place_witness(*group, *member).await,
             ReshardingStep::Begin(moving) => self.begin_move(moving).await,
             ReshardingStep::Release(moving) => self.release_buckets(moving).await,
             ReshardingStep::Settle(moving) => self.settle_move(moving).await,
@@ -113,16 +116,20 @@ impl Resharding<'_> {
             return Err(ChangeError::Busy.into());
         }
 
+        let placer = Placer::new(&self.survey.hosts, &self.survey.shards);
+        let witness = placer.witness_for_new_shard(self.tenant.replicas, &founders);
+        let extension = RecordExtension::default().with_witness(witness);
+
         self.change_catalog(|catalog| {
             let record = TenantRecord {
                 name: format!("{}:{}", self.tenant.name, catalog.next_id()),
-                placement: founders.iter().map(|id| (*id, 0)).collect(),
+                placement: founders.iter().chain(&witness).map(|id| (*id, 0)).collect(),
                 founders,
                 replicas: self.tenant.replicas,
                 shard_of: Some(self.primary),
                 ..TenantRecord::default()
             };
-            CatalogChange::Create(record.encode())
+            CatalogChange::Create(extension.encode_with(&record))
         })
         .await
     }
@@ -134,17 +141,23 @@ impl Resharding<'_> {
             // A member that keeps its placement number keeps its replica.
             let number_for = |id: MemberId| record.number_on(id).unwrap_or(catalog.version as u32 + 1);
 
-            // A read replica on one of these members becomes a voter. The others stay as they are.
+            // A read replica on one of these members becomes a voter. The others and the witness stay as they are.
             let mut extension = RecordExtension::of(catalog, group);
+            let keeps_witness = members.iter().all(|id| extension.role_of(*id) != ReplicaRole::Witness);
+            debug_assert!(keeps_witness, "invariant: a witness never becomes a copy");
             extension.roles.retain(|id, _| !members.contains(id));
-            let read_replicas = extension.members_in(record, ReplicaRole::ReadReplica);
 
-            let placement = members.iter().chain(&read_replicas).map(|id| (*id, number_for(*id))).collect();
-            let moved_because = "a move of buckets needs both shards on the same members".to_owned();
-            let record = TenantRecord { placement, moved_because, ..record.clone() };
+            let placement = members.iter().chain(extension.roles.keys()).map(|id| (*id, number_for(*id))).collect();
+            let record = TenantRecord { placement, moved_because: SAME_MEMBERS.to_owned(), ..record.clone() };
             CatalogChange::Update(group, extension.encode_with(&record))
         })
         .await
+    }
+
+    async fn place_witness(&self, group: GroupId, member: MemberId) -> Result<(), ApiError> {
+        let from = self.survey.shards[&group].witness;
+        let planned = ReplicaMove { from, to: Some(member), role: ReplicaRole::Witness, why: SAME_MEMBERS.to_owned() };
+        self.cluster.move_replica(self.survey, group, planned, self.survey.catalog.version).await
     }
 
     async fn begin_move(&self, open: &Moving) -> Result<(), ApiError> {
@@ -241,6 +254,11 @@ impl Resharding<'_> {
         };
 
         let has_same_tenant = record_of(catalog, self.survey.meta, self.primary).as_ref() == Some(self.tenant);
-        has_same_tenant && own_shards(TenantRecord::all(catalog)) == own_shards(self.survey.records.clone())
+        // A promotion changes only the extension.
+        let mut groups = self.survey.other_groups_of(self.primary).into_iter().chain([self.primary]);
+        let has_same_roles = groups.all(|group| RecordExtension::of(catalog, group) == self.survey.extensions[&group]);
+        has_same_tenant
+            && has_same_roles
+            && own_shards(TenantRecord::all(catalog)) == own_shards(self.survey.records.clone())
     }
 }

@@ -31,7 +31,8 @@ impl Cluster {
             if is_down && quorum.sound.is_empty() {
                 return None;
             }
-            quorum.needs_vote_of(id, options).or_else(|| quorum.needs_indexes_of(id))
+            let needs_replica = quorum.needs_vote_of(id, options).or_else(|| quorum.needs_data_of(id, options));
+            needs_replica.or_else(|| quorum.needs_indexes_of(id))
         };
         if let Some(why) = permit_of_other(&survey, id).or_else(|| quorums.find_map(why_needed)) {
             let message = format!("member {id} must not stop now: {why}");
@@ -110,6 +111,8 @@ struct Quorum {
     damaged: Vec<MemberId>,
     /// The voters that build a search index.
     indexing: Vec<MemberId>,
+    /// The voters that are witnesses.
+    witnesses: Vec<MemberId>,
 }
 
 impl Quorum {
@@ -120,6 +123,7 @@ impl Quorum {
             sound: Vec::new(),
             damaged: Vec::new(),
             indexing: Vec::new(),
+            witnesses: Vec::new(),
         };
 
         let Some(leader) = survey.leaders.get(&group).filter(|leader| !leader.report.is_changing) else {
@@ -133,6 +137,9 @@ impl Quorum {
         for replica in leader.report.replicas.iter().filter(|replica| replica.votes) {
             let id = replica.member;
             quorum.voters.push(id);
+            if replica.is_witness {
+                quorum.witnesses.push(id);
+            }
             if survey.is_indexing(id, group) {
                 quorum.indexing.push(id);
             }
@@ -174,10 +181,21 @@ impl Quorum {
         }
     }
 
+    /// Returns why the shard needs a member's copy, if it does. Witnesses can be a majority, but serve no client.
+    fn needs_data_of(&self, id: MemberId, options: PermitOptions) -> Option<String> {
+        let mut sound_copies = self.sound.iter().filter(|other| !self.witnesses.contains(other));
+        let is_last_copy = sound_copies.next() == Some(&id) && sound_copies.next().is_none();
+        let is_only_copy = self.voters.len() - self.witnesses.len() == 1;
+
+        let accepts_downtime = is_only_copy && options.allow_downtime;
+        (is_last_copy && !accepts_downtime).then(|| format!("{} has no other working copy of its data", self.shard))
+    }
+
     /// Returns why the shard needs a member's complete indexes, if it does. Otherwise a rolling restart could leave no
     /// replica that has them.
     fn needs_indexes_of(&self, id: MemberId) -> Option<String> {
-        let has_complete_indexes = self.sound.contains(&id) && !self.indexing.contains(&id);
+        let has_complete_indexes =
+            self.sound.contains(&id) && !self.indexing.contains(&id) && !self.witnesses.contains(&id);
         if !has_complete_indexes {
             return None;
         }
@@ -199,6 +217,7 @@ mod tests {
             sound: vec![1, 2],
             damaged: Vec::new(),
             indexing: vec![2],
+            witnesses: Vec::new(),
         };
         assert_eq!(quorum.needs_indexes_of(1).unwrap(), "member 2 is still building the search indexes of shop");
         assert_eq!([2, 3, 4].map(|id| quorum.needs_indexes_of(id)), [None, None, None]);

@@ -329,8 +329,14 @@ fn host_kinds(meta: &Group, extensions: &BTreeMap<GroupId, RecordExtension>) -> 
     };
     let needs_learners = extensions.values().any(has_read_replicas);
 
-    let members = meta.members().into_iter().filter(|(.., votes)| *votes || needs_learners);
-    members.map(|(id, _, votes)| (id, if votes { HostKind::Voter } else { HostKind::Learner })).collect()
+    let witnesses = meta.witnesses();
+    let kind_of = |id: MemberId, votes: bool| match (witnesses.contains(&id), votes) {
+        (true, true) => Some(HostKind::Witness),
+        (true, false) => None,
+        (false, true) => Some(HostKind::Voter),
+        (false, false) => needs_learners.then_some(HostKind::Learner),
+    };
+    meta.members().into_iter().filter_map(|(id, _, votes)| Some((id, kind_of(id, votes)?))).collect()
 }
 
 /// Returns the leader of each group. A deposed leader may still report, but with an earlier term.
@@ -350,23 +356,30 @@ fn latest_leaders(reports: &BTreeMap<MemberId, MemberReport>) -> BTreeMap<GroupI
 fn shard_state(record: &TenantRecord, extension: &RecordExtension, leader: Option<&Leader>) -> ShardState {
     let placed = extension.members_in(record, ReplicaRole::Voter);
     let read_replicas = extension.members_in(record, ReplicaRole::ReadReplica);
+    let witness = extension.members_in(record, ReplicaRole::Witness).pop();
     // A shard that a restore still seeds counts as leaderless, so that its placement stays.
     let Some(Leader { id, report }) = leader.filter(|_| !record.is_seeding()) else {
-        return ShardState { placed, read_replicas, ..ShardState::default() };
+        return ShardState { placed, witness, read_replicas, ..ShardState::default() };
     };
 
     // The leader may not know the latest placement yet, so a replica stays only if both want it.
-    let (staying, leaving): (Vec<&ListedReplica>, Vec<&ListedReplica>) =
-        report.replicas.iter().partition(|replica| replica.is_wanted && record.number_on(replica.member).is_some());
+    let stays = |replica: &&ListedReplica| {
+        let has_placed_role = replica.is_witness == (witness == Some(replica.member));
+        replica.is_wanted && record.number_on(replica.member).is_some() && has_placed_role
+    };
+    let (staying, leaving): (Vec<&ListedReplica>, Vec<&ListedReplica>) = report.replicas.iter().partition(stays);
+    let leaving_witnesses = leaving.iter().filter(|replica| replica.is_witness);
     let is_lagging = |id: &MemberId| !staying.iter().any(|replica| replica.member == *id && replica.is_sound);
 
     ShardState {
         placed,
+        witness,
         lagging_read_replicas: read_replicas.iter().copied().filter(is_lagging).collect(),
         read_replicas,
         leader: (!report.is_changing).then_some(*id),
         voters: staying.iter().filter(|replica| replica.votes).map(|replica| replica.member).collect(),
         leaving: leaving.iter().map(|replica| replica.member).collect(),
+        leaving_witnesses: leaving_witnesses.map(|replica| replica.member).collect(),
         bytes: report.bytes,
         ram: report.ram,
         ..ShardState::default()
@@ -384,9 +397,11 @@ fn size_after_import(records: &BTreeMap<GroupId, TenantRecord>, shard: GroupId) 
 /// copied.
 fn charge_holders(hosts: &mut BTreeMap<MemberId, Host>, shard: &ShardState, bytes: u64) {
     let staying = if shard.leader.is_some() { &shard.voters } else { &shard.placed };
-    let holders = hosts
-        .iter_mut()
-        .filter(|(id, _)| staying.contains(id) || shard.leaving.contains(id) || shard.read_replicas.contains(id));
+    let has_data = |id: &MemberId| {
+        let has_replica = staying.contains(id) || shard.leaving.contains(id) || shard.read_replicas.contains(id);
+        has_replica && shard.witness != Some(*id) && !shard.leaving_witnesses.contains(id)
+    };
+    let holders = hosts.iter_mut().filter(|(id, _)| has_data(id));
 
     for (_, host) in holders {
         if shard.ram.is_some() {

@@ -7,8 +7,8 @@ use quorate_common::metrics::cross_slot::LARGE_COPY;
 use quorate_common::metrics::process::format_size;
 use quorate_keyspace::colocation::advice;
 use quorate_keyspace::level;
-use quorate_raft::{GroupId, MemberId};
-use quorate_shard::catalog::{MAX_SHARDS, TenantRecord};
+use quorate_raft::{Catalog, GroupId, MemberId, ReplicaRole};
+use quorate_shard::catalog::{MAX_SHARDS, RecordExtension, TenantRecord};
 use quorate_shard::shard::roster::Listed;
 
 use crate::cluster::Cluster;
@@ -41,7 +41,7 @@ impl Cluster {
     /// The warnings about limits for `quorate status`.
     pub fn limit_warnings(&self, members: &[Listed]) -> Vec<String> {
         let Ok(meta) = self.meta() else { return Vec::new() };
-        let records = TenantRecord::all(&meta.group().catalog());
+        let records = records_without_witnesses(&meta.group().catalog());
 
         let mut warnings = Vec::new();
         warnings.extend(excess_warning(&records, members.iter().map(MemberLimit::of)));
@@ -56,7 +56,7 @@ impl Cluster {
     pub(crate) async fn quota_warning(&self, tenant: &TenantRecord) -> Option<String> {
         let meta = self.meta().ok()?;
         let members = self.member.roster.list(meta, &meta.group().status().await);
-        let records = TenantRecord::all(&meta.group().catalog());
+        let records = records_without_witnesses(&meta.group().catalog());
 
         let mut warnings = Vec::new();
         warnings.extend(tiny_quota_warning(tenant));
@@ -80,6 +80,16 @@ impl Cluster {
         }
         warnings
     }
+}
+
+/// Returns all records, with only those replicas in their placements that hold data.
+fn records_without_witnesses(catalog: &Catalog) -> Records {
+    let mut records = TenantRecord::all(catalog);
+    for (group, record) in &mut records {
+        let extension = RecordExtension::of(catalog, *group);
+        record.placement.retain(|(id, _)| extension.role_of(*id) != ReplicaRole::Witness);
+    }
+    records
 }
 
 /// Warns if the quotas of the replicas on a member add up to more than its `maxmemory`. Names the first such member.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use quorate_cluster::api::extension::{READ_REPLICA, RolesView};
+use quorate_cluster::api::extension::{READ_REPLICA, RolesView, WITNESS};
 use quorate_cluster::api::{MembersView, NO_DATA, ReplicaView, ReshardingView, ShardView, ShardsView, TenantView};
 use quorate_raft::ReplicaRole;
 use quorate_shard::catalog::DEFAULT_TENANT;
@@ -59,9 +59,9 @@ pub(super) fn members_without_data(view: &ShardsView) -> BTreeSet<u64> {
 fn replica_text(replica: &ReplicaView, role: ReplicaRole) -> String {
     let percent = replica.progress.and_then(|sent| (sent.bytes * 100).checked_div(sent.total));
     let state = match (role, replica.state.as_str()) {
-        (ReplicaRole::Voter, state) | (_, state @ (READ_REPLICA | "learner")) => state.to_owned(),
+        (ReplicaRole::Voter, state) | (_, state @ (READ_REPLICA | WITNESS | "learner")) => state.to_owned(),
         (ReplicaRole::ReadReplica, state) => format!("{READ_REPLICA}, {state}"),
-        (ReplicaRole::Witness, state) => format!("witness, {state}"),
+        (ReplicaRole::Witness, state) => format!("{WITNESS}, {state}"),
     };
     match (state.as_str(), percent) {
         ("voter", _) => replica.member.to_string(),

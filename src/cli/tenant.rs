@@ -147,8 +147,8 @@ struct Limits {
     /// Bytes of write commands per second that each member runs for its clients, such as 10mb; 0 means no cap
     #[arg(long, value_name = "SIZE", value_parser = size)]
     max_write_bytes: Option<u64>,
-    /// Number of members that hold its data [default: 3, or all members of a smaller cluster]
-    #[arg(long, value_name = "3|5")]
+    /// Number of members that hold its data; 2 and 4 add a witness [default: 3, or all members of a smaller cluster]
+    #[arg(long, value_name = "2-5")]
     replicas: Option<usize>,
     /// Further copies of each shard that serve reads, and that no write waits for
     #[arg(long, value_name = "0-5")]
@@ -405,14 +405,15 @@ fn tenants_table(tenants: &[TenantView]) -> String {
 
 /// Empty unless a tenant has replicas in other roles than that of a voter with data.
 fn roles_table(tenants: &[ExtendedTenantView]) -> String {
-    let has_roles = |tenant: &&ExtendedTenantView| tenant.extension.read_replicas > 0;
+    let has_witness = |tenant: &TenantView| tenant.replicas.is_some_and(|copies| copies.is_multiple_of(2));
+    let has_roles = |tenant: &&ExtendedTenantView| tenant.extension.read_replicas > 0 || has_witness(&tenant.base);
     let row = |ExtendedTenantView { base, extension }: &ExtendedTenantView| {
         let copies = base.replicas.map_or_else(|| "all".to_owned(), |copies| copies.to_string());
-        vec![base.name.clone(), copies, extension.read_replicas.to_string()]
+        vec![base.name.clone(), copies, usize::from(has_witness(base)).to_string(), extension.read_replicas.to_string()]
     };
 
     let rows: Vec<_> = tenants.iter().filter(has_roles).map(row).collect();
-    let head = ["name", "copies", "read replicas"];
+    let head = ["name", "copies", "witnesses", "read replicas"];
     if rows.is_empty() { String::new() } else { format!("\nReplicas of each shard:\n\n{}", table(&head, &rows)) }
 }
 

@@ -186,7 +186,7 @@ pub const CRATES: &[Crate] = &[
             "quorate_link",
         ],
         layers: &[
-            "api balance placer resharder sightings",
+            "api balance hosts placer resharder sightings",
             "admin_client errors join peers",
             "cluster forming leave moved waiting",
             "report survey",

@@ -16,7 +16,7 @@ use quorate_common::memory::Pressure;
 use quorate_common::metrics::Metrics;
 use quorate_keyspace::acl::{DEFAULT, Passwords};
 use quorate_keyspace::{Setting, View, level};
-use quorate_raft::Backoff;
+use quorate_raft::{Backoff, ReplicaRole};
 use quorate_shard::backup::changes::{for_import, with_flash_ram, without_link};
 use quorate_shard::backup::{self, load_tenants_in};
 use quorate_shard::catalog::{DEFAULT_TENANT, Importing, TenantRecord, check_name};
@@ -395,7 +395,11 @@ impl AdminService {
 
 /// Whether a majority of a tenant's replicas votes, and so does each one whose member runs.
 fn has_all_voters(meta: &Executor, tenant: &Executor) -> bool {
-    let (wanted, found) = (tenant.group().placement().replicas, tenant.group().settled_voters());
+    let group = tenant.group();
+    let mut wanted = group.placement().replicas;
+    wanted.retain(|id, _| group.role_of(*id) != Some(ReplicaRole::ReadReplica));
+
+    let found = group.settled_voters();
     found.len() > wanted.len() / 2
         && wanted.keys().all(|id| found.contains(id) || meta.group().connected_run(*id).is_none())
 }

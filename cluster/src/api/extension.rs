@@ -199,6 +199,9 @@ pub struct ShardRolesView {
     /// The number of read replicas that it should have.
     #[serde(default)]
     pub read_replicas: usize,
+    /// The number of witnesses that it should have.
+    #[serde(default)]
+    pub witnesses: usize,
     /// Its replicas.
     pub replicas: Vec<ReplicaRoleView>,
 }
@@ -228,3 +231,5 @@ impl RolesView {
 
 /// The [state](super::ReplicaView::state) of a read replica that works.
 pub const READ_REPLICA: &str = "read replica";
+/// The [state](super::ReplicaView::state) of a witness that votes.
+pub const WITNESS: &str = "witness";

@@ -133,8 +133,8 @@ impl ShardView {
 pub struct ReplicaView {
     /// The member that has it.
     pub member: u64,
-    /// `voter`, `learner`, `read replica`, `copying`, `leaving`, `down`, `no data` (damaged or unloaded), or `unknown`
-    /// without a leader.
+    /// `voter`, `learner`, `read replica`, `witness`, `copying`, `leaving`, `down`, `no data` (damaged or unloaded), or
+    /// `unknown` without a leader.
     pub state: String,
     /// The snapshot being sent to it.
     pub progress: Option<ProgressView>,

@@ -24,7 +24,7 @@ pub struct TenantOptions {
     pub allow_migrate: Option<bool>,
     /// The only password of its user `default`, who may then do everything.
     pub password: Option<String>,
-    /// Its number of replicas: 3 or 5.
+    /// Its number of copies, from 2 to 5. Two or four copies get a witness.
     pub replicas: Option<usize>,
     /// The number of its shards, from 1 to 128.
     pub shards: Option<usize>,

@@ -27,6 +27,8 @@ pub(crate) enum HostKind {
     Voter,
     /// A learner of the cluster holds only read replicas.
     Learner,
+    /// A witness of the cluster holds only witnesses.
+    Witness,
 }
 
 /// A member of the cluster.
@@ -87,10 +89,12 @@ pub(crate) fn fits_within(bytes: u64, limit: u64, percent: u64) -> bool {
 /// A shard's placement in the catalog, and what its leader reports.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ShardState {
-    /// The number of replicas that it should have.
+    /// The number of *copies* that it should have: voters with data.
     pub(crate) wanted: usize,
-    /// The members that should have a voter with data, according to the catalog.
+    /// The members that should have a copy, according to the catalog.
     pub(crate) placed: Vec<MemberId>,
+    /// The member that should have its witness, according to the catalog.
+    pub(crate) witness: Option<MemberId>,
     /// The number of read replicas that it should have.
     pub(crate) wanted_read_replicas: usize,
     /// The members that should have a read replica, according to the catalog.
@@ -99,10 +103,12 @@ pub(crate) struct ShardState {
     pub(crate) lagging_read_replicas: Vec<MemberId>,
     /// `None` if the shard has no leader, or must not be touched. Then its placement stays.
     pub(crate) leader: Option<MemberId>,
-    /// The placed members that vote. The others still copy the data.
+    /// The placed members that vote, including the witness. The others still catch up.
     pub(crate) voters: Vec<MemberId>,
     /// The members whose replicas are about to be removed.
     pub(crate) leaving: Vec<MemberId>,
+    /// Those of them that have a witness.
+    pub(crate) leaving_witnesses: Vec<MemberId>,
     /// The estimated size of its data.
     pub(crate) bytes: u64,
     /// With flash: the memory that a replica needs for those bytes.
@@ -119,9 +125,19 @@ impl ShardState {
         self.placed.contains(&id) || self.read_replicas.contains(&id)
     }
 
+    /// Returns whether the catalog gives a member a copy or the witness.
+    pub(crate) fn has_vote_on(&self, id: MemberId) -> bool {
+        self.placed.contains(&id) || self.witness == Some(id)
+    }
+
+    /// The number of voters in its placement.
+    pub(crate) fn placed_votes(&self) -> usize {
+        self.placed.len() + usize::from(self.witness.is_some())
+    }
+
     /// Returns whether the shard's voters are those of its placement, and no replica is leaving.
     pub(crate) fn is_settled(&self) -> bool {
-        self.leader.is_some() && self.voters.len() == self.placed.len() && self.leaving.is_empty()
+        self.leader.is_some() && self.voters.len() == self.placed_votes() && self.leaving.is_empty()
     }
 
     /// The memory that the data of a replica takes.

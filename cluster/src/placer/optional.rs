@@ -7,7 +7,7 @@
 use quorate_raft::{GroupId, MemberId, ReplicaRole};
 
 use super::input::{EMPTY_REPLICA_BYTES, Host, HostKind, ShardState, is_damaged};
-use super::{FULL_PERCENT, Load, Placer, ReplicaMove};
+use super::{Crowding, FULL_PERCENT, Load, Placer, ReplicaMove};
 
 /// A member may differ from the mean by this percentage.
 const SPREAD_PERCENT: u64 = 20;
@@ -68,6 +68,14 @@ struct Imbalance {
     difference: u64,
 }
 
+/// What the member that is to get a copy has of that shard.
+#[derive(Clone, Copy)]
+enum Target {
+    Free,
+    /// It has the witness, which another member could take.
+    WithWitness,
+}
+
 /// A replica that a rule wants on another member.
 struct Improvement {
     group: GroupId,
@@ -84,16 +92,19 @@ impl Placer<'_> {
         }
 
         // Of the members in that zone, the one with the highest load gives up its replica.
-        let is_in_majority = |id: &MemberId| self.other_replicas_in_zone(shard, *id, None) + 1 > shard.placed.len() / 2;
+        let is_in_majority = |id: &MemberId| {
+            let Crowding { copies, witnesses } = self.crowding(shard, *id, None);
+            copies + witnesses + 1 > shard.placed_votes() / 2
+        };
         let crowded = shard.placed.iter().copied().filter(is_in_majority);
         let Some(from) = crowded.max_by_key(|id| self.loads[id].weight) else { return };
 
-        let crowding = self.other_replicas_in_zone(shard, from, None);
+        let crowding = self.crowding(shard, from, None);
         let best_target = self
             .possible_targets(shard)
             .filter(|id| self.welcomes(*id, shard))
-            .filter(|id| self.other_replicas_in_zone(shard, *id, Some(from)) < crowding)
-            .min_by_key(|id| (self.other_replicas_in_zone(shard, *id, None), self.loads[id].weight));
+            .filter(|id| self.crowding(shard, *id, Some(from)) < crowding)
+            .min_by_key(|id| (self.crowding(shard, *id, None), self.loads[id].weight));
         let Some(to) = best_target else { return };
 
         let zone = self.hosts[&from].zone.as_deref().unwrap_or_default();
@@ -103,13 +114,30 @@ impl Placer<'_> {
 
     /// Rule 3, and rule 4 for bytes. Each move changes the loads, so the search begins anew with rule 3.
     pub(super) fn even_out_replicas(&mut self) {
-        while let Some(improvement) = self
-            .find_relief(Resource::Memory)
-            .or_else(|| self.find_relief(Resource::Flash))
-            .or_else(|| self.find_balancing_move())
-        {
+        while let Some(improvement) = self.find_improvement(Target::Free) {
             self.plan_improvement(improvement);
         }
+        self.make_way_for_copy();
+    }
+
+    /// Moves one witness away from a member that should get a copy of its shard. A later round moves that copy.
+    fn make_way_for_copy(&mut self) {
+        let has_witness = self.shards.values().any(|shard| shard.witness.is_some());
+        let is_moving = self.shards.values().any(|shard| shard.leader.is_some() && !shard.leaving.is_empty());
+        if !has_witness || is_moving || !self.plan.moves.is_empty() {
+            return;
+        }
+
+        if let Some(Improvement { group, to: from, why, .. }) = self.find_improvement(Target::WithWitness) {
+            let to = self.equal_place_for_witness(&self.shards[&group]);
+            self.plan_witness_move(group, Some(from), to, why);
+        }
+    }
+
+    fn find_improvement(&self, target: Target) -> Option<Improvement> {
+        self.find_relief(Resource::Memory, target)
+            .or_else(|| self.find_relief(Resource::Flash, target))
+            .or_else(|| self.find_balancing_move(target))
     }
 
     /// Rule 4 for leaders.
@@ -132,7 +160,7 @@ impl Placer<'_> {
 
     /// Finds a replica that can leave a member that is too near to a limit. It goes to the emptiest member that can
     /// take it.
-    fn find_relief(&self, resource: Resource) -> Option<Improvement> {
+    fn find_relief(&self, resource: Resource, target: Target) -> Option<Improvement> {
         let members = self.members_by(|load| resource.used(load));
         let is_full = |member: &&MemberFigure| {
             let mark = resource.limit(&self.hosts[&member.id]) / 100 * FULL_PERCENT;
@@ -141,7 +169,7 @@ impl Placer<'_> {
 
         for from in members.iter().filter(is_full).map(|member| member.id) {
             for to in members.iter().map(|member| member.id) {
-                if let Some(group) = self.largest_movable(from, to, |shard| resource.is_used_by(shard)) {
+                if let Some(group) = self.largest_movable(from, to, target, |shard| resource.is_used_by(shard)) {
                     let why = format!("member {from} uses more than {FULL_PERCENT} % of its {}", resource.setting());
                     return Some(Improvement { group, from, to, why });
                 }
@@ -151,7 +179,7 @@ impl Placer<'_> {
     }
 
     /// Finds a replica whose move narrows the difference between the bytes of two members.
-    fn find_balancing_move(&self) -> Option<Improvement> {
+    fn find_balancing_move(&self, target: Target) -> Option<Improvement> {
         for Imbalance { from, to, difference } in self.imbalances(|load| load.weight) {
             // No shard could move, so skip the search.
             if self.is_busy_copying(to) || difference <= EMPTY_REPLICA_BYTES {
@@ -161,7 +189,7 @@ impl Placer<'_> {
             // A move shifts the difference by twice the weight. With this bound, the gap narrows by the weight at
             // least.
             let is_worth_moving = |shard: &ShardState| shard.weight() / 2 * 3 < difference;
-            if let Some(group) = self.largest_movable(from, to, is_worth_moving) {
+            if let Some(group) = self.largest_movable(from, to, target, is_worth_moving) {
                 return Some(Improvement {
                     group,
                     from,
@@ -188,7 +216,7 @@ impl Placer<'_> {
 
         let may_pass = |(group, shard): &(&GroupId, &ShardState)| {
             shard.leader == Some(pair.from)
-                && shard.voters.contains(&pair.to)
+                && shard.placed.contains(&pair.to)
                 && self.may_move(**group, shard)
                 && !self.plan.leaders.contains_key(*group)
         };
@@ -200,21 +228,33 @@ impl Placer<'_> {
         &self,
         from: MemberId,
         to: MemberId,
+        target: Target,
         is_suitable: impl Fn(&ShardState) -> bool,
     ) -> Option<GroupId> {
+        let fits_target = |shard: &ShardState| match target {
+            Target::Free => !shard.has_copy_on(to) && shard.witness != Some(to),
+            // The copy must still be able to move once the witness has.
+            Target::WithWitness if shard.witness == Some(to) => {
+                self.equal_place_for_witness(shard).is_some_and(|next| {
+                    let moved = ShardState { witness: Some(next), ..shard.clone() };
+                    self.crowding(&moved, to, Some(from)) <= self.crowding(&moved, from, None)
+                })
+            }
+            Target::WithWitness => false,
+        };
         let may_go = |(group, shard): &(&GroupId, &ShardState)| {
             shard.placed.contains(&from)
-                && !shard.has_copy_on(to)
+                && fits_target(shard)
                 && is_suitable(shard)
                 && self.may_move(**group, shard)
                 && self.welcomes(to, shard)
-                && self.other_replicas_in_zone(shard, to, Some(from)) <= self.other_replicas_in_zone(shard, from, None)
+                && self.crowding(shard, to, Some(from)) <= self.crowding(shard, from, None)
         };
         self.shards.iter().filter(may_go).max_by_key(|(_, shard)| shard.bytes).map(|(group, _)| *group)
     }
 
     /// Returns whether rules 2 to 4 may touch a shard.
-    fn may_move(&self, group: GroupId, shard: &ShardState) -> bool {
+    pub(super) fn may_move(&self, group: GroupId, shard: &ShardState) -> bool {
         let has_damage = shard.placed.iter().any(|id| is_damaged(self.hosts, group, *id));
         let is_in_plan = self.plan.moves.contains_key(&group) || self.plan.stuck.contains_key(&group);
         shard.is_settled() && !shard.is_pinned && !has_damage && !is_in_plan

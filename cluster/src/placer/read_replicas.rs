@@ -79,7 +79,11 @@ impl Placer<'_> {
 
     /// Returns the best member for another read replica, or why there is none.
     fn target_for_read_replica(&self, group: GroupId, shard: &ShardState) -> Result<MemberId, String> {
-        let is_free = |id: &MemberId| !shard.has_copy_on(*id) && !self.hosts[id].is_draining;
+        let is_free = |id: &MemberId| {
+            let host = &self.hosts[id];
+            let has_replica = shard.has_vote_on(*id) || shard.read_replicas.contains(id);
+            host.kind != HostKind::Witness && !host.is_draining && !has_replica
+        };
         let free: Vec<MemberId> = self.hosts.keys().copied().filter(is_free).collect();
         let up: Vec<MemberId> = free.iter().copied().filter(|id| self.hosts[id].is_up()).collect();
 

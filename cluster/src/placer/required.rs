@@ -1,4 +1,4 @@
-//! Rule 1 of the placer: each shard has its number of replicas, and none on a member that is lost, drained or removed.
+//! Rule 1 of the placer: each shard has its number of copies, and none on a member that is lost, drained or removed.
 //!
 //! The placer first finds the shard's most pressing [`Defect`], and then a member that can mend it. If there is no such
 //! member, the plan says why the shard is stuck. Among the members in the best zones, one with a read replica comes
@@ -7,7 +7,7 @@
 use quorate_raft::{GroupId, MemberId, ReplicaRole};
 
 use super::input::{Health, ShardState, is_damaged};
-use super::{FULL_PERCENT, Placer, ReplicaMove};
+use super::{Crowding, FULL_PERCENT, Placer, ReplicaMove};
 
 /// A way in which a shard's placement breaks rule 1.
 #[derive(Clone, Copy)]
@@ -74,7 +74,7 @@ enum Remedy {
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct TargetRank {
     is_source: bool,
-    replicas_in_zone: usize,
+    crowding: Crowding,
     is_down: bool,
     needs_copy: bool,
     is_full: bool,
@@ -86,7 +86,7 @@ struct TargetRank {
 struct SurplusRank {
     is_damaged: bool,
     is_down: bool,
-    replicas_in_zone: usize,
+    crowding: Crowding,
     is_follower: bool,
     weight: u64,
 }
@@ -123,7 +123,10 @@ impl Placer<'_> {
         if let Some(failed) = placed().find_map(|id| self.failed_copy(shard, id)) {
             return Some(failed);
         }
-        if shard.placed.len() < shard.wanted && self.possible_targets(shard).next().is_some() {
+        // A witness beside a single copy looks like a group that survives a failure, so operators must hear of it.
+        let is_single_copy = shard.placed.len() == 1 && shard.witness.is_some_and(|id| shard.voters.contains(&id));
+        let can_grow = self.possible_targets(shard).next().is_some();
+        if shard.placed.len() < shard.wanted && (can_grow || is_single_copy) {
             return Some(Defect::TooFew);
         }
 
@@ -140,7 +143,7 @@ impl Placer<'_> {
         if let Some(id) = drained().next() {
             return Some(Defect::Drained(id));
         }
-        if shard.placed.len() > shard.wanted {
+        if shard.placed.len() > shard.wanted && !self.gets_witness_first(group, shard) {
             return self.least_needed_replica(group, shard).map(Defect::TooMany);
         }
         None
@@ -174,14 +177,14 @@ impl Placer<'_> {
     /// Returns whether a member is the *source* of the shard's running move: its replica is leaving, but stays until
     /// the successor votes.
     fn is_source(&self, shard: &ShardState, id: MemberId) -> bool {
-        shard.leaving.contains(&id) && self.gone_member(id).is_none()
+        shard.leaving.contains(&id) && !shard.leaving_witnesses.contains(&id) && self.gone_member(id).is_none()
     }
 
     fn least_needed_replica(&self, group: GroupId, shard: &ShardState) -> Option<MemberId> {
         shard.placed.iter().copied().max_by_key(|id| SurplusRank {
             is_damaged: is_damaged(self.hosts, group, *id),
             is_down: !self.hosts[id].is_up(),
-            replicas_in_zone: self.other_replicas_in_zone(shard, *id, None),
+            crowding: self.crowding(shard, *id, None),
             is_follower: Some(*id) != shard.leader,
             weight: self.loads[id].weight,
         })
@@ -218,7 +221,7 @@ impl Placer<'_> {
             .filter(|id| !(shard.read_replicas.contains(id) && is_damaged(self.hosts, group, *id)))
             .min_by_key(|id| TargetRank {
                 is_source: self.is_source(shard, *id),
-                replicas_in_zone: self.other_replicas_in_zone(shard, *id, defect.member()),
+                crowding: self.crowding(shard, *id, defect.member()),
                 is_down: !self.hosts[id].is_up(),
                 needs_copy: !shard.read_replicas.contains(id),
                 is_full: !self.has_room(*id, shard, FULL_PERCENT),
@@ -243,6 +246,9 @@ impl Placer<'_> {
 
         match self.possible_targets(shard).find(|id| self.hosts[id].is_disk_full) {
             Some(id) => self.hosts[&id].describe_trouble(id),
+            None if shard.witness.is_some() && self.possible_targets(shard).next().is_none() => {
+                "no other member can hold a copy: add one".to_owned()
+            }
             None => "no other member is up".to_owned(),
         }
     }

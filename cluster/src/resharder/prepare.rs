@@ -1,6 +1,8 @@
 //! Brings the two shards of a move onto the same members, and checks that those members have room.
 //!
-//! Invariant: a move begins only when each member of the target, apart from drained ones, has a replica of the source.
+//! Invariant: a move begins only when each member with a copy of the target has a copy of the source. The exceptions
+//! are drained members, and one whose witness has nowhere else to go. They fetch the buckets from the source's leader,
+//! as read replicas do.
 
 use quorate_common::metrics::process::format_size;
 use quorate_raft::{GroupId, MemberId};
@@ -51,12 +53,13 @@ impl Resharder<'_> {
             (Holders::Everyone, _) => Ok(begin),
             (Holders::Only(sources), Holders::Only(targets)) => {
                 if includes_all(&sources, &targets) {
-                    Ok(begin)
-                } else if self.copy_cost(to) <= self.copy_cost(from) {
-                    self.place_step(to, sources)
-                } else {
-                    self.place_step(from, targets)
+                    return Ok(begin);
                 }
+
+                let is_target_cheaper = self.copy_cost(to) <= self.copy_cost(from);
+                let step =
+                    if is_target_cheaper { self.place_step(to, sources) } else { self.place_step(from, targets) };
+                Ok(step?.unwrap_or(begin))
             }
             // The shards of `default` merge into the meta group, which cannot move.
             (Holders::Only(sources), Holders::Everyone) => {
@@ -66,7 +69,10 @@ impl Resharder<'_> {
                 // A drained member gets no replica of the source, but it does get the buckets.
                 self.check_room(self.voters().map(|(id, _)| id), from)?;
 
-                if includes_all(&sources, &undrained) { Ok(begin) } else { self.place_step(from, undrained) }
+                if includes_all(&sources, &undrained) {
+                    return Ok(begin);
+                }
+                Ok(self.place_step(from, undrained)?.unwrap_or(begin))
             }
         }
     }
@@ -98,12 +104,30 @@ impl Resharder<'_> {
         }
     }
 
-    fn place_step(&self, group: GroupId, members: Vec<MemberId>) -> Result<ReshardingStep, WaitReason> {
+    /// Returns the next step that brings the copies of a group onto these members. Returns `None` if only the member
+    /// with its witness is missing, and no other can take the witness.
+    fn place_step(&self, group: GroupId, members: Vec<MemberId>) -> Result<Option<ReshardingStep>, WaitReason> {
         self.check_room(&members, group)?;
-        Ok(ReshardingStep::Place(group, members))
+        let shard = &self.shards[&group];
+        let Some(witness) = shard.witness.filter(|id| members.contains(id)) else {
+            return Ok(Some(ReshardingStep::Place(group, members)));
+        };
+
+        // The shard would survive no failure if that member gave up the witness before another has it.
+        if let Some(to) = Placer::new(self.hosts, self.shards).best_witness(shard, &members) {
+            return Ok(Some(ReshardingStep::PlaceWitness(group, to)));
+        }
+
+        // The other copies move first, which may free a member. One of those that have to go stays for now.
+        let mut next: Vec<MemberId> = members.iter().copied().filter(|id| *id != witness).collect();
+        if includes_all(&shard.placed, &next) {
+            return Ok(None);
+        }
+        next.extend(shard.placed.iter().find(|id| !members.contains(id)));
+        Ok(Some(ReshardingStep::Place(group, next)))
     }
 
-    /// Returns the members with a replica of a group, once all are up and have the data.
+    /// Returns the members with a copy of a group, once all its voters are up and have caught up.
     fn settled_holders(&self, group: GroupId) -> Result<Holders, WaitReason> {
         let is_meta_group = self.is_default && group == self.primary;
         let shard = match self.shards.get(&group) {
@@ -112,6 +136,7 @@ impl Resharder<'_> {
         };
 
         self.check_all_up(&shard.placed)?;
+        self.check_all_up(shard.witness.as_slice())?;
         if !shard.is_settled() {
             return Err(format!("shard {group} copies its data to other members"));
         }

@@ -9,7 +9,7 @@ use quorate_shard::catalog::{DEFAULT_TENANT, TenantRecord};
 use serde_json::{Value, json};
 
 use super::{PendingResharding, Survey, size_after_import};
-use crate::api::extension::READ_REPLICA;
+use crate::api::extension::{READ_REPLICA, WITNESS};
 use crate::api::{HostView, NO_DATA, ReplicaView, ReshardingView, ShardView, ShardsView};
 use crate::placer::{Health, Host, PlacementPlan, Placer, is_damaged};
 use crate::report::ListedReplica;
@@ -24,6 +24,7 @@ enum ReplicaCondition {
     Voter,
     Learner,
     ReadReplica,
+    Witness,
     Unknown,
     Copying,
 }
@@ -37,6 +38,7 @@ impl ReplicaCondition {
             Self::Voter => "voter",
             Self::Learner => "learner",
             Self::ReadReplica => READ_REPLICA,
+            Self::Witness => WITNESS,
             Self::Unknown => "unknown",
             Self::Copying => "copying",
         }
@@ -87,11 +89,16 @@ impl Survey {
     pub(crate) fn response(&self) -> Value {
         let view = self.view();
         let mut response = json!(view);
+        let placer = Placer::new(&self.hosts, &self.shards);
 
         for (at, shard) in view.shards.iter().enumerate() {
             let extended = &mut response["shards"][at];
             let state = self.shards.get(&shard.group);
             extended["read_replicas"] = json!(state.map_or(0, |state| state.wanted_read_replicas));
+            let placed_witnesses = shard.replicas.iter().filter(|replica| self.is_witness(shard.group, replica.member));
+            let witnesses = state.map_or_else(|| placed_witnesses.count(), |state| placer.wanted_witnesses(state));
+            extended["witnesses"] = json!(witnesses);
+
             for (at, replica) in shard.replicas.iter().enumerate() {
                 extended["replicas"][at]["role"] = json!(self.role_of(shard.group, replica.member));
             }
@@ -99,12 +106,24 @@ impl Survey {
         response
     }
 
-    /// The learners of the meta group are its read replicas. A replica that leaves keeps no role in the catalog.
+    /// The learners of the meta group are its read replicas. A read replica that leaves keeps no role in the catalog.
     fn role_of(&self, group: GroupId, id: MemberId) -> ReplicaRole {
-        if group == self.meta && !self.voters().contains(&id) {
-            return ReplicaRole::ReadReplica;
+        if self.is_witness(group, id) {
+            ReplicaRole::Witness
+        } else if group == self.meta && !self.voters().contains(&id) {
+            ReplicaRole::ReadReplica
+        } else {
+            self.extensions[&group].role_of(id)
         }
-        self.extensions[&group].role_of(id)
+    }
+
+    /// The placement decides. For a member that it does not list, the leader of the group does.
+    fn is_witness(&self, group: GroupId, id: MemberId) -> bool {
+        if self.records.get(&group).is_some_and(|record| record.number_on(id).is_some()) {
+            return self.extensions[&group].role_of(id) == ReplicaRole::Witness;
+        }
+        let mut listed = self.leaders.get(&group).into_iter().flat_map(|leader| &leader.report.replicas);
+        listed.any(|replica| replica.member == id && replica.is_witness)
     }
 
     fn view(&self) -> ShardsView {
@@ -120,7 +139,7 @@ impl Survey {
         });
 
         ShardsView {
-            members: self.hosts.iter().map(|(id, host)| host_view(*id, host, &shards)).collect(),
+            members: self.hosts.iter().map(|(id, host)| self.host_view(*id, host, &shards)).collect(),
             shards,
             resharding: self.pending_reshardings().iter().map(|pending| self.resharding_view(pending)).collect(),
         }
@@ -171,13 +190,19 @@ impl Survey {
         let is_current_read_replica = self.role_of(group, id) == ReplicaRole::ReadReplica
             && listed.is_some_and(|listed| listed.is_wanted && listed.is_sound);
 
+        // While a member exchanges a witness and a copy, the leader still lists the former replica.
+        let is_witness = self.is_witness(group, id);
+        let votes = listed.is_some_and(|listed| listed.votes && listed.is_wanted && listed.is_witness == is_witness);
+
         if listed.is_some() && !is_placed {
             ReplicaCondition::Leaving
         } else if self.silent.contains(&id) {
             ReplicaCondition::Down
         } else if is_damaged(&self.hosts, group, id) {
             ReplicaCondition::NoData
-        } else if listed.is_some_and(|listed| listed.votes && listed.is_wanted) {
+        } else if votes && is_witness {
+            ReplicaCondition::Witness
+        } else if votes {
             ReplicaCondition::Voter
         } else if is_meta_group {
             ReplicaCondition::Learner
@@ -211,6 +236,11 @@ impl Survey {
         }
         if replicas.iter().any(|replica| replica.is_unusable()) {
             return ShardCondition::Degraded;
+        }
+
+        // A shard is not safe between the two steps in which a member exchanges its copy for a witness.
+        if let Some(planned) = plan.moves.get(&group).filter(|planned| planned.role == ReplicaRole::Witness) {
+            return ShardCondition::Moving(Some(planned.why.clone()));
         }
 
         // A restore imports once no shard moves, so it must also see the moves that are about to begin or to end.
@@ -265,29 +295,29 @@ impl Survey {
         let (id, host) = with_full_disk.chain(down).find(|(id, _)| is_holder(**id))?;
         Some(host.describe_trouble(*id))
     }
-}
 
-fn host_view(id: MemberId, host: &Host, shards: &[ShardView]) -> HostView {
-    // Every member has the meta group, so it does not count.
-    let placeable = || shards.iter().filter(|shard| shard.tenant != DEFAULT_TENANT);
-    let held: Vec<&ShardView> =
-        placeable().filter(|shard| shard.replicas.iter().any(|replica| replica.member == id)).collect();
+    fn host_view(&self, id: MemberId, host: &Host, shards: &[ShardView]) -> HostView {
+        // Every member has the meta group, so it does not count.
+        let placeable = || shards.iter().filter(|shard| shard.tenant != DEFAULT_TENANT);
+        let held: Vec<&ShardView> =
+            placeable().filter(|shard| shard.replicas.iter().any(|replica| replica.member == id)).collect();
 
-    let state = match host.health {
-        _ if host.is_draining && held.is_empty() => "drained",
-        _ if host.is_draining => "draining",
-        Health::Lost => "lost",
-        Health::Down => "down",
-        Health::Up => "up",
-    };
+        let state = match host.health {
+            _ if host.is_draining && held.is_empty() => "drained",
+            _ if host.is_draining => "draining",
+            Health::Lost => "lost",
+            Health::Down => "down",
+            Health::Up => "up",
+        };
 
-    HostView {
-        id,
-        zone: host.zone.clone(),
-        state: state.to_owned(),
-        replicas: held.len(),
-        leaders: placeable().filter(|shard| shard.leader == Some(id)).count(),
-        bytes: held.iter().map(|shard| shard.bytes).sum(),
+        HostView {
+            id,
+            zone: host.zone.clone(),
+            state: state.to_owned(),
+            replicas: held.len(),
+            leaders: placeable().filter(|shard| shard.leader == Some(id)).count(),
+            bytes: held.iter().filter(|shard| !self.is_witness(shard.group, id)).map(|shard| shard.bytes).sum(),
+        }
     }
 }
 
@@ -295,7 +325,9 @@ fn describe_step(step: &ReshardingStep) -> String {
     match step {
         ReshardingStep::Plan(_) => "dividing its buckets by size".to_owned(),
         ReshardingStep::Create(_) => "creating a shard".to_owned(),
-        ReshardingStep::Place(group, _) => format!("moving replicas of shard {group}"),
+        ReshardingStep::Place(group, _) | ReshardingStep::PlaceWitness(group, _) => {
+            format!("moving replicas of shard {group}")
+        }
         ReshardingStep::Begin(moving) | ReshardingStep::Release(moving) => {
             format!("moving {} buckets from shard {} to shard {}", moving.buckets.len(), moving.from, moving.to)
         }

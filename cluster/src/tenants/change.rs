@@ -83,7 +83,7 @@ impl Cluster {
         }
 
         // The change of the catalog makes checks of its own, so try it without committing it.
-        record_change(&meta.catalog(), &meta.voters(), meta, name, options, extension)?;
+        record_change(&meta.catalog(), meta, name, options, extension)?;
         Ok(warning)
     }
 
@@ -102,8 +102,8 @@ impl Cluster {
             return Ok(());
         }
 
-        let change = |catalog: &Catalog, voters: Vec<MemberId>| {
-            record_change(catalog, &voters, self.meta()?.group(), name, options, extension)
+        let change = |catalog: &Catalog, _: Vec<MemberId>| {
+            record_change(catalog, self.meta()?.group(), name, options, extension)
         };
         match self.change_catalog(change).await {
             Ok(_) => Ok(()),
@@ -129,13 +129,12 @@ fn find_for_change(
 /// Returns the change of the catalog that sets these options of a tenant.
 fn record_change(
     catalog: &Catalog,
-    voters: &[MemberId],
     meta: &Group,
     name: &str,
     options: &TenantOptions,
     extension: &OptionsExtension,
 ) -> Result<CatalogChange, ApiError> {
-    check_replicas(catalog, voters, options)?;
+    check_replicas(catalog, meta, options)?;
     let CatalogTenant { primary, record } = find_for_change(catalog, meta.id(), name, options)?;
     let mut record = apply_options(record, options)?;
     let extended = apply_extension(RecordExtension::of(catalog, primary), extension)?;

@@ -14,7 +14,7 @@ use crate::api::{ApiError, TenantOptions};
 use crate::cluster::Cluster;
 use crate::errors::rejected;
 use crate::flash::check_enough_ram;
-use crate::placer::Placer;
+use crate::placer::{HostKind, Placer};
 use crate::survey::Survey;
 
 /// Where a new tenant gets its first state.
@@ -79,9 +79,10 @@ impl Cluster {
         let catalog_before = self
             .change_catalog(|catalog, voters| {
                 self.check_against_catalog(catalog, &tenant)?;
-                check_replicas(catalog, &voters, options)?;
+                check_replicas(catalog, meta, options)?;
                 check_read_replicas(catalog, meta, &tenant, extension)?;
                 let members = choose_members(&tenant, &survey, catalog, &voters)?;
+                let extended = extended.with_witness(members.witness);
                 Ok(CatalogChange::Create(extended.encode_with(&first_record(tenant, members, options))))
             })
             .await?;
@@ -127,35 +128,52 @@ impl Cluster {
     }
 }
 
+/// The members with the first replicas of a group.
+struct FirstMembers {
+    copies: Vec<MemberId>,
+    witness: Option<MemberId>,
+}
+
 /// Chooses the members for a new tenant's primary group. `catalog` and `voters` are newer than the survey.
 fn choose_members(
     tenant: &TenantRecord,
     survey: &Survey,
     catalog: &Catalog,
     voters: &[MemberId],
-) -> Result<Vec<MemberId>, ApiError> {
+) -> Result<FirstMembers, ApiError> {
     let mut hosts = survey.hosts.clone();
     hosts.retain(|id, _| voters.contains(id) && !catalog.draining.contains(id));
 
     if let Some(restorer) = tenant.restoring_on
-        && !hosts.contains_key(&restorer)
+        && hosts.get(&restorer).is_none_or(|host| host.kind != HostKind::Voter)
     {
-        let why = format!("member {restorer} is a learner or is drained: send the backup to another one");
+        let why = format!("member {restorer} is a learner or a witness, or is drained: send the backup to another one");
         return Err(rejected(409, "refused", why));
     }
 
-    let members = Placer::new(&hosts, &survey.shards).place_new_shard(tenant.replicas, tenant.restoring_on);
-    if members.is_empty() {
+    let placer = Placer::new(&hosts, &survey.shards);
+    let copies = placer.place_new_shard(tenant.replicas, tenant.restoring_on);
+    if copies.is_empty() {
         return Err(ChangeError::Busy.into());
     }
-    Ok(members)
+
+    // The witness gets its vote from a group that works, so it cannot help to begin one.
+    if copies.len() == 2
+        && let Some(down) = copies.iter().find(|id| survey.silent.contains(id))
+    {
+        let why = format!("a new tenant with two copies needs both of them, but member {down} is down");
+        return Err(ApiError::new(409, "too_few_members", why, "nothing was changed: start that member, or add one"));
+    }
+
+    let witness = placer.witness_for_new_shard(tenant.replicas, &copies);
+    Ok(FirstMembers { copies, witness })
 }
 
 /// Returns the record with which a tenant enters the catalog, placed on these members.
-fn first_record(tenant: TenantRecord, members: Vec<MemberId>, options: &TenantOptions) -> TenantRecord {
-    let placement = members.iter().map(|id| (*id, 0)).collect();
+fn first_record(tenant: TenantRecord, members: FirstMembers, options: &TenantOptions) -> TenantRecord {
+    let placement = members.copies.iter().chain(&members.witness).map(|id| (*id, 0)).collect();
     // A restored group begins with the backup, so no member may found an empty one.
-    let founders = if tenant.restoring_on.is_some() { Vec::new() } else { members };
+    let founders = if tenant.restoring_on.is_some() { Vec::new() } else { members.copies };
     // Rules cannot change while buckets move, so the split follows them.
     let sharding = if options.colocate.is_some() { Sharding::default() } else { tenant.sharding };
 

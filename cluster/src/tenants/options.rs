@@ -52,6 +52,9 @@ impl Cluster {
         if options.has_resource_limits() {
             self.require_level(level::RESOURCE_LIMITS, "rate caps and a limit of the change log")?;
         }
+        if matches!(options.replicas, Some(2 | 4)) {
+            self.require_level(level::REPLICA_ROLES, "2 or 4 replicas with a witness")?;
+        }
         if options.index_memory.is_some() {
             self.require_level(level::SEARCH, "limits of index memory")?;
         }
@@ -137,8 +140,8 @@ fn check_values(options: &TenantOptions) -> Result<(), String> {
 
     check_limits(options).map_err(str::to_owned)?;
 
-    if options.replicas.is_some_and(|replicas| ![3, 5].contains(&replicas)) {
-        return Err("a tenant has 3 or 5 replicas".to_owned());
+    if options.replicas.is_some_and(|replicas| !(2..=5).contains(&replicas)) {
+        return Err("a tenant has 2 to 5 replicas; with fewer, the loss of one disk would lose data".to_owned());
     }
     if options.shards.is_some_and(|shards| !(1..=MAX_SHARDS).contains(&shards)) {
         return Err(format!("a tenant has 1 to {MAX_SHARDS} shards"));

@@ -3,12 +3,13 @@
 //! A request makes these checks again within `change_catalog`, because another request may have changed the catalog
 //! since the first time.
 
-use quorate_raft::{Catalog, Group, GroupId, MemberId};
+use quorate_raft::{Catalog, Group, GroupId};
 use quorate_shard::catalog::{DEFAULT_TENANT, MAX_TENANTS, TenantRecord};
 
 use crate::api::extension::OptionsExtension;
 use crate::api::{ApiError, TenantOptions};
 use crate::errors::rejected;
+use crate::hosts::Hosts;
 
 /// A tenant in the catalog.
 pub(super) struct CatalogTenant {
@@ -75,15 +76,19 @@ fn wanted_groups(tenant: &TenantRecord) -> usize {
 
 /// Checks that the cluster has members for the replicas that a request asks for. Without that option, one member is
 /// enough: the tenant gets its other replicas when members join.
-pub(super) fn check_replicas(catalog: &Catalog, voters: &[MemberId], options: &TenantOptions) -> Result<(), ApiError> {
-    let replicas = options.replicas.unwrap_or(1);
-    let hosts = catalog.hosts(voters).len();
+pub(super) fn check_replicas(catalog: &Catalog, meta: &Group, options: &TenantOptions) -> Result<(), ApiError> {
+    let copies = options.replicas.unwrap_or(1);
+    let hosts = Hosts::of(catalog, meta, None);
 
-    if replicas > hosts {
-        let why = format!("{replicas} replicas need as many members, but only {hosts} vote and are not drained");
-        return Err(ApiError::new(409, "too_few_members", why, "nothing was changed: add members first"));
-    }
-    Ok(())
+    let why = if copies > hosts.for_copies {
+        let which = if hosts.witnesses > 0 { "vote, are no witnesses," } else { "vote" };
+        format!("{copies} replicas need as many members, but only {} {which} and are not drained", hosts.for_copies)
+    } else if copies.is_multiple_of(2) && hosts.voters() == copies {
+        format!("{copies} replicas need another member for their witness, but only {copies} vote and are not drained")
+    } else {
+        return Ok(());
+    };
+    Err(ApiError::new(409, "too_few_members", why, "nothing was changed: add members first"))
 }
 
 /// Checks that the cluster has members for the read replicas that a request asks for, besides those for the tenant's
@@ -95,14 +100,16 @@ pub(super) fn check_read_replicas(
     options: &OptionsExtension,
 ) -> Result<(), ApiError> {
     let wanted = options.read_replicas.unwrap_or(0);
-    let voters = tenant.replicas.min(catalog.hosts(&meta.voters()).len());
-    let members = meta.members().into_iter().filter(|(id, ..)| !catalog.draining.contains(id)).count();
-    let spare = members.saturating_sub(voters);
+    let hosts = Hosts::of(catalog, meta, None);
+    let copies = tenant.replicas.min(hosts.for_copies);
+    let witness_takes_host = copies.is_multiple_of(2) && hosts.witnesses == 0 && copies < hosts.for_copies;
+    let members = hosts.for_copies + hosts.learners;
+    let spare = members - copies - usize::from(witness_takes_host);
 
     if wanted > spare {
         let why = format!(
             "each read replica needs a member without another replica of the shard, but only {spare} of the {members} \
-             members that are not drained have none"
+             members that could hold one are free"
         );
         return Err(ApiError::new(409, "too_few_members", why, "nothing was changed: add members or learners first"));
     }

@@ -68,6 +68,13 @@ impl RecordExtension {
         }
     }
 
+    /// This extension for a new group, which may have a witness.
+    #[must_use]
+    pub fn with_witness(mut self, witness: Option<MemberId>) -> Self {
+        self.roles.extend(witness.map(|id| (id, ReplicaRole::Witness)));
+        self
+    }
+
     /// The members whose replicas have this role.
     pub fn members_in(&self, record: &TenantRecord, role: ReplicaRole) -> Vec<MemberId> {
         record.placement.iter().map(|(id, _)| *id).filter(|id| self.role_of(*id) == role).collect()

@@ -181,7 +181,7 @@ fn replicas_spread_over_zones_and_leave_members_that_are_drained_or_lost() {
     for (line, why) in [
         ("tenant create e --replicas 5", "only 3 vote"),
         ("tenant set a --replicas 5", "only 3 vote"),
-        ("tenant set a --replicas 4", "3 or 5"),
+        ("tenant set a --replicas 1", "2 to 5"),
         ("member drain 1", "add a member first"),
         ("member drain 9", "member 9"),
     ] {
