@@ -210,6 +210,21 @@ mod tests {
     use super::*;
 
     #[test]
+    fn witnesses_do_not_stand_in_for_the_last_copy() {
+        // A witness moves, and the other copy was removed.
+        let quorum = Quorum {
+            shard: "shop".into(),
+            voters: vec![1, 2, 3],
+            sound: vec![1, 2, 3],
+            damaged: Vec::new(),
+            indexing: Vec::new(),
+            witnesses: vec![2, 3],
+        };
+        let needs = |id| quorum.needs_data_of(id, PermitOptions::default()).is_some();
+        assert_eq!([1, 2, 3].map(needs), [true, false, false]);
+    }
+
+    #[test]
     fn only_a_member_with_complete_indexes_waits_for_those_of_another() {
         let quorum = Quorum {
             shard: "shop".into(),

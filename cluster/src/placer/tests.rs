@@ -15,12 +15,13 @@ impl Cluster {
         cluster
     }
 
-    /// One member for each letter; `-` has no zone.
+    /// One member for each letter; `-` has no zone, and a capital letter is a witness in that zone.
     fn join(&mut self, zones: &str) {
         for zone in zones.chars() {
             let id = self.hosts.keys().last().map_or(1, |last| last + 1);
-            let zone = (zone != '-').then(|| zone.to_string());
-            self.hosts.insert(id, Host { zone, leader_priority: 1, ..Host::default() });
+            let kind = if zone.is_uppercase() { HostKind::Witness } else { HostKind::Voter };
+            let zone = (zone != '-').then(|| zone.to_lowercase().to_string());
+            self.hosts.insert(id, Host { kind, zone, leader_priority: 1, ..Host::default() });
         }
     }
 
@@ -79,12 +80,20 @@ impl Cluster {
                 return (moves, plan.stuck.into_values().collect());
             }
             moves += plan.moves.len();
-            for (group, ReplicaMove { from, to, .. }) in plan.moves {
+            for (group, ReplicaMove { from, to, role, .. }) in plan.moves {
                 let shard = self.shards.get_mut(&group).unwrap();
-                assert!(to.is_none_or(|to| !shard.placed.contains(&to) && self.hosts[&to].health == Health::Up));
                 shard.placed.retain(|id| Some(*id) != from);
-                shard.placed.extend(to);
-                shard.voters.clone_from(&shard.placed);
+                shard.witness = shard.witness.filter(|id| Some(*id) != from);
+                shard.read_replicas.retain(|id| Some(*id) != from && Some(*id) != to);
+
+                assert!(to.is_none_or(|to| !shard.has_vote_on(to) && self.hosts[&to].health == Health::Up));
+                assert!(to.is_none_or(|to| role == ReplicaRole::Witness || self.hosts[&to].kind != HostKind::Witness));
+                match role {
+                    ReplicaRole::Voter => shard.placed.extend(to),
+                    ReplicaRole::ReadReplica => shard.read_replicas.extend(to),
+                    ReplicaRole::Witness => assert_eq!(std::mem::replace(&mut shard.witness, to), None),
+                }
+                shard.voters = shard.placed.iter().copied().chain(shard.witness).collect();
                 shard.leader = shard.leader.filter(|id| Some(*id) != from).or(Some(shard.placed[0]));
             }
             for (group, to) in plan.leaders {
@@ -222,4 +231,109 @@ fn fifty_members_with_two_thousand_shards_converge() {
     let bytes: Vec<u64> = (4..=50).map(|id| cluster.bytes_on(id)).collect();
     let mean = bytes.iter().sum::<u64>() / 47;
     assert!(bytes.iter().all(|bytes| bytes.abs_diff(mean) <= mean / 5), "{bytes:?}");
+}
+
+#[test]
+fn an_even_number_of_copies_has_a_witness() {
+    // The members, the wish, and the numbers of copies and of witnesses.
+    for (zones, wanted, expected) in [
+        ("---", 2, (2, 1)),
+        ("--", 3, (2, 0)),
+        ("abC", 3, (2, 1)),
+        ("abcD", 3, (3, 0)),
+        ("ababC", 5, (4, 1)),
+        ("aB", 3, (1, 0)),
+    ] {
+        let mut cluster = Cluster::in_zones(zones);
+        cluster.create(wanted, 0);
+        assert_eq!(cluster.settle().1, [""; 0]);
+        let shard = &cluster.shards[&2];
+        assert_eq!((shard.placed.len(), shard.witness.iter().count()), expected, "{wanted} on {zones}");
+    }
+}
+
+#[test]
+fn the_witness_comes_before_a_copy_goes_and_goes_after_a_copy_has_come() {
+    let mut cluster = Cluster::in_zones("-----");
+    cluster.create(3, 0);
+    let mut first_step_to = |wanted| {
+        cluster.shards.get_mut(&2).unwrap().wanted = wanted;
+        let ReplicaMove { from, role, .. } = cluster.plan().moves.remove(&2).unwrap();
+        cluster.settle();
+        assert_eq!(cluster.shards[&2].placed_votes(), wanted | 1);
+        (from, role)
+    };
+    assert_eq!(first_step_to(2), (None, ReplicaRole::Witness));
+    assert_eq!(first_step_to(3), (None, ReplicaRole::Voter));
+    first_step_to(4);
+    first_step_to(5);
+}
+
+#[test]
+fn a_witness_never_gives_way_to_the_successor_of_a_lost_copy() {
+    let mut cluster = Cluster::in_zones("---");
+    cluster.create(2, 0);
+    cluster.settle();
+    cluster.host(2).health = Health::Lost;
+    assert!(cluster.settle().1[0].ends_with("no other member can hold a copy: add one"));
+
+    cluster.hosts.remove(&2);
+    assert_eq!(cluster.settle(), (1, vec!["it needs 2 replicas, but no other member can hold a copy: add one".into()]));
+    cluster.join("-");
+    cluster.settle();
+    assert_eq!((&cluster.shards[&2].placed[..], cluster.shards[&2].witness), (&[1, 4][..], Some(3)));
+}
+
+#[test]
+fn witnesses_make_way_so_that_copies_spread() {
+    let mut cluster = Cluster::in_zones("---");
+    for _ in 0..8 {
+        cluster.create(2, 1 << 30);
+    }
+    for shard in cluster.shards.values_mut() {
+        (shard.placed, shard.witness, shard.voters, shard.leader) = (vec![1, 2], Some(3), vec![1, 2, 3], Some(1));
+    }
+    assert_eq!(cluster.settle().0, 0, "an exchange would leave two voters for the time of a copy");
+
+    cluster.join("-");
+    cluster.settle();
+    assert_eq!(cluster.replicas(), [4; 4]);
+}
+
+#[test]
+fn two_copies_never_share_a_zone_for_the_sake_of_the_witness() {
+    let mut cluster = Cluster::in_zones("abbab");
+    cluster.create(2, 0);
+    let shard = cluster.shards.get_mut(&2).unwrap();
+    (shard.placed, shard.witness, shard.voters) = (vec![1, 2], Some(3), vec![1, 2, 3]);
+    cluster.host(2).health = Health::Lost;
+    assert_eq!(cluster.plan().moves[&2].to, Some(5));
+}
+
+#[test]
+fn a_read_replica_is_promoted_only_where_the_zones_allow_it() {
+    for (zones, successor) in [("abccc", 5), ("abcca", 4)] {
+        let mut cluster = Cluster::in_zones(zones);
+        cluster.create(3, 0);
+        cluster.shards.get_mut(&2).unwrap().read_replicas = vec![5];
+        cluster.host(3).health = Health::Lost;
+        assert_eq!(cluster.plan().moves[&2].to, Some(successor), "{zones}");
+    }
+}
+
+#[test]
+fn shards_with_all_roles_converge() {
+    let mut cluster = Cluster::in_zones("abcabD");
+    for number in 0..60 {
+        cluster.create(2 + number % 4, 1 << (20 + number * number % 11));
+    }
+    cluster.shards.iter_mut().for_each(|(group, shard)| shard.wanted_read_replicas = *group as usize % 3);
+    cluster.join("abcabcab");
+    (cluster.host(1).is_draining, cluster.host(6).health) = (true, Health::Lost);
+    assert_eq!(cluster.settle().1, [""; 0]);
+
+    for shard in cluster.shards.values() {
+        assert_eq!((shard.placed_votes(), shard.read_replicas.len()), (shard.wanted | 1, shard.wanted_read_replicas));
+        assert!(!shard.has_vote_on(1) && !shard.has_vote_on(6) && !cluster.has_zone_with_majority(shard), "{shard:?}");
+    }
 }

@@ -157,3 +157,40 @@ fn shards_get_equal_parts_and_no_bucket_moves_twice() {
     assert_eq!(reshard(tenant, shards, 1), (vec![128], 128));
     assert!(shards.is_empty() && tenant.sharding.owners.is_empty());
 }
+
+#[test]
+fn a_witness_moves_before_its_member_gets_a_copy() {
+    let on = |placed: [MemberId; 2], witness| ShardState {
+        leader: Some(placed[0]),
+        placed: placed.to_vec(),
+        witness: Some(witness),
+        voters: vec![placed[0], placed[1], witness],
+        ..ShardState::default()
+    };
+    // The buckets of shard 3 go to shard 2, which is the smaller one.
+    let step = |members: MemberId, target: ShardState| {
+        let owners = [vec![2; 8], vec![3; 120]].concat();
+        let report = Ownership { is_created: true, ..Ownership::default() };
+        Resharder {
+            primary: 1,
+            is_default: true,
+            tenant: &TenantRecord {
+                sharding: Sharding { wanted: 2, owners, ..Sharding::default() },
+                ..TenantRecord::default()
+            },
+            now_ms: 0,
+            others: vec![2, 3],
+            hosts: &(1..=members).map(|id| (id, Host::default())).collect(),
+            shards: &[(2, target), (3, on([1, 2], 3))].into(),
+            reports: &[1, 2, 3].map(|group| (group, report.clone())).into(),
+        }
+        .next_step()
+        .unwrap()
+    };
+
+    assert_eq!(step(5, on([3, 4], 1)), ReshardingStep::PlaceWitness(2, 5));
+    assert_eq!(step(4, on([3, 4], 1)), ReshardingStep::Place(2, vec![2, 3]));
+    assert_eq!(step(4, on([2, 3], 1)), ReshardingStep::PlaceWitness(2, 4));
+    assert_eq!(step(4, on([2, 3], 4)), ReshardingStep::Place(2, vec![1, 2]));
+    assert!(matches!(step(3, on([2, 3], 1)), ReshardingStep::Begin(_)));
+}

@@ -11,4 +11,5 @@ mod pipelines;
 mod placement;
 mod rebalancing;
 mod recovery;
+mod roles;
 mod script_loads;
