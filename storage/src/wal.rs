@@ -71,6 +71,8 @@ pub use inspect::{Damage, Inspection, LostEntries};
 pub use recovery::Recovered;
 pub use state::RecoveredGroup;
 pub use stats::{BYTES_BOUNDS, LATENCY_BOUNDS_US, OPS_BOUNDS, WalStats};
+#[doc(hidden)]
+pub use sync::SyncNeed;
 pub use sync::SyncPolicy;
 
 use crate::disk::Disk;
@@ -85,7 +87,7 @@ use thread::Threads;
 const MOST_CONFIGURED_BYTES: usize = 1 << 30;
 
 /// Called when an operation is durable, or with the reason why it never will be. Runs on the log's thread, in the order
-/// of the operations: it must be short and must not block.
+/// of its group's operations: it must be short and must not block.
 pub type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
 
 /// Layout and memory limits of a log.
@@ -156,6 +158,8 @@ struct Shared {
     margin: margin::Margin,
     /// Counts the beginning and the end of the work on each batch, so it is odd in between.
     steps: AtomicU64,
+    /// True while callbacks wait for a sync in the background.
+    has_unanswered: AtomicBool,
 }
 
 impl Shared {
@@ -192,6 +196,7 @@ impl Shared {
             left_bytes: AtomicU64::new(0),
             margin: margin::Margin::default(),
             steps: AtomicU64::new(0),
+            has_unanswered: AtomicBool::new(false),
             config,
         };
         Ok((Arc::new(shared), opened.position, opened.recovered))
@@ -378,7 +383,7 @@ impl Wal {
     pub fn pending_batch(&self) -> Option<u64> {
         let shared = &self.handle.shared;
         let steps = shared.steps.load(Relaxed);
-        let is_writing = steps % 2 == 1;
+        let is_writing = steps % 2 == 1 || shared.has_unanswered.load(Relaxed);
         // `urgent` counts the queued operations other than committed marks, which nobody waits for.
         let is_about_to_write = || !shared.no_room.load(Relaxed) && shared.state.lock().urgent > 0;
         (is_writing || is_about_to_write()).then_some(steps)

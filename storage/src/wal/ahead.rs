@@ -61,7 +61,7 @@ impl Ahead {
 
     /// Whether a batch is one entry whose data is written. Then the driver must switch to the prepared segment.
     pub(super) fn take_for(&self, ops: &[Op]) -> bool {
-        let [Op { what: Action::Append(entries), .. }] = ops else { return false };
+        let [Op { what: Action::Append(entries, _), .. }] = ops else { return false };
         let [(_, Payload { head, tail: Some(tail) })] = &entries[..] else { return false };
         let mut offer = self.offer.lock();
         let is_written = offer.data.as_ref().is_some_and(|data| {

@@ -15,7 +15,7 @@ use super::format::{BATCH_HEADER_BYTES, BLOCK_BYTES, BatchBuilder, BatchNumbers,
 use super::payload::Payload;
 use super::segment::{Job, Maker, Segment};
 use super::state::{Action, Marks, Op};
-use super::sync::{self, SYNC_EVERY, SYNC_TIMEOUT, SyncPolicy, Syncer};
+use super::sync::{self, SYNC_EVERY, SYNC_TIMEOUT, SyncNeed, SyncPolicy, Syncer, Unanswered};
 use super::{Shared, WalError};
 use crate::disk::is_no_space;
 
@@ -60,8 +60,15 @@ pub struct WalDriver {
     synced: u64,
     /// The active segment has unsynced bytes.
     dirty: bool,
-    /// Since when acknowledged entries wait for a sync. Always `None` with [`SyncPolicy::Always`].
+    /// Since when written entries wait for a sync.
     unsynced_since: Option<Instant>,
+    /// The last batch with entries that the policy has exempted from the sync.
+    last_exempt: u64,
+    /// The last batch with entries that need a sync [soon](SyncNeed::Soon).
+    last_soon: u64,
+    /// When the log last got entries that do not wait for a sync.
+    deferred_at: Option<Instant>,
+    unanswered: Unanswered,
     /// The queued operations do not fit on the disk.
     out_of_room: bool,
     /// A later batch records that everything before it was synced.
@@ -74,7 +81,7 @@ pub struct WalDriver {
 /// Size of all records of a batch.
 fn body_bytes(ops: &[Op]) -> usize {
     let records = ops.iter().map(|op| match &op.what {
-        Action::Append(entries) => (entries.len(), entries.iter().map(|(_, entry)| entry.len()).sum()),
+        Action::Append(entries, _) => (entries.len(), entries.iter().map(|(_, entry)| entry.len()).sum()),
         Action::Truncate { .. } => (1, 0),
         Action::Sync => (0, 0),
         Action::Vote(bytes) | Action::Committed(bytes) | Action::Purge { mark: bytes, .. } => (1, bytes.len()),
@@ -102,6 +109,10 @@ impl WalDriver {
             at,
             dirty: false,
             unsynced_since: None,
+            last_exempt: 0,
+            last_soon: 0,
+            deferred_at: None,
+            unanswered: Unanswered::default(),
             out_of_room: false,
             sealed: true,
             orphans: VecDeque::new(),
@@ -119,6 +130,9 @@ impl WalDriver {
     /// queued operation is urgent, or if the disk has no room for them: then they stay queued. Errors go to the
     /// callbacks and end the log.
     pub fn run_once(&mut self) -> bool {
+        if !self.unanswered.is_empty() {
+            self.sync_acknowledged(false);
+        }
         let ops = {
             let mut state = self.shared.state.lock();
             if state.urgent == 0 || state.failed.is_some() {
@@ -172,6 +186,9 @@ impl WalDriver {
         if matches!(room, Ok(true)) {
             let sync = ops.iter().any(Op::is_urgent);
             self.write_ops(ops, sync);
+            if !self.unanswered.is_empty() {
+                self.sync_acknowledged(false);
+            }
         } else {
             self.shared.state.lock().put_back(ops);
             self.unless_failed(room);
@@ -179,7 +196,7 @@ impl WalDriver {
     }
 
     /// Returns the outcome; ends the log and returns false on an error.
-    fn unless_failed(&self, outcome: Result<bool, WalError>) -> bool {
+    fn unless_failed(&mut self, outcome: Result<bool, WalError>) -> bool {
         outcome.unwrap_or_else(|error| {
             self.end(error);
             false
@@ -187,9 +204,17 @@ impl WalDriver {
     }
 
     /// Ends the log and fails all queued operations.
-    fn end(&self, error: WalError) {
-        self.shared.fail(error);
+    fn end(&mut self, error: WalError) {
+        self.fail(error);
         self.shared.fail_queue();
+    }
+
+    /// Ends the log and fails the operations that wait for a sync. Returns the error for all later callers.
+    fn fail(&mut self, error: WalError) -> WalError {
+        let error = self.shared.fail(error);
+        self.unanswered.fail(&error);
+        self.shared.has_unanswered.store(false, Relaxed);
+        error
     }
 
     /// Writes and syncs all queued operations, and the proof that they were synced. Call it after
@@ -227,9 +252,12 @@ impl WalDriver {
         self.sealed && !self.has_unsynced_entries()
     }
 
-    /// True if acknowledged entries wait for a sync.
+    /// True if written entries wait for a sync.
     fn has_unsynced_entries(&self) -> bool {
-        self.unsynced_since.is_some() && self.shared.policy.get() != SyncPolicy::Never
+        let is_sync_promised = || {
+            self.shared.policy.get() != SyncPolicy::Never || self.last_soon > self.synced || !self.unanswered.is_empty()
+        };
+        self.unsynced_since.is_some() && is_sync_promised()
     }
 
     /// Starts or completes the syncs that acknowledged entries wait for.
@@ -256,11 +284,12 @@ impl WalDriver {
             }
             return Ok(());
         }
-        if self.shared.policy.get() == SyncPolicy::Always {
+        if self.shared.policy.get() == SyncPolicy::Always && self.last_exempt > self.synced {
             // The policy has just changed from a looser one.
             return self.sync();
         }
-        if idle || self.unsynced_since.is_some_and(|since| since.elapsed() >= SYNC_EVERY) {
+        let is_due = || self.unsynced_since.is_some_and(|since| since.elapsed() >= SYNC_EVERY);
+        if idle || !self.unanswered.is_empty() || is_due() {
             self.syncer.start(sync::Job::new(Arc::clone(&self.at.active), self.at.number));
             self.take_synced(false)?;
         }
@@ -279,31 +308,76 @@ impl WalDriver {
         self.dirty &= self.at.number > self.synced;
         // Entries written since it began wait for the next sync.
         self.unsynced_since = self.unsynced_since.filter(|_| self.dirty).map(|since| since.max(synced.begun));
+        self.answer_synced();
         Ok(())
     }
 
-    fn write_ops(&mut self, mut ops: Vec<Op>, sync: bool) {
-        let lazy = self.shared.policy.get() != SyncPolicy::Always;
-        let sync = sync && (!lazy || ops.is_empty() || ops.iter().any(Op::needs_sync));
-        let last_op = ops.last().map_or(0, |op| op.id);
-        let outcome = self.write_batch(&mut ops, sync).map_err(|error| self.shared.fail(error));
+    /// Runs the callbacks whose sync has ended.
+    fn answer_synced(&mut self) {
+        if self.unanswered.is_empty() {
+            return;
+        }
+        self.count_unsynced_batches();
+        self.unanswered.answer(self.synced);
+        self.shared.has_unanswered.store(!self.unanswered.is_empty(), Relaxed);
+    }
 
-        let must_be_durable = |op: &Op| op.needs_sync() || (!lazy && op.done.is_some());
+    /// Whether this thread syncs a batch of these operations. Otherwise the entries that need a sync wait for one in
+    /// the background.
+    fn syncs_inline(&mut self, ops: &[Op], policy: SyncPolicy) -> bool {
+        let needs = || ops.iter().filter_map(Op::sync_need).map(|need| need.under(policy));
+        if needs().any(|need| need != SyncNeed::Now) {
+            self.deferred_at = Some(Instant::now());
+        }
+        if ops.is_empty() || ops.iter().any(Op::needs_sync) {
+            return true;
+        }
+
+        // A sync on this thread is faster, but it would delay the entries that need none.
+        self.deferred_at.take_if(|at| at.elapsed() >= SYNC_EVERY);
+        self.deferred_at.is_none() && (policy == SyncPolicy::Always || needs().next().is_some())
+    }
+
+    fn write_ops(&mut self, mut ops: Vec<Op>, sync: bool) {
+        let policy = self.shared.policy.get();
+        let sync = sync && self.syncs_inline(&ops, policy);
+        let last_op = ops.last().map_or(0, |op| op.id);
+        let outcome = self.write_batch(&mut ops, sync).map_err(|error| self.fail(error));
+
         assert!(
-            !self.dirty || outcome.is_err() || !ops.iter().any(must_be_durable),
-            "invariant: an operation is synced before it is acknowledged, unless the policy exempts its entries"
+            !self.dirty || outcome.is_err() || !ops.iter().any(Op::needs_sync),
+            "invariant: an operation other than an append is synced before it is acknowledged"
         );
 
         // Update the counters before the callbacks: a caller may read them at once.
         self.count_unsynced_batches();
-        for done in ops.iter_mut().filter_map(|op| op.done.take()) {
-            done(outcome.clone().map_err(io::Error::from));
+        for op in &mut ops {
+            let awaited = if self.dirty && outcome.is_ok() { self.note_unsynced(op, policy) } else { None };
+            match (op.done.take(), awaited) {
+                (Some(done), Some(batch)) => {
+                    self.unanswered.push(op.group, batch, done);
+                    self.shared.has_unanswered.store(true, Relaxed);
+                }
+                (Some(done), None) => done(outcome.clone().map_err(io::Error::from)),
+                (None, _) => {}
+            }
         }
         let after = if sync && outcome.is_ok() { self.reclaim(last_op) } else { Ok(()) };
         if let Err(error) = outcome.and(after).and_then(|()| self.poll_maker(false)) {
             self.end(error);
         }
         self.count();
+    }
+
+    /// Records that an operation of the last batch is not synced. Returns the batch for whose sync its callback waits.
+    fn note_unsynced(&mut self, op: &Op, policy: SyncPolicy) -> Option<u64> {
+        match op.sync_need()?.under(policy) {
+            SyncNeed::Now => return Some(self.at.number),
+            SyncNeed::Soon => self.last_soon = self.at.number,
+            SyncNeed::Policy => self.last_exempt = self.at.number,
+        }
+        // The callbacks of a group keep their order.
+        self.unanswered.awaited_by(op.group)
     }
 
     /// Writes one batch with one write and, with `sync`, one sync.
@@ -335,7 +409,7 @@ impl WalDriver {
         let group = op.group;
         let marks = self.at.marks.entry(group).or_default();
         match &op.what {
-            Action::Append(entries) => {
+            Action::Append(entries, _) => {
                 let place = |(index, entry): &(u64, Payload)| {
                     start as u32
                         + self.builder.push_pieces(Kind::Entry, group, *index, &entry.head, entry.tail.as_deref())
@@ -406,6 +480,7 @@ impl WalDriver {
         self.synced = self.at.number;
         self.dirty = false;
         self.unsynced_since = None;
+        self.answer_synced();
         Ok(())
     }
 

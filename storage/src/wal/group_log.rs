@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use super::payload::Payload;
 use super::state::{self, GroupState, LogState};
-use super::{Done, GroupLog, Shared, SyncPolicy, Wal, WalError, WalStats};
+use super::{Done, GroupLog, Shared, SyncNeed, SyncPolicy, Wal, WalError, WalStats};
 
 impl GroupLog {
     /// The group's number.
@@ -61,9 +61,15 @@ impl GroupLog {
     /// The caller's thread copies neither. The log's thread copies a tail of less than 4 MB, so that the cache keeps no
     /// larger buffer.
     pub fn append_pieces(&self, entries: impl Iterator<Item = (u64, Bytes, Option<Bytes>)>, done: Done) {
+        self.append_with(entries, SyncNeed::Policy, done);
+    }
+
+    /// Like [`GroupLog::append_pieces`], for entries that may override the log's policy.
+    #[doc(hidden)]
+    pub fn append_with(&self, entries: impl Iterator<Item = (u64, Bytes, Option<Bytes>)>, need: SyncNeed, done: Done) {
         let entries = entries.map(|(index, head, tail)| (index, Payload { head, tail: tail.map(Box::new) })).collect();
         let batch_bytes = self.handle.shared.config.batch_bytes;
-        self.submit(done, |state, done| state.append(self.group, entries, batch_bytes, done));
+        self.submit(done, |state, done| state.append(self.group, entries, need, batch_bytes, done));
     }
 
     /// Saves the vote. It must be durable before any other member learns of it (Raft dissertation, §3.8).
@@ -139,7 +145,7 @@ impl GroupLog {
 
             // The truncation and the entries must share one batch, or a crash between them would lose the entries.
             state.truncate(self.group, 0, None);
-            let appended = state.append(self.group, entries, usize::MAX, done);
+            let appended = state.append(self.group, entries, SyncNeed::Now, usize::MAX, done);
 
             let moved = state.groups.get(&self.group).and_then(GroupState::version);
             assert!(

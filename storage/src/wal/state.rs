@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use super::payload::Payload;
 use super::segment::Segment;
-use super::{Done, WalError};
+use super::{Done, SyncNeed, WalError};
 
 /// Maximum size of an entry, vote or mark.
 pub(super) const MAX_PAYLOAD_BYTES: usize = 1 << 30;
@@ -75,7 +75,7 @@ pub(super) type Releases = BTreeMap<u64, u64>;
 
 #[derive(Debug)]
 pub(super) enum Action {
-    Append(Vec<(u64, Payload)>),
+    Append(Vec<(u64, Payload)>, SyncNeed),
     Truncate {
         from: u64,
         /// The next operation appends the same entries, and must be in the same batch.
@@ -105,7 +105,7 @@ pub(super) struct Op {
 impl Op {
     /// See [`Payload::join_if_short`]. [`LogState::located`] later gives the copies to the cache.
     pub(super) fn join_short_entries(&mut self) {
-        if let Action::Append(entries) = &mut self.what {
+        if let Action::Append(entries, _) = &mut self.what {
             entries.iter_mut().for_each(|(_, entry)| entry.join_if_short());
         }
     }
@@ -117,7 +117,12 @@ impl Op {
 
     /// Only entries may be acknowledged before they are synced, if the policy allows it.
     pub(super) fn needs_sync(&self) -> bool {
-        !matches!(self.what, Action::Committed(_) | Action::Append(_))
+        !matches!(self.what, Action::Committed(_) | Action::Append(..))
+    }
+
+    /// The need of its entries, if it has any.
+    pub(super) fn sync_need(&self) -> Option<SyncNeed> {
+        if let Action::Append(_, need) = self.what { Some(need) } else { None }
     }
 }
 
@@ -145,6 +150,8 @@ pub(super) struct LogState {
     pub(super) closing: bool,
     /// The log's thread waits for longer than `idle_after`.
     pub(super) is_asleep: bool,
+    /// A sync in the background has ended, and the log's thread has not looked at it yet.
+    pub(super) has_sync_ended: bool,
 }
 
 /// Approximate memory overhead of a cached entry, without its place in the index.
@@ -283,6 +290,7 @@ impl LogState {
         &mut self,
         group: u64,
         entries: Vec<(u64, Payload)>,
+        need: SyncNeed,
         batch_bytes: usize,
         done: Done,
     ) -> Result<(), (WalError, Done)> {
@@ -312,9 +320,9 @@ impl LogState {
         }
         let last = pieces.pop().unwrap_or_default();
         for piece in pieces {
-            self.push(group, Action::Append(piece), Releases::new(), None);
+            self.push(group, Action::Append(piece, need), Releases::new(), None);
         }
-        self.push(group, Action::Append(last), Releases::new(), Some(done));
+        self.push(group, Action::Append(last, need), Releases::new(), Some(done));
         self.trim_cache();
         Ok(())
     }
@@ -361,7 +369,7 @@ impl LogState {
 
     fn push(&mut self, group: u64, what: Action, releases: Releases, done: Option<Done>) {
         let bytes = match &what {
-            Action::Append(entries) => entries.iter().map(|(_, entry)| cost(entry)).sum(),
+            Action::Append(entries, _) => entries.iter().map(|(_, entry)| cost(entry)).sum(),
             Action::Vote(bytes) | Action::Committed(bytes) | Action::Purge { mark: bytes, .. } => {
                 bytes.len() + CACHED_OVERHEAD_BYTES
             }
@@ -418,7 +426,7 @@ impl LogState {
 
     /// Records the positions of written entries. Returns how many of them a still queued operation has removed.
     pub(super) fn located(&mut self, op: &Op, segment: u64, offsets: &[u32]) -> u64 {
-        let Action::Append(entries) = &op.what else { return 0 };
+        let Action::Append(entries, _) = &op.what else { return 0 };
         let mut orphans = 0;
         let group = self.groups.entry(op.group).or_default();
         for ((index, entry), offset) in entries.iter().zip(offsets) {

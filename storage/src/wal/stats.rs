@@ -28,7 +28,7 @@ pub struct WalStats {
     pub batch_ops: Buckets,
     /// Failed syncs. Any failure ends the log.
     pub sync_failures: u64,
-    /// Batches with acknowledged but unsynced entries; zero with `SyncPolicy::Always`.
+    /// Batches with acknowledged but unsynced entries.
     pub unsynced_batches: u64,
     /// Background syncs so slow that the log waited for them.
     pub delayed_syncs: u64,

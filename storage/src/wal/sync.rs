@@ -8,6 +8,9 @@
 //!
 //! Votes, truncations and purge marks are synced before they are acknowledged whatever the policy: a lost vote would
 //! break Raft's safety, not only lose writes. Killing only the process loses nothing under any policy.
+//!
+//! An append can override the policy with its [`SyncNeed`]. While the log gets both kinds of entries, it syncs in the
+//! background, and only the callbacks that need the sync wait for it ([`Unanswered`]).
 
 use std::io;
 use std::sync::Arc;
@@ -16,6 +19,7 @@ use std::time::{Duration, Instant};
 
 use super::background::{Background, Work};
 use super::segment::Segment;
+use super::{Done, WalError};
 
 /// Maximum time between the acknowledgement of an entry and its sync under [`SyncPolicy::EverySecond`].
 pub(super) const SYNC_EVERY: Duration = Duration::from_secs(1);
@@ -32,6 +36,26 @@ pub enum SyncPolicy {
     EverySecond,
     /// When the kernel writes them back, and where the log itself needs it.
     Never,
+}
+
+/// When the entries of one append are synced. The variants are ordered by strictness.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum SyncNeed {
+    /// As the log's [`SyncPolicy`] says.
+    Policy,
+    /// As under [`SyncPolicy::EverySecond`].
+    Soon,
+    /// As under [`SyncPolicy::Always`].
+    Now,
+}
+
+impl SyncNeed {
+    /// Replaces [`SyncNeed::Policy`] with [`SyncNeed::Now`] if the policy demands that.
+    #[must_use]
+    pub fn under(self, policy: SyncPolicy) -> Self {
+        if self == Self::Policy && policy == SyncPolicy::Always { Self::Now } else { self }
+    }
 }
 
 const POLICIES: [SyncPolicy; 3] = [SyncPolicy::Always, SyncPolicy::EverySecond, SyncPolicy::Never];
@@ -88,3 +112,48 @@ impl Work for Job {
 
 /// Syncs in the background, while the log writes further batches.
 pub(super) type Syncer = Background<Job>;
+
+/// The callbacks of written operations that wait for a sync in the background, oldest first.
+#[derive(Default)]
+pub(super) struct Unanswered(Vec<Callback>);
+
+struct Callback {
+    group: u64,
+    /// The batch that must be synced first.
+    batch: u64,
+    done: Done,
+}
+
+impl Unanswered {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// The last batch for whose sync a callback of this group waits.
+    pub(super) fn awaited_by(&self, group: u64) -> Option<u64> {
+        self.0.iter().rev().find(|callback| callback.group == group).map(|callback| callback.batch)
+    }
+
+    pub(super) fn push(&mut self, group: u64, batch: u64, done: Done) {
+        self.0.push(Callback { group, batch, done });
+    }
+
+    /// Runs the callbacks that wait for no batch after `synced`.
+    pub(super) fn answer(&mut self, synced: u64) {
+        for callback in self.0.extract_if(.., |callback| callback.batch <= synced) {
+            (callback.done)(Ok(()));
+        }
+    }
+
+    pub(super) fn fail(&mut self, error: &WalError) {
+        for callback in self.0.drain(..) {
+            (callback.done)(Err(error.clone().into()));
+        }
+    }
+}
+
+impl Drop for Unanswered {
+    fn drop(&mut self) {
+        self.fail(&WalError::Closed);
+    }
+}

@@ -7,8 +7,10 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
-use super::{Done, SyncPolicy, Wal, WalConfig, WalDriver};
+use super::{Done, SyncNeed, SyncPolicy, Wal, WalConfig, WalDriver};
+use crate::disk::{Disk, DiskFile, LockGuard};
 use crate::memdisk::MemDisk;
 
 const DIR: &str = "/wal";
@@ -213,4 +215,138 @@ fn a_stricter_policy_applies_at_once() {
     driver.run_once();
     result.try_recv().unwrap().unwrap();
     assert_eq!(wal.stats().sync_us.count(), 2);
+}
+
+fn append_to(wal: &Wal, group: u64, index: u64, need: SyncNeed) -> mpsc::Receiver<io::Result<()>> {
+    let (done, result) = waiting();
+    wal.group(group).append_with([(index, Bytes::from(vec![7; 300]), None)].into_iter(), need, done);
+    result
+}
+
+#[test]
+fn an_append_overrides_any_policy_in_either_direction() {
+    for policy in [SyncPolicy::Always, SyncPolicy::EverySecond, SyncPolicy::Never] {
+        let disk = MemDisk::new();
+        let (wal, mut driver) = manual(&disk, policy);
+        let syncs = |wal: &Wal| wal.stats().sync_us.count();
+        let survives = |group, index| {
+            (0..10).all(|seed| manual(&disk.crash(seed), policy).0.group(group).last_index() == Some(index))
+        };
+
+        let of_cache = append_to(&wal, 1, 1, SyncNeed::Soon);
+        driver.run_once();
+        of_cache.try_recv().unwrap().unwrap();
+        assert_eq!(syncs(&wal), 0, "{policy:?}");
+        assert!(!survives(1, 1), "{policy:?}");
+        driver.idle();
+        assert!(survives(1, 1), "{policy:?}");
+
+        let of_ledger = append_to(&wal, 2, 1, SyncNeed::Now);
+        driver.run_once();
+        of_ledger.try_recv().unwrap().unwrap();
+        assert!(survives(2, 1), "{policy:?}");
+    }
+}
+
+/// A disk whose syncs wait while a test holds the lock.
+#[derive(Clone)]
+struct SlowSyncs<T>(T, Arc<Mutex<()>>);
+
+impl Disk for SlowSyncs<MemDisk> {
+    fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
+        Ok(Arc::new(SlowSyncs(self.0.open(path)?, self.1.clone())))
+    }
+
+    fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
+        Ok(Arc::new(SlowSyncs(self.0.create(path)?, self.1.clone())))
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.0.rename(from, to)
+    }
+
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        self.0.remove(path)
+    }
+
+    fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
+        self.0.list(dir)
+    }
+
+    fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
+        self.0.create_dir_all(dir)
+    }
+
+    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        self.0.sync_dir(dir)
+    }
+
+    fn lock(&self, path: &Path) -> io::Result<LockGuard> {
+        self.0.lock(path)
+    }
+}
+
+impl DiskFile for SlowSyncs<Arc<dyn DiskFile>> {
+    fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
+        self.0.read_at(buf, offset)
+    }
+
+    fn write_at(&self, data: &[u8], offset: u64) -> io::Result<()> {
+        self.0.write_at(data, offset)
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        drop(self.1.lock());
+        self.0.sync_data()
+    }
+
+    fn size(&self) -> io::Result<u64> {
+        self.0.size()
+    }
+
+    fn set_len(&self, bytes: u64) -> io::Result<()> {
+        self.0.set_len(bytes)
+    }
+
+    fn allocate(&self, bytes: u64) -> io::Result<()> {
+        self.0.allocate(bytes)
+    }
+}
+
+#[test]
+fn only_the_groups_that_need_a_sync_wait_for_it() {
+    const LONG: Duration = Duration::from_secs(30);
+
+    for fails in [false, true] {
+        let disk = SlowSyncs(MemDisk::new(), Arc::default());
+        let (wal, _) = Wal::open(Arc::new(disk.clone()), Path::new(DIR), config(SyncPolicy::Always)).unwrap();
+        while wal.stats().spare_segments == 0 {
+            // Preparing the next segment needs syncs of its own.
+            let (done, synced) = waiting();
+            wal.group(1).sync(done);
+            synced.recv().unwrap().unwrap();
+            std::thread::sleep(Duration::from_millis(10));
+        }
+
+        let slow_disk = disk.1.lock();
+        append_to(&wal, 1, 1, SyncNeed::Soon).recv_timeout(LONG).unwrap().unwrap();
+        let of_ledger = append_to(&wal, 2, 1, SyncNeed::Policy);
+        let behind_it = append_to(&wal, 2, 2, SyncNeed::Soon);
+        for index in 2..4 {
+            append_to(&wal, 1, index, SyncNeed::Soon).recv_timeout(LONG).expect("the cache does not wait").unwrap();
+        }
+        assert!(of_ledger.try_recv().is_err() && behind_it.try_recv().is_err());
+        assert!(wal.pending_batch().is_some(), "the watchdog sees the sync");
+
+        if fails {
+            disk.0.fail_sync_after(0);
+        }
+        drop(slow_disk);
+        for result in [of_ledger, behind_it] {
+            assert_eq!(result.recv_timeout(LONG).unwrap().is_err(), fails);
+        }
+        for seed in (0..10).filter(|_| !fails) {
+            assert!(manual(&disk.0.crash(seed), SyncPolicy::Always).0.group(2).last_index() >= Some(1));
+        }
+    }
 }

@@ -29,8 +29,16 @@ impl Threads {
                 shared.work.notify_one();
             }
         };
-        let maker = Maker::thread("wal-segments", wake.clone())?;
-        let mut driver = WalDriver::new(Arc::clone(shared), maker, Syncer::thread("wal-sync", wake)?, position);
+        let weak = Arc::downgrade(shared);
+        let report_sync = move || {
+            if let Some(shared) = weak.upgrade() {
+                shared.state.lock().has_sync_ended = true;
+                shared.work.notify_one();
+            }
+        };
+        let maker = Maker::thread("wal-segments", wake)?;
+        let syncer = Syncer::thread("wal-sync", report_sync)?;
+        let mut driver = WalDriver::new(Arc::clone(shared), maker, syncer, position);
         let shared = Arc::clone(shared);
         let writer = thread::Builder::new().name("wal".into()).spawn(move || run(&shared, &mut driver))?;
         let id = writer.thread().id();
@@ -69,7 +77,7 @@ fn run(shared: &Shared, driver: &mut WalDriver) {
     let _end = EndOnPanic(shared);
     loop {
         let mut state = shared.state.lock();
-        while state.urgent == 0 && !state.closing && state.failed.is_none() {
+        while state.urgent == 0 && !state.has_sync_ended && !state.closing && state.failed.is_none() {
             if driver.is_idle() && state.is_queue_empty() {
                 state.is_asleep = true;
                 shared.work.wait(&mut state);
@@ -86,6 +94,7 @@ fn run(shared: &Shared, driver: &mut WalDriver) {
                 state = shared.state.lock();
             }
         }
+        state.has_sync_ended = false;
         let closing = state.closing;
         let failed = state.failed.is_some();
         drop(state);
@@ -111,5 +120,9 @@ fn run(shared: &Shared, driver: &mut WalDriver) {
 fn wait_for_room(shared: &Shared) {
     let until = Instant::now() + RETRY_AFTER;
     let mut state = shared.state.lock();
-    while !state.closing && state.failed.is_none() && !shared.work.wait_until(&mut state, until).timed_out() {}
+    while !state.closing
+        && state.failed.is_none()
+        && !state.has_sync_ended
+        && !shared.work.wait_until(&mut state, until).timed_out()
+    {}
 }
