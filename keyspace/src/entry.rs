@@ -10,6 +10,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 pub(crate) use self::decoding::{Commands, Entry, KeyList, NO_COMMAND, Unit, open_commands};
 pub use self::decoding::{adoptions_of, has_steps, is_commands, is_definition, is_step, without_unit};
+#[doc(hidden)]
+pub use self::decoding::{is_configuration, sync_mark_of};
 pub use self::disk_use::DiskUse;
 use crate::base::admission::Admission;
 use crate::base::ceiling::Ceiling;
@@ -527,6 +529,18 @@ pub fn encode_bounded_entry(
     encode_entry_within(level, stamp, EntryLimits::new(limits, 0), units, out);
 }
 
+/// When members sync an entry, according to its leader.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SyncMark {
+    /// Each member follows its own `appendfsync`.
+    Members = 0,
+    /// Before they acknowledge it.
+    Always = 1,
+    /// Within a second.
+    Everysec = 2,
+}
+
 /// The limits that a leader gives an entry.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
@@ -535,12 +549,15 @@ pub struct EntryLimits {
     pub quota: Option<(Ceiling, u64)>,
     /// The memory that its clients' commands may create together, with their replies; 0: any amount.
     pub budget: u64,
+    /// Limits how long it stays unsynced.
+    #[doc(hidden)]
+    pub sync: SyncMark,
 }
 
 impl EntryLimits {
-    /// Creates them from their fields.
+    /// Creates them from their fields. Members sync the entry as their own settings say.
     pub fn new(quota: Option<(Ceiling, u64)>, budget: u64) -> Self {
-        Self { quota, budget }
+        Self { quota, budget, sync: SyncMark::Members }
     }
 }
 
@@ -551,12 +568,15 @@ pub fn encode_entry_within(level: Level, stamp: Stamp, limits: EntryLimits, unit
     let raised = units.iter().filter_map(|unit| if let [LEVEL, level] = unit[..] { Some(level) } else { None });
     let level = raised.fold(level, Level::max);
 
-    out.reserve(66 + units.iter().map(|unit| unit.len() + 5).sum::<usize>());
+    out.reserve(67 + units.iter().map(|unit| unit.len() + 5).sum::<usize>());
     out.put_u8(VERSION + level);
     out.put_u64_le(stamp.time_ms);
     out.put_u64_le(stamp.seed);
     if level >= level::ENTRY_BUDGET {
         wire::put_u64(out, limits.budget);
+    }
+    if level >= level::SYNC_MARKS {
+        out.put_u8(limits.sync as u8);
     }
     if let Some((Ceiling { bytes, quota }, record_limit)) = quota {
         // An entry without a ceiling would end after this count of units.

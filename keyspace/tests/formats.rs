@@ -36,6 +36,7 @@ const VIEW_V8_MODULES: &str = include_str!("../../tests/formats/view-v8-modules.
 const SITES_V8: &str = include_str!("../../tests/formats/sites-v8.hex");
 const SITES_V9: &str = include_str!("../../tests/formats/sites-v9.hex");
 const SITES_V7_STREAMS: &str = include_str!("../../tests/formats/sites-v7-streams.hex");
+const SYNC_MARK_V10: &str = include_str!("../../tests/formats/sync-mark-v10.hex");
 const ENTRY_BUDGET_V9: &str = include_str!("../../tests/formats/budget-v9.hex");
 const OUTLINE_V9: &str = include_str!("../../tests/formats/outline-v9.hex");
 const DIALECTS_V9: &str = include_str!("../../tests/formats/dialects-v9.hex");
@@ -461,6 +462,25 @@ fn an_entry_that_records_more_than_its_limit_begins_a_new_change_log() {
         let entry = limited(member.unit(UnitKind::Batch, &[], &vec!["SET key value"; sets]));
         assert_eq!(member.keyspace.apply(&entry, true).unwrap(), ["+OK\r\n".repeat(sets)]);
         assert_eq!(member.keyspace.change_position().id == series, is_continued);
+    }
+}
+
+#[test]
+fn the_sync_mark_of_an_entry_is_written_unchanged() {
+    use quorate_keyspace::entry::{EntryLimits, SyncMark, encode_entry_within, sync_mark_of};
+    let encode = |level, mark| {
+        let mut limits = EntryLimits::new(None, 0);
+        limits.sync = mark;
+        let mut entry = BytesMut::new();
+        encode_entry_within(level, Stamp { time_ms: 1, seed: 7 }, limits, &[], &mut entry);
+        entry.to_vec()
+    };
+
+    let marks = [("members", SyncMark::Members), ("always", SyncMark::Always), ("everysec", SyncMark::Everysec)];
+    golden::check("sync-mark", SYNC_MARK_V10, &marks.map(|(name, mark)| (name.to_owned(), encode(8, mark))));
+    for (_, mark) in marks {
+        assert_eq!(sync_mark_of(&encode(8, mark)), mark);
+        assert_eq!(encode(7, mark), encode(7, SyncMark::Members));
     }
 }
 

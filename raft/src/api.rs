@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 
 use bytes::{Bytes, BytesMut};
+use quorate_storage::wal::SyncNeed;
 
 use crate::chain::Chain;
 use crate::integrity::Integrity;
@@ -99,6 +100,12 @@ pub trait StateMachine: Send + Sync + 'static {
     /// the log.
     fn must_sync(&self, _entry: &Bytes) -> bool {
         false
+    }
+
+    /// Returns when each replica syncs an entry. Its leader may have written that into it.
+    #[doc(hidden)]
+    fn sync_need(&self, entry: &Bytes) -> SyncNeed {
+        if self.must_sync(entry) { SyncNeed::Now } else { SyncNeed::Policy }
     }
 
     /// Returns the entry with a unit that does nothing in place of this one. A state machine that reports its units to

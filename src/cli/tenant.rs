@@ -12,6 +12,7 @@ use quorate_keyspace::colocation::advice::quoted;
 use quorate_keyspace::level;
 use quorate_shard::backup::{FileError, unpack};
 use quorate_shard::catalog::DEFAULT_TENANT;
+use quorate_shard::catalog::TenantFsync;
 use serde_json::{Value, json};
 
 use super::Target;
@@ -153,6 +154,9 @@ struct Limits {
     /// Further copies of each shard that serve reads, and that no write waits for
     #[arg(long, value_name = "0-5")]
     read_replicas: Option<usize>,
+    /// When members sync its writes: before the reply, within a second, or as their own appendfsync says
+    #[arg(long, value_name = "always|everysec|members", value_parser = appendfsync)]
+    appendfsync: Option<TenantFsync>,
     /// Number of Raft groups that share its keys; the command shows the progress of the moves
     #[arg(long, value_name = "1-128")]
     shards: Option<usize>,
@@ -173,6 +177,10 @@ fn size(text: &str) -> Result<u64, &'static str> {
     parse_size(text).ok_or("expected a number of bytes, such as 512mb or 8gb")
 }
 
+fn appendfsync(word: &str) -> Result<TenantFsync, &'static str> {
+    serde_json::from_value(word.to_ascii_lowercase().into()).map_err(|_| "expected always, everysec or members")
+}
+
 impl Limits {
     fn options(&self) -> TenantOptions {
         let Self { maxmemory, ram, local_memory, enforce, replicas, shards, port, tls, allow_migrate, .. } = *self;
@@ -183,7 +191,7 @@ impl Limits {
     }
 
     fn extension(&self) -> OptionsExtension {
-        OptionsExtension { read_replicas: self.read_replicas }
+        OptionsExtension { read_replicas: self.read_replicas, appendfsync: self.appendfsync }
     }
 }
 
@@ -269,7 +277,7 @@ impl TenantCommand {
         if let Some(tenants) = answer.get("tenants").cloned().or_else(|| Some(json!([answer.get("tenant")?]))) {
             let extended: Vec<ExtendedTenantView> = http::view(client, tenants)?;
             let tenants: Vec<TenantView> = extended.iter().map(|tenant| tenant.base.clone()).collect();
-            print!("{}{}", tenants_table(&tenants), roles_table(&extended));
+            print!("{}{}{}", tenants_table(&tenants), roles_table(&extended), durability_table(&extended));
         }
         if let (Some(password), Some(name)) = (answer["password"].as_str(), answer["tenant"]["name"].as_str()) {
             println!("\nIts password is shown only this once:\n\n  {password}\n");
@@ -415,6 +423,17 @@ fn roles_table(tenants: &[ExtendedTenantView]) -> String {
     let rows: Vec<_> = tenants.iter().filter(has_roles).map(row).collect();
     let head = ["name", "copies", "witnesses", "read replicas"];
     if rows.is_empty() { String::new() } else { format!("\nReplicas of each shard:\n\n{}", table(&head, &rows)) }
+}
+
+/// Empty unless a tenant has an `appendfsync` of its own.
+fn durability_table(tenants: &[ExtendedTenantView]) -> String {
+    let row = |ExtendedTenantView { base, extension }: &ExtendedTenantView| {
+        extension.appendfsync.own().map(|_| vec![base.name.clone(), extension.appendfsync.word().to_owned()])
+    };
+
+    let rows: Vec<_> = tenants.iter().filter_map(row).collect();
+    let head = ["name", "appendfsync"];
+    if rows.is_empty() { String::new() } else { format!("\nWith their own durability:\n\n{}", table(&head, &rows)) }
 }
 
 /// Empty unless a tenant has flash.

@@ -27,7 +27,8 @@ const PROGRESS_POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub(super) fn query_of(options: &ExtendedOptions) -> String {
     let options = json!(options);
     let given = options.as_object().into_iter().flatten().filter(|(_, value)| !value.is_null());
-    given.map(|(option, value)| format!("&{option}={value}")).collect()
+    let unquoted = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+    given.map(|(option, value)| format!("&{option}={}", unquoted(value))).collect()
 }
 
 /// Returns the response about the new tenant. Deletes that again if the import fails.

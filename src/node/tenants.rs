@@ -284,6 +284,9 @@ impl<'a> Tenants<'a> {
         if has_changed {
             self.replicas.member.apply_record(&tenant.sessions, record.clone());
         }
+        if !tenant.sessions.controls_member() {
+            tenant.sessions.settings.set_own_appendfsync(extension.appendfsync.own(), &self.replicas.member.settings);
+        }
         tenant.follow_port(record, self.sentinel.as_ref()).await
     }
 }

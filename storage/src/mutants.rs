@@ -11,6 +11,11 @@ use std::cell::Cell;
 pub enum Mutant {
     /// Recovery accepts the end of the log although its checksums are wrong.
     TornTailAccepted,
+    /// Members acknowledge the entries of a tenant with `appendfsync always` like those of its neighbour with
+    /// `everysec`.
+    LedgerSyncedLater,
+    /// A replica keeps committed entries that a power failure has taken from the majority.
+    ForkIgnored,
     /// The copy of a replica counts as a second witness in a comparison.
     CopiesVote,
     /// A replica leaves although the others may all be copies of one wrong state.

@@ -19,7 +19,7 @@ use quorate_keyspace::{Setting, View, level};
 use quorate_raft::{Backoff, ReplicaRole};
 use quorate_shard::backup::changes::{for_import, with_flash_ram, without_link};
 use quorate_shard::backup::{self, load_tenants_in};
-use quorate_shard::catalog::{DEFAULT_TENANT, Importing, TenantRecord, check_name};
+use quorate_shard::catalog::{DEFAULT_TENANT, Importing, TenantFsync, TenantRecord, check_name};
 use quorate_shard::shard::executor::Executor;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -171,6 +171,7 @@ pub(super) struct RestoreQuery {
     allow_migrate: Option<bool>,
     replicas: Option<usize>,
     read_replicas: Option<usize>,
+    appendfsync: Option<TenantFsync>,
     shards: Option<usize>,
     import_bytes: Option<u64>,
 }
@@ -237,6 +238,7 @@ pub(super) async fn restore(
             allow_migrate,
             replicas,
             read_replicas,
+            appendfsync,
             shards,
             import_bytes,
         } = read_query(query)?;
@@ -281,7 +283,7 @@ pub(super) async fn restore(
             shards,
             ..TenantOptions::default()
         };
-        let extension = OptionsExtension { read_replicas };
+        let extension = OptionsExtension { read_replicas, appendfsync };
         let options = ExtendedOptions { base: options.or_limits_of(&record), extension };
         let service = app.service.clone();
         detached(async move { service.restore_tenant(name, options, view, importing).await }).await

@@ -4,6 +4,7 @@
 
 use quorate_keyspace::level;
 use quorate_raft::{GroupId, MemberId, ReplicaRole};
+use quorate_shard::catalog::TenantFsync;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Map, Value, json};
 
@@ -24,6 +25,9 @@ pub struct OptionsExtension {
     /// The number of read replicas of each shard, from 0 to 5.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub read_replicas: Option<usize>,
+    /// When the members sync its writes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub appendfsync: Option<TenantFsync>,
 }
 
 /// All options of a tenant, as the body of an HTTP request has them.
@@ -171,6 +175,8 @@ pub(crate) struct ExtendedNotJoined {
 pub struct ViewExtension {
     /// The number of read replicas that each of its shards should have.
     pub read_replicas: usize,
+    /// When the members sync its writes.
+    pub appendfsync: TenantFsync,
 }
 
 /// A tenant, as a response has it.

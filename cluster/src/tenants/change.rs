@@ -139,6 +139,11 @@ fn record_change(
     let mut record = apply_options(record, options)?;
     let extended = apply_extension(RecordExtension::of(catalog, primary), extension)?;
     check_read_replicas(catalog, meta, &record, extension)?;
+    if primary == meta.id() && extended.appendfsync.own().is_some() {
+        let message = "the tenant 'default' has no appendfsync of its own";
+        let hint = "nothing was changed: it uses the members' setting, which CONFIG SET appendfsync changes";
+        return Err(ApiError::new(409, "refused", message, hint));
+    }
 
     // When balancing ends, the present owners become the plan, so that the buckets stay where they are.
     if options.rebalance == Some(false) && !record.plan.is_empty() {

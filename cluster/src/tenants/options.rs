@@ -67,6 +67,9 @@ impl Cluster {
         if extension.read_replicas.is_some() {
             self.require_level(level::REPLICA_ROLES, "read replicas")?;
         }
+        if extension.appendfsync.is_some() {
+            self.require_level(level::SYNC_MARKS, "tenants with their own appendfsync")?;
+        }
         Ok(())
     }
 
@@ -126,7 +129,11 @@ pub(super) fn apply_extension(
         return Err(rejected(400, "bad_request", format!("a tenant has 0 to {MAX_READ_REPLICAS} read replicas")));
     }
 
-    Ok(RecordExtension { read_replicas: options.read_replicas.unwrap_or(tenant.read_replicas), ..tenant })
+    Ok(RecordExtension {
+        read_replicas: options.read_replicas.unwrap_or(tenant.read_replicas),
+        appendfsync: options.appendfsync.unwrap_or(tenant.appendfsync),
+        ..tenant
+    })
 }
 
 /// Checks each option that is present.

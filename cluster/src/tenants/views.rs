@@ -133,8 +133,8 @@ impl Cluster {
 }
 
 pub(super) fn extend_view(catalog: &Catalog, base: TenantView) -> ExtendedTenantView {
-    let record = RecordExtension::of(catalog, base.group);
-    ExtendedTenantView { base, extension: ViewExtension { read_replicas: record.read_replicas } }
+    let RecordExtension { read_replicas, appendfsync, .. } = RecordExtension::of(catalog, base.group);
+    ExtendedTenantView { base, extension: ViewExtension { read_replicas, appendfsync } }
 }
 
 /// A group of the catalog that this member has opened.

@@ -12,6 +12,7 @@ use thiserror::Error;
 use super::accepted::INERT_SETTINGS;
 use super::spec::{HIDDEN, INERT, NEVER_SHOWN, SENSITIVE, Spec, Value};
 use super::table::{Id, LIVE};
+use super::typed::Appendfsync;
 use crate::log_limit::LogLimit;
 
 /// Why the settings as a whole are rejected, and what to do.
@@ -89,6 +90,8 @@ pub(super) struct Inner {
     /// Locked during a change, to serialize changes.
     pub(super) changing: Mutex<()>,
     generation: AtomicU64,
+    /// The `appendfsync` of a tenant that does not follow the member's.
+    pub(super) own_appendfsync: RwLock<Option<Appendfsync>>,
     /// Limits the log lines about changes.
     pub(super) change_lines: LogLimit,
 }
@@ -156,6 +159,7 @@ impl Settings {
             hooks: RwLock::default(),
             changing: Mutex::default(),
             generation: AtomicU64::new(0),
+            own_appendfsync: RwLock::default(),
             change_lines: LogLimit::default(),
         };
         Settings { inner: Arc::new(inner) }

@@ -3,6 +3,7 @@
 use super::settings::Settings;
 use super::spec::{INERT, REPLICATED, Value};
 use super::table::Id;
+use super::typed::Appendfsync;
 
 /// Settings of a member that each tenant has for itself. They start with the member's values.
 const OWN: [Id; 19] = [
@@ -69,11 +70,42 @@ impl Settings {
 
     /// Copies the member's values of all settings that are not a tenant's own.
     pub fn inherit(&self, member: &Self) {
-        for index in (0..self.count()).filter(|index| !self.is_tenants_own(*index) && !is_among(&ASSIGNED, *index)) {
+        let is_inherited = |index: &usize| {
+            !self.is_tenants_own(*index) && !is_among(&ASSIGNED, *index) && *index != Id::Appendfsync as usize
+        };
+        for index in (0..self.count()).filter(is_inherited) {
             let value = member.value_at(index);
             if value != self.value_at(index) {
                 self.store_and_notify(index, value);
             }
+        }
+        self.update_appendfsync(member, |_| {});
+    }
+
+    /// Gives a tenant an `appendfsync` of its own. With `None`, it follows the member's.
+    #[doc(hidden)]
+    pub fn set_own_appendfsync(&self, own: Option<Appendfsync>, member: &Self) {
+        self.update_appendfsync(member, |stored| *stored = own);
+    }
+
+    /// The `appendfsync` of a tenant that does not follow the member's.
+    #[doc(hidden)]
+    pub fn own_appendfsync(&self) -> Option<Appendfsync> {
+        *self.inner.own_appendfsync.read()
+    }
+
+    /// Stores the value that holds for the tenant after `change`. The lock orders changes of the tenant and the member.
+    fn update_appendfsync(&self, member: &Self, change: impl FnOnce(&mut Option<Appendfsync>)) {
+        let index = Id::Appendfsync as usize;
+        let mut own = self.inner.own_appendfsync.write();
+        change(&mut own);
+
+        let own_value = own.and_then(|own| self.spec_at(index).read(own.word(), own.word()).ok());
+        let value = own_value.unwrap_or_else(|| member.value_at(index));
+        if value != self.value_at(index) {
+            self.store(index, value);
+            drop(own);
+            self.notify(index);
         }
     }
 
@@ -86,6 +118,10 @@ impl Settings {
 
     fn store_and_notify(&self, index: usize, value: Value) {
         self.store(index, value);
+        self.notify(index);
+    }
+
+    fn notify(&self, index: usize) {
         self.hooks_of(index).iter().for_each(|hook| drop(hook(self)));
     }
 

@@ -42,6 +42,17 @@ pub enum Appendfsync {
     No,
 }
 
+impl Appendfsync {
+    /// The value as CONFIG GET returns it.
+    pub(super) fn word(self) -> &'static str {
+        match self {
+            Self::Always => "always",
+            Self::Everysec => "everysec",
+            Self::No => "no",
+        }
+    }
+}
+
 /// `log-format`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogFormat {

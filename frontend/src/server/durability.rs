@@ -15,6 +15,7 @@ use quorate_keyspace::level;
 use quorate_keyspace::number::parse_int;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
 use quorate_keyspace::spec::{Arg, Command, Group, Meta, acl, flag};
+use quorate_keyspace::steps::Step;
 use quorate_shard::shard::executor::Executor;
 use tokio::time::Instant;
 
@@ -159,31 +160,65 @@ fn waitaof<'a>(
             return Err(CmdError::NOT_POSITIVE);
         }
         let timeout = timeout(args[3])?;
-        let synced_first = cx.settings.appendfsync() == Appendfsync::Always;
-        // Any voter that has acknowledged the writes may be one that has not synced them.
-        let roster = &cx.member().roster;
-        let (mut lazy, mut others) = (0, u64::MAX);
-        for voters in cx.shards()?.iter().map(|shard| shard.group().voters()) {
-            lazy = lazy.max(voters.iter().filter(|id| synced_first && roster.syncs_later(**id)).count() as u64);
-            others = others.min((voters.len() as u64).saturating_sub(1));
-        }
         let wanted = wanted as u64;
-        let needed = if wanted == 0 { 0 } else { (wanted + lazy).min(others).max(wanted) };
-        let held = wait_replicated(cx, needed, timeout).await?.saturating_sub(lazy);
-        out.array(2);
-        if synced_first {
+
+        let synced_voters = synced_voters(cx, wanted, timeout).await?;
+        let is_synced_here = if cx.settings.appendfsync() == Appendfsync::Always {
             // This member has all acknowledged writes in its log.
-            out.int(1);
-            out.int(held as i64);
+            true
         } else {
             let sync = tokio::time::timeout(timeout.unwrap_or(FOREVER).min(FOREVER), cx.executor()?.node().sync_log());
             let has_log = cx.shards()?.iter().all(|shard| !shard.engine().is_fed());
-            out.int(i64::from(local == 1 && has_log && matches!(sync.await, Ok(Ok(())))));
-            // With this policy, the other members may also acknowledge entries without a sync.
-            out.int(0);
-        }
+            local == 1 && has_log && matches!(sync.await, Ok(Ok(())))
+        };
+
+        out.array(2);
+        out.int(i64::from(is_synced_here));
+        out.int(synced_voters as i64);
         Ok(())
     })
+}
+
+/// Waits like [`wait_replicated`], and returns how many other voters are known to have synced the writes.
+async fn synced_voters(cx: &ServerCx<'_>, wanted: u64, timeout: Option<Duration>) -> Result<u64, CmdError> {
+    match cx.settings.own_appendfsync() {
+        Some(Appendfsync::Always) => wait_replicated(cx, wanted, timeout).await,
+        Some(_) if wanted == 0 => Ok(0),
+        Some(_) => {
+            // A voter acknowledges a step only after it has synced all entries before it.
+            let began = Instant::now();
+            let shards = cx.shards()?;
+            let sync = Step::SYNC;
+            let steps = join_all(shards.iter().map(|shard| shard.step(&sync)).collect::<Vec<_>>());
+            let Ok(steps) = tokio::time::timeout(timeout.unwrap_or(FOREVER).min(FOREVER), steps).await else {
+                return Ok(0);
+            };
+            for step in steps {
+                step?;
+            }
+            wait_replicated(cx, wanted, timeout.map(|timeout| timeout.saturating_sub(began.elapsed()))).await
+        }
+        None => synced_by_members(cx, wanted, timeout).await,
+    }
+}
+
+/// [`synced_voters`] for a tenant that follows the members' `appendfsync`.
+async fn synced_by_members(cx: &ServerCx<'_>, wanted: u64, timeout: Option<Duration>) -> Result<u64, CmdError> {
+    let synced_first = cx.settings.appendfsync() == Appendfsync::Always;
+
+    // Any voter that has acknowledged the writes may be one that has not synced them.
+    let roster = &cx.member().roster;
+    let mut lazy = 0;
+    let mut others = u64::MAX;
+    for voters in cx.shards()?.iter().map(|shard| shard.group().voters()) {
+        lazy = lazy.max(voters.iter().filter(|id| synced_first && roster.syncs_later(**id)).count() as u64);
+        others = others.min((voters.len() as u64).saturating_sub(1));
+    }
+    let needed = if wanted == 0 { 0 } else { (wanted + lazy).min(others).max(wanted) };
+    let held = wait_replicated(cx, needed, timeout).await?.saturating_sub(lazy);
+
+    // With a looser policy, the other members may also acknowledge entries without a sync.
+    Ok(if synced_first { held } else { 0 })
 }
 
 /// Parses a timeout in milliseconds; 0 means no limit.

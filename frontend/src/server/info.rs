@@ -335,7 +335,7 @@ fn persistence(facts: &Facts<'_>, out: &mut String) {
         "aof_buffer_length" => storage.log_queue_bytes,
         "module_fork_in_progress" => 0,
         "module_fork_last_cow_size" => 0,
-        "aof_pending_bio_fsync" => u8::from(storage.sync_pending),
+        "aof_pending_bio_fsync" => u8::from(storage.sync_pending && policy != "always"),
         "aof_delayed_fsync" => storage.delayed_fsyncs,
         "log_fsync_policy" => policy,
         "log_power_loss_takes" => match policy.as_str() {

@@ -253,3 +253,8 @@ pub const STORED_VERSION: Level = 8;
 /// From this level on, the catalog may give replicas other roles than that of a voter with data. It changes no result.
 #[doc(hidden)]
 pub const REPLICA_ROLES: Level = 8;
+
+/// From this level on, a tenant can have its own `appendfsync`, and an entry has a [mark](crate::entry::SyncMark) that
+/// says when members sync it. It changes no result.
+#[doc(hidden)]
+pub const SYNC_MARKS: Level = 8;

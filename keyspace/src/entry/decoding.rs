@@ -4,8 +4,8 @@ use bytes::{Bytes, BytesMut};
 
 use super::{
     ACKNOWLEDGE, ATTEMPT, BATCH, Bug, CALL, CANCEL, CLOSE, CREATE, EVICT, EXPIRE, EntryLimits, FLOOR, LEVEL, LINK,
-    NOTIFY, OPEN, ORIGIN, Origin, PANIC, PING, SCRIPT, SETTING, SUBSCRIBERS, SUSPEND, Stamp, TRANSACTION, USERS,
-    UnitHead, UnitKind, VERSION, encode_entry_within, encode_unit,
+    NOTIFY, OPEN, ORIGIN, Origin, PANIC, PING, SCRIPT, SETTING, SUBSCRIBERS, SUSPEND, Stamp, SyncMark, TRANSACTION,
+    USERS, UnitHead, UnitKind, VERSION, encode_entry_within, encode_unit,
 };
 use crate::base::admission::Admission;
 use crate::base::ceiling::Ceiling;
@@ -36,7 +36,8 @@ pub fn without_unit(bytes: &Bytes, unit: usize) -> Result<Bytes, Corrupt> {
         *unit = encode_unit::<Bytes>(head, std::iter::empty());
     }
     let mut out = BytesMut::new();
-    let limits = EntryLimits::new(entry.ceiling.map(|ceiling| (ceiling, entry.record_limit)), entry.budget);
+    let quota = entry.ceiling.map(|ceiling| (ceiling, entry.record_limit));
+    let limits = EntryLimits { quota, budget: entry.budget, sync: entry.sync };
     encode_entry_within(bytes[0] - VERSION, entry.stamp, limits, &units, &mut out);
     Ok(out.freeze())
 }
@@ -62,13 +63,28 @@ fn split_floor(unit: &[u8]) -> (u64, &[u8]) {
     }
 }
 
-fn step_in(unit: &[u8]) -> Option<Reader<'_>> {
+/// The kind of a unit, behind its floor and its origin, and the rest.
+fn split_kind(unit: &[u8]) -> Option<(u8, Reader<'_>)> {
     let (_, unit) = split_floor(unit);
     let mut reader = Reader::new("unit", unit);
     if unit.first() == Some(&ORIGIN) {
         reader.u8().and_then(|_| Origin::read(&mut reader)).ok()?;
     }
-    (reader.u8().ok()? == STEP).then_some(reader)
+    Some((reader.u8().ok()?, reader))
+}
+
+fn step_in(unit: &[u8]) -> Option<Reader<'_>> {
+    split_kind(unit).and_then(|(kind, rest)| (kind == STEP).then_some(rest))
+}
+
+/// Whether a unit changes a tenant's users, settings or feature level.
+pub fn is_configuration(unit: &[u8]) -> bool {
+    matches!(split_kind(unit), Some((SETTING | USERS | CREATE | LEVEL, _)))
+}
+
+/// The mark of an entry. Damaged bytes have none; they are reported when they are applied.
+pub fn sync_mark_of(entry: &[u8]) -> SyncMark {
+    Entry::open(entry, level::LEVEL).map_or(SyncMark::Members, |entry| entry.sync)
 }
 
 /// Whether a unit is a pipeline or a transaction. Only the replies to these may have a
@@ -108,6 +124,7 @@ pub(crate) struct Entry<'a> {
     /// See [`EntryLimits`] for these two.
     pub(crate) budget: u64,
     pub(crate) record_limit: u64,
+    sync: SyncMark,
     /// The floor of the last unit that was read, or 0. That unit must get a later revision.
     pub(crate) floor: u64,
     units: Reader<'a>,
@@ -121,6 +138,12 @@ impl<'a> Entry<'a> {
         let level = reader.level(VERSION, known)?;
         let stamp = Stamp { time_ms: reader.u64_le()?, seed: reader.u64_le()? };
         let budget = if level >= level::ENTRY_BUDGET { reader.u64()? } else { 0 };
+        let sync = match if level >= level::SYNC_MARKS { reader.u8()? } else { 0 } {
+            0 => SyncMark::Members,
+            1 => SyncMark::Always,
+            2 => SyncMark::Everysec,
+            _ => return Err(reader.corrupt("unknown sync mark")),
+        };
         let (mut ceiling, mut record_limit, mut left) = (None, 0, reader.count(1)?);
         if left == 0 && reader.left() > 0 && level >= level::CEILING {
             ceiling = Some(Ceiling { bytes: reader.u64()?, quota: reader.u64()? });
@@ -129,7 +152,7 @@ impl<'a> Entry<'a> {
             }
             left = reader.count(1)?;
         }
-        Ok(Self { stamp, ceiling, budget, record_limit, floor: 0, units: reader, left })
+        Ok(Self { stamp, ceiling, budget, record_limit, sync, floor: 0, units: reader, left })
     }
 
     pub(crate) fn len(&self) -> usize {

@@ -20,7 +20,7 @@ pub(crate) type AppendAnswer = AppendResult<TypeConfig>;
 pub(crate) struct Terms {
     /// For how long the follower elects no other leader.
     pub(crate) promise: Duration,
-    /// Whether it syncs entries before it acknowledges them.
+    /// Whether it has synced all entries that it has acknowledged.
     pub(crate) syncs: bool,
 }
 

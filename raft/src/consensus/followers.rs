@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use crate::consensus::fork;
 use crate::runtime::Instant;
 use crate::signal::Signal;
 use crate::throttle::Throttle;
@@ -78,6 +79,8 @@ pub(crate) struct Followers {
     disks: Mutex<BTreeMap<MemberId, DiskReport>>,
     /// The last leadership under which each member acknowledged entries that it had not synced.
     unsynced: Mutex<BTreeMap<MemberId, Vote>>,
+    /// The last committed index of a member that has forked (`fork.rs`).
+    forked: Mutex<Option<u64>>,
     /// How often the stream to each member was cut.
     cuts: Mutex<BTreeMap<MemberId, u64>>,
     was_cut: Signal,
@@ -151,6 +154,11 @@ impl Followers {
 
     /// Records that a request to a member has failed. Returns whether the member's disk is the cause.
     pub(crate) fn request_failed(&self, id: MemberId, error: &RequestError) -> bool {
+        if let Some(index) = fork::reported_in(error) {
+            let mut forked = self.forked.lock();
+            *forked = forked.max(Some(index));
+        }
+
         let trouble = match error {
             RequestError::Rejected(code::NO_ROOM, _) => Trouble::NoRoom,
             RequestError::Rejected(code::DISK_HANGS, _) => Trouble::DiskHangs,
@@ -161,6 +169,13 @@ impl Followers {
         let disk = disks.entry(id).or_insert_with(|| DiskReport { trouble, reported, throttle: Throttle::default() });
         (disk.trouble, disk.reported) = (trouble, reported);
         true
+    }
+
+    /// Returns the index that this log must purge, so that all members that have forked get a snapshot.
+    pub(crate) fn purge_for_forks(&self, purged: Option<u64>) -> Option<u64> {
+        let mut forked = self.forked.lock();
+        forked.take_if(|index| purged > Some(*index));
+        forked.map(|index| index + 1)
     }
 
     /// Records that a snapshot has failed. Returns whether to log it.

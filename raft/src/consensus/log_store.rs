@@ -19,7 +19,7 @@ use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use parking_lot::Mutex;
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
-use quorate_storage::wal::{GroupLog, SyncPolicy};
+use quorate_storage::wal::{GroupLog, SyncNeed};
 use tokio::sync::oneshot;
 
 use crate::api::StateMachine;
@@ -29,6 +29,7 @@ use crate::codec::entry::{
 };
 use crate::codec::wire::{Malformed, Reader, put_log_id, put_maybe_log_id, put_vote};
 use crate::consensus::own_flush::OwnFlush;
+use crate::consensus::unsynced::Unsynced;
 use crate::runtime::{blocking, copying};
 use crate::skips::Skips;
 use crate::types::{Data, Entry, LeaderId, LogId, Membership, Payload, TypeConfig, Vote};
@@ -78,6 +79,7 @@ pub(crate) struct LogStore {
     /// disk.
     large: Arc<Mutex<Option<Entry>>>,
     pub(super) own_flush: Arc<OwnFlush>,
+    pub(super) unsynced: Arc<Unsynced>,
     /// The last vote that openraft has saved through this handle.
     saved_vote: Option<Vote>,
     /// Assert that openraft takes back no vote and no entry of a checkpoint. Off only for its test suite.
@@ -99,6 +101,13 @@ pub(crate) fn read_log_id(bytes: Bytes) -> io::Result<LogId> {
     reader.log_id().and_then(|id| reader.end().map(|()| id)).map_err(damaged)
 }
 
+/// Returns the last commit position that a log has recorded.
+pub(super) fn committed_in(log: &GroupLog) -> io::Result<Option<LogId>> {
+    let Some(bytes) = log.committed() else { return Ok(None) };
+    let mut reader = Reader(bytes);
+    reader.maybe_log_id().and_then(|id| reader.end().map(|()| id)).map_err(damaged)
+}
+
 impl LogStore {
     pub(crate) fn new(log: GroupLog, durable: Durable) -> Self {
         Self {
@@ -110,6 +119,7 @@ impl LogStore {
             waiting_bytes: Arc::default(),
             large: Arc::default(),
             own_flush: Arc::default(),
+            unsynced: Arc::default(),
             saved_vote: None,
             is_strict: true,
         }
@@ -130,11 +140,14 @@ impl LogStore {
         Self { replays: false, ..self }
     }
 
-    /// Whether other groups rely on an entry, as they do on the catalog.
-    fn must_sync(&self, entry: &Entry) -> bool {
-        match &entry.payload {
-            Payload::Normal(Data::App(bytes)) => self.machine.as_ref().is_some_and(|machine| machine.must_sync(bytes)),
-            payload => matches!(payload, Payload::Normal(Data::System(_))),
+    /// Only the application's entries may count before they are synced. Other groups rely on the catalog, and a lost
+    /// membership could elect two leaders. A leader's blank entry commits those of earlier terms, which a later leader
+    /// could overwrite without it (dissertation, §3.6.2).
+    fn sync_need(&self, entry: &Entry) -> SyncNeed {
+        match (&entry.payload, &self.machine) {
+            (Payload::Normal(Data::App(bytes)), Some(machine)) => machine.sync_need(bytes),
+            (Payload::Normal(Data::App(_)), None) => SyncNeed::Policy,
+            _ => SyncNeed::Now,
         }
     }
 
@@ -374,9 +387,7 @@ impl LogStore {
 
     /// Returns the last recorded commit position.
     pub(crate) fn committed(&self) -> io::Result<Option<LogId>> {
-        let Some(bytes) = self.log.committed() else { return Ok(None) };
-        let mut reader = Reader(bytes);
-        reader.maybe_log_id().and_then(|id| reader.end().map(|()| id)).map_err(damaged)
+        committed_in(&self.log)
     }
 
     /// Makes an empty log continue after `last`. Blocks until this is durable.
@@ -462,9 +473,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let is_lazy = self.log.sync_policy() != SyncPolicy::Always;
-        let mut must_sync = false;
-        let entries = entries.into_iter().inspect(|entry| must_sync |= is_lazy && self.must_sync(entry));
+        let policy = self.log.sync_policy();
+        let mut need = SyncNeed::Policy;
+        let entries = entries.into_iter().inspect(|entry| need = need.max(self.sync_need(entry).under(policy)));
         let own_flush = self.own_flush.clone();
         let mut last = None;
         let encode = |entry: Entry| {
@@ -477,14 +488,20 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             (index, header, Some(data))
         };
         let entries = entries.map(encode).collect::<Vec<_>>().into_iter();
-        let done = Box::new(move |result| own_flush.completed(last, callback, result));
-        if must_sync {
-            // A failed append also fails the sync.
-            self.log.append_pieces(entries, Box::new(drop));
-            self.log.sync(done);
+
+        let covered = if need == SyncNeed::Now {
+            Some((self.unsynced.clone(), self.unsynced.earlier()))
         } else {
-            self.log.append_pieces(entries, done);
-        }
+            self.unsynced.defer();
+            None
+        };
+        let done = Box::new(move |result: io::Result<()>| {
+            if let Some((unsynced, earlier)) = covered.filter(|_| result.is_ok()) {
+                unsynced.cover(earlier);
+            }
+            own_flush.completed(last, callback, result);
+        });
+        self.log.append_with(entries, need, done);
         Ok(())
     }
 

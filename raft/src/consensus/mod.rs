@@ -17,6 +17,7 @@ mod discarded;
 pub(crate) mod disk_watch;
 pub(crate) mod evidence;
 pub(crate) mod followers;
+pub(crate) mod fork;
 pub(crate) mod gate;
 pub(crate) mod health;
 mod held_log;
@@ -41,6 +42,7 @@ pub(crate) mod stand_back;
 pub(crate) mod state_machine;
 pub(crate) mod successor;
 pub(crate) mod supply;
+pub(crate) mod unsynced;
 mod wanted_room;
 
 use std::sync::Arc;
@@ -171,6 +173,7 @@ impl Consensus {
         let last_contact = LastContact::default();
         let promise = Arc::new(Promise::new(promises));
         let own_flush = log_store.own_flush.clone();
+        let unsynced = log_store.unsynced.clone();
         let interval = Arc::new(EntryInterval::new(cpu_shortage));
         let sync_inquiry =
             SyncInquiry { me, is_dependent, transport: transport.clone(), log: log.clone(), machine: adapter.clone() };
@@ -227,6 +230,9 @@ impl Consensus {
             disk: disk.clone(),
             promise,
             held_log: Arc::default(),
+            unsynced,
+            fork: Arc::default(),
+            adapter: adapter.clone(),
             lease: lease.clone(),
             round_trips: transport.round_trips(),
             catch_up: catch_up.clone(),

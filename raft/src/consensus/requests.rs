@@ -7,7 +7,7 @@ use futures_util::StreamExt;
 use openraft::raft::{VoteRequest, VoteResponse};
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
-use quorate_storage::wal::{GroupLog, SyncPolicy};
+use quorate_storage::wal::GroupLog;
 use tokio::sync::mpsc;
 
 use crate::api::{BoxFuture, MemoryLimit, StateMachine};
@@ -16,17 +16,19 @@ use crate::codec::snapshot::Begin;
 use crate::consensus::activity::Activity;
 use crate::consensus::catch_up::CatchUp;
 use crate::consensus::disk_watch::{DiskWatch, HANGS};
+use crate::consensus::fork::Fork;
 use crate::consensus::held_log::HeldLog;
 use crate::consensus::lease::Lease;
-use crate::consensus::log_store::write_ahead;
+use crate::consensus::log_store::{committed_in, write_ahead};
 use crate::consensus::promise::{BOUND, Promise};
 use crate::consensus::receive_snapshot::SnapshotReceiver;
-use crate::consensus::state_machine::RaftHandle;
+use crate::consensus::state_machine::{RaftHandle, StateMachineAdapter};
 use crate::consensus::successor::Successor;
+use crate::consensus::unsynced::Unsynced;
 use crate::runtime::Instant;
 use crate::runtime::branch::rare;
 use crate::transport::{Answers, Election, Frame, RequestHandler, RoundTrips, code};
-use crate::types::{Data, Payload, TypeConfig};
+use crate::types::{Data, LogId, Payload, TypeConfig};
 
 /// Enough to answer a heartbeat, which needs no disk.
 const APPEND_GRACE: Duration = Duration::from_millis(500);
@@ -40,6 +42,9 @@ pub(crate) struct Requests {
     pub(crate) disk: Arc<DiskWatch>,
     pub(crate) promise: Arc<Promise>,
     pub(crate) held_log: Arc<HeldLog>,
+    pub(crate) unsynced: Arc<Unsynced>,
+    pub(crate) fork: Arc<Fork>,
+    pub(crate) adapter: StateMachineAdapter,
     pub(crate) lease: Arc<Lease>,
     pub(crate) round_trips: RoundTrips,
     pub(crate) activity: Arc<Activity>,
@@ -48,7 +53,18 @@ pub(crate) struct Requests {
     pub(crate) snapshots: SnapshotReceiver,
 }
 
+/// The positions in the leader's log that a request names.
+fn log_ids(request: &Append) -> impl Iterator<Item = LogId> {
+    let entries = request.entries.iter().map(|entry| entry.log_id);
+    request.prev_log_id.into_iter().chain(request.leader_commit).chain(entries)
+}
+
 impl Requests {
+    /// The last entry that this replica knows to be committed.
+    fn committed(&self) -> Option<LogId> {
+        committed_in(&self.log).ok().flatten().max(self.adapter.last_applied())
+    }
+
     /// Answers a request without entries. openraft answers none while it installs a snapshot, but the leader may need
     /// this member for its lease. So this gives the same answer as soon as openraft's state allows it.
     async fn heartbeat(&self, request: Append) -> Result<AppendAnswer, String> {
@@ -80,11 +96,16 @@ impl Requests {
         let Some(leader) = first.as_ref().map(|request| request.vote) else { return };
         let terms = || {
             let round_trip = answers.may_promise_briefly().then(|| (self.round_trips)(leader.leader_id().node_id));
-            Terms {
-                promise: self.promise.give(leader, round_trip),
-                syncs: self.log.sync_policy() == SyncPolicy::Always,
-            }
+            Terms { promise: self.promise.give(leader, round_trip), syncs: self.unsynced.is_empty() }
         };
+
+        // Only the entries of earlier leaders can be a fork, so one look at the commit position is enough.
+        let committed = self.committed();
+        let fork = self.fork.clone();
+        let group = self.log.id();
+        if first.as_ref().is_some_and(|request| fork.rejects(group, committed, log_ids(request), answers)) {
+            return;
+        }
 
         // Returns whether the stream goes on.
         let answer = |answer: Result<AppendAnswer, String>| match answer {
@@ -102,13 +123,17 @@ impl Requests {
         {
             return;
         }
-        let state = (first, requests, self.log.clone(), self.machine.clone(), self.held_log.clone(), answers.clone());
-        let input = futures_util::stream::unfold(state, |state| async move {
-            let (first, mut requests, log, machine, held_log, answers) = state;
+        let state =
+            (first, requests, self.log.clone(), self.machine.clone(), self.held_log.clone(), fork, answers.clone());
+        let input = futures_util::stream::unfold(state, move |state| async move {
+            let (first, mut requests, log, machine, held_log, fork, answers) = state;
             let request = match first {
                 Some(request) => request,
                 None => requests.recv().await?,
             };
+            if fork.rejects(group, committed, log_ids(&request), &answers) {
+                return None;
+            }
             // Heartbeats go on: they take next to nothing.
             if !request.entries.is_empty() && !log.has_reserve() {
                 // This ends the stream: later requests can't be accepted without this one.
@@ -127,7 +152,7 @@ impl Requests {
             if !request.entries.is_empty() {
                 held_log.admit(request.vote).await;
             }
-            Some((request, (None, requests, log, machine, held_log, answers)))
+            Some((request, (None, requests, log, machine, held_log, fork, answers)))
         });
         let mut output = std::pin::pin!(self.raft.stream_append(input));
         while let Some(next) = output.next().await {
@@ -239,6 +264,9 @@ impl RequestHandler for Requests {
         Box::pin(async move {
             if self.disk.hangs() {
                 answers.fail(code::DISK_HANGS, HANGS);
+                return;
+            }
+            if self.fork.rejects(self.log.id(), self.committed(), begin.last_log_id, &answers) {
                 return;
             }
             self.unless_disk_hangs(SNAPSHOT_GRACE, &answers, self.snapshots.receive(begin, frames, answers.clone()))

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use openraft::ChangeMembers;
 use parking_lot::Mutex;
 #[cfg(madsim)]
@@ -47,6 +48,8 @@ const FULL_FOR: Duration = Duration::from_secs(1);
 const SEEK_ROOM_EVERY: Duration = Duration::from_secs(5);
 /// Maximum time for which the checkpoint of a dependent group keeps others from starting theirs.
 const TURN_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum number of blank entries in flight.
+const BLANKS_AT_ONCE: u64 = 256;
 
 pub(super) struct Maintenance {
     replica: Arc<Replica>,
@@ -94,6 +97,8 @@ enum MaintenanceTask {
     Add(MemberId, Arc<Listing>),
     /// Clear the catalog's mark of a removal that has ended. Holds the catalog's version.
     ClearLeaving(u64),
+    /// Append blank entries up to this index, because a member that has forked accepts no earlier snapshot.
+    FillLog(u64),
 }
 
 impl Drop for Maintenance {
@@ -154,6 +159,7 @@ impl Maintenance {
         } else if !self.replica.consensus.is_damaged() {
             self.checkpoint(metrics);
             self.purge(metrics);
+            self.purge_for_forks(leader);
         }
         self.relocate(metrics);
         self.start_task(metrics, leader);
@@ -308,6 +314,27 @@ impl Maintenance {
         self.is_full() || self.replica.consensus.log.bytes() > self.most_log_bytes()
     }
 
+    /// The index that this log must purge, so that openraft sends a snapshot to the members that have forked.
+    fn fork_end(&self) -> Option<u64> {
+        let consensus = &self.replica.consensus;
+        consensus.followers.purge_for_forks(consensus.log.purged().map(|(index, _)| index))
+    }
+
+    /// Unlike other purges, this one waits for no witness, which may be the member that has forked.
+    fn purge_for_forks(&self, leader: &LeaderInfo) {
+        let Some(index) = self.fork_end().filter(|_| leader.is_self) else { return };
+        let consensus = &self.replica.consensus;
+        let raft = consensus.raft.clone();
+
+        if consensus.machine.checkpoints().durable.index() >= Some(index) {
+            spawn(async move { raft.trigger().purge_log(index).await });
+        } else if consensus.machine.applied_index() >= Some(index) {
+            consensus.machine.checkpoints().hurry();
+            // openraft ignores this while it writes a checkpoint.
+            spawn(async move { raft.trigger().snapshot().await });
+        }
+    }
+
     /// A purge waits for each member whose stream still covers the entries. A member that makes progress may delay it
     /// while the log is not too large. Otherwise its stream ends, and it gets a snapshot.
     fn cut_streams_before(&mut self, upto: u64, metrics: &Metrics) {
@@ -413,6 +440,9 @@ impl Maintenance {
         if (self.is_full() || replica.consensus.disk.hangs()) && self.last_room_search.elapsed() >= SEEK_ROOM_EVERY {
             return Some(MaintenanceTask::SeekRoom);
         }
+        if let Some(index) = self.fork_end().filter(|index| metrics.last_log_index < Some(*index)) {
+            return Some(MaintenanceTask::FillLog(index));
+        }
         if let Some(main) = &replica.main {
             return replica.next_adjustment(main, metrics).map(|adjustment| match adjustment {
                 Adjustment::Add(id, listed) => MaintenanceTask::Add(id, listed),
@@ -461,6 +491,7 @@ impl Replica {
                 let _ = self.consensus.raft.client_write(Data::System(found.encode())).await;
                 Ok(())
             }
+            MaintenanceTask::FillLog(index) => self.fill_log(*index).await,
             MaintenanceTask::FinishChange => {
                 tracing::info!(group = self.id, "completing an interrupted membership change");
                 self.change(ChangeMembers::AddVoterIds(BTreeSet::new()), false).await
@@ -491,6 +522,27 @@ impl Replica {
             tokio::time::sleep(ROUND_EVERY).await;
         }
         outcome.is_ok()
+    }
+
+    /// Appends blank entries until the log has this index.
+    async fn fill_log(&self, index: u64) -> Result<(), ChangeError> {
+        let consensus = &self.consensus;
+        // A leader that has slept accepts no entry before a majority has answered.
+        consensus.barrier.wait().await.map_err(|_| ChangeError::Busy)?;
+
+        loop {
+            let missing = index.saturating_sub(consensus.log.last_index().unwrap_or(0));
+            if missing == 0 {
+                return Ok(());
+            }
+
+            let blanks =
+                join_all((0..missing.min(BLANKS_AT_ONCE)).map(|_| consensus.raft.write_blank()).collect::<Vec<_>>());
+            let written = tokio::time::timeout(self.max_silence(), blanks).await;
+            if !written.is_ok_and(|written| written.iter().all(Result::is_ok)) {
+                return Err(ChangeError::Busy);
+            }
+        }
     }
 
     /// Makes one of these changes, if any is safe.

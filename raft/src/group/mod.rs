@@ -193,6 +193,7 @@ impl Group {
     /// Waits until this member has applied an entry.
     pub async fn until_applied(&self, index: u64) {
         let Some(replica) = self.handle.replica() else { return std::future::pending().await };
+        let index = index.max(replica.consensus.requests.fork.first_valid_index());
         replica.consensus.machine.until_applied(index).await;
     }
 
@@ -424,7 +425,7 @@ impl Group {
         let consensus = &replica.consensus;
         let vote = consensus.raft.metrics().borrow_watched().vote;
         consensus.raft.is_leader()
-            && consensus.log.sync_policy() == quorate_storage::wal::SyncPolicy::Always
+            && consensus.requests.unsynced.is_empty()
             && !consensus.followers.any_syncs_later(&vote)
     }
 

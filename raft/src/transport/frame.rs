@@ -166,6 +166,8 @@ pub(crate) mod code {
     pub(crate) const NO_ROOM: u8 = 7;
     /// The disk of this member hangs.
     pub(crate) const DISK_HANGS: u8 = 8;
+    /// The replica has applied entries that the group has lost. The reason ends with its last committed index.
+    pub(crate) const FORKED: u8 = 9;
 }
 
 fn invalid(why: impl Into<String>) -> io::Error {

@@ -6,6 +6,7 @@
 //! Invariant: code that changes a record writes both parts, with [`update`] or [`RecordExtension::encode_with`].
 
 use bytes::Bytes;
+use quorate_common::config::Appendfsync;
 use quorate_raft::{Catalog, CatalogChange, GroupId, MemberId, ReplicaRole, Roles};
 use serde::{Deserialize, Serialize};
 
@@ -14,6 +15,45 @@ use super::TenantRecord;
 /// Maximum number of read replicas of a shard.
 #[doc(hidden)]
 pub const MAX_READ_REPLICAS: usize = 5;
+
+/// When the members sync a tenant's writes.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum TenantFsync {
+    /// Each member follows its own `appendfsync`.
+    #[default]
+    Members,
+    /// Before they acknowledge a write.
+    Always,
+    /// Within a second.
+    Everysec,
+}
+
+impl TenantFsync {
+    /// The value that replaces the members' setting.
+    pub fn own(self) -> Option<Appendfsync> {
+        match self {
+            Self::Members => None,
+            Self::Always => Some(Appendfsync::Always),
+            Self::Everysec => Some(Appendfsync::Everysec),
+        }
+    }
+
+    /// Its name in JSON and on the command line.
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Members => "members",
+            Self::Always => "always",
+            Self::Everysec => "everysec",
+        }
+    }
+
+    #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+    fn is_of_members(&self) -> bool {
+        *self == Self::Members
+    }
+}
 
 /// The further fields of a [`TenantRecord`].
 #[doc(hidden)]
@@ -26,6 +66,9 @@ pub struct RecordExtension {
     /// The roles of the replicas in [`TenantRecord::placement`].
     #[serde(skip_serializing_if = "Roles::is_empty")]
     pub roles: Roles,
+    /// Only in the record of a tenant.
+    #[serde(skip_serializing_if = "TenantFsync::is_of_members")]
+    pub appendfsync: TenantFsync,
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]

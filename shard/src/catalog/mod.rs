@@ -11,7 +11,7 @@ use quorate_raft::{Catalog, GroupId, MemberId, Placement};
 use serde::{Deserialize, Serialize};
 
 #[doc(hidden)]
-pub use self::extension::{MAX_READ_REPLICAS, RecordExtension, update};
+pub use self::extension::{MAX_READ_REPLICAS, RecordExtension, TenantFsync, update};
 pub use self::sharding::{MAX_SHARDS, Moving, Sharding};
 
 /// The name of the tenant that every cluster has.
@@ -263,6 +263,15 @@ mod tests {
         assert_eq!(extension.members_in(&record, quorate_raft::ReplicaRole::ReadReplica), [4]);
         assert_eq!(extension.encode_with(&record), stored.trim_end());
         assert_eq!(RecordExtension::default().encode_with(&record), record.encode());
+    }
+
+    #[test]
+    fn a_tenants_own_appendfsync_is_stored() {
+        let stored = include_str!("../../../tests/formats/tenant-fsync-v1.json");
+        let extension = RecordExtension::of(&Catalog { main: stored.into(), ..Catalog::default() }, 1);
+
+        assert_eq!(extension.appendfsync, TenantFsync::Everysec);
+        assert_eq!(extension.encode_with(&TenantRecord::decode(stored.as_bytes())), stored.trim_end());
     }
 
     #[test]

@@ -146,6 +146,8 @@ pub struct Engine {
     index_watch: IndexWatch,
     /// `None` if all keys stay in memory, whatever the settings.
     tier: Option<flash::Tier>,
+    /// The tenant's settings on this member, for its `appendfsync`. `None` outside a member.
+    tenant_settings: Option<quorate_common::config::Settings>,
 }
 
 impl Engine {
@@ -200,6 +202,7 @@ impl Engine {
             integrity: Arc::default(),
             index_watch: IndexWatch::default(),
             tier: None,
+            tenant_settings: None,
         }
     }
 
@@ -214,6 +217,12 @@ impl Engine {
     #[must_use]
     pub(crate) fn without_buckets(self, memory: Arc<Metrics>) -> Self {
         Self { keyspace: RwLock::new(self.keyspace.into_inner().without_buckets()), memory, is_primary: false, ..self }
+    }
+
+    /// Marks and syncs entries as the tenant's own `appendfsync` says.
+    #[must_use]
+    pub(crate) fn syncing_as(self, settings: quorate_common::config::Settings) -> Self {
+        Self { tenant_settings: Some(settings), ..self }
     }
 
     /// Uses the floor of the tenant's other shards.

@@ -125,6 +125,7 @@ impl Shard {
             None => engine.without_buckets(metrics.clone()),
         };
         let engine = engine.with_flash(resources.flash.clone()).sharing_floor(resources.floor.clone());
+        let engine = engine.syncing_as(settings.clone());
         let engine = Arc::new(engine.sharing_history_limit(metrics.feed_bytes().clone()));
         engine.share_log(resources.log_share.clone());
         engine.begin_fed(group.member_id());

@@ -842,6 +842,15 @@ pub const ROWS: &[MutantSpec] = &[
     scripted(Mutant::Inside(Inside::DeposedLeaderKeepsLease), "a deposed leader keeps its lease", |plan| {
         play(plan, "a_deposed_leader_ends_its_lease_before_it_votes");
     }),
+    scripted(Mutant::Inside(Inside::LedgerSyncedLater), "a ledger's entries are synced like a cache's", |plan| {
+        play(plan, "a_ledger_beside_a_cache_survives_power_failures");
+    }),
+    MutantSpec {
+        oracles: &[scenarios::NAME, NO_PANIC],
+        ..scripted(Mutant::Inside(Inside::ForkIgnored), "a replica keeps writes that the majority has lost", |plan| {
+            play(plan, "a_replica_gives_up_the_writes_that_the_majority_has_lost");
+        })
+    },
     scripted(Mutant::Inside(Inside::SingleKnock), "a probe sends a single SYN", |plan| {
         play(plan, "an_outage_below_the_silence_causes_no_election");
     }),

@@ -14,6 +14,7 @@ mod crashes;
 mod crowds;
 mod damage;
 mod disks;
+mod durability;
 mod eviction;
 mod failover;
 mod flash;
@@ -357,6 +358,9 @@ pub const ALL: &[Scenario] = &[
         all_on_flash(plan);
         plan.tuning.checkpoint_step_bytes = 1 << 20;
     }),
+    scenario!(durability::a_ledger_beside_a_cache_survives_power_failures, |plan| plan.clients = 0),
+    scenario!(durability::a_ledger_on_lazy_members_survives_power_failures, |plan| plan.clients = 0),
+    scenario!(durability::a_replica_gives_up_the_writes_that_the_majority_has_lost, |plan| plan.clients = 0),
     scenario!(tenants::a_sleeping_leader_that_is_cut_off_serves_no_old_value),
     scenario!(tenants::a_slow_write_does_not_delay_the_reads_of_its_tenant, Plan::use_tenant),
     scenario!(tenants::an_idle_tenant_does_not_keep_the_log_from_shrinking, |plan| plan.tuning.checkpoint_log_bytes =

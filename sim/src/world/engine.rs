@@ -199,6 +199,10 @@ impl StateMachine for CheckedEngine {
         self.engine.must_sync(entry)
     }
 
+    fn sync_need(&self, entry: &Bytes) -> quorate_storage::wal::SyncNeed {
+        self.engine.sync_need(entry)
+    }
+
     fn paged_bytes(&self) -> u64 {
         self.engine.paged_bytes()
     }

@@ -6,11 +6,16 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::{Bytes, BytesMut};
-use quorate_keyspace::entry::{EntryLimits, Stamp, encode_entry_within, extend_last_unit, has_steps, without_unit};
+use quorate_common::config::Appendfsync;
+use quorate_keyspace::entry::{
+    EntryLimits, Stamp, SyncMark, encode_entry_within, extend_last_unit, has_steps, is_configuration, sync_mark_of,
+    without_unit,
+};
 use quorate_keyspace::{ApplyOptions, Keyspace};
 use quorate_raft::{ApplyError, BoxFuture, Chain, MemoryLimit, Repairable, Restore, StateMachine, View};
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
+use quorate_storage::wal::SyncNeed;
 
 use super::Engine;
 use super::apply::Thread;
@@ -22,6 +27,23 @@ use crate::shard::feed::Position;
 /// number.
 const RECORD_PARTS: u64 = 2;
 
+impl Engine {
+    fn own_appendfsync(&self) -> Option<Appendfsync> {
+        self.tenant_settings.as_ref()?.own_appendfsync()
+    }
+
+    /// The leader decides, because another member may not know the tenant's latest setting yet.
+    fn sync_mark(&self, units: &[Bytes]) -> SyncMark {
+        match self.own_appendfsync() {
+            None => SyncMark::Members,
+            Some(Appendfsync::Always) => SyncMark::Always,
+            // A cache may lose keys, but no power failure may bring an old password back.
+            Some(_) if units.iter().any(|unit| is_configuration(unit)) => SyncMark::Always,
+            Some(_) => SyncMark::Everysec,
+        }
+    }
+}
+
 impl StateMachine for Engine {
     fn encode_batch(&self, units: &[Bytes], out: &mut BytesMut) {
         // All replicas must get the same result, so the leader writes its time, its randomness and its limits into the
@@ -30,7 +52,8 @@ impl StateMachine for Engine {
         let record_limit = || self.memory.change_log_limit().map_or(0, |limit| limit / RECORD_PARTS);
         let quota = self.memory.ceiling().map(|ceiling| (ceiling, record_limit()));
         let budget = self.metrics.local.headroom().entry_budget_beside(self.metrics.shared_bytes());
-        let limits = EntryLimits::new(quota, budget);
+        let mut limits = EntryLimits::new(quota, budget);
+        limits.sync = self.sync_mark(units);
 
         encode_entry_within(self.level(), stamp, limits, units, out);
     }
@@ -72,6 +95,22 @@ impl StateMachine for Engine {
     fn must_sync(&self, entry: &Bytes) -> bool {
         // Other shards act on the steps of transactions and moves, so a power failure must not undo one.
         has_steps(entry)
+    }
+
+    fn sync_need(&self, entry: &Bytes) -> SyncNeed {
+        #[cfg(madsim)]
+        if mutants::on(Mutant::LedgerSyncedLater) && !self.must_sync(entry) {
+            return SyncNeed::Soon;
+        }
+
+        // The leader may be the member with the older catalog.
+        let knows_better = self.own_appendfsync() == Some(Appendfsync::Always);
+        match sync_mark_of(entry) {
+            SyncMark::Always => SyncNeed::Now,
+            _ if knows_better || self.must_sync(entry) => SyncNeed::Now,
+            SyncMark::Everysec => SyncNeed::Soon,
+            SyncMark::Members => SyncNeed::Policy,
+        }
     }
 
     fn without_unit(&self, entry: &Bytes, unit: usize) -> Bytes {
