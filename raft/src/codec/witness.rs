@@ -2,8 +2,8 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use crate::codec::wire::{Malformed, Reader, put_bool};
-use crate::types::{GroupId, MemberId};
+use crate::codec::wire::{Malformed, Reader, put_bool, put_log_id};
+use crate::types::{GroupId, LogId, MemberId};
 
 /// The header of a snapshot without data, if the copies have synced all entries in it.
 pub(crate) const SETTLED_POSITION: &[u8] = b"witness: settled";
@@ -40,11 +40,18 @@ impl SyncRequest {
         Ok(Self { number: reader.u32()?, is_witness: reader.bool()? })
     }
 
-    /// Returns the index in an answer, unless the member has rejected the request.
-    pub(crate) fn read_answer(answer: Bytes) -> Option<u64> {
+    /// Encodes what follows the outcome in an answer.
+    pub(crate) fn encode_answer(applied: &LogId) -> BytesMut {
+        let mut out = BytesMut::new();
+        put_log_id(&mut out, applied);
+        out
+    }
+
+    /// Returns the entry in an answer, unless the member has rejected the request.
+    pub(crate) fn read_answer(answer: Bytes) -> Option<LogId> {
         let mut reader = Reader(answer);
         let is_done = reader.u8().ok()? == 0;
-        reader.u64().ok().filter(|_| is_done)
+        reader.log_id().ok().filter(|_| is_done)
     }
 }
 

@@ -20,7 +20,7 @@ use crate::consensus::state_machine::StateMachineAdapter;
 use crate::placement::{ReplicaId, number_of};
 use crate::services::GROUPS;
 use crate::transport::Transport;
-use crate::types::{Listing, MemberId, Membership, witnesses_in};
+use crate::types::{Listing, LogId, MemberId, Membership, witnesses_in};
 
 /// How long a replica may take to sync its log.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -107,29 +107,34 @@ impl SyncInquiry {
     }
 
     /// Has a replica sync its log, and returns the last entry that it had applied before. `None` if it does not
-    /// respond, or is a copy without an intact state.
+    /// respond, or is a copy without an intact state, or one that may have forked.
     pub(crate) async fn synced_by(&self, id: MemberId, listed: &Listing) -> Option<u64> {
         let number = if self.is_dependent { number_of(listed) } else { 0 };
         let request = SyncRequest { number, is_witness: listed.is_witness };
-        if id == self.me {
-            return tokio::time::timeout(ANSWER_TIMEOUT, self.answer(request)).await.ok()?;
-        }
+        let theirs = if id == self.me {
+            tokio::time::timeout(ANSWER_TIMEOUT, self.answer(request)).await.ok()??
+        } else {
+            let body = request.encode(ReplicaId::of_key(self.log.id()).group);
+            SyncRequest::read_answer(self.transport.call(id, GROUPS, body, ANSWER_TIMEOUT).await.ok()?)?
+        };
 
-        let body = request.encode(ReplicaId::of_key(self.log.id()).group);
-        SyncRequest::read_answer(self.transport.call(id, GROUPS, body, ANSWER_TIMEOUT).await.ok()?)
+        // A power failure may have taken the last entries of an earlier leader from the majority (`fork.rs`). A copy
+        // that has applied them lacks the entries that have these indexes now.
+        let is_of_earlier_leader =
+            self.machine.last_applied().is_some_and(|own| theirs.committed_leader_id() < own.committed_leader_id());
+        (listed.is_witness || !is_of_earlier_leader).then(|| theirs.index())
     }
 
     /// Answers the question of [`SyncInquiry::synced_by`] for this replica.
-    pub(crate) async fn answer(&self, request: SyncRequest) -> Option<u64> {
+    pub(crate) async fn answer(&self, request: SyncRequest) -> Option<LogId> {
         let integrity = self.machine.integrity();
         let own = SyncRequest { number: ReplicaId::of_key(self.log.id()).number, is_witness: integrity.is_witness() };
         if request != own {
             return None;
         }
 
-        // An applied entry is committed, so no leader replaces it. It has entered the log's queue before it was
-        // applied, so the sync covers it, whatever the policy.
-        let applied = self.machine.applied_index()?;
+        // An entry has entered the log's queue before it is applied, so the sync covers it, whatever the policy.
+        let applied = self.machine.last_applied()?;
         sync(&self.log).await.ok()?;
 
         (own.is_witness || !integrity.needs_repair()).then_some(applied)

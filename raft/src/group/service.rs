@@ -10,6 +10,7 @@ use super::Group;
 use super::messages::{GroupRequest, MALFORMED, NOT_OPEN, outcome};
 use super::room::{DISK_IS_FULL, LOG_IS_FULL, kept_log_refusal};
 use crate::codec::comparison::Verdict;
+use crate::codec::witness::SyncRequest;
 use crate::consensus::digests::DigestAt;
 use crate::error::ChangeError;
 use crate::types::{GroupId, MemberId};
@@ -68,7 +69,7 @@ pub(crate) async fn answer(groups: Weak<Groups>, from: MemberId, body: Bytes) ->
         GroupRequest::Lacks(..) | GroupRequest::Compact(..) => Err(ChangeError::Busy),
         GroupRequest::Replace(leader) => return replica.answer_canvass(leader).await,
         GroupRequest::Sync(request) => match replica.consensus.sync_inquiry.answer(request).await {
-            Some(index) => return encode(outcome::DONE, &index.to_be_bytes()),
+            Some(applied) => return encode(outcome::DONE, &SyncRequest::encode_answer(&applied)),
             None => Err(ChangeError::Busy),
         },
         GroupRequest::KeptLog => match replica.kept_log() {
