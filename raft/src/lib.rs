@@ -69,6 +69,8 @@ pub use group::{Capture, Group};
 pub use integrity::{Integrity, KEPT_AS_EVIDENCE, NO_INTACT_REPLICA, RepairStatus, Trust};
 pub use node::{Node, Stores};
 pub use offline::{NewGroup, NewNode, NodeDir, ReplicaLog, Survey, Surveyor, begin_group, has_begun, survey};
+#[doc(hidden)]
+pub use offline::{WitnessPosition, witness_position};
 pub use placement::{Placement, ReplicaId, ReplicaRole, Roles};
 pub use quorate_storage::histogram::{Histogram, HistogramSnapshot};
 #[cfg(not(madsim))]

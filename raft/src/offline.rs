@@ -21,6 +21,7 @@ use self::logs::{Stretch, newest_history, recency};
 use crate::api::{StateMachine, View};
 use crate::codec::catalog::Catalog;
 use crate::codec::manifest::encode_manifest;
+use crate::codec::repair::decode_position;
 use crate::codec::system::SystemState;
 use crate::config::{Identity, LoadProgress};
 use crate::consensus::checkpoint::Checkpoints;
@@ -113,6 +114,24 @@ fn storage(error: impl std::fmt::Display) -> NodeError {
 /// Returns whether this directory has held a log of the group.
 pub fn has_begun(disk: &Arc<dyn Disk>, dir: &Path, group: GroupId) -> bool {
     Marker::begun(disk.clone(), dir, group).exists()
+}
+
+/// What a witness has in place of a checkpoint.
+#[doc(hidden)]
+pub struct WitnessPosition {
+    /// The entry up to which it may have purged its log. `None` if it has saved no position, or that is damaged.
+    pub index: Option<u64>,
+}
+
+/// Returns `None` unless this directory has a witness of the group.
+#[doc(hidden)]
+pub fn witness_position(disk: &Arc<dyn Disk>, dir: &Path, group: GroupId) -> Option<WitnessPosition> {
+    if !Marker::witness(disk.clone(), dir, group).exists() {
+        return None;
+    }
+    let bytes = Marker::position(disk.clone(), dir, group).read_bytes();
+    let last = bytes.and_then(|bytes| decode_position(bytes.into()).ok()?.0.last_log_id);
+    Some(WitnessPosition { index: last.map(|last| last.index()) })
 }
 
 /// Loads the checkpoint and applies all entries of the log after it, committed or not. Returns `None` if there is no

@@ -69,6 +69,10 @@ impl Verify {
             .map(|id| id.key())
             .filter(|id| !log.groups.contains_key(id));
         for group in live_groups(&log).chain(has_files).chain([META_GROUP]).collect::<BTreeSet<_>>() {
+            if let Some(position) = quorate_raft::witness_position(dir.disk(), &dir_of(&dir, group), group) {
+                report.take_witness(&dir, &log, group, position.index);
+                continue;
+            }
             let store = dir_of(&dir, group).join(CHECKPOINT_DIR);
             let checkpoint = report.take_checkpoint(group, &store, read_checkpoint(group, &store))?;
             report.same_group(identity.as_ref().map(|identity| identity.group_uuid), checkpoint.as_ref());
@@ -185,6 +189,15 @@ impl Report {
 
         self.repairable.extend(raft::gap(purged(log, group), held).map(in_group));
         self.damage.extend(lost(dir, log, group, held).map(in_group));
+    }
+
+    /// Checks that the log of a witness continues its position. No other replica can repair that.
+    fn take_witness(&mut self, dir: &DataDir, log: &Inspection, group: u64, position: Option<u64>) {
+        self.lines.push(format!("Group {group}: a witness, which has no checkpoint"));
+        if raft::gap(purged(log, group), position).is_some() {
+            self.damage.push(format!("the file group-{group}.position is damaged or lost"));
+        }
+        self.damage.extend(lost(dir, log, group, position).map(|words| format!("group {group}: {words}")));
     }
 
     fn advise(&mut self) {

@@ -104,6 +104,32 @@ fn a_recovery_continues_a_stale_copy_with_the_log_of_the_witness() {
 }
 
 #[test]
+fn a_witness_that_has_purged_its_log_is_intact_while_it_has_its_position() {
+    let mut cluster = two_copies_and_a_witness("");
+    write_keys(&cluster.members[LEADER], "early");
+    let dir = cluster.members[WITNESS].dir.clone();
+    let verify = || said(&quorate(&["log", "verify", "--dir", dir.to_str().unwrap()]));
+
+    let position = dir.join("group-1.position");
+    let report = wait_until("the witness has purged", || {
+        // A witness purges half a second after its start at the earliest.
+        std::thread::sleep(std::time::Duration::from_secs(1));
+        cluster.members[WITNESS].kill();
+        let report = verify();
+        if position.exists() && report.lines().any(|line| line.starts_with("  group 1:") && line.contains("purged")) {
+            return Some(report);
+        }
+        cluster.members[WITNESS].start();
+        None
+    });
+    assert!(report.contains("Intact") && report.contains("a witness"), "{report}");
+
+    fs::remove_file(position).unwrap();
+    let report = verify();
+    assert!(report.contains("group-1.position is damaged or lost") && report.contains("--rebuild"), "{report}");
+}
+
+#[test]
 fn only_the_shard_whose_kept_log_is_full_rejects_writes() {
     let mut cluster = two_copies_and_a_witness("--witness-log-bytes 2mb");
     cluster.members[STALE].kill();
