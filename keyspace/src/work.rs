@@ -218,10 +218,11 @@ impl View {
         Ok(CELL_STEPS * cells as u64)
     }
 
-    /// The steps to merge a page. `None` if it is invalid, or too large to look at each key.
+    /// The steps to merge a page. `None` if it is invalid, too large to look at each key, or follows held parts.
     fn steps_of_merge(&self, page: &[u8]) -> Option<u64> {
         const FEW_BYTES: usize = 16 << 10;
-        let keys = self.open_page(Some(page).filter(|page| page.len() <= FEW_BYTES)?, u64::MAX).ok()?.keys;
+        let open = self.open_page(Some(page).filter(|page| page.len() <= FEW_BYTES)?, u64::MAX).ok()?;
+        let keys = open.head.follows.is_none().then_some(open.keys)?;
         let steps_of_key = |PageKey { db, key, cells: incoming, .. }: &PageKey<'_>| {
             let cells = cells_of(self.shadow(*db, self.place(key)));
             let data = cells.rank(Kind::Expiry, &[]);

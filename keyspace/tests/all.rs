@@ -43,6 +43,7 @@ mod scripts;
 mod sets;
 mod sites;
 mod sites_large;
+mod sites_order;
 mod sites_shards;
 mod sites_ttls;
 mod sized_locks;

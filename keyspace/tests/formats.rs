@@ -35,6 +35,7 @@ const DESCRIPTORS_V1: &str = include_str!("../../tests/formats/descriptors-v1.he
 const VIEW_V8_MODULES: &str = include_str!("../../tests/formats/view-v8-modules.hex");
 const SITES_V8: &str = include_str!("../../tests/formats/sites-v8.hex");
 const SITES_V9: &str = include_str!("../../tests/formats/sites-v9.hex");
+const SITES_V10: &str = include_str!("../../tests/formats/sites-v10.hex");
 const SITES_V7_STREAMS: &str = include_str!("../../tests/formats/sites-v7-streams.hex");
 const SYNC_MARK_V10: &str = include_str!("../../tests/formats/sync-mark-v10.hex");
 const ENTRY_BUDGET_V9: &str = include_str!("../../tests/formats/budget-v9.hex");
@@ -641,6 +642,18 @@ fn sites_have_the_bytes_of_version_8() {
 fn sites_have_the_bytes_of_version_9() {
     let timed = ["HINCRBY h f 1", "HINCRBY h g 1", "SADD deleted a", "SADD deleted b"];
     golden::check("sites", SITES_V9, &files_of_sites(7, &timed));
+}
+
+#[test]
+fn the_parts_of_a_key_have_the_bytes_of_version_10() {
+    let [mut eu, mut us] = crate::sites::sites_at(8);
+    crate::sites::run_all(&mut eu, "SADD {3560} a b c");
+    let pages = crate::sites::pages(&eu, &mut us, 1);
+    let mut files = Vec::from_iter(pages.iter().map(|page| ("page".to_owned(), page.to_vec())));
+
+    pages[..2].iter().for_each(|page| _ = crate::sites::merge(&mut us, page));
+    files.extend(view_files(&us.keyspace.view()));
+    golden::check("sites", SITES_V10, &files);
 }
 
 #[test]

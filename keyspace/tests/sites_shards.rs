@@ -131,6 +131,30 @@ fn a_late_write_survives_on_a_copy_and_through_a_move() {
 }
 
 #[test]
+fn a_key_that_moves_between_its_pages_arrives_whole() {
+    let ([mut eu, mut us], mut bookmarks) = (sites(), sites::Bookmarks::default());
+    run_all(&mut us, &format!("SADD b{}", numbered("m", 300)));
+    for page in us.keyspace.round(1, &crate::sites::probe(&us, &mut eu), 300).unwrap().take(5) {
+        assert_eq!(merge(&mut eu, &page.bytes), Reply::Done);
+        bookmarks.accept(page.receipt);
+    }
+    let held_bytes = eu.keyspace.stored_bytes();
+    let mut shards = split(eu);
+    assert!(shards[0].keyspace.stored_bytes() < held_bytes / 2);
+
+    let round = us.keyspace.round(1, &probe(&us, &mut shards), 300).unwrap();
+    let next = round.after(&bookmarks).find(|page| page.changed_bytes > 0).unwrap();
+    assert!(matches!(merge(&mut shards[1], &next.bytes), Reply::Resume(_)));
+    bookmarks.reject(&next.receipt);
+
+    let round = us.keyspace.round(1, &probe(&us, &mut shards), 300).unwrap();
+    for page in round.after(&bookmarks).without_idle_shards() {
+        assert_eq!(merge(&mut shards[1], &page.bytes), Reply::Done);
+    }
+    shards[1].expect("SCARD b", ":300\r\n");
+}
+
+#[test]
 fn a_key_is_recorded_before_it_is_copied() {
     let mut plain = Member::newest();
     run_all(&mut plain, "RPUSH b 1 2 3 4 5 6 7");

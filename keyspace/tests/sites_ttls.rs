@@ -203,7 +203,8 @@ fn late_writes_of_a_large_key_survive_an_expiry_between_their_pages() {
 #[test]
 fn a_page_of_version_2_cannot_have_times() {
     for script in ["a SADD k x; a SADD k y", "a HINCRBY h f 1"] {
-        let mut both = sites();
+        // The head of version 3 is that of version 2.
+        let mut both = crate::sites::sites_at(7);
         play(&mut both, script);
 
         let [a, b] = &mut both;

@@ -165,6 +165,10 @@ pub const SITES_V2: Level = 6;
 /// deadline that had passed without its site knowing it.
 pub(crate) const LATE_WRITES: Level = 7;
 
+/// From this level on, a site merges pages of version 4. It holds back the changes of a key that take several pages,
+/// and merges them together.
+pub(crate) const WHOLE_KEYS: Level = 8;
+
 /// From this level on, no member returns to a version that cannot read [block
 /// descriptors](crate::snapshot::Description), so the checkpoints of replicas with flash have them. It changes no
 /// result.

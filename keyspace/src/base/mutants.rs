@@ -44,6 +44,8 @@ pub enum Mutant {
     WriteNotAwaited,
     /// A round omits the cells that came from other sites.
     NoRelay,
+    /// A peer merges each page of a large key at once.
+    PartsNotHeld,
     /// A site merges a page whose round starts after its cursor.
     GapAccepted,
     /// A site merges a page from a view before its cursor.
@@ -106,4 +108,19 @@ pub fn set(mutant: Option<Mutant>) {
 /// Whether this fault is set.
 pub fn on(mutant: Mutant) -> bool {
     HERE.get() == Some(mutant)
+}
+
+#[cfg(madsim)]
+thread_local!(static PAGE_BYTES: Cell<usize> = const { Cell::new(usize::MAX) });
+
+/// Limits the pages of all sites of the run on this thread. That is no fault.
+#[cfg(madsim)]
+pub fn limit_pages(bytes: usize) {
+    PAGE_BYTES.set(bytes);
+}
+
+/// See [`limit_pages`].
+#[cfg(madsim)]
+pub(crate) fn page_limit() -> usize {
+    PAGE_BYTES.get()
 }

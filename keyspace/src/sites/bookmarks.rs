@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use crate::base::buckets::Buckets;
+use crate::state::sites::held::PartId;
 use crate::state::sites::peers::indexes;
 
 /// A place among the cells of a key, in the order in which rounds send them. The default precedes all.
@@ -14,6 +15,16 @@ pub(super) struct CellPlace {
     pub(super) name: Vec<u8>,
 }
 
+/// The pages of a key that the peer [holds back](crate::state::sites::held).
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Chain {
+    /// The checksum of the first one, which tells the chains of a key apart.
+    pub(super) first: u64,
+    pub(super) last: PartId,
+    /// The size of their cells.
+    pub(super) bytes: u64,
+}
+
 /// The peer has all changes before a place in a bucket, up to a revision.
 #[derive(Clone, Debug)]
 pub(super) struct Bookmark {
@@ -21,6 +32,8 @@ pub(super) struct Bookmark {
     pub(super) key: Vec<u8>,
     pub(super) cell: CellPlace,
     pub(super) revision: u64,
+    /// The peer has those of this key only as long as it holds this chain.
+    pub(super) chain: Option<Chain>,
 }
 
 /// What a sender learns from the fate of a page.
@@ -32,6 +45,8 @@ pub struct Receipt {
     pub(super) is_last: bool,
     /// Whether its bucket exceeds a page.
     pub(super) is_large: bool,
+    /// Whether it continues a chain.
+    pub(super) follows_parts: bool,
 }
 
 /// The bookmarks of one sender. They are valid while the list of sites stays the same.
@@ -56,6 +71,20 @@ impl Bookmarks {
         }
     }
 
+    /// The peer has rejected a page after it has accepted all earlier ones. If the page continues a key, the peer may
+    /// have dropped the earlier pages of that key, so the next round sends them again.
+    #[doc(hidden)]
+    pub fn reject(&mut self, receipt: &Receipt) {
+        if !receipt.follows_parts {
+            return;
+        }
+
+        let of_buckets = self.marks.iter_mut().filter(|(bucket, _)| receipt.buckets >> **bucket & 1 == 1);
+        for mark in of_buckets.flat_map(|(_, marks)| marks).filter(|mark| mark.chain.is_some()) {
+            (mark.cell, mark.chain) = (CellPlace::default(), None);
+        }
+    }
+
     /// A page was lost. If its bucket is large, it must not keep the others waiting, however often that happens.
     pub fn postpone(&mut self, receipt: &Receipt) {
         if receipt.is_large {
@@ -72,11 +101,12 @@ impl Bookmarks {
 
     /// The revisions after which the peer lacks the changes of a key. It has those of the bucket up to `since`.
     pub(super) fn starts(&self, bucket: usize, db: u16, key: &[u8], since: u64) -> Starts {
-        let mut starts = Starts { lowest: since, before: Vec::new() };
-        for mark in self.marks.get(&bucket).into_iter().flatten() {
+        let mut starts = Starts { lowest: since, before: Vec::new(), held: Vec::new(), chain: None };
+        // The peer has dropped the chains of earlier revisions when it has completed the bucket.
+        for mark in self.marks.get(&bucket).into_iter().flatten().filter(|mark| mark.revision > since) {
             match (mark.db, &mark.key[..]).cmp(&(db, key)) {
                 std::cmp::Ordering::Greater => starts.lowest = starts.lowest.max(mark.revision),
-                std::cmp::Ordering::Equal => starts.before.push((mark.cell.clone(), mark.revision)),
+                std::cmp::Ordering::Equal => starts.add(mark),
                 std::cmp::Ordering::Less => {}
             }
         }
@@ -87,13 +117,34 @@ impl Bookmarks {
 /// See [`Bookmarks::starts`].
 pub(super) struct Starts {
     pub(super) lowest: u64,
+    /// The peer has merged the cells before each of these places up to its revision.
     before: Vec<(CellPlace, u64)>,
+    /// The same for the cells in `chain`, which a round that omits them must continue.
+    held: Vec<(CellPlace, u64)>,
+    pub(super) chain: Option<Chain>,
 }
 
 impl Starts {
+    /// Adds a bookmark within the key. It must be newer than those that were added before.
+    fn add(&mut self, mark: &Bookmark) {
+        let Some(chain) = mark.chain else { return self.before.push((mark.cell.clone(), mark.revision)) };
+        if self.chain.is_some_and(|older| older.first != chain.first) {
+            self.abandon_chain();
+        }
+        self.held.push((mark.cell.clone(), mark.revision));
+        self.chain = Some(chain);
+    }
+
+    /// Makes the round send the cells again that the peer holds back.
+    pub(super) fn abandon_chain(&mut self) {
+        self.held.clear();
+        self.chain = None;
+    }
+
     /// The revision for the cell at a place.
     pub(super) fn at(&self, section: u16, name: &[u8]) -> u64 {
-        let later = self.before.iter().filter(|(end, _)| (section, name) < (end.section, &end.name[..]));
+        let later =
+            self.before.iter().chain(&self.held).filter(|(end, _)| (section, name) < (end.section, &end.name[..]));
         later.fold(self.lowest, |start, (_, revision)| start.max(*revision))
     }
 }

@@ -7,11 +7,12 @@ use std::collections::VecDeque;
 
 use triomphe::Arc;
 
-use super::bookmarks::{CellPlace, Starts};
-use super::page::{PAGE_BYTES, PARTIAL, Version};
+use super::bookmarks::{CellPlace, Chain, Starts};
+use super::page::{PAGE_BYTES, PARTIAL, Version, checksum_of};
 use crate::base::{mutant, wire};
 use crate::item::Item;
 use crate::sequence::Page as _;
+use crate::state::sites::held::PartId;
 use crate::state::sites::shadow::complete_cell;
 use crate::state::sites::shadows::cells_of;
 use crate::trie::Keyed;
@@ -21,6 +22,8 @@ use crate::types::cells::{Cell, CellPage, Cells, Deletion, Kind, Record, Share, 
 const PAIRED_NAME_BYTES: usize = 1 << 20;
 /// The removal of more cells takes several pages anyway, unless their names are tiny.
 const COUNTLESS: usize = PAGE_BYTES / 16;
+/// A cell takes at most this many bytes more in a page than in its key and its shadow, unless it has many shares.
+const CELL_OVERHEAD: u64 = 128;
 
 /// Cells that must share a page.
 pub(super) struct Piece {
@@ -36,6 +39,8 @@ pub(super) struct Changes {
     starts: Starts,
     peer: u16,
     version: Version,
+    /// Whether the peer must hold back the pages of this key until it has the last one.
+    pub(super) is_held: bool,
     has_field_ttls: bool,
     /// Whether the head has the key's TTL. It lacks one that has only shares which the peer cannot read.
     has_ttl_in_head: bool,
@@ -52,7 +57,7 @@ impl Changes {
         db: u16,
         shadow: &Item,
         visible: Option<Item>,
-        starts: Starts,
+        mut starts: Starts,
         peer: u16,
         version: Version,
     ) -> Self {
@@ -68,6 +73,15 @@ impl Changes {
             put_cell(Kind::Expiry as u8, &[], &ttl.shares, &mut head);
         }
 
+        // Each interrupted round adds the cells that have changed again. This bounds what the peer holds.
+        let stored_bytes = shadow.stored_bytes() + visible.as_ref().map_or(0, Item::stored_bytes);
+        let most_held_bytes = 2 * (stored_bytes + CELL_OVERHEAD * cells.records().len() as u64);
+        if version < Version::Four || starts.chain.is_some_and(|chain| chain.bytes > most_held_bytes) {
+            starts.abandon_chain();
+        }
+        let may_show_parts = starts.chain.is_none() && is_only_removal(&cells, starts.lowest, peer);
+        let is_held = version >= Version::Four && !may_show_parts && !mutant!(PartsNotHeld);
+
         let is_deleted_since = deletion.is_some_and(|deletion| deletion.revision > starts.lowest);
         let pages = cells.records().changed_pages(if is_deleted_since { 0 } else { starts.lowest }).into_iter();
         let has_field_ttls = version >= Version::Two && cells.has_field_ttls();
@@ -79,6 +93,7 @@ impl Changes {
             starts,
             peer,
             version,
+            is_held,
             has_field_ttls,
             has_ttl_in_head,
             head,
@@ -88,9 +103,24 @@ impl Changes {
         }
     }
 
-    /// Whether this is the removal of a key that takes several pages anyway.
+    /// Whether this is the removal of a key that takes several pages anyway, each of which the peer merges at once.
     pub(super) fn is_huge_removal(&self) -> bool {
-        self.cells.records().len() > COUNTLESS && self.cells.visible_kind().is_none()
+        !self.is_held && is_huge_removal(&self.cells)
+    }
+
+    /// The pages of this key that the peer holds back so far.
+    pub(super) fn chain(&self) -> Option<Chain> {
+        self.starts.chain
+    }
+
+    /// Adds a page with this many bytes of cells to the chain.
+    pub(super) fn add_part(&mut self, page: &[u8], cell_bytes: usize) {
+        let (earlier, checksum) = (self.starts.chain, checksum_of(page));
+        self.starts.chain = Some(Chain {
+            first: earlier.map_or(checksum, |chain| chain.first),
+            last: PartId { index: earlier.map_or(0, |chain| chain.last.index + 1), checksum },
+            bytes: earlier.map_or(0, |chain| chain.bytes) + cell_bytes as u64,
+        });
     }
 
     /// The section of a record, if the peer lacks its cell.
@@ -183,6 +213,20 @@ impl Changes {
             self.pieces.push_back(Piece { place, bytes: whole });
         }
     }
+}
+
+fn is_huge_removal(cells: &Cells) -> bool {
+    cells.records().len() > COUNTLESS && cells.visible_kind().is_none()
+}
+
+/// Whether the removal of a huge key is the only change that a peer lacks, which has those up to `since`. One change
+/// has no order to keep, so the peer can merge it in short steps. Each page has the key's TTL anyway.
+fn is_only_removal(cells: &Cells, since: u64, peer: u16) -> bool {
+    let is_known = |record: Record<'_>| {
+        record.is_deletion() || record.kind() == Kind::Expiry || record.changed() <= since || record.source() == peer
+    };
+    let has_no_other_change = || cells.records().changed_pages(since).iter().all(|page| page.iter().all(is_known));
+    is_huge_removal(cells) && has_no_other_change()
 }
 
 /// What a page of this version can hold of a cell.

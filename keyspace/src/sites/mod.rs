@@ -120,6 +120,7 @@ impl View {
         // Otherwise this shard alone could still become a site.
         self.discard_whole_lock(SITE);
         self.outgoing_shadows.clear();
+        self.held = Default::default();
         Self { sites: None, shadows: Vec::new(), shadow_state: Default::default(), ..self }
     }
 }

@@ -12,6 +12,7 @@ use crate::base::error::{CmdError, Corrupt};
 use crate::base::level::{self, Level};
 use crate::base::mutant;
 use crate::base::wire::{self, Reader};
+use crate::state::sites::held::PartId;
 use crate::state::sites::peers::{BUCKETS, Sites, indexes, put_runs, read_runs};
 use crate::state::view::View;
 use crate::types::cells::{Content, Kind, position, read_shares};
@@ -24,12 +25,15 @@ pub(crate) enum Version {
     Two,
     /// Shares have the times that show late writes.
     Three,
+    /// The receiver [holds back](crate::state::sites::held) the pages of a key until it has all of them.
+    Four,
 }
 
 impl Version {
     /// The newest one at a feature level.
     pub(crate) fn at(level: Level) -> Self {
         match level {
+            level::WHOLE_KEYS.. => Self::Four,
             level::LATE_WRITES.. => Self::Three,
             level::SITES_V2.. => Self::Two,
             _ => Self::One,
@@ -41,7 +45,8 @@ impl Version {
         match number {
             0 | 1 => Self::One,
             2 => Self::Two,
-            _ => Self::Three,
+            3 => Self::Three,
+            _ => Self::Four,
         }
     }
 
@@ -50,6 +55,7 @@ impl Version {
             1 => Ok(Self::One),
             2 => Ok(Self::Two),
             3 => Ok(Self::Three),
+            4 => Ok(Self::Four),
             _ => Err(reader.corrupt("unknown version")),
         }
     }
@@ -132,6 +138,11 @@ pub(crate) fn keys_of_page(page: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || skimmed.as_mut().and_then(|(head, body)| Some(read_key(body, head.version).ok()??.key)))
 }
 
+/// The checksum with which a page ends.
+pub(crate) fn checksum_of(page: &[u8]) -> u64 {
+    page.last_chunk().map_or(0, |checksum| u64::from_le_bytes(*checksum))
+}
+
 fn skim(page: &[u8]) -> Result<(Head, Reader<'_>), Corrupt> {
     let mut reader = Reader::new("page", &page[..page.len().saturating_sub(size_of::<u64>())]);
     let version = Version::read(&mut reader)?;
@@ -157,6 +168,10 @@ pub(crate) struct Head {
     pub(crate) time_ms: u64,
     /// For each bucket, the revision after which the round starts, and the sender's ack.
     pub(crate) rows: [[u64; 2]; BUCKETS],
+    /// The last part that the receiver must hold of the page's first key, if the page continues that key.
+    pub(crate) follows: Option<PartId>,
+    /// Whether the page is a part itself: it has one key, of which more changes follow.
+    pub(crate) is_part: bool,
 }
 
 impl Head {
@@ -216,6 +231,11 @@ impl View {
             .for_each(|field| wire::put_u64(&mut out, field));
         put_runs(&head.rows, &mut out);
         out.extend((head.version >= Version::Two).then_some(u8::from(head.is_joining)));
+        if head.version >= Version::Four {
+            let earlier_parts = head.follows.map_or(0, |last| u64::from(last.index) + 1);
+            wire::put_u64(&mut out, earlier_parts << 1 | u64::from(head.is_part));
+            out.extend(head.follows.iter().flat_map(|last| last.checksum.to_le_bytes()));
+        }
         out.extend_from_slice(body);
         out.extend_from_slice(&xxh3_64(&out).to_le_bytes());
         out
@@ -274,10 +294,16 @@ impl View {
                 return Err(OVERSIZED);
             }
         }
+        let is_invalid_part = head.is_part && (head.is_last || keys.len() != 1);
+        if is_invalid_part || head.follows.is_some() && keys.is_empty() {
+            return Err(damaged(reader.corrupt("an invalid part")));
+        }
         let mut latest_own = indexes(head.buckets).map(|bucket| head.rows[bucket][1]).max().unwrap_or(0);
         let mut authors = Vec::new();
-        for PageKey { db, key, cells, .. } in &keys {
-            if *db >= self.databases() || head.buckets & bucket_of(self.slot_of(key)) == 0 || cells.is_empty() {
+        for (nth, PageKey { db, key, cells, .. }) in keys.iter().enumerate() {
+            // The page that ends a chain may have nothing to add.
+            let lacks_cells = cells.is_empty() && (nth > 0 || head.follows.is_none());
+            if *db >= self.databases() || head.buckets & bucket_of(self.slot_of(key)) == 0 || lacks_cells {
                 return Err(damaged(reader.corrupt("a key outside its round")));
             }
             for (kind, name, shares) in cells {
@@ -329,7 +355,16 @@ fn read_route<'a>(reader: &mut Reader<'a>) -> Result<(u64, u64, u16, u16, &'a [u
 fn read_head(reader: &mut Reader<'_>, version: Version) -> Result<Head, Corrupt> {
     let (buckets, packed, revision, time_ms) = (reader.u128_le()?, reader.u64()?, reader.u64()?, reader.u64()?);
     let (rows, is_joining) = (read_runs(reader)?, version >= Version::Two && reader.u8()? != 0);
-    Ok(Head { version, is_joining, buckets, is_last: packed & 1 == 1, elsewhere: packed >> 1, revision, time_ms, rows })
+    let (is_last, elsewhere) = (packed & 1 == 1, packed >> 1);
+
+    let parts = if version >= Version::Four { reader.u64()? } else { 0 };
+    let earlier_parts = u32::try_from(parts >> 1).map_err(|_| reader.corrupt("number of parts"))?;
+    let follows = match earlier_parts.checked_sub(1) {
+        Some(index) => Some(PartId { index, checksum: reader.u64_le()? }),
+        None => None,
+    };
+    let is_part = parts & 1 == 1;
+    Ok(Head { version, is_joining, buckets, is_last, elsewhere, revision, time_ms, rows, follows, is_part })
 }
 
 /// `None` if a cell has an unknown kind.

@@ -16,6 +16,7 @@ use crate::base::mutant;
 use crate::flash::store::WINDOW;
 use crate::item::Item;
 use crate::state::prefetch::Prefetch;
+use crate::state::sites::held::PartId;
 use crate::state::sites::peers::{BUCKETS, Sites, indexes};
 use crate::state::view::View;
 use crate::trie::Keyed;
@@ -59,6 +60,8 @@ pub struct Round {
     sent_keys: usize,
     /// The key within which the last page has ended.
     open: Option<Changes>,
+    /// The part that precedes the first key of the page that is being filled.
+    follows: Option<PartId>,
     bookmarks: Bookmarks,
 }
 
@@ -73,8 +76,18 @@ impl View {
             Version::One => 0,
             newer => newer as u64,
         };
-        let head =
-            Head { version, is_joining: false, buckets, is_last: false, elsewhere: 0, revision: 0, time_ms, rows };
+        let head = Head {
+            version,
+            is_joining: false,
+            buckets,
+            is_last: false,
+            elsewhere: 0,
+            revision: 0,
+            time_ms,
+            rows,
+            follows: None,
+            is_part: false,
+        };
         Some(self.encode_page(sites, peer, &head, &[]).into())
     }
 
@@ -82,6 +95,8 @@ impl View {
     /// peer.
     pub fn round(&self, peer: u16, since: &Progress, page_bytes: usize) -> Option<Round> {
         self.sites()?.cursors(peer)?;
+        #[cfg(madsim)]
+        let page_bytes = page_bytes.min(crate::base::mutants::page_limit());
         let released = self.layout.released().filter(|_| mutant!(ReleasedBucketSent)).map_or(0, |open| open.buckets);
         let covered = since.buckets() & (self.layout.buckets | released);
         Some(Round {
@@ -96,6 +111,7 @@ impl View {
             keys: None,
             sent_keys: 0,
             open: None,
+            follows: None,
             bookmarks: Bookmarks::default(),
         })
     }
@@ -139,7 +155,7 @@ impl Round {
     }
 
     /// `shard` has all buckets of the receiving shard.
-    fn page(&self, sites: &Sites, buckets: Buckets, shard: Buckets, is_last: bool, body: &[u8]) -> Option<Page> {
+    fn page(&mut self, sites: &Sites, buckets: Buckets, shard: Buckets, is_last: bool, body: &[u8]) -> Option<Page> {
         let (view, cursors) = (&self.view, sites.cursors(self.peer)?);
         let mut time_ms = view.locks.earliest_ms().unwrap_or(view.now_ms);
         if mutant!(HorizonFromHybridClock) {
@@ -150,9 +166,17 @@ impl Round {
         indexes(buckets).for_each(|bucket| rows[bucket] = [self.since.revisions[bucket], cursors[bucket].revision]);
         let (version, is_joining, elsewhere) =
             (self.since.version, sites.uncopied & buckets != 0, shard.count_zeros().into());
-        let head = Head { version, is_joining, buckets, is_last, elsewhere, revision: view.revision, time_ms, rows };
+        let (revision, follows) = (view.revision, self.follows.take());
+        let held_key = self.open.as_mut().filter(|key| key.is_held);
+        let is_part = held_key.is_some();
+        let head = Head { version, is_joining, buckets, is_last, elsewhere, revision, time_ms, rows, follows, is_part };
+
+        let bytes = view.encode_page(sites, self.peer, &head, body);
+        if let Some(key) = held_key {
+            key.add_part(&bytes, body.len() - key.head.len());
+        }
         Some(Page {
-            bytes: view.encode_page(sites, self.peer, &head, body).into(),
+            bytes: bytes.into(),
             must_wait: is_last && self.has_parts,
             changed_bytes: body.len(),
             is_heavy: self.open.as_ref().is_some_and(Changes::is_huge_removal),
@@ -160,6 +184,7 @@ impl Round {
                 buckets,
                 is_last,
                 is_large: !is_last || body.len() > self.page_bytes,
+                follows_parts: follows.is_some(),
                 end: self.bookmark().filter(|_| !is_last && version >= Version::Two),
             },
         })
@@ -174,6 +199,7 @@ impl Round {
             key: shadow.key().to_vec(),
             cell: cell.unwrap_or_default(),
             revision: self.view.revision,
+            chain: self.open.as_ref().and_then(Changes::chain),
         })
     }
 
@@ -201,6 +227,14 @@ impl Round {
                 Changes::new(*db, shadow, visible, starts, self.peer, version)
             });
             let (start, mut pieces) = (body.len(), 0);
+            // Only the first key of a page can continue a chain.
+            let last_part = key.chain().map(|chain| chain.last);
+            if start == 0 {
+                self.follows = last_part;
+            } else if last_part.is_some() {
+                return false;
+            }
+
             let most_pieces = if key.is_huge_removal() { REMOVED_CELLS } else { usize::MAX };
             body.extend_from_slice(&key.head);
 
@@ -220,7 +254,7 @@ impl Round {
                 pieces += 1;
             }
 
-            if pieces == 0 {
+            if pieces == 0 && last_part.is_none() {
                 body.truncate(start)
             } else {
                 body.push(END)

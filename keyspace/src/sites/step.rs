@@ -68,7 +68,8 @@ pub enum Step<'a> {
     Merge {
         /// The page.
         page: &'a [u8],
-        /// Whether the member is below `maxmemory`. Otherwise pages may grow the data only by a bounded factor.
+        /// Whether the member is below `maxmemory`. Otherwise pages may grow the data only by a bounded factor. For
+        /// a probe: whether it accepts pages at all. Otherwise the site drops those that it holds back.
         has_memory: bool,
     },
     /// Marks the site with this id as [rolled back](super::Sites::is_rolled_back). It needs

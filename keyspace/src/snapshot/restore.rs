@@ -8,7 +8,7 @@ use std::sync::{Mutex, PoisonError};
 use triomphe::Arc;
 
 use super::block_descriptors::{self, Claimer};
-use super::chunks::{CHANNELS, HEADER_VERSION, LINK, LOCKS, OUTBOX, PATTERNS, SCRIPTS, SYSTEM, USERS, WAITING};
+use super::chunks::{CHANNELS, HEADER_VERSION, HELD, LINK, LOCKS, OUTBOX, PATTERNS, SCRIPTS, SYSTEM, USERS, WAITING};
 use super::sections::Expected;
 use crate::base::buckets::BUCKET_SLOTS;
 use crate::base::colocation::Colocation;
@@ -31,6 +31,7 @@ use crate::state::shards::locks::Locks;
 use crate::state::blocking::waiters::Waiters;
 use crate::state::flash::unload::unload_now;
 use crate::state::scripts::cache::ScriptUse;
+use crate::state::sites::held::HeldParts;
 use crate::state::users::StoredUsers;
 use crate::state::view::View;
 use crate::trie::parts::Subtree;
@@ -300,6 +301,7 @@ impl Restore {
             LINK => self.view.link_items = items,
             LOCKS => self.view.lock_items = items,
             OUTBOX => self.view.outbox_items = items,
+            HELD => self.view.held = HeldParts::of(items)?,
             _ => self.view.scripts = items,
         }
         Ok(())
@@ -329,6 +331,9 @@ impl Restore {
         }
         if self.view.outbox_items.len() as u64 != self.expected.outbox_items {
             return Err(Corrupt::Bytes { what: "snapshot", why: "records of the outbox are missing or too many" });
+        }
+        if self.view.held.items.len() as u64 != self.expected.held_parts {
+            return Err(Corrupt::Bytes { what: "snapshot", why: "held parts are missing or too many" });
         }
         self.view.locks = Locks::of(&self.view.lock_items)?.into();
         self.view.users = StoredUsers::of(&self.view.user_items)?.into();
@@ -383,7 +388,9 @@ impl Decoder {
 
     fn read(&self, chunk: u128, bytes: &[u8]) -> Result<Decoded, Corrupt> {
         let is_known = |address: &Address| match address.db {
-            SYSTEM => matches!(address.slot, WAITING | SCRIPTS | CHANNELS | PATTERNS | USERS | LINK | LOCKS | OUTBOX),
+            SYSTEM => {
+                matches!(address.slot, WAITING | SCRIPTS | CHANNELS | PATTERNS | USERS | LINK | LOCKS | OUTBOX | HELD)
+            }
             db => self.counts.contains(db),
         };
         let address = Address::of(chunk).filter(is_known);

@@ -23,6 +23,7 @@ const SITES: u8 = 0x7e;
 const OUTGOING: u8 = 0x7d;
 const OUTBOX: u8 = 0x7c;
 const SITE_GAPS: u8 = 0x7a;
+const HELD_PARTS: u8 = 0x79;
 
 /// The sections in their order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,6 +33,7 @@ enum Section {
     Tallies,
     Sites,
     SiteGaps,
+    HeldParts,
     OutgoingShadows,
     Layout,
     Link,
@@ -44,6 +46,7 @@ impl Section {
             OUTBOX => (Self::Outbox, level::OUTBOXES),
             SITES => (Self::Sites, level::SITES),
             SITE_GAPS => (Self::SiteGaps, level::SITES_V2),
+            HELD_PARTS => (Self::HeldParts, level::WHOLE_KEYS),
             OUTGOING => (Self::OutgoingShadows, level::SITES),
             colocation::MARKER => (Self::Colocation, level::COLOCATION),
             Tallies::TAG => (Self::Tallies, level::SHARED_TRANSACTIONS),
@@ -62,6 +65,7 @@ pub(super) struct Expected {
     pub(super) link_items: u64,
     pub(super) lock_items: u64,
     pub(super) outbox_items: u64,
+    pub(super) held_parts: u64,
 }
 
 impl Expected {
@@ -97,6 +101,10 @@ impl View {
                 sections.push(SITE_GAPS);
                 sites.put_gaps(&mut sections);
             }
+        }
+        if !self.held.items.is_empty() {
+            sections.push(HELD_PARTS);
+            wire::put_len(&mut sections, self.held.items.len());
         }
         if self.outgoing_shadows.iter().any(|shadows| shadows.len() > 0) {
             sections.push(OUTGOING);
@@ -146,6 +154,10 @@ impl View {
                     reader.u8()?;
                     let sites = self.sites.as_mut().ok_or(reader.corrupt("the gaps of no site"))?;
                     Arc::make_mut(sites).read_gaps(reader)?;
+                }
+                Section::HeldParts => {
+                    reader.u8()?;
+                    expected.held_parts = reader.u64()?;
                 }
                 Section::OutgoingShadows => {
                     reader.u8()?;

@@ -34,8 +34,8 @@ pub(crate) fn bytes_of_arguments(args: &[&[u8]]) -> u64 {
 }
 
 impl View {
-    /// The size of all that counts towards a quota: keys, scripts, functions, users, idempotency records and waiting
-    /// calls. Unlike [`View::footprint`], it is equal on all members.
+    /// The size of all that counts towards a quota: keys, scripts, functions, users, idempotency records, waiting
+    /// calls, and the pages that a site holds back. Unlike [`View::footprint`], it is equal on all members.
     pub fn stored_bytes(&self) -> u64 {
         self.key_bytes() + self.record_bytes() + self.other_bytes
     }
@@ -51,7 +51,7 @@ impl View {
 
 impl KeyspaceState {
     fn count_other_bytes(&self) -> u64 {
-        self.script_use.bytes() + self.user_bytes + self.waiters.stored_bytes()
+        self.script_use.bytes() + self.user_bytes + self.waiters.stored_bytes() + self.held.bytes
     }
 
     /// Updates [`View::stored_bytes`]. Call it at the end of each entry.

@@ -20,6 +20,7 @@ use crate::state::shards::layout::Layout;
 use crate::state::shards::locks::Locks;
 use crate::state::shards::outbox::Outbox;
 use crate::state::shards::tallies::Tallies;
+use crate::state::sites::held::HeldParts;
 use crate::state::sites::peers::{ShadowState, Sites};
 use crate::state::users::StoredUsers;
 use crate::types::value::ValueRef;
@@ -50,6 +51,8 @@ pub struct View {
     pub(crate) sites: Option<Arc<Sites>>,
     pub(crate) shadows: Vec<Slots>,
     pub(crate) shadow_state: ShadowState,
+    /// Pages of other sites that wait for the rest of their key ([`crate::state::sites::held`]).
+    pub(crate) held: HeldParts,
     /// What this shard owns, and the keys and then the records that it has released ([`crate::state::shards::layout`]).
     pub(crate) layout: Layout,
     pub(crate) released: Vec<Slots>,
@@ -100,6 +103,7 @@ impl View {
             sites: None,
             shadows: Vec::new(),
             shadow_state: ShadowState::default(),
+            held: HeldParts::default(),
             layout: Layout::default(),
             released: Vec::new(),
             outgoing_shadows: Vec::new(),

@@ -95,7 +95,7 @@ impl Exchange<'_> {
         let reply = self.peer.reply().await?;
         match reply {
             Reply::Done => {}
-            Reply::Resume(_) => self.window.is_rejected = true,
+            Reply::Resume(_) => self.window.record_rejection(),
             other => return Err(self.fail_with(other).await),
         }
 

@@ -111,6 +111,14 @@ impl Window {
         self.bytes += bytes;
     }
 
+    /// Records that the peer rejects the oldest page. Call it before [`Window::record_reply`].
+    pub(crate) fn record_rejection(&mut self) {
+        if let Some(page) = self.pages.front().filter(|_| !self.is_rejected) {
+            self.bookmarks.reject(&page.receipt);
+        }
+        self.is_rejected = true;
+    }
+
     /// Records the reply to the oldest page. Returns false if no page has waited for one.
     pub(crate) fn record_reply(&mut self, now: Instant) -> bool {
         let Some(page) = self.pages.pop_front() else { return false };

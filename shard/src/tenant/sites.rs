@@ -73,7 +73,10 @@ impl Router {
                 Destination::Slot(_) if self.primary().engine().memory().is_overfull() => {
                     Err(ExecError::NotDone(Refusal::of(&OVERFULL)))
                 }
-                Destination::Slot(slot) => merge(&self.of_slot(slot), page).await,
+                Destination::Slot(slot) => {
+                    let shard = self.of_slot(slot);
+                    merge(&shard, page, shard.engine().has_memory()).await
+                }
                 Destination::Owners(buckets) => self.probe(buckets, page).await,
             }
         })
@@ -83,7 +86,8 @@ impl Router {
     /// Passes a probe to the shards with these buckets, and joins their cursors.
     async fn probe(&self, buckets: Buckets, page: &[u8]) -> Result<Bytes, ExecError> {
         let shards = self.owners(buckets);
-        let replies = try_join_all(Vec::from_iter(shards.iter().map(|shard| merge(shard, page)))).await?;
+        let has_memory = !self.primary().engine().memory().is_overfull();
+        let replies = try_join_all(Vec::from_iter(shards.iter().map(|shard| merge(shard, page, has_memory)))).await?;
 
         // If a shard rejects the probe, its reply stands for all.
         let mut progress = Progress::default();
@@ -106,8 +110,8 @@ impl Router {
 }
 
 /// Commits a page in one shard, and returns the [`Reply`] in RESP.
-async fn merge(shard: &Executor, page: &[u8]) -> Result<Bytes, ExecError> {
-    let step = Step::Merge { page, has_memory: shard.engine().has_memory() };
+async fn merge(shard: &Executor, page: &[u8], has_memory: bool) -> Result<Bytes, ExecError> {
+    let step = Step::Merge { page, has_memory };
     let reply = shard.commit(Unit::of_member(step.encode())).await?;
 
     // The sender never repeats such a page, so it must be on disk before the reply, whatever `appendfsync` says.

@@ -26,6 +26,8 @@ pub mod witness_log;
 
 // These read types of the server. `tests/oracles` compiles this folder without it.
 #[cfg(madsim)]
+pub mod causal_order;
+#[cfg(madsim)]
 pub mod known_members;
 #[cfg(madsim)]
 pub mod log_matching;

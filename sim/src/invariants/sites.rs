@@ -3,8 +3,8 @@
 //! After each entry, every key equals the value of its shadow, and the value that the [oracle](super::site_oracle)
 //! expects. The oracle reads commands from the log. It never reads a page: when a cursor advances, the site must have
 //! everything that the peer had seen of that bucket at that revision. That holds while each bucket of a round fits into
-//! one page. Nor does it read the copies of a transaction across shards. It runs the commands itself, on each key when
-//! its shard commits.
+//! one page, so runs with small pages check the [causal order](causal_order) instead. Nor does the oracle read the
+//! copies of a transaction across shards. It runs the commands itself, on each key when its shard commits.
 //!
 //! The clients' side is checked separately. Each [`Increment`] adds to its own digit of a counter, so the final sum
 //! shows how often it has counted.
@@ -21,6 +21,7 @@ use quorate_keyspace::{
     ALL_BUCKETS, ApplyOptions, Buckets, CallReply, Keyspace, Obstacle, Parcel, TransactionId, View, bucket_of, slot_of,
 };
 
+use super::causal_order::{self, Causes};
 use super::site_commands::{self, Write};
 use super::site_oracle::{Datum, LIST, Oracle, Place, Seen, id_text};
 use crate::record::trace::Trace;
@@ -107,6 +108,9 @@ pub struct History {
     pub increments: Vec<Increment>,
     /// The sites that have left without `--force`, so that a peer has all their writes.
     pub delivered: BTreeSet<u16>,
+    /// Whether a key can arrive before the cursor of its bucket advances, which the oracle cannot follow.
+    pub has_small_pages: bool,
+    causes: Causes,
     oracle: Oracle,
     keys: BTreeSet<String>,
     /// For each site and bucket: its revisions, each with what it had then seen of the keys that the entry has touched.
@@ -161,6 +165,12 @@ impl History {
                 None => self.read_unit(old, unit, new, &mut touched)?,
             }
         }
+        if !self.was_flushed {
+            self.causes.check(after).map_err(|why| (causal_order::NAME, why))?;
+        }
+        if self.has_small_pages {
+            return Ok(());
+        }
         for key in self.keys.iter().filter(|key| owns(after, key)) {
             let stored = after.contents(0, key.as_bytes());
             if touched.contains(key) || !owns(before, key) || stored != before.contents(0, key.as_bytes()) {
@@ -186,6 +196,7 @@ impl History {
         let at = Place { site: sites.own(), now_ms: new.now_ms(), revision: 0 };
         match unit {
             UnitFacts::Commands { commands, .. } => self.read_commands(old, 0, at.now_ms, commands, touched),
+            _ if self.has_small_pages => {}
             UnitFacts::Expire(named) => {
                 let named: BTreeSet<&str> = named.iter().filter_map(|(_, key)| str::from_utf8(key).ok()).collect();
                 for key in named.into_iter().filter(|key| key.starts_with(PREFIX)) {
@@ -237,12 +248,16 @@ impl History {
         let mut draft = has_moves.then(|| self.oracle.clone());
         for (_, args) in commands {
             let mut words: Vec<&str> = args.iter().map(|arg| str::from_utf8(arg).unwrap_or_default()).collect();
+            self.causes.record(sites.own(), shard, &words);
             if words[0].eq_ignore_ascii_case("FLUSHALL") {
                 self.was_flushed = true;
                 words = ["FLUSH"]
                     .into_iter()
                     .chain(self.keys.iter().map(String::as_str).filter(|key| owns(shard, key)))
                     .collect();
+            }
+            if self.has_small_pages {
+                continue;
             }
             let writes = site_commands::split(draft.as_ref().unwrap_or(&self.oracle), at(0), &words);
             for write in writes.into_iter().filter(|write| write[1].starts_with(PREFIX)) {

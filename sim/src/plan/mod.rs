@@ -166,6 +166,8 @@ pub struct Plan {
     /// The run has [`SITES`] clusters, whose tenants become sites. This plan is that of the cluster `site`.
     pub has_sites: bool,
     pub site: usize,
+    /// The sites send pages of a few cells, so that the changes of one key take several.
+    pub has_small_pages: bool,
     /// The eviction policy. With one, a further client fills the memory.
     pub eviction: Option<&'static str>,
     /// The values of `flash-test-budget` that machines take in turn, also at each start. Empty in a run without flash.
@@ -432,10 +434,17 @@ impl Plan {
         Self { seed: self.seed ^ ((site as u64) << 40), site, preload: 0, ..self.clone() }
     }
 
+    /// The limit for the pages of sites.
+    pub fn page_bytes(&self) -> usize {
+        if self.has_small_pages { 200 } else { usize::MAX }
+    }
+
     /// Whether the sites are full caches, which evict keys that have a TTL. All sites of a run agree.
     pub fn evicts_at_sites(&self) -> bool {
         let is_plain = self.has_sites && self.scenario.is_none() && !self.has_tenant && !self.applies_slowly();
-        is_plain && Chance::new((self.seed ^ (self.site as u64) << 40).rotate_left(14)).one_in(2)
+        is_plain
+            && !self.has_small_pages
+            && Chance::new((self.seed ^ (self.site as u64) << 40).rotate_left(14)).one_in(2)
     }
 
     /// The offset of all wall clocks of this site.
@@ -500,7 +509,12 @@ impl Plan {
         let mut plan = Self::of(seed);
         let is_plain = !plan.has_tenant && plan.tuning.known_level == LEVEL && plan.eviction.is_none();
         if is_plain && Chance::new(seed.rotate_left(44)).one_in(5) {
-            if Chance::new(seed.rotate_left(30)).one_in(2) { plan.use_sharded_sites() } else { plan.use_sites() }
+            if Chance::new(seed.rotate_left(30)).one_in(2) {
+                plan.use_sharded_sites()
+            } else {
+                plan.use_sites()
+            }
+            plan.has_small_pages = Chance::new(seed.rotate_left(27)).one_in(3);
         }
         // A member that redirects lists only its own keys.
         if plan.has_shards && !plan.has_sites && plan.tuning.follower_mode == "proxy" {
@@ -617,6 +631,7 @@ impl Plan {
             tenant_copies: 3,
             has_witness_member: false,
             has_sites: false,
+            has_small_pages: false,
             site: 0,
             eviction: None,
             flash_budgets: &[],

@@ -37,6 +37,7 @@ pub fn run(plan: Plan) -> Report {
 fn here(plan: Plan) -> Report {
     let seed = plan.seed;
     mutant::inject(plan.mutant);
+    quorate_keyspace::base::mutants::limit_pages(plan.page_bytes());
     let mut config = madsim::Config::default();
     let (from, to) = plan.latency();
     config.net.send_latency = from..to;

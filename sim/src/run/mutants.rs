@@ -5,9 +5,9 @@ use std::time::Duration;
 use quorate_keyspace::LEVEL;
 
 use crate::invariants::{
-    cached_values, calm, convergence, definite_errors, durability, election_safety, expiry, known_members,
-    linearizability, loaded_scripts, log_matching, membership, memory, messages, one_reply, queues, read_freshness,
-    right_copy, search, sites, state_machine, survival, transactions, witness_log,
+    cached_values, calm, causal_order, convergence, definite_errors, durability, election_safety, expiry,
+    known_members, linearizability, loaded_scripts, log_matching, membership, memory, messages, one_reply, queues,
+    read_freshness, right_copy, search, sites, state_machine, survival, transactions, witness_log,
 };
 use crate::plan::mutant::{InKeyspace, Inside, Mutant};
 use crate::plan::{Fault, LONG_STEP_US, Plan, Tuning};
@@ -110,7 +110,12 @@ fn busy_flash(plan: &mut Plan) {
 
 fn with_sites(plan: &mut Plan) {
     plan.use_sites();
-    (plan.machines, plan.preload) = (1, 0);
+    (plan.machines, plan.preload, plan.has_small_pages) = (1, 0, false);
+}
+
+fn with_small_pages(plan: &mut Plan) {
+    with_sites(plan);
+    plan.has_small_pages = true;
 }
 
 fn with_sharded_sites(plan: &mut Plan) {
@@ -825,6 +830,10 @@ pub const ROWS: &[MutantSpec] = &[
     at_sites(InKeyspace::DeletedTtlCounts, "the TTL of a deleted key applies at another site", &[sites::RULES]),
     at_sites(InKeyspace::LateEntrySkipped, "a group skips entries that arrive late", &[sites::DELIVERY]),
     at_sites(InKeyspace::WriteNotAwaited, "WAITSITES ignores local writes", &[sites::CONFIRMED]),
+    MutantSpec {
+        needs: with_small_pages,
+        ..at_sites(InKeyspace::PartsNotHeld, "a site shows the first pages of a key", &[causal_order::NAME])
+    },
     at_sharded_sites(InKeyspace::RevisionKeptInMove, "the target of a move at a site keeps its own revision"),
     at_sharded_sites(InKeyspace::ReleasedBucketSent, "a shard sends rounds for buckets that it has released"),
     at_sharded_sites(InKeyspace::CoordinatorRevisionsKept, "returned cells keep the revisions of their coordinator"),

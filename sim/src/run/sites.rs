@@ -25,6 +25,7 @@ use crate::{scenarios, workloads};
 /// Runs the plan on groups that have formed.
 pub async fn direct(first: &Arc<Run>) -> Figures {
     let (sites, plan, operator) = (first.sites(), &first.plan, first.operator());
+    first.oracles.sites.lock().has_small_pages = plan.has_small_pages;
     let watchers: Vec<_> = sites.iter().map(|site| tokio::spawn(verdict::run_live_oracles(site.clone()))).collect();
     for site in sites.iter().filter(|site| site.plan.has_shards) {
         tokio::spawn(reshard(site.clone()));

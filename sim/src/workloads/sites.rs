@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use quorate::resp::Reply;
 
+use crate::invariants::causal_order;
 use crate::invariants::site_commands::SCRIPT;
 use crate::invariants::sites::{Increment, PREFIX, digit_of};
 use crate::record::coverage;
@@ -54,6 +55,10 @@ pub async fn work(mut client: Caller, sites: Vec<Arc<Run>>) {
         if !client.run.is_active_site() {
             continue;
         }
+        if client.run.plan.has_small_pages && client.chance.one_in(3) {
+            advance_clock(&mut client).await;
+            continue;
+        }
         let text = match client.chance.below(if client.run.plan.evicts_at_sites() { 15 } else { 12 }) {
             10 => {
                 let value = format!("v{}", client.chance.below(1 << 20));
@@ -80,6 +85,16 @@ pub async fn work(mut client: Caller, sites: Vec<Arc<Run>>) {
             _ => draw(&mut client),
         };
         client.ask(&text).await;
+    }
+}
+
+/// Increments some of this site's fields in a hash that all sites share. See [`causal_order`].
+async fn advance_clock(client: &mut Caller) {
+    let Some(site) = client.run.site_id() else { return };
+    let key = format!("{}{}", causal_order::PREFIX, client.run.trace.now().as_secs() / (3 * SECONDS_PER_KEY));
+    for _ in 0..client.chance.between(1, 4) {
+        let field = causal_order::field_of(site, client.chance.below(6));
+        client.ask(&format!("HINCRBY {key} {field} 1")).await;
     }
 }
 

@@ -186,6 +186,18 @@ fn pages_shrink_until_the_peer_accepts_them() {
 }
 
 #[test]
+fn a_key_of_many_pages_appears_at_once_at_a_site_with_flash() {
+    let sites = pair(start_site("eu", ""), start_site("us", "--client-query-buffer-limit 1mb"));
+    run(sites[1].member(), "tenant set default --ram 16mb");
+    let [mut eu, mut us] = sites.each_ref().map(Site::conn);
+
+    let fields = String::from_iter((0..900).map(|n| format!(" f{n} {}", "x".repeat(10_000))));
+    assert_eq!(eu.cmd(&format!("HSET large{fields}")).unwrap().as_int(), Some(900));
+    let shown = wait_until("the key appears", || us.cmd("HLEN large").unwrap().as_int().filter(|fields| *fields > 0));
+    assert_eq!(shown, 900);
+}
+
+#[test]
 fn the_change_log_has_merged_changes() {
     let sites = pair(start_site("eu", ""), start_site("us", "--change-log yes"));
     let [mut eu, mut us] = sites.each_ref().map(Site::conn);

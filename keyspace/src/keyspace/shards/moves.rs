@@ -243,6 +243,9 @@ impl KeyspaceState {
 
     /// At a site: keeps the shadows of these buckets for the target, too.
     fn release_shadows(&mut self, buckets: Buckets) {
+        // The peers send these keys to the target again.
+        self.drop_parts(|chain, _| buckets >> chain.bucket & 1 == 1);
+
         let View { sites: Some(sites), shadows, outgoing_shadows, shadow_state, revision, .. } = &mut self.view else {
             return;
         };

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
 use crate::base::buckets::BUCKET_SLOTS;
 use crate::base::ceiling::Ceiling;
 use crate::base::error::CmdError;
@@ -10,10 +12,11 @@ use crate::base::{level, mutant};
 use crate::item::Item;
 use crate::keyspace::sites::key_merge::{KeyMerge, Merged};
 use crate::keyspace::sites::show::{show, show_expiry, show_removal, show_stream};
-use crate::sites::page::{Head, NO_SITES, OpenPage, PageKey, Version, rolled_back};
+use crate::sites::page::{Head, NO_SITES, OpenPage, PageKey, Version, checksum_of, rolled_back};
 use crate::sites::{Cursor, Progress, Reply, Sites};
 use crate::state::db::Place;
 use crate::state::keyspace_state::KeyspaceState;
+use crate::state::sites::held::{ChainId, PartId};
 use crate::state::sites::peers::indexes;
 use crate::state::sites::shadows::cells_of;
 use crate::types::cells::ttl::{Side, TtlMerge};
@@ -38,41 +41,79 @@ impl KeyspaceState {
         };
         let owned = self.layout.buckets;
         let is_for_this_shard = head.buckets & !owned == 0 && head.elsewhere == u64::from(owned.count_zeros());
+        let version = head.offer().min(Version::at(self.level));
+        let resume = || Ok(Reply::Resume(Progress::of(owned, revisions).with_version(version).into()));
+        if head.is_probe() && !has_memory {
+            // The member accepts no page that could end a chain, so nothing else would free this memory.
+            self.drop_parts(|chain, _| chain.sender == sender);
+        }
         if head.is_probe() || !is_for_this_shard || !indexes(head.buckets).all(fits) {
-            let version = head.offer().min(Version::at(self.level));
-            return Ok(Reply::Resume(Progress::of(owned, revisions).with_version(version).into()));
+            return resume();
         }
         let has_lost = |bucket: usize| head.revision > revisions[bucket] && head.rows[bucket][1] < cursors[bucket].ack;
         if self.level >= level::SITES_V2 && indexes(head.buckets).any(has_lost) {
             return Err(rolled_back(sender));
         }
 
-        let (start, bytes_before) = (self.effects.recorder.begin_atomic(), self.key_bytes());
+        let is_chained = head.is_part || head.follows.is_some();
+        let chain = keys.first().filter(|_| is_chained).map(|key| self.chain_of(sender, key));
+        let earlier_parts = match chain.zip(head.follows).map(|(chain, last)| self.held.up_to(chain, last)) {
+            Some(Some(parts)) => parts,
+            Some(None) => return resume(),
+            None => Vec::new(),
+        };
+
+        let (bytes_before, held_before) = (self.key_bytes(), self.held.bytes);
         let full_bytes = &mut self.view.shadow_state.full_bytes;
         if has_memory || *full_bytes == 0 {
             *full_bytes = if has_memory { 0 } else { bytes_before };
         }
+        // Only complete rounds let a full site expire keys, so it must hold the data of all sites for a while.
+        // Each rejects writes at its own limit. One more share covers differences in their overhead.
+        let shares = sites.peers().count() as u64 + 2;
+        let most = if has_memory { u64::MAX } else { self.shadow_state.full_bytes.saturating_mul(shares) };
+        let excess = |ceiling: Ceiling| ceiling.quota.saturating_mul(shares - 1).saturating_add(ceiling.spare());
+
+        if let Some(chain) = chain.filter(|_| head.is_part) {
+            // Parts have room of their own, because they may remove data, and must not keep other pages out.
+            let part = PartId { index: head.follows.map_or(0, |last| last.index + 1), checksum: checksum_of(page) };
+            let room = self.room.ceiling.map_or(u64::MAX, |ceiling| excess(ceiling).saturating_add(ceiling.quota));
+            if self.held_bytes_besides(chain, part) + page.len() as u64 > room.min(most) {
+                return Err(NO_ROOM);
+            }
+            self.hold_part(chain, part, page);
+            self.merged_bytes += self.held.bytes.cast_signed() - held_before.cast_signed();
+            return Ok(Reply::Done);
+        }
+
+        let start = self.effects.recorder.begin_atomic();
         if self.room.ceiling.is_some() || !has_memory {
             self.keep_changes();
         }
         let has_horizon = sites.horizon_ms(self.now_ms) > 0;
+        if let Some(chain) = chain {
+            earlier_parts.iter().for_each(|part| self.merge_part(&sites, chain, *part, has_horizon));
+        }
         for key in &keys {
             self.prepare_key(key.db, key.key);
             self.merge_key(&sites, sender, &head, key, has_horizon);
         }
-        // Only complete rounds let a full site expire keys, so it must hold the data of all sites for a while.
-        // Each rejects writes at its own limit. One more share covers differences in their overhead.
-        let shares = sites.peers().count() as u64 + 2;
-        let excess = |ceiling: Ceiling| ceiling.quota.saturating_mul(shares - 1).saturating_add(ceiling.spare());
-        let excess = self.room.ceiling.map_or(0, excess);
-        let most = self.shadow_state.full_bytes.saturating_mul(shares).max(bytes_before);
-        let lacks_room = self.has_outgrown(0, excess) || !has_memory && self.key_bytes() > most;
+        let excess = self.room.ceiling.map_or(0, excess).saturating_add(held_before);
+        let lacks_room = self.has_outgrown(0, excess) || self.key_bytes() > most.max(bytes_before);
         self.stop_keeping(!lacks_room);
         self.effects.recorder.end_atomic(start);
         if lacks_room {
             return Err(NO_ROOM);
         }
-        self.merged_bytes += self.key_bytes().cast_signed() - bytes_before.cast_signed();
+
+        if head.is_last {
+            // Invariant: no part outlasts the cursor at which it has arrived, so none is stale when it is merged.
+            self.drop_parts(|chain, _| chain.sender == sender && head.buckets >> chain.bucket & 1 == 1);
+        } else if let Some(chain) = chain {
+            self.empty_parts(chain, &earlier_parts);
+        }
+        self.merged_bytes +=
+            (self.key_bytes() + self.held.bytes).cast_signed() - (bytes_before + held_before).cast_signed();
         if let Some(PageKey { db, key, .. }) = keys.first() {
             // WAITSITES needs a prompt ack, even if no cell has changed. That round has no keys, so it causes no other.
             let (slot, revision) = (self.slot_of(key), self.revision);
@@ -91,6 +132,22 @@ impl KeyspaceState {
             self.view.sites = Some(sites);
         }
         Ok(Reply::Done)
+    }
+
+    fn chain_of(&self, sender: u16, PageKey { db, key, .. }: &PageKey<'_>) -> ChainId {
+        let bucket = (self.slot_of(key) / BUCKET_SLOTS) as u8;
+        ChainId { sender, bucket, key_hash: xxh3_64_with_seed(key, (*db).into()) }
+    }
+
+    /// Merges a part like a page that has arrived only now.
+    fn merge_part(&mut self, sites: &Sites, chain: ChainId, part: PartId, has_horizon: bool) {
+        let Some(page) = self.held_page(chain, part) else { return };
+        // The page was valid when it arrived, and a change of the list or of the buckets would have dropped it.
+        let OpenPage { head, keys, .. } = self.open_page(&page, u64::MAX).expect("invariant: held parts stay valid");
+        for key in &keys {
+            self.prepare_key(key.db, key.key);
+            self.merge_key(sites, chain.sender, &head, key, has_horizon);
+        }
     }
 
     /// Prepares the merge of a key's TTL. Removes the key if it had expired before the sender has created or written

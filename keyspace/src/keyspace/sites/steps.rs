@@ -99,6 +99,10 @@ impl KeyspaceState {
             Step::Merge { page, has_memory } => return self.merge_page(page, has_memory),
             step => {
                 let (sites, reply) = self.sites_after(step)?;
+                // A page counts only for the list with which it was sent.
+                if self.sites().is_some_and(|old| old.membership() != sites.membership()) {
+                    self.drop_parts(|_, _| true);
+                }
                 self.view.sites = Some(sites.into());
                 return Ok(reply);
             }

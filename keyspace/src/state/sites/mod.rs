@@ -2,6 +2,8 @@
 //!
 //! Start at [`shadow`], which turns the writes of one key into cells.
 
+pub(crate) mod held;
+mod holding;
 pub(crate) mod peers;
 pub(crate) mod shadow;
 pub(crate) mod shadows;

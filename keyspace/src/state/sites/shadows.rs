@@ -215,6 +215,7 @@ impl KeyspaceState {
     /// Removes the sites and empties the shadows. These stay in the view, so that the next checkpoint removes their
     /// chunks.
     pub(crate) fn drop_sites(&mut self) {
+        self.drop_parts(|_, _| true);
         for (slots, due) in self.view.shadows.iter_mut().zip(&mut self.shadow_due) {
             self.garbage.database(take(slots), take(due));
             slots.moved(self.view.revision);
