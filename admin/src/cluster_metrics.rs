@@ -40,7 +40,8 @@ fn shard_metrics(page: &mut Page, tenants: &[OpenTenant]) {
             Some((shard.group().leader().is_some() && shard.group().cut_off().is_none()).into())
         }),
         ("quorate_replica_data_bytes", "Estimated size of this member's replica of a shard.", |shard| {
-            shard.group().replica_number().map(|_| shard.engine().with(View::data_bytes))
+            let is_copy = shard.group().replica_number().is_some() && !shard.group().is_witness();
+            is_copy.then(|| shard.engine().with(View::data_bytes))
         }),
     ];
     for (name, help, value) in gauges {
@@ -183,6 +184,7 @@ impl AdminService {
         crate::flash::metrics(page, member, &tenants);
         crate::indexes::metrics(page, &tenants);
         crate::repairs::metrics(page, member);
+        crate::witnesses::metrics(page, member);
         crate::threads::metrics(page, meta.node(), &tenants);
         certificate_metrics(page, member);
         background_metrics(page, member);

@@ -34,6 +34,7 @@ pub mod summary;
 mod tenant_events;
 mod threads;
 mod trouble_code;
+mod witnesses;
 
 pub use backend::{Backend, LiveBackend, Local};
 #[doc(hidden)]

@@ -5,12 +5,12 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use quorate_shard::catalog::DEFAULT_TENANT;
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::activity::raise_local_bytes;
 use crate::flash;
 use crate::indexes;
-use crate::repairs::DamagedReplica;
 use crate::service::AdminService;
 use crate::summary::Findings;
 use quorate_cluster::api::extension::RolesView;
@@ -36,6 +36,11 @@ pub(crate) fn hide_data(overview: &mut Value) {
     for index in tenants.filter_map(|tenant| tenant["indexes"].as_array_mut()).flatten() {
         index["last_failure"] = Value::Null;
     }
+}
+
+/// Joins a list in the activities of all members. Older versions may lack it.
+fn listed_by<T: DeserializeOwned>(reports: &[Value], name: &str) -> Vec<T> {
+    reports.iter().filter_map(|report| Vec::<T>::deserialize(&report["activity"][name]).ok()).flatten().collect()
 }
 
 impl AdminService {
@@ -104,19 +109,26 @@ impl AdminService {
         }
         let memory_of = |report: &Value| report["activity"]["samples"].as_array()?.last()?["memory"].as_u64();
         let used_memory = if tenant.is_none() { reports.iter().filter_map(memory_of).sum() } else { 0 };
-        let damaged_in = |report: &Value| Vec::<DamagedReplica>::deserialize(&report["activity"]["damaged"]).ok();
-        let damaged = reports.iter().filter_map(damaged_in).flatten().collect();
         let listed = tenants.as_deref().filter(|tenants| !tenants.is_empty());
         let cluster = member.zip(listed).map(|(member, tenants)| {
-            let placement = placement.as_ref();
-            self.summary(member, &Findings { tenants, members: &group, placement, roles, damaged, used_memory })
+            let findings = Findings {
+                tenants,
+                members: &group,
+                placement: placement.as_ref(),
+                roles,
+                damaged: listed_by(&reports, "damaged"),
+                disputed: listed_by(&reports, "disputed"),
+                witness_logs: listed_by(&reports, "witness_logs"),
+                used_memory,
+            };
+            self.summary(member, &findings)
         });
         let tenants = self.cluster().ok().zip(tenants).map(|(cluster, tenants)| cluster.extend_views(tenants));
         json!({
             "id": status.id,
             "now_ms": self.backend().local().now_ms(),
             "lost_majority": group.lost_majority().map(|lost| lost.to_string()),
-            "group": group,
+            "group": self.with_witnesses(group),
             "cluster": cluster,
             "reports": reports,
             "tenants": tenants,

@@ -39,7 +39,7 @@ fn cases(member: &Member) -> Vec<Case> {
     cases
 }
 
-/// A replica that is damaged or unloaded, as its member reports it for the overview.
+/// A replica that is damaged, unloaded or disputed, as its member reports it for the overview.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct DamagedReplica {
     pub(crate) tenant: String,
@@ -48,9 +48,18 @@ pub(crate) struct DamagedReplica {
 }
 
 pub(crate) fn damaged_replicas(member: &Member) -> Vec<DamagedReplica> {
+    replicas_with(member, |status| status.is_damaged)
+}
+
+/// The replicas that differ from another, while no majority shows which is right.
+pub(crate) fn disputed_replicas(member: &Member) -> Vec<DamagedReplica> {
+    replicas_with(member, |status| status.is_disputed && !status.is_damaged)
+}
+
+fn replicas_with(member: &Member, is_wanted: fn(&RepairStatus) -> bool) -> Vec<DamagedReplica> {
     let Some(id) = member.meta().map(|meta| meta.group().member_id()) else { return Vec::new() };
-    let damaged = cases(member).into_iter().filter(|case| case.status.is_damaged);
-    damaged.map(|Case { tenant, shard, .. }| DamagedReplica { tenant, shard, member: id }).collect()
+    let wanted = cases(member).into_iter().filter(|case| is_wanted(&case.status));
+    wanted.map(|Case { tenant, shard, .. }| DamagedReplica { tenant, shard, member: id }).collect()
 }
 
 pub(crate) fn metrics(page: &mut Page, member: &Member) {

@@ -200,7 +200,7 @@ impl AdminService {
         let members_only = request.base == Request::Members;
         match self.at_leader(request).await {
             // Every member knows the membership, and operators need it most when there is no leader.
-            Err(_) if members_only => Ok(to_value(self.members_here(false).await)),
+            Err(_) if members_only => Ok(to_value(self.with_witnesses(self.members_here(false).await))),
             Err(error) if error.code == ApiError::NO_LEADER => {
                 Err(self.members_here(false).await.lost_majority().map_or(error, ApiError::from))
             }
@@ -334,7 +334,7 @@ impl AdminService {
                 if status.role != Role::Leader {
                     return Err(ApiError::not_leader());
                 }
-                Ok(to_value(self.members_here(true).await))
+                Ok(to_value(self.with_witnesses(self.members_here(true).await)))
             }
             Request::Add(base) => Ok(to_value(self.add(NewMember { base, is_witness: adds_witness }).await?)),
             Request::Promote { id } => {

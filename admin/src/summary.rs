@@ -1,6 +1,6 @@
 //! Sums up the cluster and finds the tenants in trouble, for `quorate status` and the dashboard.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_common::metrics::process::format_size;
@@ -16,6 +16,7 @@ pub use crate::repairs::REPAIR_WARNING;
 use crate::service::{AdminService, DISK_HANGS};
 pub use crate::threads::SHARD_ADVICE;
 use crate::trouble_code::TroubleCode;
+use crate::witnesses::WitnessLog;
 use quorate_cluster::api::extension::RolesView;
 use quorate_cluster::api::{MembersView, ShardView, ShardsView, TenantView};
 
@@ -71,6 +72,8 @@ pub(crate) struct Findings<'a> {
     /// The roles in that placement.
     pub(crate) roles: RolesView,
     pub(crate) damaged: Vec<DamagedReplica>,
+    pub(crate) disputed: Vec<DamagedReplica>,
+    pub(crate) witness_logs: Vec<WitnessLog>,
     pub(crate) used_memory: u64,
 }
 
@@ -104,7 +107,18 @@ impl Findings<'_> {
                 _ => found.extend(self.member_trouble(replica.member)),
             }
         }
+        found.extend(self.lack_of_read_replicas(shard));
         found
+    }
+
+    /// Read replicas that have no member. Those that are down, or still copy the data, have one.
+    fn lack_of_read_replicas(&self, shard: &ShardView) -> Option<(TroubleCode, String)> {
+        let roles = self.roles.shards.iter().find(|roles| roles.group == shard.group)?;
+        let placed = roles.replicas.iter().filter(|replica| replica.role == ReplicaRole::ReadReplica).count();
+        let wanted = roles.read_replicas;
+
+        let message = || format!("{placed} of {wanted} read replicas have a member: add one, or lower --read-replicas");
+        (placed < wanted).then(|| (TroubleCode::ReadReplicas, message()))
     }
 
     fn placed_replica_down(&self, shard: &ShardView, member: u64) -> (TroubleCode, String) {
@@ -112,6 +126,7 @@ impl Findings<'_> {
             ReplicaRole::ReadReplica if shard.tenant != DEFAULT_TENANT => {
                 (TroubleCode::ReplicaDown, format!("the read replica on member {member} is down"))
             }
+            ReplicaRole::Witness => (TroubleCode::ReplicaDown, format!("the witness on member {member} is down")),
             _ => replica_down(member),
         }
     }
@@ -132,7 +147,12 @@ impl Findings<'_> {
         let view = |shard: Option<u64>, (code, message)| {
             TroubleView::of(tenant, shard.filter(|_| shards.len() > 1), code, message)
         };
+        // The dashboard shows a tenant's first trouble, and these say more than that a copy is down.
         let mut found = Vec::new();
+        for log in self.witness_logs.iter().filter(|log| log.tenant == tenant.name) {
+            found.extend(log.trouble().map(|trouble| view(Some(log.shard), trouble)));
+        }
+
         if shards.is_empty() {
             found.extend(self.unplaced_troubles(tenant).into_iter().map(|trouble| view(None, trouble)));
         }
@@ -143,6 +163,12 @@ impl Findings<'_> {
         for DamagedReplica { shard, member, .. } in self.damaged.iter().filter(|one| one.tenant == tenant.name) {
             let message = format!("the replica on member {member} is damaged or unloaded");
             found.push(view(Some(*shard), (TroubleCode::ReplicaDamaged, message)));
+        }
+
+        let disputed = self.disputed.iter().filter(|one| one.tenant == tenant.name);
+        for shard in BTreeSet::from_iter(disputed.map(|one| one.shard)) {
+            let message = "its replicas have different data, and no majority shows which is right".to_owned();
+            found.push(view(Some(shard), (TroubleCode::ReplicasDiffer, message)));
         }
         found
     }

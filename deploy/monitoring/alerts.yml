@@ -94,6 +94,23 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} cannot repair a replica, or keeps finding damage"
+      - alert: QuorateWitnessLogGrows
+        expr: quorate_witness_log_bytes / quorate_witness_log_limit_bytes > 0.25 < 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "The witness {{ $labels.instance }} keeps {{ $value | humanizePercentage }} of its limit of log for a copy of the tenant {{ $labels.tenant }}"
+      - alert: QuorateWitnessLogFull
+        expr: quorate_witness_log_bytes >= quorate_witness_log_limit_bytes
+        labels: { severity: critical }
+        annotations:
+          summary: "Shard {{ $labels.shard }} of the tenant {{ $labels.tenant }} rejects writes, because the log of its witness {{ $labels.instance }} is full"
+      - alert: QuorateReadReplicaMissing
+        expr: max by (group, tenant, shard) (quorate_shard_read_replicas_missing) > 0
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: "Shard {{ $labels.shard }} of the tenant {{ $labels.tenant }} lacks {{ $value }} of its read replicas"
       - alert: QuorateCheckpointFails
         expr: increase(quorate_shard_checkpoint_failures_total[15m]) > 0
           or on (instance) increase(quorate_checkpoint_failures_total[15m]) > 0

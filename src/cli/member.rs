@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use quorate_cluster::api::extension::NewMember;
-use quorate_cluster::api::{AddMember, AddedView, ApiError, MembersView, PermitOptions, WantedRole};
+use quorate_cluster::api::{AddMember, AddedView, ApiError, PermitOptions, WantedRole};
 use quorate_keyspace::LEVEL;
 
 use super::http::{self, Client, Problem};
@@ -176,7 +176,7 @@ impl MemberCommand {
                 if json {
                     http::print_json(&answer);
                 } else {
-                    print!("{}", members_table(&http::view::<MembersView>(&client, answer)?));
+                    print!("{}", members_table(&http::view(&client, answer)?));
                 }
             }
             Action::Add(add) => add.run(&client, json)?,

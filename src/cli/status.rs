@@ -3,7 +3,8 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use quorate_cluster::api::{ApiError, MemberView, MembersView, StatusView};
+use quorate_cluster::api::extension::ExtendedMembersView;
+use quorate_cluster::api::{ApiError, MemberView, StatusView};
 
 use super::http::{self, Problem};
 use super::indexes::indexes_text;
@@ -30,8 +31,8 @@ impl Status {
         let client = self.target.client()?;
         let mut answer = client.get("/v1/status")?;
         let status: StatusView = http::view(&client, answer.clone())?;
-        let members = client.get("/v1/members").and_then(|answer| http::view::<MembersView>(&client, answer));
-        let lost = members.as_ref().ok().and_then(MembersView::lost_majority);
+        let members = client.get("/v1/members").and_then(|answer| http::view::<ExtendedMembersView>(&client, answer));
+        let lost = members.as_ref().ok().and_then(|members| members.base.lost_majority());
         let code = if lost.is_some() || status.failed.is_some() { ExitCode::FAILURE } else { ExitCode::SUCCESS };
         let summary = Summary::fetch(&self.target);
         let of_cluster = summary.as_ref().filter(|_| self.target.access.tenant.is_none());
@@ -111,7 +112,13 @@ fn skew(ms: i64) -> String {
 }
 
 /// Formats the members, one per line.
-pub(super) fn members_table(view: &MembersView) -> String {
+pub(super) fn members_table(members: &ExtendedMembersView) -> String {
+    let (view, witnesses) = (&members.base, &members.extension.witnesses);
+    // A witness leads only until it can hand over.
+    let role = |member: &MemberView| {
+        let is_witness = witnesses.contains(&member.id) && member.role != "leader";
+        if is_witness { "witness".to_owned() } else { member.role.clone() }
+    };
     let yes = |is: bool| if is { "yes" } else { "no" }.to_owned();
     let number = |number: Option<u64>| number.map_or("-".to_owned(), |number| number.to_string());
     let has_zones = view.members.iter().any(|member| member.zone.is_some());
@@ -121,7 +128,7 @@ pub(super) fn members_table(view: &MembersView) -> String {
         .map(|member| {
             [
                 member.id.to_string(),
-                member.role.clone(),
+                role(member),
                 yes(member.voter),
                 health(member),
                 number(member.applied),
@@ -144,8 +151,8 @@ pub(super) fn members_table(view: &MembersView) -> String {
         text.push_str(&format!("  Warning: {warning}.\n"));
     }
     if let Some(policy) = &view.eviction_policy {
-        let limits =
-            view.members.iter().filter(|member| member.voter).filter_map(|member| Some((member.maxmemory?, member.id)));
+        let copies = view.members.iter().filter(|member| member.voter && !witnesses.contains(&member.id));
+        let limits = copies.filter_map(|member| Some((member.maxmemory?, member.id)));
         text.push_str(&match limits.min() {
             Some((limit, id)) => format!(
                 "  Eviction ({policy}): the smallest maxmemory of a voter decides, {} on member {id}.\n",

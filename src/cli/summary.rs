@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use quorate_admin::summary::{ClusterView, REPAIR_WARNING, SHARD_ADVICE, TroubleView};
-use quorate_cluster::api::extension::READ_REPLICA;
+use quorate_cluster::api::extension::{READ_REPLICA, WITNESS};
 use quorate_cluster::api::{MembersView, ShardsView, StatusView, TenantView};
 use quorate_common::metrics::backups::BACKUP_WARNING;
 use serde::Deserialize;
@@ -78,8 +78,14 @@ impl Summary {
     /// Counts the working replicas that are no voters with data. `None` if there are none.
     fn roles(&self) -> Option<String> {
         let replicas = self.placement.iter().flat_map(|view| &view.shards).flat_map(|shard| &shard.replicas);
-        let read_replicas = replicas.filter(|replica| replica.state == READ_REPLICA).count();
-        (read_replicas > 0).then(|| counted(read_replicas, READ_REPLICA))
+        let count = |(state, noun)| {
+            let working = replicas.clone().filter(|replica| replica.state == state).count();
+            (working > 0).then(|| counted(working, noun))
+        };
+
+        let roles = [(READ_REPLICA, READ_REPLICA), (WITNESS, "witness replica")];
+        let counts = Vec::from_iter(roles.into_iter().filter_map(count));
+        (!counts.is_empty()).then(|| counts.join(", "))
     }
 
     /// One line for each damaged or repaired replica of any member.

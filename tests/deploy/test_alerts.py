@@ -166,6 +166,59 @@ class Members(Scenario):
         self.alert("QuorateCertificateExpires")
 
 
+class Roles(Scenario):
+    def start_with_witness(self, *flags):
+        self.start(2)
+        self.join(2, "--witness", *flags)
+        self.healthy(voters=3)
+        self.kill("prometheus")
+        self.start_prometheus(self.hosts[:3])
+        self.wait_calm()
+
+    def test_a_witness_waits_for_a_dead_copy(self):
+        self.start_with_witness("--witness-log-bytes=4mb")
+        self.kill(self.hosts[1])
+        for _ in range(20):
+            self.redis.set("key", "x" * 100_000)
+        self.alert("QuorateWitnessLogGrows", tenant="default")
+        self.trouble("witness_log", words="remove member 2")
+
+        def is_rejected():
+            try:
+                self.redis.set("key", "x" * 500_000)
+            except redis.ResponseError as error:
+                return "MISCONF" in str(error)
+
+        self.wait("a write is rejected", is_rejected)
+        self.alert("QuorateWitnessLogFull", tenant="default")
+        self.trouble("witness_full", words="remove member 2")
+
+        # The runbook's two ways out.
+        self.client(self.hosts[2]).config_set("witness-log-bytes", "16mb")
+        self.wait("writes resume", lambda: not is_rejected())
+        self.start_member(1)
+        self.wait_calm()
+
+    def test_two_copies_differ(self):
+        self.start_with_witness()
+        Damage.damage(self, 1)
+        self.alert("QuorateDataDiffers")
+        self.trouble("replicas_differ")
+
+    def test_a_read_replica_has_no_member(self):
+        self.start(3)
+        self.join(3, "--join-as=learner")
+        self.wait("it has joined", lambda: len(self.healthy(voters=3)) == 4)
+        self.create_tenant("shop", read_replicas=1)
+        self.wait_calm()
+
+        self.kill(self.hosts[3])
+        self.alert("QuorateReadReplicaMissing", tenant="shop")
+        self.trouble("replica_down", "shop", words="read replica")
+        self.quorate("member", "remove", "4")
+        self.trouble("read_replicas", "shop", words="0 of 1")
+
+
 class Disks(Scenario):
     def delay_syncs(self, seconds):
         injection = f"inject=fdatasync:delay_enter={int(seconds * 1e6)}"

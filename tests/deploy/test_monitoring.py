@@ -40,6 +40,9 @@ class Monitoring(Watched):
             names = [f"quorate_{scope}check_differences_total", f"quorate_{scope}checks_undecided_total"]
             return dict(zip(names, [differences, undecided], strict=True))
 
+        def witness(size):
+            return {f"quorate_witness_log_bytes{shop}": size, f"quorate_witness_log_limit_bytes{shop}": "100x60"}
+
         def quota(data, limit, evicts, **others):
             return tenant(data_bytes=data, quota_bytes=limit, can_evict=evicts, **others)
 
@@ -81,6 +84,14 @@ class Monitoring(Watched):
             ("QuorateDamagePersists", {"quorate_replicas_damaged": "0x30 1x30"}, False),
             ("QuorateDamagePersists", {repairs: "0x5 1x5 2x5 3x45"}, True),
             ("QuorateDamagePersists", {repairs: "0x5 1x5 2x50"}, False),
+            ("QuorateWitnessLogGrows", witness("30x60"), True),
+            ("QuorateWitnessLogGrows", witness("20x60"), False),
+            ("QuorateWitnessLogGrows", witness("0x39 30x20"), False),
+            ("QuorateWitnessLogGrows", witness("100x60"), False),
+            ("QuorateWitnessLogFull", witness("0x39 100x20"), True),
+            ("QuorateWitnessLogFull", witness("99x60"), False),
+            ("QuorateReadReplicaMissing", {f"quorate_shard_read_replicas_missing{shop}": "1x60"}, True),
+            ("QuorateReadReplicaMissing", {f"quorate_shard_read_replicas_missing{shop}": "0x20 1x40"}, False),
             ("QuorateArchiveNearLimit", archive(85, 100), True),
             ("QuorateArchiveNearLimit", archive(75, 100), False),
             ("QuorateSiteUnreachable", {connected: "1x30 0x30"}, True),
@@ -161,7 +172,9 @@ class Monitoring(Watched):
             self.wait(text, lambda text=text: self.query(text))
         queries = [target["expr"] for panel in board["panels"] for target in panel.get("targets", [])]
         queries = [text.replace("$tenant", "shop").replace("$__rate_interval", "1m") for text in queries]
-        for text in queries + [name for rule in RULES for name in re.findall(r"quorate_\w+", rule["expr"])]:
+        # This cluster has no witness and no read replica. test_alerts.py raises their alerts.
+        names = [name for rule in RULES for name in re.findall(r"quorate_\w+", rule["expr"])]
+        for text in queries + [name for name in names if not re.search("witness|read_replicas", name)]:
             self.wait(f"{text} has a result", lambda text=text: self.query(text))
         # These depend on the load of this machine.
         self.wait("no alert is left", lambda: self.alerts() <= {"QuorateSlowDisk", "QuorateLeaderChanges"})

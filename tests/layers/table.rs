@@ -208,7 +208,7 @@ pub const CRATES: &[Crate] = &[
         ],
         layers: &[
             "inventory tenant_events trouble_code",
-            "flash indexes largest load repairs threads",
+            "flash indexes largest load repairs threads witnesses",
             "activity link metrics site skip",
             "backend local",
             "service",

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use futures_util::future::join_all;
-use quorate_cluster::api::extension::{NewMember, witness_needs_upgrade};
+use quorate_cluster::api::extension::{ExtendedMembersView, MembersExtension, NewMember, witness_needs_upgrade};
 use quorate_cluster::api::{AddedView, ApiError, MemberView, MembersView, NO_DATA, Request, WantedRole, address_view};
 use quorate_keyspace::level::{REPLICA_ROLES, required_version};
 use quorate_raft::{ChangeError, GroupStatus, Member, MemberId, MemberStatus, ReplicaReport, Role, Trouble};
@@ -56,6 +56,12 @@ impl AdminService {
             removed: status.removed,
             eviction_policy: self.backend.local().eviction_policy(),
         }
+    }
+
+    /// Adds the witnesses that this member knows.
+    pub(crate) fn with_witnesses(&self, base: MembersView) -> ExtendedMembersView {
+        let witnesses = self.backend.local().main().map(|main| main.group().witnesses()).unwrap_or_default();
+        ExtendedMembersView { base, extension: MembersExtension { witnesses } }
     }
 
     async fn ask_other_members(&self, status: &GroupStatus) -> BTreeMap<MemberId, MemberReport> {

@@ -2,13 +2,15 @@
 //!
 //! An *extension* has further keys of the same JSON object, so a client of the admin interface sees no difference.
 
+use std::collections::BTreeSet;
+
 use quorate_keyspace::level;
 use quorate_raft::{GroupId, MemberId, ReplicaRole};
 use quorate_shard::catalog::TenantFsync;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Map, Value, json};
 
-use super::{AddMember, ApiError, NotJoined, Request, TenantOptions, TenantView};
+use super::{AddMember, ApiError, MembersView, NotJoined, Request, TenantOptions, TenantView};
 use crate::errors::too_old;
 
 /// The key under which a request to the leader carries its [`OptionsExtension`].
@@ -167,6 +169,25 @@ pub(crate) struct ExtendedNotJoined {
     /// The process will join as a witness.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) witness: bool,
+}
+
+/// The further fields of [`MembersView`].
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MembersExtension {
+    /// The members that have the log, and not the data.
+    pub witnesses: BTreeSet<MemberId>,
+}
+
+/// The members, as a response has them.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ExtendedMembersView {
+    /// The fields of earlier releases.
+    #[serde(flatten)]
+    pub base: MembersView,
+    /// The others.
+    #[serde(flatten)]
+    pub extension: MembersExtension,
 }
 
 /// The further fields of [`TenantView`].

@@ -24,6 +24,8 @@ const SITE_PORTS: u16 = 10;
 pub(super) struct Shape {
     pub(super) members: Option<u16>,
     pub(super) base_port: Option<u16>,
+    /// Whether the last member of a new group is a witness.
+    pub(super) has_witness: bool,
 }
 
 /// A marked and locked directory.
@@ -32,6 +34,8 @@ pub(super) struct DevDir {
     path: PathBuf,
     members: u16,
     base_port: u16,
+    /// The number of the member that is a witness.
+    witness: Option<u16>,
     certificates: Option<Certificates>,
     /// Holds the lock.
     _marker: File,
@@ -60,23 +64,36 @@ impl DevDir {
         file.read_to_string(&mut text).with_context(|| format!("cannot read {}", marker.display()))?;
         // After a failed first start, for example because a port was in use, there is a marker but no member: then the
         // old options do not apply.
-        let kept = if !fresh && has_members(&path)? { read_marker(&text) } else { Shape::default() };
+        let is_new = fresh || !has_members(&path)?;
+        let kept = if is_new { Shape::default() } else { read_marker(&text) };
         if let (Some(kept), Some(wished)) = (kept.base_port, wished.base_port)
             && kept != wished
         {
             bail!("the cluster in {shown} uses ports from {kept} on: omit --base-port, or delete it with --fresh");
         }
+
+        let members = wished.members.or(kept.members).unwrap_or(DEFAULT_MEMBERS);
+        let witness = if is_new { wished.has_witness.then_some(members) } else { marker_value(&text, "witness") };
+        if wished.has_witness && witness.is_none() {
+            bail!("the cluster in {shown} has no witness: omit --witness, or delete it with --fresh");
+        }
+        if witness.is_some() && members < DEFAULT_MEMBERS {
+            bail!("a witness needs two other members: raise --members to 3 or more");
+        }
+
         let dir = DevDir {
-            members: wished.members.or(kept.members).unwrap_or(DEFAULT_MEMBERS),
+            members,
+            witness,
             base_port: kept.base_port.or(wished.base_port).unwrap_or(DEFAULT_BASE_PORT),
             path,
             certificates: None,
             _marker: file.try_clone()?,
         };
-        let text = format!(
+        let mut text = format!(
             "# Created by 'quorate dev', which may delete files in this directory.\nmembers = {}\nbase-port = {}\n",
             dir.members, dir.base_port
         );
+        text.extend(witness.map(|number| format!("witness = {number}\n")));
         file.rewind()?;
         file.set_len(0)?;
         file.write_all(text.as_bytes())?;
@@ -112,13 +129,14 @@ impl DevDir {
         }
         std::fs::create_dir_all(&path).with_context(|| format!("cannot create {}", path.display()))?;
         let (certificates, _marker) = (self.certificates.clone(), self._marker.try_clone()?);
-        Ok(Self { path, members: self.members, base_port, certificates, _marker })
+        Ok(Self { path, members: self.members, base_port, witness: self.witness, certificates, _marker })
     }
 
     pub(super) fn slots(&self) -> Vec<Slot> {
         let slot = |number| Slot {
             number,
             port: self.base_port + number - 1,
+            is_witness: self.witness == Some(number),
             root: self.path.clone(),
             certificates: self.certificates.clone(),
         };
@@ -135,12 +153,13 @@ fn site_path(root: &Path, index: u16) -> PathBuf {
     root.join(format!("site-{}", site_name(index)))
 }
 
+fn marker_value(text: &str, name: &str) -> Option<u16> {
+    let (_, value) = text.lines().filter_map(|line| line.split_once(" = ")).find(|(key, _)| *key == name)?;
+    value.trim().parse().ok()
+}
+
 fn read_marker(text: &str) -> Shape {
-    let value = |name: &str| {
-        let line = text.lines().filter_map(|line| line.split_once(" = ")).find(|(key, _)| *key == name)?;
-        line.1.trim().parse().ok()
-    };
-    Shape { members: value("members"), base_port: value("base-port") }
+    Shape { members: marker_value(text, "members"), base_port: marker_value(text, "base-port"), ..Shape::default() }
 }
 
 /// The existing directories of sites, without links.
@@ -193,6 +212,7 @@ pub(super) struct Slot {
     pub(super) number: u16,
     /// Client port.
     pub(super) port: u16,
+    pub(super) is_witness: bool,
     root: PathBuf,
     certificates: Option<Certificates>,
 }

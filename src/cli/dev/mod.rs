@@ -51,6 +51,9 @@ pub(super) struct Dev {
     /// Number of members [default: 3, or that of the existing cluster]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=99))]
     members: Option<u16>,
+    /// Make the last member of a new cluster a witness, which votes but has no data
+    #[arg(long)]
+    witness: bool,
     /// Number of shards of the tenant 'default' [default: 1, or that of the existing cluster]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=128))]
     shards: Option<u8>,
@@ -116,7 +119,7 @@ impl Dev {
         let (sender, messages) = channel();
         // Before the first child starts: a signal must never end this process without its children.
         watch::signals(sender.clone())?;
-        let wished = Shape { members: self.members, base_port: self.base_port };
+        let wished = Shape { members: self.members, base_port: self.base_port, has_witness: self.witness };
         let mut dir = DevDir::open(&self.dir, wished, self.fresh)?;
         if self.tls {
             dir.use_tls()?;
@@ -218,6 +221,7 @@ impl Group {
             };
             let mut arguments = slot.arguments();
             arguments.extend(origin);
+            arguments.extend(slot.is_witness.then(|| "--witness".to_owned()));
             let is_given =
                 |flag: &str| self.options.serve_flags.iter().any(|given| given.split('=').next() == Some(flag));
             if !is_given("--zone") && !is_given("--availability-zone") {
@@ -343,7 +347,7 @@ impl Group {
                     child.slot.client(),
                     child.slot.peer(),
                     child.slot.admin(),
-                    self.monitor.role(child.slot.number),
+                    if child.slot.is_witness { "witness".to_owned() } else { self.monitor.role(child.slot.number) },
                 ]
             })
             .collect();

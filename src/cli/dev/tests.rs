@@ -114,7 +114,7 @@ fn membership_changes_are_reported() {
     );
 }
 
-const ANY: Shape = Shape { members: None, base_port: None };
+const ANY: Shape = Shape { members: None, base_port: None, has_witness: false };
 
 #[test]
 fn only_its_own_directory_is_used_and_deleted() {
@@ -151,7 +151,7 @@ fn only_its_own_directory_is_used_and_deleted() {
 fn a_second_start_knows_the_first() {
     let root = tempfile::tempdir().unwrap();
     let open = |members, base_port, fresh| {
-        let dir = DevDir::open(root.path(), Shape { members, base_port }, fresh)?;
+        let dir = DevDir::open(root.path(), Shape { members, base_port, ..ANY }, fresh)?;
         anyhow::Ok(dir.slots().iter().map(|slot| slot.port).collect::<Vec<_>>())
     };
     assert_eq!(open(Some(2), Some(7301), false).unwrap(), [7301, 7302]);
@@ -165,9 +165,28 @@ fn a_second_start_knows_the_first() {
 }
 
 #[test]
+fn only_a_new_cluster_gets_a_witness_and_keeps_it() {
+    let root = tempfile::tempdir().unwrap();
+    let open = |members, has_witness, fresh| {
+        let dir = DevDir::open(root.path(), Shape { members, has_witness, ..ANY }, fresh)?;
+        anyhow::Ok(dir.slots().iter().position(|slot| slot.is_witness))
+    };
+    assert!(open(Some(2), true, false).unwrap_err().to_string().contains("two other members"));
+    assert_eq!(open(None, true, false).unwrap(), Some(2));
+
+    std::fs::create_dir(root.path().join("member-1")).unwrap();
+    assert_eq!(open(Some(5), false, false).unwrap(), Some(2));
+    assert_eq!(open(None, false, true).unwrap(), None);
+
+    std::fs::create_dir(root.path().join("member-1")).unwrap();
+    assert!(open(None, true, false).unwrap_err().to_string().contains("has no witness"));
+}
+
+#[test]
 fn a_second_start_knows_the_sites_of_the_first() {
     let root = tempfile::tempdir().unwrap();
-    let open = |base_port, fresh| DevDir::open(root.path(), Shape { members: Some(1), base_port }, fresh).unwrap();
+    let open =
+        |base_port, fresh| DevDir::open(root.path(), Shape { members: Some(1), base_port, ..ANY }, fresh).unwrap();
     let dir = open(Some(7301), false);
     assert_eq!((dir.sites(None).unwrap(), dir.sites(Some(3)).unwrap()), (None, Some(3)));
     assert_eq!(dir.site(2).unwrap().slots()[0].port, 7321);

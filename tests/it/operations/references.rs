@@ -66,10 +66,12 @@ fn the_page_of_settings_is_current() {
 
 #[test]
 fn the_page_of_metrics_is_current() {
-    let cluster = Cluster::start(ClusterOptions::new(BINARY).members(2));
+    let mut cluster = Cluster::start(ClusterOptions::new(BINARY).members(3));
+    let witness = cluster.grow("--witness");
     let leader = &cluster.members[cluster.leader()];
-    // Some metrics have samples only with a tenant, flash, a site or an index, or after a command or an error.
-    create(leader, "shop --ram 16mb");
+    // Some metrics have samples only with a tenant, flash, a read replica, a site or an index, or after a command or an
+    // error.
+    create(leader, "shop --ram 16mb --replicas 2 --read-replicas 1");
     let peer = start_site("us", "");
     let url = |member: &Member| format!("redis://{} --site-token {}", member.client, "0".repeat(16));
     run(leader, &format!("site create eu {}", url(leader)));
@@ -83,6 +85,10 @@ fn the_page_of_metrics_is_current() {
         let text = http::get(leader.admin, "/metrics").unwrap().body;
         late_samples.iter().all(|sample| text.contains(sample)).then_some(text)
     });
+    let of_witness = http::get(cluster.members[witness].admin, "/metrics").unwrap().body;
+    let of_witness = of_witness.split_inclusive('\n').filter(|line| line.contains("quorate_witness_"));
+    let text = text + &String::from_iter(of_witness);
+
     let described = |prefix| text.lines().filter_map(move |line: &str| line.strip_prefix(prefix)?.split_once(' '));
     let types: BTreeMap<_, _> = described("# TYPE ").collect();
     let mut page = "# Metrics\n\n\

@@ -62,6 +62,17 @@ fn interrupt(dev: &mut Dev) -> String {
 }
 
 #[test]
+fn dev_runs_two_copies_and_a_witness_which_stays_one() {
+    let mut dev = start("--witness");
+    assert!(dev.process.output().lines().any(|line| line.trim_end().ends_with(" witness")), "{}", dev.process.output());
+    interrupt(&mut dev);
+
+    restart(&mut dev, "");
+    assert_eq!(dev.ask(0, 0, "/v1/members")["witnesses"], serde_json::json!([3]));
+    interrupt(&mut dev);
+}
+
+#[test]
 fn dev_restarts_a_killed_member_and_ctrl_c_keeps_the_data() {
     let mut dev = start("");
     let introduction = dev.process.output();

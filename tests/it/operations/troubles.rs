@@ -4,8 +4,8 @@
 
 use std::fs;
 
-use quorate_testkit::cli::said;
-use quorate_testkit::{Member, wait_until};
+use quorate_testkit::cli::{run, said};
+use quorate_testkit::{Member, Value, http, wait_until};
 use serde_json::Value as Json;
 
 use crate::common::{group, quorate};
@@ -44,6 +44,32 @@ fn a_cluster_with_only_default_reports_its_dead_members() {
     cluster.members[first].start();
     cluster.members[second].start();
     wait_troubles(&cluster.members[leader], &[], &[]);
+}
+
+#[test]
+fn the_status_names_the_witness_and_the_copy_that_it_waits_for() {
+    let mut cluster = group(2, "");
+    cluster.grow("--witness --witness-log-bytes 2mb");
+    let status = run(&cluster.members[0], "status");
+    assert!(status.lines().any(|line| line.split_whitespace().take(3).eq(["3", "witness", "yes"])), "{status}");
+
+    cluster.members[1].kill();
+    let (mut conn, large) = (cluster.members[0].conn(), format!("SET large {}", "x".repeat(32 << 10)));
+    (0..32).for_each(|_| assert_eq!(conn.cmd(&large).unwrap(), Value::ok()));
+    let down = "replica_down: the replica on member 2 is down".to_owned();
+    let advice = "start, replace or remove member 2";
+    let growing =
+        format!("witness_log: the witness on member 3 keeps a growing log, and writes fail at 2 MB: {advice}");
+    wait_troubles(&cluster.members[0], &[], &[growing, down.clone()]);
+
+    wait_until("a write is rejected", || (conn.cmd(&large).unwrap() != Value::ok()).then_some(()));
+    let full = format!("witness_full: writes fail, because the witness on member 3 keeps 2 MB of log: {advice}");
+    wait_troubles(&cluster.members[0], &[], &[full, down]);
+    let metrics = http::get(cluster.members[2].admin, "/metrics").unwrap().body;
+    assert!(metrics.contains("quorate_witness_log_limit_bytes{tenant=\"default\",shard=\"1\"} 2097152"), "{metrics}");
+
+    cluster.members[1].start();
+    wait_troubles(&cluster.members[0], &[], &[]);
 }
 
 fn read(file: &str) -> String {

@@ -3,7 +3,8 @@
 /**
  * @typedef {{id: number, role: string, voter: boolean, client: string, health: string, lag: ?number, zone: ?string,
  *   clock_skew_ms: ?number, progress: ?{bytes: number, total: number}}} Member
- * @typedef {{members: Member[], leader: ?number, term: number, group: string, changing: boolean, removed: boolean}} Group
+ * @typedef {{members: Member[], leader: ?number, term: number, group: string, changing: boolean, removed: boolean,
+ *   witnesses: number[]}} Group
  * @typedef {{id: number, version: string, keys: number, warnings?: string[], failed?: string}} Status
  * @typedef {{at_ms: number, commands: number, writes: number, write_us: number, memory: number, p99_us?: number}} Sample
  * @typedef {{dir: string, last_ms: number, last_bytes: number, running: boolean, failed: boolean}} Backups
@@ -23,7 +24,8 @@
  * @typedef {{name: string, state: string, leader: ?number, port: ?number, tls: boolean, allow_migrate: boolean, keys: number,
  *   used_memory: number, maxmemory: ?number, maxmemory_policy: string, replicas: ?number, shards: number, voters: number[],
  *   stored_bytes: ?number, local_bytes: ?number, local_memory: ?number, enforced: boolean, ram: ?number, flash: ?Flash,
- *   max_requests: ?number, max_write_bytes: ?number, index_memory: ?number, index_bytes: number, indexes: Index[]}} Tenant
+ *   max_requests: ?number, max_write_bytes: ?number, index_memory: ?number, index_bytes: number, indexes: Index[],
+ *   read_replicas: number}} Tenant
  * @typedef {{name: string, documents: number, bytes: number, failed_documents: number, lag_ms: number, progress: number,
  *   last_failure: ?{key: string, reason: string}, paused: ?string}} Index
  * @typedef {{memory_bytes: number, index_bytes: number, flash_bytes: number, loads: number, accesses: number,

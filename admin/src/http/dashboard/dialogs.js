@@ -35,11 +35,13 @@ function options(tenant) {
   const parts = field('Shards', { value: `${shards ?? ''}`, placeholder: '1' });
   const force = field('Split even if recent requests would fail', { type: 'checkbox' });
   const copies = field(isDefault ? 'Replicas, with several shards' : 'Replicas', { value: `${replicas ?? ''}`, placeholder: '3' });
+  const { read_replicas = 0 } = tenant;
+  const readers = field('Read replicas', { value: read_replicas ? `${read_replicas}` : '', placeholder: 'none' });
   const own = field('Port', { value: `${port ?? ''}`, placeholder: 'none' });
   const secure = field('TLS on that port', { type: 'checkbox', checked: tls });
   const migrate = field('Allow MIGRATE', { type: 'checkbox', checked: allow_migrate });
   const password = field('New password', { type: 'password', autocomplete: 'new-password', placeholder: 'optional' });
-  const layout = [parts, ...(shards === 1 ? [force] : []), copies];
+  const layout = [parts, ...(shards === 1 ? [force] : []), copies, readers];
   const fields = isDefault ? [ram, policy, ...layout, password] : [...limits, ram, policy, ...layout, own, secure, migrate, password];
   /** @param {HTMLInputElement} input @param {?number} [present] @returns {number | undefined} */
   const changed = (input, present) => ([0, present].includes(number(input)) ? undefined : number(input));
@@ -53,6 +55,8 @@ function options(tenant) {
       force: force.input.checked || undefined,
       // A cluster may have fewer members than the present number.
       replicas: changed(copies.input, replicas),
+      // A cluster below feature level 8 rejects this.
+      read_replicas: number(readers.input) === read_replicas ? undefined : number(readers.input),
       password: password.input.value || undefined,
       ...(!isDefault && {
         maxmemory: Math.round(number(quota.input) * MB),

@@ -211,9 +211,10 @@ function row(member, overview) {
   const canChange = group.leader !== null && !lost_majority && !group.removed;
   const host = placement?.members.find((one) => one.id === id);
   const isDrained = host?.state.startsWith('drain');
+  const isWitness = group.witnesses.includes(id);
   const buttons = [
-    member.voter && id !== group.leader && health === 'ok' && button('transfer', 'Make leader'),
-    !member.voter && button('promote', 'Promote'),
+    member.voter && !isWitness && id !== group.leader && health === 'ok' && button('transfer', 'Make leader'),
+    !member.voter && !isWitness && button('promote', 'Promote'),
     host && (isDrained ? button('refill', 'End drain') : button('drain', 'Drain')),
     button('remove', 'Remove'),
   ];
@@ -221,7 +222,9 @@ function row(member, overview) {
   // Every member holds 'default'.
   const tenants = held ? new Set(['default', ...held.map(tenantOf)]).size : overview.cluster?.tenants === 1 ? 1 : null;
   const report = reports.find(({ status }) => status.id === id);
-  const role = health === 'unreachable' && member.voter ? 'voter' : member.role;
+  let role = health === 'unreachable' && member.voter ? 'voter' : member.role;
+  // A witness leads only until it can hand over.
+  if (isWitness && role !== 'leader') role = 'witness';
   const snapshot = progress ? ` (snapshot: ${bytes(progress.bytes)} of ${bytes(progress.total)})` : '';
   return element(
     'tr',
