@@ -9,7 +9,23 @@ fullnameOverride: ""
 image: quorate
 imagePullSecrets: []
 
+# The members that vote and have the data.
 members: 3
+
+# A further member that votes, but has no data. With it, two members survive the loss of either. Beside an odd number, it adds no safety.
+witness:
+  enabled: false
+  # Its memory does not grow with the data.
+  cpu: 250m
+  memory: 512Mi
+  # Allow `witness-log-bytes` (1gb) for each shard, and 1Gi more. Kubernetes allows no later change.
+  storageSize: 10Gi
+  # These replace the ones in `placement`, so that the witness can run in a third place.
+  nodeSelector: {}
+  tolerations: []
+
+# Further members that have the data, but do not vote. They get the read replicas of tenants first.
+learners: 0
 
 # Set this if the first address of a pod is an IPv6 address.
 ipv6: false

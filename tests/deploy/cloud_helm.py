@@ -85,6 +85,24 @@ class Rendering(Case):
             with self.assertRaisesRegex(AssertionError, "schema"):
                 run("helm", "template", CHART, "--set", f"resources.maxmemoryPercent={wrong}")
 
+    def test_a_witness_gets_its_own_resources_and_no_backups(self):
+        values = ["members=2", "witness.enabled=true", "witness.nodeSelector.place=third", "learners=2"]
+        values += ["placement.nodeSelector.place=main", "backups.url=s3://bucket/db", "settings.maxmemory=2gb"]
+        sets = {
+            one["metadata"]["name"]: one for one in render(f"--set={','.join(values)}") if "Stateful" in one["kind"]
+        }
+        for name, replicas, place, memory, flags in [
+            ("db", 2, "main", "4Gi", (None, "2gb", "s3://bucket/db")),
+            ("db-witness", 1, "third", "512Mi", ("witness", "289mb", None)),
+            ("db-learner", 2, "main", "4Gi", ("learner", "2gb", "s3://bucket/db")),
+        ]:
+            pod = sets[name]["spec"]["template"]["spec"]
+            (container,) = pod["containers"]
+            given = dict(word.split("=", 1) for word in container["args"] if "=" in word)
+            self.assertEqual(tuple(map(given.get, ["--join-as", "--maxmemory", "--backup-dir"])), flags)
+            found = sets[name]["spec"]["replicas"], pod["nodeSelector"], container["resources"]["limits"]["memory"]
+            self.assertEqual(found, (replicas, {"place": place}, memory))
+
     def test_subcharts_can_be_disabled_and_their_names_do_not_collide(self):
         aliases = [{"alias": "cache", "condition": "cache.enabled"}, {"alias": "queue"}]
         parent = parent_chart(self.dir / "shop", CHART, aliases)
@@ -215,6 +233,39 @@ class Operations(Cloud):
         copy.upgrade(f"backups.restore={{{last}}}")
         copy.login = db.login
         copy.assert_has(db.acknowledged)
+
+    def test_a_witness_and_learners_come_and_go(self):
+        db = Release(self, "roles", "members=2")
+        db.upgrade("witness.enabled=true")
+        db.start_writing()
+        db.assert_healthy(members=2, witnesses=1)
+        self.assertEqual(db.admin("members")["witnesses"], [db.voters()["roles-witness-0"]["id"]])
+
+        # Each pod restarts with a permit.
+        first = db.pods()
+        db.upgrade("witness.enabled=true", "learners=1", "podAnnotations.restart=now")
+        db.assert_healthy(members=2, witnesses=1, learners=1)
+        self.assertFalse(first.items() & db.pods().items())
+
+        db.upgrade("members=3", "podAnnotations.restart=now")
+        db.assert_healthy(members=3)
+
+        # The way from three copies to two, as docs/kubernetes.md has it.
+        db.stop_writing()
+        db.acknowledged.clear()
+        db.create_tenant()
+        db.start_writing()
+        db.upgrade("members=3", "witness.enabled=true", "podAnnotations.restart=now")
+        self.wait("the tenant is changed", lambda: db.admin("tenants/shop", "PATCH", {"replicas": 2}))
+        db.upgrade("witness.enabled=true", "podAnnotations.restart=now")
+        db.assert_healthy(members=2, witnesses=1)
+
+    def test_a_release_leaves_another_alone_that_has_the_name_of_its_learners(self):
+        other = Release(self, "twin-learner", "members=1")
+        other.upgrade()
+        before = other.state()
+        Release(self, "twin", "members=1").upgrade()
+        self.assertEqual(other.state(), before)
 
     def test_a_restore_needs_empty_volumes_and_never_creates_a_second_cluster(self):
         db = Release(self, "restored", *STORE)

@@ -238,7 +238,11 @@ class Release:
 
     def clusters(self):
         """The UUIDs of all clusters that a pod has served."""
-        logs = [log for log in self.case.dir.glob("*.log") if re.fullmatch(rf"{self.name}-\d+", log.stem)]
+        logs = [
+            log
+            for log in self.case.dir.glob("*.log")
+            if re.fullmatch(rf"{self.name}(-witness|-learner)?-\d+", log.stem)
+        ]
         return {found for log in logs for found in re.findall(r" ready .*group=\"?([-0-9a-f]{36})", log.read_text())}
 
     def forget_clusters(self):
@@ -291,19 +295,22 @@ class Release:
         marks = [claim["metadata"].get("annotations") for claim in self.list("persistentvolumeclaims").values()]
         return members, self.pods(), self.volumes(), marks, {pod: one["id"] for pod, one in self.voters().items()}
 
-    def assert_healthy(self, members=3):
+    def assert_healthy(self, members=3, witnesses=0, learners=0):
         """One cluster runs in all pods, has all acknowledged writes, accepts more, and allows a node to be drained."""
-        case, names = self.case, {f"{self.name}-{number}" for number in range(members)}
+        case, voters = self.case, {f"{self.name}-{number}" for number in range(members)}
+        voters |= {f"{self.name}-witness-{number}" for number in range(witnesses)}
+        names = voters | {f"{self.name}-learner-{number}" for number in range(learners)}
         case.wait("the surplus pods are gone", lambda: self.pods().keys() == names)
         case.wait("the surplus volumes are gone", lambda: self.volumes().keys() == {f"data-{name}" for name in names})
-        case.wait("the Service has all pods", lambda: len(self.addresses()) == members)
-        case.wait("each pod has a voter", lambda: self.voters().keys() == names)
+        case.wait("the Service has all pods", lambda: len(self.addresses()) == members + learners)
+        case.wait("the right pods vote", lambda: self.voters().keys() == voters)
+        case.assertEqual(len(self.admin("members")["members"]), len(names))
         case.wait("no member drains", lambda: {one["state"] for one in self.admin("shards")["members"]} == {"up"})
         budget = f"/apis/policy/v1/namespaces/default/poddisruptionbudgets/{self.name}"
         case.wait("a node can be drained", lambda: api(budget)["status"]["disruptionsAllowed"] == 1)
 
-        revision = api(f"{APPS}/statefulsets/{self.name}")["status"]["updateRevision"]
-        for pod in self.list("pods").values():
+        for name, pod in self.list("pods").items():
+            revision = api(f"{APPS}/statefulsets/{name.rsplit('-', 1)[0]}")["status"]["updateRevision"]
             case.assertEqual(pod["metadata"]["labels"]["controller-revision-hash"], revision)
         for claim in self.list("persistentvolumeclaims").values():
             case.assertNotIn("quorate/leaving", claim["metadata"].get("annotations", {}))

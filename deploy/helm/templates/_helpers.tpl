@@ -45,6 +45,34 @@
 {{- end }}
 {{- end }}
 
+{{- /* As JSON: the wanted number of pods for each role that has a StatefulSet of its own, named NAME-ROLE. */}}
+{{- define "quorate.roles" }}
+{{- $roles := dict "witness" (ternary 1 0 (eq (toString (.Values.witness).enabled) "true")) "learner" (int .Values.learners) }}
+{{- if and (or $roles.witness $roles.learner) (gt (len (include "quorate.name" .)) 44) }}
+{{- fail "With a witness or learners, the name may have 44 characters at most. Set a shorter fullnameOverride" }}
+{{- end }}
+{{- toJson $roles }}
+{{- end }}
+
+{{- /* As JSON: the values for the pods of a role. */}}
+{{- define "quorate.valuesOfRole" }}
+{{- $values := deepCopy .Values }}
+{{- $_ := set $values "settings" (merge (dict "join-as" .role) ($values.settings | default dict)) }}
+{{- $_ = set $values.backups "restore" list }}
+{{- if eq .role "witness" }}
+{{- with $values.witness }}
+{{- $_ = set $values "resources" (dict "cpu" (.cpu | default "250m") "memory" (.memory | default "512Mi") "maxmemoryPercent" "auto") }}
+{{- $_ = set $values.storage "size" (.storageSize | default "10Gi") }}
+{{- $_ = set $values.placement "nodeSelector" (.nodeSelector | default dict) }}
+{{- $_ = set $values.placement "tolerations" (.tolerations | default list) }}
+{{- end }}
+{{- /* It has nothing to back up, and the others' limits would not fit its memory. */}}
+{{- $_ = set $values "backups" dict }}
+{{- $_ = set $values "settings" (omit $values.settings "maxmemory" "memory-limit") }}
+{{- end }}
+{{- toJson $values }}
+{{- end }}
+
 {{- /* What all pods have, and all containers, for the Pod Security level `restricted`. */}}
 {{- define "quorate.pod" -}}
 # A Service named like a setting would otherwise set it.

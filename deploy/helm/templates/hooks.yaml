@@ -1,8 +1,22 @@
 {{- /* The Job `prepare` runs before the manifests are applied, and `roll` afterwards. src/cli/kubernetes has their code. */}}
 {{- if and (include "quorate.enabled" .) (not .Values.plainManifest) }}
 {{- $name := include "quorate.name" . }}
-{{- $pods := list }}{{ range until (int .Values.members) }}{{ $pods = append $pods (printf "%s-%d" $name .) }}{{ end }}
-{{- $claims := list }}{{ range until 65 }}{{ $claims = append $claims (printf "data-%s-%d" $name .) }}{{ end }}
+{{- $roles := include "quorate.roles" . | fromJson }}
+
+{{- /* The names of the wanted pods and of their claims, and those of all other claims that a release may have had. */}}
+{{- $sets := list }}{{ $pods := list }}{{ $wantedClaims := list }}{{ $otherClaims := list }}
+{{- range $suffix, $numbers := dict "" (list .Values.members 65) "-witness" (list $roles.witness 1) "-learner" (list $roles.learner 16) }}
+{{- $set := print $name $suffix }}
+{{- $sets = append $sets $set }}
+{{- range until (last $numbers) }}
+{{- if lt . (int (first $numbers)) }}
+{{- $pods = append $pods (printf "%s-%d" $set .) }}
+{{- $wantedClaims = append $wantedClaims (printf "data-%s-%d" $set .) }}
+{{- else }}
+{{- $otherClaims = append $otherClaims (printf "data-%s-%d" $set .) }}
+{{- end }}
+{{- end }}
+{{- end }}
 {{- $formerName := ternary nil .Release.Name (or (eq $name .Release.Name) (not (empty .Values.fullnameOverride))) }}
 
 {{- /* The objects that `prepare` submits in a dry run. */}}
@@ -21,6 +35,7 @@
 {{- $plan = set $plan "restore" (.Values.backups.restore | default list) }}
 {{- $plan = set $plan "generatesSecret" (empty .Values.existingSecret) }}
 {{- $plan = set $plan "formerName" $formerName }}
+{{- $plan = set $plan "roles" $roles }}
 
 {{- /* Argo CD would run Helm's later hook only once all pods are ready. As a `Sync` hook, it can replace a broken pod. */}}
 {{- $before := dict "helm.sh/hook" "pre-install,pre-upgrade,pre-rollback" "argocd.argoproj.io/hook" "PreSync" }}
@@ -40,14 +55,14 @@ metadata:
   name: {{ $name }}-hooks
   annotations: {{ toJson $first }}
 rules:
-  - { apiGroups: [apps], resources: [statefulsets], verbs: [get], resourceNames: [{{ $name }}] }
+  - { apiGroups: [apps], resources: [statefulsets], verbs: [get], resourceNames: {{ toJson $sets }} }
   - { apiGroups: [batch], resources: [jobs], verbs: [get, delete], resourceNames: [{{ $name }}-roll] }
   - { apiGroups: [""], resources: [pods], verbs: [get], resourceNames: {{ toJson $pods }} }
   - { apiGroups: [""], resources: [pods/eviction], verbs: [create], resourceNames: {{ toJson $pods }} }
   - { apiGroups: [""], resources: [persistentvolumeclaims], verbs: [list] }
-  - { apiGroups: [""], resources: [persistentvolumeclaims], verbs: [patch], resourceNames: {{ toJson $claims }} }
+  - { apiGroups: [""], resources: [persistentvolumeclaims], verbs: [patch], resourceNames: {{ concat $wantedClaims $otherClaims | toJson }} }
   # Not those of the members that stay, because this role outlives the release.
-  - { apiGroups: [""], resources: [persistentvolumeclaims], verbs: [delete], resourceNames: {{ slice $claims (int .Values.members) | toJson }} }
+  - { apiGroups: [""], resources: [persistentvolumeclaims], verbs: [delete], resourceNames: {{ toJson $otherClaims }} }
   - { apiGroups: [""], resources: [configmaps], verbs: [get, patch], resourceNames: [{{ $name }}-group] }
   - { apiGroups: [""], resources: [configmaps{{ if not .Values.existingSecret }}, secrets{{ end }}], verbs: [create] }
 ---
@@ -67,7 +82,7 @@ metadata:
   name: {{ $name }}-roll
   annotations: {{ merge (dict) $after $first $temporary | toJson }}
 rules:
-  - { apiGroups: [""], resources: [persistentvolumeclaims], verbs: [delete], resourceNames: {{ slice $claims 0 (int .Values.members) | toJson }} }
+  - { apiGroups: [""], resources: [persistentvolumeclaims], verbs: [delete], resourceNames: {{ toJson $wantedClaims }} }
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -147,6 +162,12 @@ spec:
             - -ec
             {{- if $isFirst }}
             - |
+              {{- if or $roles.witness $roles.learner }}
+              if quorate --version | grep -q '^quorate 0\.[56]\.'; then
+                echo "A witness and learners need version 0.7; nothing was changed. Set a newer image."
+                exit 1
+              fi
+              {{- end }}
               {{ include "quorate.isOldImage" $ }} || exec quorate kubernetes prepare "$@"
               {{- if or $.Values.backups.keySecret $.Values.backups.kmsKeyId $.Values.backups.addressingStyle }}
               echo "Version 0.5 would ignore backups.keySecret, kmsKeyId and addressingStyle; nothing was changed. Set a newer image."

@@ -43,25 +43,38 @@ spec:
   # Otherwise two broken pods would protect each other from the change that mends them.
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector: { matchLabels: { app: {{ $name }} } }
+{{- $roles := include "quorate.roles" . | fromJson }}
+{{- range $role := list "voter" "witness" "learner" }}
+{{- $isVoter := eq $role "voter" }}
+{{- $replicas := int (ternary $.Values.members (get $roles $role) $isVoter) }}
+{{- $values := $.Values }}
+{{- /* The pods of all roles share `app`, so one budget, one policy and one domain cover them. */}}
+{{- $selector := printf "app: %s" $name }}
+{{- if not $isVoter }}
+{{- $values = include "quorate.valuesOfRole" (dict "Values" $.Values "role" $role) | fromJson }}
+{{- $selector = printf "%s, quorate/role: %s" $selector $role }}
+{{- end }}
+{{- with and $replicas (dict "Values" $values "Release" $.Release "Chart" $.Chart) }}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: {{ $name }}
+  name: {{ $name }}{{ if not $isVoter }}-{{ $role }}{{ end }}
   {{- if not .Values.plainManifest }}
-  annotations: { quorate/chart: {{ quote .Chart.Name }}, quorate/fingerprint: {{ include "quorate.fingerprint" . | quote }} }
+  annotations: { quorate/chart: {{ quote .Chart.Name }}, quorate/fingerprint: {{ include "quorate.fingerprint" $ | quote }} }
   {{- end }}
 spec:
   serviceName: {{ $name }}
-  replicas: {{ .Values.members }}
+  replicas: {{ $replicas }}
   # All pods must start before the first is ready.
   podManagementPolicy: Parallel
   # A rolling update would stop a pod even while another is not ready.
   updateStrategy: { type: OnDelete{{ if .Values.plainManifest }}, rollingUpdate: null{{ end }} }
-  selector: { matchLabels: { app: {{ $name }} } }
+  selector: { matchLabels: { {{ $selector }} } }
   template:
     metadata:
-      labels: { app: {{ $name }} }
+      {{- $hasDataLabel := and (ne $role "witness") (or $roles.witness (not .Values.plainManifest)) }}
+      labels: { {{ $selector }}{{ if $hasDataLabel }}, quorate/data: "true"{{ end }} }
       annotations: {{ toJson .Values.podAnnotations }}
     spec:
       {{- include "quorate.pod" . | nindent 6 }}
@@ -168,4 +181,6 @@ spec:
         {{- with .Values.storage.className }}
         storageClassName: {{ quote . }}
         {{- end }}
+{{- end }}
+{{- end }}
 {{- end }}

@@ -22,7 +22,8 @@ metadata:
   annotations: {{ toJson .Values.service.annotations }}
 spec:
   type: {{ .Values.service.type }}
-  selector: { app: {{ $name }} }
+  {{- /* A witness would only forward their commands. */}}
+  selector: { app: {{ $name }}{{ if (include "quorate.roles" . | fromJson).witness }}, quorate/data: "true"{{ end }} }
   ports:
     - { name: redis, port: 6379, targetPort: 7001 }
     {{- if .Values.service.sentinel }}

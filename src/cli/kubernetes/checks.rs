@@ -36,6 +36,7 @@ pub(super) fn all(hook: &Hook, plan: &Plan) -> anyhow::Result<()> {
     }
     if set.has_ready_pods() {
         check_access(hook, plan, &set)?;
+        check_new_witness(hook, plan)?;
     }
     check_manifests(hook, plan)
 }
@@ -192,6 +193,20 @@ fn check_access(hook: &Hook, plan: &Plan, set: &StatefulSet) -> anyhow::Result<(
         "Check existingSecret, or restore the Secret. To change the secrets, uninstall the release and install it again, \
          which keeps its volumes",
     )
+}
+
+/// With a witness, the Service for clients selects a label that the pods of earlier charts lack.
+fn check_new_witness(hook: &Hook, plan: &Plan) -> anyhow::Result<()> {
+    let has_witness = plan.roles.get("witness").is_some_and(|wanted| *wanted > 0);
+    for ordinal in (0..hook.wanted()).filter(|_| has_witness) {
+        if let Some(pod) = hook.pod(&format!("{}-{ordinal}", hook.name))?.filter(|pod| !pod.has_data_label()) {
+            return reject(
+                &format!("{} was created by a chart that knows no witness", pod.name),
+                "Upgrade without witness.enabled first",
+            );
+        }
+    }
+    Ok(())
 }
 
 fn check_manifests(hook: &Hook, plan: &Plan) -> anyhow::Result<()> {

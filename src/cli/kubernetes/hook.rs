@@ -1,5 +1,7 @@
 //! What all steps of a hook share: the release as the chart describes it, and its objects in Kubernetes.
 
+use std::collections::BTreeMap;
+
 use anyhow::{Context, ensure};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -29,6 +31,10 @@ pub(super) struct Plan {
     pub(super) former_name: Option<String>,
     /// The objects that Kubernetes must accept.
     pub(super) manifests: Vec<Value>,
+    /// The wanted number of pods for each role that has a StatefulSet of its own, also if that is 0. Charts before
+    /// 0.7.0 have no such role.
+    #[serde(default)]
+    pub(super) roles: BTreeMap<String, usize>,
 }
 
 impl Plan {
@@ -39,16 +45,51 @@ impl Plan {
     }
 }
 
-pub(super) struct Hook {
-    /// The name of the StatefulSet.
+/// A StatefulSet of the release, which need not exist.
+#[derive(Clone)]
+pub(super) struct PodSet {
     pub(super) name: String,
+    /// The number of pods that the operation wants.
+    pub(super) wanted: usize,
+}
+
+impl PodSet {
+    pub(super) fn pod_name(&self, ordinal: usize) -> String {
+        format!("{}-{ordinal}", self.name)
+    }
+}
+
+pub(super) struct Hook {
+    /// The name of the StatefulSet of the voters with data.
+    pub(super) name: String,
+    /// The StatefulSets of the witness and of the learners.
+    pub(super) roles: Vec<PodSet>,
     pub(super) api: Api,
     pub(super) members: Members,
     pub(super) allow_downtime: bool,
 }
 
+/// See [`Hook::leaving_claims`].
+#[derive(Default)]
+pub(super) struct LeavingClaims {
+    pub(super) wanted: Vec<VolumeClaim>,
+    pub(super) surplus: Vec<VolumeClaim>,
+}
+
 impl Hook {
-    /// The number of members that the operation wants.
+    pub(super) fn with_roles(self, plan: &Plan) -> Self {
+        let set_of =
+            |(role, wanted): (&String, &usize)| PodSet { name: format!("{}-{role}", self.name), wanted: *wanted };
+        Self { roles: plan.roles.iter().map(set_of).collect(), ..self }
+    }
+
+    /// All StatefulSets. That of the voters comes last, because a witness must leave before its second copy.
+    pub(super) fn pod_sets(&self) -> Vec<PodSet> {
+        let voters = PodSet { name: self.name.clone(), wanted: self.wanted() };
+        self.roles.iter().cloned().chain([voters]).collect()
+    }
+
+    /// The number of voters with data that the operation wants.
     pub(super) fn wanted(&self) -> usize {
         self.members.urls().len()
     }
@@ -57,10 +98,19 @@ impl Hook {
         Ok(self.api.get(&format!("statefulsets/{}", self.name))?.map(StatefulSet))
     }
 
+    /// `None` also if the name belongs to another release, whose pods and volumes no hook may touch.
+    pub(super) fn stateful_set_of(&self, pods: &PodSet) -> anyhow::Result<Option<StatefulSet>> {
+        let found = self.api.get(&format!("statefulsets/{}", pods.name))?.map(StatefulSet);
+        Ok(found.filter(|set| set.app() == Some(&self.name)))
+    }
+
     /// Succeeds once the manifests of this operation are applied. Argo CD starts the hook while it applies them.
     pub(super) fn check_applied(&self, plan: &Plan) -> anyhow::Result<()> {
-        let is_applied = self.stateful_set()?.is_some_and(|set| set.annotation(FINGERPRINT) == Some(&plan.fingerprint));
-        ensure!(is_applied, "the StatefulSet does not have the values of this operation");
+        for pods in self.pod_sets().iter().filter(|pods| pods.wanted > 0) {
+            let set = self.stateful_set_of(pods)?;
+            let is_applied = set.is_some_and(|set| set.annotation(FINGERPRINT) == Some(&plan.fingerprint));
+            ensure!(is_applied, "the StatefulSet does not have the values of this operation");
+        }
         Ok(())
     }
 
@@ -85,8 +135,23 @@ impl Hook {
     }
 
     pub(super) fn claims_of(&self, set: &str) -> anyhow::Result<Vec<VolumeClaim>> {
-        let list = self.api.get(&format!("persistentvolumeclaims?labelSelector=app%3D{set}"))?;
-        Ok(VolumeClaim::all_in(&list.unwrap_or_default(), set))
+        Ok(VolumeClaim::all_in(&self.claim_list(set)?, set))
+    }
+
+    /// The marked claims of all StatefulSets: those whose pods the operation wants, and the others.
+    pub(super) fn leaving_claims(&self) -> anyhow::Result<LeavingClaims> {
+        let list = self.claim_list(&self.name)?;
+        let mut claims = LeavingClaims::default();
+        for pods in self.pod_sets() {
+            for claim in VolumeClaim::all_in(&list, &pods.name).into_iter().filter(|claim| claim.is_leaving) {
+                if claim.ordinal < pods.wanted { claims.wanted.push(claim) } else { claims.surplus.push(claim) }
+            }
+        }
+        Ok(claims)
+    }
+
+    fn claim_list(&self, app: &str) -> anyhow::Result<Value> {
+        Ok(self.api.get(&format!("persistentvolumeclaims?labelSelector=app%3D{app}"))?.unwrap_or_default())
     }
 
     /// Whether the pods are known to have formed a cluster.

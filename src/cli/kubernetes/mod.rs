@@ -88,8 +88,14 @@ impl Kubernetes {
         match self.hook {
             Action::Zone => steps.repeat(|| write_zone(&Api::of_pod()?, &self.name)),
             Action::Vacant => steps.repeat(|| self.members().check_vacant()),
-            Action::Prepare => prepare(&steps, &self.hook()?, &Plan::of_pod()?),
-            Action::Finish => finish(&steps, &self.hook()?, &Plan::of_pod()?),
+            Action::Prepare => {
+                let (hook, plan) = (self.hook()?, Plan::of_pod()?);
+                prepare(&steps, &hook.with_roles(&plan), &plan)
+            }
+            Action::Finish => {
+                let (hook, plan) = (self.hook()?, Plan::of_pod()?);
+                finish(&steps, &hook.with_roles(&plan), &plan)
+            }
             Action::Secret => {
                 let hook = self.hook()?;
                 steps.repeat(|| create_secret(&hook))
@@ -110,6 +116,7 @@ impl Kubernetes {
     fn hook(&self) -> anyhow::Result<Hook> {
         Ok(Hook {
             name: self.name.clone(),
+            roles: Vec::new(),
             api: Api::of_pod()?,
             members: self.members(),
             allow_downtime: self.allow_downtime,

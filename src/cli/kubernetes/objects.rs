@@ -26,6 +26,11 @@ impl StatefulSet {
         self.0["spec"]["replicas"].as_u64().unwrap_or(0) as usize
     }
 
+    /// The label that the pods of all StatefulSets of a release share.
+    pub(super) fn app(&self) -> Option<&str> {
+        self.0["spec"]["selector"]["matchLabels"]["app"].as_str()
+    }
+
     pub(super) fn has_ready_pods(&self) -> bool {
         self.0["status"]["readyReplicas"].as_u64().unwrap_or(0) > 0
     }
@@ -57,6 +62,11 @@ pub(super) struct Pod {
 impl Pod {
     pub(super) fn is_being_deleted(&self) -> bool {
         is_being_deleted(&self.object)
+    }
+
+    /// Whether the Service for clients selects it even if the release has a witness.
+    pub(super) fn has_data_label(&self) -> bool {
+        !self.object["metadata"]["labels"]["quorate/data"].is_null()
     }
 
     pub(super) fn is_scheduled(&self) -> bool {

@@ -1,5 +1,7 @@
 //! Replaces outdated pods, one at a time and each with the cluster's permit.
 
+use std::collections::BTreeSet;
+
 use anyhow::{Context, anyhow, bail};
 use quorate_cluster::api::{ApiError, PermitOptions};
 use serde_json::json;
@@ -12,6 +14,15 @@ use crate::cli::http::Problem;
 
 /// A permit outlasts the grace period of its pod by this time.
 const PERMIT_MARGIN_SECONDS: u64 = 120;
+
+/// The pods that the operation wants.
+#[derive(Default)]
+struct WantedPods {
+    /// The voters with data come first, in their order.
+    pods: Vec<Pod>,
+    /// The names of those that differ from their StatefulSet.
+    outdated: BTreeSet<String>,
+}
 
 pub(super) struct Roll<'a> {
     hook: &'a Hook,
@@ -32,15 +43,14 @@ impl<'a> Roll<'a> {
 
     /// Succeeds once all pods are current and ready.
     pub(super) fn step(&mut self) -> anyhow::Result<()> {
-        let set = self.hook.stateful_set()?.filter(StatefulSet::is_observed);
-        let set = set.context("Kubernetes has not processed the change yet")?;
-        let pods = self.wanted_pods()?;
+        let set = observed(self.hook.stateful_set()?)?;
+        let WantedPods { pods, outdated } = self.wanted_pods()?;
 
         let cluster = match self.hook.members.cluster() {
             Ok(cluster) => cluster,
             Err(error) if pods.iter().any(Pod::is_ready) => return Err(error),
             Err(error) => {
-                self.replace_without_leader(&set, &pods)?;
+                self.replace_without_leader(&pods, &outdated)?;
                 return Err(pods.iter().find(|pod| pod.trouble().is_some()).map_or(error, not_ready));
             }
         };
@@ -58,8 +68,7 @@ impl<'a> Roll<'a> {
             let has_data = member.is_none_or(|id| !without_data.contains(&id));
             (pod.is_ready(), has_data, member == cluster.view.leader)
         };
-        let outdated = pods.iter().filter(|pod| pod.is_outdated(&set));
-        let next = outdated.min_by_key(rank);
+        let next = pods.iter().filter(|pod| outdated.contains(&pod.name)).min_by_key(rank);
         let unready = pods.iter().find(|pod| !pod.is_ready());
         match (next, unready) {
             (None, None) => Ok(()),
@@ -73,23 +82,31 @@ impl<'a> Roll<'a> {
         }
     }
 
-    fn wanted_pods(&self) -> anyhow::Result<Vec<Pod>> {
-        let find = |ordinal| {
-            let name = format!("{}-{ordinal}", self.hook.name);
-            let pod = self.hook.pod(&name)?.filter(|pod| !pod.is_being_deleted());
-            pod.with_context(|| format!("{name} is being replaced"))
-        };
-        (0..self.hook.wanted()).map(find).collect()
+    fn wanted_pods(&self) -> anyhow::Result<WantedPods> {
+        let mut wanted = WantedPods::default();
+        for pods in self.hook.pod_sets().iter().rev().filter(|pods| pods.wanted > 0) {
+            let set = observed(self.hook.stateful_set_of(pods)?)?;
+            for name in (0..pods.wanted).map(|ordinal| pods.pod_name(ordinal)) {
+                let pod = self.hook.pod(&name)?.filter(|pod| !pod.is_being_deleted());
+                let pod = pod.with_context(|| format!("{name} is being replaced"))?;
+                wanted.outdated.extend(pod.is_outdated(&set).then_some(name));
+                wanted.pods.push(pod);
+            }
+        }
+        Ok(wanted)
     }
 
     /// Nobody can grant a permit, and no pod serves, so stopping any number of them does no harm. The change may be
     /// their cure.
-    fn replace_without_leader(&self, set: &StatefulSet, pods: &[Pod]) -> anyhow::Result<()> {
-        for (pod, state) in pods.iter().zip(self.hook.members.states()) {
+    fn replace_without_leader(&self, pods: &[Pod], outdated: &BTreeSet<String>) -> anyhow::Result<()> {
+        // Only the voters with data are listed, and only they create a cluster.
+        let mut states = self.hook.members.states();
+        for pod in pods {
             // The list of members is not part of the pods' template. A process with an old list waits for pods that are
             // gone.
-            let has_old_list = matches!(&state, PodState::Candidate(other) if !self.hook.members.are_listed_by(other));
-            if has_old_list || pod.is_outdated(set) {
+            let has_old_list =
+                matches!(states.next(), Some(PodState::Candidate(other)) if !self.hook.members.are_listed_by(&other));
+            if has_old_list || outdated.contains(&pod.name) {
                 self.hook.evict(pod)?;
             }
         }
@@ -150,6 +167,10 @@ impl<'a> Roll<'a> {
         self.permit = member;
         Ok(())
     }
+}
+
+fn observed(set: Option<StatefulSet>) -> anyhow::Result<StatefulSet> {
+    set.filter(StatefulSet::is_observed).context("Kubernetes has not processed the change yet")
 }
 
 fn not_ready(pod: &Pod) -> anyhow::Error {

@@ -24,10 +24,14 @@ use crate::cli::shard::follow_drain;
 /// How long one attempt follows a drain.
 const DRAIN_ATTEMPT: Duration = Duration::from_secs(10);
 
-/// The pods that the StatefulSet has, and the operation does not want.
+/// The pods that the StatefulSets have, and the operation does not want.
 pub(super) fn surplus_pods(hook: &Hook) -> anyhow::Result<Vec<String>> {
-    let replicas = hook.stateful_set()?.map_or(0, |set| set.replicas());
-    Ok((hook.wanted()..replicas).map(|ordinal| format!("{}-{ordinal}", hook.name)).collect())
+    let mut surplus = Vec::new();
+    for pods in hook.pod_sets() {
+        let replicas = hook.stateful_set_of(&pods)?.map_or(0, |set| set.replicas());
+        surplus.extend((pods.wanted..replicas).map(|ordinal| pods.pod_name(ordinal)));
+    }
+    Ok(surplus)
 }
 
 /// Whether the wanted pods are a majority, even if all surplus ones vote.
@@ -125,7 +129,7 @@ fn drain_path(member: u64) -> String {
 /// Undoes an unfinished shrink for the pods that are wanted again.
 pub(super) fn take_back(hook: &Hook, cluster: &Cluster) -> anyhow::Result<()> {
     let mut replaced = None;
-    for claim in hook.claims()?.into_iter().filter(|claim| claim.is_leaving && claim.ordinal < hook.wanted()) {
+    for claim in hook.leaving_claims()?.wanted {
         if let Some(id) = cluster.member_in(&claim.pod) {
             cluster.client.delete(&drain_path(id))?;
             remove_mark(hook, &claim.pod)?;
@@ -154,9 +158,8 @@ fn replace_volume(hook: &Hook, claim: &VolumeClaim) -> anyhow::Result<()> {
 }
 
 pub(super) fn delete_surplus_volumes(hook: &Hook) -> anyhow::Result<()> {
-    let is_surplus =
-        |claim: &VolumeClaim| claim.is_leaving && !claim.is_being_deleted && claim.ordinal >= hook.wanted();
-    let pods: Vec<String> = hook.claims()?.into_iter().filter(is_surplus).map(|claim| claim.pod).collect();
+    let claims = hook.leaving_claims()?.surplus.into_iter().filter(|claim| !claim.is_being_deleted);
+    let pods: Vec<String> = claims.map(|claim| claim.pod).collect();
     if pods.is_empty() {
         return Ok(());
     }
