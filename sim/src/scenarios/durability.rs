@@ -18,8 +18,10 @@ use super::tenants::{ask, ask_until, create};
 
 const CACHE: &str = "cache";
 const LEDGER: &str = "ledger";
-/// A power failure may keep all unsynced writes by chance, so each script has several.
+/// Minimum number of power failures in a script.
 const POWER_FAILURES: u64 = 6;
+/// A power failure may keep all unsynced writes, so a script goes on until one has not, at most this often.
+const MOST_POWER_FAILURES: u64 = 40;
 
 pub async fn a_ledger_beside_a_cache_survives_power_failures(s: Stage) -> ScenarioResult {
     cut_all_power_repeatedly(&s, "always").await
@@ -35,7 +37,10 @@ async fn cut_all_power_repeatedly(s: &Stage, of_members: &str) -> ScenarioResult
     let mut chance = s.caller().chance;
     let mut lost_by_cache = 0;
 
-    for round in 0..POWER_FAILURES {
+    for round in 0..MOST_POWER_FAILURES {
+        if round >= POWER_FAILURES && lost_by_cache > 0 {
+            break;
+        }
         for number in s.numbers() {
             let set = say(&mut s.connection(number).await?, &["CONFIG", "SET", "appendfsync", of_members]).await?;
             expect(set.error().is_none(), format!("CONFIG SET replied {set:?}"))?;
@@ -68,7 +73,10 @@ pub async fn a_replica_gives_up_the_writes_that_the_majority_has_lost(s: Stage) 
     create_with(&s, CACHE, TenantFsync::Everysec).await?;
     let mut forks = 0;
 
-    for round in 0..POWER_FAILURES {
+    for round in 0..MOST_POWER_FAILURES {
+        if round >= POWER_FAILURES && forks > 0 {
+            break;
+        }
         let survivor = 1 + round as usize % s.numbers().len();
         let cache = Writer::start(&s, CACHE, round);
         s.wait(700).await;

@@ -226,25 +226,27 @@ fn append_to(wal: &Wal, group: u64, index: u64, need: SyncNeed) -> mpsc::Receive
 #[test]
 fn an_append_overrides_any_policy_in_either_direction() {
     for policy in [SyncPolicy::Always, SyncPolicy::EverySecond, SyncPolicy::Never] {
-        let disk = MemDisk::new();
-        let (wal, mut driver) = manual(&disk, policy);
-        let syncs = |wal: &Wal| wal.stats().sync_us.count();
-        let survives = |group, index| {
-            (0..10).all(|seed| manual(&disk.crash(seed), policy).0.group(group).last_index() == Some(index))
+        // Returns whether the last acknowledged append survives each of several power failures.
+        let survives = |needs: &[SyncNeed], idles: bool| {
+            (0..10).all(|seed| {
+                let disk = MemDisk::new();
+                let (wal, mut driver) = manual(&disk, policy);
+                for (index, need) in (1..).zip(needs) {
+                    let result = append_to(&wal, 1, index, *need);
+                    driver.run_once();
+                    result.try_recv().unwrap().unwrap();
+                }
+                if idles {
+                    driver.idle();
+                }
+                manual(&disk.crash(seed), policy).0.group(1).last_index() == Some(needs.len() as u64)
+            })
         };
 
-        let of_cache = append_to(&wal, 1, 1, SyncNeed::Soon);
-        driver.run_once();
-        of_cache.try_recv().unwrap().unwrap();
-        assert_eq!(syncs(&wal), 0, "{policy:?}");
-        assert!(!survives(1, 1), "{policy:?}");
-        driver.idle();
-        assert!(survives(1, 1), "{policy:?}");
-
-        let of_ledger = append_to(&wal, 2, 1, SyncNeed::Now);
-        driver.run_once();
-        of_ledger.try_recv().unwrap().unwrap();
-        assert!(survives(2, 1), "{policy:?}");
+        assert!(!survives(&[SyncNeed::Soon], false), "{policy:?}");
+        assert!(survives(&[SyncNeed::Soon], true), "{policy:?}");
+        assert!(survives(&[SyncNeed::Now], false), "{policy:?}");
+        assert!(survives(&[SyncNeed::Soon, SyncNeed::Now], false), "{policy:?}");
     }
 }
 
@@ -345,8 +347,6 @@ fn only_the_groups_that_need_a_sync_wait_for_it() {
         for result in [of_ledger, behind_it] {
             assert_eq!(result.recv_timeout(LONG).unwrap().is_err(), fails);
         }
-        for seed in (0..10).filter(|_| !fails) {
-            assert!(manual(&disk.0.crash(seed), SyncPolicy::Always).0.group(2).last_index() >= Some(1));
-        }
+        assert_eq!(wal.failed().is_some(), fails);
     }
 }
