@@ -12,7 +12,6 @@ use thiserror::Error;
 use super::accepted::INERT_SETTINGS;
 use super::spec::{HIDDEN, INERT, NEVER_SHOWN, SENSITIVE, Spec, Value};
 use super::table::{Id, LIVE};
-use super::typed::Appendfsync;
 use crate::log_limit::LogLimit;
 
 /// Why the settings as a whole are rejected, and what to do.
@@ -91,7 +90,7 @@ pub(super) struct Inner {
     pub(super) changing: Mutex<()>,
     generation: AtomicU64,
     /// The `appendfsync` of a tenant that does not follow the member's.
-    pub(super) own_appendfsync: RwLock<Option<Appendfsync>>,
+    pub(super) own_appendfsync: RwLock<Option<&'static str>>,
     /// Limits the log lines about changes.
     pub(super) change_lines: LogLimit,
 }

@@ -85,22 +85,23 @@ impl Settings {
     /// Gives a tenant an `appendfsync` of its own. With `None`, it follows the member's.
     #[doc(hidden)]
     pub fn set_own_appendfsync(&self, own: Option<Appendfsync>, member: &Self) {
-        self.update_appendfsync(member, |stored| *stored = own);
+        self.update_appendfsync(member, |stored| *stored = own.map(Appendfsync::word));
     }
 
     /// The `appendfsync` of a tenant that does not follow the member's.
     #[doc(hidden)]
     pub fn own_appendfsync(&self) -> Option<Appendfsync> {
-        *self.inner.own_appendfsync.read()
+        let own = self.inner.own_appendfsync.read();
+        own.map(|_| self.appendfsync())
     }
 
     /// Stores the value that holds for the tenant after `change`. The lock orders changes of the tenant and the member.
-    fn update_appendfsync(&self, member: &Self, change: impl FnOnce(&mut Option<Appendfsync>)) {
+    fn update_appendfsync(&self, member: &Self, change: impl FnOnce(&mut Option<&'static str>)) {
         let index = Id::Appendfsync as usize;
         let mut own = self.inner.own_appendfsync.write();
         change(&mut own);
 
-        let own_value = own.and_then(|own| self.spec_at(index).read(own.word(), own.word()).ok());
+        let own_value = own.and_then(|word| self.spec_at(index).read(word, word).ok());
         let value = own_value.unwrap_or_else(|| member.value_at(index));
         if value != self.value_at(index) {
             self.store(index, value);

@@ -7,8 +7,8 @@
 //! Such a replica rejects the leader's requests with [`code::FORKED`], and names its last committed index. The leader
 //! fills its log beyond that index and purges it (`group/maintenance.rs`), so that openraft sends a snapshot.
 //!
-//! A leader's blank entry is always synced. So every later leader has the blank entry of the lost entries' term, and its
-//! own entries at their indexes have higher terms.
+//! A leader's blank entry is always synced. So every later leader has the blank entry of the lost entries' term, and
+//! its own entries at their indexes have higher terms.
 
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
@@ -27,7 +27,7 @@ const REASON: &str =
 pub(crate) struct Fork(AtomicU64);
 
 impl Fork {
-    /// Rejects a request if one of the leader's `ids` contradicts the entries up to `committed`. Returns whether it has.
+    /// Rejects a request if one of the leader's `ids` contradicts the entries up to `committed`. Returns true if so.
     pub(super) fn rejects(
         &self,
         group: GroupId,

@@ -178,14 +178,13 @@ async fn ask_number(s: &Stage, tenant: &str, command: &str) -> Result<u64, Strin
     }
 }
 
-/// Writes one more key, and waits until all replicas have as many keys as a client sees.
+/// Writes one more key, and waits until all replicas have the same number of keys. A write with an unknown outcome may
+/// still add one.
 async fn until_replicas_agree(s: &Stage, tenant: &str, round: u64) -> ScenarioResult {
     ask_until(s, &mut s.caller(), tenant, &format!("SET {round}:last v"), s.deadline()).await?;
-    let keys = ask_number(s, tenant, "DBSIZE").await?;
+    let seen = ask_number(s, tenant, "DBSIZE").await?;
 
-    for machine in s.run.machines() {
-        let agrees = || machine.tenant(tenant).is_some_and(|shard| shard.engine().known(View::keys) == keys);
-        s.until(&format!("machine {} has the {keys} keys of the {tenant}", machine.number), agrees).await?;
-    }
-    Ok(())
+    let keys_on = |number: usize| Some(s.machine(number).ok()?.tenant(tenant)?.engine().known(View::keys));
+    let agree = || keys_on(1) >= Some(seen) && s.others(1).into_iter().all(|number| keys_on(number) == keys_on(1));
+    s.until(&format!("all replicas of the {tenant} have the same number of keys, at least {seen}"), agree).await
 }
