@@ -52,6 +52,18 @@ impl Member {
 const ROOMY: Budget =
     Budget { steps: 1 << 30, bytes: 1 << 20, first_bytes: 1 << 20, must: true, may_need_memory: true };
 
+/// Calls and runs share the buffer for the text of these numbers.
+#[test]
+fn each_number_becomes_its_own_argument() {
+    let mut member = newest();
+    member.eval("redis.call('rpush', 'l', 60000, 'a b', -7, 0, '', 0.5, -999999999999999, 1/0)", "0");
+    member.eval("redis.pcall('rpush', 'l', 8, {}) redis.call('rpush', 'l', 9) redis.call('rpush', 'l', 10)", "0");
+
+    let reply = member.eval("return table.concat(redis.call('lrange', 'l', 0, -1), '|')", "0");
+    assert_eq!(reply, "$45\\r\\n60000|a b|-7|0||0.5|-999999999999999|inf|9|10\\r\\n");
+    assert_eq!(member.eval("return {-2^63, 0}", "0"), "*2\\r\\n:-9223372036854775808\\r\\n:0\\r\\n");
+}
+
 #[test]
 fn scripts_call_commands_like_a_client() {
     let mut member = newest();

@@ -2,6 +2,17 @@
 
 use crate::api::{Function, Host};
 
+/// Buffers for the commands that scripts call. The interpreter keeps them between runs, so that a short script allocates
+/// none.
+///
+/// Invariant: each use starts by clearing its buffer, so a script sees nothing of an earlier one.
+#[derive(Default)]
+pub struct CallBuffers {
+    /// The text of the arguments that are numbers.
+    pub numbers: Vec<u8>,
+    pub reply: Vec<u8>,
+}
+
 /// The state of a run. The arena's header points to it.
 pub struct Context<'a> {
     pub host: &'a mut dyn Host,
@@ -11,8 +22,7 @@ pub struct Context<'a> {
     pub budget: i64,
     /// The state of `math.random`, see [`seeded`](crate::libs::math::seeded).
     pub random: u64,
-    /// A buffer for replies of commands.
-    pub reply: Vec<u8>,
+    pub call_buffers: CallBuffers,
     /// The functions that a library has registered, while it loads.
     pub functions: Option<Vec<Function>>,
     /// The size of the heap at the start. It holds the code, and the host is not asked for it.
@@ -28,7 +38,7 @@ impl<'a> Context<'a> {
             resp3: false,
             budget: 0,
             random: 0,
-            reply: Vec::new(),
+            call_buffers: CallBuffers::default(),
             functions: None,
             first_heap_bytes: 0,
             buffer_bytes: 0,

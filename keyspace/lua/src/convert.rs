@@ -140,23 +140,46 @@ fn write_line(out: &mut Vec<u8>, kind: u8, text: &[u8]) {
     out.extend_from_slice(b"\r\n");
 }
 
-/// Appends a line with a number.
-fn write_number(out: &mut Vec<u8>, kind: u8, number: i64) {
-    // The kind, a sign, 19 digits and the end of the line.
-    let mut line = [b'-'; 23];
-    let (mut at, mut left) = (line.len() - 2, number.unsigned_abs());
-    line[at..].copy_from_slice(b"\r\n");
+/// Writes a number in decimal digits at the end of a buffer with room for them and a sign. Returns where it starts.
+#[inline]
+fn put_at_end(buffer: &mut [u8], number: i64) -> usize {
+    let mut at = buffer.len();
+    let mut left = number.unsigned_abs();
     loop {
         at -= 1;
-        line[at] = b'0' + (left % 10) as u8;
+        buffer[at] = b'0' + (left % 10) as u8;
         left /= 10;
         if left == 0 {
             break;
         }
     }
-    at -= 1 + usize::from(number < 0);
-    line[at] = kind;
-    out.extend_from_slice(&line[at..]);
+
+    if number < 0 {
+        at -= 1;
+        buffer[at] = b'-';
+    }
+    at
+}
+
+/// A sign and 19 digits.
+const INTEGER_BYTES: usize = 20;
+
+/// Appends a number in decimal digits.
+pub fn write_integer(out: &mut Vec<u8>, number: i64) {
+    let mut text = [0; INTEGER_BYTES];
+    let start = put_at_end(&mut text, number);
+    out.extend_from_slice(&text[start..]);
+}
+
+/// Appends a line with a number.
+fn write_number(out: &mut Vec<u8>, kind: u8, number: i64) {
+    let mut line = [0; 1 + INTEGER_BYTES + 2];
+    let (text, end) = line.split_at_mut(1 + INTEGER_BYTES);
+    end.copy_from_slice(b"\r\n");
+
+    let start = put_at_end(text, number) - 1;
+    line[start] = kind;
+    out.extend_from_slice(&line[start..]);
 }
 
 fn write_bulk(out: &mut Vec<u8>, text: &[u8]) {

@@ -286,6 +286,7 @@ impl<'a> Frame<'a> {
     }
 
     /// The number that a value is, or that its text shows.
+    #[inline]
     pub fn to_number(&self, index: i32) -> Option<f64> {
         let index = self.at(index);
         // Safety: as in `truth`.
@@ -309,6 +310,7 @@ impl<'a> Frame<'a> {
     }
 
     /// The text of an argument: a string or a number.
+    #[inline]
     pub fn string(&mut self, index: i32) -> Result<&'a [u8], Error> {
         if index < 1 || index > self.arguments {
             return Err(Error::Type(index, "string"));
@@ -319,6 +321,7 @@ impl<'a> Frame<'a> {
     }
 
     /// The text of a value, or `None` if it is neither a string nor a number. A number becomes a string in its place.
+    #[inline]
     pub fn text(&mut self, index: i32) -> Result<Option<&[u8]>, Error> {
         self.room(32, 1)?;
         let mut length = 0;
@@ -360,6 +363,7 @@ impl<'a> Frame<'a> {
     }
 
     /// Pushes a number.
+    #[inline]
     pub fn push_number(&mut self, value: f64) -> Result<(), Error> {
         self.room(0, 1)?;
         // Safety: there is room.
@@ -404,6 +408,7 @@ impl<'a> Frame<'a> {
     }
 
     /// Pushes a new table with room for elements and fields.
+    #[inline]
     pub fn push_table(&mut self, elements: usize, fields: usize) -> Result<(), Error> {
         self.room(elements.saturating_mul(16).saturating_add(fields.saturating_mul(80)), 1)?;
         // Safety: there is room.
@@ -479,11 +484,21 @@ impl<'a> Frame<'a> {
 
     #[inline]
     fn check_table(&self, index: i32) -> c_int {
-        assert!(self.stack().kind(index) == LUA_TTABLE, "not a table, but {}", self.type_name(index));
+        if self.stack().kind(index) != LUA_TTABLE {
+            self.panic_without_table(index);
+        }
         index
     }
 
+    /// Out of line, so that the operations on tables are small enough to inline.
+    #[cold]
+    #[inline(never)]
+    fn panic_without_table(&self, index: i32) -> ! {
+        panic!("not a table, but {}", self.type_name(index))
+    }
+
     /// Pushes an element of a table, without metamethods.
+    #[inline]
     pub fn get(&mut self, table: i32, element: i32) -> Result<(), Error> {
         let table = self.check_table(table);
         self.room(0, 1)?;
@@ -493,6 +508,7 @@ impl<'a> Frame<'a> {
     }
 
     /// Pops a value and makes it an element of a table, without metamethods.
+    #[inline]
     pub fn set(&mut self, table: i32, element: i32) -> Result<(), Error> {
         self.check_pop(1);
         self.check_writable(table)?;
@@ -502,11 +518,13 @@ impl<'a> Frame<'a> {
     }
 
     /// Raises the same error as Lua itself, without the position of the call.
+    #[cold]
     fn raise(&mut self, message: &str) -> Result<(), Error> {
         self.push_string(message.as_bytes())?;
         Err(Error::Value)
     }
 
+    #[inline]
     fn check_writable(&mut self, table: i32) -> Result<(), Error> {
         let index = self.check_table(table);
         self.room(0, 1)?;
@@ -640,6 +658,7 @@ impl<'a> Frame<'a> {
     }
 
     /// Pushes the table of all globals.
+    #[inline]
     pub fn push_globals(&mut self) -> Result<(), Error> {
         self.room(0, 1)?;
         // Safety: there is room.
@@ -723,6 +742,7 @@ impl<'a> Frame<'a> {
     }
 
     /// Pushes what [`keep`](Frame::keep) has kept.
+    #[inline]
     pub fn push_kept(&mut self, number: i32) -> Result<(), Error> {
         self.room(0, 1)?;
         // Safety: there is room.

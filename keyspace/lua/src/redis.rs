@@ -3,7 +3,7 @@
 use sha1::{Digest, Sha1};
 
 use crate::arena::Ending;
-use crate::convert::{push_error, push_error_bytes, push_reply};
+use crate::convert::{push_error, push_error_bytes, push_reply, write_integer};
 use crate::frame::{Error, Frame, Kind, Native};
 
 /// The version of Redis that scripts see.
@@ -12,6 +12,10 @@ const VERSION_NUMBER: i32 = 0x0007_0205;
 
 /// A command with up to this many arguments needs no allocation for them.
 const FEW_ARGUMENTS: usize = 8;
+/// A larger one of the [`CallBuffers`](crate::context::CallBuffers) is freed after its call.
+const KEPT_BUFFER_BYTES: usize = 64 << 10;
+/// Follows the text of each number among the arguments. No such text contains it.
+const END_OF_NUMBER: u8 = b' ';
 
 /// The functions in `redis` for scripts and for libraries of functions.
 pub const FUNCTIONS: &[(&str, Native)] = &[
@@ -101,22 +105,14 @@ fn with_command<'a, T>(
         push_error(frame, "Please specify at least one argument for this redis lib call")?;
         return Ok(None);
     }
-    let mut numbers = Vec::new();
+
+    let mut numbers = std::mem::take(&mut frame.context().call_buffers.numbers);
+    numbers.clear();
     let mut length = 0;
     for index in 1..=count {
         match frame.kind(index) {
             Kind::String => length += frame.len(index),
-            Kind::Number => {
-                let number = frame.number(index)?;
-                let whole =
-                    number.fract() == 0.0 && number.abs() < 1e15 && (number != 0.0 || number.is_sign_positive());
-                frame.measure(if whole { 60 } else { 300 })?;
-                numbers.push(if whole {
-                    (number as i64).to_string()
-                } else {
-                    frame.context().host.format_double(number)
-                });
-            }
+            Kind::Number => write_argument(frame, index, &mut numbers)?,
             _ => {
                 push_error(frame, "Lua redis lib command arguments must be strings or integers")?;
                 return Ok(None);
@@ -131,23 +127,42 @@ fn with_command<'a, T>(
         many.resize(count as usize, &[][..]);
         &mut many
     });
-    let mut formatted = numbers.iter();
+    let mut formatted = numbers.split(|byte| *byte == END_OF_NUMBER);
     for (argument, index) in command.iter_mut().zip(1..) {
         *argument = match frame.kind(index) {
-            Kind::Number => formatted.next().map_or(&b""[..], |number| number.as_bytes()),
+            Kind::Number => formatted.next().unwrap_or_default(),
             _ => frame.string(index)?,
         };
     }
-    use_it(frame, command).map(Some)
+    let result = use_it(frame, command);
+
+    if numbers.capacity() <= KEPT_BUFFER_BYTES {
+        frame.context().call_buffers.numbers = numbers;
+    }
+    result.map(Some)
+}
+
+/// Appends the text of an argument that is a number, and [`END_OF_NUMBER`].
+fn write_argument(frame: &mut Frame, index: i32, out: &mut Vec<u8>) -> Result<(), Error> {
+    let number = frame.number(index)?;
+    let is_whole = number.fract() == 0.0 && number.abs() < 1e15 && (number != 0.0 || number.is_sign_positive());
+    frame.measure(if is_whole { 60 } else { 300 })?;
+
+    if is_whole {
+        write_integer(out, number as i64);
+    } else {
+        out.extend_from_slice(frame.context().host.format_double(number).as_bytes());
+    }
+    out.push(END_OF_NUMBER);
+    Ok(())
 }
 
 /// `redis.call` and `redis.pcall`.
 fn command(frame: &mut Frame, raises: bool) -> Result<usize, Error> {
     let failed = with_command(frame, |frame, command| {
         let context = frame.context();
-        let mut reply = std::mem::take(&mut context.reply);
+        let mut reply = std::mem::take(&mut context.call_buffers.reply);
         reply.clear();
-        reply.reserve(64);
         let resp3 = context.resp3;
         let work = match context.host.call(command, resp3, &mut reply) {
             Ok(work) => work,
@@ -156,9 +171,8 @@ fn command(frame: &mut Frame, raises: bool) -> Result<usize, Error> {
         frame.charge(usize::try_from(work).unwrap_or(usize::MAX).saturating_mul(1000).saturating_add(200))?;
         let result = push_reply(frame, &mut &reply[..]);
         let failed = reply.first() == Some(&b'-');
-        // A large buffer is not worth keeping.
-        if reply.capacity() <= 1 << 16 {
-            frame.context().reply = reply;
+        if reply.capacity() <= KEPT_BUFFER_BYTES {
+            frame.context().call_buffers.reply = reply;
         }
         result.map(|()| failed)
     })?;

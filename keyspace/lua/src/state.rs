@@ -21,7 +21,7 @@ use crate::api::{Call, Function, Halt, Host, LocalFailure, Rules, Stop};
 use crate::arena::{self, Arena, Constants, Ending, Header, Image};
 use crate::base::{self, STEP, STEP_TIME};
 use crate::cache;
-use crate::context::Context;
+use crate::context::{CallBuffers, Context};
 use crate::convert::{write_error, write_value};
 #[cfg(test)]
 use crate::frame::Native;
@@ -81,6 +81,7 @@ pub struct Interpreter {
     fresh: [[Image; 2]; 2],
     /// The size of the image with code that was used last.
     last_image: usize,
+    call_buffers: CallBuffers,
 }
 
 /// An image with code in it. It suits every interpreter whose arena has this address.
@@ -173,7 +174,7 @@ impl Interpreter {
         };
         let fresh =
             [false, true].map(|for_libraries| [Names::Redis, Names::Both].map(|names| image_for(for_libraries, names)));
-        Interpreter { arena, state, fresh, last_image: 0 }
+        Interpreter { arena, state, fresh, last_image: 0, call_buffers: CallBuffers::default() }
     }
 
     fn header(&mut self) -> &mut Header {
@@ -315,6 +316,7 @@ impl Interpreter {
         let budget = i64::try_from(call.budget.saturating_mul(1000)).unwrap_or(i64::MAX);
         let mut context = Context::new(host);
         context.random = seeded(call.seed as u32);
+        context.call_buffers = std::mem::take(&mut self.call_buffers);
         let start = out.len();
         let copied = self.arena.len();
         let result = self.work(budget, call.rules, &mut context, |frame| {
@@ -345,6 +347,8 @@ impl Interpreter {
                 write_raised(frame, out, name)
             }
         });
+        self.call_buffers = context.call_buffers;
+
         match result {
             Ok(((), left)) => Ok((budget - left).cast_unsigned().div_ceil(1000)),
             Err(ending) => {

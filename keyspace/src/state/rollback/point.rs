@@ -42,6 +42,9 @@ impl RollbackPoint {
     pub(super) fn database(&mut self, now: u16, slots: &Slots) -> &mut FormerDatabase {
         let at = self.dbs.iter().position(|former| former.now == now).unwrap_or_else(|| {
             let (keys, floor) = (FormerKeys::new(self.revision), slots.floor());
+            // Most scripts change one database. Room for four, as `push` would make, is too large for the allocator's
+            // fast path.
+            self.dbs.reserve_exact(1);
             self.dbs.push(FormerDatabase { number: now, now, floor, keys, flushed: None });
             self.dbs.len() - 1
         });

@@ -190,8 +190,9 @@ impl View {
 
     /// The source of the script with this digest, and whether it stays until SCRIPT FLUSH.
     pub(crate) fn script_and_permanence(&self, sha1: &[u8]) -> Option<(Cow<'_, [u8]>, bool)> {
-        let item = self.script_item(sha1)?;
-        Some((source(item)?, kept(item) == Some(Kept::UntilFlush)))
+        let value = self.script_item(sha1)?.as_str()?;
+        let is_permanent = value.range(0, 1).first() == Some(&(Kept::UntilFlush as u8));
+        Some((value.range(1, value.len()), is_permanent))
     }
 
     /// Whether a script is cached.
