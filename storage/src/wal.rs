@@ -28,7 +28,8 @@
 //!
 //! A purge removes entries. Segments without live entries are reused, oldest first. Before that, the log rewrites the
 //! votes and marks of all groups at its end, together with the number of the oldest live segment (the base), and syncs
-//! them. Recovery reads from the base on. A caller can also move entries that it cannot purge to the end.
+//! them. Recovery reads from the base on. A caller can also move entries that it cannot purge to the end
+//! (`relocation.rs`).
 //!
 //! Invariant: this module never interprets an entry, and never runs a callback under its lock.
 
@@ -45,6 +46,7 @@ mod margin;
 mod payload;
 mod read;
 mod recovery;
+mod relocation;
 mod segment;
 mod state;
 mod stats;
@@ -69,6 +71,8 @@ pub use driver::WalDriver;
 pub use error::WalError;
 pub use inspect::{Damage, Inspection, LostEntries};
 pub use recovery::Recovered;
+#[doc(hidden)]
+pub use relocation::Relocation;
 pub use state::RecoveredGroup;
 pub use stats::{BYTES_BOUNDS, LATENCY_BOUNDS_US, OPS_BOUNDS, WalStats};
 #[doc(hidden)]

@@ -14,9 +14,10 @@ use quorate_storage::checkpoint::{CheckpointConfig, CheckpointError, CheckpointS
 use quorate_storage::disk::Disk;
 use quorate_storage::identity::{DataDir, Identity};
 use quorate_storage::memdisk::MemDisk;
-use quorate_storage::wal::{RecoveredGroup, Wal, WalConfig, WalDriver, WalError};
+use quorate_storage::wal::{RecoveredGroup, Relocation, Wal, WalConfig, WalDriver, WalError};
 
 const WAL_V1: &str = include_str!("../../tests/formats/wal-v1.hex");
+const WAL_COPIES_V1: &str = include_str!("../../tests/formats/wal-copies-v1.hex");
 const IDENTITY_V1: &str = include_str!("../../tests/formats/identity-v1.hex");
 const CHECKPOINT_V2: &str = include_str!("../../tests/formats/checkpoint-v2.hex");
 const CHECKPOINT_V2_LONG: &str = include_str!("../../tests/formats/checkpoint-v2-long.hex");
@@ -107,6 +108,26 @@ fn the_log_of_version_one_is_stable() {
     assert_eq!(groups, [(1, one), (2, two)].into());
     let sizes = [(8, 700), (9, 700), (10, 900), (11, 900), (12, 900)];
     let entries = sizes.map(|(index, bytes)| (index, Bytes::from(long(index, bytes))));
+    assert_eq!(wal.group(1).read(..).unwrap(), entries);
+}
+
+#[test]
+fn the_copies_of_a_relocation_are_stable() {
+    let entries = Vec::from_iter((1..=3).map(|index| (index, Bytes::from(long(index, 1000)))));
+    let disk = MemDisk::new();
+    let (wal, mut driver, _) = open(&disk);
+    wal.group(1).append(entries.clone(), Box::new(Result::unwrap));
+    driver.run_once();
+    while wal.group(1).relocate_piece(Box::new(Result::unwrap)).unwrap() == Relocation::Unfinished {
+        driver.run_once();
+    }
+    wal.close().unwrap();
+    driver.close();
+    golden::check("the log with copies", WAL_COPIES_V1, &files(&disk, "/wal"));
+
+    let disk = MemDisk::new();
+    put_files(&disk, "/wal", &golden::parse(WAL_COPIES_V1));
+    let (wal, _driver, _) = open(&disk);
     assert_eq!(wal.group(1).read(..).unwrap(), entries);
 }
 

@@ -19,7 +19,7 @@ use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use parking_lot::Mutex;
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
-use quorate_storage::wal::{GroupLog, SyncNeed};
+use quorate_storage::wal::{GroupLog, Relocation, SyncNeed};
 use tokio::sync::oneshot;
 
 use crate::api::StateMachine;
@@ -269,6 +269,21 @@ pub(crate) async fn sync(log: &GroupLog) -> io::Result<()> {
     let (done, synced) = wait();
     log.sync(done);
     synced.await
+}
+
+/// Moves a log of any size to the end of the shared one. Gives up if the disk is full.
+pub(crate) async fn relocate_in_pieces(log: &GroupLog) -> io::Result<()> {
+    while log.has_room() {
+        let (done, written) = wait();
+        let mover = log.clone();
+        let progress = blocking(move || mover.relocate_piece(done)).await??;
+        written.await?;
+
+        if progress == Relocation::Finished {
+            break;
+        }
+    }
+    Ok(())
 }
 
 /// Decodes the entry at an index.

@@ -20,6 +20,7 @@ use super::replica::{CAUGHT_UP, LeaderInfo, Replica};
 use crate::codec::catalog::CatalogChange;
 use crate::codec::system::SystemCommand;
 use crate::config::paged_interval;
+use crate::consensus::log_store::relocate_in_pieces;
 use crate::error::ChangeError;
 use crate::runtime::{self, Instant, spawn};
 use crate::throttle::Throttle;
@@ -374,8 +375,14 @@ impl Maintenance {
         {
             let log = consensus.log.clone();
             let id = self.replica.id;
+            let is_witness = consensus.is_witness();
             spawn(async move {
-                if let Err(error) = runtime::blocking(move || log.relocate()).await.and_then(|moved| moved) {
+                let moved = if is_witness {
+                    relocate_in_pieces(&log).await
+                } else {
+                    runtime::blocking(move || log.relocate()).await.and_then(|moved| moved)
+                };
+                if let Err(error) = moved {
                     tracing::warn!(group = id, %error, "cannot move old entries to the end of the log");
                 }
                 drop(turn);

@@ -103,6 +103,11 @@ enum LogStep {
         share: u64,
     },
     Relocate(u64),
+    /// Several pieces, with or without a write after each.
+    RelocatePieces {
+        group: u64,
+        writes: Vec<bool>,
+    },
     Write,
     Idle,
     /// Fills the disk, or frees it again.
@@ -119,6 +124,8 @@ fn step() -> impl Strategy<Value = LogStep> {
         2 => group.clone().prop_map(|group| LogStep::Committed { group }),
         1 => (group.clone(), 0u64..6).prop_map(|(group, back)| LogStep::Truncate { group, back }),
         1 => group.clone().prop_map(LogStep::Relocate),
+        3 => (group.clone(), prop::collection::vec(prop::bool::weighted(0.8), 1..6))
+            .prop_map(|(group, writes)| LogStep::RelocatePieces { group, writes }),
         2 => (group, 0u64..11).prop_map(|(group, share)| LogStep::Purge { group, share }),
         6 => Just(LogStep::Write),
         1 => Just(LogStep::Idle),
@@ -266,6 +273,14 @@ impl Run {
             }
             // A read fails after a power cut.
             LogStep::Relocate(group) => drop(self.wal.group(*group).relocate()),
+            LogStep::RelocatePieces { group, writes } => {
+                for is_written in writes {
+                    drop(self.wal.group(*group).relocate_piece(Box::new(drop)));
+                    if *is_written {
+                        self.driver.run_once();
+                    }
+                }
+            }
             LogStep::Write => {
                 self.driver.run_once();
             }
@@ -437,4 +452,36 @@ proptest! {
             Err(error) => prop_assert!(false, "{}", error),
         }
     }
+}
+
+#[test]
+fn a_log_of_many_segments_moves_while_its_group_appends() {
+    let disk = MemDisk::new();
+    let (wal, mut driver) = open(&disk).unwrap();
+    let (kept, busy) = (wal.group(0), wal.group(1));
+    let value = |index: u64| Bytes::from(vec![index as u8; 500]);
+    let append = |log: &super::GroupLog, driver: &mut WalDriver| {
+        let index = log.last_index().map_or(0, |last| last + 1);
+        log.append(vec![(index, value(index))], Box::new(Result::unwrap));
+        while driver.run_once() {}
+    };
+
+    for turn in 0..1000 {
+        append(if turn % 20 == 0 { &kept } else { &busy }, &mut driver);
+    }
+    busy.purge(949, Bytes::new(), Box::new(Result::unwrap));
+    while driver.run_once() {}
+    assert!(wal.stats().live_segments > 100);
+
+    while kept.relocate_piece(Box::new(Result::unwrap)).unwrap() == super::Relocation::Unfinished {
+        append(&kept, &mut driver);
+    }
+    while driver.run_once() {}
+    assert!(wal.stats().live_segments < 12, "{:?}", wal.stats());
+
+    let expected = Vec::from_iter((0..=kept.last_index().unwrap()).map(|index| (index, value(index))));
+    assert!(expected.len() > 55);
+    assert_eq!(kept.read(..).unwrap(), expected);
+    drop((kept, busy, wal, driver));
+    assert_eq!(open(&disk).unwrap().0.group(0).read(..).unwrap(), expected);
 }

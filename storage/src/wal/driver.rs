@@ -10,6 +10,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
+use bytes::Bytes;
+
 use super::background::Work as _;
 use super::format::{BATCH_HEADER_BYTES, BLOCK_BYTES, BatchBuilder, BatchNumbers, Kind, RECORD_HEADER_BYTES, blocks};
 use super::payload::Payload;
@@ -82,7 +84,8 @@ pub struct WalDriver {
 fn body_bytes(ops: &[Op]) -> usize {
     let records = ops.iter().map(|op| match &op.what {
         Action::Append(entries, _) => (entries.len(), entries.iter().map(|(_, entry)| entry.len()).sum()),
-        Action::Truncate { .. } => (1, 0),
+        Action::Copy(entries) => (entries.len(), entries.iter().map(|(_, entry)| entry.len()).sum()),
+        Action::Truncate { .. } | Action::UseCopies { .. } => (1, 0),
         Action::Sync => (0, 0),
         Action::Vote(bytes) | Action::Committed(bytes) | Action::Purge { mark: bytes, .. } => (1, bytes.len()),
     });
@@ -416,6 +419,12 @@ impl WalDriver {
                 };
                 return entries.iter().map(place).collect();
             }
+            Action::Copy(entries) => {
+                let place =
+                    |(index, entry): &(u64, Bytes)| start as u32 + self.builder.push(Kind::Copy, group, *index, entry);
+                return entries.iter().map(place).collect();
+            }
+            Action::UseCopies { first, .. } => self.builder.push(Kind::UseCopies, group, *first, &[]),
             Action::Truncate { from, .. } => self.builder.push(Kind::Truncate, group, *from, &[]),
             Action::Sync => return Vec::new(),
             Action::Vote(vote) => {
@@ -491,7 +500,17 @@ impl WalDriver {
         let mut state = self.shared.state.lock();
         for (op, offsets) in ops.iter().zip(offsets) {
             let orphans = state.located(op, seq, offsets);
-            entries += offsets.len() as u64;
+            match &op.what {
+                Action::Append(..) => entries += offsets.len() as u64,
+                // Copies count as entries only from now on.
+                Action::UseCopies { counts, .. } => {
+                    for (segment, copies) in counts {
+                        let live = self.at.live.get_mut(segment).expect("invariant: a copy lies after its entry");
+                        live.entries += copies;
+                    }
+                }
+                _ => {}
+            }
             if orphans > 0 {
                 self.orphans.push_back(Orphans { segment: seq, entries: orphans, before_op: state.next_op });
             }

@@ -44,6 +44,8 @@
 //! | 3 | vote | 0 | the caller's bytes |
 //! | 4 | committed | 0 | the caller's bytes |
 //! | 5 | purge | last index that is gone | the caller's mark |
+//! | 6 | copy | of an entry | that entry's bytes; see `relocation.rs` |
+//! | 7 | use copies | first index that they replace | – |
 //!
 //! Segments are reused without being cleared: the sequence number in every checksum invalidates old bytes. Because of
 //! the salt, no client can store bytes that look like a valid batch.
@@ -69,13 +71,20 @@ pub(super) enum Kind {
     Vote = 3,
     Committed = 4,
     Purge = 5,
+    Copy = 6,
+    UseCopies = 7,
 }
 
 impl Kind {
     fn from_byte(byte: u8) -> Option<Self> {
-        [Self::Entry, Self::Truncate, Self::Vote, Self::Committed, Self::Purge]
+        [Self::Entry, Self::Truncate, Self::Vote, Self::Committed, Self::Purge, Self::Copy, Self::UseCopies]
             .into_iter()
             .find(|kind| *kind as u8 == byte)
+    }
+
+    /// Whether the payload is that of an entry.
+    pub(super) fn has_entry(self) -> bool {
+        matches!(self, Self::Entry | Self::Copy)
     }
 }
 

@@ -22,7 +22,7 @@ impl GroupLog {
 
     /// Runs `act` under the lock, and wakes the driver. `act` either queues its operation with `done`, or returns
     /// `done` with the reason for a refusal. Blocks while the queue is too long.
-    fn submit(&self, done: Done, act: impl FnOnce(&mut LogState, Done) -> Result<(), (WalError, Done)>) {
+    pub(super) fn submit(&self, done: Done, act: impl FnOnce(&mut LogState, Done) -> Result<(), (WalError, Done)>) {
         let shared = &self.handle.shared;
         let mut state = shared.state.lock();
 
@@ -118,45 +118,6 @@ impl GroupLog {
         });
     }
 
-    /// Moves all entries to the end of the log in one batch, so that a group with few writes does not keep old segments
-    /// from being reused. Does nothing if the entries change meanwhile, or exceed half a segment: the disk may have no
-    /// room for a larger one. May block on the disk.
-    ///
-    /// # Errors
-    /// As [`GroupLog::read`].
-    pub fn relocate(&self) -> io::Result<()> {
-        let fits = |group: &GroupState| group.bytes <= self.handle.shared.config.segment_bytes / 2;
-        let Some(version) = self.with(|group| group.version().filter(|_| fits(group))) else { return Ok(()) };
-
-        let (first, count, _) = version;
-
-        // The read runs without the lock. `version` changes with the entries, so it shows afterwards whether they are
-        // still current. The read has an end, because `version` does not show an entry that is appended and truncated
-        // meanwhile. Each entry is copied, because a slice would keep the whole buffer of the read in the cache.
-        let read = self.read(first..first + count as u64)?;
-        let entries = read.into_iter().map(|(index, entry)| (index, Bytes::copy_from_slice(&entry).into())).collect();
-
-        // Nobody waits for the result: until the move is durable, the entries are still in their old place.
-        self.submit(Box::new(drop), |state, done| {
-            let has_changed = state.groups.get(&self.group).and_then(GroupState::version) != Some(version);
-            if has_changed {
-                return Ok(());
-            }
-
-            // The truncation and the entries must share one batch, or a crash between them would lose the entries.
-            state.truncate(self.group, 0, None);
-            let appended = state.append(self.group, entries, SyncNeed::Now, usize::MAX, done);
-
-            let moved = state.groups.get(&self.group).and_then(GroupState::version);
-            assert!(
-                moved.is_some_and(|(new_first, new_count, _)| new_first == first && new_count == count),
-                "invariant: a relocation keeps all {count} entries from {first} on"
-            );
-            appended
-        });
-        Ok(())
-    }
-
     /// Removes all entries up to and including `upto` and stores `mark`. `upto` may lie beyond the last entry: the log
     /// is then empty and continues at `upto + 1`. The content of the entries must already be durable elsewhere. A purge
     /// below an earlier one has no effect.
@@ -179,7 +140,7 @@ impl GroupLog {
     }
 
     /// Looks at this group's state under the lock. Returns `None` if the log has no record of the group.
-    fn with<T>(&self, look: impl FnOnce(&GroupState) -> Option<T>) -> Option<T> {
+    pub(super) fn with<T>(&self, look: impl FnOnce(&GroupState) -> Option<T>) -> Option<T> {
         self.handle.shared.state.lock().groups.get(&self.group).and_then(look)
     }
 

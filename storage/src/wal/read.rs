@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 
-use super::format::{self, Kind, RECORD_HEADER_BYTES};
+use super::format::{self, RECORD_HEADER_BYTES};
 use super::payload::Payload;
 use super::segment::{self, Segment};
 use super::state::{FoundEntry, Slot};
@@ -171,7 +171,7 @@ impl GroupLog {
         for (index, slot) in run.entries.drain(..) {
             let at = (slot.offset - start) as usize;
             let record = format::decode_record(self.handle.shared.salt, segment.seq, &bytes[at..])
-                .filter(|record| (record.kind, record.group, record.index) == (Kind::Entry, self.group, index));
+                .filter(|record| record.kind.has_entry() && (record.group, record.index) == (self.group, index));
             let Some(record) = record else {
                 let what = format!("entry {index} of group {} does not read back as it was written", self.group);
                 return Err(WalError::Corrupt { path: segment.path.clone(), offset: u64::from(slot.offset), what });

@@ -68,6 +68,24 @@ pub(super) struct GroupState {
     cached: VecDeque<Payload>,
     /// Sum of all slots' bytes.
     pub(super) bytes: u64,
+    copies: Copies,
+    /// How often entries were removed from the end.
+    truncations: u64,
+}
+
+/// Consecutive entries that a relocation has written again (`relocation.rs`). The first ones may be purged.
+#[derive(Debug, Default)]
+struct Copies {
+    /// Index of `slots[0]`.
+    first: u64,
+    slots: Vec<Slot>,
+}
+
+impl Copies {
+    /// The index after the last one.
+    fn end(&self) -> u64 {
+        self.first + self.slots.len() as u64
+    }
 }
 
 /// Number of released entries by segment.
@@ -80,6 +98,13 @@ pub(super) enum Action {
         from: u64,
         /// The next operation appends the same entries, and must be in the same batch.
         is_refilled: bool,
+    },
+    Copy(Vec<(u64, Bytes)>),
+    /// The next operation appends the entries that have no copies, and must be in the same batch.
+    UseCopies {
+        first: u64,
+        /// The number of copies in each segment.
+        counts: BTreeMap<u64, u64>,
     },
     Vote(Bytes),
     Committed(Bytes),
@@ -211,6 +236,9 @@ impl GroupState {
 
     /// Removes entries from `from` on. Records their segments in `releases` and returns the bytes freed in the cache.
     pub(super) fn truncate(&mut self, from: u64, releases: &mut Releases) -> usize {
+        self.discard_copies();
+        self.truncations += 1;
+
         let mut freed = 0;
         while self.last_index().is_some_and(|last| last >= from) {
             if let Some(entry) = self.cached.pop_back() {
@@ -228,6 +256,10 @@ impl GroupState {
             return 0;
         }
         self.marks.purged = Some((upto, mark));
+        if self.copies.end() <= upto.saturating_add(1) {
+            self.discard_copies();
+        }
+
         let mut freed = 0;
         while self.first_index().is_some_and(|first| first <= upto) {
             if self.cached.len() == self.slots.len()
@@ -264,6 +296,64 @@ impl GroupState {
     pub(super) fn recovered(&self) -> RecoveredGroup {
         let Marks { vote, committed, purged } = self.marks.clone();
         RecoveredGroup { vote, committed, purged, entries: self.first_index().zip(self.last_index()) }
+    }
+}
+
+// The state of a relocation.
+impl GroupState {
+    pub(super) fn truncations(&self) -> u64 {
+        self.truncations
+    }
+
+    /// The index at which the copies end, or that of the first entry. `None` if there is no entry.
+    pub(super) fn first_uncopied(&self) -> Option<u64> {
+        self.first_index().map(|first| first.max(self.copies.end()))
+    }
+
+    pub(super) fn has_unwritten_copies(&self) -> bool {
+        self.copies.slots.last().is_some_and(|slot| slot.segment == 0)
+    }
+
+    /// All entries from an index on, if the cache has them and they do not exceed this size.
+    pub(super) fn cached_from(&self, from: u64, most_bytes: u64) -> Option<Vec<(u64, Payload)>> {
+        let skipped = usize::try_from(from.checked_sub(self.first_cached())?).ok()?;
+        let entries = self.cached.iter().skip(skipped);
+        let bytes: u64 = entries.clone().map(|entry| entry.len() as u64).sum();
+        (bytes <= most_bytes).then(|| (from..).zip(entries.cloned()).collect())
+    }
+
+    /// Adds a copy. If it does not continue the others, those belong to an earlier relocation.
+    pub(super) fn push_copy(&mut self, index: u64, slot: Slot) {
+        if self.copies.end() != index {
+            self.copies = Copies { first: index, slots: Vec::new() };
+        }
+        self.copies.slots.push(slot);
+    }
+
+    pub(super) fn discard_copies(&mut self) {
+        self.copies = Copies::default();
+    }
+
+    /// Replaces all entries with the copies from `first` on. Otherwise like [`GroupState::truncate`].
+    pub(super) fn use_copies(&mut self, first: u64, releases: &mut Releases) -> usize {
+        let copies = std::mem::take(&mut self.copies);
+        let freed = self.truncate(0, releases);
+
+        for (index, slot) in (copies.first..).zip(copies.slots).filter(|(index, _)| *index >= first) {
+            self.push_on_disk(index, slot);
+        }
+        freed
+    }
+
+    /// Records the places of written copies, unless they were discarded meanwhile.
+    fn locate_copies(&mut self, op: u64, entries: &[(u64, Bytes)], segment: u64, offsets: &[u32]) {
+        for ((index, _), offset) in entries.iter().zip(offsets) {
+            let at = index.checked_sub(self.copies.first).and_then(|at| usize::try_from(at).ok());
+            if let Some(slot) = at.and_then(|at| self.copies.slots.get_mut(at)).filter(|slot| slot.op == op) {
+                slot.segment = segment;
+                slot.offset = *offset;
+            }
+        }
     }
 }
 
@@ -335,6 +425,30 @@ impl LogState {
         self.push(group, Action::Truncate { from, is_refilled: done.is_none() }, releases, done);
     }
 
+    /// Queues copies of entries.
+    pub(super) fn copy(&mut self, group: u64, entries: Vec<(u64, Bytes)>, done: Done) {
+        let state = self.groups.entry(group).or_default();
+        for (index, entry) in &entries {
+            state.push_copy(*index, Slot { op: self.next_op, segment: 0, offset: 0, bytes: entry.len() as u32 });
+        }
+        self.push(group, Action::Copy(entries), Releases::new(), Some(done));
+    }
+
+    /// Replaces a group's entries with their written copies. The caller must append the others at once, in one piece.
+    pub(super) fn use_copies(&mut self, group: u64) {
+        let state = self.groups.entry(group).or_default();
+        let first = state.first;
+        let mut releases = Releases::new();
+        self.cache_bytes -= state.use_copies(first, &mut releases);
+
+        let mut counts = BTreeMap::new();
+        for slot in state.slots() {
+            assert!(slot.segment != 0, "invariant: only written copies replace entries");
+            *counts.entry(slot.segment).or_default() += 1;
+        }
+        self.push(group, Action::UseCopies { first, counts }, releases, None);
+    }
+
     pub(super) fn purge(&mut self, group: u64, upto: u64, mark: Bytes, done: Done) {
         let state = self.groups.entry(group).or_default();
         let mut releases = Releases::new();
@@ -373,7 +487,8 @@ impl LogState {
             Action::Vote(bytes) | Action::Committed(bytes) | Action::Purge { mark: bytes, .. } => {
                 bytes.len() + CACHED_OVERHEAD_BYTES
             }
-            Action::Truncate { .. } | Action::Sync => CACHED_OVERHEAD_BYTES,
+            Action::Copy(entries) => entries.iter().map(|(_, entry)| entry.len() + CACHED_OVERHEAD_BYTES).sum(),
+            Action::Truncate { .. } | Action::UseCopies { .. } | Action::Sync => CACHED_OVERHEAD_BYTES,
         };
         let op = Op { id: self.next_op, group, what, bytes, releases, done };
         self.next_op += 1;
@@ -384,7 +499,8 @@ impl LogState {
 
     /// Takes operations from the front of the queue, up to `limit` bytes but at least one.
     pub(super) fn take(&mut self, limit: usize) -> Vec<Op> {
-        let may_end = |last: &Op| !matches!(last.what, Action::Truncate { is_refilled: true, .. });
+        let may_end =
+            |last: &Op| !matches!(last.what, Action::Truncate { is_refilled: true, .. } | Action::UseCopies { .. });
         let mut ops: Vec<Op> = Vec::new();
         let mut bytes = 0;
         while let Some(next) = self.queue.front() {
@@ -426,6 +542,10 @@ impl LogState {
 
     /// Records the positions of written entries. Returns how many of them a still queued operation has removed.
     pub(super) fn located(&mut self, op: &Op, segment: u64, offsets: &[u32]) -> u64 {
+        if let Action::Copy(entries) = &op.what {
+            self.groups.entry(op.group).or_default().locate_copies(op.id, entries, segment, offsets);
+        }
+
         let Action::Append(entries, _) = &op.what else { return 0 };
         let mut orphans = 0;
         let group = self.groups.entry(op.group).or_default();
@@ -522,7 +642,8 @@ impl LogState {
 
     pub(super) fn index_bytes(&self) -> u64 {
         let of_group = |group: &GroupState| {
-            group.slots.capacity() * size_of::<Slot>() + group.cached.capacity() * size_of::<Payload>()
+            let slots = group.slots.capacity() + group.copies.slots.capacity();
+            slots * size_of::<Slot>() + group.cached.capacity() * size_of::<Payload>()
         };
         (self.groups.values().map(of_group).sum::<usize>() + self.cache_order.capacity() * size_of::<(u64, u64)>())
             as u64

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
 use quorate_testkit::cli::{refuses, run, try_run};
 use quorate_testkit::cluster::index_of;
+use quorate_testkit::figures::metric;
 use quorate_testkit::replies::{eventually, has, ok, shown};
 use quorate_testkit::tenants::{create, listed, log_in, reshard};
 use quorate_testkit::threads::StopOnDrop;
@@ -109,6 +110,35 @@ fn read_replicas_come_and_go_while_clients_work() {
         let tenants = fs::read_dir(cluster.members[learner].dir.join("tenants")).unwrap().flatten();
         (tenants.flat_map(|tenant| fs::read_dir(tenant.path())).flatten().count() == 0).then_some(())
     });
+}
+
+#[test]
+fn a_kept_log_does_not_hold_back_the_disk_space_of_other_tenants() {
+    let mut cluster = group(3, "--segment-bytes 1mb --checkpoint-log-bytes 1mb --keep-log-bytes 0");
+    create(&cluster.members[0], "shop --replicas 2");
+    let shard = &until_roles(&cluster, [2, 1, 0])[0];
+    let copies = members_with(shard, COPY);
+    let witness = members_with(shard, WITNESS)[0];
+    let value = "x".repeat(100_000);
+
+    cluster.members[copies[1]].kill();
+    let mut shop = log_in(&cluster.members[copies[0]], "shop");
+    (0..20).for_each(|n| until_written(&mut shop, &format!("SET kept:{n} {value}")));
+    let mut other = cluster.members[copies[0]].conn();
+    (0..600).for_each(|_| until_written(&mut other, &format!("SET busy {value}")));
+
+    let is_small = || metric(&cluster.members[witness], "quorate_log_disk_bytes") < 30e6;
+    wait_until("the witness' member reuses its log", || is_small().then_some(()));
+
+    // Only the moved entries have these keys now.
+    cluster.members[copies[0]].kill();
+    cluster.members[witness].kill();
+    cluster.members[witness].start();
+    cluster.members[copies[1]].start();
+    cluster.members[copies[1]].wait_ready();
+    let mut shop = log_in(&cluster.members[copies[1]], "shop");
+    until_written(&mut shop, "SET ready 1");
+    (0..20).for_each(|n| has(&mut shop, &format!("kept:{n}"), &value));
 }
 
 #[test]

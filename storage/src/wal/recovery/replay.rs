@@ -52,7 +52,9 @@ pub(in crate::wal) fn replay(plan: &RecoveryPlan, config: &WalConfig, salt: u64)
     let active = Arc::clone(&last.segment);
     let end = last.used;
 
-    for (id, group) in &groups {
+    for (id, group) in &mut groups {
+        group.discard_copies();
+
         // Only now are all purge marks known. An entry that is neither purged nor present was in a segment that is
         // gone.
         if let (Some(first), Some((upto, _))) = (group.first_index(), &group.marks.purged)
@@ -88,6 +90,9 @@ pub(in crate::wal) fn apply(
     record: &RecordInfo,
 ) -> Result<(), String> {
     let group = groups.entry(record.group).or_default();
+    // No operation of this process has written the record, so `op` is 0.
+    let slot = Slot { op: 0, segment, offset: record.offset, bytes: record.bytes };
+
     match record.kind {
         Kind::Entry => {
             // The first entry may follow entries in a removed segment. The purge mark that removed them comes later in
@@ -101,8 +106,11 @@ pub(in crate::wal) fn apply(
                 let next = group.next_index().unwrap_or(0);
                 return Err(format!("found entry {} of group {}, expected entry {next}", record.index, record.group));
             }
-            // No operation of this process has appended the entry, so `op` is 0.
-            group.push_on_disk(record.index, Slot { op: 0, segment, offset: record.offset, bytes: record.bytes });
+            group.push_on_disk(record.index, slot);
+        }
+        Kind::Copy => group.push_copy(record.index, slot),
+        Kind::UseCopies => {
+            group.use_copies(record.index, &mut Releases::new());
         }
         // `Releases` tell a running driver which segments have lost entries. `replay` counts the entries at its end
         // instead.

@@ -227,7 +227,7 @@ pub(in crate::wal) fn read_batch(
         offset: offset as u32 + in_batch,
         bytes: record.payload.len() as u32,
         payload: match record.kind {
-            Kind::Entry => Bytes::new(),
+            Kind::Entry | Kind::Copy => Bytes::new(),
             _ => Bytes::copy_from_slice(record.payload),
         },
     };
