@@ -175,8 +175,14 @@ impl Consensus {
         let own_flush = log_store.own_flush.clone();
         let unsynced = log_store.unsynced.clone();
         let interval = Arc::new(EntryInterval::new(cpu_shortage));
-        let sync_inquiry =
-            SyncInquiry { me, is_dependent, transport: transport.clone(), log: log.clone(), machine: adapter.clone() };
+        let sync_inquiry = SyncInquiry {
+            me,
+            is_dependent,
+            transport: transport.clone(),
+            log: log.clone(),
+            machine: adapter.clone(),
+            known: Arc::default(),
+        };
         let network = Network {
             group,
             is_dependent,

@@ -213,17 +213,23 @@ impl Client {
 
     /// Returns whether all entries of a snapshot are settled (`settled.rs`), now or soon.
     async fn await_settled(&self, meta: &SnapshotMeta) -> bool {
-        let membership = meta.last_membership.membership();
+        let membership = &meta.last_membership;
         #[cfg(madsim)]
         if mutants::on(Mutant::WitnessVotesEarly) && membership.voter_ids().all(|id| id != self.target) {
             return true;
         }
 
         let last = meta.last_log_id.map_or(0, |last| last.index());
+        let inquiry = &self.network.sync_inquiry;
+        // A copy may have failed since it has answered, so that the group now needs this witness.
+        if inquiry.known_settled(membership) >= Some(last) {
+            return true;
+        }
+
         let deadline = Instant::now() + SETTLE_TIMEOUT;
         let mut pauses = SETTLE_PAUSES;
         loop {
-            match self.network.sync_inquiry.settled(&[membership]).await.index {
+            match inquiry.settled_in(membership).await {
                 Some(settled) if settled >= last => return true,
                 Some(_) if Instant::now() < deadline => pauses.pause().await,
                 _ => return false,

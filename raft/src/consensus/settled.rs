@@ -7,9 +7,11 @@
 //! purge (`group/witness.rs`), and by a snapshot without data (`send_snapshot.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 use quorate_storage::wal::GroupLog;
@@ -20,7 +22,7 @@ use crate::consensus::state_machine::StateMachineAdapter;
 use crate::placement::{ReplicaId, number_of};
 use crate::services::GROUPS;
 use crate::transport::Transport;
-use crate::types::{Listing, LogId, MemberId, Membership, witnesses_in};
+use crate::types::{Listing, LogId, MemberId, Membership, StoredMembership, witnesses_in};
 
 /// How long a replica may take to sync its log.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -82,9 +84,35 @@ pub(crate) struct SyncInquiry {
     pub(super) transport: Transport,
     pub(super) log: GroupLog,
     pub(super) machine: StateMachineAdapter,
+    pub(super) known: Arc<Mutex<KnownSettled>>,
+}
+
+/// The last entry that was found to be settled in one membership. It stays settled when a copy fails.
+#[derive(Default)]
+pub(super) struct KnownSettled {
+    membership: Option<LogId>,
+    index: Option<u64>,
 }
 
 impl SyncInquiry {
+    /// Like [`SyncInquiry::settled`] for one membership, and remembers the result.
+    pub(crate) async fn settled_in(&self, membership: &StoredMembership) -> Option<u64> {
+        let found = self.settled(&[membership.membership()]).await.index;
+
+        let mut known = self.known.lock();
+        let id = *membership.log_id();
+        if (id, found) > (known.membership, known.index) {
+            *known = KnownSettled { membership: id, index: found };
+        }
+        found
+    }
+
+    /// Returns the highest earlier result of [`SyncInquiry::settled_in`] for this membership.
+    pub(crate) fn known_settled(&self, membership: &StoredMembership) -> Option<u64> {
+        let known = self.known.lock();
+        known.index.filter(|_| known.membership == *membership.log_id())
+    }
+
     /// Finds the last entry that is settled in all these memberships.
     pub(crate) async fn settled(&self, memberships: &[&Membership]) -> Settled {
         let mut index = (!memberships.is_empty()).then_some(u64::MAX);

@@ -188,8 +188,7 @@ impl Replica {
         if !has_silent_voter {
             return upto;
         }
-        let settled = self.consensus.sync_inquiry.settled(&[membership.membership()]).await;
-        upto.min(settled.index.unwrap_or(0))
+        upto.min(self.consensus.sync_inquiry.settled_in(&membership).await.unwrap_or(0))
     }
 
     /// Returns whether all witnesses have an entry on their disks.

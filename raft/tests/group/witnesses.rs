@@ -154,6 +154,19 @@ async fn a_witness_that_has_missed_purged_entries_gets_a_snapshot_without_data()
 }
 
 #[tokio::test]
+async fn a_witness_that_returns_after_a_copy_has_failed_skips_the_entries_that_both_copies_had_synced() {
+    let mut trio = Trio::new().await;
+    trio.cluster.kill(trio.witness);
+    let last = trio.count(20).await;
+    eventually("the other copy", || (trio.group(trio.other).applied_index() >= Some(last)).then_some(())).await;
+    trio.purge(trio.leader).await;
+
+    trio.cluster.kill(trio.other);
+    trio.cluster.start(trio.witness).await;
+    assert_eq!(trio.cluster.add("n", 1).await.unwrap(), 21);
+}
+
+#[tokio::test]
 async fn a_new_witness_skips_no_entry_and_gets_no_vote_while_a_copy_lacks_entries() {
     let mut trio = Trio::new().await;
     trio.cluster.kill(trio.other);
