@@ -303,7 +303,8 @@ impl Maintenance {
         let must_purge = self.must_purge();
         spawn(async move {
             let upto = if must_purge { upto } else { replica.spare_witnesses(upto).await };
-            if upto > replica.purged() {
+            // A repair may have begun meanwhile, and may need these entries.
+            if upto > replica.purged() && !replica.consensus.is_damaged() {
                 let _ = replica.consensus.raft.trigger().purge_log(upto).await;
             }
         });
