@@ -185,7 +185,7 @@ fn a_witness_forwards_commands_and_no_client_is_sent_to_it() {
 #[test]
 fn a_backup_and_a_comparison_use_only_the_copies() {
     let cluster = two_copies_and_a_witness("");
-    write_keys(&cluster.members[WITNESS], "key");
+    write_keys(&cluster.members[LEADER], "key");
 
     let file = cluster.root().join("backup").display().to_string();
     run(&cluster.members[WITNESS], &format!("backup {file}"));
