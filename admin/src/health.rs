@@ -85,7 +85,7 @@ impl AdminService {
         let forming = || "waiting until a majority of the initial members are voters".to_owned();
         checks.push(Check::new("loading", loading.or_else(|| self.forming().then(forming))));
         checks.push(Check::new("leader", no_leader(&status)));
-        checks.push(Check::new("voter", no_voter_yet(&status)));
+        let voter_position = checks.len();
         let behind = status.committed.unwrap_or(0).saturating_sub(status.applied.unwrap_or(0));
         let lags = (behind > APPLY_LAG).then(|| format!("{behind} committed entries are not applied yet"));
         checks.push(Check::new("applied", lags));
@@ -96,6 +96,8 @@ impl AdminService {
         if is_wanted("replication") {
             checks.push(self.check_replication(&status, is_wanted("read")).await);
         }
+        // A new member learns that it should vote only with its first entries, for which the last check has waited.
+        checks.insert(voter_position, Check::new("voter", no_voter_yet(&self.backend().status().await)));
         if is_wanted("tenants") {
             checks.extend(self.check_tenants(exclude).await);
         }
