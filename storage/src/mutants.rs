@@ -158,6 +158,8 @@ pub enum Mutant {
     QuerySkipsWait,
     /// A search query does not wait for the transactions that have locks in a shard.
     QueryIgnoresLocks,
+    /// A read replica gets a vote once it has caught up.
+    ReadReplicaVotes,
     /// A witness purges the entries that any one copy has.
     WitnessPurgesEarly,
     /// A new witness skips entries and gets its vote, although a copy lacks those entries.

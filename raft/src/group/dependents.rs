@@ -194,6 +194,12 @@ impl Replica {
         let main = main.consensus.machine.applied();
         let own = metrics.membership_config.membership();
         let placement = self.placement.lock().clone();
+        #[cfg(madsim)]
+        let placement = if quorate_storage::mutants::on(quorate_storage::mutants::Mutant::ReadReplicaVotes) {
+            PlacedReplicas { roles: Roles::new(), ..placement }
+        } else {
+            placement
+        };
         // This member may lag in the main group.
         let is_unknown = |(id, listed): (&MemberId, &Arc<Listing>)| {
             *id >= main.system.next_member || u64::from(number_of(listed)) > placement.version
@@ -214,8 +220,12 @@ impl Replica {
             return None;
         }
         let answering = self.answering(metrics);
-        let is_complete = placement.voters().iter().all(|id| is_wanted(id) && voters.contains(id));
+        let mut awaited = placement.voters();
+        awaited.retain(|id| !(is_wanted(id) && voters.contains(id)));
         let may_go = |id: &MemberId| {
+            // A copy does not wait for a new witness, which may be unable to vote until that copy has gone.
+            let is_witness = own.get_node(id).is_some_and(|listed| listed.is_witness);
+            let is_complete = awaited.is_empty() || !is_witness && awaited.is_subset(&placement.witnesses());
             let is_due = is_complete || !stays(id) || placement.replicas.contains_key(id);
             !is_wanted(id) && (!voters.contains(id) || is_due && majority_stays(&voters, &answering, *id).is_ok())
         };

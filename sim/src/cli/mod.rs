@@ -63,6 +63,9 @@ struct Options {
     /// Skip the seeds without a witness
     #[arg(long, conflicts_with_all = ["scenarios", "mutants"])]
     only_witnesses: bool,
+    /// Skip the seeds whose tenant always has three copies and no read replica
+    #[arg(long, conflicts_with_all = ["scenarios", "mutants"])]
+    only_roles: bool,
     /// Start no new seeds after this many seconds
     #[arg(long, value_name = "SECONDS")]
     seconds: Option<u64>,
@@ -114,6 +117,7 @@ impl Options {
             && (!self.only_apply_threads || plan.has_apply_threads)
             && (!self.only_search || plan.searchers > 0)
             && (!self.only_witnesses || plan.has_witnesses())
+            && (!self.only_roles || plan.has_roles())
             && (!self.only_damage || plan.has_damage())
             && (!self.only_corruption || plan.has_canary())
             && (!self.only_documents
@@ -297,6 +301,7 @@ fn all(options: &Options, first: u64, count: u64) -> usize {
     flags.extend(options.only_apply_threads.then(|| "--only-apply-threads".to_owned()));
     flags.extend(options.only_search.then(|| "--only-search".to_owned()));
     flags.extend(options.only_witnesses.then(|| "--only-witnesses".to_owned()));
+    flags.extend(options.only_roles.then(|| "--only-roles".to_owned()));
     flags.extend(options.only_damage.then(|| "--only-damage".to_owned()));
     flags.extend(options.only_corruption.then(|| "--only-corruption".to_owned()));
     flags.extend(options.trace.then(|| "--trace".to_owned()));

@@ -30,7 +30,7 @@ pub fn strike(run: &Run, chance: &mut Chance) {
 /// They are the same for the whole run, because damage can stay unnoticed for any time.
 fn victims(run: &Run) -> Vec<Arc<Machine>> {
     let machines = run.plan.machines - usize::from(run.plan.has_witness_member);
-    let replicas = if run.plan.has_tenant { run.plan.tenant_copies.min(machines) } else { machines };
+    let replicas = if run.plan.has_tenant { run.plan.least_copies().min(machines) } else { machines };
     let first = Chance::new(run.plan.seed).below(machines as u64) as usize;
     (1..replicas).filter_map(|step| run.machine((first + step) % machines + 1)).collect()
 }

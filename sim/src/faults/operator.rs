@@ -7,11 +7,12 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use quorate::cluster::api::MemberView;
+use quorate::cluster::api::extension::{ExtendedRequest, OptionsExtension};
 use quorate::cluster::api::{MembersView, Request, ShardRequest, TenantOptions, TenantRequest, TransferTo};
 use tokio::time::sleep;
 
-use crate::plan::TENANT;
 use crate::plan::chance::Chance;
+use crate::plan::{Replicas, TENANT};
 use crate::record::coverage;
 use crate::record::trace::{Kind, Lane};
 use crate::world::machine::{ADMIN_PORT, Machine, PEER_PORT};
@@ -24,12 +25,13 @@ const MOST_MACHINES: usize = 7;
 const MOST_SHARDS: u64 = 4;
 
 /// Sends a request to the admin service of that machine and records the answer.
-pub fn ask(run: &Run, machine: &Arc<Machine>, request: Request, text: String) {
+pub fn ask(run: &Run, machine: &Arc<Machine>, request: impl Into<ExtendedRequest>, text: String) {
+    let request = request.into();
     run.record_fault(text.clone());
     let (trace, address, node) = (run.trace.clone(), machine.address(ADMIN_PORT), run.operator());
     let number = machine.number;
     node.spawn(async move {
-        let answer = match admin::ask(&address, &request, TIMEOUT).await {
+        let answer = match admin::ask_extended(&address, &request, TIMEOUT).await {
             Ok(_) => "done".to_owned(),
             Err(error) => error,
         };
@@ -71,6 +73,25 @@ pub async fn reshard(run: Arc<Run>) {
 pub fn with_shards(tenant: &str, shards: usize) -> Request {
     let options = TenantOptions { shards: Some(shards), ..TenantOptions::default() };
     Request::Tenant(TenantRequest::Set { name: tenant.to_owned(), options })
+}
+
+/// Changes the numbers of the tenant's copies and read replicas again and again. That is no fault either.
+pub async fn change_roles(run: Arc<Run>) {
+    let mut chance = Chance::new(run.plan.seed.rotate_left(27));
+    sleep(chance.millis(0, 2000)).await;
+    while !run.is_healed() {
+        let replicas = run.plan.draw_replicas(&mut chance);
+        ask(&run, chance.pick(&run.machines()), with_replicas(replicas), format!("change to {replicas:?}"));
+        sleep(chance.millis(300, 4000)).await;
+    }
+}
+
+/// The request that changes the numbers of the tenant's replicas.
+pub fn with_replicas(replicas: Replicas) -> ExtendedRequest {
+    let options = TenantOptions { replicas: Some(replicas.copies), ..TenantOptions::default() };
+    let extension = OptionsExtension { read_replicas: Some(replicas.read_replicas) };
+    let base = Request::Tenant(TenantRequest::Set { name: TENANT.to_owned(), options });
+    ExtendedRequest { extension, ..base.into() }
 }
 
 /// Adds or removes a member, or asks the leader to leave.

@@ -132,6 +132,13 @@ impl fmt::Debug for ScenarioName {
     }
 }
 
+/// The numbers of replicas that a tenant asks for.
+#[derive(Clone, Copy, Debug)]
+pub struct Replicas {
+    pub copies: usize,
+    pub read_replicas: usize,
+}
+
 /// The plan of a run.
 #[derive(Clone, Debug)]
 pub struct Plan {
@@ -161,6 +168,10 @@ pub struct Plan {
     pub has_key_order: bool,
     /// The copies of that tenant's data. Two or four have a witness beside them.
     pub tenant_copies: usize,
+    /// The read replicas of that tenant.
+    pub read_replicas: usize,
+    /// An operator keeps changing both numbers.
+    pub changes_roles: bool,
     /// The last of the first machines is a witness.
     pub has_witness_member: bool,
     /// The run has [`SITES`] clusters, whose tenants become sites. This plan is that of the cluster `site`.
@@ -383,7 +394,43 @@ impl Plan {
 
     /// Whether any replica of the run is a witness.
     pub fn has_witnesses(&self) -> bool {
-        self.has_witness_member || self.has_tenant && self.tenant_copies.is_multiple_of(2)
+        self.has_witness_member || self.has_tenant && (self.tenant_copies.is_multiple_of(2) || self.changes_roles)
+    }
+
+    /// Whether the tenant ever has other replicas than three copies.
+    pub fn has_roles(&self) -> bool {
+        self.has_tenant && (self.tenant_copies != 3 || self.read_replicas > 0 || self.changes_roles)
+    }
+
+    /// The fewest copies that the tenant asks for at any time.
+    pub fn least_copies(&self) -> usize {
+        if self.changes_roles { 2 } else { self.tenant_copies }
+    }
+
+    /// Draws numbers for which the first machines suffice.
+    pub fn draw_replicas(&self, chance: &mut Chance) -> Replicas {
+        let with_data = self.machines - usize::from(self.has_witness_member);
+        let copies = (*chance.pick(&[2, 2, 2, 3, 3, 4, 5])).min(with_data);
+        Replicas { copies, read_replicas: chance.between(0, self.spare_machines(copies) as u64) as usize }
+    }
+
+    /// The first machines that could have a read replica beside these copies and their witness.
+    fn spare_machines(&self, copies: usize) -> usize {
+        let has_witness = self.has_witness_member || copies.is_multiple_of(2);
+        self.machines.saturating_sub(copies + usize::from(has_witness))
+    }
+
+    /// Gives some of the tenants read replicas, and lets an operator change the roles of others.
+    fn draw_roles(&mut self) {
+        let mut chance = Chance::new(self.seed.rotate_left(19));
+        if !self.has_tenant || self.tuning.known_level < LEVEL {
+            return;
+        }
+
+        if chance.one_in(3) {
+            self.read_replicas = self.spare_machines(self.tenant_copies).min(chance.between(1, 2) as usize);
+        }
+        self.changes_roles = !self.has_sites && chance.one_in(3);
     }
 
     /// Whether that machine joins as a witness, also with each new disk.
@@ -546,6 +593,7 @@ impl Plan {
             }
         }
         plan.draw_witnesses();
+        plan.draw_roles();
         // An index takes a part of `maxmemory`, and the final scan needs a member that lists all keys.
         let evicts = plan.eviction.is_some() || plan.evicts_at_sites();
         let can_search = plan.tuning.known_level >= level::SEARCH && plan.tuning.follower_mode == "proxy" && !evicts;
@@ -629,6 +677,8 @@ impl Plan {
             databases: 1,
             has_key_order: false,
             tenant_copies: 3,
+            read_replicas: 0,
+            changes_roles: false,
             has_witness_member: false,
             has_sites: false,
             has_small_pages: false,

@@ -127,6 +127,9 @@ async fn whole(plan: Plan, kept: Arc<Mutex<Option<Arc<Run>>>>) -> (Figures, Vec<
     if run.plan.has_shards {
         tokio::spawn(operator::reshard(run.clone()));
     }
+    if run.plan.changes_roles {
+        tokio::spawn(operator::change_roles(run.clone()));
+    }
     match run.plan.scenario {
         Some(name) => scenarios::named(name.0).play(&run).await,
         None => nemesis::inject(&run).await,

@@ -926,6 +926,9 @@ pub const ROWS: &[MutantSpec] = &[
     scripted(Mutant::InKeyspace(InKeyspace::UnlinkedVectorsIgnored), "a query searches only the graph", |plan| {
         play(plan, "queries_find_vectors_that_the_graph_lacks");
     }),
+    scripted(Mutant::Inside(Inside::ReadReplicaVotes), "a read replica counts towards a majority", |plan| {
+        play(plan, "read_replicas_count_towards_no_majority");
+    }),
     of_witnesses(Inside::WitnessPurgesEarly, "a witness purges what one copy lacks", |plan| {
         play(plan, "a_witness_keeps_what_a_stopped_copy_lacks");
     }),

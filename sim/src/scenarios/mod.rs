@@ -31,6 +31,7 @@ mod placement;
 mod quota;
 mod reads;
 mod relay;
+mod roles;
 mod script;
 mod search;
 mod search_cache;
@@ -416,6 +417,15 @@ pub const ALL: &[Scenario] = &[
         with_random_faults(plan);
         plan.use_no_extras();
         plan.tuning.follower_mode = "proxy";
+    }),
+    scenario!(roles::read_replicas_count_towards_no_majority, Plan::use_tenant),
+    scenario!(roles::roles_change_and_no_client_notices, |plan| {
+        plan.use_tenant();
+        (plan.clients, plan.think) = (2, Duration::from_millis(50));
+    }),
+    scenario!(roles::replicas_get_roles_only_after_the_last_upgrade, |plan| {
+        plan.use_tenant();
+        plan.tuning.known_level = level::REPLICA_ROLES - 1;
     }),
     scenario!(witnesses::a_witness_keeps_what_a_stopped_copy_lacks, with_witness),
     scenario!(witnesses::a_witness_purges_only_what_a_power_failure_cannot_take, with_witness),

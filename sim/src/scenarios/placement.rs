@@ -21,7 +21,7 @@ fn leader_and_followers(s: &Stage) -> Result<(usize, Vec<usize>), String> {
     Ok((*leader.first().ok_or("the tenant has no leader")?, followers))
 }
 
-fn no_client_got_an_error(s: &Stage) -> ScenarioResult {
+pub(super) fn no_client_got_an_error(s: &Stage) -> ScenarioResult {
     let history = s.run.history.lock();
     // Clients also provoke errors, and give up early on purpose.
     let is_of_cluster = |text: &str| ["CLUSTERDOWN", "UNKNOWN", "LOADING"].iter().any(|word| text.starts_with(word));

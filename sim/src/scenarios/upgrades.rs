@@ -133,7 +133,7 @@ async fn pipelines_go_on(s: &Stage) -> ScenarioResult {
 }
 
 /// Restarts a machine with a program that supports feature levels up to this one.
-async fn restart_with(s: &Stage, number: usize, known: Level) -> ScenarioResult {
+pub(super) async fn restart_with(s: &Stage, number: usize, known: Level) -> ScenarioResult {
     let machine = s.machine(number)?;
     machine.ask_to_stop();
     s.until("it stops", || !machine.is_on()).await?;

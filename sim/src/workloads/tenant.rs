@@ -1,9 +1,9 @@
-//! Creates the tenant on which the clients of some runs work. Only three machines have its replicas, so the others are
-//! fed.
+//! Creates the tenant on which the clients of some runs work. The machines without a copy of its data are fed.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate::cluster::api::extension::ExtendedRequest;
 use quorate::cluster::api::{Request, TenantOptions, TenantRequest};
 use tokio::time::sleep;
 
@@ -22,10 +22,13 @@ pub async fn create(run: &Arc<Run>) {
     let created = run.operator().spawn(async move {
         let options = TenantOptions { port: Some(TENANT_PORT), password: Some("x".into()), ..TenantOptions::default() };
         let options = TenantOptions { replicas: Some(asker.plan.tenant_copies), ..options };
-        let request = Request::Tenant(TenantRequest::Create { name: TENANT.to_owned(), options });
+        let base = Request::Tenant(TenantRequest::Create { name: TENANT.to_owned(), options });
+        let mut request = ExtendedRequest::from(base);
+        request.extension.read_replicas = Some(asker.plan.read_replicas).filter(|count| *count > 0);
+
         let deadline = asker.trace.now() + convergence::TOGETHER;
         // The feature level rises shortly after the group has formed.
-        while let Err(error) = admin::ask(&address(&asker.plan, 1, ADMIN_PORT), &request, TIMEOUT).await {
+        while let Err(error) = admin::ask_extended(&address(&asker.plan, 1, ADMIN_PORT), &request, TIMEOUT).await {
             if !error.starts_with("too_old") || asker.trace.now() > deadline {
                 return Err(error);
             }

@@ -87,9 +87,14 @@ async fn read_message(stream: &mut TcpStream) -> std::io::Result<Option<(String,
 
 /// Sends a request to the admin service at that address, over the simulated network.
 pub async fn ask(address: &str, request: &Request, timeout: Duration) -> Result<Value, String> {
+    ask_extended(address, &request.clone().into(), timeout).await
+}
+
+/// Like [`ask`], with the further options of a tenant.
+pub async fn ask_extended(address: &str, request: &ExtendedRequest, timeout: Duration) -> Result<Value, String> {
     let asked = async {
         let mut stream = TcpStream::connect(address).await?;
-        let body = serde_json::to_vec(request)?;
+        let body = serde_json::to_vec(&request.to_json())?;
         let head = format!("POST / HTTP/1.1\r\ncontent-length: {}\r\n\r\n", body.len());
         stream.write_all(head.as_bytes()).await?;
         stream.write_all(&body).await?;

@@ -14,6 +14,7 @@ pub mod lying_disk;
 pub mod machine;
 pub mod member;
 pub mod memory;
+mod placement;
 pub mod process;
 pub mod remains;
 pub mod run;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use madsim::task::NodeId;
 use parking_lot::Mutex;
-use quorate_shard::catalog::{Sharding, TenantRecord};
+use quorate_shard::catalog::{RecordExtension, Sharding, TenantRecord};
 use tokio::time::sleep;
 
 use crate::invariants::cached_values::Look;
@@ -18,6 +18,7 @@ use crate::plan::chance::Chance;
 use crate::record::history::Op;
 use crate::world::context::Context;
 use crate::world::machine::Machine;
+use crate::world::placement;
 use crate::world::remains::Remains;
 
 /// Links are identified by numbers at both ends: machines by their own number, client n by `CLIENTS + n`.
@@ -136,12 +137,12 @@ impl Run {
         leader.filter(|_| chance.one_in(2)).unwrap_or_else(|| chance.pick(&self.machines()).clone())
     }
 
-    /// Why the replicas of the tenants are not where they belong: each has three that vote, on machines that run, and
-    /// no others.
+    /// Why the replicas of the tenants are not where they belong: each has its number in each role, on machines
+    /// that run, and no others.
     pub async fn misplaced(&self) -> Option<String> {
         let Some(main) = self.leader().and_then(|leader| leader.group()) else { return Some("no leader".to_owned()) };
-        let wanted = main.voters().len().min(3);
-        let tenants = TenantRecord::all(&main.catalog());
+        let catalog = main.catalog();
+        let tenants = TenantRecord::all(&catalog);
         for (home, tenant) in &tenants {
             let Sharding { wanted: shards, moving, .. } = &tenant.sharding;
             let others = tenants.values().filter(|other| other.shard_of == Some(*home)).count();
@@ -154,22 +155,13 @@ impl Run {
                     tenant.name
                 ));
             }
-            let (name, machines) = (&tenant.name, self.machines());
-            let groups = machines.iter().filter_map(|machine| Some(machine.tenant(name)?.group().clone()));
-            let groups: Vec<_> =
-                groups.filter(|group| group.replica_number().is_some() && !group.is_removed()).collect();
-            let mut found: Vec<_> =
-                groups.iter().filter_map(|one| Some((one.member_id(), one.replica_number()?))).collect();
-            found.sort_unstable();
-            if found.len() != wanted || found.iter().any(|one| !tenant.placement.contains(one)) {
-                return Some(format!("{name} has the replicas {found:?}, and should have {:?}", tenant.placement));
+
+            if let Err(why) = placement::check_counts(&main, *home, tenant) {
+                return Some(why);
             }
-            for group in groups {
-                let status = group.status().await;
-                let voters = status.members.iter().filter(|member| member.voter).map(|member| member.id);
-                if status.membership_changing || voters.ne(found.iter().map(|(id, _)| *id)) {
-                    return Some(format!("member {} has the voters {:?} of {name}", status.id, group.voters()));
-                }
+            let roles = RecordExtension::of(&catalog, *home);
+            if let Err(why) = placement::check_replicas(&self.machines(), tenant, &roles).await {
+                return Some(why);
             }
         }
         None
