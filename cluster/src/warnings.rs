@@ -1,14 +1,14 @@
-//! Warns operators about tenants: limits that cannot keep the tenants apart, and requests that are about to fail
-//! because they copy too much between shards. A warning refuses nothing.
+//! Warns operators about tenants: limits that cannot keep the tenants apart, copies that one zone has a majority of,
+//! and requests that are about to fail because they copy too much between shards. A warning refuses nothing.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_common::metrics::cross_slot::LARGE_COPY;
 use quorate_common::metrics::process::format_size;
 use quorate_keyspace::colocation::advice;
 use quorate_keyspace::level;
-use quorate_raft::{Catalog, GroupId, MemberId, ReplicaRole};
-use quorate_shard::catalog::{MAX_SHARDS, RecordExtension, TenantRecord};
+use quorate_raft::{Catalog, Group, GroupId, MemberId, ReplicaRole};
+use quorate_shard::catalog::{DEFAULT_TENANT, MAX_SHARDS, RecordExtension, TenantRecord};
 use quorate_shard::shard::roster::Listed;
 
 use crate::cluster::Cluster;
@@ -48,11 +48,15 @@ impl Cluster {
         if self.can_enforce() {
             warnings.extend(unenforced_warning(&records));
         }
+
+        let default = TenantRecord::of_default(&meta.group().catalog());
+        let tenants = records.values().filter(|record| record.shard_of.is_none());
+        warnings.extend(zone_warning(meta.group(), members, [&default].into_iter().chain(tenants)));
         warnings
     }
 
-    /// The warning for the response to a change of this tenant: its quota is tiny, or all quotas exceed the memory of a
-    /// member.
+    /// The warning for the response to a change of this tenant: its quota is tiny, all quotas exceed the memory of a
+    /// member, or it would not survive the loss of a zone.
     pub(crate) async fn quota_warning(&self, tenant: &TenantRecord) -> Option<String> {
         let meta = self.meta().ok()?;
         let members = self.member.roster.list(meta, &meta.group().status().await);
@@ -60,6 +64,7 @@ impl Cluster {
 
         let mut warnings = Vec::new();
         warnings.extend(tiny_quota_warning(tenant));
+        warnings.extend(zone_warning(meta.group(), &members, [tenant].into_iter()));
         warnings.extend(excess_warning(&records, members.iter().map(MemberLimit::of)));
         (!warnings.is_empty()).then(|| warnings.join("; "))
     }
@@ -128,6 +133,29 @@ fn quotas_by_member(records: &Records) -> BTreeMap<MemberId, u64> {
         }
     }
     sums
+}
+
+/// Warns if a cluster has a witness member beside two zones with data, and a tenant's copies are an odd number. The
+/// cluster then survives the loss of either zone, but that tenant does not. Names the first such tenant.
+fn zone_warning<'a>(
+    meta: &Group,
+    members: &[Listed],
+    mut tenants: impl Iterator<Item = &'a TenantRecord>,
+) -> Option<String> {
+    let with_data = meta.voters_with_data();
+    let hosts = members.iter().filter(|member| with_data.contains(&member.status.id));
+    let zones: BTreeSet<&str> = hosts.map(|member| member.profile.zone.as_deref()).collect::<Option<_>>()?;
+    if zones.len() != 2 || meta.witnesses().is_empty() {
+        return None;
+    }
+
+    let is_placed = |tenant: &TenantRecord| tenant.name != DEFAULT_TENANT || tenant.sharding.wanted > 1;
+    let has_odd_copies = |tenant: &TenantRecord| !tenant.replicas.min(with_data.len()).is_multiple_of(2);
+    let name = &tenants.find(|tenant| is_placed(tenant) && has_odd_copies(tenant))?.name;
+    Some(format!(
+        "one zone has most copies of {name}, so the loss of that zone can lose writes: run 'quorate tenant set {name} \
+         --replicas 2', or 4"
+    ))
 }
 
 fn tiny_quota_warning(tenant: &TenantRecord) -> Option<String> {

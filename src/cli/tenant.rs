@@ -148,7 +148,7 @@ struct Limits {
     /// Bytes of write commands per second that each member runs for its clients, such as 10mb; 0 means no cap
     #[arg(long, value_name = "SIZE", value_parser = size)]
     max_write_bytes: Option<u64>,
-    /// Number of members that hold its data; 2 and 4 add a witness [default: 3, or all members of a smaller cluster]
+    /// Number of members that hold its data; 2 and 4 add a witness [default: 3, or 2 with a witness member]
     #[arg(long, value_name = "2-5")]
     replicas: Option<usize>,
     /// Further copies of each shard that serve reads, and that no write waits for

@@ -14,6 +14,7 @@ use crate::api::{ApiError, TenantOptions};
 use crate::cluster::Cluster;
 use crate::errors::rejected;
 use crate::flash::check_enough_ram;
+use crate::hosts::Hosts;
 use crate::placer::{HostKind, Placer};
 use crate::survey::Survey;
 
@@ -111,7 +112,12 @@ impl Cluster {
         };
 
         let rebalance = self.meta()?.engine().level() >= level::REBALANCING;
-        Ok(TenantRecord { name: name.to_owned(), rebalance, ..record })
+
+        // A witness member serves to survive the loss of either of two zones, which three copies would not.
+        let meta = self.meta()?.group();
+        let has_witness_member = Hosts::of(&meta.catalog(), meta, None).witnesses > 0;
+        let replicas = if has_witness_member { 2 } else { record.replicas };
+        Ok(TenantRecord { name: name.to_owned(), rebalance, replicas, ..record })
     }
 
     /// Checks that the name and the port of a new tenant are free, and that the catalog has room for its groups.

@@ -305,9 +305,15 @@ fn copies_stay_in_both_zones_while_their_number_changes_and_members_go() {
     };
 
     let first = &cluster.members[0];
-    create(first, "shop --replicas 2");
+    create(first, "shop");
     let mut shard = until_roles(&cluster, [2, 1, 0]).remove(0);
     while_writing(log_in(first, "shop"), || {
+        for line in ["tenant set shop --replicas 3", "status"] {
+            let said = try_run(first, line).unwrap_or_else(|said| said);
+            assert!(said.contains("one zone has most copies of shop"), "{said}");
+        }
+        until_roles(&cluster, [3, 0, 0]);
+
         for copies in [4, 2] {
             run(first, &format!("tenant set shop --replicas {copies}"));
             shard = until_roles(&cluster, [copies, 1, 0]).remove(0);
