@@ -89,7 +89,7 @@ pub async fn change_roles(run: Arc<Run>) {
 /// The request that changes the numbers of the tenant's replicas.
 pub fn with_replicas(replicas: Replicas) -> ExtendedRequest {
     let options = TenantOptions { replicas: Some(replicas.copies), ..TenantOptions::default() };
-    let extension = OptionsExtension { read_replicas: Some(replicas.read_replicas) };
+    let extension = OptionsExtension { read_replicas: Some(replicas.read_replicas), ..OptionsExtension::default() };
     let base = Request::Tenant(TenantRequest::Set { name: TENANT.to_owned(), options });
     ExtendedRequest { extension, ..base.into() }
 }
