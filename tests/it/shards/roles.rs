@@ -100,8 +100,6 @@ fn read_replicas_come_and_go_while_clients_work() {
         let nodes = shown(&mut writer, "CLUSTER NODES");
         let mut lines = nodes.split("connected");
         assert!(lines.any(|line| line.contains(&format!(":{port}@")) && line.contains("slave")), "{nodes}");
-        let replicas = shown(&mut writer, "SENTINEL REPLICAS shop");
-        assert!(replicas.contains(&port), "{replicas}");
 
         run(first, "tenant set shop --read-replicas 0");
         until_roles(&cluster, [3, 0, 0]);
@@ -139,6 +137,20 @@ fn a_kept_log_does_not_hold_back_the_disk_space_of_other_tenants() {
     let mut shop = log_in(&cluster.members[copies[1]], "shop");
     until_written(&mut shop, "SET ready 1");
     (0..20).for_each(|n| has(&mut shop, &format!("kept:{n}"), &value));
+}
+
+#[test]
+fn sentinels_announce_a_read_replica() {
+    let mut cluster = Cluster::start(ClusterOptions::new(BINARY).members(1).sentinels());
+    let [port, replica_port] = [(); 2].map(|()| cluster.ports.next_port());
+    add_learner_with(&mut cluster, &format!("--tenant-port-offset={}", replica_port - port));
+    create(&cluster.members[0], &format!("shop --port {port}"));
+    let mut sentinel = cluster.members[0].sentinel_conn();
+    let mut is_announced = || shown(&mut sentinel, "SENTINEL REPLICAS shop").contains(&replica_port.to_string());
+
+    run(&cluster.members[0], "tenant set shop --read-replicas 1");
+    until_roles(&cluster, [1, 0, 1]);
+    wait_until("it is announced", || is_announced().then_some(()));
 }
 
 #[test]
