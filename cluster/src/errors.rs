@@ -16,9 +16,3 @@ pub(crate) fn rejected(status: u16, code: &str, message: impl Into<String>) -> A
 pub(crate) fn refused(why: impl ToString) -> ApiError {
     ChangeError::Refused(why.to_string()).into()
 }
-
-/// The error for a request that needs a higher feature level.
-pub(crate) fn too_old(message: impl Into<String>) -> ApiError {
-    let hint = format!("{UNCHANGED}: upgrade all members, and check that all of them run");
-    ApiError::new(409, "too_old", message, hint)
-}

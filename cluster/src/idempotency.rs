@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::api::ApiError;
 use crate::cluster::Cluster;
-use crate::errors::{UNCHANGED, too_old};
+use crate::errors::UNCHANGED;
 
 impl Cluster {
     /// Clears the keys in one shard after the other. Any member can do this.
@@ -50,7 +50,7 @@ fn capable_shards(router: &Router) -> Result<Vec<Arc<Executor>>, ApiError> {
     Err(match reason {
         LevelError::Loading => not_loaded(),
         LevelError::TooOld => {
-            too_old(format!("this needs version {} on all members", level::required_version(level::CEILING)))
+            ApiError::too_old(format!("this needs version {} on all members", level::required_version(level::CEILING)))
         }
     })
 }

@@ -259,9 +259,10 @@ pub const CRATES: &[Crate] = &[
         crates: &["quorate_storage", "quorate_keyspace", "quorate_testkit"],
         layers: &[
             "cpu_quota load options subscribers",
-            "sides",
-            "backups checkpoint eviction failover flash memory neighbours restart rounds slow soak tenants",
+            "schedule sides",
+            "background backups checkpoint eviction failover flash memory neighbours restart rounds slow soak tenants",
             "change_log cores flash_peak placement plot search sentinel shards site_types sites bullmq",
+            "steady",
             "report scaling",
         ],
     },

@@ -50,6 +50,12 @@ impl ApiError {
         Self::new(400, "bad_request", message, hint)
     }
 
+    /// The request needs a higher feature level.
+    pub(crate) fn too_old(message: impl Into<String>) -> Self {
+        let hint = "nothing was changed: upgrade all members, and check that all of them run";
+        Self::new(409, "too_old", message, hint)
+    }
+
     /// The group has no known leader.
     pub fn no_leader() -> Self {
         Self::new(

@@ -11,7 +11,6 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Map, Value, json};
 
 use super::{AddMember, ApiError, MembersView, NotJoined, Request, TenantOptions, TenantView};
-use crate::errors::too_old;
 
 /// The key under which a request to the leader carries its [`OptionsExtension`].
 const EXTENSION_KEY: &str = "extension";
@@ -149,7 +148,8 @@ impl NewMember {
 
 /// The refusal of a witness by a cluster whose feature level is too low.
 pub fn witness_needs_upgrade() -> ApiError {
-    too_old(format!("a witness needs version {} on all members", level::required_version(level::REPLICA_ROLES)))
+    let version = level::required_version(level::REPLICA_ROLES);
+    ApiError::too_old(format!("a witness needs version {version} on all members"))
 }
 
 /// Removes the role of a witness from a request. Returns whether the request had it.

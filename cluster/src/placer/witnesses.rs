@@ -5,8 +5,8 @@
 //! data. Witness members come first, so that the others stay free to replace a copy.
 //!
 //! A member has one replica of a shard at a time. So a shard survives no failure while a member exchanges its witness
-//! for a copy, or the reverse. Invariant: the placer does that only to change the number of copies, and only if no other
-//! member could take the new replica.
+//! for a copy, or the reverse. Invariant: the placer does that only to change the number of copies, and only if no
+//! other member could take the new replica.
 
 use quorate_raft::{GroupId, MemberId, ReplicaRole};
 

@@ -9,7 +9,7 @@ use quorate_shard::catalog::{MAX_READ_REPLICAS, MAX_SHARDS, RecordExtension, Sha
 use crate::api::extension::OptionsExtension;
 use crate::api::{ApiError, TenantOptions, TenantRequest};
 use crate::cluster::Cluster;
-use crate::errors::{rejected, too_old};
+use crate::errors::rejected;
 
 /// Maximum length of a password.
 const MAX_PASSWORD_BYTES: usize = 4096;
@@ -27,7 +27,7 @@ impl Cluster {
     /// would not understand it.
     pub fn supports_tenants(&self) -> Result<(), ApiError> {
         if self.level()? < level::TENANTS {
-            return Err(too_old("not all members run a version that supports tenants"));
+            return Err(ApiError::too_old("not all members run a version that supports tenants"));
         }
         Ok(())
     }
@@ -76,7 +76,10 @@ impl Cluster {
     /// `features` is the plural subject of the error message.
     fn require_level(&self, needed: Level, features: &str) -> Result<(), ApiError> {
         if self.level()? < needed {
-            return Err(too_old(format!("{features} need version {} on all members", level::required_version(needed))));
+            return Err(ApiError::too_old(format!(
+                "{features} need version {} on all members",
+                level::required_version(needed)
+            )));
         }
         Ok(())
     }

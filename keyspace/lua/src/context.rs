@@ -2,8 +2,8 @@
 
 use crate::api::{Function, Host};
 
-/// Buffers for the commands that scripts call. The interpreter keeps them between runs, so that a short script allocates
-/// none.
+/// Buffers for the commands that scripts call. The interpreter keeps them between runs, so that a short script
+/// allocates none.
 ///
 /// Invariant: each use starts by clearing its buffer, so a script sees nothing of an earlier one.
 #[derive(Default)]

@@ -22,6 +22,7 @@ mod exchange;
 mod failover;
 mod hand_over;
 pub(crate) mod holders;
+mod keeping;
 mod maintenance;
 mod majority;
 pub(crate) mod membership;

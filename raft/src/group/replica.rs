@@ -11,9 +11,9 @@ use tokio::sync::Notify;
 
 use super::comparison::record::Comparisons;
 use super::cut_off::CutOff;
+use super::keeping::Keeping;
 use super::siblings::Siblings;
 use super::state::GroupState;
-use super::witness::Keeping;
 use crate::activity::Activity;
 use crate::clock::Clocks;
 use crate::config::Limits;

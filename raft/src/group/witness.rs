@@ -10,12 +10,11 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use parking_lot::Mutex;
 
 use super::Group;
+use super::keeping::Attempt;
 use super::messages::{GroupRequest, outcome};
 use super::replica::Replica;
-use crate::activity::Activity;
 use crate::codec::witness::KeptLog;
 use crate::runtime::{Instant, spawn};
 use crate::services::GROUPS;
@@ -25,26 +24,6 @@ use crate::types::{MemberId, witnesses_in};
 const PURGE_PAUSE: Duration = Duration::from_millis(500);
 /// How long a witness may take to report its kept log.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The purges of a witness.
-#[derive(Default)]
-pub(crate) struct Keeping {
-    purging: Activity,
-    last: Mutex<Attempt>,
-}
-
-/// The result of an attempt to purge.
-struct Attempt {
-    ended: Instant,
-    kept_bytes: u64,
-    awaited: Vec<MemberId>,
-}
-
-impl Default for Attempt {
-    fn default() -> Self {
-        Self { ended: Instant::now(), kept_bytes: 0, awaited: Vec::new() }
-    }
-}
 
 impl Group {
     /// Returns whether this member's replica is open, and is a witness.

@@ -17,7 +17,7 @@ use crate::record::coverage;
 use crate::record::trace::{Kind, Lane};
 use crate::world::machine::{ADMIN_PORT, Machine, PEER_PORT};
 use crate::world::run::Run;
-use crate::world::{admin, canary, process, witnesses};
+use crate::world::{admin, canary, process};
 
 /// Timeout for requests to the admin service.
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -156,7 +156,7 @@ async fn are_witnesses_current(run: &Run) -> bool {
         if machine.group().is_none() {
             return false;
         }
-        for group in witnesses::replicas(&machine) {
+        for group in machine.open_replicas() {
             if group.is_witness() {
                 witness_logs.push((group.id(), group.applied_index()));
             } else {

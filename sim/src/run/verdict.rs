@@ -32,7 +32,7 @@ pub async fn run_live_oracles(run: Arc<Run>) {
 
 pub async fn look(run: &Run) {
     if run.plan.has_witnesses() {
-        run.machines().iter().for_each(|machine| witnesses::look_at_copies(machine));
+        run.machines().iter().for_each(|machine| machine.look_at_copies());
         run.machines().iter().for_each(|machine| witnesses::check(machine));
     }
     for machine in run.machines() {

@@ -21,7 +21,9 @@ pub async fn create(run: &Arc<Run>) {
     let asker = run.clone();
     let created = run.operator().spawn(async move {
         let options = TenantOptions { port: Some(TENANT_PORT), password: Some("x".into()), ..TenantOptions::default() };
-        let options = TenantOptions { replicas: Some(asker.plan.tenant_copies), ..options };
+        // Three copies are the default, which also suits fewer machines.
+        let replicas = Some(asker.plan.tenant_copies).filter(|copies| *copies != 3);
+        let options = TenantOptions { replicas, ..options };
         let base = Request::Tenant(TenantRequest::Create { name: TENANT.to_owned(), options });
         let mut request = ExtendedRequest::from(base);
         request.extension.read_replicas = Some(asker.plan.read_replicas).filter(|count| *count > 0);

@@ -25,6 +25,7 @@ use quorate_storage::memdisk::MemDisk;
 use quorate_storage::wal::Wal;
 
 use crate::invariants::log_matching::MemberLog;
+use crate::invariants::witness_log::CopyId;
 use crate::plan::mutant::Mutant;
 use crate::plan::{Plan, TENANT, Tuning};
 use crate::record::coverage;
@@ -251,6 +252,33 @@ impl Machine {
         Some(MemberLog { machine: self.number, life: self.life(), replica, log, disk: self.disk.lock().clone() })
     }
 
+    /// The groups of which it has an open replica.
+    pub fn open_replicas(&self) -> Vec<Group> {
+        let Some(node) = self.live.lock().as_ref().map(|live| live.node.clone()) else { return Vec::new() };
+        let mut ids: Vec<u64> = node.replicas().into_iter().map(|replica| replica.group).collect();
+        ids.sort_unstable();
+        ids.dedup();
+        ids.into_iter().filter_map(|id| node.group(id)).filter(|group| group.replica_number().is_some()).collect()
+    }
+
+    /// The last entry that its replica has in its log, or in a snapshot.
+    fn last_entry(&self, group: &Group) -> u64 {
+        let in_log = self.log(group).and_then(|open| open.log.last_index());
+        in_log.max(group.applied_index()).unwrap_or(0)
+    }
+
+    /// Tells the oracle `witness_log` how far its copies are. Call this before each check, and before its process ends.
+    pub fn look_at_copies(&self) {
+        if !self.context.plan.has_witnesses() {
+            return;
+        }
+        for group in self.open_replicas().iter().filter(|group| !group.is_witness()) {
+            let copy = CopyId { member: group.member_id(), number: group.replica_number().unwrap_or(0) };
+            self.context.oracles.last_entries.lock().saw(group.id(), copy, self.last_entry(group));
+            *self.last_member.lock() = Some(copy.member);
+        }
+    }
+
     /// The group of the plan's tenant, if it is open.
     pub fn tenant_group(&self) -> Option<Group> {
         self.tenant(TENANT).filter(|_| self.context.plan.has_tenant).map(|tenant| tenant.group().clone())
@@ -325,7 +353,7 @@ impl Machine {
 
     pub(super) fn went_down(&self, power_cut: bool) {
         *self.power.lock() = Power::Off;
-        super::witnesses::look_at_copies(self);
+        self.look_at_copies();
         self.forget_process();
         let (mut disk, mut rows) = (self.disk.lock(), self.rows.lock());
         if power_cut {
