@@ -161,7 +161,7 @@ fn the_messages_of_a_repair_and_the_position_keep_their_bytes() {
     }
 
     let intact = Condition::Intact { applied: 9, last_log: 11 };
-    let damaged = Condition::Damaged { purged: 5 };
+    let damaged = Condition::Damaged { purged: 5, last_log: None };
     for (name, condition) in [("intact", intact), ("damaged", damaged), ("receiving", Condition::Receiving)] {
         assert_eq!(Condition::read(add(name, &|out| condition.put(out))).unwrap(), condition);
     }

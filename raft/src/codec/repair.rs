@@ -50,9 +50,10 @@ pub(crate) enum Condition {
         applied: u64,
         last_log: u64,
     },
-    /// Its log continues any state from the index `purged` on.
+    /// Its log continues any state from the index `purged` on. Before 0.7.0, it does not say how far.
     Damaged {
         purged: u64,
+        last_log: Option<u64>,
     },
     /// It is getting the state of another replica.
     Receiving,
@@ -67,7 +68,7 @@ impl Condition {
     /// For a replica without a state: the index from which its log continues the state of another one.
     pub(crate) fn continues_from(self) -> Option<u64> {
         match self {
-            Self::Damaged { purged } | Self::Witness { purged, .. } => Some(purged),
+            Self::Damaged { purged, .. } | Self::Witness { purged, .. } => Some(purged),
             Self::Intact { .. } | Self::Receiving => None,
         }
     }
@@ -79,9 +80,10 @@ impl Condition {
                 out.put_u64(applied);
                 out.put_u64(last_log);
             }
-            Self::Damaged { purged } => {
+            Self::Damaged { purged, last_log } => {
                 out.put_u8(2);
                 out.put_u64(purged);
+                last_log.into_iter().for_each(|last_log| out.put_u64(last_log));
             }
             Self::Receiving => out.put_u8(3),
             Self::Witness { purged, last_log } => {
@@ -96,7 +98,7 @@ impl Condition {
         let mut reader = Reader(body);
         match reader.u8()? {
             1 => Ok(Self::Intact { applied: reader.u64()?, last_log: reader.u64()? }),
-            2 => Ok(Self::Damaged { purged: reader.u64()? }),
+            2 => Ok(Self::Damaged { purged: reader.u64()?, last_log: reader.u64().ok() }),
             3 => Ok(Self::Receiving),
             4 => Ok(Self::Witness { purged: reader.u64()?, last_log: reader.u64()? }),
             _ => Err(Malformed::Bytes("condition of a replica")),

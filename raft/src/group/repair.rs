@@ -66,29 +66,69 @@ type Conditions = BTreeMap<MemberId, Result<Condition, String>>;
 /// Whether a repair is possible.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Prospect {
-    /// Some replica has a state that a log continues, or is getting one.
+    /// Some replica has a state that the logs continue up to this replica's own, or is getting one.
     Possible,
     /// Only a replica that has not responded could help.
     Unknown,
     Impossible,
 }
 
-fn prospect(own_purged: u64, others: &Conditions) -> Prospect {
-    let known = || others.values().flatten();
-    let oldest_usable = known().filter_map(|condition| condition.continues_from()).fold(own_purged, u64::min);
-    let helps = |condition: &Condition| match *condition {
-        Condition::Intact { applied, last_log } => applied.max(last_log) >= oldest_usable,
-        Condition::Damaged { .. } | Condition::Witness { .. } => false,
-        Condition::Receiving => true,
-    };
+/// The last entry to which the logs of these replicas can bring an intact state. `None` if there is no such state.
+fn reach(conditions: impl Iterator<Item = Condition>) -> Option<u64> {
+    let mut reach = None;
+    let mut logs = Vec::new();
+    for condition in conditions {
+        match condition {
+            Condition::Intact { applied, last_log } => reach = reach.max(Some(applied.max(last_log))),
+            Condition::Damaged { purged, last_log } => logs.push((purged, last_log.unwrap_or(u64::MAX))),
+            Condition::Witness { purged, last_log } => logs.push((purged, last_log)),
+            Condition::Receiving => {}
+        }
+    }
 
-    if known().any(helps) {
+    logs.sort_unstable();
+    let extend = |reach: u64, (purged, last_log): (u64, u64)| if purged <= reach { reach.max(last_log) } else { reach };
+    Some(logs.into_iter().fold(reach?, extend))
+}
+
+fn prospect(own_purged: u64, others: &Conditions) -> Prospect {
+    let known = || others.values().flatten().copied();
+    let is_any_receiving = known().any(|condition| condition == Condition::Receiving);
+
+    if is_any_receiving || reach(known()) >= Some(own_purged) {
         Prospect::Possible
     } else if others.values().any(Result::is_err) {
         Prospect::Unknown
     } else {
         Prospect::Impossible
     }
+}
+
+/// What a damaged leader knows of another voter.
+struct Voter {
+    id: MemberId,
+    condition: Condition,
+    /// The last entry that it has confirmed to this leader.
+    matched: Option<u64>,
+}
+
+/// Returns the voter that should take over from a damaged leader which has purged its log up to `own_purged`.
+///
+/// Only one that has the leader's log can win the election, and the leader has no snapshot for the others. The courier
+/// may lack the oldest entries too. It then brings another voter up to date, and hands over again.
+fn courier_among(voters: &[Voter], own_purged: u64) -> Option<MemberId> {
+    let applied_by = |voter: &Voter| match voter.condition {
+        Condition::Intact { applied, .. } => Some(applied),
+        _ => None,
+    };
+    let newest_state = voters.iter().filter_map(applied_by).max()?;
+    if newest_state >= own_purged {
+        return None;
+    }
+
+    let following = voters.iter().filter(|voter| voter.matched >= Some(own_purged));
+    let (purged, courier) = following.filter_map(|voter| Some((voter.condition.continues_from()?, voter.id))).min()?;
+    (purged < own_purged).then_some(courier)
 }
 
 /// Why an attempt to repair has failed. The texts are for the log and the status.
@@ -213,29 +253,21 @@ impl Replica {
     }
 
     /// Hands over to another voter without a state, if this leader has purged what the intact voters lack, and that
-    /// voter has not. Each such transfer leads to a longer log, so they cannot form a cycle.
+    /// voter has older entries. Each such transfer leads to a longer log, so they cannot form a cycle.
     async fn hand_over_to_courier(&self) {
-        let Ok(metrics) = self.leading() else { return };
         // A witness has not purged what the copies lack.
-        if self.consensus.is_witness() {
+        if self.consensus.is_witness() || self.leading().is_err() {
             return;
         }
 
         let conditions = self.conditions().await;
-        let of_voters =
-            || metrics.membership_config.voter_ids().filter_map(|id| Some((id, *conditions.get(&id)?.as_ref().ok()?)));
-        let intact = of_voters().filter_map(|(_, condition)| match condition {
-            Condition::Intact { applied, last_log } => Some((applied, last_log)),
-            _ => None,
+        let Ok(metrics) = self.leading() else { return };
+        let matched = |id: MemberId| Some((*metrics.replication.as_ref()?.get(&id)?)?.index());
+        let voters = metrics.membership_config.voter_ids().filter_map(|id| {
+            let condition = *conditions.get(&id)?.as_ref().ok()?;
+            Some(Voter { id, condition, matched: matched(id) })
         });
-        let Some((applied, last_log)) = intact.max() else { return };
-        if applied >= self.purged() {
-            return;
-        }
-
-        let oldest = of_voters().filter_map(|(id, condition)| Some((condition.continues_from()?, id))).min();
-        let helps = |(purged, _): &(u64, MemberId)| *purged < self.purged() && *purged <= applied.max(last_log);
-        let Some((_, courier)) = oldest.filter(helps) else { return };
+        let Some(courier) = courier_among(&Vec::from_iter(voters), self.purged()) else { return };
 
         tracing::warn!(group = self.id, to = courier, "transferring leadership to a member with the older entries");
         if let Err(error) = self.hand_over(Target::Courier(courier)).await {
@@ -433,8 +465,9 @@ impl Replica {
         let responding = others.iter().filter(|(_, condition)| condition.is_ok()).map(|(id, _)| *id);
         let right = self.known_to_be_right(responding.collect()).await;
         let leader = self.known_leader().map(|(id, _)| id);
+        let suspect = self.comparisons.suspect_source();
         let mut others = Vec::from_iter(others);
-        others.sort_by_key(|(id, _)| (!right.contains(id), Some(*id) == leader));
+        others.sort_by_key(|(id, _)| (!right.contains(id), Some(*id) == suspect, Some(*id) == leader));
 
         let mut reasons = Vec::new();
         for (id, condition) in others {
@@ -476,6 +509,9 @@ impl Replica {
         integrity.set_obstacle(integrity.status().obstacle.filter(|obstacle| obstacle.starts_with(NO_ROOM)));
         tracing::info!(group = self.id, from = source, index = offer.index, "copying the data for a repair");
         let view = self.copy(source, &offer).await?;
+
+        // The end of the repair cancels this function, so the note cannot wait for its result.
+        self.comparisons.note_source(source);
 
         let index = offer.index;
         consensus.machine.until_applied(index).await;
@@ -588,7 +624,7 @@ impl Replica {
             return Condition::Receiving;
         }
         if consensus.machine.integrity().needs_repair() {
-            return Condition::Damaged { purged: self.purged() };
+            return Condition::Damaged { purged: self.purged(), last_log: Some(last_log.max(self.purged())) };
         }
         Condition::Intact { applied: consensus.machine.applied_index().unwrap_or(0), last_log }
     }
@@ -601,13 +637,29 @@ mod tests {
     #[test]
     fn a_repair_is_impossible_only_if_all_replicas_have_responded_and_no_log_continues_a_state() {
         let with = |one, other| prospect(100, &Conditions::from([(2, one), (3, other)]));
-        let damaged = |purged| Ok(Condition::Damaged { purged });
+        let damaged = |purged| Ok(Condition::Damaged { purged, last_log: None });
+        let lagging = |purged, last_log| Ok(Condition::Damaged { purged, last_log: Some(last_log) });
         let intact = |last_log| Ok(Condition::Intact { applied: 10, last_log });
 
         assert_eq!(with(damaged(50), damaged(0)), Prospect::Impossible);
         assert_eq!(with(damaged(50), intact(49)), Prospect::Impossible);
         assert_eq!(with(damaged(50), intact(50)), Prospect::Possible);
+        assert_eq!(with(lagging(50, 99), intact(50)), Prospect::Impossible);
+        assert_eq!(with(lagging(50, 100), intact(50)), Prospect::Possible);
         assert_eq!(with(damaged(50), Ok(Condition::Receiving)), Prospect::Possible);
         assert_eq!(with(damaged(50), Err("down".into())), Prospect::Unknown);
+    }
+
+    #[test]
+    fn a_courier_has_the_log_of_the_leader_and_older_entries() {
+        let intact = |applied| Voter { id: 2, condition: Condition::Intact { applied, last_log: 60 }, matched: None };
+        let damaged =
+            |id, purged, matched| Voter { id, condition: Condition::Damaged { purged, last_log: None }, matched };
+
+        assert_eq!(courier_among(&[intact(50), damaged(3, 40, Some(120)), damaged(4, 30, Some(120))], 100), Some(4));
+        assert_eq!(courier_among(&[intact(50), damaged(3, 30, None), damaged(4, 80, Some(120))], 100), Some(4));
+        assert_eq!(courier_among(&[intact(50), damaged(3, 30, Some(90)), damaged(4, 100, Some(120))], 100), None);
+        assert_eq!(courier_among(&[intact(100), damaged(3, 30, Some(120))], 100), None);
+        assert_eq!(courier_among(&[damaged(3, 30, Some(120))], 100), None);
     }
 }

@@ -69,6 +69,18 @@ pub async fn a_repaired_replica_and_its_source_outvote_nobody(s: Stage) -> Scena
     has(&mut s.connection(leader).await?, KEY, RIGHT).await
 }
 
+/// The silently wrong follower still reports the right digest, which it remembers from an earlier comparison.
+pub async fn an_outvoted_copy_does_not_copy_its_source_again(s: Stage) -> ScenarioResult {
+    let (leader, _) = begin(&s).await?;
+    let [source, copy] = s.others(leader)[..] else { return Err("the group needs three members".into()) };
+    s.admin(leader, Request::Check).await?;
+    corrupt(&s, source).await?;
+    damage_checkpoint(&s, copy).await?;
+
+    s.until("it is outvoted, and repaired again", || s.count_events(copy, REPAIRED) > 1).await?;
+    expect_canary(&s, copy, Canary::Right)
+}
+
 /// The operator runs `recover` on the disks of that moment too. The wrong one comes first, and its checkpoint has the
 /// damage.
 pub async fn an_outvoted_replica_keeps_its_state_and_is_not_recovered(s: Stage) -> ScenarioResult {

@@ -24,6 +24,10 @@ struct Record {
     is_urgent: bool,
     /// The index of the last comparison that has outvoted this replica, and the right digest there.
     outvoted_by: Option<(u64, Digest)>,
+    /// The replica from which the last repair has copied.
+    last_source: Option<MemberId>,
+    /// The last source before this replica was outvoted.
+    suspect_source: Option<MemberId>,
 }
 
 struct Completed {
@@ -74,7 +78,19 @@ impl Comparisons {
     }
 
     pub(super) fn note_outvoted(&self, index: u64, right: Digest) {
-        self.0.lock().outvoted_by = Some((index, right));
+        let mut record = self.0.lock();
+        record.outvoted_by = Some((index, right));
+        record.suspect_source = record.last_source;
+    }
+
+    pub(crate) fn note_source(&self, id: MemberId) {
+        self.0.lock().last_source = Some(id);
+    }
+
+    /// The replica that may have passed silent damage on to this one. It can have had the right digest all the same,
+    /// because a comparison reads only a part of the unchanged chunks again.
+    pub(crate) fn suspect_source(&self) -> Option<MemberId> {
+        self.0.lock().suspect_source
     }
 
     pub(super) fn outvoted_by(&self) -> Option<(u64, Digest)> {
