@@ -15,6 +15,7 @@ pub use self::decoding::{is_configuration, sync_mark_of};
 pub use self::disk_use::DiskUse;
 use crate::base::admission::Admission;
 use crate::base::ceiling::Ceiling;
+use crate::base::condition::Condition;
 use crate::base::error::Corrupt;
 use crate::base::level::{self, Level};
 use crate::base::reply::Proto;
@@ -57,6 +58,22 @@ pub struct Watch {
     pub key: Bytes,
     /// The revision.
     pub revision: u64,
+}
+
+impl Watch {
+    /// A condition of EXEC in the form of a watched key. Its fields are then encoded, so use [`Watch::name`].
+    #[doc(hidden)]
+    pub fn of_condition(db: u16, key: &[u8], condition: Condition<'_>) -> Self {
+        let (bytes, number) = condition.encode(key);
+        Self { db, key: bytes.into(), revision: number }
+    }
+
+    /// The key, also that of a condition.
+    #[doc(hidden)]
+    pub fn name(&self) -> Bytes {
+        let (key, _) = Condition::decode(&self.key, self.revision);
+        self.key.slice(..key.len())
+    }
 }
 
 /// The header of a unit.

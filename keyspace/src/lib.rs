@@ -39,6 +39,7 @@ pub mod item;
 pub mod keyspace;
 mod panics;
 mod portable;
+mod preconditions;
 pub mod rdb;
 mod read;
 pub mod record_transfer;

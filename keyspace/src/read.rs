@@ -10,7 +10,6 @@ use bytes::Bytes;
 use crate::base::admission::{Admission, USERS_CHANGED};
 use crate::base::args::Args;
 use crate::base::error::{CmdError, Corrupt};
-use crate::base::level;
 use crate::base::reply::{Mark, Overflow, Proto, ReplyBuf};
 use crate::commands;
 use crate::cx::{Moment, PROBE, Probe, ReadCx};
@@ -29,16 +28,11 @@ use crate::state::scripts::account::{Loads, SLOW_CODE};
 use crate::state::scripts::programs::LONG_SOURCE;
 use crate::state::users::StoredUser;
 use crate::state::view::View;
-use crate::types::stream::Stream;
 use crate::types::string::Str;
-use crate::types::value::Variant;
 use crate::work::{Decoded, next_decoded, steps_of_arguments};
 
 /// A prefetch looks at commands before the budget does, so it is only for units up to this size.
 const PREFETCHED_BYTES: usize = 64 << 10;
-
-/// Set in a watched revision that ignores changes to the consumer groups of a stream. Without it, every change counts.
-const WITHOUT_GROUPS: u64 = 1 << 63;
 
 /// Returned instead of a reply: the script was stopped, because it writes. The caller must run it through the log.
 pub const WRITES: &[u8] = &[3];
@@ -193,14 +187,11 @@ impl View {
         if !budget.allows(commands.watches()) {
             return Ok(0);
         }
-        let mut stale = false;
-        while let Some((db, key, revision)) = commands.next_watch()? {
-            stale |= self.has_changed(moment, db, key, revision);
-        }
+        let unmet = self.first_unmet(moment, &mut commands)?;
         let all = commands.len();
         if commands.transaction {
-            if stale {
-                out.null_array();
+            if let Some(unmet) = unmet {
+                unmet.reply(out);
                 return Ok((all as u32).max(1));
             }
             out.array(all);
@@ -263,8 +254,8 @@ impl View {
         if !budget.allows(watches.len()) {
             return false;
         }
-        if watches.iter().any(|watch| self.has_changed(moment, watch.db, &watch.key, watch.revision)) {
-            out.null_array();
+        if let Some(unmet) = self.first_unmet_of(moment, watches) {
+            unmet.reply(out);
             return true;
         }
         let mark = out.mark();
@@ -277,30 +268,6 @@ impl View {
             out.truncate(mark);
         }
         done
-    }
-
-    /// The revision of a key for WATCH; 0 if it does not exist.
-    pub fn revision_of(&self, moment: &Moment, db: u16, key: &[u8]) -> u64 {
-        let Some(item) = self.peek(moment, db, key) else { return 0 };
-        // The type is known without loading the value from flash.
-        let ignores_groups = self.level() >= level::NEWER_OPTIONS && item.type_name() == "stream";
-        match ignores_groups.then(|| item.value()).and_then(Stream::from_ref) {
-            Some(stream) => stream.watched_revision(item.revision()) | WITHOUT_GROUPS,
-            None => item.revision(),
-        }
-    }
-
-    /// Whether a key has changed since [`View::revision_of`] or [`Portable::revision`] returned this revision.
-    pub(crate) fn has_changed(&self, moment: &Moment, db: u16, key: &[u8], revision: u64) -> bool {
-        match revision & WITHOUT_GROUPS {
-            0 => self.peek(moment, db, key).map_or(0, Item::revision) != revision,
-            _ => self.revision_of(moment, db, key) != revision,
-        }
-    }
-
-    /// The item of a key, without counting a hit or a miss.
-    fn peek<'a>(&'a self, moment: &'a Moment, db: u16, key: &[u8]) -> Option<&'a Item> {
-        (db < self.databases()).then(|| ReadCx::at(self, moment, moment.seed, db).peek(key)).flatten()
     }
 
     /// A key for MIGRATE.

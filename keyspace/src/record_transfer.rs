@@ -27,7 +27,7 @@ use crate::commands::lookup_full;
 use crate::state::shards::layout::Layout;
 use crate::state::shards::outbox::{Outbox, Record};
 
-/// No revision is this high, unless its tenant has had outboxes.
+/// No revision is this high, unless its tenant has had outboxes, or was restored or recovered.
 pub const CLOCK_START: u64 = 1 << 48;
 /// The commands of a larger unit or transaction end the series.
 pub(crate) const LARGEST_CHANGE: usize = 48 << 20;

@@ -38,6 +38,7 @@ mod panics;
 mod quota;
 mod reads;
 mod replies;
+mod revisions;
 mod routed_links;
 mod scripts;
 mod sets;

@@ -7,7 +7,7 @@ use quorate_keyspace::{Decision, Keyspace, LEVEL, Level, Lock, Move, Obstacle, P
 use crate::common::{Member, fingerprint, shown};
 
 /// A source with the keys `a` and `b`, and a new shard.
-fn shards() -> (Member, Member) {
+pub fn shards() -> (Member, Member) {
     shards_at(LEVEL)
 }
 
@@ -20,11 +20,11 @@ fn shards_at(level: Level) -> (Member, Member) {
 }
 
 /// Begins to move the bucket of `a`.
-fn release(source: &mut Member) {
+pub fn release(source: &mut Member) {
     source.apply(Step::Release(Move { number: 1, to: 2, buckets: bucket_of(slot_of(b"a")), is_first: true }).encode());
 }
 
-fn adopt(source: &Member, target: &mut Member) -> String {
+pub fn adopt(source: &Member, target: &mut Member) -> String {
     target.keyspace.offer(Parcel::of(1, &source.keyspace.released(1).unwrap()));
     target.apply(Step::Adopt(source.keyspace.adoption(1, &mut Vec::new()).unwrap()).encode())
 }

@@ -242,3 +242,8 @@ fn the_documented_retry_loops_run_each_write_once() {
     survives(&node(), "retry.js", ClusterOptions::new(BINARY), 2);
     survives(&python(), "retry.py", ClusterOptions::new(BINARY), 2);
 }
+
+#[test]
+fn the_recipes_work_while_leaders_are_killed() {
+    survives(&python(), "recipes.py", ClusterOptions::new(BINARY), 4);
+}

@@ -64,7 +64,7 @@ pub const CRATES: &[Crate] = &[
             "compat cx",
             "spec",
             "commands types::*::commands",
-            "cuts documents entry export keyspace inspect panics portable read record_transfer scripts sites snapshot steps work",
+            "cuts documents entry export keyspace inspect panics portable preconditions read record_transfer scripts sites snapshot steps work",
         ],
     },
     Crate {

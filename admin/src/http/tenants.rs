@@ -256,8 +256,12 @@ pub(super) async fn restore(
         let upload = Upload { pieces: body.into_data_stream(), piece: Bytes::new(), runtime, connection, metrics };
         let wanted = from.unwrap_or_else(|| name.clone());
         let flash_dir = app.service.cluster()?.member.settings.flash_dir();
+        // Members of early versions cannot work with revisions that have jumped.
+        let shows_revisions = app.service.cluster()?.level()? >= level::REVISIONS;
+        let now_ms = app.service.cluster()?.member.clock.now_ms();
         let prepare = move || {
             let (view, record) = load(upload, &wanted, &flash_dir, ram)?;
+            let view = if shows_revisions { view.after_lost_history(now_ms) } else { view };
             let Some(bytes) = import_bytes else { return Ok((view, record, None)) };
             let (view, settings) = for_import(&view, &default).map_err(|error| error.to_string())?;
             Ok((view, record, Some(Importing { bytes: bytes.min(MAX_IMPORT_BYTES), settings })))

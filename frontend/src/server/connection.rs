@@ -3,7 +3,7 @@
 use quorate_keyspace::spec::{Arg, Command, Deprecated, Group, KeySpec, Meta, acl, flag, key};
 
 use crate::dispatch::{ServerHandler, SessionOp};
-use crate::server::secrets;
+use crate::server::{conditions, secrets};
 
 /// The flags of AUTH and HELLO, which a client can send in any state of the server.
 const LOGIN_FLAGS: u32 = flag::NOSCRIPT
@@ -79,13 +79,16 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[
     Command {
         meta: Meta {
             name: "exec",
-            summary: "Executes the queued commands of the transaction.",
+            summary: "Executes the queued commands of the transaction, if all conditions hold.",
             since: "1.2.0",
             group: Group::Transactions,
-            complexity: "The complexity of the queued commands",
-            arity: 1,
+            complexity: "O(1) for each condition, and the complexity of the queued commands",
+            arity: -1,
             flags: flag::NOSCRIPT | flag::LOADING | flag::STALE | flag::SKIP_SLOWLOG,
             acl: acl::TRANSACTION,
+            keys: conditions::KEYS,
+            find_keys: Some(conditions::find_keys),
+            args: conditions::ARGS,
             ..Meta::BASE
         },
         handler: ServerHandler::Session(SessionOp::Exec),

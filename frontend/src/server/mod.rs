@@ -11,6 +11,7 @@ mod client;
 mod cluster;
 mod command;
 mod commandlog;
+pub(crate) mod conditions;
 mod config;
 mod connection;
 mod debug;

@@ -92,7 +92,7 @@ impl Session {
             }
             SessionOp::Multi => self.multi(),
             SessionOp::Discard => self.discard(),
-            SessionOp::Exec => self.exec().await,
+            SessionOp::Exec => self.exec(permit).await,
             SessionOp::Watch => self.watch(args).await,
             SessionOp::Migrate => self.migrate(permit).await,
             // Boxed, to keep the future of every session small.

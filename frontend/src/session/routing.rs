@@ -224,7 +224,7 @@ impl Session {
             watches
                 .iter()
                 .filter(|_| self.route.routes.is_some() || is_once)
-                .map(|watch| colocation.slot_of(&watch.key)),
+                .map(|watch| colocation.slot_of(&watch.name())),
         );
         let refusal =
             refusal.or((is_once && (is_whole || slots.iter().any(|slot| *slot != slots[0]))).then_some(IDEMPOTENT));

@@ -68,7 +68,8 @@ impl Session {
         }
 
         // A queued command will run in the database that the transaction has selected so far.
-        let db = self.state.multi.as_ref().map_or(self.state.db, |multi| multi.db);
+        let queue = self.state.multi.as_ref().filter(|_| !entry.runs_in_multi());
+        let db = queue.map_or(self.state.db, |multi| multi.db);
         let admitted = match admit_in(db, self.state.user.as_deref(), std::slice::from_ref(resolved)) {
             Ok(admitted) => admitted,
             Err(_) if self.finds_newer_users().await => {
@@ -107,8 +108,9 @@ impl Session {
             return self.keyspace_run(admitted).await;
         }
 
-        // Some server commands have keys, such as MEMORY USAGE and WATCH, so they may be redirected too.
-        let is_redirected = self.sends_away(admitted);
+        // Some server commands have keys, such as MEMORY USAGE and WATCH, so they may be redirected too. The conditions
+        // of EXEC may concern any shard.
+        let is_redirected = entry.session_op() != Some(SessionOp::Exec) && self.sends_away(admitted);
         if is_redirected {
             return;
         }

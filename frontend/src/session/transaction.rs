@@ -2,8 +2,8 @@
 //!
 //! A transaction is one unit and therefore part of one log entry: it is applied completely or not at all, without other
 //! commands in between. WATCH stores the revisions of keys. They are compared when the transaction is applied, so a
-//! change of the leader does not matter. A read-only transaction runs under the shared lock, without the log.
-//! Only such a transaction can have search queries (`queued_queries.rs`).
+//! change of the leader does not matter. The conditions of EXEC join the watched keys. A read-only transaction runs
+//! under the shared lock, without the log. Only such a transaction can have search queries (`queued_queries.rs`).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use quorate_keyspace::acl::Denial;
 use quorate_keyspace::args::Args;
 use quorate_keyspace::entry::{UnitHead, UnitKind, Watch};
 use quorate_keyspace::error::CmdError;
-use quorate_keyspace::level::CHARGED_READS;
+use quorate_keyspace::level::{CHARGED_READS, REVISIONS, required_version};
 use quorate_keyspace::reply::{Proto, ReplyBuf};
 use quorate_keyspace::spec::{Sharding, flag};
 use quorate_raft::Pieces;
@@ -30,7 +30,9 @@ use super::queued_queries::{check_queries, runs_first};
 use super::routing::Target;
 use super::{CLOSING, FLUSH_BYTES, Session};
 use crate::connection::state::{IdempotencyKey, Multi, Queued, ReplyMode, Watches};
+use crate::context::LOADING;
 use crate::dispatch::{Admitted, Class, Permit, Resolved, SessionOp, admit_in, slices};
+use crate::server::conditions::{self, Parsed};
 use crate::server::{catalog, idempotency_key};
 
 /// The revision of keys watched while the data is loading. No key ever has it, so EXEC returns null and the client
@@ -48,6 +50,14 @@ const READS_TOO_LARGE: CmdError = CmdError::fixed(
      was changed. Try again later, or read less data",
 );
 const MISSING_REPLY: &[u8] = b"-ERR a reply is missing\r\n";
+const INVALID_CONDITION: CmdError = CmdError::fixed(
+    "ERR invalid check condition syntax: use IFEQ key value, IFNE key value, IFREV key revision, NX key or XX key",
+);
+
+/// The reply to an EXEC whose own arguments are refused.
+fn discarded_because(error: CmdError) -> CmdError {
+    CmdError::new(format!("EXECABORT Transaction discarded because of: {}", error.reason()))
+}
 
 /// The reply to a queued command if its user is no longer permitted to run it at EXEC.
 fn denied_since(denial: Option<Denial>) -> CmdError {
@@ -151,11 +161,15 @@ impl Session {
     }
 
     /// EXEC. It always ends the transaction.
-    pub(super) async fn exec(&mut self) -> Result<(), CmdError> {
+    pub(super) async fn exec(&mut self, permit: Permit<'_>) -> Result<(), CmdError> {
         let Some(multi) = self.state.multi.take() else {
             return Err(CmdError::fixed("ERR EXEC without MULTI"));
         };
-        let watches = std::mem::take(&mut self.state.watches).into_list();
+        let mut watches = std::mem::take(&mut self.state.watches).into_list();
+        let has_conditions = permit.request.len() > 1;
+        if has_conditions {
+            watches.extend(self.conditions_of(permit).map_err(discarded_because)?);
+        }
         if multi.broken {
             return Err(CmdError::fixed("EXECABORT Transaction discarded because of previous errors."));
         }
@@ -168,8 +182,28 @@ impl Session {
             if !self.follow_users() {
                 break;
             }
+            if has_conditions {
+                // The user may have lost the permission for their keys.
+                admit_in(self.state.db, self.state.user.as_deref(), &[Ok(*permit)]).map_err(discarded_because)?;
+            }
         }
         Ok(())
+    }
+
+    /// The conditions of an EXEC. They concern the database in which the transaction has begun.
+    fn conditions_of(&self, exec: Permit<'_>) -> Result<Vec<Watch>, CmdError> {
+        let request = slices(exec.request);
+        let parsed = conditions::parse(&request).ok_or(INVALID_CONDITION)?;
+        if !self.shared.is_loaded() {
+            return Err(LOADING);
+        }
+        if self.shared.level() < REVISIONS {
+            let version = required_version(REVISIONS);
+            return Err(CmdError::new(format!("ERR conditions need version {version} on all members")));
+        }
+
+        let as_watch = |one: Parsed<'_>| Watch::of_condition(self.state.db, request[one.key_at], one.condition);
+        Ok(parsed.into_iter().map(as_watch).collect())
     }
 
     /// The rules may have changed since a command was queued.

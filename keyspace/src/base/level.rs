@@ -262,3 +262,7 @@ pub const REPLICA_ROLES: Level = 8;
 /// says when members sync it. It changes no result.
 #[doc(hidden)]
 pub const SYNC_MARKS: Level = 8;
+
+/// From this level on, clients see the revisions of keys, a shard stores their minimums, and EXEC takes conditions.
+#[doc(hidden)]
+pub const REVISIONS: Level = 8;

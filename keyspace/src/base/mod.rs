@@ -7,6 +7,8 @@ pub(crate) mod buffer;
 pub(crate) mod ceiling;
 pub mod colocation;
 pub(crate) mod compact_arc;
+#[doc(hidden)]
+pub mod condition;
 pub mod deferred;
 pub(crate) mod dialect;
 pub(crate) mod entry_budget;

@@ -78,6 +78,10 @@ pub enum Mutant {
     OtherListAccepted,
     /// The target of a move keeps its own revision.
     RevisionKeptInMove,
+    /// Clients see the old revisions of the keys of a swapped database.
+    MinimumNotRaised,
+    /// The target of a move does not get the minimums of the revisions.
+    MinimumsLeftBehind,
     /// A round covers the buckets that its shard has released.
     ReleasedBucketSent,
     /// Cells that return from a coordinator keep its revisions.

@@ -31,6 +31,11 @@ const NO_IDLE_TIME: CmdError = CmdError::fixed(
      runtime LRU and LFU data will take some time to adjust.",
 );
 
+const NO_REVISION_YET: CmdError = CmdError::fixed(
+    "ERR This script or transaction has changed the key, but runs in another shard, so the key gets its revision only \
+     afterwards. Give all its keys one hash tag, or ask after it has ended",
+);
+
 /// Looks up a key and writes a reply about it, or null.
 fn about(
     cx: &ReadCx<'_>,
@@ -88,25 +93,35 @@ fn refcount(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<
     })
 }
 
+fn revision(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
+    about(cx, args, out, |item, out| {
+        let revision = cx.revision_of(item).ok_or(NO_REVISION_YET)?;
+        out.int(revision.cast_signed());
+        Ok(())
+    })
+}
+
 fn help(cx: &ReadCx<'_>, _args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     // Scripts can read the text.
     let idle = match cx.group().level {
         level::EVICTION.. => "    Return the number of seconds since <key> was last used.",
         _ => "    Return the number of seconds since <key> was last written.",
     };
-    out.help(
-        "OBJECT",
-        &[
-            "ENCODING <key>",
-            "    Return the internal encoding of the value of <key>.",
-            "FREQ <key>",
-            "    Return the access frequency of <key> on a logarithmic scale.",
-            "IDLETIME <key>",
-            idle,
-            "REFCOUNT <key>",
-            "    Return the reference count of the value of <key>.",
-        ],
-    );
+    let mut lines = vec![
+        "ENCODING <key>",
+        "    Return the internal encoding of the value of <key>.",
+        "FREQ <key>",
+        "    Return the access frequency of <key> on a logarithmic scale.",
+        "IDLETIME <key>",
+        idle,
+        "REFCOUNT <key>",
+        "    Return the reference count of the value of <key>.",
+    ];
+    if cx.group().level >= level::REVISIONS {
+        lines.extend(["REVISION <key>", "    Return a number that rises with each change of <key>."]);
+    }
+
+    out.help("OBJECT", &lines);
     Ok(())
 }
 
@@ -340,6 +355,20 @@ pub static COMMANDS: &[Command<Handler>] = &[
             ),
             object("idletime", "2.2.3", "Returns the number of seconds since a key was last used.", idletime),
             object("refcount", "2.2.3", "Returns the reference count of a value.", refcount),
+            generic(
+                "revision",
+                3,
+                Handler::Read(revision),
+                Meta {
+                    summary: "Returns a number that rises with each change of a key.",
+                    since: "7.2.5",
+                    level: level::REVISIONS,
+                    flags: flag::NO_TOUCH,
+                    keys: SECOND,
+                    args: &[KEY],
+                    ..Meta::BASE
+                },
+            ),
         ],
     },
     generic("restore", -4, Handler::Write(restore), RESTORE),

@@ -427,6 +427,11 @@ impl<'a> ReadCx<'a> {
         }
     }
 
+    /// The revision that clients see for an item. `None` if it is not known yet ([`View::is_changed_copy`]).
+    pub(crate) fn revision_of(&self, item: &Item) -> Option<u64> {
+        (!self.view.is_changed_copy(item)).then(|| self.view.shown_revision(self.db, item))
+    }
+
     /// The item of a key, without counting a hit or a miss.
     pub(crate) fn peek(&self, key: &[u8]) -> Option<&'a Item> {
         let place = self.view.place(key);

@@ -9,6 +9,7 @@ use super::{
 };
 use crate::base::admission::Admission;
 use crate::base::ceiling::Ceiling;
+use crate::base::condition::Condition;
 use crate::base::error::Corrupt;
 use crate::base::level::{self, Level};
 use crate::base::reply::Proto;
@@ -395,8 +396,8 @@ impl<'a> KeyList<'a> {
     }
 }
 
-/// Database, key and revision of a watched key.
-type WatchRef<'a> = (u16, &'a [u8], u64);
+/// Database, key and condition of a watched key.
+type WatchRef<'a> = (u16, &'a [u8], Condition<'a>);
 
 /// The commands of a batch or transaction, after its watched keys. Opening it costs the same however many there are,
 /// because a caller that holds the keyspace's lock has to know their number first.
@@ -434,11 +435,12 @@ impl<'a> Commands<'a> {
             return Ok(None);
         }
         self.watches -= 1;
-        let watch = (self.reader.u16()?, self.reader.bytes()?, self.reader.u64()?);
+        let db = self.reader.u16()?;
+        let (key, condition) = Condition::decode(self.reader.bytes()?, self.reader.u64()?);
         if self.watches == 0 {
             self.left = self.reader.u32_le()? as usize;
         }
-        Ok(Some(watch))
+        Ok(Some((db, key, condition)))
     }
 
     #[inline]

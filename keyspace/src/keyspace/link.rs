@@ -524,6 +524,7 @@ impl KeyspaceState {
                 view.staged[at] = replace(&mut view.dbs[at], take(&mut view.staged[at]));
                 swap(&mut self.due[at], &mut self.staged_due[at]);
                 view.dbs[at].moved(view.revision);
+                view.raise_minimum(db);
                 self.effects.database_changed(db);
                 self.waiters.signal_database(db);
             }

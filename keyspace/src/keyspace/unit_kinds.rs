@@ -23,6 +23,7 @@ use crate::cx::{Ttl, WriteCx};
 use crate::effects::Event;
 use crate::entry::{Commands, Unit};
 use crate::panics;
+use crate::record_transfer::CLOCK_START;
 use crate::state::db::{Expiries, Slots};
 use crate::state::keyspace_state::KeyspaceState;
 use crate::state::users::UserChange;
@@ -216,7 +217,13 @@ impl KeyspaceState {
         if self.level < level::ONLY_OWN_KEYS && new >= level::ONLY_OWN_KEYS {
             self.drop_foreign_keys();
         }
+
+        // A restore at a lower level has let the revision jump, but could not store any minimum.
+        let lacks_minimums = self.level < level::REVISIONS && self.revision >= CLOCK_START;
         self.level = self.level.max(new);
+        if lacks_minimums {
+            self.raise_minimums();
+        }
     }
 }
 

@@ -94,14 +94,12 @@ impl KeyspaceState {
     ) -> Result<(), Corrupt> {
         out.set_proto(commands.proto);
 
-        // The watched keys precede the commands in the unit's bytes, so all of them have to be read. The check draws no
-        // random numbers, so the seed of its `Moment` is 0.
-        let mut has_watched_key_changed = false;
-        while let Some((db, key, revision)) = commands.next_watch()? {
-            has_watched_key_changed |= self.has_changed(&Moment::new(self.now_ms, 0), db, key, revision);
-        }
-        if has_watched_key_changed && commands.transaction {
-            out.null_array();
+        // The check draws no random numbers, so the seed of its `Moment` is 0.
+        if commands.watches() > 0
+            && let Some(unmet) = self.first_unmet(&Moment::new(self.now_ms, 0), &mut commands)?
+            && commands.transaction
+        {
+            unmet.reply(out);
             return Ok(());
         }
 

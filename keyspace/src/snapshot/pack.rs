@@ -18,6 +18,7 @@ impl View {
             level,
             revision,
             now_ms,
+            minimums: self.minimums.clone(),
             colocation: self.colocation.clone(),
             ..Self::new(self.dbs.len(), self.hasher.seed())
         }

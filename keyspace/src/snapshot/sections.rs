@@ -13,6 +13,7 @@ use crate::effects::ChangePosition;
 use crate::state::db::Slots;
 use crate::state::hidden::{OUTGOING_SHADOWS, SHADOWS};
 use crate::state::link::{Link, STAGED};
+use crate::state::minimums::Minimums;
 use crate::state::shards::layout::{LAYOUT, Layout, RELEASED};
 use crate::state::shards::outbox::Outbox;
 use crate::state::shards::tallies::Tallies;
@@ -31,6 +32,7 @@ enum Section {
     Outbox,
     Colocation,
     Tallies,
+    Minimums,
     Sites,
     SiteGaps,
     HeldParts,
@@ -50,6 +52,7 @@ impl Section {
             OUTGOING => (Self::OutgoingShadows, level::SITES),
             colocation::MARKER => (Self::Colocation, level::COLOCATION),
             Tallies::TAG => (Self::Tallies, level::SHARED_TRANSACTIONS),
+            Minimums::TAG => (Self::Minimums, level::REVISIONS),
             LAYOUT.. => (Self::Layout, level::SHARDS),
             _ => return None,
         };
@@ -92,6 +95,7 @@ impl View {
         }
         self.colocation.put(&mut sections);
         self.tallies.put(&mut sections);
+        self.minimums.put(&mut sections);
         if let Some(sites) = &self.sites {
             sections.push(SITES);
             sites.put(&mut sections);
@@ -144,6 +148,7 @@ impl View {
                 }
                 Section::Colocation => self.colocation = Colocation::read(reader)?,
                 Section::Tallies => self.tallies = Tallies::read(reader)?,
+                Section::Minimums => self.minimums = Minimums::read(reader)?,
                 Section::Sites => {
                     reader.u8()?;
                     self.sites = Some(Sites::read(reader)?.into());

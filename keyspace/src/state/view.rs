@@ -16,6 +16,7 @@ use crate::effects::ChangePosition;
 use crate::item::Item;
 use crate::state::db::{Place, Slot, Slots};
 use crate::state::link::Link;
+use crate::state::minimums::Minimums;
 use crate::state::shards::layout::Layout;
 use crate::state::shards::locks::Locks;
 use crate::state::shards::outbox::Outbox;
@@ -74,6 +75,9 @@ pub struct View {
     pub(crate) settings: Settings,
     pub(crate) level: Level,
     pub(crate) revision: u64,
+    pub(crate) minimums: Minimums,
+    /// While a transaction runs on copies of other shards' keys: the revision before it. Not part of the state.
+    pub(crate) has_copies_since: Option<u64>,
     pub(crate) now_ms: u64,
     /// The time that TIME returned to the last script in the log, in microseconds since 1970.
     pub(crate) script_us: u64,
@@ -119,6 +123,8 @@ impl View {
             settings: Settings::default(),
             level: 0,
             revision: 0,
+            minimums: Minimums::default(),
+            has_copies_since: None,
             now_ms: 0,
             script_us: 0,
             writes: 0,

@@ -160,6 +160,8 @@ pub struct Plan {
     pub listers: usize,
     /// Number of further clients, which write documents and query an index.
     pub searchers: usize,
+    /// Number of further clients, which take fencing tokens in two databases of their own.
+    pub fencers: usize,
     /// The clients work on the tenant [`TENANT`], and the oracles watch its state. Otherwise both use `default`.
     pub has_tenant: bool,
     /// An operator keeps changing the number of that tenant's shards.
@@ -286,6 +288,7 @@ impl Plan {
             + self.admins
             + self.listers
             + self.searchers
+            + self.fencers
             + fillers
     }
 
@@ -382,6 +385,12 @@ impl Plan {
     pub fn use_tenant(&mut self) {
         (self.has_tenant, self.machines, self.eviction) = (true, self.machines.max(5), None);
         (self.tuning.known_level, self.tuning.forms) = (LEVEL, false);
+    }
+
+    /// Adds clients that check revisions. They swap the databases 1 and 2.
+    pub fn use_fencers(&mut self) {
+        self.fencers = 2;
+        self.databases = self.databases.max(3);
     }
 
     /// Makes the last machine a witness, and gives the tenant two copies and a witness.
@@ -600,6 +609,10 @@ impl Plan {
         if can_search && Chance::new(seed.rotate_left(62)).one_in(3) {
             plan.searchers = if plan.has_sites { 1 } else { 3 };
         }
+        let can_fence = can_search && plan.tuning.known_level >= level::REVISIONS && !plan.has_sites;
+        if can_fence && Chance::new(seed.rotate_left(33)).one_in(3) {
+            plan.use_fencers();
+        }
         plan
     }
 
@@ -672,6 +685,7 @@ impl Plan {
             admins: *more.pick(&[0, 0, 0, 2]),
             listers: 0,
             searchers: 0,
+            fencers: 0,
             has_tenant: false,
             has_shards: false,
             databases: 1,

@@ -38,6 +38,7 @@ pub const TENANT_LEADERS: &str = "leaders of a tenant";
 pub const MOVES: &str = "moves of buckets";
 pub const LONG_PIPELINES: &str = "pipelines for several shards";
 pub const LISTINGS: &str = "listings after a transaction across shards";
+pub const TOKENS: &str = "fencing tokens";
 pub const QUERIES: &str = "queries";
 pub const QUEUED_QUERIES: &str = "queries in transactions";
 pub const CURSOR_PAGES: &str = "further pages of cursors";
@@ -70,6 +71,7 @@ const CHIEF: &[(u64, &str)] = &[
     (80, MOVES),
     (80, LONG_PIPELINES),
     (100, LISTINGS),
+    (80, TOKENS),
     (80, QUERIES),
     (100, QUEUED_QUERIES),
     (100, CURSOR_PAGES),

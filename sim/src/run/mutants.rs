@@ -7,7 +7,7 @@ use quorate_keyspace::LEVEL;
 use crate::invariants::{
     cached_values, calm, causal_order, convergence, definite_errors, durability, election_safety, expiry,
     known_members, linearizability, loaded_scripts, log_matching, membership, memory, messages, one_reply, queues,
-    read_freshness, right_copy, search, sites, state_machine, survival, transactions, witness_log,
+    read_freshness, revisions, right_copy, search, sites, state_machine, survival, transactions, witness_log,
 };
 use crate::plan::mutant::{InKeyspace, Inside, Mutant};
 use crate::plan::{Fault, LONG_STEP_US, Plan, Tuning};
@@ -56,6 +56,16 @@ const fn in_relay(mutant: InKeyspace, words: &'static str) -> MutantSpec {
         *plan = Plan { mutant: plan.mutant, ..scenario.plan(plan.seed) };
     };
     MutantSpec { within: 20, ..scripted(Mutant::InKeyspace(mutant), words, needs) }
+}
+
+/// A fault that lets a revision go back.
+const fn of_revisions(mutant: InKeyspace, words: &'static str) -> MutantSpec {
+    let needs = |plan: &mut Plan| {
+        with_shards(plan);
+        plan.tuning.follower_mode = "proxy";
+        plan.use_fencers();
+    };
+    MutantSpec { within: 5, oracles: &[revisions::NAME], ..scripted(Mutant::InKeyspace(mutant), words, needs) }
 }
 
 /// A fault of sites. One machine for each site is enough, with partitions between them.
@@ -742,6 +752,8 @@ pub const ROWS: &[MutantSpec] = &[
         faults: &[],
         needs: with_shards,
     },
+    of_revisions(InKeyspace::MinimumNotRaised, "the keys of a swapped database show their old revisions"),
+    of_revisions(InKeyspace::MinimumsLeftBehind, "the minimums of the revisions do not move with their buckets"),
     MutantSpec {
         mutant: Mutant::InKeyspace(InKeyspace::FloorNotRaised),
         words: "a checkpoint omits the buckets that have moved",

@@ -9,6 +9,7 @@ pub mod messages;
 pub mod operations;
 pub mod queues;
 pub mod retries;
+pub mod revisions;
 pub mod scripts;
 pub mod search;
 pub mod site_checks;

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use quorate_common::env::{Env, SystemEnv};
 use quorate_keyspace::{Restore, View, cuts};
 use quorate_raft::inspect::LogPlace;
 use quorate_raft::{Catalog, CatalogChange, GroupId, Identity, NewGroup};
@@ -207,11 +208,12 @@ impl Recovery {
 
     /// Loads the states with which the groups of the new cluster begin.
     fn first_states(&self) -> anyhow::Result<BTreeMap<GroupId, View>> {
+        let now_ms = SystemEnv.wall_ms();
         let mut views = BTreeMap::new();
         for id in self.replicas.keys() {
             // A tenant stops being a site. Other sites may have received writes that it has now lost, and it would use
             // their revisions again.
-            views.insert(*id, self.load(*id)?.without_sites());
+            views.insert(*id, self.load(*id)?.without_sites().after_lost_history(now_ms));
         }
 
         cuts::restart(&mut views);

@@ -10,6 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context, bail};
+use quorate_common::env::{Env, SystemEnv};
 use quorate_keyspace::{Restore, View};
 use quorate_raft::{Catalog, CatalogChange, Identity, Member, MemberId, NewGroup, NewNode};
 use quorate_shard::backup::changes::without_link;
@@ -61,7 +62,7 @@ pub(crate) fn restore_loaded(
     change: impl FnOnce(View, u64) -> anyhow::Result<(View, u64)>,
 ) -> anyhow::Result<(CreatedGroup, Facts)> {
     let (view, changed_index) = change(view, facts.index)?;
-    let view = without_link(view)?;
+    let view = first_state(view)?;
     facts.keys = view.keys();
 
     let lock = DataDir::open(Arc::new(OsDisk), dir)?;
@@ -100,6 +101,11 @@ pub(crate) fn restore_loaded(
     Ok((CreatedGroup { group, member: MEMBER, index, kept }, facts))
 }
 
+/// The state with which a tenant of the backup begins in the new cluster.
+fn first_state(view: View) -> anyhow::Result<View> {
+    Ok(without_link(view)?.after_lost_history(SystemEnv.wall_ms()))
+}
+
 /// Accepts only this process's lock, and the draft of an interrupted restore, which is replaced.
 fn check_is_empty(dir: &Path) -> anyhow::Result<()> {
     for entry in fs::read_dir(dir).with_context(|| format!("cannot list {}", dir.display()))? {
@@ -120,7 +126,7 @@ fn add_tenants(file: &Path, dir: &Path, node: &NewNode, draft: &Path, identity: 
     backup::load_tenants_in(backup::flash_dir_for(file, dir), None, file, input, is_wanted, |tenant, head, view| {
         let id = catalog.next_id();
         let group = NewGroup::dependent(identity, (head.term, head.leader, head.index));
-        let state = state_of(without_link(view)?);
+        let state = state_of(first_state(view)?);
         node.add(&first_replica_dir(draft, id), id, &group, Catalog::default(), &*state)?;
 
         let tenant = tenant.context("a tenant has no name")?;

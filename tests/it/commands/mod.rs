@@ -8,6 +8,7 @@ mod idempotency;
 mod migrate;
 mod notifications;
 mod pubsub;
+mod revisions;
 mod scripts;
 mod tracking;
 mod valkey;

@@ -80,8 +80,8 @@ impl KeyspaceState {
         let mut args = Vec::new();
         match unit {
             Unit::Commands(mut commands) | Unit::Call(_, mut commands) => {
-                while let Some((db, key, _)) = commands.next_watch()? {
-                    self.look_at_key(db, key, |item| item.type_name() == "stream");
+                while let Some((db, key, condition)) = commands.next_watch()? {
+                    self.look_at_key(db, key, |item| condition.needs_value() || item.type_name() == "stream");
                 }
                 while let Some(db) = commands.next_command(&mut args)? {
                     self.look_at_command(db, &args);

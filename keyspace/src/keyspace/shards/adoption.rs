@@ -7,10 +7,11 @@
 
 use crate::base::buckets::Buckets;
 use crate::base::error::Corrupt;
-use crate::base::level;
+use crate::base::{level, mutant};
 use crate::keyspace::Keyspace;
 use crate::keyspace::shards::bucket_keys::ShardClocks;
 use crate::state::keyspace_state::KeyspaceState;
+use crate::state::minimums::Minimums;
 use crate::state::scripts::cache::ScriptUse;
 use crate::state::shards::layout::Layout;
 use crate::state::shards::parcel::{MovedKeys, Parcel};
@@ -71,11 +72,15 @@ impl KeyspaceState {
         self.layout.moves = adoption.number;
         self.unlocks += 1;
 
-        // The source sends its outline, its state without keys, only for a shard's first buckets and at a site.
+        // The source sends its outline, its state without keys, only if the target needs a part of it.
         if adoption.definitions.is_empty() {
+            self.minimums.adopt(adoption.buckets, &Minimums::default());
             return Ok(());
         }
         let source = self.next_outline(adoption.definitions)?;
+        if !mutant!(MinimumsLeftBehind) {
+            self.minimums.adopt(adoption.buckets, &source.minimums);
+        }
 
         if was_vacant {
             // The shard has missed all changes of the site since it lost its last bucket.
@@ -84,8 +89,8 @@ impl KeyspaceState {
         self.adopt_shadows(&source, adoption.buckets, shadows);
 
         // The primary shard always has the present definitions.
-        let is_outline_for_cursors = !was_vacant && source.sites.is_some();
-        if self.layout.is_home || is_outline_for_cursors {
+        let has_other_purpose = source.sites.is_some() || source.minimums.cover_any(adoption.buckets);
+        if self.layout.is_home || !was_vacant && has_other_purpose {
             return Ok(());
         }
         self.adopt_definitions(&source)

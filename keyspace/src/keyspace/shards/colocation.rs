@@ -5,8 +5,9 @@
 //!
 //! Invariant: the rules change only while no other lock, and no hidden database, depends on a slot.
 //!
-//! Keys keep their revisions, so WATCH notices nothing. Waiting calls stay, unless their keys leave the shard. An
-//! idempotency record does not know its key, so it keeps its slot, and the next split waits until it has expired.
+//! Keys keep their revisions, so WATCH notices nothing. All minimums of the revisions rise, because a key's new bucket
+//! may have a lower one than its old bucket. Waiting calls stay, unless their keys leave the shard. An idempotency
+//! record does not know its key, so it keeps its slot, and the next split waits until it has expired.
 
 use crate::base::buckets::{Obstacle, bucket_of};
 use crate::base::colocation::Colocation;
@@ -67,6 +68,7 @@ impl KeyspaceState {
         for shipment in unpack_shipments(self.take_pieces()) {
             self.store_shipment(&shipment?)?;
         }
+        self.raise_minimums();
 
         // Clients that track a key may not listen to its next shard.
         self.effects.database_changed(0);
@@ -109,6 +111,7 @@ impl KeyspaceState {
         } else {
             let last_record_expiry_ms = self.records.iter().filter_map(Item::expire_at).max();
             self.set_rules(rules, last_record_expiry_ms.unwrap_or(0));
+            self.raise_minimums();
             out.ok();
         }
     }

@@ -12,6 +12,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::base::buckets::{Buckets, bucket_of};
 use crate::base::entry_budget::OnExcess;
 use crate::base::error::Corrupt;
 use crate::base::level;
@@ -120,6 +121,7 @@ impl KeyspaceState {
         let mut args = Vec::new();
         let names = self.foreign_names(lock, units, &mut args)?;
         let foreign = self.add_copies(names, values)?;
+        self.has_copies_since = Some(foreign.base_revision);
 
         // Each unit encodes the changes of all units so far, while it can still be rolled back for their size.
         let mut changes = Vec::new();
@@ -141,6 +143,7 @@ impl KeyspaceState {
             }
         }
 
+        self.has_copies_since = None;
         self.remove_foreign_keys(&foreign);
         decision.changes = changes.into();
         decision.revision = self.revision;
@@ -174,12 +177,19 @@ impl KeyspaceState {
         for packed in values.iter().filter(|packed| !packed.is_empty()) {
             let copies = self.unpack_keys(packed)?;
             self.add_shadow_copies(&copies);
+
+            let mut buckets: Buckets = 0;
             for (db, item) in copies.items() {
                 let place = self.place(item.key());
                 let revision = self.revision;
                 self.database(db).upsert(place, revision, |_| Some(item.clone()));
                 foreign.copied.insert((db, item.key().to_vec()), item.revision());
+                buckets |= bucket_of(place.slot);
             }
+
+            // OBJECT REVISION must return for a copy what its owner would.
+            let foreign_buckets = buckets & !self.layout.buckets;
+            self.minimums.adopt(foreign_buckets, &copies.minimums);
         }
 
         // The quota has counted these keys in their own shards.

@@ -75,6 +75,7 @@ impl KeyspaceState {
 
         let moved = shard.take_buckets(view.layout.buckets);
         self.put_buckets(view.layout.buckets, ShardClocks::of(&shard.view), moved);
+        self.minimums.adopt(view.layout.buckets, &view.minimums);
         Ok(())
     }
 

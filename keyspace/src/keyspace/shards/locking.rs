@@ -222,7 +222,8 @@ impl KeyspaceState {
         Ok(refusal.is_none())
     }
 
-    /// Whether the client's user and its watched keys are unchanged. If not, writes the transaction's reply.
+    /// Whether the client's user and its watched keys are unchanged, and its conditions hold. If not, writes the
+    /// transaction's reply.
     fn accepts_commands(&mut self, mut commands: Commands<'_>, out: &mut ReplyBuf) -> Result<bool, Corrupt> {
         if !self.admit(&commands.admission, out) {
             return Ok(false);
@@ -230,13 +231,9 @@ impl KeyspaceState {
         out.set_proto(commands.proto);
 
         // The check draws no random numbers, so the seed of its `Moment` is 0.
-        while let Some((db, key, revision)) = commands.next_watch()? {
-            if self.has_changed(&Moment::new(self.now_ms, 0), db, key, revision) {
-                out.null_array();
-                return Ok(false);
-            }
-        }
-        Ok(true)
+        let Some(unmet) = self.first_unmet(&Moment::new(self.now_ms, 0), &mut commands)? else { return Ok(true) };
+        unmet.reply(out);
+        Ok(false)
     }
 
     fn store_granted_lock(&mut self, id: TransactionId, lock: &ShardLock<'_>, reserved_bytes: u64) {

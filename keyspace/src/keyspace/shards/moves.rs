@@ -69,8 +69,8 @@ impl View {
         let Move { number, buckets, is_first, .. } = self.layout.released()?;
 
         // The outline is the state without its keys. A target without buckets needs its settings, users and scripts,
-        // and any target at a site needs its cursors.
-        let needs_outline = is_first || self.sites.is_some();
+        // and any target needs the cursors of a site and the minimums of the revisions.
+        let needs_outline = is_first || self.sites.is_some() || self.minimums.cover_any(buckets);
         *definitions = if needs_outline { self.encode_outline(0) } else { Vec::new() };
 
         Some(Adoption { number, from: own_group, buckets, clocks: ShardClocks::of(self).to_array(), definitions })

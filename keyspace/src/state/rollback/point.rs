@@ -3,6 +3,7 @@
 use crate::base::entry_budget::EntryBudget;
 use crate::effects::EffectsMark;
 use crate::state::db::{Expiries, Slot, Slots};
+use crate::state::minimums::Minimums;
 use crate::state::rollback::former_keys::FormerKeys;
 use crate::state::rollback::tally::Tally;
 use crate::state::sites::peers::ShadowState;
@@ -11,6 +12,7 @@ use crate::state::sites::peers::ShadowState;
 pub(crate) struct RollbackPoint {
     pub(super) dbs: Vec<FormerDatabase>,
     pub(super) revision: u64,
+    pub(super) minimums: Minimums,
     pub(super) writes: u64,
     pub(super) effects: EffectsMark,
     pub(super) ready: usize,

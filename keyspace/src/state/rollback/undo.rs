@@ -24,6 +24,7 @@ impl KeyspaceState {
         self.rollback = Some(RollbackPoint {
             dbs: Vec::new(),
             revision: self.view.revision,
+            minimums: self.view.minimums.clone(),
             writes: self.view.writes,
             effects: self.effects.mark(),
             ready: self.waiters.ready(),
@@ -50,6 +51,7 @@ impl KeyspaceState {
         // Invariant: no chunk has a later revision than the view, because later commands get the same revisions again.
         // So everything counts as changed by the last command before the script.
         self.view.revision = before.revision;
+        self.view.minimums = before.minimums;
         let restored: Vec<_> = before.dbs.into_iter().map(|former| self.restore(former)).collect();
         for (number, slots, due) in restored {
             let database = self.numbered_database(number);
@@ -136,6 +138,9 @@ impl KeyspaceState {
         }
         self.view.dbs.swap(usize::from(one), usize::from(other));
         self.due.swap(usize::from(one), usize::from(other));
-        [one, other].into_iter().for_each(|db| self.view.dbs[usize::from(db)].moved(self.view.revision));
+        for db in [one, other] {
+            self.view.dbs[usize::from(db)].moved(self.view.revision);
+            self.view.raise_minimum(db);
+        }
     }
 }

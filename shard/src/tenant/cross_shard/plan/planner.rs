@@ -93,7 +93,9 @@ impl<'r, 'a> Planner<'r, 'a> {
     }
 
     pub(super) fn add_watch(&mut self, watch: &Watch) {
-        let group = self.add_key(watch.db, watch.key.clone(), self.routes.slot_of(&watch.key));
+        let key = watch.name();
+        let slot = self.routes.slot_of(&key);
+        let group = self.add_key(watch.db, key, slot);
         self.draft(group).watches.push(watch.clone());
     }
 

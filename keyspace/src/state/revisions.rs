@@ -1,0 +1,54 @@
+//! The revisions of keys as clients see them. [`Minimums`](super::minimums::Minimums) has the promise.
+
+use crate::base::buckets::bucket_of;
+use crate::base::level;
+use crate::base::mutant;
+use crate::item::Item;
+use crate::state::view::View;
+use crate::trie::Keyed;
+
+/// A wrong clock raises a revision at most to this value. Lua and JavaScript keep twice as much exactly.
+const HIGHEST_JUMP: u64 = 1 << 52;
+
+impl View {
+    /// The revision that OBJECT REVISION returns for an item of this database.
+    pub(crate) fn shown_revision(&self, db: u16, item: &Item) -> u64 {
+        item.revision().max(self.minimums.get(db, self.slot_of(item.key())))
+    }
+
+    /// Whether an item is the changed copy of another shard's key. Its owner will give it another revision.
+    pub(crate) fn is_changed_copy(&self, item: &Item) -> bool {
+        let is_changed = self.has_copies_since.is_some_and(|since| item.revision() > since);
+        is_changed && self.layout.buckets & bucket_of(self.slot_of(item.key())) == 0
+    }
+
+    /// Shows all keys of a database with the present revision. Call this when keys have arrived with older ones.
+    pub(crate) fn raise_minimum(&mut self, db: u16) {
+        if self.level >= level::REVISIONS && self.dbsize(db) > 0 && !mutant!(MinimumNotRaised) {
+            self.minimums.set(db, self.layout.buckets, self.revision);
+        }
+    }
+
+    /// Like [`View::raise_minimum`], for all databases.
+    pub(crate) fn raise_minimums(&mut self) {
+        for db in 0..self.databases() {
+            self.raise_minimum(db);
+        }
+    }
+
+    /// The state for a restored or recovered group. Clients may have seen later revisions in the history that is now
+    /// abandoned, so this one continues at the time in microseconds. No shard makes a change in each microsecond.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn after_lost_history(mut self, now_ms: u64) -> Self {
+        // The first unit of a group counts only at revision 0.
+        if !self.is_created() {
+            return self;
+        }
+
+        let now_us = now_ms.max(self.now_ms).saturating_mul(1000);
+        self.revision = self.revision.max(now_us.min(HIGHEST_JUMP)) + 1;
+        self.raise_minimums();
+        self
+    }
+}
