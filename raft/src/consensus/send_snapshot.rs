@@ -15,12 +15,12 @@ use openraft::raft::SnapshotResponse;
 use quorate_storage::mutants::{self, Mutant};
 
 use crate::api::{READ_AHEAD_CHUNKS, View};
-use crate::backoff::Backoff;
 use crate::codec::snapshot::{Resume, put_begin, put_end, put_piece};
 use crate::codec::system::SystemState;
 use crate::codec::wire::Reader;
 use crate::codec::witness::{SETTLED_POSITION, UNSETTLED_POSITION};
 use crate::config::CHECKPOINT_STEP_BYTES;
+use crate::consensus::checkpoint::Applied;
 use crate::consensus::followers::SnapshotProgress;
 use crate::consensus::network::Client;
 use crate::consensus::state_machine::{Snapshot, StateMachineAdapter};
@@ -41,10 +41,6 @@ const RESUME_PAUSE: Duration = Duration::from_millis(200);
 const RESUME_TIMEOUT: Duration = Duration::from_secs(30);
 /// A piece without an answer for this long is lost.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long the snapshot for a witness waits for copies that respond, but lack entries.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The pauses between two questions to those copies. They usually lack only the last commit.
-const SETTLE_PAUSES: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(200));
 /// The pause after a witness has rejected a snapshot that is not settled. openraft would try five times a second.
 const UNSETTLED_PAUSE: Duration = Duration::from_secs(1);
 /// Why a snapshot ends if its state is no longer intact.
@@ -155,7 +151,9 @@ impl Client {
         if self.is_witness {
             let Snapshot { meta, snapshot } = snapshot;
             drop(snapshot.view);
-            return self.send_position(vote, &meta, &snapshot.system).await;
+            let position =
+                Applied { last: meta.last_log_id, membership: meta.last_membership, system: snapshot.system };
+            return self.send_position(vote, position).await;
         }
 
         let trust = self.network.machine.integrity().trust();
@@ -186,20 +184,21 @@ impl Client {
     ///
     /// The leader finds out whether the position is settled, because a new witness knows no other member. It sends an
     /// unsettled one too: a new leader does not know yet whether the witness lacks anything.
-    async fn send_position(
-        &self,
-        vote: &Vote,
-        meta: &SnapshotMeta,
-        system: &SystemState,
-    ) -> Result<SnapshotResponse<TypeConfig>, RequestError> {
-        let is_settled = self.await_settled(meta).await;
+    ///
+    /// While a copy is down, the witness gets an earlier position, because the group needs it to commit anything.
+    /// openraft then believes that the witness has the later one, which commits nothing: the leader has applied it. The
+    /// witness rejects the next entries, and openraft finds its true position, as after a power failure.
+    async fn send_position(&self, vote: &Vote, latest: Applied) -> Result<SnapshotResponse<TypeConfig>, RequestError> {
+        let settled = self.settled_position(&latest).await;
+        let is_settled = settled.is_some();
+        let Applied { last, membership, system } = settled.unwrap_or(latest);
         let header = if is_settled { SETTLED_POSITION } else { UNSETTLED_POSITION };
 
         let mut exchange = self.peer.open(self.network.group, PIECE_TIMEOUT).await?;
         exchange.at_end(Some(Kind::SnapshotCancel));
         exchange
             .send(Lane::Bulk, Kind::SnapshotBegin, |out| {
-                put_begin(out, vote, meta.last_log_id.as_ref(), &meta.last_membership, system, header);
+                put_begin(out, vote, last.as_ref(), &membership, &system, header);
             })
             .await?;
 
@@ -211,30 +210,17 @@ impl Client {
         Ok(SnapshotResponse::new(vote))
     }
 
-    /// Returns whether all entries of a snapshot are settled (`settled.rs`), now or soon.
-    async fn await_settled(&self, meta: &SnapshotMeta) -> bool {
-        let membership = &meta.last_membership;
+    /// See [`SyncInquiry::settled_position`](super::settled::SyncInquiry::settled_position).
+    async fn settled_position(&self, position: &Applied) -> Option<Applied> {
         #[cfg(madsim)]
-        if mutants::on(Mutant::WitnessVotesEarly) && membership.voter_ids().all(|id| id != self.target) {
-            return true;
+        if mutants::on(Mutant::WitnessVotesEarly) && position.membership.voter_ids().all(|id| id != self.target) {
+            return Some(position.clone());
         }
 
-        let last = meta.last_log_id.map_or(0, |last| last.index());
-        let inquiry = &self.network.sync_inquiry;
-        // A copy may have failed since it has answered, so that the group now needs this witness.
-        if inquiry.known_settled(membership) >= Some(last) {
-            return true;
-        }
-
-        let deadline = Instant::now() + SETTLE_TIMEOUT;
-        let mut pauses = SETTLE_PAUSES;
-        loop {
-            match inquiry.settled_in(membership).await {
-                Some(settled) if settled >= last => return true,
-                Some(_) if Instant::now() < deadline => pauses.pause().await,
-                _ => return false,
-            }
-        }
+        // The witness must be able to continue with the entries of this member.
+        let purged = self.network.sync_inquiry.log.purged().map(|(index, _)| index);
+        let settled = self.network.sync_inquiry.settled_position(position.clone()).await;
+        settled.filter(|settled| settled.index() >= purged)
     }
 
     /// Opens the exchange and sends the beginning. Returns how much the receiver has already.

@@ -16,16 +16,23 @@ use parking_lot::Mutex;
 use quorate_storage::mutants::{self, Mutant};
 use quorate_storage::wal::GroupLog;
 
+use crate::backoff::Backoff;
 use crate::codec::witness::SyncRequest;
+use crate::consensus::checkpoint::Applied;
 use crate::consensus::log_store::sync;
 use crate::consensus::state_machine::StateMachineAdapter;
 use crate::placement::{ReplicaId, number_of};
+use crate::runtime::Instant;
 use crate::services::GROUPS;
 use crate::transport::Transport;
-use crate::types::{Listing, LogId, MemberId, Membership, StoredMembership, witnesses_in};
+use crate::types::{Listing, LogId, MemberId, Membership, witnesses_in};
 
 /// How long a replica may take to sync its log.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a position waits for copies that respond, but lack entries.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The pauses between two questions to those copies. They usually lack only the last commit.
+const SETTLE_PAUSES: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(200));
 
 /// Returns how many of the `copies` among these `voters` must have the data: a majority of the voters, or all copies
 /// if they are fewer. That happens while a witness moves, and after a lost copy was removed.
@@ -84,33 +91,37 @@ pub(crate) struct SyncInquiry {
     pub(super) transport: Transport,
     pub(super) log: GroupLog,
     pub(super) machine: StateMachineAdapter,
-    pub(super) known: Arc<Mutex<KnownSettled>>,
-}
-
-/// The last entry that was found to be settled in one membership. It stays settled when a copy fails.
-#[derive(Default)]
-pub(super) struct KnownSettled {
-    membership: Option<LogId>,
-    index: Option<u64>,
+    /// The last position that was found to be settled. It stays settled when a copy fails.
+    pub(super) known: Arc<Mutex<Applied>>,
 }
 
 impl SyncInquiry {
-    /// Like [`SyncInquiry::settled`] for one membership, and remembers the result.
-    pub(crate) async fn settled_in(&self, membership: &StoredMembership) -> Option<u64> {
-        let found = self.settled(&[membership.membership()]).await.index;
-
-        let mut known = self.known.lock();
-        let id = *membership.log_id();
-        if (id, found) > (known.membership, known.index) {
-            *known = KnownSettled { membership: id, index: found };
+    /// Returns a settled position with the membership of `position`: that one, if it is settled now or soon, and
+    /// otherwise the last one that an earlier call has found.
+    pub(crate) async fn settled_position(&self, position: Applied) -> Option<Applied> {
+        let is_known = self.known.lock().index() >= position.index();
+        let membership = *position.membership.log_id();
+        if is_known || self.await_settled(&position).await {
+            let mut known = self.known.lock();
+            if position.index() > known.index() {
+                *known = position;
+            }
         }
-        found
+
+        let known = self.known.lock();
+        (known.last.is_some() && *known.membership.log_id() == membership).then(|| known.clone())
     }
 
-    /// Returns the highest earlier result of [`SyncInquiry::settled_in`] for this membership.
-    pub(crate) fn known_settled(&self, membership: &StoredMembership) -> Option<u64> {
-        let known = self.known.lock();
-        known.index.filter(|_| known.membership == *membership.log_id())
+    async fn await_settled(&self, position: &Applied) -> bool {
+        let deadline = Instant::now() + SETTLE_TIMEOUT;
+        let mut pauses = SETTLE_PAUSES;
+        loop {
+            match self.settled(&[position.membership.membership()]).await.index {
+                settled @ Some(_) if settled >= position.index() => return true,
+                Some(_) if Instant::now() < deadline => pauses.pause().await,
+                _ => return false,
+            }
+        }
     }
 
     /// Finds the last entry that is settled in all these memberships.

@@ -167,7 +167,8 @@ impl Replica {
         if !has_silent_voter {
             return upto;
         }
-        upto.min(self.consensus.sync_inquiry.settled_in(&membership).await.unwrap_or(0))
+        let settled = self.consensus.sync_inquiry.settled_position(self.consensus.machine.applied()).await;
+        upto.min(settled.and_then(|position| position.index()).unwrap_or(0))
     }
 
     /// Returns whether all witnesses have an entry on their disks.

@@ -429,6 +429,7 @@ pub const ALL: &[Scenario] = &[
         plan.tuning.known_level = level::REPLICA_ROLES - 1;
     }),
     scenario!(witnesses::a_witness_keeps_what_a_stopped_copy_lacks, with_witness),
+    scenario!(witnesses::a_witness_that_has_missed_purged_entries_replaces_a_failed_copy, with_witness),
     scenario!(witnesses::a_witness_purges_only_what_a_power_failure_cannot_take, with_witness),
     scenario!(witnesses::a_witness_serves_no_read_of_its_own, with_witness),
     scenario!(witnesses::a_new_witness_votes_only_once_both_copies_have_the_log, with_witness),

@@ -78,6 +78,21 @@ pub async fn a_witness_keeps_what_a_stopped_copy_lacks(s: Stage) -> ScenarioResu
     s.leads_with(leader, &notes).await
 }
 
+/// The copies purge what a stopped witness lacks, and write some more. When one of them fails, the witness' return must
+/// help.
+pub async fn a_witness_that_has_missed_purged_entries_replaces_a_failed_copy(s: Stage) -> ScenarioResult {
+    let (leader, other) = copies(&s).await?;
+    let mut notes = Vec::new();
+    s.kill(WITNESS)?;
+    write_and_purge(&s, leader, &mut notes).await?;
+    notes.push(s.client(leader).write(NOTES).await?);
+
+    s.kill(other)?;
+    s.start(WITNESS)?;
+    notes.push(s.client(leader).write(NOTES).await?);
+    s.client(leader).must_find(NOTES, &notes).await
+}
+
 /// One copy acknowledges entries without a sync. The witness' question makes it sync them.
 pub async fn a_witness_purges_only_what_a_power_failure_cannot_take(s: Stage) -> ScenarioResult {
     let (leader, lazy) = copies(&s).await?;
