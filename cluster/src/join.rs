@@ -244,7 +244,7 @@ mod tests {
         let witness = NewMember { base: AddMember { level: 8, ..wish() }.prove("s"), is_witness: true };
 
         let error = join_as(&[url], &Access::default(), &witness, None).await.unwrap_err();
-        assert!(error.to_string().contains("a witness needs version 0.7.0 on all members"), "{error}");
+        assert!(error.to_string().contains("a witness needs version 0.7.0 or later on all members"), "{error}");
         assert!(task.await.unwrap()[0].contains(r#""role":"witness""#));
     }
 

@@ -211,7 +211,9 @@ impl Placer<'_> {
     fn best_target(&self, group: GroupId, shard: &ShardState, defect: Defect) -> Option<MemberId> {
         let percent = if defect.is_urgent() { 100 } else { FULL_PERCENT };
         // Placing a replica on a source would delete its present one first. That is only worth it if a member is gone.
-        let may_use_source = matches!(defect, Defect::Removed(_) | Defect::Lost(_));
+        // A group refuses it if that would leave its witness with a single copy.
+        let needs_source = shard.witness.is_some() && shard.wanted <= 2;
+        let may_use_source = matches!(defect, Defect::Removed(_) | Defect::Lost(_)) && !needs_source;
 
         self.possible_targets(shard)
             .filter(|id| self.is_healthy_enough(*id, defect))
