@@ -11,12 +11,12 @@ use quorate_shard::member::Member;
 use serde_json::{Value, json};
 
 use crate::flash;
-use crate::indexes;
 use crate::inventory::{OpenTenant, open_tenants};
 use crate::largest::largest_keys;
 use crate::load::{Load, used_buckets};
 use crate::tenant_events::TenantEvents;
 use crate::threads::Saturation;
+use crate::{event_streams, indexes};
 
 const SLOW_COMMANDS: usize = 10;
 const USERS: usize = 50;
@@ -157,6 +157,7 @@ impl Activity {
             "local_bytes": { name: metrics.local_bytes() },
             "flash": flash::report(member, std::slice::from_ref(&tenant)),
             "indexes": indexes::report(std::slice::from_ref(&tenant)),
+            "event_streams": event_streams::report(&tenant),
             "slow": slow_commands(&[tenant]),
             "clients": metrics.clients.get(),
             "latencies": latencies,

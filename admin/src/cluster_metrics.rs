@@ -183,6 +183,7 @@ impl AdminService {
         link_metrics(page, &tenants);
         crate::flash::metrics(page, member, &tenants);
         crate::indexes::metrics(page, &tenants);
+        crate::event_streams::metrics(page, &tenants);
         crate::repairs::metrics(page, member);
         crate::witnesses::metrics(page, member);
         crate::threads::metrics(page, meta.node(), &tenants);

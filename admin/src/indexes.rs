@@ -33,7 +33,7 @@ struct Part {
 }
 
 /// Escapes backslashes, invalid UTF-8 and all that a terminal would not print, and cuts the result.
-fn printable(bytes: &[u8], most_chars: usize) -> String {
+pub(crate) fn printable(bytes: &[u8], most_chars: usize) -> String {
     let mut text = String::new();
     for chunk in bytes[..bytes.len().min(4 * most_chars + 1)].utf8_chunks() {
         for character in chunk.valid().chars() {

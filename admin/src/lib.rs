@@ -11,6 +11,7 @@ mod activity;
 pub mod backend;
 mod cluster_metrics;
 mod compat;
+mod event_streams;
 mod flash;
 pub mod health;
 // The simulator has its own server, because axum does not run in it.

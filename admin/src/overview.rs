@@ -26,7 +26,7 @@ pub(crate) fn hide_data(overview: &mut Value) {
     overview["is_viewer"] = true.into();
     let reports = overview["reports"].as_array_mut().into_iter().flatten();
     for activity in reports.filter_map(|report| report["activity"].as_object_mut()) {
-        activity.retain(|part, _| !["largest", "busiest", "indexes"].contains(&part.as_str()));
+        activity.retain(|part, _| !["largest", "busiest", "indexes", "event_streams"].contains(&part.as_str()));
         for slow in activity.get_mut("slow").and_then(Value::as_array_mut).into_iter().flatten() {
             slow["command"] = json!(slow["command"].as_str().and_then(|command| command.split(' ').next()));
         }

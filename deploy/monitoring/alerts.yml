@@ -219,6 +219,11 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "A search index of the tenant {{ $labels.tenant }} does not keep up on {{ $labels.instance }}"
+      - alert: QuorateEventsDropped
+        expr: max by (group, tenant, db, stream) (increase(quorate_event_stream_dropped_total[10m])) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "The event stream {{ $labels.stream }} of the tenant {{ $labels.tenant }} has dropped unacknowledged events"
       - alert: QuorateFlashRamTooSmall
         expr: max by (group, tenant) (quorate_tenant_flash_index_bytes / (quorate_tenant_flash_budget_bytes > 0)) > 0.75
         for: 5m

@@ -4,6 +4,7 @@
 //! them.
 
 mod definitions;
+mod event_rules;
 pub(crate) mod memory;
 mod probe;
 mod read;
@@ -210,7 +211,7 @@ impl<'a> WriteCx<'a> {
     /// Like [`Database::upsert`], and frees the replaced item.
     fn upsert(&mut self, place: Place<'_>, event: Event, edit: impl FnOnce(Option<&mut Item>) -> Option<Item>) {
         let revision = self.revision;
-        let before = self.state.effects.any_wanted().then(|| self.before(place, event));
+        let before = self.state.is_observed().then(|| self.before(place, event));
         let old = self.database().upsert(place, revision, edit);
         self.state.changed = true;
         self.state.garbage.item(old);
@@ -226,10 +227,13 @@ impl<'a> WriteCx<'a> {
     }
 
     #[cold]
-    fn before(&self, place: Place<'_>, event: Event) -> Before {
+    fn before(&mut self, place: Place<'_>, event: Event) -> Before {
         match self.state.dbs[usize::from(self.db)].get(place) {
             None => Before::Missing,
-            Some(item) if item.is_expired(self.cutoff_ms) => Before::Expired,
+            Some(item) if item.is_expired(self.cutoff_ms) => {
+                self.state.capture_replaced_expiry(self.db, place);
+                Before::Expired
+            }
             Some(item) if event.overwrites() => Before::Overwritten(item.event_class()),
             Some(_) => Before::Live,
         }
@@ -241,20 +245,19 @@ impl<'a> WriteCx<'a> {
         if let Before::Overwritten(old) = before {
             self.notify_overwritten(place.key, Some(old));
         }
-        let effects = &mut self.state.effects;
         if before == Before::Expired {
-            effects.expired(self.db, place.key);
+            self.state.effects.expired(self.db, place.key);
         }
         if matches!(before, Before::Missing | Before::Expired) {
-            effects.event(self.db, place.key, Event::CREATED);
+            self.notify(place.key, Event::CREATED);
         }
-        effects.changed(self.db, place.key);
-        effects.event(self.db, place.key, event);
+        self.state.effects.changed(self.db, place.key);
+        self.notify(place.key, event);
     }
 
     /// Reports an event that no change reports by itself.
     pub fn notify(&mut self, key: &[u8], event: Event) {
-        self.state.effects.event(self.db, key, event);
+        self.state.announce(self.db, key, event);
     }
 
     /// The class of a key's value, for [`WriteCx::notify_overwritten`]. `None` if nobody listens.
@@ -452,7 +455,7 @@ impl<'a> WriteCx<'a> {
             self.state.garbage.item(item);
             return Ok(result);
         }
-        if self.state.effects.any_wanted() {
+        if self.state.is_observed() {
             self.report(place, Before::Live, event);
         }
         if event.wakes_readers() {
@@ -518,13 +521,13 @@ impl<'a> WriteCx<'a> {
         self.state.waiters.signal_removal(self.db, key);
         if item.is_expired(self.cutoff_ms) {
             self.state.expired += 1;
-            item.report_expired(&mut self.state.effects, self.db, self.now_ms);
+            self.state.announce_expiry(self.db, &item);
             self.state.garbage.item(Some(item));
             return None;
         }
         self.state.changed = true;
         self.state.effects.changed(self.db, key);
-        self.state.effects.event(self.db, key, event);
+        self.state.announce_removal(self.db, &item, event);
         Some(item)
     }
 
@@ -613,7 +616,7 @@ impl<'a> WriteCx<'a> {
         true
     }
 
-    /// Removes all keys of the database. As in Redis, the search indexes go with database 0.
+    /// Removes all keys of the database but its event streams. As in Redis, the search indexes go with database 0.
     pub fn flush_db(&mut self) {
         // A load flushes only its staged databases.
         let is_staged = self.state.in_link && self.state.link().is_some_and(|link| link.is_loading);
@@ -621,16 +624,20 @@ impl<'a> WriteCx<'a> {
             self.state.remove_all_definitions();
         }
 
+        let kept = self.keys_to_keep(&[self.db]);
         self.state.flush(self.db);
+        self.restore_kept_keys(kept, &[self.db], "flushdb");
         self.state.record_database(self.db);
         self.state.changed = true;
         self.state.effects.database_changed(self.db);
         self.state.waiters.signal_database(self.db);
     }
 
-    /// Swaps two databases.
+    /// Swaps two databases. Their event streams stay.
     pub fn swap_dbs(&mut self, one: u16, other: u16) {
+        let kept = self.keys_to_keep(&[one, other]);
         self.state.swap(one, other);
+        self.restore_kept_keys(kept, &[one, other], "swapdb");
         self.state.changed = true;
         for db in [one, other] {
             self.state.record_database(db);

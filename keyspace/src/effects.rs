@@ -4,11 +4,14 @@
 //! ([`Interests`]), so they differ between members while the state does not. Without a listener, they cost a write one
 //! comparison.
 
+mod captured;
 mod recorder;
 mod scripts;
 
 use bytes::Bytes;
 
+use self::captured::CapturedMark;
+pub(crate) use self::captured::{Capture, Captured, EventEntry};
 pub use self::recorder::ChangePosition;
 use self::recorder::RecorderState;
 pub(crate) use self::recorder::{Order, Recorder};
@@ -294,6 +297,7 @@ pub(crate) struct Effects {
     /// Size of the effects for keys that were read.
     read_bytes: usize,
     pub(crate) recorder: Recorder,
+    pub(crate) captured: Captured,
 }
 
 /// The effects up to some moment.
@@ -304,6 +308,7 @@ pub(crate) struct EffectsMark {
     wanted: Interests,
     recorded: usize,
     recorder: RecorderState,
+    captured: CapturedMark,
 }
 
 impl Effects {
@@ -376,13 +381,14 @@ impl Effects {
     }
 
     pub(crate) fn mark(&self) -> EffectsMark {
-        let Self { found, named, wanted, recorder, .. } = self;
+        let Self { found, named, wanted, recorder, captured, .. } = self;
         EffectsMark {
             found: found.len(),
             named: *named,
             wanted: *wanted,
             recorded: recorder.bytes.len(),
             recorder: recorder.state,
+            captured: captured.mark(),
         }
     }
 
@@ -390,6 +396,7 @@ impl Effects {
     pub(crate) fn truncate(&mut self, mark: EffectsMark) {
         self.found.truncate(mark.found);
         self.recorder.bytes.truncate(mark.recorded);
+        self.captured.truncate(mark.captured);
         (self.named, self.wanted, self.recorder.state) = (mark.named, mark.wanted, mark.recorder);
     }
 

@@ -7,6 +7,7 @@ use crate::base::error::Corrupt;
 use crate::base::level;
 use crate::compat::Lock;
 use crate::entry::{Commands, Entry, KeyList, NO_COMMAND, Stamp, Unit};
+use crate::event_streams::EventStep;
 use crate::state::link::LinkStep;
 use crate::state::shards::locks::ShardLock;
 use crate::steps::Step;
@@ -180,6 +181,10 @@ fn read_unit(unit: Unit<'_>) -> Result<UnitFacts, Corrupt> {
             Step::Append(append) => format!("log the changes up to revision {}", append.until),
             Step::ClearRecords => "clear the idempotency keys".to_owned(),
             Step::Forget(ids) => format!("forget {} decisions", ids.len()),
+        })),
+        Unit::Events(step) => Ok(UnitFacts::Step(match *step {
+            EventStep::Deliver { rule, events, .. } => format!("event stream {rule}: append {} bytes", events.len()),
+            EventStep::Confirm { rule, receipts } => format!("event stream {rule}: confirm {} buckets", receipts.len()),
         })),
         Unit::Site(step) => {
             let (name, bytes) = step.facts();

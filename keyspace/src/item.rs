@@ -15,7 +15,6 @@ use crate::base::eviction::{Access, Frequency};
 use crate::base::hasher::Hasher;
 use crate::base::wire::{self, Reader};
 use crate::chunking::{self, AnyPart, Element, Elements};
-use crate::effects::{Effects, Event};
 use crate::flash::pages::Paged;
 use crate::rdb::{Dump, Encodings};
 use crate::trie::{FreeInSteps, Keyed};
@@ -220,16 +219,6 @@ impl Item {
     pub(crate) fn drop_expired(&mut self, revision: u64, now_ms: u64, most: usize) -> usize {
         let head = Head { revision, ..self.head() };
         self.change(head, |value| value.drop_expired(now_ms, most))
-    }
-
-    /// Reports that this item has expired and was removed.
-    pub(crate) fn report_expired(&self, effects: &mut Effects, db: u16, now_ms: u64) {
-        if self.head().expire_at <= now_ms {
-            return effects.expired(db, self.key());
-        }
-        effects.changed(db, self.key());
-        effects.event(db, self.key(), Event::ELEMENTS_EXPIRED);
-        effects.event(db, self.key(), Event::generic("del"));
     }
 
     /// Seconds since the last write, in 24 bits: it wraps after 194 days.

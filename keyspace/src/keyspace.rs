@@ -21,6 +21,7 @@
 mod apply;
 mod blocking;
 mod defrag;
+mod event_streams;
 mod eviction;
 mod expiry;
 mod flash;

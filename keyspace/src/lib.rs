@@ -20,7 +20,7 @@
 //! | `cx` | the interface of command handlers to the keyspace |
 //! | `spec` | the description of a command |
 //! | `commands`, `types::*::commands` | the commands |
-//! | `scripts`, `keyspace`, `read`, `entry`, `steps`, `sites`, `snapshot`, `export`, `work`, `documents` | running scripts, entries and reads; the bytes of the log, of pages and of snapshots; what search indexes read |
+//! | `scripts`, `keyspace`, `read`, `entry`, `steps`, `event_streams`, `sites`, `snapshot`, `export`, `work`, `documents` | running scripts, entries and reads; the bytes of the log, of pages and of snapshots; what search indexes read |
 
 pub mod acl;
 pub mod base;
@@ -32,6 +32,8 @@ pub mod cx;
 mod documents;
 pub mod effects;
 pub mod entry;
+#[doc(hidden)]
+pub mod event_streams;
 pub mod export;
 pub mod flash;
 pub mod inspect;

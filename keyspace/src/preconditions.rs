@@ -6,7 +6,7 @@ use crate::base::level;
 use crate::base::reply::ReplyBuf;
 use crate::cx::{Moment, ReadCx};
 use crate::entry::{Commands, Watch};
-use crate::item::Item;
+use crate::item::{Item, NEVER};
 use crate::state::view::View;
 use crate::types::stream::Stream;
 use crate::types::value::Variant;
@@ -59,6 +59,15 @@ impl View {
         let mut first = None;
         while let Some((db, key, condition)) = commands.next_watch()? {
             first = first.or(self.check(moment, db, key, condition).err());
+        }
+        Ok(first)
+    }
+
+    /// When the first of a unit's watched keys and keys with conditions expires, if they exist at this moment.
+    pub(crate) fn first_watched_expiry(&self, moment: &Moment, mut commands: Commands<'_>) -> Result<u64, Corrupt> {
+        let mut first = NEVER;
+        while let Some((db, key, _)) = commands.next_watch()? {
+            first = first.min(self.peek(moment, db, key).map_or(NEVER, Item::last_expiry));
         }
         Ok(first)
     }

@@ -258,6 +258,8 @@ const GRANTED: u8 = b'G';
 const COMMITTED: u8 = b'C';
 const UNKNOWN: u8 = b'U';
 const TOO_LARGE: u8 = b'L';
+/// Comes before a grant, with a time.
+const VALID_UNTIL: u8 = b'V';
 
 impl StepReply {
     pub(crate) fn encode(&self) -> Vec<u8> {
@@ -285,8 +287,26 @@ impl StepReply {
         out
     }
 
+    /// The bytes before a grant that holds only for a decision before this time.
+    pub(crate) fn encode_validity(until_ms: u64) -> Vec<u8> {
+        [&[VALID_UNTIL][..], &until_ms.to_le_bytes()].concat()
+    }
+
+    /// Decodes the reply to a lock, and the time before which a grant holds. That is `u64::MAX` without a limit.
+    #[doc(hidden)]
+    pub fn decode_with_validity(bytes: Bytes) -> (Self, u64) {
+        match bytes.strip_prefix(&[VALID_UNTIL]).and_then(<[u8]>::split_first_chunk) {
+            Some((until_ms, rest)) => (Self::decode_plain(bytes.slice_ref(rest)), u64::from_le_bytes(*until_ms)),
+            None => (Self::decode_plain(bytes), u64::MAX),
+        }
+    }
+
     /// Decodes a reply.
     pub fn decode(bytes: Bytes) -> Self {
+        Self::decode_with_validity(bytes).0
+    }
+
+    fn decode_plain(bytes: Bytes) -> Self {
         let mut reader = Reader::new("reply of a shard", &bytes);
         let mut decode = || {
             let rest = |reader: &Reader<'_>| bytes.slice(bytes.len() - reader.left()..);

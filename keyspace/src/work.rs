@@ -19,6 +19,7 @@ use crate::base::settings::Setting;
 use crate::base::wire::Reader;
 use crate::commands;
 use crate::entry::{Commands, Entry, KeyList, Origin, Unit, encode_entry_at};
+use crate::event_streams::EventStep;
 use crate::item::Item;
 use crate::sites::page::PageKey;
 use crate::sites::{self, Kind};
@@ -406,6 +407,11 @@ impl KeyspaceState {
                     self.steps_of_link(*shard, bytes).unwrap_or(u64::MAX)
                 }
                 Unit::Link { .. } => u64::MAX,
+                Unit::Events(step) => match **step {
+                    // A batch can serve any of the waiting calls.
+                    EventStep::Deliver { events, .. } => events.len() as u64 / 8 + 10 * self.waiting.len() as u64,
+                    EventStep::Confirm { ref receipts, .. } => 20 * receipts.len() as u64,
+                },
                 Unit::Expire(keys) | Unit::Evict(_, keys) if self.sites.is_some() => {
                     self.steps_of_removals(keys.clone())?
                 }

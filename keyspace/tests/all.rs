@@ -14,6 +14,7 @@ mod document_rules;
 mod documents;
 mod effects;
 mod entry_budget;
+mod event_streams;
 mod eviction;
 mod flash;
 mod flash_blocks;

@@ -58,6 +58,9 @@ fn callables() -> Vec<Callable> {
         let subcommands = subcommands.map(|sub| Callable { command: sub, container: Some(command.meta.name) });
         subcommands.chain([Callable { command, container: None }])
     });
+    // Entries of event streams hold revisions, in which the members of many tests differ. `event_streams.rs` runs these
+    // calls under a rule.
+    let all = all.filter(|callable| callable.container != Some("eventstream"));
     all.filter(|callable| !matches!(callable.command.handler, Handler::Container)).collect()
 }
 
@@ -380,8 +383,8 @@ proptest! {
             }
             for number in numbers {
                 let (_, words) = call(&all, GROUPS[focus], number, &plain);
-                // Their replies follow the order of the slots.
-                if words.iter().any(|word| matches!(&word[..], b"keys" | b"scan" | b"randomkey")) {
+                // Their replies follow the order of the slots, or count the changes of the rules.
+                if words.iter().any(|word| matches!(&word[..], b"keys" | b"scan" | b"randomkey" | b"revision")) {
                     continue;
                 }
                 lines.push(line(&words));

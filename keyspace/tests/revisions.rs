@@ -2,8 +2,8 @@
 
 use quorate_keyspace::base::condition::Condition;
 use quorate_keyspace::entry::{UnitKind, encode_level_unit};
-use quorate_keyspace::steps::Step;
-use quorate_keyspace::{Keyspace, LEVEL, Watch};
+use quorate_keyspace::steps::{Step, StepReply};
+use quorate_keyspace::{Keyspace, LEVEL, ShardLock, Watch, slot_of};
 
 use crate::common::{Member, shown};
 use crate::formats::golden;
@@ -88,7 +88,8 @@ fn a_rollback_changes_no_revision() {
     member.set("write-memory-limit", 1 << 20);
     let before = revision(&mut member, "a");
 
-    let reply = member.transaction(&[], &["APPEND a x", "SWAPDB 0 1", "SETRANGE huge 8000000 x", "COPY huge more"]);
+    let reply = member
+        .transaction(&[], &["APPEND a x", "SWAPDB 0 1", "SETRANGE big 600000 x", "BITOP NOT b big", "BITOP NOT c big"]);
     assert!(reply.contains("EXECABORT"), "{reply}");
     assert_eq!(revision(&mut member, "a"), before);
 }
@@ -127,6 +128,33 @@ fn a_restored_state_continues_above_the_abandoned_history() {
         let present = revision(&mut restored, "a");
         assert!(abandoned < present && present < 1 << 53, "{abandoned}, and then {present}");
     }
+}
+
+#[test]
+fn a_lock_says_when_a_key_that_it_has_checked_expires() {
+    let mut shard = Member::newest();
+    shard.run("SET a 1 PX 50");
+    let part = shard.unit(UnitKind::Transaction, &[Watch::of_condition(0, b"a", Condition::Exists)], &["INCR a"]);
+    let lock = ShardLock { slots: Some(vec![slot_of(b"a")]), part: &part, ..ShardLock::default() };
+
+    let entry = shard.entry(&[Step::TakeLock(9, lock, Vec::new()).encode()]);
+    let (reply, valid_until_ms) =
+        StepReply::decode_with_validity(shard.keyspace.apply(&entry, true).unwrap().remove(0));
+    assert!(matches!(reply, StepReply::Granted { .. }));
+    assert_eq!(valid_until_ms, shard.now_ms + 50);
+}
+
+#[test]
+fn a_recovery_raises_the_revisions_of_keys_that_are_moving() {
+    let (mut source, mut target) = shards();
+    release(&mut source);
+    let mut lost = target.restored();
+    adopt(&source, &mut lost);
+    lost.run("INCR a");
+
+    let source = Member::over(Keyspace::from_view(&source.keyspace.view().after_lost_history(source.now_ms)));
+    adopt(&source, &mut target);
+    assert!(revision(&mut target, "a") > revision(&mut lost, "a"));
 }
 
 #[test]

@@ -179,6 +179,10 @@ fn one_site_answers_like_a_tenant_without_sites() {
         let mut site = create(plain.restored());
         for nth in 0..150 {
             let call = determinism::random_call(&site, seed as usize / 2, rng.next_u64());
+            // A site spends revisions on its own steps.
+            if call.iter().any(|word| word == b"revision") {
+                continue;
+            }
             let line =
                 Vec::from_iter(call.iter().map(|word| format!("{:.40}", word.escape_ascii().to_string()))).join(" ");
             (plain.now_ms, plain.seed) = (plain.now_ms + rng.below(60), nth);

@@ -91,8 +91,11 @@ impl BackupInput {
             }
             Ok(())
         })?;
-        let tenant =
+        let mut tenant =
             tenant.ok_or_else(|| refused("bad_backup", no_such_tenant(from, &names), "nothing was changed"))?;
+        if point.changes.is_some() {
+            tenant.metadata = tenant.metadata.without_waiting_events();
+        }
         let check = |dir: &Path| {
             let changes = Changes::open(dir, &tenant.metadata, tenant.head.index, point.until)?;
             let (index, time_ms) = changes.read(|records| {

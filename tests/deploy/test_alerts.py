@@ -365,6 +365,15 @@ class Memory(Scenario):
         self.alert("QuorateIndexesNearLimit", tenant="shop")
         self.trouble("index_memory", "shop")
 
+    def test_an_event_stream_drops_events(self):
+        self.start(1)
+        self.redis.execute_command("EVENTSTREAM", "CREATE", "events", "MAXLEN", 10)
+        self.redis.xgroup_create("events", "absent", 0, mkstream=True)
+        self.wait("the counter is known", lambda: self.query("quorate_event_stream_dropped_total"))
+        for _ in range(20):
+            self.redis.incr("key")
+        self.alert("QuorateEventsDropped", tenant="default")
+
     def test_an_index_cannot_be_built(self):
         self.start(2)
         self.write_documents(self.redis, range(200))

@@ -64,7 +64,8 @@ pub const CRATES: &[Crate] = &[
             "compat cx",
             "spec",
             "commands types::*::commands",
-            "cuts documents entry export keyspace inspect panics portable preconditions read record_transfer scripts sites snapshot steps work",
+            "cuts documents entry event_streams export keyspace inspect panics portable preconditions read record_transfer \
+             scripts sites snapshot steps work",
         ],
     },
     Crate {
@@ -209,6 +210,7 @@ pub const CRATES: &[Crate] = &[
         layers: &[
             "inventory tenant_events trouble_code",
             "flash indexes largest load repairs threads witnesses",
+            "event_streams",
             "activity link metrics site skip",
             "backend local",
             "service",

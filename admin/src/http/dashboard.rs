@@ -11,7 +11,7 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// Path, media type and content.
-const FILES: [(&str, &str, &str); 15] = [
+const FILES: [(&str, &str, &str); 16] = [
     ("/", "text/html; charset=utf-8", include_str!("dashboard/index.html")),
     ("/dashboard/icon.svg", "image/svg+xml", include_str!("dashboard/icon.svg")),
     ("/dashboard/style.css", "text/css; charset=utf-8", include_str!("dashboard/style.css")),
@@ -19,6 +19,7 @@ const FILES: [(&str, &str, &str); 15] = [
     ("/dashboard/api.js", SCRIPT, include_str!("dashboard/api.js")),
     ("/dashboard/charts.js", SCRIPT, include_str!("dashboard/charts.js")),
     ("/dashboard/dom.js", SCRIPT, include_str!("dashboard/dom.js")),
+    ("/dashboard/events.js", SCRIPT, include_str!("dashboard/events.js")),
     ("/dashboard/indexes.js", SCRIPT, include_str!("dashboard/indexes.js")),
     ("/dashboard/lists.js", SCRIPT, include_str!("dashboard/lists.js")),
     ("/dashboard/memory.js", SCRIPT, include_str!("dashboard/memory.js")),

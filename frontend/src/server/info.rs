@@ -1,4 +1,4 @@
-//! INFO: Redis' sections and fields where they apply, and sections about Raft, sites and flash.
+//! INFO: Redis' sections and fields where they apply, and sections about Quorate's own features.
 //!
 //! For features that Quorate lacks, fields that monitoring tools require have the value of a server that does not use
 //! the feature. No value is made up. `tests/peers/fields.rs` lists the fields of Redis that are missing, and why.
@@ -11,6 +11,7 @@ use quorate_common::metrics::Metrics;
 use quorate_common::metrics::process::{cpu_times, human_bytes, machine_bytes};
 use quorate_keyspace::View;
 use quorate_keyspace::error::CmdError;
+use quorate_keyspace::event_streams::RuleStatus;
 use quorate_keyspace::reply::ReplyBuf;
 use quorate_keyspace::spec::{Arg, Command, Group, Meta, acl, flag};
 use quorate_raft::{GroupStatus, Role};
@@ -57,6 +58,7 @@ static SECTIONS: &[Section] = &[
     section("raft", "Raft", true, raft),
     section("sites", "Sites", false, sites),
     section("flash", "Flash", false, flash),
+    section("eventstreams", "Eventstreams", false, event_streams),
     section("cpu", "CPU", true, cpu),
     section("modules", "Modules", true, modules),
     section("commandstats", "Commandstats", false, commandstats),
@@ -627,6 +629,22 @@ fn latencystats(facts: &Facts<'_>, out: &mut String) {
             .map(|(text, p)| format!("p{text}={:.3}", histogram.quantile(p / 100.0) as f64 / 1000.0))
             .collect();
         let _ = write!(out, "latency_percentiles_usec_{}:{}\r\n", metrics.name(index), values.join(","));
+    }
+}
+
+/// One line for each rule. The name of its stream comes last, and is escaped, because clients choose it.
+fn event_streams(facts: &Facts<'_>, out: &mut String) {
+    let rules = facts.cx.keyspace().event_streams();
+    fields!(out, "event_streams" => rules.len());
+
+    for (number, rule) in rules.iter().enumerate() {
+        let mut stream = String::new();
+        for &byte in &rule.stream {
+            let is_plain = byte.is_ascii_graphic() && !b",=\\".contains(&byte);
+            let _ = if is_plain { stream.write_char(byte.into()) } else { write!(stream, "\\x{byte:02x}") };
+        }
+        let RuleStatus { db, waiting, dropped, .. } = rule;
+        let _ = write!(out, "event_stream{number}:db={db},waiting={waiting},dropped={dropped},stream={stream}\r\n");
     }
 }
 

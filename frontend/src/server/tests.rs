@@ -25,6 +25,9 @@ const DIFFERENCES: &[(&str, usize, &str)] = &[
     ("cluster|slots", 2, "7.2 answers while loading"),
     ("command|getkeys", 1, "7.2 takes a command without arguments"),
     ("command|getkeysandflags", 1, "7.2 takes a command without arguments"),
+    ("exec", 1, CONDITIONS),
+    ("exec", 2, CONDITIONS),
+    ("exec", 8, CONDITIONS),
     ("zrank", 1, "7.2 adds WITHSCORE"),
     ("zrevrank", 1, "7.2 adds WITHSCORE"),
     ("wait", 2, SCRIPTS),
@@ -37,6 +40,7 @@ const DIFFERENCES: &[(&str, usize, &str)] = &[
 ];
 
 const LOADED: &str = "the users are part of the data, so it cannot run while that is loading";
+const CONDITIONS: &str = "it takes conditions on keys, as in Valkey";
 const TIPS: &str = "7.2 gives more tips";
 const SCRIPTS: &str = "7.2 lets scripts call it";
 

@@ -260,13 +260,36 @@ impl Definition {
         let request = Request { args, flags: 0, categories, keys: Vec::new() };
 
         let permits = |selector: &Selector| {
-            let permits_keys = prefixes.iter().all(|prefix| selector.permits_prefix(prefix, needed));
+            let permits_keys = prefixes.iter().all(|prefix| selector.permits_prefix(0, prefix, needed));
             permits_keys && selector.check(0, &request).is_ok()
         };
         if self.selectors.iter().any(permits) {
             return Ok(());
         }
         Err(CmdError::fixed("NOPERM User does not have the required permissions for all prefixes of the index"))
+    }
+
+    /// Checks that the user may create or drop the rule of an event stream. Without prefixes, it covers all keys.
+    ///
+    /// # Errors
+    /// Unless one selector permits the command, writing the stream, and reading all keys that the rule covers.
+    pub(crate) fn check_event_rule(
+        &self,
+        db: u16,
+        request: &Request<'_>,
+        stream: &[u8],
+        prefixes: &[Vec<u8>],
+    ) -> Result<(), CmdError> {
+        let all_keys = [Vec::new()];
+        let prefixes = if prefixes.is_empty() { &all_keys } else { prefixes };
+        let permits = |selector: &Selector| {
+            let reads_keys = prefixes.iter().all(|prefix| selector.permits_prefix(db, prefix, selector::READ));
+            reads_keys && selector.permits_key(stream, selector::WRITE) && selector.check(db, request).is_ok()
+        };
+        if self.selectors.iter().any(permits) {
+            return Ok(());
+        }
+        Err(CmdError::fixed("NOPERM User needs the permissions to write the stream, and to read all keys of the rule"))
     }
 
     /// Whether the user may keep a subscription.

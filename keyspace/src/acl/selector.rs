@@ -271,7 +271,7 @@ impl Selector {
         rule.map_or(self.all_commands, |(permits, _)| *permits) || self.reads_all_keys() && self.databases.is_none()
     }
 
-    fn permits_key(&self, key: &[u8], needed: u8) -> bool {
+    pub(super) fn permits_key(&self, key: &[u8], needed: u8) -> bool {
         let permits = |(access, pattern): &(u8, Vec<u8>)| access & needed == needed && glob::matches(pattern, key);
         self.keys.as_ref().is_none_or(|keys| keys.iter().any(permits))
     }
@@ -280,15 +280,15 @@ impl Selector {
         self.permits_key(key, READ)
     }
 
-    /// Whether the selector permits this access to all keys of database 0 that begin with a prefix.
-    pub(super) fn permits_prefix(&self, prefix: &[u8], needed: u8) -> bool {
+    /// Whether the selector permits this access to all keys of a database that begin with a prefix.
+    pub(super) fn permits_prefix(&self, db: u16, prefix: &[u8], needed: u8) -> bool {
         // A pattern that matches the prefix matches all longer keys too, if it ends with a star that is no literal.
         let is_open_ended =
             |pattern: &[u8]| pattern.ends_with(b"*") && glob::matches(pattern, &[prefix, b"\0"].concat());
         let permits = |(access, pattern): &(u8, Vec<u8>)| {
             access & needed == needed && glob::matches(pattern, prefix) && is_open_ended(pattern)
         };
-        let permits_database = self.databases.as_ref().is_none_or(|databases| databases.0.contains(&0));
+        let permits_database = self.databases.as_ref().is_none_or(|databases| databases.0.contains(&db.into()));
         permits_database && self.keys.as_ref().is_none_or(|keys| keys.iter().any(permits))
     }
 

@@ -266,3 +266,7 @@ pub const SYNC_MARKS: Level = 8;
 /// From this level on, clients see the revisions of keys, a shard stores their minimums, and EXEC takes conditions.
 #[doc(hidden)]
 pub const REVISIONS: Level = 8;
+
+/// From this level on, a tenant can have the rules of event streams, and a shard the queues of their events.
+#[doc(hidden)]
+pub const EVENT_STREAMS: Level = 8;

@@ -82,6 +82,12 @@ pub enum Mutant {
     MinimumNotRaised,
     /// The target of a move does not get the minimums of the revisions.
     MinimumsLeftBehind,
+    /// An event stream takes the events of a repeated batch again.
+    RepeatedBatchAccepted,
+    /// The target of a move does not get the queues of event streams.
+    QueueLeftBehind,
+    /// A rollback keeps the events of its changes.
+    RolledBackEventKept,
     /// A round covers the buckets that its shard has released.
     ReleasedBucketSent,
     /// Cells that return from a coordinator keep its revisions.

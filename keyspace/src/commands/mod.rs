@@ -34,6 +34,7 @@
 
 mod blocking;
 mod divided;
+pub(crate) mod event_streams;
 pub mod expire;
 pub mod generic;
 pub(crate) mod load;

@@ -5,6 +5,7 @@ use crate::base::error::CmdError;
 use crate::base::meter::cost;
 use crate::base::number;
 use crate::base::reply::ReplyBuf;
+use crate::commands::record::record_key;
 use crate::cx::{ReadCx, WriteCx};
 use crate::spec::{Arg, Command, Group, Handler, Join, Meta, Sharding, Wakes, Work, acl, flag};
 
@@ -23,9 +24,24 @@ fn flush_option(args: &mut Args<'_>) -> Result<(), CmdError> {
     }
 }
 
+/// A reader of the change log runs no rules of event streams. So the log has the command, and then the keys that it has
+/// kept. Each of the `sets` has databases that were replaced together.
+fn record_kept_keys(cx: &mut WriteCx<'_>, args: &Args<'_>, sets: &[&[u16]]) {
+    if !cx.is_recording() {
+        return;
+    }
+
+    let kept = Vec::from_iter(sets.iter().flat_map(|databases| cx.kept_keys(databases)));
+    if !kept.is_empty() {
+        cx.record(args.all());
+        kept.iter().for_each(|(db, key)| record_key(&mut cx.in_db(*db), key));
+    }
+}
+
 fn flushdb(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     flush_option(args)?;
     cx.flush_db();
+    record_kept_keys(cx, args, &[&[cx.db()]]);
     out.ok();
     Ok(())
 }
@@ -36,6 +52,8 @@ fn flushall(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Re
     for db in 0..cx.databases() {
         cx.in_db(db).flush_db();
     }
+    let databases = Vec::from_iter(0..cx.databases());
+    record_kept_keys(cx, args, &Vec::from_iter(databases.chunks(1)));
     out.ok();
     Ok(())
 }
@@ -48,6 +66,7 @@ fn swapdb(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Resu
     let (one, other) = (within(one)?, within(other)?);
     if one != other {
         cx.swap_dbs(one, other);
+        record_kept_keys(cx, args, &[&[one, other]]);
     }
     out.ok();
     Ok(())

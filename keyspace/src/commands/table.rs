@@ -3,7 +3,9 @@
 use std::sync::OnceLock;
 
 use crate::base::error::CmdError;
-use crate::commands::{blocking, expire, generic, object, publish, scan, scripting, search, server, sort};
+use crate::commands::{
+    blocking, event_streams, expire, generic, object, publish, scan, scripting, search, server, sort,
+};
 use crate::spec::{Command, Handler, resolve};
 use crate::types::{for_each_type, string};
 
@@ -25,6 +27,7 @@ macro_rules! define_tables {
             blocking::COMMANDS,
             scripting::COMMANDS,
             search::COMMANDS,
+            event_streams::COMMANDS,
             server::COMMANDS,
             publish::COMMANDS,
         ];

@@ -14,6 +14,7 @@ use crate::base::error::Corrupt;
 use crate::base::level::{self, Level};
 use crate::base::reply::Proto;
 use crate::base::wire::Reader;
+use crate::event_streams::{EVENTS, EventStep};
 use crate::sites::{self, SITE};
 use crate::state::blocking::waiters::{Call, CallId};
 use crate::state::link::LinkStep;
@@ -48,10 +49,10 @@ pub fn is_definition(unit: &[u8]) -> bool {
     matches!(unit.first(), Some(&(SETTING | USERS | LINK)))
 }
 
-/// The [steps](Step) in an entry, not decoded. Damaged bytes end them.
-fn steps_of(entry: &[u8]) -> impl Iterator<Item = Reader<'_>> {
+/// The units of an entry, not decoded. Damaged bytes end them.
+fn units_of(entry: &[u8]) -> impl Iterator<Item = &[u8]> {
     let mut units = Entry::open(entry, level::LEVEL).ok().map(|entry| entry.units);
-    std::iter::from_fn(move || units.as_mut()?.bytes().ok()).filter_map(step_in)
+    std::iter::from_fn(move || units.as_mut()?.bytes().ok())
 }
 
 /// The floor of a unit, or 0, and the rest.
@@ -101,12 +102,12 @@ pub fn is_step(unit: &[u8]) -> bool {
 
 /// Whether other shards may rely on an entry.
 pub fn has_steps(entry: &[u8]) -> bool {
-    steps_of(entry).next().is_some()
+    units_of(entry).any(|unit| matches!(split_kind(unit), Some((STEP | EVENTS, _))))
 }
 
 /// The adoptions in an entry.
 pub fn adoptions_of(entry: &[u8]) -> impl Iterator<Item = Adoption<'_>> {
-    steps_of(entry).filter_map(Step::read_adoption)
+    units_of(entry).filter_map(step_in).filter_map(Step::read_adoption)
 }
 
 /// Decodes a unit without an entry: reads that another member forwards.
@@ -277,6 +278,7 @@ impl<'a> Unit<'a> {
             LINK => Unit::Link { id: reader.u64()?, version: reader.u64()?, step: LinkStep::read(reader)? },
             STEP => Unit::Step(Box::new(Step::read(reader)?)),
             SITE => Unit::Site(Box::new(sites::Step::read(reader)?)),
+            EVENTS => Unit::Events(Box::new(EventStep::read(reader)?)),
             PING => reader.end().map(|()| Unit::Ping)?,
             LEVEL => {
                 let level = reader.u8()?;
@@ -362,6 +364,7 @@ pub(crate) enum Unit<'a> {
     Ping,
     Step(Box<Step<'a>>),
     Site(Box<sites::Step<'a>>),
+    Events(Box<EventStep<'a>>),
 }
 
 impl Unit<'_> {

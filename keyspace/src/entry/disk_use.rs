@@ -5,6 +5,7 @@
 use super::{Commands, Unit};
 use crate::base::error::Corrupt;
 use crate::commands::lookup_full;
+use crate::event_streams::EventStep;
 use crate::spec::{Handler, flag};
 use crate::steps::Step;
 
@@ -31,6 +32,7 @@ impl DiskUse {
             Unit::Commands(commands) | Unit::Call(_, commands) => Self::of_commands(commands)?,
             Unit::Step(step) => Self::of_step(&step)?,
             Unit::Expire(_) | Unit::Evict(..) | Unit::Notify(..) => Self::Deletion,
+            Unit::Events(step) if matches!(*step, EventStep::Confirm { .. }) => Self::Deletion,
             // A backup of several shards locks them with a ping.
             Unit::Ping => Self::Deletion,
             Unit::Open { .. }

@@ -17,6 +17,7 @@ use crate::entry::{KeyList, encode_evict_unit};
 use crate::item::{Item, Sizes};
 use crate::keyspace::Keyspace;
 use crate::state::db::Slots;
+use crate::state::events::rules::Rules;
 use crate::state::flash::block::OwnedStub;
 use crate::state::flash::scan::scan;
 use crate::state::keys::Key;
@@ -120,6 +121,7 @@ impl Evictor {
             samples: samples_per_key(view),
             excess,
             revision: view.revision,
+            event_rules: view.stored_event_rules(),
         }
     }
 
@@ -196,6 +198,8 @@ struct Ranking {
     excess: Excess,
     /// The revision of the sample.
     revision: u64,
+    /// Their streams are never evicted.
+    event_rules: Rules,
 }
 
 impl Ranking {
@@ -213,6 +217,7 @@ impl Ranking {
         };
         let mut ranked: Vec<_> =
             sample.iter().map(|(db, item)| (worth(item), item.revision(), *db, item.key(), &**item)).collect();
+        ranked.retain(|(_, _, db, key, _)| self.event_rules.of_stream(*db, key).is_none());
         ranked.sort_unstable_by_key(|(worth, revision, db, key, _)| (*worth, *revision, *db, *key));
         ranked.dedup_by_key(|(_, _, db, key, _)| (*db, *key));
         let (mut keys, mut freed, mut unit_bytes) = (Vec::new(), 0, 0);
@@ -247,18 +252,20 @@ impl KeyspaceState {
             let item = self.dbs.get(usize::from(db)).and_then(|slots| slots.get(place));
             // The policy may have changed, too.
             let may_go = |item: &Item| policy.is_some_and(|policy| !policy.is_volatile || item.expire_at().is_some());
-            if !item.is_some_and(|item| item.revision() <= chosen_at && may_go(item)) || self.locks.cover(place.slot) {
+            let must_stay = self.locks.cover(place.slot) || self.event_rules().of_stream(db, key).is_some();
+            if must_stay || !item.is_some_and(|item| item.revision() <= chosen_at && may_go(item)) {
                 continue;
             }
-            let item = self.database(db).remove(place, revision);
-            self.garbage.item(item);
+            let Some(item) = self.database(db).remove(place, revision) else { continue };
             self.record_removal(db, place);
             self.evicted += 1;
             self.effects.recorder.command(db, &[b"DEL", key]);
             self.effects.changed(db, key);
-            self.effects.event(db, key, Event::EVICTED);
+            self.announce_removal(db, &item, Event::EVICTED);
+            self.garbage.item(Some(item));
             self.waiters.signal_removal(db, key);
         }
+        self.capture_eviction();
         out.ok();
         self.serve_ready()
     }

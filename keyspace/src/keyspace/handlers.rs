@@ -157,6 +157,10 @@ impl KeyspaceState {
             return Err(refusal);
         }
 
+        if self.runs_event_rules() {
+            self.pay_for_events()?;
+        }
+
         // The handler sets `changed` if it changes anything. The statistic `writes` counts only such commands.
         self.changed = false;
 

@@ -525,6 +525,9 @@ impl KeyspaceState {
                 swap(&mut self.due[at], &mut self.staged_due[at]);
                 view.dbs[at].moved(view.revision);
                 view.raise_minimum(db);
+                if !link.follows {
+                    self.keep_event_streams_in_import(db);
+                }
                 self.effects.database_changed(db);
                 self.waiters.signal_database(db);
             }

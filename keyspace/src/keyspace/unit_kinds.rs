@@ -55,7 +55,8 @@ impl KeyspaceState {
             return Ok(());
         }
 
-        self.run_unobstructed(unit, sender, args, out)
+        self.run_unobstructed(unit, sender, args, out)?;
+        self.publish_events()
     }
 
     /// Runs a unit without a search for obstacles. A cross-shard transaction calls this for its part, which its own
@@ -74,6 +75,7 @@ impl KeyspaceState {
             Unit::Evict(chosen_at, keys) => return self.run_evict(chosen_at, keys, out),
             Unit::Expire(keys) => return self.run_expire(keys, out),
             Unit::Site(step) => return self.run_site_step(*step, out),
+            Unit::Events(step) => return self.run_event_step(*step, out),
             Unit::Step(step) => {
                 // A step of a protocol between shards, such as a cross-shard transaction or a move.
                 self.run_step(*step, sender, out)?;

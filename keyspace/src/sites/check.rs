@@ -63,7 +63,9 @@ impl View {
         let (cells, due) = (cells_of(shadow), shadow.map_or(NEVER, |shadow| shadow.head().expire_at));
         let fail = |what: &str| Err(format!("key {} of database {db}: {what}", key.escape_ascii()));
         let kind = cells.visible_kind();
-        if self.sites.is_none() || kind.is_none() && self.shadow_state.unrecorded.is_some() {
+        let may_lack_cells =
+            self.shadow_state.unrecorded.is_some() || self.stored_event_rules().of_stream(db, key).is_some();
+        if self.sites.is_none() || kind.is_none() && may_lack_cells {
             return Ok(());
         }
         check_cells(item, &cells, 0..cells.end()).or_else(|what| fail(&what))?;

@@ -236,7 +236,12 @@ impl View {
         let first = at.slot() / BUCKET_SLOTS * BUCKET_SLOTS;
         let [start, end] = [first, first + BUCKET_SLOTS].map(|slot| u64::from(slot) << 32);
         let keys = self.dbs.get(usize::from(at.db))?;
+        let event_rules = self.stored_event_rules();
         let cursor = keys.scan_before((first + BUCKET_SLOTS).into(), at.cursor.min(end - 1), WINDOW, |item| {
+            // An event stream stays within its site.
+            if event_rules.of_stream(at.db, item.key()).is_some() {
+                return;
+            }
             let cells = cells_of(self.shadow(at.db, self.place(item.key())));
             let live = cells.tombstones().start.max(1);
             let cell_weight = CELL_WEIGHT + item.dense_bytes() / live as u64;

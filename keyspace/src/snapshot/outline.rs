@@ -5,13 +5,15 @@ use crate::base::error::Corrupt;
 use crate::base::level;
 use crate::base::wire::{self, Reader};
 use crate::state::db::{Slot, Slots};
+use crate::state::events::queues::EventCounts;
 use crate::state::view::View;
 
 impl View {
     /// The outline. It is of no use for reads or checkpoints.
     #[must_use]
     pub fn outline(&self) -> Self {
-        let mut outline = Self { dbs: self.dbs.iter().map(Slots::totals).collect(), ..self.without_keys() };
+        let dbs = self.dbs.iter().map(Slots::totals).collect();
+        let mut outline = Self { dbs, outlined_events: Some(self.event_counts()), ..self.without_keys() };
         outline.other_bytes = self.stored_bytes() - outline.stored_bytes();
         outline
     }
@@ -53,6 +55,9 @@ impl View {
         if self.level >= level::OUTLINED_DATA {
             wire::put_u64(&mut out, self.data_bytes());
         }
+        for EventCounts { rule, waiting, dropped } in self.event_counts().iter() {
+            [rule, waiting, dropped].into_iter().for_each(|field| wire::put_u64(&mut out, *field));
+        }
         out
     }
 
@@ -73,7 +78,10 @@ impl View {
         if reader.left() > 0 {
             next.dbs[0].set_occupied_bytes(reader.u64()?);
         }
-        reader.end()?;
+        let read_counts = |reader: &mut Reader<'_>| {
+            Ok(EventCounts { rule: reader.u64()?, waiting: reader.u64()?, dropped: reader.u64()? })
+        };
+        next.outlined_events = Some(reader.rest(read_counts)?.into());
         if has_scripts {
             next.scripts = self.scripts.clone();
         }

@@ -21,7 +21,7 @@ use crate::chunking::{self, Address, AnyPart};
 use crate::flash::Flash;
 use crate::flash::account::Account;
 use crate::item::Item;
-use crate::state::db::{Slot, Slots};
+use crate::state::db::{Expiries, Slot, Slots};
 use crate::state::garbage::Garbage;
 use crate::state::hidden::{DatabaseCounts, is_shadow};
 use crate::state::keys::{Key, KeyItems, Keys};
@@ -335,6 +335,11 @@ impl Restore {
         if self.view.held.items.len() as u64 != self.expected.held_parts {
             return Err(Corrupt::Bytes { what: "snapshot", why: "held parts are missing or too many" });
         }
+        if self.view.events.len() != self.expected.event_items {
+            return Err(Corrupt::Bytes { what: "snapshot", why: "queues of event streams are missing or too many" });
+        }
+        // No event expires, but this also computes the totals, without which the queues could not be changed.
+        Expiries::of(&mut self.view.events);
         self.view.locks = Locks::of(&self.view.lock_items)?.into();
         self.view.users = StoredUsers::of(&self.view.user_items)?.into();
         Waiters::of(&self.view.waiting)?;

@@ -25,6 +25,7 @@ const OUTGOING: u8 = 0x7d;
 const OUTBOX: u8 = 0x7c;
 const SITE_GAPS: u8 = 0x7a;
 const HELD_PARTS: u8 = 0x79;
+const EVENT_ITEMS: u8 = 0x77;
 
 /// The sections in their order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,6 +34,7 @@ enum Section {
     Colocation,
     Tallies,
     Minimums,
+    EventItems,
     Sites,
     SiteGaps,
     HeldParts,
@@ -53,6 +55,7 @@ impl Section {
             colocation::MARKER => (Self::Colocation, level::COLOCATION),
             Tallies::TAG => (Self::Tallies, level::SHARED_TRANSACTIONS),
             Minimums::TAG => (Self::Minimums, level::REVISIONS),
+            EVENT_ITEMS => (Self::EventItems, level::EVENT_STREAMS),
             LAYOUT.. => (Self::Layout, level::SHARDS),
             _ => return None,
         };
@@ -69,6 +72,7 @@ pub(super) struct Expected {
     pub(super) lock_items: u64,
     pub(super) outbox_items: u64,
     pub(super) held_parts: u64,
+    pub(super) event_items: u64,
 }
 
 impl Expected {
@@ -96,6 +100,10 @@ impl View {
         self.colocation.put(&mut sections);
         self.tallies.put(&mut sections);
         self.minimums.put(&mut sections);
+        if self.events.len() > 0 {
+            sections.push(EVENT_ITEMS);
+            wire::put_u64(&mut sections, self.events.len());
+        }
         if let Some(sites) = &self.sites {
             sections.push(SITES);
             sites.put(&mut sections);
@@ -149,6 +157,10 @@ impl View {
                 Section::Colocation => self.colocation = Colocation::read(reader)?,
                 Section::Tallies => self.tallies = Tallies::read(reader)?,
                 Section::Minimums => self.minimums = Minimums::read(reader)?,
+                Section::EventItems => {
+                    reader.u8()?;
+                    expected.event_items = reader.u64()?;
+                }
                 Section::Sites => {
                     reader.u8()?;
                     self.sites = Some(Sites::read(reader)?.into());

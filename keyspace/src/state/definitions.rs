@@ -165,7 +165,7 @@ impl KeyspaceState {
     }
 
     /// Lets a rollback undo the next change of the definitions.
-    fn keep_definitions(&mut self) {
+    pub(in crate::state) fn keep_definitions(&mut self) {
         if let Some(point) = &mut self.rollback {
             point.scripts.get_or_insert_with(|| self.view.scripts.clone());
         }

@@ -13,8 +13,11 @@ pub(crate) const SHADOWS: u16 = 8192;
 /// The number of the shadow of database 0 while it is on its way to another shard.
 pub(crate) const OUTGOING_SHADOWS: u16 = 12288;
 
+/// The number of the database with the queues of event streams.
+pub(crate) const EVENTS: u16 = RECORDS - 1;
+
 /// The number of the first database of each family, in ascending order.
-const FIRST: [u16; 6] = [0, STAGED, SHADOWS, OUTGOING_SHADOWS, RELEASED, RECORDS];
+const FIRST: [u16; 7] = [0, STAGED, SHADOWS, OUTGOING_SHADOWS, RELEASED, EVENTS, RECORDS];
 
 /// The family of a database, and its index in that family.
 fn locate(number: u16) -> (usize, usize) {
@@ -46,6 +49,7 @@ impl View {
             &self.shadows,
             &self.outgoing_shadows,
             &self.released,
+            std::slice::from_ref(&self.events),
             std::slice::from_ref(&self.records),
         ]
     }
@@ -57,6 +61,7 @@ impl View {
             &mut self.shadows,
             &mut self.outgoing_shadows,
             &mut self.released,
+            std::slice::from_mut(&mut self.events),
             std::slice::from_mut(&mut self.records),
         ]
     }
@@ -89,7 +94,7 @@ impl View {
 
     /// The databases whose size counts as that of the keys.
     pub(crate) fn charged(&self) -> impl Iterator<Item = &Slots> {
-        self.dbs.iter().chain(&self.staged).chain(&self.shadows)
+        self.dbs.iter().chain(&self.staged).chain(&self.shadows).chain([&self.events])
     }
 
     /// All databases, to free them.

@@ -184,9 +184,9 @@ impl KeyspaceState {
 
     /// Removes a key that has expired. Returns whether it existed.
     pub(crate) fn remove_expired(&mut self, db: u16, place: Place<'_>) -> bool {
-        let (revision, now_ms) = (self.revision, self.now_ms);
+        let revision = self.revision;
         let Some(item) = self.database(db).remove(place, revision) else { return false };
-        item.report_expired(&mut self.effects, db, now_ms);
+        self.announce_expiry(db, &item);
         self.effects.recorder.command(db, &[b"DEL", place.key]);
         self.waiters.signal_removal(db, place.key);
         self.record_removal(db, place);
@@ -211,7 +211,7 @@ impl KeyspaceState {
             self.record_key(db, place, &Touched { touches, ..Touched::default() });
         }
         self.effects.changed(db, place.key);
-        self.effects.event(db, place.key, Event::ELEMENTS_EXPIRED);
+        self.announce(db, place.key, Event::ELEMENTS_EXPIRED);
     }
 
     /// Stores an item that is no key of a database. Returns it.

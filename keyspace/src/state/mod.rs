@@ -4,6 +4,7 @@ pub(crate) mod blocking;
 pub(crate) mod db;
 mod definitions;
 pub(crate) mod dirty_keys;
+pub(crate) mod events;
 pub(crate) mod expiries;
 pub(crate) mod flash;
 pub(crate) mod garbage;

@@ -36,6 +36,16 @@ impl View {
         }
     }
 
+    /// The target of a move may have lost the keys that it had adopted and changed. It then adopts these again.
+    fn raise_minimums_of_released_keys(&mut self) {
+        let Some(outgoing) = self.layout.released().filter(|_| self.level >= level::REVISIONS) else { return };
+        for db in 0..self.databases() {
+            if self.released.get(usize::from(db)).is_some_and(|keys| keys.len() > 0) {
+                self.minimums.set(db, outgoing.buckets, self.revision);
+            }
+        }
+    }
+
     /// The state for a restored or recovered group. Clients may have seen later revisions in the history that is now
     /// abandoned, so this one continues at the time in microseconds. No shard makes a change in each microsecond.
     #[doc(hidden)]
@@ -49,6 +59,8 @@ impl View {
         let now_us = now_ms.max(self.now_ms).saturating_mul(1000);
         self.revision = self.revision.max(now_us.min(HIGHEST_JUMP)) + 1;
         self.raise_minimums();
+        self.raise_minimums_of_released_keys();
+        self.announce_lost_history();
         self
     }
 }

@@ -15,6 +15,7 @@ use crate::base::settings::{Setting, Settings};
 use crate::effects::ChangePosition;
 use crate::item::Item;
 use crate::state::db::{Place, Slot, Slots};
+use crate::state::events::queues::EventCounts;
 use crate::state::link::Link;
 use crate::state::minimums::Minimums;
 use crate::state::shards::layout::Layout;
@@ -43,6 +44,10 @@ pub struct View {
     pub(crate) users: Arc<StoredUsers>,
     /// The records of idempotency keys ([`crate::state::records`]).
     pub(crate) records: Slots,
+    /// The events that wait for their streams ([`crate::state::events::queues`]).
+    pub(crate) events: Slots,
+    /// In an outline, which lacks those events: their figures. Not part of the state.
+    pub(crate) outlined_events: Option<Arc<[EventCounts]>>,
     /// The link, the bytes that it has put aside, and the databases that it loads ([`crate::state::link`]).
     pub(crate) link: Option<Arc<Link>>,
     pub(crate) link_items: Slot,
@@ -101,6 +106,8 @@ impl View {
             user_items: Slot::default(),
             users: Arc::default(),
             records: Slots::default(),
+            events: Slots::default(),
+            outlined_events: None,
             link: None,
             link_items: Slot::default(),
             staged: Vec::new(),
@@ -212,6 +219,8 @@ impl View {
         let (all, others) = (self.dbs.iter_mut().chain([&mut self.records]), other.dbs.iter().chain([&other.records]));
         all.zip(others).chain(self.staged.iter_mut().zip(&other.staged)).for_each(|(own, other)| own.add_totals(other));
         self.other_bytes += other.other_bytes;
+        self.add_event_counts(other);
+        self.events.add_totals(&other.events);
         if let Some((sites, others)) = self.sites.as_mut().zip(other.sites.as_ref()) {
             Arc::make_mut(sites).add_buckets(others, others.buckets);
             self.shadows.iter_mut().zip(&other.shadows).for_each(|(own, other)| own.add_totals(other));

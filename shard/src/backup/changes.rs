@@ -197,7 +197,7 @@ pub fn replay(
     mut show: impl FnMut(u64, u64),
 ) -> anyhow::Result<(View, u64)> {
     let changes = Changes::open(dir, &view, index, until)?;
-    let mut keyspace = Keyspace::from_view(&without_link(view)?);
+    let mut keyspace = Keyspace::from_view(&without_link(view)?.without_waiting_events());
     // The cluster may have been upgraded after the backup, so its changes may need the commands and limits of a later
     // level.
     apply_unit(&mut keyspace, 0, encode_level_unit(level::LEVEL))?;

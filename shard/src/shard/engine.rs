@@ -360,9 +360,9 @@ impl Engine {
         self.link_state.swap(state, Ordering::Relaxed) != state
     }
 
-    /// Signals that the eviction policy or the outbox has begun or ended, that a link has begun, stopped, resumed or
-    /// ended, or that a site has begun, ended or got other credentials. Unlike [`Engine::progress`], it wakes nobody
-    /// for each entry.
+    /// Signals that the eviction policy, the outbox or the use of event streams has begun or ended, that a link has
+    /// begun, stopped, resumed or ended, or that a site has begun, ended or got other credentials. Unlike
+    /// [`Engine::progress`], it wakes nobody for each entry.
     pub fn reconfigured(&self) -> &Signal {
         &self.reconfigured
     }

@@ -10,6 +10,7 @@
 //! | `search` | runs a search query on all shards |
 //! | `moves` | gets the buckets of a move to their new shard |
 //! | `record_transfer` | merges the changes of all shards into the change log |
+//! | `event_streams` | sends the events of each shard to their streams |
 //! | `users`, `quota`, `subscribers`, `pops` | keep these consistent across shards and members |
 //! | `large_slots` | remembers which slots have large values, to choose the coordinator of a transaction |
 //! | `sites`, `site_queries` | route the steps and the queries of a site |
@@ -21,6 +22,7 @@
 //! copy. The *primary* shard has one even without buckets, and publishes it.
 
 pub(crate) mod cross_shard;
+mod event_streams;
 pub mod export;
 mod facts;
 mod flash;

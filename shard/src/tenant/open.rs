@@ -11,7 +11,7 @@ use quorate_storage::changes::Store;
 
 use super::cross_shard::recovery;
 use super::init::{Initializer, Role};
-use super::{Router, Tenant, begin_metrics, moves, pops, quota, record_transfer, subscribers, users};
+use super::{Router, Tenant, begin_metrics, event_streams, moves, pops, quota, record_transfer, subscribers, users};
 use crate::backup::{serve_changes, serve_states};
 use crate::shard::roster::Roster;
 use crate::shard::{Replica, Resources, Shard, ShardConfig};
@@ -98,6 +98,7 @@ impl Tenant {
             Task::start(pops::undo_pops(router.clone(), executor.clone())),
             Task::start(moves::hand_over_buckets(router.clone(), executor.clone())),
             Task::start(record_transfer::ask_for_rounds(router.clone(), executor.clone(), self.round_wanted.clone())),
+            Task::start(event_streams::send_events(self.clone(), router.clone(), executor.clone())),
             Task::start(recovery::finish_transactions(router.clone(), executor.clone())),
         ]);
 

@@ -63,6 +63,9 @@ struct Options {
     /// Skip the seeds whose clients take no fencing tokens
     #[arg(long, conflicts_with_all = ["scenarios", "mutants"])]
     only_revisions: bool,
+    /// Skip the seeds without event streams
+    #[arg(long, conflicts_with_all = ["scenarios", "mutants"])]
+    only_events: bool,
     /// Skip the seeds without a witness
     #[arg(long, conflicts_with_all = ["scenarios", "mutants"])]
     only_witnesses: bool,
@@ -120,6 +123,7 @@ impl Options {
             && (!self.only_apply_threads || plan.has_apply_threads)
             && (!self.only_search || plan.searchers > 0)
             && (!self.only_revisions || plan.fencers > 0)
+            && (!self.only_events || plan.recorders > 0)
             && (!self.only_witnesses || plan.has_witnesses())
             && (!self.only_roles || plan.has_roles())
             && (!self.only_damage || plan.has_damage())
@@ -305,6 +309,7 @@ fn all(options: &Options, first: u64, count: u64) -> usize {
     flags.extend(options.only_apply_threads.then(|| "--only-apply-threads".to_owned()));
     flags.extend(options.only_search.then(|| "--only-search".to_owned()));
     flags.extend(options.only_revisions.then(|| "--only-revisions".to_owned()));
+    flags.extend(options.only_events.then(|| "--only-events".to_owned()));
     flags.extend(options.only_witnesses.then(|| "--only-witnesses".to_owned()));
     flags.extend(options.only_roles.then(|| "--only-roles".to_owned()));
     flags.extend(options.only_damage.then(|| "--only-damage".to_owned()));

@@ -9,6 +9,7 @@ pub mod convergence;
 pub mod definite_errors;
 pub mod durability;
 pub mod election_safety;
+pub mod event_streams;
 pub mod evidence;
 pub mod expiry;
 pub mod linearizability;

@@ -162,6 +162,8 @@ pub struct Plan {
     pub searchers: usize,
     /// Number of further clients, which take fencing tokens in two databases of their own.
     pub fencers: usize,
+    /// Number of further clients, which each have an event stream in a database of their own.
+    pub recorders: usize,
     /// The clients work on the tenant [`TENANT`], and the oracles watch its state. Otherwise both use `default`.
     pub has_tenant: bool,
     /// An operator keeps changing the number of that tenant's shards.
@@ -221,6 +223,8 @@ pub struct Plan {
 /// The name of the tenant in [`Plan::has_tenant`].
 pub const TENANT: &str = "placed";
 
+/// The database of the first client with an event stream. Those that take fencing tokens swap the two before it.
+pub const FIRST_RECORDER_DB: u16 = 3;
 /// The number of clusters in [`Plan::has_sites`].
 pub const SITES: usize = 3;
 
@@ -289,6 +293,7 @@ impl Plan {
             + self.listers
             + self.searchers
             + self.fencers
+            + self.recorders
             + fillers
     }
 
@@ -391,6 +396,12 @@ impl Plan {
     pub fn use_fencers(&mut self) {
         self.fencers = 2;
         self.databases = self.databases.max(3);
+    }
+
+    /// Adds clients that check event streams.
+    pub fn use_recorders(&mut self) {
+        self.recorders = 2;
+        self.databases = self.databases.max(FIRST_RECORDER_DB + 2);
     }
 
     /// Makes the last machine a witness, and gives the tenant two copies and a witness.
@@ -613,6 +624,9 @@ impl Plan {
         if can_fence && Chance::new(seed.rotate_left(33)).one_in(3) {
             plan.use_fencers();
         }
+        if can_fence && Chance::new(seed.rotate_left(27)).one_in(2) {
+            plan.use_recorders();
+        }
         plan
     }
 
@@ -686,6 +700,7 @@ impl Plan {
             listers: 0,
             searchers: 0,
             fencers: 0,
+            recorders: 0,
             has_tenant: false,
             has_shards: false,
             databases: 1,

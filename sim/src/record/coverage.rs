@@ -39,6 +39,7 @@ pub const MOVES: &str = "moves of buckets";
 pub const LONG_PIPELINES: &str = "pipelines for several shards";
 pub const LISTINGS: &str = "listings after a transaction across shards";
 pub const TOKENS: &str = "fencing tokens";
+pub const EVENTS: &str = "entries of event streams";
 pub const QUERIES: &str = "queries";
 pub const QUEUED_QUERIES: &str = "queries in transactions";
 pub const CURSOR_PAGES: &str = "further pages of cursors";
@@ -72,6 +73,7 @@ const CHIEF: &[(u64, &str)] = &[
     (80, LONG_PIPELINES),
     (100, LISTINGS),
     (80, TOKENS),
+    (80, EVENTS),
     (80, QUERIES),
     (100, QUEUED_QUERIES),
     (100, CURSOR_PAGES),

@@ -23,7 +23,7 @@ use crate::workloads::caller::Caller;
 use crate::workloads::client::{self, Client};
 use crate::workloads::messages::{self, Messenger};
 use crate::workloads::queues::{self, Worker};
-use crate::workloads::{eviction, listings, retries, revisions, search, tenant, users};
+use crate::workloads::{event_streams, eviction, listings, retries, revisions, search, tenant, users};
 use crate::world::context::Context;
 use crate::world::process;
 use crate::world::run::Run;
@@ -101,6 +101,7 @@ async fn whole(plan: Plan, kept: Arc<Mutex<Option<Arc<Run>>>>) -> (Figures, Vec<
     let workers = run.plan.clients + run.plan.workers;
     let messengers = workers + run.plan.caches + run.plan.messengers;
     let listers = messengers + run.plan.retriers + run.plan.admins + run.plan.listers;
+    let fencers = listers + run.plan.searchers + run.plan.fencers;
     let seen_revisions = Arc::new(Mutex::new(SeenRevisions::default()));
     for number in 1..=run.plan.all_clients() {
         let ip = [10, 0, 1, number as u8];
@@ -122,8 +123,10 @@ async fn whole(plan: Plan, kept: Arc<Mutex<Option<Arc<Run>>>>) -> (Figures, Vec<
             node.spawn(listings::work(Caller::new(number, run.clone())))
         } else if number <= listers + run.plan.searchers {
             node.spawn(search::work(Caller::new(number, run.clone())))
-        } else if number <= listers + run.plan.searchers + run.plan.fencers {
+        } else if number <= fencers {
             node.spawn(revisions::work(Caller::new(number, run.clone()), seen_revisions.clone()))
+        } else if number <= fencers + run.plan.recorders {
+            node.spawn(event_streams::work(Caller::new(number, run.clone()), number - fencers - 1))
         } else {
             node.spawn(eviction::work(Caller::new(number, run.clone())))
         });

@@ -5,9 +5,9 @@ use std::time::Duration;
 use quorate_keyspace::LEVEL;
 
 use crate::invariants::{
-    cached_values, calm, causal_order, convergence, definite_errors, durability, election_safety, expiry,
-    known_members, linearizability, loaded_scripts, log_matching, membership, memory, messages, one_reply, queues,
-    read_freshness, revisions, right_copy, search, sites, state_machine, survival, transactions, witness_log,
+    cached_values, calm, causal_order, convergence, definite_errors, durability, election_safety, event_streams,
+    expiry, known_members, linearizability, loaded_scripts, log_matching, membership, memory, messages, one_reply,
+    queues, read_freshness, revisions, right_copy, search, sites, state_machine, survival, transactions, witness_log,
 };
 use crate::plan::mutant::{InKeyspace, Inside, Mutant};
 use crate::plan::{Fault, LONG_STEP_US, Plan, Tuning};
@@ -66,6 +66,17 @@ const fn of_revisions(mutant: InKeyspace, words: &'static str) -> MutantSpec {
         plan.use_fencers();
     };
     MutantSpec { within: 5, oracles: &[revisions::NAME], ..scripted(Mutant::InKeyspace(mutant), words, needs) }
+}
+
+/// A fault that loses, repeats or invents an entry of an event stream.
+const fn of_events(mutant: InKeyspace, words: &'static str) -> MutantSpec {
+    let needs = |plan: &mut Plan| {
+        with_shards(plan);
+        plan.tuning.follower_mode = "proxy";
+        plan.use_recorders();
+    };
+    let scripted = scripted(Mutant::InKeyspace(mutant), words, needs);
+    MutantSpec { within: 12, oracles: &[event_streams::NAME], faults: &[Fault::Kill, Fault::Partition], ..scripted }
 }
 
 /// A fault of sites. One machine for each site is enough, with partitions between them.
@@ -754,6 +765,9 @@ pub const ROWS: &[MutantSpec] = &[
     },
     of_revisions(InKeyspace::MinimumNotRaised, "the keys of a swapped database show their old revisions"),
     of_revisions(InKeyspace::MinimumsLeftBehind, "the minimums of the revisions do not move with their buckets"),
+    of_events(InKeyspace::RepeatedBatchAccepted, "an event stream takes a repeated batch again"),
+    of_events(InKeyspace::QueueLeftBehind, "the events that wait do not move with their buckets"),
+    of_events(InKeyspace::RolledBackEventKept, "a change that is rolled back keeps its event"),
     MutantSpec {
         mutant: Mutant::InKeyspace(InKeyspace::FloorNotRaised),
         words: "a checkpoint omits the buckets that have moved",

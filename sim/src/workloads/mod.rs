@@ -3,6 +3,7 @@
 pub mod caches;
 pub mod caller;
 pub mod client;
+pub mod event_streams;
 pub mod eviction;
 pub mod listings;
 pub mod messages;

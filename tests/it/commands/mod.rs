@@ -4,6 +4,7 @@ mod blocking;
 mod compat;
 mod disabled_commands;
 mod documents;
+mod event_streams;
 mod idempotency;
 mod migrate;
 mod notifications;

@@ -69,8 +69,8 @@ fn the_page_of_metrics_is_current() {
     let mut cluster = Cluster::start(ClusterOptions::new(BINARY).members(3));
     let witness = cluster.grow("--witness");
     let leader = &cluster.members[cluster.leader()];
-    // Some metrics have samples only with a tenant, flash, a read replica, a site or an index, or after a command or an
-    // error.
+    // Some metrics have samples only with a tenant, flash, a read replica, a site, an index or an event stream, or after
+    // a command or an error.
     create(leader, "shop --ram 16mb --replicas 2 --read-replicas 1");
     let peer = start_site("us", "");
     let url = |member: &Member| format!("redis://{} --site-token {}", member.client, "0".repeat(16));
@@ -79,6 +79,7 @@ fn the_page_of_metrics_is_current() {
     wait_until("the peer is connected", || try_run(leader, "site status").ok());
     assert_eq!(leader.conn().cmd("SET key value").unwrap(), Value::ok());
     assert!(leader.conn().cmd("INCR key").unwrap().error().is_some());
+    assert_eq!(leader.conn().cmd("EVENTSTREAM CREATE events").unwrap(), Value::ok());
     assert_eq!(leader.conn().cmd("FT.CREATE books SCHEMA title TEXT").unwrap(), Value::ok());
     let late_samples = ["index=\"books\"", "quorate_site_peer_clock_skew_seconds{", "quorate_site_peer_lag_seconds{"];
     let text = wait_until("the index and the peer have samples", || {

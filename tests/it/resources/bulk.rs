@@ -31,7 +31,7 @@ const PACKED_BACKUPS: &str = "compressed and encrypted backups";
 
 type Feature = (&'static str, fn(&mut Stage));
 
-const FEATURES: [Feature; 15] = [
+const FEATURES: [Feature; 16] = [
     ("sites", sites),
     ("links out", link_out),
     ("links in", link_in),
@@ -44,6 +44,7 @@ const FEATURES: [Feature; 15] = [
     ("change log", change_log),
     ("flash", flash),
     ("search", search),
+    ("event streams", event_stream),
     ("Pub/Sub", publish),
     ("tracking", track),
     ("MONITOR", monitor),
@@ -208,6 +209,12 @@ fn snapshot(stage: &mut Stage) {
 
     stage.site.cluster.members[new].wait_ready();
     stage.site.cluster.wait_healthy();
+}
+
+/// Each write leaves its value in a stream that nobody reads.
+fn event_stream(stage: &mut Stage) {
+    ok(&mut stage.conn(), "EVENTSTREAM CREATE events VALUES MAXBYTES 4000000");
+    stage.churn();
 }
 
 fn moves(stage: &mut Stage) {

@@ -15,7 +15,9 @@
  *   latencies?: Record<string, [number, number][]>, memory?: Record<string, number>, process?: Process,
  *   day?: Sample[], largest?: RankedKey[], busiest?: RankedKey[], users?: {name: string, rules: string}[], user_count?: number,
  *   client_kinds?: ?[{host: string, user: string, name: string}, number][], access?: {tls: boolean, password: boolean, port: ?number},
+ *   event_streams?: EventStream[],
  *   slow: {at_ms: number, took_us: number, command: string, client: string, tenant?: string}[]}} Activity
+ * @typedef {{stream: string, db: number, waiting: number, dropped: number}} EventStream
  * @typedef {{status: Status, activity: ?Activity}} Report
  * @typedef {{state: string, sources: string[], error: ?string, lag_bytes: number, age_ms: number, warnings: string[]}} Link
  * @typedef {{name: string, addresses: string[], state: string, lag_ms: ?number, backlog_keys: number, sent_bytes: number,

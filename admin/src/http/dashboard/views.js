@@ -2,6 +2,7 @@
 
 import { charts, commandsPerSecond, series } from './charts.js';
 import { byId, bytes, cell, code, count, duration, element, plural, update } from './dom.js';
+import { eventStreamTable } from './events.js';
 import { indexTable } from './indexes.js';
 import { accounts, backups, events, link, slowCommands } from './lists.js';
 import { memoryCell } from './memory.js';
@@ -86,6 +87,7 @@ function tenantPage(overview, name) {
     charts: charts(overview, true),
     ...shardTable(shardsOf(overview).get(name) ?? []),
     ...indexTable(tenant),
+    ...eventStreamTable(overview),
     ...usage(overview, tenant),
     latencies: latencyRows(overview),
     slow: slowCommands(overview, false),

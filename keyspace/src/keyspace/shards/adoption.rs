@@ -59,7 +59,8 @@ impl KeyspaceState {
 
         let visible_databases = self.dbs.len();
         let is_right = |parcel: &Parcel| parcel.number == adoption.number && parcel.fits(visible_databases);
-        let mut keys_and_records = self.parcel.take().filter(is_right).ok_or(LACKS_PARCEL)?.databases;
+        let Parcel { databases: mut keys_and_records, events, .. } =
+            self.parcel.take().filter(is_right).ok_or(LACKS_PARCEL)?;
         let shadows = keys_and_records.split_off(visible_databases + 1);
 
         let was_vacant = self.layout.is_vacant();
@@ -69,6 +70,9 @@ impl KeyspaceState {
             self.revision > source_clocks.revision && self.now_ms >= source_clocks.now_ms,
             "invariant: the target of a move continues after the revision and the time of its source"
         );
+        if !mutant!(QueueLeftBehind) {
+            self.view.events.put_buckets(events, self.view.revision);
+        }
         self.layout.moves = adoption.number;
         self.unlocks += 1;
 

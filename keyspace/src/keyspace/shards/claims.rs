@@ -12,6 +12,7 @@ use crate::base::error::Corrupt;
 use crate::commands::{self, Reach};
 use crate::cx::PROBE;
 use crate::entry::{Commands, Unit, open_commands};
+use crate::event_streams::EventStep;
 use crate::sites;
 use crate::sites::page::keys_of_page;
 use crate::spec::Sharding;
@@ -56,6 +57,10 @@ impl SlotClaim {
                 // These steps wait only for a lock on the whole shard.
                 Step::Release(_) | Step::Adopt(_) => Some(Self::of_slots(Vec::new())),
                 _ => None,
+            },
+            Unit::Events(step) => match *step {
+                EventStep::Deliver { slot, .. } => Some(Self::of_slots(vec![slot])),
+                EventStep::Confirm { .. } => Some(Self::of_slots(Vec::new())),
             },
             Unit::Site(step) => {
                 let sites::Step::Merge { page, .. } = *step else { return None };

@@ -54,7 +54,7 @@ impl View {
         }
 
         let has_live_records = self.records.iter().any(|record| !record.is_expired(self.now_ms));
-        has_live_records.then_some(HAS_RECORDS)
+        has_live_records.then_some(HAS_RECORDS).or_else(|| self.refusal_for_waiting_events())
     }
 }
 
@@ -110,7 +110,9 @@ impl KeyspaceState {
             Obstacle::Locked.put(out);
         } else {
             let last_record_expiry_ms = self.records.iter().filter_map(Item::expire_at).max();
+            let receipts = self.take_all_receipts();
             self.set_rules(rules, last_record_expiry_ms.unwrap_or(0));
+            self.put_all_receipts(receipts);
             self.raise_minimums();
             out.ok();
         }

@@ -8,7 +8,8 @@
 //! Invariant: no read sees a copy, and none outlasts the step.
 //!
 //! The changes consist of a packed view with the written keys, and then the database and the name of each removed key.
-//! At a site, the changed cells of their shadows come last, in the form of a removed key of the database [`SHADOWS`].
+//! At a site, the changed cells of their shadows follow, in the form of a removed key of the database [`SHADOWS`]. Their
+//! events for event streams come last, as one of the database [`EVENTS`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +24,7 @@ use crate::item::Item;
 use crate::keyspace::shards::list_ends::{excerpt, is_copy_partial};
 use crate::keyspace::shards::parts::ClientUnit;
 use crate::state::db::Place;
-use crate::state::hidden::SHADOWS;
+use crate::state::hidden::{EVENTS, SHADOWS};
 use crate::state::keyspace_state::KeyspaceState;
 use crate::state::shards::locks::{Decision, ShardLock, TransactionId};
 use crate::state::sites::stream_shadow::acks_on_copy;
@@ -48,6 +49,8 @@ struct Changes<'a> {
     removed: Vec<KeyChange<'a>>,
     /// At a site: the encoded cells that have changed.
     cells: Option<&'a [u8]>,
+    /// The encoded events of these changes.
+    events: &'a [u8],
 }
 
 /// What the coordinator has made of one key.
@@ -206,7 +209,9 @@ impl KeyspaceState {
         let Some(written) = self.pack_keys(written) else { return false };
 
         let cells = self.sites().map(|_| self.changed_cells(foreign.names.iter().copied(), foreign.base_revision));
-        if cells.as_ref().is_some_and(|cells| written.len() + cells.len() > GATHERED_BYTES) {
+        let events = self.encode_foreign_events();
+        let other_bytes = cells.as_ref().map_or(0, Vec::len) + events.len();
+        if written.len() + other_bytes > GATHERED_BYTES {
             return false;
         }
 
@@ -222,6 +227,10 @@ impl KeyspaceState {
         if let Some(cells) = cells {
             wire::put_u64(changes, SHADOWS.into());
             wire::put_bytes(changes, &cells);
+        }
+        if !events.is_empty() {
+            wire::put_u64(changes, EVENTS.into());
+            wire::put_bytes(changes, &events);
         }
         true
     }
@@ -247,7 +256,7 @@ impl KeyspaceState {
 // The participant's commit.
 impl KeyspaceState {
     /// Applies the changes that the coordinator has made to this shard's keys. The coordinator has announced their
-    /// events.
+    /// events to its listeners.
     pub(super) fn install_changes(
         &mut self,
         id: TransactionId,
@@ -259,7 +268,8 @@ impl KeyspaceState {
             return Ok(());
         }
 
-        let Changes { written, removed, cells } = self.decode_changes(encoded)?;
+        let Changes { written, removed, cells, events } = self.decode_changes(encoded)?;
+        let events = self.decode_foreign_events(lock, events)?;
         let written = written.iter().flat_map(View::items);
         let written = written.map(|(db, item)| KeyChange { db, key: item.key(), item: Some(item) });
         self.revision += 1;
@@ -268,6 +278,8 @@ impl KeyspaceState {
         for change in written.chain(removed) {
             advanced.extend(self.install_change(id, lock, change));
         }
+
+        self.capture_foreign_events(events);
 
         if let Some(cells) = cells {
             self.install_cells(lock, cells)?;
@@ -288,8 +300,9 @@ impl KeyspaceState {
 
         let mut removed =
             reader.rest(|reader| Ok(KeyChange { db: reader.u16()?, key: reader.bytes()?, item: None }))?;
+        let events = removed.pop_if(|last| last.db == EVENTS).map_or(&[][..], |last| last.key);
         let cells = removed.pop_if(|last| last.db == SHADOWS).map(|last| last.key);
-        Ok(Changes { written, removed, cells })
+        Ok(Changes { written, removed, cells, events })
     }
 
     /// Stores or removes one key, if the lock covers it. The decision has the keys of all participants.

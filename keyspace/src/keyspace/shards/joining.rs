@@ -59,6 +59,7 @@ impl KeyspaceState {
     fn detached_from_shards(shard: &View) -> Self {
         let mut state = Self::of(shard);
         state.drop_foreign_keys();
+        state.view.events.take_buckets(!shard.layout.buckets, state.view.revision);
         state.tallies = Default::default();
         state.close_outbox();
         state
@@ -75,6 +76,7 @@ impl KeyspaceState {
 
         let moved = shard.take_buckets(view.layout.buckets);
         self.put_buckets(view.layout.buckets, ShardClocks::of(&shard.view), moved);
+        self.view.events.put_buckets(shard.events_in(view.layout.buckets), self.view.revision);
         self.minimums.adopt(view.layout.buckets, &view.minimums);
         Ok(())
     }

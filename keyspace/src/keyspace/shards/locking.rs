@@ -15,8 +15,10 @@ use crate::base::buckets::{ALL_BUCKETS, Obstacle, bucket_of};
 use crate::base::error::{CmdError, Corrupt};
 use crate::base::level;
 use crate::base::reply::ReplyBuf;
+use crate::commands::event_streams::stream_to_create;
 use crate::cx::Moment;
 use crate::entry::{Commands, Unit};
+use crate::item::NEVER;
 use crate::keyspace::shards::parts::{commits_load, is_checked_against_keys, rules_of};
 use crate::state::keyspace_state::KeyspaceState;
 use crate::state::shards::locks::{ShardLock, TransactionId};
@@ -89,6 +91,7 @@ impl KeyspaceState {
         }
 
         let is_end_of_load = parts.iter().any(commits_load);
+        let valid_until_ms = self.end_of_checks(&parts)?;
         match self.check_lock(id, lock, parts, keys, out)? {
             Verdict::Grant { reserved_bytes } => self.store_granted_lock(id, lock, reserved_bytes),
             Verdict::Refuse(error) => {
@@ -107,9 +110,24 @@ impl KeyspaceState {
                 self.pack_copies(id, lock, keys).map(Bytes::from)
             };
             let clocks = [self.revision, self.now_ms];
+            if valid_until_ms != NEVER {
+                out.raw(&StepReply::encode_validity(valid_until_ms));
+            }
             out.raw(&StepReply::Granted { clocks, buckets: self.layout.buckets, values }.encode());
         }
         Ok(())
+    }
+
+    /// The time from which the checks of watched keys and conditions no longer hold, because one of their keys has
+    /// expired. The transaction may run at a later time than its lock.
+    fn end_of_checks(&self, parts: &[Unit<'_>]) -> Result<u64, Corrupt> {
+        let mut end_ms = NEVER;
+        for part in parts.iter().filter(|_| self.level >= level::REVISIONS) {
+            if let Unit::Commands(commands) = part {
+                end_ms = end_ms.min(self.first_watched_expiry(&Moment::new(self.now_ms, 0), commands.clone())?);
+            }
+        }
+        Ok(end_ms)
     }
 
     /// Why the shard cannot grant a lock now, although it or another shard may do so later.
@@ -177,7 +195,7 @@ impl KeyspaceState {
                 return Ok(Verdict::PartRejected);
             }
         }
-        if let Some(error) = lack_of_room {
+        if let Some(error) = lack_of_room.or(self.refusal_of_event_rules(lock)?) {
             return Ok(Verdict::Refuse(error));
         }
 
@@ -231,9 +249,32 @@ impl KeyspaceState {
         out.set_proto(commands.proto);
 
         // The check draws no random numbers, so the seed of its `Moment` is 0.
-        let Some(unmet) = self.first_unmet(&Moment::new(self.now_ms, 0), &mut commands)? else { return Ok(true) };
-        unmet.reply(out);
-        Ok(false)
+        if let Some(unmet) = self.first_unmet(&Moment::new(self.now_ms, 0), &mut commands)? {
+            unmet.reply(out);
+            return Ok(false);
+        }
+        Ok(true)
+    }
+
+    /// Why a new rule of a lock cannot have its event stream. All shards add the rule, but only one has that key.
+    fn refusal_of_event_rules(&self, lock: &ShardLock<'_>) -> Result<Option<CmdError>, Corrupt> {
+        // Only a lock on the whole shard can add a rule.
+        if lock.slots.is_some() || self.level < level::EVENT_STREAMS {
+            return Ok(None);
+        }
+
+        let mut args = Vec::new();
+        for (_, unit) in lock.units()? {
+            let Unit::Commands(mut commands) = Unit::read(unit)? else { continue };
+            commands.skip_watches()?;
+            while let Some(db) = commands.next_command(&mut args)? {
+                let refusal = stream_to_create(&args).and_then(|stream| self.refusal_of_event_stream(db, stream));
+                if refusal.is_some() {
+                    return Ok(refusal);
+                }
+            }
+        }
+        Ok(None)
     }
 
     fn store_granted_lock(&mut self, id: TransactionId, lock: &ShardLock<'_>, reserved_bytes: u64) {

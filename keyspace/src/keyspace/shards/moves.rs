@@ -35,7 +35,7 @@ use crate::commands::{self, Reach};
 use crate::keyspace::Keyspace;
 use crate::keyspace::shards::bucket_keys::ShardClocks;
 use crate::state::blocking::waiters::{self, Call};
-use crate::state::db::Slots;
+use crate::state::db::{Expiries, Slots};
 use crate::state::keyspace_state::KeyspaceState;
 use crate::state::shards::layout::Move;
 use crate::state::shards::parcel::{MovedKeys, Parcel};
@@ -52,12 +52,13 @@ const HAS_OLD_RECORDS: CmdError =
 impl View {
     /// A view with only the keys and records that this shard has released in a move, while it keeps them.
     pub fn released(&self, number: u64) -> Option<Self> {
-        self.released_move(number)?;
+        let outgoing = self.released_move(number)?;
         let (records, dbs) = self.released.split_last()?;
 
         Some(Self {
             dbs: dbs.to_vec(),
             records: records.clone(),
+            events: self.events_in(outgoing.buckets),
             outgoing_shadows: self.outgoing_shadows.clone(),
             pin: self.pin.clone(),
             ..self.blank()
@@ -109,7 +110,7 @@ impl Keyspace {
     /// The parcel of a move, without a visit of its keys. That works once; afterwards use [`Parcel::of`].
     pub fn take_parcel(&mut self, number: u64) -> Option<Parcel> {
         let state = &mut self.state;
-        state.released_move(number)?;
+        let outgoing = state.released_move(number)?;
 
         // The keys are shared with the parcel, but the indexes of their expiries go with it.
         let expiries = take(&mut state.released_due);
@@ -119,7 +120,7 @@ impl Keyspace {
 
         let kept = state.view.released.iter().chain(&state.view.outgoing_shadows);
         let databases = kept.cloned().zip(expiries).map(|(slots, due)| MovedKeys { slots, due }).collect();
-        Some(Parcel { number, databases })
+        Some(Parcel { number, databases, events: state.events_in(outgoing.buckets) })
     }
 }
 
@@ -272,6 +273,8 @@ impl KeyspaceState {
             let slots = kept.take_buckets(outgoing.buckets, revision);
             self.garbage.database(slots, expiries.next().unwrap_or_default());
         }
+        let events = self.view.events.take_buckets(outgoing.buckets, revision);
+        self.garbage.database(events, Expiries::default());
         debug_assert!(!self.keeps_released_keys(), "invariant: all released keys are in the buckets of their move");
     }
 }

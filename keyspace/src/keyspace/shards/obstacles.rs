@@ -7,6 +7,7 @@ use crate::base::buckets::{Obstacle, bucket_of};
 use crate::base::error::Corrupt;
 use crate::commands::{self, Reach};
 use crate::entry::{Commands, Unit};
+use crate::event_streams::EventStep;
 use crate::sites::page::keys_of_page;
 use crate::sites::{Destination, Step};
 use crate::state::blocking::waiters::Call;
@@ -33,6 +34,11 @@ impl View {
                 Step::Merge { page, .. } => self.obstacle_to_any().or_else(|| self.obstacle_to_page(page)),
                 Step::Record => self.obstacle_to_any(),
                 _ => self.obstacle_to_all(),
+            }),
+            // A backup locks all shards. Each event must then be in a queue or in its stream.
+            Unit::Events(step) => Ok(match **step {
+                EventStep::Deliver { slot, .. } => self.obstacle_at(slot),
+                EventStep::Confirm { .. } => self.obstacle_to_any(),
             }),
             // The other units, such as steps, check what they need while they run.
             _ => Ok(None),

@@ -174,6 +174,11 @@ impl KeyspaceState {
     }
 
     fn merge_key(&mut self, sites: &Sites, sender: u16, head: &Head, incoming: &PageKey<'_>, has_horizon: bool) {
+        // An event stream stays within its site, whatever the other sites keep under its name.
+        if self.event_rules().of_stream(incoming.db, incoming.key).is_some() {
+            return;
+        }
+
         let (db, place) = (incoming.db, self.place(incoming.key));
         let ttls = (head.version >= Version::Two).then(|| self.begin_ttl_merge(place, head, incoming));
 

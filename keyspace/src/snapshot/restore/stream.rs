@@ -11,9 +11,9 @@ use crate::chunking::AnyPart;
 use crate::commands::undo_pop;
 use crate::item::Item;
 use crate::rdb::{Dump, Encodings};
+use crate::state::hidden::EVENTS;
 use crate::state::keys::{Key, KeyItems, Keys};
 use crate::state::keyspace_state::KeyspaceState;
-use crate::state::records::RECORDS;
 use crate::state::view::View;
 use crate::trie::Keyed;
 use crate::trie::parts::Subtree;
@@ -57,7 +57,7 @@ impl KeyStream {
     /// Decodes a chunk, and visits the keys that are complete.
     pub fn add(&mut self, chunk: u128, bytes: &[u8], visit: Visit<'_>) -> Result<(), Corrupt> {
         let Decoded { address, part } = self.decoder.decode(chunk, bytes)?;
-        if address.db >= RECORDS {
+        if address.db >= EVENTS {
             return self.metadata.place(Decoded { address, part });
         }
         self.metadata.advance_to(chunk)?;

@@ -6,7 +6,8 @@
 //! * a script: its SHA-1 follows; the value is a [`Kept`] and the source;
 //! * a library: its name follows; the value is the source;
 //! * a function: its name follows in lower case; the value is the name of its library;
-//! * a search index or an alias: see [`definitions`](crate::state::definitions).
+//! * a search index or an alias: see [`definitions`](crate::state::definitions);
+//! * all rules of event streams: see [`rules`](crate::state::events::rules).
 //!
 //! [`ScriptUse`] is derived from these items: it finds the scripts to evict, and sums up the definitions.
 
@@ -19,6 +20,7 @@ use crate::base::error::Corrupt;
 use crate::base::settings::Setting;
 use crate::item::Item;
 use crate::state::db::Slot;
+use crate::state::events::rules::Rules;
 use crate::state::view::View;
 use crate::trie::Keyed;
 
@@ -27,6 +29,7 @@ pub(super) const LIBRARY: u8 = b'l';
 pub(super) const FUNCTION: u8 = b'f';
 pub(in crate::state) const INDEX: u8 = b'i';
 pub(in crate::state) const ALIAS: u8 = b'a';
+pub(in crate::state) const EVENT_RULES: u8 = b'e';
 
 /// How many scripts EVAL keeps, as in Redis, and how many bytes. The least recently run scripts are evicted.
 const EVAL_SCRIPTS: usize = 500;
@@ -62,6 +65,7 @@ pub(crate) struct ScriptUse {
     eval_bytes: usize,
     pub(super) loaded_bytes: usize,
     definitions: DefinitionSum,
+    pub(in crate::state) event_rules: Rules,
 }
 
 /// The items of search indexes and aliases.
@@ -83,10 +87,14 @@ impl ScriptUse {
     pub(crate) fn of(items: &Slot) -> Result<Self, Corrupt> {
         let mut index = Self::default();
         for (_, item) in items.iter() {
-            let has_kind = matches!(item.key().first(), Some(&(SCRIPT | LIBRARY | FUNCTION | INDEX | ALIAS)));
+            let has_kind =
+                matches!(item.key().first(), Some(&(SCRIPT | LIBRARY | FUNCTION | INDEX | ALIAS | EVENT_RULES)));
             let known = has_kind && item.as_str().is_some();
             if !known || item.key()[0] == SCRIPT && kept(item).is_none() {
                 return Err(Corrupt::Bytes { what: "script", why: "unknown kind" });
+            }
+            if item.key() == [EVENT_RULES] {
+                Rules::of(item)?;
             }
             index.add(item);
         }
@@ -94,6 +102,9 @@ impl ScriptUse {
     }
 
     pub(super) fn add(&mut self, item: &Item) {
+        if item.key() == [EVENT_RULES] {
+            self.event_rules = Rules::of(item).expect("invariant: stored rules are valid");
+        }
         if let Some(digest) = definition_digest(item) {
             self.definitions.count += 1;
             self.definitions.digest = self.definitions.digest.wrapping_add(digest);

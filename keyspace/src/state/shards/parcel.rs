@@ -17,6 +17,8 @@ pub struct Parcel {
     pub(crate) number: u64,
     /// One for each database, then one for the idempotency records, and at a site one for each shadow database.
     pub(crate) databases: Vec<MovedKeys>,
+    /// The queues and receipts of event streams.
+    pub(crate) events: Slots,
 }
 
 impl Parcel {
@@ -27,7 +29,7 @@ impl Parcel {
             MovedKeys { slots, due }
         };
         let databases = view.dbs.iter().chain([&view.records]).chain(&view.outgoing_shadows);
-        Self { number, databases: databases.cloned().map(with_index).collect() }
+        Self { number, databases: databases.cloned().map(with_index).collect(), events: view.events.clone() }
     }
 
     /// Whether it has the shape for a tenant with this many visible databases, with or without shadows.

@@ -131,6 +131,11 @@ impl KeyspaceState {
         item: Option<&Item>,
         touched: &Touched,
     ) -> Option<Difference> {
+        // An event stream stays within its site.
+        if self.event_rules().of_stream(db, place.key).is_some() {
+            return None;
+        }
+
         let (may_be_unrecorded, mut difference) = (self.shadow_state.unrecorded.is_some(), None);
         if may_be_unrecorded && item.is_some_and(|item| self.gains_unsupported(db, item, touched)) {
             // Data from before the first site has moved, perhaps behind the cursor. The batches must find it.

@@ -67,7 +67,7 @@ impl<'a> JsonRef<'a> {
         splice(&Document::new(&self, 0), range, edits)
     }
 
-    pub(super) fn whole(self) -> Cow<'a, [u8]> {
+    pub(crate) fn whole(self) -> Cow<'a, [u8]> {
         if let Self::Flat(text) = self { text.into() } else { self.spliced(0..self.bytes(), &[]).into() }
     }
 }

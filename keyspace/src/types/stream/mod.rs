@@ -12,4 +12,5 @@ mod trim;
 mod value;
 
 pub(crate) use self::id::Id;
+pub(crate) use self::records::{put_string, strings};
 pub(crate) use self::value::Stream;

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::ops::Range;
 
-use super::groups::{GROUPS, Group};
+use super::groups::{GROUPS, Group, Listed};
 use super::id::Id;
 use super::rdb::NodeSize;
 use super::records::Records;
@@ -176,6 +176,22 @@ impl Stream {
             (_, pending) => 3 * LOOKUP * pending,
         };
         measured + (LOOKUP * groups.len() + visited) as u64
+    }
+
+    /// The number of the first entries that all groups have read and acknowledged; 0 without any group.
+    pub(super) fn acknowledged_prefix(&self) -> usize {
+        let first_needed = |group: &Listed<'_, Group>| {
+            let unread = group.state.last_id.next().unwrap_or(Id::MAX);
+            let pending = self.pending(group.number, self.first_id().unwrap_or_default(), Id::MAX).next();
+            pending.map_or(unread, |pending| pending.id.min(unread))
+        };
+        let first = self.members::<Group>(GROUPS).iter().map(first_needed).min();
+        first.map_or(0, |id| self.beyond(Threshold::Id(id)))
+    }
+
+    /// How many of the first `count` entries some group has not acknowledged.
+    pub(super) fn unacknowledged_among(&self, count: usize) -> usize {
+        count - self.acknowledged(count, count).iter().map(ExactSizeIterator::len).sum::<usize>()
     }
 
     /// The lowest and the highest id of the first `count` entries.

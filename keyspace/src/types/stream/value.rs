@@ -199,7 +199,7 @@ impl Stream {
     }
 
     /// Removes the entries at these positions and returns them.
-    pub(super) fn remove_entries(&mut self, range: Range<usize>) -> Sequence<Records> {
+    pub(crate) fn remove_entries(&mut self, range: Range<usize>) -> Sequence<Records> {
         let removed = self.0.records.remove_range(self.0.others + range.start..self.0.others + range.end);
         self.count_removed(range.len());
         removed

@@ -42,6 +42,7 @@ pub(super) struct Before {
     unlocks: u64,
     /// Whether the shard kept keys that it had released to another shard in a move.
     had_released: bool,
+    had_event_rules: bool,
 }
 
 impl Before {
@@ -62,6 +63,7 @@ impl Before {
             moves: keyspace.layout().moves,
             unlocks: keyspace.unlocks(),
             had_released: keyspace.layout().released().is_some(),
+            had_event_rules: keyspace.has_event_rules(),
         }
     }
 
@@ -88,9 +90,9 @@ pub(super) struct Changed {
     pub(super) moves: Option<u64>,
     /// The settings, the users or the colocation rules have changed.
     pub(super) has_new_settings: bool,
-    /// A link or a site has changed, or the shard has begun or ceased to keep an *outbox*. That holds the shard's
-    /// records on their way to the tenant's change log. See [`Engine::reconfigured`].
-    has_new_link: bool,
+    /// A link or a site has changed, or the shard has begun or ceased to have event streams or an *outbox*. That holds
+    /// the shard's records on their way to the tenant's change log. See [`Engine::reconfigured`].
+    is_reconfigured: bool,
     /// A cross-shard lock has ended.
     has_unlocked: bool,
     /// The entry has made the first change since the indexer last took any.
@@ -134,7 +136,7 @@ impl Engine {
             position: Position { index, revision: keyspace.revision() },
             moves: if has_moved { Some(moves) } else { None },
             has_new_settings: !before.has_same_settings(keyspace),
-            has_new_link,
+            is_reconfigured: has_new_link || keyspace.has_event_rules() != before.had_event_rules,
             has_unlocked: keyspace.unlocks() != before.unlocks,
             has_index_changes: self.note_index_changes(keyspace),
             size,
@@ -236,7 +238,7 @@ impl Engine {
         if let Some(moves) = changed.moves {
             self.note_moves(moves);
         }
-        if changed.has_new_link || changed.moves.is_some() {
+        if changed.is_reconfigured || changed.moves.is_some() {
             self.reconfigured.notify();
         }
 

@@ -1,6 +1,7 @@
 //! A shard's part in transactions across shards and in moves: it takes their steps, and deletes the decisions that
 //! nobody needs.
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_keyspace::TransactionId;
 use quorate_keyspace::steps::{Step, StepReply};
@@ -26,6 +27,15 @@ impl Executor {
 
     /// Like [`Executor::step`], on behalf of a client. See [`Unit::sent_by`].
     pub(crate) async fn step_of(&self, client: Option<u64>, step: &Step<'_>) -> Result<StepReply, ExecError> {
+        self.commit_step(client, step).await.map(StepReply::decode)
+    }
+
+    /// Like [`Executor::step`] for a lock. Also returns the time before which a grant holds.
+    pub(crate) async fn lock_step(&self, step: &Step<'_>) -> Result<(StepReply, u64), ExecError> {
+        self.commit_step(None, step).await.map(StepReply::decode_with_validity)
+    }
+
+    async fn commit_step(&self, client: Option<u64>, step: &Step<'_>) -> Result<Bytes, ExecError> {
         let lock_timeout = match step {
             // The transaction has other locks. From level 5 on, the leader's queue decides whether it may wait for
             // longer.
@@ -46,7 +56,7 @@ impl Executor {
 
         let unit = Unit::of_member(step.encode()).sent_by(client);
         let written = self.commit_with(unit, CommitPolicy::ResendWithin(lock_timeout)).await.into_result()?;
-        Ok(StepReply::decode(joined(written.replies)))
+        Ok(joined(written.replies))
     }
 
     /// Waits for the transactions that have a lock now. Their coordinator may have replied before this shard has run

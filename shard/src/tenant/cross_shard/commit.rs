@@ -213,6 +213,11 @@ impl<'a> Transaction<'a> {
             return Err(ExecError::MOVED);
         }
 
+        // A key has expired since its lock has checked it. The next attempt checks it again.
+        if locked.now_ms >= locked.valid_until_ms {
+            return Err(ExecError::NotDone(Refusal::Locked));
+        }
+
         self.report_copies_if_large(grants.gathered_bytes);
         Ok(Locking::Held(locked))
     }
@@ -250,7 +255,13 @@ impl<'a> Transaction<'a> {
 
         // Invariant: all locks return before an abort is sent, which could otherwise overtake one.
         let lock = |part| self.lock_part(locked.id, part, tactics.lifetime_ms, tactics.precedence(part, round));
-        let replies = join_all(round.iter().map(lock).collect::<Vec<_>>()).await;
+        let mut replies = Vec::with_capacity(round.len());
+        for reply in join_all(round.iter().map(lock).collect::<Vec<_>>()).await {
+            replies.push(reply.map(|(reply, valid_until_ms)| {
+                locked.valid_until_ms = locked.valid_until_ms.min(valid_until_ms);
+                reply
+            }));
+        }
 
         // The replies show which shards certainly have no lock.
         locked.shards.truncate(of_earlier_rounds);
@@ -278,7 +289,7 @@ impl<'a> Transaction<'a> {
         part: &Part,
         lifetime_ms: Option<u64>,
         precedence: Precedence,
-    ) -> Result<StepReply, ExecError> {
+    ) -> Result<(StepReply, u64), ExecError> {
         let lock = ShardLock {
             coordinator: self.coordinator().id(),
             slots: part.slots.clone(),
@@ -299,7 +310,7 @@ impl<'a> Transaction<'a> {
             Some(max_bytes) => Step::TakeLockIfSmall { id, lock, keys, max_bytes: max_bytes as u64 },
             None => Step::TakeLock(id, lock, keys),
         };
-        part.shard.step(&step).await
+        part.shard.lock_step(&step).await
     }
 
     /// Checks a shard's reply to a lock, and adds what it has returned to `grants` and `locked`.

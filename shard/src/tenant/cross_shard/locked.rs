@@ -31,6 +31,8 @@ pub(crate) struct Locked {
     pub(crate) shards: Vec<LockedShard>,
     /// The latest time at which a lock was granted. All parts run at this time.
     pub(super) now_ms: u64,
+    /// The time at which the first watched key, or key with a condition, expires.
+    pub(super) valid_until_ms: u64,
     /// The copies of the other shards' values, if the coordinator runs all commands.
     pub(super) values: Vec<Bytes>,
     /// See [`Plan::reads_remotely`](super::plan::Plan::reads_remotely).
@@ -56,7 +58,7 @@ impl Locked {
     /// A new attempt of a transaction, without locks. `engine` provides the randomness for its id.
     pub(super) fn none(engine: &Engine, reads_remotely: bool, client: Option<u64>) -> Self {
         let id = u128::from(engine.random()) << 64 | u128::from(engine.random());
-        Self { id, shards: Vec::new(), now_ms: 0, values: Vec::new(), reads_remotely, client }
+        Self { id, shards: Vec::new(), now_ms: 0, valid_until_ms: u64::MAX, values: Vec::new(), reads_remotely, client }
     }
 
     /// Commits the transaction, and returns the reply to each part. `None` if it was aborted because it took too long.

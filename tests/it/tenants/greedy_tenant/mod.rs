@@ -69,6 +69,10 @@ const TEMPLATES: &[(&str, &str)] = &[
          FT.HYBRID h SEARCH word VSIM @v aaaa LOAD 1 @long",
     ),
     ("ft.profile", "FT._CREATEIFNX i SCHEMA f TAG; HSET k long $; FT.PROFILE i SEARCH QUERY *"),
+    (
+        "eventstream|create",
+        "EVENTSTREAM CREATE events VALUES; SETRANGE k 60000 x; SETRANGE k % x; PERSIST k; EXPIRE k 99",
+    ),
     ("replconf", "REPLCONF capa $"),
 ];
 

@@ -1,6 +1,7 @@
 //! Commands on streams. This file has those on entries; the others are in files of their own.
 
 mod changes;
+pub(crate) mod events;
 mod groups;
 mod info;
 pub(crate) mod merge;

@@ -149,6 +149,8 @@ impl<'r, 'a> Planner<'r, 'a> {
         let is_splittable = matches!(command.meta.sharding, Sharding::Split(..));
         let combines_shards = reach == Reach::Slots && groups.len() > 1 && !is_splittable;
 
+        // In a batch, another client's transaction may have changed the copy of its key, which then has no revision.
+        self.plan.runs_alone |= command.meta.name == "revision";
         self.plan.is_whole |= is_whole;
         self.plan.only_changes_code &= changes_code;
         self.plan.looks_around |= looks_around || runs_script;
