@@ -340,10 +340,9 @@ fn a_stream_stays_within_its_site_and_records_merges() {
     }
     run_all(&mut eu, "SET k 1; XREADGROUP GROUP g c STREAMS log >");
     run_all(&mut us, "XADD log * own entry");
-    let mut both = [eu, us];
-    sites::settle(&mut both);
+    sites::send(&eu, &mut us, 1 << 20);
+    sites::send(&us, &mut eu, 1 << 20);
 
-    let [mut eu, mut us] = both;
     assert_eq!(entries(&mut eu, "log"), ["k set value=1"]);
     assert_eq!(entries(&mut us, "log"), ["own=entry", "k set value=1"]);
     run_all(&mut us, "EVENTSTREAM DROP log");

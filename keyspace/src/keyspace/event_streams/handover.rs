@@ -94,7 +94,7 @@ impl View {
         for (rule, receipts) in all {
             self.set_receipts(rule.id, self.bucket_number(&rule.stream), &receipts);
             if self.own_queues().any(|(id, ..)| id == rule.id) {
-                self.enqueue_barrier(rule.id, &EventEntry::default());
+                self.enqueue_barrier(rule.id, &EventEntry::placeholder());
             }
         }
     }

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use super::pick;
 use super::world::{Member, site};
 use crate::base::hasher::Rng;
+use crate::base::level::{self, LEVEL, Level};
 use crate::base::mutants::{self, Mutant};
 use crate::sites::{PAGE_BYTES, Reply, Step};
 
@@ -13,8 +14,12 @@ struct Queue([Member; 3]);
 
 impl Queue {
     fn new() -> Self {
+        Self::at_level(LEVEL)
+    }
+
+    fn at_level(level: Level) -> Self {
         let mut queue = Self([1, 2, 3].map(|own| {
-            let mut member = Member::new(own);
+            let mut member = Member::at_level(own, level);
             member.step(&Step::Begin { token: &[7; 16], own, credentials: 0, list: [1, 2, 3].map(site).into() });
             member
         }));
@@ -136,8 +141,8 @@ fn entries_with_other_fields_interleave_within_the_size_of_pages() {
 
 /// Sites with skewed clocks produce and consume while pages are lost. Then one site takes over, perhaps after the
 /// removal of another. Returns whether each of its entries was acknowledged somewhere.
-fn delivers_all(seed: u64) -> bool {
-    let (rng, mut queue, mut done) = (&mut Rng::new(seed), Queue::new(), BTreeSet::new());
+fn delivers_all(seed: u64, level: Level) -> bool {
+    let (rng, mut queue, mut done) = (&mut Rng::new(seed), Queue::at_level(level), BTreeSet::new());
     queue.0.iter_mut().for_each(|member| member.now_ms += rng.below(40));
     for n in 0..60 {
         let (at, to) = (rng.below(3) as usize, rng.below(3) as usize);
@@ -162,10 +167,14 @@ fn delivers_all(seed: u64) -> bool {
 
 #[test]
 fn consumers_get_every_entry_even_if_a_site_is_removed() {
-    assert_eq!((0..100).find(|seed| !delivers_all(*seed)), None);
-    for mutant in [Mutant::LateEntrySkipped, Mutant::IncompleteRoundAcknowledged] {
+    // Only below `WHOLE_KEYS` can a site merge some entries of a stream before the earlier ones of the same round.
+    for (level, mutant) in
+        [(LEVEL, Mutant::LateEntrySkipped), (level::WHOLE_KEYS - 1, Mutant::IncompleteRoundAcknowledged)]
+    {
+        assert_eq!((0..100).find(|seed| !delivers_all(*seed, level)), None);
+
         mutants::set(Some(mutant));
-        assert!(!(0..100).all(delivers_all), "{mutant:?}");
+        assert!(!(0..100).all(|seed| delivers_all(seed, level)), "{mutant:?}");
+        mutants::set(None);
     }
-    mutants::set(None);
 }

@@ -38,8 +38,12 @@ pub(super) struct Member {
 
 impl Member {
     pub(super) fn new(seed: u16) -> Self {
+        Self::at_level(seed, LEVEL)
+    }
+
+    pub(super) fn at_level(seed: u16, level: crate::Level) -> Self {
         let mut member = Self { keyspace: Keyspace::new(1, [seed.into(), 5]), now_ms: 1000 };
-        member.apply(entry::encode_level_unit(LEVEL));
+        member.apply(entry::encode_level_unit(level));
         member
     }
 

@@ -35,6 +35,17 @@ impl EventEntry {
         entry
     }
 
+    /// The entry of a barrier that adds nothing to its stream. A queue can hold no entry without a field.
+    pub(crate) fn placeholder() -> Self {
+        let mut entry = Self::default();
+        entry.push(b"", b"");
+        entry
+    }
+
+    pub(crate) fn is_placeholder(&self) -> bool {
+        strings(&self.names).all(<[u8]>::is_empty)
+    }
+
     fn push_event(&mut self, event: &[u8], revision: u64) {
         self.push(b"event", event);
         self.push(b"revision", write_int(revision.cast_signed(), &mut [0; INT_LEN]));

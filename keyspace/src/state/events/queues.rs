@@ -54,7 +54,6 @@ pub(crate) struct Queued {
     pub(crate) number: u64,
     /// A *barrier* is in the queues of all buckets. No event after it may reach the stream before any event before it.
     pub(crate) is_barrier: bool,
-    /// A barrier may have no fields, and then adds nothing to the stream.
     pub(crate) entry: EventEntry,
 }
 
@@ -100,7 +99,7 @@ impl Receipts {
             }
             self.at_barrier = 0;
         }
-        (event.entry.bytes() > 0).then_some(event.entry)
+        (!event.entry.is_placeholder()).then_some(event.entry)
     }
 }
 
