@@ -45,11 +45,13 @@ def build_network() -> None:
         ip(f"-n m{n} address add {host(n)}/24 dev eth", f"-n m{n} link set eth up", f"-n m{n} link set lo up")
 
 
-def start(binary: str, folder: str, member: int) -> subprocess.Popen[bytes]:
+def start(args: argparse.Namespace, folder: str, member: int) -> subprocess.Popen[bytes]:
     own, members = host(member), ",".join(f"{host(other)}:8001" for other in MEMBERS)
     flags = f"--initial-members {members} --bind {own} --port 7001 --peer {own}:17001 --admin {own}:8001"
     secrets = f"--secret {SECRET} --admin-token {SECRET} --requirepass {SECRET}"
-    serve = [binary, "serve", "--dir", f"{folder}/{member}", *flags.split(), *secrets.split()]
+    if args.witness and member == MEMBERS[-1]:
+        flags += " --witness"
+    serve = [args.binary, "serve", "--dir", f"{folder}/{member}", *flags.split(), *secrets.split()]
     return subprocess.Popen(["ip", "netns", "exec", f"m{member}", *serve], stderr=subprocess.DEVNULL)
 
 
@@ -73,7 +75,7 @@ def settled_leader() -> int:
         # The random part varies the time since the last heartbeat.
         time.sleep(SETTLE_SECONDS + random.random() / 4)
         roles = [role(member) for member in MEMBERS]
-        if (roles.count("leader"), roles.count("follower")) == (1, 2):
+        if (roles.count("leader"), roles.count("follower") + roles.count("witness")) == (1, 2):
             return MEMBERS[roles.index("leader")]
     sys.exit(f"the group does not settle; its roles are {roles}")
 
@@ -114,7 +116,7 @@ def measure(args: argparse.Namespace, folder: str, processes: dict[int, subproce
     processes[leader].send_signal(signal.SIGCONT)
     if args.fault == "kill":
         processes[leader].wait()
-        processes[leader] = start(args.binary, folder, leader)
+        processes[leader] = start(args, folder, leader)
     print(f"member {leader}: {pause:.3f} s, and {calm:.3f} s without a fault", file=sys.stderr)
     return pause
 
@@ -125,6 +127,7 @@ def main() -> None:
     parser.add_argument("fault", choices=["kill", "silence", "stall"])
     parser.add_argument("--runs", type=int, default=20)
     parser.add_argument("--shards", type=int, default=1)
+    parser.add_argument("--witness", action="store_true", help="two copies and a witness instead of three copies")
     parser.add_argument("--tenants", type=int, default=0, help="write to this many tenants instead of default")
     parser.add_argument("--idle", type=float, default=0, help="seconds without requests before the fault")
     parser.add_argument("--unshared", action="store_true", help=argparse.SUPPRESS)
@@ -134,7 +137,7 @@ def main() -> None:
 
     build_network()
     with tempfile.TemporaryDirectory() as folder:
-        processes = {member: start(args.binary, folder, member) for member in MEMBERS}
+        processes = {member: start(args, folder, member) for member in MEMBERS}
         try:
             leader = settled_leader()
             if args.shards > 1:
