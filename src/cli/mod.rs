@@ -218,4 +218,6 @@ fn answer(target: &Target, result: Result<(), http::Problem>) -> ExitCode {
 }
 
 #[cfg(test)]
+mod docs_page;
+#[cfg(test)]
 mod tests;
