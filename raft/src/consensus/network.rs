@@ -371,7 +371,8 @@ impl RaftNetworkV2<TypeConfig> for Client {
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let network = &self.network;
         let target = self.target;
-        let last = snapshot.meta.last_log_id;
+        // A witness may get an earlier position. Its conflict at this one must not count as a loss of data.
+        let last = snapshot.meta.last_log_id.filter(|_| !self.is_witness);
         let mut sending = Sending::new(&network.followers, target);
         // A member that has trouble with its disk rejects several attempts a second.
         if network.followers.trouble(target, &vote).is_none() {
