@@ -624,7 +624,7 @@ impl<'a> WriteCx<'a> {
             self.state.remove_all_definitions();
         }
 
-        let kept = self.keys_to_keep(&[self.db]);
+        let kept = self.streams_to_keep();
         self.state.flush(self.db);
         self.restore_kept_keys(kept, &[self.db], "flushdb");
         self.state.record_database(self.db);

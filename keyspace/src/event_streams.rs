@@ -149,7 +149,7 @@ pub struct RuleStatus {
 
 impl View {
     /// The start of a rule's queues in some buckets. Each queue gets an equal share of the batch, and at least one
-    /// event, beginning with the bucket `first_bucket`.
+    /// event, beginning with the bucket `first_bucket`. A share ends at a barrier, which may have to wait for others.
     pub(crate) fn next_events(&self, rule: u64, buckets: Buckets, first_bucket: u8) -> Vec<Queued> {
         let mut filled = Vec::from_iter(numbers_of(buckets).filter(|bucket| self.queue_bytes(rule, *bucket) > 0));
         let earlier = filled.partition_point(|bucket| *bucket < first_bucket);
@@ -162,8 +162,9 @@ impl View {
             let end = bytes + share;
             for event in self.queued(rule, bucket) {
                 bytes += event.entry.bytes() + EVENT_BYTES;
+                let is_last = event.is_barrier || bytes >= end;
                 events.push(event);
-                if bytes >= end {
+                if is_last {
                     break;
                 }
             }

@@ -192,6 +192,37 @@ fn a_script_pays_for_the_values_of_its_events() {
 }
 
 #[test]
+fn the_values_of_one_command_or_part_are_bounded() {
+    let text = "v".repeat(60_000);
+    let assert_bounded = |member: &mut Member, stream: &str| {
+        assert!(member.keyspace.stored_bytes() < 40 << 20, "{}", member.keyspace.stored_bytes());
+        member.expect(&format!("XLEN {stream}"), ":1001\r\n");
+        assert!(member.run(&format!("XREVRANGE {stream} + - COUNT 1")).contains("missing"));
+    };
+
+    let mut member = with_rule("log VALUES");
+    member.run(&format!("JSON.SET j $ [1,\"{text}\"]"));
+    member.run(&format!("JSON.MSET{}", " j $[0] 2".repeat(1000)));
+    assert_bounded(&mut member, "log");
+
+    let (mut home, mut other) = two_shards();
+    home.run(&format!("SET c {text}"));
+    run_on_all([&mut home, &mut other], &["PEXPIRE c 9000"; 1000]);
+    assert_bounded(&mut home, "b");
+}
+
+#[test]
+fn the_backlog_of_one_rule_drops_no_event_of_another() {
+    let mut member = with_rule("stuck PREFIX 1 s VALUES");
+    run_all(&mut member, "EVENTSTREAM CREATE brief PREFIX 1 k VALUES MAXBYTES 1048576; MSET stuck wrong brief wrong");
+    (0..40).for_each(|_| run_all(&mut member, "SETRANGE s 50000 x"));
+    (0..5).for_each(|_| run_all(&mut member, "SETRANGE k 10000 x"));
+
+    let dropped: u64 = member.keyspace.event_streams().iter().map(|rule| rule.dropped).sum();
+    assert_eq!(dropped, 0);
+}
+
+#[test]
 fn a_stream_drops_what_all_groups_have_acknowledged_and_counts_what_a_limit_drops() {
     let mut member = with_rule("log MAXLEN 4");
     run_all(&mut member, "XGROUP CREATE log quick 0 MKSTREAM; XGROUP CREATE log slow 0; MSET a 1 b 1 c 1");
@@ -257,15 +288,22 @@ fn flushes_and_swaps_keep_the_stream_also_for_a_reader_of_the_change_log() {
 #[test]
 fn events_wait_while_the_key_of_their_stream_holds_another_type() {
     let mut member = with_rule("log");
-    run_all(&mut member, "SET log wrong; SET a 1; FLUSHDB; SET b 1");
+    run_all(&mut member, "SET log wrong; SET a 1; SWAPDB 0 1; SET b 1");
     assert_eq!(counts(&member), [130, 0]);
 
     colocate(&mut member, &["a*"]);
     run_all(&mut member, "SET a 2; DEL log");
     let mut member = member.restored();
     while deliver_to_itself(&mut member) {}
-    assert_eq!(entries(&mut member, "log"), ["a set", "flushdb", "b set", "a set"]);
+    assert_eq!(entries(&mut member, "log"), ["a set", "swapdb", "b set", "a set"]);
     assert_eq!(counts(&member), [0, 0]);
+}
+
+#[test]
+fn a_flush_removes_a_key_of_another_type_from_the_place_of_the_stream() {
+    let mut member = with_rule("log");
+    run_all(&mut member, "SET log wrong; FLUSHDB");
+    assert_eq!(entries(&mut member, "log"), ["flushdb"]);
 }
 
 #[test]
@@ -425,6 +463,18 @@ fn the_shard_of_a_key_refuses_to_make_it_a_stream() {
     assert!(refusal.starts_with(b"-WRONGTYPE"));
 }
 
+/// It would show the user which forbidden keys exist. The command fails later, for lack of permission.
+#[test]
+fn a_lock_does_not_check_the_stream_of_a_forbidden_rule() {
+    let (mut shard, _) = shards();
+    shard.apply(user_unit("app", "on nopass +@all ~open:*"));
+
+    let part = admitted_unit(&shard.admission("app"), &["EVENTSTREAM CREATE a PREFIX 1 open:"]);
+    let lock = ShardLock { coordinator: 1, part: &part, ..ShardLock::default() };
+    let reply = step(&mut shard, &Step::TakeLock(10, lock, Vec::new()));
+    assert!(matches!(reply, StepReply::Granted { .. }), "{reply:?}");
+}
+
 #[test]
 fn the_entry_of_a_flush_separates_the_events_of_all_shards() {
     let (mut home, mut other) = two_shards();
@@ -470,6 +520,33 @@ fn a_recovery_announces_itself_and_removes_a_barrier_that_a_shard_has_lost() {
     other.run("SET a 1");
     while deliver_to_itself(&mut home) | deliver(&mut other, &mut home) {}
     assert_eq!(entries(&mut home, "b"), ["restored", "a set value=1"]);
+}
+
+#[test]
+fn the_entry_of_a_restore_follows_all_events_that_waited() {
+    let mut member = with_rule("log");
+    run_all(&mut member, "SET log wrong; MSET a 1 b 1 c 1 d 1");
+
+    let mut member = Member::over(Keyspace::from_view(&member.keyspace.view().after_lost_history(member.now_ms)));
+    run_all(&mut member, "DEL log; DEL a b c d");
+    while deliver_to_itself(&mut member) {}
+    let found = entries(&mut member, "log");
+    assert!(found[..4].iter().all(|entry| entry.ends_with("set")) && found[4] == "restored", "{found:?}");
+}
+
+#[test]
+fn a_recovery_removes_the_barriers_of_buckets_that_are_moving() {
+    let (mut source, mut target) = shards();
+    run_all(&mut source, "DEL b; EVENTSTREAM CREATE b VALUES; SET b wrong; SET a 1; SWAPDB 0 1");
+    release(&mut source);
+
+    let recovered = source.keyspace.view().after_lost_history(source.now_ms);
+    let mut source = Member::over(Keyspace::from_view(&recovered));
+    adopt(&source, &mut target);
+    source.run("DEL b");
+    target.run("SET a 2");
+    while deliver_to_itself(&mut source) | deliver(&mut target, &mut source) {}
+    assert_eq!(entries(&mut source, "b"), ["restored", "a set value=1", "a set value=2"]);
 }
 
 #[test]

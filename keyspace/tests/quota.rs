@@ -119,6 +119,17 @@ fn everything_that_a_tenant_stores_counts() {
 }
 
 #[test]
+fn an_event_stream_without_a_consumer_leaves_room_for_writes() {
+    let mut shard = Shard::new(100_000);
+    shard.member.run("EVENTSTREAM CREATE log VALUES");
+    shard.member.run(&format!("SET other {}", x(20_000)));
+
+    for _ in 0..300 {
+        assert_eq!(shard.apply(unit(&format!("SET k {}", x(1000)))), "+OK\r\n");
+    }
+}
+
+#[test]
 fn no_kind_grows_beyond_the_ceiling() {
     let mut shard = Shard::new(200_000);
     let before = shard.stored();

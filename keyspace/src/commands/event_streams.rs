@@ -9,6 +9,7 @@ use crate::base::reply::ReplyBuf;
 use crate::cx::{ReadCx, WriteCx};
 use crate::spec::{Arg, Command, Group, Handler, Meta, Work, acl, flag};
 use crate::state::events::rules::{EVENT_NAMES, Rule};
+use crate::state::users::StoredUser;
 
 /// Each write looks at all rules of its tenant.
 const MAX_RULES: usize = 16;
@@ -94,23 +95,27 @@ fn parse_rule(db: u16, args: &mut Args<'_>) -> Result<Rule, CmdError> {
     Ok(rule)
 }
 
-fn check_access(cx: &WriteCx<'_>, args: &Args<'_>, rule: &Rule) -> Result<(), CmdError> {
-    let Some(user) = cx.user() else { return Ok(()) };
+fn check_access(user: Option<&StoredUser>, args: &Args<'_>, rule: &Rule) -> Result<(), CmdError> {
+    let Some(user) = user else { return Ok(()) };
     let request = CREATE.request(args.all());
     user.definition.check_event_rule(rule.db, &request, &rule.stream, &rule.prefixes)
 }
 
-/// The stream of a call of CREATE. `None` for any other call.
-pub(crate) fn stream_to_create<'a>(args: &[&'a [u8]]) -> Option<&'a [u8]> {
-    match *args {
-        [name, subcommand, stream, ..] if is(name, "eventstream") && is(subcommand, "create") => Some(stream),
-        _ => None,
+/// The stream of a call of CREATE. `None` for any other call, and for one that is invalid or forbidden.
+pub(crate) fn stream_to_create(user: Option<&StoredUser>, db: u16, call: &[&[u8]]) -> Option<Vec<u8>> {
+    if !matches!(*call, [name, subcommand, ..] if is(name, "eventstream") && is(subcommand, "create")) {
+        return None;
     }
+
+    let args = &mut Args::new(call, 2);
+    let rule = parse_rule(db, args).ok()?;
+    check_access(user, args, &rule).ok()?;
+    Some(rule.stream)
 }
 
 fn create(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(), CmdError> {
     let rule = parse_rule(cx.db(), args)?;
-    check_access(cx, args, &rule)?;
+    check_access(cx.user(), args, &rule)?;
 
     // An application can create its rules at each start.
     if let Some(present) = cx.event_rules().of_stream(rule.db, &rule.stream) {
@@ -140,7 +145,7 @@ fn drop_rule(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> R
         out.int(0);
         return Ok(());
     };
-    check_access(cx, args, &rule)?;
+    check_access(cx.user(), args, &rule)?;
 
     cx.remove_event_rule(&rule);
     cx.record(&[]);

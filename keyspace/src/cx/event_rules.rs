@@ -62,6 +62,15 @@ impl WriteCx<'_> {
         kept
     }
 
+    /// Like [`WriteCx::keys_to_keep`], for a flush of the selected database. That removes a key of another type.
+    pub(super) fn streams_to_keep(&self) -> Vec<KeptKey> {
+        let mut kept = self.keys_to_keep(&[self.db]);
+        for key in &mut kept {
+            key.item.take_if(|item| item.type_name() != "stream");
+        }
+        kept
+    }
+
     /// Puts those keys back, and gives the streams of these databases an entry without a key.
     pub(super) fn restore_kept_keys(&mut self, kept: Vec<KeptKey>, databases: &[u16], event: &str) {
         if kept.is_empty() {

@@ -1,6 +1,7 @@
 //! The events that the running unit has caused for the rules of event streams. Unlike other effects, they are the same
 //! on all members. They wait here until the unit has ended, because a rollback must take them back.
 
+use crate::base::buckets::Buckets;
 use crate::base::mutant;
 
 /// What a capture counts for in addition to its entry. Unlike the size of its type, it is equal on all members.
@@ -57,7 +58,9 @@ impl Captured {
 
     pub(crate) fn push(&mut self, rule: u64, capture: Capture) {
         let entry_bytes = match &capture {
-            Capture::OfKey { entry, .. } | Capture::OfDatabase(entry) => entry.bytes(),
+            Capture::OfKey { entry, .. } => entry.bytes(),
+            // It can become a barrier in the queue of each bucket.
+            Capture::OfDatabase(entry) => entry.bytes() * Buckets::BITS as usize,
             Capture::StreamChanged | Capture::Eviction | Capture::RuleDropped => 0,
         };
         self.unpaid_bytes += (HEAD_BYTES + entry_bytes) as u64;

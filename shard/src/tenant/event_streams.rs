@@ -67,7 +67,7 @@ async fn send_events_of_rule(tenant: &Tenant, router: &Router, shard: &Executor,
 
     while shard.group().is_leader() {
         // A restored tenant has its queues before it has the streams that they continue.
-        if tenant.record().importing.is_some() {
+        if tenant.record().restoring_on.is_some() {
             backoff.pause().await;
             continue;
         }

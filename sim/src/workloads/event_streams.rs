@@ -17,6 +17,8 @@ use crate::workloads::client::of_error;
 const TAGS: [&str; 4] = ["{b}", "{c}", "{d}", "{a}"];
 /// It exceeds the work limit, so its write is rolled back.
 const ENDLESS_SCRIPT: &str = "redis.call('SET', KEYS[1], ARGV[1]) while true do end";
+/// Removes the string that keeps a stream from taking entries.
+const UNBLOCK_SCRIPT: &str = "if redis.call('TYPE', KEYS[1]).ok == 'string' then redis.call('DEL', KEYS[1]) end";
 /// How long events may take once all faults have ended.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -41,6 +43,11 @@ pub async fn work(mut client: Caller, nth: usize) {
         if !recorder.client.goes_on(100).await {
             return;
         }
+    }
+
+    // Events usually wait for milliseconds. Behind a string, they wait through moves, snapshots and failovers.
+    if recorder.client.chance.below(2) == 0 {
+        recorder.write(vec![command(&format!("SET {} blocked NX", recorder.stream))]).await;
     }
 
     while recorder.client.goes_on(40).await {
@@ -101,6 +108,7 @@ impl Recorder {
                 let commands = [set, format!("COPY {key} {other} REPLACE")];
                 (transaction(&commands), vec![(key, "set"), (other, "copy_to")])
             }
+            8 if self.client.chance.below(8) == 0 => return self.unblock_stream().await,
             _ => (vec![command(&set)], vec![(key, "set")]),
         };
 
@@ -108,6 +116,10 @@ impl Recorder {
         for (key, name) in events {
             self.changes.add(Event { key, name: name.to_owned(), value: value.clone() }, outcome);
         }
+    }
+
+    async fn unblock_stream(&mut self) {
+        self.write(vec![["EVAL", UNBLOCK_SCRIPT, "1", &self.stream].map(str::to_owned).into()]).await;
     }
 
     /// Sends commands in the client's database, and returns the reply to the last. `None` if that is unknown.
@@ -137,6 +149,7 @@ impl Recorder {
         let mut problem = "the stream cannot be read".to_owned();
 
         while Instant::now() < deadline {
+            self.unblock_stream().await;
             let reply = self.ask(vec![command(&format!("XRANGE {} - +", self.stream))]).await;
             if let Some(elements) = reply.as_ref().and_then(Reply::elements) {
                 let parse = |entry| parse_entry(entry).ok_or_else(|| format!("an entry is malformed: {entry:?}"));

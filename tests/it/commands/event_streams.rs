@@ -102,16 +102,16 @@ fn a_group_gets_each_of_100_000_expired_keys_once_while_leaders_are_killed() {
 
 #[test]
 fn a_tenant_on_flash_keeps_its_events_in_order_through_reshardings_and_a_member_without_a_replica() {
-    let cluster = Cluster::start(ClusterOptions::new(BINARY).members(2).args("--flash-test-budget 0"));
+    let cluster = Cluster::start(ClusterOptions::new(BINARY).members(4).args("--flash-test-budget 0"));
     create_rule(&mut cluster.members[0].conn(), "of-default");
-    create(&cluster.members[0], "shop --ram 128mb --replicas 1");
+    create(&cluster.members[0], "shop --ram 128mb");
     let mut conns = Vec::from_iter(cluster.members.iter().map(|member| log_in(member, "shop")));
     create_rule(&mut conns[0], "events VALUES");
 
     let mut expected = Vec::new();
     for (round, shards) in [4, 2, 1].into_iter().enumerate() {
         reshard(&cluster.members[0], &format!("shop {shards}"));
-        let conn = &mut conns[round % 2];
+        let conn = &mut conns[round + 1];
         ok(conn, "SET string x");
         fails(conn, "EVENTSTREAM CREATE string", "WRONGTYPE");
         ok(conn, "FLUSHALL");

@@ -71,9 +71,9 @@ fn conditions_work_through_each_member_with_one_shard_and_with_four() {
 
 #[test]
 fn conditions_work_on_flash_and_through_a_member_without_a_replica() {
-    let cluster = Cluster::start(ClusterOptions::new(BINARY).members(2).args("--flash-test-budget 0"));
+    let cluster = Cluster::start(ClusterOptions::new(BINARY).members(4).args("--flash-test-budget 0"));
     until_revisions_work(&mut cluster.members[0].conn());
-    create(&cluster.members[0], "shop --ram 64mb --replicas 1");
+    create(&cluster.members[0], "shop --ram 64mb");
     cluster.members.iter().for_each(|member| check_conditions(&mut log_in(member, "shop")));
 }
 
@@ -184,6 +184,6 @@ fn tokens_rise_through_swapdb_a_resharding_an_import_a_restore_and_a_recovery() 
     member.kill();
     std::fs::remove_dir_all(&member.dir).unwrap();
     std::fs::rename(&survivor, &member.dir).unwrap();
-    offline(member, "recover");
+    offline(member, "recover --accept-data-loss");
     tokens.check(&mut member.conn(), "a recovery");
 }

@@ -36,10 +36,11 @@ impl KeyspaceState {
         Some(Inbox { rule, bucket, receipts, entries: Vec::new(), max_bytes: self.max_event_bytes(rule) })
     }
 
-    /// The most that the stream of a rule may store. Together, the streams fit into the tenant's quota.
+    /// The most that the stream of a rule may store. Together, the streams get half of the tenant's quota.
+    /// With all of it, writes would fail before an absent consumer had made its stream drop anything.
     pub(super) fn max_event_bytes(&self, rule: &Rule) -> u64 {
         let rules = self.event_rules().all().len() as u64;
-        self.room.ceiling.map_or(u64::MAX, |ceiling| ceiling.quota / rules).min(rule.max_bytes)
+        self.room.ceiling.map_or(u64::MAX, |ceiling| ceiling.quota / 2 / rules).min(rule.max_bytes)
     }
 
     /// The most that a stream may store while the shard evicts keys. Together, the streams then get as much as the

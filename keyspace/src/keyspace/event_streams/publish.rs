@@ -68,7 +68,8 @@ impl KeyspaceState {
                     queued_buckets = self.layout.buckets;
                 }
 
-                (Capture::Eviction, Some(inbox)) => {
+                // Under a quota, the stream has a limit that needs no estimate.
+                (Capture::Eviction, Some(inbox)) if self.room.ceiling.is_none() => {
                     inbox.max_bytes = inbox.max_bytes.min(self.max_event_bytes_in_eviction());
                 }
                 // Closing the inbox trims the stream.
@@ -85,12 +86,16 @@ impl KeyspaceState {
         }
     }
 
-    /// Drops the event instead if the shard's queues are larger than the stream may be, and its own is among the large
-    /// ones. That takes a stream that has been out of reach for long.
+    /// Drops the event instead if the rule's queues in this shard are larger than the stream may be, and its own is
+    /// among the large ones. That takes a stream that has been out of reach for long.
     fn enqueue_within_limit(&mut self, rule: &Rule, bucket: u8, entry: &EventEntry) {
         let max_bytes = self.max_event_bytes(rule);
         let share = max_bytes / u64::from(Buckets::BITS);
-        if self.events.stored_bytes() > max_bytes && self.queue_bytes(rule.id, bucket) > share {
+        let bytes_of_rule = || numbers_of(self.layout.buckets).map(|own| self.queue_bytes(rule.id, own)).sum::<u64>();
+
+        // The first two conditions are cheap, and rarely true.
+        let may_be_full = self.events.stored_bytes() > max_bytes && self.queue_bytes(rule.id, bucket) > share;
+        if may_be_full && bytes_of_rule() > max_bytes {
             self.count_dropped_events(rule.id, bucket, 1);
         } else {
             self.enqueue(rule.id, bucket, entry);

@@ -266,9 +266,11 @@ impl KeyspaceState {
         let mut args = Vec::new();
         for (_, unit) in lock.units()? {
             let Unit::Commands(mut commands) = Unit::read(unit)? else { continue };
+            let Ok(user) = self.restricted_user(&commands.admission) else { continue };
             commands.skip_watches()?;
             while let Some(db) = commands.next_command(&mut args)? {
-                let refusal = stream_to_create(&args).and_then(|stream| self.refusal_of_event_stream(db, stream));
+                let stream = stream_to_create(user.map(AsRef::as_ref), db, &args);
+                let refusal = stream.and_then(|stream| self.refusal_of_event_stream(db, &stream));
                 if refusal.is_some() {
                     return Ok(refusal);
                 }

@@ -1,5 +1,6 @@
 //! Announces keyspace events: to this member's listeners, and to the rules of event streams.
 
+use crate::base::entry_budget::OnExcess;
 use crate::base::error::CmdError;
 use crate::effects::{Capture, Event, EventEntry, event};
 use crate::item::Item;
@@ -12,6 +13,10 @@ const EXPIRED: Event = Event::new(event::EXPIRED, "expired");
 
 /// A write needs this much of the entry's budget to be left. That is more than an overdrawn budget allows a unit.
 const LEAST_BUDGET_BYTES: u64 = 8 << 10;
+
+/// Beyond this much memory for events that no limit could refuse, further ones have no values. One command can change a
+/// key any number of times, and the part of a transaction across shards must not fail.
+const MAX_UNPAID_BYTES: u64 = 32 << 20;
 
 /// Which value an event has.
 #[derive(Clone, Copy)]
@@ -95,10 +100,15 @@ impl KeyspaceState {
             return;
         }
 
+        // A key expires or is evicted only once, and that frees the memory of its value.
+        let frees_value = event.class & (event::EXPIRED | event::EVICTED) != 0;
+
         for rule in rules.all().iter().filter(|rule| rule.matches(db, key, event)) {
+            let has_room = frees_value || effects.captured.unpaid_bytes <= MAX_UNPAID_BYTES;
             let mut entry = EventEntry::of_key(key, event.name.as_bytes(), view.revision);
             match shown {
                 _ if !rule.has_values => {}
+                _ if !has_room => entry.push_missing_for_size(),
                 Shown::Present => entry.push_value(view.dbs[usize::from(db)].get(view.place(key)), view.now_ms),
                 Shown::Last(item) => entry.push_value(Some(item), 0),
             }
@@ -134,6 +144,10 @@ impl KeyspaceState {
 
         // The commands of a pipeline do not depend on each other, so only the entry's budget limits them.
         let is_all_or_nothing = self.account.in_script || self.account.is_atomic;
+        if !is_all_or_nothing && self.entry_budget.on_excess == OnExcess::Run {
+            return Ok(());
+        }
+
         let of_unit = if is_all_or_nothing { bytes } else { 0 };
         if of_unit > self.memory_left || !self.entry_budget.take(bytes + LEAST_BUDGET_BYTES) {
             return Err(CmdError::TOO_MUCH_MEMORY);

@@ -65,7 +65,7 @@ impl EventEntry {
             return self.push(b"missing", b"type");
         }
         if item.stored_bytes() > STORED_BYTES + item.key().len() as u64 {
-            return self.push(b"missing", b"size");
+            return self.push_missing_for_size();
         }
 
         let (names_before, values_before) = (self.names.len(), self.values.len());
@@ -73,8 +73,12 @@ impl EventEntry {
         if value_bytes > VALUE_BYTES {
             self.names.truncate(names_before);
             self.values.truncate(values_before);
-            self.push(b"missing", b"size");
+            self.push_missing_for_size();
         }
+    }
+
+    pub(crate) fn push_missing_for_size(&mut self) {
+        self.push(b"missing", b"size");
     }
 
     /// Returns the size of the value.

@@ -124,19 +124,29 @@ impl View {
         self.events.get(self.place_of_event_item(bucket, &key_of(kind, rule)))
     }
 
-    /// The items in the buckets that this shard owns, each with its bucket.
-    fn own_event_items(&self) -> impl Iterator<Item = (u8, &Item)> {
-        numbers_of(self.events.filled_buckets() & self.layout.buckets).flat_map(|bucket| {
+    /// The items in some buckets, each with its bucket.
+    fn event_items(&self, buckets: Buckets) -> impl Iterator<Item = (u8, &Item)> {
+        numbers_of(self.events.filled_buckets() & buckets).flat_map(|bucket| {
             let slot = self.events.slot(u16::from(bucket) * BUCKET_SLOTS);
             let items = slot.into_iter().flat_map(|slot| slot.iter()).filter_map(|(_, key)| Key::resident(key));
             items.map(move |item| (bucket, item))
         })
     }
 
-    /// The queues in the buckets that this shard owns, each with its rule and its bucket.
-    pub(crate) fn own_queues(&self) -> impl Iterator<Item = (u64, u8, &Stream)> {
-        self.own_event_items()
+    /// The queues in some buckets, each with its rule and its bucket.
+    fn queues(&self, buckets: Buckets) -> impl Iterator<Item = (u64, u8, &Stream)> {
+        self.event_items(buckets)
             .filter_map(|(bucket, item)| Some((rule_of(item)?, bucket, Stream::from_ref(item.value())?)))
+    }
+
+    /// The queues in the buckets that this shard owns.
+    pub(crate) fn own_queues(&self) -> impl Iterator<Item = (u64, u8, &Stream)> {
+        self.queues(self.layout.buckets)
+    }
+
+    /// The buckets whose items this shard has: its own, and those that the target of a move may still adopt.
+    fn own_and_released_buckets(&self) -> Buckets {
+        self.layout.buckets | self.layout.released().map_or(0, |outgoing| outgoing.buckets)
     }
 
     /// The items of some buckets, for their next owner.
@@ -292,8 +302,8 @@ impl View {
     pub(crate) fn take_event_items_without_rule(&mut self) -> Vec<Item> {
         let rules = self.stored_event_rules();
         let lacks_rule = |(_, item): &(u8, &Item)| rule_of(item).and_then(|id| rules.by_id(id)).is_none();
-        let orphans: Vec<(u8, Vec<u8>)> =
-            self.own_event_items().filter(lacks_rule).map(|(bucket, item)| (bucket, item.key().to_vec())).collect();
+        let orphans = self.event_items(self.layout.buckets).filter(lacks_rule);
+        let orphans: Vec<(u8, Vec<u8>)> = orphans.map(|(bucket, item)| (bucket, item.key().to_vec())).collect();
         orphans.iter().filter_map(|(bucket, key)| self.remove_event_item(key, *bucket)).collect()
     }
 
@@ -310,17 +320,28 @@ impl View {
     /// Tells the consumers of each stream that the history has ended in a restore or a recovery.
     ///
     /// The shards may have stopped at different moments. A barrier that some of them have lost would stop its stream
-    /// for good, so this removes all barriers.
+    /// for good, so this removes all barriers. For the same reason, the announcement is a barrier only in the state of a
+    /// whole tenant. Otherwise its revision tells the earlier events from the later ones.
     pub(crate) fn announce_lost_history(&mut self) {
-        for (rule, bucket) in Vec::from_iter(self.own_queues().map(|(rule, bucket, _)| (rule, bucket))) {
+        let announcement = EventEntry::of_database("restored", self.revision);
+        let is_whole_tenant = !self.layout.is_sharded() && self.layout.outgoing.is_none();
+
+        let buckets = self.own_and_released_buckets();
+        for (rule, bucket) in Vec::from_iter(self.queues(buckets).map(|(rule, bucket, _)| (rule, bucket))) {
             self.remove_barriers(rule, bucket);
         }
 
         for rule in self.stored_event_rules().all() {
             let bucket = self.bucket_number(&rule.stream);
-            if self.layout.buckets >> bucket & 1 == 1 {
-                self.set_receipts(rule.id, bucket, &Receipts { at_barrier: 0, ..self.receipts(rule.id, bucket) });
-                self.enqueue(rule.id, bucket, &EventEntry::of_database("restored", self.revision));
+            if buckets >> bucket & 1 == 0 {
+                continue;
+            }
+
+            self.set_receipts(rule.id, bucket, &Receipts { at_barrier: 0, ..self.receipts(rule.id, bucket) });
+            if is_whole_tenant {
+                self.enqueue_barrier(rule.id, &announcement);
+            } else {
+                self.enqueue(rule.id, bucket, &announcement);
             }
         }
     }
