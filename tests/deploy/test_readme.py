@@ -1,4 +1,4 @@
-"""Runs the README's commands for three machines."""
+"""Runs the commands for three machines in docs/deploy.md."""
 
 import re
 import shutil
@@ -22,8 +22,8 @@ appendonly no
 class Readme(Page):
     def setUp(self):
         super().setUp()
-        sections = (ROOT / "README.md").read_text().split("\n## ")
-        (section,) = (section for section in sections if "--initial-members" in section)
+        sections = (ROOT / "docs/deploy.md").read_text().split("\n## ")
+        (section,) = (section for section in sections if section.startswith("Run a cluster\n"))
         self.create_secrets, self.start, self.use = blocks(section, "sh")
         (self.dir / "hosts").write_text("".join(f"{address} {name}\n" for name, address in MACHINES.items()))
         (files := self.dir / "files").mkdir()
@@ -50,7 +50,7 @@ class Readme(Page):
             output = self.shell("db3", self.use).stdout
             return len(re.findall(r"(leader|follower) +yes +ok", output)) == 3 and output.endswith("OK\n") and output
 
-        status = self.wait("the commands of the README work", works)
+        status = self.wait("the commands of the page work", works)
         for name in MACHINES:
             self.assertRegex(status, f"{name}:6379 +{name}:17001 +{name}:8001")
         self.assertIn("NOAUTH", self.shell("db1", "redis-cli -h db3 GET greeting").stdout)

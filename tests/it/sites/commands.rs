@@ -204,8 +204,8 @@ fn dev_cuts_the_network_only_after_the_sites_have_joined() {
 }
 
 #[test]
-fn dev_cuts_and_heals_the_network_as_the_readme_shows() {
-    let section = include_str!("../../../README.md").split("\n## Write in several regions\n").nth(1).unwrap();
+fn dev_cuts_and_heals_the_network_as_the_manual_shows() {
+    let section = include_str!("../../../docs/concepts.md").split("\n## Write in several regions\n").nth(1).unwrap();
     let blocks: Vec<&str> = section.split("```").collect();
     let args = blocks[1].lines().find_map(|line| line.strip_prefix("quorate dev ")?.split('#').next()).unwrap();
     let dev = Dev::start(BINARY.as_ref(), args);
