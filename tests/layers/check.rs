@@ -1,8 +1,11 @@
 //! Fails when an import runs against the layers of its crate. `table.rs` holds the layers, `imports.rs` reads the
-//! imports. `suite.rs` checks the folders of `tests/it`, and `comments.rs` the width of comments.
+//! imports. `suite.rs` checks the folders of `tests/it`, `comments.rs` the width of comments, and `links.rs` the links
+//! between pages.
 
 mod comments;
+mod files;
 mod imports;
+mod links;
 mod suite;
 mod table;
 
