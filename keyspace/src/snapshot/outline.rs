@@ -5,7 +5,7 @@ use crate::base::error::Corrupt;
 use crate::base::level;
 use crate::base::wire::{self, Reader};
 use crate::state::db::{Slot, Slots};
-use crate::state::events::queues::EventCounts;
+use crate::state::events::rules::EventCounts;
 use crate::state::view::View;
 
 impl View {

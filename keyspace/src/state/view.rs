@@ -15,7 +15,7 @@ use crate::base::settings::{Setting, Settings};
 use crate::effects::ChangePosition;
 use crate::item::Item;
 use crate::state::db::{Place, Slot, Slots};
-use crate::state::events::queues::EventCounts;
+use crate::state::events::rules::EventCounts;
 use crate::state::link::Link;
 use crate::state::minimums::Minimums;
 use crate::state::shards::layout::Layout;

@@ -69,8 +69,8 @@ fn the_page_of_metrics_is_current() {
     let mut cluster = Cluster::start(ClusterOptions::new(BINARY).members(3));
     let witness = cluster.grow("--witness");
     let leader = &cluster.members[cluster.leader()];
-    // Some metrics have samples only with a tenant, flash, a read replica, a site, an index or an event stream, or after
-    // a command or an error.
+    // Some metrics have samples only with a tenant, flash, a read replica, a site, an index or an event stream, or
+    // after a command or an error.
     create(leader, "shop --ram 16mb --replicas 2 --read-replicas 1");
     let peer = start_site("us", "");
     let url = |member: &Member| format!("redis://{} --site-token {}", member.client, "0".repeat(16));

@@ -8,8 +8,8 @@
 //! Invariant: no read sees a copy, and none outlasts the step.
 //!
 //! The changes consist of a packed view with the written keys, and then the database and the name of each removed key.
-//! At a site, the changed cells of their shadows follow, in the form of a removed key of the database [`SHADOWS`]. Their
-//! events for event streams come last, as one of the database [`EVENTS`].
+//! At a site, the changed cells of their shadows follow, in the form of a removed key of the database [`SHADOWS`].
+//! Their events for event streams come last, as one of the database [`EVENTS`].
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -4,4 +4,5 @@ mod capture;
 mod entries;
 pub(crate) mod queues;
 pub(crate) mod rules;
+mod stored_rules;
 mod stream_keys;

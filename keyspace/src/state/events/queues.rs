@@ -10,7 +10,7 @@ use crate::base::mutant;
 use crate::effects::EventEntry;
 use crate::item::{Head, Item, NEVER};
 use crate::state::db::{Database, Expiries, Place, Slots};
-use crate::state::events::rules::Rule;
+use crate::state::events::rules::{EventCounts, Rule};
 use crate::state::keys::Key;
 use crate::state::view::View;
 use crate::trie::Keyed;
@@ -101,14 +101,6 @@ impl Receipts {
         }
         (!event.entry.is_placeholder()).then_some(event.entry)
     }
-}
-
-/// The figures of one rule in one shard, or in all.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct EventCounts {
-    pub(crate) rule: u64,
-    pub(crate) waiting: u64,
-    pub(crate) dropped: u64,
 }
 
 /// Reading.
@@ -320,8 +312,8 @@ impl View {
     /// Tells the consumers of each stream that the history has ended in a restore or a recovery.
     ///
     /// The shards may have stopped at different moments. A barrier that some of them have lost would stop its stream
-    /// for good, so this removes all barriers. For the same reason, the announcement is a barrier only in the state of a
-    /// whole tenant. Otherwise its revision tells the earlier events from the later ones.
+    /// for good, so this removes all barriers. For the same reason, the announcement is a barrier only in the state of
+    /// a whole tenant. Otherwise its revision tells the earlier events from the later ones.
     pub(crate) fn announce_lost_history(&mut self) {
         let announcement = EventEntry::of_database("restored", self.revision);
         let is_whole_tenant = !self.layout.is_sharded() && self.layout.outgoing.is_none();

@@ -1,18 +1,11 @@
 //! The rules of event streams: which events go to which stream.
-//!
-//! All rules of a tenant are one item beside its scripts ([`cache`](crate::state::scripts::cache)). So every shard has
-//! a copy, and checkpoints, moves and backups carry them.
 
 use std::sync::Arc;
 
-use crate::base::buckets::BUCKET_SLOTS;
-use crate::base::error::{CmdError, Corrupt};
+use crate::base::error::Corrupt;
 use crate::base::wire::{self, Reader};
 use crate::effects::{Event, event};
 use crate::item::Item;
-use crate::state::keyspace_state::KeyspaceState;
-use crate::state::scripts::cache::{EVENT_RULES, ITEM_HEAD};
-use crate::state::view::View;
 
 /// The names of all events that a rule can select.
 pub(crate) const EVENT_NAMES: &str = "\
@@ -81,7 +74,7 @@ impl Rule {
 /// The rules of a tenant, in the order of their ids. A clone is cheap.
 #[derive(Clone, Default)]
 pub(crate) struct Rules {
-    last_id: u64,
+    pub(super) last_id: u64,
     /// `None` in place of an empty list, so that a tenant without rules pays one comparison.
     all: Option<Arc<[Rule]>>,
 }
@@ -94,11 +87,11 @@ impl Rules {
         Ok(Self::new(reader.u64()?, reader.rest(Rule::read)?))
     }
 
-    fn new(last_id: u64, all: Vec<Rule>) -> Self {
+    pub(super) fn new(last_id: u64, all: Vec<Rule>) -> Self {
         Self { last_id, all: (!all.is_empty()).then(|| all.into()) }
     }
 
-    fn encode(&self) -> Vec<u8> {
+    pub(super) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         wire::put_u64(&mut out, self.last_id);
         self.all().iter().for_each(|rule| rule.put(&mut out));
@@ -125,43 +118,10 @@ impl Rules {
     }
 }
 
-impl View {
-    /// Decodes the rules. Entries use [`KeyspaceState::event_rules`], which has them ready.
-    pub(crate) fn stored_event_rules(&self) -> Rules {
-        let item = self.system_item(EVENT_RULES, b"");
-        item.map(|item| Rules::of(item).expect("invariant: a restore has checked the rules")).unwrap_or_default()
-    }
-
-    /// The number of a key's bucket.
-    pub(crate) fn bucket_number(&self, key: &[u8]) -> u8 {
-        (self.slot_of(key) / BUCKET_SLOTS) as u8
-    }
-}
-
-impl KeyspaceState {
-    #[inline]
-    pub(crate) fn event_rules(&self) -> &Rules {
-        &self.script_use.event_rules
-    }
-
-    /// Adds a rule with the next id. All shards add the same rules in the same order, so they agree on it.
-    pub(crate) fn add_event_rule(&mut self, rule: Rule) -> Result<(), CmdError> {
-        let id = self.event_rules().last_id + 1;
-        let all = [self.event_rules().all(), &[Rule { id, ..rule }]].concat();
-        let encoded = Rules::new(id, all).encode();
-
-        self.check_script_room(encoded.len(), encoded.len() + ITEM_HEAD)?;
-        self.store_event_rules(&encoded);
-        Ok(())
-    }
-
-    pub(crate) fn remove_event_rule(&mut self, id: u64) {
-        let others = self.event_rules().all().iter().filter(|rule| rule.id != id).cloned().collect();
-        self.store_event_rules(&Rules::new(self.event_rules().last_id, others).encode());
-    }
-
-    fn store_event_rules(&mut self, encoded: &[u8]) {
-        self.keep_definitions();
-        self.put_script_item(&[EVENT_RULES], encoded);
-    }
+/// The figures of one rule in one shard, or in all.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct EventCounts {
+    pub(crate) rule: u64,
+    pub(crate) waiting: u64,
+    pub(crate) dropped: u64,
 }

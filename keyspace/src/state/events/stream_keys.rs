@@ -1,4 +1,4 @@
-//! The key of a rule's stream: which keys can become one, and how it stays in its database when the others are replaced.
+//! The key of a rule's stream: which keys can become one, and how it stays when the other keys are replaced.
 
 use crate::base::error::CmdError;
 use crate::item::Item;
