@@ -1,5 +1,5 @@
 //! Decides whether work may allocate. [`decide`] is a pure function, and [`Need::rule`] is its table.
-//! `docs/memory-reference.md` shows that table to operators.
+//! `docs/internals/memory.md` explains that table.
 //!
 //! Work is admitted while the memory in use, all that is reserved but not allocated, and its own bytes stay below the
 //! mark of its rule (`marks.rs`). *Gaps* are free space between keys in pages that stay resident, and they can keep a

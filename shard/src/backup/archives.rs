@@ -26,7 +26,7 @@ use crate::tenant::Tenant;
 
 /// The pause between two rounds.
 const COPY_EVERY: Duration = Duration::from_secs(1);
-/// The pause with an object store, where each request costs money. `docs/recovery.md` derives from both what a restore
+/// The pause with an object store, where each request costs money. `docs/backups.md` derives from both what a restore
 /// can lose.
 const UPLOAD_EVERY: Duration = Duration::from_secs(5);
 /// Maximum number of archives that copy at the same time.

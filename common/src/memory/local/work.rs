@@ -14,7 +14,7 @@ use crate::memory::queue::Line;
 const LEAST_LIMIT: usize = 16 << 20;
 const LARGEST_LIMIT: usize = 64 << 20;
 
-/// The account to which a tenant's work is charged. `docs/memory-reference.md` has the limit of each.
+/// The account to which a tenant's work is charged. `docs/internals/memory.md` has the limit of each.
 ///
 /// A new variant also needs a row at the end of `NAMED`, whose length is the number of accounts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
