@@ -81,8 +81,12 @@ impl Session {
             Class::Server if self.shared.users.version() == 0 => {
                 entry.has(flag::ADMIN) || matches!(entry.session_op(), Some(SessionOp::Subscribe(_)))
             }
-            // After a refused MULTI, the commands of a pipeline would run one by one.
-            _ => !matches!(entry.session_op(), Some(SessionOp::Quit | SessionOp::Multi | SessionOp::Discard)),
+            // After a refused MULTI, the commands of a pipeline would run one by one. After a refused SELECT, they
+            // would run in another database.
+            _ => !matches!(
+                entry.session_op(),
+                Some(SessionOp::Quit | SessionOp::Multi | SessionOp::Discard | SessionOp::Select)
+            ),
         }
     }
 

@@ -90,6 +90,9 @@ fn a_member_that_is_cut_off_refuses_everybody_once_users_were_changed() {
     for line in ["GET k", "CONFIG GET maxmemory", "SUBSCRIBE news"] {
         assert!(conn.cmd(line).unwrap().error().is_some(), "{line}");
     }
+    // The majority may return before the next command of a pipeline, which must then not run in database 0.
+    ok(&mut conn, "SELECT 1");
+
     others().for_each(|at| cluster.members[at].resume());
     wait_until("it serves again", || (conn.cmd("GET k").unwrap() == Value::Null).then_some(()));
 }
