@@ -95,6 +95,8 @@ impl<'a> Replicas<'a> {
             Some(number) if node.is_deleted(id(number)) => Some(ReplicaJob::Clear(number)),
             // Without a log, the replica has never voted.
             Some(number) if is_dropped(number) && !node.has_log(id(number)) => Some(ReplicaJob::Clear(number)),
+            // After a restart, the catalog may not have its role yet. It must not begin as a copy if it is a witness.
+            Some(number) if u64::from(number) > placement.version && !node.has_log(id(number)) => None,
             // Even a dropped replica opens, because its group may need its vote to remove it.
             Some(number) => Some(ReplicaJob::Open(number)),
             None => {
