@@ -17,7 +17,7 @@ use quorate_storage::mutants::{self, Mutant};
 use crate::consensus::state_machine::{RaftHandle, StateMachineAdapter};
 use crate::runtime::{self, Instant};
 use crate::signal::Signal;
-use crate::types::{LogId, MemberId, Vote};
+use crate::types::{LogId, MemberId, StoredMembership, Vote};
 
 /// Tracks whether this member has applied everything that was committed when it first heard from a leader after its
 /// start.
@@ -92,10 +92,10 @@ fn leads(raft: &RaftHandle, applied: Option<&LogId>) -> bool {
     now.state.is_leader() && applied.is_some_and(|id| id.committed_leader_id() == now.vote.leader_id())
 }
 
-/// Whether this member has applied a membership that includes it.
+/// Whether this member has applied a membership that includes it. An earlier replica on the member does not count.
 fn has_joined(me: MemberId, raft: &RaftHandle, machine: &StateMachineAdapter) -> bool {
-    let metrics = raft.metrics();
-    let members = metrics.borrow_watched().committed_membership_config.clone();
-    let named = members.nodes().any(|(id, _)| *id == me);
-    named && machine.applied_index() >= members.log_id().as_ref().map(|at| at.index())
+    let incarnation_in = |stored: &StoredMembership| Some(stored.membership().get_node(&me)?.incarnation);
+
+    let committed = incarnation_in(&raft.metrics().borrow_watched().committed_membership_config);
+    committed.is_some() && committed == incarnation_in(&machine.applied().membership)
 }
