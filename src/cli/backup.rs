@@ -6,6 +6,7 @@ use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 use quorate_cluster::api::MembersView;
+use quorate_cluster::api::extension::ExtendedMembersView;
 use quorate_shard::backup::{self, Existing, Facts, FileError, Saved, SurveyedBackup};
 use quorate_shard::objects;
 use quorate_shard::packing::{Compression, Packer, Packing, is_key_error};
@@ -115,7 +116,9 @@ impl Backup {
             .map_err(|error| refused("bad_key", error.to_string(), "no backup was written: check --backup-key-file"))?;
 
         let asked = self.target.client()?;
-        let members: MembersView = http::view(&asked, asked.get("/v1/members")?)?;
+        let ExtendedMembersView { base: mut members, extension } = http::view(&asked, asked.get("/v1/members")?)?;
+        members.members.retain(|member| !extension.witnesses.contains(&member.id));
+
         let after = members.members.iter().filter_map(|member| member.applied).max();
         let path = after.map_or_else(|| "/v1/backup".to_owned(), |after| format!("/v1/backup?after={after}"));
         if file == "-" {

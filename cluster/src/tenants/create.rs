@@ -1,10 +1,13 @@
 //! Creates a tenant: checks the request, chooses the members for its primary group, and adds its record to the catalog.
 //! The options that belong to the tenant's own log follow once that group has started.
 
+use std::time::Duration;
+
 use quorate_keyspace::level;
-use quorate_raft::{Catalog, CatalogChange, ChangeError, GroupId, MemberId};
+use quorate_raft::{Catalog, CatalogChange, ChangeError, GroupId, MemberId, ReplicaRole};
 use quorate_shard::catalog::{DEFAULT_TENANT, RecordExtension, Sharding, TenantRecord, check_name};
 use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
 
 use super::metadata::generate_password;
 use super::options::{apply_extension, apply_options};
@@ -17,6 +20,10 @@ use crate::flash::check_enough_ram;
 use crate::hosts::Hosts;
 use crate::placer::{HostKind, Placer};
 use crate::survey::Survey;
+
+/// How long a creation waits for the vote of the tenant's witness, and how often it looks.
+const WITNESS_TIMEOUT: Duration = Duration::from_secs(3);
+const WITNESS_CHECK_EVERY: Duration = Duration::from_millis(20);
 
 /// Where a new tenant gets its first state.
 #[derive(Clone, Copy)]
@@ -52,8 +59,25 @@ impl Cluster {
             self.set_ram(name, ram).await?;
         }
 
+        self.until_witness_votes(name).await;
         let response = self.describe_change(name).await?;
         Ok(json!(response.with_password(generated_password)))
+    }
+
+    /// A witness joins its group after the copies have founded it. Until it votes, the loss of a copy stops the tenant.
+    /// A witness that is down does not fail the creation, so this gives up after a while.
+    async fn until_witness_votes(&self, name: &str) {
+        let Some((_, primary)) = self.member.tenants.shard(name) else { return };
+        let group = primary.executor().group();
+        let replicas = group.placement().replicas;
+        let Some(witness) = replicas.keys().find(|id| group.role_of(**id) == Some(ReplicaRole::Witness)) else {
+            return;
+        };
+
+        let deadline = Instant::now() + WITNESS_TIMEOUT;
+        while !group.settled_voters().contains(witness) && Instant::now() < deadline {
+            sleep(WITNESS_CHECK_EVERY).await;
+        }
     }
 
     /// Adds a tenant to the catalog, and returns its primary group.

@@ -58,7 +58,9 @@ impl Links {
     async fn join_as(&self, new: &NewSite, token: &[u8]) -> Result<()> {
         let has_keys = self.latest_shards().await?.iter().any(|shard| shard.engine().known(View::keys) > 0);
         if has_keys {
-            return refused("the tenant is not empty, so it cannot join: delete its keys with FLUSHALL");
+            return refused(
+                "the tenant is not empty, so it cannot join: delete its keys with FLUSHALL, and its event streams with DEL",
+            );
         }
 
         let enlisted = self.enlist(new, token).await?;

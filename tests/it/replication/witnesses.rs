@@ -65,6 +65,16 @@ fn lose_the_only_current_copy() -> Cluster {
 }
 
 #[test]
+fn a_tenant_survives_the_loss_of_a_copy_right_after_its_creation() {
+    let mut cluster = group(2, "");
+    cluster.grow("--witness");
+    create(&cluster.members[LEADER], "shop");
+
+    cluster.members[STALE].kill();
+    until_ok(&mut log_in(&cluster.members[LEADER], "shop"), "SET a 1");
+}
+
+#[test]
 fn no_acknowledged_write_is_lost_with_the_disk_of_the_only_current_copy() {
     let mut cluster = lose_the_only_current_copy();
     cluster.members[WITNESS].kill();
@@ -188,7 +198,8 @@ fn a_backup_and_a_comparison_use_only_the_copies() {
     write_keys(&cluster.members[LEADER], "key");
 
     let file = cluster.root().join("backup").display().to_string();
-    run(&cluster.members[WITNESS], &format!("backup {file}"));
+    let printed = run(&cluster.members[WITNESS], &format!("backup {file}"));
+    assert!(!printed.contains("cannot take a backup"), "{printed}");
     let refusal = try_run(&cluster.members[WITNESS], &format!("backup --here {file}2")).unwrap_err();
     assert!(refusal.contains("witness"), "{refusal}");
 
