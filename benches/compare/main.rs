@@ -11,6 +11,8 @@ mod change_log;
 mod checkpoint;
 mod cores;
 mod cpu_quota;
+mod durability;
+mod event_streams;
 mod eviction;
 mod failover;
 mod flash;
@@ -37,6 +39,7 @@ mod soak;
 mod steady;
 mod subscribers;
 mod tenants;
+mod witness;
 
 use options::Options;
 use report::Report;
@@ -123,6 +126,15 @@ fn main() -> anyhow::Result<()> {
     }
     if options.only.iter().any(|part| part == "search") {
         report.tenants += &search::measure(&options)?;
+    }
+    if options.only.iter().any(|part| part == "event-streams") {
+        report.tenants += &event_streams::measure(&options)?;
+    }
+    if options.only.iter().any(|part| part == "durability") {
+        report.tenants += &durability::measure(&options)?;
+    }
+    if options.only.iter().any(|part| part == "witness") {
+        report.tenants += &witness::measure(&options)?;
     }
     if options.only.iter().any(|part| part == "site-types") {
         report.tenants += &site_types::measure(&options)?;

@@ -97,7 +97,8 @@ pub struct Options {
     pub kvrocks: PathBuf,
     /// Run only these parts: load, memory, restart, checkpoint, slow, eviction, kill, handover; only if listed:
     /// change-log, soak, tenants, neighbours (a part of tenants), placement, shards, sharded-apps (the part of shards
-    /// that compares four with one), sites, scaling, cores, site-types, flash, flash-peak, backups, search, steady
+    /// that compares four with one), sites, scaling, cores, site-types, flash, flash-peak, backups, search, steady,
+    /// event-streams, durability, witness
     #[arg(long, value_delimiter = ',')]
     pub only: Vec<String>,
     /// Run only the workload or steady row with this name, or the memory contents and rows of neighbours,
