@@ -87,8 +87,8 @@ fn without_authentication_no_command_runs_in_any_way() {
 fn requests_with_keys(conn: &mut Conn) -> Vec<Vec<String>> {
     let has_keys = |info: &[Value]| !info[8].items().is_empty() && !format!("{:?}", info[2]).contains("pubsub");
     let mut requests = requests_of(conn, has_keys);
-    // Its cursor is routed like a key, but is none.
-    requests.retain(|request| request[0] != "clusterscan");
+    // The cursor of CLUSTERSCAN is routed like a key, but is none. `commands::revisions` checks the conditions of EXEC.
+    requests.retain(|request| !["clusterscan", "exec"].contains(&&*request[0]));
     for request in &mut requests {
         match request[0].as_str() {
             "xread" => request[1] = "STREAMS".to_owned(),

@@ -165,10 +165,13 @@ fn verify_finds_a_key_that_one_site_lacks_from_both_sides() {
 
     // Its revision must exceed that of us.
     apply(&mut us_twin, sets(5000));
+    apply(&mut us_twin, encode_unit(head, std::iter::once((0, &["SET", "{key}later", "value"][..]))));
     let Reply::Resume(start) = merge(&eu, &us_twin.probe(eu_id).unwrap()) else { panic!("no cursors") };
-    // A page with only the first cell advances no cursor.
-    let page = us_twin.round(eu_id, &start, 0).unwrap().find(|page| page.changed_bytes > 0).unwrap();
-    assert_eq!(merge(&eu, &page.bytes), Reply::Done);
+    // Each page has one cell. The later key of the bucket is never sent, so no cursor advances.
+    let mut pages = us_twin.round(eu_id, &start, 0).unwrap().filter(|page| page.changed_bytes > 0);
+    while eu.conn().cmd("EXISTS key").unwrap() == Value::Int(0) {
+        assert_eq!(merge(&eu, &pages.next().unwrap().bytes), Reply::Done);
+    }
     [eu, us].iter().for_each(|site| site.refuses("verify", "1 differ.\n  'key' of database 0 is missing at us"));
 }
 
