@@ -267,6 +267,12 @@ impl Machine {
         in_log.max(group.applied_index()).unwrap_or(0)
     }
 
+    /// The number of entries that its replicas have in their logs, and have not applied.
+    pub fn unapplied_entries(&self) -> u64 {
+        let unapplied = |group: &Group| self.last_entry(group) - group.applied_index().unwrap_or(0);
+        self.open_replicas().iter().map(unapplied).sum()
+    }
+
     /// Tells the oracle `witness_log` how far its copies are. Call this before each check, and before its process ends.
     pub fn look_at_copies(&self) {
         if !self.context.plan.has_witnesses() {

@@ -179,13 +179,16 @@ impl Run {
         let latest_deadline = deadline + convergence::PLACED * convergence::MOST_EXTENSIONS;
         let mut seen = (None, self.trace.now());
         let mut moves = self.moves_of_buckets();
+        let mut least_backlog = u64::MAX;
 
         loop {
             // Each move waits for checkpoints, which some plans make very slow. So a series of moves only has to
-            // advance.
+            // advance. So does a replica that is slow to apply its log, for which a removal waits.
             let moves_now = self.moves_of_buckets();
-            if moves_now > moves {
-                moves = moves_now;
+            let backlog: u64 = self.machines().iter().map(|machine| machine.unapplied_entries()).sum();
+            if moves_now > moves || backlog < least_backlog {
+                moves = moves.max(moves_now);
+                least_backlog = least_backlog.min(backlog);
                 deadline = latest_deadline.min(self.trace.now() + convergence::PLACED);
             }
 
