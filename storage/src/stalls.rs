@@ -48,7 +48,9 @@ impl Stalls {
 
     fn part_before(&self, now: Instant, time: Duration) -> Duration {
         let overlap = |stall: &Stall| stall.took.min(time.saturating_sub(now.saturating_duration_since(stall.end)));
-        self.latest.lock().iter().map(overlap).sum()
+
+        // A saturated member asks for each batch, so this must not visit the older stalls.
+        self.latest.lock().iter().rev().map(overlap).take_while(|part| !part.is_zero()).sum()
     }
 }
 
