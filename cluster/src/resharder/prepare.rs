@@ -1,8 +1,8 @@
 //! Brings the two shards of a move onto the same members, and checks that those members have room.
 //!
 //! Invariant: a move begins only when each member with a copy of the target has a copy of the source. The exceptions
-//! are drained members, and one whose witness has nowhere else to go. They fetch the buckets from the source's leader,
-//! as read replicas do.
+//! arise from drained members, and from one whose witness has nowhere else to go. Members without the source then fetch
+//! the buckets from its leader, as read replicas do.
 
 use quorate_common::metrics::process::format_size;
 use quorate_raft::{GroupId, MemberId};
@@ -104,11 +104,17 @@ impl Resharder<'_> {
         }
     }
 
-    /// Returns the next step that brings the copies of a group onto these members. Returns `None` if only the member
-    /// with its witness is missing, and no other can take the witness.
+    /// Returns the next step that brings the copies of a group onto these members. Returns `None` if that would give a
+    /// drained member a copy, or if only the member with its witness is missing, and no other can take the witness.
     fn place_step(&self, group: GroupId, members: Vec<MemberId>) -> Result<Option<ReshardingStep>, WaitReason> {
         self.check_room(&members, group)?;
         let shard = &self.shards[&group];
+
+        // The placer would move such a copy away again, without end.
+        if members.iter().any(|id| self.hosts[id].is_draining && !shard.placed.contains(id)) {
+            return Ok(None);
+        }
+
         let Some(witness) = shard.witness.filter(|id| members.contains(id)) else {
             return Ok(Some(ReshardingStep::Place(group, members)));
         };

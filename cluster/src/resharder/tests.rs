@@ -194,3 +194,28 @@ fn a_witness_moves_before_its_member_gets_a_copy() {
     assert_eq!(step(4, on([2, 3], 4)), ReshardingStep::Place(2, vec![1, 2]));
     assert!(matches!(step(3, on([2, 3], 1)), ReshardingStep::Begin(_)));
 }
+
+#[test]
+fn a_move_gives_a_drained_member_no_replica() {
+    let on =
+        |placed: Vec<MemberId>| ShardState { leader: Some(1), voters: placed.clone(), placed, ..ShardState::default() };
+    let hosts = (1..=4).map(|id| (id, Host { is_draining: id == 3, ..Host::default() })).collect();
+    let shards = [(2, on(vec![1, 2, 3])), (3, on(vec![1, 2, 4]))].into();
+    let reports = [1, 2, 3].map(|group| (group, Ownership { is_created: true, ..Ownership::default() })).into();
+    let sharding = Sharding { wanted: 2, owners: vec![2; MAX_SHARDS], ..Sharding::default() };
+    let tenant = &TenantRecord { sharding, ..TenantRecord::default() };
+
+    let others = vec![2, 3];
+    let resharder = Resharder {
+        primary: 1,
+        is_default: true,
+        tenant,
+        now_ms: 0,
+        others,
+        hosts: &hosts,
+        shards: &shards,
+        reports: &reports,
+    };
+    let step = resharder.next_step();
+    assert!(matches!(step, Some(ReshardingStep::Begin(_))), "{step:?}");
+}
