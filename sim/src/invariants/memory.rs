@@ -1,8 +1,8 @@
 //! Eviction keeps the data near the smallest voter's `maxmemory`, and no write gets `-OOM` (`docs/memory.md`,
 //! "Eviction").
 //!
-//! A simulated member's memory is what its data has allocated, including the stored replies of idempotent writes. What
-//! the policy protects never fills the limit, so there is always a key to evict.
+//! A simulated member's memory is what its data has allocated, including the stored replies of idempotent writes. In a
+//! rare, very productive run, what the policy protects fills the limit. Only then is `-OOM` right.
 
 use crate::plan::LEAST_MAXMEMORY;
 use crate::record::history::{Op, Outcome};
@@ -20,6 +20,8 @@ const FLOOR: u64 = LEAST_MAXMEMORY - (24 << 10);
 pub struct Memory {
     bytes: u64,
     pub was_full: bool,
+    /// The data has exceeded the smallest limit while no key could be evicted.
+    pub lacked_victims: bool,
 }
 
 impl Memory {

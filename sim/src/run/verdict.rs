@@ -132,7 +132,9 @@ pub fn judge(run: &Run, calm_since: u64) -> (Figures, Vec<Op>) {
     }
     ops.extend(local_reads.into_iter().map(|(_, op)| op));
     definite_errors::check(&ops, &run.trace);
-    memory::check(&ops, &run.trace);
+    if !run.oracles.memory.lock().lacked_victims {
+        memory::check(&ops, &run.trace);
+    }
     expiry::check(&ops, precision(run), &run.trace);
     if run.plan.scenario.is_none() && run.plan.faults.is_empty() && !run.plan.tuning.forms && !run.plan.has_sites {
         calm::check(&ops, run.oracles.main.elections.count(), &run.trace);

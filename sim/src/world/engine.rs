@@ -15,6 +15,7 @@ use quorate_raft::{ApplyError, Integrity, MemoryLimit, Repairable, Restore, Stat
 use crate::invariants::queue_entries;
 use crate::invariants::right_copy::{self, Holder};
 use crate::invariants::state_machine::Replica;
+use crate::plan::LEAST_MAXMEMORY;
 use crate::plan::mutant::Mutant;
 use crate::record::coverage;
 use crate::record::trace::Kind;
@@ -109,8 +110,15 @@ impl CheckedEngine {
         let Context { oracles, trace, plan, .. } = &*self.machine.context;
         if self.replica.applied(oracles.states.lock().entry(self.shard.clone()).or_default(), entry) {
             queue_entries::read_entry(&mut oracles.queues.lock(), trace.now_ns(), entry);
-            if plan.eviction.is_some() {
-                oracles.memory.lock().applied(self.engine.current().heap_bytes(), trace);
+            if let Some(policy) = plan.eviction {
+                let view = self.engine.current();
+                let mut memory = oracles.memory.lock();
+                memory.applied(view.heap_bytes(), trace);
+
+                let has_ttls = |db| view.keyspace_info(db, view.now_ms()).expires > 0;
+                let is_full = view.heap_bytes() > LEAST_MAXMEMORY;
+                memory.lacked_victims |=
+                    is_full && policy.starts_with("volatile") && !(0..view.databases()).any(has_ttls);
             }
             if plan.has_sites {
                 let after = self.engine.current();
