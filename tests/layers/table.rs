@@ -263,7 +263,7 @@ pub const CRATES: &[Crate] = &[
             "cpu_quota load options subscribers",
             "schedule sides",
             "background backups checkpoint eviction failover flash memory neighbours restart rounds slow soak tenants",
-            "change_log cores flash_peak placement plot search sentinel shards site_types sites bullmq",
+            "bullmq change_log cores durability event_streams flash_peak placement plot search sentinel shards site_types sites witness",
             "steady",
             "report scaling",
         ],
