@@ -160,6 +160,7 @@ class Monitoring(Watched):
         shop.config_set("change-log", "yes")
         shop.mset({f"key{n}": "value" for n in range(20)})
         shop.execute_command("FT.CREATE", "items", "SCHEMA", "name", "TAG")
+        shop.execute_command("EVENTSTREAM", "CREATE", "events", "PREFIX", 1, "cart:")
         self.add_site()
         self.start_prometheus(self.hosts[:3])
 
