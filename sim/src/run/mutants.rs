@@ -943,7 +943,7 @@ pub const ROWS: &[MutantSpec] = &[
     in_search(Mutant::Inside(Inside::QuerySkipsWait), "a query does not wait for the indexer", |plan| {
         play(plan, "queries_find_the_documents_of_a_snapshot");
     }),
-    in_search(Mutant::Inside(Inside::QueryIgnoresLocks), "a query ignores locks", |plan| {
+    scripted(Mutant::Inside(Inside::QueryIgnoresLocks), "a query ignores locks", |plan| {
         play(plan, "queries_include_the_transactions_that_a_client_has_seen");
     }),
     in_search(Mutant::InKeyspace(InKeyspace::MoveWithoutRescan), "a move of buckets causes no rescan", |plan| {

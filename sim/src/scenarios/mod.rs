@@ -401,7 +401,7 @@ pub const ALL: &[Scenario] = &[
     scenario!(sites::sites_report_a_clock_that_is_an_hour_ahead, Plan::use_sites),
     scenario!(sites::sites_relay_the_writes_of_a_removed_site, Plan::use_sites),
     scenario!(sites::sites_cancel_the_types_that_a_written_key_hides, Plan::use_sites),
-    scenario!(search::queries_include_the_transactions_that_a_client_has_seen, with_searched_tenant),
+    scenario!(search::queries_include_the_transactions_that_a_client_has_seen, Plan::use_tenant),
     scenario!(search::queries_find_the_documents_of_moved_buckets, with_searched_tenant),
     scenario!(search::queries_find_the_documents_of_a_snapshot, |plan| {
         with_snapshots(plan);

@@ -42,12 +42,38 @@ async fn create(client: &mut Connection, definition: &str) -> ScenarioResult {
     expect(reply.error().is_none(), format!("FT.CREATE has returned {reply:?}"))
 }
 
-/// Slow disks keep the locks of the other shards for longer.
+/// A reader watches one key of a transaction across shards, and queries as soon as that has changed. In some round, it
+/// is a key of the shard that commits first. Slow disks keep the locks of the other shards for longer.
 pub async fn queries_include_the_transactions_that_a_client_has_seen(s: Stage) -> ScenarioResult {
     reshard(&s, TENANT, 4).await?;
     s.run.until_placed().await?;
+    let mut writer = s.connection(1).await?;
+    let mut reader = s.connection(2).await?;
+    create(&mut writer, "parts PREFIX 1 part: SCHEMA round NUMERIC").await?;
     s.run.machines().iter().for_each(|machine| machine.sync_us.store(30_000, Relaxed));
-    await_queries(&s, 200).await
+
+    let keys = Vec::from_iter((0..12).map(|number| format!("part:{number}")));
+    for (round, watched) in keys.iter().enumerate() {
+        let mut transaction = vec![command("MULTI")];
+        transaction.extend(keys.iter().map(|key| command(&format!("HSET {key} round {round}"))));
+        transaction.push(command("EXEC"));
+        writer.send(&transaction).await?;
+
+        let deadline = s.deadline();
+        while say(&mut reader, &["HGET", watched, "round"]).await?.text() != Some(round.to_string().as_bytes()) {
+            expect(s.run.trace.now() < deadline, format!("{watched} does not change in round {round}"))?;
+        }
+
+        let mut query = command("FT.SEARCH parts NOCONTENT LIMIT 0 100");
+        query.insert(2, format!("@round:[{round} {round}]"));
+        let found = find_keys(&mut reader, &[query]).await?;
+        expect(found.len() == keys.len(), format!("{watched} has changed, but a query finds only {found:?}"))?;
+
+        for _ in &transaction {
+            writer.reply(Duration::from_secs(6)).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Shards that have an index release buckets, and adopt others.
