@@ -41,11 +41,14 @@ class Case(unittest.TestCase):
     # The limit only separates a test that hangs from a slow machine.
     limit_seconds = 1800
 
-    def setUp(self):
+    def limit_time(self):
+        """Starts the time limit of this test, in place of any other."""
         signal.signal(signal.SIGALRM, lambda *_: self.fail(f"the test has not ended within {self.limit_seconds} s"))
         signal.alarm(self.limit_seconds)
         self.addCleanup(signal.alarm, 0)
 
+    def setUp(self):
+        self.limit_time()
         self.dir = Path(self.enterContext(tempfile.TemporaryDirectory()))
         network = f"127.{random.randrange(200, 250)}.{random.randrange(250)}"
         self.hosts = [f"{network}.{number}" for number in range(1, 6)]

@@ -49,6 +49,8 @@ class Cloud(Case):
     def setUp(self):
         if Cloud.shared is None:
             self.start_shared()
+        self.limit_time()
+
         self.dir, self.kubelets, self.store = self.shared.dir, self.shared.kubelets, self.shared.store
         self.addCleanup(lambda: self.assertEqual(self.kubelets.errors, []))
         self.addCleanup(self.kubelets.reset)
