@@ -26,6 +26,8 @@ const UNEXPLAINED_BYTES: u64 = 48 * MB;
 const LOADED_BYTES: u64 = 64 * MB;
 /// The megabytes in the small tenant: a little more than the least RAM of flash.
 const SMALL: u64 = 18;
+/// The megabytes that an event stream may keep.
+const STREAM: u64 = 4;
 /// The feature whose member needs a `backup-dir` and a key from its start.
 const PACKED_BACKUPS: &str = "compressed and encrypted backups";
 
@@ -213,7 +215,7 @@ fn snapshot(stage: &mut Stage) {
 
 /// Each write leaves its value in a stream that nobody reads.
 fn event_stream(stage: &mut Stage) {
-    ok(&mut stage.conn(), "EVENTSTREAM CREATE events VALUES MAXBYTES 4000000");
+    ok(&mut stage.conn(), &format!("EVENTSTREAM CREATE events VALUES MAXBYTES {}", STREAM * MB));
     stage.churn();
 }
 
@@ -329,6 +331,8 @@ fn run_all(tenant: &'static str, megabytes: u64) {
             ("default", _) => extremes.assert_floor(idle_keys),
             // These double the tenant's stored data, for which the cache does make room.
             (_, "imports" | "links in") => extremes.assert_nothing_evicted(idle_keys - 105 * SMALL),
+            // The stream is stored data too.
+            (_, "event streams") => extremes.assert_nothing_evicted(idle_keys - 105 * STREAM),
             _ => extremes.assert_nothing_evicted(idle_keys),
         }
         let loaded = if name == "flash" { LOADED_BYTES } else { 0 };
