@@ -49,6 +49,8 @@ class Workload(NamedTuple):
     command: str
     # The member to which the clients connect; 0 is the leader.
     member: int = 0
+    # The time between two rounds.
+    pause_seconds: float = 0
 
 
 # Budgets for the leader and a follower, in instructions per request. `--check` enforces only the recorded counts.
@@ -65,6 +67,7 @@ WORKLOADS = {
     "GET": Workload(50, 1, 100, "GET key:{key}"),
     "GET-P16": Workload(20, 16, 40, "GET key:{key}"),
     "SET-1": Workload(1, 1, 300, "SET key:{key} {value}"),
+    "SET-1-PAUSED": Workload(1, 1, 200, "SET key:{key} {value}", pause_seconds=0.02),
     "SET": Workload(50, 1, 60, "SET key:{key} {value}"),
     "SET-P16": Workload(20, 16, 30, "SET key:{key} {value}"),
     "LPUSH-P16": Workload(20, 16, 30, "LPUSH list {value}"),
@@ -74,6 +77,9 @@ WORKLOADS = {
     "FORWARD-GET": Workload(50, 1, 60, "GET key:{key}", member=1),
     "FORWARD-SET": Workload(50, 1, 60, "SET key:{key} {value}", member=1),
 }
+# These counts depend on the machine's speed, so they have no record. It decides the size of a follower's batches, and
+# whether a single client's next write comes early enough to carry the commit of the last one.
+SIDE_BY_SIDE = {"SET-1", "FORWARD-GET", "FORWARD-SET"}
 
 
 class Client:
@@ -185,6 +191,7 @@ def load(clients: list[Client], workload: Workload, sha: str, rng: random.Random
         for client in clients:
             for _ in range(workload.pipeline):
                 client.reply()
+        time.sleep(workload.pause_seconds)
 
 
 def profiled(members: list[Member], work: Callable[..., None], *args: object) -> list[tuple[str, float]]:
@@ -248,8 +255,7 @@ def main() -> None:
     with group(options.binary, options.port, options.out) as members:
         counts = count(members, options.workload or list(WORKLOADS), 1 if options.once else RUNS, options.out)
 
-    # The size of a follower's batches depends on the machine, so these counts compare only side by side.
-    counts = {name: roles for name, roles in counts.items() if WORKLOADS[name].member == 0}
+    counts = {name: roles for name, roles in counts.items() if name not in SIDE_BY_SIDE}
     recorded = json.loads(RECORDED.read_text())
     if options.record:
         RECORDED.write_text(json.dumps(recorded | counts, indent=2) + "\n")
