@@ -9,8 +9,8 @@ use tokio::time::sleep;
 use crate::faults::damage::copy_disks;
 use crate::invariants::transactions::PipelineOrder;
 use crate::invariants::{
-    cached_values, calm, definite_errors, durability, expiry, linearizability, memory, queues, read_freshness,
-    spread_queues, transactions,
+    cached_values, calm, definite_errors, durability, expiry, linearizability, queues, read_freshness, spread_queues,
+    transactions,
 };
 use crate::plan::Fault;
 use crate::record::coverage;
@@ -132,9 +132,7 @@ pub fn judge(run: &Run, calm_since: u64) -> (Figures, Vec<Op>) {
     }
     ops.extend(local_reads.into_iter().map(|(_, op)| op));
     definite_errors::check(&ops, &run.trace);
-    if !run.oracles.memory.lock().lacked_victims {
-        memory::check(&ops, &run.trace);
-    }
+    run.oracles.memory.lock().check_replies(&ops, &run.trace);
     expiry::check(&ops, precision(run), &run.trace);
     if run.plan.scenario.is_none() && run.plan.faults.is_empty() && !run.plan.tuning.forms && !run.plan.has_sites {
         calm::check(&ops, run.oracles.main.elections.count(), &run.trace);

@@ -12,10 +12,10 @@ use quorate::shard::engine::Engine;
 use quorate_keyspace::inspect::{UnitFacts, read_entry};
 use quorate_raft::{ApplyError, Integrity, MemoryLimit, Repairable, Restore, StateMachine, View};
 
+use crate::invariants::memory::Contents;
 use crate::invariants::queue_entries;
 use crate::invariants::right_copy::{self, Holder};
 use crate::invariants::state_machine::Replica;
-use crate::plan::LEAST_MAXMEMORY;
 use crate::plan::mutant::Mutant;
 use crate::record::coverage;
 use crate::record::trace::Kind;
@@ -112,13 +112,9 @@ impl CheckedEngine {
             queue_entries::read_entry(&mut oracles.queues.lock(), trace.now_ns(), entry);
             if let Some(policy) = plan.eviction {
                 let view = self.engine.current();
-                let mut memory = oracles.memory.lock();
-                memory.applied(view.heap_bytes(), trace);
-
                 let has_ttls = |db| view.keyspace_info(db, view.now_ms()).expires > 0;
-                let is_full = view.heap_bytes() > LEAST_MAXMEMORY;
-                memory.lacked_victims |=
-                    is_full && policy.starts_with("volatile") && !(0..view.databases()).any(has_ttls);
+                let has_victims = !policy.starts_with("volatile") || (0..view.databases()).any(has_ttls);
+                oracles.memory.lock().applied(Contents { bytes: view.heap_bytes(), has_victims }, trace);
             }
             if plan.has_sites {
                 let after = self.engine.current();
