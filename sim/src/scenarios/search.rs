@@ -70,7 +70,8 @@ pub async fn queries_include_the_transactions_that_a_client_has_seen(s: Stage) -
         expect(found.len() == keys.len(), format!("{watched} has changed, but a query finds only {found:?}"))?;
 
         for _ in &transaction {
-            writer.reply(Duration::from_secs(6)).await?;
+            let reply = writer.reply(Duration::from_secs(6)).await?;
+            expect(reply.error().is_none(), format!("the transaction of round {round} has returned {reply:?}"))?;
         }
     }
     Ok(())

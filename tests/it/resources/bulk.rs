@@ -28,6 +28,8 @@ const LOADED_BYTES: u64 = 64 * MB;
 const SMALL: u64 = 18;
 /// The megabytes that an event stream may keep.
 const STREAM: u64 = 4;
+/// The keys that the cache evicts to make room for a megabyte.
+const KEYS_PER_MB: u64 = 105;
 /// The feature whose member needs a `backup-dir` and a key from its start.
 const PACKED_BACKUPS: &str = "compressed and encrypted backups";
 
@@ -330,9 +332,9 @@ fn run_all(tenant: &'static str, megabytes: u64) {
         match (tenant, name) {
             ("default", _) => extremes.assert_floor(idle_keys),
             // These double the tenant's stored data, for which the cache does make room.
-            (_, "imports" | "links in") => extremes.assert_nothing_evicted(idle_keys - 105 * SMALL),
+            (_, "imports" | "links in") => extremes.assert_nothing_evicted(idle_keys - KEYS_PER_MB * SMALL),
             // The stream is stored data too.
-            (_, "event streams") => extremes.assert_nothing_evicted(idle_keys - 105 * STREAM),
+            (_, "event streams") => extremes.assert_nothing_evicted(idle_keys - KEYS_PER_MB * STREAM),
             _ => extremes.assert_nothing_evicted(idle_keys),
         }
         let loaded = if name == "flash" { LOADED_BYTES } else { 0 };
