@@ -239,6 +239,12 @@ impl Session {
                 return Ok(());
             }
 
+            // Thousands of sessions may wake up together, and all but a few then wait for their tenant's turn. Unless
+            // memory is plentiful, they too wait without the state of a busy one.
+            if self.is_turn_over() && !self.headroom().has_plenty() {
+                self.next_turn().await;
+            }
+
             // Boxed, so that an idle connection does not hold the state of any command.
             let is_open = Box::pin(self.run_until_idle()).await?;
             if !is_open {
@@ -394,4 +400,21 @@ async fn let_others_run() {
         std::task::Poll::Pending
     })
     .await;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn future_bytes<'a, F: Future>(_: fn(&'a mut Session) -> F) -> usize {
+        size_of::<F>()
+    }
+
+    /// No reservation covers that state, and thousands of sessions can have it while they wait for memory. If this test
+    /// fails, box the future of the rare command that has grown. Clippy's lint `large_futures` finds it.
+    #[test]
+    fn the_state_of_a_busy_session_is_small() {
+        let bytes = future_bytes(Session::run_until_idle);
+        assert!(bytes <= 12 << 10, "{bytes} bytes");
+    }
 }

@@ -92,8 +92,9 @@ impl Session {
             }
             SessionOp::Multi => self.multi(),
             SessionOp::Discard => self.discard(),
-            SessionOp::Exec => self.exec(permit).await,
-            SessionOp::Watch => self.watch(args).await,
+            // Boxed, to keep the future of every busy session small.
+            SessionOp::Exec => Box::pin(self.exec(permit)).await,
+            SessionOp::Watch => Box::pin(self.watch(args)).await,
             SessionOp::Migrate => self.migrate(permit).await,
             // Boxed, to keep the future of every session small.
             SessionOp::Sync => Box::pin(self.serve_replica(args)).await,
