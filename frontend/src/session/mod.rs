@@ -233,16 +233,10 @@ impl Session {
                 Box::pin(self.await_request_room(bytes)).await;
                 !self.client.must_leave()
             } else {
-                self.read(Pause::Idle).await? && self.socket.may_grow().await
+                self.read(Pause::Idle).await? && self.may_become_busy().await
             };
             if !is_open {
                 return Ok(());
-            }
-
-            // Thousands of sessions may wake up together, and all but a few then wait for their tenant's turn. Unless
-            // memory is plentiful, they too wait without the state of a busy one.
-            if self.is_turn_over() && !self.headroom().has_plenty() {
-                self.next_turn().await;
             }
 
             // Boxed, so that an idle connection does not hold the state of any command.
@@ -263,6 +257,18 @@ impl Session {
                 }
             }
         }
+    }
+
+    /// Waits until an idle session may take the state of a busy one. Returns false if it was closed meanwhile.
+    #[inline]
+    async fn may_become_busy(&mut self) -> bool {
+        // Thousands of sessions may wake up together, and all but a few then wait for their tenant's turn. Unless
+        // memory is plentiful, they do that here, while they are still small.
+        if self.is_turn_over() && !self.headroom().has_plenty() {
+            self.next_turn().await;
+        }
+
+        self.socket.may_grow().await
     }
 
     /// Frees what only a busy connection needs. The read buffer and the output must be empty.
@@ -410,8 +416,9 @@ mod tests {
         size_of::<F>()
     }
 
-    /// No reservation covers that state, and thousands of sessions can have it while they wait for memory. If this test
-    /// fails, box the future of the rare command that has grown. Clippy's lint `large_futures` finds it.
+    /// No reservation covers the future of a busy session, and thousands of sessions can have one while they wait for
+    /// memory. If this test fails, box the future of the rare command that has grown. Clippy's lint `large_futures`
+    /// finds it.
     #[test]
     fn the_state_of_a_busy_session_is_small() {
         let bytes = future_bytes(Session::run_until_idle);

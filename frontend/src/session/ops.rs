@@ -92,11 +92,10 @@ impl Session {
             }
             SessionOp::Multi => self.multi(),
             SessionOp::Discard => self.discard(),
+            SessionOp::Migrate => self.migrate(permit).await,
             // Boxed, to keep the future of every busy session small.
             SessionOp::Exec => Box::pin(self.exec(permit)).await,
             SessionOp::Watch => Box::pin(self.watch(args)).await,
-            SessionOp::Migrate => self.migrate(permit).await,
-            // Boxed, to keep the future of every session small.
             SessionOp::Sync => Box::pin(self.serve_replica(args)).await,
             SessionOp::Query => Box::pin(self.query(permit)).await,
             SessionOp::ReadCursor => Box::pin(self.read_cursor(permit)).await,
