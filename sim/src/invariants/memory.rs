@@ -1,13 +1,10 @@
-//! Eviction keeps the data near the smallest voter's `maxmemory`, and no write gets `-OOM` (`docs/memory.md`,
-//! "Eviction").
+//! Eviction keeps the data near the smallest voter's `maxmemory` (`docs/memory.md`, "Eviction").
 //!
-//! A simulated member's memory is what its data has allocated, including the stored replies of idempotent writes. In a
-//! rare, very productive run, what the policy protects fills the limit. Only then is `-OOM` right.
+//! A simulated member's memory is what its data has allocated, including the stored replies of idempotent writes.
 
-use std::ops::RangeInclusive;
-
+use super::refusals::Shortages;
 use crate::plan::LEAST_MAXMEMORY;
-use crate::record::history::{Op, Outcome};
+use crate::record::history::Op;
 use crate::record::trace::Trace;
 
 pub const NAME: &str = "eviction keeps the data near maxmemory";
@@ -29,9 +26,7 @@ pub struct Contents {
 pub struct Memory {
     bytes: u64,
     pub was_full: bool,
-    /// The times at which the data exceeded the smallest limit while no key could be evicted. A period that lasts
-    /// ends at [`u64::MAX`].
-    without_victims: Vec<RangeInclusive<u64>>,
+    shortages: Shortages,
 }
 
 impl Memory {
@@ -46,23 +41,16 @@ impl Memory {
         self.bytes = bytes;
         self.was_full |= is_full;
 
-        let now = trace.now_ns();
-        let lacks_victims = is_full && !contents.has_victims;
-        let lasting = self.without_victims.last_mut().filter(|period| *period.end() == u64::MAX);
-        match lasting {
-            None if lacks_victims => self.without_victims.push(now..=u64::MAX),
-            Some(period) if !lacks_victims => *period = *period.start()..=now,
-            _ => {}
+        if is_full && !contents.has_victims {
+            self.shortages.begin(trace.now_ns());
+        } else {
+            self.shortages.end(trace.now_ns());
         }
     }
 
-    /// Checks that no write got `-OOM`, unless victims were lacking at some time between its call and its reply.
+    /// Checks that no write got `-OOM` while there was room, or a key to evict.
     pub fn check_replies(&self, ops: &[Op], trace: &Trace) {
-        let got_oom = |op: &&Op| matches!(&op.outcome, Outcome::Failed(why) if why.contains("OOM"));
-        let lacked_victims =
-            |op: &Op| self.without_victims.iter().any(|period| *period.start() <= op.ret && op.call <= *period.end());
-
-        if let Some(op) = ops.iter().filter(got_oom).find(|op| !lacked_victims(op)) {
+        if let Some(op) = self.shortages.wrong_refusal(ops) {
             trace.violation_by(NAME, format!("a write was rejected: {op}"), vec![(op.client, op.call)]);
         }
     }

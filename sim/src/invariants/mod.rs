@@ -19,6 +19,7 @@ pub mod messages;
 pub mod model;
 pub mod queues;
 pub mod read_freshness;
+pub mod refusals;
 pub mod revisions;
 pub mod search;
 pub mod spread_queues;

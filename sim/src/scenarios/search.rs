@@ -23,13 +23,18 @@ async fn await_queries(s: &Stage, queries: usize) -> ScenarioResult {
     Ok(())
 }
 
+/// Whether this is an error, or an array with one, such as the reply to `EXEC`.
+fn has_error(reply: &Reply) -> bool {
+    reply.error().is_some() || reply.elements().is_some_and(|elements| elements.iter().any(has_error))
+}
+
 /// Sends a pipeline that ends with a query without content. Returns the keys that it finds.
 async fn find_keys(client: &mut Connection, commands: &[Command]) -> Result<Vec<String>, String> {
     client.send(commands).await?;
     let mut reply = Reply::Null;
     for words in commands {
         reply = client.reply(Duration::from_secs(6)).await?;
-        expect(reply.error().is_none(), format!("{words:?} has returned {reply:?}"))?;
+        expect(!has_error(&reply), format!("{words:?} has returned {reply:?}"))?;
     }
 
     let keys =
@@ -71,7 +76,7 @@ pub async fn queries_include_the_transactions_that_a_client_has_seen(s: Stage) -
 
         for _ in &transaction {
             let reply = writer.reply(Duration::from_secs(6)).await?;
-            expect(reply.error().is_none(), format!("the transaction of round {round} has returned {reply:?}"))?;
+            expect(!has_error(&reply), format!("the transaction of round {round} has returned {reply:?}"))?;
         }
     }
     Ok(())

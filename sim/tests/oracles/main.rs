@@ -18,6 +18,7 @@ mod freshness;
 mod members;
 mod messages;
 mod queues;
+mod refusals;
 mod search;
 mod second_opinion;
 mod serializability;
