@@ -8,7 +8,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use quorate_keyspace::slot_of;
 use quorate_testkit::ports::PortBlock;
 use quorate_testkit::process::{Process, cpu_time_of};
 use quorate_testkit::{Cluster, ClusterOptions, Conn, RedisServer, Value, wait_for, wait_until};
@@ -100,30 +99,10 @@ impl Side {
         Ok(Self { name, cluster, pids, quotas, cluster_port: ([127, 0, 0, 1], cluster_ports[0]).into(), _ports: ports })
     }
 
-    /// Each master with its keys.
-    fn masters(&self, keys: u64) -> Result<Vec<Server>> {
-        let ranges = Conn::open(self.cluster_port)?.cmd("CLUSTER SLOTS")?.items();
-        let ranges = Vec::from_iter(ranges.iter().map(Value::items));
-        let port_of = |key: u64| {
-            let slot = Some(slot_of(format!("key:{key:012}").as_bytes()).into());
-            let has_slot = |range: &&Vec<Value>| (range[0].as_int()..=range[1].as_int()).contains(&slot);
-            Some((ranges.iter().find(has_slot)?[2].items()[1].as_int()? as u16, key))
-        };
-        let mut owned: Vec<(u16, u64)> =
-            (0..keys).map(port_of).collect::<Option<_>>().context("a slot has no master")?;
-        owned.sort_unstable();
-
-        let server = |own: &[(u16, u64)]| Server {
-            addr: ([127, 0, 0, 1], own[0].0).into(),
-            keys: own.iter().map(|(_, key)| *key).collect(),
-        };
-        Ok(owned.chunk_by(|one, next| one.0 == next.0).map(server).collect())
-    }
-
     fn run(&self, clients: Clients, mix: Mix, options: &Options) -> Result<Sample> {
         let (mut servers, mut pipeline) = (self.cluster.addrs().into_iter().map(for_all_keys).collect(), 1);
         match clients {
-            Clients::Cluster => servers = self.masters(options.keys)?,
+            Clients::Cluster => servers = shards::masters(self.cluster_port, options.keys)?,
             Clients::Plain => {}
             Clients::Pipelines(order) => {
                 let reply = self.cluster.members[0].conn().cmd(&format!("CONFIG SET pipeline-order {order}"))?;

@@ -6,11 +6,12 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
+use quorate_keyspace::slot_of;
 use quorate_testkit::ports::PortBlock;
-use quorate_testkit::{Cluster, ClusterOptions, Conn, Member, RedisServer, wait_for, wait_until};
+use quorate_testkit::{Cluster, ClusterOptions, Conn, Member, RedisServer, Value, wait_for, wait_until};
 
 use crate::failover::{Gaps, Route, Writers};
-use crate::load::{self, Keys, Mix, Plan, Wait};
+use crate::load::{self, Keys, Mix, Plan, Server, Wait};
 use crate::options::Options;
 use crate::rounds::{Medians, in_turns};
 
@@ -35,13 +36,34 @@ pub fn run(program: impl AsRef<std::ffi::OsStr>, line: &str) -> anyhow::Result<S
     Ok(text)
 }
 
-/// Requests per second of 50 Cluster clients.
-fn throughput(addr: SocketAddr, command: &str, options: &Options) -> anyhow::Result<f64> {
-    let keys = options.keys;
-    let line = format!("-p {} --cluster --csv -c 50 -d 100 -n {keys} -r {keys} -t {command}", addr.port());
-    let text = run("redis-benchmark", &line)?;
-    let row = text.lines().find(|row| row.to_lowercase().starts_with(&format!("\"{command}\"")));
-    row.and_then(|row| row.split('"').nth(3)?.parse().ok()).context(text.clone())
+/// Each master of the cluster that this node belongs to, with its share of the keys.
+pub fn masters(node: SocketAddr, keys: u64) -> anyhow::Result<Vec<Server>> {
+    let ranges = Conn::open(node)?.cmd("CLUSTER SLOTS")?.items();
+    let ranges = Vec::from_iter(ranges.iter().map(Value::items));
+    let port_of = |key: u64| {
+        let slot = Some(slot_of(format!("key:{key:012}").as_bytes()).into());
+        let has_slot = |range: &&Vec<Value>| (range[0].as_int()..=range[1].as_int()).contains(&slot);
+        Some((ranges.iter().find(has_slot)?[2].items()[1].as_int()? as u16, key))
+    };
+    let mut owned: Vec<(u16, u64)> = (0..keys).map(port_of).collect::<Option<_>>().context("a slot has no master")?;
+    owned.sort_unstable();
+
+    let server = |own: &[(u16, u64)]| Server {
+        addr: ([127, 0, 0, 1], own[0].0).into(),
+        keys: own.iter().map(|(_, key)| *key).collect(),
+    };
+    Ok(owned.chunk_by(|one, next| one.0 == next.0).map(server).collect())
+}
+
+/// Requests per second of 50 Cluster clients. `redis-benchmark --cluster` does not suit short rounds, because it rounds
+/// their time up to a quarter of a second.
+fn throughput(node: SocketAddr, mix: Mix, options: &Options) -> anyhow::Result<f64> {
+    let servers = masters(node, options.keys)?;
+    let plan = Plan { clients: 50, pipeline: 1, mix, wait: Wait::No, keys: Keys::Random(options.keys) };
+
+    let outcome = load::run_on(&servers, plan, WARM, |time| time.as_secs_f64() >= options.seconds)?;
+    ensure!(outcome.errors == 0, "{:?}", outcome.first_error);
+    Ok(outcome.per_second())
 }
 
 /// Runs a change while clients write, and describes what they have seen.
@@ -155,11 +177,11 @@ pub fn measure(options: &Options) -> anyhow::Result<String> {
     }
 
     out += "\n| Cluster clients | Redis Cluster | Quorate |\n|---|---|---|\n";
-    for command in ["set", "get"] {
-        let rate = |addr| throughput(addr, command, options);
+    for (command, mix) in [("SET", load::SET), ("GET", load::GET)] {
+        let rate = |addr| throughput(addr, mix, options);
         let Medians { first: redis, second: quorate, .. } = in_turns(options, [theirs[0], ours[0]], rate)?;
         println!("  {command}: {redis:.0}/s and {quorate:.0}/s");
-        writeln!(out, "| {} | {redis:.0}/s | {quorate:.0}/s |", command.to_uppercase())?;
+        writeln!(out, "| {command} | {redis:.0}/s | {quorate:.0}/s |")?;
     }
     let redis = observe(&theirs, || {
         drop(nodes.remove(0));
