@@ -57,7 +57,6 @@ struct Matched {
 struct DiskReport {
     trouble: Trouble,
     reported: Instant,
-    throttle: Throttle<()>,
 }
 
 /// The entries that the receiver of a snapshot needs next.
@@ -85,6 +84,8 @@ pub(crate) struct Followers {
     cuts: Mutex<BTreeMap<MemberId, u64>>,
     was_cut: Signal,
     snapshots: Mutex<BTreeMap<MemberId, SnapshotProgress>>,
+    /// Limits the log lines about the snapshots that each member refuses, by the code of the refusal.
+    refusals: Mutex<BTreeMap<MemberId, Throttle<u8>>>,
     needed_logs: Mutex<BTreeMap<MemberId, NeededLog>>,
     voters: Mutex<BTreeSet<MemberId>>,
     witnesses: Mutex<BTreeSet<MemberId>>,
@@ -152,8 +153,8 @@ impl Followers {
         self.was_cut.until(|| cuts() != before).await;
     }
 
-    /// Records that a request to a member has failed. Returns whether the member's disk is the cause.
-    pub(crate) fn request_failed(&self, id: MemberId, error: &RequestError) -> bool {
+    /// Records what the failure of a request says about the member's log or disk.
+    pub(crate) fn request_failed(&self, id: MemberId, error: &RequestError) {
         if let Some(index) = fork::reported_in(error) {
             let mut forked = self.forked.lock();
             *forked = forked.max(Some(index));
@@ -162,13 +163,9 @@ impl Followers {
         let trouble = match error {
             RequestError::Rejected(code::NO_ROOM, _) => Trouble::NoRoom,
             RequestError::Rejected(code::DISK_HANGS, _) => Trouble::DiskHangs,
-            _ => return false,
+            _ => return,
         };
-        let reported = Instant::now();
-        let mut disks = self.disks.lock();
-        let disk = disks.entry(id).or_insert_with(|| DiskReport { trouble, reported, throttle: Throttle::default() });
-        (disk.trouble, disk.reported) = (trouble, reported);
-        true
+        self.disks.lock().insert(id, DiskReport { trouble, reported: Instant::now() });
     }
 
     /// Returns the index that this log must purge, so that all members that have forked get a snapshot.
@@ -180,7 +177,8 @@ impl Followers {
 
     /// Records that a snapshot has failed. Returns whether to log it.
     pub(crate) fn snapshot_failed(&self, id: MemberId, error: &RequestError) -> bool {
-        !self.request_failed(id, error) || self.disks.lock().get_mut(&id).is_some_and(|disk| disk.throttle.is_due(()))
+        self.request_failed(id, error);
+        error.refusal().is_none_or(|code| self.refusals.lock().entry(id).or_default().is_due(code))
     }
 
     /// Records that the log of a member's replica matches this one up to `index`. A replica that was removed may still
@@ -310,6 +308,18 @@ mod tests {
         assert_eq!([119, 50].map(|index| followers.conflicts(3, 10, vote, index)), [None, Some(true)]);
         followers.syncs_later(3, vote);
         assert_eq!(followers.conflicts(3, 10, vote, 50), None, "whatever its policy after the power failure");
+    }
+
+    #[test]
+    fn a_repeated_refusal_of_snapshots_is_logged_once() {
+        let followers = Followers::default();
+        let is_logged = |id, code| followers.snapshot_failed(id, &RequestError::Rejected(code, String::new()));
+
+        assert!(is_logged(2, code::NO_GROUP));
+        assert!(!is_logged(2, code::NO_GROUP));
+        assert!(is_logged(3, code::NO_GROUP), "another member");
+        assert!(is_logged(2, code::NO_ROOM), "another cause");
+        assert!(is_logged(2, 0) && is_logged(2, 0), "a failure on this member");
     }
 
     #[test]

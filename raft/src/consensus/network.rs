@@ -55,6 +55,9 @@ const WINDOW_BYTES: usize = 16 << 20;
 /// The pauses after failed requests.
 const FIRST_BACKOFF: Duration = Duration::from_millis(10);
 const LONGEST_BACKOFF: Duration = Duration::from_millis(200);
+/// The pause after a member has refused a snapshot. Each attempt takes a view and lists its chunks, and the causes
+/// last: the member is loading its checkpoint, its disk is full, or it is a witness and the position is not settled.
+const REFUSAL_PAUSE: Duration = Duration::from_secs(1);
 /// How long entries wait for a connection. After each failure, every group tries again at once, but only then can it
 /// purge them.
 const CONNECTION_TIMEOUT: Duration = Duration::from_millis(500);
@@ -369,44 +372,22 @@ impl RaftNetworkV2<TypeConfig> for Client {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let network = &self.network;
-        let target = self.target;
-        // A witness may get an earlier position. Its conflict at this one must not count as a loss of data.
-        let last = snapshot.meta.last_log_id.filter(|_| !self.is_witness);
-        let mut sending = Sending::new(&network.followers, target);
-        // A member that has trouble with its disk rejects several attempts a second.
-        if network.followers.trouble(target, &vote).is_none() {
-            tracing::info!(group = network.group, to = target, "sending a snapshot");
-        }
-        let sent = AtomicU64::new(0);
-        let mut log_error = true;
-        let result = tokio::select! {
-            biased;
-            closed = cancel => Err(StreamingError::Closed(closed)),
-            result = self.send_snapshot(&vote, snapshot, &sent) => {
-                result.map_err(|error| {
-                    log_error = network.followers.snapshot_failed(target, &error);
-                    StreamingError::Unreachable(Unreachable::new(&error))
-                })
+        let attempt = async {
+            let result = self.attempt_snapshot(vote, snapshot).await;
+            if result.as_ref().is_err_and(|error| error.refusal().is_some()) {
+                sleep(REFUSAL_PAUSE).await;
             }
+            result
         };
-        let bytes = sent.load(Relaxed);
-        match &result {
-            Ok(response) => {
-                sending.installed();
-                if let Some(last) = last.filter(|_| response.vote == vote) {
-                    network.followers.matches(target, network.replica(), vote, last.index());
-                }
-                network.counters.snapshots_sent.fetch_add(1, Relaxed);
-                network.counters.emit(Event::SnapshotSent { to: target, bytes });
-                tracing::debug!(group = network.group, to = target, bytes, "snapshot sent and installed");
+
+        tokio::select! {
+            biased;
+            closed = cancel => {
+                tracing::debug!(group = self.network.group, to = self.target, "a snapshot is no longer needed");
+                Err(StreamingError::Closed(closed))
             }
-            Err(error) if log_error => {
-                tracing::warn!(group = network.group, to = target, bytes, %error, "cannot send a snapshot");
-            }
-            Err(_) => {}
+            result = attempt => result.map_err(|error| StreamingError::Unreachable(Unreachable::new(&error))),
         }
-        result
     }
 
     async fn transfer_leader(
@@ -435,6 +416,41 @@ impl RaftNetworkV2<TypeConfig> for Client {
 }
 
 impl Client {
+    /// Sends a snapshot, and records and logs the outcome.
+    async fn attempt_snapshot(
+        &self,
+        vote: Vote,
+        snapshot: Snapshot,
+    ) -> Result<SnapshotResponse<TypeConfig>, RequestError> {
+        let network = &self.network;
+        let target = self.target;
+        // A witness may get an earlier position. Its conflict at this one must not count as a loss of data.
+        let last = snapshot.meta.last_log_id.filter(|_| !self.is_witness);
+
+        let mut sending = Sending::new(&network.followers, target);
+        let sent = AtomicU64::new(0);
+        let result = self.send_snapshot(&vote, snapshot, &sent).await;
+        let bytes = sent.load(Relaxed);
+
+        match &result {
+            Ok(response) => {
+                sending.installed();
+                if let Some(last) = last.filter(|_| response.vote == vote) {
+                    network.followers.matches(target, network.replica(), vote, last.index());
+                }
+                network.counters.snapshots_sent.fetch_add(1, Relaxed);
+                network.counters.emit(Event::SnapshotSent { to: target, bytes });
+                tracing::debug!(group = network.group, to = target, bytes, "snapshot sent and installed");
+            }
+            Err(error) => {
+                if network.followers.snapshot_failed(target, error) {
+                    tracing::warn!(group = network.group, to = target, bytes, %error, "cannot send a snapshot");
+                }
+            }
+        }
+        result
+    }
+
     async fn ask_vote(
         &self,
         kind: Kind,

@@ -41,8 +41,6 @@ const RESUME_PAUSE: Duration = Duration::from_millis(200);
 const RESUME_TIMEOUT: Duration = Duration::from_secs(30);
 /// A piece without an answer for this long is lost.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The pause after a witness has rejected a snapshot that is not settled. openraft would try five times a second.
-const UNSETTLED_PAUSE: Duration = Duration::from_secs(1);
 /// Why a snapshot ends if its state is no longer intact.
 const DAMAGED: &str = "this member's data was found to be damaged";
 
@@ -202,11 +200,8 @@ impl Client {
             })
             .await?;
 
-        let answer = answered(&mut exchange).await;
-        if answer.is_err() && !is_settled {
-            tokio::time::sleep(UNSETTLED_PAUSE).await;
-        }
-        let vote = Reader(answer?).vote().map_err(|e| RequestError::Unknown(e.to_string()))?;
+        let answer = answered(&mut exchange).await?;
+        let vote = Reader(answer).vote().map_err(|e| RequestError::Unknown(e.to_string()))?;
         Ok(SnapshotResponse::new(vote))
     }
 
@@ -251,10 +246,14 @@ impl Client {
         if outgoing.released.is_some_and(|released| resume.from <= released) {
             return Err(RequestError::Rejected(0, "the receiver has restarted and needs a newer snapshot".into()));
         }
-        if sent.load(Relaxed) > 0 {
-            let how = if resume.bytes > 0 { "resuming a snapshot" } else { "sending a snapshot again from the start" };
-            tracing::info!(group = self.network.group, to = self.target, bytes = resume.bytes, "{how}");
-        }
+
+        let how = match (sent.load(Relaxed), resume.bytes) {
+            (0, 0) => "sending a snapshot",
+            (_, 0) => "sending a snapshot again from the start",
+            _ => "resuming a snapshot",
+        };
+        tracing::info!(group = self.network.group, to = self.target, bytes = resume.bytes, "{how}");
+
         let chunks_total = outgoing.ids.len() as u64;
         let mut progress = SnapshotProgress { chunks_done: resume.chunks, chunks_total, bytes_sent: resume.bytes };
         let mut limit = RateLimit::new(self.network.snapshot_rate);

@@ -52,6 +52,14 @@ impl RequestError {
     fn closed() -> Self {
         RequestError::NotSent("the connection is closed".into())
     }
+
+    /// Returns the code with which the other member has rejected the request. Rejections by this member have code 0.
+    pub(crate) fn refusal(&self) -> Option<u8> {
+        match self {
+            RequestError::Rejected(code, _) if *code != 0 => Some(*code),
+            _ => None,
+        }
+    }
 }
 
 pub(super) type Answer = Result<Bytes, RequestError>;

@@ -47,6 +47,29 @@ pub(super) async fn leave_behind(s: &Stage, leader: usize, behind: usize, kept: 
     Ok(())
 }
 
+/// A member refuses snapshots while it loads its checkpoint. Each attempt costs the leader a view.
+pub async fn a_member_that_loads_is_offered_few_snapshots(s: Stage) -> ScenarioResult {
+    const WATCHED_SECONDS: u64 = 4;
+
+    let leader = s.leader().await?;
+    let behind = s.others(leader)[0];
+    let mut kept = Vec::new();
+    // Until the last promotion to voter is committed, the group needs every member.
+    s.wait(1000).await;
+    leave_behind(&s, leader, behind, &mut kept).await?;
+
+    s.start(behind)?;
+    s.wait(1500).await;
+    let views_taken = &s.machine(leader)?.views_taken;
+    let views_before = views_taken.load(Relaxed);
+    s.wait(WATCHED_SECONDS * 1000).await;
+    let views = views_taken.load(Relaxed) - views_before;
+
+    expect(s.machine(behind)?.group().is_none(), "it has loaded its checkpoint too soon")?;
+    expect((1..=WATCHED_SECONDS).contains(&views), format!("the leader has taken {views} views"))?;
+    s.leads_with(behind, &kept).await
+}
+
 /// Entries arrive while a snapshot is transferred and installed; none may be missing after it.
 pub async fn entries_behind_an_installed_snapshot_leave_no_gap(s: Stage) -> ScenarioResult {
     let mut kept = Vec::new();

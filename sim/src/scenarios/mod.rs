@@ -174,6 +174,11 @@ pub const ALL: &[Scenario] = &[
         plan.has_little_headroom = true;
     }),
     scenario!(crashes::a_follower_that_restarts_keeps_what_is_committed, |plan| plan.clients = 4),
+    scenario!(crashes::a_member_that_loads_is_offered_few_snapshots, |plan| {
+        with_snapshots(plan);
+        plan.clients = 0;
+        plan.tuning.load_ms = 12_000;
+    }),
     scenario!(crashes::entries_behind_an_installed_snapshot_leave_no_gap, with_snapshots),
     scenario!(crashes::a_snapshot_slower_than_any_timeout_arrives, |plan| {
         with_snapshots(plan);

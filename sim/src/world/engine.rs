@@ -212,6 +212,7 @@ impl StateMachine for CheckedEngine {
     }
 
     fn view(&self) -> Arc<dyn View> {
+        self.machine.views_taken.fetch_add(1, Relaxed);
         let view = self.engine.view();
         if self.machine.has(Mutant::OldView) {
             return self.before.lock().replace(view.clone()).unwrap_or(view);

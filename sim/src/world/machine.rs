@@ -92,6 +92,8 @@ pub struct Machine {
     pub next_entry_ms: AtomicU64,
     /// The number of entries that its replicas have applied, in all its processes.
     pub entries_applied: AtomicU64,
+    /// The number of views that its replicas have taken, for checkpoints, snapshots and comparisons.
+    pub views_taken: AtomicU64,
     /// Multiplies the election timeout of the plan; takes effect at the next start.
     pub timeout_factor: AtomicU64,
     /// The number of times that its log has written and synced.
@@ -149,6 +151,7 @@ impl Machine {
             disk_hangs: AtomicBool::new(false),
             next_entry_ms: AtomicU64::new(0),
             entries_applied: AtomicU64::new(0),
+            views_taken: AtomicU64::new(0),
             timeout_factor: AtomicU64::new(1),
             syncs: AtomicU64::new(0),
             begins: AtomicBool::new(begins),
