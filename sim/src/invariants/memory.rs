@@ -26,7 +26,7 @@ pub struct Contents {
 pub struct Memory {
     bytes: u64,
     pub was_full: bool,
-    shortages: Shortages,
+    pub shortages: Shortages,
 }
 
 impl Memory {

@@ -11,12 +11,6 @@ struct Period {
     end: Option<u64>,
 }
 
-impl Period {
-    fn overlaps(&self, op: &Op) -> bool {
-        self.start <= op.ret && self.end.is_none_or(|end| op.call <= end)
-    }
-}
-
 /// The periods in which the data was full and no key could be evicted.
 #[derive(Default)]
 pub struct Shortages {
@@ -42,11 +36,14 @@ impl Shortages {
         self.periods.last_mut().filter(|period| period.end.is_none())
     }
 
+    /// Whether there was a shortage at some time between a call and its reply.
+    pub fn any_between(&self, call: u64, reply: u64) -> bool {
+        self.periods.iter().any(|period| period.start <= reply && period.end.is_none_or(|end| call <= end))
+    }
+
     /// The first operation that got `-OOM` although there was no shortage between its call and its reply.
     pub fn wrong_refusal<'a>(&self, ops: &'a [Op]) -> Option<&'a Op> {
         let got_oom = |op: &&Op| matches!(&op.outcome, Outcome::Failed(why) if why.contains("OOM"));
-        let met_shortage = |op: &Op| self.periods.iter().any(|period| period.overlaps(op));
-
-        ops.iter().filter(got_oom).find(|op| !met_shortage(op))
+        ops.iter().filter(got_oom).find(|op| !self.any_between(op.call, op.ret))
     }
 }

@@ -23,8 +23,15 @@ pub async fn work(mut client: Caller) {
         let ttl = TTL_SECONDS + client.chance.below(1000);
         // The read gives LRU and LFU something to exchange.
         let text = format!("GETRANGE fill:{used} 0 0; SET fill:{written} {value} EX {ttl}");
-        for reply in client.ask(&text).await.unwrap_or_default() {
-            if client.has_failed(&reply, &text) && reply.error().is_some_and(|error| error.starts_with(b"OOM")) {
+
+        let called = client.run.trace.now_ns();
+        let replies = client.ask(&text).await.unwrap_or_default();
+        let met_shortage = client.run.oracles.memory.lock().shortages.any_between(called, client.run.trace.now_ns());
+
+        for reply in replies {
+            let has_failed = client.has_failed(&reply, &text);
+            let got_oom = has_failed && reply.error().is_some_and(|error| error.starts_with(b"OOM"));
+            if got_oom && !met_shortage {
                 client.violation(memory::NAME, &format!("{text:.60} returned {reply:?}"));
             }
         }
