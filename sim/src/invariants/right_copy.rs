@@ -9,7 +9,7 @@
 //! * the last replica with the right value leaves its group only after it has kept its state in a file;
 //! * `recover` chooses no state that was marked as wrong (`run/rehearsal.rs`).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::record::trace::Trace;
@@ -53,10 +53,6 @@ pub type Holder = (usize, String);
 #[derive(Default)]
 pub struct Copies {
     holders: BTreeMap<Holder, Canary>,
-    /// The verdicts that have been checked, each with the replica that it has outvoted.
-    verdicts: BTreeSet<(Holder, String)>,
-    /// The replicas that have had the wrong value since their last verdict.
-    unjudged: BTreeSet<Holder>,
     /// When a replica last lost the right value.
     last_loss: Option<Duration>,
     /// The memory of a machine has been damaged.
@@ -88,10 +84,6 @@ impl Copies {
 
     /// Records what a replica has now.
     pub fn set(&mut self, holder: Holder, canary: Option<Canary>, now: Duration) {
-        if canary == Some(Canary::Wrong) {
-            self.unjudged.insert(holder.clone());
-        }
-
         let before = match canary {
             Some(canary) => self.holders.insert(holder, canary),
             None => self.holders.remove(&holder),
@@ -107,17 +99,9 @@ impl Copies {
         self.holders.values().any(|canary| *canary == Canary::Right)
     }
 
-    /// Checks a replica that is about to drop its state because of a digest.
-    ///
-    /// A restart after a verdict applies it to a state from the disk, for the first time or again. That state may be
-    /// right, because the bit has flipped only in memory. The verdict was not about it, and it is kept in a file like
-    /// any other.
-    pub fn outvoted(&mut self, holder: &Holder, verdict: &str, trace: &Trace) {
-        let is_new = self.verdicts.insert((holder.clone(), verdict.to_owned()));
-        let was_wrong = self.unjudged.remove(holder);
-        let is_right = self.of(holder) == Some(Canary::Right);
-
-        if is_new && is_right && !was_wrong && !self.was_lost {
+    /// Checks a replica whose present state has been outvoted.
+    pub fn outvoted(&self, holder: &Holder, trace: &Trace) {
+        if self.of(holder) == Some(Canary::Right) && !self.was_lost {
             trace.violation(NAME, format!("machine {} gives up the right state of {}", holder.0, holder.1));
         }
     }

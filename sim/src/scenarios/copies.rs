@@ -99,6 +99,32 @@ pub async fn an_outvoted_replica_keeps_its_state_and_is_not_recovered(s: Stage) 
     expect_canary(&s, odd, Canary::Right)
 }
 
+/// The bit has flipped only in memory, so the restart gives up a right state. A file keeps that state like any other.
+pub async fn a_verdict_outlives_a_kill_before_the_repair(s: Stage) -> ScenarioResult {
+    let (leader, _) = begin(&s).await?;
+    let odd = s.others(leader)[0];
+    let machine = s.machine(odd)?;
+    corrupt(&s, odd).await?;
+
+    let kill_after_verdict = async {
+        let deadline = s.deadline();
+        while canary::damage_markers(&machine).is_empty() {
+            expect(s.run.trace.now() < deadline, "it is not outvoted")?;
+            s.wait(1).await;
+        }
+        s.kill(odd)
+    };
+    // The comparison may fail, because it loses a member.
+    let (_, killed) = tokio::join!(s.admin(leader, Request::Check), kill_after_verdict);
+    killed?;
+    expect(s.count_events(odd, DROPS) == 0, "its repair has begun before the kill")?;
+
+    s.start(odd)?;
+    until_right_state_is_kept(&s, odd).await?;
+    until_repaired(&s, odd).await?;
+    expect_canary(&s, odd, Canary::Right)
+}
+
 /// The only right replica was down while the others became equal, so no comparison has seen the difference.
 pub async fn a_removal_first_compares_the_last_independent_replica(s: Stage) -> ScenarioResult {
     let (leader, _) = begin(&s).await?;

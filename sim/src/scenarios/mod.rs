@@ -329,6 +329,7 @@ pub const ALL: &[Scenario] = &[
     scenario!(copies::a_repaired_replica_and_its_source_outvote_nobody, with_canary),
     scenario!(copies::an_outvoted_copy_does_not_copy_its_source_again, with_canary),
     scenario!(copies::an_outvoted_replica_keeps_its_state_and_is_not_recovered, with_slow_repairs),
+    scenario!(copies::a_verdict_outlives_a_kill_before_the_repair, with_canary),
     scenario!(copies::a_removal_first_compares_the_last_independent_replica, with_canary),
     scenario!(copies::intact_replicas_are_not_removed_during_repairs, |plan| {
         with_slow_repairs(plan);

@@ -1,6 +1,6 @@
 //! Shows the oracle `right_copy` what happens to the canary on a machine: in its kept files, and when a replica leaves.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use quorate_storage::disk::Disk;
 
@@ -11,6 +11,21 @@ use crate::world::machine::Machine;
 /// Returns whether a replica drops its state only because of a digest.
 pub fn is_about_digest(reason: &str) -> bool {
     reason.contains("has the digest") || reason.contains("changed although nothing was written")
+}
+
+/// The text of each marker of damage on the machine's disk. The marker of an outvoted replica contains its verdict.
+pub fn damage_markers(machine: &Machine) -> Vec<String> {
+    let disk = machine.disk.lock().clone();
+    let mut dirs = vec![PathBuf::from("/data")];
+    dirs.extend(machine.tenant_rows.lock().keys().cloned());
+
+    let mut texts = Vec::new();
+    for dir in dirs {
+        let names = disk.list(&dir).unwrap_or_default().into_iter().filter(|name| name.ends_with(".damaged"));
+        let contents = names.filter_map(|name| disk.contents(&dir.join(name)).ok());
+        texts.extend(contents.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()));
+    }
+    texts
 }
 
 /// The canary in each file in which the machine has kept a state.

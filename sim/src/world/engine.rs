@@ -36,6 +36,9 @@ pub struct CheckedEngine {
     before: Mutex<Option<Arc<dyn View>>>,
     /// The number of the machine's kept files when the replica gave up its state for a digest.
     files_before: Mutex<Option<usize>>,
+    /// Texts that contain the verdicts about earlier states of the replica: those that an earlier process has left on
+    /// the disk, and those for which this one has dropped a state already.
+    earlier_verdicts: Mutex<Vec<String>>,
 }
 
 impl CheckedEngine {
@@ -43,6 +46,8 @@ impl CheckedEngine {
         *machine.engine.lock() = Arc::downgrade(&engine);
         let Context { trace, plan, .. } = &*machine.context;
         let replica = Replica::new(engine.clone(), machine.number, trace.clone(), plan.has_canary());
+        let earlier_verdicts = if plan.has_canary() { canary::damage_markers(&machine) } else { Vec::new() };
+
         Self {
             engine,
             machine,
@@ -50,6 +55,7 @@ impl CheckedEngine {
             replica,
             before: Mutex::new(None),
             files_before: Mutex::new(None),
+            earlier_verdicts: Mutex::new(earlier_verdicts),
         }
     }
 
@@ -82,8 +88,16 @@ impl CheckedEngine {
         }
 
         self.machine.context.cover(coverage::OUTVOTED);
-        oracles.copies.lock().outvoted(&self.holder(), verdict, trace);
         *self.files_before.lock() = Some(canary::kept_files(&self.machine).len());
+
+        // A restart applies a verdict to the state from the disk. That state may be right, because the bit has flipped
+        // only in memory.
+        let mut earlier_verdicts = self.earlier_verdicts.lock();
+        let is_about_this_state = !earlier_verdicts.iter().any(|text| text.contains(verdict));
+        if is_about_this_state {
+            oracles.copies.lock().outvoted(&self.holder(), trace);
+            earlier_verdicts.push(verdict.to_owned());
+        }
     }
 
     /// Checks at the end of a repair that the state which it has replaced is in a file. Flipped bits may have made that
