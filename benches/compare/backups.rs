@@ -52,8 +52,7 @@ fn measure_size(options: &Options, keys: u64) -> anyhow::Result<[Figures; 3]> {
     let ((mut cluster, addr), files) = (start(), tempfile::tempdir()?);
     let dir = files.path().display();
     run(options, &mut cluster, &format!("tenant set shop --ram {}", options.backup_ram))?;
-    let filled = load::fill(addr, SET.first, keys)?;
-    ensure!(filled.errors == 0, "{:?}", filled.first_error);
+    load::fill(addr, SET.first, keys)?.checked()?;
     // The split ends with checkpoints, so none runs during the measurements.
     run(options, &mut cluster, "tenant set shop --shards 4")?;
     let backup = run(options, &mut cluster, &format!("backup {dir}/backup --tenant shop"))?;

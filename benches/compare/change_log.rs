@@ -36,8 +36,7 @@ pub fn measure(options: &Options) -> anyhow::Result<String> {
         let rate = |addr| {
             let plan =
                 Plan { clients: CLIENTS, pipeline, mix: load::SET, wait: Wait::No, keys: Keys::Random(options.keys) };
-            let outcome = load::run(addr, plan, WARM, Duration::from_secs_f64(options.seconds))?;
-            ensure!(outcome.errors == 0, "{:?}", outcome.first_error);
+            let outcome = load::run(addr, plan, WARM, Duration::from_secs_f64(options.seconds))?.checked()?;
             Ok(outcome.per_second())
         };
         let Medians { first: off, second: on, ratio } = in_turns(options, [without, with], rate)?;

@@ -21,7 +21,6 @@ use quorate_testkit::process::cpu_time_of;
 use quorate_testkit::tenants::reshard;
 use quorate_testkit::{Cluster, ClusterOptions, Conn, Member};
 
-use crate::flash::checked;
 use crate::load::{self, Keys, Mix, Outcome, Plan, Server, Wait};
 use crate::options::Options;
 use crate::rounds::quartiles;
@@ -145,7 +144,7 @@ impl Side {
         let leaders = self.tenant_leaders()?;
         let plan = Plan { clients: 1, pipeline: 1, mix: load::SET, wait: Wait::No, keys: Keys::Random(options.keys) };
         let length = Duration::from_secs_f64(options.seconds * f64::from(options.rounds));
-        let neighbour = || checked(load::run(leaders[1], plan, WARM, length)?);
+        let neighbour = || load::run(leaders[1], plan, WARM, length)?.checked();
 
         let alone = neighbour()?;
         let terms_before = self.terms()?;
@@ -182,7 +181,7 @@ fn run_clients(
 
     let keys = Keys::Random(options.keys.div_ceil(CLIENTS));
     let plan = Plan { clients: servers.len(), pipeline: PIPELINE, mix, wait: Wait::No, keys };
-    checked(load::run_on(&servers, plan, WARM, enough)?)
+    load::run_on(&servers, plan, WARM, enough)?.checked()
 }
 
 /// The values of a metric, by their labels.

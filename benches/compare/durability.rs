@@ -4,7 +4,7 @@ use std::fmt::Write;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use quorate_testkit::cli::run;
 use quorate_testkit::tenants::listed;
 use quorate_testkit::{Cluster, ClusterOptions};
@@ -53,7 +53,6 @@ fn write(cluster: &Cluster, tenant: &Tenant, plan: Plan, length: Duration) -> an
     let leader = listed(&cluster.members[0], tenant.name)["leader"].as_u64().context("the tenant has no leader")?;
     let address = SocketAddr::from(([127, 0, 0, 1], tenant.ports[usize::try_from(leader)? - 1]));
 
-    let outcome = load::run(address, plan, WARM, length)?;
-    ensure!(outcome.errors == 0, "{:?}", outcome.first_error);
+    let outcome = load::run(address, plan, WARM, length)?.checked()?;
     Ok(outcome.per_second())
 }

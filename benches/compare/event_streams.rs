@@ -44,8 +44,7 @@ fn start(options: &Options, shards: usize) -> anyhow::Result<Cluster> {
         reshard(&cluster.members[0], &format!("default {shards}"));
     }
 
-    let filled = load::fill(cluster.members[cluster.leader()].client, SET.first, options.keys)?;
-    ensure!(filled.errors == 0, "{:?}", filled.first_error);
+    load::fill(cluster.members[cluster.leader()].client, SET.first, options.keys)?.checked()?;
     Ok(cluster)
 }
 
@@ -53,8 +52,7 @@ fn start(options: &Options, shards: usize) -> anyhow::Result<Cluster> {
 fn write(cluster: &Cluster, plan: Plan, length: Duration) -> anyhow::Result<f64> {
     let leader = &cluster.members[cluster.leader()];
     let mut conn = leader.conn();
-    let mut outcome = load::run(leader.client, plan, WARM, length)?;
-    ensure!(outcome.errors == 0, "{:?}", outcome.first_error);
+    let mut outcome = load::run(leader.client, plan, WARM, length)?.checked()?;
 
     let ended = Instant::now();
     let events_wait = |info: String| info.contains("waiting=") && !info.contains("waiting=0,");

@@ -5,7 +5,7 @@
 
 use crate::load::{self, GET, Keys, Mix, Outcome, Plan, Wait};
 use crate::options::Options;
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use quorate_testkit::ports::PortBlock;
 use quorate_testkit::process::Process;
 use quorate_testkit::{Cluster, ClusterOptions, Conn, TIMEOUT, http, wait_for, wait_until};
@@ -50,17 +50,17 @@ impl<'a> Target<'a> {
     }
 
     fn fill(&self, keys: u64) -> Result<Outcome> {
-        checked(load::fill(self.addr, self.set.first, keys)?)
+        load::fill(self.addr, self.set.first, keys)?.checked()
     }
 
     fn run(&self, clients: usize, mix: Mix, keys: Keys) -> Result<Outcome> {
         let length = Duration::from_secs_f64(self.options.seconds * f64::from(self.options.rounds));
-        checked(load::run(self.addr, Plan { clients, pipeline: 1, mix, wait: Wait::No, keys }, length / 2, length)?)
+        load::run(self.addr, Plan { clients, pipeline: 1, mix, wait: Wait::No, keys }, length / 2, length)?.checked()
     }
 
     /// Reads the hot twentieth of the keys into the cache, and returns their number.
     fn warm(&self) -> Result<u64> {
-        load::fill(self.addr, GET.first, self.keys / 20)?;
+        load::fill(self.addr, GET.first, self.keys / 20)?.checked()?;
         Ok(self.keys / 20)
     }
 
@@ -81,11 +81,6 @@ pub fn proc_field(pid: u32, file: &str, name: &str) -> Result<u64> {
     let text = fs::read_to_string(format!("/proc/{pid}/{file}"))?;
     let field = text.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse().ok());
     field.with_context(|| format!("/proc/PID/{file} lacks {name}"))
-}
-
-pub fn checked(outcome: Outcome) -> Result<Outcome> {
-    ensure!(outcome.errors == 0, "the load met errors: {:?}", outcome.first_error);
-    Ok(outcome)
 }
 
 fn row(out: &mut String, measure: &str, value: f64, base: f64, base_name: &str, target: &str) {

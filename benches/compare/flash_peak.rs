@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use quorate_testkit::process::cpu_time_of;
 use quorate_testkit::{Cluster, Conn, Value, wait_for};
 
-use crate::flash::{LONG, checked, proc_field, start_member};
+use crate::flash::{LONG, proc_field, start_member};
 use crate::load::{self, Keys, Mix, Plan, Wait};
 use crate::options::Options;
 
@@ -103,7 +103,7 @@ impl Run<'_> {
 
     fn send(&self, mix: Mix, keys: Keys) -> Result<()> {
         let plan = Plan { clients: 16, pipeline: 64, mix, wait: Wait::No, keys };
-        checked(load::run(self.cluster.members[0].client, plan, Duration::ZERO, Duration::ZERO)?).map(drop)
+        load::run(self.cluster.members[0].client, plan, Duration::ZERO, Duration::ZERO)?.checked().map(drop)
     }
 
     fn write(&mut self, keys: u64) -> Result<()> {

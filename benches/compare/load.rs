@@ -93,6 +93,12 @@ pub struct Outcome {
 }
 
 impl Outcome {
+    /// Fails if a request got an error, because the figures would then measure something else.
+    pub fn checked(self) -> anyhow::Result<Self> {
+        anyhow::ensure!(self.errors == 0, "the load met {} errors, first {:?}", self.errors, self.first_error);
+        Ok(self)
+    }
+
     pub fn per_second(&self) -> f64 {
         self.requests as f64 / self.elapsed.as_secs_f64()
     }

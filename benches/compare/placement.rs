@@ -4,7 +4,7 @@ use std::fmt::Write;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use quorate_testkit::cluster::{hosts_of, index_of};
 use quorate_testkit::{Cluster, ClusterOptions, Conn};
 
@@ -34,12 +34,12 @@ pub fn measure(options: &Options) -> anyhow::Result<String> {
     let mut out =
         "\n| 50 clients of one member | follower | without a replica | ratio |\n|---|---:|---:|---:|\n".to_owned();
     let plan = Plan { clients: CLIENTS, pipeline: 16, mix: SET, wait: Wait::No, keys: Keys::Each(options.keys) };
-    load::run(addr(leader), plan, Duration::ZERO, Duration::MAX)?;
+    load::run(addr(leader), plan, Duration::ZERO, Duration::MAX)?.checked()?;
     for (name, mix, pipeline) in WORKLOADS {
         let rate = |at: usize| {
             let plan = Plan { pipeline, mix, keys: Keys::Random(options.keys), ..plan };
-            let outcome = load::run(addr(at), plan, WARM, Duration::from_secs_f64(options.seconds))?;
-            ensure!(outcome.errors == 0, "{name}: {:?}", outcome.first_error);
+            let outcome =
+                load::run(addr(at), plan, WARM, Duration::from_secs_f64(options.seconds))?.checked().context(name)?;
             Ok(outcome.per_second())
         };
         let Medians { first: with, second: without, ratio } = in_turns(options, [follower, proxy], rate)?;

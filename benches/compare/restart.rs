@@ -24,7 +24,7 @@ pub struct Restart {
 pub fn redis(options: &Options) -> anyhow::Result<Restart> {
     let mut ports = PortBlock::take();
     let mut server = RedisServer::start(&mut ports, &[]);
-    load::fill(server.addr, load::SET.first, options.restart_keys)?;
+    load::fill(server.addr, load::SET.first, options.restart_keys)?.checked()?;
     let mut served = Vec::new();
     for _ in 0..options.restarts {
         server.conn().cmd("SAVE")?;
@@ -36,7 +36,7 @@ pub fn redis(options: &Options) -> anyhow::Result<Restart> {
 pub fn ours(options: &Options) -> anyhow::Result<Restart> {
     let mut cluster = Cluster::start(ClusterOptions::new(&options.binary).full_size().members(1));
     let member = &mut cluster.members[0];
-    load::fill(member.client, load::SET.first, options.restart_keys)?;
+    load::fill(member.client, load::SET.first, options.restart_keys)?.checked()?;
     let mut served = Vec::new();
     for _ in 0..options.restarts {
         // A stop takes a checkpoint, which can exceed the test kit's timeout with so much data.

@@ -13,7 +13,6 @@ use quorate_testkit::process::{Process, cpu_time_of};
 use quorate_testkit::{Cluster, ClusterOptions, Conn, RedisServer, Value, wait_for, wait_until};
 
 use crate::cpu_quota::{CpuQuota, SHARE};
-use crate::flash::checked;
 use crate::load::{self, GET, Keys, Mix, Plan, SET, Server, Wait};
 use crate::options::Options;
 use crate::rounds::quartiles;
@@ -63,7 +62,7 @@ struct Sample {
 fn sample(servers: &[Server], pids: &[u32], plan: Plan, options: &Options) -> Result<Sample> {
     let cpu_us = || Vec::from_iter(pids.iter().map(|pid| cpu_time_of(*pid).unwrap_or_default().as_micros() as f64));
     let before = cpu_us();
-    let outcome = checked(load::run_on(servers, plan, WARM, |time| time.as_secs_f64() >= options.seconds)?)?;
+    let outcome = load::run_on(servers, plan, WARM, |time| time.as_secs_f64() >= options.seconds)?.checked()?;
 
     let each = |(after, before): (f64, f64)| (after - before) / outcome.requests_with_warm as f64;
     Ok(Sample { per_second: outcome.per_second(), cpu_us: cpu_us().into_iter().zip(before).map(each).collect() })
@@ -91,7 +90,7 @@ impl Side {
             };
             wait_for(Duration::from_secs(300), is_calm).context("the shards keep moving")?;
         }
-        checked(load::fill(cluster.members[0].client, SET.first, options.keys)?)?;
+        load::fill(cluster.members[0].client, SET.first, options.keys)?.checked()?;
 
         let pids = Vec::from_iter(cluster.members.iter_mut().map(|member| member.process().pid()));
         let quotas = pids.iter().map(|pid| CpuQuota::apply(*pid).ok()).collect();
@@ -132,7 +131,7 @@ fn proxy(options: &Options) -> Result<String> {
         return Ok("\ntwemproxy was not measured, because `nutcracker` is not installed.\n".to_owned());
     };
     wait_until("twemproxy answers", || Conn::open(addr).ok()?.cmd("GET key").ok());
-    checked(load::fill(redis.addr, SET.first, options.keys)?)?;
+    load::fill(redis.addr, SET.first, options.keys)?.checked()?;
 
     let pids = [redis.conn().info("server", "process_id").parse()?, proxy.pid()];
     let quotas = pids.map(CpuQuota::apply);

@@ -25,8 +25,7 @@ pub fn measure(options: &Options) -> anyhow::Result<String> {
     ensure!(created == Value::ok(), "no index was created: {created:?}");
 
     for cluster in [&plain, &indexed] {
-        let filled = load::fill(cluster.members[cluster.leader()].client, HSET.first, options.keys)?;
-        ensure!(filled.errors == 0, "{:?}", filled.first_error);
+        load::fill(cluster.members[cluster.leader()].client, HSET.first, options.keys)?.checked()?;
         catch_up(cluster)?;
     }
 
@@ -44,8 +43,7 @@ pub fn measure(options: &Options) -> anyhow::Result<String> {
 /// Runs a load on the leader, and returns its rate. The time includes the wait until all members have indexed the
 /// writes.
 fn write(cluster: &Cluster, plan: Plan, length: Duration) -> anyhow::Result<f64> {
-    let mut outcome = load::run(cluster.members[cluster.leader()].client, plan, WARM, length)?;
-    ensure!(outcome.errors == 0, "{:?}", outcome.first_error);
+    let mut outcome = load::run(cluster.members[cluster.leader()].client, plan, WARM, length)?.checked()?;
 
     let ended = Instant::now();
     catch_up(cluster)?;

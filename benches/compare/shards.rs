@@ -61,8 +61,7 @@ fn throughput(node: SocketAddr, mix: Mix, options: &Options) -> anyhow::Result<f
     let servers = masters(node, options.keys)?;
     let plan = Plan { clients: 50, pipeline: 1, mix, wait: Wait::No, keys: Keys::Random(options.keys) };
 
-    let outcome = load::run_on(&servers, plan, WARM, |time| time.as_secs_f64() >= options.seconds)?;
-    ensure!(outcome.errors == 0, "{:?}", outcome.first_error);
+    let outcome = load::run_on(&servers, plan, WARM, |time| time.as_secs_f64() >= options.seconds)?.checked()?;
     Ok(outcome.per_second())
 }
 
@@ -119,8 +118,9 @@ pub fn four_shards_and_one(options: &Options) -> anyhow::Result<String> {
         for (name, mix) in [("SET", load::SET), ("GET", load::GET)] {
             let rate = |member: &Member| {
                 let plan = Plan { clients, pipeline, mix, wait: Wait::No, keys: Keys::Random(options.keys) };
-                let outcome = load::run(member.client, plan, WARM, Duration::from_secs_f64(options.seconds))?;
-                ensure!(outcome.errors == 0, "{name}: {:?}", outcome.first_error);
+                let outcome = load::run(member.client, plan, WARM, Duration::from_secs_f64(options.seconds))?
+                    .checked()
+                    .context(name)?;
                 Ok(outcome.per_second())
             };
             let Medians { first: one, second: four, ratio } = in_turns(options, [one, four], rate)?;
@@ -167,8 +167,8 @@ pub fn measure(options: &Options) -> anyhow::Result<String> {
         let latency = |template| {
             let plan =
                 Plan { clients: 1, pipeline: 1, mix: Mix::only(template), wait: Wait::No, keys: Keys::Random(1) };
-            let outcome = load::run(plain, plan, WARM, Duration::from_secs_f64(options.seconds))?;
-            ensure!(outcome.errors == 0, "{name}: {:?}", outcome.first_error);
+            let outcome =
+                load::run(plain, plan, WARM, Duration::from_secs_f64(options.seconds))?.checked().context(name)?;
             Ok(outcome.percentile_ms(50.0))
         };
         let Medians { first: one, second: two, ratio } = in_turns(options, templates, latency)?;

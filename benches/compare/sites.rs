@@ -16,7 +16,7 @@ use quorate_testkit::process::cpu_time_of;
 use quorate_testkit::{Cluster, ClusterOptions, Conn, Value, http, wait_for, wait_until};
 use serde_json::json;
 
-use crate::load::{self, Keys, Outcome, Plan, SET, VALUE_BYTES, Wait};
+use crate::load::{self, Keys, Plan, SET, VALUE_BYTES, Wait};
 use crate::options::Options;
 use crate::rounds::quartiles;
 
@@ -36,11 +36,6 @@ pub fn measure(options: &Options) -> anyhow::Result<String> {
     Ok(out + &sizes(options)?)
 }
 
-fn checked(outcome: Outcome) -> anyhow::Result<Outcome> {
-    ensure!(outcome.errors == 0, "a write has failed: {:?}", outcome.first_error);
-    Ok(outcome)
-}
-
 /// The CPU time of the first site's members in microseconds, and the bytes that it has sent. Waits for its backlog
 /// first.
 fn totals(dev: &Dev) -> [f64; 2] {
@@ -54,7 +49,7 @@ fn totals(dev: &Dev) -> [f64; 2] {
 /// The median and the p99 of the latency in milliseconds, and the [`totals`] for each write.
 fn one_round(dev: &Dev, plan: Plan, options: &Options) -> anyhow::Result<[f64; 4]> {
     let before = totals(dev);
-    let outcome = checked(load::run(dev.leader(0), plan, WARM, Duration::from_secs_f64(options.seconds))?)?;
+    let outcome = load::run(dev.leader(0), plan, WARM, Duration::from_secs_f64(options.seconds))?.checked()?;
     let after = totals(dev);
     let [cpu, bytes] = [0, 1].map(|at| (after[at] - before[at]) / outcome.requests_with_warm as f64);
     Ok([outcome.percentile_ms(50.0), outcome.percentile_ms(99.0), cpu, bytes])
@@ -65,7 +60,7 @@ fn writes(sides: &[Dev; 3], options: &Options) -> anyhow::Result<String> {
                    | relative to plain | goal |\n|---|---:|---:|---:|---:|---:|\n"
         .to_owned();
     for dev in sides {
-        checked(load::fill(dev.leader(0), SET.first, options.keys)?)?;
+        load::fill(dev.leader(0), SET.first, options.keys)?.checked()?;
     }
     // Each row has the index of its figure, a name and a goal. The latency's goal is not to depend on the delay.
     let workloads = [
@@ -115,7 +110,7 @@ fn travel(dev: &Dev, options: &Options) -> anyhow::Result<String> {
         is_done.store(true, Relaxed);
         (lags, writer.join().expect("the load does not panic"))
     });
-    checked(outcome?)?;
+    outcome?.checked()?;
     for (name, lags) in [("without other writes", idle), ("beside a client that keeps writing", busy?)] {
         let [median, p99] = [50, 99].map(|percent| lags[lags.len() * percent / 100]);
         writeln!(out, "| lag {name}: median, p99 | {median:.0?}, {p99:.0?} | p99 < 100 ms |")?;
@@ -123,7 +118,7 @@ fn travel(dev: &Dev, options: &Options) -> anyhow::Result<String> {
 
     let ([_, sent], mut reader) = (totals(dev), Conn::open(to)?);
     dev.run("dev --cut");
-    checked(load::fill(from, "SET cut:# @", options.keys)?)?;
+    load::fill(from, "SET cut:# @", options.keys)?.checked()?;
     let (size, began) = (Conn::open(from)?.cmd("DBSIZE")?, Instant::now());
     dev.run("dev --heal");
     wait_for(PATIENCE, || reader.cmd("DBSIZE").ok().filter(|found| *found == size)).context("no catch-up")?;
@@ -154,9 +149,9 @@ fn memory(keys: u64, options: &Options) -> anyhow::Result<([f64; 2], Duration)> 
         member.conn().info("memory", "used_memory").parse::<f64>()
     };
     // The caches of the log do not grow with the data, so they must be full beforehand.
-    checked(load::fill(member.client, "SET warm-up @", 200_000)?)?;
+    load::fill(member.client, "SET warm-up @", 200_000)?.checked()?;
     let empty = used()?;
-    checked(load::fill(member.client, SET.first, keys)?)?;
+    load::fill(member.client, SET.first, keys)?.checked()?;
     let (plain, began) = (used()?, Instant::now());
     let answer = http::post(member.admin, "/v1/site", &json!({ "name": "a", "addresses": [member.client] }))?;
     ensure!(answer.is_ok(), "{}", answer.body);

@@ -1,6 +1,5 @@
 //! The memory of a witness beside two copies of much data.
 
-use anyhow::ensure;
 use quorate_testkit::figures::peak;
 use quorate_testkit::{Cluster, ClusterOptions};
 
@@ -17,8 +16,7 @@ pub fn measure(options: &Options) -> anyhow::Result<String> {
     let witness = cluster.grow("--witness");
     let leader = cluster.leader();
 
-    let filled = load::fill(cluster.members[leader].client, SET, KEYS)?;
-    ensure!(filled.errors == 0, "{:?}", filled.first_error);
+    load::fill(cluster.members[leader].client, SET, KEYS)?.checked()?;
     cluster.wait_caught_up();
 
     let [leader_mb, witness_mb] = [leader, witness].map(|at| peak(cluster.members[at].process().pid()) >> 20);
