@@ -261,7 +261,7 @@ fn a_follower_without_room_for_a_snapshot_waits_for_it() {
         let id = cluster.members[at].id();
         members.iter().any(|member| member["id"].as_u64() == Some(id) && member["health"] == "disk full")
     };
-    // No room for a snapshot; then for the beginning of one.
+    // No room for a snapshot: the reserve keeps these 4 MB for a start.
     let refused = |cluster: &Cluster| cluster.members[leader].output().contains("to accept the snapshot");
     shrink_ballast(&cluster.members[at], 4 << 20);
     wait_until("it is told what is wrong", || (full(&cluster) && refused(&cluster)).then_some(()));
@@ -269,9 +269,11 @@ fn a_follower_without_room_for_a_snapshot_waits_for_it() {
     cluster.members[at].kill();
     cluster.members[at].start();
     wait_until("it says so again", || full(&cluster).then_some(()));
+
+    // Room for the beginning of a snapshot, which needs another 4 MB.
     let sent = || metric(&cluster.members[leader], "quorate_raft_snapshot_sent_bytes_total");
     let before = sent();
-    shrink_ballast(&cluster.members[at], 3 << 20);
+    shrink_ballast(&cluster.members[at], 6 << 20);
     wait_until("a part of it was sent", || (sent() > before && full(&cluster)).then_some(()));
     assert!(cluster.members[at].process().ended().is_none(), "{}", cluster.members[at].output());
 
