@@ -1,5 +1,5 @@
 #!/bin/sh
-# Installs the pinned client libraries and linters beside this file. Needs Node.js, npm and Python with venv.
+# Installs the pinned client libraries and linters beside this file. Needs Node.js 26, npm and Python with venv.
 set -eu
 cd "$(dirname "$0")"
 npm ci --ignore-scripts --no-audit --no-fund

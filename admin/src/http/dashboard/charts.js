@@ -68,7 +68,7 @@ function topOfAxis(peak, format) {
 
 /** @param {import('./api.js').Overview} overview @param {boolean} ofTenant @returns {Element[]} */
 export function charts({ group, reports, now_ms }, ofTenant) {
-  const source = /** @type {keyof SPANS} */ (/** @type {HTMLSelectElement} */ (byId('span')).value);
+  const source = /** @type {keyof typeof SPANS} */ (/** @type {HTMLSelectElement} */ (byId('span')).value);
   const { longestMs, stepMs, gapMs } = SPANS[source];
   const oldest = Math.min(...reports.map(({ activity }) => activity?.[source]?.[0]?.at_ms ?? now_ms));
   const spanMs = Math.ceil(Math.min(longestMs, Math.max(1, now_ms - oldest)) / stepMs) * stepMs;
