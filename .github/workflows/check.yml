@@ -22,7 +22,7 @@ jobs:
     timeout-minutes: 180
     container:
       # The oldest supported Rust, on the Debian whose packages the scripts install.
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # Tests mount disks, trace members, and create network namespaces and control groups. Some leave orphans for init to reap.
       options: --privileged --init --cgroupns=host
     defaults:
@@ -41,7 +41,7 @@ jobs:
       # Debian's Node.js is too old for the client libraries.
       - uses: actions/setup-node@v5
         with:
-          node-version: 20
+          node-version: 26
       # The scripts install from conda-forge what Debian lacks.
       - uses: mamba-org/setup-micromamba@v2
         with:

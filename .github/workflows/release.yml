@@ -29,7 +29,7 @@ jobs:
     permissions:
       contents: read
     # The binary needs the glibc of this image, or a newer one.
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     defaults:
       run:
         shell: bash

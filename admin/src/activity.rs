@@ -125,7 +125,7 @@ impl Activity {
         };
         let (metrics, shards, mut events) = (tenant.metrics.clone(), tenant.shards(), Vec::new());
         for shard in &shards {
-            let id = Some(shard.id()).filter(|_| shards.len() > 1);
+            let id = (shards.len() > 1).then(|| shard.id());
             for event in shard.metrics.history.events() {
                 events.push(json!({ "at_ms": event.at_ms, "text": event.text, "shard": id }));
             }

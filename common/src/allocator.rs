@@ -7,10 +7,11 @@
 
 use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;
-use std::ffi::{c_int, c_long};
+use std::ffi::c_long;
 use std::sync::atomic::{AtomicIsize, AtomicUsize, Ordering::Relaxed};
 
 use mimalloc::MiMalloc;
+use mimalloc::sys::{self, mi_option_t};
 use quorate_keyspace::block_bytes;
 use quorate_raft::Applying;
 use tokio::sync::Notify;
@@ -87,28 +88,20 @@ fn rounded(size: usize) -> isize {
     block_bytes(size) as isize
 }
 
-/// Whether any block will do. The calls with an alignment give a size that is exactly a class the next larger one.
-#[inline(always)]
-fn is_aligned(layout: Layout) -> bool {
-    layout.align() <= size_of::<usize>()
-}
-
 /// The allocator of the server. Keys are small objects, so it determines the memory per key: see `Cargo.toml`.
 pub struct CountingAllocator;
 
-// Safety: each function passes its arguments and its result on unchanged. All blocks of mimalloc have the alignment of
-// a word. Counting neither allocates nor panics.
+// Safety: each function passes its arguments and its result on unchanged. Counting neither allocates nor panics.
 unsafe impl GlobalAlloc for CountingAllocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        let block = if is_aligned(layout) { mi_malloc(layout.size()) } else { unsafe { MiMalloc.alloc(layout) } };
+        let block = unsafe { MiMalloc.alloc(layout) };
         counted(block, rounded(layout.size()))
     }
 
     #[inline]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        let block =
-            if is_aligned(layout) { mi_zalloc(layout.size()) } else { unsafe { MiMalloc.alloc_zeroed(layout) } };
+        let block = unsafe { MiMalloc.alloc_zeroed(layout) };
         counted(block, rounded(layout.size()))
     }
 
@@ -120,8 +113,7 @@ unsafe impl GlobalAlloc for CountingAllocator {
 
     #[inline]
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        let block =
-            unsafe { if is_aligned(layout) { mi_realloc(block, size) } else { MiMalloc.realloc(block, layout, size) } };
+        let block = unsafe { MiMalloc.realloc(block, layout, size) };
         counted(block, rounded(size).wrapping_sub(rounded(layout.size())))
     }
 }
@@ -161,36 +153,28 @@ pub fn count_finely(is_wanted: bool) {
 /// MEMORY PURGE signals this to the task that makes all threads call [`collect`].
 pub static PURGE_REQUESTS: Notify = Notify::const_new();
 
-// Safety: these are the signatures in `mimalloc.h`, and any thread may call the functions at any time. They ignore an
-// unknown option.
-unsafe extern "C" {
-    safe fn mi_malloc(size: usize) -> *mut u8;
-    safe fn mi_zalloc(size: usize) -> *mut u8;
-    unsafe fn mi_realloc(block: *mut u8, size: usize) -> *mut u8;
-    safe fn mi_good_size(size: usize) -> usize;
-    safe fn mi_collect(force: bool);
-    safe fn mi_option_get(option: c_int) -> c_long;
-    safe fn mi_option_set(option: c_int, value: c_long);
+fn option(name: mi_option_t) -> c_long {
+    // Safety: any thread may read an option at any time.
+    unsafe { sys::mi_option_get(name) }
 }
 
-/// The numbers of `mi_option_purge_delay` and others.
-const PURGE_DELAY: c_int = 15;
-const GENERIC_COLLECT: c_int = 34;
-const PAGE_RECLAIM_ON_FREE: c_int = 35;
-const PAGE_FULL_RETAIN: c_int = 36;
+fn set_option(name: mi_option_t, value: c_long) {
+    // Safety: any thread may set an option at any time. The others see the old value or the new one.
+    unsafe { sys::mi_option_set(name, value) }
+}
 
 /// Makes freed pages return to the system after a few milliseconds, instead of a second.
 pub fn purge_promptly() {
-    mi_option_set(PURGE_DELAY, 10);
+    set_option(sys::mi_option_purge_delay, 10);
 }
 
 /// Makes the threads that start from now on give up each page that they have filled. Then new blocks fill the gaps of a
 /// few pages, and the others drain. That suits memory whose content is replaced all the time, and makes each free a
 /// little slower.
 pub fn share_pages() {
-    mi_option_set(PAGE_RECLAIM_ON_FREE, -1);
-    mi_option_set(PAGE_FULL_RETAIN, 0);
-    mi_option_set(GENERIC_COLLECT, 1000);
+    set_option(sys::mi_option_page_reclaim_on_free, -1);
+    set_option(sys::mi_option_page_full_retain, 0);
+    set_option(sys::mi_option_generic_collect, 1000);
 }
 
 /// While this exists, freed pages return to the system at once. Large new allocations then get fresh pages, which take
@@ -200,22 +184,22 @@ pub struct EagerPurge(c_long);
 impl EagerPurge {
     /// Begins to purge.
     pub fn begin() -> Self {
-        let before = Self(mi_option_get(PURGE_DELAY));
-        mi_option_set(PURGE_DELAY, 0);
+        let before = Self(option(sys::mi_option_purge_delay));
+        set_option(sys::mi_option_purge_delay, 0);
         before
     }
 }
 
 impl Drop for EagerPurge {
     fn drop(&mut self) {
-        mi_option_set(PURGE_DELAY, self.0);
+        set_option(sys::mi_option_purge_delay, self.0);
     }
 }
 
 /// Makes the calling thread take back the blocks that other threads have freed; no other thread can do that. With
 /// `purge`, also returns its unused pages to the system, and those that belong to no thread.
 pub fn collect(purge: bool) {
-    mi_collect(purge);
+    mimalloc::collect(purge);
 }
 
 /// A page of mimalloc: a range of addresses with blocks of one size. It returns to the system only when all of them are
@@ -244,7 +228,7 @@ impl Page {
             81..=512 => 4 << 20,
             _ => return None,
         };
-        Some(Self { start: address & !(bytes - 1), block_bytes: mi_good_size(size) as u32, bytes: bytes as u32 })
+        Some(Self { start: address & !(bytes - 1), block_bytes: mimalloc::good_size(size) as u32, bytes: bytes as u32 })
     }
 
     /// The size of each block.
@@ -265,14 +249,11 @@ mod tests {
 
     #[test]
     fn an_eager_purge_changes_the_delay_for_a_while() {
-        // Their neighbours have other defaults.
-        let options = [PURGE_DELAY, GENERIC_COLLECT, PAGE_RECLAIM_ON_FREE, PAGE_FULL_RETAIN];
-        assert_eq!(options.map(|option| mi_option_get(option)), [1000, 10_000, 0, 2]);
         purge_promptly();
         let purge = EagerPurge::begin();
-        assert_eq!(mi_option_get(PURGE_DELAY), 0);
+        assert_eq!(option(sys::mi_option_purge_delay), 0);
         drop(purge);
-        assert_eq!(mi_option_get(PURGE_DELAY), 10);
+        assert_eq!(option(sys::mi_option_purge_delay), 10);
     }
 
     #[test]

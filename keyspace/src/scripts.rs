@@ -189,7 +189,7 @@ impl<'a> Invocation<'a> {
     /// The script, unless it is a function or is known to stay in the cache.
     pub(crate) fn program_to_cache(&self) -> Option<&Program> {
         match &self.code {
-            Code::Script(program) => Some(program).filter(|_| !self.is_permanent),
+            Code::Script(program) => (!self.is_permanent).then_some(program),
             Code::Function(..) => None,
         }
     }

@@ -122,7 +122,7 @@ fn refused_replies_are_replaced_by_an_error() {
     let unit = member.unit(UnitKind::Transaction, &[], &["GET f1", "MGET long long long", "GET f2"]);
     let moment = Moment::new(member.now_ms, 1);
     let left = AtomicUsize::new(2_500_000);
-    let take = move |bytes: usize| left.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(bytes)).is_ok();
+    let take = move |bytes: usize| left.try_update(Relaxed, Relaxed, |left| left.checked_sub(bytes)).is_ok();
     let mut out = ReplyBuf::asking(Grant::new(take));
     member.keyspace.read_unit_into(&moment, &unit, LONG, &mut out).unwrap();
     let expected = format!("*3\r\n$1\r\nv\r\n-{}\r\n$1\r\nv\r\n", CmdError::NO_MEMORY_FOR_REPLY.text());

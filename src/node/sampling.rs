@@ -36,7 +36,7 @@ pub(super) async fn run(member: Arc<Member>) {
     let mut sampled_traffic = SampledTraffic::new();
     let mut is_a_peer_filling_up = false;
 
-    for tick in 0_u64.. {
+    for tick in 0..=u64::MAX {
         let round = if tick % TICKS_PER_FULL_ROUND == 0 { Round::Full } else { Round::ActiveTenants };
         memory::sample(&member);
 

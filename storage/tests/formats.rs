@@ -367,7 +367,7 @@ fn an_identity_and_an_epoch_of_another_version_are_refused_and_left_alone() {
 
 #[test]
 fn a_backup_of_another_version_is_refused() {
-    for version in [b'1', b'4'] {
+    for version in *b"14" {
         let mut bytes = golden::parse(BACKUP_V2).remove(0).1;
         bytes[7] = version;
         let error = Reader::open(&bytes[..]).map(drop).unwrap_err();

@@ -4,7 +4,7 @@
 //! ([`mod@crate::join`]). Until then, its own admin port answers [`NotJoined`], from which the initial members of a new
 //! cluster learn of each other.
 
-use hmac::{Hmac, Mac};
+use hmac::{Hmac, KeyInit, Mac};
 use quorate_keyspace::Level;
 use quorate_raft::{Member, MemberId};
 use serde::{Deserialize, Serialize};

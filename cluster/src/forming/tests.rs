@@ -89,7 +89,7 @@ impl World {
         match (process.asks, process.added_by) {
             (Some(_), Some(group)) => {
                 let machine = &mut self.machines[at];
-                machine.disk = Some(group).filter(|_| !lost);
+                machine.disk = (!lost).then_some(group);
                 let process = machine.process.as_mut().expect("it runs");
                 (process.asks, process.added_by) = (None, None);
             }

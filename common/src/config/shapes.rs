@@ -96,7 +96,7 @@ pub(super) fn buffer_limits(present: &str, wished: &str) -> Result<String, Strin
     if !wished.len().is_multiple_of(4) {
         return Err("Wrong number of arguments in buffer limit configuration.".into());
     }
-    for group in wished.chunks_exact(4) {
+    for group in wished.as_chunks::<4>().0 {
         let (class, limit) = buffer_limit(group)?;
         limits[class] = limit;
     }
@@ -111,7 +111,7 @@ pub(super) fn buffer_limits(present: &str, wished: &str) -> Result<String, Strin
 /// The limits of normal clients, replicas and subscribers.
 pub(super) fn read_buffer_limits(value: &str) -> Result<[BufferLimit; 3], String> {
     let mut limits = [BufferLimit::default(); 3];
-    for group in words(value).chunks_exact(4) {
+    for group in words(value).as_chunks::<4>().0 {
         let (class, limit) = buffer_limit(group)?;
         limits[class] = limit;
     }

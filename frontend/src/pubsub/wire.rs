@@ -127,7 +127,7 @@ pub(super) fn encode_counts(counts: impl IntoIterator<Item = usize>) -> Bytes {
 
 /// Decodes numbers of subscribers.
 pub(super) fn decode_counts(bytes: &[u8]) -> impl Iterator<Item = usize> {
-    bytes.chunks_exact(4).map(|bytes| u32::from_be_bytes(bytes.try_into().expect("4 bytes")) as usize)
+    bytes.as_chunks().0.iter().map(|count| u32::from_be_bytes(*count) as usize)
 }
 
 #[cfg(test)]

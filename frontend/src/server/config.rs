@@ -146,7 +146,7 @@ fn set<'a>(cx: &'a ServerCx<'_>, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) ->
         if !words.len().is_multiple_of(2) {
             return Err(CmdError::arity("config|set"));
         }
-        let pairs: Vec<(&[u8], &[u8])> = words.chunks_exact(2).map(|pair| (pair[0], pair[1])).collect();
+        let pairs: Vec<(&[u8], &[u8])> = words.as_chunks().0.iter().map(|&[name, value]| (name, value)).collect();
         set_all(cx, &pairs).await?;
         out.ok();
         Ok(())

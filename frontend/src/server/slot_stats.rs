@@ -75,7 +75,7 @@ async fn counts_of(shard: &Executor, args: &[&[u8]]) -> Result<Vec<(u16, u64)>, 
 
     let numbers =
         reply.split(|byte| *byte == b'\n').filter_map(|line| parse_int(line.strip_prefix(b":")?.trim_ascii_end()));
-    Ok(Vec::from_iter(numbers).chunks_exact(2).map(|pair| (pair[0] as u16, pair[1] as u64)).collect())
+    Ok(Vec::from_iter(numbers).as_chunks().0.iter().map(|&[slot, count]| (slot as u16, count as u64)).collect())
 }
 
 pub(super) async fn slot_stats(cx: &ServerCx<'_>, args: &[&[u8]], out: &mut ReplyBuf) -> Result<(), CmdError> {

@@ -40,7 +40,8 @@ fn next_within(position: u64, buckets: Buckets) -> Option<u64> {
 
 /// The COUNT among valid options.
 fn count_of(options: &[Bytes]) -> usize {
-    let given = options.chunks_exact(2).rfind(|pair| is(&pair[0], "count")).and_then(|pair| parse_int(&pair[1]));
+    let (pairs, _) = options.as_chunks();
+    let given = pairs.iter().rfind(|[name, _]| is(name, "count")).and_then(|[_, value]| parse_int(value));
     given.and_then(|count| usize::try_from(count).ok()).unwrap_or(DEFAULT_COUNT)
 }
 

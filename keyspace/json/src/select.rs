@@ -151,7 +151,7 @@ impl<'a> Selection<'_, 'a> {
             PathStep::Slice { start, end, step } => {
                 let (start, end) = (position(*start)?, position(*end)?);
                 let mut elements = (0..end.saturating_sub(start)).zip(document.children(node, start));
-                elements.try_for_each(|(nth, child)| self.add(Some(child?).filter(|_| nth % step == 0), found))
+                elements.try_for_each(|(nth, child)| self.add((nth % step == 0).then_some(child?), found))
             }
         }
     }

@@ -24,7 +24,7 @@ pub const fn bucket_of(slot: u16) -> Buckets {
 /// The slots of a set of buckets, in as few ranges as possible.
 pub fn slot_ranges(mut buckets: Buckets) -> impl Iterator<Item = RangeInclusive<u16>> {
     std::iter::from_fn(move || {
-        let first = Some(buckets.trailing_zeros()).filter(|_| buckets != 0)?;
+        let first = buckets.lowest_one()?;
         let end = first + (buckets >> first).trailing_ones();
         buckets &= ALL_BUCKETS.checked_shl(end).unwrap_or(0);
         Some(first as u16 * BUCKET_SLOTS..=end as u16 * BUCKET_SLOTS - 1)
@@ -76,7 +76,7 @@ mod tests {
 
     #[test]
     fn adjacent_buckets_form_one_range() {
-        assert_eq!(slot_ranges(ALL_BUCKETS).collect::<Vec<_>>(), [0..=16383]);
+        assert_eq!(slot_ranges(ALL_BUCKETS).map(|range| range.into_inner()).collect::<Vec<_>>(), [(0, 16383)]);
         assert_eq!(slot_ranges(0b1101 | 1 << 127).collect::<Vec<_>>(), [0..=127, 256..=511, 16256..=16383]);
         assert_eq!(slot_ranges(0).count(), 0);
     }

@@ -72,7 +72,7 @@ impl Charge {
     pub(crate) fn add_cached(&self, bytes: u64) {
         let bytes = bytes as u32;
         // The sum overflows if the charge is retired.
-        if let Ok(before) = self.cached.fetch_update(Relaxed, Relaxed, |cached| cached.checked_add(bytes)) {
+        if let Ok(before) = self.cached.try_update(Relaxed, Relaxed, |cached| cached.checked_add(bytes)) {
             self.account.resize_cache(before, before + bytes);
         }
     }

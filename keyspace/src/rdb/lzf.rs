@@ -113,7 +113,7 @@ fn length_of(mut input: &[u8], most: usize) -> Option<usize> {
     while !input.is_empty() {
         made += match step(&mut input)? {
             Token::Literals(run) => run.len(),
-            Token::Reference { back, length } => Some(length).filter(|_| back <= made)?,
+            Token::Reference { back, length } => (back <= made).then_some(length)?,
         };
         if made > most {
             return None;

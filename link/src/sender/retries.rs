@@ -32,7 +32,7 @@ impl Sender<'_> {
         let mut pauses = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE);
         let mut logged = Vec::new();
         let mut window = Window::new(Instant::now());
-        for attempt in 0_usize.. {
+        for attempt in 0..=usize::MAX {
             let began = Instant::now();
             let address = self.peer.addresses.get(attempt % self.peer.addresses.len().max(1));
             let Err(error) = self.connect_and_send(address.map_or("", String::as_str), &mut window).await;

@@ -88,7 +88,7 @@ impl Catalog {
             return;
         }
         [self.version, self.created, self.leaving.unwrap_or(0)].into_iter().for_each(|number| out.put_u64(number));
-        let main = Some((&0, &self.main)).filter(|_| !self.main.is_empty());
+        let main = (!self.main.is_empty()).then_some((&0, &self.main));
         out.put_u32((main.iter().len() + self.records.len()) as u32);
         for (id, record) in main.into_iter().chain(&*self.records) {
             out.put_u64(*id);

@@ -54,7 +54,7 @@ async fn dial(cluster: &Cluster, home: &Home) -> (u8, TcpStream) {
     stream.write_all(&hello).await.unwrap();
     let mut head = [0; 34];
     stream.read_exact(&mut head).await.unwrap();
-    let mut mac = <hmac::Hmac<sha2::Sha256> as hmac::Mac>::new_from_slice(home.secret.as_bytes()).unwrap();
+    let mut mac = <hmac::Hmac<sha2::Sha256> as hmac::KeyInit>::new_from_slice(home.secret.as_bytes()).unwrap();
     hmac::Mac::update(&mut mac, b"quorate peer: dialler");
     hmac::Mac::update(&mut mac, &hello);
     hmac::Mac::update(&mut mac, &head[2..]);

@@ -103,7 +103,7 @@ fn ini_value<'a>(text: &'a str, profile: &str, name: &str) -> Option<&'a str> {
         }
         let (_, value) = line.split_once('=').filter(|(key, _)| key.trim().eq_ignore_ascii_case(name))?;
         // No value has a space, but a comment may follow it.
-        Some(value.split_whitespace().next()?.trim_matches('"')).filter(|_| section == profile)
+        (section == profile).then_some(value.split_whitespace().next()?.trim_matches('"'))
     })
 }
 

@@ -83,7 +83,7 @@ impl Object {
         loop {
             // Without the encoding, one key with a control character would make the whole response invalid XML.
             let mut query = vec![("list-type", "2"), ("delimiter", "/"), ("encoding-type", "url"), ("prefix", &prefix)];
-            query.extend(Some(("continuation-token", &*token)).filter(|_| !token.is_empty()));
+            query.extend((!token.is_empty()).then_some(("continuation-token", &*token)));
             let (_, text) = self.with_key("").call("GET", &query, &[], &[])?;
             let document = parse(&text)?;
             let page = elements(document.root(), "ListBucketResult").next();

@@ -2,7 +2,8 @@
 
 use std::time::SystemTime;
 
-use hmac::{Hmac, Mac};
+use base16ct::lower::encode_string as hex;
+use hmac::{Hmac, KeyInit, Mac};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use sha2::{Digest, Sha256};
 
@@ -53,22 +54,22 @@ fn hmac(key: &[u8], text: &str) -> sha2::digest::Output<Sha256> {
 /// `time` is like `20260131T120000Z`.
 pub(super) fn sign(request: Request<'_>, credentials: &Credentials, region: &str, time: &str) -> Headers {
     let Request { method, path, query, mut headers, body } = request;
-    let digest = format!("{:x}", Sha256::digest(body));
+    let digest = hex(&Sha256::digest(body));
     headers.extend([("x-amz-content-sha256".to_owned(), digest.clone()), ("x-amz-date".to_owned(), time.to_owned())]);
     headers.extend(credentials.token.clone().map(|token| ("x-amz-security-token".to_owned(), token)));
 
     let names = Vec::from_iter(headers.keys().cloned()).join(";");
     let lines: String = headers.iter().flat_map(|(name, value)| [name, ":", value, "\n"]).collect();
-    let canonical = Sha256::digest(format!("{method}\n{path}\n{query}\n{lines}\n{names}\n{digest}"));
+    let canonical = hex(&Sha256::digest(format!("{method}\n{path}\n{query}\n{lines}\n{names}\n{digest}")));
 
     let scope = format!("{}/{region}/s3/aws4_request", &time[..8]);
     let key = scope
         .split('/')
         .fold(format!("AWS4{}", credentials.secret).into_bytes(), |key, part| hmac(&key, part).to_vec());
-    let signature = hmac(&key, &format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{canonical:x}"));
+    let signature = hex(&hmac(&key, &format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{canonical}")));
 
     let id = &credentials.id;
-    let value = format!("AWS4-HMAC-SHA256 Credential={id}/{scope}, SignedHeaders={names}, Signature={signature:x}");
+    let value = format!("AWS4-HMAC-SHA256 Credential={id}/{scope}, SignedHeaders={names}, Signature={signature}");
     headers.insert("authorization".to_owned(), value);
     headers
 }

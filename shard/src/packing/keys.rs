@@ -8,8 +8,12 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use age::secrecy::zeroize::Zeroizing;
-use age::x25519::{Identity, Recipient};
+use age::x25519::Identity;
 use parking_lot::Mutex;
+
+/// The public half of a key.
+#[expect(deprecated, reason = "age prefers post-quantum keys, but released key files have these")]
+pub(super) type Recipient = age::x25519::Recipient;
 
 /// Room for 300 keys with their comments.
 const MAX_FILE_BYTES: u64 = 64 << 10;

@@ -16,12 +16,11 @@ mod unpacker;
 
 use std::io::{self, Write};
 
-use age::x25519::Recipient;
 use quorate_common::config::Settings;
 use quorate_keyspace::level::{self, Level};
 
 pub(crate) use self::keys::key_file;
-use self::keys::{Keys, key_error};
+use self::keys::{Keys, Recipient, key_error};
 pub use self::keys::{check_key_file, is_key_error, use_key_file};
 pub use self::packer::Packer;
 pub use self::unpacker::Unpacker;

@@ -44,7 +44,7 @@ impl Changes {
     pub fn add(&mut self, event: Event, outcome: Outcome) {
         match outcome {
             Outcome::Acknowledged => {
-                self.acknowledged.push((event, Some(self.flushes).filter(|_| self.unknown_flushes == 0)));
+                self.acknowledged.push((event, (self.unknown_flushes == 0).then_some(self.flushes)));
             }
             Outcome::Unknown => _ = self.unknown.insert(event),
         }

@@ -62,7 +62,7 @@ fn nearest_existing(path: &Path, kind: PathKind) -> Option<&Path> {
     };
 
     // The last ancestor of a relative path is empty.
-    let ancestors = path.ancestors().map(|path| if path == "" { Path::new(".") } else { path });
+    let ancestors = path.ancestors().map(|path| if path.is_empty() { Path::new(".") } else { path });
     ancestors.take(candidates).find(|path| path.exists())
 }
 

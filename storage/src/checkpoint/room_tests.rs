@@ -21,7 +21,7 @@ impl Tight {
     }
 
     fn change(&self, bytes: usize, change: impl FnOnce() -> Result<(), String>) -> Result<(), String> {
-        let taken = self.free.fetch_update(SeqCst, SeqCst, |free| free.checked_sub(bytes as u64));
+        let taken = self.free.try_update(SeqCst, SeqCst, |free| free.checked_sub(bytes as u64));
         if taken.is_err() {
             self.broken.store(true, SeqCst);
         }

@@ -126,8 +126,8 @@ fn messages_of_transactions_keep_their_place_among_others() {
 fn a_transaction_publishes_if_and_only_if_it_commits() {
     let cluster = three_members();
     let mut subscribers: Vec<Conn> = (0..3).map(|at| subscriber(&cluster, at, "SUBSCRIBE news")).collect();
-    for at in 0..3 {
-        let (mut conn, mut other) = (cluster.members[at].conn(), cluster.members[at].conn());
+    for (at, member) in cluster.members.iter().enumerate() {
+        let (mut conn, mut other) = (member.conn(), member.conn());
         for (before_exec, committed) in [("SET other 1", true), ("SET watched 1", false)] {
             conn.cmd("WATCH watched").unwrap();
             for line in ["MULTI", "SET k 1", &format!("PUBLISH news {committed}{at}"), "INCR k"] {

@@ -10,8 +10,8 @@ use crate::BINARY;
 
 fn start(args: &str) -> Cluster {
     let cluster = Cluster::start(ClusterOptions::new(BINARY).sentinels().args(args));
-    for at in 0..3 {
-        let others = || cluster.members[at].sentinel_conn().cmd("SENTINEL SENTINELS mymaster").unwrap();
+    for member in &cluster.members {
+        let others = || member.sentinel_conn().cmd("SENTINEL SENTINELS mymaster").unwrap();
         // With a password, the reply is an error.
         wait_until("the members know each other", || {
             Some(others()).filter(|all| all.error().is_some() || all.items().len() == 2)
@@ -49,8 +49,8 @@ fn expect_events(conn: &mut Conn, wanted: &[(&str, String)]) {
 fn every_member_describes_the_group_and_gives_no_access_to_data() {
     let cluster = start("--requirepass secret");
     let leader = cluster.members[cluster.leader()].client;
-    for at in 0..3 {
-        let mut conn = cluster.members[at].sentinel_conn();
+    for member in &cluster.members {
+        let mut conn = member.sentinel_conn();
         assert_eq!(master(&mut conn), spaced(leader));
         assert_eq!(conn.cmd("SENTINEL GET-PRIMARY-ADDR-BY-NAME other").unwrap(), Value::Null);
         let found = fields(&conn.cmd("SENTINEL MASTERS").unwrap().items()[0]);

@@ -138,9 +138,9 @@ fn a_member_of_another_group_is_refused() {
 fn a_member_restarts_without_flags_about_its_group() {
     let mut cluster = three_members();
     assert_eq!(cluster.members[0].conn().cmd("SET k v").unwrap(), Value::ok());
-    for at in 0..3 {
-        cluster.members[at].kill();
-        let command = cluster.members[at].command_mut();
+    for member in &mut cluster.members {
+        member.kill();
+        let command = member.command_mut();
         command.retain(|word| word != "--bootstrap");
         while let Some(place) = command.iter().position(|word| word == "--join") {
             command.drain(place..place + 2);

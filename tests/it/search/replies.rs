@@ -12,7 +12,7 @@ use crate::common::{one_member, three_members};
 fn entry(map: &Value, name: &str) -> Value {
     let pairs = match map {
         Value::Map(pairs) => pairs.clone(),
-        array => array.items().chunks_exact(2).map(|pair| (pair[0].clone(), pair[1].clone())).collect(),
+        array => array.items().as_chunks().0.iter().map(|[name, value]| (name.clone(), value.clone())).collect(),
     };
     pairs.into_iter().find(|(own, _)| text(own) == name).unwrap_or_else(|| panic!("no {name} in {map:?}")).1
 }

@@ -107,7 +107,7 @@ fn without_inexact(reply: &[u8]) -> io::Result<Vec<u8>> {
     ];
     fn kept(value: &Value) -> String {
         let items = value.items();
-        let fields = items.chunks_exact(2).filter_map(|pair| Some((pair[0].as_text()?, &pair[1])));
+        let fields = items.as_chunks().0.iter().filter_map(|[name, value]| Some((name.as_text()?, value)));
         let fields = fields.filter(|(name, _)| KEPT.contains(&&name[..]));
         let show = |(name, value): (String, &Value)| match &name[..] {
             "groups" => value.items().iter().map(kept).collect(),

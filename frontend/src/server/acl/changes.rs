@@ -114,7 +114,7 @@ pub(super) fn lines(cx: &ServerCx<'_>) -> impl ExactSizeIterator<Item = Vec<u8>>
 
 pub(super) fn save(cx: &ServerCx<'_>) -> Result<(), CmdError> {
     let path = cx.settings.aclfile().ok_or(NO_FILE)?;
-    let text: Vec<u8> = lines(cx).flat_map(|line| line.into_iter().chain([b'\n'])).collect();
+    let text: Vec<u8> = lines(cx).flat_map(|line| line.into_iter().chain(*b"\n")).collect();
     write_whole(Path::new(&*path), &text)
         .map_err(|error| CmdError::new(format!("ERR There was an error trying to save the ACLs to {path}: {error}")))
 }

@@ -168,7 +168,7 @@ pub(super) fn read_files<R: Read, E>(
             (false, None) => return Ok(Facts { bytes: reader.position(), ..all }),
             (true, Some((tenant, next))) => {
                 read(&mut reader, listed(Some(tenant), next))?;
-                name = Some(&tenant.name).filter(|_| tenant.shard_of.is_none()).or(name);
+                name = tenant.shard_of.is_none().then_some(&tenant.name).or(name);
                 let Facts { keys, databases, .. } = facts(&reader);
                 match name {
                     Some(name) => *all.tenants.entry(name.clone()).or_default() += keys,
@@ -197,7 +197,7 @@ pub fn facts<R: Read>(reader: &Reader<R>) -> Facts {
         keys: databases.iter().sum(),
         databases,
         bytes: reader.position(),
-        sha256: digest.iter().map(|byte| format!("{byte:02x}")).collect(),
+        sha256: base16ct::lower::encode_string(&digest),
         tenants: BTreeMap::new(),
     }
 }
