@@ -184,7 +184,6 @@ impl Language {
     }
 }
 
-/// Greek is left out, because its stemmer panics for ordinary words.
 fn algorithm_of(language: &str) -> Option<Algorithm> {
     Some(match language {
         "arabic" => Algorithm::Arabic,
@@ -194,6 +193,7 @@ fn algorithm_of(language: &str) -> Option<Algorithm> {
         "finnish" => Algorithm::Finnish,
         "french" => Algorithm::French,
         "german" => Algorithm::German,
+        "greek" => Algorithm::Greek,
         "hungarian" => Algorithm::Hungarian,
         "italian" => Algorithm::Italian,
         "norwegian" => Algorithm::Norwegian,
@@ -206,16 +206,4 @@ fn algorithm_of(language: &str) -> Option<Algorithm> {
         "turkish" => Algorithm::Turkish,
         _ => return None,
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_word_at_which_the_stemmer_panics_is_its_own_stem() {
-        let language = Language { stopwords: BTreeSet::new(), stemmer: Some(Stemmer::create(Algorithm::Greek)) };
-        let word = "αντιθετε".as_bytes();
-        assert_eq!(language.stem(word), word);
-    }
 }

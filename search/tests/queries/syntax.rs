@@ -112,3 +112,10 @@ fn greek_words_are_found_in_any_case() {
         Replica::with(&["FT.CREATE greek LANGUAGE greek SCHEMA text TEXT", "HSET a text 'αντιθετε ΟΔΟΣ'"]);
     assert_eq!(replica.ask("FT.SEARCH greek 'αντιθετε οδος' NOCONTENT"), "1 a");
 }
+
+#[test]
+fn greek_words_are_found_by_their_stems() {
+    let mut replica = Replica::with(&["FT.CREATE greek LANGUAGE greek SCHEMA text TEXT", "HSET a text άνθρωποι"]);
+    assert_eq!(replica.ask("FT.SEARCH greek άνθρωπος NOCONTENT"), "1 a");
+    assert_eq!(replica.ask("FT.SEARCH greek άνθρωπος NOCONTENT VERBATIM"), "0");
+}
