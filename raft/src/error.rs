@@ -166,7 +166,9 @@ pub(crate) fn plain(error: &dyn std::error::Error) -> String {
         _ => "the data",
     };
     let source = source.to_string();
-    let source = source.strip_prefix("std::io::error::Error: ").unwrap_or(&source);
+    // openraft puts the name of the cause's type first, and that name depends on the compiler.
+    let type_prefix = format!("{}: ", std::any::type_name::<std::io::Error>());
+    let source = source.strip_prefix(&type_prefix).unwrap_or(&source);
     format!("cannot {action} {what}: {source}")
 }
 
