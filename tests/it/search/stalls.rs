@@ -45,6 +45,8 @@ fn assert_is_running(conn: &Conn) {
     conn.stream().set_nonblocking(true).unwrap();
     let mut reply = [0; 200];
     let peeked = conn.stream().peek(&mut reply);
+    conn.stream().set_nonblocking(false).unwrap();
+
     assert!(peeked.is_err(), "{}", String::from_utf8_lossy(&reply));
 }
 
