@@ -35,9 +35,12 @@ fn matched(metrics: &Metrics, id: MemberId) -> Option<u64> {
     matched.get(&id).cloned().flatten().map(|log_id| log_id.index())
 }
 
-/// Returns whether a member lacks at most [`CAUGHT_UP`] entries.
+/// Returns whether a member lacks at most [`CAUGHT_UP`] entries, and the leader's log still has them.
 fn has_caught_up(metrics: &Metrics, id: MemberId) -> bool {
-    matched(metrics, id).map(|index| index + CAUGHT_UP) >= metrics.last_log_index
+    let matched = matched(metrics, id);
+    let lacks_few = matched.map(|index| index + CAUGHT_UP) >= metrics.last_log_index;
+    let needs_snapshot = matched < metrics.purged.map(|log_id| log_id.index());
+    lacks_few && !needs_snapshot
 }
 
 /// Returns whether this member still leads in this term.
@@ -134,8 +137,8 @@ impl Replica {
         }
 
         // With a shorter log, the successor could lose the election.
-        let last = self.consensus.log.last_index();
-        let may_go_on = |metrics: &Metrics| !leads_in(metrics, term) || matched(metrics, target) >= last;
+        let last = self.last_log();
+        let may_go_on = |metrics: &Metrics| !leads_in(metrics, term) || matched(metrics, target) >= Some(last);
         self.consensus.wait_for(deadline, may_go_on).await.ok_or_else(|| too_slow(target))?;
 
         if !leads_in(&self.leading()?, term) {

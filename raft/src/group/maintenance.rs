@@ -539,7 +539,7 @@ impl Replica {
         consensus.barrier.wait().await.map_err(|_| ChangeError::Busy)?;
 
         loop {
-            let missing = index.saturating_sub(consensus.log.last_index().unwrap_or(0));
+            let missing = index.saturating_sub(self.last_log());
             if missing == 0 {
                 return Ok(());
             }

@@ -424,10 +424,6 @@ impl Replica {
         ));
     }
 
-    pub(super) fn purged(&self) -> u64 {
-        self.consensus.log.purged().map_or(0, |(index, _)| index)
-    }
-
     async fn conditions(&self) -> Conditions {
         let ask = async |id| {
             let answer = self.ask_for_repair(id, RepairRequest::Condition).await;
@@ -616,15 +612,15 @@ impl Replica {
 
     pub(super) fn condition(&self) -> Condition {
         let consensus = &self.consensus;
-        let last_log = consensus.log.last_index().unwrap_or(0);
+        let last_log = self.last_log();
         if consensus.is_witness() {
-            return Condition::Witness { purged: self.purged(), last_log: last_log.max(self.purged()) };
+            return Condition::Witness { purged: self.purged(), last_log };
         }
         if self.copying.is_in_progress() || consensus.requests.snapshots.is_receiving() {
             return Condition::Receiving;
         }
         if consensus.machine.integrity().needs_repair() {
-            return Condition::Damaged { purged: self.purged(), last_log: Some(last_log.max(self.purged())) };
+            return Condition::Damaged { purged: self.purged(), last_log: Some(last_log) };
         }
         Condition::Intact { applied: consensus.machine.applied_index().unwrap_or(0), last_log }
     }

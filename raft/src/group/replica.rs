@@ -151,6 +151,16 @@ impl Replica {
         metrics.membership_config.get_node(&self.me.member).is_some_and(|listed| number_of(listed) == self.number())
     }
 
+    /// Returns the index of the last entry that the log has purged, or 0.
+    pub(super) fn purged(&self) -> u64 {
+        self.consensus.log.purged().map_or(0, |(index, _)| index)
+    }
+
+    /// Returns the index at which the log ends. A log that has purged all its entries ends at the last of them.
+    pub(super) fn last_log(&self) -> u64 {
+        self.consensus.log.last_index().unwrap_or_else(|| self.purged())
+    }
+
     pub(crate) fn known_leader(&self) -> Option<(MemberId, Member)> {
         self.leader.lock().leader.clone()
     }

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use quorate::cluster::api::{Request, TransferTo};
 use quorate_storage::checkpoint::Rows as _;
 use quorate_storage::disk::Disk;
 
@@ -67,6 +68,28 @@ pub async fn a_member_that_loads_is_offered_few_snapshots(s: Stage) -> ScenarioR
 
     expect(s.machine(behind)?.group().is_none(), "it has loaded its checkpoint too soon")?;
     expect((1..=WATCHED_SECONDS).contains(&views), format!("the leader has taken {views} views"))?;
+    s.leads_with(behind, &kept).await
+}
+
+/// The successor lacks only a few entries, but the leader has purged its whole log. A transfer that did not wait for the
+/// snapshot would depose the leader, and the successor would lose its election.
+pub async fn a_transfer_waits_for_the_snapshot_of_its_successor(s: Stage) -> ScenarioResult {
+    let leader = s.leader().await?;
+    let behind = s.others(leader)[0];
+    let mut kept = Vec::new();
+    // Until the last promotion to voter is committed, the group needs every member.
+    s.wait(1000).await;
+    leave_behind(&s, leader, behind, &mut kept).await?;
+
+    // The member refuses snapshots while it loads, so the leader is pausing when the member begins to serve.
+    s.start(behind)?;
+    s.serves(behind).await?;
+    let before = s.machine(leader)?.group().ok_or("the leader does not serve")?.status().await;
+    expect(before.purged == before.last_log, "the leader has not purged its whole log")?;
+
+    s.admin(leader, Request::Transfer(TransferTo { to: Some(s.id(behind)?) })).await?;
+    let after = s.machine(behind)?.group().ok_or("the successor does not serve")?.status().await;
+    expect(after.term == before.term + 1, format!("the transfer led from term {} to {}", before.term, after.term))?;
     s.leads_with(behind, &kept).await
 }
 

@@ -179,6 +179,11 @@ pub const ALL: &[Scenario] = &[
         plan.clients = 0;
         plan.tuning.load_ms = 12_000;
     }),
+    scenario!(crashes::a_transfer_waits_for_the_snapshot_of_its_successor, |plan| {
+        with_snapshots(plan);
+        plan.clients = 0;
+        plan.tuning.load_ms = 12_000;
+    }),
     scenario!(crashes::entries_behind_an_installed_snapshot_leave_no_gap, with_snapshots),
     scenario!(crashes::a_snapshot_slower_than_any_timeout_arrives, |plan| {
         with_snapshots(plan);
