@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use quorate_cluster::api::extension::NewMember;
+use quorate_cluster::api::extension::{ExtendedMembersView, NewMember};
 use quorate_cluster::api::{AddMember, AddedView, ApiError, PermitOptions, WantedRole};
 use quorate_keyspace::LEVEL;
 
@@ -181,9 +181,21 @@ impl MemberCommand {
             }
             Action::Add(add) => add.run(&client, json)?,
             Action::Promote { id, wait } => {
+                let members: ExtendedMembersView = http::view(&client, client.get("/v1/members")?)?;
                 let answer = client.post(&format!("/v1/members/{id}/promote"), &serde_json::json!({}))?;
                 wait.follow(&client, *id, true, true)?;
-                done(json, &answer, &format!("Member {id} is a voter."));
+
+                let text = if members.extension.witnesses.contains(id) {
+                    format!(
+                        "Member {id} remains a witness, which votes but has no data. For a copy of the data, remove it, \
+                         and let it join again with an empty directory and without --witness."
+                    )
+                } else if wait.no_wait {
+                    format!("Member {id} votes as soon as it has caught up: 'quorate member list' shows the progress.")
+                } else {
+                    format!("Member {id} is a voter.")
+                };
+                done(json, &answer, &text);
             }
             Action::Drain { id, cancel: true, .. } => {
                 let answer = client.delete(&format!("/v1/members/{id}/drain"))?;

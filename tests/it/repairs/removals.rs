@@ -116,7 +116,8 @@ fn a_learner_votes_only_once_it_has_the_data() {
     unload(&mut cluster.members[learner]);
 
     let leader = &cluster.members[0];
-    run(leader, "member promote 2 --no-wait");
+    let reply = run(leader, "member promote 2 --no-wait");
+    assert!(reply.contains("Member 2 votes as soon as it has caught up"), "{reply}");
     wait_until("the promotion waits, or is over", || {
         let has_waited = leader.output().contains("can vote only once it has the data");
         (has_waited || listed(leader, 2)?["voter"] == true).then_some(())

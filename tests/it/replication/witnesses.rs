@@ -233,6 +233,8 @@ fn a_directory_keeps_its_role() {
     cluster.members[WITNESS].command_mut().retain(|word| word != "--witness");
     cluster.members[WITNESS].start();
     cluster.members[WITNESS].wait_ready();
+    let reply = run(&cluster.members[LEADER], "member promote 3");
+    assert!(reply.contains("Member 3 remains a witness"), "{reply}");
     fails(&mut cluster.members[WITNESS].conn(), "SAVE", "ERR this member's replica is a witness");
 
     let copy = &mut cluster.members[STALE];
