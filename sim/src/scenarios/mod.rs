@@ -55,6 +55,10 @@ use script::{ScenarioResult, Stage};
 
 pub const NAME: &str = "scenario outcome";
 
+/// The snapshot rate of scenarios that store some 100 KB. A seed's own rate suits only its own few keys: with more data,
+/// one snapshot could outlast the time in which members must recover.
+const RATE_FOR_LARGE_VALUES: u64 = 128 << 10;
+
 /// A script and the plan that it needs.
 #[derive(Clone, Copy)]
 pub struct Scenario {
@@ -352,6 +356,7 @@ pub const ALL: &[Scenario] = &[
     scenario!(flash::replicas_on_flash_agree_through_moves_and_changes_of_ram, |plan| {
         with_pipelines(plan);
         (plan.clients, plan.flash_budgets) = (3, MIXED_BUDGETS);
+        plan.tuning.snapshot_rate = RATE_FOR_LARGE_VALUES;
     }),
     scenario!(flash::a_group_on_flash_follows_its_source, |plan| {
         with_source(plan);
@@ -364,6 +369,7 @@ pub const ALL: &[Scenario] = &[
         plan.use_small_log();
         (plan.clients, plan.preload, plan.faults) = (2, 0, vec![Fault::PowerCut, Fault::Blackout, Fault::Kill]);
         (plan.fault_every, plan.duration) = (Duration::from_secs(3), Duration::from_secs(20));
+        plan.tuning.snapshot_rate = RATE_FOR_LARGE_VALUES;
     }),
     scenario!(flash::slow_flash_reads_cause_no_election, all_on_flash),
     scenario!(flash::the_flash_file_fills_and_empties, all_on_flash),
