@@ -102,10 +102,20 @@ impl Program {
         assert!(done.is_some(), "no progress after {before} jobs, see {}:\n{}", self.errors.display(), self.errors());
     }
 
-    /// Closes its standard input, and waits until it has checked its jobs.
+    /// Closes its standard input, and waits until it has checked its jobs. Each finished job extends the wait.
     fn finish(mut self) {
         drop(self.child.stdin.take());
-        let status = wait_until("all jobs are done", || self.child.try_wait().expect("a child process"));
+        let status = loop {
+            let before = self.done.load(SeqCst);
+            let status = wait_until("another job is done, or the program has ended", || {
+                let status = self.child.try_wait().expect("a child process");
+                let has_advanced = self.done.load(SeqCst) > before;
+                (status.is_some() || has_advanced).then_some(status)
+            });
+            if let Some(status) = status {
+                break status;
+            }
+        };
         assert!(status.success(), "{}", self.errors());
     }
 }

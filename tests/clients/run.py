@@ -21,6 +21,9 @@ DONE = "done"
 # Producers wait while this many jobs are open.
 MAX_OPEN = 100
 
+# Open jobs count as lost once the workers have finished none for this long. Before that, they may only be queued.
+IDLE_SECONDS = 45
+
 stopped = threading.Event()
 finished = 0
 
@@ -113,9 +116,17 @@ def check(acknowledged, repair=lambda: None, may_lose=0):
     """Waits until all acknowledged jobs are done. `repair` does what the library leaves to operators."""
     redis, lost = client(), set(acknowledged)
     assert lost, "no job was acknowledged"
-    end = time.monotonic() + 45
-    while len(lost := lost - {job.decode() for job in redis.smembers(DONE)}) > may_lose:
-        if time.monotonic() > end:
+
+    advanced_at = time.monotonic()
+    while True:
+        done = lost & {job.decode() for job in redis.smembers(DONE)}
+        lost -= done
+        if len(lost) <= may_lose:
+            return
+
+        if done:
+            advanced_at = time.monotonic()
+        elif time.monotonic() - advanced_at > IDLE_SECONDS:
             sys.exit(f"{len(lost)} of {len(acknowledged)} jobs are lost: {sorted(lost)[:10]}")
         repair()
         time.sleep(0.5)
