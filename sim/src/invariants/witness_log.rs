@@ -43,6 +43,15 @@ impl LastEntries {
         own.for_each(|(_, last)| *last = u64::MAX);
     }
 
+    /// Raises the last entries of a member's copies. `end_of_log` returns where the log of a group's copy ends.
+    pub fn saw_closed_logs(&mut self, member: u64, end_of_log: impl Fn(u64, CopyId) -> Option<u64>) {
+        for (group, copies) in &mut self.0 {
+            for (copy, last) in copies.iter_mut().filter(|(copy, _)| copy.member == member) {
+                *last = end_of_log(*group, *copy).unwrap_or(0).max(*last);
+            }
+        }
+    }
+
     pub fn check(&self, witness: &Witness, trace: &Trace) {
         let Witness { machine, group, purged, copies } = witness;
         let Some(seen) = self.0.get(group) else { return };

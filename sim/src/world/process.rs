@@ -84,6 +84,7 @@ async fn process(machine: Arc<Machine>) {
     };
     machine.record(Kind::Process, text);
     machine.mark(Mark::Ends { killed: false });
+    witnesses::look_at_closed_logs(&machine);
     machine.went_down(false);
 }
 

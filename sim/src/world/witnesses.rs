@@ -1,6 +1,8 @@
 //! Shows the oracle `witness_log` the logs of all replicas.
 
-use crate::invariants::witness_log::Witness;
+use quorate_raft::ReplicaId;
+
+use crate::invariants::witness_log::{CopyId, Witness};
 use crate::record::coverage;
 use crate::world::machine::Machine;
 
@@ -9,6 +11,19 @@ pub fn lose_sight_of(machine: &Machine) {
     if let Some(member) = *machine.last_member.lock() {
         machine.context.oracles.last_entries.lock().lose_sight_of(member);
     }
+}
+
+/// Call this when a process ends by itself. It has closed its replicas, so only their logs show the entries that they
+/// got after the last look.
+pub fn look_at_closed_logs(machine: &Machine) {
+    let Some(member) = *machine.last_member.lock() else { return };
+    let Some(wal) = machine.wal.lock().clone() else { return };
+
+    let end_of_log = |group: u64, copy: CopyId| {
+        let log = wal.group(ReplicaId { group, number: copy.number }.key());
+        log.last_index().or_else(|| log.purged().map(|(index, _)| index))
+    };
+    machine.context.oracles.last_entries.lock().saw_closed_logs(member, end_of_log);
 }
 
 /// Checks the machine's witnesses.
