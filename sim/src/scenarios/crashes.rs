@@ -71,8 +71,8 @@ pub async fn a_member_that_loads_is_offered_few_snapshots(s: Stage) -> ScenarioR
     s.leads_with(behind, &kept).await
 }
 
-/// The successor lacks only a few entries, but the leader has purged its whole log. A transfer that did not wait for the
-/// snapshot would depose the leader, and the successor would lose its election.
+/// The successor lacks only a few entries, but the leader has purged its whole log. A transfer that did not wait for
+/// the snapshot would depose the leader, and the successor would lose its election.
 pub async fn a_transfer_waits_for_the_snapshot_of_its_successor(s: Stage) -> ScenarioResult {
     let leader = s.leader().await?;
     let behind = s.others(leader)[0];

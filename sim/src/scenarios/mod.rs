@@ -55,8 +55,8 @@ use script::{ScenarioResult, Stage};
 
 pub const NAME: &str = "scenario outcome";
 
-/// The snapshot rate of scenarios that store some 100 KB. A seed's own rate suits only its own few keys: with more data,
-/// one snapshot could outlast the time in which members must recover.
+/// The snapshot rate of scenarios that store some 100 KB. A seed's own rate suits only its own few keys: with more
+/// data, one snapshot could outlast the time in which members must recover.
 const RATE_FOR_LARGE_VALUES: u64 = 128 << 10;
 
 /// A script and the plan that it needs.
