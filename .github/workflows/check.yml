@@ -35,7 +35,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          # The steps `upgrade` and `interface` take the last release from the history.
+          # The steps `upgrade` and `cloud` take the last release from the history.
           fetch-depth: 0
           persist-credentials: false
       # Debian's Node.js is too old for the client libraries.

@@ -12,7 +12,7 @@
 pub type Level = u8;
 
 /// The highest level that this build supports.
-pub const LEVEL: Level = 8;
+pub const LEVEL: Level = 9;
 
 /// The first version that supports a level. `None` for a level that this build does not know.
 pub const fn first_version(level: Level) -> Option<&'static str> {
@@ -24,6 +24,7 @@ pub const fn first_version(level: Level) -> Option<&'static str> {
         6 => Some("0.5.0"),
         7 => Some("0.6.0"),
         8 => Some("0.7.0"),
+        9 => Some("0.8.0"),
         _ => None,
     }
 }
