@@ -58,7 +58,7 @@ fn unit(commands: &[Vec<Vec<u8>>]) -> Bytes {
 
 fn entry(units: &[Bytes]) -> Bytes {
     let mut out = BytesMut::new();
-    encode_entry(Stamp { time_ms: 1_700_000_000_000, seed: 5 }, units, &mut out);
+    encode_entry(Stamp { era: 0, time_ms: 1_700_000_000_000, seed: 5 }, units, &mut out);
     out.freeze()
 }
 

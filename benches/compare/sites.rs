@@ -164,7 +164,7 @@ fn memory(keys: u64, options: &Options) -> anyhow::Result<([f64; 2], Duration)> 
 
 fn apply(keyspace: &mut Keyspace, unit: Bytes) -> anyhow::Result<Bytes> {
     let mut entry = BytesMut::new();
-    encode_entry(Stamp { time_ms: 1, seed: 1 }, &[unit], &mut entry);
+    encode_entry(Stamp { era: 0, time_ms: 1, seed: 1 }, &[unit], &mut entry);
     Ok(keyspace.apply(&entry, true)?.remove(0))
 }
 

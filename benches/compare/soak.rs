@@ -49,7 +49,7 @@ impl Churn {
         let unit = encode_unit(head, args.iter().map(|args| (0, &args[..])));
         self.time_ms += 1;
         let mut entry = BytesMut::new();
-        encode_entry(Stamp { time_ms: self.time_ms, seed: self.time_ms }, &[unit], &mut entry);
+        encode_entry(Stamp { era: 0, time_ms: self.time_ms, seed: self.time_ms }, &[unit], &mut entry);
         self.keyspace.apply(&entry.freeze(), false)?;
         drop(self.keyspace.take_garbage());
         Ok(())
@@ -105,7 +105,7 @@ pub fn run(options: &Options) -> anyhow::Result<Vec<Line>> {
     let mut churn =
         Churn { keyspace: Keyspace::new(1, [0, 0]), random: 88_172_645_463_325_252, next: 0, first: 0, time_ms: 1 };
     let mut entry = BytesMut::new();
-    encode_entry(Stamp { time_ms: 1, seed: 1 }, &[encode_create_unit(1, [7, 8])], &mut entry);
+    encode_entry(Stamp { era: 0, time_ms: 1, seed: 1 }, &[encode_create_unit(1, [7, 8])], &mut entry);
     churn.keyspace.apply(&entry.freeze(), false)?;
     churn.fill(options.soak_keys)?;
     let dir = tempfile::tempdir()?;

@@ -63,7 +63,7 @@ fn apply(commands: &[u8], follows: bool) -> (View, bool) {
         .chain(steps.iter().zip(0..).map(|(step, version)| encode_link_unit(1, version, step)))
         .collect();
     let (mut keyspace, mut entry) = (Keyspace::new(2, [1, 2]), BytesMut::new());
-    encode_entry_at(LEVEL, Stamp { time_ms: 1 << 40, seed: 1 }, &units, &mut entry);
+    encode_entry_at(LEVEL, Stamp { era: 0, time_ms: 1 << 40, seed: 1 }, &units, &mut entry);
     let replies = keyspace.apply(&entry, true).expect("no input stops a member");
     (keyspace.view(), replies.iter().all(|reply| reply[0] != b'-'))
 }

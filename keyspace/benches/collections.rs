@@ -68,7 +68,7 @@ fn command(template: &str, n: usize) -> Vec<Bytes> {
 
 fn entry(template: &str, numbers: std::ops::Range<usize>) -> BytesMut {
     let head = UnitHead { kind: UnitKind::Batch, proto: Proto::Resp2, watches: &[] };
-    let stamp = Stamp { time_ms: 1, seed: numbers.start as u64 };
+    let stamp = Stamp { era: 0, time_ms: 1, seed: numbers.start as u64 };
     let commands = numbers.map(|n| command(template, n));
     let units: Vec<Bytes> = commands.map(|args| encode_unit(head, [(0u16, &args[..])].into_iter())).collect();
     let mut out = BytesMut::new();

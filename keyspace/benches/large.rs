@@ -23,7 +23,7 @@ fn entry(args: &[Vec<u8>]) -> BytesMut {
     let head = UnitHead { kind: UnitKind::Batch, proto: Proto::Resp2, watches: &[] };
     let unit: Bytes = encode_unit(head, [(0u16, args)].into_iter());
     let mut out = BytesMut::new();
-    encode_entry(Stamp { time_ms: 1, seed: 1 }, &[unit], &mut out);
+    encode_entry(Stamp { era: 0, time_ms: 1, seed: 1 }, &[unit], &mut out);
     out
 }
 

@@ -30,7 +30,7 @@ fn entry(commands: &[Vec<Bytes>]) -> BytesMut {
     let units: Vec<Bytes> =
         commands.iter().map(|args| encode_unit(head, [(0u16, args.as_slice())].into_iter())).collect();
     let mut out = BytesMut::new();
-    encode_entry(Stamp { time_ms: 1, seed: 1 }, &units, &mut out);
+    encode_entry(Stamp { era: 0, time_ms: 1, seed: 1 }, &units, &mut out);
     out
 }
 

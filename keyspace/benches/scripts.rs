@@ -48,7 +48,7 @@ fn entry(commands: impl Iterator<Item = Vec<Bytes>>) -> BytesMut {
     let head = UnitHead { kind: UnitKind::Batch, proto: Proto::Resp2, watches: &[] };
     let units: Vec<Bytes> = commands.map(|args| encode_unit(head, [(0u16, &args[..])].into_iter())).collect();
     let mut out = BytesMut::new();
-    encode_entry(Stamp { time_ms: 1, seed: 1 }, &units, &mut out);
+    encode_entry(Stamp { era: 0, time_ms: 1, seed: 1 }, &units, &mut out);
     out
 }
 
@@ -59,7 +59,7 @@ fn words(template: &str, n: usize) -> Vec<Bytes> {
 fn main() {
     let mut keyspace = Keyspace::new(16, [3, 5]);
     let mut level = BytesMut::new();
-    encode_entry(Stamp { time_ms: 1, seed: 1 }, &[encode_level_unit(LEVEL)], &mut level);
+    encode_entry(Stamp { era: 0, time_ms: 1, seed: 1 }, &[encode_level_unit(LEVEL)], &mut level);
     keyspace.apply(&level, false).expect("our own entry");
     let mut fill = |template: &str, keys: usize| {
         for from in (0..keys).step_by(BATCH) {

@@ -19,6 +19,7 @@ use crate::base::condition::Condition;
 use crate::base::error::Corrupt;
 use crate::base::level::{self, Level};
 use crate::base::reply::Proto;
+use crate::base::time::ShardTime;
 use crate::base::wire;
 use crate::effects::Outcome;
 use crate::sites::SITE;
@@ -34,10 +35,18 @@ const VERSION: u8 = 1;
 /// The time and the random seed of an entry, set by the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stamp {
-    /// Group time according to the leader, in milliseconds since 1970. `apply` never lets time go back.
+    /// The era of the time ([`ShardTime`]).
+    pub era: u16,
+    /// Group time according to the leader, in milliseconds since 1970. Within an era, `apply` never lets time go back.
     pub time_ms: u64,
     /// Seed for the random choices of the entry's commands.
     pub seed: u64,
+}
+
+impl Stamp {
+    pub(crate) fn time(self) -> ShardTime {
+        ShardTime { era: self.era, ms: self.time_ms }
+    }
 }
 
 /// The kind of a unit.
@@ -587,7 +596,7 @@ pub fn encode_entry_within(level: Level, stamp: Stamp, limits: EntryLimits, unit
 
     out.reserve(67 + units.iter().map(|unit| unit.len() + 5).sum::<usize>());
     out.put_u8(VERSION + level);
-    out.put_u64_le(stamp.time_ms);
+    out.put_u64_le(stamp.time().encode(level));
     out.put_u64_le(stamp.seed);
     if level >= level::ENTRY_BUDGET {
         wire::put_u64(out, limits.budget);

@@ -99,7 +99,7 @@ pub fn read_commit(entry: &[u8], nth: usize, view: &crate::View) -> Option<(u128
             all.extend(commands);
         }
     }
-    Some((id, decision.now_ms, all))
+    Some((id, crate::ShardTime::decode(decision.now_ms, view.level).ms, all))
 }
 
 fn read_commands(mut open: Commands<'_>) -> Result<Vec<CommandFacts>, Corrupt> {
@@ -212,7 +212,7 @@ mod tests {
             encode_expire_unit([(1, &b"gone"[..])].into_iter()),
         ];
         let mut out = BytesMut::new();
-        let stamp = Stamp { time_ms: 5, seed: 6 };
+        let stamp = Stamp { era: 0, time_ms: 5, seed: 6 };
         encode_entry(stamp, &units, &mut out);
         let facts = read_entry(&out).unwrap();
         let commands = vec![(3, args.map(<[u8]>::to_vec).to_vec())];

@@ -71,6 +71,7 @@ pub use base::rejection::Rejection;
 pub use base::relocate::{Allocation, MoveCounts, MovePlan};
 pub use base::reply::{Proto, ReplyBuf};
 pub use base::settings::{Setting, Settings};
+pub use base::time::ShardTime;
 pub use base::{args, colocation, error, eviction, glob, level, number, reply, settings};
 pub use commands::{is_pop, undo_pop};
 pub use compat::Lock;

@@ -516,7 +516,7 @@ mod tests {
         let unit = entry::encode_unit(head, std::iter::once((0, &get[..])));
         let damaged = unit.slice(..unit.len() - 20);
         let mut bytes = BytesMut::new();
-        entry::encode_entry(Stamp { time_ms: 1, seed: 1 }, std::slice::from_ref(&damaged), &mut bytes);
+        entry::encode_entry(Stamp { era: 0, time_ms: 1, seed: 1 }, std::slice::from_ref(&damaged), &mut bytes);
         let keyspace = Keyspace::new(16, [0, 0]);
         let work = keyspace.work_of_entry(&bytes, Default::default()).unwrap();
         assert_eq!((work.arguments, work.steps), (watches.len() as u64, u64::MAX));
@@ -548,7 +548,7 @@ mod tests {
             let units =
                 commands.chunks(size).map(|unit| entry::encode_unit(head(), unit.iter().map(|args| (0, &args[..]))));
             let mut bytes = BytesMut::new();
-            entry::encode_entry(Stamp { time_ms: 1, seed: 1 }, &units.collect::<Vec<_>>(), &mut bytes);
+            entry::encode_entry(Stamp { era: 0, time_ms: 1, seed: 1 }, &units.collect::<Vec<_>>(), &mut bytes);
             Keyspace::new(16, [0, 0]).work_of_entry(&bytes, Default::default()).unwrap()
         };
         assert_eq!(work_in_units_of(1).arguments, 29);

@@ -14,6 +14,7 @@ mod document_rules;
 mod documents;
 mod effects;
 mod entry_budget;
+mod eras;
 mod event_streams;
 mod eviction;
 mod flash;

@@ -27,7 +27,7 @@ fn with_large_value_at(level: Level) -> Member {
 /// Applies an entry on the member, and on a follower that builds no replies and must reach the same state.
 fn apply(member: &mut Member, budget: u64, units: &[Bytes]) -> Vec<Bytes> {
     let mut entry = BytesMut::new();
-    let stamp = Stamp { time_ms: member.now_ms, seed: 1 };
+    let stamp = Stamp { era: 0, time_ms: member.now_ms, seed: 1 };
     // No error may blame this quota.
     let quota = Ceiling { bytes: 10 * ENTRY_BUDGET, quota: 10 * ENTRY_BUDGET };
     encode_entry_within(member.keyspace.level(), stamp, EntryLimits::new(Some((quota, 0)), budget), units, &mut entry);

@@ -74,7 +74,7 @@ fn entries() -> Files {
     let name = |at| format!("entry-{at}");
     let encode = |(at, units): (usize, &Vec<Bytes>)| {
         let mut out = BytesMut::new();
-        let stamp = Stamp { time_ms: 1_700_000_000_000 + 2000 * at as u64, seed: 0x5eed_0000 + at as u64 };
+        let stamp = Stamp { era: 0, time_ms: 1_700_000_000_000 + 2000 * at as u64, seed: 0x5eed_0000 + at as u64 };
         encode_entry(stamp, units, &mut out);
         (name(at), out.to_vec())
     };
@@ -93,7 +93,7 @@ fn large() -> Files {
     let commands: Vec<(u16, &str)> = commands.iter().map(|(db, line)| (*db, &line[..])).collect();
     let mut out = BytesMut::new();
     let unit = unit(UnitKind::Batch, Proto::Resp2, &[], &commands);
-    encode_entry(Stamp { time_ms: 1_700_000_010_000, seed: 1 }, &[unit], &mut out);
+    encode_entry(Stamp { era: 0, time_ms: 1_700_000_010_000, seed: 1 }, &[unit], &mut out);
     vec![("large".to_owned(), out.to_vec())]
 }
 
@@ -435,7 +435,7 @@ fn the_formats_of_quotas_are_written_unchanged() {
     // The expiry counts for the footprint, but not for the stored size.
     member.run("SET key value PX 1000");
     let (step, view, mut entry) = (Step::ClearRecords.encode(), member.keyspace.view(), BytesMut::new());
-    let (stamp, ceiling) = (Stamp { time_ms: member.now_ms, seed: 7 }, Ceiling { bytes: 300, quota: 200 });
+    let (stamp, ceiling) = (Stamp { era: 0, time_ms: member.now_ms, seed: 7 }, Ceiling { bytes: 300, quota: 200 });
     encode_limited_entry(5, stamp, Some(ceiling), std::slice::from_ref(&step), &mut entry);
     let files = [("step", step.to_vec()), ("entry", entry.to_vec()), ("outline", view.encode_outline(0))];
     golden::check("quotas", QUOTA_V7, &files.map(|(name, bytes)| (name.to_owned(), bytes)));
@@ -449,7 +449,7 @@ fn the_formats_of_quotas_are_written_unchanged() {
 fn an_entry_that_records_more_than_its_limit_begins_a_new_change_log() {
     use quorate_keyspace::{Ceiling, entry::encode_bounded_entry, steps::Step};
     let mut member = Member::at_level(6);
-    let (stamp, ceiling) = (Stamp { time_ms: member.now_ms, seed: 7 }, Ceiling { bytes: 300, quota: 200 });
+    let (stamp, ceiling) = (Stamp { era: 0, time_ms: member.now_ms, seed: 7 }, Ceiling { bytes: 300, quota: 200 });
     let limited = |unit: Bytes| {
         let mut entry = BytesMut::new();
         encode_bounded_entry(6, stamp, Some((ceiling, 100)), &[unit], &mut entry);
@@ -473,7 +473,7 @@ fn the_sync_mark_of_an_entry_is_written_unchanged() {
         let mut limits = EntryLimits::new(None, 0);
         limits.sync = mark;
         let mut entry = BytesMut::new();
-        encode_entry_within(level, Stamp { time_ms: 1, seed: 7 }, limits, &[], &mut entry);
+        encode_entry_within(level, Stamp { era: 0, time_ms: 1, seed: 7 }, limits, &[], &mut entry);
         entry.to_vec()
     };
 
@@ -489,7 +489,7 @@ fn the_sync_mark_of_an_entry_is_written_unchanged() {
 fn the_budget_of_an_entry_is_written_unchanged() {
     use quorate_keyspace::entry::{EntryLimits, encode_entry_within};
     let mut entry = BytesMut::new();
-    encode_entry_within(7, Stamp { time_ms: 1, seed: 7 }, EntryLimits::new(None, 300), &[], &mut entry);
+    encode_entry_within(7, Stamp { era: 0, time_ms: 1, seed: 7 }, EntryLimits::new(None, 300), &[], &mut entry);
     golden::check("budget", ENTRY_BUDGET_V9, &[("entry".to_owned(), entry.to_vec())]);
 }
 
@@ -545,7 +545,7 @@ fn scripts_are_restored_and_written_unchanged() {
 fn older_levels_write_older_versions() {
     let encode = |level, time_ms, units: &[Bytes]| {
         let mut out = BytesMut::new();
-        encode_entry_at(level, Stamp { time_ms, seed: 7 }, units, &mut out);
+        encode_entry_at(level, Stamp { era: 0, time_ms, seed: 7 }, units, &mut out);
         out.to_vec()
     };
     let set = unit(UnitKind::Batch, Proto::Resp2, &[], &[(0, "SET text hello")]);

@@ -222,7 +222,7 @@ fn an_old_group_is_not_limited() {
 
 fn apply_at(keyspace: &mut Keyspace, level: u8, unit: Bytes) -> Result<Vec<Bytes>, Corrupt> {
     let mut entry = BytesMut::new();
-    encode_entry_at(level, Stamp { time_ms: 1, seed: 1 }, &[unit], &mut entry);
+    encode_entry_at(level, Stamp { era: 0, time_ms: 1, seed: 1 }, &[unit], &mut entry);
     keyspace.apply(&entry, true)
 }
 

@@ -26,7 +26,7 @@ impl Shard {
     }
 
     fn entry(&self, units: &[Bytes]) -> Bytes {
-        let (stamp, mut entry) = (Stamp { time_ms: self.member.now_ms, seed: 5 }, BytesMut::new());
+        let (stamp, mut entry) = (Stamp { era: 0, time_ms: self.member.now_ms, seed: 5 }, BytesMut::new());
         encode_limited_entry(LEVEL, stamp, Some(Ceiling { bytes: self.ceiling, quota: 100_000 }), units, &mut entry);
         entry.freeze()
     }
@@ -282,7 +282,7 @@ fn a_write_in_the_entry_of_an_adoption_has_the_room_of_the_adopted_buckets() {
             let adopt = Step::Adopt(source.keyspace.adoption(1, &mut Vec::new()).unwrap()).encode();
 
             let mut entry = BytesMut::new();
-            let stamp = Stamp { time_ms: source.now_ms, seed: 5 };
+            let stamp = Stamp { era: 0, time_ms: source.now_ms, seed: 5 };
             let ceiling = Ceiling { bytes: 1 << 30, quota: 1 << 30 };
             encode_limited_entry(level, stamp, Some(ceiling), &[adopt, unit("SET a 1")], &mut entry);
             let replies = target.keyspace.apply(&entry, true).unwrap();

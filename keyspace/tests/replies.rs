@@ -53,7 +53,7 @@ impl Ours {
     fn apply(&mut self, unit: Bytes) -> Vec<u8> {
         self.seed += 1;
         let mut entry = BytesMut::new();
-        entry::encode_entry(Stamp { time_ms: NOW_MS, seed: self.seed }, &[unit], &mut entry);
+        entry::encode_entry(Stamp { era: 0, time_ms: NOW_MS, seed: self.seed }, &[unit], &mut entry);
         let replies = self.keyspace.apply(&entry, true).expect("our own entry");
         replies.concat()
     }

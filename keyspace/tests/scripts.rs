@@ -473,7 +473,7 @@ fn compiling_and_loading_are_estimated_as_long() {
     let units = calls.map(|args| encode_unit(head, [(0, args)].into_iter()));
     for (nth, unit) in units.into_iter().chain([encode_script_unit(long_script.as_bytes())]).enumerate() {
         let mut entry = BytesMut::new();
-        encode_entry_at(LEVEL, Stamp { time_ms: 1, seed: 1 }, &[unit], &mut entry);
+        encode_entry_at(LEVEL, Stamp { era: 0, time_ms: 1, seed: 1 }, &[unit], &mut entry);
         let work = member.keyspace.work_of_entry(&entry, ApplyOptions::default()).unwrap();
         assert!(work.steps > 1_000_000, "unit {nth}: {work:?}");
     }

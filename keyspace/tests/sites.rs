@@ -246,7 +246,7 @@ fn sites_and_their_replicas_converge_after_random_commands_and_restarts() {
             // Some entries find the site full, so that commands roll back.
             let bytes = member.keyspace.stored_bytes();
             let ceiling = (rng.below(8) == 0).then_some(Ceiling { bytes, quota: 1 << 20 });
-            let (stamp, mut entry) = (Stamp { time_ms: member.now_ms, seed: rng.next_u64() }, BytesMut::new());
+            let (stamp, mut entry) = (Stamp { era: 0, time_ms: member.now_ms, seed: rng.next_u64() }, BytesMut::new());
             encode_limited_entry(member.keyspace.level(), stamp, ceiling, &units, &mut entry);
             member.keyspace.apply(&entry, true).unwrap();
             replica.keyspace.apply(&entry, false).unwrap();
@@ -699,7 +699,7 @@ fn eviction_pauses_while_tombstones_wait_for_an_unreachable_peer() {
 
 /// Applies a unit under a quota, and returns its reply.
 fn apply_within(member: &mut Member, bytes: u64, unit: Bytes) -> Bytes {
-    let (stamp, mut entry) = (Stamp { time_ms: member.now_ms, seed: 1 }, BytesMut::new());
+    let (stamp, mut entry) = (Stamp { era: 0, time_ms: member.now_ms, seed: 1 }, BytesMut::new());
     encode_limited_entry(LEVEL, stamp, Some(Ceiling { bytes, quota: bytes }), &[unit], &mut entry);
     member.keyspace.apply(&entry, true).unwrap().remove(0)
 }

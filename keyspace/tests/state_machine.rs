@@ -477,7 +477,7 @@ fn a_binary_reply_is_unchanged() {
     let head = UnitHead { kind: UnitKind::Batch, proto: Proto::Resp2, watches: &[] };
     let unit = encode_unit(head, [(0u16, &set[..]), (0, &get[..])].into_iter());
     let mut entry = BytesMut::new();
-    encode_entry(Stamp { time_ms: 0, seed: 0 }, &[unit], &mut entry);
+    encode_entry(Stamp { era: 0, time_ms: 0, seed: 0 }, &[unit], &mut entry);
     let replies = keyspace.apply(&entry, true).unwrap();
     assert_eq!(replies[0], [&b"+OK\r\n$256\r\n"[..], &value, b"\r\n"].concat());
 }

@@ -170,7 +170,7 @@ fn an_entry_with_a_unit_in_pieces_has_the_same_bytes() {
     let commands = || [(0, &args[..]), (1, &args[..4])].into_iter();
     let (first, rest) = entry::encode_unit_in_pieces(head, &quorate_keyspace::Admission::DEFAULT, commands());
     assert_eq!(rest.iter().filter(|piece| piece.as_ptr() == large.as_ptr()).count(), 5);
-    let (stamp, mut whole, mut joined) = (Stamp { time_ms: 1, seed: 2 }, BytesMut::new(), BytesMut::new());
+    let (stamp, mut whole, mut joined) = (Stamp { era: 0, time_ms: 1, seed: 2 }, BytesMut::new(), BytesMut::new());
     entry::encode_entry(stamp, &[entry::encode_unit(head, commands())], &mut whole);
     entry::encode_entry(stamp, std::slice::from_ref(&first), &mut joined);
     entry::extend_last_unit(&mut joined, &first, &rest);

@@ -52,7 +52,7 @@ pub use api::{
 pub use apply_threads::{Activation, ApplyThreads};
 pub use backoff::Backoff;
 pub use chain::Chain;
-pub use clock::GroupClock;
+pub use clock::{GroupClock, GroupTime};
 pub use codec::catalog::{Catalog, CatalogChange};
 pub use codec::witness::KeptLog;
 pub use config::{ClientAddress, Dependent, Identity, Limits, LoadProgress, NodeConfig, RaftTimings, Restart, Start};
@@ -77,7 +77,7 @@ pub use quorate_storage::histogram::{Histogram, HistogramSnapshot};
 pub use runtime::lower_priority;
 pub use runtime::{Spawner, ThreadLoad, blocking, spawn};
 #[cfg(madsim)]
-pub use runtime::{delay_blocking_work, run_openrafts_suite, set_clock_rate, unless_unwound};
+pub use runtime::{delay_blocking_work, hide_pause_from_clock, run_openrafts_suite, set_clock_rate, unless_unwound};
 pub use signal::Signal;
 pub use skips::{Applying, SkipStatus, SkipStep, Skips, UnitId};
 pub use stream::{Binding, Duplex, PeerTls, Stream};

@@ -66,7 +66,8 @@ fn boot_clock() -> Duration {
             now
         }
     });
-    let since = u64::try_from(now.duration_since(start).as_nanos()).unwrap_or(u64::MAX);
+    let since = now.duration_since(start).saturating_sub(frozen_time());
+    let since = u64::try_from(since.as_nanos()).unwrap_or(u64::MAX);
     let since = clock_rate().map_or(since, |millionths| since / 1000 * millionths / 1000);
     // An hour of room, so that `now - lease` is never negative.
     Duration::from_nanos(since) + Duration::from_secs(3600)
@@ -75,6 +76,19 @@ fn boot_clock() -> Duration {
 #[cfg(madsim)]
 thread_local! {
     static RATES: std::cell::RefCell<std::collections::HashMap<madsim::task::NodeId, u64>> = std::cell::RefCell::default();
+    static FROZEN: std::cell::RefCell<std::collections::HashMap<madsim::task::NodeId, Duration>> = std::cell::RefCell::default();
+}
+
+/// For how long this simulated machine's clock has stood still in all.
+#[cfg(madsim)]
+fn frozen_time() -> Duration {
+    FROZEN.with_borrow(|frozen| frozen.get(&madsim::plugin::node()).copied().unwrap_or_default())
+}
+
+/// Makes a simulated machine's clock miss a pause of this length. Call it before the machine resumes.
+#[cfg(madsim)]
+pub fn hide_pause_from_clock(machine: madsim::task::NodeId, pause: Duration) {
+    FROZEN.with_borrow_mut(|frozen| *frozen.entry(machine).or_default() += pause);
 }
 
 #[cfg(madsim)]
@@ -86,6 +100,7 @@ fn clock_rate() -> Option<u64> {
 #[cfg(madsim)]
 pub fn set_clock_rate(machine: madsim::task::NodeId, millionths: u64) {
     RATES.with_borrow_mut(|rates| rates.insert(machine, millionths));
+    FROZEN.with_borrow_mut(|frozen| frozen.remove(&machine));
 }
 
 /// Sleeps for this time on the clock of [`Instant`].

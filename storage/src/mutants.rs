@@ -34,6 +34,8 @@ pub enum Mutant {
     ReadBeforeOwnTerm,
     /// The leader checks its lease now and then, and relies on the last result however old it is.
     StaleLeaseCheck,
+    /// With `read-mode quorum`, a leader that holds its lease asks no majority.
+    QuorumTrustsLease,
     /// Installing a snapshot keeps the old membership.
     SnapshotWithoutMembership,
     /// A member does not reconnect to a peer after the connection broke.

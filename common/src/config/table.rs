@@ -252,9 +252,9 @@ settings! {
     FollowerRole "follower-role", Kind::Enum(&["replica", "master"]), "replica", NONE,
         "Role that followers report to clients. Some clients refuse to write to a replica, although it forwards the write: \
          use master for them. No effect with follower-mode redirect";
-    ReadMode "read-mode", Kind::Enum(READ_MODES), "lease", NONE,
-        "Consistency of reads: linearizable by the leader's lease, linearizable by a quorum round trip, or possibly \
-         stale (local)";
+    ReadMode "read-mode", Kind::Enum(READ_MODES), "quorum", NONE,
+        "Consistency of reads: linearizable by a round trip to a majority (quorum), linearizable while no clock stops \
+         (lease), or possibly stale (local)";
     LinearizableReadonly "linearizable-readonly", Kind::Bool, "no", NONE,
         "Whether read-mode also applies after READONLY, which otherwise selects local reads";
     PipelineOrder "pipeline-order", Kind::Enum(&["strict", "key"]), "strict", REPLICATED,

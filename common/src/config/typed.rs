@@ -31,6 +31,14 @@ pub enum ReadMode {
     Local,
 }
 
+impl ReadMode {
+    /// The mode for a read that must not be stale. A lease serves only clients whose member has chosen it.
+    #[must_use]
+    pub fn linearizable(self) -> Self {
+        if self == Self::Lease { Self::Lease } else { Self::Quorum }
+    }
+}
+
 /// `appendfsync`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Appendfsync {

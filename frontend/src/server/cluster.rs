@@ -418,7 +418,7 @@ pub(super) static SCAN: &[Command<ServerHandler>] = &[Command {
 async fn scan(cx: &ServerCx<'_>, args: &[&[u8]], out: &mut ReplyBuf) -> Result<(), CmdError> {
     let shard = cx.executor()?;
     if shard.group().is_leader() && shard.engine().with(View::has_locks) {
-        shard.prepare_listing(ReadMode::Lease).await?;
+        shard.prepare_listing(ReadMode::Quorum).await?;
     }
     read(cx, cluster_scan, args, 1, out).await
 }

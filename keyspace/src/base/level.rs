@@ -178,6 +178,13 @@ pub const DESCRIPTORS: Level = 6;
 /// From this level on, an outline has the [size of the data](crate::View::data_bytes). It changes no result.
 pub(crate) const OUTLINED_DATA: Level = 7;
 
+/// From this level on, the reads of several clients share one request to the leader also with `read-mode quorum`. It
+/// changes no result.
+pub const SHARED_QUORUMS: Level = 9;
+
+/// From this level on, a shard's time has an [era](crate::ShardTime), and so can return after wrong clocks.
+pub const ERAS: Level = 9;
+
 /// From this level on, a leader accepts writes that must not wait for locks, so pools also serve several shards. It
 /// changes no result.
 pub const SHARED_UNITS: Level = 6;

@@ -29,6 +29,7 @@ pub(crate) mod relocate;
 pub mod reply;
 pub mod resp;
 pub mod settings;
+pub(crate) mod time;
 pub(crate) mod wire;
 
 /// Whether a deliberate fault is on. Only the simulator and this crate's unit tests have any.

@@ -13,6 +13,7 @@ use crate::base::condition::Condition;
 use crate::base::error::Corrupt;
 use crate::base::level::{self, Level};
 use crate::base::reply::Proto;
+use crate::base::time::ShardTime;
 use crate::base::wire::Reader;
 use crate::event_streams::{EVENTS, EventStep};
 use crate::sites::{self, SITE};
@@ -138,7 +139,8 @@ impl<'a> Entry<'a> {
     pub(crate) fn open(bytes: &'a [u8], known: Level) -> Result<Self, Corrupt> {
         let mut reader = Reader::new("log entry", bytes);
         let level = reader.level(VERSION, known)?;
-        let stamp = Stamp { time_ms: reader.u64_le()?, seed: reader.u64_le()? };
+        let time = ShardTime::decode(reader.u64_le()?, level);
+        let stamp = Stamp { era: time.era, time_ms: time.ms, seed: reader.u64_le()? };
         let budget = if level >= level::ENTRY_BUDGET { reader.u64()? } else { 0 };
         let sync = match if level >= level::SYNC_MARKS { reader.u8()? } else { 0 } {
             0 => SyncMark::Members,

@@ -201,8 +201,7 @@ impl<'a, 'e> EntryRun<'a, 'e> {
         state.show = options.show.cloned();
         state.script_work = 0;
 
-        // A new leader's clock may be behind, but a key that has expired must not come back.
-        state.now_ms = state.now_ms.max(entry.stamp.time_ms);
+        state.follow_stamp(entry.stamp.time());
         state.rng = Rng::new(entry.stamp.seed);
 
         let out = ReplyBuf::over(reply_buffer, Proto::Resp2);

@@ -9,12 +9,15 @@
 //!
 //! The *horizon* is the time up to which keys may be removed. Without sites it is the present. A site stays at the time
 //! up to which it has all writes of the other sites, because a late write may still extend a TTL.
+//!
+//! Only an expire unit lets the shard's time go back to that of a new era, and only once no key is due.
 
 use bytes::Bytes;
 
 use super::Keyspace;
 use crate::base::error::Corrupt;
 use crate::base::reply::ReplyBuf;
+use crate::base::time::ShardTime;
 use crate::entry::KeyList;
 use crate::state::db::{Expiries, Slots};
 use crate::state::hidden::{SHADOWS, is_shadow};
@@ -25,6 +28,9 @@ use crate::trie::Keyed;
 /// The number of elements that each mention of a key in an expire unit removes. Part of the replicated rules: members
 /// that removed more or fewer would diverge.
 const EXPIRE_ELEMENTS: usize = 128;
+/// Before the time goes back, an expire unit removes up to this many keys that it does not list. Clients may keep
+/// writing keys that are due at once, so the leader's list alone might never be complete. Part of the replicated rules.
+const UNLISTED_KEYS: usize = 1000;
 
 impl Keyspace {
     /// Keys for an expire unit, with their databases, about `limit` at most. A key is repeated if one mention cannot
@@ -41,15 +47,7 @@ impl Keyspace {
         let state = &self.state;
         // Reads never use a time before that of the last entry, and this must find everything that a read hides.
         let now_ms = now_ms.max(state.now_ms);
-        let horizon_ms = self.horizon_ms(now_ms);
-        let mut found = Vec::new();
-
-        for ((slots, expiries), db) in state.dbs.iter().zip(&state.due).zip(0..databases) {
-            list_due(db, slots, expiries, horizon_ms, limit, &mut found);
-        }
-
-        // Other sites do not write idempotency records, so these need not wait for the horizon.
-        list_due(RECORDS, &state.records, &state.record_index.due, now_ms, limit, &mut found);
+        let mut found = state.expired_keys_in(databases, now_ms, limit);
 
         let shadows = state.collectable(limit.saturating_sub(found.len()));
         found.extend(shadows.into_iter().map(|(db, shadow)| (db, Bytes::copy_from_slice(shadow.key()))));
@@ -97,43 +95,97 @@ fn list_due(db: u16, slots: &Slots, expiries: &Expiries, until_ms: u64, limit: u
 }
 
 impl KeyspaceState {
-    /// Applies an expire unit. Its reply is the number of keys that it has removed.
+    /// Moves the shard's time on to that of an entry. A new leader's clock may be behind, but a key that has expired
+    /// must not come back.
+    #[inline]
+    pub(super) fn follow_stamp(&mut self, stamped: ShardTime) {
+        self.stamped = stamped;
+        if stamped.era >= self.era && stamped.ms >= self.now_ms {
+            self.view.era = stamped.era;
+            self.view.now_ms = stamped.ms;
+        }
+    }
+
+    /// The due keys of the first `databases` databases, and the due records of idempotency keys. See [`Keyspace::due`].
+    fn expired_keys_in(&self, databases: u16, now_ms: u64, limit: usize) -> Vec<(u16, Bytes)> {
+        let horizon_ms = self.horizon_ms(now_ms);
+        let mut found = Vec::new();
+
+        for ((slots, expiries), db) in self.dbs.iter().zip(&self.due).zip(0..databases) {
+            list_due(db, slots, expiries, horizon_ms, limit, &mut found);
+        }
+
+        // Other sites do not write idempotency records, so these need not wait for the horizon.
+        list_due(RECORDS, &self.records, &self.record_index.due, now_ms, limit, &mut found);
+        found
+    }
+
+    /// Removes a key or some of its elements, if they are due. Returns whether it has removed a key of a client.
+    fn expire_key(&mut self, db: u16, key: &[u8], horizon_ms: u64) -> bool {
+        // The numbers of hidden databases lie above those of clients.
+        if db == RECORDS {
+            // The look-up removes the record if it has expired.
+            self.live_record(key);
+        }
+        if is_shadow(db) {
+            self.collect(db - SHADOWS, key);
+        }
+        if db >= self.databases() {
+            return false;
+        }
+
+        // The look-up may load the key from flash, which counts against the entry's limit of loaded data.
+        self.prepare_key(db, key);
+
+        // The key may have been deleted, or have got a later TTL, since the leader listed it.
+        let place = self.place(key);
+        let Some(item) = self.dbs[usize::from(db)].get(place).filter(|item| item.due_at() <= horizon_ms) else {
+            return false;
+        };
+        // A cross-shard transaction relies on its locked keys staying as they are. A later unit removes the key.
+        if self.locks.cover(place.slot) {
+            return false;
+        }
+
+        if item.is_expired(horizon_ms) {
+            return self.remove_expired(db, place);
+        }
+        self.remove_expired_elements(db, place, horizon_ms, EXPIRE_ELEMENTS);
+        false
+    }
+
+    /// Removes the last due keys, and goes back to the time of the entry's era unless some remain.
+    fn enter_stamped_era(&mut self, horizon_ms: u64) {
+        let databases = if self.follows() { 0 } else { self.databases() };
+        let mut unlisted = self.expired_keys_in(databases, self.now_ms, UNLISTED_KEYS);
+        if unlisted.len() >= UNLISTED_KEYS {
+            return;
+        }
+
+        // The order of the index is not part of the state.
+        unlisted.sort_unstable();
+        for (db, key) in unlisted {
+            self.expire_key(db, &key, horizon_ms);
+        }
+
+        if self.expired_keys_in(databases, self.now_ms, 1).is_empty() {
+            self.view.era = self.stamped.era;
+            self.view.now_ms = self.stamped.ms;
+            self.view.script_us = 0;
+        }
+    }
+
+    /// Applies an expire unit. Its reply is the number of listed keys that it has removed.
     pub(super) fn run_expire(&mut self, mut keys: KeyList<'_>, out: &mut ReplyBuf) -> Result<(), Corrupt> {
         self.revision += 1;
         let horizon_ms = self.horizon_ms(self.now_ms);
         let mut removed = 0;
 
         while let Some((db, key)) = keys.next_key()? {
-            // The numbers of hidden databases lie above those of clients.
-            if db == RECORDS {
-                // The look-up removes the record if it has expired.
-                self.live_record(key);
-            }
-            if is_shadow(db) {
-                self.collect(db - SHADOWS, key);
-            }
-            if db >= self.databases() {
-                continue;
-            }
-
-            // The look-up may load the key from flash, which counts against the entry's limit of loaded data.
-            self.prepare_key(db, key);
-
-            // The key may have been deleted, or have got a later TTL, since the leader listed it.
-            let place = self.place(key);
-            let Some(item) = self.dbs[usize::from(db)].get(place).filter(|item| item.due_at() <= horizon_ms) else {
-                continue;
-            };
-            // A cross-shard transaction relies on its locked keys staying as they are. A later unit removes the key.
-            if self.locks.cover(place.slot) {
-                continue;
-            }
-
-            if item.is_expired(horizon_ms) {
-                removed += i64::from(self.remove_expired(db, place));
-            } else {
-                self.remove_expired_elements(db, place, horizon_ms, EXPIRE_ELEMENTS);
-            }
+            removed += i64::from(self.expire_key(db, key, horizon_ms));
+        }
+        if self.stamped.era > self.era {
+            self.enter_stamped_era(horizon_ms);
         }
 
         out.int(removed);

@@ -40,6 +40,8 @@ pub(super) struct Seen {
     definitions_digest: u64,
     rules_version: u64,
     floor: u64,
+    /// See [`Keyspace::era_of_hidden_keys`].
+    era: u16,
     bucket_floors: Option<[u64; Buckets::BITS as usize]>,
 }
 
@@ -50,6 +52,11 @@ impl Keyspace {
         self.state.script_use.definitions().count > 0
     }
 
+    /// The era, if expired keys can come back with the next one: a site and a link keep them for later writes.
+    fn era_of_hidden_keys(&self) -> u16 {
+        if self.sites.is_some() || self.follows() { self.era } else { 0 }
+    }
+
     /// Whether [`Keyspace::take_index_changes`] would return any change.
     pub fn has_index_changes(&self) -> bool {
         let Some(seen) = &self.seen_by_indexer else { return true };
@@ -57,6 +64,7 @@ impl Keyspace {
             || seen.definitions_digest != self.state.script_use.definitions().digest
             || seen.rules_version != self.colocation.version()
             || seen.floor != self.dbs[0].floor()
+            || seen.era != self.era_of_hidden_keys()
             || seen.bucket_floors.as_ref() != self.dbs[0].bucket_floors()
     }
 
@@ -67,12 +75,13 @@ impl Keyspace {
             definitions_digest: self.state.script_use.definitions().digest,
             rules_version: self.colocation.version(),
             floor: self.dbs[0].floor(),
+            era: self.era_of_hidden_keys(),
             bucket_floors: self.dbs[0].bucket_floors().copied(),
         };
         let before = self.seen_by_indexer.as_deref();
         let keys = self.state.dirty_keys.take();
 
-        let is_replaced = before.is_none_or(|before| before.floor != now.floor);
+        let is_replaced = before.is_none_or(|before| before.floor != now.floor || before.era != now.era);
         let stale_buckets = match before {
             // Other colocation rules put keys into other buckets.
             Some(before) if !is_replaced && keys.is_some() && before.rules_version == now.rules_version => {

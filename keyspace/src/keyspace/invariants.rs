@@ -6,13 +6,14 @@
 
 use crate::base::buckets::Buckets;
 use crate::base::level::{self, Level};
+use crate::base::time::ShardTime;
 use crate::state::view::View;
 
 /// What the checks know about a state.
 pub(super) struct Facts {
     is_created: bool,
     revision: u64,
-    now_ms: u64,
+    time: ShardTime,
     level: Level,
     /// The buckets of other shards in which this one has keys, at a level that forbids that.
     foreign_keys: Buckets,
@@ -33,7 +34,7 @@ impl Facts {
         Self {
             is_created: view.is_created(),
             revision: view.revision,
-            now_ms: view.now_ms,
+            time: view.time(),
             level: view.level,
             foreign_keys: if must_own_keys { filled() & foreign } else { 0 },
             has_foreign_lock: view.locks.has_slots_in(foreign),
@@ -56,10 +57,10 @@ impl Facts {
             after.revision
         );
         debug_assert!(
-            after.now_ms >= self.now_ms,
-            "invariant: a shard's time never goes back ({} to {} ms)",
-            self.now_ms,
-            after.now_ms
+            after.time >= self.time,
+            "invariant: a shard's time never goes back within an era ({:?} to {:?})",
+            self.time,
+            after.time
         );
         debug_assert!(
             after.level >= self.level,

@@ -75,7 +75,7 @@ impl View {
             out.extend_from_slice(&half.to_le_bytes());
         }
         wire::put_u64(&mut out, self.revision);
-        wire::put_u64(&mut out, self.now_ms);
+        wire::put_u64(&mut out, self.time().encode(self.level));
         let changed: Vec<_> = self.settings.changed().collect();
         wire::put_len(&mut out, changed.len());
         for (name, value) in changed {

@@ -13,11 +13,12 @@ use crate::trie::Keyed;
 impl View {
     /// A view of the same tenant and moment that holds nothing.
     pub(crate) fn blank(&self) -> Self {
-        let Self { level, revision, now_ms, .. } = *self;
+        let Self { level, revision, now_ms, era, .. } = *self;
         Self {
             level,
             revision,
             now_ms,
+            era,
             minimums: self.minimums.clone(),
             colocation: self.colocation.clone(),
             ..Self::new(self.dbs.len(), self.hasher.seed())

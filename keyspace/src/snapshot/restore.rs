@@ -16,6 +16,7 @@ use crate::base::error::Corrupt;
 use crate::base::hasher::Hasher;
 use crate::base::level::{self, Level};
 use crate::base::settings::Settings;
+use crate::base::time::ShardTime;
 use crate::base::wire::Reader;
 use crate::chunking::{self, Address, AnyPart};
 use crate::flash::Flash;
@@ -164,7 +165,8 @@ impl Restore {
         let mut reader = Reader::new("snapshot header", header);
         let level = reader.level(HEADER_VERSION, known)?;
         let seed = [reader.u64_le()?, reader.u64_le()?];
-        let (revision, now_ms) = (reader.u64()?, reader.u64()?);
+        let revision = reader.u64()?;
+        let ShardTime { era, ms: now_ms } = ShardTime::decode(reader.u64()?, level);
         let mut settings = Settings::default();
         for _ in 0..reader.count(9)? {
             let name = std::str::from_utf8(reader.bytes()?).map_err(|_| reader.corrupt("setting's name"))?;
@@ -181,7 +183,7 @@ impl Restore {
             if level >= level::SCRIPTS { (reader.u64()? as usize, reader.u64()?) } else { (0, 0) };
         let topics = if level >= level::COUNTED_RECEIVERS { reader.u64()? as usize } else { 0 };
         let users_and_records = if level >= level::USERS { [reader.u64()?, reader.u64()?] } else { [0; 2] };
-        let mut view = View { settings, level, revision, now_ms, script_us, ..View::new(databases, seed) };
+        let mut view = View { settings, level, revision, now_ms, era, script_us, ..View::new(databases, seed) };
         view.read_sections(&mut reader, &mut expected)?;
         Ok(Self { view, expected, waiting, scripts, topics, users_and_records, last: None, open: None, tier: None })
     }

@@ -8,6 +8,7 @@ use crate::base::entry_budget::EntryBudget;
 use crate::base::eviction::Frequency;
 use crate::base::hasher::Rng;
 use crate::base::level;
+use crate::base::time::ShardTime;
 use crate::effects::{Effects, Event};
 use crate::flash::allowance::EntryRounds;
 use crate::item::{Head, Item, NEVER};
@@ -54,6 +55,8 @@ pub(crate) struct KeyspaceState {
     pub(crate) puts_back: bool,
     pub(crate) touches: Touches,
     pub(crate) rng: Rng,
+    /// The time in the stamp of the current entry. Not part of the state.
+    pub(crate) stamped: ShardTime,
     /// Bytes that the current unit may still create.
     pub(crate) memory_left: u64,
     /// Bytes that the waiting calls that the unit serves may still create.
@@ -165,6 +168,7 @@ impl KeyspaceState {
             rounds: None,
             show: None,
             script_work: 0,
+            stamped: ShardTime::default(),
         };
         state.note_other_bytes();
         state

@@ -114,7 +114,7 @@ mod tests {
         let head = UnitHead { kind: UnitKind::Batch, proto: Proto::Resp2, watches: &[] };
         let unit = encode_unit(head, sets.iter().map(|set| (0, &set[..])));
         let mut entry = BytesMut::new();
-        encode_entry(Stamp { time_ms: 1, seed: 1 }, &[unit], &mut entry);
+        encode_entry(Stamp { era: 0, time_ms: 1, seed: 1 }, &[unit], &mut entry);
         keyspace.apply(&entry, false).unwrap();
         let mut ahead = Prefetch::new(&keyspace);
         for (nth, key) in keys.iter().enumerate() {

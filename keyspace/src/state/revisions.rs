@@ -58,6 +58,11 @@ impl View {
 
         let now_us = now_ms.max(self.now_ms).saturating_mul(1000);
         self.revision = self.revision.max(now_us.min(HIGHEST_JUMP)) + 1;
+        // Eras count in one history, and a time from wrong clocks must not expire the keys of other tenants.
+        self.era = 0;
+        self.now_ms = self.now_ms.min(now_ms);
+        self.script_us = self.script_us.min(now_ms.saturating_mul(1000));
+
         self.raise_minimums();
         self.raise_minimums_of_released_keys();
         self.announce_lost_history();

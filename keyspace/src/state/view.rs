@@ -11,6 +11,7 @@ use crate::base::hasher::{Hasher, SLOTS};
 use crate::base::level::Level;
 #[cfg(madsim)]
 use crate::base::mutants::{self, Mutant};
+use crate::base::time::ShardTime;
 use crate::base::settings::{Setting, Settings};
 use crate::effects::ChangePosition;
 use crate::item::Item;
@@ -84,6 +85,8 @@ pub struct View {
     /// While a transaction runs on copies of other shards' keys: the revision before it. Not part of the state.
     pub(crate) has_copies_since: Option<u64>,
     pub(crate) now_ms: u64,
+    /// The era of `now_ms` ([`ShardTime`]).
+    pub(crate) era: u16,
     /// The time that TIME returned to the last script in the log, in microseconds since 1970.
     pub(crate) script_us: u64,
     /// See [`View::writes`].
@@ -133,6 +136,7 @@ impl View {
             minimums: Minimums::default(),
             has_copies_since: None,
             now_ms: 0,
+            era: 0,
             script_us: 0,
             writes: 0,
             other_bytes: 0,
@@ -290,6 +294,11 @@ impl View {
     /// The group's time when it was taken.
     pub fn now_ms(&self) -> u64 {
         self.now_ms
+    }
+
+    /// That time with its era.
+    pub fn time(&self) -> ShardTime {
+        ShardTime { era: self.era, ms: self.now_ms }
     }
 
     /// The number of keys.

@@ -143,7 +143,7 @@ impl Member {
     pub fn entry(&mut self, units: &[Bytes]) -> BytesMut {
         self.seed += 1;
         let mut entry = BytesMut::new();
-        encode_entry(Stamp { time_ms: self.now_ms, seed: self.seed }, units, &mut entry);
+        encode_entry(Stamp { era: 0, time_ms: self.now_ms, seed: self.seed }, units, &mut entry);
         entry
     }
 

@@ -1,14 +1,16 @@
 //! Group time, by which keys expire, and how it follows the members' wall clocks.
 //!
-//! The leader stamps each entry, and time never goes back. A majority of the voters' wall clocks bounds it, so a
-//! minority of wrong clocks changes nothing. Until a member has heard that majority since its start, the voters of a
-//! group that it leads take its place. Reads hide expired keys at once; only log entries remove them.
+//! The leader stamps each entry. A majority of the voters' wall clocks bounds the time, so a minority of wrong clocks
+//! changes nothing. Until a member has heard that majority since its start, the voters of a group that it leads take
+//! its place. Reads hide expired keys at once; only log entries remove them.
+//!
+//! Time goes back only when a new *era* begins: after a majority of the clocks was ahead, and has been corrected.
 
 mod agreement;
 mod group_clock;
 mod readings;
 
-pub use self::group_clock::GroupClock;
+pub use self::group_clock::{GroupClock, GroupTime};
 pub(crate) use self::group_clock::monotonic_us;
 pub(crate) use self::readings::{Clocks, Reading, Voters};
 

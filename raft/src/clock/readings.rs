@@ -11,16 +11,18 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::agreement::{Span, agreement};
-use super::group_clock::{GroupClock, monotonic_us};
+use super::group_clock::{GroupClock, GroupTime, monotonic_us};
 use crate::types::MemberId;
 
 /// A clock that was not read for this long counts as silent. In microseconds.
 const FORGOTTEN_AFTER: i64 = 10_000_000;
 /// Maximum drift between two clocks: one part in this many. NTP slews by half of that.
 const DRIFT: i64 = 1000;
+/// Group time goes back if it is ahead by more than this, in microseconds. It makes up for less within a minute.
+const MOST_AHEAD: i64 = 2_000_000;
 /// Minimum time between two warnings about the same clock, in microseconds.
 const WARN_EVERY: i64 = 600_000_000;
 
@@ -29,6 +31,7 @@ const WARN_EVERY: i64 = 600_000_000;
 pub(crate) struct Reading {
     /// This member's monotonic clock when the answer arrived.
     at: i64,
+    wall: i64,
     /// The wall clock minus the monotonic clock, up to `error`.
     offset: i64,
     error: i64,
@@ -37,7 +40,7 @@ pub(crate) struct Reading {
 impl Reading {
     /// A clock that showed `wall` at some time between `asked` and `answered` on this member's monotonic clock.
     pub(crate) fn new(asked: i64, wall: i64, answered: i64) -> Self {
-        Self { at: answered, offset: wall - asked.midpoint(answered), error: (answered - asked) / 2 + 1 }
+        Self { at: answered, wall, offset: wall - asked.midpoint(answered), error: (answered - asked) / 2 + 1 }
     }
 
     /// Returns the possible offsets at `now`.
@@ -72,8 +75,29 @@ pub(crate) struct Voters {
     pub(crate) index: u64,
 }
 
+/// One round of readings, which decides whether group time goes back.
+///
+/// It compares wall clocks with the group time from before they were read. That needs no monotonic clock, so a member
+/// that was frozen meanwhile cannot take the others' progress for an error.
+pub(crate) struct Round {
+    began: GroupTime,
+    /// The wall clocks of the voters that have answered, in microseconds since 1970.
+    walls: Vec<Span>,
+}
+
+impl Round {
+    /// Returns the time on which a majority of the voters agrees, in milliseconds, if group time was far ahead of it.
+    fn earlier_agreement(&self, voters: usize) -> Option<u64> {
+        let agreed = agreement(voters, &self.walls).filter(|agreed| agreed.is_exact())?;
+        let is_far_ahead = self.began.ms as i64 * 1000 - agreed.upper > MOST_AHEAD;
+        is_far_ahead.then_some(agreed.upper.max(0) as u64 / 1000)
+    }
+}
+
 #[derive(Default)]
 struct Readings {
+    /// The era in which the clocks were read.
+    era: u16,
     clocks: BTreeMap<MemberId, MemberClock>,
     /// The last agreement that was exact.
     exact: Option<Span>,
@@ -119,9 +143,49 @@ impl Clocks {
         Self { clock, readings: Mutex::default() }
     }
 
+    /// Locks the readings, and forgets those of an earlier era, which may be those of the wrong clocks.
+    fn readings(&self) -> MutexGuard<'_, Readings> {
+        let mut readings = self.readings.lock();
+        let era = self.clock.era();
+        if readings.era != era {
+            *readings = Readings { era, ..Readings::default() };
+        }
+        readings
+    }
+
+    /// Begins a round with this member's own clock.
+    pub(crate) fn begin_round(&self, me: MemberId, voters: &Voters) -> Round {
+        let mut round = Round { began: self.clock.now(), walls: Vec::new() };
+        if voters.ids.contains(&me) {
+            self.count(&mut round, self.clock.wall_us(), voters);
+        }
+        self.agree(me, voters);
+        round
+    }
+
     /// Records a reading of another member's clock, and the index of the latest membership that it knows.
-    pub(crate) fn add(&self, id: MemberId, reading: Reading, membership: u64) {
-        self.readings.lock().add(id, reading, membership);
+    pub(crate) fn add(&self, round: &mut Round, id: MemberId, reading: Reading, membership: u64, voters: &Voters) {
+        if voters.ids.contains(&id) && membership <= voters.index {
+            self.count(round, reading.wall, voters);
+        }
+
+        let mut readings = self.readings();
+        if readings.era == round.began.era {
+            readings.add(id, reading, membership);
+        }
+    }
+
+    /// Adds a voter's wall clock to a round. Begins the next era if that completes a majority for an earlier time.
+    fn count(&self, round: &mut Round, wall: i64, voters: &Voters) {
+        round.walls.push(Span { lower: wall, upper: wall });
+        if let Some(agreed_ms) = round.earlier_agreement(voters.ids.len()) {
+            self.clock.go_back(round.began.era, agreed_ms);
+        }
+    }
+
+    /// Returns group time.
+    pub(crate) fn clock(&self) -> &Arc<GroupClock> {
+        &self.clock
     }
 
     /// Notes the index of the latest membership in this member's log.
@@ -131,24 +195,19 @@ impl Clocks {
 
     /// Returns whether a majority of the voters' clocks has agreed exactly, or no further clock could help.
     pub(crate) fn are_settled(&self, voters: &BTreeSet<MemberId>) -> bool {
-        self.readings.lock().are_settled(voters)
-    }
-
-    /// Moves group time forward to that of another member.
-    pub(crate) fn observe(&self, group_ms: u64) {
-        self.clock.observe(group_ms);
+        self.readings().are_settled(voters)
     }
 
     /// Reads this member's own clock, and bounds group time by what a majority of the voters agrees on.
     pub(crate) fn agree(&self, me: MemberId, voters: &Voters) {
+        let mut readings = self.readings();
         let asked = monotonic_us();
         let wall = self.clock.wall_us();
         let own = Reading::new(asked, wall, monotonic_us());
-        let mut readings = self.readings.lock();
         // Reading this member's own clock takes no time, so the newest reading is the best.
         readings.clocks.insert(me, MemberClock { best: own, last: own.at, membership: voters.index });
         if let Some(span) = readings.agree(own.at, voters) {
-            self.clock.bound(span);
+            self.clock.bound(readings.era, span);
         }
     }
 
@@ -159,16 +218,16 @@ impl Clocks {
         if self.clock.is_bounded() {
             return;
         }
-        let (voters, readings, now) = (voters.collect::<Vec<_>>(), self.readings.lock(), monotonic_us());
+        let (voters, readings, now) = (voters.collect::<Vec<_>>(), self.readings(), monotonic_us());
         let spans: Vec<Span> = voters.iter().filter_map(|id| Some(readings.clocks.get(id)?.best.span(now))).collect();
         if let Some(span) = agreement(voters.len(), &spans).filter(|span| spans.len() > 1 && span.is_exact()) {
-            self.clock.bound(span);
+            self.clock.bound(readings.era, span);
         }
     }
 
     /// Returns how far each clock is ahead of the agreed time, in milliseconds. Empty until there is an agreement.
     pub(crate) fn skews_ms(&self) -> BTreeMap<MemberId, i64> {
-        let readings = self.readings.lock();
+        let readings = self.readings();
         let Some(agreed) = readings.exact.map(Span::middle) else { return BTreeMap::new() };
         readings.clocks.iter().map(|(id, clock)| (*id, (clock.best.offset - agreed) / 1000)).collect()
     }
@@ -196,6 +255,22 @@ mod tests {
 
     const MS: i64 = 1000;
     const HOUR: i64 = 3_600_000_000;
+
+    #[test]
+    fn time_goes_back_only_if_a_majority_agrees_on_a_much_earlier_one() {
+        let goes_back_to = |walls: &[i64]| {
+            let walls = walls.iter().map(|wall| Span { lower: *wall, upper: *wall }).collect();
+            Round { began: GroupTime { era: 0, ms: 24 * HOUR as u64 / 1000 }, walls }.earlier_agreement(3)
+        };
+        assert_eq!(goes_back_to(&[HOUR, HOUR + MS]), Some(3_600_001));
+        assert_eq!(goes_back_to(&[24 * HOUR, HOUR, HOUR]), Some(3_600_000));
+
+        assert_eq!(goes_back_to(&[HOUR]), None);
+        assert_eq!(goes_back_to(&[HOUR, 24 * HOUR]), None);
+        assert_eq!(goes_back_to(&[HOUR, 24 * HOUR, 24 * HOUR]), None);
+        assert_eq!(goes_back_to(&[HOUR, 2 * HOUR, 3 * HOUR]), None);
+        assert_eq!(goes_back_to(&[24 * HOUR - MOST_AHEAD; 3]), None);
+    }
 
     fn first_three() -> Voters {
         Voters { ids: BTreeSet::from([1, 2, 3]), index: 0 }

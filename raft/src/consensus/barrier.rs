@@ -14,7 +14,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{LinearizableReadError, RaftError};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
-use crate::consensus::lease::LastContact;
+use crate::consensus::lease::{LastContact, has_applied_own_entry};
 use crate::consensus::state_machine::RaftHandle;
 use crate::error::ReadError;
 use crate::runtime::{self, Instant, spawn};
@@ -27,15 +27,31 @@ const QUEUE: usize = 65_536;
 
 type Outcome = Result<(), ReadError>;
 
+/// What the leader must have applied before a round ends.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Applied {
+    /// All entries that were committed when the round began.
+    Committed,
+    /// An entry of its own leadership, and so all that earlier leaders have committed. No member applies one of its
+    /// later entries before it does, so its state then has all that any client has seen.
+    OwnEntry,
+}
+
 /// Confirms this member's leadership for reads.
 pub(crate) struct Barrier {
     queue: mpsc::Sender<oneshot::Sender<Outcome>>,
 }
 
 impl Barrier {
-    pub(crate) fn start(raft: RaftHandle, me: MemberId, last_contact: LastContact, timeout: Duration) -> Self {
+    pub(crate) fn start(
+        raft: RaftHandle,
+        me: MemberId,
+        last_contact: LastContact,
+        applied: Applied,
+        timeout: Duration,
+    ) -> Self {
         let (queue, rx) = mpsc::channel(QUEUE);
-        spawn(run(Confirmer { raft, me, last_contact, timeout }, rx));
+        spawn(run(Confirmer { raft, me, last_contact, applied, timeout }, rx));
         Self { queue }
     }
 
@@ -52,6 +68,7 @@ struct Confirmer {
     raft: RaftHandle,
     me: MemberId,
     last_contact: LastContact,
+    applied: Applied,
     timeout: Duration,
 }
 
@@ -79,10 +96,15 @@ impl Confirmer {
     async fn round(&self) -> Outcome {
         let began = Instant::now();
         let vote = self.raft.metrics().borrow_watched().vote;
-        let asked = self.raft.ensure_linearizable(ReadPolicy::ReadIndex);
+        let asked = async {
+            match self.applied {
+                Applied::Committed => self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await.map(drop),
+                Applied::OwnEntry => self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await.map(drop),
+            }
+        };
         match tokio::time::timeout(self.timeout, asked).await {
             Err(_) => Err(ReadError::NoQuorum),
-            Ok(Ok(_)) => self.confirmed(vote, began).await,
+            Ok(Ok(())) => self.confirmed(vote, began).await,
             Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward)))) => {
                 Err(ReadError::NotLeader { leader: leader_of(&forward) })
             }
@@ -103,7 +125,8 @@ impl Confirmer {
                     return Err(ReadError::NotLeader { leader: None });
                 }
                 let configs = now.membership_config.membership().get_joint_config();
-                if self.last_contact.by_majorities(configs, self.me, &vote) >= Some(began) {
+                let has_majority = self.last_contact.by_majorities(configs, self.me, &vote) >= Some(began);
+                if has_majority && (self.applied == Applied::Committed || has_applied_own_entry(&now)) {
                     return Ok(());
                 }
             }
@@ -133,8 +156,9 @@ mod tests {
         }
         let (raft, last_contact) = (group.handle.replica().unwrap().consensus.raft.clone(), LastContact::default());
         let vote = raft.metrics().borrow_watched().vote;
+        let timeout = Duration::from_millis(50);
         let confirmer =
-            Confirmer { raft, me: 2, last_contact: last_contact.clone(), timeout: Duration::from_millis(50) };
+            Confirmer { raft, me: 2, last_contact: last_contact.clone(), applied: Applied::OwnEntry, timeout };
         assert!(matches!(confirmer.round().await, Err(ReadError::NoQuorum)), "no member has answered");
         // This request was sent before the round started, so its answer must not count.
         last_contact.record(1, vote, Instant::now(), Duration::ZERO);

@@ -48,6 +48,14 @@ fn reliable(promise: Duration) -> Duration {
     promise - promise / 10
 }
 
+/// Returns whether the last applied entry is one of the present leadership.
+pub(crate) fn has_applied_own_entry(metrics: &Metrics) -> bool {
+    // A log id names the leader that has appended the entry, with its term.
+    let leader = metrics.vote.leader_id();
+    let is_own = metrics.last_applied.as_ref().is_some_and(|id| id.committed_leader_id() == leader);
+    is_own && leader.term == metrics.current_term
+}
+
 /// The last request that a member has answered.
 #[derive(Clone, Copy)]
 struct Contact {
@@ -273,11 +281,7 @@ impl LeaseFacts {
     pub(crate) fn of(me: MemberId, metrics: &Metrics, last_contact: &LastContact, election_max: Duration) -> Self {
         let leader = metrics.vote.leader_id();
         let leads = metrics.state.is_leader() && metrics.current_leader == Some(me) && leader.node_id == me;
-        // A log id names the leader that has appended the entry, with its term.
-        let own_applied = metrics
-            .last_applied
-            .as_ref()
-            .is_some_and(|id| id.committed_leader_id() == leader && leader.term == metrics.current_term);
+        let own_applied = has_applied_own_entry(metrics);
 
         let membership = metrics.membership_config.membership();
         let configs = membership.get_joint_config();

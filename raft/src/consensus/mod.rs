@@ -60,7 +60,7 @@ use crate::apply_threads::ApplyThreads;
 use crate::codec::manifest::decode_manifest;
 use crate::config::{Heartbeats, NodeConfig, RaftTimings};
 use crate::consensus::activity::Activity;
-use crate::consensus::barrier::Barrier;
+use crate::consensus::barrier::{Applied, Barrier};
 use crate::consensus::catch_up::CatchUp;
 use crate::consensus::checkpoint::Checkpoints;
 use crate::consensus::disk_watch::DiskWatch;
@@ -99,6 +99,8 @@ pub(crate) struct Consensus {
     pub(crate) disk: Arc<DiskWatch>,
     pub(crate) proposer: Proposer,
     pub(crate) barrier: Barrier,
+    /// Like `barrier`, but its rounds do not wait for entries that are being applied.
+    pub(crate) confirmation: Barrier,
     pub(crate) activity: Arc<Activity>,
     pub(crate) lease: Arc<Lease>,
     pub(crate) last_contact: LastContact,
@@ -257,7 +259,8 @@ impl Consensus {
                 interval,
                 counters.clone(),
             ),
-            barrier: Barrier::start(raft.clone(), me, last_contact.clone(), barrier_timeout),
+            barrier: Barrier::start(raft.clone(), me, last_contact.clone(), Applied::Committed, barrier_timeout),
+            confirmation: Barrier::start(raft.clone(), me, last_contact.clone(), Applied::OwnEntry, barrier_timeout),
             activity,
             raft,
             machine: adapter,

@@ -10,7 +10,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 
 use super::replica::Replica;
 use crate::api::Pieces;
-use crate::clock::{GroupClock, Reading, Voters, monotonic_us};
+use crate::clock::{GroupClock, GroupTime, Reading, Voters, monotonic_us};
 use crate::services::CLOCKS;
 use crate::types::MemberId;
 
@@ -26,11 +26,11 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 /// A clock that is off by more deserves a warning. In milliseconds.
 const WARN_ABOVE_MS: u64 = 1000;
 
-/// Returns this member's clocks to another: its wall clock in microseconds, group time in milliseconds, and the index
-/// of its latest membership. A member of an older version omits the index, or does not offer the service and counts as
-/// silent.
+/// Returns this member's clocks to another: its wall clock in microseconds, group time in milliseconds, the index of
+/// its latest membership, and the era. A member before 0.8.0 omits the era.
 pub(crate) async fn answer(clock: Arc<GroupClock>) -> Pieces {
-    let answer = [clock.wall_us().cast_unsigned(), clock.now_ms(), clock.membership.load(Relaxed)];
+    let now = clock.now();
+    let answer = [clock.wall_us().cast_unsigned(), now.ms, clock.membership.load(Relaxed), now.era.into()];
     vec![answer.map(u64::to_be_bytes).concat().into()]
 }
 
@@ -38,9 +38,17 @@ pub(crate) async fn answer(clock: Arc<GroupClock>) -> Pieces {
 pub(crate) async fn watch(group: Weak<Replica>) {
     loop {
         let Some(replica) = group.upgrade().filter(|replica| !replica.is_stopping()) else { return };
+        let clock = replica.clocks.clock().clone();
+        let before = clock.now();
         let pause = replica.read_clocks().await;
         drop(replica);
-        tokio::time::sleep(pause).await;
+
+        // A new era needs new readings at once.
+        let has_new_era = tokio::time::timeout(pause, clock.changed().until(|| clock.era() != before.era)).await.is_ok();
+        if has_new_era && clock.now_ms() + WARN_ABOVE_MS < before.ms {
+            let back_ms = before.ms - clock.now_ms();
+            tracing::warn!(back_ms, "the cluster's time was ahead of a majority of the clocks, and goes back to theirs");
+        }
     }
 }
 
@@ -52,13 +60,13 @@ impl Replica {
         let membership = metrics.membership_config.membership();
         let index = metrics.membership_config.log_id().as_ref().map_or(0, |id| id.index);
         let voters = Voters { ids: membership.voter_ids().collect(), index };
-        self.clocks.agree(me, &voters);
+        let mut round = self.clocks.begin_round(me, &voters);
         let others = membership.nodes().map(|(id, _)| *id).filter(|id| *id != me && self.transport.is_connected(*id));
         let mut answers: FuturesUnordered<_> =
             others.map(|id| async move { (id, self.read_clock(id).await) }).collect();
         while let Some((id, reading)) = answers.next().await {
             if let Some((reading, membership)) = reading {
-                self.clocks.add(id, reading, membership);
+                self.clocks.add(&mut round, id, reading, membership, &voters);
                 self.clocks.agree(me, &voters);
             }
         }
@@ -96,9 +104,11 @@ impl Replica {
 
         let mut fields = answer.as_chunks().0.iter().copied().map(u64::from_be_bytes);
         let wall = fields.next()?.cast_signed();
-        let group_ms = fields.next()?;
+        let ms = fields.next()?;
+        let membership = fields.next().unwrap_or(0);
+        let era = fields.next().unwrap_or(0).try_into().ok()?;
         // A restarted member does not know how long it was down. The others do, even if no majority agrees.
-        self.clocks.observe(group_ms);
-        Some((Reading::new(asked, wall, monotonic_us()), fields.next().unwrap_or(0)))
+        self.clocks.clock().observe(GroupTime { era, ms });
+        Some((Reading::new(asked, wall, monotonic_us()), membership))
     }
 }

@@ -49,9 +49,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use openraft::async_runtime::WatchReceiver;
+#[cfg(madsim)]
+use quorate_storage::mutants::{self, Mutant};
 use uuid::Uuid;
 
 use self::replica::{Handle, Replica};
+use crate::consensus::Consensus;
+use crate::consensus::barrier::Barrier;
 use crate::api::{ServiceId, View};
 use crate::chain::Chain;
 use crate::error::{ChangeError, ProposeError, ReadError};
@@ -230,9 +234,24 @@ impl Group {
     /// Waits until a majority has confirmed that this member leads, and until this member has applied everything that
     /// was committed before the call. Reads that run afterwards are linearizable.
     pub async fn read_index(&self) -> Result<(), ReadError> {
+        self.pass(|consensus| &consensus.barrier).await
+    }
+
+    /// Like [`Group::read_index`], but does not wait for this leader's entries that no client can have seen yet, such
+    /// as one that takes long to apply.
+    pub async fn confirm_leadership(&self) -> Result<(), ReadError> {
+        #[cfg(madsim)]
+        if mutants::on(Mutant::QuorumTrustsLease) && self.lease_ready() {
+            return Ok(());
+        }
+        self.pass(|consensus| &consensus.confirmation).await
+    }
+
+    /// Waits for the next round of one of the replica's barriers.
+    async fn pass(&self, barrier_of: fn(&Consensus) -> &Barrier) -> Result<(), ReadError> {
         if let Some(replica) = self.intact_replica() {
             replica.wake();
-            match replica.consensus.barrier.wait().await {
+            match barrier_of(&replica.consensus).wait().await {
                 Ok(()) if replica.consensus.is_damaged() => {}
                 Err(ReadError::NotLeader { leader: None }) => {}
                 Err(ReadError::Stopped) if self.is_dependent() && replica.is_stopping() && !self.is_removed() => {}

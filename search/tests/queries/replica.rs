@@ -72,7 +72,7 @@ impl Replica {
 
     fn apply(&mut self, units: &[Bytes]) -> Vec<Bytes> {
         let mut entry = BytesMut::new();
-        encode_entry_at(self.keyspace.level(), Stamp { time_ms: self.now_ms, seed: 7 }, units, &mut entry);
+        encode_entry_at(self.keyspace.level(), Stamp { era: 0, time_ms: self.now_ms, seed: 7 }, units, &mut entry);
         self.keyspace.apply(&entry, true).unwrap()
     }
 

@@ -265,7 +265,7 @@ fn apply(keyspace: &mut Keyspace, time_ms: u64, step: &LinkStep<'_>) -> anyhow::
 
 fn apply_unit(keyspace: &mut Keyspace, time_ms: u64, unit: Bytes) -> anyhow::Result<()> {
     let mut entry = BytesMut::new();
-    encode_entry_at(keyspace.level(), Stamp { time_ms, seed: 1 }, &[unit], &mut entry);
+    encode_entry_at(keyspace.level(), Stamp { era: keyspace.time().era, time_ms, seed: 1 }, &[unit], &mut entry);
     let reply = keyspace.apply(&entry, true)?.concat();
     CmdError::of_reply(&reply).map_or(Ok(()), |error| Err(error.into()))
 }

@@ -48,8 +48,8 @@ use quorate_common::memory::local::{Charge, Purpose};
 use quorate_common::metrics::Metrics;
 use quorate_keyspace::effects::event;
 use quorate_keyspace::snapshot as keyspace_view;
-use quorate_keyspace::{Budget, CallOwner, Effect, Event, Evictor, Interests, Keyspace, Level, Moment, ShowView};
-use quorate_raft::{Applying, GroupClock, Integrity, Signal};
+use quorate_keyspace::{Budget, CallOwner, Effect, Event, Evictor, Interests, Keyspace, Level, Moment, ShardTime, ShowView};
+use quorate_raft::{Applying, GroupClock, GroupTime, Integrity, Signal};
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 
@@ -490,8 +490,12 @@ impl Engine {
         self.unless_busy(|keyspace| keyspace.due(now_ms, limit))
     }
 
-    /// The time until the next key or element expires, if one has a TTL. Zero while a long entry is applied.
+    /// The time until the next key or element expires, if one has a TTL. Zero while a long entry is applied, or
+    /// while the shard's time has to go back.
     pub(super) fn time_until_due(&self) -> Option<Duration> {
+        if self.is_in_earlier_era() {
+            return Some(Duration::ZERO);
+        }
         let due_ms = self.unless_busy(Keyspace::next_due_ms).unwrap_or(Some(0))?;
         Some(Duration::from_millis(due_ms.saturating_sub(self.now_ms())))
     }
@@ -588,6 +592,25 @@ impl Engine {
     /// Group time in milliseconds since 1970: the time of reads and of new entries.
     pub fn now_ms(&self) -> u64 {
         self.clock.now_ms()
+    }
+
+    /// Moves this member's time on to that of a state.
+    #[inline]
+    pub(super) fn observe_time(&self, view: &keyspace_view::View) {
+        let ShardTime { era, ms } = view.time();
+        self.clock.observe(GroupTime { era, ms });
+    }
+
+    /// The era for an entry at this time. The shard stays in its own era until the clocks have agreed in the new one.
+    fn era_of_stamp(&self, now: GroupTime) -> u16 {
+        let is_agreed = now.era == 0 || self.clock.agreed_era() == Some(now.era);
+        if is_agreed { now.era } else { now.era.min(self.with(keyspace_view::View::time).era) }
+    }
+
+    /// Whether the shard's time has yet to follow this member's into a new era. That takes an expire unit.
+    pub(super) fn is_in_earlier_era(&self) -> bool {
+        let Some(era) = self.clock.agreed_era().filter(|era| *era > 0) else { return false };
+        self.level() >= quorate_keyspace::level::ERAS && self.with(keyspace_view::View::time).era < era
     }
 
     /// Allocates the next epoch of this member's blocking calls. It is greater than all earlier ones, including those

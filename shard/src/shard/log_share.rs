@@ -100,13 +100,14 @@ impl LogShare {
     pub(super) fn is_contended(&self, now_ms: u64) -> bool {
         let Writers { last, last_ms, other_ms } = &*self.writers;
         let written_ms = if last.load(Relaxed) == self.tenant { other_ms } else { last_ms };
-        now_ms < written_ms.load(Relaxed) + WRITING_MS
+        // Group time may have gone back since.
+        now_ms.abs_diff(written_ms.load(Relaxed)) < WRITING_MS
     }
 
     /// Whether the next long entry gets a low priority.
     #[cfg_attr(madsim, allow(dead_code, reason = "the simulator has only one thread"))]
     pub(super) fn must_yield(&self, now_ms: u64) -> bool {
-        now_ms < self.long_scripts_ms.load(Relaxed) + YIELDING_MS && self.is_contended(now_ms)
+        now_ms.abs_diff(self.long_scripts_ms.load(Relaxed)) < YIELDING_MS && self.is_contended(now_ms)
     }
 
     /// Waits until a unit of this size may be proposed. Units continue in their order.

@@ -61,7 +61,7 @@ pub struct CrossShardRequest<'a, P> {
     pub admission: Admission<'a>,
     /// The commands, each with its database.
     pub commands: Vec<(u16, P)>,
-    /// `None` if the commands need the log. Local reads would not see one instant, so they use the lease too.
+    /// `None` if the commands need the log. Local reads would not see one instant, so they are linearizable too.
     pub read_mode: Option<ReadMode>,
     /// Commands that read a whole database cover only the shards with these buckets.
     pub buckets: Buckets,

@@ -7,7 +7,6 @@
 use std::sync::Arc;
 
 use quorate_common::acl::{DEFAULT, UserList};
-use quorate_common::config::ReadMode;
 use quorate_keyspace::acl::{Definition, Digest, Passwords};
 use quorate_keyspace::entry::encode_users_unit;
 use quorate_keyspace::error::CmdError;
@@ -38,13 +37,6 @@ impl<'a> NewUsers<'a> {
     pub fn replacing(follows: Option<u64>, all: &'a UserList) -> Self {
         Self { follows, replaces: true, users: all.iter().map(|(name, user)| (&name[..], Some(user))).collect() }
     }
-}
-
-/// How a leader makes sure that it still leads, before it names the latest version of the users.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum LeaderCheck {
-    Lease,
-    Quorum,
 }
 
 fn invalid(why: &str) -> ExecError {
@@ -144,30 +136,15 @@ impl Router {
 }
 
 impl Tenant {
-    /// Waits until this member has all changes of the users that were acknowledged before the call.
+    /// Waits until this member has all changes of the users that were acknowledged before the call, and records
+    /// that.
     ///
     /// # Errors
     /// If no leader confirms that in time.
     pub async fn catch_up_with_users(&self, executor: &Executor) -> Result<(), ExecError> {
-        let check =
-            if self.settings.read_mode() == ReadMode::Quorum { LeaderCheck::Quorum } else { LeaderCheck::Lease };
-        self.confirm_users(executor, check).await
-    }
-
-    /// Whether this member is sure of the users, for a client that has waited. In a tenant that sleeps, nobody else may
-    /// have asked.
-    pub async fn has_current_users(&self) -> bool {
-        if let Some(router) = self.router().filter(|_| self.may_sleep() && self.users.is_outdated()) {
-            let _ = self.catch_up_with_users(router.primary()).await;
-        }
-        !self.users.is_outdated()
-    }
-
-    /// Asks the leader for the latest version of the users, waits until this member has it, and records that.
-    async fn confirm_users(&self, executor: &Executor, check: LeaderCheck) -> Result<(), ExecError> {
         // The confirmation counts from the request on, because the users may change right after the leader's answer.
         let began = Instant::now();
-        let version = executor.latest_users(check == LeaderCheck::Lease).await?;
+        let version = executor.latest_users(self.settings.read_mode()).await?;
 
         executor.engine().ask_for(version);
         let applied = self.users.changed.until(|| self.users.version() >= version);
@@ -183,6 +160,15 @@ impl Tenant {
         }
         Ok(())
     }
+
+    /// Whether this member is sure of the users, for a client that has waited. In a tenant that sleeps, nobody else may
+    /// have asked.
+    pub async fn has_current_users(&self) -> bool {
+        if let Some(router) = self.router().filter(|_| self.may_sleep() && self.users.is_outdated()) {
+            let _ = self.catch_up_with_users(router.primary()).await;
+        }
+        !self.users.is_outdated()
+    }
 }
 
 /// Unless the users were never changed, confirms regularly that this member has the latest ones. That would keep a
@@ -194,7 +180,7 @@ pub(crate) async fn confirm_users(tenant: Arc<Tenant>, router: Router) {
         tenant.hub.listeners_changed().until(|| !tenant.may_sleep() || tenant.hub.has_listeners()).await;
 
         // An attempt that takes longer would confirm nothing.
-        let _ = timeout(limit / 2, tenant.confirm_users(router.primary(), LeaderCheck::Lease)).await;
+        let _ = timeout(limit / 2, tenant.catch_up_with_users(router.primary())).await;
         sleep(limit / CONFIRMATIONS).await;
     }
 }

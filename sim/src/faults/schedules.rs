@@ -10,6 +10,7 @@ use crate::faults::network::set_links;
 use crate::faults::operator::ask;
 use crate::faults::processes::start_after;
 use crate::plan::chance::Chance;
+use crate::record::coverage;
 use crate::record::trace::{Impairment, Kind};
 use crate::world::machine::Machine;
 use crate::world::run::{Allowed, Run};
@@ -123,7 +124,8 @@ pub async fn lease_end(run: &Arc<Run>, chance: &mut Chance) {
 }
 
 /// Freezes the leader until another one is elected and has accepted a write. Then reads arrive at the old leader and it
-/// resumes: it must check its lease before it answers, however recent the last check was.
+/// resumes: it must check its lease before it answers, however recent the last check was. If no member relies on a
+/// lease, the leader's clock stands still too.
 pub async fn pause_through_election(run: &Arc<Run>, chance: &mut Chance) {
     let Some((leader, others)) = leader_and_others(run, chance) else { return };
     run.restrain(leader.number, Allowed::Nothing, Allowed::Nothing);
@@ -132,6 +134,7 @@ pub async fn pause_through_election(run: &Arc<Run>, chance: &mut Chance) {
     if !leader.pause() {
         return run.release();
     }
+    let paused_at = tokio::time::Instant::now();
     leader.record(Kind::Fault, "paused until another leader is elected");
     leader.mark_impairment(Impairment::Pause, longest, "paused");
     if let Some(next) = somebody_leads(&others, run.plan.lease() * 5).await {
@@ -141,7 +144,14 @@ pub async fn pause_through_election(run: &Arc<Run>, chance: &mut Chance) {
         run.restrain(leader.number, Allowed::Read, Allowed::All);
         sleep(part_of(run.plan.lease(), chance, 5, 40)).await;
     }
-    if leader.resume() {
+
+    // A leader that was not replaced would expire keys late, until it next reads the other clocks.
+    let is_replaced = others.iter().any(|other| other.leads());
+    let uses_no_lease = run.plan.tuning.read_mode == "quorum" && !run.plan.tuning.is_uneven;
+    if is_replaced && uses_no_lease && leader.thaw(paused_at) {
+        run.cover(coverage::FROZEN_CLOCKS);
+        leader.record(Kind::Fault, "resumed, and its clock has not counted the pause");
+    } else if leader.resume() {
         leader.record(Kind::Fault, "resumed");
     }
     run.release();

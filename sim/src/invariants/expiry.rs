@@ -2,7 +2,8 @@
 //! a minority of the clocks shows. A TTL only ever decreases.
 //!
 //! The Raft paper does not cover this, and the model for linearizability lets a key with a TTL vanish at any moment. If
-//! a majority of the clocks may be wrong, the oracle only checks that no TTL exceeds the requested one.
+//! the clocks drift, the oracle only checks that no TTL exceeds the requested one. If a majority of them is set wrong,
+//! time may also go back, which prolongs any TTL.
 
 use std::collections::BTreeMap;
 

@@ -8,10 +8,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use parking_lot::Mutex;
 use quorate::shard::engine::Engine;
+use quorate_keyspace::ShardTime;
 use quorate_keyspace::{View, snapshot};
 
 use crate::invariants::right_copy::Canary;
@@ -23,7 +23,7 @@ pub const TIME: &str = "time never decreases";
 struct Place {
     entry: u128,
     digest: u128,
-    now_ms: u64,
+    time: ShardTime,
 }
 
 /// The canonical history.
@@ -38,6 +38,11 @@ impl CanonicalHistory {
     /// Number of applied entries.
     pub fn len(&self) -> usize {
         self.places.len()
+    }
+
+    /// Whether the group's time has gone back.
+    pub fn has_later_era(&self) -> bool {
+        self.places.last().is_some_and(|last| last.time.era > 0)
     }
 }
 
@@ -60,7 +65,7 @@ pub struct Replica {
     /// The possible positions of this member; several if entries did not change the state.
     at: Mutex<Vec<usize>>,
     /// The last group time seen.
-    now_ms: AtomicU64,
+    time: Mutex<ShardTime>,
     /// Whether the run has a canary. Its damage is the subject of another oracle.
     has_canary: bool,
     /// The canary in the state that was last checked.
@@ -70,7 +75,7 @@ pub struct Replica {
 impl Replica {
     pub fn new(engine: Arc<Engine>, machine: usize, trace: Trace, has_canary: bool) -> Self {
         let at = Mutex::new(vec![0]);
-        Self { engine, machine, trace, at, now_ms: AtomicU64::new(0), has_canary, canary: Mutex::default() }
+        Self { engine, machine, trace, at, time: Mutex::default(), has_canary, canary: Mutex::default() }
     }
 
     pub fn canary(&self) -> Option<Canary> {
@@ -78,21 +83,21 @@ impl Replica {
     }
 
     /// Returns the digest of the state as if its canary were right, and the group's time.
-    fn digest(&self) -> (u128, u64) {
+    fn digest(&self) -> (u128, ShardTime) {
         let view = self.engine.current();
         let mut bytes = encode(&view);
         if self.has_canary {
             *self.canary.lock() = Canary::correct(&mut bytes);
         }
-        (snapshot::digest_of(&bytes), view.now_ms())
+        (snapshot::digest_of(&bytes), view.time())
     }
 
-    /// Checks that group time never goes back: an expired key must stay expired, whatever the process applies or
+    /// Checks that group time never goes back within an era: an expired key must stay expired, whatever the process applies or
     /// installs.
-    fn passes(&self, now_ms: u64) {
-        let before = self.now_ms.swap(now_ms, Relaxed);
-        if before > now_ms {
-            self.violation(TIME, format!("the group's time decreased from {before} to {now_ms}"));
+    fn passes(&self, time: ShardTime) {
+        let before = std::mem::replace(&mut *self.time.lock(), time);
+        if before > time {
+            self.violation(TIME, format!("the group's time decreased from {before:?} to {time:?}"));
         }
     }
 
@@ -103,8 +108,8 @@ impl Replica {
     /// Checks the state after an entry. Returns true if no member has applied the entry before.
     pub fn applied(&self, canon: &mut CanonicalHistory, bytes: &[u8]) -> bool {
         let entry = snapshot::digest_of(bytes);
-        let (digest, now_ms) = self.digest();
-        self.passes(now_ms);
+        let (digest, time) = self.digest();
+        self.passes(time);
         let mut at = self.at.lock();
         let found = at.iter().copied().filter(|at| canon.places.get(*at).is_some_and(|p| p.entry == entry)).collect();
         let found: Vec<usize> = found;
@@ -121,10 +126,10 @@ impl Replica {
             self.violation(NAME, format!("applied another entry behind {at:?} than another member did"));
             return false;
         }
-        if canon.places.last().is_some_and(|last| last.now_ms > now_ms) {
-            self.violation(TIME, format!("entry {} decreased the group's time to {now_ms}", canon.places.len()));
+        if canon.places.last().is_some_and(|last| last.time > time) {
+            self.violation(TIME, format!("entry {} decreased the group's time to {time:?}", canon.places.len()));
         }
-        canon.places.push(Place { entry, digest, now_ms });
+        canon.places.push(Place { entry, digest, time });
         let position = canon.places.len();
         canon.by_digest.entry(digest).or_default().push(position);
         *at = vec![position];
@@ -133,15 +138,15 @@ impl Replica {
 
     /// Records that the state was dropped. A repair may begin with an older one, which it shows to no client.
     pub fn dropped(&self) {
-        self.now_ms.store(0, Relaxed);
+        *self.time.lock() = ShardTime::default();
         self.at.lock().clear();
         *self.canary.lock() = None;
     }
 
     /// Checks the state after a snapshot or checkpoint was installed.
     pub fn installed(&self, canon: &CanonicalHistory) {
-        let (digest, now_ms) = self.digest();
-        self.passes(now_ms);
+        let (digest, time) = self.digest();
+        self.passes(time);
         let mut found = canon.by_digest.get(&digest).cloned().unwrap_or_default();
         if found.is_empty() && self.engine.current().revision() == 0 {
             found.push(0);

@@ -640,7 +640,7 @@ impl Plan {
             heartbeat_ms,
             election_ms: heartbeat_ms * chance.between(4, 8),
             write_timeout_ms: *chance.pick(&[1000, 2000, 5000]),
-            read_mode: chance.pick::<&str>(&["lease", "lease", "lease", "quorum"]),
+            read_mode: chance.pick::<&str>(&["lease", "quorum", "quorum", "quorum"]),
             follower_mode: chance.pick::<&str>(&["proxy", "proxy", "proxy", "redirect"]),
             batch_units: *chance.pick(&[1, 4, 64, 4096]),
             in_flight: *chance.pick(&[1, 2, 4, 8]),

@@ -8,6 +8,7 @@ use std::fmt;
 
 pub const POWER_CUTS: &str = "power cuts";
 pub const LOSSES: &str = "power cuts with lost data";
+pub const FROZEN_CLOCKS: &str = "leaders frozen with their clocks";
 pub const TORN_TAILS: &str = "torn tails";
 pub const FLIPS: &str = "flipped bits";
 pub const FLIPS_FOUND: &str = "flipped bits detected";

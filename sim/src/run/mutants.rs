@@ -291,6 +291,20 @@ pub const ROWS: &[MutantSpec] = &[
             plan.tuning.heartbeat_ms = 80;
         },
     },
+    // Breaks `a_leader_that_froze_with_its_clock`.
+    MutantSpec {
+        mutant: Mutant::Inside(Inside::QuorumTrustsLease),
+        words: "with read-mode quorum, a leader that holds its lease asks no majority",
+        within: 10,
+        oracles: LINEAR,
+        faults: &[Fault::PauseThroughElection],
+        needs: |plan| {
+            plan.tuning.read_mode = "quorum";
+            plan.fault_every = Duration::from_millis(300);
+            plan.think = Duration::from_millis(5);
+            plan.clients = 12;
+        },
+    },
     // Breaks `a_leader_that_slept`.
     MutantSpec {
         mutant: Mutant::Inside(Inside::StaleLeaseCheck),

@@ -77,6 +77,17 @@ fn precision(run: &Run) -> Option<expiry::Precision> {
     Some(expiry::Precision { percent: 5, slack: slack(run).as_nanos() as u64, epoch: now - since })
 }
 
+/// Checks the TTLs. Only a majority of wrong clocks can make the time go back, which prolongs them by any amount.
+fn judge_expiry(run: &Run, ops: &[Op]) {
+    let precision = precision(run);
+    let has_gone_back = run.oracles.states.lock().values().any(|history| history.has_later_era());
+    if !has_gone_back {
+        expiry::check(ops, precision, &run.trace);
+    } else if precision.is_some() {
+        run.trace.violation(expiry::NAME, "the time went back, although a majority of the clocks was right".to_owned());
+    }
+}
+
 /// Maximum deviation of group time. Without restarts, a minority of wrong clocks adds nothing to it.
 fn slack(run: &Run) -> Duration {
     const STARTS: [Fault; 11] = [
@@ -133,7 +144,7 @@ pub fn judge(run: &Run, calm_since: u64) -> (Figures, Vec<Op>) {
     ops.extend(local_reads.into_iter().map(|(_, op)| op));
     definite_errors::check(&ops, &run.trace);
     run.oracles.memory.lock().check_replies(&ops, &run.trace);
-    expiry::check(&ops, precision(run), &run.trace);
+    judge_expiry(run, &ops);
     if run.plan.scenario.is_none() && run.plan.faults.is_empty() && !run.plan.tuning.forms && !run.plan.has_sites {
         calm::check(&ops, run.oracles.main.elections.count(), &run.trace);
     }

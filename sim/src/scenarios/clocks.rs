@@ -77,6 +77,65 @@ pub async fn one_wrong_clock_changes_no_ttl(s: Stage) -> ScenarioResult {
     Ok(())
 }
 
+/// Sets the clocks of these machines, and waits until the members have noticed.
+async fn set_clocks(s: &Stage, machines: &[usize], ahead_us: i64) -> ScenarioResult {
+    for machine in machines {
+        set_clock(s, *machine, ahead_us)?;
+    }
+    s.wait(NOTICED_MS).await;
+    Ok(())
+}
+
+/// All clocks are a day ahead for a moment. Afterwards a deadline in an hour has not passed, and the keys that have
+/// expired meanwhile stay gone, also after a restart.
+pub async fn time_returns_once_the_clocks_are_corrected(s: Stage) -> ScenarioResult {
+    let leader = s.leader().await?;
+    set(&s, leader, EXPIRING + 1, Act::SetPx("minutes;".into(), 600_000)).await?;
+    set(&s, leader, EXPIRING + 2, Act::SetPxAt("week;".into(), now_ms() + 7 * 86_400_000)).await?;
+
+    set_clocks(&s, &s.numbers(), 24 * HOUR_US).await?;
+    is_there(&s, leader, EXPIRING + 1, false, "a day ahead").await?;
+    set_clocks(&s, &s.numbers(), 0).await?;
+
+    set(&s, leader, EXPIRING + 3, Act::SetPxAt("hour;".into(), now_ms() + 3_600_000)).await?;
+    for when in ["after the correction", "after a restart"] {
+        let leader = s.leader().await?;
+        for (object, there) in [(EXPIRING + 1, false), (EXPIRING + 2, true), (EXPIRING + 3, true)] {
+            is_there(&s, leader, object, there, when).await?;
+        }
+        a_second_is_a_second(&s, leader, when).await?;
+
+        for machine in s.numbers() {
+            s.kill(machine)?;
+            s.start(machine)?;
+        }
+        for machine in s.numbers() {
+            s.serves(machine).await?;
+        }
+        s.wait(NOTICED_MS).await;
+    }
+    Ok(())
+}
+
+/// A member is cut off while all clocks are ahead, and its own stays wrong. It leads as soon as it is back.
+pub async fn a_member_that_has_missed_the_correction_expires_no_key(s: Stage) -> ScenarioResult {
+    let leader = s.leader().await?;
+    let absent = s.others(leader)[0];
+    set_clocks(&s, &s.numbers(), 24 * HOUR_US).await?;
+    s.client(leader).write(NOTES).await?;
+
+    s.cut(&[absent], &s.others(absent))?;
+    set_clocks(&s, &s.others(absent), 0).await?;
+    set(&s, leader, EXPIRING + 1, Act::SetPxAt("hour;".into(), now_ms() + 3_600_000)).await?;
+
+    s.mend()?;
+    s.hand_over(absent).await?;
+    s.client(absent).write(NOTES).await?;
+    is_there(&s, absent, EXPIRING + 1, true, "at once").await?;
+    s.wait(NOTICED_MS).await;
+    is_there(&s, absent, EXPIRING + 1, true, "later").await
+}
+
 /// The first member has a wrong clock. It was the only voter in the part of the log that a new member receives first.
 pub async fn a_wrong_clock_changes_no_ttl_while_a_new_member_replays(s: Stage) -> ScenarioResult {
     let mut client = s.connection(1).await?;

@@ -115,6 +115,7 @@ pub const ALL: &[Scenario] = &[
     scenario!(partitions::a_successor_that_dies_when_it_is_named_is_replaced),
     scenario!(partitions::a_late_successor_does_not_unseat_the_leader),
     scenario!(reads::a_leader_that_slept_serves_no_stale_read),
+    scenario!(reads::a_leader_that_froze_with_its_clock_serves_no_stale_read, |plan| plan.tuning.read_mode = "quorum"),
     // Long promises with short pauses between them: a voter that forgets its own has much time to do harm.
     scenario!(reads::a_restarted_voter_keeps_the_lease_that_it_granted, |plan| (
         plan.tuning.election_ms,
@@ -152,6 +153,8 @@ pub const ALL: &[Scenario] = &[
     scenario!(reads::a_restart_never_shows_an_empty_store),
     scenario!(reads::a_change_with_a_crash_never_shows_an_empty_store),
     scenario!(clocks::one_wrong_clock_changes_no_ttl),
+    scenario!(clocks::time_returns_once_the_clocks_are_corrected),
+    scenario!(clocks::a_member_that_has_missed_the_correction_expires_no_key),
     scenario!(clocks::a_wrong_clock_changes_no_ttl_while_a_new_member_replays, |plan| plan.machines = 1),
     scenario!(clocks::ttls_stay_right_while_group_time_is_an_hour_ahead),
     scenario!(clocks::what_has_expired_stays_gone_under_a_slower_clock),

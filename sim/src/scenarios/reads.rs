@@ -8,22 +8,35 @@ use parking_lot::Mutex;
 use quorate::resp::Reply;
 use tokio::time::sleep;
 
+use tokio::time::Instant;
+
 use crate::record::history::{Act, Outcome};
 
 use super::script::{NOTES, ScenarioResult, Stage, expect, say, text_of};
 
 /// The leader freezes while another one is elected and accepts writes; meanwhile a read arrives at the old leader.
 pub async fn a_leader_that_slept_serves_no_stale_read(s: Stage) -> ScenarioResult {
+    read_at_paused_leaders(&s, |machine, _paused_at| s.resume(machine)).await
+}
+
+/// Like [`a_leader_that_slept_serves_no_stale_read`], but the leader's clock stands still, so its lease seems to hold.
+pub async fn a_leader_that_froze_with_its_clock_serves_no_stale_read(s: Stage) -> ScenarioResult {
+    read_at_paused_leaders(&s, |machine, paused_at| s.thaw(machine, paused_at)).await
+}
+
+/// Pauses one leader after the other, and sends it a read once the next one has accepted a write.
+async fn read_at_paused_leaders(s: &Stage, resume: impl Fn(usize, Instant) -> ScenarioResult) -> ScenarioResult {
     for extra in [0, 1, 7, 30, 200, 2000] {
         let old = s.leader().await?;
         let mut reader = s.client(old);
         reader.write(NOTES).await?;
         s.pause(old)?;
+        let paused_at = Instant::now();
         let next = s.leader_besides(old).await?;
         let kept = s.client(next).write(NOTES).await?;
         let read = tokio::spawn(async move { reader.read(NOTES).await });
         s.wait(5 + extra).await;
-        s.resume(old)?;
+        resume(old, paused_at)?;
         let found = read.await.map_err(|error| error.to_string())??;
         expect(found.contains(&kept), format!("{kept} was acknowledged before the read: {found}"))?;
     }

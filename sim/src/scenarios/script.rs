@@ -243,6 +243,14 @@ impl Stage {
         expect(machine.resume(), format!("machine {number} could not be resumed"))
     }
 
+    /// Resumes a machine whose clock has stood still since `paused_at`.
+    pub fn thaw(&self, number: usize, paused_at: tokio::time::Instant) -> ScenarioResult {
+        let machine = self.machine(number)?;
+        machine.record(Kind::Fault, "resumed, and its clock has not counted the pause");
+        self.run.trace.mark(Lane::Member(number), Mark::Over(Impairment::Pause));
+        expect(machine.thaw(paused_at), format!("machine {number} could not be resumed"))
+    }
+
     /// Number of events of a machine that contain this text.
     pub fn count_events(&self, number: usize, words: &str) -> usize {
         self.run.trace.count(Lane::Member(number), words)

@@ -396,6 +396,14 @@ impl Machine {
         self.change_power(Power::Paused, Power::On, |handle, node| handle.resume(node))
     }
 
+    /// Resumes a machine whose monotonic clock has stood still since `paused_at`, as under a hypervisor.
+    pub fn thaw(&self, paused_at: tokio::time::Instant) -> bool {
+        self.change_power(Power::Paused, Power::On, |handle, node| {
+            quorate_raft::hide_pause_from_clock(node, paused_at.elapsed());
+            handle.resume(node);
+        })
+    }
+
     /// Keeps the process busy for that time, so that it does nothing else.
     pub fn is_busy(self: &Arc<Self>, time: Duration) {
         if time < Duration::from_millis(1) || !self.pause() {

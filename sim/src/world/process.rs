@@ -105,7 +105,7 @@ fn settings(machine: &Machine) -> Settings {
     let policy = policy.or(plan.evicts_at_sites().then_some("volatile-lru"));
     let mut chance = Chance::new(plan.seed.rotate_left(20) ^ (machine.life() << 8) ^ machine.number as u64);
     let (factor, read_mode) = if tuning.is_uneven {
-        (*chance.pick(&[1, 1, 2, MOST_UNEVEN]), *chance.pick(&["lease", "lease", "lease", "quorum"]))
+        (*chance.pick(&[1, 1, 2, MOST_UNEVEN]), *chance.pick(&["lease", "lease", "quorum", "quorum"]))
     } else {
         (machine.timeout_factor.load(Relaxed), tuning.read_mode)
     };

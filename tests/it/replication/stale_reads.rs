@@ -221,6 +221,35 @@ fn a_leader_with_a_longer_election_timeout_answers_no_stale_read() {
     read_from_a_replaced_leader(&mut cluster);
 }
 
+/// A leader cannot tell whether its clock has stood still, so no reply may rest on a lease. Only a majority that does
+/// not answer shows that from outside: the lease would still hold.
+#[test]
+fn by_default_no_read_is_answered_without_a_majority() {
+    let mut cluster = Cluster::start(ClusterOptions::new(BINARY).args("--write-timeout 300ms"));
+    let reads: [&[&str]; 5] = [
+        &["GET", KEY],
+        &["EVAL_RO", "return redis.call('GET', KEYS[1])", "1", KEY],
+        &["KEYS", "*"],
+        &["WATCH", KEY],
+        &["FT.SEARCH", "index", "*"],
+    ];
+    let create = ["FT.CREATE", "index", "SCHEMA", "name", "TAG"];
+    wait_until("the index exists", || (cluster.members[0].conn().call(&create).ok()? == Value::ok()).then_some(()));
+
+    for read in reads {
+        let leader = cluster.leader();
+        let mut conn = cluster.members[leader].conn();
+        wait_until("the leader answers", || (!matches!(conn.call(read).ok()?, Value::Error(_))).then_some(()));
+
+        let followers: Vec<usize> = (0..3).filter(|member| *member != leader).collect();
+        followers.iter().for_each(|follower| cluster.members[*follower].pause());
+        let reply = conn.call(read).unwrap();
+        assert!(matches!(reply, Value::Error(_)), "{read:?} returned {reply:?}");
+        followers.iter().for_each(|follower| cluster.members[*follower].resume());
+        cluster.wait_healthy();
+    }
+}
+
 #[test]
 fn a_member_that_reads_its_own_state_shows_after_a_restart_what_it_showed_before() {
     let mut cluster = Cluster::start(ClusterOptions::new(BINARY).args("--read-mode local"));

@@ -120,7 +120,7 @@ fn every_acknowledged_increment_counts_once_through_a_partition_of_a_minute() {
 
 fn apply(keyspace: &mut Keyspace, unit: Bytes) -> Option<Reply> {
     let mut entry = BytesMut::new();
-    encode_entry(Stamp { time_ms: 1, seed: 1 }, &[unit], &mut entry);
+    encode_entry(Stamp { era: 0, time_ms: 1, seed: 1 }, &[unit], &mut entry);
     let replies = keyspace.apply(&entry, true).unwrap();
     assert!(!replies[0].starts_with(b"-"));
     Reply::decode(&replies[0])

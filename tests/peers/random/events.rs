@@ -84,7 +84,7 @@ fn our_events(calls: &[&Call]) -> Vec<Events> {
     let effects = Interests::events(event::ALL | event::NEW);
     let mut apply = |unit, seed| {
         let mut entry = Default::default();
-        encode_entry(Stamp { time_ms, seed }, &[unit], &mut entry);
+        encode_entry(Stamp { era: 0, time_ms, seed }, &[unit], &mut entry);
         let applied = keyspace.apply_with(&entry, ApplyOptions { effects, ..ApplyOptions::default() });
         applied.expect("an entry of ours").effects
     };

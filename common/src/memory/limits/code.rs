@@ -43,7 +43,7 @@ mod tests {
     #[test]
     fn compiled_scripts_stay_within_their_share_of_the_account() {
         let (mut keyspace, mut entry) = (Keyspace::new(1, [1, 2]), bytes::BytesMut::new());
-        encode_entry(Stamp { time_ms: 1, seed: 1 }, &[encode_level_unit(LEVEL)], &mut entry);
+        encode_entry(Stamp { era: 0, time_ms: 1, seed: 1 }, &[encode_level_unit(LEVEL)], &mut entry);
         keyspace.apply(&entry.freeze(), false).unwrap();
         let tenant = Arc::new(Metrics::new(Vec::new())).for_tenant();
         tenant.set_limits(true, 4 << 20);

@@ -168,9 +168,12 @@ impl PoolServer {
             // `leased_reads` returns `None` unless this member leads. Each pass of the reads then checks the lease.
             ReadMode::Lease => match self.primary().leased_reads() {
                 Some(quick) => self.read(bundle, &quick, began, Duration::ZERO),
-                None => spawn(self.clone().read_on_follower(bundle, began)),
+                None => spawn(self.clone().read_on_follower(bundle, mode, began)),
             },
-            ReadMode::Quorum => spawn(self.clone().read_after_barrier(bundle, began)),
+            ReadMode::Quorum if self.primary().group().is_leader() => {
+                spawn(self.clone().read_after_quorum(bundle, began))
+            }
+            ReadMode::Quorum => spawn(self.clone().read_on_follower(bundle, mode, began)),
             ReadMode::Local => self.start_local_reads(bundle, began),
         }
     }
@@ -206,13 +209,13 @@ impl PoolServer {
     }
 
     /// Catches up with the leader once for all reads of a bundle, and then runs them here.
-    async fn read_on_follower(self: Arc<Self>, bundle: Bundle, began: Instant) {
-        let quick = self.primary().follower_reads(bundle.pipelines.len()).await;
+    async fn read_on_follower(self: Arc<Self>, bundle: Bundle, mode: ReadMode, began: Instant) {
+        let quick = self.primary().follower_reads(mode, bundle.pipelines.len()).await;
         self.read_after_wait(bundle, quick, began);
     }
 
-    /// Passes one barrier for all reads of a bundle, and then runs them here.
-    async fn read_after_barrier(self: Arc<Self>, bundle: Bundle, began: Instant) {
+    /// Has a majority confirm the leadership once for all reads of a bundle, and then runs them here.
+    async fn read_after_quorum(self: Arc<Self>, bundle: Bundle, began: Instant) {
         let quick = self.primary().quorum_reads(bundle.pipelines.len()).await;
         self.read_after_wait(bundle, quick, began);
     }

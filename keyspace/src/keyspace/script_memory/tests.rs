@@ -38,7 +38,7 @@ impl Member {
 
     fn entry(&self, budget: u64, units: &[Bytes]) -> BytesMut {
         let mut entry = BytesMut::new();
-        let stamp = Stamp { time_ms: NOW_MS, seed: 1 };
+        let stamp = Stamp { era: 0, time_ms: NOW_MS, seed: 1 };
         encode_entry_within(self.keyspace.level(), stamp, EntryLimits::new(None, budget), units, &mut entry);
         entry
     }

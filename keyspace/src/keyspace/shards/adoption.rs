@@ -67,8 +67,8 @@ impl KeyspaceState {
         let source_clocks = ShardClocks::from_array(adoption.clocks);
         self.put_buckets(adoption.buckets, source_clocks, keys_and_records);
         debug_assert!(
-            self.revision > source_clocks.revision && self.now_ms >= source_clocks.now_ms,
-            "invariant: the target of a move continues after the revision and the time of its source"
+            self.revision > source_clocks.revision,
+            "invariant: the target of a move continues after the revision of its source"
         );
         if !mutant!(QueueLeftBehind) {
             self.view.events.put_buckets(events, self.view.revision);

@@ -6,6 +6,7 @@
 
 use crate::base::buckets::Buckets;
 use crate::base::mutant;
+use crate::base::time::ShardTime;
 use crate::state::keyspace_state::KeyspaceState;
 use crate::state::shards::parcel::MovedKeys;
 use crate::state::view::View;
@@ -15,23 +16,24 @@ use crate::state::view::View;
 #[derive(Clone, Copy)]
 pub(super) struct ShardClocks {
     pub(super) revision: u64,
-    pub(super) now_ms: u64,
+    /// The time, as [`ShardTime::encode`] returns it.
+    time: u64,
     /// The last time that a script has seen.
     script_us: u64,
 }
 
 impl ShardClocks {
     pub(super) fn of(shard: &View) -> Self {
-        Self { revision: shard.revision, now_ms: shard.now_ms, script_us: shard.script_us }
+        Self { revision: shard.revision, time: shard.time().encode(shard.level), script_us: shard.script_us }
     }
 
     /// Reads the form that an adoption has.
-    pub(super) fn from_array([revision, now_ms, script_us]: [u64; 3]) -> Self {
-        Self { revision, now_ms, script_us }
+    pub(super) fn from_array([revision, time, script_us]: [u64; 3]) -> Self {
+        Self { revision, time, script_us }
     }
 
     pub(super) fn to_array(self) -> [u64; 3] {
-        [self.revision, self.now_ms, self.script_us]
+        [self.revision, self.time, self.script_us]
     }
 }
 
@@ -68,8 +70,11 @@ impl KeyspaceState {
         let view = &mut self.view;
         let source_revision = if mutant!(RevisionKeptInMove) { 0 } else { source.revision };
         view.revision = view.revision.max(source_revision) + 1;
-        view.now_ms = view.now_ms.max(source.now_ms);
-        view.script_us = view.script_us.max(source.script_us);
+        let source_time = ShardTime::decode(source.time, view.level);
+        if source_time.era == view.era {
+            view.now_ms = view.now_ms.max(source_time.ms);
+            view.script_us = view.script_us.max(source.script_us);
+        }
         view.layout.buckets |= buckets;
 
         if let Some(records) = moved.last() {

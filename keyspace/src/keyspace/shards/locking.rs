@@ -17,6 +17,7 @@ use crate::base::level;
 use crate::base::reply::ReplyBuf;
 use crate::commands::event_streams::stream_to_create;
 use crate::cx::Moment;
+use crate::base::time::ShardTime;
 use crate::entry::{Commands, Unit};
 use crate::item::NEVER;
 use crate::keyspace::shards::parts::{commits_load, is_checked_against_keys, rules_of};
@@ -109,9 +110,10 @@ impl KeyspaceState {
             } else {
                 self.pack_copies(id, lock, keys).map(Bytes::from)
             };
-            let clocks = [self.revision, self.now_ms];
+            let clocks = [self.revision, self.time().encode(self.level)];
             if valid_until_ms != NEVER {
-                out.raw(&StepReply::encode_validity(valid_until_ms));
+                let valid_until = ShardTime { era: self.era, ms: valid_until_ms };
+                out.raw(&StepReply::encode_validity(valid_until.encode(self.level)));
             }
             out.raw(&StepReply::Granted { clocks, buckets: self.layout.buckets, values }.encode());
         }

@@ -286,6 +286,7 @@ impl KeyspaceState {
         // The revision rises, so that a member can wait until its replica has applied this step.
         self.revision += 1;
 
+        let now = self.time();
         if let Some(outbox) = &mut self.view.outbox {
             debug_assert!(
                 outbox.relayed == append.after,
@@ -294,7 +295,9 @@ impl KeyspaceState {
                 outbox.relayed
             );
             outbox.relayed = append.until;
-            outbox.time_ms = outbox.time_ms.max(append.time_ms);
+            // A time that lies ahead of this shard's is one of an earlier era.
+            let last_ms = if now.era > 0 { outbox.time_ms.min(now.ms) } else { outbox.time_ms };
+            outbox.time_ms = last_ms.max(append.time_ms);
         }
 
         match &append.commands {

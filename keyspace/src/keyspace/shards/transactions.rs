@@ -29,6 +29,7 @@ use bytes::Bytes;
 
 use crate::base::error::Corrupt;
 use crate::base::reply::ReplyBuf;
+use crate::base::time::ShardTime;
 use crate::base::wire::Reader;
 use crate::entry::{Commands, Unit};
 use crate::keyspace::shards::parts::{
@@ -161,7 +162,11 @@ impl KeyspaceState {
     /// shard's own time, for [`Self::leave_time_of_decision`].
     pub(super) fn enter_time_of(&mut self, decision: &Decision) -> u64 {
         self.revision = self.revision.max(decision.revision);
-        std::mem::replace(&mut self.now_ms, decision.now_ms)
+
+        // The shard may have gone back to a new era since its lock.
+        let decided = ShardTime::decode(decision.now_ms, self.level);
+        let now_ms = if decided.era == self.era { decided.ms } else { self.now_ms };
+        std::mem::replace(&mut self.now_ms, now_ms)
     }
 
     /// Continues at the later of the two times, so that the shard's time does not fall between units.

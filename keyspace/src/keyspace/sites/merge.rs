@@ -124,7 +124,7 @@ impl KeyspaceState {
             let changed = Arc::make_mut(&mut sites);
             for bucket in indexes(head.buckets) {
                 let cursor = Cursor { revision: head.revision, ack: head.rows[bucket][1], time_ms: head.time_ms };
-                changed.advance(sender, bucket, cursor);
+                changed.advance(sender, bucket, cursor, self.level);
             }
             if !head.is_joining {
                 changed.uncopied &= !head.buckets;

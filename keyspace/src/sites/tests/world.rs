@@ -49,7 +49,7 @@ impl Member {
 
     fn apply(&mut self, unit: Bytes) -> Bytes {
         let mut bytes = BytesMut::new();
-        entry::encode_entry_at(LEVEL, Stamp { time_ms: self.now_ms, seed: 1 }, &[unit], &mut bytes);
+        entry::encode_entry_at(LEVEL, Stamp { era: 0, time_ms: self.now_ms, seed: 1 }, &[unit], &mut bytes);
         self.keyspace.apply(&bytes, true).unwrap().remove(0)
     }
 

@@ -66,7 +66,8 @@ pub struct Decision {
     pub participants: Vec<u64>,
     /// The highest revision at which one of its locks was granted.
     pub revision: u64,
-    /// The latest time at which one was. All parts run at this time, so that they agree on what has expired.
+    /// The latest time at which one was. All parts run at this time, so that they agree on what has expired. It
+    /// includes its era ([`ShardTime::encode`](crate::ShardTime::encode)).
     pub now_ms: u64,
     /// If the coordinator has run all commands: the keys of other shards that they have changed.
     pub changes: Bytes,

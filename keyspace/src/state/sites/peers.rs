@@ -14,6 +14,7 @@ use siphasher::sip::SipHasher13;
 
 use crate::base::buckets::{ALL_BUCKETS, Buckets};
 use crate::base::error::{CmdError, Corrupt};
+use crate::base::level::{self, Level};
 use crate::base::mutant;
 use crate::base::wire::{self, Reader};
 use crate::item::NEVER;
@@ -345,9 +346,14 @@ impl Sites {
     }
 
     /// Records a complete round for one bucket.
-    pub(crate) fn advance(&mut self, peer: u16, bucket: usize, to: Cursor) {
-        if let Some(cursors) = self.cursors.get_mut(&peer) {
-            cursors[bucket] = cursors[bucket].combine(to, u64::max);
+    pub(crate) fn advance(&mut self, peer: u16, bucket: usize, to: Cursor, level: Level) {
+        let Some(cursors) = self.cursors.get_mut(&peer) else { return };
+        let is_later_round = to.revision > cursors[bucket].revision;
+        cursors[bucket] = cursors[bucket].combine(to, u64::max);
+
+        // The peer's time may have gone back, and its next writes are then earlier than its last round said.
+        if is_later_round && level >= level::ERAS {
+            cursors[bucket].time_ms = to.time_ms;
         }
     }
 

@@ -260,7 +260,7 @@ mod tests {
             }))
             .collect();
         let mut entry = bytes::BytesMut::new();
-        encode_entry(Stamp { time_ms: 5, seed: 6 }, &units, &mut entry);
+        encode_entry(Stamp { era: 0, time_ms: 5, seed: 6 }, &units, &mut entry);
         keyspace.apply(&entry, false).unwrap();
         let view = state_of(keyspace.view());
         Source::new([3; 16], 2, 1_763_697_401_000, Capture { index: 9, term: 4, leader: 1, view })

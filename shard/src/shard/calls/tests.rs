@@ -20,7 +20,7 @@ impl Calls {
 pub(super) fn snapshot(units: &[Bytes]) -> quorate_keyspace::View {
     let later = vec![quorate_keyspace::encode_expire_unit(std::iter::empty()); 100];
     let (mut keyspace, mut entry) = (quorate_keyspace::Keyspace::new(1, [0, 0]), bytes::BytesMut::new());
-    let stamp = quorate_keyspace::entry::Stamp { time_ms: 1, seed: 1 };
+    let stamp = quorate_keyspace::entry::Stamp { era: 0, time_ms: 1, seed: 1 };
     quorate_keyspace::entry::encode_entry_at(0, stamp, &[&later[..], units].concat(), &mut entry);
     keyspace.apply(&entry, false).unwrap();
     keyspace.view()

@@ -149,7 +149,7 @@ impl Engine {
         }
 
         // A request that sees the entry must not get an earlier time, feature level, colocation rule or floor.
-        self.clock.observe(keyspace.now_ms());
+        self.observe_time(keyspace);
         self.level.fetch_max(keyspace.level(), Ordering::Relaxed);
         self.note_colocation(keyspace.colocation());
         self.raise_floor(keyspace.revision());

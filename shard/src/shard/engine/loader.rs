@@ -109,7 +109,7 @@ mod tests {
             }))
             .collect();
         let mut entry = bytes::BytesMut::new();
-        encode_entry(Stamp { time_ms: 5, seed: 6 }, &units, &mut entry);
+        encode_entry(Stamp { era: 0, time_ms: 5, seed: 6 }, &units, &mut entry);
         keyspace.apply(&entry, false).unwrap();
         keyspace.view()
     }

@@ -48,7 +48,8 @@ impl StateMachine for Engine {
     fn encode_batch(&self, units: &[Bytes], out: &mut BytesMut) {
         // All replicas must get the same result, so the leader writes its time, its randomness and its limits into the
         // entry.
-        let stamp = Stamp { time_ms: self.now_ms(), seed: self.env.random() };
+        let now = self.clock.now();
+        let stamp = Stamp { era: self.era_of_stamp(now), time_ms: now.ms, seed: self.env.random() };
         let record_limit = || self.memory.change_log_limit().map_or(0, |limit| limit / RECORD_PARTS);
         let quota = self.memory.ceiling().map(|ceiling| (ceiling, record_limit()));
         let budget = self.metrics.local.headroom().entry_budget_beside(self.metrics.shared_bytes());
@@ -176,7 +177,7 @@ impl StateMachine for Engine {
         // As after an entry, the engine updates its copies before reads see the new state. Any part of it may have
         // changed.
         self.note_moved_at(index);
-        self.clock.observe(keyspace.now_ms());
+        self.observe_time(&keyspace);
         let size = self.measure(&mut keyspace);
         if !self.is_fed() {
             self.note_size(&keyspace);

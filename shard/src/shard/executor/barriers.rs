@@ -1,14 +1,18 @@
 //! Confirms that this member still leads, before it reads its replica.
 //!
-//! A deposed leader may not know of its successor, and would return stale data. Two things rule that out:
+//! A deposed leader may not know of its successor, and would return stale data. Each of these rules that out:
 //!
-//! * A *barrier* (Raft's read index) has a majority confirm the leadership, and waits until the committed entries are
-//!   applied.
-//! * The *lease* is a majority's promise to elect no other leader for a while. While it lasts, a read needs no message.
+//! * A majority confirms the leadership after the read has arrived (`read-mode quorum`).
+//! * The *lease* is a majority's promise to elect no other leader for a while (`read-mode lease`). While it lasts, a
+//!   read needs no message. It relies on this member's clock.
+//! * A *barrier* (Raft's read index) has a majority confirm the leadership, and also waits until the committed entries
+//!   are applied. Reads can do without that wait, because no client sees an entry before the leader has applied it.
 //!
 //! The functions that only confirm return `None` on success. Otherwise they return the failure with which the caller
 //! ends its attempt.
 
+use quorate_common::config::ReadMode;
+use quorate_keyspace::level::SHARED_QUORUMS;
 use quorate_keyspace::{Moment, Obstacle};
 use quorate_raft::ReadError;
 use tokio::time::Instant;
@@ -21,13 +25,19 @@ impl Executor {
         self.confirm(self.group.read_index(), deadline).await
     }
 
-    /// Like [`Executor::barrier`], for reads that may rely on the lease. Unlike a barrier, a renewal of the lease does
-    /// not wait for a long entry.
-    pub(super) async fn lease_or_barrier<T>(&self, deadline: Instant) -> Option<Attempt<T>> {
-        if self.group.lease_ready() {
-            return None;
+    /// Makes sure that this member has led since the call, as `mode` demands. Unlike a barrier, this does not wait for
+    /// a long entry.
+    pub(super) async fn confirm_leadership<T>(&self, mode: ReadMode, deadline: Instant) -> Option<Attempt<T>> {
+        match mode {
+            ReadMode::Lease if self.group.lease_ready() => None,
+            ReadMode::Lease => Box::pin(self.confirm(self.group.lease_or_read_index(), deadline)).await,
+            _ => Box::pin(self.confirm(self.group.confirm_leadership(), deadline)).await,
         }
-        Box::pin(self.confirm(self.group.lease_or_read_index(), deadline)).await
+    }
+
+    /// Whether the leader accepts one request for the reads of several clients in this mode.
+    pub(super) fn can_share_reads(&self, mode: ReadMode) -> bool {
+        mode == ReadMode::Lease || self.engine.level() >= SHARED_QUORUMS
     }
 
     /// Waits for a confirmation by consensus until the deadline, and converts its failure.

@@ -47,7 +47,7 @@ impl Executor {
 
             // The expired keys cannot be listed while a long entry is applied.
             let Some(due) = self.engine.load_due(batch_keys).await else { return };
-            if due.is_empty() {
+            if due.is_empty() && !self.engine.is_in_earlier_era() {
                 return;
             }
 

@@ -12,9 +12,10 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
+use quorate_common::config::ReadMode;
 use quorate_common::metrics::waits::Cause;
 use quorate_keyspace::level::USERS;
-use quorate_raft::MemberId;
+use quorate_raft::{GroupTime, MemberId};
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 use tokio::time::{Instant, timeout};
@@ -25,7 +26,7 @@ use super::wire::{Request, Response};
 /// How long a round waits for the leader's response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(200);
 /// How long a round then waits for this member to apply the index.
-pub(super) const MAX_LAG: Duration = Duration::from_millis(10);
+const MAX_LAG: Duration = Duration::from_millis(10);
 /// How long reads are forwarded after a round has failed.
 const FORWARD_FOR: Duration = Duration::from_millis(200);
 
@@ -45,6 +46,8 @@ pub(super) struct FollowerReads {
 struct RoundResults {
     /// The number of the last round that has succeeded.
     last_success: u64,
+    /// The number of the last successful round that a majority has confirmed.
+    last_quorum: u64,
     /// When the last round ended, if it has failed.
     failed_at: Option<Instant>,
 }
@@ -73,9 +76,9 @@ impl FollowerReads {
 impl Executor {
     /// Returns true once this member's state includes every write that a client saw before this call, and false if the
     /// read must be forwarded.
-    pub(super) async fn catch_up_for_read(&self, leader: MemberId) -> bool {
-        // The leader may run a version that does not know `Request::ReadIndex`.
-        if self.engine.level() < USERS {
+    pub(super) async fn catch_up_for_read(&self, leader: MemberId, mode: ReadMode) -> bool {
+        // The leader may run a version that does not know the request.
+        if self.engine.level() < USERS || !self.can_share_reads(mode) {
             return false;
         }
 
@@ -84,7 +87,8 @@ impl Executor {
         let rounds = &self.follower_reads;
         let begun_at_arrival = rounds.begun.load(SeqCst);
         let mut results = rounds.results.lock().await;
-        if results.last_success > begun_at_arrival {
+        let last_usable = if mode == ReadMode::Lease { results.last_success } else { results.last_quorum };
+        if last_usable > begun_at_arrival {
             return true;
         }
 
@@ -97,10 +101,11 @@ impl Executor {
         // to share it.
         tokio::task::yield_now().await;
         let number = rounds.begun.fetch_add(1, SeqCst) + 1;
-        let has_caught_up = Box::pin(self.reach_read_index(leader)).await.is_some();
+        let has_caught_up = Box::pin(self.reach_read_index(leader, mode)).await.is_some();
 
         if has_caught_up {
-            *results = RoundResults { last_success: number, failed_at: None };
+            let last_quorum = if mode == ReadMode::Lease { results.last_quorum } else { number };
+            *results = RoundResults { last_success: number, last_quorum, failed_at: None };
         } else {
             results.failed_at = Some(Instant::now());
         }
@@ -109,19 +114,21 @@ impl Executor {
 
     /// Runs one round: asks the leader for its read index, and waits until this member has applied it. `None` if either
     /// fails.
-    async fn reach_read_index(&self, leader: MemberId) -> Option<()> {
+    async fn reach_read_index(&self, leader: MemberId, mode: ReadMode) -> Option<()> {
         let _wait = self.metrics.waits.begin(Cause::Leader);
         // Without a direct connection, the entries cannot arrive.
         self.group.connected_run(leader)?;
 
-        let response = self.group.ask_unless(leader, &Request::ReadIndex, RESPONSE_TIMEOUT, pending()).await;
+        let response = self.group.ask_unless(leader, &Request::ReadIndex(mode), RESPONSE_TIMEOUT, pending()).await;
         let Ok(Response::Done { replies, .. }) = response else { return None };
         let mut numbers = Bytes::from(replies.concat());
         let index = numbers.try_get_u64().ok()?;
-        let leader_now_ms = numbers.try_get_u64().ok()?;
+        let ms = numbers.try_get_u64().ok()?;
+        // A leader before 0.8.0 knows only the first era, and omits it.
+        let era = numbers.try_get_u64().unwrap_or(0).try_into().ok()?;
 
         // This member's clock must not be behind, or its reads could show keys that have expired on the leader.
-        self.engine.clock().observe(leader_now_ms);
+        self.engine.clock().observe(GroupTime { era, ms });
 
         #[cfg(madsim)]
         if mutants::on(Mutant::FollowerReadsAtOnce) {
@@ -134,7 +141,8 @@ impl Executor {
     /// member leads.
     pub(super) fn state_read_index(&self) -> Response {
         let Some(index) = self.group.visible_index() else { return Response::NotLeader };
-        let numbers = [index, self.engine.now_ms()];
+        let now = self.engine.clock().now();
+        let numbers = [index, now.ms, now.era.into()];
         Response::done(numbers.map(u64::to_be_bytes).concat().into())
     }
 }

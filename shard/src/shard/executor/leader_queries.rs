@@ -6,6 +6,7 @@
 //! result in encoded form.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use quorate_common::config::ReadMode;
 use quorate_keyspace::level::USERS;
 use quorate_keyspace::reply::Proto;
 use quorate_keyspace::{Moment, View};
@@ -99,24 +100,22 @@ impl Executor {
         }
     }
 
-    /// A version of the users that includes every change that was acknowledged before this call. With `by_lease`, the
-    /// leader may rely on its lease, and then does not wait for long entries.
+    /// A version of the users that includes every change that was acknowledged before this call.
     ///
     /// # Errors
     /// If no leader confirms it in time.
-    pub async fn latest_users(&self, by_lease: bool) -> Result<u64, ExecError> {
+    pub async fn latest_users(&self, mode: ReadMode) -> Result<u64, ExecError> {
         if self.engine.level() < USERS {
             // The leader may run a version that does not know `Request::Users`.
             let numbers = self.revisions(&[]).await?;
             return Ok(numbers.get(1).copied().unwrap_or(0));
         }
-        self.number_of_leader(Request::Users { by_lease }, |deadline| self.users_here(by_lease, deadline)).await
+        self.number_of_leader(Request::Users(mode.linearizable()), |deadline| self.users_here(mode, deadline)).await
     }
 
     /// The leader's half of [`Executor::latest_users`].
-    pub(super) async fn users_here(&self, by_lease: bool, deadline: Instant) -> Attempt<Bytes> {
-        let failure = if by_lease { self.lease_or_barrier(deadline).await } else { self.barrier(deadline).await };
-        if let Some(failure) = failure {
+    pub(super) async fn users_here(&self, mode: ReadMode, deadline: Instant) -> Attempt<Bytes> {
+        if let Some(failure) = self.confirm_leadership(mode, deadline).await {
             return failure;
         }
 

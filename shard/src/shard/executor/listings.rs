@@ -60,10 +60,7 @@ impl Executor {
     /// otherwise `None`.
     pub(super) async fn pass_present_locks<T>(&self, mode: ReadMode, deadline: Instant) -> Option<Attempt<T>> {
         // A new or deposed leader may not have applied all locks.
-        let failure = match mode {
-            ReadMode::Quorum => self.barrier(deadline).await,
-            _ => self.lease_or_barrier(deadline).await,
-        };
+        let failure = self.confirm_leadership(mode, deadline).await;
         if failure.is_some() {
             return failure;
         }

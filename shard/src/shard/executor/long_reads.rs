@@ -127,7 +127,7 @@ impl Executor {
         deadline: Instant,
     ) -> Attempt<ReadReplies> {
         if mode == ReadMode::Quorum
-            && let Some(failure) = self.barrier(deadline).await
+            && let Some(failure) = self.confirm_leadership(mode, deadline).await
         {
             return failure;
         }
@@ -141,7 +141,7 @@ impl Executor {
             let FinishedRead { result, moment, term } = match self.run_in_background(read).await {
                 Ok(Some(finished)) => finished,
                 Ok(None) => {
-                    if let Some(failure) = self.lease_or_barrier(self.deadline()).await {
+                    if let Some(failure) = self.confirm_leadership(mode, self.deadline()).await {
                         return failure;
                     }
                     needs_lease = false;

@@ -133,7 +133,7 @@ impl Executor {
             Ok(request) => request,
             Err(malformed) => return Response::Refused(ExecError::invalid(malformed).to_string()),
         };
-        if matches!(request, Request::Read { .. } | Request::Reads(_) | Request::FastReads(_)) && workers.is_turn_over()
+        if matches!(request, Request::Read { .. } | Request::Reads(..) | Request::FastReads(..)) && workers.is_turn_over()
         {
             workers.next_turn().await;
         }
@@ -161,20 +161,20 @@ impl Executor {
         if request != Request::Level && !self.group.is_leader() {
             return Response::NotLeader;
         }
-        if matches!(request, Request::Write(_) | Request::ReadIndex) {
+        if matches!(request, Request::Write(_) | Request::ReadIndex(_)) {
             self.group.note_clients_of(from);
         }
         let on_lock = if matches!(request, Request::SharedWrite(_)) { OnLock::Reject } else { OnLock::Wait };
         let deadline = self.deadline();
-        if matches!(request, Request::ReadIndex | Request::Reads(_) | Request::FastReads(_))
-            && let Some(failure) = self.lease_or_barrier(deadline).await
+        if let Request::ReadIndex(mode) | Request::Reads(mode, _) | Request::FastReads(mode, _) = request
+            && let Some(failure) = self.confirm_leadership(mode, deadline).await
         {
             return respond(failure, Response::done);
         }
 
         // All but the most common requests are boxed, to keep their future small.
         match request {
-            Request::ReadIndex => self.state_read_index(),
+            Request::ReadIndex(_) => self.state_read_index(),
             Request::Level => self.state_level(),
             Request::Calls { owner, seen, is_relayed } => self.state_calls(owner, seen, is_relayed),
             Request::Position => Box::pin(self.state_position()).await,
@@ -204,14 +204,14 @@ impl Executor {
                     Response::Done { answered: commands, revision: seen, replies }
                 })
             }
-            Request::Reads(units) | Request::FastReads(units) => self.answer_read_batch(units).await,
+            Request::Reads(_, units) | Request::FastReads(_, units) => self.answer_read_batch(units).await,
             Request::Evict { seen, bytes } => {
                 respond(Box::pin(self.evict_here(seen, Excess::Bytes(bytes), deadline)).await, Response::done)
             }
             Request::EvictDocuments { seen, count } => {
                 respond(Box::pin(self.evict_here(seen, Excess::Documents(count), deadline)).await, Response::done)
             }
-            Request::Users { by_lease } => respond(Box::pin(self.users_here(by_lease, deadline)).await, Response::done),
+            Request::Users(mode) => respond(Box::pin(self.users_here(mode, deadline)).await, Response::done),
             Request::Revisions(keys) => respond(Box::pin(self.revisions_here(&keys, deadline)).await, Response::done),
             Request::Portables { db, keys } => {
                 respond(Box::pin(Exporter::of(self).portables_here(db, &keys, deadline)).await, Response::done)

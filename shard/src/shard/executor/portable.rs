@@ -160,7 +160,7 @@ mod tests {
         let head = UnitHead { kind: UnitKind::Batch, proto: quorate_keyspace::Proto::Resp2, watches: &[] };
         let unit = encode_unit(head, lines.iter().map(|line| (0, *line)));
         let mut entry = BytesMut::new();
-        encode_entry(Stamp { time_ms: 1000, seed: 1 }, &[unit], &mut entry);
+        encode_entry(Stamp { era: 0, time_ms: 1000, seed: 1 }, &[unit], &mut entry);
         keyspace.apply(&entry, false).unwrap();
         keyspace
     }

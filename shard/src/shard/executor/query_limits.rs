@@ -44,8 +44,7 @@ impl Query {
 
     /// Begins a query that has this much time left.
     pub(super) fn within(request: Arc<Request>, mode: ReadMode, time_left: Duration) -> Self {
-        let mode = if mode == ReadMode::Quorum { mode } else { ReadMode::Lease };
-        Self { request, mode, ends_at: Instant::now() + time_left }
+        Self { request, mode: mode.linearizable(), ends_at: Instant::now() + time_left }
     }
 
     pub(crate) fn request(&self) -> &Arc<Request> {

@@ -8,7 +8,7 @@
 //! |---|---|---|
 //! | `Local` | nothing | nothing |
 //! | `Lease` | a look at the lease | one round (`follower_reads.rs`) |
-//! | `Quorum` | one barrier | one round, and one barrier of the leader |
+//! | `Quorum` | one confirmation by a majority | one round, which a majority confirms |
 //!
 //! Each wait here is brief. If it fails, the sessions repeat the reads, with all of `write-timeout`.
 
@@ -18,15 +18,14 @@ use futures_util::FutureExt;
 use quorate_common::config::ReadMode;
 use quorate_keyspace::reply::ReplyBuf;
 use quorate_keyspace::{Budget, Moment, Rejection, View};
-use quorate_raft::{MemberId, Trust};
+use quorate_raft::Trust;
 use tokio::time::{Instant, timeout};
 
 use super::Executor;
-use super::follower_reads::MAX_LAG;
 use super::reads::{Quick, Reads};
 
-/// How long the reads of a pool wait for a barrier.
-const BARRIER_TIMEOUT: Duration = Duration::from_millis(200);
+/// How long the reads of a pool wait for a majority.
+const QUORUM_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Runs reads on this member. Invariant: they have arrived before this was created.
 pub struct QuickReads<'a> {
@@ -39,7 +38,7 @@ pub struct QuickReads<'a> {
 enum Basis {
     /// This member leads. Its lease is checked after the reads.
     Lease,
-    /// The replica has applied all that was committed when the reads arrived.
+    /// The replica has applied all that any client had seen when the reads arrived.
     Confirmed(Trust),
     /// The reads accept any state that is not older than one that this member has shown.
     Local(Trust),
@@ -67,66 +66,31 @@ impl Executor {
         Some(QuickReads { executor: self, basis: Basis::Local(trust) })
     }
 
-    /// Prepares the reads of this many clients in the mode `Lease`, by catching up with the leader. Returns `None` if
-    /// they should be forwarded.
-    pub async fn follower_reads(&self, clients: usize) -> Option<QuickReads<'_>> {
+    /// Prepares the linearizable reads of this many clients, by catching up with the leader. Returns `None` if they
+    /// should be forwarded.
+    pub async fn follower_reads(&self, mode: ReadMode, clients: usize) -> Option<QuickReads<'_>> {
         let leader = self.leader_elsewhere()?;
         let trust = self.engine.integrity().trust();
         let reading = self.follower_reads.enter();
 
         let may_share = (clients > 1 || !reading.is_alone) && !self.engine.is_fed();
-        let has_caught_up = may_share && self.catch_up_for_read(leader).await;
+        let has_caught_up = may_share && self.catch_up_for_read(leader, mode).await;
         has_caught_up.then_some(QuickReads { executor: self, basis: Basis::Confirmed(trust) })
     }
 
-    /// Prepares the reads of this many clients in the mode `Quorum`, with one barrier for all. Returns `None` if that
-    /// fails, or if the reads should be forwarded.
-    #[doc(hidden)]
+    /// Prepares the reads of this many clients in the mode `Quorum`, with one confirmation for all. Returns `None`
+    /// unless a majority confirms soon that this member leads.
     pub async fn quorum_reads(&self, clients: usize) -> Option<QuickReads<'_>> {
         let trust = self.engine.integrity().trust();
-        match self.leader_elsewhere() {
-            None => self.pass_own_barrier(clients).await?,
-            Some(leader) => Box::pin(self.follow_barrier(leader)).await?,
-        }
-        Some(QuickReads { executor: self, basis: Basis::Confirmed(trust) })
-    }
-
-    /// On the leader: passes a barrier for the reads of this many clients. `None` if that fails.
-    async fn pass_own_barrier(&self, clients: usize) -> Option<()> {
         self.check_reach().ok()?;
         let began = Instant::now();
-        timeout(BARRIER_TIMEOUT, self.group.read_index()).await.ok()?.ok()?;
+        timeout(QUORUM_TIMEOUT, self.group.confirm_leadership()).await.ok()?.ok()?;
 
         let waited_ns = began.elapsed().as_nanos() as u64;
         for _ in 0..clients {
             self.metrics.barrier.record(waited_ns);
         }
-        Some(())
-    }
-
-    /// On a follower: waits until the replica has the state that the leader has after a barrier. `None` if that fails.
-    async fn follow_barrier(&self, leader: MemberId) -> Option<()> {
-        if self.engine.is_fed() {
-            return None;
-        }
-
-        // The leader answers a round under its lease, so only the revision makes the reads linearizable. The round
-        // adjusts this member's clock, and fails at once while this member lags.
-        let round = async { self.catch_up_for_read(leader).await.then_some(()).ok_or(()) };
-        let barrier = async { self.revision_after_barrier().await.ok_or(()) };
-        let ((), revision) = futures_util::future::try_join(round, barrier).await.ok()?;
-
-        let applied = self.engine.progress().until(|| self.engine.applied() >= revision);
-        timeout(MAX_LAG, applied).await.ok()?;
-
-        // A member that has become fed counts the revisions of its feed as applied.
-        let has_state = !self.engine.is_fed() && self.revision() >= revision;
-        has_state.then_some(())
-    }
-
-    /// Has the leader pass a barrier, and returns its revision after that. `None` if it does not answer soon.
-    pub(super) async fn revision_after_barrier(&self) -> Option<u64> {
-        timeout(BARRIER_TIMEOUT, self.latest_revision()).await.ok()?.ok()
+        Some(QuickReads { executor: self, basis: Basis::Confirmed(trust) })
     }
 }
 

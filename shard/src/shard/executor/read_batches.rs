@@ -1,8 +1,8 @@
 //! Sends the reads of many sessions to the leader in one request, while this member has no usable replica.
 //!
 //! One *batch* is in flight, and the next one grows meanwhile. So that no client delays the others, the leader waits
-//! only for its lease, and answers only the quick reads. A session whose reads the batch has not answered forwards them
-//! alone. After a batch has failed, all sessions do so for a while.
+//! only until its leadership is confirmed, and answers only the quick reads. A session whose reads the batch has not
+//! answered forwards them alone. After a batch has failed, all sessions do so for a while.
 //!
 //! The response has a *head* for each unit, and then the replies of all units in their order. A head consists of two
 //! big-endian `u32`: how many commands have run (0 if the unit must be forwarded alone), and the size of their replies.
@@ -11,6 +11,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use quorate_common::config::ReadMode;
 use quorate_keyspace::Moment;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
 use tokio::sync::{mpsc, oneshot};
@@ -35,6 +36,7 @@ const HEAD_BYTES: usize = 4 + 4;
 
 /// The reads of one session, while they wait for the next batch.
 pub(super) struct QueuedReads {
+    mode: ReadMode,
     unit: Bytes,
     /// See [`Request::Read`].
     no_memory: bool,
@@ -47,14 +49,14 @@ pub(super) type Queue = OnceLock<mpsc::Sender<QueuedReads>>;
 
 impl Executor {
     /// Runs a unit of reads with the next batch. `None` if the caller must forward it alone.
-    pub(super) async fn read_in_batch(&self, unit: &Bytes, no_memory: bool) -> Option<ReadReplies> {
+    pub(super) async fn read_in_batch(&self, mode: ReadMode, unit: &Bytes, no_memory: bool) -> Option<ReadReplies> {
         let queue = self.read_batches.get()?;
         if unit.len() > MAX_UNIT_BYTES {
             return None;
         }
 
         let (session, answer) = oneshot::channel();
-        queue.try_send(QueuedReads { unit: unit.clone(), no_memory, session }).ok()?;
+        queue.try_send(QueuedReads { mode, unit: unit.clone(), no_memory, session }).ok()?;
         answer.await.ok()
     }
 
@@ -67,10 +69,9 @@ impl Executor {
             // The yield lets the reads of other ready connections join the batch.
             tokio::task::yield_now().await;
             let others = std::iter::from_fn(|| queue.try_recv().ok());
-            let batch = std::iter::once(first).chain(others).take(MAX_UNITS);
-            let (units, sessions) = batch.map(|reads| ((reads.unit, reads.no_memory), reads.session)).unzip();
+            let batch = std::iter::once(first).chain(others).take(MAX_UNITS).collect();
 
-            let has_response = self.send_read_batch(units, sessions).await;
+            let has_response = self.send_read_batch(batch).await;
             if !has_response {
                 // The next batch would probably fail too, and only delay its reads. Dropped reads return to their
                 // sessions at once.
@@ -80,10 +81,14 @@ impl Executor {
         }
     }
 
-    /// Sends one batch, and passes the replies to each unit on to the session at the same position. Returns whether the
-    /// leader has responded.
-    async fn send_read_batch(&self, units: Vec<(Bytes, bool)>, sessions: Vec<oneshot::Sender<ReadReplies>>) -> bool {
-        let Some(answers) = self.ask_for_reads(units.len(), &Request::Reads(units)).await else { return false };
+    /// Sends one batch, and passes the replies to each unit on to its session. Returns whether the leader has
+    /// responded.
+    async fn send_read_batch(&self, batch: Vec<QueuedReads>) -> bool {
+        let all_accept_lease = batch.iter().all(|reads| reads.mode == ReadMode::Lease);
+        let mode = if all_accept_lease { ReadMode::Lease } else { ReadMode::Quorum };
+        let (units, sessions): (Vec<_>, Vec<_>) =
+            batch.into_iter().map(|reads| ((reads.unit, reads.no_memory), reads.session)).unzip();
+        let Some(answers) = self.ask_for_reads(units.len(), &Request::Reads(mode, units)).await else { return false };
 
         for (session, answer) in sessions.into_iter().zip(answers) {
             if answer.commands > 0 {

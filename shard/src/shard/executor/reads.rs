@@ -9,7 +9,7 @@
 //! | on the leader, alone | this file, and `peers.rs` for the leader's side |
 //!
 //! The session's [`ReadMode`] says what makes a state recent enough. `Lease` accepts the leader's lease, `Quorum`
-//! demands a barrier (`barriers.rs`), and `Local` accepts whatever this member has applied.
+//! demands a confirmation by a majority (`barriers.rs`), and `Local` accepts whatever this member has applied.
 //!
 //! Invariant: an attempt that is repeated leaves nothing in the caller's buffer.
 
@@ -174,7 +174,7 @@ impl Executor {
                 // Without a replica, even a local read needs the leader. The feed records that, because a replica that
                 // this member gets later may at first be older than the state that the client sees now.
                 self.engine.feed.read_ahead();
-                reads.mode = ReadMode::Lease;
+                reads.mode = mode.linearizable();
             } else if is_local && self.engine.feed.has_read_ahead() {
                 // The replica must reach the state that the leader has shown to earlier local reads.
                 Box::pin(self.until_reads_have_caught_up()).await?;
@@ -251,12 +251,12 @@ impl Executor {
         let is_fed = self.engine.is_fed();
         let reading = self.follower_reads.enter();
 
-        // Concurrent reads can share one request to the leader. The leader answers such a request under its lease, and
-        // lets none of its reads wait for locks. So reads that need a barrier or wait for locks go alone.
+        // Concurrent reads can share one request to the leader. The leader lets none of its reads wait for locks, so
+        // such reads go alone.
         let waits_for_locks = reads.lock_deadline.is_some() || reads.awaited_locks == AwaitedLocks::AllPresent;
-        let may_share = reads.mode == ReadMode::Lease && !reading.is_alone && !waits_for_locks;
+        let may_share = self.can_share_reads(reads.mode) && !reading.is_alone && !waits_for_locks;
 
-        if may_share && !is_fed && self.catch_up_for_read(leader).await {
+        if may_share && !is_fed && self.catch_up_for_read(leader, reads.mode).await {
             // Only the leader can commit the expiry of hidden keys (`expiry.rs`). The replica may also have gone
             // meanwhile.
             let is_valid = |moment: &Moment| moment.hidden() == 0 && !self.engine.is_fed();
@@ -306,7 +306,7 @@ impl Executor {
         let deadline = self.deadline_of(reads)?;
 
         if forwarding == Forwarding::InBatch
-            && let Some(answer) = self.read_in_batch(&unit, no_memory).await
+            && let Some(answer) = self.read_in_batch(reads.mode, &unit, no_memory).await
         {
             return Ok(Attempt::Done(self.charge_forwarded(answer)));
         }

@@ -47,7 +47,7 @@ fn free_dropped_replies(out: &mut ReplyBuf) {
 }
 
 impl Executor {
-    /// Makes one attempt on this member: under the lease, else after a barrier, or as a long read.
+    /// Makes one attempt on this member: under the lease, after a confirmation, or as a long read.
     pub(super) async fn read_here<R, U>(&self, reads: &mut Reads<'_, R, U>) -> Attempt<ReadReplies>
     where
         R: FnMut(&View, &Moment, Budget, &mut ReplyBuf) -> u32,
@@ -140,17 +140,19 @@ impl Executor {
     where
         R: FnMut(&View, &Moment, Budget, &mut ReplyBuf) -> u32,
     {
-        // A renewal of the lease comes first, because unlike a barrier it does not wait for a long entry.
-        if reads.mode != ReadMode::Quorum {
-            if let Some(failure) = self.lease_or_barrier(deadline).await {
-                return Some(failure);
-            }
-            // The leadership was confirmed after the reads arrived, so the lease need not last until they have run.
-            match self.read_quickly(reads, |moment| moment.hidden() == 0 && self.group.is_leader()) {
-                Quick::Answered(commands) => return Some(Attempt::answered(commands)),
-                Quick::Long => return None,
-                Quick::Unconfirmed => {}
-            }
+        let began = Instant::now();
+        if let Some(failure) = self.confirm_leadership(reads.mode, deadline).await {
+            return Some(failure);
+        }
+        if reads.mode == ReadMode::Quorum {
+            self.metrics.barrier.record(began.elapsed().as_nanos() as u64);
+        }
+
+        // The leadership was confirmed after the reads arrived, so no lease needs to last until they have run.
+        match self.read_quickly(reads, |moment| moment.hidden() == 0 && self.group.is_leader()) {
+            Quick::Answered(commands) => return Some(Attempt::answered(commands)),
+            Quick::Long => return None,
+            Quick::Unconfirmed => {}
         }
 
         // `fresh` passes a barrier, and commits the expiry of hidden keys. It may run the reads twice.

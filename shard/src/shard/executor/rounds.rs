@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use futures_util::future::{BoxFuture, FutureExt, select};
+use futures_util::future::{BoxFuture, FutureExt, select_all};
 use tokio::time::{sleep, timeout};
 
 use super::Executor;
 
 /// The rounds of one task. After a round that has left no work, the next one waits for an *event*: the shard applies an
-/// entry, or its leader, its members or their health change, or a member connects.
+/// entry, or its leader, its members or their health change, a member connects, or the time goes back.
 ///
 /// Invariant: an event during a round causes another round.
 pub struct Rounds<'a> {
@@ -43,5 +43,6 @@ impl<'a> Rounds<'a> {
 }
 
 fn next_event(executor: &Executor) -> BoxFuture<'_, ()> {
-    select(executor.engine.progress().next().boxed(), executor.group.leadership().next().boxed()).map(drop).boxed()
+    let signals = [executor.engine.progress(), executor.group.leadership(), executor.engine.clock().changed()];
+    select_all(signals.map(|signal| signal.next().boxed())).map(drop).boxed()
 }

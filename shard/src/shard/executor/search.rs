@@ -180,8 +180,7 @@ impl Searcher<'_> {
 
     /// Runs a query on a follower's replica. [`Attempt::Again`] means that it needs the leader.
     async fn search_own_replica(self, leader: MemberId, query: &Query) -> Attempt<(Answer, QueryMemory)> {
-        let may_run_here = query.mode == ReadMode::Lease && !self.executor.engine.is_fed();
-        if !may_run_here || !self.executor.catch_up_for_read(leader).await {
+        if self.executor.engine.is_fed() || !self.executor.catch_up_for_read(leader, query.mode).await {
             return Attempt::Again;
         }
 

@@ -45,38 +45,21 @@ impl Executor {
     /// Runs the first reads of a shared unit, perhaps none.
     #[doc(hidden)]
     pub async fn read_together(&self, mode: ReadMode, reads: SharedReads) -> SharedOutcome {
-        // The other modes are boxed, to keep the future of the default mode small.
-        match mode {
-            ReadMode::Lease => self.read_together_by_lease(reads).await,
-            ReadMode::Quorum => Box::pin(self.read_together_by_quorum(reads)).await,
-            ReadMode::Local => Box::pin(self.read_together_locally(reads)).await,
-        }
-    }
-
-    async fn read_together_by_lease(&self, reads: SharedReads) -> SharedOutcome {
-        let mut quick = self.leased_reads();
-        if quick.is_none() && reads.commands >= FOLLOWER_READS {
-            quick = Box::pin(self.follower_reads(reads.commands)).await;
+        if mode == ReadMode::Local {
+            return Box::pin(self.read_together_locally(reads)).await;
         }
 
+        // The waits are boxed, to keep the future small.
+        let quick = match (self.group.is_leader(), mode) {
+            (true, ReadMode::Lease) => self.leased_reads(),
+            (true, _) => Box::pin(self.quorum_reads(reads.commands)).await,
+            (false, _) if reads.commands >= FOLLOWER_READS => Box::pin(self.follower_reads(mode, reads.commands)).await,
+            (false, _) => None,
+        };
         match quick {
             Some(quick) => reads.run_here(&quick),
-            None => outcome_of(self.forward_together(reads).await),
+            None => outcome_of(self.forward_together(mode, reads).await),
         }
-    }
-
-    async fn read_together_by_quorum(&self, reads: SharedReads) -> SharedOutcome {
-        if let Some(quick) = self.quorum_reads(reads.commands).await {
-            return reads.run_here(&quick);
-        }
-        if self.leader_elsewhere().is_none() {
-            return SharedOutcome::NotRun;
-        }
-
-        // The leader answers a batch under its lease. The replies count only if they include the state after a barrier.
-        let Some(confirmed) = self.revision_after_barrier().await else { return SharedOutcome::NotRun };
-        let answer = self.forward_together(reads).await;
-        outcome_of(answer.filter(|answer| answer.revision >= Some(confirmed)))
     }
 
     async fn read_together_locally(&self, reads: SharedReads) -> SharedOutcome {
@@ -90,17 +73,21 @@ impl Executor {
         // Without a replica, even a local read needs the leader. A replica that this member gets later must first reach
         // the leader's state. One that has come meanwhile may have missed that.
         self.engine.feed.read_ahead();
-        let answer = self.forward_together(reads).await;
+        let answer = self.forward_together(ReadMode::Quorum, reads).await;
         outcome_of(answer.filter(|_| self.engine.is_fed()))
     }
 
-    /// Has the leader run the reads under its lease. `None` if it does not answer soon.
-    async fn forward_together(&self, reads: SharedReads) -> Option<ReadReplies> {
+    /// Has the leader run the reads. `None` if it does not answer soon.
+    async fn forward_together(&self, mode: ReadMode, reads: SharedReads) -> Option<ReadReplies> {
+        if !self.can_share_reads(mode) {
+            return None;
+        }
+
         let are_all_fast = reads.fast_commands == reads.commands && reads.commands <= FAST_READS;
         let no_memory = !self.engine.has_memory();
 
         let units = vec![(reads.unit, no_memory)];
-        let request = if are_all_fast { Request::FastReads(units) } else { Request::Reads(units) };
+        let request = if are_all_fast { Request::FastReads(mode, units) } else { Request::Reads(mode, units) };
         self.ask_for_reads(1, &request).await?.pop()
     }
 }

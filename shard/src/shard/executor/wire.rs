@@ -5,6 +5,7 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quorate_common::wire::{Malformed, get_all, get_bytes, put_bytes};
+use quorate_common::config::ReadMode;
 use quorate_keyspace::reply::Proto;
 use quorate_raft::Pieces;
 use quorate_raft::services::{self, PeerRequest, PeerResponse};
@@ -71,18 +72,17 @@ pub enum Request {
         /// How much it has to free.
         bytes: u64,
     },
-    /// Asks for the version of the users.
-    Users {
-        /// Whether the leader may rely on its lease.
-        by_lease: bool,
-    },
-    /// The index that a follower must apply before it reads, and group time, as big-endian numbers. Needs the lease.
-    ReadIndex,
+    /// Asks for the version of the users. Here and below, the mode says how the leader confirms that it leads: `Lease`
+    /// or `Quorum`.
+    Users(ReadMode),
+    /// The index that a follower must apply before it reads, group time and its era, as big-endian numbers. With
+    /// `Quorum`, this and the next two requests need [`SHARED_QUORUMS`](quorate_keyspace::level::SHARED_QUORUMS).
+    ReadIndex(ReadMode),
     /// Units of reads from several clients, each with the flag `no_memory` of [`Request::Read`].
     /// `executor::read_batches` has the response.
-    Reads(Vec<(Bytes, bool)>),
+    Reads(ReadMode, Vec<(Bytes, bool)>),
     /// Like [`Request::Reads`], for a few commands that take constant time. Needs feature level 6.
-    FastReads(Vec<(Bytes, bool)>),
+    FastReads(ReadMode, Vec<(Bytes, bool)>),
     /// Asks which other sites have some writes. `executor::sites` has the encoding of the receipt, which is also the
     /// response.
     Receipt {
@@ -148,8 +148,16 @@ const READ_INDEX: u8 = 10;
 const SHARED_WRITE: u8 = 16;
 const FAST_READS: u8 = 17;
 const EVICT_DOCUMENTS: u8 = 19;
+const READS: u8 = 11;
+/// Set in the first byte of a shared read that a majority must confirm.
+const BY_QUORUM: u8 = 128;
 /// A larger request may have to wait for memory, or for its share of the log.
 const LIGHT_BYTES: usize = 16 << 10;
+
+/// The first byte of a request for shared reads.
+fn kind_in(mode: ReadMode, kind: u8) -> u8 {
+    if mode == ReadMode::Lease { kind } else { kind | BY_QUORUM }
+}
 
 impl Request {
     /// Encodes [`Request::Write`]. `origin` are the first bytes of the unit.
@@ -226,16 +234,16 @@ impl Request {
             }
             Request::Level => out.put_u8(5),
             Request::Position => out.put_u8(6),
-            Request::ReadIndex => out.put_u8(READ_INDEX),
-            Request::Reads(units) | Request::FastReads(units) => {
+            Request::ReadIndex(mode) => out.put_u8(kind_in(*mode, READ_INDEX)),
+            Request::Reads(mode, units) | Request::FastReads(mode, units) => {
                 out.reserve(1 + units.iter().map(|(unit, _)| unit.len() + 5).sum::<usize>());
-                out.put_u8(if matches!(self, Request::Reads(_)) { 11 } else { FAST_READS });
+                out.put_u8(kind_in(*mode, if matches!(self, Request::Reads(..)) { READS } else { FAST_READS }));
                 for (unit, no_memory) in units {
                     put_bytes(&mut out, unit);
                     out.put_u8(u8::from(*no_memory));
                 }
             }
-            Request::Users { by_lease } => out.put_slice(&[9, u8::from(*by_lease)]),
+            Request::Users(mode) => out.put_slice(&[9, u8::from(*mode == ReadMode::Lease)]),
             Request::Evict { seen, bytes } => {
                 out.put_u8(8);
                 out.put_u64(*seen);
@@ -320,14 +328,25 @@ impl Request {
             EVICT_DOCUMENTS if bytes.len() == 16 => {
                 Ok(Request::EvictDocuments { seen: bytes.get_u64(), count: bytes.get_u64() })
             }
-            9 if bytes.len() == 1 => Ok(Request::Users { by_lease: bytes.get_u8() != 0 }),
-            READ_INDEX if bytes.is_empty() => Ok(Request::ReadIndex),
-            kind @ (11 | FAST_READS) => {
+            9 if bytes.len() == 1 => {
+                let is_by_lease = bytes.get_u8() != 0;
+                Ok(Request::Users(if is_by_lease { ReadMode::Lease } else { ReadMode::Quorum }))
+            }
+            first => Self::decode_shared_reads(first, bytes),
+        }
+    }
+
+    /// Decodes a request for shared reads from its first byte and the rest.
+    fn decode_shared_reads(first: u8, mut bytes: Bytes) -> Result<Self, Malformed> {
+        let mode = if first & BY_QUORUM == 0 { ReadMode::Lease } else { ReadMode::Quorum };
+        match first & !BY_QUORUM {
+            READ_INDEX if bytes.is_empty() => Ok(Request::ReadIndex(mode)),
+            kind @ (READS | FAST_READS) => {
                 let mut units = Vec::new();
                 while bytes.has_remaining() {
                     units.push((get_bytes(&mut bytes)?, get_u8(&mut bytes)? != 0));
                 }
-                Ok(if kind == FAST_READS { Request::FastReads(units) } else { Request::Reads(units) })
+                Ok(if kind == FAST_READS { Request::FastReads(mode, units) } else { Request::Reads(mode, units) })
             }
             _ => Err(Malformed),
         }
@@ -417,7 +436,8 @@ impl PeerRequest for Encoded {
     }
 
     fn is_light(body: &[u8]) -> bool {
-        matches!(body, [READ_INDEX | SHARED_WRITE | FAST_READS, ..]) && body.len() < LIGHT_BYTES
+        let kind = body.first().map(|first| first & !BY_QUORUM);
+        matches!(kind, Some(READ_INDEX | SHARED_WRITE | FAST_READS)) && body.len() < LIGHT_BYTES
     }
 }
 
@@ -451,14 +471,17 @@ mod tests {
             Request::Server { proto: Proto::Resp3, db: 9, args: vec![Bytes::from_static(b"memory")] },
             Request::Evict { seen: 7, bytes: 1 << 40 },
             Request::EvictDocuments { seen: 7, count: 3 },
-            Request::Users { by_lease: true },
+            Request::Users(ReadMode::Lease),
+            Request::Users(ReadMode::Quorum),
             Request::Portables { db: 15, keys: vec![Bytes::from_static(b"a"), Bytes::new()] },
             Request::Search { quorum: true, timeout_ms: 7, user: None, args: vec![Bytes::from_static(b"ft.info")] },
             Request::Search { quorum: false, timeout_ms: 0, user: Some(Bytes::new()), args: vec![Bytes::new()] },
             Request::Level,
             Request::Position,
-            Request::ReadIndex,
-            Request::Reads(vec![(Bytes::from_static(b"unit"), true), (Bytes::new(), false)]),
+            Request::ReadIndex(ReadMode::Lease),
+            Request::ReadIndex(ReadMode::Quorum),
+            Request::FastReads(ReadMode::Quorum, vec![(Bytes::from_static(b"unit"), false)]),
+            Request::Reads(ReadMode::Lease, vec![(Bytes::from_static(b"unit"), true), (Bytes::new(), false)]),
             Request::Calls { owner: u128::MAX, seen: 7, is_relayed: true },
         ];
         for request in requests {

@@ -224,7 +224,7 @@ impl Engine {
         if !self.feed.summary.read().as_ref().is_some_and(is_older) {
             let redefines = from.is_none() || self.known(definitions) != definitions(&summary.outline);
             let skips_users = from.is_none() || summary.outline.users().version > self.known(definitions).1 + 1;
-            self.clock.observe(summary.outline.now_ms());
+            self.observe_time(&summary.outline);
             self.note_moves(summary.outline.layout().moves);
             self.note_colocation(summary.outline.colocation());
             self.note_size(&summary.outline);

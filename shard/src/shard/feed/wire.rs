@@ -318,7 +318,7 @@ mod tests {
         let id = CallId { owner: 7, epoch: 1, number: 1 };
         let units = [encode_open_unit(7, 1, false), encode_call_unit(id, Proto::Resp2, 0, &["BLPOP", "list", "0"])];
         let mut entry = BytesMut::new();
-        encode_entry_at(0, Stamp { time_ms: 1, seed: 1 }, &units, &mut entry);
+        encode_entry_at(0, Stamp { era: 0, time_ms: 1, seed: 1 }, &units, &mut entry);
 
         let mut keyspace = Keyspace::new(1, [1, 2]);
         keyspace.apply(&entry, false).unwrap();

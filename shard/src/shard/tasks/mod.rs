@@ -71,9 +71,17 @@ pub(super) fn start(
     // These concern the membership of the whole process, which is that of the meta group.
     if !group.is_dependent() {
         tasks.push(Task::start(events::warn_if_not_contacted(group.clone(), settings.advertise_peer())));
+        tasks.push(Task::start(allow_eras(shard())));
         tasks.push(Task::start(earlier_leases::honour(shard())));
     }
     tasks
+}
+
+/// Lets group time go back after wrong clocks, once all members can follow it.
+async fn allow_eras(meta: Arc<Executor>) {
+    let engine = meta.engine();
+    engine.progress().until(|| engine.level() >= quorate_keyspace::level::ERAS).await;
+    engine.clock().allow_eras();
 }
 
 /// Removes expired keys while this member leads.

@@ -64,7 +64,7 @@ pub struct Caller {
     pub db: u16,
     /// The protocol version of its replies.
     pub proto: Proto,
-    /// The mode of its reads. Local reads could miss an element, so they use the lease.
+    /// The mode of its reads. Local reads could miss an element, so they are always linearizable.
     pub read_mode: ReadMode,
     /// See [`Unit::sent_by`].
     pub client: Option<u64>,
@@ -86,9 +86,7 @@ impl CrossSlotCall {
     /// Begins a command that has passed the permission check. `has_waited`: it was blocked before the tenant's first
     /// split.
     pub fn new(router: Router, command: DividedCommand, mut caller: Caller, has_waited: bool) -> Self {
-        if caller.read_mode == ReadMode::Local {
-            caller.read_mode = ReadMode::Lease;
-        }
+        caller.read_mode = caller.read_mode.linearizable();
         Self { router, command, caller, notifiers: Vec::new(), has_waited }
     }
 

@@ -43,7 +43,7 @@ mod tactics;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_keyspace::steps::{Step, StepReply};
-use quorate_keyspace::{ALL_BUCKETS, Buckets, Level, ShardLock, TransactionId};
+use quorate_keyspace::{ALL_BUCKETS, Buckets, Level, ShardLock, ShardTime, TransactionId, level};
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
 use tokio::time::Instant;
@@ -330,6 +330,12 @@ impl<'a> Transaction<'a> {
             }
             _ => return Err(ExecError::invalid("a shard has sent a malformed reply")),
         };
+
+        // Shards of different eras disagree on what has expired. The one that is behind follows in a moment.
+        let era_of = |time| ShardTime::decode(time, level::ERAS).era;
+        if locked.now_ms > 0 && era_of(locked.now_ms) != era_of(now_ms) {
+            return Err(ExecError::NotDone(Refusal::Locked));
+        }
         locked.now_ms = locked.now_ms.max(now_ms);
 
         // The lock of a whole shard is granted whatever keys the part names, so this member checks who owns them.

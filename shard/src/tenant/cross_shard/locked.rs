@@ -29,7 +29,8 @@ pub(crate) struct Locked {
     pub(super) id: TransactionId,
     /// The shards that may have a lock, the coordinator first.
     pub(crate) shards: Vec<LockedShard>,
-    /// The latest time at which a lock was granted. All parts run at this time.
+    /// The latest time at which a lock was granted. All parts run at this time. Like the next one, it includes its era
+    /// ([`ShardTime::encode`](quorate_keyspace::ShardTime::encode)).
     pub(super) now_ms: u64,
     /// The time at which the first watched key, or key with a condition, expires.
     pub(super) valid_until_ms: u64,

@@ -114,7 +114,7 @@ impl Plan {
         }
 
         // This member's replicas lag by different amounts, so local reads could show a part of a transaction.
-        let mode = if mode == ReadMode::Local { ReadMode::Lease } else { mode };
+        let mode = mode.linearizable();
 
         // If another member leads just one of the shards, its part runs in the gap. The read then costs only one
         // request.

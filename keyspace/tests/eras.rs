@@ -1,0 +1,82 @@
+//! A shard's time goes back only to a new era, and only once its expired keys are gone.
+
+use bytes::{Bytes, BytesMut};
+use quorate_keyspace::{Keyspace, LEVEL, ShardTime, Stamp, UnitKind, encode_entry_at, encode_expire_unit};
+
+use crate::common::{Member, shown};
+
+const NOW_MS: u64 = 1_800_000_000_000;
+const HOUR_MS: u64 = 3_600_000;
+
+const RIGHT: ShardTime = ShardTime { era: 0, ms: NOW_MS };
+const AHEAD: ShardTime = ShardTime { era: 0, ms: NOW_MS + 24 * HOUR_MS };
+const CORRECTED: ShardTime = ShardTime { era: 1, ms: NOW_MS + 1000 };
+
+fn apply_at(member: &mut Member, time: ShardTime, unit: Bytes) -> Bytes {
+    let mut entry = BytesMut::new();
+    encode_entry_at(LEVEL, Stamp { era: time.era, time_ms: time.ms, seed: 1 }, &[unit], &mut entry);
+    member.keyspace.apply(&entry, true).unwrap().remove(0)
+}
+
+fn run_at(member: &mut Member, time: ShardTime, line: &str) -> String {
+    let unit = member.unit(UnitKind::Batch, &[], &[line]);
+    shown(&apply_at(member, time, unit))
+}
+
+/// Applies an expire unit that lists up to this many due keys.
+fn expire_at(member: &mut Member, time: ShardTime, limit: usize) {
+    let due = member.keyspace.due(time.ms, limit);
+    apply_at(member, time, encode_expire_unit(due.iter().map(|(db, key)| (*db, &key[..]))));
+}
+
+/// A shard whose time is a day ahead, so that this many keys have expired.
+fn shard_ahead(expired_keys: usize) -> Member {
+    let mut member = Member::newest();
+    for key in 0..expired_keys {
+        run_at(&mut member, RIGHT, &format!("SET short:{key} v EX 60"));
+    }
+    run_at(&mut member, RIGHT, "HSET hash short v lasting v");
+    run_at(&mut member, RIGHT, "HEXPIRE hash 60 FIELDS 1 short");
+    run_at(&mut member, RIGHT, "SET week v EX 604800");
+    run_at(&mut member, AHEAD, "EVAL \"return redis.call('TIME')\" 0");
+    member
+}
+
+#[test]
+fn time_goes_back_once_the_expired_keys_are_removed() {
+    let mut member = shard_ahead(1500);
+    run_at(&mut member, CORRECTED, "SET other v");
+    assert_eq!(member.keyspace.time(), AHEAD, "only an expire unit goes back");
+    expire_at(&mut member, CORRECTED, 200);
+    assert_eq!(member.keyspace.time(), AHEAD, "too many keys are left");
+    expire_at(&mut member, CORRECTED, 500);
+    assert_eq!(member.keyspace.time(), CORRECTED);
+
+    assert_eq!(member.keyspace.keys(), 3);
+    assert!(run_at(&mut member, CORRECTED, "HLEN hash").ends_with('1'));
+    assert!(run_at(&mut member, CORRECTED, "TTL week").ends_with("604799"));
+    assert!(run_at(&mut member, CORRECTED, "EVAL \"return redis.call('TIME')[1]\" 0").contains("1800000001"));
+    run_at(&mut member, CORRECTED, &format!("SET hour v PXAT {}", NOW_MS + HOUR_MS));
+    assert!(run_at(&mut member, CORRECTED, "TTL hour").ends_with("3599"));
+}
+
+#[test]
+fn a_time_of_an_earlier_era_changes_nothing() {
+    let mut member = shard_ahead(0);
+    expire_at(&mut member, CORRECTED, 0);
+    let mut member = member.restored();
+    assert_eq!(member.keyspace.time(), CORRECTED);
+
+    run_at(&mut member, CORRECTED, "SET minute v EX 60");
+    expire_at(&mut member, AHEAD, 100);
+    assert!(run_at(&mut member, AHEAD, "TTL minute").ends_with("60"));
+    assert_eq!(member.keyspace.time(), CORRECTED);
+}
+
+#[test]
+fn a_restored_backup_brings_neither_a_later_time_nor_its_era() {
+    let mut member = shard_ahead(0);
+    run_at(&mut member, ShardTime { era: 7, ..AHEAD }, "SET other v");
+    let restored = Keyspace::from_view(&member.keyspace.view().after_lost_history(NOW_MS));
+    assert_eq!(restored.time(), RIGHT);
+}
