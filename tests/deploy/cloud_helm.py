@@ -12,7 +12,7 @@ from kubelet import ASSIGNED_ID, IMAGES, api, secret
 
 from common import BINARY, DEPLOY, ROOT, Case, run
 
-LAST_RELEASE = "0.6.0"
+LAST_RELEASE = "0.7.0"
 # The chart cannot know that a member may not write there, so the pods crash.
 CRASHING = "settings.dir=/nowhere"
 # The identity of age that consists of 32 bytes of 0x42.

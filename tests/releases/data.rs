@@ -243,7 +243,8 @@ enum Origin {
 }
 
 /// Starts the member, and compares its replies with those of the release. A restored backup has no change log, and
-/// lists the keys of several shards in another order. An import chooses encodings anew, as a restart of Redis does.
+/// lists the keys of several shards in another order. Its event streams have one more entry. An import chooses
+/// encodings anew, as a restart of Redis does.
 fn compare(cluster: &mut Cluster, release: &Path, origin: Origin) {
     let contents = fs::read(cluster.root().join("contents")).unwrap();
     let member = &mut cluster.members[0];
@@ -272,6 +273,7 @@ fn compare(cluster: &mut Cluster, release: &Path, origin: Origin) {
             && match request.items()[0].as_text().as_deref() {
                 Some("CHANGES") => true,
                 Some("OBJECT") => origin == Origin::Import,
+                Some("XINFO") => request.items()[2].as_text().is_some_and(|key| key.starts_with("events:")),
                 Some("KEYS") => sorted(&found) == sorted(&expected),
                 _ => false,
             };

@@ -4,6 +4,7 @@
 mod data;
 mod interface;
 mod remote_site;
+mod witness;
 
 use crate::BINARY;
 use crate::common::replaced_leader::read_from_a_replaced_leader;
@@ -101,6 +102,16 @@ fn the_encrypted_backup_of_every_release_is_restored_with_all_contents() {
     let mut releases = releases();
     let first = releases.iter().position(|release| release.ends_with("0.6.0")).expect("0.6.0 is recorded");
     releases.drain(first..).for_each(|release| data::check_encrypted_backup(&release));
+}
+
+#[test]
+fn the_witness_of_every_release_still_has_the_writes_that_its_copy_lacks() {
+    let mut releases = releases();
+    let first = releases.iter().position(|release| release.ends_with("0.7.0")).expect("0.7.0 is recorded");
+    for release in releases.drain(first..) {
+        witness::check_restart(&release);
+        witness::check_recovery(&release);
+    }
 }
 
 #[test]
@@ -267,4 +278,5 @@ fn record() {
     fs::create_dir(&release).expect("the files of a release never change");
     fs::write(release.join(interface::FILE), list).unwrap();
     data::record(&binary, &release);
+    witness::record(&binary, &release);
 }
