@@ -70,6 +70,7 @@ impl KeyspaceState {
                     guard,
                     account: self.account.renewed(),
                     evicted: self.evicted,
+                    stamped: self.stamped,
                     rounds: self.rounds.take(),
                     parcel: self.parcel.take(),
                     memory_left,

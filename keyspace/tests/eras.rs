@@ -53,11 +53,11 @@ fn time_goes_back_once_the_expired_keys_are_removed() {
     assert_eq!(member.keyspace.time(), CORRECTED);
 
     assert_eq!(member.keyspace.keys(), 3);
-    assert!(run_at(&mut member, CORRECTED, "HLEN hash").ends_with('1'));
-    assert!(run_at(&mut member, CORRECTED, "TTL week").ends_with("604799"));
+    assert_eq!(run_at(&mut member, CORRECTED, "HLEN hash"), r":1\r\n");
+    assert_eq!(run_at(&mut member, CORRECTED, "TTL week"), r":604799\r\n");
     assert!(run_at(&mut member, CORRECTED, "EVAL \"return redis.call('TIME')[1]\" 0").contains("1800000001"));
     run_at(&mut member, CORRECTED, &format!("SET hour v PXAT {}", NOW_MS + HOUR_MS));
-    assert!(run_at(&mut member, CORRECTED, "TTL hour").ends_with("3599"));
+    assert_eq!(run_at(&mut member, CORRECTED, "TTL hour"), r":3599\r\n");
 }
 
 #[test]
@@ -69,7 +69,7 @@ fn a_time_of_an_earlier_era_changes_nothing() {
 
     run_at(&mut member, CORRECTED, "SET minute v EX 60");
     expire_at(&mut member, AHEAD, 100);
-    assert!(run_at(&mut member, AHEAD, "TTL minute").ends_with("60"));
+    assert_eq!(run_at(&mut member, AHEAD, "TTL minute"), r":60\r\n");
     assert_eq!(member.keyspace.time(), CORRECTED);
 }
 

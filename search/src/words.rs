@@ -4,8 +4,8 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::ops::Range;
 
+use pagefind_stem::{Algorithm, Stemmer};
 use quorate_keyspace::schema::{Definition, Field};
-use rust_stemmers::{Algorithm, Stemmer};
 
 /// The words that an index ignores, unless its definition has a list of its own. It is RediSearch's list.
 const STOPWORDS: &str = "a an and are as at be but by for if in into is it no not of on or such that the their then there \
@@ -148,8 +148,7 @@ impl Numbering {
 /// The rules of one index for its words.
 pub(crate) struct Language {
     stopwords: BTreeSet<Vec<u8>>,
-    /// `None` for a language without a stemmer.
-    stemmer: Option<Stemmer>,
+    stemmer: Stemmer,
 }
 
 impl Language {
@@ -158,7 +157,7 @@ impl Language {
             Some(words) => words.iter().filter(|word| !word.is_empty()).map(|word| lower_case(word)).collect(),
             None => STOPWORDS.split(' ').map(Vec::from).collect(),
         };
-        Self { stopwords, stemmer: algorithm_of(definition.language).map(Stemmer::create) }
+        Self { stopwords, stemmer: Stemmer::create(algorithm_of(definition.language)) }
     }
 
     pub(crate) fn is_stopword(&self, word: &[u8]) -> bool {
@@ -170,8 +169,8 @@ impl Language {
         let text = std::str::from_utf8(word).ok().filter(|_| word.len() <= MAX_STEMMED_BYTES);
         // A word at which a stemmer panics has no stem. Otherwise one document would stop all indexes, on every
         // replica.
-        let stem_of = |(stemmer, text): (&Stemmer, &'a str)| std::panic::catch_unwind(|| stemmer.stem(text)).ok();
-        match self.stemmer.as_ref().zip(text).and_then(stem_of) {
+        let stem_of = |text: &'a str| std::panic::catch_unwind(|| self.stemmer.stem(text)).ok();
+        match text.and_then(stem_of) {
             Some(Cow::Owned(stem)) => stem.into_bytes().into(),
             Some(Cow::Borrowed(stem)) => stem.as_bytes().into(),
             None => word.into(),
@@ -184,26 +183,36 @@ impl Language {
     }
 }
 
-fn algorithm_of(language: &str) -> Option<Algorithm> {
-    Some(match language {
+fn algorithm_of(language: &str) -> Algorithm {
+    match language {
         "arabic" => Algorithm::Arabic,
+        "armenian" => Algorithm::Armenian,
+        "basque" => Algorithm::Basque,
+        "catalan" => Algorithm::Catalan,
         "danish" => Algorithm::Danish,
-        "dutch" => Algorithm::Dutch,
+        "dutch" => Algorithm::Dutch_porter,
         "english" => Algorithm::English,
         "finnish" => Algorithm::Finnish,
         "french" => Algorithm::French,
         "german" => Algorithm::German,
         "greek" => Algorithm::Greek,
+        "hindi" => Algorithm::Hindi,
         "hungarian" => Algorithm::Hungarian,
+        "indonesian" => Algorithm::Indonesian,
+        "irish" => Algorithm::Irish,
         "italian" => Algorithm::Italian,
+        "lithuanian" => Algorithm::Lithuanian,
+        "nepali" => Algorithm::Nepali,
         "norwegian" => Algorithm::Norwegian,
         "portuguese" => Algorithm::Portuguese,
         "romanian" => Algorithm::Romanian,
         "russian" => Algorithm::Russian,
+        "serbian" => Algorithm::Serbian,
         "spanish" => Algorithm::Spanish,
         "swedish" => Algorithm::Swedish,
         "tamil" => Algorithm::Tamil,
         "turkish" => Algorithm::Turkish,
-        _ => return None,
-    })
+        "yiddish" => Algorithm::Yiddish,
+        _ => unreachable!("invariant: each language of a definition has a stemmer, but not {language}"),
+    }
 }

@@ -243,6 +243,9 @@ pub const SEARCH: Level = 7;
 #[doc(hidden)]
 pub const EXTENDED_SEARCH: Level = 8;
 
+/// From this level on, an index with `SKIPINITIALSCAN` leaves out the keys that were last changed before it.
+pub(crate) const SKIPPED_SCANS: Level = 9;
+
 /// From this level on, COPY is charged for the memory that its copy takes after a restart, although it shares the value
 /// until then.
 pub(crate) const CHARGED_COPIES: Level = 8;

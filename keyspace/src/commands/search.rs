@@ -11,7 +11,7 @@ use crate::base::error::CmdError;
 use crate::base::level;
 use crate::base::reply::ReplyBuf;
 use crate::cx::{ReadCx, WriteCx};
-use crate::schema::{Definition, MAX_FIELDS};
+use crate::schema::{Definition, InitialScan, MAX_FIELDS};
 use crate::spec::{Arg, Command, Group, Handler, Meta, Work, WriteFn, acl, flag};
 
 const UNKNOWN_INDEX: CmdError = CmdError::fixed("Unknown Index name");
@@ -81,7 +81,10 @@ fn create(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf, if_done
         return if_done.reply(INDEX_EXISTS, out);
     }
 
-    let definition = Definition::parse_at(args, cx.indexes().level())?;
+    let mut definition = Definition::parse_at(args, cx.indexes().level())?;
+    if definition.initial_scan != InitialScan::Full {
+        definition.initial_scan = cx.revision_of_tenant().map_or(InitialScan::Full, InitialScan::SkippedAt);
+    }
     check_access(cx, args, &definition)?;
     cx.put_definition(&definition)?;
     finish(cx, "FT._CREATEIFNX", arguments, out)
@@ -92,7 +95,10 @@ fn alter(cx: &mut WriteCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf, if_done:
     let arguments = args.rest();
     let name = args.next()?;
     let mut definition = find(cx, args, name)?.ok_or(CmdError::fixed("Unknown index name"))?;
-    args.keyword("skipinitialscan");
+    // As in Redis, the scan for the new fields also finds the keys that the index had skipped.
+    if !args.keyword("skipinitialscan") {
+        definition.initial_scan = InitialScan::Full;
+    }
     if !args.keyword("schema") || !args.keyword("add") || args.is_empty() {
         return Err(CmdError::fixed("ERR FT.ALTER needs SCHEMA ADD, and the new fields"));
     }

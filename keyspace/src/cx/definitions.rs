@@ -1,6 +1,7 @@
 //! The definitions of search indexes, for the commands that manage them.
 
 use super::{ReadCx, WriteCx};
+use crate::base::buckets::ALL_BUCKETS;
 use crate::base::error::CmdError;
 use crate::schema::Definition;
 use crate::state::view::View;
@@ -9,6 +10,13 @@ impl WriteCx<'_> {
     /// The state, to look up indexes and aliases.
     pub(crate) fn indexes(&self) -> &View {
         &self.state.view
+    }
+
+    /// A revision that is the same in all shards, and that only later writes exceed. `None` if the shards run this
+    /// command one by one, as they do for a link.
+    pub(crate) fn revision_of_tenant(&self) -> Option<u64> {
+        let has_all_keys = self.state.layout.buckets == ALL_BUCKETS;
+        self.state.decided_revision.or(has_all_keys.then_some(self.state.revision))
     }
 
     /// Stores a definition, in place of the one with its name.

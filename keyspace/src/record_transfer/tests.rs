@@ -56,7 +56,8 @@ impl World {
 
     fn apply(&mut self, shard: usize, unit: &[u8]) -> Bytes {
         self.count += 1;
-        let stamp = Stamp { era: 0, time_ms: 1_700_000_000_000 + self.count / 8 + shard as u64 % 3 * 5, seed: self.count << 1 };
+        let stamp =
+            Stamp { era: 0, time_ms: 1_700_000_000_000 + self.count / 8 + shard as u64 % 3 * 5, seed: self.count << 1 };
         let (mut bytes, unit) = (BytesMut::new(), [&entry::encode_floor(unit, self.floor), unit].concat());
         entry::encode_entry_at(LEVEL, stamp, &[unit.into()], &mut bytes);
         let options = ApplyOptions { replies: true, index: self.count, ..ApplyOptions::default() };

@@ -1,12 +1,15 @@
 //! Turns a definition back into arguments. They are its stored form, and what links and the change log send.
 
-use super::{Definition, Field, FieldKind, VectorSpec};
+use super::{Definition, Field, FieldKind, InitialScan, VectorSpec};
 use crate::base::args::Args;
 use crate::base::number::format_double;
 use crate::base::resp::{put_command, read_command};
 
 /// The form of FT.CREATE that Redis sends to its replicas. It does nothing if the index exists.
 const CREATE: &[u8] = b"FT._CREATEIFNX";
+/// With a revision, it precedes the command in the stored form of an index that has skipped its initial scan. A revision
+/// means nothing in another tenant, so no command can state one.
+const SKIPPED_AT: &[u8] = b"SKIPPEDAT";
 
 /// The arguments of a command that is being built.
 #[derive(Default)]
@@ -81,6 +84,10 @@ impl Definition {
     /// The command that creates the index unless it exists.
     fn command(&self) -> Vec<Vec<u8>> {
         let mut line = Line::default();
+        if let InitialScan::SkippedAt(revision) = self.initial_scan {
+            line.push(SKIPPED_AT);
+            line.push(revision.to_string());
+        }
         line.push(CREATE);
         line.push(&self.name);
         line.option("ON", self.source.name());
@@ -104,7 +111,7 @@ impl Definition {
         line.0
     }
 
-    /// The command that creates the index unless it exists, in RESP.
+    /// The stored form, in RESP. With a full initial scan, it is the command that creates the index unless it exists.
     pub fn encode(&self) -> Vec<u8> {
         let command = self.command();
         let arguments: Vec<&[u8]> = command.iter().map(Vec::as_slice).collect();
@@ -117,6 +124,13 @@ impl Definition {
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let mut arguments = Vec::new();
         read_command(bytes, &mut arguments).ok()?;
-        Self::parse(&mut Args::new(&arguments, 1)).ok()
+        let (initial_scan, command) = match &arguments[..] {
+            [SKIPPED_AT, revision, command @ ..] => {
+                (InitialScan::SkippedAt(str::from_utf8(revision).ok()?.parse().ok()?), command)
+            }
+            command => (InitialScan::Full, command),
+        };
+        let definition = Self::parse(&mut Args::new(command, 1)).ok()?;
+        Some(Self { initial_scan, ..definition })
     }
 }

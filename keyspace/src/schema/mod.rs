@@ -68,8 +68,29 @@ pub struct Definition {
     /// False with `NOOFFSETS`: the index does not store the positions of words.
     #[doc(hidden)]
     pub stores_positions: bool,
+    /// Whether it covers the keys that are older than it.
+    pub initial_scan: InitialScan,
     /// Its schema.
     pub fields: Vec<Field>,
+}
+
+/// Whether an index covers the keys that have not changed since it was created.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum InitialScan {
+    /// It does.
+    Full,
+    /// `SKIPINITIALSCAN`: it covers only keys with a later revision than this one, which is 0 until the index is stored.
+    SkippedAt(u64),
+}
+
+impl InitialScan {
+    /// Whether the index covers a key with this revision.
+    pub fn includes(self, revision: u64) -> bool {
+        match self {
+            Self::Full => true,
+            Self::SkippedAt(skipped) => revision > skipped,
+        }
+    }
 }
 
 impl Definition {

@@ -7,7 +7,9 @@ use std::ops::RangeInclusive;
 
 use quorate_json::{Path, Rules};
 
-use super::{Definition, Element, Field, FieldKind, GraphSpec, LANGUAGES, MAX_FIELDS, Metric, Source, VectorSpec};
+use super::{
+    Definition, Element, Field, FieldKind, GraphSpec, InitialScan, LANGUAGES, MAX_FIELDS, Metric, Source, VectorSpec,
+};
 use crate::base::args::{Args, is};
 use crate::base::error::CmdError;
 use crate::base::level::{self, Level};
@@ -19,7 +21,7 @@ const MAX_DIMENSIONS: usize = 32_768;
 const MAX_LINKS: usize = 512;
 const MAX_CANDIDATES: usize = 1 << 20;
 
-/// Options of an index that only tune RediSearch's own structures.
+/// Options of an index that only tune RediSearch's own structures, or have no effect at earlier levels.
 const INDEX_HINTS: [&str; 7] =
     ["maxtextfields", "nooffsets", "nohl", "nofields", "nofreqs", "skipinitialscan", "async"];
 /// Attributes of a vector field that only do so. Each has a value.
@@ -89,6 +91,7 @@ impl Definition {
             language: LANGUAGES[0],
             stopwords: None,
             stores_positions: true,
+            initial_scan: InitialScan::Full,
             fields: Vec::new(),
         };
 
@@ -122,6 +125,7 @@ impl Definition {
                 }
             }
             b"nooffsets" if level >= level::EXTENDED_SEARCH => self.stores_positions = false,
+            b"skipinitialscan" if level >= level::SKIPPED_SCANS => self.initial_scan = InitialScan::SkippedAt(0),
             b"indexall" => _ = value(args, "INDEXALL")?,
             b"filter" if level >= level::EXTENDED_SEARCH => {
                 let text = value(args, "FILTER")?;

@@ -4,7 +4,7 @@
 
 use std::ops::RangeInclusive;
 
-use super::{Definition, Element, Field, FieldKind, GraphSpec, LANGUAGES, Metric, Source, VectorSpec};
+use super::{Definition, Element, Field, FieldKind, GraphSpec, InitialScan, LANGUAGES, Metric, Source, VectorSpec};
 
 /// The id of `ft_index0` without its version, which is in the low bits.
 const MODULE: u64 = 0x7edf_e29d_d7b1_d000;
@@ -170,8 +170,18 @@ impl Reader<'_> {
         self.reject_if(flags & TEMPORARY != 0, "TEMPORARY");
         let aliases = self.repeated(Self::string)?;
 
-        let definition =
-            Definition { name, source, prefixes, filter, score, language, stopwords, stores_positions: true, fields };
+        let definition = Definition {
+            name,
+            source,
+            prefixes,
+            filter,
+            score,
+            language,
+            stopwords,
+            stores_positions: true,
+            initial_scan: InitialScan::Full,
+            fields,
+        };
         let is_valid = Definition::decode(&definition.encode()).is_some();
         self.reject_if(!is_valid && self.unsupported.is_none(), "a definition beyond the limits");
         Some(StoredIndex { definition, aliases, unsupported: self.unsupported.take() })

@@ -9,8 +9,8 @@ use std::borrow::Cow;
 use crate::base::error::CmdError;
 use crate::base::resp::put_command;
 use crate::item::Item;
-use crate::schema::Definition;
 use crate::schema::rdb::StoredIndex;
+use crate::schema::{Definition, InitialScan};
 use crate::state::keyspace_state::KeyspaceState;
 use crate::state::scripts::cache::{ALIAS, INDEX, ITEM_HEAD, key_of};
 use crate::state::view::View;
@@ -66,12 +66,12 @@ impl View {
         aliases.map(|alias| name_of(alias).to_vec()).collect()
     }
 
-    /// All indexes with their aliases, for an RDB file.
+    /// All indexes with their aliases, for an RDB file. As in Redis, an index covers all keys of such a file.
     pub(crate) fn stored_indexes(&self) -> Vec<StoredIndex> {
         let definitions = self.definitions().into_iter().filter_map(|(_, encoded)| Definition::decode(&encoded));
         let stored = |definition: Definition| StoredIndex {
             aliases: self.aliases_of(&definition.name),
-            definition,
+            definition: Definition { initial_scan: InitialScan::Full, ..definition },
             unsupported: None,
         };
         definitions.map(stored).collect()

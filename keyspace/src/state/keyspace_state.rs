@@ -41,6 +41,8 @@ pub(crate) struct KeyspaceState {
     pub(crate) parcel: Option<Parcel>,
     /// The version that a change of the users gets in all shards.
     pub(crate) users_version: Option<u64>,
+    /// While the part of a cross-shard transaction runs: the revision of its decision.
+    pub(crate) decided_revision: Option<u64>,
     /// While all shards commit a load: which databases have keys in any of them, and which have staged ones.
     pub(crate) use_in_all_shards: Option<Vec<u8>>,
     /// Counts what may have ended an obstacle. No part of the state.
@@ -137,6 +139,7 @@ impl KeyspaceState {
             released_due,
             parcel: None,
             users_version: None,
+            decided_revision: None,
             use_in_all_shards: None,
             unlocks: 0,
             record_index,

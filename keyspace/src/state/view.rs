@@ -11,8 +11,8 @@ use crate::base::hasher::{Hasher, SLOTS};
 use crate::base::level::Level;
 #[cfg(madsim)]
 use crate::base::mutants::{self, Mutant};
-use crate::base::time::ShardTime;
 use crate::base::settings::{Setting, Settings};
+use crate::base::time::ShardTime;
 use crate::effects::ChangePosition;
 use crate::item::Item;
 use crate::state::db::{Place, Slot, Slots};

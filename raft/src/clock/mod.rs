@@ -10,8 +10,8 @@ mod agreement;
 mod group_clock;
 mod readings;
 
-pub use self::group_clock::{GroupClock, GroupTime};
 pub(crate) use self::group_clock::monotonic_us;
+pub use self::group_clock::{GroupClock, GroupTime};
 pub(crate) use self::readings::{Clocks, Reading, Voters};
 
 #[cfg(test)]

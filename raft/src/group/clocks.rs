@@ -44,10 +44,14 @@ pub(crate) async fn watch(group: Weak<Replica>) {
         drop(replica);
 
         // A new era needs new readings at once.
-        let has_new_era = tokio::time::timeout(pause, clock.changed().until(|| clock.era() != before.era)).await.is_ok();
+        let has_new_era =
+            tokio::time::timeout(pause, clock.changed().until(|| clock.era() != before.era)).await.is_ok();
         if has_new_era && clock.now_ms() + WARN_ABOVE_MS < before.ms {
             let back_ms = before.ms - clock.now_ms();
-            tracing::warn!(back_ms, "the cluster's time was ahead of a majority of the clocks, and goes back to theirs");
+            tracing::warn!(
+                back_ms,
+                "the cluster's time was ahead of a majority of the clocks, and goes back to theirs"
+            );
         }
     }
 }

@@ -54,10 +54,10 @@ use quorate_storage::mutants::{self, Mutant};
 use uuid::Uuid;
 
 use self::replica::{Handle, Replica};
-use crate::consensus::Consensus;
-use crate::consensus::barrier::Barrier;
 use crate::api::{ServiceId, View};
 use crate::chain::Chain;
+use crate::consensus::Consensus;
+use crate::consensus::barrier::Barrier;
 use crate::error::{ChangeError, ProposeError, ReadError};
 use crate::events::{Event, Events};
 use crate::runtime::Instant;

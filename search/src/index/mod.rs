@@ -237,6 +237,11 @@ impl Update<'_> {
     /// Indexes a document in place of its `former` version, if it passes the filter. Returns the work, in about tenths
     /// of a microsecond.
     fn insert(&mut self, document: &Document<'_>, former: Option<u32>) -> usize {
+        if !self.index.definition.initial_scan.includes(document.revision()) {
+            former.inspect(|number| self.index.remove(*number));
+            return 0;
+        }
+
         let Some(filter) = self.filter.get_or_init(|| DocumentFilter::of(&self.index.definition)) else {
             return self.insert_values(document, former);
         };

@@ -98,6 +98,11 @@ impl Terms<'_> {
             Some(b'"' | b'\'') => self.quoted(scanner)?,
             Some(b'%') => self.fuzzy(scanner)?,
             Some(b'*') if is_at_suffix(scanner) => self.suffix(scanner)?,
+            Some(b'*') if self.scope.is_named => {
+                let advice = "* matches all documents, and cannot stand in a field. To find those that have a field, \
+                              define it with INDEXMISSING, and use -ismissing(@field)";
+                return Err(scanner.error_at(scanner.at, "Syntax error", advice));
+            }
             Some(b'*') => {
                 scanner.at += 1;
                 Node::All

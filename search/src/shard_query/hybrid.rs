@@ -86,12 +86,11 @@ fn near_vectors<'a>(matches: &Matches<'a>, search: &VectorSearch, metric: Metric
     })
 }
 
-/// The score of a distance, by the formulas of Redis. That for `IP` grows with the distance.
+/// The score of a distance, by the formulas that Redis documents. For unit vectors, it falls from 1 to 0 or near it.
 fn similarity(metric: Metric, distance: f64) -> f64 {
     match metric {
         Metric::L2 => 1.0 / (1.0 + distance),
-        Metric::InnerProduct => (1.0 + distance) / 2.0,
-        Metric::Cosine => 1.0 - distance / 2.0,
+        Metric::InnerProduct | Metric::Cosine => 1.0 - distance / 2.0,
     }
 }
 

@@ -89,3 +89,17 @@ fn invalid_arguments_are_errors() {
         assert!(reply.starts_with(expected), "{arguments}: {reply}");
     }
 }
+
+#[test]
+fn every_metric_scores_the_identical_vector_above_the_opposite_one() {
+    for metric in ["L2", "IP", "COSINE"] {
+        let schema = format!("$.t AS t TEXT $.v AS v VECTOR FLAT 6 TYPE INT8 DIM 1 DISTANCE_METRIC {metric}");
+        let mut replica = Replica::with(&[
+            &format!("FT.CREATE i ON JSON SCHEMA {schema}"),
+            r#"JSON.SET opposite $ '{"t": "tea", "v": [-97]}'"#,
+            r#"JSON.SET same $ '{"t": "tea", "v": [97]}'"#,
+        ]);
+        let reply = ask(&mut replica, "SEARCH tea VSIM @v $q COMBINE LINEAR 0");
+        assert!(reply.starts_with("2 __key same "), "{metric}: {reply}");
+    }
+}

@@ -114,6 +114,37 @@ fn greek_words_are_found_in_any_case() {
 }
 
 #[test]
+fn the_rarer_languages_have_stems_too() {
+    let cases = [
+        ("armenian", "աշակերտների", "աշակերտները"),
+        ("basque", "liburuak", "liburuko"),
+        ("catalan", "cantaven", "cantava"),
+        ("hindi", "किताबें", "किताबों"),
+        ("indonesian", "bukunya", "buku"),
+        ("irish", "mbróg", "bróg"),
+        ("lithuanian", "knygos", "knyga"),
+        ("nepali", "किताबहरू", "किताबको"),
+        ("serbian", "knjigama", "knjiga"),
+        ("yiddish", "קינדער", "קינד"),
+    ];
+    for (language, stored, sought) in cases {
+        let create = format!("FT.CREATE i LANGUAGE {language} SCHEMA text TEXT");
+        let mut replica = Replica::with(&[&create, &format!("HSET a text {stored}")]);
+        assert_eq!(replica.ask(&format!("FT.SEARCH i {sought} NOCONTENT")), "1 a", "{language}");
+        assert_eq!(replica.ask(&format!("FT.SEARCH i {sought} NOCONTENT VERBATIM")), "0", "{language}");
+    }
+}
+
+#[test]
+fn a_star_in_a_field_is_refused() {
+    let mut replica = Replica::with(&["FT.CREATE i SCHEMA t TEXT u TEXT g TAG", "HSET a u word"]);
+    for (query, dialect) in [("@t:*", 1), ("@t:*", 2), ("@t:(*)", 2), ("-@t|u:(word | *)", 2), ("@g:*", 1)] {
+        let reply = replica.ask(&format!("FT.SEARCH i '{query}' NOCONTENT DIALECT {dialect}"));
+        assert!(reply.starts_with("-Syntax error") && reply.contains("ismissing"), "{query}: {reply}");
+    }
+}
+
+#[test]
 fn greek_words_are_found_by_their_stems() {
     let mut replica = Replica::with(&["FT.CREATE greek LANGUAGE greek SCHEMA text TEXT", "HSET a text άνθρωποι"]);
     assert_eq!(replica.ask("FT.SEARCH greek άνθρωπος NOCONTENT"), "1 a");

@@ -48,7 +48,9 @@ use quorate_common::memory::local::{Charge, Purpose};
 use quorate_common::metrics::Metrics;
 use quorate_keyspace::effects::event;
 use quorate_keyspace::snapshot as keyspace_view;
-use quorate_keyspace::{Budget, CallOwner, Effect, Event, Evictor, Interests, Keyspace, Level, Moment, ShardTime, ShowView};
+use quorate_keyspace::{
+    Budget, CallOwner, Effect, Event, Evictor, Interests, Keyspace, Level, Moment, ShardTime, ShowView,
+};
 use quorate_raft::{Applying, GroupClock, GroupTime, Integrity, Signal};
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};

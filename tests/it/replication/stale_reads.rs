@@ -240,6 +240,7 @@ fn by_default_no_read_is_answered_without_a_majority() {
         let leader = cluster.leader();
         let mut conn = cluster.members[leader].conn();
         wait_until("the leader answers", || (!matches!(conn.call(read).ok()?, Value::Error(_))).then_some(()));
+        assert_eq!(conn.call(&["UNWATCH"]).unwrap(), Value::ok());
 
         let followers: Vec<usize> = (0..3).filter(|member| *member != leader).collect();
         followers.iter().for_each(|follower| cluster.members[*follower].pause());

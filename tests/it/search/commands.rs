@@ -135,6 +135,37 @@ fn dropindex_dd_deletes_exactly_the_documents_in_all_shards() {
 }
 
 #[test]
+fn keys_that_the_initial_scan_has_skipped_are_neither_found_nor_deleted() {
+    let mut cluster = one_member("");
+    create(&cluster.members[0], "shop --shards 4");
+    let connect = |member: &Member| [member.conn(), log_in(member, "shop")];
+
+    for mut conn in connect(&cluster.members[0]) {
+        add_items(&mut conn, 0..200);
+        ok(&mut conn, "FT.CREATE items PREFIX 1 item: SKIPINITIALSCAN SCHEMA n NUMERIC");
+        assert_eq!(count(&mut conn, "*"), 0);
+        add_items(&mut conn, 190..250);
+        assert_eq!(count(&mut conn, "*"), 60);
+    }
+
+    // A restart builds the index anew.
+    cluster.members[0].kill();
+    cluster.members[0].start();
+    cluster.members[0].wait_ready();
+    for mut conn in connect(&cluster.members[0]) {
+        assert_eq!(count(&mut conn, "*"), 60);
+        ok(&mut conn, "FT.DROPINDEX items DD");
+        assert_eq!(conn.cmd("DBSIZE").unwrap(), Value::Int(190));
+
+        ok(&mut conn, "FT.CREATE items PREFIX 1 item: SKIPINITIALSCAN SCHEMA n NUMERIC");
+        ok(&mut conn, "FT.ALTER items SKIPINITIALSCAN SCHEMA ADD first TAG");
+        assert_eq!(count(&mut conn, "*"), 0);
+        ok(&mut conn, "FT.ALTER items SCHEMA ADD second TAG");
+        assert_eq!(count(&mut conn, "*"), 190);
+    }
+}
+
+#[test]
 fn dropindex_dd_spares_the_index_to_which_its_alias_moves() {
     const ITEMS: i64 = 50_000;
 

@@ -162,6 +162,7 @@ impl KeyspaceState {
     /// shard's own time, for [`Self::leave_time_of_decision`].
     pub(super) fn enter_time_of(&mut self, decision: &Decision) -> u64 {
         self.revision = self.revision.max(decision.revision);
+        self.decided_revision = Some(decision.revision);
 
         // The shard may have gone back to a new era since its lock.
         let decided = ShardTime::decode(decision.now_ms, self.level);
@@ -172,6 +173,7 @@ impl KeyspaceState {
     /// Continues at the later of the two times, so that the shard's time does not fall between units.
     pub(super) fn leave_time_of_decision(&mut self, own_now_ms: u64) {
         self.now_ms = self.now_ms.max(own_now_ms);
+        self.decided_revision = None;
     }
 
     fn run_commands_of_part<'e>(

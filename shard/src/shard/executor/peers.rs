@@ -133,7 +133,8 @@ impl Executor {
             Ok(request) => request,
             Err(malformed) => return Response::Refused(ExecError::invalid(malformed).to_string()),
         };
-        if matches!(request, Request::Read { .. } | Request::Reads(..) | Request::FastReads(..)) && workers.is_turn_over()
+        if matches!(request, Request::Read { .. } | Request::Reads(..) | Request::FastReads(..))
+            && workers.is_turn_over()
         {
             workers.next_turn().await;
         }

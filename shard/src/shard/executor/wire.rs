@@ -4,8 +4,8 @@
 //! members that disagree about the leader cannot send it in circles.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use quorate_common::wire::{Malformed, get_all, get_bytes, put_bytes};
 use quorate_common::config::ReadMode;
+use quorate_common::wire::{Malformed, get_all, get_bytes, put_bytes};
 use quorate_keyspace::reply::Proto;
 use quorate_raft::Pieces;
 use quorate_raft::services::{self, PeerRequest, PeerResponse};

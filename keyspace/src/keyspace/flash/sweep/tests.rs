@@ -29,7 +29,11 @@ impl Replica {
     fn run(&mut self, line: &str) -> Bytes {
         let (args, mut entry) = (line.split(' ').collect::<Vec<_>>(), BytesMut::new());
         let head = UnitHead { kind: UnitKind::Batch, proto: Proto::Resp2, watches: &[] };
-        encode_entry(Stamp { era: 0, time_ms: 1, seed: 1 }, &[encode_unit(head, [(0, &args[..])].into_iter())], &mut entry);
+        encode_entry(
+            Stamp { era: 0, time_ms: 1, seed: 1 },
+            &[encode_unit(head, [(0, &args[..])].into_iter())],
+            &mut entry,
+        );
         self.keyspace.apply(&entry, true).unwrap().remove(0)
     }
 
