@@ -100,8 +100,8 @@ pub trait Backend: Send + Sync + 'static {
     fn transfer(&self, to: Option<MemberId>) -> BoxFuture<'_, Result<MemberId, ChangeError>>;
     /// Takes a checkpoint. Returns the index of its last entry.
     fn checkpoint(&self) -> BoxFuture<'_, Result<u64, ChangeError>>;
-    /// Compares the data of all members. Works only on the leader.
-    fn check(&self) -> BoxFuture<'_, Result<CheckReport, ChangeError>>;
+    /// Compares the data of all members, and ends a dispute in favor of `trusted`. Works only on the leader.
+    fn check(&self, trusted: Option<MemberId>) -> BoxFuture<'_, Result<CheckReport, ChangeError>>;
     /// Starts a backup of this member's state once it has applied `after`.
     fn backup(&self, after: Option<u64>) -> BoxFuture<'_, Result<Source, ChangeError>>;
     /// Confirms with a majority that this member leads.
@@ -177,8 +177,13 @@ impl Backend for LiveBackend {
     fn checkpoint(&self) -> BoxFuture<'_, Result<u64, ChangeError>> {
         Box::pin(async move { self.group()?.checkpoint().await })
     }
-    fn check(&self) -> BoxFuture<'_, Result<CheckReport, ChangeError>> {
-        Box::pin(async move { self.group()?.check().await })
+    fn check(&self, trusted: Option<MemberId>) -> BoxFuture<'_, Result<CheckReport, ChangeError>> {
+        Box::pin(async move {
+            match trusted {
+                Some(id) => self.group()?.end_dispute(id).await,
+                None => self.group()?.check().await,
+            }
+        })
     }
     fn backup(&self, after: Option<u64>) -> BoxFuture<'_, Result<Source, ChangeError>> {
         Box::pin(async move {

@@ -269,7 +269,7 @@ impl Route {
             Self::Snapshot => post(|app| ask(app, Request::Snapshot)),
             Self::Backup => get(backup),
             Self::StartBackup => post(|app| ask(app, Request::Backup)),
-            Self::Check => post(|app| ask(app, Request::Check)),
+            Self::Check => post(check),
             Self::ResetDefaultUser => post(|app| ask(app, Request::ResetDefaultUser)),
             Self::SetSettings => patch(set_settings),
             Self::Link => get(|app| ask(app, Request::Link(LinkRequest::Status))),
@@ -517,6 +517,20 @@ async fn add(Extension(app): Extension<App>, headers: HeaderMap, body: Result<By
 async fn transfer(Extension(app): Extension<App>, headers: HeaderMap, body: Result<Bytes, BytesRejection>) -> Response {
     match read_body(&headers, body, Some(TransferTo::default())) {
         Ok(to) => answer(app.service.respond(Request::Transfer(to)).await),
+        Err(error) => refuse(error),
+    }
+}
+
+/// The body of `POST /v1/check`.
+#[derive(Default, serde::Deserialize)]
+struct CheckOptions {
+    trust: Option<u64>,
+}
+
+async fn check(Extension(app): Extension<App>, headers: HeaderMap, body: Result<Bytes, BytesRejection>) -> Response {
+    match read_body(&headers, body, Some(CheckOptions::default())) {
+        Ok(CheckOptions { trust: Some(trust) }) => answer(app.service.respond(Request::EndDispute { trust }).await),
+        Ok(CheckOptions { trust: None }) => answer(app.service.respond(Request::Check).await),
         Err(error) => refuse(error),
     }
 }

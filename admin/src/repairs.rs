@@ -19,6 +19,8 @@ const SHOWN_FOR: Duration = Duration::from_secs(24 * 3600);
 struct Case {
     tenant: String,
     shard: GroupId,
+    /// Commands select this shard by the tenant's name alone.
+    is_primary: bool,
     status: RepairStatus,
 }
 
@@ -30,9 +32,10 @@ fn cases(member: &Member) -> Vec<Case> {
             // The replica may have moved to another member.
             let has_replica = shard.group().replica_number().is_some();
             status.is_damaged &= has_replica;
-            status.is_disputed &= has_replica;
+            status.is_disputed &= has_replica && !shard.group().is_witness();
             if status.is_damaged || status.is_disputed || status.repairs > 0 {
-                cases.push(Case { tenant: tenant.name().to_owned(), shard: shard.id(), status });
+                let is_primary = shard.executor().engine().is_primary();
+                cases.push(Case { tenant: tenant.name().to_owned(), shard: shard.id(), is_primary, status });
             }
         }
     }
@@ -80,7 +83,7 @@ pub(crate) fn warnings(member: &Member) -> Vec<String> {
     cases(member).into_iter().filter_map(warning).collect()
 }
 
-fn warning(Case { tenant, shard, status }: Case) -> Option<String> {
+fn warning(Case { tenant, shard, is_primary, status }: Case) -> Option<String> {
     let was_too_large = status.was_too_large();
     let RepairStatus { is_damaged, is_disputed, reason, obstacle, repairs, since_repair, kept_in, .. } = status;
     let kept = kept_in.map_or(String::new(), |path| format!(". The data in question is kept in {}", path.display()));
@@ -95,9 +98,11 @@ fn warning(Case { tenant, shard, status }: Case) -> Option<String> {
         return Some(format!("{replica} is damaged: {reason}. {progress}{kept}"));
     }
     if is_disputed {
+        let selection =
+            if is_primary { format!("--tenant {tenant}") } else { format!("--tenant {tenant} --shard {shard}") };
         return Some(format!(
-            "{replica} is disputed: the replicas have different data, and no independent majority shows which is right. Nothing \
-             was changed. Compare their data, and remove the members that are wrong{kept}"
+            "{replica} is disputed: the replicas have different data, and nothing shows yet which is right. No data \
+             was changed. If this lasts, compare their data, and name a right member: quorate check {selection} --trust ID{kept}"
         ));
     }
 

@@ -234,6 +234,7 @@ impl AdminService {
                     let is_long = matches!(
                         request.base,
                         Request::Check
+                            | Request::EndDispute { .. }
                             | Request::Tenant(TenantRequest::Set {
                                 options: TenantOptions { colocate: Some(_), .. },
                                 ..
@@ -353,7 +354,8 @@ impl AdminService {
                 let index = self.backend.checkpoint().await?;
                 Ok(json!({ "id": self.backend.status().await.id, "index": index }))
             }
-            Request::Check => Ok(to_value(CheckView::from(self.backend.check().await?))),
+            Request::Check => Ok(to_value(CheckView::from(self.backend.check(None).await?))),
+            Request::EndDispute { trust } => Ok(to_value(CheckView::from(self.backend.check(Some(trust)).await?))),
             Request::ResetDefaultUser => {
                 let loading = || ChangeError::Refused("this member is still loading its data: try again later".into());
                 let reset = self.router()?.ok_or_else(loading)?.reset_default_user().await;

@@ -208,7 +208,7 @@ impl Backend for Fake {
         Box::pin(async { Ok(100) })
     }
 
-    fn check(&self) -> BoxFuture<'_, Result<CheckReport, ChangeError>> {
+    fn check(&self, _trusted: Option<MemberId>) -> BoxFuture<'_, Result<CheckReport, ChangeError>> {
         Box::pin(async move {
             self.change("check".into())?;
             Ok(CheckReport { index: 100, members: vec![(1, Comparison::Same)], digest: "00".into() })

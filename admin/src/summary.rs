@@ -167,7 +167,7 @@ impl Findings<'_> {
 
         let disputed = self.disputed.iter().filter(|one| one.tenant == tenant.name);
         for shard in BTreeSet::from_iter(disputed.map(|one| one.shard)) {
-            let message = "its replicas have different data, and no majority shows which is right".to_owned();
+            let message = "its replicas have different data, and nothing shows which is right".to_owned();
             found.push(view(Some(shard), (TroubleCode::ReplicasDiffer, message)));
         }
         found

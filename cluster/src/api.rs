@@ -61,6 +61,11 @@ pub enum Request {
     Snapshot,
     /// Compare the data of all members.
     Check,
+    /// End a dispute in favor of one member's data.
+    EndDispute {
+        /// Its id.
+        trust: u64,
+    },
     /// Give the user `default` all permissions again, for an operator who is locked out. Any member proposes this like
     /// a client's write.
     ResetDefaultUser,

@@ -5,6 +5,7 @@
 
 mod decoding;
 mod disk_use;
+mod exposure;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -13,6 +14,7 @@ pub use self::decoding::{adoptions_of, has_steps, is_commands, is_definition, is
 #[doc(hidden)]
 pub use self::decoding::{is_configuration, sync_mark_of};
 pub use self::disk_use::DiskUse;
+pub use self::exposure::exposes_keys;
 use crate::base::admission::Admission;
 use crate::base::ceiling::Ceiling;
 use crate::base::condition::Condition;

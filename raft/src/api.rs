@@ -174,6 +174,14 @@ pub trait Repairable: Send + Sync {
 
     /// Learns that the new state is durable, so that nothing needs the files of the damaged one. Blocks.
     fn end_repair(&self);
+
+    /// Returns whether all members know the entries and requests of a dispute. If not, an undecided comparison only
+    /// makes the replicas keep their states in files.
+    fn supports_disputes(&self) -> bool;
+
+    /// Returns an empty state machine that can load this replica's last checkpoint, and apply its log. Nothing that it
+    /// does may reach this one, its files or its clients. The error says why there is none. Blocks.
+    fn twin(&self) -> Result<Arc<dyn StateMachine>, String>;
 }
 
 /// The part of a [`StateMachine`] that keeps entries, checkpoints and snapshots within the member's memory.

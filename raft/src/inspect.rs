@@ -130,6 +130,12 @@ pub fn entry(bytes: Bytes) -> Result<(LogPlace, EntryKind), String> {
                 SystemCommand::Removed(id) => format!("member {id} was removed"),
                 SystemCommand::Check { .. } => "the members compare their data at this position".to_owned(),
                 SystemCommand::Catalog { follows, change } => format!("catalog, after version {follows}: {change:?}"),
+                SystemCommand::Dispute(dispute) => {
+                    format!("a dispute begins between the members {:?}", dispute.parties)
+                }
+                SystemCommand::Ruling(ruling) => {
+                    format!("the dispute ends, and the members {:?} lose it", ruling.losers)
+                }
             })
         }
         Payload::Membership(membership) => EntryKind::Membership(describe_membership(&membership)),

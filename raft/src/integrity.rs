@@ -47,6 +47,8 @@ pub struct Integrity {
     /// Changes only under the lock of `record`.
     state: AtomicU64,
     is_witness: AtomicBool,
+    /// Follows the dispute in the system state of the replica.
+    is_disputed: AtomicBool,
     record: Mutex<Record>,
     changed: Signal,
 }
@@ -59,13 +61,14 @@ struct Record {
     repaired_at: Option<Instant>,
     /// The state was given up for its digest, and is not dropped yet.
     must_keep: bool,
-    dispute: Dispute,
+    disputed_file: DisputedFile,
     kept_in: Option<PathBuf>,
 }
 
-/// Whether replicas differ without a majority that shows which is right.
+/// The file in which a replica keeps its state after an undecided comparison.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) enum Dispute {
+pub(crate) enum DisputedFile {
+    /// No comparison calls for one.
     #[default]
     None,
     /// This replica has failed to keep its state in a file.
@@ -89,7 +92,7 @@ pub struct RepairStatus {
     pub repairs: u64,
     /// The time since the last of them.
     pub since_repair: Option<Duration>,
-    /// Whether the last comparison has found a difference, and could not decide whether this replica is right.
+    /// Whether a comparison has found a difference, and it is not decided yet whether this replica is right.
     pub is_disputed: bool,
     /// The latest file in which the replica has kept a state that was disputed or outvoted.
     pub kept_in: Option<PathBuf>,
@@ -132,7 +135,7 @@ impl Integrity {
         if before & DAMAGED == 0 {
             reason.clone_into(&mut record.reason);
             record.must_keep = proof == Proof::DigestOnly;
-            record.dispute = Dispute::None;
+            record.disputed_file = DisputedFile::None;
         } else {
             // An entry that meets a damaged block has left the state half changed.
             record.must_keep &= proof == Proof::DigestOnly;
@@ -147,6 +150,24 @@ impl Integrity {
     #[inline]
     pub fn is_damaged(&self) -> bool {
         !self.holds(self.trust())
+    }
+
+    /// Returns whether the replica has applied the beginning of a dispute, and not its end. Clients must then get
+    /// nothing from its keys. Ask after a read, because the read may wait for that entry.
+    #[inline]
+    pub fn is_disputed(&self) -> bool {
+        #[cfg(madsim)]
+        if mutants::on(Mutant::DisputedStateServes) {
+            return false;
+        }
+        self.is_disputed.load(SeqCst)
+    }
+
+    /// Records whether the system state has a dispute.
+    pub(crate) fn set_disputed(&self, is_disputed: bool) {
+        if self.is_disputed.swap(is_disputed, SeqCst) && !is_disputed {
+            self.end_dispute();
+        }
     }
 
     /// Call this before a read.
@@ -174,7 +195,7 @@ impl Integrity {
             obstacle: record.obstacle.clone(),
             repairs: record.repairs,
             since_repair: record.repaired_at.map(|at| at.elapsed()),
-            is_disputed: record.dispute != Dispute::None,
+            is_disputed: self.is_disputed() || record.disputed_file != DisputedFile::None,
             kept_in: record.kept_in.clone(),
         }
     }
@@ -221,28 +242,28 @@ impl Integrity {
     /// dispute.
     pub(crate) fn begin_dispute(&self) -> bool {
         let mut record = self.record.lock();
-        let must_keep = matches!(record.dispute, Dispute::None | Dispute::Unkept);
+        let must_keep = matches!(record.disputed_file, DisputedFile::None | DisputedFile::Unkept);
         if must_keep {
-            record.dispute = Dispute::Keeping;
+            record.disputed_file = DisputedFile::Keeping;
         }
         must_keep
     }
 
     /// Returns whether the state is disputed, and not in a file yet.
     pub(crate) fn has_unkept_dispute(&self) -> bool {
-        matches!(self.record.lock().dispute, Dispute::Keeping | Dispute::Unkept)
+        matches!(self.record.lock().disputed_file, DisputedFile::Keeping | DisputedFile::Unkept)
     }
 
     /// Records the result of keeping a disputed state, unless the dispute has ended meanwhile.
-    pub(crate) fn end_keeping(&self, result: Dispute) {
+    pub(crate) fn end_keeping(&self, result: DisputedFile) {
         let mut record = self.record.lock();
-        if record.dispute == Dispute::Keeping {
-            record.dispute = result;
+        if record.disputed_file == DisputedFile::Keeping {
+            record.disputed_file = result;
         }
     }
 
     pub(crate) fn end_dispute(&self) {
-        self.record.lock().dispute = Dispute::None;
+        self.record.lock().disputed_file = DisputedFile::None;
     }
 
     pub(crate) fn end_repair(&self) {
@@ -261,7 +282,7 @@ impl Integrity {
     pub(crate) fn begin_replica(&self) {
         let mut record = self.record.lock();
         record.obstacle = None;
-        record.dispute = Dispute::None;
+        record.disputed_file = DisputedFile::None;
         self.is_witness.store(false, SeqCst);
         self.state.fetch_and(!DAMAGED, SeqCst);
     }
@@ -270,7 +291,7 @@ impl Integrity {
     pub(crate) fn begin_witness(&self) {
         let mut record = self.record.lock();
         record.obstacle = None;
-        record.dispute = Dispute::None;
+        record.disputed_file = DisputedFile::None;
         record.must_keep = false;
         self.is_witness.store(true, SeqCst);
         self.state.store((self.state.load(SeqCst) + REPORT) | DAMAGED, SeqCst);

@@ -22,7 +22,7 @@ use crate::api::{StateMachine, View};
 use crate::codec::catalog::Catalog;
 use crate::codec::manifest::encode_manifest;
 use crate::codec::repair::decode_position;
-use crate::codec::system::SystemState;
+use crate::codec::system::{SystemCommand, SystemState};
 use crate::config::{Identity, LoadProgress};
 use crate::consensus::checkpoint::Checkpoints;
 use crate::consensus::consistency::{gap, lost, of_another_group};
@@ -65,6 +65,8 @@ pub struct Survey {
     pub members: Vec<(MemberId, Member, bool)>,
     /// The state after the last entry.
     pub view: Arc<dyn View>,
+    /// The members that have lost a dispute in the entries after the checkpoint.
+    pub losers: BTreeSet<MemberId>,
     system: SystemState,
 }
 
@@ -99,6 +101,11 @@ impl Survey {
     /// Returns the first id that no member of this group ever had.
     pub fn next_member(&self) -> MemberId {
         self.system.next_member
+    }
+
+    /// Returns whether a dispute is open after the last entry.
+    pub fn is_disputed(&self) -> bool {
+        self.system.dispute.is_some()
     }
 
     /// Returns the removed members.
@@ -253,8 +260,14 @@ impl Surveyor {
 
         let own = if lost_log.is_none() { self.log_of(dir, group)? } else { None };
         let history = history_after(adapter.applied().last, own.as_ref(), others)?;
+        let mut losers = BTreeSet::new();
         let entries = history.iter().flat_map(|stretch| stretch.entries(&*machine)).map(|entry| {
             let mut entry = entry?;
+            if let Payload::Normal(Data::System(command)) = &entry.payload
+                && let Ok(SystemCommand::Ruling(ruling)) = SystemCommand::decode(command.clone())
+            {
+                losers.extend(ruling.losers);
+            }
             if matches!(entry.payload, Payload::Normal(Data::App(_))) && !applies(entry.log_id.index()) {
                 entry.payload = Payload::Blank;
             }
@@ -281,6 +294,7 @@ impl Surveyor {
             lost_log,
             members,
             view: machine.view(),
+            losers,
             system: applied.system,
         }))
     }
@@ -394,6 +408,7 @@ pub(crate) fn write_group(
         cluster: new.identity.cluster,
         next_member: new.next_member.max(me + 1),
         removed: new.gone.clone(),
+        dispute: None,
         catalog: Catalog { leaving: None, ..catalog },
     };
 

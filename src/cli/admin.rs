@@ -101,19 +101,39 @@ impl ResetDefaultUser {
 
 /// Compare the data of all members
 ///
-/// Every member computes a digest of its data at the same log position. A member that differs from the majority of the
-/// voters keeps its data in a file, and repairs itself. The cluster also runs this check periodically (see
-/// check-interval).
+/// Every member computes a digest of its data at the same log position. A member whose data is wrong keeps it in a
+/// file, and repairs itself. If nothing shows which data is right, requests for it fail until you choose with --trust.
+/// The cluster also runs this check periodically (see check-interval).
 #[derive(Debug, Args)]
 pub(super) struct Check {
     #[command(flatten)]
     pub(super) target: Target,
     #[command(flatten)]
     pub(super) shard: ShardChoice,
+    /// End the dispute of one shard in favor of this member's data; members with other data replace it
+    #[arg(long, value_name = "ID")]
+    trust: Option<u64>,
 }
 
 impl Check {
     pub(super) fn run(&self) -> Result<(), Problem> {
+        if let Some(id) = self.trust {
+            let (answer, _) = self.compare(self.target.access.tenant.as_deref(), "the data")?;
+            // An older member ignores the choice.
+            if answer["digest"] == "" {
+                let hint = "nothing was changed: upgrade all members";
+                return Err(Problem::Refused(ApiError::new(0, "too_old", "this member cannot end a dispute", hint)));
+            }
+            if self.target.json {
+                http::print_json(&answer);
+            } else {
+                println!(
+                    "\nThe dispute has ended. Members with other data keep it in a file, and copy that of member {id}."
+                );
+            }
+            return Ok(());
+        }
+
         // First, because a member that differs may stop.
         let shards = self.further_shards()?;
         let (mut answer, mut are_same) = self.compare(self.target.access.tenant.as_deref(), "the data")?;
@@ -140,7 +160,7 @@ impl Check {
             "not_the_same",
             "some members have different data, or did not report a digest",
             "a member that differs repairs itself: see 'quorate status', and test its memory; \
-             if a result is undecided, nothing is repaired: compare the files that 'quorate status' names; \
+             if a result is undecided, nothing is repaired: compare the files that 'quorate status' names, and choose with --trust; \
              if a result is unknown, run the check again",
         )))
     }
@@ -148,7 +168,7 @@ impl Check {
     /// Compares the replicas of one group. Returns the response, and whether they are the same.
     fn compare(&self, group: Option<&str>, what: &str) -> Result<(Value, bool), Problem> {
         let client = self.target.with_tenant(group).client_for_long_requests()?;
-        let answer = client.post("/v1/check", &json!({}))?;
+        let answer = client.post("/v1/check", &self.trust.map_or_else(|| json!({}), |id| json!({ "trust": id })))?;
         let view: CheckView = http::view(&client, answer.clone())?;
         if !self.target.json {
             println!("Compared {what} at log entry {}.\n", view.index);

@@ -121,9 +121,17 @@ pub(super) struct Recover {
     /// shards without intact data
     #[arg(long, value_name = "TENANT", num_args = 0..)]
     allow_damaged: Option<Vec<String>>,
+    /// Take a shard whose replicas differ from this member's directory, as in default=2; repeatable
+    #[arg(long, value_name = "SHARD=ID", value_parser = parse_trust)]
+    trust: Vec<(String, u64)>,
     /// Print JSON
     #[arg(long)]
     json: bool,
+}
+
+fn parse_trust(text: &str) -> Result<(String, u64), &'static str> {
+    let choice = text.split_once('=').and_then(|(shard, id)| Some((shard.to_owned(), id.parse().ok()?)));
+    choice.ok_or("expected the name of a shard and the id of a member, as in default=2")
 }
 
 impl Recover {
@@ -152,6 +160,7 @@ impl Recover {
             partial: self.allow_partial.as_deref(),
             damaged: self.allow_damaged.as_deref(),
             without: &self.without,
+            trusted: &self.trust,
         };
         let recovery = Recovery::plan(&self.dir, &consent)?;
         let found = recovery.findings();

@@ -18,6 +18,10 @@ pub enum Mutant {
     ForkIgnored,
     /// The copy of a replica counts as a second witness in a comparison.
     CopiesVote,
+    /// A replica serves its keys during a dispute.
+    DisputedStateServes,
+    /// A dispute ends once the replicas agree, although one has left or copied another.
+    AgreementEndsDispute,
     /// A replica leaves although the others may all be copies of one wrong state.
     RemovalBeforeComparison,
     /// A replica drops an outvoted state without keeping it in a file.

@@ -273,11 +273,12 @@ class Disks(Scenario):
 
 class Damage(Scenario):
     def damage(self, at):
-        """Changes a key in the memory of one member, and compares the members."""
+        """Changes a key in the memory and the checkpoint of one member, and compares the members."""
         client = self.client(self.hosts[at])
         client.set("key", "value")
         self.wait("the member has the key", lambda: client.execute_command("READONLY") and client.exists("key"))
         client.execute_command("DEBUG", "DAMAGE-MEMORY", "key")
+        client.save()
         self.assertFalse(self.try_quorate("check"))
 
     def test_a_member_differs_from_the_majority(self):

@@ -232,7 +232,7 @@ pub struct TransferTo {
 pub struct CheckedMemberView {
     /// Its id.
     pub id: u64,
-    /// `same`, `differs` (it was asked to repair itself), `undecided` (no majority agrees), or `unknown`.
+    /// `same`, `differs` (it was asked to repair itself), `undecided` (the right data is not known), or `unknown`.
     pub result: String,
     /// Why the result is unknown.
     #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -246,7 +246,7 @@ pub struct CheckView {
     pub index: u64,
     /// True if all members answered and hold the same data.
     pub same: bool,
-    /// The digest of a majority of the voters; empty if there is none.
+    /// The digest of the right data; empty if that is not known.
     pub digest: String,
     /// Ordered by id.
     pub members: Vec<CheckedMemberView>,

@@ -185,6 +185,10 @@ pub const SHARED_QUORUMS: Level = 9;
 /// From this level on, a shard's time has an [era](crate::ShardTime), and so can return after wrong clocks.
 pub const ERAS: Level = 9;
 
+/// From this level on, the log records a dispute between replicas, and their keys are not served until it ends. It
+/// changes no result.
+pub const DISPUTES: Level = 9;
+
 /// From this level on, a leader accepts writes that must not wait for locks, so pools also serve several shards. It
 /// changes no result.
 pub const SHARED_UNITS: Level = 6;

@@ -176,6 +176,8 @@ impl Sender<'_> {
         }
 
         let view = engine.progress().find(|| engine.between_entries()).await;
+        // A wrong value would stay at the other sites.
+        self.shard.check_undisputed().map_err(|disputed| Error::Temporary(disputed.to_string()))?;
         if !group.commits_synced() {
             commit_sync_step().await.map_err(not_leading)?;
         }

@@ -18,6 +18,8 @@ pub(crate) enum ComparisonRequest {
     Schedule { after: u64 },
     /// Asks a replica for its [`Standing`].
     Standing,
+    /// Asks a replica in a dispute for the [`Testimony`] that its checkpoint and its log give for this entry.
+    Replay { index: u64 },
 }
 
 impl ComparisonRequest {
@@ -37,6 +39,10 @@ impl ComparisonRequest {
                 out.put_u64(after);
             }
             Self::Standing => out.put_u8(4),
+            Self::Replay { index } => {
+                out.put_u8(5);
+                out.put_u64(index);
+            }
         }
     }
 
@@ -46,6 +52,7 @@ impl ComparisonRequest {
             2 => Ok(Self::Judge { index: reader.u64()?, verdict: Verdict::read(reader)? }),
             3 => Ok(Self::Schedule { after: reader.u64()? }),
             4 => Ok(Self::Standing),
+            5 => Ok(Self::Replay { index: reader.u64()? }),
             _ => Err(Malformed::Bytes("request about a comparison")),
         }
     }
@@ -134,4 +141,8 @@ impl Verdict {
 
 pub(crate) fn read_digest(reader: &mut Reader) -> Result<Digest, Malformed> {
     Ok(reader.u128()?.to_be_bytes())
+}
+
+pub(crate) fn hex(digest: &Digest) -> String {
+    digest.iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -13,6 +13,7 @@ use uuid::Uuid;
 
 use crate::codec::catalog::CatalogChange;
 use crate::codec::comparison::{ComparisonRequest, Standing, Testimony, Verdict};
+use crate::codec::dispute::{Dispute, Ruling};
 use crate::codec::entry::{decode_entry, decode_log_id, encode_entry};
 use crate::codec::manifest::{decode_manifest, encode_manifest};
 use crate::codec::repair::{self, Condition, Offer, RepairRequest};
@@ -28,6 +29,7 @@ use crate::types::{
 const RAFT_V1: &str = include_str!("../../../tests/formats/raft-v1.hex");
 const CATALOG_V1: &str = include_str!("../../../tests/formats/catalog-v1.hex");
 const COMPARISON_V1: &str = include_str!("../../../tests/formats/comparison-v1.hex");
+const DISPUTE_V1: &str = include_str!("../../../tests/formats/dispute-v1.hex");
 const REPAIR_V1: &str = include_str!("../../../tests/formats/repair-v1.hex");
 const SNAPSHOT_V2: &str = include_str!("../../../tests/formats/snapshot-v2.hex");
 const WITNESS_V1: &str = include_str!("../../../tests/formats/witness-v1.hex");
@@ -208,6 +210,35 @@ fn the_messages_of_a_comparison_keep_their_bytes() {
     }
 
     golden::check("a comparison", COMPARISON_V1, &files);
+}
+
+#[test]
+fn a_dispute_keeps_its_bytes() {
+    let dispute = Dispute { index: 9, parties: BTreeSet::from([1, 2]) };
+    let ruling = Ruling { index: 12, right: *b"0123456789abcdef", losers: BTreeSet::from([2]) };
+    let mut files = Files::new();
+    for (name, command) in
+        [("dispute", SystemCommand::Dispute(dispute.clone())), ("ruling", SystemCommand::Ruling(ruling))]
+    {
+        assert_eq!(SystemCommand::decode(command.encode()).unwrap(), command);
+        files.push((name.to_owned(), command.encode().to_vec()));
+    }
+
+    let system = SystemState { dispute: Some(dispute), ..system() };
+    let mut state = BytesMut::new();
+    system.put(&mut state);
+    files.push(("system".to_owned(), state.to_vec()));
+    let manifest = encode_manifest(&SnapshotMeta::default(), &system, b"header");
+    assert_eq!(manifest[0], 3);
+    assert_eq!(decode_manifest(manifest).unwrap().1, system);
+
+    let replay = ComparisonRequest::Replay { index: 9 };
+    let mut request = BytesMut::new();
+    replay.put(&mut request);
+    files.push(("replay".to_owned(), request.to_vec()));
+    assert_eq!(ComparisonRequest::read(&mut Reader(request.freeze())).unwrap(), replay);
+
+    golden::check("a dispute", DISPUTE_V1, &files);
 }
 
 fn snapshot_files() -> Files {

@@ -11,10 +11,16 @@ use crate::types::SnapshotMeta;
 const VERSION: u8 = 1;
 /// The version of a manifest that ends with a catalog.
 const WITH_CATALOG: u8 = 2;
+/// The version of a manifest with a dispute, which earlier builds must not take for damage. It may have a catalog.
+const WITH_DISPUTE: u8 = 3;
 
 pub(crate) fn encode_manifest(meta: &SnapshotMeta, system: &SystemState, header: &[u8]) -> Bytes {
     let mut out = BytesMut::new();
-    out.put_u8(if system.catalog.version == 0 { VERSION } else { WITH_CATALOG });
+    out.put_u8(match (&system.dispute, system.catalog.version) {
+        (Some(_), _) => WITH_DISPUTE,
+        (None, 0) => VERSION,
+        (None, _) => WITH_CATALOG,
+    });
     put_maybe_log_id(&mut out, meta.last_log_id.as_ref());
     put_stored_membership(&mut out, &meta.last_membership);
     system.put(&mut out);
@@ -24,13 +30,14 @@ pub(crate) fn encode_manifest(meta: &SnapshotMeta, system: &SystemState, header:
 }
 
 pub(crate) fn decode_manifest(bytes: Bytes) -> Result<(SnapshotMeta, SystemState, Bytes), Malformed> {
-    let version = if bytes.first() == Some(&VERSION) { VERSION } else { WITH_CATALOG };
+    let version =
+        bytes.first().copied().filter(|first| (VERSION..WITH_DISPUTE).contains(first)).unwrap_or(WITH_DISPUTE);
     let mut reader = Reader(bytes);
     reader.version("the manifest of the checkpoint", version)?;
     let meta = SnapshotMeta { last_log_id: reader.maybe_log_id()?, last_membership: reader.stored_membership()? };
     let mut system = SystemState::read(&mut reader)?;
     let header = reader.bytes()?;
-    if version == WITH_CATALOG {
+    if version != VERSION {
         system.catalog = Catalog::read_last(&mut reader)?;
     }
     reader.end()?;

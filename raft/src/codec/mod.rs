@@ -3,6 +3,7 @@
 
 pub(crate) mod catalog;
 pub(crate) mod comparison;
+pub(crate) mod dispute;
 pub(crate) mod entry;
 #[cfg(test)]
 mod format_tests;

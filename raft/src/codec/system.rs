@@ -1,4 +1,4 @@
-//! This crate's own replicated state: the group's UUID, the allocated member ids, and the catalog.
+//! This crate's own replicated state: the group's UUID, the allocated member ids, the catalog, and an open dispute.
 //!
 //! Entries of the log change it, and checkpoints and snapshots hold it, like the state machine's data.
 //!
@@ -12,10 +12,13 @@ use quorate_storage::mutants::{self, Mutant};
 use uuid::Uuid;
 
 use crate::codec::catalog::{Catalog, CatalogChange};
+use crate::codec::dispute::{Dispute, Ruling};
 use crate::codec::wire::{Malformed, Reader};
 use crate::types::{MemberId, Membership};
 
 const VERSION: u8 = 1;
+/// Set in the number of removed members if a dispute follows them.
+const HAS_DISPUTE: u32 = 1 << 31;
 
 /// This crate's replicated state.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,13 +29,20 @@ pub(crate) struct SystemState {
     pub(crate) next_member: MemberId,
     /// Removed members. If they connect, they learn why they are refused. Only those of the main group count.
     pub(crate) removed: BTreeSet<MemberId>,
+    pub(crate) dispute: Option<Dispute>,
     /// Not part of [`SystemState::put`]: it comes last in a manifest and in a snapshot's first message.
     pub(crate) catalog: Catalog,
 }
 
 impl Default for SystemState {
     fn default() -> Self {
-        Self { cluster: Uuid::nil(), next_member: 1, removed: BTreeSet::new(), catalog: Catalog::default() }
+        Self {
+            cluster: Uuid::nil(),
+            next_member: 1,
+            removed: BTreeSet::new(),
+            dispute: None,
+            catalog: Catalog::default(),
+        }
     }
 }
 
@@ -52,6 +62,10 @@ pub(crate) enum SystemCommand {
     },
     /// Changes the catalog if it has the version `follows`. The answer is empty if it had.
     Catalog { follows: u64, change: CatalogChange },
+    /// Opens a dispute, unless one is open.
+    Dispute(Dispute),
+    /// Ends a dispute.
+    Ruling(Ruling),
 }
 
 impl SystemCommand {
@@ -78,6 +92,14 @@ impl SystemCommand {
                 out.put_u64(*follows);
                 change.put(&mut out);
             }
+            SystemCommand::Dispute(dispute) => {
+                out.put_u8(6);
+                dispute.put(&mut out);
+            }
+            SystemCommand::Ruling(ruling) => {
+                out.put_u8(7);
+                ruling.put(&mut out);
+            }
         }
         out.freeze()
     }
@@ -91,6 +113,8 @@ impl SystemCommand {
             3 => SystemCommand::Removed(reader.u64()?),
             4 => SystemCommand::Check { hurry: reader.bool()? },
             5 => SystemCommand::Catalog { follows: reader.u64()?, change: CatalogChange::read(&mut reader)? },
+            6 => SystemCommand::Dispute(Dispute::read(&mut reader)?),
+            7 => SystemCommand::Ruling(Ruling::read(&mut reader)?),
             _ => return Err(Malformed::Bytes("system command")),
         };
         reader.end()?;
@@ -127,6 +151,14 @@ impl SystemState {
                 self.catalog.apply(change);
                 Bytes::new()
             }
+            SystemCommand::Dispute(dispute) => {
+                self.dispute.get_or_insert_with(|| dispute.clone());
+                Bytes::new()
+            }
+            SystemCommand::Ruling(ruling) => {
+                self.dispute.take_if(|dispute| ruling.ends(dispute));
+                Bytes::new()
+            }
         }
     }
 
@@ -143,18 +175,22 @@ impl SystemState {
     pub(crate) fn put(&self, out: &mut BytesMut) {
         out.put_u128(self.cluster.as_u128());
         out.put_u64(self.next_member);
-        out.put_u32(self.removed.len() as u32);
+        out.put_u32(self.removed.len() as u32 | if self.dispute.is_some() { HAS_DISPUTE } else { 0 });
         for id in &self.removed {
             out.put_u64(*id);
+        }
+        if let Some(dispute) = &self.dispute {
+            dispute.put(out);
         }
     }
 
     pub(crate) fn read(reader: &mut Reader) -> Result<Self, Malformed> {
         let cluster = reader.uuid()?;
         let next_member = reader.u64()?;
-        let n = reader.count(8)?;
-        let removed = (0..n).map(|_| reader.u64()).collect::<Result<_, _>>()?;
-        Ok(Self { cluster, next_member, removed, catalog: Catalog::default() })
+        let count = reader.u32()?;
+        let removed = (0..count & !HAS_DISPUTE).map(|_| reader.u64()).collect::<Result<_, _>>()?;
+        let dispute = (count & HAS_DISPUTE != 0).then(|| Dispute::read(reader)).transpose()?;
+        Ok(Self { cluster, next_member, removed, dispute, catalog: Catalog::default() })
     }
 }
 

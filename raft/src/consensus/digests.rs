@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
 
 use crate::api::{MemoryLimit, READ_AHEAD_CHUNKS, Relief, StateMachine, View};
-use crate::codec::comparison::Digest;
+use crate::codec::comparison::{Digest, Standing, Testimony};
 use crate::consensus::health::{Health, Suspect};
 use crate::runtime::{self, Instant, spawn};
 
@@ -46,12 +46,19 @@ struct DigestsState {
     resets: u64,
     /// CPU time of the last digest.
     work: Duration,
+    /// See [`Digests::before_damage`].
+    before_damage: Option<(u64, Testimony)>,
 }
 
 /// Why a state has no digest.
 enum Finding {
     Unreadable,
-    Changed(String),
+    /// A chunk has changed without a write. The digest is that of the state without this change, unless a later
+    /// comparison has interrupted it.
+    Changed {
+        chunk: u128,
+        digest: Option<Digest>,
+    },
 }
 
 /// This member's answer when it is asked for the digest at a position.
@@ -65,7 +72,14 @@ pub(crate) enum DigestAt {
 
 impl Digests {
     /// Digests the state at a marked position in the background. `hurry`: reads every chunk again, without pauses.
-    pub(crate) fn mark(self: &Arc<Self>, index: u64, machine: &dyn StateMachine, hurry: bool, health: Arc<Health>) {
+    pub(crate) fn mark(
+        self: &Arc<Self>,
+        index: u64,
+        machine: &dyn StateMachine,
+        standing: Standing,
+        hurry: bool,
+        health: Arc<Health>,
+    ) {
         let view = machine.view();
         let relief = machine.memory_limit().map(MemoryLimit::begin_relief);
         self.state.lock().running = Some(index);
@@ -77,7 +91,14 @@ impl Digests {
                 // The finding concerns a state that is gone.
                 Err(_) if digests.state.lock().resets != resets => {}
                 Err(Finding::Unreadable) => health.report_unreadable("a comparison could not read the data".into()),
-                Err(Finding::Changed(reason)) => health.report_damage(reason, Suspect::ThisMember).await,
+                Err(Finding::Changed { chunk, digest }) => {
+                    digests.state.lock().before_damage = digest.map(|digest| (index, Testimony { digest, standing }));
+                    let reason = format!(
+                        "chunk {chunk} of the state changed although nothing was written to it: the memory of this \
+                         machine is damaged, or another program wrote into it"
+                    );
+                    health.report_damage(reason, Suspect::ThisMember).await;
+                }
             }
         });
     }
@@ -85,7 +106,14 @@ impl Digests {
     /// Forgets everything, because a snapshot has replaced the state.
     pub(crate) fn reset(&self) {
         let mut state = self.state.lock();
-        *state = DigestsState { round: state.round, resets: state.resets + 1, ..DigestsState::default() };
+        let DigestsState { round, resets, before_damage, .. } = *state;
+        *state = DigestsState { round, resets: resets + 1, before_damage, ..DigestsState::default() };
+    }
+
+    /// Returns the last position at which this member has found its memory damaged, and the digest that its state would
+    /// have had there. In a dispute between others, that takes the place of a replay.
+    pub(crate) fn before_damage(&self) -> Option<(u64, Testimony)> {
+        self.state.lock().before_damage
     }
 
     /// Returns the digest at a position, for a member that has applied the log up to `applied`.
@@ -124,8 +152,8 @@ impl Digests {
         let listed = view.clone();
         let chunks = runtime::blocking(move || listed.chunks().collect::<Vec<(u128, u64)>>());
         let chunks = chunks.await.map_err(|_| Finding::Unreadable)?;
-        let mut sum = Sha256::new();
-        sum.update(view.header());
+        let mut sum = Sum::of_header(&*view);
+        let mut changed = None;
         let mut read = BTreeMap::new();
         let mut work = Duration::ZERO;
         let mut bytes_since_pause = 0;
@@ -143,42 +171,43 @@ impl Digests {
                     return None;
                 }
 
-                let fresh = |id: u128| hurry || spread(id) % ROUNDS == round % ROUNDS;
+                // One changed chunk proves the damage, and the report should not wait for more.
+                let fresh = |id: u128| changed.is_none() && (hurry || spread(id) % ROUNDS == round % ROUNDS);
                 let (digests, bytes) = step(&*job_view, &job_chunks, &job_old, fresh);
                 if let Some((view, (last, _))) = Arc::get_mut(&mut job_view).zip(job_chunks[..digests.len()].last()) {
                     view.release(*last);
                 }
                 Some((digests, (job_old, job_view), bytes))
             });
-            let Some((digests, back, bytes)) = job.await.map_err(|_| Finding::Unreadable)? else { return Ok(()) };
+            let Some((digests, back, bytes)) = job.await.map_err(|_| Finding::Unreadable)? else {
+                // The known digests end here, so the next comparison would not find the change again.
+                return changed.map_or(Ok(()), |chunk| Err(Finding::Changed { chunk, digest: None }));
+            };
             (old, view) = back;
             work += begun.elapsed();
             for ((id, revision), digest) in rest.iter().zip(&digests) {
-                if let Some((before, known)) = old.get(id)
-                    && before == revision
-                    && known != digest
-                {
-                    return Err(Finding::Changed(format!(
-                        "chunk {id} of the state changed although nothing was written to it: the memory of this \
-                         machine is damaged, or another program wrote into it"
-                    )));
+                let known = old.get(id).filter(|(before, _)| before == revision).map_or(*digest, |(_, known)| *known);
+                if known != *digest {
+                    changed = Some(*id);
                 }
-                sum.update(id.to_be_bytes());
-                sum.update(digest.to_be_bytes());
-                read.insert(*id, (*revision, *digest));
+                sum.add(*id, known);
+                read.insert(*id, (*revision, known));
             }
             rest = &rest[digests.len()..];
-            let is_urgent = hurry || relief.as_deref().is_some_and(Relief::is_urgent);
+            let is_urgent = hurry || changed.is_some() || relief.as_deref().is_some_and(Relief::is_urgent);
             bytes_since_pause += bytes;
             if !is_urgent && bytes_since_pause >= PAUSE_BYTES {
                 bytes_since_pause = 0;
                 tokio::time::sleep(PAUSE).await;
             }
         }
+
+        let digest = sum.finish();
+        if let Some(chunk) = changed {
+            return Err(Finding::Changed { chunk, digest: Some(digest) });
+        }
         let mut state = self.state.lock();
         if state.running == Some(index) {
-            let mut digest = Digest::default();
-            digest.copy_from_slice(&sum.finalize()[..16]);
             state.done.push_back((index, digest));
             if state.done.len() > KEPT {
                 state.done.pop_front();
@@ -187,6 +216,43 @@ impl Digests {
         }
         Ok(())
     }
+}
+
+/// Combines a header and the digests of all chunks.
+struct Sum(Sha256);
+
+impl Sum {
+    fn of_header(view: &dyn View) -> Self {
+        Self(Sha256::new_with_prefix(view.header()))
+    }
+
+    fn add(&mut self, chunk: u128, digest: u128) {
+        self.0.update(chunk.to_be_bytes());
+        self.0.update(digest.to_be_bytes());
+    }
+
+    fn finish(self) -> Digest {
+        let mut digest = Digest::default();
+        digest.copy_from_slice(&self.0.finalize()[..16]);
+        digest
+    }
+}
+
+/// Returns the digest that a comparison would get for a state, or `None` once it is no longer wanted. Blocks.
+pub fn digest_of_state(view: &dyn View, is_wanted: impl Fn() -> bool) -> Option<[u8; 16]> {
+    let chunks: Vec<(u128, u64)> = view.chunks().collect();
+    let mut sum = Sum::of_header(view);
+
+    let mut rest = &chunks[..];
+    while !rest.is_empty() {
+        if !is_wanted() {
+            return None;
+        }
+        let (digests, _bytes) = step(view, rest, &BTreeMap::new(), |_| true);
+        rest.iter().zip(&digests).for_each(|((id, _), digest)| sum.add(*id, *digest));
+        rest = &rest[digests.len()..];
+    }
+    Some(sum.finish())
 }
 
 /// Spreads neighbouring ids over all rounds.

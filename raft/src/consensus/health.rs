@@ -9,6 +9,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use crate::codec::comparison::Standing;
 use crate::consensus::lease::Lease;
 use crate::consensus::marker::{KEPT_IN, Marker, REPAIRING};
 use crate::counters::Counters;
@@ -27,6 +28,15 @@ pub(crate) enum Suspect {
     ThisMember,
     /// The state is an unconfirmed copy, so it may have been wrong when it arrived.
     Source,
+}
+
+impl From<Standing> for Suspect {
+    fn from(standing: Standing) -> Self {
+        match standing {
+            Standing::Independent => Self::ThisMember,
+            Standing::Copy { .. } => Self::Source,
+        }
+    }
 }
 
 /// Collects all failures that stop a group on this member.

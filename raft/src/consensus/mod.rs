@@ -164,6 +164,7 @@ impl Consensus {
             recovered.map_err(|e| NodeError::Storage(format!("group {group} can't be recovered: {e}")))??;
         skips.into_iter().for_each(|skips| adapter.report_to(skips));
         adapter.offload_to(apply_threads);
+        adapter.belong_to(me);
         let begun = Marker::begun(config.disk.clone(), &config.dir, group);
         let damaged = Marker::damaged(config.disk.clone(), &config.dir, group);
 

@@ -14,16 +14,20 @@
 //! | `install.rs` | replaces the state with a snapshot of the leader |
 //! | `damage.rs` | *passes over* entries while the state is damaged, which advances only the position; installs a repair |
 //! | `keeping.rs` | keeps a state in a file if a comparison calls it into question |
+//! | `disputes.rs` | follows the disputes in the system state, and gives up a state that has lost one |
+//! | `replay.rs` | builds the state again from the checkpoint and the log, beside the one in use |
 //!
 //! Invariant: openraft has one queue for entries and snapshots, so only one of them changes the state at a time. An
 //! error that is returned to openraft stops the member, with the reason.
 
 mod apply;
 mod damage;
+mod disputes;
 mod install;
 mod keeping;
 mod load;
 mod offload;
+mod replay;
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::SeqCst};
@@ -36,6 +40,7 @@ use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, Raf
 use parking_lot::Mutex;
 
 pub(crate) use self::damage::Rebuilt;
+use self::disputes::LastRuling;
 use self::load::Replay;
 use crate::api::{MemoryLimit, StateMachine, View};
 use crate::apply_threads::ApplyThreads;
@@ -52,7 +57,7 @@ use crate::integrity::Integrity;
 use crate::runtime::{Instant, blocking};
 use crate::signal::Signal;
 use crate::skips::Skips;
-use crate::types::{LogId, Replies, SnapshotMeta, StoredMembership, TypeConfig};
+use crate::types::{LogId, MemberId, Replies, SnapshotMeta, StoredMembership, TypeConfig};
 
 /// After applying entries for this long, the task yields, so that its thread can send and answer heartbeats.
 const LONGEST_TURN: Duration = Duration::from_millis(5);
@@ -138,6 +143,9 @@ struct Shared {
     keeping: tokio::sync::Mutex<()>,
     /// The state that was given up for its digest, until it is in a file.
     given_up: Mutex<Option<Exhibit>>,
+    /// The replica's member, which a ruling may name. Empty in tools that replay a log.
+    member: OnceLock<MemberId>,
+    last_ruling: Mutex<Option<LastRuling>>,
     /// The entries that have panicked in an earlier process.
     panics: Panics,
     /// Records which entry is being applied, so that an operator can skip a unit that crashes or hangs the member.
@@ -194,6 +202,7 @@ impl StateMachineAdapter {
         panics: Panics,
     ) -> Self {
         let is_witness = checkpoints.integrity.is_witness();
+        checkpoints.integrity.set_disputed(applied.system.dispute.is_some());
         let shared = Shared {
             machine,
             checkpoints: Arc::new(checkpoints),
@@ -212,6 +221,8 @@ impl StateMachineAdapter {
             evidence: OnceLock::new(),
             keeping: tokio::sync::Mutex::default(),
             given_up: Mutex::default(),
+            member: OnceLock::new(),
+            last_ruling: Mutex::default(),
             panics,
             skips: OnceLock::new(),
             apply_threads: OnceLock::new(),
@@ -331,7 +342,8 @@ impl StateMachineAdapter {
     }
 
     /// Returns whether the replay has ended early, at an entry that needs data of another group
-    /// ([`StateMachine::prepare`]). That entry and the later ones have to wait until openraft has started.
+    /// ([`StateMachine::prepare`]) or begins a repair. That entry and the later ones have to wait until openraft has
+    /// started.
     pub(crate) fn has_deferred(&self) -> bool {
         self.shared.has_deferred.load(SeqCst)
     }

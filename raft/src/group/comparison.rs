@@ -9,10 +9,14 @@
 //! | `removal.rs` | makes a removal wait for a comparison, if only copies might remain |
 //! | `tally.rs` | decides which state is right, if the digests show that |
 //! | `testimony.rs` | answers the leader; an outvoted replica repairs itself, and a disputed one keeps its state in a file |
+//! | `dispute.rs` | stops the service while the digests do not show that, and has the replicas replay their disks |
+//! | `ruling.rs` | decides from these replays which state is right |
 
 mod answer;
+mod dispute;
 pub(super) mod record;
 mod removal;
+mod ruling;
 mod schedule;
 mod tally;
 mod testimony;
@@ -31,7 +35,7 @@ use self::tally::Tally;
 use super::Group;
 use super::messages::GroupRequest;
 use super::replica::Replica;
-use crate::codec::comparison::{ComparisonRequest, Digest, Standing, Testimony, Verdict, read_digest};
+use crate::codec::comparison::{ComparisonRequest, Digest, Standing, Testimony, Verdict, hex, read_digest};
 use crate::codec::system::SystemCommand;
 use crate::error::{CallError, ChangeError};
 use crate::runtime::Instant;
@@ -51,11 +55,11 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// A member's result in a comparison.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Comparison {
-    /// The member's data equals that of the majority.
+    /// The member's data is right: it equals that of the majority, or has won a dispute.
     Same,
-    /// The member's data differs from that of the majority, so the member repairs it.
+    /// The member's data differs from the right data, so the member repairs it.
     Differs,
-    /// Members differ, and no majority agrees, or that majority may have copied its data from a single replica.
+    /// Members have differed, and nothing shows which data is right.
     Undecided,
     /// The member did not answer, or has no digest at that log position.
     Unknown(String),
@@ -68,7 +72,7 @@ pub struct CheckReport {
     pub index: u64,
     /// The result of each member.
     pub members: Vec<(MemberId, Comparison)>,
-    /// The digest that a majority of the voters has, in hexadecimal digits. Empty if no majority agrees.
+    /// The digest of the right data, in hexadecimal digits. Empty if that is not known.
     pub digest: String,
 }
 
@@ -107,7 +111,18 @@ impl Silence {
 impl Group {
     /// Compares the data of all members now. Leader only.
     pub async fn check(&self) -> Result<CheckReport, ChangeError> {
-        self.leading_replica()?.compare(Pace::Hurried).await
+        self.leading_replica()?.compare(Pace::Hurried, None).await
+    }
+
+    /// Ends a dispute in favor of one member's data. Each replica that differs keeps its state in a file, and repairs
+    /// itself. Leader only.
+    pub async fn end_dispute(&self, trusted: MemberId) -> Result<CheckReport, ChangeError> {
+        self.leading_replica()?.compare(Pace::Hurried, Some(trusted)).await
+    }
+
+    /// Returns whether this member's replica knows of an open dispute.
+    pub fn is_disputed(&self) -> bool {
+        self.handle.with(|replica| replica.consensus.machine.dispute().is_some()) == Some(true)
     }
 
     /// Returns whether this member has a replica whose state is no unconfirmed copy of another one.
@@ -131,12 +146,22 @@ impl Group {
 }
 
 impl Replica {
-    async fn compare(self: &Arc<Self>, pace: Pace) -> Result<CheckReport, ChangeError> {
+    /// `trusted` is the operator's choice in an open dispute.
+    async fn compare(self: &Arc<Self>, pace: Pace, trusted: Option<MemberId>) -> Result<CheckReport, ChangeError> {
         let _running = self.comparisons.begin();
         let index = self.system_at(SystemCommand::Check { hurry: pace == Pace::Hurried }).await?;
+        let machine = &self.consensus.machine;
+        if trusted.is_some() && machine.dispute().is_none() {
+            let why = if machine.supports_disputes() {
+                "the data is not disputed; nothing was changed"
+            } else {
+                "some member runs a version without disputes; nothing was changed. Upgrade all members, and run 'quorate check'"
+            };
+            return Err(ChangeError::Refused(why.into()));
+        }
 
         let membership = self.consensus.metrics().membership_config;
-        let ask = async |id: MemberId| (id, self.await_testimony(id, index).await);
+        let ask = async |id: MemberId| (id, self.await_answer(|| self.ask_for_testimony(id, index)).await);
         // A witness has no digest, but counts among the voters. So two copies that differ are in a dispute.
         let ids: Vec<MemberId> =
             membership.nodes().filter(|(_, listed)| !listed.is_witness).map(|(id, _)| *id).collect();
@@ -148,20 +173,45 @@ impl Replica {
 
         let answers = answers.into_iter().map(|(id, answer)| (id, answer.map_err(|silence| silence.reason())));
         let tally = Tally { voters: membership.voter_ids().collect(), answers: answers.collect() };
-        let members = Vec::from_iter(tally.answers.iter().map(|(id, answer)| (*id, result_of(answer, &tally))));
-        self.report(index, &members);
 
+        let is_dispute = machine.dispute().is_some() || tally.is_undecided() && machine.supports_disputes();
+        let report = if is_dispute || trusted.is_some() {
+            let (right, informed) = self.arbitrate(index, &tally, trusted).await?;
+            examined.extend(informed);
+            let verdict = |digest| match right {
+                Some(right) if right == digest => Verdict::Confirmed,
+                Some(right) => Verdict::Outvoted(right),
+                None => Verdict::Disputed,
+            };
+            self.report(index, &tally, right, |digest| Some(verdict(digest)))
+        } else {
+            let report = self.report(index, &tally, tally.right_digest(), |digest| tally.verdict(digest));
+            examined.extend(self.send_verdicts(index, tally.verdicts()).await);
+            report
+        };
+
+        self.comparisons.complete(index, examined);
+        Ok(report)
+    }
+
+    /// Returns the members that have got their verdict, or need none.
+    async fn send_verdicts(self: &Arc<Self>, index: u64, verdicts: Vec<(MemberId, Option<Verdict>)>) -> Vec<MemberId> {
         let judge = async |(id, verdict): (MemberId, Option<Verdict>)| match verdict {
             Some(verdict) => self.send_verdict(id, index, verdict).await.then_some(id),
             None => Some(id),
         };
-        examined.extend(join_all(tally.verdicts().into_iter().map(judge)).await.into_iter().flatten());
-        self.comparisons.complete(index, examined);
-
-        Ok(CheckReport { index, members, digest: tally.right_digest().map(|digest| hex(&digest)).unwrap_or_default() })
+        join_all(verdicts.into_iter().map(judge)).await.into_iter().flatten().collect()
     }
 
-    fn report(&self, index: u64, members: &[(MemberId, Comparison)]) {
+    /// Logs and counts the result of a comparison, and returns it for the operator.
+    fn report(
+        &self,
+        index: u64,
+        tally: &Tally,
+        right: Option<Digest>,
+        verdict: impl Fn(Digest) -> Option<Verdict>,
+    ) -> CheckReport {
+        let members = Vec::from_iter(tally.answers.iter().map(|(id, answer)| (*id, result_of(answer, &verdict))));
         let counters = &self.consensus.counters;
         counters.checks.fetch_add(1, Relaxed);
         let of = |wanted: Comparison| {
@@ -171,29 +221,34 @@ impl Replica {
         let undecided = of(Comparison::Undecided);
         counters.check_differences.fetch_add(odd.len() as u64, Relaxed);
         if !odd.is_empty() {
-            tracing::error!(group = self.id, index, members = ?odd, "the data of these members differs from the majority's: they repair it");
+            tracing::error!(group = self.id, index, members = ?odd, "the data of these members is wrong: they repair it");
         } else if !undecided.is_empty() {
             counters.checks_undecided.fetch_add(1, Relaxed);
             tracing::error!(
                 group = self.id, index, members = ?undecided,
-                "members have different data, and no independent majority of the voters agrees, so none repairs it. Each keeps \
-                 its data in a file that 'quorate status' names: compare these, and remove the members whose data is wrong"
+                "members have different data, and nothing shows which is right, so none repairs it. Each keeps its data in a \
+                 file that 'quorate status' names: compare these, and name a right member with 'quorate check --trust'"
             );
         } else {
             tracing::debug!(group = self.id, index, "all members that responded have the same data");
             counters.check_good.fetch_max(index + 1, Relaxed);
         }
+
+        CheckReport { index, members, digest: right.map(|digest| hex(&digest)).unwrap_or_default() }
     }
 
-    /// Asks a member for its digest until it has computed it.
-    async fn await_testimony(self: &Arc<Self>, id: MemberId, index: u64) -> Result<Testimony, Silence> {
+    /// Asks a member for a digest until it has computed it.
+    async fn await_answer<F>(&self, ask: impl Fn() -> F) -> Result<Testimony, Silence>
+    where
+        F: Future<Output = Result<Answer<Testimony>, CallError>>,
+    {
         let deadline = Instant::now() + DIGEST_TIMEOUT;
         let mut last_answer = Instant::now();
         let mut last_progress = Instant::now();
         let mut last_applied = 0;
 
         loop {
-            match self.ask_for_testimony(id, index).await {
+            match ask().await {
                 Ok(Answer::Known(testimony)) => return Ok(testimony),
                 Ok(Answer::Missing) => return Err(Silence::Other("it has no digest at that position".into())),
                 Ok(Answer::Pending) => last_answer = Instant::now(),
@@ -250,9 +305,12 @@ impl Replica {
         sent.is_ok()
     }
 
-    /// Returns those of these replicas that had the digest by which this one was last outvoted.
+    /// Returns those of these replicas that had the digest which this one should have had at its last difference.
     pub(super) async fn known_to_be_right(self: &Arc<Self>, ids: Vec<MemberId>) -> Vec<MemberId> {
-        let Some((index, right)) = self.comparisons.outvoted_by() else { return Vec::new() };
+        let machine = &self.consensus.machine;
+        let ruled = machine.last_ruling().map(|ruling| ruling.right);
+        let remembered = machine.digest_before_damage().map(|(index, testimony)| (index, testimony.digest));
+        let Some((index, right)) = self.comparisons.outvoted_by().max(ruled).max(remembered) else { return Vec::new() };
 
         let ask = async |id: MemberId| match self.ask_for_testimony(id, index).await {
             Ok(Answer::Known(testimony)) if testimony.digest == right => Some(id),
@@ -279,15 +337,11 @@ impl Replica {
 }
 
 /// Returns a member's result for the operator.
-fn result_of(answer: &Result<Testimony, String>, tally: &Tally) -> Comparison {
-    match answer.as_ref().map(|testimony| tally.verdict(testimony.digest)) {
+fn result_of(answer: &Result<Testimony, String>, verdict: impl Fn(Digest) -> Option<Verdict>) -> Comparison {
+    match answer.as_ref().map(|testimony| verdict(testimony.digest)) {
         Ok(Some(Verdict::Confirmed) | None) => Comparison::Same,
         Ok(Some(Verdict::Outvoted(_))) => Comparison::Differs,
         Ok(Some(Verdict::Disputed)) => Comparison::Undecided,
         Err(why) => Comparison::Unknown(why.clone()),
     }
-}
-
-fn hex(digest: &Digest) -> String {
-    digest.iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -511,6 +511,13 @@ impl Group {
         // The snapshot comes out of the same queue as the entries, so view and position belong together.
         let snapshot = replica.consensus.raft.get_snapshot().await.map_err(|_| ChangeError::Stopped)?;
         replica.consensus.check_intact()?;
+        if replica.consensus.machine.integrity().is_disputed() {
+            return Err(ChangeError::Refused(format!(
+                "the replicas of shard {} have different data, and it is not decided which is right; nothing was done. \
+                 See 'quorate status'",
+                self.id()
+            )));
+        }
         let found = snapshot.and_then(|s| Some((s.meta.last_log_id?, s.snapshot.view?)));
         let (at, view) = found.ok_or_else(|| ChangeError::Refused("this member has no state yet".into()))?;
         let LeaderId { term, node_id: leader } = *at.committed_leader_id();

@@ -456,14 +456,17 @@ impl Replica {
             return Err(Obstacle::too_large());
         }
 
-        // A replica that was outvoted may have copied its state from one that is still wrong. The leader comes last,
-        // because it has the most work.
+        // A replica that was outvoted may have copied its state from one that is still wrong, and any copy may be
+        // wrong like its source. The leader comes last, because it has the most work.
         let responding = others.iter().filter(|(_, condition)| condition.is_ok()).map(|(id, _)| *id);
-        let right = self.known_to_be_right(responding.collect()).await;
+        let responding: Vec<MemberId> = responding.collect();
+        let (right, copies) = join(self.known_to_be_right(responding.clone()), self.known_copies(responding)).await;
         let leader = self.known_leader().map(|(id, _)| id);
         let suspect = self.comparisons.suspect_source();
         let mut others = Vec::from_iter(others);
-        others.sort_by_key(|(id, _)| (!right.contains(id), Some(*id) == suspect, Some(*id) == leader));
+        others.sort_by_key(|(id, _)| {
+            (!right.contains(id), Some(*id) == suspect, copies.contains(id), Some(*id) == leader)
+        });
 
         let mut reasons = Vec::new();
         for (id, condition) in others {
@@ -487,6 +490,9 @@ impl Replica {
         let consensus = &self.consensus;
         if applied < self.purged() {
             return Err("its data is older than this member's log".into());
+        }
+        if consensus.machine.has_ruling_after(applied) {
+            return Err("it does not know yet whether it has lost the dispute".into());
         }
         // A replica that lags may get a snapshot from the leader anyway.
         if timeout(CONDITION_TIMEOUT, consensus.machine.until_applied(applied)).await.is_err() {

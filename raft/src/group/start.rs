@@ -101,6 +101,8 @@ impl Handle {
         let _ = replica.consensus.raft.shutdown().await;
         replica.consensus.machine.until_last_entry_ends().await;
         drop(replica.consensus.machine.checkpoints().contents.lock().await);
+        // The state machine outlives its replica, and no entry would end the dispute for it.
+        replica.consensus.machine.integrity().set_disputed(false);
     }
 }
 

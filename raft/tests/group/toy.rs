@@ -148,6 +148,14 @@ impl Repairable for Toy {
         self.integrity.as_ref().expect("a repairable toy")
     }
 
+    fn supports_disputes(&self) -> bool {
+        true
+    }
+
+    fn twin(&self) -> Result<Arc<dyn StateMachine>, String> {
+        Ok(Arc::new(Self::default()))
+    }
+
     fn drop_state(&self) {
         *self.state.lock() = State::default();
     }

@@ -150,6 +150,8 @@ pub struct Engine {
     tier: Option<flash::Tier>,
     /// The tenant's settings on this member, for its `appendfsync`. `None` outside a member.
     tenant_settings: Option<quorate_common::config::Settings>,
+    /// Only a [twin](quorate_raft::Repairable::twin) has one. It covers its memory, so that this causes no eviction.
+    twin_hold: Option<Hold>,
 }
 
 impl Engine {
@@ -205,6 +207,7 @@ impl Engine {
             index_watch: IndexWatch::default(),
             tier: None,
             tenant_settings: None,
+            twin_hold: None,
         }
     }
 

@@ -436,6 +436,11 @@ impl TenantFlash {
         Some([own, self.store.device.read_turns.clone().acquire_owned().await.ok()?])
     }
 
+    /// One with the same file and settings, for a state that must not count towards the tenant's data.
+    pub(super) fn with_own_budget(&self) -> Arc<Self> {
+        Self::new(self.store.device.clone(), self.store.settings.clone())
+    }
+
     /// One with its own file in `dir`, for a state that no member serves.
     pub(super) fn scratch(dir: &Path) -> Arc<Self> {
         Self::new(

@@ -2,6 +2,7 @@
 
 pub mod damage;
 pub mod disks;
+pub mod disputes;
 pub mod nemesis;
 pub mod network;
 pub mod operator;

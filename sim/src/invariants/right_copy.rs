@@ -4,12 +4,12 @@
 //! machine, once. Repairs and snapshots then spread the wrong value. This oracle follows which replicas have which
 //! value, and checks that:
 //!
-//! * no replica with the right value is outvoted;
+//! * no replica with the right value is outvoted, or loses a dispute;
 //! * a replica that gives up its state for a digest keeps that state in a file first;
 //! * the last replica with the right value leaves its group only after it has kept its state in a file;
 //! * `recover` chooses no state that was marked as wrong (`run/rehearsal.rs`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::record::trace::Trace;
@@ -53,6 +53,10 @@ pub type Holder = (usize, String);
 #[derive(Default)]
 pub struct Copies {
     holders: BTreeMap<Holder, Canary>,
+    /// The replicas that have had the wrong value at some time.
+    once_wrong: BTreeSet<Holder>,
+    /// The operator has chosen a side in a dispute, which also goes against silent replicas.
+    pub has_operator_chosen: bool,
     /// When a replica last lost the right value.
     last_loss: Option<Duration>,
     /// The memory of a machine has been damaged.
@@ -84,6 +88,9 @@ impl Copies {
 
     /// Records what a replica has now.
     pub fn set(&mut self, holder: Holder, canary: Option<Canary>, now: Duration) {
+        if canary == Some(Canary::Wrong) {
+            self.once_wrong.insert(holder.clone());
+        }
         let before = match canary {
             Some(canary) => self.holders.insert(holder, canary),
             None => self.holders.remove(&holder),
@@ -103,6 +110,13 @@ impl Copies {
     pub fn outvoted(&self, holder: &Holder, trace: &Trace) {
         if self.of(holder) == Some(Canary::Right) && !self.was_lost {
             trace.violation(NAME, format!("machine {} gives up the right state of {}", holder.0, holder.1));
+        }
+    }
+
+    /// Checks a replica that a ruling names. A restart or a repair may have mended it since the comparison.
+    pub fn lost_dispute(&self, holder: &Holder, trace: &Trace) {
+        if !self.once_wrong.contains(holder) && !self.has_operator_chosen {
+            self.outvoted(holder, trace);
         }
     }
 

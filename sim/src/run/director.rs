@@ -8,7 +8,7 @@ use madsim::task::NodeId;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use crate::faults::{nemesis, operator};
+use crate::faults::{disputes, nemesis, operator};
 use crate::invariants::revisions::SeenRevisions;
 use crate::invariants::{convergence, messages as delivery, right_copy};
 use crate::plan::chance::Chance;
@@ -136,6 +136,9 @@ async fn whole(plan: Plan, kept: Arc<Mutex<Option<Arc<Run>>>>) -> (Figures, Vec<
     }
     if run.plan.changes_roles {
         tokio::spawn(operator::change_roles(run.clone()));
+    }
+    if run.plan.has_canary() {
+        tokio::spawn(disputes::end_lasting_ones(run.clone()));
     }
     match run.plan.scenario {
         Some(name) => scenarios::named(name.0).play(&run).await,

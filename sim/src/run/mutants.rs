@@ -948,6 +948,12 @@ pub const ROWS: &[MutantSpec] = &[
     of_copies(Inside::RemovalBeforeComparison, "the last right replica is removed without a comparison", |plan| {
         play(plan, "a_removal_first_compares_the_last_independent_replica");
     }),
+    scripted(Mutant::Inside(Inside::DisputedStateServes), "a replica serves its keys in a dispute", |plan| {
+        play(plan, "two_copies_that_differ_both_stay");
+    }),
+    scripted(Mutant::Inside(Inside::AgreementEndsDispute), "the removal of the right replica ends a dispute", |plan| {
+        play(plan, "a_removal_first_compares_the_last_independent_replica");
+    }),
     scripted(Mutant::Inside(Inside::RemovalCountsDamaged), "a removal counts replicas without data", |plan| {
         play(plan, "intact_replicas_are_not_removed_during_repairs");
     }),

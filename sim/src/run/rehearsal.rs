@@ -2,7 +2,8 @@
 //! choice.
 //!
 //! It must not return the wrong canary unless an unmarked checkpoint has that, which no member could know. And it must
-//! not refuse while some member has an unmarked, whole checkpoint that its log continues.
+//! not refuse while some member has an unmarked, whole checkpoint that its log continues,
+//! except to demand a choice between replicas that have differed.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -26,6 +27,7 @@ pub fn check(all: &[Remains]) -> Result<(), String> {
     let recovered = match recover(dirs) {
         Ok(canary) => canary,
         Err(_) if !unmarked().any(is_whole) => return Ok(()),
+        Err(error) if format!("{error:#}").contains("--trust") => return Ok(()),
         Err(error) => return Err(format!("recover has refused, although a member has intact data: {error:#}")),
     };
 

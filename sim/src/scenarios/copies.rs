@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use quorate::cluster::api::{Request, ShardRequest};
 
 use super::flash::{begin, has, run};
-use super::script::{NOTES, ScenarioResult, Stage, expect};
+use super::script::{NOTES, ScenarioResult, Stage, expect, say};
 use crate::faults::damage::copy_disks;
 use crate::invariants::right_copy::{Canary, KEY, REMOVAL_WINDOW, RIGHT};
 use crate::world::canary;
@@ -48,11 +48,32 @@ pub(super) async fn until_right_state_is_kept(s: &Stage, number: usize) -> Scena
     s.until("it keeps the right state", || canary::kept_files(&machine).contains(&Some(Canary::Right))).await
 }
 
-/// One follower is silently wrong, and the other repairs its checkpoint from it.
+/// Checks that a machine's clients get neither value of the canary.
+pub(super) async fn expect_refusal(s: &Stage, machine: usize) -> ScenarioResult {
+    let reply = say(&mut s.connection(machine).await?, &["GET", KEY]).await?;
+    let is_refused = reply.error().is_some_and(|error| error.starts_with(b"DISPUTED"));
+    expect(is_refused, format!("machine {machine} has returned {reply:?} in a dispute"))
+}
+
+/// One follower is silently wrong, and the other repairs its checkpoint from it. Only the first can replay a log.
+pub async fn a_replay_mends_a_wrong_source_and_its_copy(s: Stage) -> ScenarioResult {
+    let (leader, _) = begin(&s).await?;
+    let [source, copy] = s.others(leader)[..] else { return Err("the group needs three members".into()) };
+    corrupt(&s, source).await?;
+    damage_checkpoint(&s, copy).await?;
+
+    s.until("it has lost the dispute, and is repaired again", || s.count_events(copy, REPAIRED) > 1).await?;
+    until_repaired(&s, source).await?;
+    s.numbers().into_iter().try_for_each(|machine| expect_canary(&s, machine, Canary::Right))?;
+    has(&mut s.connection(copy).await?, KEY, RIGHT).await
+}
+
+/// Like the last one, but the checkpoint of the source has the damage too. So only the operator can decide.
 pub async fn a_repaired_replica_and_its_source_outvote_nobody(s: Stage) -> ScenarioResult {
     let (leader, _) = begin(&s).await?;
     let [source, copy] = s.others(leader)[..] else { return Err("the group needs three members".into()) };
     corrupt(&s, source).await?;
+    s.admin(source, Request::Snapshot).await?;
     damage_checkpoint(&s, copy).await?;
     until_repaired(&s, copy).await?;
     expect_canary(&s, copy, Canary::Wrong)?;
@@ -61,12 +82,16 @@ pub async fn a_repaired_replica_and_its_source_outvote_nobody(s: Stage) -> Scena
     until_right_state_is_kept(&s, leader).await?;
     s.cut_power(copy)?;
     s.start(copy)?;
-    s.serves(copy).await?;
-    s.wait(2000).await;
+    s.wait(3000).await;
 
     let report = s.admin(s.leader().await?, Request::Check).await?;
     expect(report["members"][0]["result"] == "undecided", format!("the comparison has decided: {report}"))?;
-    has(&mut s.connection(leader).await?, KEY, RIGHT).await
+    for machine in s.numbers() {
+        expect_refusal(&s, machine).await?;
+    }
+
+    s.admin(copy, Request::EndDispute { trust: s.id(leader)? }).await?;
+    has(&mut s.connection(source).await?, KEY, RIGHT).await
 }
 
 /// The silently wrong follower still reports the right digest, which it remembers from an earlier comparison.
@@ -130,6 +155,7 @@ pub async fn a_removal_first_compares_the_last_independent_replica(s: Stage) -> 
     let (leader, _) = begin(&s).await?;
     let [right, copy] = s.others(leader)[..] else { return Err("the group needs three members".into()) };
     corrupt(&s, leader).await?;
+    s.admin(leader, Request::Snapshot).await?;
     s.kill(right)?;
     damage_checkpoint(&s, copy).await?;
     until_repaired(&s, copy).await?;
@@ -143,7 +169,11 @@ pub async fn a_removal_first_compares_the_last_independent_replica(s: Stage) -> 
 
     s.admin(s.leader().await?, Request::Remove { id: s.id(right)? }).await?;
     canary::member_removed(&machine);
-    until_right_state_is_kept(&s, right).await
+    until_right_state_is_kept(&s, right).await?;
+
+    // The two that remain agree, which must not end the dispute.
+    s.admin(s.leader().await?, Request::Check).await?;
+    expect_refusal(&s, copy).await
 }
 
 /// Two of five replicas are in slow repairs. Without the two other followers, the leader would have the only data.

@@ -338,6 +338,7 @@ pub const ALL: &[Scenario] = &[
         with_pipelines(plan);
         (plan.clients, plan.flash_budgets, plan.faults) = (3, &[0], vec![Fault::Damage]);
     }),
+    scenario!(copies::a_replay_mends_a_wrong_source_and_its_copy, with_canary),
     scenario!(copies::a_repaired_replica_and_its_source_outvote_nobody, with_canary),
     scenario!(copies::an_outvoted_copy_does_not_copy_its_source_again, with_canary),
     scenario!(copies::an_outvoted_replica_keeps_its_state_and_is_not_recovered, with_slow_repairs),
@@ -457,10 +458,8 @@ pub const ALL: &[Scenario] = &[
     scenario!(witnesses::a_full_kept_log_stops_writes_until_the_copy_returns, with_witness),
     scenario!(upgrades::a_witness_joins_only_after_the_last_upgrade, |plan| plan.tuning.known_level =
         level::REPLICA_ROLES - 1),
-    scenario!(witnesses::two_copies_that_differ_both_stay, |plan| {
-        with_witness(plan);
-        with_canary(plan);
-    }),
+    scenario!(witnesses::a_replay_shows_which_of_two_copies_is_wrong, with_witness_and_canary),
+    scenario!(witnesses::two_copies_that_differ_both_stay, with_witness_and_canary),
 ];
 
 /// The row of [`ALL`] with this name.
@@ -511,6 +510,12 @@ fn with_source(plan: &mut Plan) {
 /// The script damages the canary itself.
 fn with_canary(plan: &mut Plan) {
     plan.faults = vec![Fault::Corruption];
+}
+
+/// The log is not small, so only the script decides whether a checkpoint gets the damage.
+fn with_witness_and_canary(plan: &mut Plan) {
+    plan.use_witness();
+    with_canary(plan);
 }
 
 /// A copy of the state takes several seconds.

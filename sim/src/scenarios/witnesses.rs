@@ -6,7 +6,7 @@ use quorate::cluster::api::{Request, TransferTo};
 use quorate_raft::{Group, Node};
 use quorate_storage::wal::SyncPolicy;
 
-use super::copies::{corrupt, expect_canary, until_repaired, until_right_state_is_kept};
+use super::copies::{corrupt, expect_canary, expect_refusal, until_repaired, until_right_state_is_kept};
 use super::flash::begin;
 use super::script::{NOTES, ScenarioResult, Stage, expect, say, text_of};
 use crate::faults::operator;
@@ -196,15 +196,33 @@ pub async fn a_full_kept_log_stops_writes_until_the_copy_returns(s: Stage) -> Sc
     s.leads_with(stale, &[note]).await
 }
 
+pub async fn a_replay_shows_which_of_two_copies_is_wrong(s: Stage) -> ScenarioResult {
+    let (wrong, right) = copies(&s).await?;
+    corrupt(&s, wrong).await?;
+
+    s.admin(wrong, Request::Check).await?;
+    until_repaired(&s, wrong).await?;
+    s.client(wrong).write(NOTES).await?;
+    [wrong, right].into_iter().try_for_each(|machine| expect_canary(&s, machine, Canary::Right))
+}
+
+/// The checkpoint of the wrong copy has the damage.
 pub async fn two_copies_that_differ_both_stay(s: Stage) -> ScenarioResult {
     let (leader, wrong) = copies(&s).await?;
     corrupt(&s, wrong).await?;
+    s.admin(wrong, Request::Snapshot).await?;
 
     let report = s.admin(leader, Request::Check).await?;
     expect(report["members"][0]["result"] == "undecided", format!("the comparison has decided: {report}"))?;
     until_right_state_is_kept(&s, leader).await?;
-
-    s.client(wrong).write(NOTES).await?;
     expect_canary(&s, leader, Canary::Right)?;
-    expect_canary(&s, wrong, Canary::Wrong)
+    expect_canary(&s, wrong, Canary::Wrong)?;
+
+    // The wrong copy leads alone, and still serves nothing.
+    s.kill(leader)?;
+    s.cut_power(wrong)?;
+    s.start(wrong)?;
+    s.until("the wrong copy leads", || group(&s, wrong).is_ok_and(|group| group.is_leader())).await?;
+    expect_refusal(&s, wrong).await?;
+    s.start(leader)
 }

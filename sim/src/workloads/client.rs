@@ -78,9 +78,8 @@ pub fn of_error(text: &[u8]) -> Option<Outcome> {
     let word = text.split(' ').next().unwrap_or_default();
     match word {
         "UNKNOWN" => Some(Outcome::Unknown(text)),
-        "CLUSTERDOWN" | "MOVED" | "LOADING" | "EXECABORT" | "MISCONF" | "OOM" | "TRYAGAIN" | "MASTERDOWN" => {
-            Some(Outcome::Failed(text))
-        }
+        "CLUSTERDOWN" | "DISPUTED" | "MOVED" | "LOADING" | "EXECABORT" | "MISCONF" | "OOM" | "TRYAGAIN"
+        | "MASTERDOWN" => Some(Outcome::Failed(text)),
         // A script that exceeds its budget.
         "ERR" if text.contains("script-work-limit") => Some(Outcome::Failed(text)),
         // The member has not yet applied the entry that raises the feature level.

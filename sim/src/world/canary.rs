@@ -8,6 +8,9 @@ use crate::invariants::right_copy::{Canary, Holder, REMOVAL_WINDOW};
 use crate::record::coverage;
 use crate::world::machine::Machine;
 
+/// Part of the reason with which a replica drops its state after a ruling.
+pub const LOST_DISPUTE: &str = "has lost a dispute";
+
 /// Returns whether a replica drops its state only because of a digest.
 pub fn is_about_digest(reason: &str) -> bool {
     reason.contains("has the digest") || reason.contains("changed although nothing was written")

@@ -95,7 +95,11 @@ impl CheckedEngine {
         let mut earlier_verdicts = self.earlier_verdicts.lock();
         let is_about_this_state = !earlier_verdicts.iter().any(|text| text.contains(verdict));
         if is_about_this_state {
-            oracles.copies.lock().outvoted(&self.holder(), trace);
+            if verdict.contains(canary::LOST_DISPUTE) {
+                oracles.copies.lock().lost_dispute(&self.holder(), trace);
+            } else {
+                oracles.copies.lock().outvoted(&self.holder(), trace);
+            }
             earlier_verdicts.push(verdict.to_owned());
         }
     }
@@ -302,6 +306,15 @@ impl Repairable for CheckedEngine {
         self.machine.context.cover(coverage::REPAIRS);
         self.check_kept();
         self.engine.end_repair();
+    }
+
+    fn supports_disputes(&self) -> bool {
+        self.engine.supports_disputes()
+    }
+
+    fn twin(&self) -> Result<Arc<dyn StateMachine>, String> {
+        self.machine.context.cover(coverage::REPLAYS);
+        self.engine.twin()
     }
 }
 

@@ -5,16 +5,18 @@
 //! it continues an intact state.
 //!
 //! Invariants: a marked state is used only on request. If any log has entries that the newest state lacks, a warning
-//! names them.
+//! names them. Between states that differ, or that are in a dispute, only the operator chooses.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use anyhow::anyhow;
+use anyhow::{anyhow, bail, ensure};
 use quorate_common::errors::with_causes;
-use quorate_keyspace::Parcel;
-use quorate_raft::GroupId;
+use quorate_keyspace::{Parcel, View};
 use quorate_raft::inspect::LogPlace;
+use quorate_raft::{GroupId, MemberId, digest_of_state};
+use quorate_shard::shard::engine::state_of;
 
 use super::survey::{Directory, Replica, WHOLE_LOG};
 
@@ -34,6 +36,8 @@ pub(super) struct Search<'a> {
     pub(super) id: GroupId,
     /// The name of its tenant or shard.
     pub(super) name: &'a str,
+    /// The only member whose state may be used. The logs of the others still continue it.
+    pub(super) trusted: Option<MemberId>,
     /// Loads the parcel that each survey of a move's target consumes.
     pub(super) parcel: &'a dyn Fn() -> anyhow::Result<Option<Parcel>>,
 }
@@ -53,12 +57,22 @@ struct Surveys {
     /// The newest first. Of equal ones, the one that was surveyed first.
     replicas: Vec<Replica>,
     errors: Vec<anyhow::Error>,
+    /// The last entry and the digest of each unmarked state, if there are several to compare.
+    digests: Vec<(LogPlace, [u8; 16])>,
 }
 
 impl Surveys {
     /// Whether no surveyed replica reaches this entry.
     fn lack(&self, entry: LogPlace) -> bool {
         self.replicas.first().is_none_or(|newest| newest.last_entry().recency() < entry.recency())
+    }
+
+    /// Whether the newest state is in a dispute, or differs from another one after the same entry.
+    fn need_choice(&self) -> bool {
+        self.replicas.first().is_some_and(|newest| {
+            let equally_new = self.digests.iter().filter(|(last, _)| last.recency() == newest.last_entry().recency());
+            newest.survey.is_disputed() || BTreeSet::from_iter(equally_new.map(|(_, digest)| digest)).len() > 1
+        })
     }
 
     fn add(&mut self, replica: Replica) {
@@ -69,7 +83,8 @@ impl Surveys {
 
 impl Search<'_> {
     pub(super) fn run(&self, marked_use: MarkedUse) -> anyhow::Result<Candidates> {
-        let (marked, unmarked): (Vec<_>, Vec<_>) = self.dirs.iter().partition(|dir| dir.mark_of(self.id).is_some());
+        let eligible = self.dirs.iter().filter(|dir| self.trusted.is_none_or(|id| id == dir.owner.member));
+        let (marked, unmarked): (Vec<_>, Vec<_>) = eligible.partition(|dir| dir.mark_of(self.id).is_some());
         let mut surveys = Surveys::default();
         self.survey(&unmarked, &mut surveys)?;
 
@@ -87,12 +102,27 @@ impl Search<'_> {
             if let Some(dir) = marked.first().filter(|_| !uses_marked) {
                 return Err(self.refusal(dir, &surveys.errors));
             }
-            return surveys.errors.into_iter().next().map_or(Ok(Candidates::default()), Err);
+            if let Some(error) = surveys.errors.into_iter().next() {
+                return Err(error);
+            }
+            if let Some(id) = self.trusted {
+                bail!(
+                    "--trust names member {id}, but no directory has its replica of {}; nothing was changed",
+                    self.name
+                );
+            }
+            return Ok(Candidates::default());
+        }
+
+        if self.trusted.is_none() {
+            ensure!(!surveys.need_choice(), self.demand_choice(&surveys));
+            // An older replica that has not seen the end of a dispute may have lost it.
+            surveys.replicas.retain(|replica| !replica.survey.is_disputed());
         }
 
         let mut warnings: Vec<String> = surveys.errors.iter().map(with_causes).collect();
         warnings.extend(marked.iter().map(|dir| self.describe_marked(dir, &surveys.replicas[0])));
-        warnings.extend(self.describe_disputes());
+        warnings.extend(self.describe_disputes().filter(|_| self.trusted.is_none()));
         let has_unused_marked = !marked.is_empty() && !uses_marked;
         warnings.extend(self.describe_logs(&surveys, has_unused_marked));
         Ok(Candidates { replicas: surveys.replicas, warnings })
@@ -103,7 +133,7 @@ impl Search<'_> {
     fn survey(&self, dirs: &[&Rc<Directory>], surveys: &mut Surveys) -> anyhow::Result<()> {
         for dir in dirs {
             match dir.read(self.id, WHOLE_LOG, (self.parcel)()?, &[]) {
-                Ok(Some((replica, _keys))) => surveys.add(replica),
+                Ok(Some((replica, keys))) => self.admit(replica, keys, surveys),
                 Ok(None) => {}
                 Err(error) => surveys.errors.push(error),
             }
@@ -114,7 +144,7 @@ impl Search<'_> {
                 break;
             }
             match dir.read(self.id, WHOLE_LOG, (self.parcel)()?, self.dirs) {
-                Ok(Some((replica, _keys))) if surveys.lack(replica.last_entry()) => surveys.add(replica),
+                Ok(Some((replica, keys))) if surveys.lack(replica.last_entry()) => self.admit(replica, keys, surveys),
                 Ok(_) => {}
                 // A checkpoint that does not load fails in the same way again.
                 Err(error) if surveys.errors.iter().any(|known| with_causes(known) == with_causes(&error)) => {}
@@ -122,6 +152,41 @@ impl Search<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Adds a surveyed replica to the candidates, unless it has lost a dispute and its member has not marked it yet.
+    fn admit(&self, replica: Replica, keys: View, surveys: &mut Surveys) {
+        let id = replica.dir.owner.member;
+        if replica.mark.is_none() && self.trusted.is_none() {
+            if replica.survey.losers.contains(&id) {
+                let (name, dir) = (self.name, replica.dir.path().display());
+                return surveys.errors.push(anyhow!(
+                    "the data of {name} in {dir} is not used, because it has lost a dispute. To accept its possibly wrong \
+                     values, pass --trust {name}={id}"
+                ));
+            }
+            if self.dirs.len() > 1 {
+                let digest = digest_of_state(&*state_of(keys), || true);
+                surveys.digests.extend(digest.map(|digest| (replica.last_entry(), digest)));
+            }
+        }
+        surveys.add(replica);
+    }
+
+    /// The error for a group whose replicas differ.
+    fn demand_choice(&self, surveys: &Surveys) -> String {
+        let name = self.name;
+        let mut text = format!(
+            "the data of {name} is disputed: its replicas have differed, and nothing shows which is right; nothing was \
+             changed. Compare their data, and choose one of these, or restore a backup"
+        );
+        for dir in self.dirs.iter().filter(|dir| surveys.replicas.iter().any(|replica| Rc::ptr_eq(&replica.dir, dir))) {
+            text += &format!("\n  --trust {name}={} uses {}", dir.owner.member, dir.path().display());
+            if let Some(file) = dir.kept_files(self.id).into_iter().max() {
+                text += &format!(", which has kept its data in {}", file.display());
+            }
+        }
+        text
     }
 
     /// The directory with the newest log of the group, and its last entry.
@@ -135,7 +200,7 @@ impl Search<'_> {
         self.newest_log().filter(|(_, last)| surveys.lack(*last))
     }
 
-    fn tenant(&self) -> &str {
+    pub(super) fn tenant(&self) -> &str {
         self.name.split_once(':').map_or(self.name, |(tenant, _shard)| tenant)
     }
 
@@ -155,13 +220,12 @@ impl Search<'_> {
         anyhow!(text)
     }
 
-    /// Warns of the files that comparisons have left. No marker says which side of a dispute is right.
+    /// Warns of the files that comparisons have left. Below feature level 9, only they show a dispute.
     fn describe_disputes(&self) -> Option<String> {
         let file = self.dirs.iter().flat_map(|dir| dir.kept_files(self.id)).max()?;
 
         Some(format!(
-            "the replicas of {} have differed before, as {} shows. If they still do, name the right member's directory first, or \
-             only that one",
+            "the replicas of {} have differed before, as {} shows. If they still do, choose the right member with --trust",
             self.name,
             file.display()
         ))

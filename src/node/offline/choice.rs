@@ -19,7 +19,7 @@ use std::rc::Rc;
 
 use anyhow::{Context, bail, ensure};
 use quorate_keyspace::{Parcel, View};
-use quorate_raft::GroupId;
+use quorate_raft::{GroupId, MemberId};
 use quorate_shard::catalog::{DEFAULT_TENANT, TenantRecord};
 use serde::Serialize;
 
@@ -49,12 +49,21 @@ pub(crate) struct Consent<'a> {
     pub(crate) damaged: Option<&'a [String]>,
     /// `--without`: tenants to leave out.
     pub(crate) without: &'a [String],
+    /// `--trust`: the names of shards, each with the member whose replica it must get.
+    pub(crate) trusted: &'a [(String, MemberId)],
 }
 
 impl Consent<'_> {
     /// Rejects the names of unknown tenants, which are probably misspelled, and an attempt to leave out `default`.
-    fn check(&self, tenants: &[(GroupId, TenantRecord)]) -> anyhow::Result<()> {
-        let is_tenant = |name: &String| tenants.iter().any(|(_, tenant)| tenant.name == *name);
+    fn check(&self, records: &BTreeMap<GroupId, TenantRecord>) -> anyhow::Result<()> {
+        for (name, id) in self.trusted {
+            let is_shard = records.values().any(|record| record.name == *name);
+            ensure!(is_shard, "--trust names {name:?}, which is no shard; nothing was changed");
+            ensure!(self.trusted_for(name) == Some(*id), "--trust names two members for {name}; nothing was changed");
+        }
+
+        let is_tenant =
+            |name: &String| records.values().any(|record| record.shard_of.is_none() && record.name == *name);
         let flags = [
             ("--allow-partial", self.partial.unwrap_or_default()),
             ("--allow-damaged", self.damaged.unwrap_or_default()),
@@ -71,6 +80,10 @@ impl Consent<'_> {
             "--without cannot leave out 'default', which has the cluster's users; nothing was changed"
         );
         Ok(())
+    }
+
+    fn trusted_for(&self, shard: &str) -> Option<MemberId> {
+        self.trusted.iter().find(|(name, _)| name == shard).map(|(_, id)| *id)
     }
 
     fn marked_use(&self, tenant: &str) -> MarkedUse {
@@ -125,7 +138,7 @@ impl Recovery {
         };
 
         // The meta group comes first, because its catalog says which other groups exist.
-        recovery.find_meta_replicas(consent.marked_use(DEFAULT_TENANT))?;
+        recovery.find_meta_replicas(consent)?;
         let meta = recovery
             .chosen(META_GROUP)
             .with_context(|| format!("{first} belongs to a member that never received data from its cluster"))?;
@@ -135,7 +148,7 @@ impl Recovery {
 
         let tenants =
             Vec::from_iter(recovery.records.clone().into_iter().filter(|(_, record)| record.shard_of.is_none()));
-        consent.check(&tenants)?;
+        consent.check(&recovery.records)?;
 
         for (primary, tenant) in &tenants {
             // A tenant whose restore had not ended has served no client, and its backup has all its data.
@@ -193,8 +206,8 @@ impl Recovery {
 
     /// Surveys the meta group. While `default` merges into one shard, this group is the target of a move, and its log
     /// may need a parcel.
-    fn find_meta_replicas(&mut self, marked_use: MarkedUse) -> anyhow::Result<()> {
-        let without_parcel = self.find_replicas(META_GROUP, DEFAULT_TENANT, marked_use);
+    fn find_meta_replicas(&mut self, consent: &Consent<'_>) -> anyhow::Result<()> {
+        let without_parcel = self.find_replicas(META_GROUP, DEFAULT_TENANT, consent);
         let are_all_readable = without_parcel.is_ok() && self.warnings.is_empty();
         if are_all_readable {
             return Ok(());
@@ -209,9 +222,9 @@ impl Recovery {
         // `parcel_for` needs the move and its source. The second survey repeats the warnings that still apply.
         self.records.insert(META_GROUP, default);
         let name = format!("{DEFAULT_TENANT}:{source}");
-        self.find_replicas(source, &name, marked_use).with_context(|| format!("cannot read {name}"))?;
+        self.find_replicas(source, &name, consent).with_context(|| format!("cannot read {name}"))?;
         self.warnings.clear();
-        self.find_replicas(META_GROUP, DEFAULT_TENANT, marked_use)?;
+        self.find_replicas(META_GROUP, DEFAULT_TENANT, consent)?;
 
         // `add_tenant` surveys the source again, if the chosen catalog has it.
         self.replicas.remove(&source);
@@ -227,10 +240,10 @@ impl Recovery {
     }
 
     /// Surveys a group in all directories, and stores its usable replicas in `replicas`, the newest first.
-    fn find_replicas(&mut self, id: GroupId, name: &str, marked_use: MarkedUse) -> anyhow::Result<()> {
+    fn find_replicas(&mut self, id: GroupId, name: &str, consent: &Consent<'_>) -> anyhow::Result<()> {
         let parcel = || self.parcel_for(id);
-        let search = Search { dirs: &self.dirs, id, name, parcel: &parcel };
-        let Candidates { replicas: mut found, warnings } = search.run(marked_use)?;
+        let search = Search { dirs: &self.dirs, id, name, trusted: consent.trusted_for(name), parcel: &parcel };
+        let Candidates { replicas: mut found, warnings } = search.run(consent.marked_use(search.tenant()))?;
         self.warnings.extend(warnings);
 
         // Older replicas are kept in case the newest has a transaction that it cannot drop. They must have its catalog
@@ -254,8 +267,7 @@ impl Recovery {
         groups.sort_by_key(|id| Some(*id) == move_target);
         for id in groups.iter().filter(|id| **id != META_GROUP) {
             let name = self.records[id].name.clone();
-            self.find_replicas(*id, &name, consent.marked_use(&tenant.name))
-                .with_context(|| format!("cannot read {name}"))?;
+            self.find_replicas(*id, &name, consent).with_context(|| format!("cannot read {name}"))?;
         }
 
         // A shard without a replica leaves the plan. If it had buckets, `is_complete` fails below. Only the target of a

@@ -137,11 +137,12 @@ fn members_are_compared_automatically() {
 }
 
 #[test]
-fn one_of_two_that_differ_cannot_be_said_to_be_wrong() {
+fn one_of_two_with_damage_in_its_checkpoint_cannot_be_said_to_be_wrong() {
     let cluster = Cluster::start(ClusterOptions::new(BINARY).members(2).args("--enable-debug-command yes"));
     cluster.members[0].conn().cmd("SET k v").unwrap();
     cluster.wait_caught_up();
     assert_eq!(cluster.members[1].conn().cmd("DEBUG DAMAGE-MEMORY k").unwrap(), Value::ok());
+    assert_eq!(cluster.members[1].conn().cmd("SAVE").unwrap(), Value::ok());
     let view = check(&cluster, 0);
     assert_eq!(view["same"], false, "{view}");
     assert_eq!(view["members"][0]["result"], "undecided", "{view}");

@@ -8,7 +8,7 @@ use quorate_testkit::backups::files_in;
 use quorate_testkit::cli::{run, try_run};
 use quorate_testkit::damage::{falsify_balance, flip, local_value, wait_repaired};
 use quorate_testkit::figures::metric;
-use quorate_testkit::replies::{has, ok};
+use quorate_testkit::replies::{fails, has, ok};
 use quorate_testkit::tenants::{create, log_in, reshard};
 use quorate_testkit::{Cluster, ClusterOptions, Conn, Member, Value, http, wait_until};
 use serde_json::json;
@@ -46,7 +46,7 @@ fn repair_after_flipped_bit(member: &mut Member) {
 }
 
 /// Compares the members, and returns their results in the order of their ids.
-fn results(member: &Member) -> Vec<String> {
+pub(super) fn results(member: &Member) -> Vec<String> {
     let view = http::post(member.admin, "/v1/check", &json!({})).unwrap().json();
     let members = view["members"].as_array().unwrap_or_else(|| panic!("{view}"));
     members.iter().map(|member| member["result"].as_str().unwrap().to_owned()).collect()
@@ -57,7 +57,7 @@ fn kept_file(member: &Member) -> PathBuf {
 }
 
 /// Imports a kept file into a new tenant, as the manual says, and connects to that tenant.
-fn evidence(member: &Member, file: &Path) -> Conn {
+pub(super) fn evidence(member: &Member, file: &Path) -> Conn {
     create(member, "evidence");
     run(member, &format!("import {} --tenant evidence", file.display()));
     log_in(member, "evidence")
@@ -76,12 +76,51 @@ fn a_repaired_replica_and_its_wrong_source_do_not_outvote_the_right_one() {
     repair_after_flipped_bit(&mut cluster.members[copy]);
     assert_eq!(local_value(&mut cluster.members[copy].conn(), "balance"), Value::bulk("5000"));
 
-    // A restart does not make the copy a witness.
+    // The source replays its log, and so sides with the leader.
+    cluster.wait_healthy();
+    let found = results(&cluster.members[leader]);
+    assert_eq!([leader, source, copy].map(|at| &*found[at]), ["same", "differs", "differs"]);
+    expect_right_balance(&cluster, [(source, 1), (copy, 2)]);
+}
+
+/// Checks that each member has the right balance, after these members have had these numbers of repairs.
+fn expect_right_balance(cluster: &Cluster, repairs: [(usize, u64); 2]) {
+    for member in &cluster.members {
+        has(&mut member.conn(), "balance", "4000");
+    }
+    for (at, repairs) in repairs {
+        wait_repaired(&cluster.members[at], repairs);
+        assert_eq!(local_value(&mut cluster.members[at].conn(), "balance"), Value::bulk("4000"));
+    }
+}
+
+#[test]
+fn a_source_that_finds_its_own_damage_speaks_against_its_copy() {
+    let (mut cluster, leader, [source, copy]) = bank(ON_REQUEST);
+    // From now on, the source knows the digest of each chunk.
+    assert_eq!(results(&cluster.members[leader]), ["same"; 3]);
+    falsify_balance(&cluster.members[source]);
+    repair_after_flipped_bit(&mut cluster.members[copy]);
+    assert_eq!(local_value(&mut cluster.members[copy].conn(), "balance"), Value::bulk("5000"));
+
+    cluster.wait_healthy();
+    assert_eq!(results(&cluster.members[leader])[copy], "differs");
+    expect_right_balance(&cluster, [(source, 1), (copy, 2)]);
+}
+
+#[test]
+fn a_copy_and_a_source_with_a_wrong_checkpoint_leave_the_choice_to_the_operator() {
+    let (mut cluster, leader, [source, copy]) = bank(ON_REQUEST);
+    falsify_balance(&cluster.members[source]);
+    run(&cluster.members[source], "snapshot");
+    repair_after_flipped_bit(&mut cluster.members[copy]);
+
+    // A restart gives the copy no vote.
     for undecided in [1.0, 2.0] {
         cluster.wait_healthy();
         assert_eq!(results(&cluster.members[leader]), ["undecided"; 3]);
         assert_eq!(metric(&cluster.members[leader], "quorate_checks_undecided_total"), undecided);
-        has(&mut cluster.members[leader].conn(), "balance", "4000");
+        fails(&mut cluster.members[leader].conn(), "GET balance", "DISPUTED");
 
         cluster.members[copy].kill();
         cluster.members[copy].start();
@@ -96,13 +135,11 @@ fn a_repaired_replica_and_its_wrong_source_do_not_outvote_the_right_one() {
 
     // The operator ends the dispute as the manual says.
     cluster.wait_healthy();
-    for wrong in [source, copy] {
-        run(&cluster.members[leader], &format!("member remove {}", cluster.members[wrong].id()));
-    }
-    assert_eq!(results(&cluster.members[leader]), ["same"]);
-    assert!(!run(&cluster.members[leader], "status").contains("is disputed"));
-    has(&mut cluster.members[leader].conn(), "balance", "4000");
     has(&mut evidence(&cluster.members[leader], &file), "balance", "4000");
+    run(&cluster.members[leader], &format!("check --trust {}", cluster.members[leader].id()));
+    expect_right_balance(&cluster, [(source, 1), (copy, 1)]);
+    assert_eq!(results(&cluster.members[leader]), ["same"; 3]);
+    assert!(!run(&cluster.members[leader], "status").contains("is disputed"));
 }
 
 #[test]
@@ -121,8 +158,8 @@ fn a_snapshot_of_a_wrong_leader_raises_the_alarm_by_itself_and_outvotes_nobody()
     wait_until("a comparison is undecided", || {
         (metric(&cluster.members[leader], "quorate_checks_undecided_total") > 0.0).then_some(())
     });
-    assert_eq!(local_value(&mut cluster.members[copy].conn(), "balance"), Value::bulk("5000"));
-    assert_eq!(local_value(&mut cluster.members[right].conn(), "balance"), Value::bulk("4000"));
+    // The leader's checkpoint has the damage, so its replay decides nothing.
+    fails(&mut cluster.members[copy].conn(), "GET balance", "DISPUTED");
     has(&mut evidence(&cluster.members[right], &kept_file(&cluster.members[right])), "balance", "4000");
 }
 

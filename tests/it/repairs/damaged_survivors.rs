@@ -58,7 +58,7 @@ fn mark(dir: &Path, text: &str) {
     fs::write(dir.join("group-1.damaged"), text).unwrap();
 }
 
-fn recover(dirs: &[&Path], flags: &[&str]) -> Result<String, String> {
+pub(super) fn recover(dirs: &[&Path], flags: &[&str]) -> Result<String, String> {
     let dirs = dirs.iter().flat_map(|dir| ["--dir", dir.to_str().unwrap()]);
     let output = quorate(&Vec::from_iter(["recover"].into_iter().chain(dirs).chain(flags.iter().copied())));
     if output.status.success() { Ok(said(&output)) } else { Err(said(&output)) }
@@ -72,7 +72,7 @@ fn serve(cluster: &mut Cluster, dir: PathBuf) -> Member {
 }
 
 /// Recovers into a copy of the first directory. Returns the report, and the running member.
-fn recovered(cluster: &mut Cluster, dirs: &[&Path], flags: &[&str]) -> (String, Member) {
+pub(super) fn recovered(cluster: &mut Cluster, dirs: &[&Path], flags: &[&str]) -> (String, Member) {
     let mut names = (1..).map(|n| cluster.root().join(format!("recovered-{n}")));
     let first = names.find(|dir| !dir.exists()).unwrap();
     copy_dir(dirs[0], &first).unwrap();

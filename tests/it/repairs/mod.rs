@@ -3,6 +3,7 @@
 mod check;
 mod copies;
 mod damaged_survivors;
+mod disputes;
 mod entries;
 mod level;
 mod log_tools;

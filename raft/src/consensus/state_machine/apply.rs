@@ -54,6 +54,11 @@ impl StateMachineAdapter {
             }
         }
 
+        if let Payload::Normal(Data::System(command)) = &payload {
+            // Boxed, because openraft moves this future for each call.
+            Box::pin(self.heed_ruling(command, log_id.index())).await?;
+        }
+
         // Most entries are short, and cost less than a change of threads. The application declines the others.
         if !self.shared.panics.needs_guard(log_id.index()) {
             let quickly = |bytes: &Bytes| self.shared.machine.apply_quickly(bytes, want_replies);
@@ -82,8 +87,7 @@ impl StateMachineAdapter {
         // Before openraft has started, end the replay instead: the data may come from a group that opens only after
         // this one.
         let Some(health) = self.shared.health.get() else {
-            self.shared.has_deferred.store(true, SeqCst);
-            return Err(io::Error::other("the next entry needs data of another group"));
+            return Err(self.defer("the next entry needs data of another group"));
         };
 
         let reports = self.integrity().reports();
@@ -94,6 +98,12 @@ impl StateMachineAdapter {
             }
         }
         Ok(())
+    }
+
+    /// Returns the error that ends the replay at the start. The next entry is applied once openraft has started.
+    pub(super) fn defer(&self, why: &str) -> io::Error {
+        self.shared.has_deferred.store(true, SeqCst);
+        io::Error::other(why)
     }
 
     /// Applies an entry on this thread, however long it takes.
@@ -244,10 +254,14 @@ impl StateMachineAdapter {
         if let (SystemCommand::Check { hurry }, Some(health)) = (&command, shared.health.get())
             && !self.integrity().needs_repair()
         {
-            shared.digests.mark(index, &*shared.machine, *hurry, health.clone());
+            shared.digests.mark(index, &*shared.machine, self.independence().standing(), *hurry, health.clone());
         }
 
-        let answer = shared.applied.lock().system.apply(&command);
+        let mut applied = shared.applied.lock();
+        let answer = applied.system.apply(&command);
+        self.publish_dispute(applied.system.dispute.as_ref());
+        drop(applied);
+
         shared.version.fetch_add(1, SeqCst);
         Ok(answer)
     }

@@ -63,6 +63,11 @@ impl StateMachineAdapter {
 
         // Installing the view and listing its chunks both visit all keys, so they run on another thread.
         let new_meta = meta.clone();
+        // A dispute begins before the new state appears, and ends only after the old one is gone.
+        let dispute = applied.system.dispute.clone();
+        if dispute.is_some() {
+            self.publish_dispute(dispute.as_ref());
+        }
         let installed = runtime::blocking(move || {
             shared.machine.install_at(new_meta.last_log_id.map_or(0, |id| id.index()), view);
             // The next checkpoint compares revisions of the installed state, which need not be those of the received
@@ -71,6 +76,7 @@ impl StateMachineAdapter {
             *shared.applied.lock() = applied;
         });
         installed.await?;
+        self.publish_dispute(dispute.as_ref());
 
         // Digests of the old state are void, and tasks that wait for a position or a membership must look again.
         let shared = &*self.shared;
@@ -104,6 +110,7 @@ impl StateMachineAdapter {
         let shared = &*self.shared;
         shared.checkpoints.counters.snapshots_received.fetch_add(1, SeqCst);
         shared.checkpoints.counters.snapshot_installed(applied.index().unwrap_or(0), 0);
+        self.publish_dispute(applied.system.dispute.as_ref());
         *shared.applied.lock() = applied;
         shared.version.fetch_add(1, SeqCst);
         shared.advanced.notify();

@@ -2,14 +2,14 @@
 //!
 //! Two independent states are not both wrong after one fault, so a removal that leaves two needs no comparison.
 //! Otherwise it waits for one. That either confirms the copies, or makes each replica keep its state in a file. The
-//! removal goes on in both cases: it is how an operator ends a dispute.
+//! removal goes on in both cases, because a machine may have to leave during a dispute.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
-use futures_util::future::join;
+use futures_util::future::{join, join_all};
 use futures_util::stream::FuturesUnordered;
 #[cfg(madsim)]
 use quorate_storage::mutants::{self, Mutant};
@@ -144,6 +144,14 @@ impl Replica {
             }
         }
         newest_copy
+    }
+
+    /// Returns those of these replicas that report an unconfirmed copy.
+    pub(crate) async fn known_copies(self: &Arc<Self>, ids: Vec<MemberId>) -> Vec<MemberId> {
+        let ask = async |id: MemberId| {
+            matches!(self.ask_standing(id).await, Report::Standing(Standing::Copy { .. })).then_some(id)
+        };
+        join_all(ids.into_iter().map(ask)).await.into_iter().flatten().collect()
     }
 
     async fn ask_standing(self: &Arc<Self>, id: MemberId) -> Report {

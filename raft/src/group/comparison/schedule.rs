@@ -1,6 +1,7 @@
 //! Decides when a leader compares its replicas: regularly, and soon after one of them has become a copy.
 //!
-//! A copy has no vote until a comparison confirms it. So each copy asks its leader for one.
+//! A copy has no vote until a comparison confirms it. So each copy asks its leader for one. So does each replica in a
+//! dispute, after its start and after each election, because either may bring the evidence that ends it.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -18,7 +19,7 @@ const REST: u32 = 150;
 /// digest.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// What a copy has asked for. A new leader knows nothing of it, so the term is a part of it.
+/// What a copy or a disputed replica has asked for. A new leader knows nothing of it, so the term is a part of it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Plea {
     since: u64,
@@ -48,15 +49,19 @@ pub(crate) async fn watch(group: Weak<Replica>, every: Duration) {
 
         let machine = &replica.consensus.machine;
         let rest = (machine.digest_work() * REST).max(paged_interval(machine.paged_bytes()));
-        let Some(occasion) = replica.comparisons.occasion(last + every.max(rest), rest) else { continue };
+        let regular_at = last + every.max(rest);
+        // Clients wait for the end of a dispute.
+        let is_disputed = machine.dispute().is_some();
+        let rest = if is_disputed { Duration::ZERO } else { rest };
+        let Some(occasion) = replica.comparisons.occasion(regular_at, rest) else { continue };
 
         // A member that returns may have copies of hundreds of groups, and each digest takes a tenth of a core.
         let turn = (occasion == Occasion::Copy).then(|| replica.siblings.comparison_turn.try_lock());
         let Ok(_turn) = turn.transpose() else { continue };
 
         // The comparison logs and counts its result itself.
-        let pace = if occasion == Occasion::Removal { Pace::Hurried } else { Pace::Background };
-        if let Err(error) = replica.compare(pace).await {
+        let pace = if is_disputed || occasion == Occasion::Removal { Pace::Hurried } else { Pace::Background };
+        if let Err(error) = replica.compare(pace, None).await {
             tracing::info!(group = replica.id, %error, "cannot compare the members' data");
         }
         last = Instant::now();
@@ -64,9 +69,16 @@ pub(crate) async fn watch(group: Weak<Replica>, every: Duration) {
 }
 
 impl Replica {
-    /// Asks the leader for a comparison if this replica is a copy, unless that leader has heard the same plea before.
+    /// Asks the leader for a comparison if this replica is a copy or disputed, unless that leader has heard the same
+    /// plea before.
     async fn ask_for_comparison(self: &Arc<Self>, heard: &mut Option<Plea>) {
-        let Standing::Copy { since } = self.consensus.machine.independence().standing() else { return };
+        let machine = &self.consensus.machine;
+        let copied_at = match machine.independence().standing() {
+            Standing::Copy { since } => Some(since),
+            Standing::Independent => None,
+        };
+        let disputed_at = machine.dispute().map(|dispute| dispute.index);
+        let Some(since) = copied_at.max(disputed_at) else { return };
         let Some((leader, _)) = self.known_leader() else { return };
         let plea = Plea { since, term: self.leader.lock().term };
 
@@ -77,8 +89,10 @@ impl Replica {
             return;
         }
 
+        // A comparison of the dispute that is running may have begun without this replica.
+        let after = disputed_at.and(machine.applied_index()).unwrap_or(since);
         // A leader before 0.7.0 rejects the request, and would reject the next one too.
-        if self.ask_about_comparison(leader, ComparisonRequest::Schedule { after: since }).await.is_ok() {
+        if self.ask_about_comparison(leader, ComparisonRequest::Schedule { after }).await.is_ok() {
             *heard = Some(plea);
         }
     }

@@ -46,13 +46,29 @@ impl Tally {
 
     /// Returns the digest that a majority of the voters has, unless the replicas that differ from it may be right.
     pub(super) fn right_digest(&self) -> Option<Digest> {
-        let has_majority = |digest: &Digest| {
+        self.majority().filter(|majority| self.is_corroborated(*majority) || !self.has_differences())
+    }
+
+    /// Returns whether replicas differ, and the digests do not show which are right.
+    pub(super) fn is_undecided(&self) -> bool {
+        self.has_differences() && self.right_digest().is_none()
+    }
+
+    /// Returns the digest that a majority of the voters has, if two independent replicas have it.
+    pub(super) fn independent_majority(&self) -> Option<Digest> {
+        self.majority().filter(|majority| self.independent_holders(*majority) >= 2)
+    }
+
+    fn majority(&self) -> Option<Digest> {
+        self.digests().find(|digest| {
             let votes = self.holders(*digest).filter(|(id, _)| self.voters.contains(id)).count();
             votes > self.voters.len() / 2
-        };
-        let majority = self.digests().find(has_majority)?;
+        })
+    }
 
-        (self.is_corroborated(majority) || !self.has_differences()).then_some(majority)
+    /// The replicas that have reported a digest.
+    pub(super) fn testimonies(&self) -> impl Iterator<Item = (MemberId, Testimony)> {
+        self.answers.iter().filter_map(|(id, answer)| Some((*id, *answer.as_ref().ok()?)))
     }
 
     fn is_corroborated(&self, digest: Digest) -> bool {
@@ -68,7 +84,7 @@ impl Tally {
         self.holders(digest).filter(|(_, standing)| *standing == Standing::Independent).count()
     }
 
-    fn has_differences(&self) -> bool {
+    pub(super) fn has_differences(&self) -> bool {
         self.digests().collect::<BTreeSet<_>>().len() > 1
     }
 

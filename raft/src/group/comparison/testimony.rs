@@ -5,14 +5,12 @@ use std::sync::Arc;
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::answer::Answer;
-use super::hex;
-use crate::codec::comparison::{ComparisonRequest, Digest, Standing, Testimony, Verdict};
+use crate::codec::comparison::{ComparisonRequest, Digest, Standing, Testimony, Verdict, hex};
 use crate::consensus::digests::DigestAt;
 use crate::consensus::evidence::{Exhibit, KeepError};
-use crate::consensus::health::Suspect;
 use crate::group::messages::outcome;
 use crate::group::replica::Replica;
-use crate::integrity::Dispute;
+use crate::integrity::DisputedFile;
 use crate::runtime::spawn;
 
 impl Replica {
@@ -21,6 +19,7 @@ impl Replica {
         let mut out = BytesMut::new();
         match request {
             ComparisonRequest::Testify { index } => self.testify(index).put(&mut out, Testimony::put),
+            ComparisonRequest::Replay { index } => self.testify_by_replay(index).put(&mut out, Testimony::put),
             ComparisonRequest::Standing => self.standing().put(&mut out, Standing::put),
             ComparisonRequest::Judge { index, verdict } => {
                 self.accept_verdict(index, verdict).await;
@@ -34,7 +33,7 @@ impl Replica {
         out.freeze()
     }
 
-    fn testify(&self, index: u64) -> Answer<Testimony> {
+    pub(super) fn testify(&self, index: u64) -> Answer<Testimony> {
         let machine = &self.consensus.machine;
         // A copy voids the digests before it changes the standing. So in this order, no copy appears as independent.
         let standing = machine.independence().standing();
@@ -68,6 +67,10 @@ impl Replica {
         let machine = &self.consensus.machine;
         // Without that digest, the state has been replaced since.
         let DigestAt::Known(own) = machine.digest_at(index) else { return };
+        // A dispute that has begun or ended meanwhile overrides the verdict.
+        if machine.has_ruling_after(index) || machine.dispute().is_some() && verdict != Verdict::Disputed {
+            return;
+        }
 
         match verdict {
             Verdict::Confirmed => {
@@ -92,11 +95,8 @@ impl Replica {
         );
         self.comparisons.note_outvoted(index, right);
 
-        let suspect = match self.consensus.machine.independence().standing() {
-            Standing::Independent => Suspect::ThisMember,
-            Standing::Copy { .. } => Suspect::Source,
-        };
-        self.consensus.health.report_damage(reason, suspect).await;
+        let standing = self.consensus.machine.independence().standing();
+        self.consensus.health.report_damage(reason, standing.into()).await;
     }
 
     /// Writes the present state to a file. A removal of this replica waits for that.
@@ -109,7 +109,7 @@ impl Replica {
             Some(Exhibit { last, view: snapshot.snapshot.view? })
         });
         let Some(exhibit) = exhibit.filter(|_| machine.integrity().holds(trust)) else {
-            return machine.integrity().end_keeping(Dispute::Unkept);
+            return machine.integrity().end_keeping(DisputedFile::Unkept);
         };
 
         // An unreadable state has reported its damage itself.
@@ -120,6 +120,6 @@ impl Replica {
                 "cannot keep this member's disputed data in a file; the next comparison retries. Free disk space"
             );
         }
-        machine.integrity().end_keeping(if kept.is_ok() { Dispute::Kept } else { Dispute::Unkept });
+        machine.integrity().end_keeping(if kept.is_ok() { DisputedFile::Kept } else { DisputedFile::Unkept });
     }
 }

@@ -105,6 +105,9 @@ impl Executor {
                     None => Box::pin(self.find_fate(&mut sent, leader, deadline)).await,
                 };
                 match fate {
+                    Fate::Done(_) if self.check_undisputed().is_err() => {
+                        Attempt::Done(Err(ExecError::disputed_reply()))
+                    }
                     Fate::Done(reply) => Attempt::Done(Ok(vec![reply])),
                     Fate::NotDone => Attempt::Again,
                     Fate::Missed => Attempt::Done(Err(unknown)),

@@ -6,8 +6,10 @@
 use std::sync::Arc;
 
 use parking_lot::RwLockWriteGuard;
-use quorate_keyspace::{Keyspace, LocalFailure};
-use quorate_raft::{ApplyError, Integrity, Repairable, Trust};
+use quorate_common::memory::Hold;
+use quorate_common::metrics::Metrics;
+use quorate_keyspace::{Keyspace, LocalFailure, level};
+use quorate_raft::{ApplyError, Integrity, Repairable, StateMachine, Trust};
 
 use super::Engine;
 use crate::shard::flash::DAMAGED_BLOCK;
@@ -68,5 +70,23 @@ impl Repairable for Engine {
     fn end_repair(&self) {
         self.trust_segments();
         self.release_found_segments();
+    }
+
+    fn supports_disputes(&self) -> bool {
+        self.level() >= level::DISPUTES
+    }
+
+    fn twin(&self) -> Result<Arc<dyn StateMachine>, String> {
+        if !self.has_room_for_second_state() {
+            return Err("the member has too little free memory for a second copy of the data".into());
+        }
+
+        // The twin has accounts of its own, so the member's accounts count its memory as temporary work.
+        let blank = Self::new(self.empty_keyspace(), self.env.clone(), Arc::new(Metrics::new(Vec::new())));
+        let twin = Self { is_primary: self.is_primary, twin_hold: Some(Hold::default()), ..blank };
+        match self.share_blocks_with(twin) {
+            Ok(twin) => Ok(twin),
+            Err(error) => Err(format!("cannot open the blocks of flash: {error}")),
+        }
     }
 }

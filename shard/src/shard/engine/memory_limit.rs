@@ -129,7 +129,7 @@ impl MemoryLimit for Engine {
     fn needs_staging(&self, progress: Arrival) -> bool {
         let headroom = self.metrics.local.headroom();
         let is_short = match progress {
-            Arrival::Beginning => headroom.free_bytes() < SNAPSHOT_COPIES * self.memory.own_data(),
+            Arrival::Beginning => !self.has_room_for_second_state(),
             Arrival::Partial => headroom.pressure() == Pressure::Critical,
         };
 
@@ -171,6 +171,11 @@ impl Engine {
 
         // A replica with flash makes room by itself.
         self.known(|outline| if outline.settings().get(Setting::FlashRam) > 0 { 0 } else { outline.data_bytes() })
+    }
+
+    /// Whether another state of the shard may be built beside the present one.
+    pub(super) fn has_room_for_second_state(&self) -> bool {
+        self.metrics.local.headroom().free_bytes() >= SNAPSHOT_COPIES * self.memory.own_data()
     }
 
     /// Continues with a feed until another state is installed.

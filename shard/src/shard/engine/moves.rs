@@ -80,6 +80,10 @@ impl Engine {
     /// What has to happen before an entry can be applied.
     pub(super) fn parcel_for(&self, entry: &[u8]) -> Option<BoxFuture<()>> {
         let adoption = adoptions_of(entry).find(|adoption| self.keyspace.read().needs_parcel(adoption.number))?;
+        if self.twin_hold.is_some() {
+            // Nothing supplies a twin.
+            return Some(Box::pin(std::future::pending()));
+        }
         Some(self.moves.supplier.get()?(adoption.number, adoption.from))
     }
 

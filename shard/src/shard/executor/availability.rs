@@ -92,6 +92,14 @@ impl Executor {
         if self.engine.lacks_data() { Err(ExecError::NotDone(Refusal::Loading)) } else { Ok(()) }
     }
 
+    /// Fails while this member's replica is in a dispute. Call it after a look at the replica's keys, and drop the
+    /// result on an error.
+    #[inline]
+    pub fn check_undisputed(&self) -> Result<(), ExecError> {
+        let is_disputed = self.engine.integrity().is_disputed();
+        if is_disputed { Err(ExecError::NotDone(Refusal::Disputed(self.group.id()))) } else { Ok(()) }
+    }
+
     /// Fails if this member was removed, or can reach neither a majority nor a leader.
     pub(in crate::shard) fn check_reach(&self) -> Result<(), ExecError> {
         self.check_membership()?;

@@ -38,6 +38,12 @@ pub enum Refusal {
     /// The group follows a source, and does not have its data yet.
     #[error("LOADING The tenant is copying the data of its source")]
     Loading,
+    /// The shard's replicas differ. Clients do not retry this code automatically.
+    #[error(
+        "DISPUTED The replicas of shard {0} have different data, and it is not decided which is right; nothing was done. \
+         If this lasts, end the dispute as 'quorate status' says"
+    )]
+    Disputed(GroupId),
     /// The reply exceeds `reply-memory-limit`.
     #[error("{}", CmdError::NO_MEMORY_FOR_REPLY.text())]
     NoMemory,
@@ -116,6 +122,11 @@ impl ExecError {
         Self::Unknown(format!(
             "UNKNOWN The outcome is unknown: the write may or may not take effect ({why}). Check before you repeat it"
         ))
+    }
+
+    /// A write has run, but on a state that may be wrong.
+    pub(crate) fn disputed_reply() -> Self {
+        Self::unknown("the replicas have different data, so its reply may be wrong")
     }
 
     /// A snapshot has replaced the entries that show whether a blocking call has run.

@@ -51,6 +51,7 @@ impl Executor {
         if !self.group.is_leader() {
             self.check_replica()?;
         }
+        self.check_undisputed()?;
         // A key has moved or is locked. The session dispatches the command again in both cases.
         if used.obstacle().is_some() {
             return Err(ExecError::MOVED);

@@ -140,6 +140,7 @@ impl Executor {
         }
         let trust = self.engine.integrity().trust();
         let reads_state = !matches!(request, Request::Write(_) | Request::SharedWrite(_) | Request::Level);
+        let reads_keys = matches!(request, Request::Read { .. } | Request::Search { .. });
 
         // The runner moves server commands itself.
         let mut response = if is_large && !matches!(request, Request::Server { .. }) {
@@ -152,6 +153,9 @@ impl Executor {
             return Response::NotLeader;
         }
         if let Response::Done { replies, .. } = &mut response {
+            if reads_keys && let Err(disputed) = self.check_undisputed() {
+                return Response::Refused(disputed.to_string());
+            }
             self.metrics.local.charge_pieces(replies);
         }
         response

@@ -84,6 +84,9 @@ impl<'a> Exporter<'a> {
             Attempt::Done(Ok(found)) => found,
             other => return other.map(|_| Bytes::new()),
         };
+        if let Err(disputed) = self.executor.check_undisputed() {
+            return Attempt::Done(Err(disputed));
+        }
 
         // Encoding loads a value that is on flash, so only small values in memory are encoded on this thread.
         let are_small = found.iter().flatten().all(|key| key.bytes() <= LARGE_BYTES);

@@ -34,7 +34,7 @@ use bytes::Bytes;
 use quorate_common::memory::{Need, Reservation, no_room_for_request};
 use quorate_common::metrics::waits::Cause;
 use quorate_keyspace::Obstacle;
-use quorate_keyspace::entry::is_step;
+use quorate_keyspace::entry::{exposes_keys, is_step};
 use quorate_raft::{Chain, ProposeError};
 use tokio::time::{Instant, timeout};
 
@@ -97,12 +97,27 @@ impl Executor {
 
         // 6. The commit. The write must not hand an element to a blocked client whose member has disconnected.
         self.follow_connections();
-        if self.group.lacks_room_for(unit.size()) {
-            return Box::pin(self.propose(self.propose_on_full_disk(unit), deadline)).await;
+        let was_disputed = self.engine.integrity().is_disputed();
+        if was_disputed && exposes_keys(&unit.first) {
+            // Another leader may have ended the dispute.
+            let refusal = ExecError::NotDone(Refusal::Disputed(self.group.id()));
+            return if self.group.is_leader() { Attempt::Done(Err(refusal)) } else { Attempt::Again };
         }
-        let began = Instant::now();
-        let attempt = self.propose(self.group.propose_chain(unit), deadline).await;
-        self.record_wait_for_majority(began);
+
+        let attempt = if self.group.lacks_room_for(unit.size()) {
+            Box::pin(self.propose(self.propose_on_full_disk(unit), deadline)).await
+        } else {
+            let began = Instant::now();
+            let attempt = self.propose(self.group.propose_chain(unit), deadline).await;
+            self.record_wait_for_majority(began);
+            attempt
+        };
+
+        // A dispute has begun meanwhile, or this leader is new and had not applied its beginning.
+        let is_reply_disputed = !was_disputed && self.engine.integrity().is_disputed();
+        if is_reply_disputed && matches!(attempt, Attempt::Done(Ok(_))) {
+            return Attempt::Done(Err(ExecError::disputed_reply()));
+        }
         attempt
     }
 

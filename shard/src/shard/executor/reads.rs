@@ -190,6 +190,7 @@ impl Executor {
                     let trust = self.engine.integrity().trust();
                     let attempt = self.read_here(&mut reads).await;
                     if self.engine.integrity().holds(trust) {
+                        self.check_undisputed().inspect_err(|_| reads.out.truncate(mark))?;
                         attempt
                     } else {
                         // The replica was damaged at some time during the attempt, so the replies may be wrong.

@@ -190,7 +190,8 @@ impl Executor {
         let mut moment = self.engine.moment();
         let answered = self.run_reads(reads, &mut moment);
 
-        let is_valid = answered > 0 && is_current(&moment) && !self.engine.integrity().is_damaged();
+        let integrity = self.engine.integrity();
+        let is_valid = answered > 0 && is_current(&moment) && !integrity.is_damaged() && !integrity.is_disputed();
         if is_valid {
             self.count(&moment);
             return Quick::Answered(answered);

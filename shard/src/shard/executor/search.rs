@@ -83,11 +83,16 @@ impl Searcher<'_> {
         timeout(left(query.ends_at) + 2 * ERROR_GRACE, attempts).await.map_err(|_| timed_out())?
     }
 
-    /// Makes an attempt that counts only if the replica is intact throughout.
+    /// Makes an attempt that counts only if the replica is intact throughout, and not disputed.
     async fn while_intact<T>(self, attempt: impl Future<Output = Attempt<T>>) -> Attempt<T> {
         let trust = self.executor.engine.integrity().trust();
         let attempt = attempt.await;
-        if self.executor.engine.integrity().holds(trust) { attempt } else { Attempt::Again }
+        match attempt {
+            Attempt::Done(result) if self.executor.engine.integrity().holds(trust) => {
+                Attempt::Done(self.executor.check_undisputed().and(result))
+            }
+            _ => Attempt::Again,
+        }
     }
 
     /// Makes one attempt while this member leads, or knows no leader.

@@ -109,6 +109,9 @@ impl Executor {
         }
         let between_entries = self.engine.progress().find(|| self.engine.between_entries());
         let Some(view) = self.within(deadline, between_entries).await else { return Attempt::Again };
+        if let Err(disputed) = self.check_undisputed() {
+            return Attempt::Done(Err(disputed));
+        }
         let answer = self.long_reads.run(Pool::Reads, move || {
             let answer = view.compare(&Query::decode(&query).map_err(ExecError::invalid)?).ok_or(ExecError::MOVED)?;
             view.sites().map(|_| answer.encode().into()).ok_or_else(|| ExecError::invalid(NO_SITE))

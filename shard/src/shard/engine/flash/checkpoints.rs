@@ -100,6 +100,18 @@ impl Engine {
         self.tier.as_ref().map_or(Ok(()), |tier| Home::inspect(&tier.tenant, dir).map(|home| self.set_home(tier, home)))
     }
 
+    /// Lets another engine read the blocks of this replica's last checkpoint. It writes its own to the member's flash
+    /// file.
+    pub(in crate::shard) fn share_blocks_with(&self, twin: Self) -> io::Result<Arc<Self>> {
+        let Some(tier) = &self.tier else { return Ok(Arc::new(twin)) };
+        let twin = Arc::new(twin.with_flash(tier.tenant.with_own_budget()));
+
+        if let Some(dir) = tier.durable().as_ref().and_then(|durable| durable.home.segments().dir().parent()) {
+            twin.inspect_blocks(dir)?;
+        }
+        Ok(twin)
+    }
+
     fn set_home(self: &Arc<Self>, tier: &Tier, home: Home) {
         self.close_blocks();
         *tier.durable.lock() = Some(Arc::new(Durable {
