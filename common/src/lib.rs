@@ -29,6 +29,7 @@ pub mod log_limit;
 pub mod memory;
 pub mod metrics;
 pub mod offload;
+pub mod pauses;
 pub mod rates;
 pub mod resp;
 pub mod stop;

@@ -20,6 +20,7 @@ use crate::connection::registry::{Client, Clients};
 use crate::cursors::Cursors;
 use crate::masters::Masters;
 use crate::pubsub::PubSub;
+use crate::remote::{Arrivals, Relays};
 
 /// Redis' error for commands that need data while it is loading.
 pub const LOADING: CmdError = CmdError::fixed("LOADING Redis is loading the dataset in memory");
@@ -44,6 +45,10 @@ pub struct Shared {
     tenant: Arc<Tenant>,
     /// All connections.
     pub clients: Clients,
+    /// Sends invalidations to clients of other members.
+    pub(crate) relays: Relays,
+    /// Receives those of other members.
+    pub(crate) arrivals: Arrivals,
     /// Publishes messages.
     pub pubsub: PubSub,
     /// What this member returns as a master.
@@ -82,7 +87,9 @@ impl Shared {
     #[allow(deprecated, reason = "fills the fields of earlier releases")]
     pub(crate) fn on_port(disabled: Vec<String>, tenant: Arc<Tenant>, port: Port) -> Arc<Self> {
         let shared = Arc::new(Self {
-            clients: Clients::charging(tenant.metrics.local.clone()),
+            clients: Clients::new(tenant.metrics.local.clone(), tenant.env.random()),
+            relays: Relays::default(),
+            arrivals: Arrivals::default(),
             pubsub: PubSub::of_process(tenant.clone()),
             masters: Masters::new(tenant.clone()),
             writing_scripts: WritingScripts::default(),
@@ -298,6 +305,22 @@ impl Shared {
             LevelError::Loading => LOADING,
             LevelError::TooOld => too_old,
         })
+    }
+
+    /// The router, for a command that involves the other members from a feature level on. `None` if the command
+    /// concerns only this member: below that level, and on the Sentinel port. Fails with `-LOADING` while the level is
+    /// unknown.
+    pub(crate) fn router_at(&self, level: Level) -> Result<Option<&Router>, CmdError> {
+        if self.is_on_sentinel_port() {
+            return Ok(None);
+        }
+
+        let router = self.ready().ok_or(LOADING)?;
+        match router.require_level(level) {
+            Ok(()) => Ok(Some(router)),
+            Err(LevelError::TooOld) => Ok(None),
+            Err(LevelError::Loading) => Err(LOADING),
+        }
     }
 
     /// Returns the router. Panics while the data is loading: commands that need it are rejected before.

@@ -20,6 +20,7 @@ pub mod dispatch;
 pub mod masters;
 pub mod migrate;
 pub mod pubsub;
+mod remote;
 pub mod revocation;
 mod sentinel;
 pub mod server;

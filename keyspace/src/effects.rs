@@ -439,6 +439,12 @@ impl Effects {
         }
     }
 
+    /// A command has read more keys than can be listed.
+    pub(crate) fn read_too_many(&mut self, by: u64, db: u16) {
+        self.name(self.unit_owner);
+        self.found.push(Effect::Read { db, key: None, by });
+    }
+
     pub(crate) fn database_changed(&mut self, db: u16) {
         if self.wanted.meets(Interests::CHANGES) {
             self.found.push(Effect::DatabaseChanged { db });

@@ -32,6 +32,7 @@ mod indexed_prefixes;
 #[cfg(debug_assertions)]
 mod invariants;
 pub mod link;
+mod pause;
 mod script_memory;
 mod scripts;
 mod shards;

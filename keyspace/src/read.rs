@@ -10,6 +10,9 @@ use bytes::Bytes;
 use crate::base::admission::{Admission, USERS_CHANGED};
 use crate::base::args::Args;
 use crate::base::error::{CmdError, Corrupt};
+use crate::base::pause::{PAUSED, PauseKind};
+use crate::base::read_keys::ReadKeys;
+use crate::base::rejection::Rejection;
 use crate::base::reply::{Mark, Overflow, Proto, ReplyBuf};
 use crate::commands;
 use crate::cx::{Moment, PROBE, Probe, ReadCx};
@@ -67,13 +70,21 @@ impl Budget {
 }
 
 impl View {
-    /// Begins the reads of a client. Returns false, with [`USERS_CHANGED`] as their only reply, if its user has changed
-    /// since their admission. End them with [`Moment::is_obstructed`].
+    /// Begins the reads of a client. Returns false, with a [`Rejection`] as their only reply, if its user has changed
+    /// since their admission, or during CLIENT PAUSE ALL. End them with [`Moment::is_obstructed`].
     #[inline]
     pub fn admit(&self, moment: &Moment, admission: &Admission<'_>, out: &mut ReplyBuf) -> bool {
         moment.no_touch.set(admission.no_touch);
         if let Some(obstacle) = self.has_obstacles().then(|| self.obstacle_to_any()).flatten() {
             moment.obstacle.set(Some(obstacle));
+            return false;
+        }
+        if let Some(pause) = self.settings.pause()
+            && pause.kind == PauseKind::All
+            && pause.lasts_at(moment.now_ms)
+            && admission.user.is_some()
+        {
+            out.raw(PAUSED);
             return false;
         }
         match self.restricted_user(admission) {
@@ -144,7 +155,7 @@ impl View {
         answered
     }
 
-    /// Runs a unit of reads, which may ask for a [`Probe`].
+    /// Runs a unit of reads, which may ask for a [`Probe`], or for the keys that it reads.
     fn read_probed(
         &self,
         rounds: Option<&mut ReadRounds<'_>>,
@@ -162,10 +173,16 @@ impl View {
             due_ms: u64::MAX,
         }));
         let answered = self.read_commands(rounds, moment, probed.unwrap_or(unit), budget, out)?;
+        let read_keys = moment.read_keys.take();
         if moment.is_obstructed(mark, out) {
             return Ok(1);
         }
-        if let Some(probe) = moment.probe.take().filter(|_| answered > 0 && out.bytes() != USERS_CHANGED) {
+
+        let has_run = |out: &ReplyBuf| answered > 0 && Rejection::of(out.bytes()).is_none();
+        if let Some(read_keys) = read_keys.filter(|_| has_run(out)) {
+            read_keys.put(self.revision, out);
+        }
+        if let Some(probe) = moment.probe.take().filter(|_| has_run(out)) {
             out.raw(&probe.encode());
         }
         Ok(answered)
@@ -184,6 +201,7 @@ impl View {
         if !self.admit(moment, &commands.admission, out) {
             return Ok(1);
         }
+        moment.read_keys.replace(commands.admission.lists_keys.then(Box::default));
         if !budget.allows(commands.watches()) {
             return Ok(0);
         }
@@ -294,12 +312,26 @@ impl View {
 }
 
 impl ReadCx<'_> {
+    /// Adds the keys on which the reply of a read command depends.
+    #[cold]
+    fn list_keys(&self, command: &Command<Handler>, args: &Args<'_>, keys: &mut ReadKeys) {
+        commands::named_keys(command, args.all()).into_iter().for_each(|key| keys.add(self.db(), key));
+        commands::list_unnamed_keys(self, command, args, keys);
+    }
+
     /// Runs a read command, and writes its reply or its error.
     fn run(&self, command: &Command<Handler>, mut args: Args<'_>, out: &mut ReplyBuf) {
         let mark = out.mark();
         let done = match command.handler {
             _ if self.db() >= self.databases() => Err(CmdError::DB_RANGE),
-            Handler::Read(run) => panics::read(run, self, &mut args, out),
+            Handler::Read(run) => {
+                if let Some(moment) = self.moment()
+                    && let Some(read_keys) = &mut *moment.read_keys.borrow_mut()
+                {
+                    self.list_keys(command, &args, read_keys);
+                }
+                panics::read(run, self, &mut args, out)
+            }
             Handler::Write(_) | Handler::Publish(_) | Handler::Script(_) | Handler::Container => Err(NOT_A_READ),
         };
         if let Err(error) = done {

@@ -37,6 +37,7 @@ mod notifying;
 mod once;
 mod options;
 mod panics;
+mod pauses;
 mod quota;
 mod reads;
 mod replies;

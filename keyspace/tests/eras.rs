@@ -1,7 +1,10 @@
 //! A shard's time goes back only to a new era, and only once its expired keys are gone.
 
 use bytes::{Bytes, BytesMut};
-use quorate_keyspace::{Keyspace, LEVEL, ShardTime, Stamp, UnitKind, encode_entry_at, encode_expire_unit};
+use quorate_keyspace::base::pause::{PauseChange, PauseKind, REQUEST};
+use quorate_keyspace::{
+    Keyspace, LEVEL, ShardTime, Stamp, UnitKind, encode_entry_at, encode_expire_unit, encode_setting_unit,
+};
 
 use crate::common::{Member, shown};
 
@@ -79,4 +82,19 @@ fn a_restored_backup_brings_neither_a_later_time_nor_its_era() {
     run_at(&mut member, ShardTime { era: 7, ..AHEAD }, "SET other v");
     let restored = Keyspace::from_view(&member.keyspace.view().after_lost_history(NOW_MS));
     assert_eq!(restored.time(), RIGHT);
+}
+
+#[test]
+fn a_pause_neither_keeps_the_time_ahead_nor_lasts_longer() {
+    let mut member = shard_ahead(1500);
+    let pause = PauseChange::Begin { kind: PauseKind::Write, duration_ms: 5000 };
+    apply_at(&mut member, AHEAD, encode_setting_unit(REQUEST, pause.to_setting()));
+
+    // The first unit only shows the leader that the time has to go back.
+    for _ in 0..2 {
+        expire_at(&mut member, CORRECTED, 1000);
+    }
+    assert_eq!(member.keyspace.time(), CORRECTED);
+    assert_eq!(run_at(&mut member, ShardTime { ms: CORRECTED.ms + 5000, ..CORRECTED }, "SET k v"), "-PAUSED");
+    assert_eq!(run_at(&mut member, ShardTime { ms: CORRECTED.ms + 5001, ..CORRECTED }, "SET k v"), "+OK\\r\\n");
 }

@@ -33,6 +33,8 @@ pub const SENDERS: u8 = 10;
 pub const RELAY_ROUNDS: u8 = 11;
 /// Returns records of a tenant's change log, for the archive of another member.
 pub const CHANGES: u8 = 13;
+/// Finds, closes and unblocks the clients of a member, and delivers invalidations to them.
+pub const CLIENTS: u8 = 14;
 
 /// This crate reserves the numbers from here on.
 pub(crate) const RESERVED: u8 = LEADS;

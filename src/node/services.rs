@@ -12,7 +12,7 @@ use quorate_admin::AdminService;
 use quorate_admin::backend::PEER_SERVICE;
 use quorate_admin::service::PeerService;
 use quorate_cluster::api::Request;
-use quorate_frontend::server::{Forwarded, ForwardedToShard};
+use quorate_frontend::server::{Forwarded, ForwardedToShard, serve_peers};
 use quorate_frontend::session::Shared;
 use quorate_frontend::{announce, revocation};
 use quorate_link::{Links, follow, sender, site_contacts};
@@ -98,6 +98,7 @@ impl OpeningTenant {
             Task::start(sender::run(links, served.shard.executor().clone())),
             Task::start(tenant.hub.clone().run()),
             Task::start(sessions.masters.clone().run()),
+            Task::start(serve_peers(sessions.clone())),
             Task::start(announce::transfers(sessions.clone())),
             Task::start(revocation::follow_users(sessions.clone())),
             Task::start(sessions.clone().enforce_local_limit()),

@@ -106,7 +106,7 @@ pub const CRATES: &[Crate] = &[
         layers: &[
             "allocator",
             "memory",
-            "background env errors log_limit metrics offload rates resp stop wire",
+            "background env errors log_limit metrics offload pauses rates resp stop wire",
             "memory::limits compat",
             "config",
             "acl tls",
@@ -150,6 +150,7 @@ pub const CRATES: &[Crate] = &[
         crates: &["quorate_keyspace", "quorate_search", "quorate_raft", "quorate_common", "quorate_shard"],
         layers: &[
             "connection cursors masters migrate pubsub",
+            "remote",
             "context",
             "steering",
             "dispatch revocation",

@@ -5,7 +5,8 @@
 //! changes with a later one invalidate it. The session registers keys before it reads them (`Caches::begin`), and
 //! compares the revision of the reply with the changes that its member has seen meanwhile (`Caches::end`).
 //! Reads within a log entry, among them those of scripts, need neither step: the member learns of them when it applies
-//! the entry, in their order among the changes (`Caches::read`).
+//! the entry, in their order among the changes (`Caches::read`). A read outside the log can also report keys that its
+//! arguments do not name. The session registers those afterwards (`Hub::end_listed_read`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -52,12 +53,34 @@ pub const NOT_CACHING: u64 = 1 << 63;
 pub type Key = (u16, Bytes);
 
 /// Another client that gets the invalidations (REDIRECT).
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Redirect {
     /// The client's id.
     pub client: u64,
-    /// Its mailbox.
-    pub mailbox: Arc<Mailbox>,
+    /// The way to it.
+    pub route: Route,
+}
+
+impl std::fmt::Debug for Redirect {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Redirect").field("client", &self.client).finish_non_exhaustive()
+    }
+}
+
+/// How invalidations reach the client of a [`Redirect`].
+#[derive(Clone)]
+pub enum Route {
+    /// It is a client of this member.
+    Mailbox(Arc<Mailbox>),
+    /// It is a client of another member.
+    Relay(Arc<dyn Relay>),
+}
+
+/// Sends invalidations to a client of another member.
+pub trait Relay: Send + Sync {
+    /// Queues an invalidation; `None` is one of all keys. Returns false if the client has disconnected, or its member
+    /// does not respond. The thread that applies entries calls this, so it must be quick.
+    fn post(&self, keys: Option<Arc<[Bytes]>>) -> bool;
 }
 
 /// What a client has asked for with CLIENT TRACKING ON.
@@ -73,7 +96,7 @@ pub struct Tracking {
     pub no_loop: bool,
     /// REDIRECT.
     pub redirect: Option<Redirect>,
-    /// The client of REDIRECT had disconnected when a message was due.
+    /// The client of REDIRECT was disconnected or out of reach when a message was due.
     pub broken: AtomicBool,
     /// The client's user. With BCAST, it learns only of keys that it may read.
     pub user: Mutex<Option<Arc<User>>>,
@@ -108,12 +131,20 @@ impl Tracker {
         let Some(redirect) = &self.options.redirect else {
             return self.mailbox.post(Notice::Invalidate { keys, as_message: false }, post.limit);
         };
-        if redirect.mailbox.is_closed() {
+        let is_reachable = match &redirect.route {
+            Route::Mailbox(mailbox) if mailbox.is_closed() => false,
+            Route::Mailbox(mailbox) => {
+                let as_message = (post.subscribers)(redirect.client);
+                mailbox.post(Notice::Invalidate { keys, as_message }, post.limit);
+                true
+            }
+            Route::Relay(relay) => relay.post(keys),
+        };
+
+        if !is_reachable {
             self.options.broken.store(true, Relaxed);
-            return self.mailbox.post(Notice::RedirectBroken(redirect.client), post.limit);
+            self.mailbox.post(Notice::RedirectBroken(redirect.client), post.limit);
         }
-        let as_message = (post.subscribers)(redirect.client);
-        redirect.mailbox.post(Notice::Invalidate { keys, as_message }, post.limit);
     }
 }
 
@@ -211,8 +242,8 @@ impl Caches {
             }
             clients.insert(client);
         }
-        if let Some(redirect) = &options.redirect {
-            redirect.mailbox.open();
+        if let Some(Redirect { route: Route::Mailbox(target), .. }) = &options.redirect {
+            target.open();
         }
         let keys = self.trackers.remove(&client).map_or_else(BTreeSet::new, |before| before.keys);
         self.trackers.insert(client, Tracker { mailbox: mailbox.clone(), options, keys });

@@ -8,7 +8,7 @@ use quorate_keyspace::effects::event;
 use quorate_keyspace::reply::{Proto, ReplyBuf};
 use quorate_keyspace::{Effect, Event};
 
-use super::caches::{CacheFacts, NOT_CACHING, Redirect, Tracking};
+use super::caches::{CacheFacts, NOT_CACHING, Redirect, Route, Tracking};
 use super::mailbox::encode_message;
 use super::posting::RUN_MESSAGES;
 use super::subscriptions::{LEAVE_TOPICS, LISTED_TOPICS, SUBSCRIPTION_BYTES};
@@ -273,7 +273,7 @@ fn a_transaction_outdates_what_it_has_read_before() {
 #[test]
 fn invalidations_go_to_the_client_that_redirect_names_while_it_is_there() {
     let target = Arc::new(Mailbox::default());
-    let redirect = Some(Redirect { client: 2, mailbox: target.clone() });
+    let redirect = Some(Redirect { client: 2, route: Route::Mailbox(target.clone()) });
     let (hub, mailbox) = caching(Tracking { redirect, ..Tracking::default() });
     let change = |revision| {
         read_keys(&hub, 1, &["a"], revision - 1);

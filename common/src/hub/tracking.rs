@@ -6,11 +6,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use bytes::Bytes;
+use quorate_keyspace::base::read_keys::KeyListing;
 use quorate_keyspace::{Effect, Interests};
 use tokio::time::Instant;
 
 use super::caches::{Broadcast, CacheFacts, Key, NOT_CACHING, Reading, STEP_KEYS, Tracking};
-use super::{Hub, Mailbox};
+use super::{Hub, Mailbox, Notice};
 
 impl Hub {
     /// CLIENT TRACKING ON. Call [`Hub::untrack`] when the client disconnects.
@@ -75,6 +77,29 @@ impl Hub {
                 return;
             }
         }
+    }
+
+    /// Like [`Hub::end_read`], for a read that has listed its keys. Exactly those stay tracked. `revision` is as for
+    /// [`Hub::begin_read`].
+    ///
+    /// This member does not know which keys have changed during the read, unless they were registered. So the other
+    /// keys are invalidated at once if it has applied any write since the read.
+    pub fn end_listed_read(&self, client: u64, reading: Reading, listing: KeyListing, revision: impl FnOnce() -> u64) {
+        let Reading { keys: registered, began_at } = reading;
+        let KeyListing { keys: mut unregistered, revision: seen } = listing;
+        let (read, unread) = registered.into_iter().partition(|key| unregistered.remove(key));
+        let late = self.begin_read(client, unregistered, revision);
+
+        self.end_read(client, Reading { keys: unread, began_at }, None);
+        self.end_read(client, Reading { keys: read, began_at }, Some(Some(seen)));
+        self.end_read(client, late, Some(Some(seen)));
+    }
+
+    /// Posts an invalidation that another member has relayed to a client of this one. `None`: all keys.
+    pub fn post_relayed(&self, client: u64, mailbox: &Mailbox, keys: Option<Arc<[Bytes]>>) {
+        let table = self.table.read();
+        mailbox.open();
+        mailbox.post(Notice::Invalidate { keys, as_message: table.has_subscriber(client) }, table.limit);
     }
 
     /// Invalidates everything that a client has cached.

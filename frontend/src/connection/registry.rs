@@ -1,7 +1,11 @@
-//! All connections of this member, for CLIENT LIST, CLIENT KILL and CLIENT PAUSE.
+//! All connections of this member, for CLIENT LIST and CLIENT KILL.
 //!
 //! Each session owns its state; the registry holds only the part that other connections can read or change. Locks are
 //! held only for a copy. `accounts.rs` has the memory of the connections.
+//!
+//! Clients pass their ids to other members, so no two connections of a cluster may have the same one. A connection
+//! needs its id before the member knows its own, or reaches any other. So each registry counts from a random number
+//! among 2^52. The chance that a given id names a second open connection is below one in 10^10 with 100,000 of them.
 
 mod accounts;
 
@@ -24,6 +28,11 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use super::memory::Memory;
+
+/// No id is lower. Members before 0.8.0 count from 1.
+const LEAST_ID: u64 = 1 << 40;
+/// The number of first ids. Almost as many ids remain above them and below 2^53, the limit of JavaScript's integers.
+const FIRST_IDS: u64 = 1 << 52;
 
 /// The connection that sent the command.
 #[derive(Clone, Debug)]
@@ -202,7 +211,7 @@ impl Drop for BlockedGuard<'_> {
 /// One connection.
 #[derive(Debug)]
 pub struct Client {
-    /// Unique while the process runs.
+    /// Unique in the cluster, also across restarts.
     pub id: u64,
     /// Remote address.
     pub addr: SocketAddr,
@@ -416,15 +425,6 @@ impl Client {
     }
 }
 
-/// Which commands CLIENT PAUSE delays.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PauseKind {
-    /// Only writes.
-    Write,
-    /// All commands.
-    All,
-}
-
 /// Counts a connection while it is delayed, even if the wait is cancelled.
 struct Held<'a>(&'a AtomicU64);
 
@@ -450,10 +450,6 @@ pub struct Clients {
     unauthenticated: Arc<Unauthenticated>,
     /// Limits how often HTTP requests are logged.
     pub http_requests: Mutex<Throttle<()>>,
-    pause: Mutex<Option<(PauseKind, Instant)>>,
-    /// Whether `pause` may be set; checked for every command.
-    has_pause: AtomicBool,
-    unpaused: Notify,
     closed: Signal,
     dismisses: AtomicBool,
     notifications: AtomicU64,
@@ -466,9 +462,9 @@ pub struct Clients {
 }
 
 impl Clients {
-    /// A registry whose connections count for this account.
-    pub(crate) fn charging(account: Arc<LocalAccount>) -> Self {
-        Self { account, ..Self::default() }
+    /// A registry whose connections count for this account. `random` chooses their ids.
+    pub(crate) fn new(account: Arc<LocalAccount>, random: u64) -> Self {
+        Self { account, next_id: AtomicU64::new(LEAST_ID + random % FIRST_IDS), ..Self::default() }
     }
 
     /// Registers a new connection.
@@ -572,6 +568,11 @@ impl Clients {
         self.open.lock().get(&u64::try_from(id).ok()?).cloned()
     }
 
+    /// The connection with this id, unless it is being closed.
+    pub(crate) fn connected(&self, id: u64) -> Option<Arc<Client>> {
+        self.open.lock().get(&id).filter(|client| !client.is_killed()).cloned()
+    }
+
     /// Number of open connections.
     pub fn count(&self) -> usize {
         self.open.lock().len()
@@ -595,62 +596,8 @@ impl Clients {
         totals
     }
 
-    /// CLIENT PAUSE. As in Redis, the later end and the stricter kind win.
-    pub fn pause(&self, kind: PauseKind, time: Duration) {
-        let now = Instant::now();
-        let mut pause = self.pause.lock();
-        let (mut new_kind, mut until) = (kind, now + time);
-        if let Some((old_kind, old_until)) = *pause
-            && old_until > now
-        {
-            until = until.max(old_until);
-            if old_kind == PauseKind::All {
-                new_kind = PauseKind::All;
-            }
-        }
-        *pause = Some((new_kind, until));
-        self.has_pause.store(true, Ordering::SeqCst);
-    }
-
-    /// CLIENT UNPAUSE.
-    pub fn unpause(&self) {
-        let mut pause = self.pause.lock();
-        *pause = None;
-        self.has_pause.store(false, Ordering::SeqCst);
-        drop(pause);
-        self.unpaused.notify_waiters();
-    }
-
-    /// Whether a pause may be active.
-    pub fn has_pause(&self) -> bool {
-        self.has_pause.load(Ordering::SeqCst)
-    }
-
-    /// The active pause, if any.
-    pub fn paused(&self) -> Option<(PauseKind, Instant)> {
-        let mut pause = self.pause.lock();
-        if pause.is_some_and(|(_, until)| until <= Instant::now()) {
-            *pause = None;
-            self.has_pause.store(false, Ordering::SeqCst);
-        }
-        *pause
-    }
-
-    /// Waits until commands may run. `write` means that they may write.
-    pub async fn may_run(&self, write: bool) {
-        loop {
-            let woken = self.unpaused.notified();
-            match self.paused() {
-                Some((kind, until)) if write || kind == PauseKind::All => {
-                    let _held = Held::new(&self.held_back);
-                    tokio::select! {
-                        biased;
-                        () = woken => {}
-                        () = tokio::time::sleep_until(until) => {}
-                    }
-                }
-                _ => return,
-            }
-        }
+    /// Counts a connection as blocked while a pause delays it. Keep the result until then.
+    pub(crate) fn hold_back(&self) -> impl Drop {
+        Held::new(&self.held_back)
     }
 }

@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_keyspace::args::{Args, is};
+use quorate_keyspace::base::pause::{PauseChange, PauseKind};
 use quorate_keyspace::cx::ReadCx;
 use quorate_keyspace::entry::{Bug, encode_bug_unit};
 use quorate_keyspace::error::CmdError;
@@ -20,7 +21,6 @@ use quorate_shard::shard::engine::LevelError;
 use quorate_shard::shard::executor::Unit;
 
 use super::durability::checkpoint;
-use crate::connection::registry::PauseKind;
 use crate::context::LOADING;
 use crate::dispatch::{BoxFuture, Place, ServerCx, ServerHandler, read};
 
@@ -32,7 +32,8 @@ fn debug<'a>(cx: &'a ServerCx<'_>, args: &'a [&'a [u8]], out: &'a mut ReplyBuf) 
             ("help", []) => debug_help(out),
             ("sleep", [seconds]) => {
                 let seconds = parse_double(seconds).unwrap_or(0.0).clamp(0.0, 3600.0);
-                cx.clients.pause(PauseKind::All, Duration::from_secs_f64(seconds));
+                let duration_ms = (seconds * 1000.0) as u64;
+                cx.pauses.change_own(PauseChange::Begin { kind: PauseKind::All, duration_ms });
                 tokio::time::sleep(Duration::from_secs_f64(seconds)).await;
                 out.ok();
             }

@@ -50,6 +50,7 @@ use quorate_shard::tenant::Tenant;
 use crate::context::{Port, Shared};
 use crate::dispatch::{Catalog, ServerCx, ServerHandler, admit};
 pub use acl::{check_disabled_commands, configured_users};
+pub use client::serve_peers;
 pub(crate) use client::{check_name, idempotency_key};
 pub(crate) use sentinel::may_run_sentinel;
 

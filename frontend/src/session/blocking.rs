@@ -52,7 +52,7 @@ impl End {
         match Rejection::of_pieces(&reply) {
             None => Self::Reply(reply),
             Some(Rejection::Moved(_) | Rejection::Locked) => Self::Moved,
-            Some(Rejection::UsersChanged) => Self::Failed(ExecError::USERS_CHANGED),
+            Some(rejection @ (Rejection::UsersChanged | Rejection::Paused)) => Self::Failed(rejection.into()),
         }
     }
 }

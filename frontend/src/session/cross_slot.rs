@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::Session;
 use super::blocking::{End, LONGEST, UNBLOCKED};
+use super::gate::MAY_CHANGE;
 use crate::dispatch::{Admitted, Permit, admit_in};
 
 impl Session {
@@ -95,10 +96,12 @@ impl Session {
                 Ok(None) if timeout_ms.is_none() => return Some(End::Timeout),
                 Ok(None) => {}
                 // To dispatch the command again would cost it its place, and `$` would get another meaning.
-                Err(error) if error == ExecError::USERS_CHANGED => match self.admit_again(permit).await? {
-                    Ok(()) => continue,
-                    Err(error) => return Some(End::Error(error)),
-                },
+                Err(error) if error == ExecError::USERS_CHANGED || error == ExecError::PAUSED => {
+                    match self.admit_again(permit, error).await? {
+                        Ok(()) => continue,
+                        Err(error) => return Some(End::Error(error)),
+                    }
+                }
                 Err(error) => return Some(End::Failed(error)),
             }
             let blocked = &*blocked.get_or_insert_with(|| client.blocking.begin(limit.is_some()));
@@ -120,12 +123,13 @@ impl Session {
         }
     }
 
-    /// Checks a command again after its user has changed. Returns `None` if the connection has to end.
-    async fn admit_again(&mut self, permit: Permit<'_>) -> Option<Result<(), CmdError>> {
-        if let Err(error) = self.readmit(ExecError::USERS_CHANGED.into()).await {
+    /// Checks a command again after its user has changed, or after a pause. Returns `None` if the connection has to
+    /// end.
+    async fn admit_again(&mut self, permit: Permit<'_>, refusal: ExecError) -> Option<Result<(), CmdError>> {
+        if let Err(error) = self.readmit(refusal.into()).await {
             return Some(Err(error));
         }
-        if !self.follow_users() {
+        if !self.unpaused(permit.entry.has(MAY_CHANGE)).await || !self.follow_users() {
             return None;
         }
         let admitted = admit_in(self.state.db, self.state.user.as_deref(), &[Ok(*permit)]).map(drop);

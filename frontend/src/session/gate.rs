@@ -27,6 +27,7 @@ use quorate_common::metrics::Metrics;
 use quorate_keyspace::View;
 
 pub(super) use self::refusals::{MONITORS, is_of_http};
+pub(super) use self::waits::MAY_CHANGE;
 use super::Session;
 use crate::connection::state::State;
 use crate::context::Shared;
@@ -98,7 +99,7 @@ impl<'a> Gate<'a> {
             Check::ChangedUsers => shared.users.version() != self.state.users_version,
             Check::OutdatedUsers => shared.users.is_outdated(),
             Check::RateCaps => shared.rate_caps.are_set(),
-            Check::Pause => shared.clients.has_pause(),
+            Check::Pause => shared.pauses.has_any(),
             Check::Monitors => shared.hub.is_monitored(),
             Check::Eviction => self.memory.is_eviction_behind(),
             Check::Maxmemory => self.memory.is_memory_used_up(),

@@ -11,8 +11,10 @@
 use bytes::Bytes;
 use quorate_common::config::ReadMode;
 use quorate_common::hub::Take;
+use quorate_keyspace::reply::Mark;
 use quorate_keyspace::spec::flag;
-use quorate_shard::shard::executor::{CommitPolicy, ExecError, WriteReplies};
+use quorate_keyspace::{UnitHead, UnitKind};
+use quorate_shard::shard::executor::{CommitPolicy, ExecError, ReadReplies, WriteReplies};
 use tokio::time::Instant;
 
 use super::gate::Check;
@@ -290,6 +292,13 @@ impl Session {
         let proto = self.state.proto;
         let mode = self.read_mode();
         let notices = self.may_notify(Take::BeforeInvalidation);
+        if self.caches_unnamed_keys(run.iter()) {
+            let head = UnitHead { kind: UnitKind::Batch, proto, watches: &[] };
+            let calls = run.iter().map(|permit| (db, permit)).collect();
+            let read = Box::pin(self.read_and_track(head, calls, notices)).await?;
+            return Ok(self.answer_reads(read, run.len(), self.out.mark()).await);
+        }
+
         let shard = self.route.group(&self.shared);
 
         // A local read does not ask the leader, but must still see the client's own writes.
@@ -321,21 +330,24 @@ impl Session {
 
         let seen_revision = outcome.as_ref().ok().map(|read| read.revision);
         let answered = match outcome {
-            Ok(read) => match self.reserve_replies(read.replies.iter().map(Bytes::len).sum()) {
-                Ok(()) => {
-                    self.answer(read.replies).await;
-                    // The count may come from another member. The caller relies on progress, and on a count within the
-                    // run.
-                    Ok(ReadOutcome::Answered(run.len().min(read.commands as usize).max(1)))
-                }
-                Err(shortage) => {
-                    self.out.truncate(before_replies);
-                    Ok(ReadOutcome::Dropped(shortage))
-                }
-            },
+            Ok(read) => Ok(self.answer_reads(read, run.len(), before_replies).await),
             Err(error) => Err(error),
         };
         self.end_read(tracked, seen_revision);
         answered
+    }
+
+    /// Adds the replies to some of `count` reads to the output. If the member lacks the memory, it drops them, and
+    /// those that quick reads have written after `before_replies`.
+    #[inline]
+    async fn answer_reads(&mut self, read: ReadReplies, count: usize, before_replies: Mark) -> ReadOutcome {
+        if let Err(shortage) = self.reserve_replies(read.replies.iter().map(Bytes::len).sum()) {
+            self.out.truncate(before_replies);
+            return ReadOutcome::Dropped(shortage);
+        }
+
+        self.answer(read.replies).await;
+        // The number may come from another member. The caller relies on progress, and on a number within the run.
+        ReadOutcome::Answered(count.min(read.commands as usize).max(1))
     }
 }

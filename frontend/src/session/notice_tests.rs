@@ -1,7 +1,6 @@
 //! Notices on real connections: between replies, to waiting and idle clients, and to clients that do not read.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -9,6 +8,7 @@ use quorate_common::config::Settings;
 use quorate_common::env::SystemEnv;
 use quorate_common::hub::{Message, Topic};
 use quorate_keyspace::Interests;
+use quorate_keyspace::base::pause::{PauseChange, PauseKind};
 use quorate_shard::catalog::TenantRecord;
 use quorate_shard::member::Member;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
@@ -101,7 +101,7 @@ async fn an_idle_client_gets_messages_in_its_protocol() {
 async fn messages_come_between_replies_and_while_a_reply_is_awaited() {
     let server = Server::start(&[]).await;
     let (mut stream, _) = server.subscriber().await;
-    server.shared.clients.pause(registry::PauseKind::All, Duration::from_secs(3600));
+    server.shared.pauses.change_own(PauseChange::Begin { kind: PauseKind::All, duration_ms: 3_600_000 });
     // The first reply is sent before the second command waits, so no message can overtake it.
     stream.write_all(b"ECHO one\r\n").await.unwrap();
     while server.shared.clients.totals().blocked == 0 {
@@ -109,7 +109,7 @@ async fn messages_come_between_replies_and_while_a_reply_is_awaited() {
     }
     server.publish(b"a");
     same(&exchange(&mut stream, "", MESSAGE).await, MESSAGE);
-    server.shared.clients.unpause();
+    server.shared.pauses.change_own(PauseChange::End);
     let reply = "$3\r\none\r\n";
     same(&exchange(&mut stream, "", reply).await, reply);
 

@@ -79,7 +79,7 @@ fn parse_page_size(options: &[Bytes]) -> Result<Option<usize>, CmdError> {
 /// Adds to an error of FT.DROPINDEX DD that the command has had an effect.
 fn after_deletions(error: CmdError) -> CmdError {
     // The session recognizes these errors by their text, and dispatches the command again.
-    if matches!(Refusal::of(&error), Refusal::Moved | Refusal::UsersChanged) {
+    if matches!(Refusal::of(&error), Refusal::Moved | Refusal::UsersChanged | Refusal::Paused) {
         return error;
     }
 

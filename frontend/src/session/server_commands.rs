@@ -45,7 +45,16 @@ impl Session {
         let done = match permit.entry.session_op() {
             Some(op) => self.session_op(op, permit).await,
             None if permit.entry.concerns_client() => self.run_client_handler(permit).await,
-            None => self.run_server_handler(permit).await,
+            None => {
+                // A few server commands read keys, such as MEMORY USAGE.
+                let reads_keys = permit.place() == Place::Leader && self.shared.is_loaded();
+                let calls = std::iter::once((self.state.db, permit));
+                let tracked = if reads_keys { self.begin_read(self.route.group(&self.shared), calls) } else { None };
+
+                let done = self.run_server_handler(permit).await;
+                self.end_read(tracked, done.is_ok().then_some(None));
+                done
+            }
         };
 
         // On the Sentinel port, `fails_like_a_sentinel` closes the connection instead of replying with LOADING or

@@ -6,10 +6,13 @@ use bytes::Bytes;
 use quorate_common::config::ReadMode;
 use quorate_common::hub::Take;
 use quorate_common::hub::caches::{NOT_CACHING, Reading, Tracking};
-use quorate_keyspace::View;
-use quorate_keyspace::spec::keys_of;
+use quorate_keyspace::base::read_keys::KeyListing;
+use quorate_keyspace::commands::reads_unnamed_keys;
+use quorate_keyspace::level::LISTED_READS;
+use quorate_keyspace::spec::{flag, keys_of};
+use quorate_keyspace::{Admission, Proto, UnitHead, View};
 use quorate_raft::GroupId;
-use quorate_shard::shard::executor::Executor;
+use quorate_shard::shard::executor::{ExecError, Executor, ReadReplies, Unit};
 use quorate_shard::tenant::{CrossShardReply, Routes};
 
 use super::Session;
@@ -35,12 +38,52 @@ impl Session {
         self.state.tracking.as_deref().filter(|tracking| !(tracking.opt_in && !asked || tracking.opt_out && asked))
     }
 
-    /// Whether a script that only reads has to run through the log too, because this member must learn which keys it
-    /// reads. Where the log is no option, the client tracks all keys that the call names.
+    /// Whether a script that only reads runs through the log too. This member then learns which keys it reads in their
+    /// order among the changes. Where the log is no option, [`Session::read_and_track`] runs the script.
     pub(super) fn tracks_scripts(&self) -> bool {
         self.caching().is_some_and(|tracking| tracking.prefixes.is_none())
             && self.read_mode() != ReadMode::Local
             && !self.memory_is_used_up()
+    }
+
+    /// Whether the client caches the replies of reads whose arguments may not name all their keys.
+    #[inline]
+    pub(super) fn caches_unnamed_keys<'c>(&self, mut calls: impl Iterator<Item = Permit<'c>>) -> bool {
+        self.caching().is_some_and(|tracking| tracking.prefixes.is_none())
+            && calls.any(|permit| reads_unnamed_keys(permit.keyspace(), &slices(permit.request)))
+    }
+
+    /// Runs such reads on the present shard without the log, and tracks the keys that they report. The caller must send
+    /// the replies before the client's next invalidation.
+    pub(super) async fn read_and_track(
+        &mut self,
+        head: UnitHead<'_>,
+        calls: Vec<(u16, Permit<'_>)>,
+        notices: Option<(Proto, Take)>,
+    ) -> Result<ReadReplies, ExecError> {
+        let shard = self.route.group(&self.shared).clone();
+        let mode = self.read_mode();
+        if mode == ReadMode::Local {
+            self.state.see_writes(&shard).await;
+        }
+
+        let revision = || shard.engine().known(View::revision);
+        let reading = self.shared.hub.begin_read(self.client.id, named_keys(calls.iter().copied()), revision);
+        let admission = Admission { lists_keys: shard.engine().level() >= LISTED_READS, ..self.state.admission() };
+        let unit = Unit::admitted(head, &admission, calls.into_iter());
+        let mut outcome = self.socket.meanwhile(notices, shard.read_unit(mode, unit)).await;
+
+        let hub = &self.shared.hub;
+        match outcome.as_mut().map(|read| KeyListing::take(&mut read.replies)) {
+            Ok(Some(listing)) => hub.end_listed_read(self.client.id, reading, listing, revision),
+            // The keys are unknown, so the client must not keep the replies.
+            Ok(None) => {
+                hub.end_read(self.client.id, reading, None);
+                hub.flush_client(self.client.id);
+            }
+            Err(_) => hub.end_read(self.client.id, reading, None),
+        }
+        outcome
     }
 
     /// Call this before a client runs reads without the log, each with its database. The result is for
@@ -51,12 +94,7 @@ impl Session {
         calls: impl Iterator<Item = (u16, Permit<'c>)>,
     ) -> Option<Reading> {
         self.caching()?;
-        let mut keys = BTreeSet::new();
-        for (db, permit) in calls.filter(|(_, permit)| may_read(permit)) {
-            let args = slices(permit.request);
-            let found = keys_of(permit.entry.meta, &args).unwrap_or_default();
-            keys.extend(found.iter().map(|(at, _)| (db, Bytes::copy_from_slice(args[*at]))));
-        }
+        let keys = named_keys(calls);
         (!keys.is_empty())
             .then(|| self.shared.hub.begin_read(self.client.id, keys, || group.engine().known(View::revision)))
     }
@@ -110,7 +148,18 @@ impl Session {
     }
 }
 
+/// The keys in the arguments of the calls whose replies a client may cache, each with its database.
+fn named_keys<'c>(calls: impl Iterator<Item = (u16, Permit<'c>)>) -> BTreeSet<(u16, Bytes)> {
+    let mut keys = BTreeSet::new();
+    for (db, permit) in calls.filter(|(_, permit)| may_read(permit)) {
+        let args = slices(permit.request);
+        let found = keys_of(permit.entry.meta, &args).unwrap_or_default();
+        keys.extend(found.iter().map(|(at, _)| (db, Bytes::copy_from_slice(args[*at]))));
+    }
+    keys
+}
+
 /// Whether the reply to a call can be a value to cache.
 fn may_read(permit: &Permit<'_>) -> bool {
-    permit.entry.class == Class::Read || permit.entry.runs_script
+    permit.entry.class == Class::Read || permit.entry.runs_script || permit.entry.has(flag::READONLY)
 }

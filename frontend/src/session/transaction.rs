@@ -25,6 +25,7 @@ use quorate_shard::tenant::Router;
 use tokio::time::Instant;
 
 use super::effort::steps_of_handler;
+use super::gate::MAY_CHANGE;
 use super::idempotency::sets_key;
 use super::queued_queries::{check_queries, runs_first};
 use super::routing::Target;
@@ -179,7 +180,8 @@ impl Session {
         }
         while let Err(error) = self.run_transaction(&multi, &watches).await {
             self.readmit(error).await?;
-            if !self.follow_users() {
+            let may_change = multi.queued.iter().any(|queued| queued.flags & MAY_CHANGE != 0);
+            if !Box::pin(self.unpaused(may_change)).await || !self.follow_users() {
                 break;
             }
             if has_conditions {
@@ -368,6 +370,9 @@ impl Session {
             let replies = self.socket.meanwhile(plan.notices, group.commit(unit)).await;
             self.state.written = group.acknowledged();
             return replies;
+        }
+        if self.caches_unnamed_keys(permits()) {
+            return Ok(Box::pin(self.read_and_track(head, plan.keyspace().collect(), plan.notices)).await?.replies);
         }
         let cached = self.begin_read(group, plan.keyspace());
         let mode = self.read_mode();

@@ -134,8 +134,8 @@ impl Session {
         catch_up(&self.shared).await
     }
 
-    /// Handles the error of a unit. Returns `Ok` if its keys have moved, or this member has got new users: then its
-    /// commands must be checked again.
+    /// Handles the error of a unit. Returns `Ok` if its keys have moved, this member has got new users, or a pause has
+    /// begun: then its commands must be checked again, and wait for [`Session::unpaused`].
     ///
     /// # Errors
     /// The reply to each command.
@@ -146,6 +146,10 @@ impl Session {
             Refusal::UsersChanged => {
                 Box::pin(self.catch_up()).await?;
                 self.gate().requires(Check::ChangedUsers)
+            }
+            Refusal::Paused => {
+                Box::pin(self.see_pause()).await?;
+                true
             }
             _ => false,
         };

@@ -21,6 +21,7 @@ const HAS_USER: u8 = 1;
 const NO_TOUCH: u8 = 1 << 1;
 const HAS_KEY: u8 = 1 << 2;
 const NO_MEMORY: u8 = 1 << 3;
+const LISTS_KEYS: u8 = 1 << 4;
 
 /// See the module's documentation. Any other than [`Admission::DEFAULT`] needs [`level::USERS`](crate::level::USERS).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,14 +37,23 @@ pub struct Admission<'a> {
     /// The member has reached `maxmemory`. With an idempotency key, only a repetition gets a reply. Without one, the
     /// first write of a script must not need memory.
     pub has_no_memory: bool,
+    /// The keys that the commands have read follow their replies ([`read_keys`](crate::base::read_keys)). Only for
+    /// reads outside the log. Needs [`level::LISTED_READS`](crate::level::LISTED_READS).
+    pub lists_keys: bool,
 }
 
 impl<'a> Admission<'a> {
     /// The user `default`, never changed. It takes no bytes.
     pub const DEFAULT: Self = Self { user: Some(b"default"), ..Self::MEMBER };
     /// Commands that no change of the users affects.
-    pub const MEMBER: Self =
-        Self { user: None, version: 0, no_touch: false, idempotency_key: None, has_no_memory: false };
+    pub const MEMBER: Self = Self {
+        user: None,
+        version: 0,
+        no_touch: false,
+        idempotency_key: None,
+        has_no_memory: false,
+        lists_keys: false,
+    };
 
     /// Writes the protocol version of a unit, and its admission.
     pub(crate) fn put(&self, proto: Proto, out: &mut impl BufMut) {
@@ -56,6 +66,7 @@ impl<'a> Admission<'a> {
             (self.no_touch, NO_TOUCH),
             (self.idempotency_key.is_some(), HAS_KEY),
             (self.has_no_memory, NO_MEMORY),
+            (self.lists_keys, LISTS_KEYS),
         ];
         out.put_u8(proto | FOLLOWS);
         out.put_u8(flags.iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| flag).sum());
@@ -76,12 +87,19 @@ impl<'a> Admission<'a> {
 
     fn read_fields(reader: &mut Reader<'a>) -> Result<Self, Corrupt> {
         let (flags, version) = (reader.u8()?, reader.u64()?);
-        if flags >= NO_MEMORY << 1 {
+        if flags >= LISTS_KEYS << 1 {
             return Err(reader.corrupt("unknown flags"));
         }
         let has = |flag: u8| flags & flag != 0;
         let user = has(HAS_USER).then(|| reader.bytes()).transpose()?;
         let idempotency_key = has(HAS_KEY).then(|| reader.bytes()).transpose()?;
-        Ok(Self { user, version, no_touch: has(NO_TOUCH), idempotency_key, has_no_memory: has(NO_MEMORY) })
+        Ok(Self {
+            user,
+            version,
+            no_touch: has(NO_TOUCH),
+            idempotency_key,
+            has_no_memory: has(NO_MEMORY),
+            lists_keys: has(LISTS_KEYS),
+        })
     }
 }

@@ -282,6 +282,17 @@ pub const SYNC_MARKS: Level = 8;
 #[doc(hidden)]
 pub const REVISIONS: Level = 8;
 
+/// From this level on, CLIENT PAUSE is a part of a tenant's metadata, and shards reject the units that it delays.
+pub const SHARED_PAUSES: Level = 9;
+
+/// From this level on, members find each other's clients by their ids, and relay invalidations to them. It changes no
+/// result.
+pub const REMOTE_CLIENTS: Level = 9;
+
+/// From this level on, a unit of reads can ask for the [keys that it has read](crate::base::read_keys). It changes no
+/// result.
+pub const LISTED_READS: Level = 9;
+
 /// From this level on, a tenant can have the rules of event streams, and a shard the queues of their events.
 #[doc(hidden)]
 pub const EVENT_STREAMS: Level = 8;

@@ -24,6 +24,8 @@ pub(crate) mod meter;
 #[cfg(any(madsim, test))]
 pub mod mutants;
 pub mod number;
+pub mod pause;
+pub mod read_keys;
 pub(crate) mod rejection;
 pub(crate) mod relocate;
 pub mod reply;

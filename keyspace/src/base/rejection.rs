@@ -10,6 +10,7 @@ use bytes::Bytes;
 
 use crate::base::admission::USERS_CHANGED;
 use crate::base::buckets::Obstacle;
+use crate::base::pause::PAUSED;
 
 /// See the module's documentation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,6 +21,8 @@ pub enum Rejection {
     Locked,
     /// The unit's user has changed since its [`Admission`](crate::Admission).
     UsersChanged,
+    /// CLIENT PAUSE delays the unit.
+    Paused,
 }
 
 impl Rejection {
@@ -29,6 +32,7 @@ impl Rejection {
         match Obstacle::of(replies) {
             Some(Obstacle::Moved(number)) => Some(Self::Moved(number)),
             Some(Obstacle::Locked) => Some(Self::Locked),
+            None if replies == PAUSED => Some(Self::Paused),
             None => (replies == USERS_CHANGED).then_some(Self::UsersChanged),
         }
     }
@@ -55,6 +59,7 @@ mod tests {
             ("-MOVED9223372036854775807", Some(Rejection::Moved(i64::MAX as u64))),
             ("-LOCKED", Some(Rejection::Locked)),
             ("-USERS", Some(Rejection::UsersChanged)),
+            ("-PAUSED", Some(Rejection::Paused)),
             ("-MOVED7\r\n", None),
             ("-LOCKED\r\n", None),
             ("-USERS\r\n", None),

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use crate::base::error::Corrupt;
 use crate::base::level::{self, Level};
+use crate::base::pause::{self, Pause};
 
 /// Followed by a command's name in lower case, this is a setting. While it is 1, scripts cannot call the command.
 const DISABLE: &str = "disable:";
@@ -35,8 +36,8 @@ const fn since(level: Level, spec: Spec) -> Spec {
 #[doc(hidden)]
 pub const SEARCH_DEFAULT_DIALECT: &str = "search-default-dialect";
 
-/// In the order of [`Setting`]. That released enum cannot grow, so the later settings are read by their names.
-static SPECS: [Spec; 34] = [
+/// In the order of [`Setting`]. The settings after those are read by their names.
+static SPECS: [Spec; 35] = [
     spec("hash-max-listpack-entries", "hash-max-ziplist-entries", 512),
     spec("hash-max-listpack-value", "hash-max-ziplist-value", 64),
     spec("list-max-listpack-size", "list-max-ziplist-size", -2),
@@ -76,6 +77,7 @@ static SPECS: [Spec; 34] = [
     since(level::REVISED_DOCUMENTS, spec("bf-error-rate", "", 0.01_f64.to_bits().cast_signed())),
     since(level::REVISED_DOCUMENTS, spec("bf-initial-size", "", 100)),
     since(level::REVISED_DOCUMENTS, spec("bf-expansion-factor", "", 2)),
+    since(level::SHARED_PAUSES, spec(pause::STORED, "", 0)),
     since(level::EXTENDED_SEARCH, spec(SEARCH_DEFAULT_DIALECT, "", 1)),
     since(level::STORED_VERSION, spec(DEFAULT_REPORTED_VERSION, "", 0)),
 ];
@@ -116,6 +118,7 @@ pub enum Setting {
     BfErrorRate,
     BfInitialSize,
     BfExpansionFactor,
+    PausedUntil,
 }
 
 /// The values of all settings.
@@ -151,6 +154,21 @@ impl Settings {
     #[inline]
     pub fn limit(&self, setting: Setting) -> usize {
         usize::try_from(self.get(setting)).unwrap_or(0)
+    }
+
+    /// The pause of the tenant's clients. It may have ended since the last entry.
+    #[inline]
+    pub fn pause(&self) -> Option<Pause> {
+        Pause::of_setting(self.get(Setting::PausedUntil))
+    }
+
+    /// Whether a pause of any kind lasts at this time.
+    pub fn is_paused_at(&self, now_ms: u64) -> bool {
+        self.pause().is_some_and(|pause| pause.lasts_at(now_ms))
+    }
+
+    pub(crate) fn set_pause(&mut self, pause: Option<Pause>) {
+        self.values[Setting::PausedUntil as usize] = Pause::to_setting(pause);
     }
 
     /// A value by its name or alias in redis.conf.

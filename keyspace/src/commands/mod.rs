@@ -54,8 +54,8 @@ mod table;
 mod undo_pop;
 
 pub use self::divided::{DividedCommand, Operation};
-pub use self::reach::{Reach, SORT_SPANS_SLOTS, named_keys, reach};
-pub(crate) use self::reach::{keys_pattern, only_key, prefixes};
+pub use self::reach::{Reach, SORT_SPANS_SLOTS, named_keys, reach, reads_unnamed_keys};
+pub(crate) use self::reach::{keys_pattern, list_unnamed_keys, only_key, prefixes};
 pub(crate) use self::table::is_known;
 pub use self::table::{lookup, lookup_full, table};
 pub use self::undo_pop::{is_pop, undo_pop};

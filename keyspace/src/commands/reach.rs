@@ -1,11 +1,15 @@
 //! Which part of a tenant's keys a call can touch. Sessions route by it, and shards check it.
 
+use super::sort;
+use crate::base::args::Args;
 use crate::base::args::is;
 use crate::base::colocation::Colocation;
 use crate::base::error::CmdError;
 use crate::base::glob;
 use crate::base::hasher::SLOTS;
+use crate::base::read_keys::ReadKeys;
 use crate::commands::scan::cursor;
+use crate::cx::ReadCx;
 use crate::spec::{Command, Handler, Join, Keywords, Sharding, keys_of};
 
 /// The error of a SORT whose patterns may name keys of any slot.
@@ -107,6 +111,18 @@ pub(crate) fn prefixes<'a>(command: &Command<Handler>, args: &'a [&'a [u8]]) -> 
     let mut prefixes = named_keys(command, args);
     prefixes.extend(sort_patterns(command, args).chain(keys_pattern(command, args).map(glob::literal_prefix)));
     prefixes
+}
+
+/// Whether a call may read keys that its arguments do not name.
+pub fn reads_unnamed_keys(command: &Command<Handler>, args: &[&[u8]]) -> bool {
+    matches!(command.handler, Handler::Script(_)) || sort_patterns(command, args).next().is_some()
+}
+
+/// Adds the keys that a read command looks up although its arguments do not name them.
+pub(crate) fn list_unnamed_keys(cx: &ReadCx<'_>, command: &Command<Handler>, args: &Args<'_>, keys: &mut ReadKeys) {
+    if sort_patterns(command, args.all()).next().is_some() {
+        sort::list_keys_of_patterns(&cx.uncounted(), args.clone(), keys);
+    }
 }
 
 /// The pattern of the command KEYS.

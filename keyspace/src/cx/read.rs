@@ -16,6 +16,7 @@ use crate::base::error::CmdError;
 use crate::base::hasher::{Hasher, Rng, SLOTS};
 #[cfg(madsim)]
 use crate::base::mutants::{self, Mutant};
+use crate::base::read_keys::ReadKeys;
 use crate::base::reply::{Grant, Mark, ReplyBuf};
 use crate::base::settings::Settings;
 use crate::effects::ScriptCalls;
@@ -92,6 +93,8 @@ pub struct Moment {
     pub(crate) obstacle: Cell<Option<Obstacle>>,
     /// Set if the reads are one shard's part of a read across shards.
     pub(crate) probe: Cell<Option<Probe>>,
+    /// Set while a unit runs that asks for the keys that it reads.
+    pub(crate) read_keys: RefCell<Option<Box<ReadKeys>>>,
 }
 
 impl Moment {
@@ -117,6 +120,7 @@ impl Moment {
             uses,
             obstacle,
             probe,
+            read_keys: RefCell::default(),
         }
     }
 
@@ -287,6 +291,17 @@ impl<'a> ReadCx<'a> {
         self.user
     }
 
+    /// The moment of a read outside the log.
+    #[inline]
+    pub(crate) fn moment(&self) -> Option<&'a Moment> {
+        self.moment
+    }
+
+    /// The same keys at the same time, for look-ups that count neither in statistics nor as uses.
+    pub(crate) fn uncounted(&self) -> Self {
+        Self { moment: None, touches: false, ..*self }
+    }
+
     /// Whether the reply may depend on this member. Inside a log entry it must not, because the reply can become part
     /// of the state.
     pub(crate) fn is_local(&self) -> bool {
@@ -383,10 +398,12 @@ impl<'a> ReadCx<'a> {
     /// Records that a read omits something that has expired, unless only a source can remove it. See
     /// [`Moment::hidden`].
     ///
-    /// With sites, the removal waits for the horizon, so an entry helps only if it advances the group's time past the
-    /// expiry. `was_live` returns whether the omitted data was still live at the time of the last entry.
+    /// The removal may have to wait for the horizon of sites, or for the end of CLIENT PAUSE. An entry then helps only
+    /// if it advances the group's time past the expiry. `was_live` returns whether the omitted data was still live at
+    /// the time of the last entry.
     pub(crate) fn hide(&self, was_live: impl FnOnce(u64) -> bool) {
-        let needs_entry = !self.view.follows() && (self.view.sites.is_none() || was_live(self.view.now_ms));
+        let removes_at_once = self.view.sites.is_none() && self.view.settings.pause().is_none();
+        let needs_entry = !self.view.follows() && (removes_at_once || was_live(self.view.now_ms));
         if let Some(moment) = self.moment.filter(|_| needs_entry) {
             moment.hidden.set(moment.hidden.get() + 1);
         }

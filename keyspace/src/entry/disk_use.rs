@@ -4,6 +4,7 @@
 
 use super::{Commands, Unit};
 use crate::base::error::Corrupt;
+use crate::base::pause;
 use crate::commands::lookup_full;
 use crate::event_streams::EventStep;
 use crate::spec::{Handler, flag};
@@ -35,6 +36,8 @@ impl DiskUse {
             Unit::Events(step) if matches!(*step, EventStep::Confirm { .. }) => Self::Deletion,
             // A backup of several shards locks them with a ping.
             Unit::Ping => Self::Deletion,
+            // A pause delays deletions too, so clients must be able to end it.
+            Unit::Setting(pause::REQUEST, _) => Self::Essential,
             Unit::Open { .. }
             | Unit::Close { .. }
             | Unit::Cancel { .. }

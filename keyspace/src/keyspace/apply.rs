@@ -202,6 +202,7 @@ impl<'a, 'e> EntryRun<'a, 'e> {
         state.script_work = 0;
 
         state.follow_stamp(entry.stamp.time());
+        state.remove_ended_pause();
         state.rng = Rng::new(entry.stamp.seed);
 
         let out = ReplyBuf::over(reply_buffer, Proto::Resp2);

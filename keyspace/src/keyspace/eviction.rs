@@ -90,7 +90,8 @@ impl Evictor {
         count: u64,
         draw: impl FnOnce(Policy, &[u64]) -> Vec<K>,
     ) -> Option<Bytes> {
-        let policy = view.settings.policy().filter(|_| view.has_evictable_keys())?;
+        let policy =
+            view.settings.policy().filter(|_| view.has_evictable_keys() && !view.settings.is_paused_at(now_ms))?;
         let numbers: Vec<u64> = (0..sample_size(view, count)).map(|_| self.rng.next_u64()).collect();
         let keys = draw(policy, &numbers);
 
@@ -104,7 +105,8 @@ impl Evictor {
 
     fn begin<'s>(&mut self, keyspace: &'s Keyspace, now_ms: u64, bytes: u64) -> Option<(Ranking, Vec<(u16, Key<'s>)>)> {
         let state = &keyspace.state;
-        let policy = state.settings.policy().filter(|_| state.has_evictable_keys())?;
+        let policy =
+            state.settings.policy().filter(|_| state.has_evictable_keys() && !state.settings.is_paused_at(now_ms))?;
         let wanted = bytes.div_ceil((state.footprint() / state.keys()).max(1));
 
         let keys = self.candidates(state, policy, sample_size(state, wanted));
@@ -246,7 +248,8 @@ impl KeyspaceState {
         out: &mut ReplyBuf,
     ) -> Result<(), Corrupt> {
         self.revision += 1;
-        let (policy, revision) = (self.settings.policy().filter(|_| self.may_evict()), self.revision);
+        let revision = self.revision;
+        let policy = self.settings.policy().filter(|_| self.may_evict() && self.settings.pause().is_none());
         while let Some((db, key)) = keys.next_key()? {
             let place = self.place(key);
             let item = self.dbs.get(usize::from(db)).and_then(|slots| slots.get(place));

@@ -35,9 +35,10 @@ const UNLISTED_KEYS: usize = 1000;
 impl Keyspace {
     /// Keys for an expire unit, with their databases, about `limit` at most. A key is repeated if one mention cannot
     /// remove all its expired elements. While a link follows a live Redis, only that source expires keys, so this lists
-    /// only the items of hidden databases.
+    /// only the items of hidden databases. So it does during CLIENT PAUSE.
     pub fn due(&self, now_ms: u64, limit: usize) -> Vec<(u16, Bytes)> {
-        let databases = if self.follows() { 0 } else { self.databases() };
+        let keeps_keys = self.follows() || self.state.pause_keeps_keys_at(now_ms);
+        let databases = if keeps_keys { 0 } else { self.databases() };
         self.due_in(databases, now_ms, limit)
     }
 
@@ -69,6 +70,8 @@ impl Keyspace {
         // Time alone does not move the horizon past the writes that have arrived from other sites; only an entry does.
         // So a key that is due after the furthest possible horizon needs no timer.
         let of_keys = of_keys.filter(|due_ms| *due_ms <= self.horizon_ms(u64::MAX));
+        let pause_end_ms = state.settings.pause().map_or(0, |pause| pause.end_ms);
+        let of_keys = of_keys.map(|due_ms| due_ms.max(pause_end_ms));
 
         // For the same reason, a tombstone is due at once or not at all.
         let has_tombstones_to_collect = !state.collectable(1).is_empty();
@@ -130,7 +133,8 @@ impl KeyspaceState {
         if is_shadow(db) {
             self.collect(db - SHADOWS, key);
         }
-        if db >= self.databases() {
+        // A pause may have begun since the leader listed the key.
+        if db >= self.databases() || self.pause_keeps_keys() {
             return false;
         }
 
@@ -169,6 +173,7 @@ impl KeyspaceState {
         }
 
         if self.expired_keys_in(databases, self.now_ms, 1).is_empty() {
+            self.move_pause_back(self.stamped.ms);
             self.view.era = self.stamped.era;
             self.view.now_ms = self.stamped.ms;
             self.view.script_us = 0;

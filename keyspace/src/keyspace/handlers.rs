@@ -13,6 +13,7 @@ use crate::base::args::Args;
 use crate::base::entry_budget::NO_HEADROOM;
 use crate::base::error::{CmdError, Corrupt};
 use crate::base::level;
+use crate::base::read_keys::ReadKeys;
 use crate::base::reply::ReplyBuf;
 use crate::base::settings::Setting;
 use crate::cx::read_replies::Blocking;
@@ -221,10 +222,7 @@ impl KeyspaceState {
 
         // A client with CLIENT TRACKING must learn of later changes to the keys that it reads.
         if let Some(client) = self.effects.reader() {
-            let keys = keys_of(&command.meta, args.all()).unwrap_or_default();
-            for (position, _) in keys.iter() {
-                self.effects.read(client, db, args.all()[*position]);
-            }
+            self.report_read(client, db, command, args);
         }
 
         let may_wait = blocking == Blocking::Allowed;
@@ -254,6 +252,23 @@ impl KeyspaceState {
 
         let charged = self.end_read_reply(reply, out);
         done.and(charged)
+    }
+
+    /// Reports the keys that a command is about to read for a client with CLIENT TRACKING.
+    #[cold]
+    fn report_read(&mut self, client: u64, db: u16, command: &Command<Handler>, args: &Args<'_>) {
+        for (position, _) in keys_of(&command.meta, args.all()).unwrap_or_default().iter() {
+            self.effects.read(client, db, args.all()[*position]);
+        }
+
+        let cx = ReadCx::new(self, self.now_ms, 0, db).of_client(self.account.user.as_deref(), false);
+        let mut read_keys = ReadKeys::default();
+        commands::list_unnamed_keys(&cx.called_by_script(self.account.in_script), command, args, &mut read_keys);
+
+        match read_keys.keys() {
+            Some(keys) => keys.iter().for_each(|(db, key)| self.effects.read(client, *db, key)),
+            None => self.effects.read_too_many(client, db),
+        }
     }
 
     /// Maximum size of a unit's replies if it contains reads that are not charged.

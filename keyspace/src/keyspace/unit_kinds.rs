@@ -4,8 +4,9 @@
 //! `units` runs. Members propose the other kinds, for example to expire keys or to take a step of a move. In
 //! `entry.rs`, the function that encodes a kind describes it.
 //!
-//! Two checks can reject a unit before it changes anything:
+//! Three checks can reject a unit before it changes anything:
 //! * It meets an *obstacle*: another shard owns its keys, or a cross-shard transaction has locked them.
+//! * CLIENT PAUSE delays it (`pause.rs`).
 //! * Its *admission*, which names its user and the version of the users that the session has checked it against, is out
 //!   of date.
 //!
@@ -18,6 +19,7 @@ use crate::base::entry_budget::OnExcess;
 use crate::base::error::Corrupt;
 use crate::base::hasher::Hasher;
 use crate::base::level::{self, Level};
+use crate::base::pause::{self, PauseChange};
 use crate::base::reply::ReplyBuf;
 use crate::cx::{Ttl, WriteCx};
 use crate::effects::Event;
@@ -52,6 +54,9 @@ impl KeyspaceState {
             && let Some(obstacle) = self.obstacle(&unit, args)?
         {
             obstacle.put(out);
+            return Ok(());
+        }
+        if self.rejects_for_pause(&unit, out)? {
             return Ok(());
         }
 
@@ -114,6 +119,7 @@ impl KeyspaceState {
             // A PING in the change log shows its readers that the group is alive.
             Unit::Ping => self.effects.recorder.ping(),
             Unit::Script(source) => self.keep_script(source),
+            Unit::Setting(pause::REQUEST, change) => self.change_pause(PauseChange::of_setting(change)),
             Unit::Setting(name, value) => {
                 self.settings.set(name, value)?;
                 // The setting may have switched the change log on. All shards must then begin their outboxes at one

@@ -66,6 +66,9 @@ impl View {
         self.raise_minimums();
         self.raise_minimums_of_released_keys();
         self.announce_lost_history();
+
+        // A backup may have been taken during CLIENT PAUSE, which concerns only the clients of that time.
+        self.settings.set_pause(None);
         self
     }
 }

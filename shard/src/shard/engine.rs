@@ -46,6 +46,7 @@ use quorate_common::hub::Hub;
 use quorate_common::memory::Hold;
 use quorate_common::memory::local::{Charge, Purpose};
 use quorate_common::metrics::Metrics;
+use quorate_common::pauses::Pauses;
 use quorate_keyspace::effects::event;
 use quorate_keyspace::snapshot as keyspace_view;
 use quorate_keyspace::{
@@ -127,6 +128,7 @@ pub struct Engine {
     /// The listeners on this member, once the log is replayed.
     pub(super) hub: OnceLock<Arc<Hub>>,
     users: Option<Arc<Users>>,
+    pauses: Option<Arc<Pauses>>,
     has_policy: AtomicBool,
     uses: Uses,
     pub(super) calls: Arc<Calls>,
@@ -192,6 +194,7 @@ impl Engine {
             known_level,
             hub: OnceLock::new(),
             users: None,
+            pauses: None,
             has_policy: AtomicBool::new(false),
             uses: Uses::default(),
             calls: Arc::default(),
@@ -291,6 +294,17 @@ impl Engine {
         Self { users: Some(users), ..self }
     }
 
+    /// Copies the tenant's pause to these, from [`Engine::report_to`] on.
+    #[must_use]
+    pub(crate) fn with_pauses(self, pauses: Arc<Pauses>) -> Self {
+        Self { pauses: Some(pauses), ..self }
+    }
+
+    /// Whether CLIENT PAUSE keeps the shard's keys unchanged, as far as this member knows.
+    pub(crate) fn is_paused(&self) -> bool {
+        self.known(|view| view.settings().is_paused_at(self.now_ms()))
+    }
+
     /// Reports the effects of entries from now on: to the hub, and the outcomes of this member's blocking calls to
     /// [`Engine::calls`]. `incarnation` is this member's.
     pub fn report_to(&self, hub: Arc<Hub>, incarnation: u128) {
@@ -317,6 +331,7 @@ impl Engine {
             if keyspace.is_created() {
                 hub.adopt_settings(keyspace);
                 self.users.as_ref().inspect(|users| users.adopt(keyspace.users(), is_snapshot));
+                self.pauses.as_ref().inspect(|pauses| pauses.adopt(keyspace.settings().pause()));
             }
         });
     }

@@ -35,6 +35,7 @@ use quorate_common::env::Env;
 use quorate_common::hub::Hub;
 use quorate_common::memory::IndexShortage;
 use quorate_common::metrics::Metrics;
+use quorate_common::pauses::Pauses;
 use quorate_keyspace::{Keyspace, Level};
 use quorate_raft::{
     Applying, Dependent, Group, GroupClock, GroupId, LoadProgress, Node, NodeError, ReplicaId, Spawner, Start,
@@ -84,6 +85,8 @@ pub(crate) struct Resources {
     pub(crate) statistics: Arc<Metrics>,
     /// Only for the primary shard, which publishes its users and settings to the process.
     pub(crate) users: Option<Arc<Users>>,
+    /// The primary shard publishes the tenant's pause to these.
+    pub(crate) pauses: Arc<Pauses>,
     /// These three become fields of [`Shard`].
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) roster: Arc<Roster>,
@@ -121,7 +124,7 @@ impl Shard {
         let keyspace = Keyspace::new(settings.databases(), [0, 0]).with_known_level(known_level);
         let engine = Engine::new(keyspace, env.clone(), statistics.clone()).sharing(clock.clone(), applying);
         let engine = match users {
-            Some(users) => engine.with_users(users.clone()),
+            Some(users) => engine.with_users(users.clone()).with_pauses(resources.pauses.clone()),
             None => engine.without_buckets(metrics.clone()),
         };
         let engine = engine.with_flash(resources.flash.clone()).sharing_floor(resources.floor.clone());

@@ -18,8 +18,8 @@
 //! | `flash` | checks and changes `flash-ram` |
 //! | [`export`] | RDB files of the tenant's data |
 //!
-//! The *metadata* are the users, the settings, the link and the list of sites. Every shard with buckets has a
-//! copy. The *primary* shard has one even without buckets, and publishes it.
+//! The *metadata* are the users, the settings, the pause, the link and the list of sites. Every shard with buckets has
+//! a copy. The *primary* shard has one even without buckets, and publishes it.
 
 pub(crate) mod cross_shard;
 mod event_streams;
@@ -52,6 +52,7 @@ use quorate_common::config::{Id, Settings};
 use quorate_common::env::Env;
 use quorate_common::hub::Hub;
 use quorate_common::metrics::Metrics;
+use quorate_common::pauses::Pauses;
 use quorate_common::rates::RateCaps;
 use quorate_raft::{GroupClock, GroupId, GroupStatus, LoadProgress, MemberId, Signal};
 
@@ -89,6 +90,8 @@ pub struct Tenant {
     pub flash: Arc<TenantFlash>,
     /// The operator's caps on its clients.
     pub rate_caps: RateCaps,
+    /// What delays its clients after CLIENT PAUSE.
+    pub pauses: Arc<Pauses>,
     /// Its turns at the log, which it shares with the other tenants.
     log_share: Arc<LogShare>,
     /// Whether a leader removes expired keys in the background (DEBUG SET-ACTIVE-EXPIRE).
@@ -165,6 +168,7 @@ impl Tenant {
             users: Arc::new(given.users),
             long_reads: given.long_reads,
             rate_caps: RateCaps::default(),
+            pauses: Arc::new(Pauses::new(given.clock.clone())),
             log_share: given.log_share,
             active_expire: Arc::new(AtomicBool::new(true)),
             floor: Arc::default(),

@@ -78,6 +78,7 @@ impl Tenant {
             floor: self.floor.clone(),
             statistics: self.metrics.clone(),
             users: None,
+            pauses: self.pauses.clone(),
             metrics,
             roster,
             progress,

@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-use crate::common::three_members;
+use crate::common::{one_member, three_members, with_proxy};
+use quorate_testkit::replies::{eventually, ok};
 use quorate_testkit::resp::encode;
+use quorate_testkit::tenants::log_in;
 use quorate_testkit::{Conn, Value};
 
 /// A connection with a cache.
@@ -246,6 +248,103 @@ fn a_script_tracks_the_keys_that_it_reads_and_no_others() {
             assert!(cache.values.keys().eq(["named", "written"]), "{lines:?}");
         }
     }
+}
+
+const PEEK: &str = "EVAL_RO return(redis.call('get','{t}read')) 1 {t}named";
+
+/// Checks that scripts and functions track the key `{t}read`, which they do not declare, and not the one that they do.
+/// `more` has further requests that do so.
+fn check_undeclared_reads(cache: &mut Cache, writer: &mut Conn, more: &[&[&str]], change: impl Fn(&mut Conn)) {
+    let long = "EVAL_RO string.rep('x',4000000):upper()return(redis.call('get','{t}read')) 1 {t}named";
+    let unflagged = PEEK.replace("_RO", "");
+    for lines in [&[PEEK][..], &[&unflagged], &[long], &["FCALL_RO peek 1 {t}named"]].iter().chain(more) {
+        // The first call of a script caches it. That write may invalidate its keys at once.
+        for _ in 0..2 {
+            lines.iter().for_each(|line| assert_eq!(cache.cmd(line).error(), None, "{line}"));
+        }
+        ["{t}named", "{t}read"].iter().for_each(|key| cache.put(key, &Value::Null));
+        change(writer);
+        cache.wait_until_gone("{t}read");
+        assert!(cache.values.keys().eq(["{t}named"]), "{lines:?}");
+    }
+}
+
+fn load_peek(conn: &mut Conn) {
+    let library = "#!lua name=library\nredis.register_function{function_name='peek', flags={'no-writes'}, \
+                   callback=function() return redis.call('get', '{t}read') end}";
+    assert_eq!(conn.call(&["FUNCTION", "LOAD", library]).unwrap(), Value::bulk("library"));
+}
+
+#[test]
+fn a_script_tracks_its_undeclared_keys_after_readonly() {
+    let (cluster, proxy, host) = with_proxy("");
+    let mut writer = log_in(&cluster.members[host], "shop");
+    load_peek(&mut writer);
+
+    for at in [host, proxy] {
+        let mut conn = log_in(&cluster.members[at], "shop");
+        ok(&mut conn, "READONLY");
+        eventually(&mut conn, "FCALL_RO peek 0", "nil");
+
+        let mut cache = Cache::new(conn, "");
+        check_undeclared_reads(&mut cache, &mut writer, &[&["MULTI", PEEK, "EXEC"]], |writer| {
+            ok(writer, "MSET {t}named 1 {t}read 1")
+        });
+        writer.cmd("DEL {t}read").unwrap();
+    }
+}
+
+#[test]
+fn a_script_tracks_its_undeclared_keys_at_maxmemory() {
+    let cluster = one_member("");
+    let mut writer = cluster.members[0].conn();
+    load_peek(&mut writer);
+    ok(&mut writer, "MSET {t}named 1 {t}read 1");
+    ok(&mut writer, "CONFIG SET maxmemory 1");
+    quorate_testkit::wait_until("the memory is full", || writer.cmd("SET k v").unwrap().error().map(drop));
+
+    let mut cache = Cache::new(cluster.members[0].conn(), "");
+    check_undeclared_reads(&mut cache, &mut writer, &[], |writer| {
+        for key in ["{t}named", "{t}read"] {
+            assert_eq!(writer.call(&["EXPIRE", key, "1000"]).unwrap(), Value::Int(1));
+        }
+    });
+}
+
+#[test]
+fn the_keys_that_patterns_and_server_commands_read_are_tracked() {
+    let cluster = three_members();
+    let mut writer = cluster.members[0].conn();
+    writer.cmd("RPUSH list 1 2").unwrap();
+
+    let sort = "SORT_RO list BY weight:* LIMIT 1 1 GET name:*";
+    let script = "EVAL_RO return(redis.call(unpack(ARGV))) 0 SORT_RO list BY weight:* LIMIT 1 1 GET name:*";
+    let ways = [&[sort][..], &[script], &["MULTI", sort, "EXEC"], &["MULTI", "SET other 1", sort, "EXEC"]];
+    for member in &cluster.members {
+        let mut cache = Cache::new(member.conn(), "");
+        for (lines, key) in ways.iter().flat_map(|lines| ["weight:1", "name:2"].map(|key| (lines, key))) {
+            lines.iter().for_each(|line| assert_eq!(cache.cmd(line).error(), None, "{line}"));
+            cache.values.insert(key.to_owned(), Value::Null);
+            writer.call(&["SET", key, "-1"]).unwrap();
+            cache.wait_until_gone(key);
+        }
+        assert_eq!(cache.flushes, 0);
+
+        let bytes = cache.cmd("MEMORY USAGE measured");
+        cache.put("measured", &bytes);
+        writer.cmd("APPEND measured v").unwrap();
+        cache.wait_until_gone("measured");
+    }
+}
+
+#[test]
+fn a_read_of_too_many_unnamed_keys_invalidates_everything() {
+    let cluster = one_member("");
+    let mut cache = Cache::new(cluster.members[0].conn(), "");
+    cache.cmd("READONLY");
+    assert_eq!(cache.cmd("EVAL_RO for\ti=1,20000\tdo\tredis.call('get',i)end\treturn(7) 0"), Value::Int(7));
+    cache.cmd("PING");
+    assert_eq!(cache.flushes, 1);
 }
 
 #[test]

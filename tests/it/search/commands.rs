@@ -6,7 +6,7 @@ use quorate_testkit::tenants::{create, log_in};
 use quorate_testkit::{Conn, Member, Value, wait_until};
 
 use super::helpers::{add_items, count, create_index, found};
-use crate::common::{one_member, three_members};
+use crate::common::{group, one_member, three_members};
 
 const SORTED: &str = "FT.AGGREGATE items * LOAD 1 @n SORTBY 2 @n ASC MAX 100 WITHCURSOR";
 
@@ -195,7 +195,7 @@ fn dropindex_dd_spares_the_index_to_which_its_alias_moves() {
 fn dropindex_dd_remembers_its_index_when_its_user_changes() {
     const ITEMS: i64 = 20_000;
 
-    let cluster = three_members();
+    let cluster = group(3, "--enable-debug-command yes");
     let follower = &cluster.members[cluster.follower()];
     let mut conn = cluster.members[cluster.leader()].conn();
     create_index(&mut conn);
@@ -212,8 +212,12 @@ fn dropindex_dd_remembers_its_index_when_its_user_changes() {
     dropping.send(&["FT.DROPINDEX", "current", "DD"]).unwrap();
     wait_until("the deletion has begun", || conn.cmd("DBSIZE").unwrap().as_int().filter(|left| *left < ITEMS));
 
-    // The batch that waits for this pause has an outdated user. So the follower dispatches the command again.
-    ok(&mut pausing, "CLIENT PAUSE 600000 WRITE");
+    // The batch that waits for this pause has an outdated user. So the follower dispatches the command again. Unlike
+    // CLIENT PAUSE, DEBUG SLEEP pauses only one member.
+    let mut sleeping = follower.conn();
+    sleeping.send(&["DEBUG", "SLEEP", "600"]).unwrap();
+    let probe = || Conn::open_with(follower.client, std::time::Duration::from_millis(500)).ok()?.cmd("PING").err();
+    wait_until("the follower is paused", probe);
     ok(&mut conn, "FT.ALIASUPDATE current others");
     ok(&mut conn, "ACL SETUSER cleaner -flushall");
     let left = conn.cmd("DBSIZE").unwrap().as_int().unwrap();

@@ -165,6 +165,12 @@ impl Filter {
         if rest.is_empty() { Ok(filter) } else { Err(CmdError::SYNTAX) }
     }
 
+    /// The ids that the filter names, and that no connection of this member has.
+    pub(super) fn unknown_ids(&self, clients: &Clients) -> BTreeSet<u64> {
+        let unknown = self.ids.iter().flatten().filter(|id| clients.get(**id).is_none());
+        unknown.filter_map(|id| u64::try_from(*id).ok()).collect()
+    }
+
     /// The connections that match. `me` is the id of the caller.
     pub(super) fn select(&self, clients: &Clients, me: u64, now: Instant) -> Vec<Arc<Client>> {
         // Unlike in Redis, a repeated id has no effect: a short request must not need an endless reply.

@@ -1,9 +1,11 @@
 //! CLIENT: commands about connections. Their handlers see the state of the calling connection ([`ClientCx`]).
 
 mod filter;
+mod pause;
+mod peers;
 mod tracking;
 
-use std::time::Duration;
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use quorate_keyspace::args::is;
@@ -12,12 +14,16 @@ use quorate_keyspace::level::{self, Level};
 use quorate_keyspace::number::parse_int;
 use quorate_keyspace::reply::Proto;
 use quorate_keyspace::spec::{Arg, Command, Group, Meta, acl, flag};
+use quorate_raft::MemberId;
 use tokio::time::Instant;
 
 use self::filter::{Filter, Purpose};
-use crate::connection::registry::{Maintenance, PauseKind};
+pub use self::peers::serve_peers;
+use crate::connection::registry::Maintenance;
 use crate::connection::state::{IdempotencyKey, ReplyMode};
+use crate::context::Shared;
 use crate::dispatch::{ClientCx, ServerHandler};
+use crate::remote::{OtherMembers, Request};
 
 /// Rejects names that would break the format of CLIENT LIST.
 pub(crate) fn check_name(name: &[u8]) -> Result<(), CmdError> {
@@ -66,12 +72,6 @@ fn set_name(cx: &mut ClientCx<'_>, args: &[Bytes]) -> Result<(), CmdError> {
 
 fn info(cx: &mut ClientCx<'_>, _args: &[Bytes]) -> Result<(), CmdError> {
     cx.out.verbatim("txt", format!("{}\n", cx.client.line(Instant::now())).as_bytes());
-    Ok(())
-}
-
-fn unpause(cx: &mut ClientCx<'_>, _args: &[Bytes]) -> Result<(), CmdError> {
-    cx.shared.clients.unpause();
-    cx.out.ok();
     Ok(())
 }
 
@@ -140,6 +140,27 @@ fn maintenance(cx: &mut ClientCx<'_>, args: &[Bytes]) -> Result<(), CmdError> {
     Ok(())
 }
 
+/// The other members that have any of these clients.
+async fn owners(shared: &Shared, clients: BTreeSet<u64>) -> Result<Vec<MemberId>, CmdError> {
+    if clients.is_empty() {
+        return Ok(Vec::new());
+    }
+    match shared.router_at(level::REMOTE_CLIENTS)? {
+        Some(router) => OtherMembers(router.primary()).owners(clients).await,
+        None => Ok(Vec::new()),
+    }
+}
+
+/// Sends CLIENT KILL or CLIENT UNBLOCK to the other members that have any of these clients. Returns the number of
+/// clients that it has affected.
+async fn run_on_owners(shared: &Shared, clients: BTreeSet<u64>, request: &Request) -> Result<u64, CmdError> {
+    let mut affected = 0;
+    for member in owners(shared, clients).await? {
+        affected += OtherMembers(shared.groups().primary()).count(member, request).await?;
+    }
+    Ok(affected)
+}
+
 async fn unblock(cx: &mut ClientCx<'_>, args: &[Bytes]) -> Result<(), CmdError> {
     at_most_two(cx, args)?;
     let with_error = match args.get(1) {
@@ -149,9 +170,12 @@ async fn unblock(cx: &mut ClientCx<'_>, args: &[Bytes]) -> Result<(), CmdError> 
         Some(_) => return Err(CmdError::fixed("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")),
     };
     let id = parse_int(&args[0]).ok_or(CmdError::NOT_INTEGER)?;
-    let unblocked = match cx.shared.clients.get(id) {
-        Some(client) => client.blocking.unblock(with_error).await,
-        None => false,
+    let unblocked = match (cx.shared.clients.get(id), u64::try_from(id)) {
+        (Some(client), _) => client.blocking.unblock(with_error).await,
+        (None, Ok(client)) => {
+            run_on_owners(cx.shared, [client].into(), &Request::Unblock { client, with_error }).await? > 0
+        }
+        (None, Err(_)) => false,
     };
     cx.out.int(i64::from(unblocked));
     Ok(())
@@ -198,13 +222,18 @@ fn may_disturb_others(cx: &ClientCx<'_>) -> Result<(), CmdError> {
     Ok(())
 }
 
-fn kill(cx: &mut ClientCx<'_>, args: &[Bytes]) -> Result<(), CmdError> {
+async fn kill(cx: &mut ClientCx<'_>, args: &[Bytes]) -> Result<(), CmdError> {
     may_disturb_others(cx)?;
     let old_form = args.len() == 1;
     let filter = match args {
         [addr] => Filter::of_addr(addr),
         more => Filter::parse(more, Purpose::Kill, &cx.shared.accounts().users, cx.shared.databases())?,
     };
+
+    // Only an id reaches beyond this member. The other members come first, because the search for them may fail.
+    let unknown_ids = filter.unknown_ids(&cx.shared.clients);
+    let killed_elsewhere = run_on_owners(cx.shared, unknown_ids, &Request::Kill(args.to_vec())).await?;
+
     let doomed = filter.select(&cx.shared.clients, cx.client.id, Instant::now());
     for client in &doomed {
         if client.id == cx.client.id {
@@ -217,27 +246,8 @@ fn kill(cx: &mut ClientCx<'_>, args: &[Bytes]) -> Result<(), CmdError> {
     match (old_form, doomed.is_empty()) {
         (true, true) => return Err(CmdError::fixed("ERR No such client")),
         (true, false) => cx.out.ok(),
-        (false, _) => cx.out.int(doomed.len() as i64),
+        (false, _) => cx.out.len(doomed.len() + killed_elsewhere as usize),
     }
-    Ok(())
-}
-
-fn pause(cx: &mut ClientCx<'_>, args: &[Bytes]) -> Result<(), CmdError> {
-    may_disturb_others(cx)?;
-    at_most_two(cx, args)?;
-    let refusal = CmdError::fixed("ERR timeout is not an integer or out of range");
-    let wait = parse_int(&args[0]).ok_or(refusal)?;
-    let wait = u64::try_from(wait).map_err(|_| CmdError::fixed("ERR timeout is negative"))?;
-    let kind = match args.get(1) {
-        None => PauseKind::All,
-        Some(word) if is(word, "all") => PauseKind::All,
-        Some(word) if is(word, "write") => PauseKind::Write,
-        Some(_) => return Err(CmdError::fixed("ERR CLIENT PAUSE mode must be WRITE or ALL")),
-    };
-    // Practically forever, but safe to add to the current time.
-    const LONGEST: u64 = 100 * 365 * 24 * 3600 * 1000;
-    cx.shared.clients.pause(kind, Duration::from_millis(wait.min(LONGEST)));
-    cx.out.ok();
     Ok(())
 }
 
@@ -501,7 +511,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 ],
                 ..Meta::BASE
             },
-            handler: ServerHandler::Client(kill),
+            handler: ServerHandler::ClientLater(|cx, args| Box::pin(kill(cx, args))),
             subcommands: &[],
         },
         Command {
@@ -596,7 +606,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 history: &[("6.2.0", "Accepts the modes `WRITE` and `ALL`.")],
                 ..Meta::BASE
             },
-            handler: ServerHandler::Client(pause),
+            handler: ServerHandler::ClientLater(|cx, args| Box::pin(pause::begin(cx, args))),
             subcommands: &[],
         },
         Command {
@@ -727,7 +737,7 @@ pub(super) static TABLE: &[Command<ServerHandler>] = &[Command {
                 acl: acl::CONNECTION,
                 ..Meta::BASE
             },
-            handler: ServerHandler::Client(unpause),
+            handler: ServerHandler::ClientLater(|cx, args| Box::pin(pause::end(cx, args))),
             subcommands: &[],
         },
     ],

@@ -5,14 +5,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
-use quorate_common::hub::caches::{Redirect, Tracking};
+use quorate_common::hub::caches::{Redirect, Route, Tracking};
 use quorate_keyspace::args::is;
 use quorate_keyspace::error::CmdError;
 use quorate_keyspace::level::SCRIPTS;
 use quorate_keyspace::number::parse_int;
 
+use super::owners;
 use crate::connection::memory::Part;
-use crate::connection::registry::Clients;
+use crate::context::Shared;
 use crate::dispatch::ClientCx;
 
 /// An error of CLIENT TRACKING.
@@ -31,8 +32,21 @@ const NOT_IN_THIS_MODE: CmdError = refused(
     "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode enabled",
 );
 
+/// Finds the client that REDIRECT names, on any member.
+async fn redirect_to(shared: &Shared, id: i64) -> Result<Redirect, CmdError> {
+    const MISSING: CmdError = refused("ERR The client ID you want redirect to does not exist");
+    if let Some(target) = shared.clients.get(id) {
+        return Ok(Redirect { client: target.id, route: Route::Mailbox(target.mailbox.clone()) });
+    }
+
+    let client = u64::try_from(id).map_err(|_| MISSING)?;
+    let member = *owners(shared, [client].into()).await?.first().ok_or(MISSING)?;
+    let relay = shared.relays.open(shared.tenant(), shared.groups(), member, client).await?.ok_or(MISSING)?;
+    Ok(Redirect { client, route: Route::Relay(relay) })
+}
+
 /// Parses the options after ON or OFF.
-fn parse(args: &[Bytes], clients: &Clients) -> Result<(Tracking, Vec<Bytes>), CmdError> {
+async fn parse(args: &[Bytes], shared: &Shared) -> Result<(Tracking, Vec<Bytes>), CmdError> {
     let (mut options, mut prefixes, mut rest) = (Tracking::default(), Vec::new(), args);
     loop {
         rest = match rest {
@@ -42,8 +56,7 @@ fn parse(args: &[Bytes], clients: &Clients) -> Result<(Tracking, Vec<Bytes>), Cm
                     return Err(refused("ERR A client can only redirect to a single other client"));
                 }
                 let id = parse_int(id).ok_or(CmdError::NOT_INTEGER)?;
-                let target = clients.get(id).ok_or(refused("ERR The client ID you want redirect to does not exist"))?;
-                options.redirect = Some(Redirect { client: target.id, mailbox: target.mailbox.clone() });
+                options.redirect = Some(redirect_to(shared, id).await?);
                 more
             }
             [word, prefix, more @ ..] if is(word, "prefix") => {
@@ -97,7 +110,7 @@ fn add_prefixes(new: &[Bytes], known: &BTreeSet<Bytes>) -> Result<BTreeSet<Bytes
 
 /// CLIENT TRACKING.
 pub(super) async fn set(cx: &mut ClientCx<'_>, args: &[Bytes]) -> Result<(), CmdError> {
-    let (options, prefixes) = parse(&args[1..], &cx.shared.clients)?;
+    let (options, prefixes) = parse(&args[1..], cx.shared).await?;
     if is(&args[0], "off") {
         cx.state.end_tracking(&cx.shared.hub, cx.client).await;
     } else if is(&args[0], "on") {

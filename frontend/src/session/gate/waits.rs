@@ -9,8 +9,10 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use quorate_common::hub::Take;
 use quorate_common::metrics::Metrics;
+use quorate_keyspace::base::pause::PauseKind;
+use quorate_keyspace::error::CmdError;
 use quorate_keyspace::spec::flag;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::refusals::may_run_while_joining;
 use super::{Check, written_bytes};
@@ -22,7 +24,10 @@ use crate::session::socket::{IDLE_READ_BYTES, READ_BYTES};
 /// That client's commands then do not run.
 const PATIENCE: Duration = Duration::from_secs(1);
 /// Flags of the commands that CLIENT PAUSE WRITE delays.
-const MAY_CHANGE: u32 = flag::WRITE | flag::MAY_REPLICATE;
+pub(in crate::session) const MAY_CHANGE: u32 = flag::WRITE | flag::MAY_REPLICATE;
+/// The wait before a command is sent again to a shard whose pause this member does not see. The clocks of two members
+/// differ a little, and nothing signals that the leader's has reached the end too.
+const UNSEEN_PAUSE: Duration = Duration::from_millis(10);
 
 impl Session {
     /// Waits while CLIENT PAUSE delays commands. Returns false if the connection was closed meanwhile; then nothing may
@@ -31,11 +36,25 @@ impl Session {
         if !self.gate().requires(Check::Pause) {
             return true;
         }
+
         let shared = self.shared.clone();
+        let least = if writes { PauseKind::Write } else { PauseKind::All };
+        let wait = async {
+            let _held = shared.pauses.time_left(least).map(|_| shared.clients.hold_back());
+            shared.pauses.until_over(least).await;
+        };
+
         // Otherwise paused connections would stay after their clients have gone, until no new one is accepted.
-        let unpaused = self.unless_leaving(shared.clients.may_run(writes)).await;
+        let unpaused = self.unless_leaving(wait).await;
         self.state.closing |= unpaused.is_none();
         unpaused.is_some()
+    }
+
+    /// Learns of the pause for which a shard has rejected a command, so that [`Session::unpaused`] waits for its end.
+    pub(in crate::session) async fn see_pause(&mut self) -> Result<(), CmdError> {
+        self.shared.groups().primary().catch_up().await?;
+        sleep(UNSEEN_PAUSE).await;
+        Ok(())
     }
 
     /// Waits while CLIENT PAUSE delays a run. Returns false if the run must not begin: the connection has closed, or

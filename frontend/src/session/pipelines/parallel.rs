@@ -190,11 +190,14 @@ impl Session {
     }
 
     /// Waits for newer routes or users, and checks the remaining commands again. A command that must not run gets its
-    /// error as a reply. `refusal` is the error of a shard that has rejected its unit because the keys have moved or
-    /// the user has changed.
+    /// error as a reply. `refusal` is the error of a shard that has rejected its unit because the keys have moved,
+    /// the user has changed, or a pause has begun.
     async fn readmit_each(&mut self, refusal: ExecError, writes: &mut Writes<'_>) {
         // If the wait fails or the login is revoked, all commands get that error.
         let mut verdict = self.readmit(refusal.into()).await;
+        if verdict.is_ok() && !self.unpaused(true).await {
+            verdict = Err(ExecError::PAUSED.into());
+        }
         if verdict.is_ok() && !self.follow_users() {
             verdict = Err(ExecError::USERS_CHANGED.into());
         }

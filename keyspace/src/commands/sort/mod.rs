@@ -3,12 +3,15 @@
 mod order;
 mod pattern;
 
+use std::cell::RefCell;
+
 use self::order::{ENTRY, count, limited, sorted};
-use self::pattern::{Pattern, Source};
+use self::pattern::{Listing, Pattern, Source};
 use crate::base::args::{Args, is};
 use crate::base::error::CmdError;
 use crate::base::meter::{Meter, cost};
 use crate::base::number::INT_LEN;
+use crate::base::read_keys::{MOST_KEYS, ReadKeys};
 use crate::base::reply::ReplyBuf;
 use crate::cx::{ReadCx, Ttl, WriteCx};
 use crate::effects::{Event, event};
@@ -209,6 +212,28 @@ fn sort_ro(cx: &ReadCx<'_>, args: &mut Args<'_>, out: &mut ReplyBuf) -> Result<(
         return Ok(());
     }
     reply(item, &options, cx, out)
+}
+
+/// Adds the keys that the patterns of a SORT_RO name. This repeats its look-ups, because a replica may skip the
+/// command, or end it early if nobody needs its reply.
+pub(super) fn list_keys_of_patterns(cx: &ReadCx<'_>, mut args: Args<'_>, keys: &mut ReadKeys) {
+    let Ok(key) = args.next() else { return };
+    let Ok(options) = Options::parse(&mut args, false, cx.db(), cx.user()) else { return };
+    let Some(item) = cx.get(key) else { return };
+    let Ok(len) = count(item.value()) else { return };
+
+    // Nothing pays for this work, so it must be bounded.
+    let returned = limited(options.limit, len).len();
+    let is_sorted = options.order(item.value(), Source::in_script(cx)).is_some();
+    if returned.saturating_mul(options.get.len()) > MOST_KEYS || is_sorted && len > MOST_KEYS {
+        return keys.give_up();
+    }
+
+    let source = Listing { cx, keys: RefCell::new(keys) };
+    let mut meter = Meter::UNLIMITED;
+    if let Ok(elements) = sorted(item.value(), &options, &source, &mut meter) {
+        found(elements, &options, &source).for_each(drop);
+    }
 }
 
 /// BY looks up a key for each element, and each GET one for each element of the result.

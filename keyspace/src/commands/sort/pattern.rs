@@ -1,6 +1,9 @@
 //! The patterns of BY and GET, which find a value for each element.
 
+use std::cell::RefCell;
+
 use crate::base::meter::cost;
+use crate::base::read_keys::ReadKeys;
 use crate::cx::{ReadCx, WriteCx};
 use crate::item::Item;
 use crate::types::hash::commands::live::Live;
@@ -45,6 +48,30 @@ impl Source for WriteCx<'_> {
 
     fn in_script(&self) -> bool {
         self.in_script()
+    }
+}
+
+/// A source that lists the keys which SORT looks up.
+pub(super) struct Listing<'l> {
+    pub(super) cx: &'l ReadCx<'l>,
+    pub(super) keys: RefCell<&'l mut ReadKeys>,
+}
+
+impl Source for Listing<'_> {
+    fn item(&self, key: &[u8]) -> Option<&Item> {
+        let mut keys = self.keys.borrow_mut();
+        keys.add(self.cx.db(), key);
+
+        // Once the list is given up, the result no longer matters.
+        keys.keys().and_then(|_| self.cx.get(key))
+    }
+
+    fn field<'s>(&'s self, hash: HashRef<'s>, name: &[u8]) -> Option<&'s [u8]> {
+        self.cx.field(hash, name)
+    }
+
+    fn in_script(&self) -> bool {
+        self.cx.in_script()
     }
 }
 

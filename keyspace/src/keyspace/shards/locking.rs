@@ -193,7 +193,7 @@ impl KeyspaceState {
         // A part's own rejection takes precedence, but its check consumes the part.
         let lack_of_room = self.lack_of_room_for_arguments(id, lock, &parts)?;
         for part in parts {
-            if !self.accepts_part(part, out)? {
+            if self.rejects_for_pause(&part, out)? || !self.accepts_part(part, out)? {
                 return Ok(Verdict::PartRejected);
             }
         }

@@ -5,6 +5,7 @@ use quorate_keyspace::error::{CmdError, ErrorCode};
 use quorate_raft::{GroupId, MemberId};
 
 const USERS_CHANGED: CmdError = CmdError::fixed("TRYAGAIN The users have changed meanwhile; nothing was done");
+const PAUSED: CmdError = CmdError::fixed("TRYAGAIN CLIENT PAUSE has begun meanwhile; nothing was done");
 
 /// Why there is no reply.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -50,6 +51,9 @@ pub enum Refusal {
     /// The command's user has changed since this member checked its permissions. The session checks them again.
     #[error("{}", USERS_CHANGED.text())]
     UsersChanged,
+    /// CLIENT PAUSE delays the command, although its member has let it pass. The session waits, and sends it again.
+    #[error("{}", PAUSED.text())]
+    Paused,
     /// The shard does not own the keys. The session looks up their owner again.
     #[error("{}", CmdError::KEYS_MOVING.text())]
     Moved,
@@ -73,6 +77,7 @@ impl Refusal {
             ErrorCode::Invalid(why) => Self::Invalid(why.to_owned()),
             _ if *error == CmdError::KEYS_MOVING => Self::Moved,
             _ if *error == USERS_CHANGED => Self::UsersChanged,
+            _ if *error == PAUSED => Self::Paused,
             _ => Self::Forwarded(error.text().to_owned()),
         }
     }
@@ -81,13 +86,15 @@ impl Refusal {
 impl ExecError {
     /// See [`Refusal::UsersChanged`].
     pub const USERS_CHANGED: Self = Self::NotDone(Refusal::UsersChanged);
+    /// See [`Refusal::Paused`].
+    pub const PAUSED: Self = Self::NotDone(Refusal::Paused);
     /// See [`Refusal::Moved`].
     pub const MOVED: Self = Self::NotDone(Refusal::Moved);
 
-    /// Whether the command was refused because this member's routes or users were out of date. Its session dispatches
-    /// it again.
+    /// Whether the command was refused because this member's routes, users or pause were out of date. Its session
+    /// dispatches it again.
     pub fn is_outdated(&self) -> bool {
-        matches!(self, Self::NotDone(Refusal::Moved | Refusal::UsersChanged))
+        matches!(self, Self::NotDone(Refusal::Moved | Refusal::UsersChanged | Refusal::Paused))
     }
 
     /// Whether a full disk has refused the unit. If it has the commands of several clients, their deletions may still
@@ -186,6 +193,7 @@ impl From<Rejection> for ExecError {
             Rejection::Moved(_) => Refusal::Moved,
             Rejection::Locked => Refusal::Locked,
             Rejection::UsersChanged => Refusal::UsersChanged,
+            Rejection::Paused => Refusal::Paused,
         })
     }
 }

@@ -113,6 +113,7 @@ impl Executor {
                 None => Ok(true),
                 Some(_) if engine.is_fed() => Ok(false),
                 Some(Excess::Bytes(_)) if engine.sweep_makes_room() || evict_clients() => Ok(false),
+                Some(_) if engine.is_paused() => Err(ExecError::PAUSED),
                 Some(excess) => self.make_room(seen, excess).await,
             };
             self.eviction.is_stuck.store(went_on.is_err(), Relaxed);

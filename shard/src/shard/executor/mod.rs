@@ -144,6 +144,8 @@ pub struct Executor {
     /// When the executor was created. Longer timeouts of blocking calls are rounded up to regular ticks, which count
     /// from here.
     pub(super) created: Instant,
+    /// See [`Executor::caches_confirmed_at`].
+    pub(super) caches_confirmed_at: parking_lot::Mutex<Instant>,
     /// Extends deadlines while the group works through committed entries.
     backlog: Backlog,
     /// Limits the requests in flight to [`MAX_FORWARDED`].
@@ -224,6 +226,7 @@ impl Executor {
             follower_reads: follower_reads::FollowerReads::default(),
             read_batches: read_batches::Queue::new(),
             created: Instant::now(),
+            caches_confirmed_at: Instant::now().into(),
             backlog: Backlog::default(),
             forwarded: Semaphore::new(MAX_FORWARDED),
             long_reads,
@@ -296,6 +299,12 @@ impl Executor {
     /// not have applied them yet.
     pub fn acknowledged(&self) -> u64 {
         self.acknowledged.load(Ordering::Relaxed)
+    }
+
+    /// This member has invalidated the cached values of all writes that the shard had acknowledged before this time. It
+    /// advances only while clients use CLIENT TRACKING (`tasks/cached_values.rs`).
+    pub fn caches_confirmed_at(&self) -> Instant {
+        *self.caches_confirmed_at.lock()
     }
 
     /// How many long replies this member has refused for lack of memory (`reply-memory-limit`).

@@ -48,7 +48,7 @@ pub enum UnitOutcome {
 #[doc(hidden)]
 #[non_exhaustive]
 pub enum NotRun {
-    /// Its keys have moved or are locked, or its user has changed.
+    /// Its keys have moved or are locked, its user has changed, or a pause delays it.
     Rejected(Rejection),
     /// It has exceeded the budget of its entry. The client gets these replies if the unit is not sent again.
     OverBudget(WriteReplies),

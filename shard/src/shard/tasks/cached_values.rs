@@ -43,6 +43,7 @@ pub(super) async fn limit_staleness(executor: Arc<Executor>, hub: Arc<Hub>, sett
             hub.everything_changed();
             proven = Instant::now();
         }
+        *executor.caches_confirmed_at.lock() = proven;
         sleep(limit / PROOFS).await;
     }
 }

@@ -94,7 +94,8 @@ impl CrossSlotCall {
     /// of a pop may be dropped before its end.
     ///
     /// # Errors
-    /// Like [`Executor::commit`]. After [`ExecError::USERS_CHANGED`], the call can go on with another admission.
+    /// Like [`Executor::commit`]. After [`ExecError::USERS_CHANGED`], the call can go on with another admission, and
+    /// after [`ExecError::PAUSED`] once the pause has ended.
     pub async fn round(&mut self, admission: &Admission<'_>) -> Result<Option<Bytes>, ExecError> {
         let primary = self.router.primary().clone();
         let mut retries = Retries::default();
@@ -108,9 +109,9 @@ impl CrossSlotCall {
                 result => result,
             };
 
-            // After a change of the users, the client goes on, and keeps its place.
+            // After a change of the users or a pause, the client goes on, and keeps its place.
             let error = match result {
-                Err(error) if error != ExecError::USERS_CHANGED => error,
+                Err(error) if error != ExecError::USERS_CHANGED && error != ExecError::PAUSED => error,
                 result => return result,
             };
 
